@@ -14,7 +14,6 @@ from typing import Any
 import numpy as np
 
 from fedkd._utils.arrays import GenericArray, Int64Array
-from fedkd._utils.cache.stages import StageCache
 from fedkd._utils.files import (
     count_rows,
     hash_directory,
@@ -25,6 +24,7 @@ from fedkd._utils.files import (
 from fedkd._utils.remote_files import fetch
 from fedkd._utils.seeds import derive_seed, seed_material, teacher_seed
 from fedkd.algorithms import client_schedule, full_job_schedule
+from fedkd.cache.stages import StageCache
 from fedkd.data.types.base import Inputs
 from fedkd.data.types.storage import StoredDataset, fingerprint, load_dataset
 from fedkd.errors import DataError, ReleaseError

@@ -14,9 +14,9 @@ from flwr.app import RecordDict
 from fedkd._utils.arrays import Float64Array, GenericArray
 from fedkd._utils.files import file_lock, read_text_or_none
 from fedkd.algorithms import client_admission
-from fedkd.app.deploy.approval.ledger_entries import BY_POLICY, record_decision
 from fedkd.errors import PolicyError
 from fedkd.federation._flower.serde import content_bytes, encode_content
+from fedkd.federation.decision_entries import BY_POLICY, record_decision
 from fedkd.federation.privacy.budget import (
     LOCK_FILE,
     Budget,

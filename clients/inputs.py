@@ -21,9 +21,9 @@ from fedkd.federation.statistic_steps import (
 )
 from fedkd.models import TrainableModel, parse_model
 
-from .classification.student import STUDENT_DIR, receive_student, store_student_chunk
 from .client import Client
 from .downloads import Download
+from .received_student import STUDENT_DIR, receive_student, store_student_chunk
 
 _ARRAYS_FILE = "arrays.bin"
 _FIRST_STUDENT_FILE = "first_student.json"

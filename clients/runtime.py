@@ -38,8 +38,6 @@ from fedkd.federation.releases.steps import (
 )
 from fedkd.federation.schedule import Step
 
-from .classification.client import ClassifierClient
-from .classification.steps import serve_teacher_step
 from .client import Client
 from .gate import get_gate
 from .outputs import is_masked, release_chunk, requested_rows
@@ -47,6 +45,8 @@ from .secure_aggregation import SecureAggregationClient
 from .site import LocalSite
 from .statistics import StatisticRequest, check_share_is_left
 from .sums import Draw, Drawn, Term
+from .teacher_steps import serve_teacher_step
+from .teachers.classifier_client import ClassifierClient
 
 
 def requested_step(client: Client, fields: Fields) -> Step:

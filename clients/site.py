@@ -42,15 +42,15 @@ from fedkd.models.training.divergence import check_divergence
 from fedkd.pipeline.client_model import ClientModel
 from fedkd.pipeline.local_data import LocalData
 
-from .classification.stages import cached_step
 from .client import Client
 from .inputs import input_hash, load_input
 from .public_sets import public_fingerprint, read_template
 from .refusals import ERROR_LOG_FILE, log_error
 from .state import STATE_DIR, VALUES_FILE, StepState, publish_model, step_dir
+from .teachers.cached_stages import cached_step
 
 if TYPE_CHECKING:
-    from .topics.client import TopicClient
+    from .teachers.topic_client import TopicClient
 
 _REQUEST_FILE = "request.json"
 _OUTPUTS_FILE = "outputs.npz"
@@ -122,7 +122,9 @@ class LocalSite:
     @property
     def topic_model(self) -> TopicClient:
         """The client's topic model of this round."""
-        from .topics.client import load_topic_client  # noqa: PLC0415  # imports the text encoders
+        from .teachers.topic_client import (  # noqa: PLC0415  # imports the text encoders
+            load_topic_client,
+        )
 
         return load_topic_client(self.client, self.step.round)
 

@@ -191,7 +191,9 @@ class StatisticRequest:
 def _topic_teacher(client: Client) -> TopicTeacher | None:
     if not (client.folder / TOPIC_CONFIG_FILE).is_file():
         return None
-    from .topics.client import load_topic_client  # noqa: PLC0415  # imports the text encoders
+    from .teachers.topic_client import (  # noqa: PLC0415  # imports the text encoders
+        load_topic_client,
+    )
 
     return load_topic_client(client)
 

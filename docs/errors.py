@@ -17,10 +17,10 @@ import numpy as np
 from fedkd import errors
 from fedkd.app.audit.membership import EpsilonBounds
 from fedkd.app.audit.run import AuditResult, check_no_violations
-from fedkd.app.deploy.settings import read_client_settings
 from fedkd.app.scenario.load import parse_scenario
 from fedkd.data.readers.sources import read_table
 from fedkd.data.readers.tables import ColumnNames
+from fedkd.federation.deployment_settings import read_client_settings
 from fedkd.federation.privacy.accountant import PrivacyEvent
 from fedkd.federation.privacy.budget import check_unmasked_epsilon
 from fedkd.federation.privacy.config import PrivacyPolicy

@@ -16,13 +16,13 @@ import lazy_loader
 
 if TYPE_CHECKING:
     from fedkd._utils.user_code import register
-    from fedkd.app.api import load_student, plan, redistill, run
-    from fedkd.app.experiment.results import RunResults
-    from fedkd.app.fit.api import fit
+    from fedkd.app.api.fit import fit
+    from fedkd.app.api.scenarios import load_student, plan, redistill, run
+    from fedkd.app.api.sweep import sweep
     from fedkd.app.report.terminal.dry_run import DryRun
+    from fedkd.app.run.run_result import RunResults
     from fedkd.app.scenario.config import Scenario, TopicScenario
     from fedkd.app.scenario.load import load_scenario
-    from fedkd.app.sweep.api import sweep
     from fedkd.app.sweep.results import SweepResults
     from fedkd.callbacks import Callback, RoundMetrics
     from fedkd.distillation.api import DistillResult, distill
@@ -69,16 +69,16 @@ __getattr__, __dir__, _ = lazy_loader.attach(
     __name__,
     submod_attrs={
         "_utils.user_code": ["register"],
-        "app.api": ["load_student", "plan", "redistill", "run"],
-        "app.fit.api": ["fit"],
-        "app.sweep.api": ["sweep"],
+        "app.api.scenarios": ["load_student", "plan", "redistill", "run"],
+        "app.api.fit": ["fit"],
+        "app.api.sweep": ["sweep"],
         "app.sweep.results": ["SweepResults"],
         "callbacks": ["Callback", "RoundMetrics"],
         "distillation.api": ["DistillResult", "distill"],
         "distillation.open_set": ["open_set_odds"],
         "distillation.augmentation": ["augment"],
         "distillation.personalize": ["personalize"],
-        "app.experiment.results": ["RunResults"],
+        "app.run.run_result": ["RunResults"],
         "methods.base": ["Method", "Requirements"],
         "federation.privacy.mechanisms.base": ["Mechanism"],
         "app.report.terminal.dry_run": ["DryRun"],

@@ -21,17 +21,16 @@ from fedkd._utils.arrays import AnyArray
 from fedkd._utils.files import read_arrays
 from fedkd.app.engines.apps import import_app_module
 from fedkd.app.engines.inline import MessageHook
-from fedkd.app.experiment.python_inputs import ScenarioLike, open_scenario
-from fedkd.app.experiment.runner import open_engine, run_seed
-from fedkd.app.report.results import read_result
+from fedkd.app.infer.python_inputs import ScenarioLike, open_scenario
+from fedkd.app.prepare.classifier_data import build_federation
+from fedkd.app.prepare.forecast.expected_steps import Usage
+from fedkd.app.prepare.forecast.limits import Limits
+from fedkd.app.prepare.topic_data import build_topic_federation, read_corpus
+from fedkd.app.prepare.topic_limits import client_limits
+from fedkd.app.run.runner import open_engine, run_seed
+from fedkd.app.run.task_type import get_task
 from fedkd.app.scenario.compatibility import find_conflicts
 from fedkd.app.scenario.config import AnyScenario, Scenario
-from fedkd.app.tasks.classification.prepare import build_federation
-from fedkd.app.tasks.classification.schedule import Usage
-from fedkd.app.tasks.limits import Limits
-from fedkd.app.tasks.task_type import get_task
-from fedkd.app.tasks.topics.limits import client_limits
-from fedkd.app.tasks.topics.prepare import build_topic_federation, read_corpus
 from fedkd.data.samples import Samples
 from fedkd.errors import ArgumentError, FedkdError
 from fedkd.federation.privacy.accountant import compute_epsilon
@@ -45,6 +44,7 @@ from fedkd.federation.run_directory import MODEL_DIR, RunDirectory
 from fedkd.federation.schedule import Step
 from fedkd.models.classifier import load_classifier
 from fedkd.models.training.trainer import predict_proba
+from fedkd.results.seed_result import read_result
 from fedkd.topics.model.files import load_topic_model
 from fedkd.topics.model.inference import topic_word_scores
 

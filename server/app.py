@@ -8,11 +8,11 @@ from flwr.app import Context
 from flwr.serverapp import Grid, ServerApp
 
 from fedkd._utils.runtime import use_runtime
-from fedkd.app.experiment.prepare import prepare_run
-from fedkd.app.experiment.runner import open_engine, run_other_experiments
+from fedkd.app.run.run_files import prepare_run
+from fedkd.app.run.runner import open_engine, run_other_experiments
+from fedkd.app.run.task_type import get_task
 from fedkd.app.scenario.execution import check_output_dir
 from fedkd.app.scenario.load import read_scenario, scenario_from_run_config
-from fedkd.app.tasks.task_type import get_task
 from fedkd.errors import QuorumError, ScenarioError
 from fedkd.federation.run_directory import RunDirectory, lock_run_directory
 

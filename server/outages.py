@@ -9,10 +9,10 @@ from itertools import islice
 from operator import itemgetter
 
 from fedkd._utils.disk import DISK_FULL
-from fedkd.app.report.formatting import join_words
 from fedkd.errors import DeployError
 from fedkd.federation.protocol.messages import Failure
 from fedkd.federation.run_directory import PRIVATE_LOG, RunDirectory
+from fedkd.results.formatting import join_words
 
 MAX_PAUSE_SECONDS = 15.0
 _MAX_REASONS = 3

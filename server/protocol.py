@@ -20,8 +20,8 @@ from fedkd.federation.protocol.release import check_field
 from fedkd.federation.releases.replies import MAX_SAMPLES
 from fedkd.federation.run_directory import RunDirectory
 
+from .release_store import ReleaseStore
 from .requests import Request, RequestDispatcher, require_quorum, wait_for_nodes
-from .store import ReleaseStore
 
 Parsed = TypeVar("Parsed")
 

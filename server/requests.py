@@ -61,7 +61,7 @@ from fedkd.federation.schedule import Step
 from fedkd.models.training.divergence import DIVERGED
 
 from .outages import Availability, Patience, is_transient
-from .store import ReleaseStore
+from .release_store import ReleaseStore
 
 BACKOFF_SECONDS = 0.2  # before the first retry, and twice as long before each further one
 logger = logging.getLogger(__name__)

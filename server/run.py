@@ -11,8 +11,8 @@ from fedkd.federation.plan import Plan, TopicPlan
 from fedkd.federation.progress import observer_of
 from fedkd.federation.run_directory import RunDirectory
 
-from .result import link_main_student, write_result
-from .task import Context
+from .context import Context
+from .evaluation.result_file import link_main_student, write_result
 
 
 def run_seed(grid: Grid, plan: Plan | TopicPlan, seed: int, folder: RunDirectory) -> None:
@@ -31,11 +31,11 @@ def run_seed(grid: Grid, plan: Plan | TopicPlan, seed: int, folder: RunDirectory
     folder.check_resumable()
     context: Context[Any] = Context(grid, plan, seed, folder)
     if isinstance(plan, Plan):
-        from .classification.run import ClassificationServer, run_algorithm  # noqa: PLC0415
+        from .classifier_server import ClassificationServer, run_algorithm  # noqa: PLC0415
 
         result = ClassificationServer(context).run() if plan.has_student else run_algorithm(context)
     else:
-        from .topics import TopicServer  # noqa: PLC0415
+        from .topic_server import TopicServer  # noqa: PLC0415
 
         result = TopicServer(context).run()
     observer_of(folder).on_run_end()

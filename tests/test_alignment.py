@@ -8,9 +8,8 @@ import pytest
 import torch
 
 from fedkd import distill
-from fedkd._utils.alignment import align, align_cost
 from fedkd.aggregation import barycenter, correct_prior, soft_labels, teacher_weights
-from fedkd.app.experiment.python_inputs import merge_settings
+from fedkd.app.infer.python_inputs import merge_settings
 from fedkd.calibration import (
     DecisionRule,
     balanced_decisions,
@@ -18,6 +17,7 @@ from fedkd.calibration import (
     match_prior,
     min_cost_decisions,
 )
+from fedkd.columns.alignment import align, align_cost
 from fedkd.distillation.classifier import TrainedClassifier
 from fedkd.errors import ArgumentError
 from fedkd.losses import KnotLoss, cost_matrix, knot_loss

@@ -152,13 +152,13 @@ def test_imports_have_no_cycles(depth):
     [
         "def f():\n    from fedkd.app import api",
         "from ..app.api import run",
-        'import_module("fedkd.app.api")',
-        'TABLE = {"run": "fedkd.app.api:run"}',
+        'import_module("fedkd.app.api.scenarios")',
+        'TABLE = {"run": "fedkd.app.api.scenarios:run"}',
     ],
 )
 def test_lazy_relative_and_dynamic_imports_are_found(source):
     names = imported_names(ast.parse(source), "fedkd.losses", plugins=False)
-    assert list(names) == ["fedkd.app.api"]
+    assert list(names) == ["fedkd.app.api.scenarios"]
 
 
 def imported_test_modules(source: str) -> set[str]:

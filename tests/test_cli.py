@@ -20,8 +20,8 @@ import pytest
 from fedkd import __version__ as fedkd_version
 from fedkd.app.cli.app import main
 from fedkd.app.cli.arguments import complete_scenario
+from fedkd.app.run.task_type import make_plan
 from fedkd.app.scenario.load import load_scenario
-from fedkd.app.tasks.task_type import make_plan
 from fedkd.errors import FedkdError, ModelError, ScenarioError
 from fedkd.federation.run_directory import RunDirectory
 from tests.cli.commands import SCENARIO, fedkd

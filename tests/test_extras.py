@@ -8,11 +8,11 @@ import sys
 import pytest
 
 from fedkd._utils import imports
-from fedkd._utils.text import find_words, split_words, tokenize
 from fedkd.app.deploy.approval.decisions import approve_job, receive_job, review_job
+from fedkd.app.run.task_type import make_plan
 from fedkd.app.scenario.load import parse_scenario
-from fedkd.app.tasks.task_type import make_plan
 from fedkd.errors import ModelError
+from fedkd.text import find_words, split_words, tokenize
 from tests.deploy import wards
 from tests.deploy.jobs import submit
 from tests.deploy.reviews import DP_SGD, configure, deploy_reviews

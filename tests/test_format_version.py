@@ -10,7 +10,7 @@ from typer.testing import CliRunner
 from fedkd._utils.files import append_jsonl, write_json, write_text
 from fedkd._utils.format_version import FORMAT_VERSION, MARKER_FILE, VERSION_KEY
 from fedkd.app.cli.app import app
-from fedkd.app.experiment.runner import run_scenario
+from fedkd.app.run.runner import run_scenario
 from fedkd.errors import DataError, DeployError, LedgerError, ModelError
 from fedkd.federation.privacy.budget import open_budget, start_new_budget
 from fedkd.models.classifier import load_classifier

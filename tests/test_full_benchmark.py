@@ -16,7 +16,7 @@ from benchmarks.quality.full import flamby, runs, supervised
 from benchmarks.quality.full.records import Results
 from benchmarks.suite.cases import Case
 from benchmarks.suite.scores import PooledData
-from fedkd.app.tasks.task_type import get_task
+from fedkd.app.run.task_type import get_task
 
 
 def test_only_missing_and_failed_records_are_measured_again(tmp_path):

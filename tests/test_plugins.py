@@ -11,9 +11,9 @@ import pytest
 import fedkd
 from fedkd._utils import registry
 from fedkd._utils.files import read_arrays, read_json
-from fedkd.app.experiment.runner import run_scenario
+from fedkd.app.run.runner import run_scenario
+from fedkd.app.run.task_type import get_task, make_plan
 from fedkd.app.scenario.load import load_scenario, read_scenario
-from fedkd.app.tasks.task_type import get_task, make_plan
 from fedkd.errors import ArgumentError, ScenarioError
 from fedkd.methods import METHODS
 from fedkd.models.teachers.callable import CallableTeacher

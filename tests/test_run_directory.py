@@ -6,7 +6,7 @@ import os
 from dataclasses import asdict
 
 from fedkd._utils.files import write_json
-from fedkd.app.experiment.runner import run_scenario
+from fedkd.app.run.runner import run_scenario
 from fedkd.errors import EngineError
 from fedkd.federation.run_directory import Manifest, RunDirectory, lock_run_directory
 from tests.errors import raises

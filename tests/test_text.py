@@ -8,7 +8,6 @@ import numpy as np
 import pytest
 from onnxruntime import InferenceSession
 
-from fedkd._utils.text import TOKEN, UNSPACED_RUN, find_words, normalize, normalize_text, tokenize
 from fedkd.data.domain_shift import domain_auc
 from fedkd.data.schema import DataSchema
 from fedkd.data.schema.draft import draft_schema, infer_type
@@ -17,6 +16,7 @@ from fedkd.errors import DataError, ModelError
 from fedkd.generators.columns import word_sets
 from fedkd.models.bow.model import BagOfWords
 from fedkd.models.tabular.preprocessing import TableEncoder
+from fedkd.text import TOKEN, UNSPACED_RUN, find_words, normalize, normalize_text, tokenize
 from fedkd.topics.config import PreprocessingConfig
 from fedkd.topics.data.corpus import (
     build_vectorizer,

@@ -7,9 +7,9 @@ import pytest
 from transformers import BertConfig, BertForSequenceClassification, BertTokenizer, pipeline
 
 import fedkd
+from fedkd.app.prepare.deployed.classifier_setup import server_setup
+from fedkd.app.run.task_type import make_plan
 from fedkd.app.scenario.load import parse_scenario
-from fedkd.app.tasks.classification.deployment import server_setup
-from fedkd.app.tasks.task_type import make_plan
 from fedkd.errors import ModelError
 from fedkd.federation.run_directory import RunDirectory
 from fedkd.models.bow.model import BagOfWords

@@ -23,8 +23,8 @@ import fedkd
 from benchmarks.evidence import REPORTS, Record, grid, measure_or_exit, read_results
 from fedkd._utils.files import write_text
 from fedkd.aggregation.config import RobustRule
-from fedkd.app.report.results import read_result
 from fedkd.federation.run_directory import RunDirectory
+from fedkd.results.seed_result import read_result
 
 RESULTS = Path(__file__).parents[1] / "results" / "adversaries.json"
 PAGE = REPORTS / "adversaries.md"

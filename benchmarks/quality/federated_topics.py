@@ -18,10 +18,10 @@ from matplotlib.figure import Figure
 
 from benchmarks.evidence import REPORTS, read_results, write_results
 from fedkd._utils.files import write_text
-from fedkd.app.experiment.runner import run_scenario
-from fedkd.app.report.results import read_result
 from fedkd.app.report.summary import TEACHER_PREFIX
+from fedkd.app.run.runner import run_scenario
 from fedkd.app.scenario.load import parse_scenario
+from fedkd.results.seed_result import read_result
 
 RESULTS = Path(__file__).parents[1] / "results" / "federated_topics.json"
 PAGE = REPORTS / "topics.md"

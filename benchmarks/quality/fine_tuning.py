@@ -24,11 +24,10 @@ from sklearn.metrics import log_loss
 from benchmarks.evidence import REPORTS, Record, find_result, grid, measure_or_exit
 from benchmarks.quality.settings import MINILM, method
 from fedkd._utils.files import write_text
-from fedkd.app.experiment.prepare import prepare_run
-from fedkd.app.experiment.runner import run_scenario
-from fedkd.app.report.results import read_result
+from fedkd.app.baselines.supervised import read_private_data
+from fedkd.app.run.run_files import prepare_run
+from fedkd.app.run.runner import run_scenario
 from fedkd.app.scenario.load import parse_scenario
-from fedkd.app.tasks.classification.supervised import read_private_data
 from fedkd.data.catalog.download import fetch_dataset
 from fedkd.federation.run_directory import RunDirectory
 from fedkd.models import Classifier
@@ -36,6 +35,7 @@ from fedkd.models.classifier import load_classifier
 from fedkd.models.hf.transformer import Transformer
 from fedkd.models.personalization.own_model import OwnModel
 from fedkd.models.training.trainer import predict_proba
+from fedkd.results.seed_result import read_result
 
 RESULTS = Path(__file__).parents[1] / "results" / "fine_tuning.json"
 PAGE = REPORTS / "fine_tuning.md"

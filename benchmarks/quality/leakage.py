@@ -18,7 +18,7 @@ from typing import Any
 from benchmarks.evidence import REPORTS, Record, measure_missing, read_results
 from fedkd._utils.files import read_json, write_text
 from fedkd.app.audit.run import audit_seed
-from fedkd.app.experiment.runner import open_engine, run_seed
+from fedkd.app.run.runner import open_engine, run_seed
 from fedkd.app.scenario.config import Scenario
 from fedkd.app.scenario.load import parse_scenario
 

@@ -28,13 +28,13 @@ from benchmarks.quality.full.plots import GRAY, STYLE, TEAL, widen_x_axis
 from benchmarks.quality.settings import MINILM, PARTITIONS, method
 from fedkd._utils.arrays import Float64Array
 from fedkd._utils.files import read_arrays, write_text
-from fedkd.app.experiment.runner import run_scenario
-from fedkd.app.report.results import read_result
+from fedkd.app.run.runner import run_scenario
 from fedkd.app.scenario.load import example_scenarios, parse_scenario, set_value
 from fedkd.calibration import min_cost_decisions
 from fedkd.data.config import DataConfig, LabelsConfig
 from fedkd.data.corpus import load_corpus
 from fedkd.metrics.intervals import Interval, confidence_interval, paired_difference
+from fedkd.results.seed_result import read_result
 
 RESULTS = Path(__file__).parents[1] / "results" / "methods.json"
 SEEDS = (0, 1, 2)

@@ -25,12 +25,12 @@ from benchmarks.quality.full.supervised import average_weights
 from benchmarks.quality.settings import BOOSTING, PARTITIONS
 from benchmarks.suite import cases as suite
 from benchmarks.suite.scores import PooledData
-from fedkd._utils.cache.keys import code_hash
 from fedkd._utils.runtime import use_runtime
-from fedkd.app.experiment.runner import open_engine, run_seed
-from fedkd.app.report.results import read_result
+from fedkd.app.run.runner import open_engine, run_seed
 from fedkd.app.scenario.config import Scenario
 from fedkd.app.scenario.load import parse_scenario
+from fedkd.cache.keys import code_hash
+from fedkd.results.seed_result import read_result
 
 RESULTS = Path(__file__).parents[1] / "results" / "rounds.json"
 OUTPUT = Path("runs/suite")  # for its cached embeddings

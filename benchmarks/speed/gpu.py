@@ -22,7 +22,7 @@ import torch
 
 from fedkd._utils.files import read_json
 from fedkd._utils.runtime import RuntimeConfig, default_device, use_runtime
-from fedkd.app.experiment.runner import run_scenario
+from fedkd.app.run.runner import run_scenario
 from fedkd.app.scenario.config import Scenario
 from fedkd.app.scenario.load import load_scenario, parse_scenario
 from fedkd.methods import METHODS

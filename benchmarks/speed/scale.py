@@ -91,7 +91,7 @@ def measure_run(settings: dict[str, Any], folder: Path) -> Metrics:
     """Run a scenario to its report in ``folder``, and return what this process has used."""
     from fedkd._utils.files import read_json
     from fedkd._utils.progress import disable_progress
-    from fedkd.app.experiment.runner import run_scenario
+    from fedkd.app.run.runner import run_scenario
     from fedkd.app.scenario.load import parse_scenario
 
     run = {"output_dir": str(folder / "runs")}

@@ -18,8 +18,8 @@ from benchmarks.evidence import Record, grid, measure_or_exit, read_results, wri
 from benchmarks.suite.cases import CASES, DEFAULT_CASES, OWN_MODEL_CASES, data_dir
 from benchmarks.suite.report import Scores, by_case, format_report, regressions
 from benchmarks.suite.scores import score_alone, score_fedkd, score_pooled
-from fedkd._utils.cache.keys import code_hash
 from fedkd.app.scenario.config import Scenario
+from fedkd.cache.keys import code_hash
 
 STORED = Path(__file__).parents[1] / "results" / "suite"
 OUTPUT = Path("runs/suite")

@@ -18,9 +18,9 @@ from benchmarks.evidence import Record, grid, measure_or_exit, read_results
 from benchmarks.suite.cases import CASES, TABLES
 from benchmarks.suite.scores import score_fedkd
 from fedkd._utils.progress import disable_progress
-from fedkd.app.report.results import read_result
 from fedkd.app.scenario.load import parse_scenario
 from fedkd.federation.run_directory import RunDirectory
+from fedkd.results.seed_result import read_result
 
 RESULTS = Path(__file__).parents[1] / "results" / "private_votes.json"
 SKEWED_TABLES = tuple(f"{name}/skew" for name in TABLES)

@@ -19,14 +19,13 @@ from sklearn.preprocessing import OneHotEncoder, StandardScaler
 
 from benchmarks.evidence import Record
 from fedkd._utils.arrays import FloatArray, Int64Array
-from fedkd._utils.cache.stages import shared_cache_dir
 from fedkd._utils.runtime import use_runtime
-from fedkd.app.experiment.results import find_student_dir
-from fedkd.app.experiment.runner import open_engine, run_seed
-from fedkd.app.report.results import read_result
+from fedkd.app.run.run_result import find_student_dir
+from fedkd.app.run.runner import open_engine, run_seed
+from fedkd.app.run.task_type import get_task
 from fedkd.app.scenario.config import Scenario
-from fedkd.app.tasks.task_type import get_task
-from fedkd.data.federation import split_federation
+from fedkd.cache.stages import shared_cache_dir
+from fedkd.data.federated_data import split_federation
 from fedkd.data.samples import Samples, concat_datasets
 from fedkd.data.server_config import GENERATOR_BASELINE
 from fedkd.data.types.table import TableRows
@@ -35,6 +34,7 @@ from fedkd.metrics.calibration import expected_calibration_error
 from fedkd.models import parse_model
 from fedkd.models.base import Classifier, TrainableModel
 from fedkd.pipeline.student import student_seed
+from fedkd.results.seed_result import read_result
 
 METRICS = ("accuracy", "nll", "auroc", "predicted_observed")
 INVERSE_PENALTIES = (0.03, 1.0, 30.0)  # scikit-learn's C, selected by cross-validation

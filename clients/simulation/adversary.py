@@ -15,7 +15,7 @@ from typing import Any
 import numpy as np
 
 from fedkd._utils.arrays import Float32Array, Float64Array, GenericArray
-from fedkd._utils.cache.keys import digest
+from fedkd.cache.keys import digest
 from fedkd.calibration.validation import ValidationSums
 from fedkd.federation.misbehavior import read_misbehavior
 from fedkd.federation.protocol.encoding import probability_dtype
@@ -24,9 +24,9 @@ from fedkd.federation.releases.steps import Predictions, Sums
 from fedkd.models.base import Classifier
 
 from ..app import gated
-from ..classification.client import ClassifierClient
 from ..runtime import serve_step
 from ..site import LocalSite
+from ..teachers.classifier_client import ClassifierClient
 from .attacks import Attack
 
 

@@ -17,10 +17,6 @@ import torch
 from numpy.typing import ArrayLike
 from torch import Tensor
 
-from fedkd._utils.alignment import (
-    align,
-    align_cost,
-)
 from fedkd._utils.array_checks import (
     as_array,
     as_cost,
@@ -37,6 +33,7 @@ from fedkd.aggregation.open_set import MAX_ODDS, MIN_ODDS
 from fedkd.aggregation.priors import fit_ensemble, tune_prior_strength
 from fedkd.aggregation.robust import weighted_median
 from fedkd.aggregation.weights import WeightingScheme, scheme_weights
+from fedkd.columns.alignment import align, align_cost
 from fedkd.errors import ArgumentError, ArgumentTypeError
 from fedkd.transport.barycenter import MIN_MASS
 from fedkd.transport.barycenter import barycenter as solve_barycenter

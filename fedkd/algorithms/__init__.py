@@ -28,11 +28,11 @@ from fedkd.federation.multi_round import BoundedRounds, MultiRound, RepeatedDist
 from fedkd.federation.privacy.config import PrivacyPolicy
 from fedkd.federation.protocol.client_config import ClientConfig, Facts
 from fedkd.federation.releases.steps import ClippedSums, Predictions, Sums, Values
-from fedkd.federation.rounds import TeacherRounds
 from fedkd.federation.schedule import Admission, Input, Schedule, Step
 from fedkd.federation.statistic_steps import full_schedule
+from fedkd.federation.teacher_interface import Aggregate, Students, Teacher, Teachers
+from fedkd.federation.teacher_rounds import TeacherRounds
 from fedkd.federation.teacher_steps import codistillation_step, teacher_steps
-from fedkd.federation.teachers import Aggregate, Students, Teacher, Teachers
 from fedkd.pipeline.rounds import Round, RoundsResult, RoundStudent, Selection
 
 if TYPE_CHECKING:

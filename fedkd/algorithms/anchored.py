@@ -60,7 +60,7 @@ from fedkd.algorithms import (
     softmax,
     teacher_steps,
 )
-from fedkd.calibration.roster import Roster, explain_roster
+from fedkd.calibration.participants import Roster, explain_roster
 from fedkd.calibration.validation import (
     MAX_LOSS,
     SCALES,

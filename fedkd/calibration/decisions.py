@@ -14,14 +14,10 @@ from typing import Literal
 import numpy as np
 from numpy.typing import ArrayLike
 
-from fedkd._utils.alignment import (
-    align,
-    align_cost,
-    class_axis,
-)
 from fedkd._utils.array_checks import as_array, as_non_negative, check_literal
 from fedkd._utils.arrays import Float64Array, FloatArray, Int64Array
 from fedkd._utils.files import read_json, write_json
+from fedkd.columns.alignment import align, align_cost, class_axis
 from fedkd.errors import ArgumentError, ModelError
 
 RuleName = Literal["argmax", "balanced", "threshold", "min-cost"]

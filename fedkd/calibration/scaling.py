@@ -12,13 +12,9 @@ from typing import Literal
 import numpy as np
 import scipy
 
-from fedkd._utils.alignment import (
-    align,
-    align_columns,
-    class_axis,
-)
 from fedkd._utils.arrays import Float64Array, FloatArray, Int64Array, softmax
 from fedkd._utils.files import read_json, write_json
+from fedkd.columns.alignment import align, align_columns, class_axis
 from fedkd.errors import ModelError
 
 PriorSource = Literal["class-counts", "estimated", "labels", "validation", "none"]

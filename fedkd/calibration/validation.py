@@ -14,8 +14,8 @@ import numpy as np
 import scipy
 
 from fedkd._utils.arrays import Float64Array, FloatArray, Int64Array, median_by_weight, softmax
-from fedkd._utils.columns import row_blocks
 from fedkd.calibration.scaling import match_prior
+from fedkd.columns.cells import row_blocks
 from fedkd.errors import ReleaseError
 
 VALIDATION_FRACTION = 0.1

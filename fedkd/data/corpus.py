@@ -9,7 +9,7 @@ from itertools import repeat
 import numpy as np
 
 from fedkd._utils.arrays import BoolArray, Int64Array
-from fedkd._utils.columns import factorize, release_memory
+from fedkd.columns.cells import factorize, release_memory
 from fedkd.data import quality_checks
 from fedkd.data.class_names import (
     filter_class_names,

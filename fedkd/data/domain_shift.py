@@ -9,7 +9,7 @@ from sklearn.feature_extraction.text import HashingVectorizer
 from sklearn.linear_model import RidgeClassifier
 from sklearn.model_selection import cross_val_score
 
-from fedkd._utils.text import tokenize
+from fedkd.text import tokenize
 
 MIN_DOMAIN_SAMPLES = 50
 MAX_DOMAIN_SAMPLES = 500

@@ -16,8 +16,8 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 
 from fedkd._utils.files import hash_file, write_secret
-from fedkd._utils.frames import INDEX_COLUMNS, is_dataframe, to_pandas, with_index_columns
 from fedkd._utils.imports import import_optional
+from fedkd.columns.dataframes import INDEX_COLUMNS, is_dataframe, to_pandas, with_index_columns
 from fedkd.data.datasets.conversion import ClassColumn, class_column
 from fedkd.data.datasets.items import is_arrow_dataset
 from fedkd.data.partition import numbered_clients

@@ -10,11 +10,11 @@ from typing import TypeVar
 import numpy as np
 
 from fedkd._utils.arrays import Float64Array, FloatArray
-from fedkd._utils.text import to_number
 from fedkd.data.config import LabelsConfig
 from fedkd.data.readers.cleaning import all_numeric, to_class_name
 from fedkd.data.samples import format_truncated
 from fedkd.errors import DataError, Notice, ScenarioError, closest
+from fedkd.text import to_number
 from fedkd.transport.ground_cost import Geometry, LabelSpace, cost_matrix
 
 EmbedFunction = Callable[[Sequence[str]], FloatArray]

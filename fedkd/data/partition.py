@@ -17,11 +17,11 @@ from typing import Any
 import numpy as np
 
 from fedkd._utils.arrays import Int64Array
-from fedkd._utils.columns import Coded
 from fedkd._utils.files import truncate_name
 from fedkd._utils.imports import import_optional
 from fedkd._utils.seeds import derive_seed
 from fedkd._utils.session import current_session
+from fedkd.columns.cells import Coded
 from fedkd.data.clients_config import ClientsConfig
 from fedkd.data.samples import (
     Samples,

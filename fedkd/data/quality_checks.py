@@ -9,14 +9,14 @@ from itertools import chain, combinations
 
 import numpy as np
 
-from fedkd._utils.columns import factorize
-from fedkd._utils.text import NA_MARKERS, normalize_text
+from fedkd.columns.cells import factorize
 from fedkd.data.config import DataConfig, LabelsConfig
 from fedkd.data.readers.cleaning import to_class_name
 from fedkd.data.readers.sources import Source
 from fedkd.data.samples import Samples, format_truncated
 from fedkd.data.types.table import TableRows
 from fedkd.errors import Notice
+from fedkd.text import NA_MARKERS, normalize_text
 
 _RARE_CLASS_SIZE = 3
 _MAX_WARNINGS = 5

@@ -12,8 +12,8 @@ from pathlib import Path
 import numpy as np
 
 from fedkd._utils.arrays import AnyArray, BoolArray, Float64Array, Int64Array
-from fedkd._utils.columns import Coded, factorize
 from fedkd._utils.seeds import derive_seed
+from fedkd.columns.cells import Coded, factorize
 from fedkd.data.types import concat_inputs, to_inputs
 from fedkd.data.types.base import Inputs
 from fedkd.data.types.storage import fingerprint, write_dataset

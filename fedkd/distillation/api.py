@@ -15,22 +15,16 @@ import pandas as pd
 import torch
 from torch import Tensor
 
-from fedkd._utils.alignment import (
-    Axis,
-    align,
-    align_columns,
-    find_labels,
-    is_labeled,
-)
 from fedkd._utils.array_checks import as_non_negative
 from fedkd._utils.arrays import AnyArray, Float32Array
 from fedkd._utils.files import check_writable
-from fedkd._utils.frames import has_categoricals
 from fedkd._utils.progress import disable_progress
 from fedkd.aggregation.ensemble import ArrayEnsemble
 from fedkd.aggregation.functional import as_ensemble
 from fedkd.aggregation.robust import check_variation
 from fedkd.calibration.scaling import Calibration
+from fedkd.columns.alignment import Axis, align, align_columns, find_labels, is_labeled
+from fedkd.columns.dataframes import has_categoricals
 from fedkd.data.coverage.findings import Summary
 from fedkd.data.labels import LabelSpec, pos_label_index
 from fedkd.data.schema import DataSchema

@@ -15,12 +15,9 @@ from typing import Any, NoReturn, Self
 import numpy as np
 import pandas as pd
 
-from fedkd._utils.alignment import (
-    align_cost,
-    find_labels,
-)
 from fedkd._utils.arrays import AnyArray, BoolArray, Float64Array, Int64Array
 from fedkd.calibration.decisions import DecisionRule, RuleName
+from fedkd.columns.alignment import align_cost, find_labels
 from fedkd.data.bins import Bins
 from fedkd.data.coverage.findings import Summary
 from fedkd.data.datasets.items import read_dataset

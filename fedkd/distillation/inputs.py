@@ -13,7 +13,7 @@ from torch import Tensor, from_numpy
 
 from fedkd._utils.array_checks import as_array
 from fedkd._utils.arrays import AnyArray
-from fedkd._utils.frames import has_categoricals, to_pandas
+from fedkd.columns.dataframes import has_categoricals, to_pandas
 from fedkd.data.datasets.classes import match_known_classes, trace_labels
 from fedkd.data.datasets.items import Items, from_tensor, is_array, is_arrow_dataset, read_dataset
 from fedkd.data.labels import LabelSpec

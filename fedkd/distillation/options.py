@@ -9,14 +9,12 @@ from typing import Any
 
 import numpy as np
 
-from fedkd._utils.alignment import (
-    align_cost,
-)
 from fedkd._utils.array_checks import as_array, as_cost
 from fedkd._utils.arrays import AnyArray
 from fedkd._utils.registry import load_plugins, parse_config
 from fedkd._utils.validation import suggest
 from fedkd.aggregation.config import AggregationConfig
+from fedkd.columns.alignment import align_cost
 from fedkd.data.config import LabelsConfig
 from fedkd.data.label_space import build_label_space
 from fedkd.distillation.teachers import Names, by_teacher

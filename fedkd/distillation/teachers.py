@@ -15,12 +15,10 @@ import pandas as pd
 import torch
 from torch import Tensor, nn
 
-from fedkd._utils.alignment import (
-    is_default_index,
-)
 from fedkd._utils.array_checks import as_array, check_distributions
 from fedkd._utils.arrays import AnyArray, Float32Array
-from fedkd._utils.frames import to_pandas
+from fedkd.columns.alignment import is_default_index
+from fedkd.columns.dataframes import to_pandas
 from fedkd.data.labels import LabelType, label_type
 from fedkd.data.samples import format_truncated
 from fedkd.data.types.spec import InputSpec, column_names

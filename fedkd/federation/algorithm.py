@@ -29,9 +29,9 @@ from fedkd.federation.protocol.client_config import Facts
 from fedkd.federation.protocol.fields import Fields
 from fedkd.federation.releases.base import ArrayRelease, Arrays
 from fedkd.federation.releases.steps import ClippedSums, Values
-from fedkd.federation.rounds import TeacherRounds
 from fedkd.federation.schedule import Schedule, Step
-from fedkd.federation.teachers import Students, Teachers
+from fedkd.federation.teacher_interface import Students, Teachers
+from fedkd.federation.teacher_rounds import TeacherRounds
 from fedkd.federation.topics.algorithm import LocalTopicModel, TopicStudents
 from fedkd.federation.trust import ships_with_fedkd, teacher_problems, with_consent
 from fedkd.methods.spec import MethodSpec

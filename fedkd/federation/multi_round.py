@@ -15,7 +15,7 @@ from fedkd.callbacks import RoundMetrics
 from fedkd.config import PositiveInt
 from fedkd.errors import Notice, QuorumError, ScenarioError
 from fedkd.federation.algorithm import Algorithm, Federation
-from fedkd.federation.rounds import TeacherRounds
+from fedkd.federation.teacher_rounds import TeacherRounds
 
 DEFAULT_NUM_ROUNDS = 5
 OutcomeT = TypeVar("OutcomeT")

@@ -1,6 +1,6 @@
 """The :class:`Plan`: what a run will do, with every automatic choice made.
 
-``fedkd/app/scenario/plan.py`` derives it from a scenario, on the server and on every client.
+``fedkd/app/scenario/resolve_plan.py`` derives it from a scenario, on the server and each client.
 """
 
 from __future__ import annotations
@@ -17,18 +17,18 @@ from fedkd.data.server_config import ServerConfig
 from fedkd.federation.algorithm import Algorithm, AlgorithmSpec
 from fedkd.federation.privacy.allow_list import skips_validation
 from fedkd.federation.privacy.config import PrivacyConfig, PrivacyPolicy, sends_only_statistics
-from fedkd.federation.privacy.secure_aggregation.plan import (
+from fedkd.federation.privacy.secure_aggregation.weighting import (
     SecureAggregationPlan,
     adapt_to_secure_aggregation,
     plan_secure_aggregation,
 )
 from fedkd.federation.protocol.client_config import Facts, Sampling, TeacherRequests
 from fedkd.federation.protocol.config import ReleaseConfig
-from fedkd.federation.rounds import TeacherRounds
 from fedkd.federation.schedule import Schedule
 from fedkd.federation.statistic_steps import (
     full_schedule,
 )
+from fedkd.federation.teacher_rounds import TeacherRounds
 from fedkd.generators.base import GeneratorKind
 from fedkd.methods import Method, parse_methods
 from fedkd.methods.spec import MethodSpec

@@ -11,7 +11,6 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
-from fedkd._utils.cache.stages import StageCache, shared_cache_dir
 from fedkd._utils.files import (
     append_jsonl,
     file_lock,
@@ -24,6 +23,7 @@ from fedkd._utils.files import (
 )
 from fedkd._utils.format_version import check_version, read_marker
 from fedkd._utils.progress import log_stage
+from fedkd.cache.stages import StageCache, shared_cache_dir
 from fedkd.data.types.base import Inputs
 from fedkd.data.types.storage import load_dataset
 from fedkd.errors import DataError, EngineError, ModelError, Notice

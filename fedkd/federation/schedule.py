@@ -137,7 +137,7 @@ class Step:
             the step then has an empty total.
         weighted: Whether it reads ``site.share``.
         holds_out: Whether it needs samples that the client keeps out of all training.
-        on_teacher: Whether it gets a :class:`~fedkd.federation.teachers.Teacher` in place of the
+        on_teacher: Whether it gets a :class:`~fedkd.algorithms.Teacher` in place of the
             site. It then only post-processes what the policy's mechanism has protected. Such steps
             come from ``teacher_steps`` and ``codistillation_step``.
         keeps_state: Whether it reads or changes what earlier such steps have left at the site.

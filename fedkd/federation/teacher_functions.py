@@ -12,7 +12,7 @@ import numpy as np
 
 from fedkd.federation.releases.base import Arrays
 from fedkd.federation.releases.steps import Values
-from fedkd.federation.teachers import Teacher
+from fedkd.federation.teacher_interface import Teacher
 from fedkd.losses.subclass.assignment import SubclassConfig
 from fedkd.methods.subclass.query import FollowUpKind, FollowUpQuery
 

@@ -19,7 +19,7 @@ from fedkd.federation.releases.replies import (
 )
 from fedkd.federation.releases.steps import Outputs, Scalars, TeacherProbabilities
 from fedkd.federation.schedule import Input, Step
-from fedkd.federation.teachers import Teacher
+from fedkd.federation.teacher_interface import Teacher
 from fedkd.methods.subclass.query import describe_query
 
 TRAIN = "train"

@@ -15,9 +15,9 @@ from dataclasses import replace
 from functools import partial
 
 from fedkd.federation.protocol.client_config import Facts
-from fedkd.federation.rounds import TeacherRounds
 from fedkd.federation.schedule import Schedule, Step
 from fedkd.federation.teacher_functions import is_teacher_function
+from fedkd.federation.teacher_rounds import TeacherRounds
 from fedkd.federation.teacher_steps import PREDICT, codistillation_step, teacher_steps
 
 

@@ -9,9 +9,9 @@ from flwr.app import ConfigRecord, Context, Message, RecordDict
 from flwr.clientapp import ClientApp
 
 from fedkd.app.deploy.reply_times import coarse_reply_time
-from fedkd.app.deploy.settings import PROTOCOL_VERSION
 from fedkd.app.engines import apps
 from fedkd.errors import PolicyError
+from fedkd.federation.deployment_settings import PROTOCOL_VERSION
 from fedkd.federation.protocol.messages import (
     Failure,
     description_content,

@@ -12,7 +12,6 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any, Self
 
-from fedkd._utils.cache.keys import digest
 from fedkd._utils.registry import load_plugins, plugin_hash
 from fedkd._utils.session import open_session
 from fedkd.app.deploy.layout import (
@@ -22,7 +21,7 @@ from fedkd.app.deploy.layout import (
     job_settings,
     load_setups,
 )
-from fedkd.app.experiment.python_inputs import (
+from fedkd.app.infer.python_inputs import (
     ScenarioLike,
     Table,
     bind_classes,
@@ -30,18 +29,19 @@ from fedkd.app.experiment.python_inputs import (
     save_frames,
     subtable,
 )
-from fedkd.app.experiment.python_models import bind_modules
+from fedkd.app.infer.python_models import bind_modules
+from fedkd.app.prepare.deployed.job_setup import ServerSetup
+from fedkd.app.run.task_type import get_task
 from fedkd.app.scenario.config import AnyScenario
 from fedkd.app.scenario.load import parse_scenario, set_value
 from fedkd.app.scenario.paths import path_kind
-from fedkd.app.scenario.settings import flatten_keys
 from fedkd.app.scenario.unused import check_settings_are_used
-from fedkd.app.tasks.deployment import ServerSetup
-from fedkd.app.tasks.task_type import get_task
+from fedkd.cache.keys import digest
 from fedkd.errors import ArgumentError
 from fedkd.federation.protocol.job import Job
 from fedkd.federation.protocol.roster import Roster
 from fedkd.flower.modules import check_module, shared_fingerprint
+from fedkd.results.stored_settings import flatten_keys
 
 # This replaces a deployment's enrollment and job delivery. The first request asks for a node's
 # roster entry. One with the roster and a job's ID asks the node to serve that job.

@@ -9,14 +9,14 @@ from pathlib import Path
 
 from torch import nn
 
-from fedkd._utils.cache.keys import digest
 from fedkd._utils.user_code import Function
-from fedkd.app.experiment.python_inputs import ScenarioLike
-from fedkd.app.experiment.python_models import try_factory
-from fedkd.app.experiment.results import find_student_dir
+from fedkd.app.infer.python_inputs import ScenarioLike
+from fedkd.app.infer.python_models import try_factory
+from fedkd.app.prepare.classifier_data import check_student_module
+from fedkd.app.run.run_result import find_student_dir
 from fedkd.app.scenario.config import AnyScenario, Scenario
-from fedkd.app.tasks.classification.prepare import check_student_module
-from fedkd.data.federation import PublicSets
+from fedkd.cache.keys import digest
+from fedkd.data.federated_data import PublicSets
 from fedkd.methods import parse_methods
 from fedkd.models import parse_model
 from fedkd.models.modules.adapter import ModuleClassifier

@@ -12,7 +12,6 @@ from typing import Any
 
 import tomli_w
 
-from fedkd._utils.cache.keys import digest
 from fedkd._utils.files import file_lock, write_text
 from fedkd._utils.format_version import write_marker
 from fedkd._utils.session import SESSION_MODULE, current_session
@@ -20,15 +19,16 @@ from fedkd.app.deploy.approval.data_version import current_version, load_setting
 from fedkd.app.deploy.approval.decisions import approve_job, approved_jobs, pending_jobs
 from fedkd.app.deploy.certificates import make_node_key
 from fedkd.app.deploy.reply_times import coarse_approval_time
-from fedkd.app.deploy.settings import CLIENT_FILE, STATE_DIR
-from fedkd.app.experiment.python_inputs import ScenarioLike, Table, merge_settings
-from fedkd.app.experiment.python_models import bind_modules, bind_teachers
+from fedkd.app.infer.python_inputs import ScenarioLike, Table, merge_settings
+from fedkd.app.infer.python_models import bind_modules, bind_teachers
 from fedkd.app.scenario.config import Scenario, TopicScenario
+from fedkd.cache.keys import digest
 from fedkd.data.catalog.recipes import bundled_schema
 from fedkd.data.config import ReaderConfig
 from fedkd.data.datasets.conversion import to_client_frame
 from fedkd.data.frames import FrameWriter
 from fedkd.errors import ArgumentError, DataError, DeployError, PolicyError
+from fedkd.federation.deployment_settings import CLIENT_FILE, STATE_DIR
 from fedkd.federation.privacy.policy import POLICY_FILE
 from fedkd.federation.protocol.client_config import check_agreement
 from fedkd.federation.protocol.job import JOB_FILE, Job

@@ -15,14 +15,14 @@ from pydantic import ValidationError
 from fedkd._utils.files import read_json, write_json
 from fedkd._utils.logs import printable
 from fedkd.app.deploy.layout import write_job
-from fedkd.app.deploy.settings import PROTOCOL_VERSION, WORK_DIR
 from fedkd.app.engines import apps
-from fedkd.app.experiment.prepare import write_scenario
-from fedkd.app.experiment.python_inputs import ScenarioLike, snapshot_dir
-from fedkd.app.experiment.results import RunResults
-from fedkd.app.tasks.task_type import get_task
+from fedkd.app.infer.python_inputs import ScenarioLike, snapshot_dir
+from fedkd.app.run.run_files import write_scenario
+from fedkd.app.run.run_result import RunResults
+from fedkd.app.run.task_type import get_task
 from fedkd.callbacks import Callback, CallbackList
 from fedkd.errors import DeployError, Notice, QuorumError
+from fedkd.federation.deployment_settings import PROTOCOL_VERSION, WORK_DIR
 from fedkd.federation.progress import read_rounds, watch_rounds
 from fedkd.federation.protocol.fields import Fields
 from fedkd.federation.protocol.job import JOB_FILE, Job

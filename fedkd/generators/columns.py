@@ -11,10 +11,10 @@ from itertools import repeat
 import numpy as np
 
 from fedkd._utils.arrays import AnyArray, BoolArray, Float64Array, Int64Array
-from fedkd._utils.text import find_words
 from fedkd.data.schema.model import MAX_CATEGORIES, Column
 from fedkd.errors import DataError
 from fedkd.generators.base import inverse_cdf
+from fedkd.text import find_words
 
 FEATURE_SCALE = 64  # Features are integers of at most this magnitude.
 OTHER = "(other)"  # stands for all values outside a column's frequent ones

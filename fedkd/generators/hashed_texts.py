@@ -20,7 +20,6 @@ import numpy as np
 import scipy
 
 from fedkd._utils.arrays import Float64Array, Int32Array, Int64Array
-from fedkd._utils.text import tokenize
 from fedkd.data.types.text import Texts
 from fedkd.errors import ArgumentError
 from fedkd.generators.base import (
@@ -37,6 +36,7 @@ from fedkd.generators.denoising import denoise_exponential
 from fedkd.generators.perturbation import Perturbation, SampleWeights
 from fedkd.generators.texts import draw_texts, naive_bayes_logits
 from fedkd.models.bow.ngrams import PREFIX_LENGTH, prefix, with_prefixes
+from fedkd.text import tokenize
 
 NUM_HASHES = 2**18  # the default `num_features` of a bag of words
 MIN_BUCKETS = 2**8  # per class

@@ -16,7 +16,6 @@ from typing import Any
 import numpy as np
 
 from fedkd._utils.arrays import Float64Array
-from fedkd._utils.text import tokenize
 from fedkd.data.types.base import Inputs
 from fedkd.data.types.embedded import Embedded
 from fedkd.data.types.table import TableRows, to_data_schema
@@ -24,6 +23,7 @@ from fedkd.generators.columns import Bins
 from fedkd.generators.hashed_texts import NUM_HASHES, hash_ngrams
 from fedkd.generators.tables import TableKind
 from fedkd.models.bow.tfidf import TfIdf
+from fedkd.text import tokenize
 
 # Chosen on six of the quality suite's twelve tables, and checked on the others.
 CATEGORY_SCALE = 0.6  # of an indicator, where a numeric column spans -1 to 1

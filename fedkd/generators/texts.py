@@ -13,7 +13,6 @@ import numpy as np
 import scipy
 
 from fedkd._utils.arrays import BoolArray, Float64Array, Int64Array
-from fedkd._utils.text import tokenize
 from fedkd.data.schema.model import DataSchema
 from fedkd.data.types.text import Texts
 from fedkd.errors import ArgumentError, DataError
@@ -34,6 +33,7 @@ from fedkd.generators.base import (
 )
 from fedkd.generators.denoising import denoise_word_counts
 from fedkd.generators.perturbation import Perturbation, SampleWeights
+from fedkd.text import tokenize
 
 MAX_VOCABULARY = 2**15
 MAX_WORD_BYTES = 20  # in UTF-8

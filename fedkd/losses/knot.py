@@ -13,12 +13,10 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from fedkd._utils.alignment import (
-    align_cost,
-)
 from fedkd._utils.array_checks import as_array, as_cost, check_literal
 from fedkd._utils.arrays import AnyArray, check_shape
 from fedkd.aggregation.functional import barycenter
+from fedkd.columns.alignment import align_cost
 from fedkd.errors import ArgumentError
 from fedkd.losses._inputs import (
     Reduction,

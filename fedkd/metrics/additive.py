@@ -14,7 +14,7 @@ import scipy
 
 from fedkd._utils.arrays import Float64Array, Int64Array
 from fedkd.metrics.risk import binary_scores, squared_errors
-from fedkd.metrics.sites import MIN_EVENTS
+from fedkd.metrics.site_scores import MIN_EVENTS
 
 UNIT = 1024  # the most that one sample adds to a value
 MAX_NLL = 10.0  # nats

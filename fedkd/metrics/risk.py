@@ -13,7 +13,7 @@ import numpy as np
 import scipy
 
 from fedkd._utils.arrays import BoolArray, Float64Array, FloatArray, Int64Array
-from fedkd._utils.columns import row_blocks
+from fedkd.columns.cells import row_blocks
 from fedkd.metrics.checks import check_predictions
 
 RARE_CLASS_SHARE = 0.3

@@ -5,12 +5,9 @@ from __future__ import annotations
 import numpy as np
 from numpy.typing import ArrayLike
 
-from fedkd._utils.alignment import (
-    align,
-    class_axis,
-)
 from fedkd._utils.array_checks import as_array, check_distributions
 from fedkd._utils.arrays import Float64Array, Int64Array, check_indices, check_shape
+from fedkd.columns.alignment import align, class_axis
 from fedkd.errors import ArgumentError
 
 

@@ -14,7 +14,6 @@ import numpy as np
 
 from fedkd._utils.arrays import Float64Array
 from fedkd._utils.imports import import_optional
-from fedkd._utils.text import normalize
 from fedkd.data.types.spec import InputSpec
 from fedkd.errors import ModelError
 from fedkd.models.base import (
@@ -31,6 +30,7 @@ from fedkd.models.hf.loading import import_transformers
 from fedkd.models.hf.tokenization import tokenize, unpadded_batches
 from fedkd.models.inputs import eval_batches
 from fedkd.models.runtime import num_threads
+from fedkd.text import normalize
 
 BATCH_SIZE = 16
 _Batches = Iterator[tuple[Any, dict[str, Any]]]  # sample indices, and arrays by input name

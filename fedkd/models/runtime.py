@@ -17,9 +17,9 @@ from typing import Any
 
 import torch
 
-from fedkd._utils.cache.stages import USED_DEVICES
 from fedkd._utils.heartbeat import ACTIVITY
 from fedkd._utils.runtime import current_runtime, default_device
+from fedkd.cache.stages import USED_DEVICES
 from fedkd.errors import FedkdError, ModelError
 from fedkd.models.base import Classifier
 from fedkd.models.device import module_device, on_device

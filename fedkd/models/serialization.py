@@ -14,11 +14,11 @@ from torch import Tensor
 
 from fedkd._utils.files import read_json, read_json_or_none, write_json, write_text
 from fedkd._utils.format_version import FORMAT_VERSION, VERSION_KEY, check_version
-from fedkd._utils.text import markdown_code
 from fedkd._utils.user_code import short_name
 from fedkd.calibration import Calibration, DecisionRule
 from fedkd.errors import ModelError
 from fedkd.models.base import Classifier
+from fedkd.text import markdown_code
 
 METADATA_FILE = "fedkd.json"
 WEIGHTS_FILE = "model.safetensors"

@@ -12,9 +12,9 @@ import numpy as np
 import torch
 from torch import nn
 
-from fedkd._utils.cache.stages import StageCache
 from fedkd._utils.files import read_json, write_json
 from fedkd._utils.imports import import_optional
+from fedkd.cache.stages import StageCache
 from fedkd.models.determinism import fork_rng
 from fedkd.models.features import Head
 from fedkd.models.hf.allow_list import check_model_dir

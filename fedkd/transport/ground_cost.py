@@ -10,12 +10,9 @@ from typing import Any, Literal
 import numpy as np
 from numpy.typing import ArrayLike
 
-from fedkd._utils.alignment import (
-    align,
-    find_labels,
-)
 from fedkd._utils.array_checks import as_array
 from fedkd._utils.arrays import Float64Array
+from fedkd.columns.alignment import align, find_labels
 from fedkd.errors import ArgumentError
 
 Geometry = Literal["onehot", "ordinal", "coordinates", "hybrid", "embedding", "matrix"]

@@ -9,15 +9,15 @@ import numpy as np
 import pytest
 
 import fedkd
-from clients.classification.client import ClassifierClient
 from clients.client import load_client
 from clients.simulation.attacks import Attack
+from clients.teachers.classifier_client import ClassifierClient
 from fedkd._utils.files import read_json, write_rows
 from fedkd.aggregation import prepare_teachers, soft_labels
 from fedkd.aggregation.ensemble import ArrayEnsemble
 from fedkd.aggregation.means import mixture
 from fedkd.aggregation.open_set import discount_unsupported, fit_instance_weights
-from fedkd.app.experiment.prepare import prepare_run
+from fedkd.app.run.run_files import prepare_run
 from fedkd.errors import ArgumentError, ReleaseError
 from fedkd.federation.adversaries import AttackConfig
 from fedkd.federation.privacy.config import PrivacyPolicy

@@ -20,7 +20,7 @@ from fedkd.data.label_space import build_label_space
 from fedkd.methods import Requirements
 from fedkd.methods.baselines import CrossEntropy
 from fedkd.transport.ground_cost import LabelSpace
-from server.classification.pipeline import apply_same_aggregation
+from server.round_aggregate import apply_same_aggregation
 
 CORRECTED = AggregationConfig(prior_correction="mean-prediction", prior_strength=1.0)
 SPACE: LabelSpace = build_label_space(LabelsConfig(), ("a", "b", "c"))

@@ -9,7 +9,7 @@ from pathlib import Path
 
 from fedkd._utils.registry import load_plugins
 from fedkd.algorithms import ALGORITHMS
-from fedkd.app.experiment.python_inputs import merge_settings
+from fedkd.app.infer.python_inputs import merge_settings
 from fedkd.app.scenario.algorithm import TOPIC_ALGORITHMS
 from fedkd.app.scenario.load import parse_scenario
 

@@ -10,9 +10,9 @@ from torch import nn
 
 import fedkd
 from fedkd import load_scenario
+from fedkd.app.run.task_type import make_plan
 from fedkd.app.scenario.bound import lacks_bound_choice
 from fedkd.app.scenario.load import dump_scenario, parse_scenario, upgrade_stored_values
-from fedkd.app.tasks.task_type import make_plan
 from fedkd.errors import ModelError, ScenarioError
 from tests.algorithms.copies import PUBLIC, scenario, settings
 from tests.errors import raises

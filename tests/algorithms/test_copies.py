@@ -7,8 +7,8 @@ import ast
 import pytest
 
 from fedkd import algorithms
-from fedkd.app.report.results import read_result
-from fedkd.app.tasks.task_type import make_plan
+from fedkd.app.run.task_type import make_plan
+from fedkd.results.seed_result import read_result
 from tests.algorithms.copies import (
     BUILT_IN,
     PUBLIC,

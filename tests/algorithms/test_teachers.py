@@ -8,9 +8,9 @@ import pytest
 import fedkd
 from fedkd.algorithms import Algorithm, Input, Predictions, Step, softmax, teacher_steps
 from fedkd.algorithms.one_shot import OneShot
-from fedkd.app.report.results import read_result
 from fedkd.errors import FedkdError, ReleaseError, ScenarioError
 from fedkd.models.training.trainer import predict_logits
+from fedkd.results.seed_result import read_result
 from tests.algorithms.copies import PUBLIC, ledger_totals, settings, write_copy
 from tests.errors import raises
 

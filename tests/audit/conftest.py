@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from fedkd.app.experiment.runner import open_engine, run_seed
+from fedkd.app.run.runner import open_engine, run_seed
 from fedkd.federation.run_directory import RunDirectory
 from tests.system.small import small
 

@@ -5,11 +5,11 @@ from __future__ import annotations
 import numpy as np
 import pytest
 
-from clients.classification.probe import validation_indices
 from clients.client import load_client
+from clients.teachers.audit_probe import validation_indices
 from fedkd.app.audit.run import audit_run
-from fedkd.app.report.results import read_result
 from fedkd.app.report.sections.leakage import describe_audit
+from fedkd.results.seed_result import read_result
 from tests.deploy.reviews import WORDS, write_csv
 from tests.errors import codes
 from tests.system.anchored import skewed

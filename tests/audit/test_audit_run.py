@@ -18,9 +18,9 @@ from fedkd.app.audit.run import (
     read_predictions,
 )
 from fedkd.app.cli.app import app
-from fedkd.app.experiment.runner import run_scenario
 from fedkd.app.report.page import write_report
 from fedkd.app.report.sections.audit import print_audit
+from fedkd.app.run.runner import run_scenario
 from fedkd.app.scenario.load import scenario_path
 from fedkd.errors import AuditError, DataError
 from fedkd.federation.run_directory import RunDirectory

@@ -17,12 +17,12 @@ import numpy as np
 import pytest
 from pydantic import BaseModel
 
-from clients.classification import stages
+from clients.teachers import cached_stages
 from docs.scenario import is_list
 from fedkd._utils.validation import nested_config_type
+from fedkd.app.run.task_type import get_task
 from fedkd.app.scenario.algorithm import UnnamedRounds
 from fedkd.app.scenario.config import Scenario
-from fedkd.app.tasks.task_type import get_task
 from fedkd.errors import FedkdError
 from fedkd.federation.privacy.mechanisms import MECHANISMS
 from fedkd.methods import METHODS
@@ -174,7 +174,7 @@ FIELDS = {
     for key, field in schema_keys(table, prefix)
     if not any(fnmatch(key, pattern) for pattern in " ".join(EXEMPT.values()).split())
 }
-IGNORED = {*stages._UNRELATED, *stages._AFTER_TRAINING}
+IGNORED = {*cached_stages._UNRELATED, *cached_stages._AFTER_TRAINING}
 ALWAYS = {key for key in FIELDS if key.rpartition(".")[2] in IGNORED} | {
     *("seeds", "teacher.epochs", "student.epochs", "labels.power", "adversary.0.kind"),
     *("aggregation.robust", "algorithm.revisit_epochs", "server.max_samples", "privacy.epsilon"),

@@ -2,7 +2,7 @@
 
 from unittest.mock import Mock
 
-from fedkd._utils.cache.memory import SizedCache, bypass_memory_caches
+from fedkd.cache.memory import SizedCache, bypass_memory_caches
 
 
 def computed(requests: list[str], max_size: int) -> list[str]:

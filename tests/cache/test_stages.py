@@ -13,11 +13,11 @@ import pytest
 
 import fedkd
 from fedkd._utils import registry
-from fedkd._utils.cache import keys
-from fedkd._utils.cache.stages import StageCache
-from fedkd._utils.cache.texts import cached_results
-from fedkd.app.experiment import results
-from fedkd.app.tasks.task_type import check_resumable
+from fedkd.app.run import run_result
+from fedkd.app.run.task_type import check_resumable
+from fedkd.cache import keys
+from fedkd.cache.stages import StageCache
+from fedkd.cache.text_embeddings import cached_results
 from fedkd.errors import DataError
 from fedkd.models.training import trainer
 from tests.cache.tiny import (
@@ -90,9 +90,9 @@ def test_new_code_invalidates_entries_and_interrupted_runs(changed, tmp_path, mo
 
 
 def test_finished_run_of_another_version_is_flagged(completed_run, monkeypatch):
-    assert "code_changed" not in codes(results.run_warnings([completed_run]))
-    monkeypatch.setattr(results, "code_hash", lambda: "upgraded")
-    assert "code_changed" in codes(results.run_warnings([completed_run]))
+    assert "code_changed" not in codes(run_result.run_warnings([completed_run]))
+    monkeypatch.setattr(run_result, "code_hash", lambda: "upgraded")
+    assert "code_changed" in codes(run_result.run_warnings([completed_run]))
 
 
 def test_deleting_the_cache_affects_only_later_runs(tmp_path):

@@ -12,7 +12,7 @@ import torch
 from safetensors.torch import load_file, save_file
 
 import fedkd
-from fedkd.app.experiment.runner import run_scenario
+from fedkd.app.run.runner import run_scenario
 from fedkd.app.scenario.load import dump_scenario
 from fedkd.errors import ModelError
 from fedkd.models.hf.sentence_encoder import load_sentence_encoder, open_sentence_encoder

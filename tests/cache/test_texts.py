@@ -9,8 +9,8 @@ from concurrent.futures import ThreadPoolExecutor
 import numpy as np
 import pytest
 
-from fedkd._utils.cache import keys, texts
-from fedkd._utils.cache.texts import cached_embeddings, cached_results, read_results
+from fedkd.cache import keys, text_embeddings
+from fedkd.cache.text_embeddings import cached_embeddings, cached_results, read_results
 
 
 def test_embeddings_depend_on_their_own_sources_and_libraries_only(tmp_path, monkeypatch):
@@ -63,6 +63,6 @@ def test_workers_compute_at_the_same_time_and_each_text_once(shared, tmp_path):
 
 
 def test_texts_claimed_by_a_dead_worker_are_computed(tmp_path):
-    (abandoned := tmp_path / "rows.dead.lock").write_text(texts._hash("a").hex())
+    (abandoned := tmp_path / "rows.dead.lock").write_text(text_embeddings._hash("a").hex())
     assert cached_results(tmp_path / "rows.sqlite", ["a"], lambda _: [b"1"], 1) == {"a": b"1"}
     assert not abandoned.exists()

@@ -10,11 +10,11 @@ from typing import Any
 import numpy as np
 import pandas as pd
 
-from fedkd._utils.cache.stages import read_stamps
 from fedkd._utils.files import read_json
+from fedkd.app.run.task_type import get_task
 from fedkd.app.scenario.config import Scenario
 from fedkd.app.scenario.load import parse_scenario, resolve_plugins, set_value
-from fedkd.app.tasks.task_type import get_task
+from fedkd.cache.stages import read_stamps
 from fedkd.federation.privacy.ledger_comparison import check_ledgers_match, compare_ledgers
 from fedkd.federation.run_directory import RunDirectory
 from tests.system.small import run

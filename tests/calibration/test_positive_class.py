@@ -10,8 +10,8 @@ from sklearn.linear_model import LogisticRegression
 from sklearn.metrics import average_precision_score
 
 import fedkd
-from fedkd.app.report.results import check_positive_class, load_predictions, read_result
 from fedkd.errors import ScenarioError
+from fedkd.results.seed_result import check_positive_class, load_predictions, read_result
 from tests.errors import codes, raises
 
 RNG = np.random.default_rng(0)

@@ -6,9 +6,9 @@ import json
 from typing import Any
 
 from fedkd.app.report.terminal.dry_run import DryRun
+from fedkd.app.run.task_type import make_plan
 from fedkd.app.scenario.config import Scenario
 from fedkd.app.scenario.load import parse_scenario
-from fedkd.app.tasks.task_type import make_plan
 from tests.deploy.reviews import reviews, write_csv
 from tests.patients import PATIENT_SCHEMA, patients
 

@@ -12,10 +12,10 @@ import torch
 from opacus import GradSampleModule
 from opacus.optimizers import DPOptimizer
 
+from fedkd.app.baselines.dp_fedavg import AveragingPrivacy, DPFedAvgTrainer
+from fedkd.app.run.task_type import get_task
 from fedkd.app.scenario.baselines import BaselineConfig
 from fedkd.app.scenario.load import load_scenario
-from fedkd.app.tasks.classification.dp_fedavg import AveragingPrivacy, DPFedAvgTrainer
-from fedkd.app.tasks.task_type import get_task
 from fedkd.data.samples import Samples
 from fedkd.data.types import to_inputs
 from fedkd.errors import ScenarioError

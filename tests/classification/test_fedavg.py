@@ -10,22 +10,22 @@ import pytest
 import torch
 
 from fedkd._utils.registry import parse_config
-from fedkd.app.experiment.runner import run_scenario
-from fedkd.app.report.formatting import format_bytes
+from fedkd.app.baselines.fedavg import FedAvgTrainer, tune_learning_rate
 from fedkd.app.report.opening import opening_html
-from fedkd.app.report.results import read_result
 from fedkd.app.report.summary import summarize
 from fedkd.app.report.summary_text import describe_charged_rounds, overview_rows
+from fedkd.app.run.runner import run_scenario
+from fedkd.app.run.task_type import get_task
 from fedkd.app.scenario.baselines import BaselineConfig
 from fedkd.app.scenario.config import Scenario
-from fedkd.app.tasks.classification.fedavg import FedAvgTrainer, tune_learning_rate
-from fedkd.app.tasks.task_type import get_task
 from fedkd.data.samples import Samples, concat_datasets
 from fedkd.data.types import to_inputs
 from fedkd.errors import DeployError, ScenarioError
 from fedkd.models import parse_model
 from fedkd.models.spec import ModelSpec
 from fedkd.models.training.optimizer import ProximalSGD
+from fedkd.results.formatting import format_bytes
+from fedkd.results.seed_result import read_result
 from tests.errors import raises
 
 

@@ -6,9 +6,9 @@ from typing import Any
 
 import pytest
 
-from fedkd.app.tasks.classification.policies import build_policies, describe_privacy_cost
-from fedkd.app.tasks.classification.prepare import build_federation
-from fedkd.app.tasks.task_type import make_plan
+from fedkd.app.prepare.classifier_data import build_federation
+from fedkd.app.prepare.forecast.client_policies import build_policies, describe_privacy_cost
+from fedkd.app.run.task_type import make_plan
 from fedkd.errors import FedkdError, Notice, ScenarioError
 from tests.classification.scenarios import make_scenario, plan
 from tests.errors import codes, raises

@@ -10,8 +10,8 @@ from typing import Any
 import pytest
 
 from fedkd.app.report.terminal.dry_run import DryRun
+from fedkd.app.run.task_type import make_plan
 from fedkd.app.scenario.load import parse_scenario
-from fedkd.app.tasks.task_type import make_plan
 from fedkd.errors import FedkdError
 from tests.errors import codes, raises
 

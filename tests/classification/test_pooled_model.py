@@ -5,7 +5,7 @@ from __future__ import annotations
 import numpy as np
 import pytest
 
-from fedkd.app.tasks.classification.supervised import SupervisedTrainer
+from fedkd.app.baselines.supervised import SupervisedTrainer
 from fedkd.data.samples import Samples
 from fedkd.data.types.table import TableRows
 from fedkd.models import parse_model, parse_teacher

@@ -8,7 +8,7 @@ import pandas as pd
 import pytest
 
 import fedkd
-from fedkd.app.tasks.classification import prepare
+from fedkd.app.prepare import classifier_data
 from fedkd.errors import ModelError, PolicyError
 from tests.errors import codes, raises
 
@@ -52,7 +52,9 @@ def test_plan_refuses_other_statistics_if_no_client_reports_a_size(scenario):
 
 
 def test_server_refuses_statistics_if_no_client_reports_a_size(scenario, monkeypatch, tmp_path):
-    monkeypatch.setattr(prepare, "check_pretrained_clients", lambda *_: [])  # as when deployed
+    monkeypatch.setattr(
+        classifier_data, "check_pretrained_clients", lambda *_: []
+    )  # as when deployed
     with raises(PolicyError, key="data.num_samples"):
         fedkd.run(scenario, LABEL_COUNTS)
     assert not list(tmp_path.rglob("label_counts.npz"))

@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 import fedkd
-from clients.classification import client as client_module
+from clients.teachers import classifier_client as client_module
 from fedkd.errors import FedkdError
 from fedkd.models.bow.model import BagOfWords
 from fedkd.models.hf.transformer import Transformer

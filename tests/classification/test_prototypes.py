@@ -12,8 +12,8 @@ from sklearn.datasets import load_wine
 from clients import app
 from fedkd._utils.files import read_arrays
 from fedkd.app.audit.run import audit_seed
-from fedkd.app.tasks.classification.dry_run import dry_run
-from fedkd.app.tasks.task_type import get_task
+from fedkd.app.check.classifier_check import dry_run
+from fedkd.app.run.task_type import get_task
 from fedkd.data.types.storage import fingerprint
 from fedkd.errors import ModelError, PolicyError, ReleaseError, ScenarioError
 from fedkd.federation.privacy.discrete_gaussian import NoiseShare

@@ -10,15 +10,14 @@ import pytest
 import fedkd
 from clients.client import load_client
 from clients.public_sets import accept_generator
-from fedkd._utils.cache.stages import read_stamps
 from fedkd._utils.files import read_arrays
 from fedkd.algorithms.anchored import TEACHING
-from fedkd.app.experiment.redistill import redistill_run
-from fedkd.app.experiment.runner import run_scenario
-from fedkd.app.report.results import read_result
+from fedkd.app.prepare.run_schema import schema_warnings
+from fedkd.app.run.redistill import redistill_run
+from fedkd.app.run.runner import run_scenario
+from fedkd.app.run.task_type import make_plan
 from fedkd.app.scenario.load import dump_scenario, load_scenario
-from fedkd.app.tasks.classification.schema import schema_warnings
-from fedkd.app.tasks.task_type import make_plan
+from fedkd.cache.stages import read_stamps
 from fedkd.calibration.validation import VALIDATION_FRACTION
 from fedkd.data.types.table import TableRows
 from fedkd.errors import DataError, PolicyError, ReleaseError, ScenarioError
@@ -27,6 +26,7 @@ from fedkd.federation.run_directory import GENERATOR_FILE, RunDirectory
 from fedkd.generators import EmbeddingKind, TableGenerator, load_generator
 from fedkd.models.tabular.preprocessing import TableEncoder
 from fedkd.pipeline.queries import check_constant_columns
+from fedkd.results.seed_result import read_result
 from tests.classification.scenarios import BRIEF, SIZE, build, hospitals, shops
 from tests.deploy.reviews import reviews
 from tests.errors import raises

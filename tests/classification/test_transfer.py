@@ -9,12 +9,12 @@ import pytest
 
 import fedkd
 from fedkd.aggregation.ensemble import ArrayEnsemble
-from fedkd.app.tasks.classification.deployment import server_setup
-from fedkd.app.tasks.classification.dry_run import dry_run
-from fedkd.app.tasks.classification.prepare import build_federation
-from fedkd.app.tasks.classification.transfer import augment_transfer_set, student_samples
-from fedkd.app.tasks.task_type import get_task
-from fedkd.data.federation import PublicSets
+from fedkd.app.check.classifier_check import dry_run
+from fedkd.app.prepare.classifier_data import build_federation
+from fedkd.app.prepare.deployed.classifier_setup import server_setup
+from fedkd.app.prepare.transfer_set import augment_transfer_set, student_samples
+from fedkd.app.run.task_type import get_task
+from fedkd.data.federated_data import PublicSets
 from fedkd.data.samples import Samples
 from fedkd.data.types.text import Texts
 from fedkd.errors import ScenarioError

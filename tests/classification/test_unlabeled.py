@@ -14,8 +14,8 @@ from typer.testing import CliRunner
 import fedkd
 from fedkd.app.audit.run import audit_run
 from fedkd.app.cli.app import app
-from fedkd.app.report.results import read_result
 from fedkd.errors import DataError, FedkdError
+from fedkd.results.seed_result import read_result
 from tests.deploy.federation import init_deployment
 from tests.errors import raises
 

@@ -16,12 +16,12 @@ from sklearn.preprocessing import StandardScaler
 
 import fedkd
 from fedkd.app.cli.init import init
-from fedkd.app.report.results import read_result
 from fedkd.app.scenario.load import load_scenario
-from fedkd.data.federation import split_federation
+from fedkd.data.federated_data import split_federation
 from fedkd.data.schema import DataSchema
 from fedkd.errors import DataError, ScenarioError
 from fedkd.metrics.bootstrap import BOOTSTRAP_ERROR
+from fedkd.results.seed_result import read_result
 from tests.errors import raises
 from tests.patients import patients, stays, symptoms, visits
 

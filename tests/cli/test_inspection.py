@@ -14,9 +14,9 @@ from typer.testing import CliRunner
 
 import fedkd
 from fedkd.app.cli.app import app
-from fedkd.app.experiment.predictions import write_predictions
 from fedkd.app.report.charts.html import Mark, StripChart, StripRow
 from fedkd.app.report.sections.risk import threshold_rows
+from fedkd.app.run.student_predictions import write_predictions
 from fedkd.errors import DataError
 from tests.errors import codes, raises
 

@@ -18,7 +18,7 @@ from fedkd._utils.files import read_json, read_rows, write_json
 from fedkd.algorithms import job_schedule
 from fedkd.app.deploy.certificates import make_node_key
 from fedkd.app.engines.inline import InlineGrid
-from fedkd.app.experiment.prepare import prepare_run
+from fedkd.app.run.run_files import prepare_run
 from fedkd.data.types.storage import fingerprint
 from fedkd.federation.privacy.config import PrivacyPolicy
 from fedkd.federation.privacy.ledger import comparable_fields

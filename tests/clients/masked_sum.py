@@ -35,9 +35,9 @@ from fedkd.federation.protocol.receipts import ClientRegistry
 from fedkd.federation.protocol.release import Release
 from fedkd.federation.run_directory import RunDirectory
 from fedkd.models.spec import ModelSpec
+from server.release_store import PublicSet
 from server.requests import RequestDispatcher
-from server.secure_aggregation import SecureAggregationServer
-from server.store import PublicSet
+from server.steps.secure_sums import SecureAggregationServer
 
 RUN = "job/0"
 

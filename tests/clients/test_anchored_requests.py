@@ -19,7 +19,7 @@ from fedkd import algorithms
 from fedkd._utils.files import hash_file, read_jsonl, read_rows, write_rows
 from fedkd.algorithms.anchored import TEACHING, VALIDATION
 from fedkd.app.engines.inline import InlineGrid
-from fedkd.app.experiment.prepare import prepare_run
+from fedkd.app.run.run_files import prepare_run
 from fedkd.data.types.storage import fingerprint
 from fedkd.errors import PolicyError, ReleaseError
 from fedkd.federation.privacy.config import PrivacyPolicy

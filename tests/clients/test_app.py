@@ -6,7 +6,7 @@ import pytest
 from flwr.app import Context, RecordDict
 
 from clients.app import client_folder
-from clients.classification.client import ClassifierClient
+from clients.teachers.classifier_client import ClassifierClient
 from fedkd._utils.files import read_json, read_rows, write_json
 from fedkd.app.scenario.load import dump_scenario
 from fedkd.errors import ReleaseError

@@ -16,8 +16,8 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from clients.classification.client import ClassifierClient
 from clients.client import load_client
+from clients.teachers.classifier_client import ClassifierClient
 from fedkd.data.types.storage import fingerprint
 from fedkd.federation.privacy import budget, ledger
 from fedkd.federation.privacy.accountant import PrivacyEvent, compute_epsilon

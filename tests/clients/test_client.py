@@ -10,8 +10,8 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from clients.classification.client import ClassifierClient
 from clients.client import Client, load_client
+from clients.teachers.classifier_client import ClassifierClient
 from fedkd._utils.arrays import Float32Array
 from fedkd._utils.files import read_json, write_json
 from fedkd.data.types.storage import fingerprint

@@ -5,7 +5,7 @@ from __future__ import annotations
 import numpy as np
 import pytest
 
-from clients.classification.probe import probe
+from clients.teachers.audit_probe import probe
 from fedkd._utils.files import read_rows
 from fedkd.errors import PolicyError, ReleaseError
 from fedkd.federation.privacy.config import PrivacyPolicy

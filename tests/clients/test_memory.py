@@ -8,9 +8,9 @@ from pathlib import Path
 import pytest
 import torch
 
-from clients.classification.client import ClassifierClient
 from clients.client import load_client
-from fedkd.app.experiment.prepare import prepare_run
+from clients.teachers.classifier_client import ClassifierClient
+from fedkd.app.run.run_files import prepare_run
 from tests.system.small import small
 
 NUM_CLIENTS = 20

@@ -16,8 +16,8 @@ from fedkd.federation.privacy.config import PrivacyPolicy
 from fedkd.federation.privacy.policy import write_policy
 from fedkd.federation.protocol.messages import parse_release
 from fedkd.federation.run_directory import RunDirectory
-from server.classification.store import PredictionStore
-from server.store import PublicSet
+from server.release_store import PublicSet
+from server.steps.prediction_store import PredictionStore
 from tests.clients.conftest import SendRequest
 from tests.errors import assert_refused
 

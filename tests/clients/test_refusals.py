@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from clients import refusals
-from clients.classification.client import ClassifierClient
+from clients.teachers.classifier_client import ClassifierClient
 from fedkd.errors import DataError, PolicyError
 from fedkd.federation._flower.serde import encode_content
 from tests.errors import assert_refused

@@ -8,9 +8,9 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
-from clients.classification.client import ClassifierClient
-from clients.classification.secure_aggregation import mask_probabilities
 from clients.secure_aggregation import SecureAggregationClient
+from clients.teachers.classifier_client import ClassifierClient
+from clients.teachers.masked_predictions import mask_probabilities
 from fedkd._utils.files import write_rows
 from fedkd.errors import PolicyError, QuorumError, ReleaseError
 from fedkd.federation.privacy.config import PrivacyPolicy

@@ -14,8 +14,8 @@ import torch
 from flwr.app import RecordDict
 from safetensors.numpy import load_file, save_file
 
-from clients.classification.student import MAX_STUDENT_BYTES
 from clients.client import Client
+from clients.received_student import MAX_STUDENT_BYTES
 from fedkd._utils.files import hash_file, read_json, read_rows, write_json, write_rows
 from fedkd.errors import BudgetError, PolicyError, ReleaseError
 from fedkd.federation._flower.serde import encode_content
@@ -115,7 +115,7 @@ def test_student_is_evaluated_without_subnormal_numbers_under_dp(
         products.append(float(torch.tensor(1e-30) * 1e-10))
         return {}
 
-    monkeypatch.setattr("clients.classification.student._evaluate", evaluate_subnormal)
+    monkeypatch.setattr("clients.received_student._evaluate", evaluate_subnormal)
     send_student(send_request, student)
     assert products == [0]
 

@@ -6,8 +6,8 @@ import numpy as np
 import pytest
 from flwr.app import RecordDict
 
-from clients.classification.client import ClassifierClient
 from clients.client import Client, load_client
+from clients.teachers.classifier_client import ClassifierClient
 from fedkd._utils.arrays import GenericArray
 from fedkd._utils.files import read_rows, write_rows
 from fedkd.data.types.storage import fingerprint

@@ -5,11 +5,11 @@ from __future__ import annotations
 import numpy as np
 from hypothesis import strategies as st
 
-from fedkd._utils.text import normalize_text
 from fedkd.data.config import DataConfig
 from fedkd.data.corpus import Corpus
 from fedkd.data.samples import Samples
 from fedkd.data.transfer import TransferSplit, split_transfer_set
+from fedkd.text import normalize_text
 
 words = st.text("aAbB \u00a0ａ", min_size=1, max_size=4).filter(str.strip)
 labeled_texts = st.lists(st.tuples(words, st.integers(0, 2)), min_size=1, max_size=40)

@@ -6,10 +6,10 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from fedkd._utils.text import normalize_text
 from fedkd.data.config import DataConfig, LabelsConfig
 from fedkd.data.corpus import Corpus, load_corpus
 from fedkd.errors import DataError, ScenarioError
+from fedkd.text import normalize_text
 from tests.errors import codes, raises
 
 

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
+from fedkd.app.run.task_type import make_plan
 from fedkd.app.scenario.load import parse_scenario
-from fedkd.app.tasks.task_type import make_plan
 from fedkd.data.clients_config import ClientsConfig
 from fedkd.data.config import DataConfig, LabelsConfig
-from fedkd.data.federation import split_federation
+from fedkd.data.federated_data import split_federation
 from fedkd.data.readers.cleaning import join_context
 from fedkd.errors import DataError, PolicyError, ScenarioError
 from tests.errors import codes, raises

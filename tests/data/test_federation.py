@@ -5,10 +5,10 @@ from pathlib import Path
 
 import pytest
 
-from fedkd._utils.text import normalize_text
 from fedkd.data.clients_config import ClientsConfig
 from fedkd.data.config import DataConfig, LabelsConfig
-from fedkd.data.federation import Federation, split_federation
+from fedkd.data.federated_data import Federation, split_federation
+from fedkd.text import normalize_text
 from tests.errors import codes
 
 MOODS = {

@@ -11,10 +11,10 @@ import pytest
 import tomli_w
 
 import fedkd
-from fedkd.app.deploy.approval.plan import JobPlan
+from fedkd.app.deploy.approval.job_plan import JobPlan
 from fedkd.app.deploy.approval.review import describe_plan
-from fedkd.app.tasks.classification.prepare import build_federation
-from fedkd.data.federation import split_federation
+from fedkd.app.prepare.classifier_data import build_federation
+from fedkd.data.federated_data import split_federation
 from fedkd.data.types.storage import load_dataset
 from fedkd.errors import DataError
 from fedkd.federation.privacy.mechanisms.pate import assign_shards

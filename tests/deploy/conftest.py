@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from fedkd.app.experiment.prepare import prepare_run
+from fedkd.app.run.run_files import prepare_run
 from fedkd.errors import Notice
 from fedkd.federation.run_directory import RunDirectory
 from tests.deploy.federation import init_deployment

@@ -10,16 +10,16 @@ import pytest
 from fedkd._utils.files import hash_directory, read_json, read_jsonl
 from fedkd.app.deploy.approval.decisions import check_client, pending_jobs, receive_job, review_job
 from fedkd.app.report.page import write_report
-from fedkd.app.report.results import load_results
 from fedkd.app.report.sections.client_evaluation import federated_headline
+from fedkd.app.run.task_type import make_plan
 from fedkd.app.scenario.load import read_scenario
-from fedkd.app.tasks.task_type import make_plan
 from fedkd.data.types.storage import fingerprint
 from fedkd.errors import BudgetError, DataError, DeployError, ModelError, ScenarioError
 from fedkd.federation.privacy.accountant import compute_epsilon
 from fedkd.federation.privacy.budget import open_budget
 from fedkd.federation.privacy.ledger import read_ledger
 from fedkd.federation.protocol.messages import read_refusal
+from fedkd.results.seed_result import load_results
 from tests.deploy.coordinator import ask
 from tests.deploy.federation import set_policy
 from tests.deploy.jobs import approve, details, run_job, submit

@@ -29,8 +29,8 @@ from fedkd.app.deploy.certificates import (
     renew_certificates,
 )
 from fedkd.app.deploy.probe import check_port_free, diagnose, tls_context
-from fedkd.app.deploy.settings import split_address
 from fedkd.errors import DeployError
+from fedkd.federation.deployment_settings import split_address
 from tests.errors import raises
 
 

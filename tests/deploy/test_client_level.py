@@ -9,8 +9,8 @@ import numpy as np
 import pytest
 
 from fedkd.app.deploy.approval.decisions import receive_job
+from fedkd.app.deploy.approval.job_plan import JobPlan
 from fedkd.app.deploy.approval.new_budget import start_new_budget
-from fedkd.app.deploy.approval.plan import JobPlan
 from fedkd.errors import BudgetError, PolicyError, ScenarioError
 from fedkd.federation.privacy.config import PrivacyPolicy
 from fedkd.federation.privacy.keystream import NoiseStream

@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 from fedkd.app.deploy.approval.decisions import receive_job, review_job
-from fedkd.app.deploy.approval.plan import JobPlan
+from fedkd.app.deploy.approval.job_plan import JobPlan
 from fedkd.errors import DataError, PolicyError
 from fedkd.federation.protocol.messages import parse_description
 from tests.deploy.coordinator import ask

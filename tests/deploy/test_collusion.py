@@ -6,7 +6,7 @@ import pytest
 from dp_accounting import get_epsilon_gaussian, get_sigma_gaussian
 
 from fedkd.app.deploy.approval.decisions import review_job
-from fedkd.app.tasks.task_type import make_plan
+from fedkd.app.run.task_type import make_plan
 from fedkd.errors import BudgetError, PolicyError, QuorumError
 from tests.cache.tiny import tiny
 from tests.deploy.distributed_dp import JOB, PRIVACY, charges, deploy

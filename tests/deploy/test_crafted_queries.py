@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 from fedkd._utils.seeds import derive_seed
-from fedkd.app.deploy.approval.plan import JobPlan
+from fedkd.app.deploy.approval.job_plan import JobPlan
 from fedkd.data.schema import DataSchema
 from fedkd.data.types.text import Texts
 from fedkd.errors import PolicyError

@@ -9,9 +9,9 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 
-from fedkd.app.deploy.approval import ledger_entries
 from fedkd.app.deploy.approval.decisions import receive_job
 from fedkd.errors import DeployError, LedgerError, PolicyError
+from fedkd.federation import decision_entries
 from fedkd.federation.privacy import ledger
 from fedkd.federation.privacy.budget import open_budget
 from fedkd.federation.privacy.ledger_comparison import check_signatures, compare_ledgers
@@ -43,7 +43,7 @@ def clock(monkeypatch):
         def now(cls, zone):
             return cls.time
 
-    for module in (ledger, ledger_entries):
+    for module in (ledger, decision_entries):
         monkeypatch.setattr(module, "datetime", Clock)
     return Clock
 
@@ -112,7 +112,7 @@ def test_policy_records_each_refusal_once_and_without_private_values(client):
 
 
 def test_coordinator_cannot_fill_the_ledger_with_refusals(client, clock, monkeypatch):
-    monkeypatch.setattr(ledger_entries, "MAX_REFUSALS_PER_DAY", 5)
+    monkeypatch.setattr(decision_entries, "MAX_REFUSALS_PER_DAY", 5)
 
     def provoke(count):
         for index in range(count):
@@ -145,7 +145,7 @@ def test_damaged_ledger_prevents_approvals_but_not_rejections(client):
 def test_provoked_refusals_do_not_hide_an_approval(client, capsys):
     approve(client, job := submit(client.parents[1]))
     for index in range(25):
-        ledger_entries.record_request_refusal(client, f"{index:016x}/0", "query.describe", "no")
+        decision_entries.record_request_refusal(client, f"{index:016x}/0", "query.describe", "no")
     run_cli("ledger", client)
     output = capsys.readouterr().out
     assert job.id in output and f"{24:016x}" in output and f"{1:016x}" not in output

@@ -151,7 +151,7 @@ def test_topic_model_needs_the_size_of_its_job(topic_deployment):
 
 
 def test_approval_runs_the_jobs_encoder_on_no_private_document(topic_deployment):
-    with mock.patch("fedkd.app.tasks.topics.deployment.load_embeddings") as embed:
+    with mock.patch("fedkd.app.prepare.deployed.topic_setup.load_embeddings") as embed:
         approve(topic_deployment / "clients/client-0")
     names = {call.args[2] for call in embed.call_args_list}
     assert "transfer" in names and "private" not in names

@@ -10,7 +10,6 @@ from clients.app import app
 from clients.runtime import serve_step
 from clients.simulation.faults import ClientCrashError
 from fedkd.app.deploy.demo import run_demo
-from fedkd.app.report.results import read_result
 from fedkd.app.report.sections.leakage import describe_leakage
 from fedkd.data.types.storage import fingerprint
 from fedkd.errors import BudgetError, PolicyError, QuorumError, ReleaseError
@@ -18,6 +17,7 @@ from fedkd.federation.privacy.keystream import NoiseStream
 from fedkd.federation.public_facts import take_census
 from fedkd.federation.run_directory import RunDirectory
 from fedkd.generators import SENSITIVITY
+from fedkd.results.seed_result import read_result
 from tests.cache.tiny import outcome, tiny, write_data
 from tests.clients.secagg import make_terms
 from tests.deploy.coordinator import ask
@@ -58,7 +58,7 @@ def test_sum_has_the_promised_noise_with_or_without_masks(tmp_path, monkeypatch)
     assert entry["parameters"] == pytest.approx(expected, rel=1e-3)
     (worst,) = details(describe_leakage([read_result(run)]), "unmasked_epsilon", "epsilon")
     assert worst == pytest.approx(expected["epsilon_unmasked"], rel=1e-3)
-    monkeypatch.setattr("server.secure_aggregation.MAX_MASKED_SIMULATION", 0)
+    monkeypatch.setattr("server.steps.secure_sums.MAX_MASKED_SIMULATION", 0)
     assert np.array_equal(total(run), total(simulate(tmp_path / "plain", 3)))
     monkeypatch.setattr(NoiseStream, "discrete_gaussian", lambda *_: 0)
     noise = total(run) - total(simulate(tmp_path / "exact", 3))

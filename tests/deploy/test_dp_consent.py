@@ -7,7 +7,7 @@ import pytest
 from fedkd._utils.files import hash_directory
 from fedkd.app.deploy.approval.decisions import check_client, receive_job, review_job
 from fedkd.app.deploy.demo import demo_job, demo_policy, run_demo
-from fedkd.app.experiment.prepare import prepare_run
+from fedkd.app.run.run_files import prepare_run
 from fedkd.app.scenario.bound import check_bound_choice
 from fedkd.data.types.storage import fingerprint
 from fedkd.errors import BudgetError, PolicyError

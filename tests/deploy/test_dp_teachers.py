@@ -5,15 +5,15 @@ from __future__ import annotations
 import dp_accounting
 import pytest
 
-from fedkd.app.deploy.approval.plan import JobPlan
-from fedkd.app.report.results import read_result
-from fedkd.app.tasks.task_type import make_plan
+from fedkd.app.deploy.approval.job_plan import JobPlan
+from fedkd.app.run.task_type import make_plan
 from fedkd.errors import PolicyError, ScenarioError
 from fedkd.federation.privacy.accountant import compute_unmasked_epsilon
 from fedkd.federation.privacy.budget import open_budget
 from fedkd.federation.privacy.discrete_gaussian import NoiseShare
 from fedkd.federation.privacy.ledger_comparison import compare_ledgers
 from fedkd.federation.protocol.messages import ARRAYS, read_refusal
+from fedkd.results.seed_result import read_result
 from tests.classification.scenarios import hospitals, shops
 from tests.deploy.coordinator import ask
 from tests.deploy.hospitals import deploy

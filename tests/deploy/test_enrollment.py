@@ -12,8 +12,8 @@ import pytest
 from fedkd._utils.files import read_json, write_json
 from fedkd.app.deploy import enrollment
 from fedkd.app.deploy.enrollment import Invitation, admit, invite, join, remove, rotate_key
-from fedkd.app.deploy.settings import read_client_settings
 from fedkd.errors import DeployError, LedgerError
+from fedkd.federation.deployment_settings import read_client_settings
 from fedkd.federation.privacy.ledger import Ledger, metrics_entry
 from fedkd.federation.privacy.ledger_comparison import check_signatures
 from fedkd.federation.protocol.receipts import receipt_signer

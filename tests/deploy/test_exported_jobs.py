@@ -21,9 +21,8 @@ from fedkd.app.deploy.enrollment import Invitation
 from fedkd.app.deploy.node import PENDING, REJECTED, read_decision
 from fedkd.app.deploy.scheduler import prepare_job
 from fedkd.app.engines.inline import InlineGrid
-from fedkd.app.experiment.job_export import export_job
 from fedkd.app.report.page import write_report
-from fedkd.app.report.seed_warnings import describe_shortfall
+from fedkd.app.run.job_export import export_job
 from fedkd.app.scenario.load import dump_scenario, read_scenario
 from fedkd.errors import (
     ArgumentError,
@@ -38,6 +37,7 @@ from fedkd.federation.privacy.budget import open_budget
 from fedkd.federation.privacy.policy import read_client_policy
 from fedkd.federation.protocol.job import Job
 from fedkd.federation.protocol.roster import read_roster
+from fedkd.results.seed_warnings import describe_shortfall
 from server.run import run_seed
 from tests.deploy.jobs import deployed_client_app, details, server_run
 from tests.deploy.students import download, edit_json

@@ -8,13 +8,13 @@ from unittest import mock
 import pytest
 
 import fedkd
+from fedkd.app.baselines.site_comparison import Site
 from fedkd.app.deploy import node
 from fedkd.app.deploy.approval.data_version import refresh_data
 from fedkd.app.deploy.approval.decisions import reject_job
 from fedkd.app.deploy.students import fetch, listing
 from fedkd.app.deploy.students.client_model import save_client_model
-from fedkd.app.tasks.classification.personalize import find_client, personalize_client
-from fedkd.app.tasks.classification.sites import Site
+from fedkd.app.deploy.students.personalize import find_client, personalize_client
 from fedkd.data.bins import Bins
 from fedkd.data.types.storage import load_dataset
 from fedkd.errors import DataError, DeployError, ModelError, ReleaseError
@@ -110,7 +110,7 @@ def test_client_saves_its_own_model_for_free_until_its_data_is_refreshed(client,
 
 
 def test_service_receives_the_student_without_reading_private_data(finished, client, run):
-    target = "fedkd.app.tasks.classification.sites.load_dataset"
+    target = "fedkd.app.baselines.site_comparison.load_dataset"
     with serve(run), mock.patch(target, wraps=load_dataset) as read:
         node._receive_students(client, finished.id)
         assert not read.called and not (client / "model").exists()

@@ -12,7 +12,7 @@ import torch
 
 from fedkd._utils.files import read_json
 from fedkd.app.deploy.approval.decisions import approve_job, receive_job
-from fedkd.app.deploy.approval.plan import JobPlan
+from fedkd.app.deploy.approval.job_plan import JobPlan
 from fedkd.calibration import DecisionRule
 from fedkd.data.types.spec import InputSpec
 from fedkd.errors import PolicyError

@@ -17,7 +17,7 @@ from clients.evaluation import load_test_data
 from clients.public_sets import accept_generator, public_fingerprint
 from fedkd.algorithms.votes import STATISTICS_SHARE
 from fedkd.app.audit.attacks.scoring import evaluate_attack
-from fedkd.app.deploy.approval.plan import JobPlan
+from fedkd.app.deploy.approval.job_plan import JobPlan
 from fedkd.data.types.storage import fingerprint
 from fedkd.errors import DeployError
 from fedkd.federation.privacy.discrete_gaussian import NoiseShare

@@ -9,7 +9,7 @@ import pytest
 
 from fedkd.app.deploy.approval.cost import estimate_cost
 from fedkd.app.deploy.approval.decisions import approve_job, receive_job, review_job
-from fedkd.app.deploy.approval.plan import JobPlan
+from fedkd.app.deploy.approval.job_plan import JobPlan
 from fedkd.data.schema import DataSchema
 from fedkd.data.types.image import Images
 from fedkd.data.types.table import TableRows

@@ -8,8 +8,8 @@ import pytest
 
 from fedkd.app.deploy.approval.data_version import refresh_data
 from fedkd.app.deploy.approval.decisions import check_client, review_job
+from fedkd.app.deploy.approval.job_plan import JobPlan
 from fedkd.app.deploy.approval.new_budget import start_new_budget
-from fedkd.app.deploy.approval.plan import JobPlan
 from fedkd.data.types.storage import fingerprint
 from fedkd.errors import BudgetError, DataError, PolicyError
 from fedkd.federation.privacy.accountant import PrivacyEvent, compute_epsilon

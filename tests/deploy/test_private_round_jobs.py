@@ -6,8 +6,7 @@ import numpy as np
 import pytest
 
 from fedkd.algorithms.votes import STATISTICS_SHARE
-from fedkd.app.deploy.approval.plan import JobPlan
-from fedkd.app.report.results import read_result
+from fedkd.app.deploy.approval.job_plan import JobPlan
 from fedkd.app.report.sections.leakage import describe_leakage
 from fedkd.errors import PolicyError, ReleaseError
 from fedkd.federation.privacy.accountant import compute_epsilon
@@ -15,6 +14,7 @@ from fedkd.federation.privacy.budget import open_budget
 from fedkd.federation.protocol.messages import ARRAYS, read_refusal
 from fedkd.federation.protocol.sampling import Template
 from fedkd.models.safe_load import weights_hash
+from fedkd.results.seed_result import read_result
 from tests.deploy.coordinator import ask
 from tests.deploy.federation import set_policy
 from tests.deploy.hospitals import deploy

@@ -5,10 +5,10 @@ from __future__ import annotations
 import pytest
 
 from fedkd._utils.files import write_json
-from fedkd.app.deploy.approval.plan import JobPlan
-from fedkd.app.report.results import read_result
+from fedkd.app.deploy.approval.job_plan import JobPlan
 from fedkd.errors import PolicyError
 from fedkd.models.safe_load import weights_hash
+from fedkd.results.seed_result import read_result
 from tests.deploy.federation import set_policy
 from tests.deploy.jobs import run_job, submit
 from tests.deploy.reviews import configure, deploy_reviews, reviews, write_csv

@@ -16,18 +16,18 @@ from fedkd.app.cli import deploy as commands
 from fedkd.app.deploy.approval.data_version import refresh_data
 from fedkd.app.deploy.approval.new_budget import start_new_budget
 from fedkd.app.deploy.layout import create_job
-from fedkd.app.deploy.settings import read_client_settings
 from fedkd.app.deploy.students import fetch
 from fedkd.app.deploy.students.comparison import compare_with_parent, fetch_parent
-from fedkd.app.report.export.model_cards import write_model_cards
-from fedkd.app.report.results import read_result, seed_guarantee
+from fedkd.app.report.model_cards import write_model_cards
 from fedkd.app.report.summary import summarize
 from fedkd.app.scenario.load import read_scenario
 from fedkd.errors import BudgetError, DeployError
 from fedkd.federation.ancestors import read_ancestors
+from fedkd.federation.deployment_settings import read_client_settings
 from fedkd.federation.privacy.accountant import compute_epsilon
 from fedkd.federation.privacy.budget import open_budget
 from fedkd.models.serialization import read_weights, write_weights
+from fedkd.results.seed_result import read_result, seed_guarantee
 from tests.deploy import hospitals
 from tests.deploy.federation import set_policy
 from tests.deploy.jobs import approve, details, run_job, server_run, submit

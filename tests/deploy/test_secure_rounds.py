@@ -5,8 +5,8 @@ from __future__ import annotations
 import numpy as np
 import pytest
 
-from clients.classification.client import ClassifierClient
 from clients.client import load_client
+from clients.teachers.classifier_client import ClassifierClient
 from tests.deploy.coordinator import ask, send_labels
 from tests.deploy.distributed_dp import deploy
 from tests.deploy.jobs import approve, submit

@@ -12,17 +12,17 @@ import fedkd
 from fedkd._utils.files import read_arrays
 from fedkd.app.deploy import scheduler
 from fedkd.app.deploy.approval.decisions import receive_job, review_job
-from fedkd.app.deploy.approval.plan import JobPlan
+from fedkd.app.deploy.approval.job_plan import JobPlan
 from fedkd.app.report.page import render_report
-from fedkd.app.report.results import read_result
 from fedkd.app.report.summary import summarize
-from fedkd.app.tasks.task_type import make_plan
+from fedkd.app.run.task_type import make_plan
 from fedkd.data.schema import DataSchema
 from fedkd.data.types.table import TableRows
 from fedkd.errors import DeployError, PolicyError, ReleaseError
 from fedkd.federation.protocol.messages import read_refusal
 from fedkd.federation.protocol.sampling import Template, encode_generator
 from fedkd.generators import TableGenerator, schema_generator
+from fedkd.results.seed_result import read_result
 from tests.deploy.coordinator import ask
 from tests.deploy.federation import set_policy
 from tests.deploy.hospitals import NAMES, deploy

@@ -7,7 +7,7 @@ import json
 import pytest
 
 from fedkd.app.deploy.approval.decisions import receive_job, review_job
-from fedkd.app.deploy.approval.plan import JobPlan
+from fedkd.app.deploy.approval.job_plan import JobPlan
 from fedkd.data.types.storage import fingerprint
 from fedkd.federation.protocol.job import Job
 from fedkd.federation.protocol.messages import read_refusal

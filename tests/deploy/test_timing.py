@@ -9,7 +9,7 @@ import pytest
 import torch
 
 from fedkd.app.deploy.approval.decisions import receive_job
-from fedkd.app.deploy.approval.plan import JobPlan
+from fedkd.app.deploy.approval.job_plan import JobPlan
 from fedkd.app.deploy.worker import handle_requests
 from fedkd.app.engines.inline import InlineGrid
 from fedkd.errors import ScenarioError

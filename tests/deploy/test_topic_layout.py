@@ -12,11 +12,11 @@ import pytest
 
 from fedkd._utils.files import read_json, read_rows
 from fedkd.app.deploy.approval.new_budget import read_samples, start_new_budget
-from fedkd.app.deploy.settings import read_client_settings
+from fedkd.app.prepare.topic_data import baseline_warnings
+from fedkd.app.report.topics.topic_page import write_topic_report
 from fedkd.app.scenario.load import parse_scenario
-from fedkd.app.tasks.topics.prepare import baseline_warnings
-from fedkd.app.tasks.topics.report.page import write_topic_report
 from fedkd.errors import FedkdError
+from fedkd.federation.deployment_settings import read_client_settings
 from fedkd.federation.privacy.budget import open_budget
 from fedkd.federation.run_directory import RunDirectory
 from fedkd.federation.topics.client_config import read_topic_client_config

@@ -8,8 +8,8 @@ from typing import Any
 import numpy as np
 import pytest
 
-from clients.topics.client import TopicClient
-from fedkd.app.tasks.task_type import make_plan
+from clients.teachers.topic_client import TopicClient
+from fedkd.app.run.task_type import make_plan
 from fedkd.errors import (
     DataError,
     DeployError,

@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 
 from fedkd._utils.files import read_json
-from fedkd.app.experiment.runner import run_scenario
-from fedkd.app.tasks.topics.report.page import write_topic_report
+from fedkd.app.report.topics.topic_page import write_topic_report
+from fedkd.app.run.runner import run_scenario
 from fedkd.errors import PolicyError
 from tests.deploy.jobs import approve, run_job, submit
 from tests.deploy.topic_deployment import NAMES, make_topic_deployment

@@ -11,9 +11,9 @@ from fedkd._utils.heartbeat import ACTIVITY, heartbeats
 from fedkd._utils.progress import Progress
 from fedkd.app.deploy.approval.job_checks import parse_job
 from fedkd.app.deploy.layout import draft_job
-from fedkd.app.engines.tasks import coordinate
 from fedkd.app.scenario.load import load_scenario
 from fedkd.errors import ScenarioError
+from fedkd.federation.tasks import coordinate
 from fedkd.models.training import trainer
 from tests.errors import raises
 from tests.system.small import run, small, write_scenario

@@ -13,10 +13,10 @@ import pytest
 
 import fedkd
 from fedkd._utils import registry, remote_files
-from fedkd._utils.cache.keys import digest
-from fedkd._utils.cache.texts import cached_results, read_results
 from fedkd._utils.remote_files import MIRROR, fetch, publish
 from fedkd.app.engines.ray_worker import serialize_task
+from fedkd.cache.keys import digest
+from fedkd.cache.text_embeddings import cached_results, read_results
 from fedkd.data.types.image import Images
 from fedkd.data.types.storage import load_dataset, write_dataset
 from fedkd.errors import DataError
@@ -171,7 +171,7 @@ def listed(worker, monkeypatch):
     monkeypatch.setattr("ray.put", lambda data: data)
     monkeypatch.setattr(remote_files, "list_versions", list_versions)
     monkeypatch.setattr("fedkd.app.engines.inline.run_tasks", run_tasks)
-    monkeypatch.setattr("fedkd.app.experiment.runner.start_workers", lambda _: nullcontext())
+    monkeypatch.setattr("fedkd.app.run.runner.start_workers", lambda _: nullcontext())
     return counts
 
 

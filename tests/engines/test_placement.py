@@ -16,7 +16,7 @@ from fedkd.app.engines.placement import (
     plan_placement,
     ray_request,
 )
-from fedkd.app.experiment.prepare import prepare_run
+from fedkd.app.run.run_files import prepare_run
 from fedkd.app.scenario.execution import ExecutionConfig
 from fedkd.errors import EngineError, ScenarioError
 from fedkd.federation.protocol.messages import request_content

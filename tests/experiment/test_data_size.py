@@ -9,8 +9,8 @@ import pandas as pd
 import pytest
 
 from fedkd._utils.memory_limit import cgroup_limits, memory_limit
-from fedkd.app.experiment.runner import run_scenario
-from fedkd.app.tasks.task_type import make_plan
+from fedkd.app.run.runner import run_scenario
+from fedkd.app.run.task_type import make_plan
 from fedkd.errors import ScenarioError
 from tests.cache.tiny import TOPICS, tiny
 from tests.errors import raises

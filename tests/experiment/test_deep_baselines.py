@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import pytest
 
-from fedkd.app.experiment.runner import pending_seeds, run_scenario
-from fedkd.app.report.results import read_result
+from fedkd.app.run.runner import pending_seeds, run_scenario
 from fedkd.models.training import trainer
 from fedkd.models.training.anchored import AnchoredTask
 from fedkd.pipeline import student, tuning
+from fedkd.results.seed_result import read_result
 from tests.cache.tiny import tiny
 from tests.inputs.pictures import write_folder
 

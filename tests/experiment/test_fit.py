@@ -15,7 +15,7 @@ from sklearn.metrics import get_scorer
 import fedkd
 from fedkd._utils.files import read_json
 from fedkd.app.cli.init import init
-from fedkd.app.experiment.python_inputs import open_scenario
+from fedkd.app.infer.python_inputs import open_scenario
 from fedkd.data.labels import LabelSpec
 from fedkd.data.schema import DataSchema, apply_schema, draft_schema
 from tests.errors import raises
@@ -56,7 +56,7 @@ def inferred(sites, label="ill", **options):
             raise NotRunError(scenario)
 
     with pytest.MonkeyPatch.context() as patch, pytest.raises(NotRunError) as stopped:
-        patch.setattr("fedkd.app.fit.api.run", stop)
+        patch.setattr("fedkd.app.api.fit.run", stop)
         fedkd.fit(sites, label, **options)
     return stopped.value.args[0]
 
@@ -264,7 +264,7 @@ def test_example_notebook_runs_and_tabulates_each_sites_gain(monkeypatch):
         brief["run.baselines"] = "privacy.epsilon" not in settings
         return fedkd.run(settings | brief, overrides, **options)
 
-    monkeypatch.setattr("fedkd.app.fit.api.run", run_briefly)
+    monkeypatch.setattr("fedkd.app.api.fit.run", run_briefly)
     names = {}
     for cell in json.loads(NOTEBOOK.read_text("utf-8"))["cells"]:
         if cell["cell_type"] == "code":

@@ -35,7 +35,7 @@ class Planned:
 @pytest.fixture(autouse=True)
 def _plan_instead_of_running(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr("fedkd.app.fit.api.run", lambda *args, **_: Planned(fedkd.plan(*args)))
+    monkeypatch.setattr("fedkd.app.api.fit.run", lambda *args, **_: Planned(fedkd.plan(*args)))
 
 
 def sites(**columns):

@@ -8,11 +8,11 @@ from pathlib import Path
 import datasets
 import pytest
 
-from fedkd.app.experiment.prepare import prepare_run
-from fedkd.app.experiment.runner import run_scenario
+from fedkd.app.run.run_files import prepare_run
+from fedkd.app.run.runner import run_scenario
+from fedkd.app.run.task_type import check_resumable, make_plan
 from fedkd.app.scenario.config import Scenario
 from fedkd.app.scenario.load import parse_scenario
-from fedkd.app.tasks.task_type import check_resumable, make_plan
 from fedkd.errors import DataError
 from tests.errors import raises
 

@@ -18,11 +18,11 @@ from torch import nn
 from torch.utils.data import TensorDataset
 
 import fedkd
-from clients.classification.student import _predict
+from clients.received_student import _predict
 from fedkd._utils import registry, user_code
 from fedkd._utils.files import read_json, write_json
-from fedkd.app.experiment.python_inputs import open_scenario
-from fedkd.app.experiment.runner import run_scenario
+from fedkd.app.infer.python_inputs import open_scenario
+from fedkd.app.run.runner import run_scenario
 from fedkd.calibration import Calibration
 from fedkd.data.types.array import Arrays
 from fedkd.errors import DataError, ModelError, ScenarioError
@@ -254,9 +254,9 @@ def test_weights_that_a_factory_reads_start_a_new_run():
 
 @pytest.mark.slow
 def test_fingerprint_is_the_same_in_a_new_process():
-    from fedkd._utils.cache.fingerprint import fingerprint
+    from fedkd.cache.fingerprint import fingerprint
 
-    code = "from fedkd._utils.cache.fingerprint import fingerprint; print(fingerprint(build))"
+    code = "from fedkd.cache.fingerprint import fingerprint; print(fingerprint(build))"
     output = subprocess.check_output([sys.executable, "-c", CELL + code], text=True, cwd=ROOT)
     assert output.strip() == fingerprint(define(CELL))
 

@@ -17,8 +17,8 @@ from sklearn.pipeline import make_pipeline
 
 import fedkd
 from fedkd._utils.files import read_json
-from fedkd.app.experiment.python_inputs import open_scenario
-from fedkd.app.tasks.classification.prepare import build_federation, input_hashes
+from fedkd.app.infer.python_inputs import open_scenario
+from fedkd.app.prepare.classifier_data import build_federation, input_hashes
 from fedkd.methods import METHODS
 from fedkd.methods.base import Method, Targets, concat_chunks
 from fedkd.methods.baselines import CrossEntropy

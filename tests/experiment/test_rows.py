@@ -10,14 +10,14 @@ import fedkd
 from fedkd.app.deploy.layout import check_one_experiment
 from fedkd.app.deploy.status import JobStatus
 from fedkd.app.deploy.submit import JobClient
-from fedkd.app.experiment.results import find_ledger_dirs
-from fedkd.app.report.results import read_result
 from fedkd.app.report.summary import summarize
+from fedkd.app.run.run_result import find_ledger_dirs
+from fedkd.app.run.task_type import make_plan
 from fedkd.app.scenario.bound import check_bound_choice
 from fedkd.app.scenario.published import describe_deviations
-from fedkd.app.tasks.task_type import make_plan
 from fedkd.errors import DeployError, ScenarioError
 from fedkd.methods.baselines import CrossEntropy
+from fedkd.results.seed_result import read_result
 from tests.errors import raises
 from tests.system.small import PowerCutError, power_cut, run, small
 

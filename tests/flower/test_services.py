@@ -27,13 +27,18 @@ from fedkd._utils.files import write_text
 from fedkd.app.deploy import enrollment, node
 from fedkd.app.deploy.approval.decisions import pending_jobs
 from fedkd.app.deploy.server import ServerService
-from fedkd.app.deploy.settings import JOBS_PATH, MEMBER_PATH, PROTOCOL_HEADER, PROTOCOL_VERSION
 from fedkd.app.deploy.status import JobStatus, read_status
 from fedkd.app.deploy.submit import JobClient
 from fedkd.errors import DeployError, ReleaseError
 from fedkd.federation._flower import superlink
 from fedkd.federation._flower.executor import open_run
 from fedkd.federation._flower.serde import encode_content
+from fedkd.federation.deployment_settings import (
+    JOBS_PATH,
+    MEMBER_PATH,
+    PROTOCOL_HEADER,
+    PROTOCOL_VERSION,
+)
 from fedkd.federation.protocol.compression import compress_request
 from fedkd.federation.protocol.messages import request_content
 from tests.deploy.federation import enroll

@@ -14,7 +14,7 @@ from sklearn.linear_model import LogisticRegression
 import fedkd
 from fedkd.app.deploy.approval import review
 from fedkd.app.deploy.approval.decisions import approve_job, receive_job, review_job
-from fedkd.app.experiment.predictions import predict_arguments
+from fedkd.app.run.student_predictions import predict_arguments
 from fedkd.data.coverage.findings import Finding, Problem, group_findings
 from fedkd.data.types.table import TableRows
 from fedkd.data.types.text import Texts

@@ -15,7 +15,7 @@ from torch.utils.data import ConcatDataset, Dataset, IterableDataset, Subset, ra
 
 import fedkd
 from fedkd._utils import user_code
-from fedkd.app.experiment.python_inputs import open_scenario
+from fedkd.app.infer.python_inputs import open_scenario
 from fedkd.data.corpus import load_corpus, load_unlabeled
 from fedkd.data.types.array import Arrays
 from fedkd.errors import ScenarioError
@@ -133,7 +133,7 @@ def scenario_of(sites, public=None, **options):
             raise NotRunError(scenario)
 
     with pytest.MonkeyPatch.context() as patch, pytest.raises(NotRunError) as stopped:
-        patch.setattr("fedkd.app.fit.api.open_scenario", stop)
+        patch.setattr("fedkd.app.api.fit.open_scenario", stop)
         fedkd.fit(sites, overrides={"data.transfer": public or batch()}, **options)
     return stopped.value.args[0]
 

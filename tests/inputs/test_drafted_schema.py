@@ -12,9 +12,9 @@ from sklearn.metrics import roc_auc_score
 
 import fedkd
 from fedkd.app.cli.init import init
-from fedkd.app.experiment.results import find_student_dir
+from fedkd.app.prepare.classifier_data import build_federation
+from fedkd.app.run.run_result import find_student_dir
 from fedkd.app.scenario.load import parse_scenario
-from fedkd.app.tasks.classification.prepare import build_federation
 from fedkd.data.schema import DataSchema, draft_schema
 from fedkd.data.types.table import TableRows
 from fedkd.models.onnx_export import export_onnx

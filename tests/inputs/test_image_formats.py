@@ -9,8 +9,8 @@ import pytest
 from PIL import Image
 
 import fedkd
-from fedkd.app.experiment.predictions import predict_arguments
-from fedkd.app.experiment.results import find_student_dir
+from fedkd.app.run.run_result import find_student_dir
+from fedkd.app.run.student_predictions import predict_arguments
 from fedkd.data.readers.sources import read_source, resolve_sources
 from fedkd.data.readers.tables import ColumnNames
 from fedkd.data.schema import DataSchema, ImageSchema

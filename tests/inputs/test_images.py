@@ -16,8 +16,8 @@ from PIL import Image
 
 import fedkd
 from fedkd.app.audit.run import audit_run
-from fedkd.app.experiment.predictions import predict_arguments
-from fedkd.app.experiment.results import find_student_dir
+from fedkd.app.run.run_result import find_student_dir
+from fedkd.app.run.student_predictions import predict_arguments
 from fedkd.data.config import DataConfig, LabelsConfig
 from fedkd.data.corpus import load_corpus
 from fedkd.data.readers.sources import read_source, resolve_sources

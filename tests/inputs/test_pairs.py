@@ -11,8 +11,8 @@ import pytest
 import tomli_w
 
 import fedkd
-from fedkd.app.experiment.predictions import predict_arguments
-from fedkd.app.tasks.task_type import task_from_student
+from fedkd.app.run.student_predictions import predict_arguments
+from fedkd.app.run.task_type import task_from_student
 from fedkd.data.types.text import TextPairs
 from fedkd.errors import DataError, DeployError
 from fedkd.federation.protocol.job import Job

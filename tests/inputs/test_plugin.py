@@ -11,9 +11,9 @@ import pytest
 import fedkd
 from fedkd._utils import registry
 from fedkd.app.audit.run import audit_run
-from fedkd.app.experiment.predictions import predict_arguments
-from fedkd.app.experiment.results import find_student_dir
-from fedkd.app.tasks.classification.calibrate import calibrate_student
+from fedkd.app.run.calibrate import calibrate_student
+from fedkd.app.run.run_result import find_student_dir
+from fedkd.app.run.student_predictions import predict_arguments
 from fedkd.errors import ModelError, ScenarioError
 from tests.errors import raises
 

@@ -10,9 +10,9 @@ import pytest
 from sklearn.linear_model import LogisticRegression
 
 import fedkd
-from fedkd.app.experiment.predictions import predict_arguments
+from fedkd.app.run.student_predictions import predict_arguments
 from fedkd.data.coverage.columns import ColumnSummary
-from fedkd.data.coverage.sites import find_recoding
+from fedkd.data.coverage.site_differences import find_recoding
 from fedkd.data.schema import DataSchema
 from fedkd.errors import DataError
 from tests.errors import raises

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from fedkd.app.tasks.task_type import get_task
+from fedkd.app.run.task_type import get_task
 from fedkd.errors import ScenarioError
 from fedkd.methods import parse_methods
 from fedkd.methods.spec import MethodSpec

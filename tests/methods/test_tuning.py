@@ -8,7 +8,7 @@ import torch
 from scipy.special import softmax
 
 from fedkd.aggregation.ensemble import ArrayEnsemble
-from fedkd.app.tasks.classification.prepare import build_federation
+from fedkd.app.prepare.classifier_data import build_federation
 from fedkd.data.types import to_inputs
 from fedkd.distillation.options import label_space
 from fedkd.errors import ScenarioError

@@ -6,8 +6,8 @@ from typing import Any
 
 import pytest
 
+from fedkd.app.run.task_type import get_task
 from fedkd.app.scenario.load import parse_scenario
-from fedkd.app.tasks.task_type import get_task
 from fedkd.errors import ScenarioError
 from fedkd.models import MODELS, base, check_model_specs, parse_model, parse_teachers
 from fedkd.models.bow.model import BagOfWords

@@ -13,8 +13,8 @@ from torch import nn
 
 import fedkd
 from fedkd._utils import user_code
+from fedkd.app.baselines.fedavg import FedAvgTrainer
 from fedkd.app.scenario.baselines import BaselineConfig
-from fedkd.app.tasks.classification.fedavg import FedAvgTrainer
 from fedkd.calibration import Calibration
 from fedkd.data.samples import Samples
 from fedkd.data.types.array import Arrays

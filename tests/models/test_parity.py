@@ -17,8 +17,8 @@ from sklearn.preprocessing import normalize
 from transformers import AutoModelForSequenceClassification as AutoClassifier
 
 import fedkd
-from fedkd._utils.cache.keys import digest
 from fedkd._utils.files import read_json, write_json
+from fedkd.cache.keys import digest
 from fedkd.errors import ModelError
 from fedkd.models.hf.encoder import EncoderModel
 from fedkd.models.hf.hub import local_model_files

@@ -9,7 +9,7 @@ from unittest.mock import Mock
 import numpy as np
 import pytest
 
-from clients.classification import student
+from clients import received_student
 from fedkd._utils.files import write_json
 from fedkd.data.types import to_inputs
 from fedkd.errors import ReleaseError
@@ -64,12 +64,12 @@ def test_sentence_encoder_is_sent_with_its_head(tiny_bert: str, tmp_path: Path) 
 def test_size_limit_grows_only_with_the_approved_checkpoint(
     tiny_bert: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(student, "MAX_STUDENT_BYTES", 100)
+    monkeypatch.setattr(received_student, "MAX_STUDENT_BYTES", 100)
     size = Path(tiny_bert, WEIGHTS_FILE).stat().st_size
 
     def send_first_byte(model: TrainableModel, size: int) -> object:
         fields = {"sha256": "", "size": size, "start": 0, "block": "AA=="}
-        return student.receive_student(Mock(), fields, tmp_path, model, dict)
+        return received_student.receive_student(Mock(), fields, tmp_path, model, dict)
 
     assert send_first_byte(Transformer(name=tiny_bert), 2 * size) == {"bytes": 1}
     for model, too_large in ((Transformer(name=tiny_bert), 3 * size), (MLP(), 101)):

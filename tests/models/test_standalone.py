@@ -14,8 +14,8 @@ import pytest
 import torch
 
 import fedkd
-from fedkd.app.tasks.classification.calibrate import calibrate_student
-from fedkd.app.tasks.task_type import task_from_student
+from fedkd.app.run.calibrate import calibrate_student
+from fedkd.app.run.task_type import task_from_student
 from fedkd.models import standalone
 from fedkd.models.bow.model import BagOfWords
 from fedkd.models.hf.encoder import EncoderModel

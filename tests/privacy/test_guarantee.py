@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 
 from fedkd._utils.files import append_jsonl, write_json
-from fedkd.app.report.results import load_results
 from fedkd.app.sweep.privacy import trial_privacy
 from fedkd.federation.privacy.guarantee import Guarantee, compose_guarantee, weakest_guarantee
+from fedkd.results.seed_result import load_results
 
 
 def release(unit, epsilon, *, mechanism="gaussian", delta=1e-5, client="a"):

@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 from pydantic import ValidationError
 
-from fedkd.app.deploy.approval.plan import JobPlan
+from fedkd.app.deploy.approval.job_plan import JobPlan
 from fedkd.data.types.storage import read_keys
 from fedkd.errors import DataError, PolicyError
 from fedkd.federation.privacy.accountant import PrivacyEvent, compute_epsilon

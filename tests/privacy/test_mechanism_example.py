@@ -8,7 +8,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from fedkd.app.experiment.runner import open_engine, run_seed
+from fedkd.app.run.runner import open_engine, run_seed
 from fedkd.app.scenario.load import load_scenario
 from fedkd.federation.privacy.ledger import read_ledger
 from fedkd.federation.privacy.ledger_comparison import check_ledgers_match, compare_ledgers

@@ -11,7 +11,7 @@ import pytest
 import torch
 
 import fedkd
-from clients.classification.student import _predict
+from clients.received_student import _predict
 from fedkd._utils import user_code
 from fedkd.data.samples import Samples
 from fedkd.data.types.array import Arrays

@@ -10,14 +10,14 @@ import numpy as np
 import pytest
 from hypothesis import example, given, settings
 
-from fedkd.app.report.results import read_result, seed_guarantee
-from fedkd.app.tasks.task_type import make_plan
+from fedkd.app.run.task_type import make_plan
 from fedkd.errors import ModelError, ScenarioError
 from fedkd.federation.privacy.keystream import NoiseKey
 from fedkd.federation.privacy.mechanisms.base import TeacherSetup
 from fedkd.federation.privacy.mechanisms.pate import PATE
 from fedkd.models.spec import ModelSpec
 from fedkd.models.tabular.preprocessing import TableEncoder
+from fedkd.results.seed_result import read_result, seed_guarantee
 from tests.cache.tiny import complete
 from tests.data.groups import scenario
 from tests.errors import raises

@@ -16,10 +16,9 @@ from clients.client import Client, load_client
 from clients.evaluation import save_predictions
 from clients.statistics import StatisticRequest
 from fedkd._utils.registry import load_plugins
-from fedkd.app.report.export.model_cards import privacy_metadata
-from fedkd.app.report.results import load_results, seed_guarantee
+from fedkd.app.report.model_cards import privacy_metadata
 from fedkd.app.report.sections.leakage import describe_leakage
-from fedkd.app.tasks.task_type import make_plan
+from fedkd.app.run.task_type import make_plan
 from fedkd.data.types import to_inputs
 from fedkd.errors import PolicyError
 from fedkd.federation.privacy import dp_sgd_training
@@ -39,6 +38,7 @@ from fedkd.federation.releases.statistic import PrivateData, Query
 from fedkd.generators import TableKind
 from fedkd.generators.prototypes import fit_projection
 from fedkd.models.spec import ModelSpec
+from fedkd.results.seed_result import load_results, seed_guarantee
 from tests.cache.tiny import complete
 from tests.data.groups import scenario
 from tests.errors import codes, raises

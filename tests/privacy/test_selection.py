@@ -5,13 +5,13 @@ import tomllib
 import numpy as np
 import pytest
 
-from fedkd.app.report.results import load_results, seed_guarantee
 from fedkd.app.report.sections.leakage import describe_leakage
+from fedkd.app.run.task_type import make_plan
 from fedkd.app.scenario.load import dump_scenario, parse_scenario
-from fedkd.app.tasks.task_type import make_plan
 from fedkd.errors import ModelError, PolicyError
 from fedkd.federation.privacy.config import PrivacyConfig, PrivacyPolicy
 from fedkd.federation.privacy.policy import check_policy, merge_policies
+from fedkd.results.seed_result import load_results, seed_guarantee
 from tests.cache.tiny import complete, tiny
 from tests.deploy.jobs import run_job, submit
 from tests.deploy.reviews import deploy_reviews

@@ -13,9 +13,9 @@ from clients import app
 from clients.accounting import ClientAccountant
 from fedkd._utils.files import read_arrays, read_json
 from fedkd._utils.registry import load_plugins
-from fedkd.app.deploy.approval.plan import JobPlan
+from fedkd.app.deploy.approval.job_plan import JobPlan
 from fedkd.app.deploy.approval.review import describe_plan
-from fedkd.app.tasks.task_type import make_plan
+from fedkd.app.run.task_type import make_plan
 from fedkd.errors import FedkdError, PolicyError, QuorumError, ScenarioError
 from fedkd.federation.privacy.config import PrivacyPolicy
 from fedkd.federation.privacy.ledger import read_ledger

@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 from sklearn.metrics import roc_auc_score
 
-from fedkd.app.deploy.approval.plan import JobPlan
+from fedkd.app.deploy.approval.job_plan import JobPlan
 from fedkd.app.deploy.approval.review import describe_plan
 from fedkd.app.scenario.load import parse_scenario
 from fedkd.data.schema.model import DataSchema

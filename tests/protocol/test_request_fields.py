@@ -22,10 +22,10 @@ COMPUTED_KEYS = {
     ("runtime.py", "ROUND"): ["round_number"],
     ("runtime.py", "key"): ["inputs", "history"],
     ("app.py", "GENERATOR_FIELD"): ["generator"],
-    ("classification/student.py", "GENERATOR_FIELD"): ["generator"],
+    ("received_student.py", "GENERATOR_FIELD"): ["generator"],
     ("decode_generator", "GENERATOR_FIELD"): ["generator"],
     ("secure_aggregation.py", "step"): ["shares", "participants", "survivors"],
-    ("classification/secure_aggregation.py", "key"): ["weights", "prior_strength"],
+    ("teachers/masked_predictions.py", "key"): ["weights", "prior_strength"],
     ("refusals.py", "ROUND"): ["round_number"],
     # A statistic's parameters and their digests, which are pinned on first use.
     ("statistics.py", "key"): [],

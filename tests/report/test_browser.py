@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from fedkd.app.report.page import write_report
-from fedkd.app.tasks.topics.report.page import write_topic_report
+from fedkd.app.report.topics.topic_page import write_topic_report
 from tests.report.fake_audit import write_fake_audit
 from tests.report.fake_run import METHODS, write_fake_run
 from tests.sweep.fake_results import write_fake_page, write_fake_privacy_page

@@ -13,11 +13,11 @@ import pytest
 from huggingface_hub import ModelCard
 
 import fedkd
-from clients.classification.client import ClassifierClient
 from clients.refusals import refusal_message
+from clients.teachers.classifier_client import ClassifierClient
 from fedkd._utils.format_version import check_version
-from fedkd.app.experiment.runner import run_scenario
 from fedkd.app.report.page import write_report
+from fedkd.app.run.runner import run_scenario
 from fedkd.app.scenario.sharing import PathMask
 from fedkd.app.sweep.evaluation import TrialResult
 from fedkd.app.sweep.page import write_sweep_page

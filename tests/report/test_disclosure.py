@@ -5,11 +5,11 @@ from __future__ import annotations
 import pytest
 from huggingface_hub import ModelCard
 
-from fedkd.app.experiment.runner import run_scenario
-from fedkd.app.report.results import load_results
 from fedkd.app.report.summary_text import print_results
-from fedkd.app.tasks.task_type import make_plan
+from fedkd.app.run.runner import run_scenario
+from fedkd.app.run.task_type import make_plan
 from fedkd.federation.privacy.description import describe_disclosure
+from fedkd.results.seed_result import load_results
 from tests.patients import patients
 from tests.system.small import small
 

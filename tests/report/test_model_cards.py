@@ -8,15 +8,15 @@ from pathlib import Path
 import pytest
 from huggingface_hub import ModelCard
 
-from fedkd.app.experiment.results import find_student_dir
-from fedkd.app.report.export.model_cards import privacy_metadata, write_model_cards
-from fedkd.app.report.results import load_results
-from fedkd.app.tasks.task_type import task_from_results
+from fedkd.app.report.model_cards import privacy_metadata, write_model_cards
+from fedkd.app.run.run_result import find_student_dir
+from fedkd.app.run.task_type import task_from_results
 from fedkd.federation.privacy.guarantee import Guarantee
 from fedkd.federation.privacy.ledger import LEDGER_FILE
 from fedkd.federation.privacy.ledger_comparison import ClientTotals
 from fedkd.federation.run_directory import RunDirectory
 from fedkd.models.serialization import update_readme
+from fedkd.results.seed_result import load_results
 
 
 @pytest.fixture

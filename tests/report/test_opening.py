@@ -8,10 +8,10 @@ from dataclasses import replace
 import pytest
 
 from fedkd.app.report.opening import learning_curve, opening_html
-from fedkd.app.report.results import load_results, read_result
-from fedkd.app.report.seed_warnings import merge_warnings
 from fedkd.app.report.summary import summarize
 from fedkd.errors import Notice
+from fedkd.results.seed_result import load_results, read_result
+from fedkd.results.seed_warnings import merge_warnings
 from tests.report.fake_run import METHODS
 from tests.report.html_page import Page
 

@@ -15,8 +15,8 @@ from fedkd.app.report.charts.svg import draw_svg
 from fedkd.app.report.layout import write_page
 from fedkd.app.report.page import write_report
 from fedkd.app.report.parts import mark_code
-from fedkd.app.report.results import load_labels, load_predictions, load_results
 from fedkd.app.report.summary_text import describe_outliers
+from fedkd.results.seed_result import load_labels, load_predictions, load_results
 from fedkd.transport.ground_cost import LabelSpace
 from tests.report.fake_run import CONTROL, METHODS, write_fake_run
 from tests.report.html_page import HOSTILE, Page

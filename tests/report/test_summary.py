@@ -10,12 +10,12 @@ import pytest
 from scipy import stats
 
 from fedkd.app.report.page import client_tables, compare_with_controls
-from fedkd.app.report.results import load_results, mean_bytes_sent
 from fedkd.app.report.summary import summarize, summary_to_dict
 from fedkd.app.report.summary_text import headline
-from fedkd.app.tasks.topics.report import summary as topics
+from fedkd.app.report.topics import topic_summary as topics
 from fedkd.errors import DataError, Notice
 from fedkd.metrics.scores import METRIC_NAMES
+from fedkd.results.seed_result import load_results, mean_bytes_sent
 from tests.errors import raises
 
 

@@ -12,10 +12,10 @@ import pytest
 from rich.cells import cell_len
 
 from fedkd._utils.files import append_jsonl, read_json, write_json
-from fedkd.app.report.results import load_results
 from fedkd.app.report.summary import summarize
 from fedkd.app.report.summary_text import local_baseline, print_metrics, print_results
 from fedkd.app.report.terminal.table import print_table
+from fedkd.results.seed_result import load_results
 from tests.report.fake_run import METHODS, write_fake_run
 
 HEADER = ["", "accuracy", "Δ to cross-entropy"]

@@ -14,7 +14,7 @@ from fedkd.app.scenario.load import parse_scenario
 from fedkd.errors import ArgumentError
 from fedkd.federation.schedule import Schedule
 from fedkd.testing import check_algorithm
-from server.classification.run import ClassificationServer
+from server.classifier_server import ClassificationServer
 from tests.errors import raises
 from tests.runtime.toy import toy, with_student
 from tests.system.small import brief, small

@@ -12,12 +12,12 @@ import fedkd
 from fedkd._utils.registry import load_plugins
 from fedkd.algorithms import ALGORITHMS, ReceivedStudent
 from fedkd.app.audit.run import audit_run
-from fedkd.app.report.results import read_result
 from fedkd.errors import DataError, ReleaseError, ScenarioError
 from fedkd.models.classifier import load_classifier
 from fedkd.models.training.trainer import predict_logits
 from fedkd.pipeline.fitting import fit_student
-from server.classification.run import ClassificationServer
+from fedkd.results.seed_result import read_result
+from server.classifier_server import ClassificationServer
 from tests.errors import raises
 from tests.runtime.toy import gaussian_epsilon, toy, with_student
 

@@ -19,11 +19,10 @@ from fedkd._utils.files import read_arrays
 from fedkd._utils.registry import load_plugins
 from fedkd.algorithms import ALGORITHMS
 from fedkd.app.deploy.approval.decisions import check_client
-from fedkd.app.deploy.approval.plan import JobPlan
+from fedkd.app.deploy.approval.job_plan import JobPlan
 from fedkd.app.deploy.demo import run_demo
-from fedkd.app.report.results import read_result
+from fedkd.app.run.task_type import make_plan
 from fedkd.app.scenario.load import read_scenario
-from fedkd.app.tasks.task_type import make_plan
 from fedkd.data.types.storage import fingerprint
 from fedkd.errors import (
     DataError,
@@ -39,6 +38,7 @@ from fedkd.federation.protocol.inputs import iter_chunks, pack_shapes
 from fedkd.federation.protocol.messages import ARRAYS, read_refusal
 from fedkd.federation.protocol.sampling import Template
 from fedkd.federation.run_directory import RunDirectory
+from fedkd.results.seed_result import read_result
 from server.runtime import GridFederation
 from tests.deploy.coordinator import ask, forge
 from tests.deploy.federation import set_policy

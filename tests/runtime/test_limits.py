@@ -6,12 +6,12 @@ from functools import partial
 
 import pytest
 
-from fedkd.app.experiment.prepare import prepare_run
-from fedkd.app.report.results import read_result
-from fedkd.app.tasks.task_type import make_plan
+from fedkd.app.run.run_files import prepare_run
+from fedkd.app.run.task_type import make_plan
 from fedkd.errors import PolicyError
 from fedkd.federation.privacy.budget import open_budget
 from fedkd.federation.privacy.ledger import Ledger, read_ledger
+from fedkd.results.seed_result import read_result
 from tests.classification import scenarios
 from tests.deploy import hospitals
 from tests.deploy.federation import set_policy

@@ -7,7 +7,7 @@ import pytest
 
 from fedkd._utils.files import read_json, write_json
 from fedkd.app.deploy.approval.decisions import check_client
-from fedkd.app.experiment.prepare import prepare_run
+from fedkd.app.run.run_files import prepare_run
 from fedkd.errors import DataError, DeployError, PolicyError
 from fedkd.federation.privacy.budget import open_budget
 from fedkd.federation.privacy.ledger import metrics_entry, release_entry

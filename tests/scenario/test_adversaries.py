@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from fedkd.app.tasks.task_type import get_task
+from fedkd.app.run.task_type import get_task
 from fedkd.errors import DeployError, ScenarioError
 from fedkd.federation.adversaries import AdversaryConfig, AttackConfig, attacks_by_client
 from tests.errors import raises

@@ -8,10 +8,10 @@ import tomllib
 import pytest
 
 from fedkd._utils.files import read_json
-from fedkd.app.experiment.prepare import prepare_run
+from fedkd.app.run.run_files import prepare_run
+from fedkd.app.run.task_type import make_plan
 from fedkd.app.scenario.compatibility import check_conflicts
 from fedkd.app.scenario.load import dump_scenario, parse_scenario
-from fedkd.app.tasks.task_type import make_plan
 from fedkd.errors import ScenarioError
 from tests.classification.scenarios import hospitals, shops
 from tests.errors import raises

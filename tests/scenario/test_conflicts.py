@@ -9,12 +9,12 @@ from itertools import combinations, product
 import pytest
 
 from fedkd.app.deploy.layout import check_deployable
-from fedkd.app.experiment.runner import run_scenario
+from fedkd.app.run.runner import run_scenario
+from fedkd.app.run.task_type import make_plan
 from fedkd.app.scenario.compatibility import RULES, check_conflicts, features, find_conflicts
 from fedkd.app.scenario.compatibility.base import Feature
 from fedkd.app.scenario.compatibility.rules import derive_rules
 from fedkd.app.scenario.load import parse_scenario
-from fedkd.app.tasks.task_type import make_plan
 from fedkd.errors import DeployError, ScenarioError
 from fedkd.federation.releases.base import ArrayRelease
 from fedkd.methods import METHODS

@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 
+from fedkd.app.run.task_type import get_task
 from fedkd.app.scenario.compatibility import check_conflicts
 from fedkd.app.scenario.load import parse_scenario
-from fedkd.app.tasks.task_type import get_task
 from fedkd.errors import ScenarioError
 from fedkd.methods import LOSSES_OF_ALGORITHMS
 from tests.errors import raises

@@ -9,11 +9,11 @@ import pytest
 import tomli_w
 
 import fedkd
-from fedkd.app.experiment.python_inputs import open_scenario
+from fedkd.app.infer.python_inputs import open_scenario
 from fedkd.app.scenario.load import load_scenario, set_value
-from fedkd.app.scenario.settings import flatten_keys
-from fedkd.app.sweep.plan import plan_sweep
+from fedkd.app.sweep.sweep_plan import plan_sweep
 from fedkd.errors import DataError, ScenarioError
+from fedkd.results.stored_settings import flatten_keys
 from tests.errors import raises, run_cli
 
 FILE = Path("project/s.toml")

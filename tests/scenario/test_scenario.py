@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from fedkd.app.run.task_type import make_plan
 from fedkd.app.scenario.config import Scenario
 from fedkd.app.scenario.load import (
     add_error_locations,
@@ -15,7 +16,6 @@ from fedkd.app.scenario.load import (
     load_scenario,
     parse_scenario,
 )
-from fedkd.app.tasks.task_type import make_plan
 from fedkd.errors import ScenarioError
 from fedkd.methods import parse_methods
 from fedkd.models import check_model_specs

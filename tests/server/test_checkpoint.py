@@ -8,13 +8,13 @@ import pytest
 from fedkd.aggregation.chunks import read_teachers
 from fedkd.federation.protocol.release import Release
 from fedkd.federation.run_directory import RunDirectory
-from server.classification.replies import (
+from server.release_store import PublicSet
+from server.steps.teacher_replies import (
     ClientReplies,
     ProtocolSettings,
     read_checkpoint,
     write_checkpoint,
 )
-from server.store import PublicSet
 from tests.errors import codes
 
 PUBLIC = [PublicSet(name, ["one", "two", "three"], 10) for name in ("transfer", "test")]

@@ -17,15 +17,15 @@ from fedkd.federation.protocol.messages import (
     release_content,
 )
 from fedkd.federation.protocol.release import PrivacyCost, Release
-from server.classification.store import PredictionStore
 from server.outages import failure_reasons
+from server.release_store import PublicSet
 from server.requests import (
     Request,
     RequestDispatcher,
     require_quorum,
     wait_for_nodes,
 )
-from server.store import PublicSet
+from server.steps.prediction_store import PredictionStore
 from tests.errors import codes, events, raises
 from tests.server.clients import CLIENTS, dispatcher, failures, step_request
 

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from fedkd.app.experiment.results import MAX_WARNINGS, run_warnings
+from fedkd.app.run.run_result import MAX_WARNINGS, run_warnings
 from fedkd.federation.run_directory import RunDirectory
 from tests.errors import codes
 from tests.system.small import run, small

@@ -26,9 +26,9 @@ from fedkd.federation.privacy.secure_aggregation.sharing import deal
 from fedkd.federation.protocol.receipts import ClientRegistry
 from fedkd.federation.protocol.release import Release
 from fedkd.federation.run_directory import RunDirectory
+from server.release_store import PublicSet
 from server.requests import RequestDispatcher
-from server.secure_aggregation import SecureAggregationServer
-from server.store import PublicSet
+from server.steps.secure_sums import SecureAggregationServer
 from tests.clients.masked_sum import RUN, enroll
 from tests.errors import events, raises
 

@@ -8,9 +8,14 @@ from fedkd.aggregation.config import AggregationConfig
 from fedkd.federation.run_directory import RunDirectory
 from fedkd.methods.baselines import CrossEntropy
 from fedkd.methods.knot import KNOT
-from server.classification.pipeline import RoundOutcome
-from server.classification.result import sharpness_controls
-from server.result import link_main_student, stage_seconds, student_hash, traffic_totals
+from server.evaluation.classifier_scores import sharpness_controls
+from server.evaluation.result_file import (
+    link_main_student,
+    stage_seconds,
+    student_hash,
+    traffic_totals,
+)
+from server.round_aggregate import RoundOutcome
 
 
 def test_network_traffic_totals_map_flower_nodes_to_client_names(tmp_path):

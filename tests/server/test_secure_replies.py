@@ -12,11 +12,11 @@ from fedkd.errors import QuorumError, ReleaseError
 from fedkd.federation.privacy.secure_aggregation.masking import public_key
 from fedkd.federation.protocol.release import Release
 from fedkd.federation.run_directory import RunDirectory
-from server import secure_aggregation
-from server.classification.secure_aggregation import eligible_members
-from server.secure_aggregation import MaskedStore
-from server.secure_protocol import parse_keys, parse_messages
-from server.store import PublicSet
+from server.release_store import PublicSet
+from server.steps import secure_sums
+from server.steps.masked_predictions import eligible_members
+from server.steps.secure_protocol import parse_keys, parse_messages
+from server.steps.secure_sums import MaskedStore
 from tests.errors import raises
 
 KEY, OTHER = (public_key(bytes([byte]) * 32) for byte in (1, 2))
@@ -88,7 +88,7 @@ def test_malformed_masked_arrays_are_rejected(tmp_path, width, dtype, key):
 def test_members_of_the_first_sum_are_found_without_listing_the_others(tmp_path, monkeypatch):
     for name, clients in [("a-noisy", "a"), ("exact", "ab"), ("votes", "b")]:
         summary = {"clients": list(clients), "noisy": name != "exact"}
-        secure_aggregation.record_unmasked(tmp_path / "secure" / name, summary)
+        secure_sums.record_unmasked(tmp_path / "secure" / name, summary)
     monkeypatch.setattr(type(tmp_path), "glob", None)
     assert list(eligible_members(RunDirectory(tmp_path), dict.fromkeys("abc", 1))) == ["a", "b"]
 
@@ -98,9 +98,9 @@ def test_sum_that_was_opened_just_before_a_crash_still_binds_its_members(tmp_pat
         write_json(*arguments)
         raise KeyboardInterrupt
 
-    record = secure_aggregation.record_unmasked
+    record = secure_sums.record_unmasked
     record(tmp_path / "secure/votes", {"clients": ["a"], "noisy": True})
-    monkeypatch.setattr(secure_aggregation, "write_json", write_and_crash)
+    monkeypatch.setattr(secure_sums, "write_json", write_and_crash)
     with pytest.raises(KeyboardInterrupt):
         record(tmp_path / "secure/exact", {"clients": ["a", "b"]})
     with raises(QuorumError, code="secagg_members_missing", value=["b"]):

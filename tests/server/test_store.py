@@ -18,8 +18,8 @@ from fedkd.federation.releases.predictions import Bias
 from fedkd.federation.releases.steps import Outputs
 from fedkd.losses.subclass.assignment import SubclassConfig
 from fedkd.methods.subclass.query import FollowUpQuery
-from server.classification.store import OutputStore, PredictionStore
-from server.store import PublicSet, ReleaseStore
+from server.release_store import PublicSet, ReleaseStore
+from server.steps.prediction_store import OutputStore, PredictionStore
 from tests.errors import raises
 
 NUM_CLASSES, NUM_SUBCLASSES = 3, 2

@@ -5,9 +5,9 @@ import pytest
 from scipy.special import expit
 
 from fedkd.app.report.opening import site_gains
-from fedkd.app.report.sites import summarize_sites
+from fedkd.app.report.site_summary import summarize_sites
 from fedkd.app.report.sites_text import print_site, print_sites, site_findings, site_headline
-from fedkd.metrics.sites import compare_on_site
+from fedkd.metrics.site_scores import compare_on_site
 from fedkd.models.personalization.blend import assign_folds, fit_blend
 
 RNG = np.random.default_rng(0)

@@ -15,20 +15,20 @@ import fedkd
 from clients.client import load_client
 from fedkd._utils.files import read_arrays, read_json
 from fedkd.aggregation.means import mixture
-from fedkd.app.experiment import cross_validation, runner
-from fedkd.app.experiment.results import find_ledger_dirs
-from fedkd.app.experiment.runner import run_scenario
-from fedkd.app.report.results import read_result
+from fedkd.app.prepare.folds import reason_to_cross_validate, split_fold
 from fedkd.app.report.sites_text import describe_folds
 from fedkd.app.report.summary import MEAN_BASELINE
 from fedkd.app.report.summary_text import print_results
-from fedkd.app.tasks.classification.folds import reason_to_cross_validate, split_fold
+from fedkd.app.run import cross_validation, runner
+from fedkd.app.run.run_result import find_ledger_dirs
+from fedkd.app.run.runner import run_scenario
 from fedkd.callbacks import Callback
-from fedkd.data.federation import split_federation
+from fedkd.data.federated_data import split_federation
 from fedkd.data.types.storage import load_dataset
 from fedkd.errors import DataError, FedkdError
 from fedkd.pipeline.rounds import Selection
-from server.classification.distill import ROUND_OUTPUTS_FILE
+from fedkd.results.seed_result import read_result
+from fedkd.students.student_trainer import ROUND_OUTPUTS_FILE
 from tests.cache.tiny import tiny, write_data
 
 pytestmark = pytest.mark.usefixtures("blank_charts")
@@ -320,7 +320,7 @@ def test_fold_that_cannot_run_leaves_no_completed_seed(tmp_path, monkeypatch):
     def refuse(*_):
         raise DataError("Too few.", code="too_few")
 
-    monkeypatch.setattr("fedkd.app.experiment.cross_validation.prepare", refuse)
+    monkeypatch.setattr("fedkd.app.run.cross_validation.prepare", refuse)
     with pytest.raises(DataError, match="fold 1 of 2"):
         run_scenario(tiny(tmp_path, TWO_FOLDS))
     assert not list(tmp_path.rglob("result.json"))

@@ -12,15 +12,15 @@ from typer.testing import CliRunner
 import fedkd
 from fedkd._utils.files import hash_directory, read_json
 from fedkd.app.cli.app import app
-from fedkd.app.experiment.runner import run_scenario
-from fedkd.app.report.results import read_result
+from fedkd.app.deploy.students.personalize import find_client, personalize_client
+from fedkd.app.run.runner import run_scenario
 from fedkd.app.scenario.load import parse_scenario
-from fedkd.app.tasks.classification.personalize import find_client, personalize_client
-from fedkd.data.federation import split_federation
+from fedkd.data.federated_data import split_federation
 from fedkd.data.samples import Samples
 from fedkd.data.types.storage import load_dataset
 from fedkd.errors import ArgumentError, DataError
 from fedkd.models.personalization.own_model import blend_with_own_model
+from fedkd.results.seed_result import read_result
 from tests.deploy.jobs import run_job, submit
 from tests.deploy.reviews import deploy_reviews
 from tests.errors import raises

@@ -7,11 +7,11 @@ from scipy.stats import binom
 
 import fedkd
 from fedkd.app.report.opening import site_gains
-from fedkd.app.report.results import SeedResult
-from fedkd.app.report.sites import significant_errors, summarize_sites
+from fedkd.app.report.site_summary import significant_errors, summarize_sites
 from fedkd.app.report.sites_text import site_headline, site_warnings
 from fedkd.federation.run_directory import RunDirectory
-from fedkd.metrics.sites import compare_on_site, find_count_error, find_limitation
+from fedkd.metrics.site_scores import compare_on_site, find_count_error, find_limitation
+from fedkd.results.seed_result import SeedResult
 
 
 def test_class_without_events_gets_the_binomial_p_value():

@@ -11,14 +11,14 @@ import pytest
 from scipy import stats
 
 import fedkd
-from fedkd.app.experiment.python_inputs import open_scenario
+from fedkd.app.infer.python_inputs import open_scenario
 from fedkd.app.report.metrics import aggregate_seeds
-from fedkd.app.report.results import read_result
 from fedkd.app.sweep.curves import plan_budgets
 from fedkd.app.sweep.evaluation import TrialResult
 from fedkd.app.sweep.figure import make_figure
-from fedkd.app.sweep.plan import plan_sweep
 from fedkd.app.sweep.points import Trial
+from fedkd.app.sweep.sweep_plan import plan_sweep
+from fedkd.results.seed_result import read_result
 from tests.sweep.fake_results import fake_curves, fake_results
 
 
@@ -135,7 +135,7 @@ def test_python_sweep_warns_of_a_failed_trial_and_prints_the_others(tmp_path, mo
     results = fake_results(tmp_path, [[0.875], [0.5]])
     failed = replace(results.trials[1], result=TrialResult({}, "the cause"))
     results = replace(results, trials=(results.trials[0], failed))
-    monkeypatch.setattr("fedkd.app.sweep.api.run_sweep", lambda plan: results)
+    monkeypatch.setattr("fedkd.app.api.sweep.run_sweep", lambda plan: results)
     with pytest.warns(RuntimeWarning, match="the cause"):
         fedkd.sweep("no-public-data", {"algorithm.rounds": [1, 2]}, {"run.output_dir": tmp_path})
     assert "0.875" in repr(results) and len(repr(results)) < 1000

@@ -11,7 +11,6 @@ import pytest
 
 from fedkd.app.scenario.load import load_scenario
 from fedkd.app.scenario.sweep import SweepConfig
-from fedkd.app.sweep.plan import plan_sweep
 from fedkd.app.sweep.points import (
     SweepFile,
     describe_size,
@@ -20,6 +19,7 @@ from fedkd.app.sweep.points import (
     iter_one_at_a_time,
     to_toml,
 )
+from fedkd.app.sweep.sweep_plan import plan_sweep
 from fedkd.errors import ScenarioError
 from tests.errors import raises
 from tests.system.small import small, write_scenario

@@ -11,11 +11,11 @@ from pathlib import Path
 import pytest
 
 from fedkd._utils.files import read_json
-from fedkd.app.experiment.runner import pending_seeds
+from fedkd.app.run.runner import pending_seeds
 from fedkd.app.scenario.config import Scenario
 from fedkd.app.scenario.load import load_scenario
-from fedkd.app.sweep.plan import plan_sweep
 from fedkd.app.sweep.runner import run_sweep
+from fedkd.app.sweep.sweep_plan import plan_sweep
 from fedkd.federation.run_directory import RunDirectory
 from tests.system.small import COMMAND, brief, same_result, small, write_scenario
 

@@ -13,10 +13,10 @@ from clients.simulation.app import app
 from clients.simulation.faults import ClientCrashError
 from fedkd._utils.files import read_json
 from fedkd.algorithms.anchored import TEACHING, VALIDATION
-from fedkd.app.report.results import read_result
 from fedkd.app.scenario.config import Scenario
 from fedkd.app.scenario.load import parse_scenario
 from fedkd.federation.run_directory import RunDirectory
+from fedkd.results.seed_result import read_result
 from tests.errors import events
 from tests.runtime.requests import request_stage
 from tests.system.hostile import Corruption

@@ -12,7 +12,7 @@ from flwr.clientapp import ClientApp
 
 from fedkd._utils.files import read_json
 from fedkd.app.engines.inline import MessageHook
-from fedkd.app.experiment.runner import open_engine, run_seed
+from fedkd.app.run.runner import open_engine, run_seed
 from fedkd.app.scenario.config import Scenario
 from fedkd.app.scenario.load import dump_scenario, parse_scenario
 from fedkd.data.generated import generate_moods

@@ -10,10 +10,10 @@ import pytest
 
 import fedkd
 from fedkd._utils.files import read_arrays
-from fedkd.app.report.results import read_result
+from fedkd.app.run.task_type import make_plan
 from fedkd.app.scenario.load import load_scenario
-from fedkd.app.tasks.task_type import make_plan
 from fedkd.errors import ScenarioError
+from fedkd.results.seed_result import read_result
 from tests.errors import raises
 from tests.system.anchored import FAST, SECURE, accuracy, anchoring_clients, skewed, validators
 from tests.system.small import run

@@ -8,8 +8,8 @@ import pytest
 from sklearn.datasets import load_digits
 
 from fedkd.algorithms.anchored import VALIDATION
-from fedkd.app.report.results import read_result
 from fedkd.app.scenario.load import parse_scenario
+from fedkd.results.seed_result import read_result
 from tests.errors import events
 from tests.system.small import run
 

@@ -10,14 +10,14 @@ import pytest
 import fedkd
 from fedkd.algorithms.anchored import TEACHING, VALIDATION
 from fedkd.app.report.page import write_report
-from fedkd.app.report.results import read_result
+from fedkd.app.run.task_type import make_plan
 from fedkd.app.scenario.load import load_scenario
-from fedkd.app.tasks.task_type import make_plan
 from fedkd.federation._flower.serde import decode_content
 from fedkd.federation.releases import STATISTICS
 from fedkd.federation.run_directory import RunDirectory
 from fedkd.methods.kd import KD
 from fedkd.models.training.divergence import tolerate_divergence
+from fedkd.results.seed_result import read_result
 from tests.errors import codes, events
 from tests.runtime.requests import SEND, request_stage
 from tests.system.anchored import (

@@ -19,8 +19,8 @@ from safetensors.numpy import load_file
 
 from clients.app import app
 from fedkd._utils.files import read_arrays, read_json, read_jsonl, read_rows
+from fedkd.app.run.task_type import make_plan
 from fedkd.app.scenario.config import Scenario
-from fedkd.app.tasks.task_type import make_plan
 from fedkd.data.types.storage import fingerprint
 from fedkd.federation._flower.serde import decode_content
 from fedkd.federation.privacy.ledger import comparable_fields

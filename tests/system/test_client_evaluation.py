@@ -10,12 +10,12 @@ from flwr.app import Context, Message
 from clients.app import app
 from fedkd._utils.files import read_json
 from fedkd.app.report.page import write_report
-from fedkd.app.report.results import load_results
 from fedkd.app.report.sections.client_evaluation import client_evaluation_section
-from fedkd.app.tasks.task_type import make_plan
+from fedkd.app.run.task_type import make_plan
 from fedkd.errors import PolicyError, ScenarioError
 from fedkd.federation.protocol.messages import metrics_content, parse_request
 from fedkd.federation.run_directory import RunDirectory
+from fedkd.results.seed_result import load_results
 from tests.errors import raises
 from tests.system.small import PowerCutError, brief, run, same_result, small
 

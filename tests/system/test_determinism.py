@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from fedkd._utils.files import read_json
-from fedkd.app.experiment.runner import run_scenario
+from fedkd.app.run.runner import run_scenario
 from fedkd.federation.run_directory import RunDirectory
 from tests.system.small import BRIEF_TEACHER, Recorder, brief, run, same_result, small
 

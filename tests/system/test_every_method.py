@@ -10,13 +10,13 @@ import pytest
 
 import fedkd
 from fedkd._utils.files import read_arrays
-from fedkd.app.report.results import read_result
 from fedkd.distillation.augmentation import AugmentedSet
 from fedkd.federation.run_directory import RunDirectory
 from fedkd.methods import METHODS
 from fedkd.models.classifier import load_classifier
 from fedkd.models.training.embeddings import embed, head_weights
-from server.classification import distill as server
+from fedkd.results.seed_result import read_result
+from fedkd.students import student_trainer as server
 from tests.system.small import run, small
 
 NAMES = list(METHODS.built_in())

@@ -28,10 +28,10 @@ ONE_SHOT = {"name": "one-shot"}
 @pytest.mark.parametrize(
     ("sender", "tables"),
     [
-        ("inputs", {}),
-        ("inputs", {"privacy": SECURE}),
-        ("inputs", {"privacy": {"override": [{"clients": [0], "allow": ["predictions"]}]}}),
-        ("classification.client_evaluation", {"clients": CLIENTS | {"evaluate_student": True}}),
+        ("steps.inputs", {}),
+        ("steps.inputs", {"privacy": SECURE}),
+        ("steps.inputs", {"privacy": {"override": [{"clients": [0], "allow": ["predictions"]}]}}),
+        ("evaluation.client_evaluation", {"clients": CLIENTS | {"evaluate_student": True}}),
     ],
     ids=["rounds", "secure rounds", "one client declines", "evaluation"],
 )

@@ -7,9 +7,9 @@ import pytest
 
 from clients.site import LocalSite
 from fedkd.algorithms.anchored import VALIDATION
-from fedkd.app.report.results import read_result
 from fedkd.calibration.validation import SCALES, ValidationSums, held_out_losses
 from fedkd.methods.anchored_rule import check_veto
+from fedkd.results.seed_result import read_result
 from tests.errors import events
 from tests.system.anchored import accuracy, kept_round, round_accuracies, skewed
 from tests.system.small import run

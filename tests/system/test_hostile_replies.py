@@ -12,9 +12,9 @@ from flwr.app import RecordDict
 from fedkd.app.scenario.config import Scenario
 from fedkd.federation.protocol.messages import release_content
 from fedkd.federation.protocol.release import Release
-from server.classification.store import PredictionStore
+from server.release_store import PublicSet
 from server.requests import Request
-from server.store import PublicSet
+from server.steps.prediction_store import PredictionStore
 from tests.errors import events
 from tests.server.clients import CLIENTS, dispatcher, failures
 from tests.system.hostile import (

@@ -12,7 +12,7 @@ from flwr.clientapp import ClientApp
 from clients.app import app
 from fedkd.app.deploy.students.validation import check_student
 from fedkd.app.report.terminal.ledger import print_ledger
-from fedkd.app.tasks.task_type import get_task
+from fedkd.app.run.task_type import get_task
 from fedkd.errors import ReleaseError
 from fedkd.federation._flower.serde import decode_content, encode_content
 from fedkd.federation.privacy.ledger_comparison import compare_ledgers

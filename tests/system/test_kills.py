@@ -106,7 +106,7 @@ def test_full_disk_raises_and_run_resumes(brief_run, tmp_path, monkeypatch):
         raise OSError(errno.ENOSPC, "No space left on device")
 
     with monkeypatch.context() as patch:
-        patch.setattr("server.store.append_jsonl", full)
+        patch.setattr("server.release_store.append_jsonl", full)
         with pytest.raises(OSError, match="No space left"):
             run(scenario)
     assert same_result(brief_run, run(scenario))

@@ -12,10 +12,10 @@ from clients.client import load_client
 from clients.runtime import serve_step
 from fedkd._utils import registry
 from fedkd._utils.files import read_json, read_jsonl, read_rows
-from fedkd.app.experiment.predictions import predict_arguments
-from fedkd.app.experiment.runner import run_scenario
+from fedkd.app.run.runner import run_scenario
+from fedkd.app.run.student_predictions import predict_arguments
+from fedkd.app.run.task_type import make_plan
 from fedkd.app.scenario.load import load_scenario
-from fedkd.app.tasks.task_type import make_plan
 from fedkd.data.types.storage import fingerprint
 from fedkd.errors import ReleaseError
 from fedkd.federation._flower.serde import decode_content

@@ -12,11 +12,11 @@ import fedkd
 from fedkd.algorithms import Sums
 from fedkd.algorithms.anchored import TEACHING, VALIDATION
 from fedkd.app.engines.inline import InlineGrid
-from fedkd.app.report.results import read_result
 from fedkd.app.report.sections.leakage import describe_leakage
 from fedkd.errors import ArgumentError, PolicyError, ReleaseError
 from fedkd.federation._flower.serde import decode_content
 from fedkd.federation.privacy.allow_list import intersect, is_allowed
+from fedkd.results.seed_result import read_result
 from tests.deploy import hospitals, jobs
 from tests.deploy.coordinator import ask
 from tests.deploy.federation import set_policy

@@ -9,8 +9,8 @@ from typer.testing import CliRunner
 
 from fedkd._utils.files import read_json
 from fedkd.app.cli.app import app
-from fedkd.app.experiment.prepare import prepare_run
-from fedkd.app.experiment.runner import run_scenario
+from fedkd.app.run.run_files import prepare_run
+from fedkd.app.run.runner import run_scenario
 from fedkd.federation.privacy.ledger_comparison import compare_ledgers
 from fedkd.federation.run_directory import RunDirectory
 from tests.errors import codes, events, run_cli

@@ -9,8 +9,8 @@ import numpy as np
 import pytest
 
 from fedkd._utils.files import read_json
+from fedkd.app.run.task_type import make_plan
 from fedkd.app.scenario.config import Scenario
-from fedkd.app.tasks.task_type import make_plan
 from fedkd.errors import ScenarioError
 from fedkd.federation.run_directory import RunDirectory
 from tests.errors import events, raises

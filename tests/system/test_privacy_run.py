@@ -11,14 +11,13 @@ from typer.testing import CliRunner
 
 from fedkd._utils.files import read_json, read_rows, write_json
 from fedkd.app.cli.app import app
-from fedkd.app.experiment.runner import run_scenario
-from fedkd.app.report.results import load_results
+from fedkd.app.prepare.forecast.uploads import prediction_bytes
+from fedkd.app.run.runner import run_scenario
+from fedkd.app.run.task_type import make_plan
 from fedkd.app.scenario.config import Scenario
-from fedkd.app.sweep.plan import plan_sweep
 from fedkd.app.sweep.privacy import trial_privacy
 from fedkd.app.sweep.runner import run_sweep
-from fedkd.app.tasks.classification.communication import prediction_bytes
-from fedkd.app.tasks.task_type import make_plan
+from fedkd.app.sweep.sweep_plan import plan_sweep
 from fedkd.errors import LedgerError, PolicyError
 from fedkd.federation._flower.serde import decode_content
 from fedkd.federation.privacy.accountant import PrivacyEvent, calibrate_noise
@@ -28,6 +27,7 @@ from fedkd.federation.privacy.ledger import read_ledger
 from fedkd.federation.privacy.ledger_comparison import check_ledgers_match, compare_ledgers
 from fedkd.federation.protocol.messages import parse_release
 from fedkd.federation.run_directory import RunDirectory
+from fedkd.results.seed_result import load_results
 from tests.errors import codes, events, raises, run_cli
 from tests.system.small import PowerCutError, power_cut, run, small, write_scenario
 from tests.wire import expand, expand_bytes

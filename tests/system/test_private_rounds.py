@@ -9,17 +9,17 @@ import pytest
 import fedkd
 from fedkd.algorithms.votes import VOTES
 from fedkd.app.audit.attacks.canary import audit_canaries
-from fedkd.app.experiment.redistill import redistill_run
 from fedkd.app.report.page import render_report
-from fedkd.app.report.results import read_result
 from fedkd.app.report.sections.leakage import describe_leakage
 from fedkd.app.report.summary import summarize
-from fedkd.app.tasks.task_type import make_plan
+from fedkd.app.run.redistill import redistill_run
+from fedkd.app.run.task_type import make_plan
 from fedkd.errors import ModelError, PolicyError, ScenarioError
 from fedkd.federation.privacy.discrete_gaussian import NoiseShare
 from fedkd.federation.progress import read_rounds
 from fedkd.federation.run_directory import RunDirectory
 from fedkd.methods.kd import KD
+from fedkd.results.seed_result import read_result
 from tests.classification.scenarios import build, hospitals, shops
 from tests.deploy.reviews import write_csv
 from tests.errors import codes, raises

@@ -17,11 +17,11 @@ import pytest
 from fedkd._utils.files import read_json
 from fedkd.app.engines import ray_cluster
 from fedkd.app.engines.placement import detect_resources
-from fedkd.app.engines.tasks import Task, run_tasks
-from fedkd.app.experiment.runner import open_engine, run_scenario
+from fedkd.app.run.runner import open_engine, run_scenario
 from fedkd.app.scenario.config import Scenario
 from fedkd.errors import EngineError
 from fedkd.federation.run_directory import RunDirectory
+from fedkd.federation.tasks import Task, run_tasks
 from tests.callbacks import History
 from tests.classification.scenarios import BRIEF, hospitals
 from tests.errors import raises

@@ -13,18 +13,18 @@ from pathlib import Path
 import pytest
 import ray
 
-from fedkd._utils.cache.texts import read_results
 from fedkd._utils.files import read_json
 from fedkd.app.engines import ray as ray_engine
 from fedkd.app.engines.ray_cluster import connect
-from fedkd.app.engines.tasks import Task, run_tasks
-from fedkd.app.experiment.runner import open_engine, run_scenario
+from fedkd.app.run.runner import open_engine, run_scenario
 from fedkd.app.scenario.execution import ExecutionConfig
 from fedkd.app.scenario.load import load_scenario, parse_scenario
-from fedkd.app.sweep.plan import plan_sweep
 from fedkd.app.sweep.runner import run_sweep
+from fedkd.app.sweep.sweep_plan import plan_sweep
+from fedkd.cache.text_embeddings import read_results
 from fedkd.errors import EngineError
 from fedkd.federation.run_directory import completed_seeds
+from fedkd.federation.tasks import Task, run_tasks
 from fedkd.models.training.checkpoints import Checkpoint
 from tests.errors import raises
 from tests.inputs.customers import customers

@@ -16,15 +16,15 @@ import pytest
 import ray
 import torch
 
-from fedkd._utils.cache import stages
 from fedkd._utils.offload import run_embedding
 from fedkd.app.engines import ray_gpus
 from fedkd.app.engines.ray import open_ray
 from fedkd.app.engines.ray_cluster import connect
-from fedkd.app.engines.tasks import ENGINE, Task, coordinate, run_tasks
-from fedkd.app.experiment.runner import run_scenario
+from fedkd.app.run.runner import run_scenario
 from fedkd.app.scenario.execution import ExecutionConfig
+from fedkd.cache import stages
 from fedkd.errors import EngineError, ModelError
+from fedkd.federation.tasks import ENGINE, Task, coordinate, run_tasks
 from fedkd.models.hf.encoder import EncoderModel
 from fedkd.models.runtime import explain_out_of_memory
 from fedkd.models.training import trainer

@@ -14,14 +14,14 @@ import httpx
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
-from clients.classification.client import ClassifierClient
+from clients.teachers.classifier_client import ClassifierClient
 from fedkd._utils.files import read_json, read_jsonl
 from fedkd._utils.processes import wait_for_exit
 from fedkd.app.deploy import daemon
 from fedkd.app.deploy.certificates import renew_certificates
 from fedkd.app.deploy.status import read_status
 from fedkd.app.deploy.submit import run_remote
-from fedkd.app.tasks.topics.report.page import write_topic_report
+from fedkd.app.report.topics.topic_page import write_topic_report
 from fedkd.errors import DeployError
 from fedkd.federation.privacy.ledger_comparison import check_signatures, compare_ledgers
 from tests.deploy.federation import enroll
@@ -35,7 +35,7 @@ CLIENTS = {"count": 3, "partition": {"by": "iid"}}
 # A client plugin that keeps the teacher training for as long as the file `hold` exists.
 HOLD_TRAINING = """
 import pathlib, time
-from clients.classification.client import ClassifierClient
+from clients.teachers.classifier_client import ClassifierClient
 
 def train(self, original=ClassifierClient.train):
     while pathlib.Path("hold").exists():

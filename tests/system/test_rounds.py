@@ -10,14 +10,13 @@ import torch
 from flwr.app import Context, Message
 
 from clients.app import app
-from clients.classification.retraining import train_on_soft_labels
+from clients.teachers.retraining import train_on_soft_labels
 from fedkd._utils.files import read_json
 from fedkd.algorithms.consensus import ConsensusRounds
 from fedkd.app.report.history import read_history
 from fedkd.app.report.page import write_report
-from fedkd.app.report.results import read_result
 from fedkd.app.report.sections.rounds import rounds_section
-from fedkd.app.tasks.task_type import make_plan
+from fedkd.app.run.task_type import make_plan
 from fedkd.data.server_data import ServerDataset
 from fedkd.data.types.storage import load_dataset
 from fedkd.errors import DataError, ScenarioError
@@ -27,6 +26,7 @@ from fedkd.federation.protocol.messages import parse_request
 from fedkd.federation.run_directory import RunDirectory
 from fedkd.models import classifier
 from fedkd.models.training.trainer import predict_proba
+from fedkd.results.seed_result import read_result
 from tests.errors import events, raises
 from tests.experiment.scores import accuracies, left_models
 from tests.system.rounds_loop import ReferenceClient, fedmd
@@ -154,7 +154,7 @@ def test_rounds_match_reference_fedmd_implementation(tmp_path, monkeypatch):
         sent[client.round] = torch.tensor(consensus)
         return train_on_soft_labels(client, samples, consensus)
 
-    monkeypatch.setattr("clients.classification.client.train_on_soft_labels", record_consensus)
+    monkeypatch.setattr("clients.teachers.classifier_client.train_on_soft_labels", record_consensus)
     settings = {"model": "mlp", "hidden_sizes": [8], "epochs": 3}
     settings |= {"batch_size": 64, "learning_rate": 0.005}
     scenario = small(

@@ -16,19 +16,19 @@ from clients.simulation import faults as injection
 from clients.simulation.app import app
 from fedkd._utils.files import read_jsonl
 from fedkd.app.engines.inline import InlineGrid
-from fedkd.app.experiment.prepare import prepare_run
+from fedkd.app.run.run_files import prepare_run
 from fedkd.app.scenario.config import Scenario
 from fedkd.errors import QuorumError
 from fedkd.federation.faults import FaultKind, FaultsConfig
 from fedkd.federation.misbehavior import Misbehavior
 from fedkd.federation.run_directory import RunDirectory
 from fedkd.pipeline.queries import Queries
-from server.classification.collector import RoundCollector
-from server.classification.replies import ClientReplies
-from server.classification.run import protocol_settings
+from server.classifier_server import protocol_settings
+from server.context import RunContext
 from server.requests import RequestDispatcher
+from server.round_collector import RoundCollector
 from server.runtime import GridFederation
-from server.task import RunContext
+from server.steps.teacher_replies import ClientReplies
 from tests.system.small import small
 
 KINDS, STAGES = get_args(FaultKind), FaultsConfig().stages

@@ -12,9 +12,10 @@ from fedkd.algorithms import Total
 from fedkd.errors import QuorumError
 from fedkd.federation.privacy.ledger_comparison import check_ledgers_match, compare_ledgers
 from fedkd.federation.run_directory import RunDirectory
-from server import inputs, runtime
-from server.classification.run import ClassificationServer
-from server.secure_aggregation import SecureAggregationServer
+from server import runtime
+from server.classifier_server import ClassificationServer
+from server.steps import inputs
+from server.steps.secure_sums import SecureAggregationServer
 from tests.errors import codes, events, raises
 from tests.system.dropouts import DropoutClients
 from tests.system.small import run, small, write_server_csv
@@ -61,7 +62,7 @@ def soft_labels(monkeypatch, unlimited_mean_weights):
 
     monkeypatch.setattr(ClassificationServer, "distill", record)
     # Unmasked runs are the oracle, so their teachers must train by the same rule.
-    monkeypatch.setattr("clients.classification.retraining.must_change_teacher", lambda _: True)
+    monkeypatch.setattr("clients.teachers.retraining.must_change_teacher", lambda _: True)
     return run_and_record
 
 

@@ -17,14 +17,14 @@ from fedkd.aggregation.means import mixture
 from fedkd.aggregation.priors import fit_ensemble
 from fedkd.aggregation.weights import scheme_weights
 from fedkd.app.audit.run import audit_seed
-from fedkd.app.experiment.runner import run_scenario
-from fedkd.app.tasks.task_type import make_plan
+from fedkd.app.run.runner import run_scenario
+from fedkd.app.run.task_type import make_plan
 from fedkd.errors import QuorumError, ReleaseError, ScenarioError
 from fedkd.federation._flower.serde import decode_content
 from fedkd.federation.privacy.ledger import comparable_fields
 from fedkd.federation.privacy.ledger_comparison import check_ledgers_match, compare_ledgers
 from fedkd.federation.privacy.secure_aggregation.fixed_point import SumWeighting
-from fedkd.federation.privacy.secure_aggregation.plan import (
+from fedkd.federation.privacy.secure_aggregation.weighting import (
     SecureAggregationPlan,
     plan_secure_aggregation,
 )
@@ -209,7 +209,7 @@ def test_secure_aggregation_is_idempotent_and_rejects_changed_weights_or_partici
 
 
 def test_simulation_without_masks_gives_the_same_integers(secure, tmp_path, monkeypatch):
-    monkeypatch.setattr("server.secure_aggregation.MAX_MASKED_SIMULATION", 9)
+    monkeypatch.setattr("server.steps.secure_sums.MAX_MASKED_SIMULATION", 9)
     folders = secure[0], run(ten_clients(tmp_path, privacy=SECURE))
     assert [secagg_event(folder)["masked"] for folder in folders] == [True, False]
     assert np.array_equal(*(np.load(f.root / "secure" / _session(f) / "sum.npy") for f in folders))

@@ -10,8 +10,8 @@ import numpy as np
 import pytest
 
 from fedkd._utils.files import read_arrays, read_json, read_rows
+from fedkd.app.run.task_type import make_plan
 from fedkd.app.scenario.load import load_scenario
-from fedkd.app.tasks.task_type import make_plan
 from fedkd.calibration.scaling import Calibration
 from fedkd.data.server_data import ServerDataset
 from fedkd.errors import DataError, ModelError, ScenarioError

@@ -14,10 +14,10 @@ from transformers import AutoModelForSequenceClassification, AutoTokenizer
 
 from fedkd._utils.arrays import Float32Array
 from fedkd._utils.files import read_json, read_rows
-from fedkd.app.experiment.prepare import prepare_run
-from fedkd.app.experiment.runner import open_engine, run_scenario, run_seed
+from fedkd.app.run.run_files import prepare_run
+from fedkd.app.run.runner import open_engine, run_scenario, run_seed
+from fedkd.app.run.task_type import make_plan
 from fedkd.app.scenario.load import load_scenario
-from fedkd.app.tasks.task_type import make_plan
 from fedkd.errors import DataError, ModelError, ScenarioError
 from fedkd.models.hf.sentence_encoder import SentenceEncoder
 from tests.errors import codes, raises

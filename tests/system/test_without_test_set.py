@@ -13,11 +13,11 @@ from clients.client import load_client
 from clients.inputs import load_input
 from fedkd._utils.files import read_json
 from fedkd.app.report.page import write_report
-from fedkd.app.report.results import read_result
-from fedkd.app.tasks.task_type import make_plan
+from fedkd.app.run.task_type import make_plan
 from fedkd.federation.run_directory import RunDirectory
 from fedkd.models import classifier
 from fedkd.models.training.trainer import predict_proba
+from fedkd.results.seed_result import read_result
 from tests.deploy.federation import allow
 from tests.deploy.jobs import run_job, submit
 from tests.deploy.reviews import deploy_reviews, reviews, write_csv

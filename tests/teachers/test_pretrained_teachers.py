@@ -11,7 +11,7 @@ import numpy as np
 import pytest
 
 from fedkd._utils.arrays import Float64Array
-from fedkd._utils.cache.keys import digest
+from fedkd.cache.keys import digest
 from fedkd.errors import ModelError, PolicyError, ScenarioError
 from fedkd.federation.privacy.config import PrivacyPolicy
 from fedkd.federation.privacy.policy import check_teacher

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 import pytest
 from flwr.app import Message
 
-from fedkd.app.experiment.runner import RunResults, run_scenario
+from fedkd.app.run.runner import RunResults, run_scenario
 from tests.runtime.requests import request_stage
 from tests.tiny_bert import write_tiny_bert
 from tests.topics.small_run import small_topics

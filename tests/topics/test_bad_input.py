@@ -8,9 +8,9 @@ import numpy as np
 import pytest
 
 from fedkd._utils.files import read_json, read_rows
-from fedkd.app.experiment.prepare import prepare_run
-from fedkd.app.experiment.runner import run_scenario
-from fedkd.app.tasks.task_type import make_plan
+from fedkd.app.run.run_files import prepare_run
+from fedkd.app.run.runner import run_scenario
+from fedkd.app.run.task_type import make_plan
 from fedkd.errors import FedkdError, QuorumError, ScenarioError
 from tests.errors import events, raises
 from tests.topics.small_run import small_topics

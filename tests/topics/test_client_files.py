@@ -9,12 +9,12 @@ from typing import Any
 import pandas as pd
 import pytest
 
-from fedkd.app.experiment.runner import run_scenario
-from fedkd.app.report.results import read_result
+from fedkd.app.prepare.topic_data import build_topic_federation, input_hashes, read_corpus
+from fedkd.app.run.runner import run_scenario
+from fedkd.app.run.task_type import make_plan
 from fedkd.app.scenario.config import TopicScenario
-from fedkd.app.tasks.task_type import make_plan
-from fedkd.app.tasks.topics.prepare import build_topic_federation, input_hashes, read_corpus
 from fedkd.errors import DataError
+from fedkd.results.seed_result import read_result
 from tests.errors import codes, raises
 from tests.topics.small_run import small_topics
 

@@ -9,9 +9,9 @@ from pathlib import Path
 import numpy as np
 import pytest
 
+from fedkd.app.prepare.topic_data import read_corpus, split_corpus
+from fedkd.app.run.task_type import make_plan
 from fedkd.app.scenario.load import parse_scenario
-from fedkd.app.tasks.task_type import make_plan
-from fedkd.app.tasks.topics.prepare import read_corpus, split_corpus
 from fedkd.errors import DataError, ScenarioError
 from fedkd.topics.config import PreprocessingConfig
 from fedkd.topics.data.corpus import build_corpus, load_corpus

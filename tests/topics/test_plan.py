@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from fedkd.app.experiment.runner import run_scenario
-from fedkd.app.tasks.task_type import get_task, make_plan
+from fedkd.app.run.runner import run_scenario
+from fedkd.app.run.task_type import get_task, make_plan
 from fedkd.errors import FedkdError, QuorumError, ScenarioError
 from fedkd.federation.run_directory import RunDirectory
 from tests.errors import events, raises

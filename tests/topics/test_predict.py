@@ -14,7 +14,7 @@ from typer.testing import CliRunner
 import fedkd
 from fedkd._utils.files import read_json, read_rows
 from fedkd.app.cli.app import app
-from fedkd.app.experiment.predictions import predict_arguments
+from fedkd.app.run.student_predictions import predict_arguments
 from fedkd.errors import ModelError
 from fedkd.models.determinism import single_thread
 from fedkd.topics.config import PreprocessingConfig, TopicModelConfig

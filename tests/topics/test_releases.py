@@ -8,9 +8,9 @@ import numpy as np
 import pytest
 
 from clients.runtime import _release_outputs
-from clients.topics.client import TopicClient
+from clients.teachers.topic_client import TopicClient
 from fedkd._utils.files import read_json
-from fedkd.app.experiment.runner import run_scenario
+from fedkd.app.run.runner import run_scenario
 from fedkd.errors import ReleaseError
 from fedkd.federation.protocol.messages import metrics_content, parse_metrics
 from fedkd.federation.protocol.release import Release

@@ -7,8 +7,8 @@ import pytest
 from clients.app import app
 from fedkd._utils.files import read_json
 from fedkd.app.engines.inline import InlineGrid
-from fedkd.app.experiment.prepare import prepare_run
-from fedkd.app.experiment.runner import run_scenario
+from fedkd.app.run.run_files import prepare_run
+from fedkd.app.run.runner import run_scenario
 from fedkd.errors import ReleaseError
 from server.run import run_seed
 from tests.errors import raises

@@ -13,8 +13,8 @@ from flwr.app import Context, Message
 
 from clients.app import app
 from fedkd._utils.files import hash_directory, read_json
-from fedkd.app.experiment.runner import run_scenario
-from fedkd.app.tasks.task_type import make_plan
+from fedkd.app.run.runner import run_scenario
+from fedkd.app.run.task_type import make_plan
 from fedkd.errors import FedkdError, PolicyError, ReleaseError, ScenarioError
 from fedkd.federation.multi_round import sample_names
 from fedkd.federation.privacy.config import PrivacyPolicy

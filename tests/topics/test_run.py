@@ -6,9 +6,9 @@ import numpy as np
 import pytest
 
 from fedkd._utils.files import read_arrays, read_json, read_jsonl, read_rows
-from fedkd.app.experiment.runner import run_scenario
+from fedkd.app.report.topics.topic_summary import print_topic_table
+from fedkd.app.run.runner import run_scenario
 from fedkd.app.scenario.load import load_scenario
-from fedkd.app.tasks.topics.report.summary import print_topic_table
 from fedkd.federation._flower.serde import decode_content
 from fedkd.federation.topics.encoding import unpack_words
 from fedkd.topics.model.files import load_topic_model

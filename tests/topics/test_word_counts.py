@@ -8,11 +8,11 @@ import numpy as np
 import pytest
 
 from clients.client import load_client
-from clients.topics.client import load_topic_client
+from clients.teachers.topic_client import load_topic_client
 from fedkd._utils.files import read_arrays, read_json, write_json
-from fedkd.app.experiment.prepare import prepare_run
-from fedkd.app.experiment.runner import run_scenario
-from fedkd.app.tasks.task_type import make_plan
+from fedkd.app.run.run_files import prepare_run
+from fedkd.app.run.runner import run_scenario
+from fedkd.app.run.task_type import make_plan
 from fedkd.errors import DataError
 from fedkd.federation.privacy.accountant import PrivacyEvent, compute_epsilon
 from fedkd.federation.privacy.config import PrivacyPolicy

@@ -9,10 +9,10 @@ from scipy.sparse import csr_array
 import fedkd
 from fedkd._utils.files import read_arrays, read_json, read_jsonl, read_rows, write_rows
 from fedkd.app.cli.export import export
-from fedkd.app.experiment.prepare import prepare_run
-from fedkd.app.experiment.runner import run_scenario
+from fedkd.app.run.run_files import prepare_run
+from fedkd.app.run.runner import run_scenario
+from fedkd.app.run.task_type import make_plan
 from fedkd.app.scenario.load import load_scenario
-from fedkd.app.tasks.task_type import make_plan
 from fedkd.errors import DataError, FedkdError, PolicyError, ReleaseError
 from fedkd.federation.releases.statistic import Query
 from fedkd.federation.releases.topic_statistics import WEIGHT_PER_DOCUMENT, WordAnswers

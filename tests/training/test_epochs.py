@@ -7,8 +7,8 @@ import pytest
 from torch import nn
 
 import fedkd
-from fedkd._utils.cache.keys import digest
 from fedkd.app.scenario.load import load_scenario
+from fedkd.cache.keys import digest
 from fedkd.models import MODELS, parse_model
 from fedkd.models.training.minibatches import MinibatchLoop
 

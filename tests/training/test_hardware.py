@@ -11,7 +11,7 @@ import torch
 
 from fedkd._utils.files import read_json
 from fedkd._utils.runtime import RuntimeConfig, default_device, use_runtime
-from fedkd.app.tasks.task_type import make_plan
+from fedkd.app.run.task_type import make_plan
 from fedkd.errors import ModelError, QuorumError, ScenarioError
 from fedkd.models import runtime
 from fedkd.models.classifier import load_classifier

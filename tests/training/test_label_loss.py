@@ -8,8 +8,8 @@ import pytest
 import torch
 
 from fedkd._utils.files import read_json
-from fedkd.app.tasks.classification.prepare import build_federation
-from fedkd.app.tasks.task_type import make_plan
+from fedkd.app.prepare.classifier_data import build_federation
+from fedkd.app.run.task_type import make_plan
 from fedkd.errors import FedkdError, ScenarioError
 from fedkd.models.bow.model import BagOfWords
 from fedkd.models.training.label_loss import teacher_loss

@@ -9,7 +9,7 @@ import pytest
 import torch
 from scipy.special import softmax
 
-from fedkd.app.experiment.runner import run_scenario
+from fedkd.app.run.runner import run_scenario
 from fedkd.data.types.text import Texts
 from fedkd.models.bow.model import BagOfWords
 from fedkd.models.classifier import load_classifier

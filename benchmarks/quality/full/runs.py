@@ -13,7 +13,7 @@ from benchmarks.quality.full import flamby, supervised
 from benchmarks.quality.settings import MLP
 from benchmarks.suite import cases as suite
 from benchmarks.suite.scores import PooledData, owners, score_alone, score_fedkd
-from fedkd.app.experiment.runner import run_scenario
+from fedkd.app.run.runner import run_scenario
 from fedkd.app.scenario.config import Scenario
 from fedkd.app.scenario.load import parse_scenario
 

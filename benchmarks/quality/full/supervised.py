@@ -7,8 +7,8 @@ from __future__ import annotations
 
 from benchmarks.evidence import Record
 from benchmarks.suite.scores import PooledData
+from fedkd.app.baselines.fedavg import FedAvgTrainer
 from fedkd.app.scenario.baselines import BaselineConfig
-from fedkd.app.tasks.classification.fedavg import FedAvgTrainer
 from fedkd.models.determinism import single_thread
 from fedkd.models.training import trainer
 

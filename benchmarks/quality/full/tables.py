@@ -28,9 +28,9 @@ from benchmarks.quality.full.runs import (
     SMALL,
 )
 from benchmarks.quality.round_leakage import __main__ as round_leakage
-from fedkd.app.report.formatting import DASH, format_interval, format_number
 from fedkd.app.report.summary_text import rounds_to_match
 from fedkd.metrics.intervals import paired_difference
+from fedkd.results.formatting import DASH, format_interval, format_number
 
 PAGE = Path(__file__).parents[3] / "docs" / "benchmark.md"
 PAGES = (PAGE, PAGE.parents[1] / "README.md", REPORTS / "suite.md")

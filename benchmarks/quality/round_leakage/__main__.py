@@ -22,11 +22,11 @@ from benchmarks.quality.round_leakage import attacks
 from benchmarks.quality.settings import MINILM, MLP, PARTITIONS, data_tables
 from fedkd._utils.files import write_text
 from fedkd._utils.progress import disable_progress
-from fedkd.app.experiment.runner import open_engine, run_seed
-from fedkd.app.report.results import read_result
+from fedkd.app.run.runner import open_engine, run_seed
 from fedkd.app.scenario.config import Scenario
 from fedkd.app.scenario.load import parse_scenario
 from fedkd.federation.run_directory import RunDirectory
+from fedkd.results.seed_result import read_result
 
 RESULTS = Path(__file__).parents[2] / "results" / "round_leakage.json"
 TITLES = {"heart_disease": "Heart", "banking77": "Banking77"}

@@ -26,10 +26,10 @@ from sklearn.model_selection import StratifiedKFold, cross_val_predict
 from sklearn.pipeline import make_pipeline
 from sklearn.preprocessing import QuantileTransformer, normalize
 
-from clients.classification.client import ClassifierClient
 from clients.client import load_client
 from clients.public_sets import accept_generator, public_fingerprint
 from clients.statistics import StatisticRequest
+from clients.teachers.classifier_client import ClassifierClient
 from fedkd._utils.files import read_arrays, read_json
 from fedkd.aggregation.anchored import ANCHOR_TEMPERATURE, query_range
 from fedkd.algorithms.anchored import TEACHING

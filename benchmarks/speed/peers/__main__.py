@@ -29,11 +29,11 @@ from benchmarks.evidence import Record, write_results
 from benchmarks.speed.peers.task import LABEL, Model, write_split
 from benchmarks.suite.cases import CASES, data_dir
 from benchmarks.suite.scores import PooledData, owners
-from fedkd.app.report.results import read_result
 from fedkd.app.scenario.load import load_scenario
 from fedkd.data.samples import Samples
 from fedkd.data.types.table import TableRows
 from fedkd.federation.run_directory import RunDirectory
+from fedkd.results.seed_result import read_result
 
 ROOT = Path(__file__).parents[3]
 RESULTS = ROOT / "benchmarks" / "results" / "peers.json"

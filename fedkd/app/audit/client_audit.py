@@ -15,7 +15,6 @@ from tempfile import TemporaryDirectory
 import numpy as np
 
 from fedkd._utils.arrays import Float64Array
-from fedkd._utils.text import tokenize
 from fedkd.aggregation.open_set import MAX_WEIGHT
 from fedkd.algorithms import client_schedule
 from fedkd.algorithms.anchored import is_teaching, validate
@@ -44,6 +43,7 @@ from fedkd.losses.subclass.assignment import SubclassConfig
 from fedkd.models import is_trainable, parse_model, parse_teacher
 from fedkd.models.architecture import has_same_architecture
 from fedkd.models.training.open_set import MIN_BACKGROUND, open_set_config
+from fedkd.text import tokenize
 
 MAX_ATTACKED_ROUNDS = 10
 MAX_ANCHOR_QUERIES = 1000  # The anchor is a mean, so more queries only take longer.

@@ -12,7 +12,6 @@ import numpy as np
 
 from fedkd._utils.arrays import AnyArray, Float64Array
 from fedkd._utils.seeds import make_rng, seed_material
-from fedkd._utils.text import tokenize
 from fedkd.app.audit.trials import Trial
 from fedkd.data.samples import Samples
 from fedkd.data.types.base import Inputs
@@ -24,6 +23,7 @@ from fedkd.generators import SENSITIVITY, GeneratorKind, Perturbation, PublicFac
 from fedkd.generators.discriminant import normalize
 from fedkd.generators.registry import find_by_statistic
 from fedkd.generators.texts import is_word
+from fedkd.text import tokenize
 
 MAX_TEXT_VOCABULARY = 8000
 

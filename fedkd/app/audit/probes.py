@@ -30,7 +30,7 @@ from fedkd.models.training.trainer import predict_proba
 from fedkd.pipeline.local_data import finite_logits
 
 AGGREGATE_NAME = "sum"
-PROBE_MODULE = "clients.classification.probe"
+PROBE_MODULE = "clients.teachers.audit_probe"
 _README = """Created by `fedkd audit` after the run and used only for auditing.
 
 probes.npz contains the indices of each client's private (member/…) and held-out (nonmember/…)

@@ -40,7 +40,6 @@ from fedkd.app.audit.probes import (
 from fedkd.app.audit.retraining import attack_clients
 from fedkd.app.audit.trials import Scores
 from fedkd.app.engines.apps import import_app_module
-from fedkd.app.report.results import read_result
 from fedkd.app.scenario.config import Scenario
 from fedkd.app.scenario.load import load_scenario
 from fedkd.data.types.storage import load_dataset
@@ -52,6 +51,7 @@ from fedkd.federation.run_directory import RunDirectory, completed_seeds, starte
 from fedkd.losses.subclass.assignment import SubclassConfig
 from fedkd.methods import parse_methods
 from fedkd.models import is_pretrained, parse_model
+from fedkd.results.seed_result import read_result
 
 AUDIT_FILE = "audit.json"
 DELTA = 1e-5

@@ -119,11 +119,11 @@ def run(
             submitted = run_remote(scenario, server, ca, token, log=log)
         typer.echo("\n".join(f"result   {path} (in the server directory)" for path in submitted))
         return
-    from fedkd.app.experiment.integrity import report_corruption
-    from fedkd.app.experiment.results import run_warnings
-    from fedkd.app.experiment.reuse import describe_reuse
-    from fedkd.app.experiment.runner import run_scenario
-    from fedkd.app.tasks.task_type import get_task
+    from fedkd.app.run.integrity import report_corruption
+    from fedkd.app.run.reuse import describe_reuse
+    from fedkd.app.run.run_result import run_warnings
+    from fedkd.app.run.runner import run_scenario
+    from fedkd.app.run.task_type import get_task
 
     progress = disable_progress() if quiet else nullcontext()
     with progress, add_error_locations(file, changes), report_corruption(scenario.folder()):
@@ -148,10 +148,10 @@ def redistill(
 ) -> None:
     """Distill new students from a finished run's stored releases, contacting no client."""
     typer.echo(f"distilling from {run_folder}")
-    from fedkd.app.experiment.integrity import report_corruption
-    from fedkd.app.experiment.redistill import redistill_run
+    from fedkd.app.run.integrity import report_corruption
+    from fedkd.app.run.redistill import redistill_run
+    from fedkd.app.run.task_type import get_task
     from fedkd.app.scenario.load import load_scenario
-    from fedkd.app.tasks.task_type import get_task
     from fedkd.federation.run_directory import completed_seeds
 
     sources = completed_seeds(run_folder)
@@ -179,13 +179,13 @@ def check(file: ScenarioFile, overrides: Overrides = None) -> None:
     width = shutil.get_terminal_size().columns if sys.stdout.isatty() else None
     with spinner("reading the data"), add_error_locations(file, overrides or []):
         from fedkd.app.report.terminal.dry_run import format_plan
-        from fedkd.app.tasks.task_type import make_plan
+        from fedkd.app.run.task_type import make_plan
 
         plan = make_plan(scenario)
     typer.echo(format_plan(plan, width))
     if scenario.sweep is not None and scenario.sweep.grid:
-        from fedkd.app.sweep.plan import check_sweep
         from fedkd.app.sweep.points import SweepFile
+        from fedkd.app.sweep.sweep_plan import check_sweep
 
         source = SweepFile(file, tuple(overrides or ()))
         typer.echo(f"sweep        {check_sweep(source, scenario, scenario.sweep, 2000).size}")
@@ -212,8 +212,8 @@ def predict(
 
     with spinner("loading the student"):
         from fedkd._utils.registry import load_plugins
-        from fedkd.app.experiment.integrity import report_corruption
-        from fedkd.app.experiment.predictions import predict_arguments, write_predictions
+        from fedkd.app.run.integrity import report_corruption
+        from fedkd.app.run.student_predictions import predict_arguments, write_predictions
 
         load_plugins(plugin or ())
         with report_corruption(run_folder):
@@ -230,7 +230,7 @@ def predict(
 
 def _print_warning(text: str) -> None:
     """Print a warning on standard error, wrapped if that is a terminal."""
-    from fedkd._utils.text import sanitize
+    from fedkd.text import sanitize
 
     line = f"warning  {sanitize(text)}"
     if sys.stderr.isatty():
@@ -244,7 +244,7 @@ def report(run_folder: RunPath) -> None:
 
     with spinner("reading the results"):
         from fedkd._utils.files import check_writable
-        from fedkd.app.experiment.results import open_results
+        from fedkd.app.run.run_result import open_results
 
     with open_results(run_folder) as (task, folder):
         check_writable(folder, is_dir=True)
@@ -264,9 +264,9 @@ def audit(
     """Run membership and class distribution inference attacks on a completed run."""
     typer.echo(f"auditing {run_folder}")
     from fedkd.app.audit.run import audit_run, check_no_violations
-    from fedkd.app.experiment.integrity import report_corruption
     from fedkd.app.report.sections.audit import print_audit
-    from fedkd.app.tasks.task_type import task_from_results
+    from fedkd.app.run.integrity import report_corruption
+    from fedkd.app.run.task_type import task_from_results
 
     with report_corruption(run_folder):
         audited = audit_run(run_folder, max_samples=max_members, log=typer.echo)
@@ -289,9 +289,9 @@ def ledger(
     ] = None,
 ) -> None:
     """Print each client's releases, privacy cost and approvals. Fail if the ledgers differ."""
-    from fedkd.app.experiment.integrity import report_corruption
-    from fedkd.app.experiment.results import find_ledger_dirs
     from fedkd.app.report.terminal.ledger import print_ledger
+    from fedkd.app.run.integrity import report_corruption
+    from fedkd.app.run.run_result import find_ledger_dirs
     from fedkd.federation.privacy.ledger import get_ledger_path
     from fedkd.federation.privacy.ledger_comparison import (
         check_ledgers_match,

@@ -102,7 +102,7 @@ def _update_application(folder: Path) -> None:
 
 def print_review(lines: Iterable[str]) -> None:
     """Print wrapped lines without control characters."""
-    from fedkd._utils.text import sanitize
+    from fedkd.text import sanitize
 
     for line in lines:  # The coordinator chose some of this text.
         typer.echo(textwrap.fill(sanitize(line), 80, subsequent_indent="      "))

@@ -52,8 +52,8 @@ def scenarios() -> None:
 
 def _download_size(*sources: object) -> str:
     """Return the total size of the datasets that are not available locally, or "ready"."""
-    from fedkd.app.report.formatting import format_bytes
     from fedkd.data.catalog.recipes import dataset_name, find_dataset, load_catalog
+    from fedkd.results.formatting import format_bytes
 
     names = {dataset_name(source) for source in sources if isinstance(source, str)}
     missing = [r for n, r in load_catalog().items() if n in names and not find_dataset(n)]

@@ -130,7 +130,7 @@ def join(
 
 
 def _ask_for_budget(choices: ClientChoices, job: dict[str, Any]) -> ClientChoices:
-    from fedkd.app.scenario.settings import flatten_keys
+    from fedkd.results.stored_settings import flatten_keys
 
     asked = dict(flatten_keys(job)).get("scenario.privacy.epsilon")
     print_review([f"The job asks for epsilon {asked}." if asked else "The job asks for no DP."])

@@ -43,7 +43,7 @@ def export(
 
 def _export_job(folder: Path, target: Path, bounded: bool | None, overrides: list[str]) -> None:
     from fedkd._utils.files import check_writable
-    from fedkd.app.experiment.job_export import SETTINGS_FILE, export_job
+    from fedkd.app.run.job_export import SETTINGS_FILE, export_job
     from fedkd.federation.run_directory import completed_seeds
 
     check_writable(target, is_dir=True)
@@ -66,9 +66,9 @@ def _export_job(folder: Path, target: Path, bounded: bool | None, overrides: lis
 
 
 def _export_student(folder: Path, file: Path | None, method: str | None) -> str:
-    from fedkd.app.experiment.integrity import report_corruption
-    from fedkd.app.experiment.results import find_student_dir
-    from fedkd.app.tasks.task_type import task_from_student
+    from fedkd.app.run.integrity import report_corruption
+    from fedkd.app.run.run_result import find_student_dir
+    from fedkd.app.run.task_type import task_from_student
 
     with report_corruption(folder):
         student = find_student_dir(folder, method)

@@ -17,7 +17,7 @@ from fedkd.app.scenario.paths import relative_path, resolve_paths
 from fedkd.errors import DataError, ScenarioError, rescope_error_key
 
 if TYPE_CHECKING:
-    from fedkd.app.experiment.profile import Columns, DataProfile
+    from fedkd.app.infer.data_profile import Columns, DataProfile
     from fedkd.app.report.terminal.dry_run import DryRun
     from fedkd.data.readers.sources import ResolvedSource
 
@@ -70,10 +70,10 @@ def init(
 ) -> None:
     """Generate a scenario for your dataset. Missing options are inferred or asked for."""
     from fedkd._utils.files import slugify, truncate_name
-    from fedkd.app.experiment import interview
-    from fedkd.app.experiment.profile import ColumnRoles, read_columns
-    from fedkd.app.experiment.questions import NO_COLUMN
-    from fedkd.app.experiment.scaffold import (
+    from fedkd.app.infer import interview
+    from fedkd.app.infer.data_profile import ColumnRoles, read_columns
+    from fedkd.app.infer.questions import NO_COLUMN
+    from fedkd.app.infer.scaffold import (
         TransferChoice,
         default_num_clients,
         scaffold_scenario,
@@ -162,7 +162,7 @@ def _drafted_schema(
     Yields:
         The file, or None for inputs without a schema, and whether some cell violates it.
     """
-    from fedkd.app.experiment.scaffold import draft_data_schema
+    from fedkd.app.infer.scaffold import draft_data_schema
 
     schema, has_violations = draft_data_schema(profile, tables)
     if schema is None:
@@ -212,8 +212,8 @@ def _find_paths(
 
 def _plan_draft(draft: str, target: Path) -> DryRun:
     """Plan the generated scenario to verify that it can run before writing it."""
+    from fedkd.app.run.task_type import make_plan
     from fedkd.app.scenario.load import parse_scenario
-    from fedkd.app.tasks.task_type import make_plan
 
     target.parent.mkdir(parents=True, exist_ok=True)  # or paths such as ../data.csv do not open
     try:
@@ -235,11 +235,11 @@ def _print_summary(
     *,
     positions: Mapping[str, Decimal],
 ) -> None:
-    from fedkd._utils.text import sanitize
-    from fedkd.app.experiment.scaffold import describe_labels
-    from fedkd.app.report.formatting import shorten
+    from fedkd.app.infer.scaffold import describe_labels
     from fedkd.app.report.terminal.dry_run import MAX_NAME_LENGTH
     from fedkd.app.report.terminal.table import print_text
+    from fedkd.results.formatting import shorten
+    from fedkd.text import sanitize
 
     print_text(f"data      {data}, {profile.num_samples:,} samples")
     if profile.text or profile.inputs.name == "pair":
@@ -271,10 +271,10 @@ def _print_summary(
 
 def _print_guesses(guesses: list[str], schema_file: Path | None, tables: Sequence[Columns]) -> None:
     """Warn about the guessed roles, and about columns that the schema could read in another way."""
-    from fedkd._utils.text import sanitize
     from fedkd.app.report.terminal.table import print_text
     from fedkd.data.schema import DataSchema
     from fedkd.data.schema.readings import describe_readings
+    from fedkd.text import sanitize
 
     readings = describe_readings(DataSchema.read(schema_file), tables) if schema_file else []
     for warning in (*guesses, *readings):
@@ -301,7 +301,7 @@ def _write_scenario(
     """Save the scenario with its editor schema, and print its warnings and the next steps."""
     from fedkd._utils.files import write_json, write_text
     from fedkd.app.cli.schema import json_schema
-    from fedkd.app.experiment.scaffold import SCHEMA_FILE
+    from fedkd.app.infer.scaffold import SCHEMA_FILE
     from fedkd.app.report.terminal.table import print_text
 
     write_text(target, draft)

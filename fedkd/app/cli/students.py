@@ -23,10 +23,10 @@ def calibrate(
     method: MethodName = None,
 ) -> None:
     """Fit a student's temperature and intercepts to a random sample of labeled data."""
-    from fedkd.app.experiment.integrity import report_corruption
-    from fedkd.app.experiment.results import find_student_dir
-    from fedkd.app.tasks.classification.calibrate import calibrate_student
-    from fedkd.app.tasks.task_type import task_from_student
+    from fedkd.app.run.calibrate import calibrate_student
+    from fedkd.app.run.integrity import report_corruption
+    from fedkd.app.run.run_result import find_student_dir
+    from fedkd.app.run.task_type import task_from_student
 
     with report_corruption(run_folder):
         student = find_student_dir(run_folder, method)
@@ -57,11 +57,11 @@ def personalize(
     ] = None,
 ) -> None:
     """Adapt the student to one client and compare it with that client's own model, locally."""
-    from fedkd.app.experiment.results import find_student_dir
-    from fedkd.app.report.sites import summarize_sites
+    from fedkd.app.deploy.students.personalize import find_client, personalize_client
+    from fedkd.app.report.site_summary import summarize_sites
     from fedkd.app.report.sites_text import print_site
     from fedkd.app.report.terminal.table import print_notes
-    from fedkd.app.tasks.classification.personalize import find_client, personalize_client
+    from fedkd.app.run.run_result import find_student_dir
 
     files = find_client(folder, client, student and find_student_dir(student, None))
     result, comparison = personalize_client(files, target)

@@ -25,11 +25,11 @@ def sweep(
     """Compare a grid of settings, or plot each method against the privacy budget."""
     log: LogFunction = (lambda line: None) if quiet else typer.echo
     log(f"sweeping {file}")  # Give feedback before the slow imports.
-    from fedkd.app.experiment.results import run_warnings
+    from fedkd.app.run.run_result import run_warnings
     from fedkd.app.sweep.page import print_sweep_table
-    from fedkd.app.sweep.plan import plan_sweep
     from fedkd.app.sweep.privacy import print_curves
     from fedkd.app.sweep.runner import run_sweep
+    from fedkd.app.sweep.sweep_plan import plan_sweep
 
     plan = plan_sweep(file, overrides or [], grid=grid or [], allow_large=yes)
     with disable_progress() if quiet else nullcontext():

@@ -4,6 +4,5 @@ from . import demo as demo
 from . import enrollment as enrollment
 from . import node as node
 from . import server as server
-from . import settings as settings
 from . import status as status
 from . import submit as submit

@@ -21,7 +21,6 @@ from starlette.responses import JSONResponse
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from fedkd._utils.logs import printable
-from fedkd.app.deploy.settings import JOBS_PATH, MEMBER_PATH, PROTOCOL_HEADER, check_protocol
 from fedkd.errors import DeployError, FedkdError
 from fedkd.federation._flower.chunking import check_size
 from fedkd.federation._flower.superlink import (
@@ -30,6 +29,12 @@ from fedkd.federation._flower.superlink import (
     RUN_TOKEN,
     RUNTIME_PREFIX,
     signing_key,
+)
+from fedkd.federation.deployment_settings import (
+    JOBS_PATH,
+    MEMBER_PATH,
+    PROTOCOL_HEADER,
+    check_protocol,
 )
 
 logger = logging.getLogger(__name__)

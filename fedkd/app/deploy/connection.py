@@ -4,13 +4,9 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from fedkd.app.deploy.settings import (
-    PROTOCOL_HEADER,
-    PROTOCOL_VERSION,
-    split_address,
-)
 from fedkd.federation._flower.node import ClientConnection
 from fedkd.federation.client_settings import ClientSettings
+from fedkd.federation.deployment_settings import PROTOCOL_HEADER, PROTOCOL_VERSION, split_address
 from fedkd.federation.protocol.signatures import NODE_KEY_FILE, read_private_key
 
 

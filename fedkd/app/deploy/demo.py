@@ -15,15 +15,15 @@ from fedkd.algorithms import client_admission, full_job_schedule
 from fedkd.app.deploy import daemon, enrollment
 from fedkd.app.deploy.approval.decisions import approve_job, receive_job, review_job
 from fedkd.app.deploy.layout import check_deployable
-from fedkd.app.deploy.settings import CLIENT_FILE, read_client_settings
 from fedkd.app.deploy.submit import JobClient
-from fedkd.app.experiment.prepare import prepare_run, row_names
+from fedkd.app.run.run_files import prepare_run, row_names
+from fedkd.app.run.task_type import get_task
 from fedkd.app.scenario.bound import lacks_bound_choice
 from fedkd.app.scenario.config import AnyScenario, Scenario, TopicScenario
 from fedkd.app.scenario.load import read_scenario
-from fedkd.app.tasks.task_type import get_task
 from fedkd.errors import PolicyError
 from fedkd.federation.algorithm import AlgorithmSpec
+from fedkd.federation.deployment_settings import CLIENT_FILE, read_client_settings
 from fedkd.federation.privacy.allow_list import DEFAULT_ENTRIES, DEFAULTS
 from fedkd.federation.privacy.policy import POLICY_FILE
 from fedkd.federation.protocol.client_config import read_client_config

@@ -24,7 +24,10 @@ from pydantic import AwareDatetime
 from fedkd._utils.files import bundled_path, file_lock, slugify, write_secret, write_text
 from fedkd._utils.format_version import write_marker
 from fedkd.app.deploy import certificates
-from fedkd.app.deploy.settings import (
+from fedkd.config import PositiveInt
+from fedkd.errors import DeployError, FedkdError, closest
+from fedkd.federation.client_settings import CLIENT_NAME_PATTERN, ClientName
+from fedkd.federation.deployment_settings import (
     CLIENT_FILE,
     PROTOCOL_VERSION,
     SERVER_FILE,
@@ -36,9 +39,6 @@ from fedkd.app.deploy.settings import (
     read_server_settings,
     split_address,
 )
-from fedkd.config import PositiveInt
-from fedkd.errors import DeployError, FedkdError, closest
-from fedkd.federation.client_settings import CLIENT_NAME_PATTERN, ClientName
 from fedkd.federation.protocol.roster import (
     ROSTER_FILE,
     Document,

@@ -24,20 +24,20 @@ from fedkd.app.deploy.approval.consent import record_consent
 from fedkd.app.deploy.approval.data_version import load_settings
 from fedkd.app.deploy.approval.decisions import review_plan
 from fedkd.app.deploy.approval.job_checks import parse_job
-from fedkd.app.deploy.approval.plan import JobPlan
+from fedkd.app.deploy.approval.job_plan import JobPlan
 from fedkd.app.deploy.approval.review import describe_changes
 from fedkd.app.deploy.approval.schema import check_categories, job_schema
 from fedkd.app.deploy.enrollment import Invitation
-from fedkd.app.deploy.settings import CLIENT_FILE
+from fedkd.app.prepare.deployed.classifier_setup import read_labeled_file
 from fedkd.app.scenario.config import AnyScenario, Scenario
 from fedkd.app.scenario.load import apply_override
-from fedkd.app.tasks.classification.deployment import read_labeled_file
 from fedkd.data.config import ReaderConfig
 from fedkd.data.readers.conforming import check_shared_columns
 from fedkd.data.schema import DataSchema
 from fedkd.data.types.table import TableRows
 from fedkd.errors import BudgetError, DeployError, Notice, PolicyError
 from fedkd.federation.client_settings import ClientSettings, PrivateFile
+from fedkd.federation.deployment_settings import CLIENT_FILE
 from fedkd.federation.privacy.allow_list import DEFAULT_ENTRIES, DEFAULTS
 from fedkd.federation.privacy.policy import POLICY_FILE, read_client_policy
 from fedkd.federation.protocol.job import Job

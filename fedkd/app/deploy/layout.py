@@ -14,21 +14,21 @@ from typing import Any
 import numpy as np
 
 from fedkd._utils.files import write_json, write_text
-from fedkd.app.deploy.settings import STATE_DIR, WORK_DIR
 from fedkd.app.deploy.status import JobStatus, describe_disclosure
 from fedkd.app.deploy.students.parent import ParentJob
-from fedkd.app.experiment.prepare import write_scenario, write_server_files
+from fedkd.app.prepare.deployed.job_setup import ServerSetup
+from fedkd.app.run.run_files import write_scenario, write_server_files
+from fedkd.app.run.task_type import get_task
 from fedkd.app.scenario.bound import check_bound_choice
 from fedkd.app.scenario.config import AnyScenario, Scenario, TopicScenario
 from fedkd.app.scenario.experiments import position
 from fedkd.app.scenario.load import dump_scenario
 from fedkd.app.scenario.unused import check_settings_are_used
-from fedkd.app.tasks.deployment import ServerSetup
-from fedkd.app.tasks.task_type import get_task
 from fedkd.data.schema import DataSchema
 from fedkd.data.types.base import Inputs
 from fedkd.data.types.spec import InputSpec
 from fedkd.errors import DataError, DeployError, ModelError, ReleaseError, rescope_error_key
+from fedkd.federation.deployment_settings import STATE_DIR, WORK_DIR
 from fedkd.federation.multi_round import count_rounds
 from fedkd.federation.protocol.client_config import check_transfer_size
 from fedkd.federation.protocol.job import JOB_FILE, MAX_SAMPLED, MAX_SEEDS, Job

@@ -16,7 +16,11 @@ from fedkd._utils.files import read_json_or_none, read_jsonl, read_text_or_none,
 from fedkd._utils.logs import printable
 from fedkd.app.deploy.connection import connect
 from fedkd.app.deploy.probe import diagnose, raise_for_refusal
-from fedkd.app.deploy.settings import (
+from fedkd.app.deploy.status import Monitor
+from fedkd.app.deploy.worker import ForkedCall, Worker, repeat
+from fedkd.errors import DeployError, FedkdError, ReleaseError
+from fedkd.federation._flower.serde import content_bytes
+from fedkd.federation.deployment_settings import (
     DECISIONS_FILE,
     DELIVERED_FILE,
     MEMBER_PATH,
@@ -26,10 +30,6 @@ from fedkd.app.deploy.settings import (
     read_client_settings,
     split_address,
 )
-from fedkd.app.deploy.status import Monitor
-from fedkd.app.deploy.worker import ForkedCall, Worker, repeat
-from fedkd.errors import DeployError, FedkdError, ReleaseError
-from fedkd.federation._flower.serde import content_bytes
 from fedkd.federation.protocol.client_config import is_approved
 from fedkd.federation.protocol.compression import decompress_request
 from fedkd.federation.protocol.job import JobId

@@ -9,8 +9,8 @@ from pathlib import Path
 import httpx
 
 from fedkd._utils.logs import printable
-from fedkd.app.deploy.settings import join_address
 from fedkd.errors import DeployError
+from fedkd.federation.deployment_settings import join_address
 
 # OpenSSL verification codes.
 _OUTSIDE_VALIDITY = {9, 10}

@@ -27,8 +27,8 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
-from fedkd.app.deploy.settings import read_client_settings
 from fedkd.errors import FedkdError
+from fedkd.federation.deployment_settings import read_client_settings
 from fedkd.federation.privacy.config import PrivacyPolicy, get_mechanism
 from fedkd.federation.privacy.policy import read_client_policy, read_policy
 from fedkd.federation.protocol.client_config import is_approved

@@ -20,27 +20,27 @@ from fedkd._utils.disk import DISK_FULL, disk_full_error, is_disk_error
 from fedkd._utils.files import read_json, read_json_or_none, write_json, write_text
 from fedkd._utils.logs import printable
 from fedkd.app.deploy.node import APPROVED, PENDING, REJECTED, Heartbeat
-from fedkd.app.deploy.settings import (
+from fedkd.app.deploy.status import JobState, JobStatus
+from fedkd.app.deploy.worker import ForkedCall
+from fedkd.app.engines.apps import server_app
+from fedkd.app.scenario.load import parse_scenario, resolve_plugins
+from fedkd.app.scenario.paths import resolve_paths
+from fedkd.errors import BudgetError, DeployError, FedkdError, PolicyError, QuorumError, closest
+from fedkd.federation._flower.executor import open_run
+from fedkd.federation._flower.node import RunConfig
+from fedkd.federation.deployment_settings import (
     MAX_OUTAGE_HOURS,
     PROTOCOL_VERSION,
     STATE_DIR,
     WORK_DIR,
     read_server_settings,
 )
-from fedkd.app.deploy.status import JobState, JobStatus
-from fedkd.app.deploy.worker import ForkedCall
-from fedkd.app.engines.apps import server_app
-from fedkd.app.report.seed_warnings import describe_shortfall
-from fedkd.app.scenario.load import parse_scenario, resolve_plugins
-from fedkd.app.scenario.paths import resolve_paths
-from fedkd.errors import BudgetError, DeployError, FedkdError, PolicyError, QuorumError, closest
-from fedkd.federation._flower.executor import open_run
-from fedkd.federation._flower.node import RunConfig
 from fedkd.federation.progress import read_rounds
 from fedkd.federation.protocol.messages import max_reply_bytes
 from fedkd.federation.protocol.roster import read_roster
 from fedkd.federation.requests import REQUESTS
 from fedkd.federation.run_directory import RunDirectory
+from fedkd.results.seed_warnings import describe_shortfall
 
 logger = logging.getLogger(__name__)
 
@@ -393,9 +393,9 @@ def run_job(folder: Path, runs: list[str], quorum: int) -> None:
 
 def _complete_model_cards(results: Path) -> None:
     """Write the model cards of a finished job. An error in them must not hold it up."""
-    from fedkd.app.report.export.model_cards import write_model_cards  # noqa: PLC0415  # slow
-    from fedkd.app.report.results import load_results  # noqa: PLC0415
-    from fedkd.app.tasks.task_type import task_from_results  # noqa: PLC0415
+    from fedkd.app.report.model_cards import write_model_cards  # noqa: PLC0415  # slow
+    from fedkd.app.run.task_type import task_from_results  # noqa: PLC0415
+    from fedkd.results.seed_result import load_results  # noqa: PLC0415
 
     try:
         write_model_cards(load_results(results), task_from_results(results).load_metrics(results))

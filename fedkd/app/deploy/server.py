@@ -18,12 +18,17 @@ from fedkd.app.deploy.certificates import to_pem
 from fedkd.app.deploy.node import MAX_OPEN_JOBS, Heartbeat, HeartbeatReply
 from fedkd.app.deploy.probe import check_port_free
 from fedkd.app.deploy.scheduler import Scheduler, prepare_job
-from fedkd.app.deploy.settings import JOBS_PATH, MEMBER_PATH, TOKEN_FILE, read_server_settings
 from fedkd.app.deploy.status import JobStatus, Monitor
 from fedkd.app.deploy.students.listing import LATEST, Listing, list_students, read_chunk
 from fedkd.app.deploy.worker import ForkedCall, forkserver_context, repeat
 from fedkd.errors import DeployError
 from fedkd.federation._flower.superlink import SuperLink
+from fedkd.federation.deployment_settings import (
+    JOBS_PATH,
+    MEMBER_PATH,
+    TOKEN_FILE,
+    read_server_settings,
+)
 from fedkd.federation.protocol.job import JOB_FILE
 from fedkd.federation.protocol.roster import read_roster
 

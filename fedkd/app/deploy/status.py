@@ -30,16 +30,16 @@ from fedkd._utils.files import read_json_or_none, write_text
 from fedkd.app.deploy.certificates import check_expiry, days_until_expiry, read_certificate
 from fedkd.app.deploy.daemon import LOG_FILE, STATUS_FILE, find_process, rotate_log
 from fedkd.app.deploy.probe import check_port_free
-from fedkd.app.deploy.settings import (
+from fedkd.callbacks import RoundMetrics
+from fedkd.errors import DeployError
+from fedkd.federation.client_settings import ClientSettings, ServiceSettings
+from fedkd.federation.deployment_settings import (
     PROTOCOL_VERSION,
     STATE_DIR,
     WORK_DIR,
     is_server,
     split_address,
 )
-from fedkd.callbacks import RoundMetrics
-from fedkd.errors import DeployError
-from fedkd.federation.client_settings import ClientSettings, ServiceSettings
 
 JobState = Literal["waiting", "running", "completed", "failed", "canceled"]
 _SHOWN_ROUNDS = 12

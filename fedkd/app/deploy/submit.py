@@ -13,7 +13,12 @@ import httpx
 from fedkd._utils.files import read_text_or_none
 from fedkd._utils.progress import LogFunction
 from fedkd.app.deploy.probe import diagnose, raise_for_refusal, tls_context
-from fedkd.app.deploy.settings import (
+from fedkd.app.deploy.status import JobStatus
+from fedkd.app.scenario.config import AnyScenario
+from fedkd.app.scenario.load import dump_scenario
+from fedkd.app.scenario.unused import check_settings_are_used
+from fedkd.errors import DeployError
+from fedkd.federation.deployment_settings import (
     JOBS_PATH,
     PROTOCOL_HEADER,
     PROTOCOL_VERSION,
@@ -22,11 +27,6 @@ from fedkd.app.deploy.settings import (
     read_server_settings,
     split_address,
 )
-from fedkd.app.deploy.status import JobStatus
-from fedkd.app.scenario.config import AnyScenario
-from fedkd.app.scenario.load import dump_scenario
-from fedkd.app.scenario.unused import check_settings_are_used
-from fedkd.errors import DeployError
 
 POLL_SECONDS = 0.5
 OUTAGE_SECONDS = 600.0

@@ -14,10 +14,10 @@ from flwr.serverapp import Grid
 
 from fedkd._utils.heartbeat import ACTIVITY
 from fedkd.app.engines.apps import simulated_client_app
-from fedkd.app.engines.tasks import Task, run_tasks
 from fedkd.federation._flower.runtime import Run, set_identity, set_message_id
 from fedkd.federation._flower.serde import decode_content, encode_content
 from fedkd.federation.run_directory import RunDirectory
+from fedkd.federation.tasks import Task, run_tasks
 
 UserConfig = dict[str, bool | float | int | str]
 MessageHook = Callable[[str, Message, bytes], None]

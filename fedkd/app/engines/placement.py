@@ -17,7 +17,6 @@ from flwr.app import Message
 from fedkd._utils.files import hash_directory
 from fedkd._utils.memory_limit import memory_limit
 from fedkd.algorithms import job_schedule
-from fedkd.app.engines.tasks import TOPIC_MODEL, Role
 from fedkd.app.scenario.config import AnyScenario, Scenario, TopicScenario
 from fedkd.app.scenario.execution import ExecutionConfig
 from fedkd.app.scenario.generators import frozen_encoder
@@ -29,6 +28,7 @@ from fedkd.federation.releases import EVALUATION
 from fedkd.federation.requests import SEND, STEP
 from fedkd.federation.run_directory import GROWING_CLIENT_DIRS, RunDirectory
 from fedkd.federation.statistic_steps import LOCAL_EVALUATION
+from fedkd.federation.tasks import TOPIC_MODEL, Role
 from fedkd.models import MODELS
 from fedkd.models.spec import ModelSpec
 

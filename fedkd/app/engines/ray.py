@@ -28,8 +28,6 @@ import ray
 from ray import exceptions
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
-from fedkd._utils.cache.keys import code_hash
-from fedkd._utils.cache.stages import CACHE_VARIABLE
 from fedkd._utils.heartbeat import INTERVAL_SECONDS
 from fedkd._utils.progress import log_status
 from fedkd._utils.remote_files import DriverService
@@ -38,9 +36,11 @@ from fedkd.app.engines.placement import embedding_request, find_shortage, ray_re
 from fedkd.app.engines.ray_cluster import connect, live_nodes
 from fedkd.app.engines.ray_embedding import EmbeddingRelay
 from fedkd.app.engines.ray_gpus import MAX_RETRIES, Call, GpuPool, Reservation
-from fedkd.app.engines.tasks import ENGINE, GRACE_SECONDS, Result, Task, use_engine
 from fedkd.app.scenario.execution import ExecutionConfig
+from fedkd.cache.keys import code_hash
+from fedkd.cache.stages import CACHE_VARIABLE
 from fedkd.errors import EngineError
+from fedkd.federation.tasks import ENGINE, GRACE_SECONDS, Result, Task, use_engine
 
 logger = logging.getLogger(__name__)
 

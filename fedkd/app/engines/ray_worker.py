@@ -25,8 +25,6 @@ import ray
 from ray import cloudpickle, exceptions
 
 from fedkd._utils.arrays import Float32Array
-from fedkd._utils.cache.keys import code_hash
-from fedkd._utils.cache.stages import CACHE_VARIABLE, USED_DEVICES
 from fedkd._utils.files import file_lock
 from fedkd._utils.garbage_collection import tune_gc
 from fedkd._utils.heartbeat import ACTIVITY, INTERVAL_SECONDS, heartbeats
@@ -37,8 +35,10 @@ from fedkd._utils.registry import load_plugins
 from fedkd._utils.remote_files import MIRROR, Mirror, publish, wait_for
 from fedkd._utils.runtime import current_runtime
 from fedkd._utils.session import open_session
-from fedkd.app.engines.tasks import Task
+from fedkd.cache.keys import code_hash
+from fedkd.cache.stages import CACHE_VARIABLE, USED_DEVICES
 from fedkd.errors import EngineError, FedkdError
+from fedkd.federation.tasks import Task
 
 CRASHES = (
     exceptions.WorkerCrashedError,

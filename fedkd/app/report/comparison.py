@@ -12,10 +12,8 @@ from typing import Any
 import numpy as np
 
 from fedkd.app.report.epsilon import PrivacyCosts
-from fedkd.app.report.formatting import DASH, format_bytes, format_epsilon, format_interval
 from fedkd.app.report.history import SCORES
 from fedkd.app.report.metrics import MetricStats, aggregate_seeds
-from fedkd.app.report.results import CLIENTS_PREFIX, SeedResult
 from fedkd.app.report.summary import (
     CLIENT_MODELS,
     LOCAL_BASELINE,
@@ -24,6 +22,8 @@ from fedkd.app.report.summary import (
     metrics_to_dict,
 )
 from fedkd.app.report.terminal.table import WIDTH, format_table, print_notes
+from fedkd.results.formatting import DASH, format_bytes, format_epsilon, format_interval
+from fedkd.results.seed_result import CLIENTS_PREFIX, SeedResult
 
 LEGEND = (
     "Test accuracy of the shared model (student), and mean accuracy of the clients’ models on "

@@ -9,11 +9,11 @@ from functools import cache
 import numpy as np
 
 from fedkd._utils.files import read_jsonl
-from fedkd.app.report.results import SeedResult
 from fedkd.data.server_config import GENERATOR_BASELINE, SERVER_LABELS_BASELINE, SERVER_MODEL
 from fedkd.federation.ancestors import inherited_guarantees
 from fedkd.federation.privacy.guarantee import Guarantee, guarantees_by_client, weakest_guarantee
 from fedkd.federation.privacy.ledger import LEDGER_FILE
+from fedkd.results.seed_result import SeedResult
 
 _FROM_RELEASES = (GENERATOR_BASELINE, "majority-class", "ensemble")
 _FROM_SERVER_DATA = (SERVER_MODEL, SERVER_LABELS_BASELINE)

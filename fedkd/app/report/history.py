@@ -1,4 +1,4 @@
-"""Read the scores after each round, which :mod:`fedkd.app.experiment.scorer` has recorded."""
+"""Read the scores after each round, which :mod:`fedkd.app.run.round_scorer` has recorded."""
 
 from __future__ import annotations
 

@@ -17,13 +17,13 @@ from urllib.parse import quote
 import tomli_w
 
 from fedkd._utils.files import read_json_or_none, write_text
-from fedkd.app.report.formatting import join_words
 from fedkd.app.report.parts import render_template
-from fedkd.app.report.results import SeedResult, check_positive_class
 from fedkd.app.report.sections.leakage import describe_scope
-from fedkd.app.report.seed_warnings import describe_shortfall, merge_warnings, with_codes
 from fedkd.app.report.sites_text import site_warnings
 from fedkd.app.scenario.sharing import PathMask
+from fedkd.results.formatting import join_words
+from fedkd.results.seed_result import SeedResult, check_positive_class
+from fedkd.results.seed_warnings import describe_shortfall, merge_warnings, with_codes
 
 _MAX_LISTED_SEEDS = 6
 _RELATIVE_LINK = re.compile(r'<a href="(?![#/]|[a-z]+:)')

@@ -5,13 +5,13 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 
-from fedkd.app.report.formatting import format_interval, format_number
 from fedkd.metrics.intervals import (
     Interval,
     PairedDifference,
     confidence_interval,
     paired_difference,
 )
+from fedkd.results.formatting import format_interval, format_number
 
 
 @dataclass(frozen=True)

@@ -9,17 +9,17 @@ from dataclasses import dataclass, replace
 from statistics import fmean
 
 from fedkd.app.report.charts.html import Scale
-from fedkd.app.report.formatting import format_interval, format_number, join_words
 from fedkd.app.report.parts import render_template
-from fedkd.app.report.results import SeedResult, kept_round
 from fedkd.app.report.sections.client_evaluation import federated_headline
-from fedkd.app.report.sites import SiteRow, SiteSummary
+from fedkd.app.report.site_summary import SiteRow, SiteSummary
 from fedkd.app.report.sites_text import SITE_SPECS, describe_folds, format_gain
 from fedkd.app.report.summary import CENTRALIZED_BASELINE, Summary
 from fedkd.app.report.summary_text import headline, local_baseline, overview_metrics
 from fedkd.data.server_config import GENERATOR_BASELINE, SERVER_MODEL
 from fedkd.metrics.intervals import Interval
-from fedkd.metrics.sites import STUDENT
+from fedkd.metrics.site_scores import STUDENT
+from fedkd.results.formatting import format_interval, format_number, join_words
+from fedkd.results.seed_result import SeedResult, kept_round
 
 MAX_ROUND_LABELS = 7
 

@@ -21,12 +21,10 @@ from fedkd.app.report.comparison import (
     compares_algorithms,
     table_to_dict,
 )
-from fedkd.app.report.export.model_cards import write_model_cards
-from fedkd.app.report.formatting import format_bytes, format_epsilon, format_number
 from fedkd.app.report.layout import describe_seeds, render_page, write_page
 from fedkd.app.report.metrics import MetricStats, ScoreGroup, ScoreRow, compare_rows, score_cell
+from fedkd.app.report.model_cards import write_model_cards
 from fedkd.app.report.opening import opening_html
-from fedkd.app.report.results import SeedResult, load_labels, load_results, mean_bytes_sent
 from fedkd.app.report.sections.algorithms import algorithms_section
 from fedkd.app.report.sections.audit import audit_section
 from fedkd.app.report.sections.client_evaluation import client_evaluation_section
@@ -36,7 +34,7 @@ from fedkd.app.report.sections.leakage import describe_leakage
 from fedkd.app.report.sections.risk import risk_section
 from fedkd.app.report.sections.rounds import rounds_section
 from fedkd.app.report.sections.scores import measured_metrics, scores_section
-from fedkd.app.report.sections.sites import sites_section
+from fedkd.app.report.sections.site_gains import sites_section
 from fedkd.app.report.summary import (
     METRIC_SPECS,
     REGRESSION_SPECS,
@@ -57,6 +55,8 @@ from fedkd.data.server_config import SERVER_MODEL
 from fedkd.metrics.calibration import calibration_curve
 from fedkd.metrics.scores import GAP_METRICS, METRIC_NAMES
 from fedkd.metrics.sharpness import CONTROL_PREFIX
+from fedkd.results.formatting import format_bytes, format_epsilon, format_number
+from fedkd.results.seed_result import SeedResult, load_labels, load_results, mean_bytes_sent
 
 _SPECS = REGRESSION_SPECS | METRIC_SPECS
 _CONTROL_METRICS = ("semantic_distance", "w1", "accuracy", "nll")

@@ -18,9 +18,9 @@ from urllib.parse import quote
 from jinja2 import Environment, PackageLoader, StrictUndefined, select_autoescape
 from markupsafe import Markup
 
-from fedkd._utils.text import sanitize
-from fedkd.app.report.formatting import MINUS, format_interval, format_number, shorten
 from fedkd.app.report.metrics import Metric, ScoreGroup
+from fedkd.results.formatting import MINUS, format_interval, format_number, shorten
+from fedkd.text import sanitize
 
 _MAX_WORD_LENGTH = 24
 _CSV_SUFFIXES = ("", " ±", " difference", " difference ±")

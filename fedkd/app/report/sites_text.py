@@ -5,7 +5,18 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 
 from fedkd._utils.files import read_json_or_none
-from fedkd.app.report.formatting import (
+from fedkd.app.report.site_summary import (
+    MODELS,
+    SiteRow,
+    SiteSummary,
+    significant_errors,
+    summarize_sites,
+)
+from fedkd.app.report.summary import METRIC_SPECS, REGRESSION_SPECS, RISK_SPECS
+from fedkd.app.report.terminal.table import print_notes, print_table
+from fedkd.errors import Notice
+from fedkd.metrics.site_scores import OWN, PERSONALIZED, STUDENT, CountError
+from fedkd.results.formatting import (
     DASH,
     NOT_ESTIMABLE,
     format_interval,
@@ -13,12 +24,7 @@ from fedkd.app.report.formatting import (
     join_words,
     shorten,
 )
-from fedkd.app.report.results import SeedResult, seed_guarantee
-from fedkd.app.report.sites import MODELS, SiteRow, SiteSummary, significant_errors, summarize_sites
-from fedkd.app.report.summary import METRIC_SPECS, REGRESSION_SPECS, RISK_SPECS
-from fedkd.app.report.terminal.table import print_notes, print_table
-from fedkd.errors import Notice
-from fedkd.metrics.sites import OWN, PERSONALIZED, STUDENT, CountError
+from fedkd.results.seed_result import SeedResult, seed_guarantee
 
 SITE_SPECS = REGRESSION_SPECS | RISK_SPECS | {"accuracy": METRIC_SPECS["accuracy"]}
 MAX_NAMES = 5

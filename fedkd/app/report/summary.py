@@ -13,14 +13,14 @@ from fedkd._utils.files import write_text
 from fedkd._utils.format_version import FORMAT_VERSION, VERSION_KEY
 from fedkd.app.report.epsilon import PrivacyCosts
 from fedkd.app.report.metrics import Metric, MetricStats, aggregate_seeds, compare_rows
-from fedkd.app.report.results import SeedResult
-from fedkd.app.report.sites import SiteSummary, summarize_sites
+from fedkd.app.report.site_summary import SiteSummary, summarize_sites
 from fedkd.data.server_config import GENERATOR_BASELINE, SERVER_MODEL
 from fedkd.metrics.bootstrap import BOOTSTRAP_ERROR, PAIRED_BOOTSTRAP_ERROR
 from fedkd.metrics.intervals import Interval, PairedDifference
 from fedkd.metrics.scores import get_baseline_method
 from fedkd.metrics.sharpness import CONTROL_PREFIX
-from fedkd.metrics.sites import STUDENT
+from fedkd.metrics.site_scores import STUDENT
+from fedkd.results.seed_result import SeedResult
 
 TEACHER_PREFIX = "teacher/"
 MAX_TEACHERS = 8

@@ -15,16 +15,7 @@ from fedkd.app.report.comparison import (
     compares_algorithms,
     print_comparison,
 )
-from fedkd.app.report.formatting import (
-    DASH,
-    format_bytes,
-    format_epsilon,
-    format_interval,
-    format_number,
-    join_words,
-)
 from fedkd.app.report.metrics import aggregate_seeds, compare_to_baseline, max_bootstrap_error
-from fedkd.app.report.results import CLIENTS_PREFIX, SeedResult, kept_round, load_results
 from fedkd.app.report.sections.client_evaluation import federated_headline
 from fedkd.app.report.sections.leakage import describe_leakage
 from fedkd.app.report.sites_text import describe_folds, print_sites, site_headline
@@ -46,6 +37,15 @@ from fedkd.app.report.summary import (
 from fedkd.app.report.terminal.table import print_notes, print_table
 from fedkd.errors import Notice
 from fedkd.metrics.sharpness import CONTROL_PREFIX
+from fedkd.results.formatting import (
+    DASH,
+    format_bytes,
+    format_epsilon,
+    format_interval,
+    format_number,
+    join_words,
+)
+from fedkd.results.seed_result import CLIENTS_PREFIX, SeedResult, kept_round, load_results
 
 _MAX_NAMES = 10
 _MAX_COMPARED = 2  # further methods in the headline

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from fedkd.app.scenario.paths import is_dataset_name, path_kind
-from fedkd.app.scenario.settings import read_scenario_values
+from fedkd.results.stored_settings import read_scenario_values
 
 # For keys that are not known to be paths, such as a plugin's: a path, a URL or a Python file.
 _LOCATION = re.compile(r"^([/~]|\.\.?/|[A-Za-z]:\\|\\\\|\w+://)|^\S+\.py(:|$)")

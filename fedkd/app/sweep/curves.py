@@ -10,20 +10,20 @@ from typing import Any, Literal
 
 import pandas as pd
 
+from fedkd.app.baselines.dp_fedavg import DP_FEDAVG
 from fedkd.app.report.metrics import Metric, MetricStats
-from fedkd.app.report.results import read_result, seed_guarantee
 from fedkd.app.report.summary import CENTRALIZED_BASELINE, Summary, SummaryRow, summarize
 from fedkd.app.report.summary_text import overview_metrics
+from fedkd.app.run.task_type import get_task
 from fedkd.app.scenario.load import parse_scenario
 from fedkd.app.scenario.sharing import PathMask
 from fedkd.app.scenario.unused import check_settings_are_used
 from fedkd.app.sweep.points import Trial, format_params
-from fedkd.app.tasks.classification.dp_fedavg import DP_FEDAVG
-from fedkd.app.tasks.task_type import get_task
 from fedkd.errors import DataError, FedkdError
 from fedkd.federation.plan import Plan
 from fedkd.federation.privacy.guarantee import weakest_guarantee
 from fedkd.methods import parse_methods
+from fedkd.results.seed_result import read_result, seed_guarantee
 
 STATISTICS_ALONE = "statistics-alone"
 PRIVATE_VOTES = "private-votes"

@@ -9,14 +9,14 @@ from math import isfinite
 
 from fedkd._utils.progress import label_stages
 from fedkd._utils.registry import load_plugins
-from fedkd.app.experiment.integrity import describe_crash, report_corruption
-from fedkd.app.experiment.runner import pending_seeds, run_scenario
-from fedkd.app.report.results import read_result
+from fedkd.app.run.integrity import describe_crash, report_corruption
+from fedkd.app.run.runner import pending_seeds, run_scenario
+from fedkd.app.run.task_type import check_resumable
 from fedkd.app.scenario.config import AnyScenario
 from fedkd.app.sweep.points import Trial
-from fedkd.app.tasks.task_type import check_resumable
 from fedkd.errors import FedkdError, shareable_error
 from fedkd.federation.run_directory import RunDirectory
+from fedkd.results.seed_result import read_result
 
 StudentMetrics = Mapping[str, Mapping[str, float]]  # Keyed by student, in method order.
 

@@ -17,12 +17,12 @@ from matplotlib.figure import Figure
 from matplotlib.lines import Line2D
 from matplotlib.patches import Patch
 
+from fedkd.app.baselines.dp_fedavg import DP_FEDAVG
 from fedkd.app.report.charts.svg import BACKGROUND_COLOR, GRID_COLOR, MUTED_COLOR, TEXT_COLOR
-from fedkd.app.report.formatting import format_epsilon, shorten
 from fedkd.app.report.metrics import Metric
 from fedkd.app.report.summary import CENTRALIZED_BASELINE
 from fedkd.app.sweep.curves import PRIVATE_VOTES, STATISTICS_ALONE, CurvePoint, PrivacyCurves
-from fedkd.app.tasks.classification.dp_fedavg import DP_FEDAVG
+from fedkd.results.formatting import format_epsilon, shorten
 
 FIGURE_NAME = "privacy-utility"
 FORMATS = ("png", "pdf", "svg")

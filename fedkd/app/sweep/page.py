@@ -8,13 +8,13 @@ from markupsafe import Markup
 
 from fedkd.app.report.charts.html import StripChart, StripRow, interval_marks
 from fedkd.app.report.comparison import HEADER, LEGEND, print_comparison
-from fedkd.app.report.formatting import format_interval, shorten
 from fedkd.app.report.layout import render_page, write_page
 from fedkd.app.report.parts import render_template
 from fedkd.app.report.sections.algorithms import curves_svg
 from fedkd.app.report.terminal.table import print_notes, print_table
 from fedkd.app.sweep.points import short_keys, to_toml
 from fedkd.app.sweep.results import ACCURACY, StudentScores, SweepResults
+from fedkd.results.formatting import format_interval, shorten
 
 _MAX_NAME_LENGTH = 70
 _SELECTION_CAVEAT = (

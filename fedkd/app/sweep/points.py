@@ -11,9 +11,9 @@ from typing import Any
 
 import tomli_w
 
+from fedkd.app.run.task_type import get_task, make_plan
 from fedkd.app.scenario.config import AnyScenario
 from fedkd.app.scenario.load import add_error_locations, load_trial
-from fedkd.app.tasks.task_type import get_task, make_plan
 from fedkd.errors import FedkdError, ScenarioError
 from fedkd.federation.run_directory import RunDirectory
 

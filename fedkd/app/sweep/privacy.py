@@ -13,21 +13,21 @@ from typing import Any
 from markupsafe import Markup
 
 from fedkd._utils.files import write_text
+from fedkd.app.baselines.dp_fedavg import DP_FEDAVG
 from fedkd.app.report.charts.svg import draw_svg
-from fedkd.app.report.formatting import DASH, format_epsilon, format_interval, join_words
 from fedkd.app.report.layout import SvgFigure, render_page, write_page
 from fedkd.app.report.metrics import aggregate_seeds
 from fedkd.app.report.parts import render_template
-from fedkd.app.report.results import SeedResult, read_result, seed_guarantee
 from fedkd.app.report.terminal.table import print_notes, print_table, print_text
 from fedkd.app.sweep.curves import PRIVATE_VOTES, STATISTICS_ALONE, PrivacyCurves
 from fedkd.app.sweep.figure import FIGURE_NAME, FORMATS, draw_curves, figure_size, write_figures
 from fedkd.app.sweep.points import Trial
 from fedkd.app.sweep.results import SweepResults
-from fedkd.app.tasks.classification.dp_fedavg import DP_FEDAVG
 from fedkd.errors import Notice
 from fedkd.federation.privacy.guarantee import Guarantee, weakest_guarantee
 from fedkd.metrics.intervals import Interval
+from fedkd.results.formatting import DASH, format_epsilon, format_interval, join_words
+from fedkd.results.seed_result import SeedResult, read_result, seed_guarantee
 
 LEAKAGE_TITLES = {"label_tv": "Label inference TV", "member_auc": "Membership AUC"}
 _MIN_SEEDS = 3  # The Student-t factor is 12.7 with two seeds, and 4.3 with three.

@@ -15,7 +15,6 @@ from matplotlib.figure import Figure
 
 from fedkd._utils.format_version import FORMAT_VERSION, VERSION_KEY
 from fedkd.app.report.comparison import table_to_dict
-from fedkd.app.report.formatting import shorten
 from fedkd.app.report.history import history_frame, load_history
 from fedkd.app.report.metrics import Metric, MetricStats, aggregate_seeds
 from fedkd.app.report.sections.algorithms import Comparison, draw_curves, figure_size
@@ -25,6 +24,7 @@ from fedkd.app.sweep.evaluation import TrialResult
 from fedkd.app.sweep.figure import FIGURE_NAME, make_figure
 from fedkd.app.sweep.points import Trial
 from fedkd.errors import ArgumentError
+from fedkd.results.formatting import shorten
 
 ACCURACY = "test/accuracy"
 _MAX_TITLE_LENGTH = 36

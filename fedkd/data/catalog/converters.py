@@ -16,8 +16,8 @@ import pandas as pd
 from sklearn.model_selection import train_test_split
 
 from fedkd._utils.files import read_json, write_arrays, write_json, write_text
-from fedkd._utils.text import normalize_text
 from fedkd.data.catalog.recipes import Recipe, RemoteFile, bundled_schema
+from fedkd.text import normalize_text
 
 Files = dict[RemoteFile, Path]
 _CONTROL_CHARACTERS = re.compile(r"[\x00-\x08\x0e-\x1f\x7f-\x9f]")

@@ -12,7 +12,7 @@ import numpy as np
 from scipy.special import bdtrc
 
 from fedkd._utils.arrays import AnyArray
-from fedkd.data.coverage import sites
+from fedkd.data.coverage import site_differences
 from fedkd.data.coverage.columns import (
     MAX_CODES,
     MIN_ROWS,
@@ -118,8 +118,8 @@ def summarize_table(columns: Columns) -> Summary:
     summaries = {name: ColumnSummary.of(cells) for name, cells in columns.items()}
     result: dict[str, object] = {"columns": {n: asdict(c) for n, c in summaries.items()}}
     if any(column.distinct == 2 for column in summaries.values()):
-        features = sites.indicator_features(summaries)
-        correlations, num_rows = sites.correlate(columns, features)
+        features = site_differences.indicator_features(summaries)
+        correlations, num_rows = site_differences.correlate(columns, features)
         result["features"] = [list(feature) for feature in features]
         result["correlations"] = correlations.round(3).tolist()
         result["num_rows"] = num_rows.diagonal().tolist()
@@ -186,7 +186,7 @@ def find_undeclared(schema: DataSchema, site: str, columns: Columns) -> Iterator
         else:
             continue
         if found:
-            examples = sites.quote(list(dict.fromkeys(found)))
+            examples = site_differences.quote(list(dict.fromkeys(found)))
             yield Finding(UNDECLARED, site, len(found), len(cells), column.name, examples)
 
 
@@ -200,7 +200,9 @@ def find_undeclared_differences(
             reference = columns[difference.relative_to.field]
             gaps = (values - reference)[is_outside_range(difference, values, reference)]
             if len(gaps):
-                examples = sites.quote(list(dict.fromkeys(map(value_name, gaps.tolist()))))
+                examples = site_differences.quote(
+                    list(dict.fromkeys(map(value_name, gaps.tolist())))
+                )
                 name = difference.feature_name
                 yield Finding(UNDECLARED, site, len(gaps), len(values), name, examples)
 
@@ -226,19 +228,20 @@ def _compare_sites(name: str, by_site: BySite) -> Iterator[Finding]:
             yield replace(found, problem=SITES_DIFFER)
         elif found:
             yield found
-        elif variants := sites.find_variants(own):
+        elif variants := site_differences.find_variants(own):
             count = sum(own.counts[value] for value in variants)
-            evidence = f"{sites.quote([*variants])} beside {sites.quote([*variants.values()])}"
+            spellings = [*variants], [*variants.values()]
+            evidence = " beside ".join(map(site_differences.quote, spellings))
             yield Finding(OTHER_SPELLING, site, count, own.total, name, evidence)
 
 
 def _is_population(found: Finding, own: ColumnSummary, peers: Sequence[ColumnSummary]) -> bool:
     """Whether another population explains a difference better than another way of recording."""
     if found.problem == OTHER_UNIT:
-        return not sites.has_two_scales([own, *peers])
+        return not site_differences.has_two_scales([own, *peers])
     if found.problem == CONSTANT:
-        return not sites.is_placeholder(own, peers)
-    return not sites.is_misspelled(own, peers) and sites.vary_widely(peers)
+        return not site_differences.is_placeholder(own, peers)
+    return not site_differences.is_misspelled(own, peers) and site_differences.vary_widely(peers)
 
 
 def _compare(
@@ -246,15 +249,17 @@ def _compare(
 ) -> Finding | None:
     """Return a finding if a column has another unit or other codes than most of its peers."""
     measured = [peer for peer in peers if peer.magnitudes and peer.distinct > 3]
-    different = [peer for peer in measured if own.distinct > 3 and sites.has_other_unit(own, peer)]
+    different = [
+        peer for peer in measured if own.distinct > 3 and site_differences.has_other_unit(own, peer)
+    ]
     if 2 * len(different) > len(measured):
         usual = median(peer.magnitudes[3] for peer in different)
         evidence = f"typically {_round(own.magnitudes[3])}, {where} {_round(usual)}"
         return Finding(OTHER_UNIT, site, own.present, own.total, name, evidence)
-    used, instead = sites.find_recoding(own, peers)
+    used, instead = site_differences.find_recoding(own, peers)
     if not used:
         return None
-    evidence = f"{sites.quote(used)}, {where} {sites.quote(instead)}"
+    evidence = f"{site_differences.quote(used)}, {where} {site_differences.quote(instead)}"
     count = sum(own.counts[value] for value in used)
     return Finding(OTHER_SPELLING, site, count, own.total, name, evidence)
 
@@ -271,7 +276,9 @@ def _find_constant(
         return None
     if median(peer.share(value) for peer in varying) ** own.present > 1e-4:  # It may be chance.
         return None
-    return Finding(CONSTANT, site, own.present, own.total, name, f"always {sites.quote([value])}")
+    return Finding(
+        CONSTANT, site, own.present, own.total, name, f"always {site_differences.quote([value])}"
+    )
 
 
 def _compare_public(
@@ -300,7 +307,7 @@ def _compare_public(
     # A transfer set may be much broader than a site, so a typical value inside it is no evidence.
     is_inside = own.is_numeric and public.distinct > MAX_CODES and _is_inside(own, public)
     found = None if is_inside else _compare(name, site, own, [public], f"in {REFERENCE}")
-    if not found and public.distinct > MAX_CODES and sites.is_placeholder(own, [public]):
+    if not found and public.distinct > MAX_CODES and site_differences.is_placeholder(own, [public]):
         found = _find_constant(name, site, own, [public])
     if found:
         yield found
@@ -310,7 +317,7 @@ def _compare_public(
             evidence = f"{public.distinct:,} categories, and the limit is {len(public.counts):,}"
             yield Finding(TOO_MANY, site, unknown.total(), own.total, name, evidence)
         elif is_beyond_chance(unknown.total()):
-            examples = sites.quote([value for value, _ in unknown.most_common(5)])
+            examples = site_differences.quote([value for value, _ in unknown.most_common(5)])
             yield Finding(UNKNOWN, site, unknown.total(), own.total, name, examples)
     elif public.is_numeric:
         low, high = public.quantiles[0], public.quantiles[-1]
@@ -353,7 +360,7 @@ def _is_inside(own: ColumnSummary, public: ColumnSummary) -> bool:
     if not (own.magnitudes and public.magnitudes):
         return False
     # A subgroup may lie in a tail, but unlike a converted column it has a shape of its own.
-    low, high = (1, 5) if sites.has_same_shape(own, public) else (0, 6)
+    low, high = (1, 5) if site_differences.has_same_shape(own, public) else (0, 6)
     return public.magnitudes[low] <= own.magnitudes[3] <= public.magnitudes[high]
 
 
@@ -368,9 +375,12 @@ def _find_swapped_sites(
     richest = {n: max(by.values(), key=lambda c: c.present) for n, by in summaries.items()}
     if not any(column.distinct == 2 for column in richest.values()):
         return
-    features = sites.indicator_features(richest)
+    features = site_differences.indicator_features(richest)
     largest = sorted(tables, key=lambda site: -len(next(iter(tables[site].values()))))
-    fixed = {site: sites.correlate(tables[site], features) for site in largest[: MAX_PEERS + 1]}
+    fixed = {
+        site: site_differences.correlate(tables[site], features)
+        for site in largest[: MAX_PEERS + 1]
+    }
     for site, table in tables.items():
         peers = [other for other in fixed if other != site]
         shares: dict[int, tuple[float, float] | None] = {}
@@ -385,11 +395,13 @@ def _find_swapped_sites(
         num_rows = np.sum([fixed[peer][1] for peer in peers], axis=0)
         medians = np.ma.median(correlations, axis=0)  # type: ignore[no-untyped-call]  # untyped in NumPy
         others = medians.filled(0), num_rows
-        ours = fixed.get(site) or sites.correlate(table, features)
-        for index in sites.find_swaps(ours, others, shares):
+        ours = fixed.get(site) or site_differences.correlate(table, features)
+        for index in site_differences.find_swaps(ours, others, shares):
             name, value = features[index]
             found = _swap_finding(name, value, site, summaries[name][site], shares[index])
-            is_usual = shares[index] and sites.vary_widely([summaries[name][p] for p in peers])
+            is_usual = shares[index] and site_differences.vary_widely(
+                [summaries[name][p] for p in peers]
+            )
             yield replace(found, problem=SITES_DIFFER) if is_usual else found
 
 
@@ -419,7 +431,9 @@ def _find_swapped_public(
         return
     num_rows = np.minimum.outer(reference["num_rows"], reference["num_rows"])
     others = np.array(reference["correlations"]), num_rows
-    for index in sites.find_swaps(sites.correlate(table, features), others, shares):
+    for index in site_differences.find_swaps(
+        site_differences.correlate(table, features), others, shares
+    ):
         name, value = features[index]
         yield _swap_finding(name, value, site, summaries[name][site], shares[index])
 
@@ -437,7 +451,9 @@ def _swap_finding(
         return Finding(SWAPPED_LABELS, site, own.present, own.total, evidence=evidence)
     evidence = "its correlations are reversed"
     if shares and abs(shares[0] - shares[1]) >= 0.2:
-        evidence = f"{shares[0]:.0%} are {sites.quote([value])}, elsewhere {shares[1]:.0%}"
+        evidence = (
+            f"{shares[0]:.0%} are {site_differences.quote([value])}, elsewhere {shares[1]:.0%}"
+        )
     return Finding(SWAPPED, site, own.present, own.total, name, evidence)
 
 

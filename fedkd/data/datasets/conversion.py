@@ -9,8 +9,8 @@ from typing import Any
 import numpy as np
 import pandas as pd
 
-from fedkd._utils.frames import to_pandas
 from fedkd._utils.imports import import_optional
+from fedkd.columns.dataframes import to_pandas
 from fedkd.data.datasets.classes import (
     UNLABELED,
     DatasetLabels,

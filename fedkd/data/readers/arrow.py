@@ -10,7 +10,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 import pyarrow.csv
 
-from fedkd._utils.columns import ArrowCells
+from fedkd.columns.cells import ArrowCells
 
 _DELIMITERS = ("\t", ";", ",", "|")
 _BLOCK_BYTES = 2**22

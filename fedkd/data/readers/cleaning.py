@@ -14,8 +14,7 @@ from itertools import compress
 import numpy as np
 
 from fedkd._utils.arrays import Float64Array
-from fedkd._utils.columns import Cells, Coded, to_cells
-from fedkd._utils.text import NA_MARKERS, to_number, to_text
+from fedkd.columns.cells import Cells, Coded, to_cells
 from fedkd.data.bins import assign_bins, bin_names
 from fedkd.data.readers.images import apply_image_schema
 from fedkd.data.readers.tables import INPUT_ROLE, ColumnNames, RawTable, Table
@@ -25,6 +24,7 @@ from fedkd.data.types import get_input_type
 from fedkd.data.types.table import TableRows
 from fedkd.data.types.text import Texts
 from fedkd.errors import SEE_CHECK, DataError, Notice
+from fedkd.text import NA_MARKERS, to_number, to_text
 
 HOLD_OUT_HINT = "To test on held-out training samples, set only `data.source = { train = '…' }`."
 _INTEGRAL_FLOAT = re.compile(r"(-?(?:0|[1-9]\d*))\.0+", re.ASCII)

@@ -18,8 +18,8 @@ from typing import Any
 import pyarrow as pa
 import pyarrow.parquet as pq
 
-from fedkd._utils.columns import Coded, categorical_cells, concat_cells
 from fedkd._utils.imports import import_optional
+from fedkd.columns.cells import Coded, categorical_cells, concat_cells
 from fedkd.data.readers.arrow import has_row_of, read_regular_csv, scalar_cells, string_cells
 from fedkd.data.readers.images import METADATA_FILES, read_image_folder
 from fedkd.data.readers.tables import (

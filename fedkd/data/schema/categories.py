@@ -6,7 +6,7 @@ import re
 from collections import defaultdict
 from collections.abc import Iterable
 
-from fedkd._utils.text import MISSING_SPELLINGS
+from fedkd.text import MISSING_SPELLINGS
 
 _DECIMAL = re.compile(r"([-+]?)([0-9]+)(\.[0-9]*|,[0-9]{0,2})?")  # "1,000" may be a thousand
 _BOOLEANS = {"false": "0", "true": "1"}

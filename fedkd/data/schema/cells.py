@@ -7,7 +7,7 @@ import re
 from contextlib import suppress
 from datetime import UTC, date, datetime, timedelta
 
-from fedkd._utils.text import to_number
+from fedkd.text import to_number
 
 EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 _WORDS = {"true": 1.0, "false": 0.0} | dict.fromkeys(("?", ".", "n/a"), math.nan)

@@ -12,9 +12,8 @@ from typing import Any
 import numpy as np
 
 from fedkd._utils.arrays import AnyArray, Float64Array
-from fedkd._utils.columns import Categorical, Coded
-from fedkd._utils.frames import to_columns
-from fedkd._utils.text import find_words, split_words
+from fedkd.columns.cells import Categorical, Coded
+from fedkd.columns.dataframes import to_columns
 from fedkd.data.schema.categories import CategoryMatcher
 from fedkd.data.schema.cells import (
     is_missing,
@@ -36,6 +35,7 @@ from fedkd.data.schema.model import (
 from fedkd.data.schema.readings import are_categories, settle_decimal_marks
 from fedkd.data.schema.validation import apply_schema, is_plain_number, read_number
 from fedkd.errors import ArgumentError
+from fedkd.text import find_words, split_words
 
 MIN_CATEGORY_LIMIT = 100  # per column, however few rows it has
 MAX_WORDS = 200  # per column

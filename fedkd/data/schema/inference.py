@@ -9,7 +9,7 @@ from typing import Any
 import numpy as np
 
 from fedkd._utils.arrays import Float64Array
-from fedkd._utils.columns import Cells, Renamed, to_cells
+from fedkd.columns.cells import Cells, Renamed, to_cells
 from fedkd.data.schema.categories import category_name
 from fedkd.data.schema.cells import number_name, parse_number
 from fedkd.data.schema.draft import MIN_PARSED_FRACTION, MISSING_WORDS

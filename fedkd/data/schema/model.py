@@ -12,10 +12,10 @@ from typing import Annotated, Any, ClassVar, Literal, Self
 from pydantic import BaseModel, ConfigDict, Field, ValidationError, field_validator, model_validator
 from pydantic.alias_generators import to_camel
 
-from fedkd._utils.text import find_words
 from fedkd.data.catalog.recipes import bundled_schema
 from fedkd.data.schema.cells import parse_date, parse_number
 from fedkd.errors import DataError, closest
+from fedkd.text import find_words
 
 Kind = Literal["number", "date", "category", "text"]
 Bound = int | float | str

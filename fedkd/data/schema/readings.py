@@ -9,7 +9,7 @@ from typing import Any
 
 import numpy as np
 
-from fedkd._utils.columns import Categorical, Coded, to_cells
+from fedkd.columns.cells import Categorical, Coded, to_cells
 from fedkd.data.schema.categories import category_name
 from fedkd.data.schema.cells import number_name, parse_date, parse_number, split_amount, to_datetime
 from fedkd.data.schema.model import MIN_COUNT, Column, DataSchema

@@ -10,9 +10,8 @@ from typing import Any, Literal
 import numpy as np
 
 from fedkd._utils.arrays import AnyArray
-from fedkd._utils.columns import Cells, Coded, to_cells
-from fedkd._utils.frames import to_columns
-from fedkd._utils.text import MISSING_SPELLINGS
+from fedkd.columns.cells import Cells, Coded, to_cells
+from fedkd.columns.dataframes import to_columns
 from fedkd.data.schema.categories import CategoryMatcher
 from fedkd.data.schema.cells import (
     number_name,
@@ -24,6 +23,7 @@ from fedkd.data.schema.cells import (
 from fedkd.data.schema.differences import is_outside_range
 from fedkd.data.schema.model import MAX_CATEGORIES, MIN_COUNT, Column, DataSchema
 from fedkd.errors import DataError, Notice
+from fedkd.text import MISSING_SPELLINGS
 
 FindingKind = Literal[
     "absent",

@@ -11,7 +11,7 @@ from typing import Any, BinaryIO, ClassVar, Self, overload
 import numpy as np
 
 from fedkd._utils.arrays import Int64Array
-from fedkd._utils.cache.keys import Digestible
+from fedkd.cache.keys import Digestible
 from fedkd.data.coverage.findings import Finding, Labels, Summary
 from fedkd.errors import ArgumentError
 

@@ -9,9 +9,9 @@ from typing import Any
 
 import numpy as np
 
-from fedkd._utils.columns import to_cells
 from fedkd._utils.files import read_json, write_json
-from fedkd._utils.frames import to_pandas, with_index_columns
+from fedkd.columns.cells import to_cells
+from fedkd.columns.dataframes import to_pandas, with_index_columns
 from fedkd.data.datasets.items import Items, from_tensor, is_dataset, is_tensor, read_dataset
 from fedkd.data.types import get_input_type
 from fedkd.data.types.base import Inputs, Schema

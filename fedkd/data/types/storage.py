@@ -18,10 +18,10 @@ from typing import IO, Any, NotRequired, TypedDict
 
 import numpy as np
 
-from fedkd._utils.cache.memory import SizedCache
-from fedkd._utils.columns import Coded
 from fedkd._utils.files import atomic_open, read_rows, write_rows
 from fedkd._utils.mapped_files import MappedFile
+from fedkd.cache.memory import SizedCache
+from fedkd.columns.cells import Coded
 from fedkd.data.schema import DataSchema
 from fedkd.data.types import get_input_type
 from fedkd.data.types.base import Inputs

@@ -15,7 +15,7 @@ from typing import Any, BinaryIO, Self
 import numpy as np
 
 from fedkd._utils.arrays import AnyArray, Float64Array, Int64Array
-from fedkd._utils.columns import Cells, Coded, row_blocks, to_cells
+from fedkd.columns.cells import Cells, Coded, row_blocks, to_cells
 from fedkd.data.coverage import findings as coverage
 from fedkd.data.coverage.tables import (
     check_tables,

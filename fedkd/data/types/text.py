@@ -11,9 +11,9 @@ from typing import Any, BinaryIO, ClassVar, Self
 import numpy as np
 
 from fedkd._utils.arrays import Int64Array
-from fedkd._utils.text import join_words, normalize_text, split_words, to_text
 from fedkd.data.types.base import Inputs
 from fedkd.errors import ArgumentTypeError, DataError
+from fedkd.text import join_words, normalize_text, split_words, to_text
 
 
 class _TextInputs(tuple[Any, ...], Inputs):

@@ -19,7 +19,7 @@ from fedkd.data.types.table import TableRows, to_data_schema
 from fedkd.errors import DataError, DeployError, PolicyError
 from fedkd.federation.privacy.secure_aggregation.fixed_point import SumWeighting
 from fedkd.federation.protocol.config import Encoding
-from fedkd.federation.rounds import TeacherRounds
+from fedkd.federation.teacher_rounds import TeacherRounds
 from fedkd.losses.subclass.assignment import SubclassConfig
 from fedkd.methods.subclass.query import FollowUpKind
 from fedkd.models.spec import ModelSpec

@@ -18,7 +18,6 @@ from typing import Any, ClassVar, Literal
 import numpy as np
 
 from fedkd._utils.arrays import AnyArray, Float64Array
-from fedkd._utils.text import tokenize
 from fedkd.data.schema import DataSchema
 from fedkd.data.types.storage import fingerprint
 from fedkd.errors import ArgumentError, PolicyError, ReleaseError
@@ -36,6 +35,7 @@ from fedkd.generators import (
 from fedkd.generators.class_votes import class_weights
 from fedkd.generators.clipping import clipping_weights
 from fedkd.generators.texts import MIN_WORD_PEOPLE
+from fedkd.text import tokenize
 
 MAX_WORDS_PER_SAMPLE = 5  # limits a small client's part of the vocabulary
 

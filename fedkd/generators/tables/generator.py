@@ -11,7 +11,7 @@ import numpy as np
 import scipy
 
 from fedkd._utils.arrays import AnyArray, Float64Array, Int64Array
-from fedkd._utils.columns import Coded
+from fedkd.columns.cells import Coded
 from fedkd.data.samples import format_truncated
 from fedkd.data.schema.differences import from_differences, to_differences
 from fedkd.data.schema.model import DataSchema

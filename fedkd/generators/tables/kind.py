@@ -12,7 +12,7 @@ import numpy as np
 import scipy
 
 from fedkd._utils.arrays import Float64Array, Int64Array
-from fedkd._utils.columns import row_blocks
+from fedkd.columns.cells import row_blocks
 from fedkd.data.schema.model import DataSchema
 from fedkd.generators.base import (
     SENSITIVITY,

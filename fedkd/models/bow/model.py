@@ -17,7 +17,6 @@ from torch.nn import functional as F
 
 from fedkd._utils.arrays import Int64Array
 from fedkd._utils.seeds import derive_seed
-from fedkd._utils.text import IGNORED, TOKEN
 from fedkd.config import PositiveInt
 from fedkd.data.types.text import TextPairs
 from fedkd.models.allocation import restore_module
@@ -42,6 +41,7 @@ from fedkd.models.serialization import (
     save_classifier,
 )
 from fedkd.models.shallow import DenseNetwork, L2Strength, ShallowModel
+from fedkd.text import IGNORED, TOKEN
 
 HIDDEN_INIT_STD = 0.1
 _SNIPPET = rf"""import re, unicodedata

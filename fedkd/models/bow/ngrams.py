@@ -13,10 +13,10 @@ import numpy as np
 import scipy
 
 from fedkd._utils.arrays import Float32Array, Int32Array
-from fedkd._utils.cache.memory import SizedCache
 from fedkd._utils.imports import import_optional
-from fedkd._utils.text import TOKEN, to_re2, tokenize
+from fedkd.cache.memory import SizedCache
 from fedkd.data.types.text import TextPairs
+from fedkd.text import TOKEN, to_re2, tokenize
 
 FEATURES_VERSION = 2  # saved models are only valid with the n-grams they were trained on
 PREFIX_LENGTH = 4  # a language-independent stem, shared by "declined" and "declining"

@@ -14,7 +14,7 @@ import torch
 from torch import Tensor
 
 from fedkd._utils.arrays import AnyArray, Float32Array, Float64Array, Int32Array, Int64Array
-from fedkd._utils.cache.memory import SizedCache
+from fedkd.cache.memory import SizedCache
 from fedkd.models.bow.ngrams import MAX_CACHED_NGRAMS, as_documents, count_ngrams, word_buckets
 from fedkd.models.serialization import corrupt_model_error
 

@@ -16,14 +16,14 @@ import torch
 from pydantic import TypeAdapter
 
 from fedkd._utils.arrays import Float32Array, Float64Array, Int32Array, Int64Array
-from fedkd._utils.cache.keys import digest, environment_key
-from fedkd._utils.cache.stages import CACHE_VARIABLE
-from fedkd._utils.cache.texts import cached_embeddings
 from fedkd._utils.files import hash_directory, modification_stamp, read_json_or_none, write_json
 from fedkd._utils.imports import import_optional, require
 from fedkd._utils.offload import OFFLOAD, embedding_device_type, run_embedding
 from fedkd._utils.progress import track
 from fedkd._utils.runtime import current_runtime, default_device
+from fedkd.cache.keys import digest, environment_key
+from fedkd.cache.stages import CACHE_VARIABLE
+from fedkd.cache.text_embeddings import cached_embeddings
 from fedkd.models.base import Precision
 from fedkd.models.determinism import fork_rng
 from fedkd.models.hf import loading

@@ -17,10 +17,10 @@ from pydantic import Field
 from torch import Tensor, nn
 
 from fedkd._utils.arrays import Int64Array
-from fedkd._utils.cache.keys import function_files
 from fedkd._utils.runtime import default_device
 from fedkd._utils.seeds import derive_seed
 from fedkd._utils.user_code import Function, find_function, is_fingerprinted, short_name
+from fedkd.cache.keys import function_files
 from fedkd.data.types.base import Inputs
 from fedkd.errors import ArgumentError, ModelError, Notice, ScenarioError, StructuredError
 from fedkd.models.base import Classifier, Epochs, LearningRate, StepConfig, TrainableModel

@@ -17,7 +17,7 @@ from typing import Any
 
 from torch import nn
 
-from fedkd._utils.cache.memory import SizedCache
+from fedkd.cache.memory import SizedCache
 from fedkd.models.classifier import load_classifier
 from fedkd.models.modules.copying import copy_module
 from fedkd.models.modules.model import OUTPUTS_KEY, FactoryClassifier, LinearHeadClassifier

@@ -19,8 +19,8 @@ from sklearn.exceptions import ConvergenceWarning
 from sklearn.utils.validation import has_fit_parameter
 
 from fedkd._utils.arrays import AnyArray, Float64Array, Int64Array
-from fedkd._utils.cache.keys import function_files
 from fedkd._utils.user_code import find_function
+from fedkd.cache.keys import function_files
 from fedkd.data.types.table import TableRows
 from fedkd.errors import ArgumentError, ModelError, ScenarioError, closest
 from fedkd.models.allocation import limit_to

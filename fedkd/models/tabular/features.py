@@ -9,7 +9,7 @@ import numpy as np
 import scipy
 
 from fedkd._utils.arrays import BoolArray, Float32Array, Int32Array, Int64Array
-from fedkd._utils.columns import release_memory, row_blocks
+from fedkd.columns.cells import release_memory, row_blocks
 from fedkd.models.inputs import LazyRows
 
 

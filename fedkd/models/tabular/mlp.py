@@ -15,8 +15,8 @@ import torch
 from pydantic import Field
 
 from fedkd._utils.arrays import Float32Array
-from fedkd._utils.columns import row_blocks
 from fedkd._utils.seeds import derive_seed
+from fedkd.columns.cells import row_blocks
 from fedkd.config import PositiveInt
 from fedkd.models.allocation import restore_module
 from fedkd.models.base import (

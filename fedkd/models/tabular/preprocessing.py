@@ -9,9 +9,8 @@ import numpy as np
 from pydantic import BaseModel, ValidationError
 
 from fedkd._utils.arrays import AnyArray, Float32Array, Float64Array
-from fedkd._utils.columns import Coded, row_blocks
 from fedkd._utils.imports import import_optional
-from fedkd._utils.text import find_words
+from fedkd.columns.cells import Coded, row_blocks
 from fedkd.data.schema import Column, DataSchema
 from fedkd.data.schema.categories import CategoryMatcher
 from fedkd.data.schema.differences import from_differences, reference_indices, to_differences
@@ -28,6 +27,7 @@ from fedkd.data.types.table import TableRows, to_data_schema
 from fedkd.errors import ModelError
 from fedkd.models.tabular.features import TableFeatures
 from fedkd.models.tabular.word_graph import WORD_GRAPH, WORD_OPSETS, word_parameters
+from fedkd.text import find_words
 
 MAX_Z_SCORE = 1e6  # keeps extreme values finite in float32
 # So few are expanded at once, for faster batches. A limit that involved the number of rows would

@@ -14,8 +14,8 @@ from functools import cache
 from itertools import groupby, islice, permutations, product
 from typing import Any
 
-from fedkd._utils.text import UNSPACED_RUN, WORD, normalize, to_re2
 from fedkd.errors import ModelError
+from fedkd.text import UNSPACED_RUN, WORD, normalize, to_re2
 
 MAX_SPELLINGS = 1000  # per word; fully vocalized Arabic or Hebrew has a few dozen
 WORD_OPSETS = ', "com.microsoft" : 1, "ai.onnx.ml" : 2'

@@ -12,7 +12,7 @@ from collections.abc import Sequence
 from functools import partial
 from typing import Any
 
-from fedkd._utils.frames import is_dataframe
+from fedkd.columns.dataframes import is_dataframe
 
 # In scikit-learn, LightGBM, CatBoost, and the boosters of LightGBM and XGBoost.
 _NAME_ATTRIBUTES = (

@@ -13,9 +13,9 @@ from typing import Any
 import numpy as np
 
 from fedkd._utils.arrays import AnyArray, Float64Array, Int64Array
-from fedkd._utils.columns import row_blocks
 from fedkd._utils.seeds import make_rng
 from fedkd.aggregation.open_set import MAX_ODDS, MIN_ODDS
+from fedkd.columns.cells import row_blocks
 from fedkd.data.types.base import Inputs
 from fedkd.data.types.embedded import Embedded
 from fedkd.models import parse_model

@@ -16,14 +16,14 @@ from typing import Any
 
 import numpy as np
 
-from fedkd._utils.cache.memory import SizedCache
-from fedkd._utils.columns import Coded
-from fedkd._utils.text import find_words, tokenize
+from fedkd.cache.memory import SizedCache
+from fedkd.columns.cells import Coded
 from fedkd.data.schema.draft import count_words
 from fedkd.data.types.table import TableRows, to_data_schema
 from fedkd.models.base import ModelConfig
 from fedkd.models.bow.model import BagOfWords
 from fedkd.models.bow.ngrams import NgramBag, as_documents, with_prefixes
+from fedkd.text import find_words, tokenize
 
 RARE_CATEGORY = "<rare>"  # encoded like any unknown category, and unlike a missing one
 MAX_CACHED_CHARACTERS = 2**26

@@ -16,13 +16,13 @@ from pydantic import Field, model_validator
 from torch import Tensor, nn
 
 from fedkd._utils.arrays import Float32Array, Int64Array
-from fedkd._utils.cache.texts import cached_embeddings
 from fedkd._utils.files import hash_directory, read_json_or_none
 from fedkd._utils.imports import require
 from fedkd._utils.offload import OFFLOAD, embedding_device_type, run_embedding
 from fedkd._utils.progress import track
 from fedkd._utils.runtime import default_device
 from fedkd._utils.seeds import derive_seed
+from fedkd.cache.text_embeddings import cached_embeddings
 from fedkd.config import PositiveInt
 from fedkd.data.types.image import Images
 from fedkd.models import serialization as files

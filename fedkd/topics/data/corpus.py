@@ -15,13 +15,13 @@ from sklearn.feature_extraction.text import ENGLISH_STOP_WORDS, CountVectorizer
 
 from fedkd._utils.arrays import Float64Array, Int64Array
 from fedkd._utils.files import list_files
-from fedkd._utils.text import find_words
 from fedkd.data.catalog.download import fetch_dataset
 from fedkd.data.catalog.recipes import find_dataset, load_catalog
 from fedkd.data.readers.sources import ResolvedSource, read_source, resolve_sources
 from fedkd.data.readers.tables import ColumnNames
 from fedkd.data.samples import format_truncated
 from fedkd.errors import DataError, Notice, closest
+from fedkd.text import find_words
 from fedkd.topics.config import PreprocessingConfig
 from fedkd.topics.data.documents import (
     CORPUS_FILE,

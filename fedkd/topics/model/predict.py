@@ -12,11 +12,11 @@ import numpy as np
 
 from fedkd._utils.arrays import AnyArray, Float64Array
 from fedkd._utils.files import read_json
-from fedkd._utils.text import find_words, sanitize
 from fedkd.data.types.spec import InputSpec
 from fedkd.models.determinism import single_thread
 from fedkd.models.serialization import METADATA_FILE
 from fedkd.models.student import find_text_column
+from fedkd.text import find_words, sanitize
 from fedkd.topics.data.vocabulary import Vocabulary
 from fedkd.topics.metrics.diversity import top_words
 from fedkd.topics.model.files import load_topic_model

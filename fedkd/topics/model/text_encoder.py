@@ -20,8 +20,8 @@ from sklearn.decomposition import TruncatedSVD
 from sklearn.feature_extraction.text import TfidfVectorizer
 
 from fedkd._utils.arrays import Float16Array, Float64Array, FloatArray
-from fedkd._utils.cache.texts import cached_embeddings
 from fedkd._utils.files import write_text
+from fedkd.cache.text_embeddings import cached_embeddings
 from fedkd.errors import ModelError, Notice, rescope_error_key
 from fedkd.models.bow.tfidf import normalized_tfidf
 from fedkd.models.coverage.text import measure_text_loss

@@ -10,8 +10,8 @@ from pathlib import Path
 
 from fedkd.app.deploy.approval.privacy_unit import client_unit
 from fedkd.app.deploy.approval.schema import drop_bad_rows, validate_rows
+from fedkd.app.prepare.deployed.classifier_setup import read_labeled_file
 from fedkd.app.scenario.consent import check_policy_entries
-from fedkd.app.tasks.classification.deployment import read_labeled_file
 from fedkd.data.schema import DataSchema
 from fedkd.data.types import get_input_type
 from fedkd.data.types.table import TableRows
@@ -149,7 +149,7 @@ def _read(
     """Return the number of usable samples in a file, and its data quality warnings."""
     if settings.topics is not None:
         # This imports the topic models, which other clients do not need.
-        from fedkd.app.tasks.topics.deployment import read_documents  # noqa: PLC0415
+        from fedkd.app.prepare.deployed.topic_setup import read_documents  # noqa: PLC0415
 
         documents, _, notices = read_documents(file, settings.data)
         return len(documents), notices

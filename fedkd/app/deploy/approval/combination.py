@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterator
 
-from fedkd.app.deploy.approval.plan import JobPlan
+from fedkd.app.deploy.approval.job_plan import JobPlan
 from fedkd.data.samples import format_truncated
 from fedkd.errors import Notice, PolicyError
 from fedkd.federation.privacy.budget import open_budget

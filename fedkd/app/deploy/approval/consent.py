@@ -13,9 +13,9 @@ from fedkd._utils.files import (
     write_json,
 )
 from fedkd.app.deploy.approval.data_version import current_version, load_settings
-from fedkd.app.deploy.settings import DECISIONS_FILE, STATE_DIR, read_client_settings
 from fedkd.data.types.storage import fingerprint
 from fedkd.errors import Notice
+from fedkd.federation.deployment_settings import DECISIONS_FILE, STATE_DIR, read_client_settings
 from fedkd.federation.privacy.policy import POLICY_FILE
 from fedkd.federation.protocol.job import Job
 from fedkd.federation.protocol.roster import ROSTER_FILE, read_roster

@@ -24,7 +24,13 @@ from fedkd.app.deploy.approval.combination import describe_combinations, job_sco
 from fedkd.app.deploy.approval.consent import find_consent, missing_consent_reason
 from fedkd.app.deploy.approval.data_version import current_version, load_settings
 from fedkd.app.deploy.approval.job_checks import parse_job, student_models
-from fedkd.app.deploy.approval.ledger_entries import (
+from fedkd.app.deploy.approval.job_plan import JobPlan
+from fedkd.app.deploy.approval.review import describe_changes, describe_exposure, describe_plan
+from fedkd.app.deploy.approval.schema import check_routine_schema, job_schema
+from fedkd.app.deploy.reply_times import coarse_approval_time
+from fedkd.app.scenario.config import Scenario
+from fedkd.errors import DeployError, Notice, PolicyError, closest
+from fedkd.federation.decision_entries import (
     BY_OPERATOR,
     BY_POLICY,
     operator_identity,
@@ -32,18 +38,12 @@ from fedkd.app.deploy.approval.ledger_entries import (
     record_job_refusal,
     record_revocation,
 )
-from fedkd.app.deploy.approval.plan import JobPlan
-from fedkd.app.deploy.approval.review import describe_changes, describe_exposure, describe_plan
-from fedkd.app.deploy.approval.schema import check_routine_schema, job_schema
-from fedkd.app.deploy.reply_times import coarse_approval_time
-from fedkd.app.deploy.settings import (
+from fedkd.federation.deployment_settings import (
     DECISIONS_FILE,
     OPEN_JOBS_FILE,
     STATE_DIR,
     read_client_settings,
 )
-from fedkd.app.scenario.config import Scenario
-from fedkd.errors import DeployError, Notice, PolicyError, closest
 from fedkd.federation.multi_round import DEFAULT_NUM_ROUNDS
 from fedkd.federation.privacy import budget
 from fedkd.federation.privacy.history import JobScope

@@ -7,10 +7,10 @@ from pathlib import Path
 
 from fedkd._utils.files import read_json
 from fedkd.app.deploy.layout import check_deployable
+from fedkd.app.prepare.transfer_set import draw_augmented
 from fedkd.app.scenario.config import AnyScenario, Scenario
 from fedkd.app.scenario.load import parse_scenario, upgrade_stored_values
 from fedkd.app.scenario.paths import resolve_paths
-from fedkd.app.tasks.classification.transfer import draw_augmented
 from fedkd.data.types.spec import InputSpec
 from fedkd.errors import DeployError, PolicyError
 from fedkd.federation.privacy import policy as policies

@@ -15,12 +15,12 @@ from typing import Any
 from fedkd._utils.files import read_json_or_none, write_text
 from fedkd.app.deploy.approval.client_check import public_size
 from fedkd.app.deploy.approval.data_version import has_changed, load_settings, refresh_data
-from fedkd.app.deploy.approval.ledger_entries import operator_identity
 from fedkd.app.deploy.approval.schema import drop_bad_rows
-from fedkd.app.deploy.settings import STATE_DIR
-from fedkd.app.tasks.classification.deployment import read_labeled_file
+from fedkd.app.prepare.deployed.classifier_setup import read_labeled_file
 from fedkd.errors import DataError, Notice
 from fedkd.federation.client_settings import ClientSettings, PrivateFile
+from fedkd.federation.decision_entries import operator_identity
+from fedkd.federation.deployment_settings import STATE_DIR
 from fedkd.federation.privacy import budget
 from fedkd.federation.privacy.cohorts import Cohort, compare_cohort, other_group_columns
 from fedkd.federation.protocol.job import JOB_FILE
@@ -166,7 +166,7 @@ def read_samples(folder: Path, settings: ClientSettings) -> SampleKeys:
 def _document_keys(folder: Path, file: PrivateFile, settings: ClientSettings) -> list[str]:
     """Return the documents as they are, and as each job that the client knows tokenizes them."""
     # These import the topic models, which other clients do not need.
-    from fedkd.app.tasks.topics.deployment import read_documents  # noqa: PLC0415
+    from fedkd.app.prepare.deployed.topic_setup import read_documents  # noqa: PLC0415
     from fedkd.topics.data.corpus import build_vectorizer  # noqa: PLC0415
 
     documents, _, _ = read_documents(file, settings.data)

@@ -7,7 +7,6 @@ from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
 
-from fedkd._utils.cache.keys import digest
 from fedkd._utils.files import write_json
 from fedkd.app.deploy.approval.client_check import check_declarations, size_key
 from fedkd.app.deploy.approval.data_version import (
@@ -17,9 +16,9 @@ from fedkd.app.deploy.approval.schema import (
     check_categories,
     validate_rows,
 )
-from fedkd.app.deploy.settings import STATE_DIR
+from fedkd.app.prepare.deployed.job_setup import ClientSetup
 from fedkd.app.scenario.config import AnyScenario, Scenario
-from fedkd.app.tasks.deployment import ClientSetup
+from fedkd.cache.keys import digest
 from fedkd.data.samples import Samples
 from fedkd.data.schema import DataSchema
 from fedkd.data.types.spec import InputSpec
@@ -27,6 +26,7 @@ from fedkd.data.types.table import TableRows
 from fedkd.data.types.text import Texts
 from fedkd.errors import DataError, Notice
 from fedkd.federation.client_settings import ClientSettings, PrivateFile
+from fedkd.federation.deployment_settings import STATE_DIR
 from fedkd.federation.privacy import policy as policies
 from fedkd.federation.privacy.budget import open_budget
 from fedkd.federation.privacy.cohorts import COLUMN_SUFFIX

@@ -7,13 +7,12 @@ import math
 from collections.abc import Iterator
 from contextlib import chdir
 
-from fedkd._utils.cache.keys import digest
 from fedkd.algorithms import client_admission, client_schedule, full_job_schedule
-from fedkd.app.deploy.approval.plan import JobPlan
+from fedkd.app.deploy.approval.job_plan import JobPlan
 from fedkd.app.deploy.approval.privacy_unit import describe_unit
 from fedkd.app.deploy.approval.schema import job_schema, schema_terms
 from fedkd.app.scenario.config import Scenario, TopicScenario
-from fedkd.app.scenario.settings import flatten_keys
+from fedkd.cache.keys import digest
 from fedkd.data.samples import format_truncated
 from fedkd.errors import FedkdError, Notice
 from fedkd.federation.privacy.budget import describe_budget, open_budget
@@ -39,6 +38,7 @@ from fedkd.federation.releases.replies import Description
 from fedkd.federation.run_directory import MODEL_DIR
 from fedkd.models import parse_teacher
 from fedkd.models.coverage import TextUse, check_coverage
+from fedkd.results.stored_settings import flatten_keys
 
 _CALIBRATION_TOLERANCE = 0.99  # Calibrated noise spends slightly less than its target.
 # Each client takes its teacher from client.toml, so listing the job's would mislead.

@@ -11,9 +11,9 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-from fedkd._utils.cache.keys import digest
-from fedkd._utils.columns import Coded
 from fedkd._utils.files import read_json_or_none, write_json
+from fedkd.cache.keys import digest
+from fedkd.columns.cells import Coded
 from fedkd.data.readers.conforming import check_shared_columns
 from fedkd.data.schema import Column, DataSchema, report_findings
 from fedkd.data.schema.cells import parse_number

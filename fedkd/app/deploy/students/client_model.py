@@ -10,11 +10,11 @@ import logging
 from pathlib import Path
 
 from fedkd._utils.files import file_lock, read_json
-from fedkd.app.deploy.settings import STATE_DIR
 from fedkd.app.deploy.students.fetch import relink
-from fedkd.app.tasks.classification.personalize import find_client, job_dir, personalize_client
+from fedkd.app.deploy.students.personalize import find_client, job_dir, personalize_client
 from fedkd.distillation.personalize import BLEND_FILE
 from fedkd.errors import FedkdError
+from fedkd.federation.deployment_settings import STATE_DIR
 from fedkd.federation.protocol.client_config import CLIENT_CONFIG_FILE
 
 logger = logging.getLogger(__name__)

@@ -8,11 +8,11 @@ from pathlib import Path
 import numpy as np
 
 from fedkd.app.deploy.approval.decisions import approved_job
-from fedkd.app.deploy.settings import STATE_DIR
 from fedkd.app.deploy.students.fetch import STUDENTS_DIR, fetch_students
 from fedkd.data.types.storage import load_dataset
 from fedkd.distillation.classifier import TrainedClassifier
 from fedkd.errors import DataError, FedkdError, Notice
+from fedkd.federation.deployment_settings import STATE_DIR
 from fedkd.federation.splits import Splits
 from fedkd.metrics.comparison import compare_models
 from fedkd.models.training.trainer import predict_proba

@@ -18,12 +18,17 @@ from fedkd.app.deploy.approval.decisions import approved_job, approved_jobs
 from fedkd.app.deploy.approval.job_checks import parse_job
 from fedkd.app.deploy.connection import connect
 from fedkd.app.deploy.probe import diagnose, raise_for_refusal
-from fedkd.app.deploy.settings import DELIVERED_FILE, MEMBER_PATH, STATE_DIR, STUDENT_LINK
 from fedkd.app.deploy.students.architecture import unapproved_error
 from fedkd.app.deploy.students.listing import LATEST, ListedFile, Listing
 from fedkd.app.deploy.students.validation import ApprovedJob, check_student
 from fedkd.app.scenario.config import Scenario
 from fedkd.errors import DeployError, ReleaseError
+from fedkd.federation.deployment_settings import (
+    DELIVERED_FILE,
+    MEMBER_PATH,
+    STATE_DIR,
+    STUDENT_LINK,
+)
 from fedkd.models import parse_model
 from fedkd.models.safe_load import MAX_STUDENT_BYTES, weights_hash
 

@@ -10,8 +10,7 @@ from typing import Self
 
 from fedkd.app.deploy.status import JobStatus
 from fedkd.app.deploy.students.listing import student_dirs
-from fedkd.app.report.export.model_cards import describe_ancestor
-from fedkd.app.report.results import read_result
+from fedkd.app.report.model_cards import describe_ancestor
 from fedkd.app.scenario.config import AnyScenario, Scenario
 from fedkd.data.types.spec import InputSpec
 from fedkd.errors import DeployError
@@ -19,6 +18,7 @@ from fedkd.federation.ancestors import Ancestor, read_ancestors, write_ancestors
 from fedkd.federation.protocol.job import Job
 from fedkd.federation.run_directory import RunDirectory
 from fedkd.models.classifier import load_class_names, load_classifier
+from fedkd.results.seed_result import read_result
 
 
 @dataclass(frozen=True)

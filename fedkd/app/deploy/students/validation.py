@@ -23,9 +23,8 @@ from fedkd.app.deploy.students.architecture import (
     require_approved,
     unapproved_error,
 )
+from fedkd.app.run.task_type import task_from_student
 from fedkd.app.scenario.config import AnyScenario, Scenario
-from fedkd.app.tasks.classification.label_spaces import declared_positive
-from fedkd.app.tasks.task_type import task_from_student
 from fedkd.calibration import Calibration
 from fedkd.calibration.decisions import RULE_FILE
 from fedkd.data.types.spec import InputSpec
@@ -42,6 +41,7 @@ from fedkd.models.modules.model import ModuleModel
 from fedkd.models.serialization import METADATA_FILE, README_FILE
 from fedkd.models.subclass_head import MarginalizedClassifier
 from fedkd.models.tabular.preprocessing import TableEncoder
+from fedkd.students.label_spaces import declared_positive
 from fedkd.topics.model.settings import resolve_student
 
 

@@ -19,9 +19,9 @@ from fedkd.app.report.charts.svg import (
     draw_svg,
     tooltip_id,
 )
-from fedkd.app.report.formatting import shorten
 from fedkd.app.report.layout import SvgFigure
-from fedkd.app.report.results import SeedResult
+from fedkd.results.formatting import shorten
+from fedkd.results.seed_result import SeedResult
 from fedkd.transport.ground_cost import LabelSpace
 
 MAX_CLIENTS = 40

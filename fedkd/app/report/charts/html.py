@@ -9,8 +9,8 @@ import math
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 
-from fedkd.app.report.formatting import format_interval, format_number
 from fedkd.app.report.metrics import MetricStats
+from fedkd.results.formatting import format_interval, format_number
 
 _MIN_SPAN = 0.05  # of the largest value, so that a negligible difference does not fill an axis
 _MARGIN = 0.05  # Padding at each end of an axis, as a fraction of the data range.

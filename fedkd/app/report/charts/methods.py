@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from fedkd.app.report.charts.html import LegendEntry, Mark, StripChart, StripRow, interval_marks
-from fedkd.app.report.results import Predictions, SeedResult, load_predictions
 from fedkd.app.report.summary import MAX_TEACHERS, Summary, SummaryRow
+from fedkd.results.seed_result import Predictions, SeedResult, load_predictions
 from fedkd.transport.ground_cost import LabelSpace
 
 MAX_PANELS = 12

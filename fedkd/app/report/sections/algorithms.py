@@ -18,9 +18,9 @@ from fedkd.app.report.comparison import HEADER, LEGEND, TableRow, build_table
 from fedkd.app.report.history import SCORES, load_history
 from fedkd.app.report.layout import SvgFigure
 from fedkd.app.report.parts import render_template
-from fedkd.app.report.results import SeedResult
 from fedkd.app.report.summary import LOCAL_BASELINE
 from fedkd.callbacks import RoundMetrics
+from fedkd.results.seed_result import SeedResult
 
 _COLORS = (BLUE, ORANGE, "#2a9d6f", "#cc5599", "#8a6fd1", "#3fb0cf", "#a0793d")
 _MARKERS = "os^Dv"  # Their number is coprime to that of the colors, which gives 35 styles.

@@ -10,12 +10,12 @@ from matplotlib.figure import Figure
 
 from fedkd.app.report.charts.html import LegendEntry, Mark, StripChart, StripRow
 from fedkd.app.report.charts.svg import PANEL_SIZE, TEXT_COLOR, draw_svg
-from fedkd.app.report.formatting import DASH, format_number
 from fedkd.app.report.layout import SvgFigure
 from fedkd.app.report.parts import render_template
-from fedkd.app.report.results import SeedResult
 from fedkd.app.report.terminal.table import print_notes, print_table
 from fedkd.metrics.intervals import confidence_interval
+from fedkd.results.formatting import DASH, format_number
+from fedkd.results.seed_result import SeedResult
 
 Audit = Mapping[str, Any]
 """The contents of one seed's ``audit.json``."""

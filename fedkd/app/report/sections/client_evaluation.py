@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from statistics import fmean
 
-from fedkd.app.report.formatting import DASH, NOT_ESTIMABLE, format_number, join_words
 from fedkd.app.report.parts import render_template
-from fedkd.app.report.results import SeedResult
 from fedkd.app.report.summary import METRIC_SPECS, RISK_SPECS
 from fedkd.errors import Notice
+from fedkd.results.formatting import DASH, NOT_ESTIMABLE, format_number, join_words
+from fedkd.results.seed_result import SeedResult
 
 _POOLED_ROW = "All clients"
 _SPECS = METRIC_SPECS | RISK_SPECS

@@ -8,11 +8,11 @@ import numpy as np
 from matplotlib.figure import Figure
 
 from fedkd.app.report.charts.svg import BLUE, GREY, ORANGE, PANEL_SIZE, TEXT_COLOR, draw_svg
-from fedkd.app.report.formatting import format_bytes
 from fedkd.app.report.layout import SvgFigure
-from fedkd.app.report.results import SeedResult
 from fedkd.app.report.summary import Summary
 from fedkd.app.report.summary_text import baseline_histories, local_baseline
+from fedkd.results.formatting import format_bytes
+from fedkd.results.seed_result import SeedResult
 
 MIN_ACCURACY_SPAN = 0.05
 

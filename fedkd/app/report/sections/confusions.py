@@ -8,10 +8,10 @@ from functools import partial
 import numpy as np
 
 from fedkd._utils.arrays import Int64Array
-from fedkd.app.report.formatting import format_number
 from fedkd.app.report.parts import render_template
-from fedkd.app.report.results import Predictions
 from fedkd.metrics.sharpness import CONTROL_PREFIX
+from fedkd.results.formatting import format_number
+from fedkd.results.seed_result import Predictions
 from fedkd.transport.ground_cost import LabelSpace
 
 MAX_MATRIX_CLASSES = 12

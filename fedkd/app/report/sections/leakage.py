@@ -6,8 +6,6 @@ from collections.abc import Iterator, Sequence
 from statistics import fmean
 
 from fedkd._utils.files import read_jsonl
-from fedkd.app.report.formatting import format_bytes, join_words
-from fedkd.app.report.results import SeedResult, mean_bytes_sent, seed_guarantee
 from fedkd.errors import Notice
 from fedkd.federation.ancestors import read_ancestors
 from fedkd.federation.privacy.budget_split import BudgetSplit
@@ -18,6 +16,8 @@ from fedkd.federation.privacy.description import (
 )
 from fedkd.federation.privacy.guarantee import max_unmasked_epsilon, weakest_guarantee
 from fedkd.federation.privacy.ledger import LEDGER_FILE
+from fedkd.results.formatting import format_bytes, join_words
+from fedkd.results.seed_result import SeedResult, mean_bytes_sent, seed_guarantee
 
 NOISY_VOTES = Notice(
     "The rounds released clipped, noisy gradients on the queries, not teachers’ probabilities. All "

@@ -12,11 +12,11 @@ from sklearn.metrics import precision_recall_curve, roc_curve
 
 from fedkd._utils.arrays import AnyArray, BoolArray, Float64Array
 from fedkd.app.report.charts.svg import BLUE, GREY, ORANGE, TEXT_COLOR, draw_svg
-from fedkd.app.report.formatting import format_number, shorten
 from fedkd.app.report.layout import SvgFigure
 from fedkd.app.report.parts import render_template
-from fedkd.app.report.results import Predictions, SeedResult, load_predictions
 from fedkd.app.report.summary import Summary
+from fedkd.results.formatting import format_number, shorten
+from fedkd.results.seed_result import Predictions, SeedResult, load_predictions
 
 THRESHOLDS = (0.01, 0.02, 0.05, 0.1, 0.2, 0.3, 0.5, 0.7, 0.9)
 MAX_STUDENTS = 2

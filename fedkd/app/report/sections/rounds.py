@@ -11,11 +11,11 @@ from matplotlib.figure import Figure
 from matplotlib.ticker import MaxNLocator
 
 from fedkd.app.report.charts.svg import PANEL_SIZE, TEXT_COLOR, draw_svg
-from fedkd.app.report.formatting import DASH, format_bytes, format_interval
 from fedkd.app.report.layout import SvgFigure
 from fedkd.app.report.parts import render_template
-from fedkd.app.report.results import SeedResult, kept_round
 from fedkd.metrics.intervals import paired_difference
+from fedkd.results.formatting import DASH, format_bytes, format_interval
+from fedkd.results.seed_result import SeedResult, kept_round
 
 Record = Mapping[str, Any]
 Columns = Mapping[str, Callable[[Record], float | None]]

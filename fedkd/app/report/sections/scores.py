@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from fedkd.app.report.charts.methods import compare_methods
-from fedkd.app.report.formatting import format_epsilon
 from fedkd.app.report.metrics import Metric, ScoreGroup, ScoreRow, bootstrap_error_cell, score_cell
 from fedkd.app.report.parts import render_template
 from fedkd.app.report.summary import MAX_TEACHERS, Summary, SummaryRow
 from fedkd.app.report.summary_text import describe_client_means
 from fedkd.metrics.scores import GAP_METRICS
+from fedkd.results.formatting import format_epsilon
 
 
 def scores_section(summary: Summary) -> str:

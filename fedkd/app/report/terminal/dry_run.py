@@ -8,16 +8,16 @@ from textwrap import fill
 
 import numpy as np
 
-from fedkd._utils.text import sanitize
-from fedkd.app.report.formatting import format_bytes, shorten
-from fedkd.app.report.seed_warnings import revise_choices
 from fedkd.app.report.terminal.table import format_table
 from fedkd.app.scenario.config import AnyScenario
-from fedkd.data.federation import ClientDataset
+from fedkd.data.federated_data import ClientDataset
 from fedkd.federation.algorithm import Algorithm
 from fedkd.federation.multi_round import count_sampled
 from fedkd.federation.plan import Choice
 from fedkd.federation.privacy.description import describe_disclosure
+from fedkd.results.formatting import format_bytes, shorten
+from fedkd.results.seed_warnings import revise_choices
+from fedkd.text import sanitize
 
 MAX_CLASSES = 20
 _INDENT = 13

@@ -10,8 +10,8 @@ from textwrap import fill
 from rich.cells import cell_len
 from rich.console import Console
 
-from fedkd._utils.text import sanitize
-from fedkd.app.report.formatting import MINUS, pad, shorten
+from fedkd.results.formatting import MINUS, pad, shorten
+from fedkd.text import sanitize
 
 WIDTH = 80
 

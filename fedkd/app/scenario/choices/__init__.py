@@ -1,1 +1,1 @@
-"""The automatic choices from which :mod:`fedkd.app.scenario.plan` builds a plan."""
+"""The automatic choices from which :mod:`fedkd.app.scenario.resolve_plan` builds a plan."""

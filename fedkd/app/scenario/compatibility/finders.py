@@ -16,12 +16,12 @@ from fedkd.federation.privacy.config import (
 )
 from fedkd.federation.privacy.mechanisms import Mechanism
 from fedkd.federation.privacy.mechanisms.base import SharesBudget
-from fedkd.federation.privacy.secure_aggregation.plan import client_prior_strength
 from fedkd.federation.privacy.secure_aggregation.terms import (
     MIN_CLIENTS,
     max_spare_clients,
     plan_tolerance,
 )
+from fedkd.federation.privacy.secure_aggregation.weighting import client_prior_strength
 from fedkd.federation.releases import CLASS_SUMS
 from fedkd.federation.releases.steps import StatisticSums
 from fedkd.methods import Method

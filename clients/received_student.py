@@ -1,0 +1,182 @@
+"""Federated evaluation: receive the trained student and evaluate it on a client's test set.
+
+The server is untrusted, so a client accepts one student per configuration and seed, loads only
+weights into an architecture that it builds itself. Metrics leave only as an additive statistic.
+"""
+
+from __future__ import annotations
+
+import shutil
+from collections.abc import Callable, Mapping
+from contextlib import nullcontext
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+
+import numpy as np
+
+from fedkd._utils.arrays import Float64Array
+from fedkd._utils.disk import is_disk_error
+from fedkd._utils.files import list_files
+from fedkd.data.types.base import Inputs
+from fedkd.data.types.spec import InputSpec
+from fedkd.errors import FedkdError, ReleaseError
+from fedkd.federation.privacy.config import sends_only_statistics
+from fedkd.federation.protocol.fields import Fields
+from fedkd.federation.protocol.messages import Metrics
+from fedkd.models import Classifier, TrainableModel, classifier, parse_model
+from fedkd.models.determinism import flush_denormals, single_thread
+from fedkd.models.modules.adapter import IsolatedClassifier, ModuleClassifier
+from fedkd.models.rowwise import RowwiseLinear
+from fedkd.models.safe_load import MAX_STUDENT_BYTES, check_architecture, load_untrusted_weights
+from fedkd.models.serialization import README_FILE
+from fedkd.models.training import trainer
+
+from .client import Client
+from .downloads import Download
+from .evaluation import save_predictions
+from .refusals import ERROR_LOG_FILE, log_error
+from .teachers.classifier_client import ClassifierClient, score_predictions
+
+STUDENT_DIR = "student"
+
+
+def store_student_chunk(client: Client, fields: Fields) -> Metrics:
+    """Store a chunk of the student's weights, and evaluate the student after the last chunk.
+
+    ``fields`` has the base64 chunk (``block``), its byte offset (``start``), the ``size`` and
+    ``sha256`` of all weights, and the architecture hash (``structure``). Metrics are saved locally
+    in ``student.json``. The reply reports only the number of bytes received.
+
+    Raises:
+        PolicyError: If another student was already received.
+        ReleaseError: If the data are not valid weights for the student in the accepted scenario.
+    """
+    assert client.config.student is not None, "or else the input is not scheduled"
+    model = parse_model(client.config.student, "student")
+    return receive_student(client, fields, client.folder, model, partial(_evaluate, client))
+
+
+def receive_student(
+    client: Client,
+    fields: Fields,
+    folder: Path,
+    model: TrainableModel,
+    evaluate: Callable[[], Mapping[str, object]],
+    *,
+    template: Path | None = None,
+) -> Metrics:
+    """Store a chunk of the only student that ``folder`` accepts; see :func:`store_student_chunk`.
+
+    Args:
+        client: The client.
+        fields: The request.
+        folder: The directory that receives the student and its ``student.json``.
+        model: The student's settings in the approved job.
+        evaluate: Called once the student is complete. Its result is stored with the student's hash.
+        template: An earlier student of the same job, whose architecture need not be built again.
+    """
+
+    def accept(weights: bytes) -> Mapping[str, object]:
+        _build_student(
+            client, model, folder, weights, structure=fields["structure"], template=template
+        )
+        # The server chose the weights, so it could make them slow for one sample.
+        with flush_denormals() if client.policy.protected_unit else nullcontext():
+            return evaluate()
+
+    return Download(folder, STUDENT_DIR).receive(fields, max_student_bytes(model), accept)
+
+
+def max_student_bytes(model: TrainableModel) -> int:
+    """Return the most weights that the approved student can have, in bytes."""
+    limit = MAX_STUDENT_BYTES
+    if model.is_fine_tuned:  # A half-precision checkpoint doubles in size when it is trained.
+        limit += 2 * sum(file.stat().st_size for file in list_files(model.files()).values())
+    return limit
+
+
+def _build_student(
+    client: Client,
+    model: TrainableModel,
+    folder: Path,
+    data: bytes,
+    *,
+    structure: object,
+    template: Path | None,
+) -> None:
+    """Build the student from the local settings, and save it with these weights in ``folder``."""
+    staging = folder / f".{STUDENT_DIR}.new"
+    try:
+        with single_thread():
+            if template is None:
+                _build_untrained(client, model).save(staging, client.config.class_names)
+                if folder == client.folder:  # Only the final student is for the operator to use.
+                    InputSpec.of(client.public_inputs("transfer")).save(staging)
+                else:
+                    (staging / README_FILE).unlink(missing_ok=True)
+            else:
+                shutil.copytree(template, staging, dirs_exist_ok=True)
+            check_architecture(staging, structure)
+            load_untrusted_weights(staging, data, model.vocab_weight_names, client.cache_dir)
+        shutil.rmtree(folder / STUDENT_DIR, ignore_errors=True)
+        staging.rename(folder / STUDENT_DIR)
+    finally:
+        shutil.rmtree(staging, ignore_errors=True)
+
+
+def _build_untrained(client: Client, model: TrainableModel) -> Classifier:
+    num_classes = len(client.config.class_names)
+    inputs = client.public_inputs("transfer")
+    # A vocabulary arrives with the weights, so one that is fitted here would be discarded.
+    fit_inputs = inputs[:1] if model.vocab_weight_names else inputs
+    try:
+        return model.build(
+            num_classes,
+            seed=0,
+            public_inputs=inputs,
+            fit_inputs=fit_inputs,
+            cache_dir=client.cache_dir,
+        )
+    except FedkdError as error:  # The message can contain local paths, so it is not sent.
+        log_error(client, error)
+        raise ReleaseError(
+            f"The client cannot build the student. See its {ERROR_LOG_FILE}.", code="build_failed"
+        ) from error
+
+
+def _predict(student: Classifier, samples: Inputs, *, has_dp: bool) -> Float64Array:
+    """Return probabilities, shape (num_samples, num_classes). Under DP, each is computed alone."""
+    if not has_dp:
+        return trainer.predict_proba(student, samples)
+    inputs = student.featurize(samples)
+    if isinstance(student, ModuleClassifier):
+        student = IsolatedClassifier(student.num_classes, student.module)
+    with RowwiseLinear():  # Convolutions, attention and padding also depend on the batch.
+        return trainer.predict_proba(student, inputs, batch_size=1)
+
+
+def _evaluate(client: Client) -> dict[str, Metrics]:
+    """Evaluate the student and the round 0 teacher on the local test set.
+
+    Errors are only logged locally, and non-finite predictions are replaced by uniform ones, because
+    a visible failure could reveal the presence of a specific sample. A full disk is raised.
+    """
+    metrics: dict[str, Metrics] = {"student": {"num_samples": 0}, "local_only": {"num_samples": 0}}
+    try:
+        test = client.load_private_data("test")
+        if test["inputs"]:
+            with single_thread():
+                student = classifier.load_classifier(client.folder / STUDENT_DIR, client.cache_dir)
+                probs = _predict(student, test["inputs"], has_dp=bool(client.policy.protected_unit))
+            probs[~np.isfinite(probs).all(axis=1)] = 1 / probs.shape[1]
+            metrics["student"] = score_predictions(probs, test["label"])
+            save_predictions(client, probs, test)
+            if not sends_only_statistics(client.policy):  # Else it has none.
+                local_only = ClassifierClient(replace(client, round=0))
+                metrics["local_only"] = local_only.evaluate_round_teacher()
+    except Exception as error:
+        if is_disk_error(error):  # Otherwise the client would report an empty test set for good.
+            raise
+        log_error(client, error)
+    return metrics

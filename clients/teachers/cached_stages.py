@@ -1,0 +1,109 @@
+"""The cached stages of a classification client: its teacher and the teacher's raw outputs.
+
+Cached outputs pass through the privacy gate like new ones, so every run has a complete ledger.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import replace
+from pathlib import Path
+
+import numpy as np
+
+from fedkd._utils.arrays import GenericArray
+from fedkd._utils.files import write_array
+from fedkd.algorithms import ALGORITHMS
+from fedkd.cache.keys import fields_except
+from fedkd.federation.privacy.config import get_mechanism
+from fedkd.federation.protocol.client_config import LABELED_FILE
+from fedkd.federation.protocol.messages import Metrics
+from fedkd.models import MODELS, parse_teacher
+
+from ..client import Client
+from ..public_sets import public_fingerprint
+from .pretrained import get_pretrained_teacher
+
+# Settings that never change a teacher's raw outputs, and those that only apply after training.
+_UNRELATED = (
+    "algorithm",
+    "public_dir",
+    "plugins",
+    "student",
+    "top_k",
+    "secure_aggregation",
+    "sum_weighting",
+)
+_LIMITS = ("max_queries", "max_bytes", "max_colluding", "max_dropout")
+_AFTER_TRAINING = ("encoding", "bias_estimator", "num_bias_inputs")
+
+
+def cached_teacher(client: Client, fit: Callable[[], Metrics], *inputs: object) -> Metrics:
+    """Restore this round's teacher or call ``fit``, which may depend on further ``inputs``."""
+    files = [client.folder / "private.jsonl", client.public_folder / LABELED_FILE]
+    if client.config.pretrain_teacher:
+        files.append(client.folder / "test.jsonl")
+    key = [_settings(client, *_AFTER_TRAINING), files]
+    if client.config.sampling:
+        key.append(public_fingerprint(client.folder, client.config, "transfer"))
+    else:
+        files += sorted(client.public_folder.glob("transfer.*"))
+    return client.cache.run("teachers", [key, inputs], client.round_dir, ["teacher"], fit)
+
+
+def cached_step(client: Client, file: Path, compute: Callable[[], None], digest: str) -> None:
+    """Restore the result of a step that keeps no state, or compute it.
+
+    Args:
+        client: The client.
+        file: The file that ``compute`` writes.
+        compute: Takes the step.
+        digest: The hash of the step's name, round, inputs and queries.
+    """
+    job = client.config.algorithm
+    assert job is not None
+    algorithm = ALGORITHMS.parse(job.settings, "algorithm")  # A plugin's key includes its code.
+    settings = _settings(client, *_AFTER_TRAINING), algorithm, job
+    key = [settings, client.folder / "private.jsonl", digest]
+    client.cache.run("teachers", key, file.parent, [file.name], compute)
+
+
+def cached_outputs(
+    client: Client, name: str, compute: Callable[[], GenericArray], *, is_open_set: bool = False
+) -> GenericArray:
+    """Memory-map an output of the teacher or open-set model.
+
+    Args:
+        client: The client.
+        name: Identifies the query.
+        compute: Returns the output, if it is not cached.
+        is_open_set: Whether it comes from the open-set model, which no other client shares.
+    """
+    cache = client.cache
+    key = [_settings(client), client.round_dir / "teacher"]
+    teacher = None if is_open_set else get_pretrained_teacher(client)
+    if teacher is not None:
+        # Simulated clients with the same teacher share its outputs.
+        key = [_settings(client, "name")]
+        if not (teacher.is_self_contained or client.config.code_version):
+            cache = replace(cache, shares_stages=False)
+    outputs = [f"predictions/{name}.npy"]
+    file = client.round_dir / outputs[0]
+    cache.run("predictions", key, client.round_dir, outputs, lambda: write_array(file, compute()))
+    array: GenericArray = np.load(file, mmap_mode="r", allow_pickle=False)
+    return array
+
+
+def _settings(client: Client, *ignored: str) -> object:
+    config = client.config
+    policy = client.policy
+    teacher = parse_teacher(config.teacher, "teacher")
+    mechanism = get_mechanism(policy)
+    is_custom = teacher.model not in MODELS.builtin_paths or teacher.model == "callable"
+    return (
+        (teacher, config.code_version if is_custom or config.plugins else None, client.round),
+        client.schedule.holds_out,
+        fields_except(config, "teacher", "runtime", "code_version", *_UNRELATED, *ignored),
+        fields_except(policy, *_LIMITS, "mechanism", "epsilon", "delta"),
+        (mechanism, policy.epsilon, policy.delta) if mechanism.trains_teacher else mechanism.name,
+    )

@@ -1,0 +1,389 @@
+"""Train, query and evaluate a client's classification teacher."""
+
+from __future__ import annotations
+
+import logging
+import shutil
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from functools import partial
+from itertools import compress
+from typing import Any
+
+import numpy as np
+
+from fedkd._utils.arrays import Float32Array, Float64Array, GenericArray
+from fedkd._utils.files import read_json, write_json
+from fedkd._utils.remote_files import fetch
+from fedkd._utils.seeds import make_rng
+from fedkd.aggregation.ensemble import smooth_probs
+from fedkd.aggregation.priors import prior_correction_factors
+from fedkd.aggregation.weights import bias_vector
+from fedkd.data.types.spec import InputSpec
+from fedkd.errors import ReleaseError
+from fedkd.federation.privacy.config import get_mechanism
+from fedkd.federation.privacy.metric_noise import noisy_sums
+from fedkd.federation.protocol.encoding import prediction_mask, probability_dtype, value_dtype
+from fedkd.federation.protocol.messages import Metrics
+from fedkd.federation.protocol.release import Release, RowRange
+from fedkd.federation.releases.predictions import Probabilities
+from fedkd.federation.releases.replies import SCORES
+from fedkd.federation.run_directory import PERSONALIZED_LINK, ROUNDS_DIR
+from fedkd.metrics.additive import scores_from_sums
+from fedkd.metrics.scores import compute_scores
+from fedkd.models import Classifier, classifier, parse_teacher
+from fedkd.models.base import EstimatorModel, TrainableModel
+from fedkd.models.determinism import single_thread
+from fedkd.models.output_layout import DEFAULT_LAYOUT, OutputLayout
+from fedkd.models.serialization import README_FILE
+from fedkd.models.subclass_head import MarginalizedClassifier
+from fedkd.models.training import trainer
+from fedkd.models.training.label_loss import teacher_loss
+from fedkd.models.training.linear import fit_single_class
+from fedkd.models.training.subclass_distillation import subclass_training_loss
+
+from ..client import RELEASES_DIR, Client
+from ..gate import charge_training
+from ..public_sets import public_fingerprint
+from .cached_stages import cached_outputs, cached_teacher
+from .open_set import class_prior, has_open_set, open_set_odds, train_open_set
+from .pretrained import get_pretrained_teacher, predict_pretrained, prepare_pretrained
+from .retraining import (
+    get_personalized_round,
+    load_with_extended_vocab,
+    must_change_teacher,
+    pretrain,
+    record_history,
+    select_personalized_model,
+    train_on_soft_labels,
+)
+
+
+@dataclass(frozen=True)
+class ClassifierClient:
+    """A client's classifier, which is trained under its policy's mechanism.
+
+    Predictions are computed once per public set and cached, so retries return identical bytes.
+
+    Attributes:
+        client: The client.
+        step_outputs: Returns the probabilities that the current step releases, by public set.
+    """
+
+    client: Client
+    step_outputs: Mapping[str, Callable[[], GenericArray]] = field(default_factory=dict)
+
+    def train(self) -> Metrics:
+        """Train the teacher if it is not already saved, and return the training metrics."""
+        client = self.client
+        file = self.client.round_dir / "teacher.json"
+        if not file.is_file():
+            if client.round:  # No budget is set aside for a second teacher from scratch.
+                raise ReleaseError("Only co-distillation trains a later $key.", key="teacher")
+            # Discard models derived from a previous teacher, which may not have been private.
+            (client.folder / PERSONALIZED_LINK).unlink(missing_ok=True)
+            for derived in (fetch(client.folder / ROUNDS_DIR), client.round_dir / RELEASES_DIR):
+                if derived.exists():
+                    shutil.rmtree(derived)
+            metrics = cached_teacher(client, self._fit)
+            # Teachers are never published, so they need no model card.
+            (client.round_dir / "teacher" / README_FILE).unlink(missing_ok=True)
+            write_json(file, metrics)
+        return dict(read_json(file))
+
+    def teacher(self, *, private_inputs: bool = False) -> Classifier:
+        """Load the locally trained teacher, raising :class:`ReleaseError` for a pretrained one."""
+        self.train()
+        if get_pretrained_teacher(self.client) is not None:
+            raise ReleaseError(
+                "$key is $value, a pretrained teacher whose layers are not accessible.",
+                key="teacher.model",
+                value=self.client.config.teacher.model,
+                hint="Use a distillation method that only needs predictions.",
+            )
+        cache_dir = self.client.cache_dir if private_inputs else self.client.public_cache_dir
+        return classifier.load_classifier(self.client.round_dir / "teacher", cache_dir)
+
+    def predict(self, inputs: Sequence[Any]) -> Float64Array:
+        """Return class probabilities or PATE vote fractions, shape (num_samples, num_classes).
+
+        An all-zero row marks a missing prediction.
+        """
+        pretrained = get_pretrained_teacher(self.client)
+        if pretrained is not None:
+            return predict_pretrained(self.client, pretrained, inputs)
+        self.train()
+        with single_thread():
+            mechanism = get_mechanism(self.client.policy)
+            setup = replace(self.client.teacher_setup, cache_dir=self.client.public_cache_dir)
+            fractions = mechanism.predict_ensemble(setup, inputs)
+            if fractions is not None:
+                return fractions
+            return trainer.predict_proba(self.teacher(), inputs)
+
+    def learn(self, inputs: Sequence[Any], soft_labels: Float32Array, digest: str) -> None:
+        """Train this round's teacher from the last one, unless it is already saved.
+
+        Args:
+            inputs: Public samples.
+            soft_labels: Their targets, shape (len(inputs), num_classes).
+            digest: The hash of all that the server chose for this training.
+
+        Raises:
+            ReleaseError: If there is no earlier teacher.
+        """
+        client = self.client
+        file = client.round_dir / "teacher.json"
+        previous = client.at_round(client.round - 1).round_dir
+        if not (previous / "teacher.json").is_file():
+            raise ReleaseError("The teacher must be trained before co-distillation.", key="teacher")
+        if file.is_file():
+            return
+        record_history(client, digest)
+        targets = soft_labels / soft_labels.sum(axis=1, keepdims=True)
+
+        def fit() -> Metrics:
+            with single_thread():
+                teacher = train_on_soft_labels(client, inputs, targets)
+            if teacher is not None:
+                teacher.save(client.round_dir / "teacher", client.config.class_names)
+            self._save_input_spec()
+            return {"num_samples": len(targets)}
+
+        must_change = must_change_teacher(client)
+        metrics = cached_teacher(client, fit, previous / "teacher", inputs, targets, must_change)
+        select_personalized_model(client)
+        write_json(file, metrics)
+
+    def probabilities(self, set_name: str = "transfer") -> GenericArray:
+        """Return the predictions for a whole public set, shape (num_samples, num_classes)."""
+        inputs = self.client.public_inputs(set_name)
+        public_id = public_fingerprint(self.client.folder, self.client.config, set_name)
+        return self._probabilities(f"{set_name}-{public_id[:16]}", inputs)
+
+    def outputs(self, key: str, compute: Callable[[Classifier], Float64Array]) -> GenericArray:
+        """Apply a function to the teacher's network once per key, in the job's encoding."""
+        dtype = value_dtype(self.client.config.encoding)
+
+        def encode() -> GenericArray:
+            with single_thread():
+                values = compute(self.teacher())
+            with np.errstate(over="ignore"):
+                encoded = values.astype(dtype)
+            if not np.isfinite(encoded).all():
+                message = f"The teacher's outputs overflow {dtype}. Set $key to 'float32'."
+                raise ReleaseError(message, key="release.encoding")
+            return encoded
+
+        return self._cached(f"{key}-{dtype}", encode)
+
+    def release_predictions(self, set_name: str, row_range: RowRange, public_id: str) -> Release:
+        """Release the teacher's class probabilities for a range of the transfer or test set."""
+        inputs = self.client.check_public_set(set_name, public_id, row_range)
+        name = f"{set_name}-{public_id[:16]}"
+        rows = slice(*row_range)
+        compute = self.step_outputs.get(set_name, partial(self._probabilities, name, inputs))
+        probs = compute()
+        arrays = {"probs": np.ascontiguousarray(probs[rows])}
+        if has_open_set(self.client):
+            arrays["log_odds"] = np.array(self._log_odds(name, inputs)[rows])
+            # A pretrained teacher also knows classes that its owner lacks.
+            if get_pretrained_teacher(self.client) is None:
+                arrays["class_prior"] = self._class_prior(probs)
+        return Release(
+            Probabilities.kind,
+            arrays,
+            transfer_id=public_id,
+            label_id=self.client.label_id,
+            row_range=row_range,
+        )
+
+    def bias(self) -> Float32Array:
+        """Estimate the teacher's class bias b_k on random inputs, shape (num_classes,).
+
+        Raises:
+            ReleaseError: If the teacher made no predictions.
+        """
+        config = self.client.config
+        transfer = self.client.public_inputs("transfer")
+        public_id = public_fingerprint(self.client.folder, config, "transfer")
+        rng = make_rng(config.seed, "", 0, "random inputs")  # the same on all clients
+        inputs = transfer.content_free(config.num_bias_inputs, rng)
+        probs = np.asarray(self._probabilities(f"random-{public_id[:16]}", inputs), np.float64)
+        probs = probs[prediction_mask(probs)]
+        if not len(probs) and get_mechanism(self.client.policy).unit:  # A refusal has no noise.
+            probs = np.ones((1, probs.shape[1]))
+        probs /= probs.sum(axis=1, keepdims=True)  # Undo float16 rounding of the sums.
+        if not len(probs):
+            raise ReleaseError(
+                "The teacher made no predictions to estimate its bias from.", code="no_predictions"
+            )
+        return bias_vector(probs, config.bias_estimator).astype(np.float32)
+
+    def prior_correction_factors(self, strength: float) -> Float64Array:
+        """Return the factors that remove the teacher's class prior, shape (num_classes,).
+
+        The prior is always estimated as the mean prediction on the transfer set.
+        """
+        probs = self.step_outputs.get("transfer", self.probabilities)()
+        smoothed = smooth_probs(probs[prediction_mask(probs)])
+        return prior_correction_factors(smoothed.mean(axis=0), strength, len(smoothed))
+
+    def evaluate(self) -> Metrics:
+        """Release test metrics of the teacher and, after round 0, of the personalized model."""
+        metrics = self._noisy_metrics()
+        if self.client.round and metrics["num_samples"]:
+            personal = replace(self.client, round=get_personalized_round(self.client))
+            scores = metrics
+            if personal != self.client:
+                scores = ClassifierClient(personal)._noisy_metrics()
+            metrics |= {f"personal_{key}": scores[key] for key in scores if key != "num_samples"}
+        return metrics
+
+    def evaluate_round_teacher(self) -> Metrics:
+        """Evaluate this round's teacher on the local test set, exactly and only for local use."""
+        test = self.client.load_private_data("test")
+        probs = self._predict_test(test["inputs"])
+        return score_predictions(probs, test["label"])
+
+    def _noisy_metrics(self) -> Metrics:
+        """Evaluate this round's teacher with the noise of the student's evaluation.
+
+        Otherwise, the accuracy of a teacher that always predicts one class would count that class.
+        """
+        test = self.client.load_private_data("test")
+        probs = self._predict_test(test["inputs"])
+        labels = np.asarray(test["label"], np.int64)
+        valid = prediction_mask(probs) & (labels >= 0)
+        if not valid.any():
+            return {"num_samples": 0}
+        groups = list(compress(test.get("group", ()), valid))
+        sums = noisy_sums(probs[valid], labels[valid], self.client.perturbation, groups)
+        scores = scores_from_sums(sums)
+        return {"num_samples": int(valid.sum())} | {name: scores[name] for name in SCORES}
+
+    def _predict_test(self, inputs: Sequence[Any]) -> Float64Array:
+        """Predict private samples, shape (num_samples, num_classes). Zero rows are missing."""
+        pretrained = get_pretrained_teacher(self.client)
+        if not inputs:
+            return np.zeros((len(inputs), len(self.client.config.class_names)))
+        if pretrained is not None:
+            return predict_pretrained(self.client, pretrained, inputs)
+        with single_thread():
+            return trainer.predict_proba(self.teacher(private_inputs=True), inputs)
+
+    def _fit(self) -> Metrics:
+        metrics = self._fit_teacher()
+        train_open_set(self.client)
+        if self.client.config.rounds and get_pretrained_teacher(self.client) is None:
+            self._save_input_spec()
+        return metrics
+
+    def _save_input_spec(self) -> None:
+        """Let ``fedkd.load_student`` read a co-distilled teacher, which the client keeps."""
+        inputs = self.client.load_private_data("private")["inputs"]
+        InputSpec.of(inputs).save(self.client.round_dir / "teacher")
+
+    def _fit_teacher(self) -> Metrics:
+        """Train and save the teacher, through the privacy mechanism if it handles training."""
+        pretrained = get_pretrained_teacher(self.client)
+        if pretrained is not None:
+            return prepare_pretrained(self.client, pretrained)
+        client = self.client
+        config = self.client.config
+        model = parse_teacher(config.teacher, "teacher")
+        data = client.training_data(model)
+        public = client.public_inputs("transfer")
+        label = np.asarray(data["label"], np.int64)
+        setup = replace(
+            client.teacher_setup,
+            init_from=pretrain(client),
+            groups=data.get("group", ()),
+            on_start=partial(charge_training, client),
+        )
+        if get_mechanism(client.policy).fit_teacher(setup, data["inputs"], label, public):
+            return {"num_samples": len(label)}
+        num_classes = len(config.class_names)
+        if isinstance(model, EstimatorModel):
+            fitted = model.fit(data["inputs"], label, num_classes, public=public, seed=setup.seed)
+            fitted.save(client.round_dir / "teacher", config.class_names)
+            return {"num_samples": len(label)}
+        assert isinstance(model, TrainableModel)
+        layout = OutputLayout(1, model.num_subclasses or 1)
+        num_outputs = layout.num_outputs(num_classes)
+        no_subclasses = layout == DEFAULT_LAYOUT
+        with single_thread():
+            teacher = (
+                setup.build(public, fit_inputs=data["inputs"], num_outputs=num_outputs)
+                if setup.init_from is None
+                else load_with_extended_vocab(setup.init_from, data["inputs"], client.cache_dir)
+            )
+            is_new = no_subclasses and setup.init_from is None
+            if is_new and fit_single_class(teacher, label):
+                teacher.save(client.round_dir / "teacher", config.class_names)
+                return {"num_samples": len(label)}
+            loss = (
+                teacher_loss(model, label, config.ground_cost)
+                if no_subclasses
+                else subclass_training_loss(label, layout)
+            )
+            title = f"teacher {config.name}"
+            fit = partial(
+                trainer.fit, teacher, data["inputs"], loss, seed=setup.seed, progress=title
+            )
+            fit = partial(fit, groups=setup.groups)
+            history = fit(setup.settings(len(label)))
+            is_small = 0 < history.num_val <= trainer.MIN_VALIDATION_SAMPLES
+            if is_small and not history.best_epoch and setup.init_from is None:
+                # So few validation samples, often of unseen classes, favor the untrained model.
+                fit(model.without_validation(len(label)))
+        for warning in history.warnings:  # only logged, since it depends on private data
+            logging.getLogger(__name__).warning("Teacher %s: %s", config.name, warning)
+        final = teacher if no_subclasses else MarginalizedClassifier(num_classes, teacher, layout)
+        final.save(client.round_dir / "teacher", config.class_names)
+        return {"num_samples": len(label)}
+
+    def _probabilities(self, name: str, inputs: Sequence[Any]) -> GenericArray:
+        """Return predictions of shape (num_samples, num_classes), cached under ``name``."""
+        dtype = probability_dtype(self.client.config.encoding)
+        return self._cached(f"{name}-{dtype}", lambda: self.predict(inputs).astype(dtype))
+
+    def _log_odds(self, name: str, inputs: Sequence[Any]) -> GenericArray:
+        """Return cached open-set odds as logarithms, which float16 can represent."""
+
+        def compute() -> GenericArray:
+            return np.log(open_set_odds(self.client, inputs)).astype(np.float16)
+
+        return cached_outputs(
+            replace(self.client, round=0), f"odds-{name}", compute, is_open_set=True
+        )
+
+    def _class_prior(self, probs: GenericArray) -> Float32Array:
+        """Return the class frequencies to send along with ``probs``, shape (num_classes,)."""
+        return class_prior(self.client, num_classes=probs.shape[1])
+
+    def _cached(self, name: str, compute: Callable[[], GenericArray]) -> GenericArray:
+        self.train()
+        return cached_outputs(self.client, name, compute)
+
+
+def score_predictions(probs: Float64Array, label: Sequence[int]) -> Metrics:
+    """Compute classification metrics, skipping samples without a prediction (all-zero rows).
+
+    Args:
+        probs: Class probabilities, shape (num_samples, num_classes).
+        label: True class of each sample. Negative labels are skipped.
+    """
+    y_true = np.asarray(label, np.int64)
+    valid = prediction_mask(probs) & (y_true >= 0)
+    if not valid.any():
+        return {"num_samples": 0}
+    cost = 1.0 - np.eye(probs.shape[1])
+    scores = compute_scores(probs[valid], y_true[valid], cost, None)
+    return {
+        "num_samples": int(valid.sum()),
+        "accuracy": scores.accuracy,
+        "macro_f1": scores.macro_f1,
+        "nll": scores.nll,
+        "ece": scores.ece,
+    }

@@ -1,0 +1,205 @@
+"""Train a client's teacher on the server's labeled data or soft labels, as in FedMD.
+
+The data is public and has no privacy cost. However, a server that chooses the texts and labels can
+make the teacher leak more about its private data, so the client's policy must allow this.
+"""
+
+from __future__ import annotations
+
+import math
+import os
+from collections.abc import Sequence
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+
+from fedkd._utils.arrays import Float32Array, Int64Array
+from fedkd._utils.files import read_json_or_none, write_json
+from fedkd._utils.seeds import derive_seed
+from fedkd.data.samples import Samples
+from fedkd.data.types.storage import load_dataset
+from fedkd.errors import ModelError
+from fedkd.federation.privacy.config import get_mechanism
+from fedkd.federation.privacy.secure_aggregation.terms import extend_history
+from fedkd.federation.protocol.client_config import LABELED_FILE
+from fedkd.federation.run_directory import PERSONALIZED_LINK
+from fedkd.federation.teacher_rounds import DEFAULT_PHASE_EPOCHS, TeacherRounds
+from fedkd.models import Classifier, TrainableModel, classifier, parse_model
+from fedkd.models.bow.model import BowClassifier
+from fedkd.models.determinism import single_thread
+from fedkd.models.inputs import Subset
+from fedkd.models.training import trainer
+from fedkd.models.training.label_loss import teacher_loss
+
+from ..client import Client
+from ..gate import charge_training
+
+HISTORY_FILE = "history.json"
+PERSONALIZED_FILE = "personal.json"
+PRETRAINED_DIR = "pretrained"
+
+
+def record_history(client: Client, digest: str) -> None:
+    """Add the hash of the step that trains this round's teacher to those of its ancestors."""
+    previous = teacher_history(client.at_round(client.round - 1))
+    write_json(client.round_dir / HISTORY_FILE, extend_history(previous, digest))
+
+
+def teacher_history(client: Client) -> str:
+    """Return the hash of all soft labels that this round's teacher trained on, or "" if none."""
+    return str(read_json_or_none(client.round_dir / HISTORY_FILE) or "")
+
+
+def must_change_teacher(client: Client) -> bool:
+    """Return whether early stopping may not keep the previous round's teacher.
+
+    An unchanged teacher cancels between two secure sums, and a server can choose soft labels for
+    which this happens to all teachers but one.
+    """
+    return client.config.secure_aggregation
+
+
+def train_on_soft_labels(
+    client: Client, samples: Sequence[Any], targets: Float32Array
+) -> Classifier | None:
+    """Train the previous round's teacher on public soft labels, then on private data if enabled.
+
+    These are FedMD's digest and revisit phases. ``targets`` has shape (num_samples, num_classes).
+
+    Returns:
+        The updated teacher, or None if the privacy mechanism has already trained and saved it.
+    """
+    config = client.config
+    rounds = client.config.rounds or TeacherRounds()
+    model = parse_model(config.teacher, "teacher")
+    mechanism = get_mechanism(client.policy)
+    last = client.at_round(client.round - 1)
+    cache_dir = client.public_cache_dir if mechanism.trains_teacher else client.cache_dir
+    teacher = load_with_extended_vocab(last.round_dir / "teacher", samples, cache_dir)
+    seed = derive_seed(config.seed, config.name, client.round, "digest")
+    settings = _phase_settings(model, rounds.digest_epochs)
+    digest = partial(trainer.fit, teacher, samples, trainer.soft_label_loss(targets), seed=seed)
+    try:
+        history = digest(settings)
+        if must_change_teacher(client) and not history.best_epoch:
+            steps = settings.max_epochs * math.ceil(len(samples) / model.batch_size)
+            digest(settings.model_copy(update={"max_steps": steps}))
+    except ModelError as error:  # A refusal would reveal at no cost that a DP teacher diverged.
+        if not (config.deployed and mechanism.unit and error.code == "non_finite_loss"):
+            raise
+    if client.last_trained.round != client.round:  # revisit_epochs = 0
+        return teacher
+    data = client.training_data(model)
+    label = np.asarray(data["label"], np.int64)
+    setup = replace(client.teacher_setup, groups=data.get("group", ()))
+    if mechanism.trains_teacher:
+        init_dir = client.round_dir / "digested"
+        teacher.save(init_dir, config.class_names)
+        public = client.public_inputs("transfer")
+        setup = replace(setup, init_from=init_dir, on_start=partial(charge_training, client))
+        mechanism.fit_teacher(setup, data["inputs"], label, public)
+        return None
+    # FedMD's revisit phase. It reuses the validation split of the first training.
+    settings = _phase_settings(model, rounds.revisit_epochs)
+    train, validation = trainer.train_val_split(
+        len(label), model.validation_fraction, setup.seed, setup.groups
+    )
+    inputs = trainer.as_inputs(teacher, data["inputs"])
+    full_loss = teacher_loss(model, label, config.ground_cost)
+    val_loss = partial(trainer.mean_loss, teacher, inputs, full_loss, validation)
+    loss = teacher_loss(model, label[train], config.ground_cost)
+    trainer.fit(teacher, Subset(inputs, train), loss, settings, seed=seed, val_loss_fn=val_loss)
+    return teacher
+
+
+def select_personalized_model(client: Client) -> None:
+    """Choose the client's personalized model: the new teacher, unless it validates clearly worse.
+
+    As in McNemar's test, only validation samples that exactly one model gets right are counted. The
+    previous model is kept if it leads by more than one standard deviation. The ``personal`` symlink
+    in the client's directory points to the selected model.
+    """
+    last = client.at_round(client.round - 1)
+    chosen = client.round
+    data = client.load_private_data("private")
+    mechanism = get_mechanism(client.policy)
+    setup = replace(client.teacher_setup, groups=data.get("group", ()))
+    validation = mechanism.validation_indices(setup, data["inputs"])
+    if len(validation):
+        inputs = data["inputs"][validation]
+        label = np.array(data["label"])[validation]
+        with single_thread():
+            new, old = (
+                _predict_classes(replace(client, round=index), inputs) == label
+                for index in (client.round, get_personalized_round(last))
+            )
+        lost = int((old & ~new).sum())
+        gained = int((new & ~old).sum())
+        if lost - gained > (lost + gained) ** 0.5:
+            chosen = get_personalized_round(last)
+    write_json(client.round_dir / PERSONALIZED_FILE, {"round": chosen})
+    link = client.folder / PERSONALIZED_LINK
+    link.unlink(missing_ok=True)
+    teacher_dir = replace(client, round=chosen).round_dir / "teacher"
+    link.symlink_to(os.path.relpath(teacher_dir, client.folder), target_is_directory=True)
+
+
+def _predict_classes(client: Client, inputs: Sequence[Any]) -> Int64Array:
+    teacher = classifier.load_classifier(client.round_dir / "teacher", client.cache_dir)
+    probs = trainer.predict_proba(teacher, inputs)
+    return np.asarray(probs.argmax(axis=1), np.int64)
+
+
+def get_personalized_round(client: Client) -> int:
+    """Return the round whose teacher is currently the client's personalized model."""
+    chosen = read_json_or_none(client.round_dir / PERSONALIZED_FILE) or {"round": client.round}
+    return int(chosen["round"])
+
+
+def _phase_settings(model: TrainableModel, epochs: int | None) -> TrainableModel:
+    """Return the settings of the digest or revisit phase, given the scenario's epochs for it."""
+    if epochs is None:
+        return model.with_sgd().with_default_epochs(DEFAULT_PHASE_EPOCHS)
+    return model.with_sgd().with_epochs(epochs)
+
+
+def pretrain(client: Client) -> Path | None:
+    """Pretrain a teacher on the server's data and return its directory, or None if declined.
+
+    Features are fitted on public texts only. Texts in the local test set are excluded, except under
+    DP training, whose guarantee would not cover this dependence on private data.
+    """
+    if not client.pretrains:
+        return None
+    config = client.config
+    folder = client.folder / PRETRAINED_DIR
+    uses_dp = get_mechanism(client.policy).trains_teacher
+    labeled = Samples.of(**load_dataset(client.public_folder / LABELED_FILE))
+    if not uses_dp:
+        labeled = labeled.without(Samples.of(client.load_private_data("test")["inputs"]))
+    if not labeled:
+        return None
+    public = client.public_inputs("transfer")
+    model = parse_model(config.teacher, "teacher")
+    with single_thread():
+        setup = replace(client.teacher_setup, cache_dir=client.public_cache_dir)
+        teacher = setup.build(public, fit_inputs=public.concat([labeled.inputs]))
+        trainer.fit(
+            teacher,
+            labeled.inputs,
+            teacher_loss(model, labeled.label, config.ground_cost),
+            model,
+            seed=derive_seed(config.seed, config.name, 0, "pretraining"),
+            progress=f"pretraining teacher {config.name}",
+        )
+    teacher.save(folder, config.class_names)
+    return folder
+
+
+def load_with_extended_vocab(folder: Path, inputs: Sequence[Any], cache_dir: Path) -> Classifier:
+    """Load a teacher and, for bag-of-words models, extend its vocabulary with ``inputs``."""
+    teacher = classifier.load_classifier(folder, cache_dir)
+    return teacher.extend_vocab(inputs) if isinstance(teacher, BowClassifier) else teacher

@@ -1,1 +1,0 @@
-"""Client request handlers for topic modeling."""

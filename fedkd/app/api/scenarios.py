@@ -1,0 +1,181 @@
+"""Python API for planning and running scenarios and loading trained students."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+from fedkd._utils.registry import load_plugins
+from fedkd._utils.session import current_session
+from fedkd.app.infer.python_inputs import ScenarioLike, open_scenario
+from fedkd.app.infer.python_models import with_models
+from fedkd.app.report.terminal.dry_run import DryRun
+from fedkd.app.run import runner
+from fedkd.app.run.redistill import redistill_run
+from fedkd.app.run.reuse import describe_reuse
+from fedkd.app.run.run_result import RunResults, find_student_dir
+from fedkd.app.run.task_type import make_plan, task_from_student
+from fedkd.callbacks import Callback
+from fedkd.errors import ScenarioError
+from fedkd.federation.run_directory import completed_seeds
+from fedkd.models.student import Student
+
+
+def plan(
+    scenario: ScenarioLike,
+    overrides: Mapping[str, Any] | None = None,
+    *,
+    student: Any = None,
+    teachers: Any = None,
+    training_step: Callable[..., Any] | None = None,
+) -> DryRun:
+    """Validate a scenario and describe the run without training anything.
+
+    The arguments and errors are those of :func:`run`. Printing the plan shows each client's dataset
+    size, uploads and privacy guarantee, like ``fedkd check``.
+
+    Args:
+        scenario: The name of a bundled example, a TOML file, a dict or a ``Scenario``.
+        overrides: Settings to change, with dotted keys or as nested dicts. None removes a key.
+        student: A built-in model's name, an estimator or a function that returns an ``nn.Module``.
+        teachers: One such model for all clients, a list with one per client, or a dict by name.
+        training_step: A function ``(module, inputs, loss_fn) -> loss`` that trains your modules.
+
+    Example:
+        >>> len(plan("quickstart", {"clients.count": 3}).clients)
+        3
+    """
+    overrides = with_models(
+        overrides, student=student, teachers=teachers, training_step=training_step
+    )
+    with open_scenario(scenario, overrides) as resolved:
+        return make_plan(resolved)
+
+
+def run(
+    scenario: ScenarioLike,
+    overrides: Mapping[str, Any] | None = None,
+    *,
+    student: Any = None,
+    teachers: Any = None,
+    training_step: Callable[..., Any] | None = None,
+    fresh: bool = False,
+    callbacks: Sequence[Callback] = (),
+) -> RunResults:
+    """Simulate a scenario on this machine, once per seed.
+
+    Earlier results for the same settings and data are reused, with a message on standard error. A
+    scenario with a teacher function, method class or partitioner is recomputed on every call.
+
+    Args:
+        scenario: The name of a bundled example, a TOML file, a dict or a ``Scenario``. In a dict,
+            data sources may be DataFrames, Hugging Face or torch Datasets or ``(X, y)`` arrays,
+            ``method`` a list of ``Method`` classes or instances, and ``clients.partition`` a
+            flwr-datasets ``Partitioner``. ``data.schema`` may be a dict or a ``DataSchema``.
+        overrides: Settings to change, with dotted keys or as nested dicts. None removes a key.
+        student: A built-in model's name, a scikit-learn estimator, a function that returns an
+            ``nn.Module``, or a dict with one of these as ``model`` and its hyperparameters.
+        teachers: One such model for all clients, a list with one per client, or a dict by client
+            name. A fitted classifier or a prediction function is used as it is.
+        training_step: A function ``(module, inputs, loss_fn) -> loss`` that trains your modules in
+            place of ``loss_fn(module(inputs))``.
+        fresh: Whether to first delete earlier results of the same configuration. Stages
+            with unchanged inputs still come from the cache, unless ``FEDKD_CACHE`` is ``off``.
+        callbacks: :class:`Callback` objects, which receive each round's validation loss live.
+
+    Returns:
+        The metrics as a DataFrame, the student, and the paths of the results and the HTML report.
+
+    Raises:
+        ValueError: If a setting or an in-memory dataset is invalid.
+        TypeError: If an object is not supported, such as an ``nn.Module`` instance as a teacher.
+        FedkdError: If the run fails. Fix the cause and call again to resume.
+
+    Example:
+        >>> from tempfile import TemporaryDirectory
+        >>> small = {"data.max_samples": 300, "data.transfer.max_samples": 100, "method": "kd"}
+        >>> with TemporaryDirectory() as folder:
+        ...     result = run("quickstart", {**small, "baseline": None, "run.output_dir": folder})
+        ...     "accuracy" in result.metrics
+        True
+    """
+    overrides = with_models(
+        overrides, student=student, teachers=teachers, training_step=training_step
+    )
+    with open_scenario(scenario, overrides) as resolved:
+        if resolved.run.backend == "remote":
+            raise ScenarioError(
+                "$key is $value, but `fedkd.run` only supports 'inline' and 'ray'.",
+                key="run.backend",
+                value="remote",
+                hint="For a deployment, use `fedkd run FILE --server HOST:PORT --ca ca.crt`.",
+            )
+        results = runner.run_scenario(resolved, fresh=fresh, callbacks=callbacks)
+        if current_session().modules:
+            results.load_models()
+    if seeds := list(results.reused_seeds):
+        message = f"Reused seeds {seeds} from {results.folder}. Pass fresh=True to rerun them."
+        print(message, file=sys.stderr)
+    elif reused := describe_reuse(results.seeds):
+        print(f"Reused {reused} from the cache.", file=sys.stderr)
+    return results
+
+
+def redistill(
+    folder: str | Path, overrides: Mapping[str, Any] | None = None, *, exclude: Iterable[str] = ()
+) -> RunResults:
+    """Distill new students from a finished run's stored releases, at no further privacy cost.
+
+    For example, ``redistill("runs/quickstart", {"method": "kd"}, exclude=["client-0"])``.
+
+    Args:
+        folder: Directory of a simulated or deployed run. The new run is written next to it.
+        overrides: Changes to the student, methods or aggregation, as in :func:`run`.
+        exclude: Names of clients whose releases are left out.
+
+    Returns:
+        The results of the new run, as from :func:`run`.
+
+    Raises:
+        ValueError: If the changes need other releases, the run had several rounds, or clients are
+            excluded or reweighted after secure aggregation.
+        FedkdError: If there is no finished run, or its releases are corrupt.
+    """
+    sources = completed_seeds(Path(folder))
+    sources[0].require_student()
+    names = [exclude] if isinstance(exclude, str) else exclude
+    with open_scenario(sources[0].scenario, overrides) as scenario:
+        return redistill_run(sources, scenario, list(names))
+
+
+def load_student(
+    folder: str | Path, method: str | None = None, *, plugins: Iterable[str | Path] = ()
+) -> Student:
+    """Load a trained student.
+
+    Args:
+        folder: Directory of a saved student, or of a run, in which case its first seed is used.
+        method: Method whose student to load from a run. Defaults to the scenario's first method.
+        plugins: Python files that register module factories or define model types.
+
+    Returns:
+        A :class:`TrainedClassifier` or a topic model, with ``predict`` and ``predict_proba``.
+
+    Raises:
+        ModelError: If the student does not exist or its directory is incomplete.
+
+    Example:
+        >>> from tempfile import TemporaryDirectory
+        >>> import numpy as np
+        >>> from fedkd import distill
+        >>> texts, probs = ["poor", "fine"] * 10, np.tile(np.eye(2), (10, 1))
+        >>> with TemporaryDirectory() as folder:
+        ...     distill([probs], texts, class_names=["no", "yes"]).save(f"{folder}/student")
+        ...     load_student(f"{folder}/student").predict(["fine"]).tolist()
+        ['yes']
+    """
+    load_plugins(plugins)
+    student = find_student_dir(Path(folder), method)
+    return task_from_student(student).load_student(student)

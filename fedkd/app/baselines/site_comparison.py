@@ -1,0 +1,366 @@
+"""Per-site evaluation of the local model, the student and the personalized student.
+
+All of this happens outside the protocol, and nothing is released. A simulation reads the clients'
+directories, as it does for the baselines. In a deployment, each operator runs it on their own.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping, Sequence
+from dataclasses import asdict, dataclass, replace
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+
+from fedkd._utils.arrays import AnyArray, Float64Array, FloatArray, Int64Array
+from fedkd._utils.files import read_arrays, write_arrays
+from fedkd._utils.seeds import teacher_seed
+from fedkd.app.engines.placement import reserving_model
+from fedkd.app.scenario.config import Scenario
+from fedkd.data.bins import Bins
+from fedkd.data.samples import Samples
+from fedkd.data.types.base import Inputs
+from fedkd.data.types.spec import InputSpec
+from fedkd.data.types.storage import load_dataset
+from fedkd.distillation.personalize import distill_blend
+from fedkd.errors import rescope_error_key
+from fedkd.federation.protocol.client_config import ClientConfig, read_client_config
+from fedkd.federation.protocol.sampling import Template
+from fedkd.federation.run_directory import GENERATOR_FILE, RunDirectory
+from fedkd.federation.tasks import Role, Task, run_tasks
+from fedkd.generators import load_generator
+from fedkd.metrics.site_scores import OWN, PERSONALIZED, STUDENT, compare_on_site
+from fedkd.models import Classifier, parse_model, parse_teacher
+from fedkd.models.architecture import has_same_architecture
+from fedkd.models.base import EstimatorModel, TrainableModel
+from fedkd.models.classifier import load_classifier
+from fedkd.models.determinism import single_thread
+from fedkd.models.personalization.blend import Blend
+from fedkd.models.personalization.own_model import OwnModel, blend_with_own_model
+from fedkd.models.teachers.base import (
+    PretrainedTeacher,
+    query_teacher,
+)
+from fedkd.models.training.trainer import predict_proba
+from fedkd.results.seed_result import SeedResult
+
+MAX_QUERIES = 3000  # on which a site's own architecture learns from the student
+MAX_POOLED_PREDICTIONS = 40_000  # by all sites' models together, on the pooled test set
+_HITS = {"own_accuracy": "test_hits", "accuracy": "pooled_hits"}  # the outcome behind each metric
+
+Outcomes = dict[str, AnyArray]  # a site's predictions by model, and the truth, on one test set
+
+
+@dataclass(frozen=True)
+class Site:
+    """The inputs of a client's personalization.
+
+    Attributes:
+        config: Its settings.
+        train: Its training samples.
+        test: Its test samples.
+        cache_dir: The directory that caches their features.
+        queries: Part of the transfer set, if its teacher has another architecture than the student.
+    """
+
+    config: ClientConfig
+    train: Samples
+    test: Samples
+    cache_dir: Path | None = None
+    queries: Inputs | None = None
+
+    @classmethod
+    def read(cls, folder: Path, spec: InputSpec, cache_dir: Path | None = None) -> Site:
+        """Read a client's directory for one run, with inputs as a student's ``spec`` has them."""
+
+        def read_samples(name: str) -> Samples:
+            samples = Samples.of(**load_dataset(folder / f"{name}.jsonl", missing_ok=True))
+            if not len(samples):
+                return samples
+            return replace(samples, inputs=spec.conform(samples.inputs, name))
+
+        config = read_client_config(folder)
+        queries = _read_queries(folder, config) if _has_own_architecture(config) else None
+        return cls(config, read_samples("private"), read_samples("test"), cache_dir, queries)
+
+    def with_test_target(self, target: Float64Array | None) -> Site:
+        """Add the unbinned target of the test set, shape (num_samples,), which its file lacks."""
+        return replace(self, test=replace(self.test, target=target))
+
+    @property
+    def own_model(self) -> OwnModel | None:
+        """The recipe of the site's own model, or None if it has nothing to train."""
+        model = parse_teacher(self.config.teacher, "teacher")
+        if not (isinstance(model, TrainableModel | EstimatorModel) and len(self.train)):
+            return None
+        return OwnModel(model, len(self.config.class_names), self._seed, self.cache_dir)
+
+    @staticmethod
+    def predict(model: Classifier, inputs: Inputs) -> Float64Array:
+        """Return a model's probabilities, shape (num_samples, num_classes)."""
+        if not len(inputs):
+            return np.empty((0, model.num_classes))
+        with single_thread():
+            return predict_proba(model, inputs)
+
+    def predict_pretrained(self) -> Float64Array | None:
+        """Return a pretrained teacher's test probabilities, if it predicts them all."""
+        teacher = parse_teacher(self.config.teacher, "teacher")
+        if not isinstance(teacher, PretrainedTeacher) or not len(self.test):
+            return None
+        names = self.config.class_names
+        with single_thread():
+            probs, mapped_mass = query_teacher(teacher, self.test.inputs, names)
+        return probs if (mapped_mass > 0).all() else None
+
+    def outcomes(
+        self, student: FloatArray, own: FloatArray | None, personalized: FloatArray, blend: Blend
+    ) -> Outcomes:
+        """Return the test set metadata for :func:`score_site`.
+
+        Args:
+            student: The student's test probabilities, shape (num_samples, num_classes).
+            own: Those of the site's own model, if it has one, of the same shape.
+            personalized: Those of the model that the site gets back, of the same shape.
+            blend: The site's personalization.
+        """
+        test = self.test
+        arrays = {
+            STUDENT: student,
+            PERSONALIZED: personalized,
+            OWN: own,
+            "label": test.label,
+            "target": test.target,
+            "group": np.unique(test.group, return_inverse=True)[1],  # without the IDs themselves
+            "weight": np.array([blend.weight] if blend.intercept else []),
+        }
+        return {name: values for name, values in arrays.items() if values is not None}
+
+    @property
+    def _seed(self) -> int:
+        return teacher_seed(self.config.seed, self.config.name)
+
+
+def _has_own_architecture(config: ClientConfig) -> bool:
+    """Whether the client trains a teacher that could not take over the student's weights."""
+    teacher = parse_teacher(config.teacher, "teacher")
+    if config.algorithm is None or not isinstance(teacher, TrainableModel | EstimatorModel):
+        return False
+    student = parse_model(config.algorithm.student, "student")
+    return not has_same_architecture(teacher.as_student() or teacher, student)
+
+
+def _read_queries(folder: Path, config: ClientConfig) -> Inputs | None:
+    """Return a sample of the client's transfer set, if it has one that its teacher can read."""
+    public_dir = folder / config.public_dir
+    sampling = config.sampling
+    if sampling is None:
+        queries = load_dataset(public_dir / "transfer.jsonl")["inputs"]
+    elif (folder / GENERATOR_FILE).is_file() and sampling.encoder is None:
+        generator = load_generator((folder / GENERATOR_FILE).read_bytes())
+        template = Template.read(public_dir)
+        queries, _ = template.draw(generator, min(sampling.num_samples, MAX_QUERIES), config.seed)
+    else:
+        return None
+    return queries[np.random.default_rng(config.seed).permutation(len(queries))[:MAX_QUERIES]]
+
+
+def score_site(folds: Sequence[Outcomes], positive: int, bins: Bins | None) -> dict[str, Any]:
+    """Pool a site's disjoint test sets, and return its entry in ``SeedResult.sites``.
+
+    Args:
+        folds: The result of :meth:`Site.outcomes` for each test set.
+        positive: Index of the event among two classes.
+        bins: The student's bins, if the target is continuous.
+    """
+    folds = [fold for fold in folds if len(fold["label"])] or folds
+    names = [name for name in folds[0] if all(name in fold for fold in folds)]
+    pooled = {name: np.concatenate([fold[name] for fold in folds]) for name in names}
+    comparison = compare_on_site(
+        {name: pooled[name] for name in (STUDENT, PERSONALIZED, OWN) if name in pooled},
+        pooled["label"],
+        positive=positive,
+        groups=[f"{index}/{group}" for index, fold in enumerate(folds) for group in fold["group"]],
+        bin_values=bins.values if bins else (),
+        target=pooled.get("target"),
+    )
+    weights = pooled["weight"]
+    return asdict(comparison) | {"weight": float(weights.mean()) if len(weights) else None}
+
+
+def compare_sites(result: SeedResult) -> dict[str, Any]:
+    """Return ``SeedResult.sites``, after :func:`predict_sites`."""
+    method = next(iter(result.methods))
+    bins = Bins.load(result.folder.student(method))
+    outcomes = _read_outcomes(result.folder)
+    clients = {name: score_site(folds, result.positive, bins) for name, folds in outcomes.items()}
+    return {"method": method, "positive": result.positive, "clients": clients} if clients else {}
+
+
+def score_client_models(folder: RunDirectory) -> dict[str, dict[str, float]]:
+    """Return each client's accuracy on its own and all test data, after :func:`predict_sites`."""
+    scores: dict[str, dict[str, float]] = {}
+    for client, folds in _read_outcomes(folder).items():
+        for metric, name in _HITS.items():
+            hits = np.concatenate([fold[name] for fold in folds])
+            if len(hits):
+                scores.setdefault(client, {})[metric] = float(hits.mean())
+    return scores
+
+
+def _read_outcomes(folder: RunDirectory) -> dict[str, list[Outcomes]]:
+    """Return each client's outcomes on the test set, or on each fold."""
+    names = list(folder.read_manifest().clients)
+    outcomes: dict[int, dict[Path, Outcomes]] = {}
+    for file in sorted(folder.baselines.glob("sites-fold-*.npz")):
+        for key, values in read_arrays(file).items():
+            client, name = key.split("/")
+            outcomes.setdefault(int(client), {}).setdefault(file, {})[name] = values
+    return {names[index]: list(outcomes[index].values()) for index in sorted(outcomes)}
+
+
+def predictions_file(folder: RunDirectory, fold: int = 0) -> Path:
+    """Return the file with all sites' outcomes on the test set, or on one fold."""
+    return folder.baselines / f"sites-fold-{fold}.npz"
+
+
+def predict_sites(scenario: Scenario, result: SeedResult) -> None:
+    """Train each site's own model, personalize the first student, and save their test outcomes."""
+    folder = result.folder
+    student = folder.student(next(iter(result.methods)))
+    spec = InputSpec.load(student)
+    folders = map(folder.client, range(scenario.clients.count))
+    sites = {index: Site.read(client, spec) for index, client in enumerate(folders)}
+    labels = read_arrays(folder.test_labels)["test"].astype(np.int64)
+    pooled = Samples.of(folder.public_inputs("test"), labels)
+    rows = _pooled_rows(len(pooled), list(sites))
+    own_tasks = (
+        Task(
+            predict_own_model,
+            (site, pooled.inputs[rows[index]], folder, _own_file(index)),
+            name=f"seed {result.seed}, own model of {site.config.name}",
+            role="teacher",
+            model=site.config.teacher.settings,
+            # Only trained models go through the stage cache, which copies its own files back.
+            writes=[] if site.own_model else [folder.root / _own_file(index)],
+            key=(result.seed, index, repr(site.config.teacher)),
+        )
+        for index, site in sites.items()
+    )
+    list(run_tasks(own_tasks))
+    files = [folder.root / _own_file(index) for index in sites]
+    targets = read_test_targets(folder)
+    scored = [site.with_test_target(targets.get(index)) for index, site in sites.items()]
+    saved = folder.client_models()
+    models: list[tuple[Role, Mapping[str, Any]]] = [("student", scenario.student.settings)]
+    models += [("teacher", site.config.teacher.settings) for site in scored if site.own_model]
+    role, model = reserving_model(models)
+    task = Task(
+        _personalize_all,
+        (list(zip(scored, rows.values(), files, strict=True)), pooled, folder, student, saved),
+        name=f"seed {result.seed}, personalization",
+        role=role,
+        model=model,
+        reads=[student, *files, *saved.values()],
+    )
+    (outcomes,) = run_tasks([task])
+    arrays: dict[str, AnyArray] = {}
+    for index, site in zip(sites, outcomes, strict=True):
+        arrays |= {f"{index}/{name}": values for name, values in site.items()}
+    write_arrays(predictions_file(folder), arrays)
+
+
+def _pooled_rows(num_samples: int, clients: Sequence[int]) -> dict[int, Int64Array]:
+    """Give each client all pooled test samples, or else an even slice to keep the cost linear."""
+    step = max(1, math.ceil(len(clients) * num_samples / MAX_POOLED_PREDICTIONS))
+    return {index: np.arange(index % step, num_samples, step) for index in clients}
+
+
+def read_test_targets(folder: RunDirectory) -> dict[int, Float64Array]:
+    """Return a simulation's unbinned test targets by client index, each of shape (num_samples,)."""
+    truth = read_arrays(folder.test_labels) if folder.test_labels.is_file() else {}
+    if "target" not in truth:
+        return {}
+    target = truth["target"].astype(np.float64)
+    return {int(index): target[truth["client"] == index] for index in np.unique(truth["client"])}
+
+
+def predict_own_model(site: Site, pooled: Inputs, folder: RunDirectory, output: str) -> None:
+    """Save the probabilities of a site's own model that its blend needs, if it has them."""
+    site = replace(site, cache_dir=folder.cache.root)
+    recipe = site.own_model
+    if recipe is None:
+        test = site.predict_pretrained()
+        write_arrays(folder.root / output, {} if test is None else {"test": test})
+        return
+    datasets = {"test": site.test.inputs}
+    datasets |= {"queries": site.queries} if site.queries else {"pooled": pooled}
+
+    @rescope_error_key("model", "teacher")
+    def train() -> None:
+        selected, out_of_fold = recipe.select(site.train)
+        model = selected.fit(site.train)
+        arrays = {name: site.predict(model, inputs) for name, inputs in datasets.items()}
+        write_arrays(folder.root / output, arrays | {"out_of_fold": out_of_fold})
+
+    settings = (recipe.config, recipe.num_classes, recipe.seed, site.config.code_version)
+    folder.cache.run("baselines", [settings, site.train, datasets], folder.root, [output], train)
+
+
+def _personalize_all(
+    sites: list[tuple[Site, Int64Array, Path]],
+    pooled: Samples,
+    folder: RunDirectory,
+    student_dir: Path,
+    saved: Mapping[str, Path],
+) -> list[Outcomes]:
+    """Personalize each site, given its rows of ``pooled`` and its own model's predictions.
+
+    ``saved`` has the models that the algorithm left at clients, which they keep instead.
+    """
+    student = load_classifier(student_dir, folder.cache.root)
+    probs = Site.predict(student, pooled.inputs)
+    outcomes = []
+    for site, rows, file in sites:
+        local = replace(site, cache_dir=folder.cache.root)
+        own = read_arrays(file)
+        kept = saved.get(site.config.name)
+        outcomes.append(
+            _personalize(local, student, own, pooled.select(rows), probs[rows], kept=kept)
+        )
+    return outcomes
+
+
+@rescope_error_key("model", "teacher")
+def _personalize(
+    site: Site,
+    student: Classifier,
+    own: Outcomes,
+    pooled: Samples,
+    pooled_probs: Float64Array,
+    *,
+    kept: Path | None,
+) -> Outcomes:
+    """Test any ``kept`` model, or that of ``fit_personalized`` given the ``own`` predictions."""
+    tests = {"test": site.test, "pooled": pooled}
+    shared = {"test": site.predict(student, site.test.inputs), "pooled": pooled_probs}
+    if kept is None:
+        blend = blend_with_own_model(student, site.train, own.get("out_of_fold"))
+        model = distill_blend(
+            student, blend, site.train, site.own_model, site.queries, own_probs=own.get("queries")
+        )
+    else:
+        blend = Blend((0.0,) * student.num_classes, weight=1.0)  # The student has no part in it.
+        model = load_classifier(kept, site.cache_dir)
+    if model is not None:
+        probs = {name: site.predict(model, test.inputs) for name, test in tests.items()}
+    else:
+        probs = {name: blend.apply(shared[name], own.get(name)) for name in tests}
+    hits = {f"{name}_hits": probs[name].argmax(axis=1) == tests[name].label for name in tests}
+    return site.outcomes(shared["test"], own.get("test"), probs["test"], blend) | hits
+
+
+def _own_file(index: int) -> str:
+    return f"baselines/site-{index}.npz"

@@ -1,0 +1,397 @@
+"""Dry run of a classification scenario: data sizes, communication, privacy and advice."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator, Mapping, Sequence
+from statistics import fmean
+
+import numpy as np
+
+from fedkd.app.engines.placement import plan_placement
+from fedkd.app.prepare.classifier_data import build_federation
+from fedkd.app.prepare.forecast.client_policies import (
+    ClientPolicies,
+    build_policies,
+    check_client_sizes,
+    describe_privacy_cost,
+    forecast_signal,
+)
+from fedkd.app.prepare.forecast.expected_steps import Usage
+from fedkd.app.prepare.forecast.limits import describe_limits
+from fedkd.app.prepare.forecast.privacy_units import seeds_per_budget
+from fedkd.app.prepare.forecast.synthetic_queries import describe_samples, describe_sampling
+from fedkd.app.report.terminal.dry_run import (
+    DryRun,
+    PlanItem,
+    PlannedClient,
+    describe_client_sampling,
+)
+from fedkd.app.scenario.config import Scenario
+from fedkd.app.scenario.published import describe_deviations
+from fedkd.data.federated_data import Federation, split_federation
+from fedkd.data.server_config import ServerConfig
+from fedkd.data.server_data import ServerDataset
+from fedkd.data.transfer import held_out_start
+from fedkd.errors import Notice, add_seed_to_errors
+from fedkd.federation.adversaries import attacks_by_client
+from fedkd.federation.privacy.config import PrivacyConfig, PrivacyPolicy
+from fedkd.federation.privacy.description import (
+    describe_guarantee,
+    describe_statistics,
+    disclaimers,
+)
+from fedkd.federation.privacy.secure_aggregation.weighting import SecureAggregationPlan
+from fedkd.federation.releases import EVALUATION
+from fedkd.federation.releases.steps import Predictions
+from fedkd.federation.schedule import Schedule
+from fedkd.federation.teacher_steps import PREDICT
+from fedkd.federation.trust import ships_with_fedkd
+from fedkd.methods import Method, parse_methods
+from fedkd.methods.knot import KNOT
+from fedkd.models import parse_teachers
+from fedkd.models.teachers.frozen import FrozenTeacher
+from fedkd.results.formatting import format_bytes
+from fedkd.students.label_spaces import build_label_spaces, describe_labels
+
+SMALL_TRANSFER_SIZE = 1000
+SMALL_CLIENT_SIZE = 100  # a smaller client may get no training samples with another seed
+
+
+def dry_run(scenario: Scenario) -> DryRun:
+    """Partition the data for the first seed and summarize the run without training.
+
+    Raises:
+        FedkdError: For any problem that can be detected before training.
+    """
+    methods = parse_methods(scenario.method)
+    secagg = scenario.plan.secure_sum
+    federation = build_federation(scenario, scenario.seeds[0])
+    _check_other_seeds(scenario, federation, scenario.seeds[1:])
+    spaces = build_label_spaces(scenario.labels, methods, federation)
+    resolved = build_policies(scenario, federation)
+    signal = forecast_signal(scenario, federation, resolved)
+    policies = list(resolved.policies.values()) or [PrivacyPolicy()]
+    num_transfer = len(federation.transfer)
+    num_original = num_transfer - federation.num_augmented
+    rounds = scenario.plan.teacher_rounds
+    num_test = sum(len(client.test) for client in federation.clients)
+    run = scenario.run
+    has_teachers = scenario.plan.has_teachers
+    usage = Usage(scenario, federation)
+    forecast = usage.forecast
+    is_independent = forecast.has_independent_teachers
+    weighted = [
+        client.name
+        for client in (federation.clients if scenario.plan.instance_weights else ())
+        if len(client.train)
+        and is_independent
+        and resolved.policies.get(client.name, policies[0]).permits_instance_weights
+    ]
+    indices = range(len(federation.clients))
+    uploads = list(map(usage.upload_bytes, indices))
+    clients = tuple(_plan_clients(scenario, federation, uploads))
+    byte_counts = max(uploads, key=Counter.total)
+    space_warnings = [warning for space in spaces.values() for warning in space.warnings]
+    stand_in = "the generator's classifier" if federation.is_sampled else "class prototypes"
+    if scenario.plan.trains_in_steps:
+        stand_in = f"the soft labels of {scenario.plan.algorithm.name!r}"
+    evaluation = f"{num_test} test samples"
+    if scenario.data.cv:
+        evaluation = f"{scenario.data.cv} more runs cross-validate the federation, outside any ε"
+    elif not num_test and scenario.plan.has_student:
+        num_queried = rounds.num_queries(num_original)
+        num_held_out = num_queried - held_out_start(num_queried)
+        metric = "teacher agreement" if has_teachers else f"agreement with {stand_in}"
+        evaluation = f"no test set, so {num_held_out} are held out to measure {metric}"
+    return DryRun(
+        scenario=scenario,
+        class_names=federation.class_names,
+        num_transfer=num_original,
+        num_test=num_test,
+        clients=clients,
+        data=(
+            ("engine", f"{run.backend}: {plan_placement(scenario)}"),
+            ("classes", describe_labels(spaces[scenario.labels.geometry], with_cost=bool(methods))),
+            ("transfer", f"{num_original} {describe_samples(scenario)}; {evaluation}"),
+            *(_describe_queries(federation, byte_counts[PREDICT]) if is_independent else ()),
+            *(("text", note) for note in federation.text_loss),
+            *_describe_server(scenario.server, federation.server),
+        ),
+        releases=(
+            *(
+                [("weights", _describe_instance_weights(len(weighted), len(clients)))]
+                if not scenario.plan.trains_in_steps
+                else ()
+            ),
+            *describe_sampling(
+                scenario,
+                federation,
+                resolved.policies,
+                sends_students=forecast.schedule.sends_students,
+                asks_teachers=is_independent,
+            ),
+            *_describe_uploads(scenario, byte_counts, policies, forecast.schedule),
+            *forecast.describe(scenario),
+            (
+                "limits",
+                describe_limits(
+                    [usage.limits(index, with_baselines=True) for index in indices],
+                    seeds_per_budget(scenario),
+                ),
+            ),
+            *_describe_privacy(scenario, federation, resolved),
+            *(("forecast", note) for note in signal if note.code != "low_signal"),
+            *(
+                ("not claimed", sentence)
+                for sentence in disclaimers(
+                    scenario.plan.privacy,
+                    has_groups=bool(scenario.data.group_column),
+                    trains_in_steps=scenario.plan.trains_in_steps,
+                )
+            ),
+            *_describe_adversaries(scenario, [client.name for client in federation.clients]),
+        ),
+        students=tuple(
+            (m.key, _describe_targets(m, secagg) if has_teachers else forecast.source(stand_in))
+            for m in methods
+        ),
+        warnings=(
+            *federation.warnings,
+            *(note for note in signal if note.code == "low_signal"),
+            *dict.fromkeys(space_warnings),
+            *(
+                Notice(f"{name} would refuse: {error}", code="client_would_refuse", key=error.key)
+                for name, error in resolved.refusals.items()
+            ),
+            *forecast.warnings,
+            *describe_deviations(scenario.plan),
+            *_bag_of_words_advice(scenario, num_original),
+            *(_frozen_student_advice(scenario, federation) if has_teachers else ()),
+            *(_label_skew_advice(scenario, methods, federation) if has_teachers else ()),
+        ),
+    )
+
+
+def _check_other_seeds(scenario: Scenario, federation: Federation, seeds: Sequence[int]) -> None:
+    """Check the partitions of further seeds, if they could fail although the first one passed."""
+    smallest = min(len(client.train) for client in federation.clients)
+    at_risk = scenario.plan.privacy != PrivacyConfig() or smallest < SMALL_CLIENT_SIZE
+    by = scenario.clients.partition.by
+    varies = by in ("dirichlet", "custom") or (by in ("domain", "source") and at_risk)
+    if not varies or not scenario.data.has_source:
+        return
+    for seed in seeds:
+        with add_seed_to_errors(seed):
+            other = split_federation(
+                scenario.plan.data, scenario.labels, scenario.clients, seed, scenario.server
+            )
+            scenario.check_clients([client.name for client in other.clients])
+            check_client_sizes(scenario, other)
+
+
+def _describe_queries(data: Federation, num_bytes: int) -> Iterator[PlanItem]:
+    """Describe what augmentation costs each client."""
+    total = len(data.transfer)
+    count = data.num_augmented
+    if count:
+        cost = f"{count} more queries and {format_bytes(num_bytes * count // total)} per client"
+        yield "augmented", cost
+
+
+def _describe_server(server: ServerConfig | None, data: ServerDataset | None) -> Iterator[PlanItem]:
+    if server is None or data is None:
+        return
+    num_train = len(data.train)
+    num_val = len(data.validation)
+    origin = f"loaded from {server.model_path}" if server.model_path else f"trained on {num_train}"
+    roles = {"a teacher": server.use_as_teacher, "a warm start for students": server.warm_start}
+    role = " and ".join(name for name, enabled in roles.items() if enabled) or "a baseline"
+    yield (
+        "server",
+        f"{num_train + num_val} labeled samples; the server model is {origin} and used as {role}"
+        + (f"; {num_val} are used for calibration" if server.calibrate else ""),
+    )
+    if server.pretrain_teachers:
+        yield "", f"{num_train} samples are sent to the clients to pretrain their teachers"
+
+
+def _bag_of_words_advice(scenario: Scenario, num_transfer: int) -> Iterator[Notice]:
+    if scenario.student.model != "bow" or not scenario.plan.has_student:
+        return
+    if scenario.data.context_turns:
+        yield Notice(
+            "A bag-of-words model cannot separate an utterance from its context, which cost 0.11 "
+            "macro-F1 in our emotion benchmark. Remove `data.context_turns` or use a transformer.",
+            code="bow_with_context",
+        )
+    if num_transfer < SMALL_TRANSFER_SIZE:
+        yield Notice(
+            f"The transfer set has only {num_transfer} samples. In our benchmarks, a bag-of-words "
+            "student's accuracy trailed its teachers by up to 0.2 with 500 samples and 0.05 with "
+            "2,000. Add samples or set `student.model = 'encoder'`.",
+            code="small_transfer_set",
+        )
+
+
+def _frozen_student_advice(scenario: Scenario, federation: Federation) -> Iterator[Notice]:
+    """Warn if a head on frozen embeddings is to learn from ready-made transformers."""
+    if scenario.student.model != "encoder":
+        return
+    teachers = parse_teachers(scenario.teacher, [client.name for client in federation.clients])
+    if any(isinstance(teacher, FrozenTeacher) for teacher in teachers):
+        yield Notice(
+            "The student's encoder is frozen, so it can inherit little of what pretrained teachers "
+            "know. Set `student.model = 'transformer'` to fine-tune it.",
+            code="frozen_student",
+        )
+
+
+def _label_skew_advice(
+    scenario: Scenario, methods: Sequence[Method], federation: Federation
+) -> Iterator[Notice]:
+    """Suggest better settings if the average client has at most half of the classes."""
+    mean_classes = fmean(np.unique(client.train.label).size for client in federation.clients)
+    if not 0 < mean_classes <= len(federation.class_names) / 2:
+        return
+    skew = f"Clients have {mean_classes:.0f} of {len(federation.class_names)} classes on average."
+    keys = [m.key for m in methods if isinstance(m, KNOT) and m.objective != "mixture"]
+    if keys and len(federation.clients) >= 3 and not scenario.plan.instance_weights:
+        yield Notice(
+            f"{skew} The objective of {', '.join(keys)} follows the median teacher, which has not "
+            "seen the class (accuracy 0.20 instead of 0.68 on 77 intents). "
+            "Set `objective = 'mixture'`.",
+            code="knot_label_skew",
+        )
+
+
+def _describe_instance_weights(count: int, num_clients: int) -> Notice:
+    text = (
+        f"{count} of {num_clients} clients use open-set instance weights, which reveal their class "
+        "distribution and which transfer samples resemble their data"
+        if count
+        else "no instance weights; they are off, or need independent teachers and no mechanism"
+    )
+    return Notice(text, code="instance_weights", count=count)
+
+
+def _describe_privacy(
+    scenario: Scenario, federation: Federation, resolved: ClientPolicies
+) -> Iterator[PlanItem]:
+    """Describe the guarantee and the privacy cost of each distinct client policy."""
+    if not resolved.policies:
+        yield "privacy", f"every client: {describe_guarantee(PrivacyPolicy())}"
+    groups: dict[PrivacyPolicy, list[str]] = {}
+    for client, policy in resolved.policies.items():
+        groups.setdefault(policy, []).append(client)
+    for policy, clients in groups.items():
+        names = "every client" if len(groups) == 1 else ", ".join(clients)
+        yield "privacy", f"{names}: {describe_guarantee(policy)}"
+        event = resolved.events[clients[0]]
+        for sentence in describe_privacy_cost(scenario, federation, policy, event):
+            text = f"{sentence[0].upper()}{sentence[1:]}."
+            if isinstance(sentence, Notice):
+                text = Notice(text, sentence.code, **sentence.details)
+            yield "", text
+
+
+def _plan_clients(
+    scenario: Scenario, federation: Federation, uploads: Sequence[Counter[str]]
+) -> Iterator[PlannedClient]:
+    teachers = parse_teachers(scenario.teacher, [client.name for client in federation.clients])
+    for client, teacher, sizes in zip(federation.clients, teachers, uploads, strict=True):
+        yield PlannedClient.of(
+            client,
+            len(federation.class_names),
+            teacher=teacher.model,
+            sent_bytes=sizes.total(),
+        )
+
+
+def _describe_uploads(
+    scenario: Scenario,
+    byte_counts: Mapping[str, int],
+    policies: Sequence[PrivacyPolicy],
+    schedule: Schedule,
+) -> Iterator[PlanItem]:
+    """Describe each client's uploads, given their size in bytes by step."""
+    masked = scenario.plan.privacy.secure_aggregation
+    predicts = scenario.plan.has_teachers or any(
+        isinstance(step.release, Predictions) for step in schedule
+    )
+    encoding = str(scenario.release.encoding) if predicts else "int64"
+    encoding = "masked, 4 bytes per value" if masked else f"{encoding}, before compression"
+    parts = ", ".join(f"{format_bytes(count)} for {name}" for name, count in byte_counts.items())
+    total = format_bytes(sum(byte_counts.values()))
+    is_private = all(policy.protected_unit for policy in policies)
+    extra = "metadata" if scenario.plan.trains_in_steps or is_private else "metrics"
+    extra = f"{extra} and the keys of each secure sum" if masked else f"a few bytes of {extra}"
+    yield "sends", f"{total} per client ({encoding}): {parts}; plus {extra}"
+    for name, text in describe_statistics(scenario.plan.privacy, secure=masked).items():
+        yield "statistic", Notice(f"{name}: {text}", code="release", kind=name)
+    if masked:
+        yield (
+            "",
+            "With secure aggregation, the server only learns the sum of the releases, not those "
+            f"of a single client, unless over {scenario.plan.privacy.max_colluding:.0%} of the "
+            "clients collude with it.",
+        )
+    rounds = scenario.plan.teacher_rounds
+    if rounds.count > 1:
+        sampling = describe_client_sampling(scenario.plan.algorithm, scenario.clients.count)
+        yield (
+            "rounds",
+            f"{rounds.count} rounds, with {sampling}; between rounds, "
+            "teachers train on the consensus of all predictions",
+        )
+    if scenario.plan.clients.evaluate_student:
+        yield "student", _describe_client_evaluation(scenario.method[0].name, policies)
+    # Only an algorithm's own steps say what they send.
+    if ships_with_fedkd(type(scenario.plan.algorithm)) and not scenario.plan.trains_in_steps:
+        yield (
+            "",
+            "Clients send nothing else: no records or model weights. Votes are noisy gradients."
+            if schedule.statistics_share < 1
+            else "Clients send nothing else: no records, model weights or gradients. Without DP, "
+            "predictions can reveal as much as gradients.",
+        )
+    averaging = [b.name for b in scenario.baseline if b.name in ("fedavg", "fedprox")]
+    if averaging:
+        text = (
+            f"{', '.join(averaging)}: simulated for comparison. It exchanges model weights, which "
+            "these sizes and the privacy settings do not cover."
+        )
+        yield "baseline", Notice(text, code="baseline_sends_weights", baselines=averaging)
+
+
+def _describe_client_evaluation(method: str, policies: Sequence[PrivacyPolicy]) -> Notice:
+    """Say whether the clients that receive the student report its test metrics."""
+    num_withheld = sum(EVALUATION not in policy.served_statistics for policy in policies)
+    text = f"the {method!r} student is sent to the clients, which evaluate it on their local test"
+    if num_withheld == len(policies):
+        text += " sets but report no metrics, because their privacy mechanism does not cover them"
+    else:
+        text += " sets and report summed metrics if their policies allow it"
+        if num_withheld:
+            text += f"; the privacy mechanism rules that out for {num_withheld} of them"
+    return Notice(text, code="client_evaluation", num_withheld=num_withheld)
+
+
+def _describe_adversaries(scenario: Scenario, names: Sequence[str]) -> Iterator[PlanItem]:
+    attacks = attacks_by_client(scenario.adversary, names)
+    for attack in dict.fromkeys(attacks.values()):
+        clients = ", ".join(name for name in attacks if attacks[name] == attack)
+        samples = "samples" if attack.trigger is None else f"texts with {attack.trigger!r}"
+        share = f"{100 * attack.fraction:g}%"
+        yield "adversary", f"{clients}: {attack.kind}, on {share} of the {samples}"
+
+
+def _describe_targets(method: Method, secagg: SecureAggregationPlan | None) -> str:
+    if secagg is not None:
+        scheme = secagg.weighting.weights
+        return f"secure aggregate of all teachers' probabilities, {scheme} weighting"
+    follow_ups = dict.fromkeys(kind for kind, _ in method.requirements.follow_ups)
+    kinds = " and ".join(["probabilities", *follow_ups])
+    extra = ", bias vectors" if method.weights == "bias" else ""
+    extra += "".join(f", the total of {name}" for name in method.requirements.statistics)
+    return f"{kinds} of every teacher{extra}, {method.weights} weighting"

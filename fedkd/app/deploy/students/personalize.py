@@ -1,0 +1,153 @@
+"""Personalize a student in a client's directory, and compare it with the client's own model."""
+
+from __future__ import annotations
+
+import shutil
+from contextlib import chdir
+from dataclasses import dataclass
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Any
+
+from fedkd._utils.arrays import Float64Array
+from fedkd._utils.files import check_writable
+from fedkd._utils.registry import load_plugins
+from fedkd.app.baselines.site_comparison import Site, read_test_targets, score_site
+from fedkd.distillation.classifier import TrainedClassifier
+from fedkd.distillation.personalize import BLEND_FILE, PersonalizedStudent, fit_personalized
+from fedkd.errors import DataError, ModelError, rescope_error_key
+from fedkd.federation.deployment_settings import STATE_DIR, STUDENT_LINK
+from fedkd.federation.protocol.client_config import CLIENT_CONFIG_FILE, read_client_config
+from fedkd.federation.run_directory import completed_seeds
+
+
+@dataclass(frozen=True)
+class ClientFiles:
+    """The paths of a client's data and student.
+
+    Attributes:
+        data: The client's directory for one run.
+        student: Directory of the global student.
+        base: The directory that paths in the client's settings are relative to.
+        cache: Directory for the features of private samples, or None for a temporary one. A
+            deployed client must not use its service's cache: the server could tell how far the
+            personalization got from later reply times, or from the disk quota.
+        test_target: In a simulation, the test set's unbinned target, shape (num_samples,).
+    """
+
+    data: Path
+    student: Path
+    base: Path
+    cache: Path | None = None
+    test_target: Float64Array | None = None
+
+
+def find_client(folder: Path, name: str | None, student: Path | None) -> ClientFiles:
+    """Locate a deployed client's newest job, or the client ``name`` of a simulated run.
+
+    Raises:
+        DataError: If there is no such client, or it has no student and none is given.
+    """
+    folder = folder.absolute()
+    student = student and student.absolute()
+    if not (folder / "client.toml").is_file():
+        seed = completed_seeds(folder)[0]
+        if student is None:
+            seed.require_student()
+        names = list(seed.read_manifest().clients)
+        if name not in names or not seed.client(names.index(name)).is_dir():
+            message = "$key must name a simulated client of this run, but it is $value."
+            hint = f"Clients: {', '.join(names)}. In a deployment, pass the client's directory."
+            raise DataError(message, key="--client", value=name, hint=hint)
+        index = names.index(name)
+        student = student or seed.root / "student"
+        target = read_test_targets(seed).get(index)
+        return ClientFiles(seed.client(index), student, Path.cwd(), seed.cache.root, target)
+    return _find_deployed_client(folder, student)
+
+
+def job_dir(folder: Path, student: Path) -> Path:
+    """Return a deployed client's directory for the run behind ``students/JOB-SEED``."""
+    job, _, seed = student.name.rpartition("-")
+    return folder / STATE_DIR / job / seed
+
+
+def _find_deployed_client(folder: Path, student: Path | None) -> ClientFiles:
+    """Prefer the data of the student's own job, and else the newest that the client still has."""
+
+    def newest_first(name: str) -> list[Path]:
+        return sorted((folder / STATE_DIR).glob(f"*/*/{name}"), key=lambda p: -p.stat().st_mtime_ns)
+
+    received = filter(Path.is_dir, [(folder / STUDENT_LINK).resolve(), *newest_first("student")])
+    student = student or next(received, None)
+    jobs = [file.parent for file in newest_first(CLIENT_CONFIG_FILE)]
+    if student is None or not jobs:
+        raise DataError(
+            "The client in $value has not taken part in a job that sent it a student.",
+            value=str(folder),
+            code="no_student",
+            hint="Approve a job, and download a completed job's student with `fedkd deploy fetch` "
+            "or pass one with --student.",
+        )
+    own_jobs = (student.parent, job_dir(folder, student))
+    for job in sorted(jobs, key=lambda job: job not in own_jobs):
+        data = job / "private.jsonl"
+        if data.is_file() or not data.is_symlink():  # A refresh deletes what the link points to.
+            return ClientFiles(job, student, folder)
+    raise DataError(
+        "The data in $value was refreshed after the client's last job.",
+        value=str(folder),
+        code="data_refreshed",
+        hint="Approve a new job first, or call `fedkd.personalize(student, X, y)` in Python.",
+    )
+
+
+def personalize_client(
+    files: ClientFiles, target: Path
+) -> tuple[PersonalizedStudent, dict[str, Any]]:
+    """Save a client's personalized student in ``target``. No ledger or job is changed.
+
+    Returns:
+        The student, and its comparison on the client's test set in the form of
+        ``SeedResult.sites``.
+
+    Raises:
+        DataError: If ``target`` has other files than an earlier personalized student.
+        ModelError: If the student has other classes than the client.
+    """
+    target = target.absolute()
+    check_writable(target, is_dir=True)
+    is_earlier = (target / BLEND_FILE).is_file()
+    if target.exists() and any(target.iterdir()) and not is_earlier:
+        message = "The output directory $value is not empty. Choose another one."
+        raise DataError(message, key="TARGET", value=str(target))
+    config = read_client_config(files.data)
+    target.parent.mkdir(parents=True, exist_ok=True)
+    with (
+        chdir(files.base),
+        rescope_error_key("model", "teacher"),
+        TemporaryDirectory(prefix=".", dir=target.parent) as staging,
+    ):
+        load_plugins(config.plugins)
+        student = TrainedClassifier.load(files.student)
+        if student.class_names != tuple(config.class_names):
+            message = "The student's classes are $value, but this client's data has other ones."
+            raise ModelError(message, key="student", value=list(student.class_names))
+        cache = files.cache or Path(staging) / "cache"
+        site = Site.read(files.data, student.spec, cache).with_test_target(files.test_target)
+        result, recipe = fit_personalized(student, site.train, site.own_model, site.queries)
+        own = None
+        if recipe is None:
+            own = site.predict_pretrained()
+        elif len(site.test):
+            own = site.predict(recipe.fit(site.train), site.test.inputs)
+        positive = student.rule.positive
+        shared, personalized = (site.predict(m.model, site.test.inputs) for m in (student, result))
+        outcomes = site.outcomes(shared, own, personalized, result.blend)
+        entry = score_site([outcomes], positive, student.bins)
+        saved = Path(staging) / "model"
+        saved.mkdir(mode=0o700)
+        result.save(saved)
+        shutil.rmtree(target, ignore_errors=True)
+        saved.rename(target)
+    return result, {"positive": positive, "clients": {config.name: entry}}

@@ -1,1 +1,0 @@
-"""Prepare, run, resume and inspect simulated experiments."""

@@ -1,1 +1,0 @@
-"""``fedkd.fit``: infer a scenario from the sites' data, and run it."""

@@ -1,0 +1,412 @@
+"""Detection of the column roles and the class order of a dataset, for ``fedkd init``."""
+
+from __future__ import annotations
+
+import re
+import tomllib
+from collections import Counter
+from collections.abc import Collection, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from decimal import Decimal
+from itertools import chain, filterfalse, permutations
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+
+from fedkd.data.bins import Bins
+from fedkd.data.readers.cleaning import all_numeric, to_class_name, to_label
+from fedkd.data.readers.sources import ResolvedSource, read_source
+from fedkd.data.readers.tables import NPZ_SUFFIX, AllColumns, ColumnNames
+from fedkd.data.samples import record_keys
+from fedkd.data.schema import DataSchema
+from fedkd.data.schema.cells import parse_number
+from fedkd.data.schema.draft import MIN_PARSED_FRACTION, MIN_TEXT_WORDS, infer_type
+from fedkd.data.types import concat_inputs
+from fedkd.data.types.base import Inputs
+from fedkd.data.types.spec import InputSpec
+from fedkd.errors import DataError
+from fedkd.text import split_words
+
+Columns = Mapping[str, Sequence[Any]]
+
+_PATTERNS = tomllib.loads(Path(__file__).with_suffix(".toml").read_text(encoding="utf-8"))
+NAMES = _PATTERNS["columns"]
+TABLE_NAMES = _PATTERNS["table"]
+_SCALES = _PATTERNS["scales"]
+_DOMAINS = [f"{name}( name| id)?" for name in NAMES["domain"]]
+_AMOUNT = re.compile(r"(\d+)[\s_-]+([^\W\d]+?)s?")  # "1 star", "2 stars"
+MAX_LEVELS = 11  # a scale from 0 to 10
+MAX_CLASSES = 200
+MAX_GUESSED_CLASSES = 30
+_MAX_DOMAINS = 20
+_MIN_ROW_NUMBERS = 30  # Fewer measurements, such as "fluid", can all differ by chance.
+_SENTENCE_LENGTH = 6  # in words
+
+
+@dataclass(frozen=True)
+class ColumnRoles:
+    """Names of the text, label, domain and group columns; None if unknown or absent.
+
+    ``text`` is "" for other input types, whose columns are ``features``.
+    """
+
+    text: str | None
+    label: str | None
+    domain: str | None
+    features: tuple[str, ...] = ()
+    input_type: str = "table"
+    group: str | None = None
+
+
+@dataclass(frozen=True, kw_only=True)
+class DataProfile(ColumnRoles):
+    """The column roles and summary statistics of a dataset.
+
+    Attributes:
+        num_samples: Number of valid training samples.
+        num_records: The same, counting copies of a record once.
+        class_counts: Number of samples per class, in order of first occurrence.
+        domain_counts: Number of samples per domain.
+        columns: All column names.
+        inputs: The training samples of all sources. Tables, whose columns may differ, have only
+            those of the first.
+        bins: The classes of a continuous target.
+        label_schema: The declaration of that target, if plain numbers do not describe it.
+    """
+
+    num_samples: int
+    num_records: int
+    label: str
+    class_counts: Mapping[str, int]
+    domain_counts: Mapping[str, int]
+    columns: tuple[str, ...]
+    inputs: Inputs
+    bins: Bins | None = None
+    label_schema: DataSchema | None = None
+
+    @property
+    def unused(self) -> list[str]:
+        """Names of the columns without a role."""
+        used = {self.text, self.label, self.domain, self.group, *self.features}
+        return [name for name in self.columns if name not in used]
+
+
+def read_columns(source: ResolvedSource, split: str = "train") -> dict[str, Sequence[Any]]:
+    """Return every column of a split by name.
+
+    Raises:
+        DataError: If the file is empty or has no header.
+    """
+    from fedkd.data.readers.files import read_files  # noqa: PLC0415  # imports pyarrow
+
+    files = source.files[split]
+    origin = source.spec
+    if files[0].suffix.lower() == NPZ_SUFFIX:
+        return {"label": ()}  # The reader knows the roles of the arrays.
+    columns = dict(read_files(files, origin, AllColumns()).values)
+    if not any(len(values) for values in columns.values()):
+        raise DataError("The file has no data rows.", file=origin, code="empty_file")
+    if files[0].suffix.lower() != ".parquet" and _lacks_header(columns):
+        message = f"The first line, {', '.join(columns)[:60]!r}, does not look like a header."
+        hint = "Add a header line such as `text,label`."
+        raise DataError(message, file=origin, code="missing_header", hint=hint)
+    return columns
+
+
+def merge_columns(files: Sequence[Columns]) -> dict[str, Sequence[Any]]:
+    """Return each column of any file, with its cells in the file that has the most rows.
+
+    The files are not concatenated, since each may number its rows from 1.
+    """
+    by_size = sorted(files, key=lambda columns: -max(map(len, columns.values())))
+    widest = max(files, key=len)
+    names = dict.fromkeys(chain(widest, *files))
+    return {name: next(file[name] for file in by_size if name in file) for name in names}
+
+
+def _lacks_header(columns: Columns) -> bool:
+    """Guess that the header is really data if a column name recurs as a value of its column."""
+    typical = *NAMES["text"], *TABLE_NAMES["label"][:2]
+    if "0,1,2,3" in ",".join(columns) or any(matches(name, *typical) for name in columns):
+        return False
+    counts = count_values(columns)
+    numeric = [
+        name for name, count in counts.items() if any(count) and all_numeric(filter(None, count))
+    ]
+    if any(parse_number(name) is None for name in numeric):  # A word above numbers is a header.
+        return False
+    return any(
+        count[to_class_name(name)] > 1 and len(count) <= MAX_CLASSES
+        for name, count in counts.items()
+    )
+
+
+def infer_column_roles(columns: Columns, known: ColumnRoles) -> ColumnRoles:
+    """Guess the text, label and domain columns that ``known`` leaves unset, where clear.
+
+    ``known.domain == ""`` means that there is no domain column, and likewise for the text.
+    """
+    counts = count_values(columns)
+    if pair := _find_pair(counts, known):
+        others = {name: cells for name, cells in columns.items() if name != pair[1]}
+        roles = infer_column_roles(others, replace(known, text=pair[0]))
+        return replace(roles, text="", features=pair, input_type="pair")
+    if not known.text:
+        table = _infer_table_roles(counts, columns, known)
+        images = tuple(name for name, cells in columns.items() if any(map(_is_image, cells[:20])))
+        if images:
+            return replace(table, features=images[:1], input_type="image")
+        if known.text == "" or not _has_text(counts, table):
+            return table
+    taken = {known.text, known.label, known.domain}
+    text = known.text or _find_text({n: c for n, c in counts.items() if n not in taken})
+    candidates = {name: count for name, count in counts.items() if name not in (*taken, text)}
+    label = known.label or _find_label(candidates)
+    candidates.pop(str(label), None)
+    domain = _find_domain(candidates) if known.domain is None else known.domain or None
+    return ColumnRoles(text, label, domain)
+
+
+def _find_pair(counts: Mapping[str, Counter[str]], known: ColumnRoles) -> tuple[str, ...]:
+    """Return the columns of a text pair, if given as "first,second" or typically named."""
+    if known.text is not None:
+        is_pair = known.text not in counts and known.text.count(",") == 1
+        return tuple(known.text.split(",")) if is_pair else ()
+    texts = [name for name, count in counts.items() if count_words(count) > 1]
+    return next((p for p in permutations(texts, 2) if matches(" ".join(p), *NAMES["pair"])), ())
+
+
+def _infer_table_roles(
+    counts: Mapping[str, Counter[str]], columns: Columns, known: ColumnRoles
+) -> ColumnRoles:
+    """Guess the roles in a table. Identifiers and recoded labels are not features."""
+    sites = {
+        n: c for n, c in counts.items() if matches(n, TABLE_NAMES["domain"]) and n != known.label
+    }
+    domain = _find_domain(sites) if known.domain is None else known.domain or None
+    names = [n for n in counts if n != domain and not is_identifier(n, counts[n])]
+    few = [name for name in names if has_few_values(counts[name])]
+    rankings = [[n for n in names if matches(n, typical)] for typical in TABLE_NAMES["label"]]
+    rankings[2:] = ([n for n in found if n in few] for found in rankings[2:])  # y may be a position
+    rankings += [[n] for n in names[-1:] + names[:1] if n in few and not is_metadata(n)]
+    label = known.label or _only_match(*rankings, few)
+    labels = list(map(str, columns.get(str(label), ())))
+
+    def is_label(name: str) -> bool:
+        pairs = set(zip(labels, map(str, columns[name]), strict=False))
+        is_one_to_one = 1 < len(pairs) == len(set(labels)) == len(counts[name])
+        if is_one_to_one and len(pairs) > MAX_LEVELS:  # So are any two precise measurements.
+            is_one_to_one = not _are_unrelated_numbers(pairs, len(labels))
+        return name == label or is_one_to_one
+
+    return ColumnRoles("", label, domain, tuple(filterfalse(is_label, names)))
+
+
+def _are_unrelated_numbers(pairs: Collection[tuple[str, str]], num_rows: int) -> bool:
+    """Return whether two columns have mostly distinct numbers without a monotonic relation."""
+    numbers = np.array([list(map(parse_number, pair)) for pair in pairs], float)
+    numbers = numbers[np.isfinite(numbers).all(axis=1)]
+    steps = np.diff(numbers[numbers[:, 0].argsort(), 1])
+    return bool(2 * len(pairs) > num_rows and (steps > 0).any() and (steps < 0).any())
+
+
+def has_few_values(count: Counter[str]) -> bool:
+    """Return whether a column's distinct values are few enough to be classes."""
+    return 2 <= len(count.keys() - {""}) <= min(MAX_GUESSED_CLASSES, count.total() / 2)
+
+
+def _is_image(cell: object) -> bool:
+    return isinstance(cell, dict) and "bytes" in cell  # the storage of `datasets.Image`
+
+
+def is_identifier(name: str, count: Counter[str]) -> bool:
+    """Return whether a column numbers the rows, or has too many distinct strings to learn from."""
+    values = [value for value in count if value]
+    has_many_values = len(values) > min(100, count.total() / 2)
+    is_named = has_many_values and matches(name, TABLE_NAMES["identifier"], NAMES["person"])
+    numbers = np.array([n for n in map(parse_number, values) if n is not None])
+    if len(numbers) < MIN_PARSED_FRACTION * len(values):
+        is_distinct = len(values) > (count.total() - count[""]) / 2
+        # Dates, amounts and free text are mostly distinct too.
+        return is_named or (is_distinct and infer_type(name, values).kind == "category")
+    is_unique = MAX_LEVELS < len(numbers) == count.total()
+    if is_unique and len(numbers) >= _MIN_ROW_NUMBERS:
+        is_named = is_named or matches(name, TABLE_NAMES["row_number"])
+    is_counter = is_unique and (np.diff(np.sort(numbers)) == 1).all()
+    return bool(is_counter or (is_named and np.array_equal(numbers, numbers.round())))
+
+
+def _has_text(counts: Mapping[str, Counter[str]], table: ColumnRoles) -> bool:
+    """Guess whether some column's words say more than the table's features."""
+    features = [name for name in table.features if count_words(counts[name]) < MIN_TEXT_WORDS]
+    num_features = max(1, sum(not is_metadata(name) for name in features))
+    for name in counts.keys() - {table.label, table.domain}:
+        words = count_words(counts[name]) * (3 if matches(name, *NAMES["text"]) else 1)
+        if words and (name == "text" or len(features) < 2):
+            return True
+        if words > min(num_features, _SENTENCE_LENGTH) and not matches(
+            name, TABLE_NAMES["identifier"]
+        ):
+            return True
+    return False
+
+
+def count_words(count: Counter[str]) -> float:
+    """Return the words per row, counting repeated values once, so that categories have few."""
+    words = split_words(" ".join(count))
+    return sum(word[0].isalpha() for word in words) / max(1, count.total())
+
+
+def profile_sources(
+    sources: Sequence[ResolvedSource],
+    columns: Sequence[str],
+    roles: ColumnRoles,
+    bins: Bins | None = None,
+    label_schema: DataSchema | None = None,
+) -> DataProfile:
+    """Read the training splits as a run would, and summarize them.
+
+    Args:
+        sources: The datasets, such as one file per site.
+        columns: The names of all their columns.
+        roles: The columns to read.
+        bins: The bins of the label, if it is continuous.
+        label_schema: The notation and missing-value codes of a continuous label.
+
+    Raises:
+        DataError: If a column is missing or undetected, or there are too few or too many classes.
+    """
+    origin = sources[0].spec if len(sources) == 1 else f"the {len(sources)} files"
+    options = {"--text": roles.text, "--label": roles.label}
+    if roles.text is None or roles.label is None:
+        flags = [flag for flag in ("--text", "--label") if options[flag] is None]
+        message = f"Cannot tell which columns of {origin} to use: {', '.join(columns)}."
+        hint = f"Pass `{' COLUMN '.join(flags)} COLUMN`."
+        hint += " To distill a pretrained model on unlabeled texts, see docs/teachers.md."
+        raise DataError(message, key=flags[0], code="undetected_column", hint=hint)
+    names = ColumnNames(roles.text, roles.label, roles.domain, on_bad_rows="drop")
+    names = replace(names, group=roles.group, bins=bins.edges if bins else None)
+    names = replace(names, label_schema=label_schema)
+    is_table = bool(roles.features) and roles.input_type == "table"
+    tables = []
+    for source in sources:
+        if roles.features:
+            own = read_columns(source) if is_table and len(sources) > 1 else roles.features
+            features = [name for name in roles.features if name in own]
+            names = replace(names, input_type=roles.input_type, inputs=features)
+        tables.append(read_source(source, names, ("train",)).tables["train"])
+    labels = Counter(label for table in tables for label in table.label or ())
+    if not 2 <= len(labels) <= MAX_CLASSES:
+        others = [name for name in columns if name not in (roles.text, roles.label)]
+        message = f"Label column $value must have 2 to {MAX_CLASSES} classes, not {len(labels)}."
+        hint = f"Choose another with `--label`: {', '.join(others)}."
+        raise DataError(message, key="--label", value=roles.label, hint=hint if others else None)
+    inputs = tables[0].inputs
+    if is_table:  # Unlike `columns`, the tables know about a saved pandas index.
+        columns = list(dict.fromkeys(chain(columns, *(table.columns for table in tables))))
+    else:
+        spec = InputSpec.of(inputs)
+        inputs = concat_inputs(spec.conform(table.inputs, table.origin) for table in tables)
+    records = (record_keys(table.inputs) for table in tables)
+    num_samples = sum(len(table.inputs) for table in tables)
+    return DataProfile(
+        **vars(roles),
+        num_samples=num_samples,
+        num_records=num_samples if roles.text or roles.group else len(set(chain(*records))),
+        class_counts=labels,
+        domain_counts={} if roles.domain is None else Counter(d for t in tables for d in t.domain),
+        columns=tuple(columns),
+        inputs=inputs,
+        bins=bins,
+        label_schema=label_schema,
+    )
+
+
+def count_values(columns: Columns) -> dict[str, Counter[str]]:
+    """Count the values of each column, skipping nested columns."""
+    counts = {}
+    for name, values in columns.items():
+        with suppress(TypeError):
+            counts[name] = Counter(map(to_label, values))
+    return counts
+
+
+def _normalize(name: str) -> str:
+    """Split a name into lowercase words: "StarRating" and "star_rating" give "star rating"."""
+    return re.sub(r"[\W_]+|(?<=[a-z])(?=[A-Z])", " ", name).strip().lower()
+
+
+def matches(name: str, *patterns: str) -> bool:
+    """Return whether the lowercase words of a name match one of the regular expressions."""
+    return any(re.fullmatch(pattern, _normalize(name)) for pattern in patterns)
+
+
+def is_metadata(name: str) -> bool:
+    """Return whether a name suggests an ID, a time or an origin rather than content."""
+    return name[0] == "_" or matches(name, NAMES["metadata"], *_DOMAINS)
+
+
+def _find_text(candidates: Mapping[str, Counter[str]]) -> str | None:
+    """Guess the text column among the mostly non-empty ones: by name, or by far the most words."""
+    words = {
+        name: count_words(count)
+        for name, count in candidates.items()
+        if 2 * count[""] < count.total() and not is_metadata(name)
+    }
+    named = [[name for name in words if matches(name, typical)] for typical in NAMES["text"]]
+    return _only_match(*named, [n for n in words if 1.5 * words[n] > max(words.values())])
+
+
+def _find_label(candidates: Mapping[str, Counter[str]]) -> str | None:
+    """Guess the label column: by name, or else as the only categorical column."""
+    sizes = {name: len(count.keys() - {""}) for name, count in candidates.items()}
+    if sizes.get("label") == 1 and "reject" in candidates.get("answer", ()):
+        return "answer"  # Prodigy's binary annotation of a single label
+    usable = [name for name, size in sizes.items() if size <= MAX_CLASSES or name == "label"]
+    named = [[name for name in usable if matches(name, typical)] for typical in NAMES["label"]]
+    categorical = [name for name in usable if 2 <= sizes[name] <= candidates[name].total() / 2]
+    return _only_match(*named, [name for name in categorical if not is_metadata(name)])
+
+
+def _only_match(*rankings: Sequence[str]) -> str | None:
+    """Return the name in the first non-empty list, or None if that list has several."""
+    names: Sequence[str] = next(filter(None, rankings), ())
+    return names[0] if len(names) == 1 else None
+
+
+def _find_domain(candidates: Mapping[str, Counter[str]]) -> str | None:
+    """Guess the domain column: one with a typical name, few distinct values and none missing."""
+    usable = [n for n, c in candidates.items() if not c[""] and 2 <= len(c) <= _MAX_DOMAINS]
+    return next((name for typical in _DOMAINS for name in usable if matches(name, typical)), None)
+
+
+def infer_label_order(column: str, names: Sequence[str]) -> dict[str, Decimal] | None:
+    """Return the position of each class: empty if they are unordered, and None if it is unclear.
+
+    Quantities ("1 star") and common scales are ordinal. For numbers, the ``column`` name decides.
+    """
+    if len(names) < 3:
+        return {}
+    if all_numeric(names):
+        values = {name: Decimal(name) for name in names}
+        if matches(column, NAMES["ordinal"]) or min(values.values()) == -max(values.values()):
+            return values
+        are_indices = set(values.values()) == set(range(len(names))) or len(names) > MAX_LEVELS
+        return {} if are_indices or matches(column, NAMES["nominal"]) else None
+    found = {name: _AMOUNT.fullmatch(name.lower()) for name in names}
+    amounts = {name: match for name, match in found.items() if match}
+    if len(amounts) == len(names) and len({match[2] for match in amounts.values()}) == 1:
+        return {name: Decimal(match[1]) for name, match in amounts.items()}
+    for levels in _SCALES["levels"]:
+        ranked = {
+            (index, strength if 2 * index >= len(levels) else -strength): name
+            for index, level in enumerate(levels)
+            for modifier, strength in (_SCALES["modifiers"] | {"": 0}).items()
+            for name in names
+            if matches(name, f"{modifier} ?({level})")
+        }
+        if len(ranked) == len(names):
+            return {ranked[rank]: Decimal(index) for index, rank in enumerate(sorted(ranked))}
+    return {}

@@ -1,0 +1,268 @@
+"""The scenario that ``fedkd init`` would write for the sites of ``fedkd.fit``."""
+
+from __future__ import annotations
+
+import tomllib
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass, replace
+from typing import Any
+
+from fedkd.app.infer import interview
+from fedkd.app.infer.data_profile import ColumnRoles, infer_label_order, merge_columns, read_columns
+from fedkd.app.infer.interview import IS_CONSTANT, NAMES_THE_SITE
+from fedkd.app.infer.label_coding import check_classes
+from fedkd.app.infer.pandas_metadata import declared_order, label_dtypes
+from fedkd.app.infer.scaffold import TransferChoice, draft_data_schema, scaffold_scenario
+from fedkd.app.infer.site_inputs import Site
+from fedkd.data.bins import Bins
+from fedkd.data.datasets.conversion import class_column
+from fedkd.data.labels import LabelSpec, label_type
+from fedkd.data.readers.cleaning import sort_class_names, to_label
+from fedkd.data.readers.sources import ResolvedSource
+from fedkd.data.samples import format_truncated
+from fedkd.data.schema import DataSchema
+from fedkd.data.schema.readings import describe_readings
+from fedkd.errors import ArgumentError, Notice, closest
+
+
+@dataclass(frozen=True)
+class InferredScenario:
+    """A scenario without its ``data.source``.
+
+    Attributes:
+        settings: Its tables.
+        columns: The columns that it reads.
+        draft: The schema, if it was drafted from the private data.
+        notices: The decisions that the user should know about.
+    """
+
+    settings: dict[str, Any]
+    columns: list[str]
+    draft: DataSchema | None
+    notices: list[Notice]
+
+
+def infer_scenario(
+    sites: Sequence[Site],
+    sources: Sequence[ResolvedSource],
+    given: ColumnRoles,
+    schema: DataSchema | None,
+    bins: int | Bins | None,
+    *,
+    labels: Mapping[str, Any],
+    codes: Mapping[str, str],
+    keeps_constants: bool,
+) -> InferredScenario:
+    """Infer the columns' roles, the classes and the schema, without asking questions.
+
+    Args:
+        sites: The sites.
+        sources: The files of each site.
+        given: The roles that arguments set.
+        schema: The user's schema, if any.
+        bins: The bins of a continuous label, their number, 0 for classes, or None to infer them.
+        labels: The overrides of the ``labels`` table.
+        codes: An example from each column of strings that was made categorical.
+        keeps_constants: Whether constant columns stay inputs, since a user's model may need them.
+
+    Raises:
+        DataError: If a role is ambiguous or a file is invalid.
+        ValueError: If the sites do not match each other or the schema.
+    """
+    tables = {f"`{s.key}`": read_columns(source) for s, source in zip(sites, sources, strict=True)}
+    columns = list(merge_columns(list(tables.values())))
+    index = [name for name in columns if any(name in site.index for site in sites)]
+    roles, left_out, notices = _choose_roles(tables, columns, given, sites[0].unnamed_shape, index)
+    if keeps_constants and roles.features and not roles.text:
+        kept = {*roles.features, *(name for name in left_out if left_out[name] == IS_CONSTANT)}
+        roles = replace(roles, features=tuple(name for name in columns if name in kept))
+        left_out = {name: reason for name, reason in left_out.items() if name not in kept}
+    unused_levels = (name for name in index if name not in (roles.label, roles.text, roles.group))
+    left_out |= dict.fromkeys(unused_levels, "in the index; `reset_index` makes it a column")
+    label = str(roles.label)
+    cells = {site.key: table[label] for site, table in zip(sites, tables.values(), strict=True)}
+    dtypes = label_dtypes([frame for site in sites for frame in site.frames.values()], label)
+    if dtypes and bins is None:
+        bins = 0
+    if not isinstance(bins, Bins):
+        bins, guesses = interview.choose_bins(tables, roles, bins, can_ask=False)
+        notices += guesses
+    notices += [] if bins else check_classes(cells, label, labels)
+    if given.features:
+        roles = replace(roles, features=_declared_features(given.features, roles, columns))
+        unused = (name for name in columns if name not in (*roles.features, label, roles.group))
+        left_out = dict.fromkeys(unused, "not declared as an input")
+    _check_features(sites, tables, roles.features)
+    profile, left_out = interview.profile_tables(sources, tables, roles, bins, left_out)
+    class_names = sort_class_names(profile.class_counts)
+    positions, conflicts = declared_order([] if bins else dtypes, class_names)
+    notices += conflicts
+    order = None if bins else positions or infer_label_order(label, class_names)
+    names = [site.name for site in sites]
+    text = scaffold_scenario("fit", names, profile, order or {}, None, transfer=TransferChoice())
+    settings = tomllib.loads(text)
+    del settings["data"]["transfer"]  # It is the default, and would conflict with public data.
+    draft = None if schema else draft_data_schema(profile, list(tables.values()))[0]
+    if schema or draft:
+        settings["data"]["schema"] = schema or draft
+    if not bins:
+        settings["labels"]["original"] = _original_labels(sites, cells, label, class_names)
+    used = [name for name in columns if name not in profile.unused]
+    notices += _describe_choices(given, roles, left_out, bins)
+    if draft:
+        notices += describe_readings(draft, list(tables.values()))
+        notices += [
+            _describe_strings(name, codes[name]) for name in roles.features if name in codes
+        ]
+    return InferredScenario(settings, used, draft, notices)
+
+
+def tensor_scenario(
+    sites: Sequence[Site], label: str, input_type: str, unused: Mapping[str, Any]
+) -> InferredScenario:
+    """Return the scenario for arrays or images, which have no columns to infer anything from.
+
+    Args:
+        sites: The sites.
+        label: The name of their label column.
+        input_type: "array" or "image".
+        unused: The arguments of ``fit`` that must not be set, by name.
+    """
+    for key, value in unused.items():
+        if value is not None and value is not False:
+            raise ArgumentError("$key only applies to tables and texts.", key=key, hint="Omit it.")
+    cells = {site.key: site.frames["train"][label].tolist() for site in sites}
+    class_names = sort_class_names({to_label(cell) for part in cells.values() for cell in part})
+    settings = {
+        "name": "fit",
+        "data": {"input_type": input_type, "label_column": label},
+        "labels": {"original": _original_labels(sites, cells, label, class_names)},
+    }
+    return InferredScenario(settings, list(sites[0].frames["train"]), None, [])
+
+
+def _choose_roles(
+    tables: interview.Tables,
+    columns: Sequence[str],
+    given: ColumnRoles,
+    unnamed_shape: tuple[int, ...] | None,
+    index: Collection[str],
+) -> tuple[ColumnRoles, dict[str, str], list[Notice]]:
+    """Return the roles, why some columns are not inputs (by name), and warnings about guesses."""
+    if unnamed_shape is not None and (given.text or given.group):
+        key = "text" if given.text else "group"
+        hint = "Omit it, or pass DataFrames."
+        raise ArgumentError("$key names a column, but X has no column names.", key=key, hint=hint)
+    if unnamed_shape == ():
+        return ColumnRoles("text", given.label, None), {}, []
+    if unnamed_shape:  # `predict` finds an array's columns by position, so all of them stay.
+        return ColumnRoles("", given.label, None, tuple(columns[:-1])), {}, []
+    roles, left_out, notices = interview.choose_roles(
+        tables, given, can_ask=False, confirm=False, index=index
+    )
+    for key, name in (("label", roles.label), ("text", roles.text)):
+        if name is None:
+            shared = [column for column in columns if all(column in t for t in tables.values())]
+            message = f"Cannot tell which column is the {key}. All sites have $value."
+            hint = f"Name it with `{key}=`."
+            raise ArgumentError(message, key=key, value=shared, code="undetected_column", hint=hint)
+    has_rows = any(len(table[str(roles.label)]) for table in tables.values())  # unlike npz files
+    if has_rows and not (roles.text or roles.features or given.features):
+        found = "; ".join(f"{key} has {format_truncated(list(t))}" for key, t in tables.items())
+        message = f"$key share no input column, other than IDs and copies of the label: {found}."
+        hint = "Use the same column names at all sites. For texts, name their column with `text=`."
+        raise ArgumentError(message, key="sites", code="no_input_columns", hint=hint)
+    return roles, left_out, notices
+
+
+def _declared_features(
+    declared: Sequence[str], roles: ColumnRoles, columns: Sequence[str]
+) -> tuple[str, ...]:
+    """Return the declared inputs. No cell affects this choice, as differential privacy requires."""
+    for name in declared:
+        if name not in columns:
+            raise ArgumentError(
+                "The column $value is declared, but no site has it.",
+                key="schema",
+                value=name,
+                suggestion=closest(name, columns),
+                hint=f"The columns are {format_truncated(columns)}.",
+            )
+    return tuple(name for name in declared if name not in (roles.label, roles.group))
+
+
+def _check_features(
+    sites: Sequence[Site], tables: interview.Tables, features: Sequence[str]
+) -> None:
+    """Refuse a site that has no more than half of the inputs, which suggests other names."""
+    for site, table in zip(sites, tables.values(), strict=True):
+        absent = [name for name in features if name not in table]
+        if absent and 2 * len(absent) >= len(features):
+            hint = f"It has {format_truncated(list(table))}. Use the same names at all sites."
+            message = "$key lacks the input columns $value."
+            raise ArgumentError(message, key=site.key, value=absent, hint=hint)
+
+
+def _original_labels(
+    sites: Sequence[Site],
+    cells: Mapping[str, Sequence[Any]],
+    label: str,
+    class_names: Sequence[str],
+) -> dict[str, Any]:
+    """Return the user's label for each class name, or nothing if the names imply the labels."""
+    original: dict[str, Any] = {}
+    for site in sites:
+        if isinstance(site.data, ResolvedSource):
+            if site.data.files["train"][0].suffix.lower() in (".csv", ".tsv"):
+                continue  # Their cells have no type.
+        elif classes := class_column(site.data["train"]):
+            return dict(classes.original)
+        elif names := _declared_classes(site.data["train"], label):
+            if set(class_names) <= set(names):
+                return {name: index for index, name in enumerate(names)}
+            continue  # Its indices leave no room for the classes that it lacks.
+        own = {to_label(cell): cell for cell in cells[site.key]}
+        # One missing label turns a site's integers into floats, so other sites take precedence.
+        original = own | original if label_type(own.values()) == "float" else original | own
+    labels = [original.get(name) for name in class_names]
+    if None in labels or label_type(labels) == "auto":
+        return {}
+    labels = LabelSpec(original=original).decode(class_names).tolist()  # in one type
+    implied = LabelSpec().decode(class_names).tolist()
+    if labels == implied and label_type(labels) == label_type(implied):
+        return {}
+    return dict(zip(class_names, labels, strict=True))
+
+
+def _declared_classes(frame: Any, label: str) -> Collection[str]:
+    """Return the names of a Dataset's ``ClassLabel`` column, whose cells are indices."""
+    features = getattr(frame, "features", None)
+    return getattr(features[label], "names", ()) if isinstance(features, Mapping) else ()
+
+
+def _describe_strings(name: str, example: str) -> Notice:
+    text = (
+        f"In the column {name!r}, the string {example!r} is read as a category. If it is a "
+        "quantity, convert it with `pd.to_numeric`."
+    )
+    return Notice(text, code="ambiguous_reading", column=name, example=example)
+
+
+def _describe_choices(
+    given: ColumnRoles, roles: ColumnRoles, left_out: Mapping[str, str], bins: Bins | None
+) -> list[Notice]:
+    notices = []
+    if given.label is None and roles.label != "label":
+        notices.append(Notice(f"Took the column {roles.label!r} as the label.", "inferred_label"))
+    if given.group is None and roles.group:
+        text = f"The column {roles.group!r} identifies people, whose rows stay in one split."
+        notices.append(Notice(text, "inferred_group"))
+    if bins:
+        text = f"{roles.label!r} is continuous: `predict` gives a bin, `predict_expected` a number."
+        notices.append(Notice(text, "binned_label"))
+    for reason in dict.fromkeys(left_out.values()):
+        if reason == NAMES_THE_SITE:  # Nothing is lost: each client's model has its intercepts.
+            continue
+        names = [repr(name) for name in left_out if left_out[name] == reason]
+        notices.append(Notice(f"Left out {format_truncated(names)}: {reason}.", "unused_columns"))
+    return notices

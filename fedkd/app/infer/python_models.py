@@ -1,0 +1,277 @@
+"""Convert the models that are passed from Python to the settings of a scenario."""
+
+from __future__ import annotations
+
+import inspect
+import re
+import sys
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import suppress
+from functools import partial
+from typing import Any
+
+from sklearn.base import clone
+from torch import nn
+
+from fedkd._utils.session import SESSION_MODULE, Session
+from fedkd._utils.user_code import Function, find_function, register, serialize, short_name
+from fedkd.app.prepare.estimator_checks import merge_layouts, read_layouts
+from fedkd.app.scenario.config import AnyScenario, Scenario
+from fedkd.cache.fingerprint import fingerprint
+from fedkd.errors import ArgumentError, ArgumentTypeError, ScenarioError
+from fedkd.models.determinism import fork_rng
+from fedkd.models.modules.copying import copy_module
+from fedkd.models.modules.model import FACTORY_ARGUMENTS, call_factory
+from fedkd.models.tabular.estimator import ESTIMATORS, describe_estimator
+from fedkd.models.tabular.own_estimator import FactoryWithLayout
+
+Table = dict[str, Any]
+FINGERPRINT_LENGTH = 12
+_CODE_KEYS = ("factory", "training_step", "estimator")
+
+
+def with_models(overrides: Any, **arguments: Any) -> Any:
+    """Put the model arguments of ``fit``, ``run`` or ``plan`` before the ``overrides``."""
+    given = {key: value for key, value in arguments.items() if value is not None}
+    if not (given and isinstance(overrides, Mapping | None)):
+        return overrides
+    for key in given.keys() & (overrides or {}).keys():
+        hint = "Override single settings with dotted keys, such as 'student.epochs'."
+        raise ArgumentError("$key is both an argument and an override.", key=key, hint=hint)
+    return {**given, **(overrides or {})}
+
+
+def check_num_teachers(teachers: object, num_clients: int) -> None:
+    """Raise :class:`ArgumentError` if a list of teachers does not have one for each client."""
+    if isinstance(teachers, list | tuple) and len(teachers) != num_clients:
+        message = f"$key lists $value models, but there are {num_clients} clients."
+        hint = "List one per client, or pass a dict by client name."
+        raise ArgumentError(message, key="teachers", value=len(teachers), hint=hint)
+
+
+def expand_models(values: Table) -> None:
+    """Expand names, estimators, functions and ``teachers`` into model tables, in place."""
+    if isinstance(values.get("teacher"), list):
+        hint = "Pass one model per client as `teachers`."
+        raise ArgumentTypeError("$key must be one model.", key="teacher", hint=hint)
+    teachers = values.pop("teachers", None)
+    if isinstance(teachers, list) or (isinstance(teachers, dict) and "model" not in teachers):
+        values["teacher"] = _per_client(teachers)
+    elif teachers is not None:
+        values["teacher"] = teachers
+    for key in values.keys() & {"student", "teacher"}:
+        values[key] = _model_table(values[key], key)
+    for key, table in model_tables(values):
+        table.update(_model_table(table, key))
+
+
+def _per_client(teachers: list[Any] | Table) -> Table:
+    by_client: Any = dict(enumerate(teachers)) if isinstance(teachers, list) else teachers
+    overrides = []
+    for client, model in by_client.items():
+        key = f"teachers[{client!r}]"
+        table = _model_table(model, key)
+        if not isinstance(table, dict):
+            message = "$key must be a model's name, an estimator or a function, not $value."
+            raise ArgumentTypeError(message, key=key, value=type(model).__name__)
+        overrides.append(table | {"clients": [client]})
+    return {"override": overrides}
+
+
+def _model_table(value: Any, key: str) -> Any:
+    """Return the table of a model, or of a table with an object as its ``model``."""
+    table = value if isinstance(value, dict) else {"model": value}
+    model = table.get("model")
+    is_student = key == "student"
+    if isinstance(model, nn.Module) and not is_student:
+        raise ArgumentTypeError(
+            "$key is an nn.Module, which could be trained already or still to be trained.",
+            key=key,
+            hint="To train it, pass its class or `lambda: module`. To use it as it is, pass a "
+            "function from samples to probabilities.",
+        )
+    if _is_estimator(model) and (is_student or not _is_fitted(model)):
+        return table | _estimator_table(model, table, key if is_student else f"{key}.estimator")
+    if _is_estimator(table.get("estimator")):
+        return table | _estimator_table(table["estimator"], table, f"{key}.estimator")
+    if callable(model) and (is_student or _is_factory(model)):
+        return table | {"model": "module", "factory": model}
+    if callable(function := getattr(model, "predict_proba", model)):
+        return table | {"model": "callable", "function": function}
+    return table if isinstance(model, str) else value
+
+
+def _is_estimator(value: object) -> bool:
+    """Return whether a value follows scikit-learn's estimator API, which needs no base class."""
+    return hasattr(value, "get_params")
+
+
+def _is_fitted(estimator: object) -> bool:
+    classes = getattr(estimator, "classes_", None)  # CatBoost has an empty one before fitting.
+    return classes is not None and len(classes) > 0
+
+
+def _estimator_table(estimator: Any, table: Table, key: str) -> Table:
+    try:
+        settings = describe_estimator(estimator, key)
+    except ArgumentError:
+        if key.startswith("student"):  # Others load it, so its file must be checked in full.
+            raise
+        return {"model": "sklearn", "estimator": partial(clone, clone(estimator))}
+    return settings | {"params": settings["params"] | table.get("params", {})}
+
+
+def _is_factory(function: Function) -> bool:
+    """Tell a module factory from a teacher function, which needs samples as an argument."""
+    if isinstance(function, type):
+        return issubclass(function, nn.Module)
+    try:
+        parameters = inspect.signature(function).parameters.values()
+    except ValueError:  # a native function
+        return False
+    required = (p.name for p in parameters if p.default is p.empty and p.kind != p.VAR_KEYWORD)
+    return set(required) <= set(FACTORY_ARGUMENTS)
+
+
+def model_tables(values: Table) -> Iterator[tuple[str, Table]]:
+    """Yield the key and table of each model. Validation reports those that are not tables."""
+    teacher = values.get("teacher")
+    tables = {"student": values.get("student"), "teacher": teacher}
+    if isinstance(teacher, dict) and isinstance(teacher.get("override"), list):
+        tables |= {f"teacher.override.{i}": table for i, table in enumerate(teacher["override"])}
+    yield from ((key, table) for key, table in tables.items() if isinstance(table, dict))
+
+
+def bind_teachers(values: Table, session: Session) -> bool:
+    """Replace teacher functions with references, and return whether any teacher is a function."""
+    tables = [
+        table for key, table in model_tables(values) if key != "student" and "function" in table
+    ]
+    for index, table in enumerate(tables):
+        function = table["function"]
+        if isinstance(function, str) and function.startswith("__main__:"):
+            function = getattr(sys.modules["__main__"], function.partition(":")[2], None)
+        if callable(function):
+            name = re.sub(r"\W", "", f"{getattr(function, '__name__', 'teacher')}_{index}")
+            session.functions[name] = function
+            table.update(model="callable", function=f"{SESSION_MODULE}:{name}")
+    return bool(tables)
+
+
+def try_factory(function: Function) -> nn.Module | None:
+    """Return a module of a factory, or None for a training step or a failure, reported later."""
+    if isinstance(function, nn.Module):
+        return function
+    with suppress(Exception), fork_rng(0):
+        return call_factory(function, **dict.fromkeys(FACTORY_ARGUMENTS, 2))
+    return None
+
+
+def code_fingerprint(function: Function, version: object = None) -> str:
+    """Hash a function, the user's ``version`` and any module that it builds, perhaps from files."""
+    return fingerprint([function, version, try_factory(function)])
+
+
+def bind_modules(values: Table, session: Session, identify: Callable[[Function], str]) -> None:
+    """Register module factories and training steps, and put their names in the tables.
+
+    Args:
+        values: The scenario's tables. Its ``training_step`` goes to each module without its own.
+        session: Receives the functions, for the workers.
+        identify: Returns the hash that follows a function's name.
+    """
+    _default_to_student_module(values)
+    tables = [table for _, table in model_tables(values)]
+    if (step := values.pop("training_step", None)) is not None:
+        modules = [table for table in tables if "factory" in table]
+        if not modules:
+            hint = "Pass a function that returns an nn.Module as `student` or in `teachers`."
+            raise ArgumentError(
+                "$key only applies to your own modules.", key="training_step", hint=hint
+            )
+        for table in modules:
+            table.setdefault("training_step", step)
+    references: dict[int, str] = {}
+    slots = [(table, key, table[key]) for table in tables for key in _CODE_KEYS if key in table]
+    for table, key, given in slots:
+        function = given
+        if isinstance(given, str) and given not in ESTIMATORS:
+            with suppress(ScenarioError):  # It is reported only if the model is needed.
+                function = find_function(given, key)
+        if not callable(function):
+            continue
+        if id(function) not in references:
+            reference = f"{_name(given)}@{identify(function)[:FINGERPRINT_LENGTH]}"
+            references[id(function)] = reference
+            is_instance = isinstance(function, nn.Module) and key == "factory"
+            bound = partial(copy_module, copy_module(function)) if is_instance else function
+            session.modules[reference] = register(bound, reference)
+        table[key] = references[id(function)]
+
+
+def bind_layouts(values: Table, scenario: AnyScenario, session: Session) -> bool:
+    """Tell the user's estimators the columns and dtypes of their tables; return whether any exist.
+
+    Clients only keep the parsed input columns, but a pipeline may select by position or dtype.
+    The layout becomes part of the estimator's fingerprint in ``values``.
+    """
+    tables = [t for _, t in model_tables(values) if str(t.get("estimator")) in session.modules]
+    if not (tables and isinstance(scenario, Scenario)):
+        return False
+    layouts = read_layouts(scenario)
+    if not layouts:
+        return False
+    for table in tables:
+        clients = set(table.get("clients", ()) if scenario.clients.partition.by == "source" else ())
+        own = [layouts[name] for index, name in enumerate(layouts) if clients & {index, name}]
+        layout = merge_layouts(own or list(layouts.values()), scenario.data.label_column)
+        name = table["estimator"]
+        reference = f"{short_name(name)}@{fingerprint([name, layout])[:FINGERPRINT_LENGTH]}"
+        factory = FactoryWithLayout(session.modules[name], layout)
+        session.modules[reference] = register(factory, reference)
+        table["estimator"] = reference
+    return True
+
+
+def _default_to_student_module(values: Table) -> None:
+    """Let clients without a model of their own train the student's module."""
+    tables = dict(model_tables(values))
+    student = tables.pop("student", {})
+    teacher = values.get("teacher", {})
+    if not isinstance(teacher, dict) or teacher.keys() & {"model", "function"}:
+        return
+    if "factory" in student:
+        # Overrides would inherit the student's hyperparameters, although they are other models.
+        shared = {"model": "module", "factory": student["factory"]}
+        values["teacher"] = (shared if "override" in teacher else student) | teacher
+
+
+def _name(function: Any) -> str:
+    if isinstance(function, str):
+        return short_name(function)
+    named = function.func if isinstance(function, partial) else function
+    if named is clone:
+        (named,) = function.args
+    name = str(getattr(named, "__name__", type(named).__name__))
+    if name != "<lambda>":
+        return name
+    variables = (key for key, value in named.__globals__.items() if value is named)
+    return str(next(variables, "lambda"))
+
+
+def check_sendable(values: Table, functions: Mapping[str, Function]) -> None:
+    """Raise :class:`ArgumentError` for a factory or training step that cannot be pickled."""
+    for path, table in model_tables(values):
+        for key in _CODE_KEYS:
+            name = str(table.get(key))
+            try:
+                serialize(functions.get(name))
+            except Exception as error:  # An object's `__reduce__` can raise anything.
+                raise ArgumentError(
+                    f"$key is $value, which cannot be sent to the workers ({error}).",
+                    key=f"{path}.{key}",
+                    value=short_name(name),
+                    code="not_picklable",
+                    hint="Create locks, open files and connections inside the function, or use "
+                    "`run.backend = 'inline'`.",
+                ) from error

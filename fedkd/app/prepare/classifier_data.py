@@ -1,0 +1,435 @@
+"""Prepare a simulated classification run: partition the data and validate the models."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import replace
+from pathlib import Path
+
+from fedkd._utils.files import hash_files, list_files
+from fedkd._utils.registry import plugin_modules
+from fedkd._utils.user_code import short_name
+from fedkd.app.prepare.coverage_check import check_federation
+from fedkd.app.prepare.folds import assign_client_folds
+from fedkd.app.prepare.forecast.client_policies import build_policies, forecast_signal
+from fedkd.app.prepare.forecast.data_size import check_data_size
+from fedkd.app.prepare.forecast.expected_steps import simulated_schedule
+from fedkd.app.prepare.forecast.privacy_units import group_privacy_warnings
+from fedkd.app.prepare.forecast.synthetic_queries import (
+    add_placeholders,
+    build_empty_federation,
+    forecast_generator,
+)
+from fedkd.app.prepare.pretrained_checks import check_pretrained_clients, check_server_model
+from fedkd.app.prepare.run_schema import (
+    check_columns,
+    check_word_splitting,
+    draft_missing_domains,
+    schema_warnings,
+)
+from fedkd.app.prepare.transfer_set import augment_transfer_set, check_samples_per_round
+from fedkd.app.prepare.unlabeled import build_unlabeled_federation, check_held_out
+from fedkd.app.scenario.config import Scenario
+from fedkd.app.scenario.requirements import check_sent_student
+from fedkd.cache.keys import digest, function_files, source_files
+from fedkd.cache.stages import shared_cache_dir
+from fedkd.config import client_key_path
+from fedkd.data.catalog.recipes import bundled_schema
+from fedkd.data.federated_data import Federation, split_federation
+from fedkd.data.readers.sources import resolve_sources
+from fedkd.data.types import concat_inputs
+from fedkd.data.types.base import Inputs
+from fedkd.errors import ModelError, Notice, ScenarioError, rescope_error_key
+from fedkd.federation.privacy.config import get_mechanism
+from fedkd.federation.privacy.policy import write_policy
+from fedkd.federation.protocol.client_config import LABELED_FILE
+from fedkd.federation.run_directory import RunDirectory
+from fedkd.losses.subclass.assignment import SubclassConfig
+from fedkd.methods import Method, parse_methods
+from fedkd.methods.feature_distillation import FeatureMethod
+from fedkd.models import MODELS, ModelConfig, TrainableModel, parse_model, parse_teachers
+from fedkd.models.base import EstimatorModel
+from fedkd.models.hf.hub import local_model_files
+from fedkd.models.modules.model import LinearHeadClassifier, ModuleModel
+from fedkd.models.shallow import DenseClassifier
+from fedkd.models.spec import TeacherSpec
+from fedkd.models.teachers.base import (
+    PretrainedTeacher,
+    longest_samples,
+    model_errors,
+)
+from fedkd.models.teachers.callable import CallableTeacher
+from fedkd.models.training import trainer
+from fedkd.pipeline.student import check_student_loss
+from fedkd.students.label_spaces import build_label_spaces
+
+
+def prepare(
+    scenario: Scenario, seed: int, folder: RunDirectory, split: Federation | None = None
+) -> Federation:
+    """Build one seed's federation and write its policies and server data.
+
+    Args:
+        scenario: The scenario to simulate.
+        seed: Seed of the run.
+        folder: Its directory.
+        split: The datasets of a cross-validation fold, to use instead of the seed's own.
+    """
+    federation = build_federation(scenario, seed, split)
+    build_label_spaces(
+        scenario.labels, parse_methods(scenario.method), federation, folder.cache.root
+    )
+    resolved = build_policies(scenario, federation)
+    for index, client in enumerate(federation.clients):
+        if client.name in resolved.policies:
+            write_policy(folder.client(index), resolved.policies[client.name])
+    if scenario.plan.generator:  # Refuse an impossible one before any work.
+        forecast_generator(scenario, federation, exact_size=False)
+    if federation.server is not None:
+        federation.server.write(folder.server)
+        if scenario.server and scenario.server.pretrain_teachers:
+            federation.server.train.write(folder.public / LABELED_FILE)
+    notes = [n for n in forecast_signal(scenario, federation, resolved) if n.code == "low_signal"]
+    return replace(federation, warnings=(*federation.warnings, *notes))
+
+
+def input_hashes(scenario: Scenario) -> dict[str, str]:
+    """Hash every input of a run: datasets, cost matrix, models and encoders."""
+    data = scenario.data
+    labels = scenario.labels
+    files: dict[str, Path] = {}
+    commits: dict[str, str] = {}
+    splits = {"train", "test", data.transfer.split}
+    others = [data.transfer.source]
+    saved = None
+    if scenario.server is not None:
+        splits.add(scenario.server.from_)
+        others.append(scenario.server.source)
+        saved = scenario.server.model_path
+    for source in resolve_sources(data.source):
+        files |= source.input_files(splits)
+        commits |= source.commit()
+    for other in others:
+        if other is not None:
+            (source,) = resolve_sources(other)
+            files |= source.input_files(("train",))
+            commits |= source.commit()
+    models = (scenario.student, scenario.teacher, *scenario.teacher.override)
+    locations = [model.settings.get("name") for model in models]
+    names = [labels.matrix, labels.encoder, *locations, saved]
+    if schema := bundled_schema(data.schema_ or ""):
+        files[f"schemas/{schema.name}"] = schema
+    else:
+        names.append(data.schema_)
+    for function in filter(None, (model.settings.get("function") for model in models)):
+        with suppress(ModelError):  # reported when the teacher is checked
+            files |= list_files(CallableTeacher(function=function).files())
+    functions = (
+        model.settings.get(key) for model in models for key in ("factory", "training_step")
+    )
+    for function in filter(None, functions):
+        with suppress(ScenarioError):  # reported when the model is checked
+            files |= list_files(function_files(function, "model"))
+    for estimator in filter(None, (model.settings.get("estimator") for model in models)):
+        table = {"model": "sklearn", "estimator": str(estimator)}
+        files |= list_files(MODELS.parse(table, "teacher").files())
+    for module in plugin_modules(scenario.plugins):  # the plugin itself is in the config hash
+        files |= list_files(source_files(module)[1:])
+    files |= local_model_files(names)
+    return hash_files(files, scenario.run.input_dir) | commits
+
+
+def build_federation(scenario: Scenario, seed: int, split: Federation | None = None) -> Federation:
+    """Partition the data for one seed, or take ``split``, and check that all models accept it.
+
+    Raises:
+        FedkdError: If the data, client or model settings are invalid.
+    """
+    methods = parse_methods(scenario.method)
+    federation = _load_federation(scenario, seed, split)
+    check_held_out(scenario, len(federation.transfer))
+    check_samples_per_round(scenario.plan.teacher_rounds, len(federation.transfer))
+    datasets = _all_inputs(federation)
+    check_word_splitting(scenario, datasets)
+    inputs = concat_inputs(map(longest_samples, datasets))
+    test = concat_inputs(client.test.inputs for client in federation.clients)
+    federation = augment_transfer_set(federation, test, scenario, seed)
+    names = [client.name for client in federation.clients]
+    scenario.check_clients(names)
+    warnings = (*federation.warnings, *group_privacy_warnings(scenario, federation))
+    federation = replace(federation, warnings=warnings)
+    teachers = parse_teachers(scenario.teacher, names)
+    student = parse_model(scenario.student, "student")
+    if scenario.server is not None:
+        check_server_model(
+            scenario.server,
+            student,
+            federation.class_names,
+            names,
+            client_evaluation=scenario.plan.clients.evaluate_student,
+        )
+    num_classes = len(federation.class_names)
+    quorum = scenario.clients.quorum or len(names)
+    # After private votes, a first student stands in for the teachers.
+    key = "student" if scenario.plan.shares_budget else "teacher"
+    table = TeacherSpec(**scenario.student.settings) if key == "student" else scenario.teacher
+    with rescope_error_key("teacher", key):
+        _check_last_layers(methods, table, names, student, num_classes=num_classes, quorum=quorum)
+    trainable = {i: t for i, t in enumerate(teachers) if isinstance(t, TrainableModel)}
+    models = dict.fromkeys(trainable.values(), "teacher")
+    if scenario.plan.has_student:
+        models.setdefault(student, "student")
+        check_student_module(student, methods, longest_samples(inputs), num_classes)
+        check_sent_student(scenario, simulated_schedule(scenario, federation))
+    private: dict[TrainableModel, str] = {}
+    for index, model in trainable.items():
+        mechanism = get_mechanism(scenario.plan.privacy.for_client(index, names[index]))
+        if mechanism.needs_linear_layers:
+            private[model] = mechanism.name
+    cache_dir = shared_cache_dir(scenario.folder().parents[1])
+    notes = _check_models(models, inputs, num_classes, private, cache_dir)
+    if scenario.plan.algorithm.replaces_head:
+        _check_heads(dict.fromkeys(trainable.values()), longest_samples(inputs), num_classes)
+    for estimator in {repr(t): t for t in teachers if isinstance(t, EstimatorModel)}.values():
+        estimator.check_inputs(inputs, "teacher.model")
+        with rescope_error_key("model", "teacher"):
+            estimator.check_files()
+    if any(isinstance(teacher, EstimatorModel) for teacher in teachers):
+        from fedkd.app.prepare.estimator_checks import (  # noqa: PLC0415  # imports scikit-learn
+            check_own_estimators,
+        )
+
+        notes += dict.fromkeys(check_own_estimators(scenario, federation, teachers))
+    notes += _check_pretrained(scenario, federation, teachers)
+    has_server_teacher = scenario.server is not None and scenario.server.use_as_teacher
+    num_teachers = (len(names) if scenario.plan.has_teachers else 1) + has_server_teacher
+    for method in methods:
+        notes += check_student_loss(method, student, has_cost=scenario.labels.geometry != "onehot")
+        notes += method.limitations(
+            num_classes=num_classes,
+            num_teachers=num_teachers,
+            has_hidden_layer=student.has_hidden_layer,
+        )
+    coverage = check_federation(scenario, federation, teachers, student)
+    return replace(federation, warnings=(*federation.warnings, *notes)).with_coverage(coverage)
+
+
+def _all_inputs(federation: Federation) -> list[Inputs]:
+    datasets = [federation.transfer, *(client.train for client in federation.clients)]
+    datasets += [client.test for client in federation.clients]
+    if federation.server is not None:
+        datasets += [federation.server.train, federation.server.validation]
+    return [dataset.inputs for dataset in datasets]
+
+
+def _load_federation(scenario: Scenario, seed: int, split: Federation | None = None) -> Federation:
+    check_data_size(scenario)
+    if split is not None:
+        federation = split
+    elif not scenario.data.has_source:
+        federation = build_empty_federation(scenario, seed)
+    elif scenario.data.labeled:
+        federation = split_federation(
+            scenario.plan.data, scenario.labels, scenario.clients, seed, scenario.server
+        )
+    else:
+        federation = build_unlabeled_federation(scenario, seed)
+    if scenario.data.cv:  # Refuse impossible folds before any work.
+        assign_client_folds(federation, scenario.data.cv, seed)
+    if scenario.plan.sampling:
+        federation = draft_missing_domains(federation, scenario)
+    notes = (*schema_warnings(scenario), *check_columns(federation, scenario))
+    federation = replace(federation, warnings=(*federation.warnings, *notes))
+    return add_placeholders(federation, scenario) if scenario.plan.sampling else federation
+
+
+def _check_models(
+    models: Mapping[TrainableModel, str],
+    inputs: Inputs,
+    num_classes: int,
+    private: Mapping[TrainableModel, str],
+    cache_dir: Path | None,
+) -> list[str]:
+    """Check each model's input type and files, and smoke-test it on the two longest samples.
+
+    ``models`` maps each model to its scenario table, and ``private`` maps teachers to the privacy
+    mechanism that requires them to consist of linear layers. The result lists any warnings.
+    """
+    notes = []
+    longest = longest_samples(inputs)
+    # Cached embeddings show that an encoder works without loading it. A check creates no cache.
+    cache_dir = cache_dir if cache_dir and cache_dir.is_dir() else None
+    for model, table in models.items():
+        model.check_inputs(inputs, f"{table}.model")
+        with rescope_error_key("model", table):
+            model.check_files()
+            if isinstance(model, ModuleModel) and table == "teacher":
+                model.check_module(longest, num_classes, table)
+            if model in private:
+                notes += model.check_dp_sgd(longest)
+            if not model.needs_smoke_test and model not in private:
+                continue
+            is_dense = _smoke_test(model, longest, num_classes, cache_dir)
+        if model in private and not is_dense:
+            raise _needs_frozen_features(model, private[model])
+    return notes
+
+
+def check_student_module(
+    student: TrainableModel, methods: Sequence[Method], samples: Inputs, num_classes: int
+) -> None:
+    """Raise :class:`ScenarioError` if a module does not fit the methods, samples or classes."""
+    if not isinstance(student, ModuleModel):
+        return
+    with rescope_error_key("model", "student"):
+        student.check_files()
+    student.check_module(samples, num_classes, "student")
+    for method in methods:
+        if not (method.requirements.one_output_per_class or student.takes("num_classes")):
+            raise ScenarioError(
+                f"{method.key!r} sets the number of outputs, but that of the $key $value is fixed.",
+                key="student",
+                value=short_name(student.factory),
+                hint="Pass a function with a `num_classes` argument that returns the module.",
+            )
+
+
+def _check_heads(teachers: Iterable[TrainableModel], samples: Inputs, num_classes: int) -> None:
+    """Refuse a client's own module whose output layer an algorithm could not replace."""
+    for teacher in teachers:
+        if not isinstance(teacher, ModuleModel):
+            continue
+        classifier = teacher.build(num_classes, seed=0, public_inputs=samples)
+        if not isinstance(classifier, LinearHeadClassifier):
+            raise ModelError(
+                "The algorithm replaces the output layer, but the $key $value has no suitable one.",
+                key="teacher",
+                value=short_name(teacher.factory),
+                code="no_linear_head",
+                hint="Return the outputs of a trainable float32 `nn.Linear` that has a bias.",
+            )
+
+
+def _needs_frozen_features(model: TrainableModel, mechanism: str) -> ModelError:
+    message = f"The {mechanism!r} mechanism needs frozen features, but $key is $value."
+    other = "or set `privacy.mechanism` to 'pate', which trains any model"
+    if model.model_dump().get("fine_tune"):
+        hint = f"Set it to false, {other}."
+        return ModelError(message, key="teacher.fine_tune", value=True, hint=hint)
+    hint = f"Use 'bow', 'encoder', 'cnn' or 'mlp', {other}."
+    return ModelError(message, key="teacher.model", value=model.model, hint=hint)
+
+
+def _check_last_layers(
+    methods: Sequence[Method],
+    table: TeacherSpec,
+    names: Sequence[str],
+    student: TrainableModel,
+    *,
+    num_classes: int,
+    quorum: int,
+) -> None:
+    """Check that the student and enough teachers have the hidden layers the methods need."""
+    teachers = parse_teachers(table, names)
+    for method in methods:
+        for _, split in method.requirements.follow_ups:
+            errors: dict[int, ModelError] = {}
+            for index, teacher in enumerate(teachers):
+                error = follow_up_error(teacher, method, split, num_classes)
+                if error:
+                    errors[index] = error
+            if len(teachers) - len(errors) < quorum:
+                index, error = next(iter(errors.items()))
+                keys = (str(error.key), "model")
+                client = (index, names[index])
+                error.key = client_key_path("teacher", table, table.override, keys, client)
+                raise error
+        if isinstance(method, FeatureMethod) and _is_linear(student):
+            message = f"{method.key!r} needs a hidden layer, but $key is 0."
+            raise ModelError(message, key="student.hidden_size", value=0, hint="Try 64.")
+
+
+def follow_up_error(
+    teacher: ModelConfig, method: Method, split: SubclassConfig, num_classes: int
+) -> ModelError | None:
+    """Return an error if the teacher cannot provide embeddings or LELP pseudo-subclasses."""
+    if not isinstance(teacher, TrainableModel):
+        message = f"{method.key!r} needs access to the teacher's layers, but $key is $value."
+        return ModelError(message, key="model", value=teacher.model, hint="Try 'encoder' or 'mlp'.")
+    if split.splitter == "learned":
+        if teacher.num_subclasses == split.subclasses:
+            return None
+        message = f"{method.key!r} needs $key to be {split.subclasses}, but it is $value."
+        return ModelError(message, key="num_subclasses", value=teacher.num_subclasses)
+    if _is_linear(teacher):
+        message = f"{method.key!r} needs a hidden layer, but $key is 0."
+        return ModelError(message, key="hidden_size", value=0, hint="Try 64.")
+    num_outputs = num_classes * (teacher.num_subclasses or 1)
+    min_dim = max(split.min_embedding_dim(num_outputs), method.requirements.min_embedding_dim)
+    if teacher.feature_dim is None or teacher.feature_dim >= min_dim:
+        return None
+    return ModelError(
+        f"{method.key!r} needs teacher embeddings with at least {min_dim} dimensions, not $value.",
+        key="embedding",
+        value=teacher.feature_dim,
+        hint="Use a wider last hidden layer or fewer subclasses.",
+    )
+
+
+def _is_linear(model: TrainableModel) -> bool:
+    return model.model == "bow" and model.feature_dim is None
+
+
+_smoke_tests: dict[object, bool] = {}  # seeds and sweep trials share models and samples
+
+
+def _smoke_test(
+    model: TrainableModel, inputs: Inputs, num_classes: int, cache_dir: Path | None
+) -> bool:
+    """Run the untrained model on ``inputs``; return whether it consists of linear layers."""
+    key = (model, digest(inputs), num_classes)
+    if key not in _smoke_tests:
+        with model_errors(model):
+            classifier = model.build(
+                num_classes, seed=0, public_inputs=inputs, fit_inputs=inputs, cache_dir=cache_dir
+            )
+            trainer.predict_proba(classifier, inputs)
+        _smoke_tests[key] = isinstance(classifier, DenseClassifier)
+    return _smoke_tests[key]
+
+
+def _check_pretrained(
+    scenario: Scenario, federation: Federation, teachers: Sequence[ModelConfig]
+) -> list[Notice]:
+    """Check the sizes and predictions of the pretrained teachers, and return any warnings."""
+    pretrained = [teacher for teacher in teachers if isinstance(teacher, PretrainedTeacher)]
+    secagg = scenario.plan.secure_sum
+    by_size = secagg is not None and secagg.weighting.weights == "size"
+    if by_size and any(t.num_train_samples is None for t in pretrained):
+        raise ModelError(
+            "Size-weighted secure aggregation requires $key for every pretrained teacher.",
+            key="teacher.num_train_samples",
+        )
+    notes = check_pretrained_clients(scenario, federation, teachers)
+    for teacher in pretrained:
+        check_pretrained_teacher(teacher, federation.transfer.inputs, federation.class_names)
+    return notes
+
+
+def check_pretrained_teacher(
+    teacher: PretrainedTeacher, transfer: Inputs, class_names: tuple[str, ...]
+) -> None:
+    """Check that a pretrained teacher can predict the transfer set.
+
+    Args:
+        teacher: The teacher's configuration.
+        transfer: The transfer set.
+        class_names: Names of the federation's classes, in order.
+
+    Raises:
+        FedkdError: If the teacher fails.
+    """
+    teacher.check_inputs(transfer, "teacher.model")
+    with rescope_error_key("model", "teacher"), model_errors(teacher):
+        teacher.check(transfer, class_names)

@@ -1,0 +1,176 @@
+"""Forecast the rounds of a simulation, the steps that each client takes, and their sizes."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass, field
+from functools import cached_property
+from typing import Self
+
+from fedkd.app.prepare.forecast.limits import Limits
+from fedkd.app.prepare.forecast.synthetic_queries import forecast_split, statistic_bytes
+from fedkd.app.prepare.forecast.uploads import Uploads
+from fedkd.app.report.terminal.dry_run import PlanItem, describe_client_sampling
+from fedkd.app.scenario.config import Scenario
+from fedkd.data.federated_data import Federation
+from fedkd.errors import Notice
+from fedkd.federation.algorithm import Member, common_steps, declined_steps
+from fedkd.federation.multi_round import count_rounds
+from fedkd.federation.schedule import Admission, Schedule
+from fedkd.federation.statistic_steps import full_schedule
+from fedkd.models import parse_model, parse_teacher
+from fedkd.models.architecture import has_same_architecture
+
+
+@dataclass(frozen=True)
+class RoundsForecast:
+    """A forecast of a run, given the steps that its clients accept.
+
+    Attributes:
+        has_independent_teachers: Whether independent teachers would predict.
+        warnings: Why the run would do less than the scenario asks for.
+        schedule: The steps that any client would be asked for.
+        members: The steps that each one would take.
+    """
+
+    has_independent_teachers: bool
+    warnings: tuple[Notice, ...] = ()
+    schedule: Schedule = field(default_factory=Schedule)
+    members: Mapping[str, Member] = field(default_factory=dict)
+
+    @classmethod
+    def of(cls, scenario: Scenario, federation: Federation) -> Self:
+        """Decide as the server would."""
+        plan = scenario.plan
+        split = forecast_split(scenario, federation)
+        if plan.shares_budget and not split.num_rounds:
+            return cls(plan.has_teachers)
+        schedule = plan.schedule(federation.class_names, federation.transfer.inputs).on_samples
+        members = {
+            client.name: _member(scenario, schedule, index, client.name, len(client.train))
+            for index, client in enumerate(federation.clients)
+        }
+        if plan.privacy.secure_aggregation:
+            members = common_steps(members)
+        own = plan.methods[0].aggregation if plan.methods else None
+        opening = plan.algorithm.opening(
+            plan.facts(federation.class_names, federation.transfer.inputs),
+            members,
+            plan.aggregation.for_method(own),
+            has_generator=plan.generator is not None,
+        )
+        if not opening.runs:
+            return cls(opening.asks_teachers, warnings=opening.notices)
+        taken = schedule.named({name for member in members.values() for name in member.steps})
+        notices = opening.notices
+        if not plan.algorithm.explains_declined_steps:
+            notices += tuple(declined_steps(schedule, members))
+        return cls(opening.asks_teachers, (*notices, *split.warnings()), taken, members)
+
+    @property
+    def has_votes(self) -> bool:
+        """Whether private votes would share the DP budget of the statistics."""
+        return self.schedule.statistics_share < 1
+
+    def source(self, stand_in: str) -> str:
+        """Name what students learn from without independent teachers: votes, or ``stand_in``."""
+        return "the soft labels from the noisy votes" if self.has_votes else stand_in
+
+    def describe(self, scenario: Scenario) -> Iterator[PlanItem]:
+        """Say what these releases reveal."""
+        algorithm = scenario.plan.algorithm
+        if algorithm.validates_student and any(step.trains for step in self.schedule):
+            sampling = describe_client_sampling(algorithm, scenario.clients.count)
+            count = count_rounds(algorithm)
+            text = f"up to {count}, with {sampling} that accept"
+            yield "rounds", Notice(text, code="anchored_rounds", count=count)
+        for notice in self.schedule.describe():
+            yield "step", notice
+
+
+def simulated_schedule(scenario: Scenario, data: Federation) -> Schedule:
+    """Return the algorithm's steps for the data of one seed."""
+    is_deployed = scenario.run.backend == "remote"  # The test set then stays on the server.
+    return scenario.plan.schedule(
+        data.class_names,
+        data.transfer.inputs,
+        num_augmented=data.num_augmented,
+        num_test=0 if is_deployed else sum(len(client.test) for client in data.clients),
+    )
+
+
+def simulated_admission(scenario: Scenario, index: int, name: str) -> Admission:
+    """Return the rule by which one of a scenario's clients accepts steps."""
+    privacy = scenario.plan.privacy
+    teacher = scenario.teacher.for_client(index, name)
+    policy = privacy.for_client(index, name)
+    return Admission(policy, teacher, deployed=False, secure=privacy.secure_aggregation)
+
+
+def _member(scenario: Scenario, schedule: Schedule, index: int, name: str, size: int) -> Member:
+    """Return the description that a simulated client would send."""
+    admission = simulated_admission(scenario, index, name)
+    student = parse_model(scenario.student, "student")
+    is_same = has_same_architecture(parse_teacher(admission.teacher, "teacher"), student)
+    has_data = size or (
+        scenario.plan.trains_in_steps and not scenario.data.has_source
+    )  # if deployed
+    return Member(size, list(schedule.admitted(admission).kinds) if has_data else (), is_same)
+
+
+@dataclass(frozen=True)
+class Usage:
+    """The most that one seed of a scenario asks of each client, by its index."""
+
+    scenario: Scenario
+    federation: Federation
+
+    @cached_property
+    def forecast(self) -> RoundsForecast:
+        """The algorithm's steps that the clients would take."""
+        return RoundsForecast.of(self.scenario, self.federation)
+
+    def limits(self, index: int, *, with_baselines: bool = False) -> Limits:
+        """Return a client's limits. They may cut off final steps that only baselines need."""
+        schedule, uploads = self._clients[index]
+        steps = list(schedule)
+        if not (with_baselines or any(step.round for step in steps)):
+            while steps and steps[-1].on_teacher and not steps[-1].required:
+                steps.pop()
+        return Limits.of(Schedule(tuple(steps)), self.scenario.plan, uploads.step_bytes)
+
+    def upload_bytes(self, index: int) -> Counter[str]:
+        """Return the size of a client's arrays over all rounds, by the name of their step."""
+        schedule, uploads = self._clients[index]
+        counts: Counter[str] = Counter()
+        for step in schedule:
+            counts[step.name] += uploads.step_bytes(step)
+        return +counts
+
+    @cached_property
+    def _clients(self) -> list[tuple[Schedule, Uploads]]:
+        plan = self.scenario.plan
+        data = self.federation
+        algorithm = simulated_schedule(self.scenario, data)
+        statistics = statistic_bytes(self.scenario, data)  # It reads every text.
+        clients = []
+        for index, client in enumerate(data.clients):
+            admission = simulated_admission(self.scenario, index, client.name)
+            policy = admission.policy
+            asked = self._asked(algorithm, client.name)
+            schedule = full_schedule(asked, policy, evaluates_student=plan.clients.evaluate_student)
+            dim = parse_teacher(admission.teacher, "teacher").feature_dim
+            uploads = Uploads(plan, policy, len(data.class_names), dim, statistics)
+            clients.append((schedule.admitted(admission), uploads))
+        return clients
+
+    def _asked(self, schedule: Schedule, client: str) -> Schedule:
+        """Return those of the algorithm's steps that a client would be asked for."""
+        if self.scenario.run.backend == "remote":  # The clients' sizes and consent are unknown.
+            return schedule
+        member = self.forecast.members.get(client)
+        names = set(member.steps if member else ())
+        if self.forecast.has_independent_teachers:
+            names |= {step.name for step in schedule if step.on_teacher}
+        return schedule.named(names)

@@ -1,0 +1,346 @@
+"""Plan a transfer set that is drawn from a generator, and describe it for ``fedkd check``."""
+
+from __future__ import annotations
+
+import traceback
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import replace
+from itertools import pairwise
+
+import numpy as np
+
+from fedkd.app.prepare.forecast.privacy_units import public_sizes, seeds_per_budget
+from fedkd.app.prepare.forecast.uploads import release_bytes
+from fedkd.app.prepare.unlabeled import check_classes, load_server_data
+from fedkd.app.report.terminal.dry_run import PlanItem
+from fedkd.app.scenario.config import Scenario
+from fedkd.data.bins import bin_names
+from fedkd.data.federated_data import ClientDataset, Federation
+from fedkd.data.partition import numbered_clients
+from fedkd.data.readers.conforming import select_input_columns
+from fedkd.data.samples import Samples, format_truncated
+from fedkd.data.schema import DataSchema
+from fedkd.data.types import get_input_type
+from fedkd.data.types.base import Inputs
+from fedkd.data.types.table import TableRows
+from fedkd.data.types.text import Texts
+from fedkd.errors import ArgumentError, DataError, Notice, ScenarioError
+from fedkd.federation.plan import Plan
+from fedkd.federation.privacy.budget_split import BudgetSplit, share_noise
+from fedkd.federation.privacy.config import (
+    PrivacyPolicy,
+    get_mechanism,
+)
+from fedkd.federation.privacy.policy import calibrate_policy
+from fedkd.federation.protocol.sampling import Template, encode_generator
+from fedkd.federation.public_facts import (
+    choose_split,
+    generator_features,
+    public_facts,
+    take_census,
+)
+from fedkd.federation.releases import WORDS
+from fedkd.federation.releases.generators import GeneratorStatistic, Words
+from fedkd.federation.releases.statistic import PrivateData, Query
+from fedkd.federation.schedule import Admission
+from fedkd.generators import (
+    GENERATORS,
+    GeneratorKind,
+    PublicFacts,
+    WordSketch,
+)
+from fedkd.generators.checks import NUM_TRIAL_SAMPLES, check_kind
+from fedkd.results.formatting import format_bytes
+
+ASSUMED_CLIENT_SIZE = 1000  # for forecasts, where only the deployed clients know their data
+
+
+def build_empty_federation(scenario: Scenario, seed: int) -> Federation:
+    """Describe a deployment without a dataset, from its schema and class names alone.
+
+    Raises:
+        FedkdError: If the scenario does not declare the classes, or the columns of a table.
+    """
+    data = scenario.data
+    labels = scenario.labels
+    declared = DataSchema.read(data.schema_) if data.schema_ else DataSchema()
+    classes = labels.keep
+    values = None
+    if labels.bins:
+        classes = bin_names(labels.bins)
+        values = tuple((low + high) / 2 for low, high in pairwise(labels.bins))
+    elif classes is None and data.label_column in declared.names:
+        classes = declared[data.label_column].levels
+    classes = check_classes(classes or ())
+    empty = Samples.of(_empty_inputs(scenario, declared))
+    names = numbered_clients(scenario.clients.count)
+    clients = tuple(ClientDataset(name, empty, empty) for name in names)
+    server, warnings = load_server_data(scenario, classes, empty, seed)
+    return Federation(classes, values, None, clients, empty, warnings, server)
+
+
+def _empty_inputs(scenario: Scenario, declared: DataSchema) -> Inputs:
+    data = scenario.data
+    if data.input_type == "table" or declared.fields or scenario.main_model.model == "mlp":
+        if data.input_type != "table":
+            message = "Without a dataset, tables need $key = 'table'."
+            raise DataError(message, key="data.input_type", value=data.input_type)
+        schema = select_input_columns(declared, data)
+        arrays = {c.name: np.empty(0, float if c.is_numeric else object) for c in schema.fields}
+        return TableRows.from_arrays(arrays, schema)
+    if data.input_type == "image" or scenario.main_model.model == "backbone":
+        image = declared.to_dict().get("image", {})
+        return get_input_type("image").from_python([], "images").conform(image, "data.schema")
+    return Texts()
+
+
+def add_placeholders(federation: Federation, scenario: Scenario) -> Federation:
+    """Mark a federation's transfer set as sampled, and fill it with placeholders.
+
+    Raises:
+        DataError: If a table's schema lacks a column's range or categories.
+    """
+    template = Template.of(federation.transfer.inputs)
+    assert scenario.plan.sampling is not None
+    transfer = Samples.of(template.placeholders(scenario.plan.sampling.num_samples))
+    return replace(federation, transfer=transfer, is_sampled=True)
+
+
+def _forecast_clients(scenario: Scenario, data: Federation) -> tuple[Sequence[int], float]:
+    """Return the clients' sizes, and the noise multiplier of a statistic with its whole budget."""
+    plan = scenario.plan
+    has_data = plan.data.has_source
+    sizes = public_sizes(scenario, data) if has_data else [ASSUMED_CLIENT_SIZE] * len(data.clients)
+    return sizes, _forecast_noise(scenario, len(data.transfer), len(data.class_names))
+
+
+def _forecast_noise(scenario: Scenario, num_queries: int, num_classes: int) -> float:
+    plan = scenario.plan
+    num_seeds = seeds_per_budget(scenario)
+    count = num_queries if plan.privacy.shared_mechanism else plan.num_budget_parts
+    policy = calibrate_policy(plan.privacy, num_seeds * count, num_classes, num_seeds)
+    mechanism = get_mechanism(policy.for_statistics())
+    return mechanism.scale if mechanism.unit else 0.0
+
+
+def forecast_split(scenario: Scenario, data: Federation) -> BudgetSplit:
+    """Decide as the server would whether votes share the budget. Deployed clients may decline.
+
+    Raises:
+        PolicyError: If the scenario asks for votes, but a simulated client declines.
+    """
+    plan = scenario.plan
+    if not plan.shares_budget:
+        return BudgetSplit()
+    schedule = plan.schedule(data.class_names, data.transfer.inputs)
+    secure = plan.privacy.secure_aggregation
+    declining = []
+    for index, client in enumerate(data.clients):
+        policy = plan.privacy.for_client(index, client.name)
+        admission = Admission(policy, plan.student, deployed=False, secure=secure)
+        if schedule.admitted(admission).statistics_share == 1:
+            declining.append(client.name)
+    sizes, noise = _forecast_clients(scenario, data)
+    return choose_split(plan, len(data.class_names), sizes, noise, declining=declining)
+
+
+def forecast_generator(
+    scenario: Scenario, data: Federation, *, exact_size: bool = True
+) -> tuple[GeneratorKind, dict[str, Query]]:
+    """Return the kind that a run would plan, and its query of each statistic by name.
+
+    Args:
+        scenario: A scenario whose plan has a generator.
+        data: The datasets of one seed.
+        exact_size: Whether to count the words of all clients. Any one client's words show that a
+            built-in generator can be planned.
+
+    Raises:
+        FedkdError: If no such generator can be planned.
+    """
+    plan = scenario.plan
+    assert plan.generator is not None
+    num_classes = len(data.class_names)
+    sizes, noise = _forecast_clients(scenario, data)
+    share = forecast_split(scenario, data).statistics_share
+    census = take_census(plan.privacy, sizes, share_noise(noise, share))
+
+    is_built_in = plan.generator.name in GENERATORS.builtin_paths
+    base = _plain_query(plan, data)
+    queries, vocabulary = _word_query(plan.generator, base, sizes)
+    if queries and plan.data.has_source:
+        complete = exact_size or not is_built_in
+        vocabulary = _forecast_vocabulary(scenario, data, queries[WORDS], complete=complete)
+    facts = public_facts(
+        plan, data.transfer.inputs, num_classes, census, vocabulary=vocabulary, is_forecast=True
+    )
+    kind = plan.generator.from_facts(facts) if is_built_in else _try_plugin(plan, data, facts)
+    return kind, queries | _generator_query(plan, kind, base)
+
+
+def _word_query(
+    generator: type[GeneratorKind], base: Query, sizes: Sequence[int]
+) -> tuple[dict[str, Query], list[str]]:
+    """Return the query for any vocabulary by name, and as many made-up words as it can collect."""
+    if not generator.needs_vocabulary:
+        return {}, []
+    sketch = WordSketch.plan(sum(sizes), len(sizes))
+    words = [f"word{index}" for index in range(sketch.capacity)]
+    return {WORDS: replace(base, parameters=Words().parameters(sketch))}, words
+
+
+def _generator_query(plan: Plan, kind: GeneratorKind, base: Query) -> dict[str, Query]:
+    """Return the query for a planned generator's statistic, by its name."""
+    statistic = plan.privacy.released_statistics[kind.statistic]
+    assert isinstance(statistic, GeneratorStatistic)
+    return {kind.statistic: replace(base, parameters=statistic.parameters(kind))}
+
+
+def _try_plugin(plan: Plan, data: Federation, facts: PublicFacts) -> GeneratorKind:
+    """Plan a custom generator, and raise ``ScenarioError`` unless it works on placeholders."""
+    assert plan.generator is not None
+    template = Template.of(data.transfer.inputs)
+    samples = template.placeholders(NUM_TRIAL_SAMPLES)
+    try:
+        kind = plan.generator.from_facts(facts)
+        inputs = generator_features(plan, samples, samples) if kind.reads_features else samples
+        check_kind(kind, inputs, template.wrap)
+    except Exception as error:
+        frame = traceback.extract_tb(error.__traceback__)[-1]
+        problem = error if isinstance(error, ArgumentError) else f"{error!r} in `{frame.name}`."
+        raise ScenarioError(
+            f"The generator $value in $key failed on made-up samples: {problem}",
+            key="data.transfer.generator",
+            value=plan.generator.name,
+            code="invalid_generator",
+            hint="Compare it with the example in docs/extending.md.",
+        ) from error
+    return kind
+
+
+def statistic_bytes(scenario: Scenario, data: Federation) -> dict[str, int]:
+    """Return the size of one client's upload of each statistic, by name."""
+    plan = scenario.plan
+    queries = forecast_generator(scenario, data)[1] if plan.generator else {}
+    return _query_bytes(plan, queries, _plain_query(plan, data))
+
+
+def job_statistic_bytes(
+    scenario: Scenario, transfer: Inputs, num_classes: int, total_samples: int, feature_dim: int
+) -> dict[str, int]:
+    """Return :func:`statistic_bytes` from a job's public facts, without loading any of its models.
+
+    Args:
+        scenario: The job's settings.
+        transfer: Its transfer set, or placeholders.
+        num_classes: Number of classes.
+        total_samples: The agreed size of all clients together.
+        feature_dim: The width of the client's own embeddings.
+    """
+    plan = scenario.plan
+    template = Template.of(transfer)
+    base = template.query(num_classes) if plan.sampling else Query(num_classes, transfer)
+    if plan.generator is None:
+        return _query_bytes(plan, {}, base)
+    sizes = [max(1, total_samples // plan.clients.count)] * plan.clients.count
+    census = take_census(plan.privacy, sizes, _forecast_noise(scenario, len(transfer), num_classes))
+    queries, words = _word_query(plan.generator, base, sizes)
+    features = np.ones((1, feature_dim), np.float32) if plan.generator.reads_features else None
+    noise = census.noise_multiplier
+    facts = PublicFacts(num_classes, total_samples, noise, template.schema, words, features)
+    kind = plan.generator.from_facts(facts)
+    return _query_bytes(plan, queries | _generator_query(plan, kind, base), base)
+
+
+def _query_bytes(plan: Plan, queries: Mapping[str, Query], default: Query) -> dict[str, int]:
+    dtype = np.uint32 if plan.privacy.secure_aggregation else np.int64
+    sizes = {}
+    for name, statistic in plan.privacy.released_statistics.items():
+        num_values = statistic.num_values(queries.get(name) or default)
+        sizes[name] = release_bytes({name: np.zeros(num_values, dtype)})
+    return sizes
+
+
+def _plain_query(plan: Plan, data: Federation) -> Query:
+    """Return the query of a statistic without parameters."""
+    if plan.privacy.generator_statistic:  # Statistics come before the transfer set.
+        return Template.of(data.transfer.inputs).query(len(data.class_names))
+    return Query(len(data.class_names), data.transfer.inputs)
+
+
+def _forecast_vocabulary(
+    scenario: Scenario, data: Federation, query: Query, *, complete: bool
+) -> list[str]:
+    words = Words()
+    sketch = words.sketch(query)
+    total = np.zeros(sketch.shape, np.int64)
+    for train in (client.train for client in data.clients):
+        private = PrivateData(train.inputs, train.label, scenario.student, groups=train.group)
+        total += words.compute(private, query)["sketch"]
+        if not complete and total.any():
+            break
+    return list(sketch.decode(total)[0])
+
+
+def describe_samples(scenario: Scenario) -> str:
+    """Say what the transfer samples are, as a plural noun phrase."""
+    sampling = scenario.plan.sampling
+    if sampling is None:
+        return "public unlabeled samples"
+    if not sampling.num_samples:
+        return "samples, since the algorithm needs no queries"
+    if scenario.plan.generator is None:
+        return "rows drawn from the schema alone"
+    noun = scenario.plan.generator.noun
+    return f"synthetic {noun} from the clients' summed statistics; no private sample is public"
+
+
+def describe_sampling(
+    scenario: Scenario,
+    data: Federation,
+    policies: Mapping[str, PrivacyPolicy],
+    *,
+    sends_students: bool,
+    asks_teachers: bool,
+) -> Iterator[PlanItem]:
+    """Describe what the clients download, how a budget is split and who sends no statistics.
+
+    Args:
+        scenario: The run.
+        data: Its clients.
+        policies: Their policies by name, unless they have the default.
+        sends_students: Whether they would take steps that read the student.
+        asks_teachers: Whether independent teachers would predict.
+    """
+    sampling = scenario.plan.sampling
+    if sampling is None:
+        return
+    size = 0
+    text = "no samples"
+    if sampling.statistic:
+        kind, _ = forecast_generator(scenario, data)
+        split = forecast_split(scenario, data)
+        if scenario.plan.has_teachers or split.num_rounds or scenario.plan.trains_in_steps:
+            blank = kind.build({name: np.zeros(s) for name, s in kind.parameter_shapes.items()})
+            size = sum(len(str(field)) for field in encode_generator(blank.to_bytes()).values())
+            text = f"a generator of at most {format_bytes(size)} per client, and no samples"
+        if split.num_rounds:
+            text += "; the queries' scores in each round"
+        if split.reason:
+            yield "rounds", split.describe()
+        if get_mechanism(scenario.plan.privacy).unit:
+            explanation = kind.explain_budget()
+            if split.num_rounds:
+                share = f"The statistics' budget is {split.statistics_share:.0%} of the total."
+                explanation = f"{share} {explanation}"
+            yield "budget", Notice(explanation, code="budget_split")
+        declining = [name for name, policy in policies.items() if not policy.generator_statistic]
+        if declining:
+            note = f"{format_truncated(declining)}: predictions, but no statistics"
+            yield "declined", Notice(note, code="statistics_declined", clients=declining)
+    if sends_students:
+        text += "; the student's weights in each round"
+    is_simulated = scenario.run.backend != "remote" and scenario.run.has_baselines
+    if is_simulated and scenario.data.has_test_set and asks_teachers:
+        text += "; only in a simulation, teachers also read the test set, for the baselines"
+    yield "receives", Notice(text, code="download", bytes=size)

@@ -1,0 +1,176 @@
+"""A run's data schema: what a simulation drafts, what it warns about, and what DP changes."""
+
+from __future__ import annotations
+
+import math
+from collections import Counter
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import replace
+
+from fedkd._utils.arrays import AnyArray
+from fedkd._utils.imports import require
+from fedkd.app.infer.data_profile import is_identifier
+from fedkd.app.scenario.config import Scenario
+from fedkd.data.federated_data import Federation
+from fedkd.data.samples import format_truncated
+from fedkd.data.schema import DataSchema, report_findings
+from fedkd.data.schema.cells import number_name
+from fedkd.data.schema.differences import find_nearly_equal
+from fedkd.data.schema.draft import are_codes, complete_schema, has_domain, integer_codes
+from fedkd.data.schema.model import MAX_CATEGORIES
+from fedkd.data.schema.validation import parse_columns
+from fedkd.data.types import concat_inputs
+from fedkd.data.types.base import Inputs
+from fedkd.data.types.table import TableRows, to_data_schema
+from fedkd.errors import Notice
+from fedkd.federation.privacy.description import DRAFTED_SCHEMA
+from fedkd.methods import needs_bias, parse_methods
+from fedkd.text import check_splittable
+
+MAX_PROFILED_ROWS = 10_000
+
+
+def schema_warnings(scenario: Scenario) -> list[Notice]:
+    """Warn if a run with DP shares a schema that was drafted from private files."""
+    file = scenario.data.schema_
+    if file and scenario.plan.privacy.uses_dp and DataSchema.read(file).is_drafted:
+        remedy = "Take its values from public knowledge, then delete its `origin` property."
+        notes = [Notice(f"{DRAFTED_SCHEMA} {remedy}", code="drafted_schema", shareable=True)]
+        if scenario.labels.bins:
+            text = (
+                "`fedkd init` also derives `labels.bins` and `labels.values` from private files, "
+                "and ε does not cover them. Choose the edges from public knowledge, and delete "
+                "`labels.values` to use the bins' midpoints."
+            )
+            notes.append(Notice(text, code="drafted_bins", shareable=True))
+        return notes
+    return []
+
+
+def draft_missing_domains(federation: Federation, scenario: Scenario) -> Federation:
+    """Draft what a generator needs and a table's schema lacks, as ``fedkd init`` would.
+
+    Only a simulation without DP may take that from the private data. Other runs are unchanged.
+    """
+    rows = _training_rows(federation)
+    if rows is None or scenario.plan.privacy.uses_dp or scenario.run.backend == "remote":
+        return federation
+    given = to_data_schema(rows.schema)
+    undeclared = [column.name for column in given.model_columns if not has_domain(column)]
+    if not undeclared:
+        return federation
+    groups = [person for client in federation.clients for person in client.train.group]
+    schema = complete_schema(given, rows.arrays(), groups)
+    text = (
+        f"The ranges and categories of {format_truncated(undeclared)} were drafted from the "
+        "private data. A deployment or DP needs them in `data.schema`."
+    )
+    notices = [Notice(text, code="drafted_ranges", shareable=True, columns=undeclared)]
+    notices += _describe_decisions(given, schema)
+    categories = [name for name in undeclared if schema[name].kind == "category"]
+    findings = parse_columns(schema.select(categories), rows.cells())[1]
+    left_out = [finding for finding in findings if finding.kind == "other_category"]
+    notices += report_findings(left_out, "the clients' training data", repaired=False)
+    federation = federation.with_drafted_schema(schema)
+    return replace(federation, warnings=(*federation.warnings, *notices))
+
+
+def _describe_decisions(given: DataSchema, drafted: DataSchema) -> Iterator[Notice]:
+    """Say which columns the draft turned into categories or differences."""
+    for before, column in zip(given.fields, drafted.fields, strict=True):
+        if column.kind != before.kind:
+            reading = "category codes"
+        elif column.relative_to and not before.relative_to:
+            reading = f"its difference from the nearly equal {column.relative_to.field!r}"
+        else:
+            continue
+        text = f"The column {column.name!r} is read as {reading}. To change that, declare it in a "
+        yield Notice(f"{text}schema.", code="inferred_type", shareable=True, column=column.name)
+
+
+def check_word_splitting(
+    scenario: Scenario, datasets: Sequence[Inputs], *, deployed: bool = False
+) -> None:
+    """Raise :class:`ModelError` if ICU is missing but needed to split these datasets into words.
+
+    Words are needed for a table's free text, and for the random texts of a bias estimate. A
+    deployment then needs ICU whatever the language, or a refusal would reveal one row's script.
+    """
+    estimates_bias = needs_bias(parse_methods(scenario.method))
+    columns = []
+    for inputs in datasets:
+        if isinstance(inputs, TableRows):
+            fields = to_data_schema(inputs.schema).fields
+            if names := [field.name for field in fields if field.kind == "text"]:
+                cells = inputs.cells()
+                columns += [cells[name] for name in names]
+        elif estimates_bias and inputs.name in ("text", "pair"):
+            columns.append(inputs.as_text())
+    if columns and (deployed or scenario.run.backend == "remote"):
+        require("icu4py")
+    for texts in columns:
+        check_splittable(texts)
+
+
+def check_columns(federation: Federation, scenario: Scenario) -> Iterator[Notice]:
+    """Warn about the columns of a table that models would read better with another schema."""
+    transfer = federation.transfer.inputs
+    if not isinstance(transfer, TableRows):
+        return
+    schema = to_data_schema(transfer.schema)
+    for column in schema.fields if scenario.plan.sampling else ():
+        if (count := len(column.levels or ())) > MAX_CATEGORIES:
+            text = (
+                f"The column {column.name!r} has {count:,} categories, but synthetic rows have "
+                f"only the first {MAX_CATEGORIES:,}. List the most frequent ones first, or merge "
+                "them into broader ones."
+            )
+            yield Notice(text, code="too_many_categories", shareable=True, column=column.name)
+    rows = _training_rows(federation)
+    if rows is None:
+        return
+    arrays = rows.arrays()
+    if not (scenario.data.input_columns or scenario.data.schema_):
+        yield from _check_identifiers(schema, arrays)
+    for name, reference in find_nearly_equal(schema, arrays).items():
+        text = (
+            f"The columns {name!r} and {reference!r} are nearly equal, so models cannot resolve "
+            f"their difference. If it matters, declare {name!r} with `relativeTo` in "
+            "`data.schema`, as `fedkd init` does."
+        )
+        yield Notice(
+            text, code="nearly_equal_columns", shareable=True, column=name, reference=reference
+        )
+    # With public rows nothing is drafted, and models only get indicators of a few integers.
+    for name in rows.numeric if schema.origin == "inferred" else ():
+        if are_codes(name, arrays[name]) and not integer_codes(arrays[name]):
+            text = (
+                f"The column {name!r} is read as a quantity. If its numbers are codes, list them "
+                "as its `enum` in `data.schema`, as `fedkd init` does."
+            )
+            yield Notice(text, code="codes_as_numbers", shareable=True, column=name)
+
+
+def _check_identifiers(schema: DataSchema, arrays: Mapping[str, AnyArray]) -> Iterator[Notice]:
+    """Name the columns that ``fedkd init`` would not have made inputs."""
+    names = []
+    for column in schema.fields:
+        cells = arrays[column.name][:MAX_PROFILED_ROWS].tolist()
+        if column.kind == "number":
+            cells = ["" if math.isnan(cell) else number_name(cell) for cell in cells]
+        if column.kind in ("number", "category") and is_identifier(column.name, Counter(cells)):
+            names.append(column.name)
+    if names:
+        text = (
+            f"These inputs look like IDs, from which a model learns nothing general: "
+            f"{format_truncated(names)}. List the other columns in `data.input_columns`."
+        )
+        yield Notice(text, code="identifier_columns", shareable=True, columns=names)
+
+
+def _training_rows(federation: Federation) -> TableRows | None:
+    """Return all clients' training rows, or None if a simulation has no such tables."""
+    if not isinstance(federation.transfer.inputs, TableRows):
+        return None
+    rows = concat_inputs(client.train.inputs for client in federation.clients)
+    return rows if isinstance(rows, TableRows) else None

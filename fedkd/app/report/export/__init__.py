@@ -1,1 +1,0 @@
-"""Export of results as figures and model cards."""

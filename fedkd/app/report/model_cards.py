@@ -1,0 +1,295 @@
+"""Add data, training, evaluation and privacy sections to the students' model cards."""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import asdict
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import tomli_w
+
+from fedkd._utils.files import read_json_or_none
+from fedkd.app.report.metrics import MetricStats
+from fedkd.app.report.parts import render_template
+from fedkd.app.report.sections.client_evaluation import federated_headline
+from fedkd.app.report.sites_text import describe_folds
+from fedkd.app.report.summary import Summary
+from fedkd.app.scenario.sharing import PathMask
+from fedkd.data.types.spec import InputSpec
+from fedkd.errors import LedgerError, ReleaseError
+from fedkd.federation.ancestors import Ancestor, inherited_guarantees, read_ancestors
+from fedkd.federation.privacy.description import (
+    DRAFTED_SCHEMA,
+    SEEDED_NOISE,
+    describe_collusion,
+    describe_disclosure,
+)
+from fedkd.federation.privacy.guarantee import (
+    UNPROTECTED,
+    Guarantee,
+    max_unmasked_epsilon,
+    weakest_guarantee,
+)
+from fedkd.federation.privacy.ledger import LedgerEntry
+from fedkd.federation.privacy.ledger_comparison import ClientTotals, compare_ledgers
+from fedkd.generators import load_generator
+from fedkd.models.serialization import METADATA_FILE, README_FILE, update_readme
+from fedkd.results.seed_result import SeedResult, read_result
+
+_DESCRIPTIONS = {
+    "schema": "Its JSON files list ranges, categories and words from private tables.",
+    "words": "It was trained on words from private texts, including rare ones. A tokenizer may "
+    "list them, and a bag of words has their hashes, against which any word can be tested.",
+    "vocabulary": "Its vocabulary lists words from the clients' documents.",
+    "path": f"{METADATA_FILE} has the local path of its pretrained encoder.",
+}
+HUB_PREFIX = "hub:"
+HUB_METRIC_TYPES = {"Accuracy": "accuracy", "Macro-F1": "f1"}  # Hugging Face Hub metric IDs.
+PRIVACY_KEY = "differential_privacy"  # In the card's front matter.
+SEEDED_NOISE_KEY = "seeded_noise"  # Likewise: whether that guarantee is only simulated.
+DISCLOSED_KEY = "disclosed_samples"  # Likewise: the number of training samples treated as public.
+PRIVATE_VALUES_KEY = "private_values"  # Likewise: the kinds of them in the student's other files.
+_MAX_NAMED_CLIENTS = 30
+_SIMULATION_CAVEAT = (
+    "ε does not cover a simulation's class names, or its test metrics and sample counts on this "
+    "card."
+)
+
+
+def write_model_cards(results: Sequence[SeedResult], summary: Summary) -> None:
+    """Complete the model card of every student of every seed."""
+    by_method = {
+        row.name: {summary.titles[name].title: value for name, value in row.metrics.items()}
+        for row in summary.methods
+    }
+    for index, result in _experiments(results):
+        mask = PathMask()
+        scenario = mask.read(result.folder.scenario)
+        students = dict(_students(result, scenario))
+        if not students:
+            continue
+        try:
+            ledgers = compare_ledgers(result.folder.root)
+            totals = ledgers.totals
+            worst_epsilon = max_unmasked_epsilon(ledgers.entries)
+            released = describe_released(ledgers.entries)
+        except LedgerError:
+            released = {}
+            totals = None
+            worst_epsilon = None
+        local = mask.placeholders.values()
+        sources = [name for name in source_names(scenario) if name not in local]
+        render = partial(render_template, "model_card.md.jinja", result=result, index=index)
+        for key, tables in students.items():
+            metrics = by_method.get(key, {})
+            is_evaluated_by_clients = key == result.client_evaluation.get("method")
+            lead = federated_headline([result]) if is_evaluated_by_clients else ()
+            is_private = any(total.guarantee.unit for total in totals or ())
+            student = result.folder.student(key)
+            caveats = _caveats(result, student, worst_epsilon, is_private=is_private)
+            has_seeded_noise = is_private and not result.folder.deployment.is_file()
+            if has_seeded_noise:
+                caveats += [SEEDED_NOISE, _SIMULATION_CAVEAT]
+            private_values = find_private_values(result, result.folder.student(key))
+            values: dict[str, dict[str, Any]] = {
+                "Data": {"sources": sources, "server": scenario.get("server")},
+                "Training": {"method": key, "settings": tomli_w.dumps(tables)},
+                "Evaluation": {
+                    "method": key,
+                    "lead": lead,
+                    "folds": _fold_notes(result),
+                    "metrics": metrics,
+                },
+                "Privacy": {
+                    "totals": totals,
+                    "released": released,
+                    "unprotected": UNPROTECTED,
+                    "caveats": caveats,
+                    "ancestors": read_ancestors(result.folder),
+                },
+                "Private values": {"found": private_values.values()},
+            }
+            sections = {name: render(section=name, **values[name]).strip() for name in values}
+            metadata = card_metadata(results[index], sources, metrics, index)
+            inherited = inherited_guarantees(result.folder)
+            # None removes a guarantee that the ledger no longer supports.
+            metadata[PRIVACY_KEY] = privacy_metadata(totals, inherited) if totals else None
+            metadata[SEEDED_NOISE_KEY] = has_seeded_noise or None
+            metadata[DISCLOSED_KEY] = result.num_disclosed or None
+            metadata[PRIVATE_VALUES_KEY] = list(private_values) or None
+            update_readme(result.folder.student(key), sections, metadata)
+
+
+def _experiments(results: Sequence[SeedResult]) -> Iterator[tuple[int, SeedResult]]:
+    """Yield each run with the index of its seed. A card states the ledger of its own run."""
+    for index, result in enumerate(results):
+        yield index, result
+        yield from ((index, read_result(other)) for other in result.folder.other_experiments())
+
+
+def _fold_notes(result: SeedResult) -> list[str]:
+    """Say that the scores are out-of-fold, and whether the folds ran another protocol."""
+    if not result.num_folds:
+        return []
+    doubts = [text for text, code in result.warning_codes.items() if code == "folds_differ"]
+    return [*describe_folds([result]), *doubts]
+
+
+def _caveats(
+    result: SeedResult, student: Path, worst_epsilon: float | None, *, is_private: bool
+) -> list[str]:
+    """Say what the guarantee in a run's ledger does not cover."""
+    is_drafted = InputSpec.load(student).schema_origin == "drafted"
+    caveats = [DRAFTED_SCHEMA] if is_drafted and is_private else []
+    if worst_epsilon and is_private:
+        caveats.append(describe_collusion(worst_epsilon))
+    if result.num_disclosed:
+        caveats.append(describe_disclosure(result.num_disclosed))
+    return caveats
+
+
+def describe_ancestor(job: str, result: SeedResult) -> Ancestor:
+    """Return the provenance of a student's job, for the model cards of its descendants.
+
+    Raises:
+        LedgerError: If the job's ledger is missing or unreadable.
+    """
+    ledgers = compare_ledgers(result.folder.root)
+    guarantees = {total.client: total.guarantee for total in ledgers.totals}
+    released = describe_released(ledgers.entries)
+    is_private = any(guarantee.unit for guarantee in guarantees.values())
+    worst_epsilon = max_unmasked_epsilon(ledgers.entries)
+    caveats = _caveats(result, result.folder.root / "student", worst_epsilon, is_private=is_private)
+    if result.folder.server.is_dir():
+        caveats.append("No guarantee covers the server's labeled samples in an earlier job.")
+    return Ancestor(
+        job=job,
+        num_samples=result.num_private,
+        released={client: released[client] for client in guarantees},
+        guarantees=guarantees,
+        caveats=tuple(caveats),
+    )
+
+
+def describe_released(entries: Sequence[LedgerEntry]) -> Mapping[str, str]:
+    """List each client's releases, such as "table_statistics, probabilities (8,000 samples)"."""
+    sizes: defaultdict[str, Counter[str]] = defaultdict(Counter)
+    chunks = dict.fromkeys(  # A replayed chunk counts once.
+        (e["client"], e["kind"], e["set"], tuple(e["row_range"])) for e in entries if e["row_range"]
+    )
+    for client, kind, _, (start, stop) in chunks:
+        sizes[client][kind] += stop - start
+    texts = defaultdict[str, str](lambda: "no predictions or statistics")
+    for client, counts in sizes.items():
+        # A statistic is recorded as a single row.
+        names = (f"{kind} ({n:,} samples)" if n > 1 else kind for kind, n in counts.items())
+        texts[client] = ", ".join(names)
+    return texts
+
+
+def privacy_metadata(
+    totals: Sequence[ClientTotals], inherited: Sequence[tuple[str, Guarantee]] = ()
+) -> dict[str, Any]:
+    """Return the privacy guarantee of a student, as model card metadata.
+
+    Args:
+        totals: Ledger summary of each client.
+        inherited: The names and guarantees of the clients in the student's ancestors.
+
+    Returns:
+        The ``unit``, ``epsilon`` and ``delta`` that hold for every client. If there is no such
+        guarantee, ``unprotected_clients`` instead, which names up to 30 clients that have none.
+    """
+    clients = [*((total.client, total.guarantee) for total in totals), *inherited]
+    unprotected = list(dict.fromkeys(name for name, guarantee in clients if guarantee.unit is None))
+    if unprotected:
+        return {"unprotected_clients": unprotected[:_MAX_NAMED_CLIENTS]}
+    return asdict(weakest_guarantee(guarantee for _, guarantee in clients))
+
+
+def source_names(scenario: Mapping[str, Any]) -> tuple[str, ...]:
+    """Return the names of a scenario's data sources."""
+    data = scenario["data"]
+    transfer = data.get("transfer") or {}
+    server = scenario.get("server") or {}
+    listed: list[str | None] = []
+    for source in (data.get("source"), transfer.get("source"), server.get("source")):
+        listed += source if isinstance(source, list) else [source]
+    return tuple(dict.fromkeys(str(source) for source in listed if source))
+
+
+def card_metadata(
+    result: SeedResult,
+    data: Sequence[str],
+    stats: Mapping[str, MetricStats],
+    seed: int,
+) -> dict[str, Any]:
+    """Build the Hugging Face Hub metadata of a model card: datasets and evaluation results.
+
+    Args:
+        result: Results of the seed that trained the student.
+        data: Names of the data sources.
+        stats: The student's metrics, by title.
+        seed: Index of this student's seed in the per-seed values.
+    """
+    metrics = [
+        {"type": name, "value": stats[title].values[seed]}
+        for title, name in HUB_METRIC_TYPES.items()
+        if title in stats and stats[title].values[seed] is not None
+    ]
+    source = data[0] if data else "private"
+    dataset = {"name": ", ".join(data) or source, "type": source.removeprefix(HUB_PREFIX)}
+    if result.num_folds:
+        dataset["split"] = "out-of-fold"
+    index = {"name": result.scenario, "results": [{"dataset": dataset, "metrics": metrics}]}
+    hosted = [spec.split(":")[1].split("@")[0] for spec in data if spec.startswith(HUB_PREFIX)]
+    metadata: dict[str, Any] = {}
+    if hosted:
+        metadata["datasets"] = hosted
+    if metrics:
+        metadata["model-index"] = [index]
+    return metadata
+
+
+def _students(result: SeedResult, scenario: dict[str, Any]) -> Iterator[tuple[str, dict[str, Any]]]:
+    """Yield each saved student's name and its ``method`` and ``student`` scenario settings."""
+    keys = result.hashes.get("student", {})
+    model = {"student": scenario["student"]} if "student" in scenario else {}
+    methods = scenario.get("method", [])
+    for index, key in enumerate(keys):
+        tables = {"method": methods[index : index + 1]}
+        if len(result.listed_algorithms) > 1:  # The students no longer line up with the methods.
+            tables = {"algorithm": scenario["algorithm"], "method": methods}
+        is_own = result.experiment(key) is result
+        if is_own and tables["method"] and (result.folder.student(key) / README_FILE).is_file():
+            yield key, tables | model
+
+
+def find_private_values(result: SeedResult, student: Path) -> dict[str, str]:
+    """Return a sentence for each kind of private value in the directory ``student``."""
+    spec = InputSpec.load(student)
+    metadata = read_json_or_none(student / METADATA_FILE) or {}
+    encoder = metadata.get("encoder") or metadata.get("settings", {}).get("name")
+    is_table = spec.input_type == "table"
+    reads_words = metadata.get("kind") == "bow" or (student / "tokenizer.json").is_file()
+    # The preprocessing is fitted on the transfer set.
+    has_private_queries = result.num_disclosed > 0
+    is_present = {
+        "schema": is_table and (spec.schema_origin == "drafted" or has_private_queries),
+        "words": reads_words and (has_private_queries or _has_private_generator(result)),
+        "vocabulary": result.vocab_size is not None,
+        "path": PathMask().apply(encoder) != encoder,
+    }
+    return {kind: text for kind, text in _DESCRIPTIONS.items() if is_present[kind]}
+
+
+def _has_private_generator(result: SeedResult) -> bool:
+    try:
+        return bool(load_generator(result.folder.generator.read_bytes()).kind.file_warning)
+    except FileNotFoundError:
+        return False
+    except ReleaseError:  # such as a plugin's, if `fedkd report` runs without the plugin
+        return True

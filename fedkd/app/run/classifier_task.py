@@ -1,0 +1,169 @@
+"""Entry points of the classification task, used by the CLI and the experiment runner."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from pathlib import Path
+
+from rich.cells import cell_len
+
+from fedkd._utils.arrays import AnyArray
+from fedkd.algorithms import ALGORITHMS
+from fedkd.app.baselines.classifier_baselines import add_baselines, check_baselines, has_baselines
+from fedkd.app.check.classifier_check import dry_run
+from fedkd.app.prepare.classifier_data import input_hashes, prepare
+from fedkd.app.prepare.deployed.classifier_setup import ClassifierClientSetup, server_setup
+from fedkd.app.prepare.unlabeled import check_classes
+from fedkd.app.report.metrics import Metric
+from fedkd.app.report.opening import opening_html
+from fedkd.app.report.summary import (
+    AGREEMENT_SPECS,
+    DECISION_SPECS,
+    METRIC_SPECS,
+    REGRESSION_SPECS,
+    RISK_SPECS,
+    Summary,
+    summarize,
+)
+from fedkd.app.report.summary_text import print_results
+from fedkd.app.scenario.compatibility import check_conflicts
+from fedkd.app.scenario.config import Scenario
+from fedkd.app.scenario.experiments import renumber_tables
+from fedkd.data.types.base import Inputs
+from fedkd.distillation.classifier import TrainedClassifier
+from fedkd.errors import ScenarioError
+from fedkd.federation.privacy.mechanisms import MECHANISMS
+from fedkd.federation.releases import EVALUATION, STATISTICS
+from fedkd.generators import GENERATORS
+from fedkd.methods import METHODS, parse_methods
+from fedkd.methods.validation import check_custom_method
+from fedkd.models import MODELS, check_model_specs
+from fedkd.results.formatting import pad
+from fedkd.results.seed_result import SeedResult, load_results
+from fedkd.text import sanitize
+
+_REGISTRIES = (ALGORITHMS, METHODS, MODELS, MECHANISMS, STATISTICS, GENERATORS)
+
+
+class ClassificationTask:
+    """Implementation of :class:`fedkd.app.run.task_type.TaskType` for classification."""
+
+    name = "classification"
+    client_config_key = "teacher"
+
+    dry_run = staticmethod(dry_run)
+    input_hashes = staticmethod(input_hashes)
+    prepare = staticmethod(prepare)
+    has_baselines = staticmethod(has_baselines)
+    add_baselines = staticmethod(add_baselines)
+    server_setup = staticmethod(server_setup)
+    client_setup = staticmethod(ClassifierClientSetup)
+    print_table = staticmethod(print_results)
+
+    def check(self, scenario: Scenario, *, deployed: bool = False) -> None:
+        """Validate the methods, the models and their combination without loading any data."""
+        check_model_specs(scenario.teacher, scenario.student)
+        for experiment in scenario.experiments:
+            with renumber_tables(scenario, experiment):
+                check_conflicts(experiment, deployed=deployed)
+                _check_plugins(experiment)
+        check_baselines(scenario)
+        scenario.check_metrics(METRIC_SPECS | RISK_SPECS | DECISION_SPECS | REGRESSION_SPECS)
+        if deployed and not scenario.data.labeled:
+            check_classes(scenario.labels.keep or ())
+
+    def write_report(self, folder: Path) -> Path:
+        """Write ``summary.json`` and ``report.html``."""
+        from fedkd.app.report.page import write_report  # noqa: PLC0415  # imports matplotlib
+
+        return write_report(folder)
+
+    def render_opening(self, results: Sequence[SeedResult]) -> str:
+        """Render the sentence and the charts that open the report."""
+        return opening_html(results, summarize(results))
+
+    def sweep_metrics(self, scenario: Scenario) -> dict[str, Metric]:
+        """Return the metrics that a sweep can plot. Without a test set, they measure agreement."""
+        if not scenario.data.has_test_scores:
+            return AGREEMENT_SPECS
+        specs = (REGRESSION_SPECS if scenario.labels.bins else {}) | METRIC_SPECS | RISK_SPECS
+        return {name: spec for name, spec in specs.items() if spec.higher_is_better is not None}
+
+    def load_metrics(self, folder: Path) -> Summary:
+        """Summarize the metrics of all methods and baselines across completed seeds."""
+        return summarize(load_results(folder))
+
+    def load_student(self, folder: Path) -> TrainedClassifier:
+        """Load a saved classifier and its class names."""
+        return TrainedClassifier.load(folder)
+
+    def format_predictions(
+        self, student: Path, inputs: Inputs, parts: Mapping[str, Inputs], *, header: bool
+    ) -> list[str]:
+        """Return ``label  probability  text or name`` for each sample, and then any warnings.
+
+        For a continuous target, each line starts with the expected value. With ``header``, the
+        column titles come first.
+        """
+        model = self.load_student(student)
+        probs = replace(model, reference=None).output_probabilities(inputs)
+        chosen = model.rule.decide(probs)
+        labels = [model.class_names[index] for index in chosen]
+        columns = {"prediction": labels}
+        if model.bins is not None:
+            expected = [f"{value:.6g}" for value in probs @ model.bins.values]
+            columns = {"expected value": expected, "bin": labels}
+        columns["probability"] = [f"{row[k]:.3f}" for row, k in zip(probs, chosen, strict=True)]
+        lines = list(map(sanitize, inputs.display_names()))
+        if header:
+            lines.insert(0, "input")
+        for title, values in reversed(columns.items()):
+            cells = [title, *values] if header else values
+            width = max(map(cell_len, cells))
+            lines = [f"{pad(cell, width)}  {line}" for cell, line in zip(cells, lines, strict=True)]
+        return [*lines, *model.check_coverage(parts)]
+
+    def tabulate_predictions(
+        self, student: Path, inputs: Inputs, parts: Mapping[str, Inputs]
+    ) -> tuple[dict[str, AnyArray], Sequence[str]]:
+        """Return the label, any expected value and each class's probability, and the warnings."""
+        model = self.load_student(student)
+        probs = replace(model, reference=None).output_probabilities(inputs)
+        columns = {"prediction": model.labels.decode(model.class_names)[model.rule.decide(probs)]}
+        if model.bins is not None:
+            columns["expected_value"] = probs @ model.bins.values
+        columns |= {f"probability_{name}": probs[:, i] for i, name in enumerate(model.class_names)}
+        return columns, model.check_coverage(parts)
+
+    def export_student(self, student: Path, file: Path) -> str:
+        """Export a classifier as an ONNX graph that outputs class probabilities."""
+        from fedkd.app.report.onnx_readme import write_onnx_readme  # noqa: PLC0415
+        from fedkd.models.onnx_export import export_onnx  # noqa: PLC0415  # only needed for exports
+
+        export = export_onnx(student, file)
+        write_onnx_readme(export)
+        return str(export)
+
+
+def _check_plugins(scenario: Scenario) -> None:
+    """Raise :class:`ScenarioError` if a class is shadowed, or a method lacks what it needs."""
+    for registry in _REGISTRIES:
+        registry.check_plugins(scenario.plugins)
+    listed = {spec.name for spec in scenario.plan.privacy.statistics}
+    available = listed - {EVALUATION}  # Its total comes after the students.
+    for index, method in enumerate(parse_methods(scenario.method)):
+        missing = [name for name in method.requirements.statistics if name not in available]
+        if missing:
+            raise ScenarioError(
+                f"The method {method.key!r} needs the statistics $value, which $key must release.",
+                key="privacy.statistics",
+                value=missing,
+                hint=f"Add `{{ name = {missing[0]!r} }}`. Methods cannot read {EVALUATION!r}.",
+            )
+        check_custom_method(
+            method,
+            f"method.{index}.name",
+            robust=scenario.plan.aggregation.for_method(method.aggregation).robust,
+            is_summed=scenario.plan.secure_sum is not None,
+        )

@@ -1,0 +1,206 @@
+"""Cross-validate a simulated federation, whose own student holds out no test set.
+
+Each fold is a separate simulation with its own noise and ledger, of which only the out-of-fold
+predictions and the choices of any validation are kept. Like the baselines, this evaluation is
+outside the run's privacy guarantee. So if any client has DP, no fold affects the student.
+"""
+
+from __future__ import annotations
+
+import shutil
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import asdict, replace
+from statistics import fmean, median_low, mode
+from typing import Any
+
+import numpy as np
+
+from fedkd._utils.arrays import AnyArray, Float64Array, Int64Array
+from fedkd._utils.files import read_arrays, write_arrays, write_json
+from fedkd._utils.progress import Progress, disable_progress
+from fedkd._utils.seeds import derive_seed
+from fedkd.app.baselines.baseline_scores import Scorer
+from fedkd.app.baselines.classifier_baselines import add_baselines, has_baselines, mark_finished
+from fedkd.app.baselines.site_comparison import compare_sites, predictions_file
+from fedkd.app.prepare.classifier_data import prepare
+from fedkd.app.prepare.folds import split_fold
+from fedkd.app.report.summary import MEAN_BASELINE
+from fedkd.app.run.round_scorer import score_rounds
+from fedkd.app.run.run_files import experiment_folders, write_federation, write_scenario
+from fedkd.app.scenario.config import Scenario
+from fedkd.calibration.decisions import DecisionRule
+from fedkd.callbacks import Callback
+from fedkd.data.clients_config import NATURAL_PARTITIONS
+from fedkd.data.federated_data import split_federation
+from fedkd.errors import FedkdError, Notice
+from fedkd.federation.run_directory import RunDirectory
+from fedkd.metrics.bootstrap import BOOTSTRAP_ERROR, PAIRED_BOOTSTRAP_ERROR
+from fedkd.metrics.chance import check_against_constant
+from fedkd.metrics.scores import macro_f1
+from fedkd.metrics.site_scores import count_errors_by_site
+from fedkd.pipeline.rounds import Selection
+from fedkd.results.seed_result import SeedResult, read_result
+
+Simulate = Callable[[RunDirectory, int], None]  # runs a prepared directory with a seed
+
+
+def run_folds(scenario: Scenario, seed: int, simulate: Simulate) -> list[SeedResult]:
+    """Run or resume each fold of a prepared seed, with its baselines, and return their results."""
+    num_folds = scenario.data.cv
+    assert num_folds
+    data = scenario.data.model_copy(update={"cv": None, "test_size": 1 / num_folds})
+    tested = scenario.model_copy(update={"data": data})
+    folders = [RunDirectory(scenario.folder(seed)).fold(fold) for fold in range(num_folds)]
+    samples = split_federation(
+        scenario.plan.data, scenario.labels, scenario.clients, seed, scenario.server
+    )
+    for fold, folder in enumerate(folders):
+        split = split_fold(samples, fold, num_folds, seed)
+        fold_seed = derive_seed(seed, "", fold, "cross-validation") % 2**31
+        title = f"fold {fold + 1} of {num_folds}"
+        try:
+            with Progress(f"cross-validation: {title}", stage=True), disable_progress():
+                # The first experiment comes last, since its result includes the others.
+                for experiment, directory in reversed(experiment_folders(tested, folder)):
+                    assert isinstance(experiment, Scenario)
+                    if not directory.manifest.is_file():
+                        write_scenario(directory, tested if directory == folder else experiment)
+                        prepared = prepare(experiment, fold_seed, directory, split)
+                        write_federation(experiment, fold_seed, prepared, directory)
+                    with score_rounds(experiment, directory, fold_seed, Callback()):
+                        simulate(directory, fold_seed)
+                if tested.run.has_baselines and not has_baselines(tested, folder):
+                    add_baselines(tested, fold_seed, folder)
+        except FedkdError as error:
+            error.add_hint(f"This happened in {title} of `data.cv`, which trains on fewer samples.")
+            raise
+    return list(map(read_result, folders))
+
+
+def write_selections(scenario: Scenario, folder: RunDirectory, folds: Sequence[SeedResult]) -> None:
+    """Give each experiment of a seed what validation selected in its folds, for the refit."""
+    for index, (_, directory) in enumerate(experiment_folders(scenario, folder)):
+        runs = [read_result(experiment_folders(scenario, f.folder)[index][1]) for f in folds]
+        selection = select_round([run.rounds for run in runs if run.has_anchored_rounds])
+        write_json(directory.selection, asdict(selection))
+
+
+def select_round(folds: Sequence[Sequence[Mapping[str, Any]]]) -> Selection:
+    """Return the median of the folds' kept rounds and its mean blend, or else the defaults.
+
+    Only the samples that clients held out within a fold decide, and never the fold's test set.
+
+    Args:
+        folds: Each fold's ``SeedResult.rounds``.
+    """
+    validated = [record for records in folds for record in records if record["scales"]]
+    kept = [record for record in validated if record["kept"]]
+    if not kept:
+        return Selection()
+    best = median_low(record["round"] for record in kept)
+    scales = np.mean([record["scales"] for record in validated if record["round"] == best], axis=0)
+    return Selection(best, scales.tolist(), fmean(record["held_out_loss"] for record in kept))
+
+
+def score_out_of_fold(
+    scenario: Scenario, folder: RunDirectory, folds: Sequence[SeedResult]
+) -> None:
+    """Replace all scores of a completed seed with those of its folds, and delete the folds."""
+    result = read_result(folder)
+    arrays = _concatenate([read_arrays(fold.folder.predictions_file) for fold in folds])
+    write_arrays(folder.predictions_file, arrays)
+    scorer = Scorer(result, arrays)
+    # Rows without predictions, such as a mean over the clients' models, keep this average.
+    methods = _average([fold.methods for fold in folds])
+    baselines = _average([fold.other_models for fold in folds])
+    rows = methods | baselines
+    probs = {key: scorer.probs(key) for key in rows if f"probs/{key}" in arrays}
+    for key, scores in scorer.score_with_errors(probs).items():
+        rows[key].update(scores)
+        if "balanced_macro_f1" in rows[key]:  # A fold without a rare class would inflate the mean.
+            decisions = [
+                _decide_balanced(fold.folder, key, probs[key][arrays["fold"] == index])
+                for index, fold in enumerate(folds)
+            ]
+            y_true = scorer.bootstrap.y_true
+            rows[key]["balanced_macro_f1"] = macro_f1(y_true, np.concatenate(decisions))
+    if MEAN_BASELINE in baselines:
+        baselines[MEAN_BASELINE] = scorer.score_mean([fold.folder for fold in folds])
+    students = {key: probs[key] for key in result.methods}
+    others = {key: probs[key] for key in baselines if key in probs}
+    notices = check_against_constant(students, others, rows, scorer.bootstrap)
+    notices += _check_algorithms(result, folds)
+    if scenario.clients.partition.by in NATURAL_PARTITIONS:
+        first = next(iter(students.values()))
+        truth = arrays | {"test": arrays["y_true"]}
+        errors = count_errors_by_site(first, truth, list(result.clients), result.positive)
+        result = replace(result, count_errors=errors)
+    if scenario.plan.compares_sites:
+        for index, fold in enumerate(folds):
+            write_arrays(
+                predictions_file(folder, index), read_arrays(predictions_file(fold.folder))
+            )
+        result = replace(result, sites=compare_sites(result))
+    replace(
+        result,
+        num_folds=len(folds),
+        num_held_out=None,
+        methods=methods,
+        baselines=baselines,
+        per_class={key: scorer.per_class(values) for key, values in probs.items()},
+        clients={
+            name: {**client, "num_test": sum(fold.clients[name]["num_test"] for fold in folds)}
+            for name, client in result.clients.items()
+        },
+        rounds=[{**record, "students": {}} for record in result.rounds],
+        warnings=list(dict.fromkeys([*result.warnings, *notices])),
+        warning_codes={**result.warning_codes, **{notice: notice.code for notice in notices}},
+    ).write()
+    if scenario.run.has_baselines:
+        mark_finished(scenario, folder)
+    shutil.rmtree(folder.folds)
+
+
+def _decide_balanced(fold: RunDirectory, key: str, probs: Float64Array) -> Int64Array:
+    """Apply a student's saved balanced rule, or fit one to a baseline's probabilities."""
+    student = fold.student(key)
+    rule = DecisionRule.load(student) if student.is_dir() else DecisionRule.fit(probs)
+    return rule.select("balanced").decide(probs)
+
+
+def _concatenate(folds: Sequence[Mapping[str, AnyArray]]) -> dict[str, AnyArray]:
+    """Join the arrays that all folds have, and add the "fold" of each sample."""
+    names = [name for name in folds[0] if all(name in fold for fold in folds)]
+    arrays = {name: np.concatenate([fold[name] for fold in folds]) for name in names}
+    arrays["fold"] = np.repeat(np.arange(len(folds)), [len(fold["y_true"]) for fold in folds])
+    if "groups" in arrays:  # Each fold has numbered its own people from 0.
+        arrays["groups"] = arrays["groups"] * len(folds) + arrays["fold"]
+    return arrays
+
+
+def _average(folds: Sequence[Any]) -> Any:
+    """Average the nested scores that all folds have, without the intervals of single folds."""
+    first = folds[0]
+    if isinstance(first, Mapping):
+        keys = [key for key in first if key not in (BOOTSTRAP_ERROR, PAIRED_BOOTSTRAP_ERROR)]
+        shared = [key for key in keys if all(key in fold for fold in folds)]
+        return {key: _average([fold[key] for fold in folds]) for key in shared}
+    if isinstance(first, list):  # FedAvg's rounds. A fold that stops early keeps its last one.
+        steps = range(max(map(len, folds)))
+        return [_average([fold[min(step, len(fold) - 1)] for fold in folds]) for step in steps]
+    if None in folds:
+        return None
+    is_number = not isinstance(first, bool | str)
+    return fmean(folds) if is_number and len(set(folds)) > 1 else mode(folds)
+
+
+def _check_algorithms(result: SeedResult, folds: Sequence[SeedResult]) -> list[Notice]:
+    """Warn if the folds, which are smaller, trained their students in another way than the run."""
+    others = [fold.algorithm for fold in folds if fold.algorithm != result.algorithm]
+    if not others:
+        return []
+    text = (
+        f"The student comes from the protocol {result.algorithm!r}, but {len(others)} of the folds "
+        f"ran {mode(others)!r}, so their scores may not describe it. Try more folds."
+    )
+    return [Notice(text, code="folds_differ")]

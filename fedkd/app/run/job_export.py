@@ -1,0 +1,247 @@
+"""Export a finished simulation as a job: its settings, schema and classes, but no rows or paths."""
+
+from __future__ import annotations
+
+import json
+import shutil
+from collections.abc import Iterator, Sequence
+from copy import deepcopy
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Any
+
+import tomli_w
+
+from fedkd._utils.files import can_write, read_json, write_text
+from fedkd.app.run.task_type import get_task
+from fedkd.app.scenario.bound import TRADE_OFF, needs_bound_choice
+from fedkd.app.scenario.config import AnyScenario, Scenario
+from fedkd.app.scenario.load import apply_override, load_scenario, parse_scenario, set_value
+from fedkd.app.scenario.paths import Table, resolve_paths, strip_directories
+from fedkd.app.scenario.unused import check_settings_are_used
+from fedkd.data.schema import DataSchema
+from fedkd.errors import ArgumentError, Notice, ScenarioError
+from fedkd.federation.multi_round import BoundedRounds, count_rounds
+from fedkd.federation.protocol.sampling import Template
+from fedkd.federation.run_directory import RunDirectory
+
+SETTINGS_FILE = "job.toml"
+SCHEMA_FILE = "schema.json"
+_HEADER = "# A job for `fedkd deploy`. Every site receives these settings.\n"
+# How a simulation finds, splits and scores its data.
+_SIMULATION_KEYS = (
+    "data.source",
+    "data.test_size",
+    "data.cv",
+    "data.domain_column",
+    "clients.partition",
+    "clients.names",
+    "baseline",
+    "topics.baselines",
+    "metrics",
+    "sweep",
+)
+# These shaped the simulation's student, so their removal is reported.
+_SIMULATED_CONDITIONS = ("data.max_samples", "clients.label_shifts", "adversary", "faults")
+# The other keys of [run] describe this machine.
+_RUN_KEYS = ("chunk_size", "deterministic", "max_retries", "timeout")
+
+
+def export_job(
+    run: RunDirectory, folder: Path, *, bounded: bool | None = None, overrides: Sequence[str] = ()
+) -> list[Notice]:
+    """Write ``job.toml`` and any ``schema.json``, and return what to review before sharing them.
+
+    Args:
+        run: One seed of a finished simulation. The job has only that seed.
+        folder: The directory to create. Nothing is left behind on failure.
+        bounded: The job's ``algorithm.bounded``, which unmasked anchored rounds require.
+        overrides: Changes to the job, in the format of ``--set``.
+
+    Raises:
+        FedkdError: If the directory exists, or the simulated settings cannot be deployed.
+    """
+    if folder.exists() or not can_write(folder, is_dir=True):
+        message = "$value already exists or cannot be created."
+        raise ArgumentError(message, key="folder", value=str(folder), hint="Name a new directory.")
+    simulated = load_scenario(run.scenario).experiments[0]
+    values = simulated.model_dump(mode="json", by_alias=True, exclude_unset=True, exclude_none=True)
+    notices = _remove_simulation(values, simulated, run)
+    _keep_public_data(values, simulated)
+    schema = None
+    with TemporaryDirectory() as temporary:
+        if isinstance(simulated, Scenario):
+            _declare_classes(values, simulated, run)
+            schema = _declare_inputs(values, simulated, run, Path(temporary, SCHEMA_FILE))
+            _keep_choices(values, simulated)
+        for override in overrides:
+            apply_override(values, override)
+            notices.append(_differs(f"it has `{override}`", override.partition("=")[0]))
+        notices += _choose_bound(values, simulated, bounded)
+        job = parse_scenario(deepcopy(resolve_paths(values)), SETTINGS_FILE)
+        get_task(job).check(job, deployed=True)
+        check_settings_are_used(job)
+        get_task(job).server_setup(job, job.seeds[0])
+        values["run"].pop("input_dir", None)
+        files = [file for file in strip_directories(values) if not file.startswith(temporary)]
+        write_text(Path(temporary, SETTINGS_FILE), _HEADER + tomli_w.dumps(_without_empty(values)))
+        shutil.copytree(temporary, folder)
+    for file in files:
+        text = f"The job needs {file}, which is not exported. Copy it into {folder}."
+        notices.append(Notice(text, code="needed_file", file=file))
+    return [*_describe_derived(values, schema), *notices]
+
+
+def _remove_simulation(values: Table, simulated: AnyScenario, run: RunDirectory) -> list[Notice]:
+    """Remove what only a simulation has, and refer to clients by name."""
+    notices = []
+    for key in (*_SIMULATION_KEYS, *_SIMULATED_CONDITIONS):
+        table, _, name = key.rpartition(".")
+        removed = (values.get(table, {}) if table else values).pop(name, None)
+        if removed and key in _SIMULATED_CONDITIONS:
+            notices.append(_differs(f"it has no `{key}`", key))
+    if values.pop("plugins", None):
+        text = "A job carries no code. Install its `plugins` as a package on every machine."
+        notices.append(Notice(text, code="needed_plugins"))
+    kept = {key: value for key, value in values.get("run", {}).items() if key in _RUN_KEYS}
+    values["run"] = {"backend": "remote", **kept}
+    values["seeds"] = [int(run.root.name)]  # Several would share the budget that each had alone.
+    values["clients"]["count"] = simulated.clients.count
+    names = list(run.read_manifest().clients)
+    tables = [values.get(key, {}) for key in ("teacher", "privacy", "labels")]
+    for table in (*tables, values.get("topics", {}).get("teacher", {})):
+        for override in table.get("override", ()):
+            clients = override["clients"]
+            override["clients"] = [names[c] if isinstance(c, int) else c for c in clients]
+    return notices
+
+
+def _keep_public_data(values: Table, simulated: AnyScenario) -> None:
+    """Name the transfer set, or raise ``ScenarioError`` if it came from the sites' own files."""
+    data = simulated.plan.data
+    transfer = values["data"].setdefault("transfer", {})
+    if data.transfer.is_sampled:
+        transfer["from"] = data.transfer.from_
+    elif data.transfer.source or not data.labeled:
+        values["data"] |= {"source": transfer.pop("source", data.source), "labeled": False}
+    elif simulated.plan.queries_transfer_set:
+        raise ScenarioError(
+            "$key is $value, so the simulation took its transfer set from the sites' data.",
+            key="data.transfer.from",
+            value=data.transfer.from_,
+            hint="An exported job has no rows. Simulate it with 'synthetic', or for a classifier "
+            "with a public file in `data.transfer.source`.",
+        )
+    else:
+        values["data"]["source"] = []
+
+
+def _declare_classes(values: Table, simulated: Scenario, run: RunDirectory) -> None:
+    """State the classes and their positions, which the simulation may have read from its data."""
+    if simulated.labels.rename:
+        message = "Deployed sites do not apply $key to their files."
+        hint = "Rename the classes in the files, and simulate again without it."
+        raise ScenarioError(message, key="labels.rename", value=simulated.labels.rename, hint=hint)
+    if simulated.labels.bins:
+        return
+    manifest = read_json(run.manifest)
+    labels = values.setdefault("labels", {})
+    labels["keep"] = manifest["class_names"]
+    for key in ("values", "coordinates"):
+        if manifest[key]:
+            labels.setdefault(key, manifest[key])
+
+
+def _declare_inputs(
+    values: Table, simulated: Scenario, run: RunDirectory, file: Path
+) -> DataSchema | None:
+    """State the input type, and write the schema of the columns that were used, if it has one."""
+    data = simulated.data
+    schema = DataSchema.read(data.schema_) if data.schema_ else None
+    if simulated.plan.sampling:
+        template = Template.read(run.public)
+    else:
+        template = Template.of(run.public_inputs("transfer"))
+    values["data"]["input_type"] = template.inputs.name
+    if template.schema:
+        declared = schema.fields if schema else ()
+        label = [column for column in declared if column.name == data.label_column]
+        schema = template.schema.model_copy(update={"fields": (*template.schema.fields, *label)})
+    if schema:
+        schema.write(file)
+        values["data"]["schema"] = str(file)
+    return schema
+
+
+def _keep_choices(values: Table, simulated: Scenario) -> None:
+    """State the automatic choices that would come out differently without the simulation's data."""
+    for key, value in _choices(simulated).items():
+        if _choices(parse_scenario(deepcopy(values), SETTINGS_FILE))[key] != value:
+            set_value(values, key, value)
+
+
+def _choices(scenario: AnyScenario) -> dict[str, Any]:
+    assert isinstance(scenario, Scenario)
+    plan = scenario.plan
+    return {
+        "teacher.model": plan.teacher.model,
+        "student.model": plan.student.model,
+        "data.transfer.generator": plan.data.transfer.generator,
+        "privacy.mechanism.name": plan.privacy.mechanism.name,
+        "algorithm.name": plan.algorithm.name,
+        "algorithm.rounds": count_rounds(plan.algorithm),
+    }
+
+
+def _choose_bound(values: Table, simulated: AnyScenario, bounded: bool | None) -> list[Notice]:
+    """Enter the user's choice, even if the simulation stated one: its clients were all trusted."""
+    is_needed = needs_bound_choice(parse_scenario(deepcopy(values), SETTINGS_FILE))
+    algorithms = (experiment.plan.algorithm for experiment in simulated.experiments)
+    was_bounded = any(isinstance(a, BoundedRounds) and a.bounded for a in algorithms)
+    before = "bounded" if was_bounded else "unbounded"
+    if bounded is None and is_needed:
+        raise ArgumentError(
+            f"Choose whether the rounds are $key. The simulation's were {before}. {TRADE_OFF}",
+            key="bounded",
+            code="missing_key",
+            hint="Pass `bounded=True` or `bounded=False`.",
+        )
+    if bounded is None or (bounded == was_bounded and not is_needed):
+        return []
+    set_value(values, "algorithm.bounded", bounded)
+    if not is_needed and isinstance(simulated, Scenario):  # That setting asks for rounds.
+        _keep_choices(values, simulated)
+    setting = f"`algorithm.bounded = {json.dumps(bounded)}`"
+    notices = [Notice(f"The job has {setting}. {TRADE_OFF}", code="bound", bounded=bounded)]
+    if bounded != was_bounded:
+        notices.append(_differs(f"the simulated rounds were {before}", "algorithm.bounded"))
+    return notices
+
+
+def _differs(how: str, key: str) -> Notice:
+    return Notice(f"The job differs from the simulation: {how}.", code="differs", key=key)
+
+
+def _describe_derived(values: Table, schema: DataSchema | None) -> Iterator[Notice]:
+    """List in full what the job may have taken from the sites' data."""
+    labels = values.get("labels", {})
+    titles = {"keep": "classes", "bins": "bin edges", "values": "class values"}
+    derived = [(title, labels[key]) for key, title in titles.items() if labels.get(key)]
+    if schema and schema.origin != "declared":
+        derived += [(f"column {f.pop('name')!r}", f) for f in schema.to_dict()["fields"]]
+    if derived:
+        text = (
+            "These values came from your data, unless you declared them. Every invited site will "
+            "see them, and ε does not cover them. Review them before you send the job:"
+        )
+        yield Notice(text, code="derived_values")
+    for title, value in derived:
+        text = f"  {title}: {json.dumps(value, ensure_ascii=False)}"
+        yield Notice(text, code="derived_value", title=title)
+
+
+def _without_empty(values: Table) -> Table:
+    """Drop the empty subtables of [data] and [labels]. Elsewhere, one can switch a feature on."""
+    for name in {"data", "labels"} & set(values):
+        values[name] = {key: value for key, value in values[name].items() if value != {}}
+    return values

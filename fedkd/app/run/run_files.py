@@ -1,0 +1,360 @@
+"""Write a simulated federation to disk: the public datasets and one directory per client."""
+
+from __future__ import annotations
+
+import platform
+import shutil
+from collections.abc import Container, Mapping, Sequence
+from dataclasses import asdict, replace
+from functools import cache
+from importlib import metadata
+from typing import Any
+
+import numpy as np
+
+from fedkd._utils.arrays import AnyArray, Int64Array
+from fedkd._utils.files import write_arrays, write_json, write_text
+from fedkd._utils.format_version import write_marker
+from fedkd._utils.runtime import RuntimeConfig, default_device
+from fedkd.app.prepare.folds import reason_to_cross_validate
+from fedkd.app.prepare.forecast.privacy_units import count_people
+from fedkd.app.run.task_type import get_task
+from fedkd.app.scenario.config import AnyScenario, Scenario, TopicScenario
+from fedkd.app.scenario.experiments import renumber_tables
+from fedkd.app.scenario.load import dump_scenario
+from fedkd.app.scenario.published import describe_deviations
+from fedkd.calibration.validation import can_validate
+from fedkd.columns.cells import release_memory
+from fedkd.data.config import LabelsConfig
+from fedkd.data.federated_data import Federation, PublicSets, forget_large_splits
+from fedkd.data.samples import Samples, encode_groups
+from fedkd.data.types import concat_inputs
+from fedkd.data.types.base import Inputs
+from fedkd.data.types.storage import write_dataset
+from fedkd.errors import FedkdError, shareable_text
+from fedkd.federation.adversaries import attacks_by_client
+from fedkd.federation.misbehavior import Misbehavior
+from fedkd.federation.privacy.secure_aggregation.fixed_point import SumWeighting
+from fedkd.federation.protocol.client_config import (
+    AlgorithmJob,
+    ClientConfig,
+    Facts,
+)
+from fedkd.federation.protocol.config import ReleaseConfig
+from fedkd.federation.protocol.sampling import Template
+from fedkd.federation.run_directory import PRIVATE_LOG, Manifest, RunDirectory
+from fedkd.methods import parse_methods
+from fedkd.models import is_pretrained
+from fedkd.models.runtime import describe_device, num_threads
+from fedkd.models.spec import ModelSpec, TeacherSpec
+from fedkd.results.seed_warnings import warning_code
+from fedkd.students.label_spaces import build_label_spaces
+
+_PACKAGES = ("fedkd", "flwr", "torch", "numpy", "scipy", "scikit-learn", "transformers", "pandas")
+_package_version = cache(metadata.version)  # It parses a file on every call.
+SHARED_TEXTS_DIR = "../../public"
+
+
+def prepare_run(scenario: AnyScenario, seed: int) -> RunDirectory:
+    """Create a seed's run directory and partition the data, unless it is already prepared."""
+    folder = RunDirectory(scenario.folder(seed))
+    folder.check_format()
+    is_new = not folder.root.exists()
+    try:
+        for experiment, directory in experiment_folders(scenario, folder):
+            if not directory.scenario.is_file():
+                write_scenario(directory, scenario if directory == folder else experiment)
+            if not directory.manifest.is_file():
+                with renumber_tables(scenario, experiment):
+                    _prepare_experiment(experiment, seed, directory)
+                release_memory()
+    except FedkdError:
+        if is_new:  # No client has been asked yet, so no budget is forgotten.
+            shutil.rmtree(folder.root, ignore_errors=True)
+        raise
+    return folder
+
+
+def experiment_folders(
+    scenario: AnyScenario, folder: RunDirectory
+) -> list[tuple[AnyScenario, RunDirectory]]:
+    """Pair each experiment with its run directory. The first has ``folder``, that of the seed."""
+    pairs: list[tuple[AnyScenario, RunDirectory]] = [(scenario.experiments[0], folder)]
+    for other in scenario.experiments[1:]:
+        pairs.append((other, folder.experiment(row_names(other)[0])))
+    return pairs
+
+
+def row_names(experiment: AnyScenario) -> list[str]:
+    """Return the rows of a classification experiment: its students, or else its algorithm."""
+    keys = [method.key for method in parse_methods(experiment.method)]
+    return keys or [experiment.plan.algorithm.key]
+
+
+def _prepare_experiment(scenario: AnyScenario, seed: int, folder: RunDirectory) -> None:
+    federation = get_task(scenario).prepare(scenario, seed, folder)
+    write_federation(scenario, seed, federation, folder)
+    forget_large_splits(federation)
+
+
+def write_federation(
+    scenario: AnyScenario, seed: int, federation: Federation, folder: RunDirectory
+) -> None:
+    """Write the directory of every simulated client, then the server's files.
+
+    Args:
+        scenario: The scenario to simulate.
+        seed: Seed of the run.
+        federation: The clients' datasets and the transfer set, as partitioned for this seed.
+        folder: Run directory of this seed.
+    """
+    names = [client.name for client in federation.clients]
+    # Topic clients have a model in another file, and leave these settings at their defaults.
+    teachers = scenario.teacher if isinstance(scenario, Scenario) else TeacherSpec()
+    labels = scenario.labels if isinstance(scenario, Scenario) else LabelsConfig()
+    attacks = attacks_by_client(scenario.adversary, names) if isinstance(scenario, Scenario) else {}
+    people = count_people(scenario, federation) if isinstance(scenario, Scenario) else {}
+    total_samples = sum(len(client.train) for client in federation.clients)
+    num_test = sum(len(client.test) for client in federation.clients)
+    for index, client in enumerate(federation.clients):
+        client_dir = folder.client(index)
+        client_dir.mkdir(parents=True, exist_ok=True)
+        for name, split in (("private", client.train), ("test", client.test)):
+            if len(split) or name == "private":  # Avoid many empty files in large federations.
+                split.write(client_dir / f"{name}.jsonl")
+        config = build_client_config(
+            scenario,
+            seed,
+            client.name,
+            class_names=federation.class_names,
+            teacher=teachers.for_client(index, client.name),
+            num_augmented=federation.num_augmented,
+            num_test=num_test,
+            public_dir=SHARED_TEXTS_DIR,
+            plugins=scenario.plugins,
+            transfer=federation.transfer.inputs,
+            total_samples=total_samples,
+        )
+        config = replace(config, declared_samples=people.get(client.name))
+        if config.has_transport_loss:
+            config = replace(config, ground_cost=_ground_cost(labels, federation))
+        config.write(client_dir)
+        attack = attacks.get(client.name)
+        if attack or scenario.faults.rate:
+            uses_cost = attack is not None and attack.kind == "farthest"
+            cost = _ground_cost(labels, federation) if uses_cost else ()
+            Misbehavior(faults=scenario.faults, attack=attack, ground_cost=cost).write(client_dir)
+    tests = [client.test for client in federation.clients]
+    owner = np.repeat(np.arange(len(tests)), [len(split) for split in tests])
+    write_server_files(
+        folder,
+        federation,
+        tests,
+        truth={"client": owner, **_fine_labels(federation), **_target_mean(federation)},
+        clients=_client_statistics(federation, teachers, attacks),
+        inputs=get_task(scenario).input_hashes(scenario),
+        cv_reason=reason_to_cross_validate(scenario, federation)
+        if isinstance(scenario, Scenario)
+        else "",
+    )
+
+
+def write_scenario(folder: RunDirectory, scenario: AnyScenario) -> None:
+    """Record the scenario, the choices of its plan and the software versions of a run."""
+    write_marker(folder.root)  # first: a scenario without a marker means an incompatible run
+    write_text(folder.scenario, dump_scenario(scenario, folder.root))
+    choices = {c.key: {"value": c.value, "reason": c.reason} for c in scenario.plan.choices}
+    write_json(folder.root / "plan.json", choices)
+    write_json(folder.root / "environment.json", environment_info())
+    if isinstance(scenario, Scenario):
+        for notice in describe_deviations(scenario.plan):
+            folder.warn(notice)
+
+
+def write_server_files(
+    folder: RunDirectory,
+    data: Federation | PublicSets,
+    tests: Sequence[Samples],
+    *,
+    truth: Mapping[str, AnyArray],
+    clients: Mapping[str, Mapping[str, Any]],
+    inputs: Mapping[str, str] | None = None,
+    cv_reason: str = "",
+) -> None:
+    """Write the public datasets, their labels and the manifest, for a simulation or a deployment.
+
+    Args:
+        folder: Run directory of one seed.
+        data: The transfer set and the description of the classes.
+        tests: Labeled splits, whose concatenation is the test set.
+        truth: Further annotations to store with the labels, by name, such as the client of each
+            test sample. Each is a scalar or has shape (num_samples,) of the set that it annotates.
+        clients: Teacher type and, in a simulation, dataset statistics of each client.
+        inputs: Hash of each input file, or None in a deployment.
+        cv_reason: Why cross-validation would help, if it would.
+    """
+    if data.is_sampled:
+        Template.of(data.transfer.inputs).write(folder.public)
+    else:
+        write_dataset(folder.public / "transfer.jsonl", data.transfer.inputs)
+    write_dataset(folder.public / "test.jsonl", concat_inputs(split.inputs for split in tests))
+    labels = np.concatenate([split.label for split in tests])
+    arrays: dict[str, AnyArray] = {"test": labels, "transfer": data.transfer.label, **truth}
+    if groups := [group for split in tests for group in split.group]:
+        arrays["groups"] = encode_groups(groups)  # The IDs themselves stay with their owners.
+    if data.transfer.group:
+        arrays["transfer_groups"] = encode_groups(data.transfer.group)
+    if targets := [split.target for split in tests if split.target is not None]:
+        arrays["target"] = np.concatenate(targets)
+    write_arrays(folder.test_labels, arrays)
+    for warning in data.warnings:
+        folder.log(PRIVATE_LOG, {"warning": warning, "code": warning_code(warning)})
+    manifest = Manifest(
+        class_names=data.class_names,
+        values=data.values,
+        coordinates=data.coordinates,
+        clients=clients,
+        num_transfer=len(data.transfer),
+        warnings=list(dict.fromkeys(map(shareable_text, data.warnings))),
+        warning_codes={shareable_text(text): warning_code(text) for text in data.warnings},
+        inputs=inputs,
+        cv_reason=cv_reason,
+        num_augmented=data.num_augmented,
+    )
+    write_json(folder.manifest, asdict(manifest))
+
+
+def build_client_config(
+    scenario: AnyScenario,
+    seed: int,
+    name: str,
+    *,
+    class_names: tuple[str, ...],
+    teacher: ModelSpec,
+    public_dir: str,
+    plugins: tuple[str, ...],
+    transfer: Inputs,
+    total_samples: int | None,
+    num_augmented: int = 0,
+    num_test: int = 0,
+    deployed: bool = False,
+) -> ClientConfig:
+    """Build a client's configuration for one seed of a scenario.
+
+    Args:
+        scenario: The scenario to run.
+        seed: Seed of the run.
+        name: Name of the client.
+        class_names: Class names, in the order of the released probabilities.
+        teacher: The client's teacher model.
+        public_dir: Directory of the public datasets, relative to the client's directory.
+        plugins: Plugin files that the client imports.
+        transfer: The transfer set, or samples of its type if it is drawn during the run.
+        total_samples: The size of all clients together, if known. If it is too small to validate,
+            the client holds nothing out and takes no step of an algorithm that needs it to.
+        num_augmented: Number of augmented samples at the end of the transfer set.
+        num_test: Size of the test set that the client can be asked to predict.
+        deployed: Whether the client is deployed. It then draws unpredictable noise and ignores the
+            scenario's hardware settings.
+    """
+    run = scenario.run
+    release = scenario.release if isinstance(scenario, Scenario) else ReleaseConfig()
+    rounds = scenario.plan.teacher_rounds
+    sampling = scenario.plan.sampling
+    if sampling and deployed:  # A job must not make a client load a model.
+        sampling = replace(sampling, encoder=None)
+    config = ClientConfig(
+        name=name,
+        seed=seed,
+        class_names=class_names,
+        teacher=teacher,
+        encoding=release.encoding,
+        num_augmented=num_augmented,
+        top_k=release.top_k,
+        bias_estimator=release.bias_estimator,
+        num_bias_inputs=release.num_bias_inputs,
+        public_dir=public_dir,
+        # A deployed client's operator chooses its hardware.
+        runtime=RuntimeConfig(deterministic=run.deterministic) if deployed else run.numerics,
+        secure_aggregation=scenario.plan.privacy.secure_aggregation,
+        code_version=scenario.run.code_version,
+        deployed=deployed,
+        plugins=plugins,
+        rounds=rounds if rounds.count > 1 else None,
+        sampling=sampling,
+    )
+    facts = scenario.plan.facts(
+        class_names, transfer, num_augmented=num_augmented, num_test=num_test
+    )
+    if isinstance(scenario, TopicScenario):
+        settings = scenario.plan.algorithm.model_dump(mode="json")
+        return replace(config, algorithm=AlgorithmJob(settings, facts, ModelSpec()))
+    secure_plan = scenario.plan.secure_sum
+    return replace(
+        config,
+        algorithm=_algorithm_job(scenario, facts, total_samples),
+        sum_weighting=secure_plan.weighting if secure_plan else SumWeighting(),
+        instance_weights=scenario.plan.instance_weights,
+        pretrain_teacher=scenario.server is not None and scenario.server.pretrain_teachers,
+        student=scenario.student if scenario.plan.clients.evaluate_student else None,
+    )
+
+
+def _algorithm_job(scenario: Scenario, facts: Facts, total_samples: int | None) -> AlgorithmJob:
+    algorithm = scenario.plan.algorithm
+    is_small = total_samples is not None and not can_validate(
+        total_samples, scenario.plan.num_folds
+    )
+    settings = algorithm.model_dump(mode="json")
+    teachers_only = is_small and algorithm.validates_student and not facts.skips_validation
+    return AlgorithmJob(settings, facts, scenario.student, teachers_only)
+
+
+def _ground_cost(labels: LabelsConfig, federation: Federation) -> tuple[tuple[float, ...], ...]:
+    """Return the cost between classes, shape (num_classes, num_classes)."""
+    spaces = build_label_spaces(labels, (), federation)
+    return tuple(map(tuple, spaces[labels.geometry].cost.tolist()))
+
+
+def _client_statistics(
+    federation: Federation, teachers: TeacherSpec, adversaries: Container[str]
+) -> dict[str, dict[str, Any]]:
+    num_classes = len(federation.class_names)
+    return {
+        client.name: {
+            "num_samples": len(client.train),
+            "num_test": len(client.test),
+            "label_counts": np.bincount(client.train.label, minlength=num_classes).tolist(),
+            "teacher": teachers.for_client(index, client.name).model,
+            "pretrained": is_pretrained(teachers.for_client(index, client.name).model),
+            **({"adversary": True} if client.name in adversaries else {}),
+        }
+        for index, client in enumerate(federation.clients)
+    }
+
+
+def environment_info() -> dict[str, object]:
+    """Return the platform and package versions, for reproducibility."""
+    return {
+        "python": platform.python_version(),
+        "system": platform.system(),
+        "machine": platform.machine(),
+        "device": describe_device(default_device()),
+        "threads": num_threads(),
+        "packages": {name: _package_version(name) for name in _PACKAGES},
+    }
+
+
+def _target_mean(federation: Federation) -> dict[str, AnyArray]:
+    """Return the training mean of a continuous target, which only a baseline reads."""
+    targets = [c.train.target for c in federation.clients if c.train.target is not None]
+    values = np.concatenate([np.empty(0), *targets])
+    return {"target_mean": np.array(values.mean())} if len(values) else {}
+
+
+def _fine_labels(federation: Federation) -> dict[str, Int64Array]:
+    """Encode the transfer samples' domains as integer labels, if every sample has a domain."""
+    domains = federation.transfer.domain
+    if not domains or "" in domains:
+        return {}
+    return {"fine": np.unique(domains, return_inverse=True)[1].astype(np.int64)}

@@ -1,0 +1,340 @@
+"""The results of a run, and the lookup of students, reports and ledgers in its directory."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from copy import copy
+from dataclasses import dataclass, field
+from functools import cached_property
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from fedkd._utils.arrays import GenericArray
+from fedkd._utils.files import read_arrays, read_json, read_json_or_none
+from fedkd.app.report.comparison import (
+    build_table,
+    compares_algorithms,
+)
+from fedkd.app.report.history import history_frame, load_history
+from fedkd.app.report.parts import render_template
+from fedkd.app.report.sections.leakage import describe_leakage, describe_scope
+from fedkd.app.report.site_summary import sites_frame, summarize_sites
+from fedkd.app.report.sites_text import describe_folds, site_findings, site_headline, site_warnings
+from fedkd.app.report.summary import LOCAL_BASELINE
+from fedkd.app.run.integrity import report_corruption
+from fedkd.app.run.job_export import SETTINGS_FILE, export_job
+from fedkd.app.run.task_type import TaskType, task_from_results, task_from_student
+from fedkd.cache.keys import code_hash
+from fedkd.cache.stages import read_stamps
+from fedkd.errors import ArgumentError, ModelError, Notice, closest
+from fedkd.federation.run_directory import RunDirectory, completed_seeds, started_seeds
+from fedkd.models.serialization import check_model_format
+from fedkd.models.student import Student
+from fedkd.results.seed_result import CLIENTS_PREFIX, check_positive_class, read_result
+from fedkd.results.seed_warnings import merge_warnings, warning_code, with_codes
+from fedkd.results.stored_settings import read_scenario_values
+
+if TYPE_CHECKING:
+    import pandas as pd
+
+    from fedkd.app.baselines.client_models import ClientModels
+
+MAX_WARNINGS = 20
+
+
+@dataclass(frozen=True)
+class RunResults:
+    """The metrics, student and output locations of a run. Print or display it for a summary.
+
+    Attributes:
+        folder: Configuration directory, which contains ``summary.json``.
+        seeds: One directory per seed, with its students, ledger and metrics (``result.json``).
+        report: Path of ``report.html``.
+        reused_seeds: Seeds whose students come from an earlier run of the same configuration.
+        fit_warnings: The warnings in terms of the arguments of ``fit``, if it started the run.
+        student: The student of the first method and seed. ``load_student`` loads the others.
+        client_models: The model that each client gets back in the first seed, by name. If the
+            algorithm leaves one there, as FedMD and FD do, it is the one that ``table`` scores.
+            Otherwise it is the student, personalized on the client's data and in its teacher's
+            architecture when you first look it up. Each is as private as that data.
+    """
+
+    folder: Path
+    seeds: tuple[RunDirectory, ...]
+    report: Path
+    reused_seeds: tuple[int, ...] = ()
+    fit_warnings: tuple[str, ...] = field(default=(), repr=False)
+
+    @cached_property
+    def student(self) -> Student:
+        """The student of the first method and seed."""
+        folder = find_student_dir(self.seeds[0].root, None)
+        return task_from_student(folder).load_student(folder)
+
+    @property
+    def num_folds(self) -> int | None:
+        """The number of folds if all scores are out-of-fold, or None without cross-validation."""
+        return read_result(self.seeds[0]).num_folds
+
+    def _labeled(self, scores: pd.DataFrame) -> pd.DataFrame:
+        """Make a table say that it is out-of-fold, wherever it is displayed."""
+        return scores.rename_axis(columns="out-of-fold") if self.num_folds else scores
+
+    @property
+    def arrays(self) -> dict[str, GenericArray]:
+        """The outputs of a custom ``[algorithm]`` in the first seed. Other runs have none."""
+        file = self.seeds[0].arrays
+        return read_arrays(file) if file.is_file() else {}
+
+    @cached_property
+    def client_models(self) -> ClientModels:
+        """The model that each client gets back, by name."""
+        from fedkd.app.baselines import client_models  # noqa: PLC0415  # slow import
+
+        seed = self.seeds[0]
+        is_classifier = "topics" not in read_scenario_values(seed.scenario)
+        return client_models.ClientModels(
+            seed, has_student=is_classifier and seed.students.is_dir()
+        )
+
+    @property
+    def client_metrics(self) -> pd.DataFrame:
+        """A DataFrame with one row for each of ``client_models``.
+
+        ``own_accuracy`` is on that client's test data, and ``accuracy`` on that of all clients.
+        """
+        import pandas as pd  # noqa: PLC0415  # slow to import
+
+        scores = self.client_models.score()
+        return self._labeled(pd.DataFrame.from_dict(scores, orient="index").rename_axis("client"))
+
+    def load_models(self) -> None:
+        """Load the models now, before a variable that a module factory reads can change."""
+        self.client_models.load_saved()
+        if (self.seeds[0].root / "student").is_dir():
+            _ = self.student
+
+    def with_warnings(self, warnings: tuple[str, ...]) -> RunResults:
+        """Return a copy whose ``fit_warnings`` are ``warnings``. It keeps the loaded models."""
+        results = copy(self)
+        vars(results)["fit_warnings"] = warnings
+        return results
+
+    @property
+    def table(self) -> pd.DataFrame:
+        """A DataFrame that compares the algorithms and main baselines, averaged over the seeds.
+
+        ``student_accuracy`` is that of the shared model on all test data. ``client_own_accuracy``
+        and ``client_all_accuracy`` average the models that a row leaves at the clients, on each
+        one's own and on all test data. NaN means that there is no such model. The other columns are
+        ``rounds``, the ``upload`` and ``download`` of all clients in bytes, and ``epsilon``.
+        The bytes leave out the messages that only evaluate models.
+        """
+        import pandas as pd  # noqa: PLC0415  # slow to import
+
+        rows = {row.name: row.means() for row in build_table(list(map(read_result, self.seeds)))}
+        return self._labeled(pd.DataFrame.from_dict(rows, orient="index").rename_axis("name"))
+
+    @property
+    def history(self) -> pd.DataFrame:
+        """A DataFrame with one row per ``name`` in the table, ``seed`` and ``round``.
+
+        It has the table's three accuracies, ``val_loss`` and ``kept``, as in ``RoundMetrics``.
+        """
+        return history_frame(load_history(self.seeds))
+
+    def experiment(self, name: str) -> RunResults:
+        """Return the first seed's run behind a row, with its ``client_models`` and ``arrays``.
+
+        Raises:
+            ArgumentError: If no algorithm's row in ``table`` has this ``name``.
+        """
+        result = read_result(self.seeds[0])
+        if name not in result.row_names:
+            hint = f"Use one of {', '.join(result.row_names)}."
+            raise ArgumentError(
+                "No algorithm's row has the $key $value.", key="name", value=name, hint=hint
+            )
+        folder = result.experiment(name).folder
+        return RunResults(folder.root.parent, (folder,), self.report)
+
+    @property
+    def seed_metrics(self) -> pd.DataFrame:
+        """A DataFrame with one row per (model, seed) and one column per metric.
+
+        The last column is ``epsilon``, the privacy cost, which is infinite without DP.
+        """
+        import pandas as pd  # noqa: PLC0415  # slow to import
+
+        summary = task_from_results(self.folder).load_metrics(self.folder)
+        seeds = {int(seed.root.name) for seed in self.seeds}  # the directory may contain others
+        rows = {
+            (row.name, seed): {name: stats.values[index] for name, stats in row.metrics.items()}
+            for row in summary.models
+            for index, seed in enumerate(summary.seeds)
+            if seed in seeds
+        }
+        frame = pd.DataFrame.from_dict(rows, orient="index", dtype=float)
+        frame = frame.rename_axis(["model", "seed"]).dropna(axis="columns", how="all")
+        epsilons = {row.name: row.epsilon for row in summary.models}
+        frame = frame.assign(epsilon=[epsilons[name] for name, _ in rows])
+        renamed = {LOCAL_BASELINE: CLIENTS_PREFIX + LOCAL_BASELINE}
+        return self._labeled(frame.rename(index=renamed, level="model"))
+
+    @property
+    def metrics(self) -> pd.DataFrame:
+        """A DataFrame with all metrics of every model, averaged over the seeds.
+
+        A row with the name of a method or an algorithm is always its student. The mean over the
+        models that it left at the clients is the row "clients/NAME", as in "clients/local-only".
+        To compare algorithms, use ``table``.
+        """
+        return self.seed_metrics.groupby("model", sort=False).mean()
+
+    @property
+    def sites(self) -> pd.DataFrame:
+        """A DataFrame with each site's gain over its own model, and the 95% interval of that gain.
+
+        ``own``, ``student`` and ``personalized`` are the models' values of ``metric`` on the site's
+        held-out samples. ``gain``, from ``gain_low`` to ``gain_high``, is that of
+        ``client_models``, and ``student_gain`` that of ``student``. Positive is better.
+        ``note`` says why a gain is NaN. There are no rows if the run did not compare sites.
+        """
+        results = [read_result(seed) for seed in self.seeds]
+        return self._labeled(
+            sites_frame(summarize_sites([r.sites for r in results], results[0].class_names))
+        )
+
+    @property
+    def warnings(self) -> tuple[str, ...]:
+        """Warnings about the data, the clients, and the sites where the student does poorly."""
+        return self.fit_warnings or run_warnings(self.seeds)
+
+    def export_job(self, folder: str | Path, *, bounded: bool | None = None) -> Path:
+        """Write the first seed's settings, schema and classes as a job for ``fedkd deploy``.
+
+        The job has no rows or paths. This prints the ranges and categories that came from the data
+        to standard error. Review them before you share the job, since ε does not cover them.
+
+        Args:
+            folder: The directory to create.
+            bounded: Whether to limit each site's influence, which resists backdoors but can cost
+                accuracy. Anchored rounds without secure aggregation require a choice.
+
+        Returns:
+            The path of ``job.toml``.
+
+        Raises:
+            FedkdError: If ``folder`` exists, the choice is missing or the run cannot be deployed.
+        """
+        for notice in export_job(self.seeds[0], Path(folder), bounded=bounded):
+            print(notice, file=sys.stderr)
+        return Path(folder, SETTINGS_FILE)
+
+    def __str__(self) -> str:
+        results = [read_result(seed) for seed in self.seeds]
+        sites = summarize_sites([r.sites for r in results], results[0].class_names)
+        shown = self.table if compares_algorithms(results) else self.metrics.T
+        lines = [shown.to_string(float_format="{:.3f}".format, na_rep=""), ""]
+        if sites:
+            gains = self.sites.filter(regex="metric|student_gain|note")
+            lines += [gains.to_string(float_format="{:+.4f}".format), "", *site_headline(sites)]
+            lines += site_findings(sites)
+        lines += describe_folds(results)
+        lines += describe_leakage(results)
+        lines += filter(None, [describe_scope(results)])
+        lines += (f"Warning: {warning}" for warning in self.warnings)
+        return "\n".join([*lines, f"Full report: {self.report}"])
+
+    def _repr_html_(self) -> str:
+        results = [read_result(seed) for seed in self.seeds]
+        shown = self.table if compares_algorithms(results) else self.metrics
+        is_below_cwd = self.report.is_relative_to(Path.cwd())
+        return render_template(
+            "notebook.html",
+            opening=task_from_results(self.folder).render_opening(results),
+            privacy=[*describe_leakage(results), *filter(None, [describe_scope(results)])],
+            metrics=shown.to_html(float_format="{:.3f}".format, na_rep="", max_rows=40),
+            warnings=self.warnings,
+            reused_seeds=list(self.reused_seeds),
+            report=self.report.relative_to(Path.cwd()) if is_below_cwd else self.report,
+        )
+
+
+def find_student_dir(run: Path, method: str | None) -> Path:
+    """Locate a method's student. Raise :class:`ModelError` if there is none.
+
+    ``run`` is the directory of a student, a seed, a configuration (its first seed is used) or a
+    scenario (its newest configuration is used), or that of a deployed client.
+    """
+    if (run / "client.toml").is_file():
+        run /= "student"
+        if not run.is_dir():
+            hint = "Once a job has completed, run `fedkd deploy fetch DIR`."
+            raise ModelError("This client has no student yet.", code="no_student", hint=hint)
+    if (run / "fedkd.json").is_file():
+        check_model_format(run)
+        return run
+    seed = completed_seeds(run)[0]
+    seed.require_student()
+    folder = seed.root / "student" if method is None else seed.student(method)
+    if (folder / "fedkd.json").is_file():
+        return folder
+    methods = sorted(read_json(seed.result)["hashes"]["student"])
+    raise ModelError(
+        "This run has no student for the method $value.",
+        key="method",
+        value=method,
+        suggestion=closest(str(method), methods),
+        hint=f"Available methods: {', '.join(methods)}.",
+    )
+
+
+@contextmanager
+def open_results(run: Path) -> Iterator[tuple[TaskType[Any], Path]]:
+    """Yield the task and configuration directory of the newest run, reporting corrupt files."""
+    with report_corruption(run):
+        folder = completed_seeds(run)[0].root.parent
+        yield task_from_results(folder), folder
+
+
+def run_warnings(seeds: Sequence[RunDirectory]) -> tuple[str, ...]:
+    """Return the seeds' distinct data, runtime and result warnings, up to ``MAX_WARNINGS``.
+
+    They are for the terminal: unlike a report, they may quote cells and paths. Those about the
+    student's results at each site are never cut.
+    """
+    by_seed = {}
+    results = [read_json_or_none(seed.result) or {} for seed in seeds]
+    for seed, result in zip(seeds, results, strict=True):
+        shortened = (read_json_or_none(seed.manifest) or {}).get("warnings", ())
+        repeated = shortened if seed.input_warnings() else ()
+        texts = [text for text in result.get("warnings", ()) if text not in repeated]
+        stored = with_codes(texts, result.get("warning_codes", {}))
+        others = (text for other in seed.other_experiments() for text in other.input_warnings())
+        failures = [text for text in others if warning_code(text) == "failed_request"]
+        by_seed[seed.root.name] = [*seed.input_warnings(), *failures, *seed.warnings(), *stored]
+    inputs = merge_warnings(by_seed)
+    inputs += check_positive_class(result["positive"] for result in results if "positive" in result)
+    if any(stamp["code"] != code_hash() for s in seeds for stamp in read_stamps(s.root, ".")):
+        text = "Another version of fedkd computed these results. Update them with --fresh."
+        inputs.insert(0, Notice(text, code="code_changed"))
+    distinct = tuple(dict.fromkeys(inputs))
+    more = len(distinct) - MAX_WARNINGS
+    rest = [f"and {more} more in the report"] if more > 0 else []
+    sites = site_warnings([read_result(seed) for seed in seeds if seed.result.is_file()])
+    return (*distinct[:MAX_WARNINGS], *sites, *rest)
+
+
+def find_ledger_dirs(run: Path) -> list[Path]:
+    """Return ``run`` if it contains a ledger, or else the seed directories under it that do."""
+    for seed in started_seeds(run):
+        seed.check_format()
+    if (run / "ledger.jsonl").is_file():
+        return [run, *(other.root for other in RunDirectory(run).other_experiments())]
+    depths = (f"{'*/' * depth}ledger.jsonl" for depth in range(1, 6))
+    folders = {file.parent for pattern in depths for file in run.glob(pattern)}
+    own = (folder for folder in folders if not RunDirectory(folder).is_fold)
+    return sorted(folder for folder in own if folder.parent.name != "clients") or [run]

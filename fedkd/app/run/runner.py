@@ -1,0 +1,257 @@
+"""Simulate a scenario: run each seed, train the baselines and write the report."""
+
+from __future__ import annotations
+
+import shutil
+from collections.abc import Iterator, Sequence
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
+from functools import partial
+from itertools import starmap
+from pathlib import Path
+
+from flwr.app import Context, RecordDict
+from flwr.clientapp import ClientApp
+
+from fedkd._utils.files import list_files, read_text_or_none, write_text
+from fedkd._utils.progress import LogFunction, label_stages
+from fedkd._utils.registry import load_plugins
+from fedkd._utils.runtime import use_runtime
+from fedkd.app.engines import apps
+from fedkd.app.engines.inline import GridFactory, InlineGrid, MessageHook, UserConfig
+from fedkd.app.engines.placement import client_task_options, plan_placement
+from fedkd.app.report.history import read_history
+from fedkd.app.run.cross_validation import run_folds, score_out_of_fold, write_selections
+from fedkd.app.run.round_scorer import score_rounds
+from fedkd.app.run.run_files import experiment_folders, prepare_run
+from fedkd.app.run.run_result import RunResults
+from fedkd.app.run.task_type import TaskType, check_execution, check_resumable, get_task
+from fedkd.app.scenario.config import AnyScenario, Scenario
+from fedkd.app.scenario.unused import check_settings_are_used
+from fedkd.cache.keys import code_hash, digest
+from fedkd.callbacks import Callback, CallbackList
+from fedkd.federation.run_directory import MODEL_DIR, RunDirectory, lock_run_directory
+from fedkd.federation.tasks import coordinate
+from fedkd.results.seed_result import read_result
+from fedkd.results.stored_settings import read_scenario_values
+
+_NO_CALLBACK = Callback()
+
+
+def run_scenario(
+    scenario: AnyScenario,
+    *,
+    fresh: bool = False,
+    callbacks: Sequence[Callback] = (),
+    log: LogFunction = lambda line: None,
+    on_message: MessageHook | None = None,
+    client_app: ClientApp | None = None,
+) -> RunResults:
+    """Run all unfinished seeds, then write ``summary.json`` and ``report.html``.
+
+    Args:
+        scenario: Scenario to run.
+        fresh: Whether to delete existing results of this configuration instead of resuming.
+        callbacks: Follow the rounds of each seed, including those that are already complete.
+        log: Called with a progress line for each seed.
+        on_message: Test hook that observes all messages.
+        client_app: Replacement for the ClientApp, for tests.
+
+    Raises:
+        FedkdError: If there is a problem that the user can fix. Calling again resumes the run.
+    """
+    callback = CallbackList(callbacks)
+    task = get_task(scenario)
+    task.check(scenario)
+    check_settings_are_used(scenario)
+    check_execution(scenario)
+    plan_placement(scenario)
+    base = scenario.folder()
+    with use_runtime(scenario.run), _remove_if_unused(base), lock_run_directory(base):
+        if fresh and base.is_dir():
+            shutil.rmtree(base)
+        check_resumable(scenario)
+        folders = [RunDirectory(scenario.folder(seed)) for seed in scenario.seeds]
+        reused = tuple(int(folder.root.name) for folder in folders if folder.done)
+        pending = pending_seeds(scenario)
+        for seed in sorted(set(reused) - set(pending)):
+            log(f"seed {seed}: already complete")
+        for seed in reused:
+            _replay(scenario, seed, callback)
+        if pending:
+            map_seeds = coordinate if scenario.run.backend == "ray" else starmap
+            with open_engine(scenario, on_message, client_app) as grid_for:
+                calls = [(scenario, seed, grid_for, log, callback) for seed in pending]
+                list(map_seeds(_finish_seed, calls))
+        report = _update_report(task, base)
+        return RunResults(base, tuple(folders), report, reused)
+
+
+@contextmanager
+def _remove_if_unused(base: Path) -> Iterator[None]:
+    """Remove the directories down to ``base`` that a refused run has created and left empty."""
+    new = [folder for folder in (base, *base.parents) if not folder.exists()]
+    try:
+        yield
+    finally:
+        for folder in new:
+            with suppress(OSError):  # It has results.
+                folder.rmdir()
+
+
+def _update_report(task: TaskType[AnyScenario], base: Path) -> Path:
+    """Write the report, unless neither the code nor any file of the run has changed since."""
+    stamp = base / ".report"
+    report = base / "report.html"
+
+    def current_state() -> str:
+        files = list_files([base, base.parent / report.name]).values()  # with the report's copy
+        stats = [(file.name, file.stat()) for file in files if file != stamp]
+        return digest([code_hash(), [(name, s.st_size, s.st_mtime_ns) for name, s in stats]])
+
+    if not stamp.is_file() or read_text_or_none(stamp) != current_state():
+        report = task.write_report(base)
+        write_text(stamp, current_state())
+    return report
+
+
+def pending_seeds(scenario: AnyScenario) -> list[int]:
+    """Return the seeds that lack their students, or any requested baselines or folds."""
+    task = get_task(scenario)
+    baselines = scenario.run.has_baselines
+    folders = {seed: RunDirectory(scenario.folder(seed)) for seed in scenario.seeds}
+    return [
+        seed
+        for seed, folder in folders.items()
+        if not folder.done
+        or (baselines and not task.has_baselines(scenario, folder))
+        or (scenario.plan.data.cv and not read_result(folder).num_folds)
+    ]
+
+
+def _replay(scenario: AnyScenario, seed: int, callback: Callback) -> None:
+    """Report a completed seed as if it were running."""
+    callback.on_train_begin(seed)
+    first, *others = experiment_folders(scenario, RunDirectory(scenario.folder(seed)))
+    for _, folder in (*others, first):
+        for metrics in read_history(folder):
+            callback.on_round_end(metrics)
+    callback.on_train_end(seed)
+
+
+def _finish_seed(
+    scenario: AnyScenario, seed: int, grid_for: GridFactory, log: LogFunction, callback: Callback
+) -> None:
+    folder = RunDirectory(scenario.folder(seed))
+    log(f"seed {seed}: {folder.root}")
+    if isinstance(scenario, Scenario) and scenario.data.cv:
+        # The folds come first, so that a completed seed never waits for its scores.
+        prepare_run(scenario, seed)
+        folds = run_folds(scenario, seed, partial(_simulate, grid_for))
+        if scenario.plan.num_folds:
+            write_selections(scenario, folder, folds)
+        _train_students(scenario, seed, grid_for, callback)
+        score_out_of_fold(scenario, folder, folds)
+        return
+    if (
+        folder.done
+        and read_scenario_values(folder.scenario).get("run", {}).get("baselines") is False
+    ):
+        log("         ran without run.baselines; use --fresh to evaluate the teachers too")
+    _train_students(scenario, seed, grid_for, callback)
+    if scenario.run.has_baselines:
+        with folder.stage("baselines"):
+            get_task(scenario).add_baselines(scenario, seed, folder)
+
+
+def _train_students(
+    scenario: AnyScenario, seed: int, grid_for: GridFactory, callback: Callback
+) -> None:
+    folder = RunDirectory(scenario.folder(seed))
+    if folder.done:
+        return
+    seeds_overlap = scenario.run.backend == "ray" and len(scenario.seeds) > 1
+    callback.on_train_begin(seed)
+    with label_stages(f"seed {seed}" if seeds_overlap else ""):
+        run_seed(scenario, seed, grid_for, callback)
+    callback.on_train_end(seed)
+
+
+def run_seed(
+    scenario: AnyScenario, seed: int, grid_factory: GridFactory, callback: Callback = _NO_CALLBACK
+) -> RunDirectory:
+    """Run the Flower ServerApp for each experiment of one seed, in this thread.
+
+    Args:
+        scenario: The scenario to simulate.
+        seed: Seed of the run.
+        grid_factory: Returns the ``Grid`` through which an experiment reaches its clients.
+        callback: Receives the rounds.
+    """
+    folder = prepare_run(scenario, seed)
+    run_other_experiments(scenario, seed, grid_factory, callback)
+    with score_rounds(scenario.experiments[0], folder, seed, callback):
+        _simulate(grid_factory, folder, seed)
+    return folder
+
+
+def run_other_experiments(
+    scenario: AnyScenario, seed: int, grid_factory: GridFactory, callback: Callback = _NO_CALLBACK
+) -> None:
+    """Run all experiments of a prepared seed but the first, whose result will include theirs.
+
+    Args:
+        scenario: The scenario to simulate.
+        seed: Seed of the run.
+        grid_factory: Returns the ``Grid`` through which an experiment reaches its clients.
+        callback: Receives the rounds, including those of completed experiments.
+    """
+    for experiment, folder in experiment_folders(scenario, RunDirectory(scenario.folder(seed)))[1:]:
+        if folder.done:
+            for metrics in read_history(folder):
+                callback.on_round_end(metrics)
+            continue
+        with (
+            label_stages(folder.root.parent.name),
+            score_rounds(experiment, folder, seed, callback),
+        ):
+            _simulate(grid_factory, folder, seed)
+
+
+def _simulate(grid_factory: GridFactory, folder: RunDirectory, seed: int) -> None:
+    config: UserConfig = {"seed": seed, "run-folder": str(folder.root.resolve())}
+    apps.server_app()(grid_factory(folder, config), Context(1, 1, {}, RecordDict(), dict(config)))
+    for model in folder.find_client_models([MODEL_DIR]).values():
+        from fedkd.models.modules.snapshots import finish_snapshot  # noqa: PLC0415  # slow import
+
+        finish_snapshot(model)
+
+
+@contextmanager
+def open_engine(
+    scenario: AnyScenario,
+    on_message: MessageHook | None = None,
+    client_app: ClientApp | None = None,
+) -> Iterator[GridFactory]:
+    """Start the simulation backend and yield a factory for each seed's Flower ``Grid``."""
+    run = scenario.run
+
+    def grid_for(folder: RunDirectory, config: UserConfig) -> InlineGrid:
+        options = None
+        if run.backend == "ray":
+            names = tuple(folder.read_manifest().clients)
+            folder = RunDirectory(folder.root.resolve())
+            options = partial(client_task_options, scenario, folder, names)
+        return InlineGrid(client_app, scenario.clients.count, config, on_message, options)
+
+    with start_workers(scenario):
+        yield grid_for
+
+
+def start_workers(scenario: AnyScenario) -> AbstractContextManager[None]:
+    """Return a context in which tasks run on Ray, if that is the scenario's backend."""
+    if scenario.run.backend != "ray":
+        return nullcontext()
+    from fedkd.app.engines.ray import open_ray  # noqa: PLC0415  # imports Ray
+
+    plan_placement(scenario)
+    return open_ray(scenario.run, load_plugins(scenario.plugins))

@@ -1,0 +1,186 @@
+"""Predictions of a saved student for data files and literal values, as text or as a table."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from itertools import groupby
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+
+from fedkd._utils.files import check_writable
+from fedkd.app.run.run_result import find_student_dir
+from fedkd.app.run.task_type import task_from_student
+from fedkd.data.readers.conforming import lenient_columns
+from fedkd.data.readers.sources import read_table
+from fedkd.data.readers.tables import SUFFIXES, AllColumns, ColumnNames
+from fedkd.data.types import concat_inputs, get_input_type
+from fedkd.data.types.base import Inputs
+from fedkd.data.types.spec import InputSpec
+from fedkd.data.types.text import Texts
+from fedkd.errors import DataError, rescope_error_key
+
+OUTPUT_SUFFIXES = (".csv", ".parquet")
+_ARGUMENTS = "the arguments"
+
+
+@dataclass(frozen=True)
+class Part:
+    """The samples of one data file, or of consecutive literal values.
+
+    Attributes:
+        origin: The file as the user named it, or a description of the literal values.
+        inputs: The samples.
+        columns: The columns that they were read from.
+    """
+
+    origin: str
+    inputs: Inputs
+    columns: Sequence[str]
+
+
+def predict_arguments(
+    run: Path,
+    arguments: Sequence[str],
+    method: str | None = None,
+    text: str | None = None,
+    *,
+    header: bool = False,
+) -> list[str]:
+    """Format a student's predictions for data files, or for one value per input column.
+
+    Args:
+        run: A run directory or a saved student.
+        arguments: Paths of data files and literal values, in any order.
+        method: Name of the method whose student predicts, or None for the first method.
+        text: Name of the files' text column, if it differs from the student's.
+        header: Whether a classifier's lines start with the column titles.
+
+    Returns:
+        The lines to print, followed by the coverage check's warnings as ``Notice`` objects.
+
+    Raises:
+        DataError: If a file is invalid, or the values do not fill the student's input columns.
+    """
+    student = find_student_dir(run, method)
+    parts = _read_arguments(student, arguments, text)
+    inputs = concat_inputs(part.inputs for part in parts)
+    task = task_from_student(student)
+    return task.format_predictions(student, inputs, _by_origin(parts), header=header)
+
+
+def write_predictions(
+    run: Path,
+    arguments: Sequence[str],
+    output: Path,
+    *,
+    method: str | None = None,
+    text: str | None = None,
+) -> list[str]:
+    """Write one row per sample, in input order, with its IDs, prediction and all probabilities.
+
+    Every column of a file that the student does not read is copied, so that IDs are kept without
+    naming them. ``row`` numbers the samples from 1, within each ``file`` if there are several.
+
+    Args:
+        run: A run directory or a saved student.
+        arguments: Paths of data files and literal values, in any order.
+        output: The CSV or Parquet file to write.
+        method: Name of the method whose student predicts, or None for the first method.
+        text: Name of the files' text column, if it differs from the student's.
+
+    Returns:
+        A line to print, followed by the coverage check's warnings as ``Notice`` objects.
+
+    Raises:
+        DataError: If an input is invalid, or ``output`` has another format or is an input.
+    """
+    import pandas as pd  # noqa: PLC0415  # slow import
+
+    _check_output(output, arguments)
+    student = find_student_dir(run, method)
+    parts = _read_arguments(student, arguments, text)
+    inputs = concat_inputs(part.inputs for part in parts)
+    task = task_from_student(student)
+    predicted, notices = task.tabulate_predictions(student, inputs, _by_origin(parts))
+    frames = []
+    for part in parts:
+        position: dict[str, Any] = {"file": part.origin} if len(parts) > 1 else {}
+        position["row"] = np.arange(1, len(part.inputs) + 1)
+        frames.append(pd.DataFrame(position | _other_columns(part)))
+    table = pd.concat(frames, ignore_index=True)
+    for name in predicted.keys() & set(table.columns):  # as when the input is an earlier output
+        table = table.rename(columns={name: f"input_{name}"})
+    table = pd.concat([table, pd.DataFrame(predicted)], axis=1)
+    output.parent.mkdir(parents=True, exist_ok=True)
+    if output.suffix.lower() == ".csv":
+        table.to_csv(output, index=False)
+    else:
+        # Parquet needs one type per column, but IDs may be numbers in one file and text in another.
+        kinds = {name: pd.api.types.infer_dtype(table[name]) for name in table.columns}
+        mixed = {name: "string" for name, kind in kinds.items() if kind.startswith("mixed")}
+        table.astype(mixed).to_parquet(output, index=False)
+    return [f"Wrote {len(table):,} predictions to {output}.", *notices]
+
+
+def _check_output(output: Path, arguments: Sequence[str]) -> None:
+    if output.suffix.lower() not in OUTPUT_SUFFIXES:
+        message = f"$key must end in {' or '.join(OUTPUT_SUFFIXES)}, but it is $value."
+        raise DataError(message, key="--output", value=str(output))
+    if output.resolve() in {Path(file).resolve() for file in filter(_is_data_file, arguments)}:
+        message = "$key would overwrite the input $value."
+        raise DataError(message, key="--output", value=str(output), hint="Choose another file.")
+    check_writable(output, is_dir=False)
+
+
+def _other_columns(part: Part) -> dict[str, Any]:
+    """Return the columns of a file that are not inputs, or else what identifies each sample."""
+    from fedkd.data.readers.files import read_files  # noqa: PLC0415  # imports pyarrow
+
+    if part.origin == _ARGUMENTS:
+        return {"input": list(part.inputs.display_names())}
+    if part.origin.lower().endswith(".npz"):
+        return {}
+    values = read_files([Path(part.origin)], part.origin, AllColumns()).values
+    others = {name: cells for name, cells in values.items() if name not in part.columns}
+    if not others and part.inputs.name != "table":
+        return {"input": list(part.inputs.display_names())}
+    return others
+
+
+def _read_arguments(student: Path, arguments: Sequence[str], text: str | None) -> list[Part]:
+    spec = InputSpec.load(student)
+    kind = get_input_type(spec.input_type)
+    names = spec.columns or kind.default_columns(["x"])
+    inputs = () if kind is Texts else spec.columns
+    columns = ColumnNames(text or names[0], input_type=kind.name, inputs=inputs)
+    columns = lenient_columns(replace(columns, infer_types=not spec.has_declared_types))
+    parts = []
+    for is_file, consecutive in groupby(arguments, _is_data_file):
+        group = list(consecutive)
+        if is_file:
+            for file in group:
+                with rescope_error_key("data.text_column", "--text"):
+                    table, _ = read_table(Path(file), file, columns)
+                parts.append(Part(file, spec.conform(table.inputs, file), inputs or [columns.text]))
+        elif len(group) % len(names):
+            message = "$key must be a data file, or one value for each of the columns $value."
+            raise DataError(message, key="INPUTS", value=list(names))
+        else:
+            cells = {name: group[i :: len(names)] for i, name in enumerate(names)}
+            samples = replace(spec, columns=names).read(cells, "INPUTS")
+            parts.append(Part(_ARGUMENTS, samples, names))
+    return parts
+
+
+def _by_origin(parts: Sequence[Part]) -> dict[str, Inputs]:
+    origins = dict.fromkeys(part.origin for part in parts)
+    return {name: concat_inputs(p.inputs for p in parts if p.origin == name) for name in origins}
+
+
+def _is_data_file(argument: str) -> bool:
+    is_path = " " not in argument or os.path.lexists(argument)
+    return is_path and argument.lower().endswith(SUFFIXES)

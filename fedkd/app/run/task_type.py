@@ -1,0 +1,222 @@
+"""The interface shared by the two task types, classification and topic modeling.
+
+Only this module dispatches on the task type. Other code uses the :class:`TaskType` protocol.
+"""
+
+from __future__ import annotations
+
+import tomllib
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from pathlib import Path
+from typing import Any, Protocol
+
+from fedkd._utils.arrays import AnyArray
+from fedkd._utils.files import check_writable, read_json
+from fedkd._utils.runtime import default_device, use_runtime
+from fedkd.app.prepare.deployed.job_setup import ClientSetup, ScenarioT, ServerSetup
+from fedkd.app.report.metrics import Metric
+from fedkd.app.report.summary import Summary
+from fedkd.app.report.terminal.dry_run import DryRun
+from fedkd.app.scenario.bound import check_bound_choice
+from fedkd.app.scenario.config import AnyScenario, Scenario, TopicScenario
+from fedkd.app.scenario.execution import check_output_dir
+from fedkd.app.scenario.experiments import renumber_tables
+from fedkd.app.scenario.unused import check_settings_are_used
+from fedkd.data.federated_data import Federation
+from fedkd.data.types.base import Inputs
+from fedkd.errors import DataError, ScenarioError
+from fedkd.federation.client_settings import ClientSettings
+from fedkd.federation.protocol.client_config import check_transfer_size
+from fedkd.federation.protocol.job import PublicData
+from fedkd.federation.run_directory import RunDirectory
+from fedkd.models.student import Student
+from fedkd.results.seed_result import SeedResult
+
+
+class TaskType(Protocol[ScenarioT]):
+    """Task-specific steps of a run, implemented in ``<name>/task.py``."""
+
+    @property
+    def name(self) -> str:
+        """Name of the task's subpackage in ``fedkd``, ``clients`` and ``server``."""
+
+    def check(self, scenario: ScenarioT, *, deployed: bool = False) -> None:
+        """Validate the scenario's methods and settings without reading any data.
+
+        Raises:
+            ScenarioError: If the settings are invalid for this task.
+            DeployError: If ``deployed`` is true and a setting only works in a simulation.
+        """
+
+    def dry_run(self, scenario: ScenarioT) -> DryRun:
+        """Load the first seed's data and describe the run. Called by :func:`make_plan`."""
+
+    def input_hashes(self, scenario: ScenarioT) -> dict[str, str]:
+        """Return the SHA-256 hash of each input file, or a Hub dataset's commit, by name."""
+
+    def prepare(self, scenario: ScenarioT, seed: int, folder: RunDirectory) -> Federation:
+        """Partition the data across simulated clients and write the task-specific run files.
+
+        Raises :class:`~fedkd.errors.FedkdError` if the data, models or policies are invalid.
+        """
+
+    def has_baselines(self, scenario: ScenarioT, folder: RunDirectory) -> bool:
+        """Return whether a seed's result already contains all baselines."""
+
+    def add_baselines(self, scenario: ScenarioT, seed: int, folder: RunDirectory) -> None:
+        """Train the baselines outside the federated protocol and add them to the result."""
+
+    def sweep_metrics(self, scenario: ScenarioT) -> Mapping[str, Metric]:
+        """Return the test metrics that a sweep can plot, by name, the main one first."""
+
+    @property
+    def client_config_key(self) -> str:
+        """The table of ``client.toml`` that describes a client's model."""
+
+    def server_setup(self, scenario: ScenarioT, seed: int) -> ServerSetup[ScenarioT]:
+        """Load a seed's public datasets on a deployed server."""
+
+    def client_setup(
+        self, scenario: ScenarioT, settings: ClientSettings, public: PublicData
+    ) -> ClientSetup[ScenarioT]:
+        """Combine a job's scenario and public data with a deployed client's own settings."""
+
+    def write_report(self, folder: Path) -> Path:
+        """Write the summary and HTML report of the completed seeds and return the report path."""
+
+    def print_table(self, folder: Path) -> None:
+        """Print the metrics of a configuration's completed seeds."""
+
+    def render_opening(self, results: Sequence[SeedResult]) -> str:
+        """Render the main result as an HTML fragment for a notebook, or return ""."""
+
+    def load_metrics(self, folder: Path) -> Summary:
+        """Summarize the metrics of completed seeds, or raise ``DataError`` if there are none."""
+
+    def load_student(self, folder: Path) -> Student:
+        """Load a saved student for inference."""
+
+    def format_predictions(
+        self, student: Path, inputs: Inputs, parts: Mapping[str, Inputs], /, *, header: bool
+    ) -> list[str]:
+        """Format a saved student's predictions for ``inputs`` as lines of terminal output.
+
+        ``parts`` holds the same inputs by file. Warnings about them come last, as ``Notice``.
+        With ``header``, column titles come first, unless the lines name their own fields.
+        """
+
+    def tabulate_predictions(
+        self, student: Path, inputs: Inputs, parts: Mapping[str, Inputs], /
+    ) -> tuple[dict[str, AnyArray], Sequence[str]]:
+        """Return the columns of a table with one row per sample, and warnings about ``parts``."""
+
+    def export_student(self, student: Path, file: Path) -> str:
+        """Export a saved student to ONNX and return a line that reports the numerical error."""
+
+
+def get_task(scenario: ScenarioT) -> TaskType[ScenarioT]:
+    """Return the scenario's task, importing only that task's modules."""
+    if isinstance(scenario, Scenario) and not scenario.method:
+        return _load_task("algorithm")
+    return _load_task("topics" if isinstance(scenario, TopicScenario) else "classification")
+
+
+def make_plan(scenario: AnyScenario) -> DryRun:
+    """Run the checks that precede a run and return its plan, without training anything."""
+    task = get_task(scenario)
+    task.check(scenario, deployed=scenario.run.backend == "remote")
+    check_settings_are_used(scenario)
+    check_execution(scenario)
+    check_resumable(scenario)
+    plans = []
+    for experiment in scenario.experiments:
+        with use_runtime(scenario.run), renumber_tables(scenario, experiment):
+            plans.append(task.dry_run(experiment))
+    warnings = tuple(dict.fromkeys(text for plan in plans for text in plan.warnings))
+    plan = replace(plans[0], scenario=scenario, warnings=warnings, others=tuple(plans[1:]))
+    if scenario.run.backend == "remote" and (scenario.plan.has_student or plan.num_transfer):
+        check_transfer_size(plan.num_transfer)
+        check_bound_choice(scenario)
+    return plan
+
+
+def check_execution(scenario: AnyScenario) -> None:
+    """Raise :class:`FedkdError` if the output location, the device or scoring is unusable."""
+    is_tested = isinstance(scenario, Scenario) and scenario.plan.data.has_test_set
+    if scenario.run.eval_every != 1 and (not is_tested or scenario.run.backend == "remote"):
+        raise ScenarioError(
+            "$key = $value has no effect: only simulated classifiers with a test set are scored.",
+            key="run.eval_every",
+            value=scenario.run.eval_every,
+            code="unused_key",
+            hint="Remove it.",
+        )
+    check_output_dir(scenario.run.output_dir)
+    for folder in (scenario.folder().parent, scenario.folder()):  # They may be someone else's.
+        check_writable(folder, is_dir=True)
+    with use_runtime(scenario.run):
+        default_device()
+
+
+def check_resumable(scenario: AnyScenario) -> None:
+    """Raise :class:`DataError` if the input files have changed since existing results were made.
+
+    Otherwise a resumed run could skip or average seeds that used different data.
+    """
+    for file in scenario.folder().glob("*/scenario.toml"):
+        RunDirectory(file.parent).check_format()
+    for file in sorted(scenario.folder().glob("*/federation.json")):
+        before = read_json(file).get("inputs")
+        if before is None:
+            continue  # deployments record no input hashes
+        try:
+            now = get_task(scenario).input_hashes(scenario)
+        except DataError:
+            return  # the data are gone, so nothing new can be added to the results
+        changed = sorted(n for n in before.keys() | now.keys() if before.get(n) != now.get(n))
+        if changed:
+            raise DataError(
+                f"The inputs $value have changed since the run in {file.parent} was started.",
+                value=changed,
+                code="inputs_changed",
+                hint="Use `fedkd run --fresh` (in Python, `fresh=True`) to discard those results.",
+            )
+
+
+def task_from_results(folder: Path) -> TaskType[Any]:
+    """Detect the task of a results directory without loading plugins, which may no longer exist.
+
+    Raises:
+        DataError: If the directory contains no run.
+    """
+    for file in folder.glob("*/scenario.toml"):
+        scenario = tomllib.loads(file.read_text(encoding="utf-8"))
+        if "algorithm" in scenario and not scenario.get("method"):
+            return _load_task("algorithm")
+        return _load_task("topics" if "topics" in scenario else "classification")
+    hint = "Pass a directory written by `fedkd run`, such as runs/NAME."
+    raise DataError("No run was found in $value.", key="folder", value=str(folder), hint=hint)
+
+
+def task_from_student(folder: Path) -> TaskType[Any]:
+    """Detect the task of a saved student. The task's loader reports any missing files."""
+    try:
+        kind = read_json(folder / "fedkd.json")["kind"]
+    except (OSError, ValueError, KeyError, TypeError):
+        kind = None
+    return _load_task("topics" if kind == "topics" else "classification")
+
+
+def _load_task(name: str) -> TaskType[Any]:
+    if name == "topics":
+        from fedkd.app.run.topic_task import TopicTask  # noqa: PLC0415
+
+        return TopicTask()
+    if name == "algorithm":
+        from fedkd.app.run import without_student  # noqa: PLC0415
+
+        return without_student.TaskWithoutStudent()
+    from fedkd.app.run.classifier_task import ClassificationTask  # noqa: PLC0415
+
+    return ClassificationTask()

@@ -1,0 +1,235 @@
+"""Make a scenario's automatic choices, each in one function, from public settings alone.
+
+A deployed client runs this on the approved job, so the server cannot send it another plan.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+
+from fedkd.algorithms import ALGORITHMS
+from fedkd.app.scenario.algorithm import TOPIC_KEYS, parse_topic_rounds
+from fedkd.app.scenario.choices import default_algorithm, releases
+from fedkd.app.scenario.choices.draft import Draft
+from fedkd.app.scenario.compatibility import features, keys_ruling_out
+from fedkd.app.scenario.consent import check_scenario_entries
+from fedkd.app.scenario.generators import frozen_encoder, input_type
+from fedkd.app.scenario.requirements import check_algorithm_fits
+from fedkd.app.scenario.tables import ClassificationTables, TopicTables
+from fedkd.data.clients_config import NATURAL_PARTITIONS
+from fedkd.federation.algorithm import Algorithm
+from fedkd.federation.plan import Plan, TopicPlan
+from fedkd.federation.privacy.config import MechanismSpec, sends_only_statistics
+from fedkd.federation.protocol.client_config import FollowUp, Sampling, TeacherRequests
+from fedkd.methods import METHODS, Method, needs_bias, parse_methods
+from fedkd.models import is_deep
+from fedkd.models.spec import teacher_tables
+from fedkd.topics.method import distinct_queries, parse_topic_methods
+
+MAX_COMPARED_SITES = 100  # Each one trains several models.
+
+
+def resolve_plan(scenario: ClassificationTables) -> Plan:
+    """Return the plan of a scenario. Use ``scenario.plan``, which does this only once.
+
+    Raises:
+        ScenarioError: If a choice is impossible, or depends on an invalid ``[[method]]`` table.
+    """
+    draft = Draft(scenario)
+    if scenario.data.cv:
+        draft.set("data.test_size", 0.0)
+    algorithm = draft.algorithm
+    check_algorithm_fits(scenario, algorithm)
+    if algorithm.uses_teachers or algorithm.shares_budget:
+        for step in _CLASSIFICATION_STEPS:
+            step(draft)
+        algorithm = draft.algorithm  # The steps have chosen one if the scenario names none.
+    else:
+        _choose_for_own_steps(draft, algorithm)
+    return Plan(
+        **draft.shared_settings(),
+        listed_methods=scenario.method,
+        unread_steps=_unread_steps(parse_methods(scenario.method)),
+        num_folds=_num_selecting_folds(draft),
+        labels=scenario.labels,
+        teacher=scenario.teacher,
+        student=scenario.main_model,
+        server=scenario.server,
+        release=scenario.release,
+        sampling=_sampling(draft) if algorithm.has_queries else Sampling(0),
+        algorithm=algorithm,
+        teacher_requests=_teacher_requests(draft),
+        queries_are_words=algorithm.shares_budget and _queries_are_words(draft),
+        requires_rounds=algorithm.shares_budget
+        and bool(default_algorithm.key_asking_for_rounds(scenario)),
+        compares_sites=draft.compares_sites,
+        code_version=scenario.run.code_version,
+    )
+
+
+def resolve_topic_plan(scenario: TopicTables) -> TopicPlan:
+    """Return the plan of a topic scenario. Its clients sample nothing: only the server does."""
+    draft = Draft(scenario)
+    check_scenario_entries(draft.privacy)
+    releases.choose_documents(draft)
+    shared = draft.shared_settings()
+    topics = scenario.topics
+    rounds = parse_topic_rounds(scenario.algorithm)
+    if topics.queries_words:
+        settings = {"name": "word-queries", "sums_words": draft.privacy.secure_aggregation}
+    else:
+        queries = distinct_queries(parse_topic_methods(scenario.method))
+        settings = {"name": "document-queries", "queries": queries}
+        if rounds.rounds > 1:  # One round uses every client.
+            settings |= rounds.model_dump(include=TOPIC_KEYS)
+    algorithm = ALGORITHMS.parse({**settings, "topics": topics}, "topics")
+    return TopicPlan(**shared, algorithm=algorithm, topics=topics, sampling=None)
+
+
+def _choose_for_own_steps(draft: Draft[ClassificationTables], algorithm: Algorithm) -> None:
+    """Plan an algorithm whose clients serve only its own steps and any generator's statistic."""
+    draft.set("student", draft.tables.main_model)
+    if algorithm.has_queries:
+        releases.choose_transfer_set(draft)
+    if draft.privacy.needs_selection:
+        draft.set("privacy.mechanism", MechanismSpec(name="gaussian"))
+        reason = "no other mechanism protects the steps of an algorithm"
+        draft.explain("privacy.mechanism", "gaussian", reason, "privacy.epsilon")
+    privacy = draft.privacy
+    if privacy.override and "mechanism" not in privacy.model_fields_set:
+        noisy_sums = {"mechanism": MechanismSpec(name="gaussian")}
+        overrides = [
+            table.model_copy(update=noisy_sums) if table.epsilon and not table.mechanism else table
+            for table in privacy.override
+        ]
+        draft.set("privacy.override", tuple(overrides))
+    releases.choose_cell_repair(draft)
+    if algorithm.has_student:
+        _choose_client_evaluation(draft)
+        _choose_baselines(draft)
+    else:
+        draft.trains_baselines = False
+
+
+def _choose_client_evaluation(draft: Draft[ClassificationTables]) -> None:
+    """A deployment without a test set gets its metrics from the clients, if that is possible."""
+    tables = draft.tables
+    is_open = "evaluate_student" not in tables.clients.model_fields_set
+    is_needed = tables.run.backend == "remote" and not tables.data.has_test_set
+    if not (is_open and is_needed and draft.privacy.any_client_allows("student_evaluation")):
+        return
+    if not keys_ruling_out(features.CLIENT_EVALUATION, tables, deployed=True):
+        draft.choose("clients.evaluate_student", True, "the server has no test set")
+
+
+def _choose_baselines(draft: Draft[ClassificationTables]) -> None:
+    """Train deep models again only on request, since that costs several times the job itself."""
+    tables = draft.tables
+    run = tables.run
+    clients = tables.clients
+    is_natural = clients.partition.by in NATURAL_PARTITIONS
+    has_sites = is_natural and 1 < clients.count <= MAX_COMPARED_SITES
+    is_requested = any(baseline.name == "client-models" for baseline in tables.baseline)
+    draft.compares_sites = run.has_baselines and (has_sites or is_requested)
+    if run.baselines is not None or run.backend == "remote" or not tables.data.has_test_scores:
+        return
+    reason = "they would train a deep model again; `run.baselines = true` adds them"
+    if is_deep(tables.student) and not tables.baseline:
+        draft.trains_baselines = False
+        draft.explain("supervised baselines", "are skipped", reason)
+    has_deep_teacher = any(map(is_deep, teacher_tables(tables.teacher).values()))
+    if has_sites and has_deep_teacher and not is_requested:
+        draft.compares_sites = False
+        draft.explain("the sites' own models", "are skipped", reason)
+
+
+def _num_selecting_folds(draft: Draft[ClassificationTables]) -> int | None:
+    """Return ``data.cv``, unless a client has DP: its ε does not cover what the folds select."""
+    return None if draft.privacy.uses_dp else draft.tables.data.cv
+
+
+def _distinct_follow_ups(methods: Sequence[Method]) -> tuple[FollowUp, ...]:
+    """List a request once for all variants of a built-in method that have the same soft labels."""
+    distinct: dict[tuple[str, FollowUp], FollowUp] = {}
+    for method in methods:
+        ensemble = method.model_dump_json(
+            include={"name", "weights", "normalize_weights", "aggregation"}
+        )
+        source = ensemble if method.name in METHODS.builtin_paths else method.key
+        distinct |= {(source, asked): asked for asked in method.requirements.follow_ups}
+    return tuple(distinct.values())
+
+
+def _unread_steps(methods: Sequence[Method]) -> dict[str, list[str]]:
+    """Name the follow-up steps that each method would not have if it ran alone."""
+    steps = TeacherRequests(follow_ups=_distinct_follow_ups(methods)).follow_up_steps
+    first_step = {asked: name for name, asked in reversed(steps.items())}
+    return {
+        method.key: sorted(set(steps) - {first_step[a] for a in method.requirements.follow_ups})
+        for method in methods
+    }
+
+
+def _teacher_requests(draft: Draft[ClassificationTables]) -> TeacherRequests | None:
+    """Ask the runtime's teachers, if there are any, for all that the methods and baselines need."""
+    if not draft.algorithm.uses_teachers or sends_only_statistics(draft.privacy):
+        return None
+    tables = draft.tables
+    methods = parse_methods(tables.method)
+    requests = TeacherRequests(
+        weights_by_size=methods[0].weights == "size",
+        must_be_independent=bool(default_algorithm.key_for_independent_teachers(tables)),
+    )
+    if draft.privacy.secure_aggregation:  # Clients apply their own weights, and send nothing else.
+        return replace(
+            requests,
+            predicts_test=tables.data.has_test_set,
+            masks_bias=methods[0].weights == "bias",
+        )
+    has_baselines = tables.run.has_baselines and tables.data.has_test_set
+    return replace(
+        requests,
+        num_bias_inputs=tables.release.num_bias_inputs if needs_bias(methods) else 0,
+        bias_estimator=tables.release.bias_estimator,
+        follow_ups=_distinct_follow_ups(methods),
+        predicts_test=has_baselines,
+        evaluates=has_baselines,
+    )
+
+
+def _queries_are_words(draft: Draft[ClassificationTables]) -> bool:
+    kind = draft.privacy.generator
+    has_embeddings = kind is not None and kind.reads_features
+    return input_type(draft.tables.data, draft.tables.student) == "text" and not has_embeddings
+
+
+def _sampling(draft: Draft[ClassificationTables]) -> Sampling | None:
+    tables = draft.tables
+    transfer = tables.data.transfer
+    if not transfer.is_sampled:
+        return None
+    statistic = draft.privacy.generator_statistic
+    kind = draft.privacy.generator
+    encoder = frozen_encoder(tables.student) if kind and kind.reads_features else None
+    return Sampling(transfer.num_sampled, statistic, encoder if statistic else None)
+
+
+# Each step may depend on the choices of those before it.
+_CLASSIFICATION_STEPS: tuple[Callable[[Draft[ClassificationTables]], None], ...] = (
+    releases.choose_transfer_set,
+    releases.check_listed_statistics,
+    releases.choose_mechanism,
+    releases.choose_statistics_cost,
+    default_algorithm.choose_private_rounds,
+    default_algorithm.choose_rounds,
+    default_algorithm.explain_one_round_teachers,
+    default_algorithm.choose_bound,
+    default_algorithm.explain_teacher_schedule,
+    releases.choose_teachers,
+    releases.choose_instance_weights,
+    releases.explain_defenses,
+    _choose_client_evaluation,
+    releases.choose_cell_repair,
+    _choose_baselines,
+)

@@ -1,1 +1,0 @@
-"""Planning, data preparation and baselines for each task type."""

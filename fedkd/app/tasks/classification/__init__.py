@@ -1,1 +1,0 @@
-"""The classification task: distill the clients' class probabilities into a classifier."""

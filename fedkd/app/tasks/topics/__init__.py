@@ -1,1 +1,0 @@
-"""Planning, data preparation, baselines and reports for topic modeling scenarios."""

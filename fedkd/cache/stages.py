@@ -1,0 +1,123 @@
+"""Compute each stage of a run once, and restore its files whenever its inputs recur.
+
+An entry is one immutable, checksummed archive, ``<stage>/<key>.zip``. Runs get copies of its files,
+so an entry can be deleted at any time. A stamp next to the copies lets an interrupted run resume.
+"""
+
+from __future__ import annotations
+
+import json
+import logging
+import os
+import shutil
+from collections.abc import Callable, Sequence
+from contextlib import nullcontext
+from contextvars import ContextVar
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, TypeVar, cast
+from zipfile import ZipFile
+
+from fedkd._utils.files import atomic_open, file_lock, list_files, read_json_or_none, slugify
+from fedkd._utils.remote_files import fetch, publish
+from fedkd.cache.keys import code_hash, digest, environment_key
+
+logger = logging.getLogger(__name__)
+
+T = TypeVar("T")
+CACHE_VARIABLE = "FEDKD_CACHE"
+STAMPS_DIR = ".stages"
+USED_DEVICES: ContextVar[set[str]] = ContextVar("used_devices")  # by the running stage
+_METADATA = ".stage.json"
+
+
+@dataclass(frozen=True)
+class StageCache:
+    """A cache directory, which concurrent processes can share.
+
+    Attributes:
+        root: The directory. Models also store embeddings in it.
+        shares_stages: If false, stages are only resumed in place, and are not archived.
+    """
+
+    root: Path
+    shares_stages: bool = True
+
+    def run(
+        self,
+        stage: str,
+        inputs: object,
+        folder: Path,
+        outputs: Sequence[str],
+        compute: Callable[[], T],
+    ) -> T:
+        """Return ``compute()``, or restore the result and files of a call with equal inputs.
+
+        Args:
+            stage: Kind of entry, such as "teachers".
+            inputs: Everything the result depends on; see :func:`fedkd.cache.keys.digest`.
+            folder: Directory that receives the outputs.
+            outputs: Files or directories that ``compute`` may write, relative to ``folder``. The
+                first identifies the stage within ``folder``, and is deleted beforehand.
+            compute: Writes the outputs and returns a JSON value.
+        """
+        key = digest([environment_key(), stage, outputs, inputs])
+        stamp = fetch(folder / STAMPS_DIR / f"{slugify(outputs[0])}.json")
+        paths = [fetch(folder / name) for name in outputs]
+        found = read_json_or_none(stamp) or {}
+        if found.get("key") == key and all((folder / name).is_file() for name in found["files"]):
+            return cast("T", found["value"])
+        stamp.unlink(missing_ok=True)
+        entry = fetch(self.root / stage / f"{key}.zip") if self.shares_stages else None
+        with file_lock(entry.with_suffix(".lock")) if entry else nullcontext():
+            shutil.rmtree(paths[0], ignore_errors=True)
+            found = _restore(entry, folder) if entry else None
+            if found is None:
+                devices: set[str] = set()
+                USED_DEVICES.set(devices)
+                found = {"stage": stage, "key": key, "code": code_hash(), "value": compute()}
+                found["devices"] = sorted(devices)
+                found["files"] = [str(f.relative_to(folder)) for f in list_files(paths).values()]
+                if entry:
+                    _store(entry, folder, found)
+        with atomic_open(stamp) as file:
+            file.write(json.dumps(found).encode())
+        for path in (*paths, stamp):
+            publish(path)
+        return cast("T", found["value"])
+
+
+def shared_cache_dir(output_dir: str | Path) -> Path | None:
+    """Return ``$FEDKD_CACHE``, by default ``<output_dir>/.cache``, or None if it is "off"."""
+    setting = os.environ.get(CACHE_VARIABLE)
+    default = Path(output_dir) / ".cache"
+    return None if setting == "off" else Path(setting or default).expanduser()
+
+
+def read_stamps(folder: Path, within: str = "**") -> list[dict[str, Any]]:
+    """Return the ``stage``, ``devices`` and optional ``reused`` of a run's stages."""
+    return list(filter(None, map(read_json_or_none, folder.glob(f"{within}/{STAMPS_DIR}/*.json"))))
+
+
+def _restore(entry: Path, folder: Path) -> dict[str, Any] | None:
+    try:
+        with ZipFile(entry) as archive:
+            found: dict[str, Any] = json.loads(archive.read(_METADATA))
+            if found["key"] != entry.stem or archive.testzip():
+                raise ValueError("checksum mismatch")
+            archive.extractall(folder, found["files"])
+    except FileNotFoundError:
+        return None
+    except Exception as error:  # corrupt archives raise many different exception types
+        logger.warning("Recomputing the unreadable cache entry %s (%s).", entry, error)
+        return None
+    return found | {"reused": True}
+
+
+def _store(entry: Path, folder: Path, metadata: dict[str, Any]) -> None:
+    # Teachers are derived from private data, so only the owner may read them.
+    with atomic_open(entry, 0o600) as file, ZipFile(file, "w") as archive:
+        archive.writestr(_METADATA, json.dumps(metadata))
+        for name in metadata["files"]:
+            archive.write(folder / name, name)
+    publish(entry)

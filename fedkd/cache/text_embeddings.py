@@ -1,0 +1,153 @@
+"""Cache the embedding of each text in one SQLite file per model."""
+
+from __future__ import annotations
+
+import hashlib
+import sqlite3
+import uuid
+import zlib
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import ExitStack, closing, contextmanager, suppress
+from itertools import islice
+from pathlib import Path
+
+import numpy as np
+
+from fedkd._utils.arrays import Float32Array, GenericArray
+from fedkd._utils.files import file_lock
+from fedkd._utils.remote_files import call_on_driver
+from fedkd.cache.keys import digest, environment_key
+
+SAVE_CHUNK_SIZE = 4096  # bounds the work lost if the process is killed
+_LOCK_TIMEOUT = 60.0  # seconds to wait for another process to finish writing
+_TEXTS_PER_QUERY = 999  # the most parameters that every SQLite version accepts
+_TABLE = "CREATE TABLE IF NOT EXISTS results (text BLOB PRIMARY KEY, value BLOB, crc INTEGER)"
+
+
+def cached_embeddings(
+    cache_dir: Path,
+    encoder: object,
+    texts: Sequence[str],
+    embedding_dim: int,
+    embed: Callable[[Sequence[str]], GenericArray],
+    *,
+    sources: tuple[str, ...],
+) -> Float32Array:
+    """Return embeddings of shape (num_texts, embedding_dim), computing only those not yet cached.
+
+    Args:
+        cache_dir: Root directory of the cache.
+        encoder: A value that identifies the function ``embed``, for the cache key.
+        texts: Texts to embed, which may repeat.
+        embedding_dim: Size of one embedding.
+        embed: Maps texts to embeddings. A text's result must not depend on the rest of its batch.
+        sources: Every file whose code can change the result of ``embed``, relative to the ``fedkd``
+            package. Embeddings are expensive, so they outlive changes to the rest of fedkd.
+    """
+    key = digest([environment_key(("cache/text_embeddings.py", *sources)), encoder])
+    file = cache_dir / "embeddings" / f"{key}.sqlite"
+    rows = cached_results(
+        file, texts, lambda batch: map(bytes, embed(batch).astype(np.float32)), SAVE_CHUNK_SIZE
+    )
+    data = bytearray().join(rows[text] for text in texts)
+    return np.frombuffer(data, np.float32).reshape(len(texts), embedding_dim)
+
+
+def cached_results(
+    file: Path,
+    texts: Sequence[str],
+    compute: Callable[[Sequence[str]], Iterable[bytes]],
+    chunk_size: int,
+) -> dict[str, bytes]:
+    """Return each text's result, computing missing ones in chunks.
+
+    Processes on one machine compute different texts concurrently, and each text only once.
+
+    Args:
+        file: SQLite database with the results of this ``compute`` function alone.
+        texts: Texts to look up, which may repeat.
+        compute: Maps a chunk of texts to one result per text, in order.
+        chunk_size: Maximum number of texts per call. Results are saved after each call.
+    """
+    found = call_on_driver(read_results, file, texts)
+    # Sorted by length, for fuller batches.
+    missing = {t: _hash(t) for t in sorted((t for t in texts if t not in found), key=len)}
+    while missing:
+        with _claim(file, missing, chunk_size) as claimed:
+            found |= call_on_driver(read_results, file, claimed)  # another process may be faster
+            if chunk := [text for text in claimed if text not in found]:
+                found.update(zip(chunk, compute(chunk), strict=True))
+                rows = [(missing[t], found[t], zlib.crc32(found[t])) for t in chunk]
+                call_on_driver(_insert, file, rows)
+        for text in claimed:
+            del missing[text]
+    return found
+
+
+@contextmanager
+def _claim(file: Path, hashes: dict[str, bytes], limit: int) -> Iterator[list[str]]:
+    """Reserve up to ``limit`` texts that nobody else is computing, waiting if there are none.
+
+    A claim is a locked file that lists the hashes of its texts, so it ends if its owner dies.
+    """
+    with ExitStack() as held:
+        while True:
+            with file_lock(file.with_suffix(".lock")):
+                owners = _active_claims(file)
+                free = (text for text, key in hashes.items() if key.hex() not in owners)
+                if texts := list(islice(free, limit)):
+                    claim = file.with_suffix(f".{uuid.uuid4().hex}.lock")
+                    claim.touch(0o600)
+                    held.enter_context(file_lock(claim))
+                    claim.write_text(" ".join(hashes[text].hex() for text in texts))
+                    break
+            with file_lock(owners[next(iter(hashes.values())).hex()]):
+                pass  # the owner has finished or died
+        yield texts
+
+
+def _active_claims(file: Path) -> dict[str, Path]:
+    """Map the hexadecimal hash of each reserved text to its claim, and delete abandoned claims."""
+    owners: dict[str, Path] = {}
+    for claim in file.parent.glob(f"{file.stem}.*.lock"):
+        try:
+            with file_lock(claim, wait=False):
+                pass
+        except BlockingIOError:
+            with suppress(FileNotFoundError):  # it has just ended
+                owners |= dict.fromkeys(claim.read_text().split(), claim)
+    return owners
+
+
+def _insert(file: Path, rows: list[tuple[bytes, bytes, int]]) -> None:
+    file.parent.mkdir(parents=True, exist_ok=True)
+    file.touch(0o600)
+    with closing(sqlite3.connect(file, timeout=_LOCK_TIMEOUT)) as database, database:
+        database.execute(_TABLE)
+        database.executemany("INSERT OR REPLACE INTO results VALUES (?, ?, ?)", rows)
+
+
+def read_results(file: Path, texts: Iterable[str]) -> dict[str, bytes]:
+    """Return the intact stored results by text. A corrupt database is deleted."""
+    found = {}
+    by_hash = {_hash(text): text for text in texts}
+    keys = iter(by_hash)
+    try:
+        file.stat()  # Connecting would create a missing file, which other users could then read.
+        with closing(sqlite3.connect(file, timeout=_LOCK_TIMEOUT)) as database:
+            while batch := list(islice(keys, _TEXTS_PER_QUERY)):
+                query = f"SELECT * FROM results WHERE text IN ({','.join('?' * len(batch))})"
+                for key, value, crc in database.execute(query, batch):
+                    if key in by_hash and isinstance(value, bytes) and zlib.crc32(value) == crc:
+                        found[by_hash[key]] = value
+    except (FileNotFoundError, sqlite3.OperationalError):  # no table yet, or the lock timed out
+        pass
+    except sqlite3.DatabaseError:
+        for part in file.parent.glob(f"{file.name}*"):  # with its journal
+            part.unlink(missing_ok=True)
+        return {}
+    return found
+
+
+def _hash(text: str) -> bytes:
+    return hashlib.sha256(text.encode()).digest()

@@ -1,0 +1,66 @@
+"""The one conversion of pandas, polars and Arrow tables. It imports none of them by itself."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Collection
+from importlib import import_module
+from typing import Any
+
+from fedkd.columns.cells import to_cells
+
+# The number of leading columns that were an index, which a pipeline's positions do not count. It
+# is kept in a DataFrame's `attrs`, and in the metadata of its Parquet snapshot.
+INDEX_COLUMNS = "fedkd.index_columns"
+
+
+def to_pandas(table: Any) -> Any:
+    """Convert a polars or Arrow table to a pandas DataFrame, and return anything else unchanged."""
+    library = type(table).__module__.partition(".")[0]
+    if library == "polars" and hasattr(table, "collect"):  # a LazyFrame
+        table = table.collect()
+    if library in ("polars", "pyarrow") and hasattr(table, "columns"):
+        return import_module("pyarrow").table(table).to_pandas()
+    return table
+
+
+def is_dataframe(value: Any) -> bool:
+    """Return whether ``value`` is a pandas or polars DataFrame or an Arrow table."""
+    kinds = {"pandas": ["DataFrame"], "polars": ["DataFrame", "LazyFrame"]}
+    kinds["pyarrow"] = ["Table", "RecordBatch"]
+    return any(
+        isinstance(value, getattr(sys.modules.get(library), name, ()))
+        for library, names in kinds.items()
+        for name in names
+    )
+
+
+def to_columns(table: Any) -> dict[str, Any]:
+    """Return the cells of a DataFrame, an Arrow table or a mapping by column name."""
+    columns = to_pandas(table).items()
+    return {
+        str(name): to_cells(cells) if hasattr(cells, "iloc") else cells for name, cells in columns
+    }
+
+
+def index_names(table: Any) -> list[str]:
+    """Return the named levels of a pandas DataFrame's index that are not also columns."""
+    if not (is_dataframe(table) and hasattr(table, "iloc")):
+        return []
+    levels = [name for name in table.index.names if isinstance(name, str) and name]
+    return [name for name in levels if name not in table.columns and levels.count(name) == 1]
+
+
+def with_index_columns(table: Any, names: Collection[str]) -> Any:
+    """Turn the index levels with these names into columns. Return other tables unchanged."""
+    levels = [name for name in index_names(table) if name in names]
+    if not levels:
+        return table
+    table = table.reset_index(levels)
+    table.attrs[INDEX_COLUMNS] = len(levels)
+    return table
+
+
+def has_categoricals(table: Any) -> bool:
+    """Return whether ``table`` is a pandas DataFrame with a column of the category dtype."""
+    return hasattr(table, "select_dtypes") and not table.select_dtypes("category").empty

@@ -1,0 +1,84 @@
+"""Combine the warnings of a run's seeds, and select those about missing clients or rounds."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+
+from fedkd.errors import Notice
+from fedkd.federation.plan import Choice
+from fedkd.results.formatting import join_words
+
+# Rounds that stop because the validation loss no longer falls are part of the plan.
+SHORTFALL_CODES = (
+    "rounds_vetoed",
+    "missing_clients",
+    "clients_without_model",
+    "declined_steps",
+    "step_declined",
+    "rounds_declined",
+    "consensus_refused",
+    "no_validation",
+    "too_little_validation",
+    "rounds_interrupted",
+    "rounds_out_of_budget",
+    "round_failed",
+    "missing_statistics",
+    "missing_replies",
+    "secagg_dropout",
+)
+
+
+def warning_code(text: str) -> str:
+    """Return the code of a :class:`Notice`, or "" for a plain string."""
+    return text.code if isinstance(text, Notice) else ""
+
+
+def with_codes(texts: Iterable[str], codes: Mapping[str, str]) -> list[Notice]:
+    """Restore stored warnings, given the code of each text that has one."""
+    return [Notice(text, codes.get(text, "")) for text in texts]
+
+
+def merge_warnings(by_seed: Mapping[str, Iterable[str]]) -> list[str]:
+    """Keep the first seed's warnings of each code, and name the seeds unless all of them agree.
+
+    Example:
+        >>> merge_warnings({"0": [Notice("3 lost.", "lost")], "1": [Notice("4 lost.", "lost")]})
+        ['3 lost. (seed 0; similar in seed 1)']
+    """
+    kinds: dict[str, dict[str, list[str]]] = {}
+    for seed, warnings in by_seed.items():
+        for text in dict.fromkeys(warnings):
+            kinds.setdefault(warning_code(text) or text, {}).setdefault(seed, []).append(text)
+    lines = []
+    for seeds in kinds.values():
+        shown = next(iter(seeds.values()))
+        similar = [seed for seed, texts in seeds.items() if set(texts) - set(shown)]
+        for text in shown:
+            same = [seed for seed, texts in seeds.items() if text in texts]
+            notes = [_name_seeds(same)] if len(same) < len(by_seed) else []
+            if similar:
+                notes.append(f"similar in {_name_seeds(similar)}")
+            lines.append(f"{text} ({'; '.join(notes)})" if notes else text)
+    return lines
+
+
+def _name_seeds(seeds: list[str]) -> str:
+    return f"{'seeds' if len(seeds) > 1 else 'seed'} {join_words(seeds)}"
+
+
+def revise_choices(choices: Sequence[Choice], warnings: Sequence[str]) -> tuple[Choice, ...]:
+    """Replace the choices about anchored rounds if the clients turn out too small for them."""
+    if not any(isinstance(w, Notice) and w.code == "too_little_validation" for w in warnings):
+        return tuple(choices)
+    about_rounds = ("algorithm.", "anchored teachers", "some teachers")
+    one_shot = Choice("algorithm.name", "one-shot", "the clients have too few samples to validate")
+    return (one_shot, *(choice for choice in choices if not choice.key.startswith(about_rounds)))
+
+
+def describe_shortfall(by_seed: Mapping[str, Iterable[str]]) -> list[str]:
+    """Select those of each seed's warnings that say how it fell short, the gravest first."""
+    selected = {}
+    for seed, warnings in by_seed.items():
+        found = (text for text in warnings if warning_code(text) in SHORTFALL_CODES)
+        selected[seed] = sorted(found, key=lambda text: SHORTFALL_CODES.index(warning_code(text)))
+    return merge_warnings(selected)

@@ -1,0 +1,124 @@
+"""Build the label spaces (classes and the ground cost between them) used in a run."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import replace
+from pathlib import Path
+
+from fedkd._utils.arrays import Float64Array
+from fedkd.app.report.terminal.dry_run import MAX_CLASSES
+from fedkd.data.config import LabelsConfig
+from fedkd.data.federated_data import Federation, PublicSets
+from fedkd.data.label_space import build_label_space
+from fedkd.data.labels import pos_label_index
+from fedkd.data.samples import format_truncated
+from fedkd.errors import ArgumentError, ScenarioError, rescope_error_key
+from fedkd.federation.run_directory import Manifest
+from fedkd.methods.base import Method
+from fedkd.methods.knot import KNOT
+from fedkd.models.hf.sentence_encoder import embed_texts
+from fedkd.transport.ground_cost import LabelSpace
+from fedkd.transport.solver import ClosedFormTransport, build_transport
+
+
+def build_label_spaces(
+    settings: LabelsConfig,
+    methods: Sequence[Method],
+    data: Federation | PublicSets | Manifest,
+    cache_dir: Path | None = None,
+) -> dict[str, LabelSpace]:
+    """Build a label space for each geometry named in ``[labels]`` or by a method.
+
+    Warnings about a ground cost are only kept if some method uses that cost.
+
+    Args:
+        settings: The scenario's ``[labels]`` table.
+        methods: Distillation methods, which may each name another geometry.
+        data: Source of the class names, and of any ordinal values or coordinates.
+        cache_dir: Directory that caches the embeddings of the classes, if an encoder is used.
+
+    Returns:
+        The label spaces, by the name of their geometry.
+
+    Raises:
+        ScenarioError: If a geometry cannot be built for the classes of ``data``, or
+            ``labels.pos_label`` or a method's solver settings do not fit them.
+    """
+    declared_positive(settings, data.class_names)  # to fail before any teacher is trained
+    keys = {settings.geometry: "labels.geometry"}
+    for index, method in enumerate(methods):
+        if method.requirements.geometry is not None:
+            keys.setdefault(method.requirements.geometry, f"method.{index}.geometry")
+
+    def embed(texts: Sequence[str]) -> Float64Array:
+        with rescope_error_key("model.name", "labels.encoder"):
+            return embed_texts(str(settings.encoder), texts, cache_dir)
+
+    spaces = {}
+    for geometry, key in keys.items():
+        with rescope_error_key("labels.geometry", key):
+            spaces[geometry] = build_label_space(
+                settings,
+                data.class_names,
+                values=data.values,
+                coordinates=data.coordinates,
+                geometry=geometry,
+                embed=None if settings.encoder is None else embed,
+            )
+    for index, method in enumerate(methods):
+        if isinstance(method, KNOT):
+            _check_sinkhorn_keys(method, index, spaces[method.geometry or settings.geometry])
+    needs = [method.requirements for method in methods]
+    used = {n.geometry or settings.geometry for n in needs if n.ground_cost or n.geometry}
+    if settings.geometry == "onehot" and "geometry" in settings.model_fields_set:
+        used.discard("onehot")  # Equal costs were chosen, not overlooked.
+    return {
+        geometry: space if geometry in used else replace(space, warnings=())
+        for geometry, space in spaces.items()
+    }
+
+
+def _check_sinkhorn_keys(method: KNOT, index: int, space: LabelSpace) -> None:
+    """Refuse Sinkhorn's settings if a closed form replaces it. Barycenters stay regularized."""
+    keys = {"max_iter", "relative_reg"} if method.objective == "mixture" else {"max_iter"}
+    for key, value in method.model_dump(include=keys, exclude_defaults=True).items():
+        if isinstance(build_transport(space.cost, solver=method.solver), ClosedFormTransport):
+            raise ScenarioError(
+                "$key = $value has no effect, since this ground cost has a closed form.",
+                key=f"method.{index}.{key}",
+                value=value,
+                code="unused_key",
+                hint="Remove it, or set `solver = 'sinkhorn'`.",
+            )
+
+
+def declared_positive(settings: LabelsConfig, class_names: Sequence[str]) -> int | None:
+    """Return the index of ``labels.pos_label``, or None if it is not set.
+
+    Raises:
+        ScenarioError: If it is not one of exactly two classes.
+    """
+    if settings.pos_label is None:
+        return None
+    try:
+        return pos_label_index(settings.pos_label, class_names, "labels.pos_label")
+    except ArgumentError as error:
+        raise ScenarioError.from_errors([error]) from None
+
+
+def describe_labels(space: LabelSpace, *, with_cost: bool) -> str:
+    """Format the class names with their coordinates, in index order, and optionally the cost."""
+    positions: Sequence[str] = [""] * len(space.names)
+    if space.geometry == "matrix":
+        positions = [f" (row {row})" for row in range(1, len(space.names) + 1)]
+    elif space.coordinates is not None and space.geometry != "embedding":
+        rows = space.coordinates.tolist()
+        positions = [f" ({', '.join(f'{value:g}' for value in row)})" for row in rows]
+    names = ", ".join(f"{name}{at}" for name, at in zip(space.names, positions, strict=True))
+    if len(space.names) > MAX_CLASSES and not any(positions):
+        names = f"{len(space.names)} classes ({format_truncated(space.names)})"
+    if not with_cost:
+        return names
+    hint = " (all errors cost the same, so KNOT acts like KD)" if space.geometry == "onehot" else ""
+    return f"{names}; ground cost {space.geometry}{hint}"

@@ -1,0 +1,133 @@
+"""Use the model trained on the server's labeled data as a teacher, warm start and baseline."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from pathlib import Path
+from typing import Literal
+
+import numpy as np
+
+from fedkd._utils.arrays import Float64Array
+from fedkd._utils.files import read_arrays, write_arrays
+from fedkd._utils.seeds import derive_seed, make_rng
+from fedkd.aggregation.ensemble import Teacher
+from fedkd.aggregation.weights import bias_vector
+from fedkd.data.samples import Samples, concat_datasets
+from fedkd.data.server_config import SERVER, SERVER_LABELS_BASELINE, SERVER_MODEL, ServerConfig
+from fedkd.data.server_data import ServerDataset
+from fedkd.data.types import concat_inputs, to_inputs
+from fedkd.federation.protocol.config import ReleaseConfig
+from fedkd.federation.tasks import Task, run_tasks
+from fedkd.metrics.calibration import negative_log_likelihood
+from fedkd.models import Classifier, classifier
+from fedkd.models.determinism import single_thread
+from fedkd.models.training.trainer import fit, hard_label_loss, predict_proba
+from fedkd.students.student_trainer import StudentTrainer
+
+
+class ServerTeacher:
+    """A classifier trained on the server's labeled data or loaded, as the teacher ``server``."""
+
+    def __init__(
+        self, settings: ServerConfig, release: ReleaseConfig, trainer: StudentTrainer
+    ) -> None:
+        self.settings = settings
+        self.release = release
+        self.trainer = trainer
+        folder = trainer.folder.server
+        path = settings.model_path
+        data = ServerDataset.read(folder)
+        self.validation = data.validation
+        self.dataset = data.train if path is None else data.validation
+        self.model_dir = folder / "model" if path is None else Path(path)
+        file = folder / "predictions.npz"
+        name = f"seed {trainer.seed}, {SERVER_MODEL}"
+        list(run_tasks([Task(self._prepare, (data, file), name, model=dict(trainer.model))]))
+        self.probs = {name: array.astype(np.float64) for name, array in read_arrays(file).items()}
+
+    def configure_trainer(self, trainer: StudentTrainer) -> StudentTrainer:
+        """Return ``trainer`` with the configured warm start and calibration."""
+        return replace(
+            trainer,
+            init_from=self.model_dir if self.settings.warm_start else None,
+            calibration_set=self.validation if self.settings.calibrate else None,
+        )
+
+    @property
+    def baselines(self) -> dict[str, Float64Array]:
+        """Test probabilities of the models trained on the server's data, by baseline name."""
+        return {
+            SERVER_MODEL: self.probs["test_probs"],
+            SERVER_LABELS_BASELINE: self.probs["server_only_probs"],
+        }
+
+    def predict(self, name: Literal["transfer", "test"], *, with_bias: bool) -> Teacher | None:
+        """Return the predictions of the model trained on server data, if ``use_as_teacher``."""
+        if not self.settings.use_as_teacher:
+            return None
+        bias = self.bias() if with_bias else None
+        return Teacher(SERVER, self.probs[f"{name}_probs"], len(self.dataset), bias)
+
+    def score_student(self, student: Path) -> float:
+        """Return a saved student's mean log-likelihood on the server's validation set."""
+        with single_thread():
+            model = classifier.load_classifier(student, self.trainer.folder.cache.root)
+            probs = predict_proba(model, self.validation.inputs)
+        return -negative_log_likelihood(probs, self.validation.label)
+
+    def _prepare(self, data: ServerDataset, file: Path) -> None:
+        self.trainer.folder.cache.run(
+            "baselines",
+            [self.trainer.cache_inputs, data, self.settings.model_path and self.model_dir],
+            file.parent,
+            ["model", file.name],
+            lambda: write_arrays(file, self._train_and_predict(data)),
+        )
+
+    @single_thread()
+    def _train_and_predict(self, data: ServerDataset) -> dict[str, Float64Array]:
+        """Train or load the server's own classifier; train a baseline on all its labeled data."""
+        trainer = self.trainer
+        if self.settings.model_path is None:
+            self._train(data.train, SERVER_MODEL).save(self.model_dir, trainer.class_names)
+        model = classifier.load_classifier(self.model_dir, trainer.folder.cache.root)
+        pooled = concat_datasets([data.validation, data.train])
+        baseline = self._train(pooled, SERVER_LABELS_BASELINE)
+        return {
+            "transfer_probs": predict_proba(model, trainer.transfer),
+            "test_probs": predict_proba(model, trainer.test),
+            "server_only_probs": predict_proba(baseline, trainer.test),
+        }
+
+    def _train(self, dataset: Samples, name: str) -> Classifier:
+        trainer = self.trainer
+        # The seed label is fixed: changing it would change the trained weights.
+        seed = derive_seed(trainer.seed, SERVER, 0, "global" if name == SERVER_MODEL else name)
+        public = trainer.transfer if trainer.fit_inputs is None else trainer.fit_inputs
+        model = trainer.model.build(
+            len(trainer.class_names),
+            seed=seed,
+            public_inputs=public,
+            fit_inputs=concat_inputs([public, dataset.inputs]),
+            cache_dir=trainer.folder.cache.root,
+        )
+        loss = hard_label_loss(dataset.label)
+        fit(
+            model,
+            dataset.inputs,
+            loss,
+            trainer.model,
+            seed=seed,
+            progress=name,
+            groups=dataset.group,
+        )
+        return model
+
+    def bias(self) -> Float64Array:
+        """Return the mean prediction on random inputs, shape (num_classes,)."""
+        rng = make_rng(self.trainer.seed, "", 0, "random inputs")  # the same as on the clients
+        inputs = to_inputs(self.trainer.transfer).content_free(self.release.num_bias_inputs, rng)
+        with single_thread():
+            probs = predict_proba(classifier.load_classifier(self.model_dir), inputs)
+        return bias_vector(probs, self.release.bias_estimator)

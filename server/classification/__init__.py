@@ -1,1 +1,0 @@
-"""Server-side implementation of the classification task."""

@@ -1,0 +1,339 @@
+"""The server side of a classification run."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from functools import partial
+
+import numpy as np
+
+from fedkd._utils.arrays import FloatArray
+from fedkd.app.prepare.transfer_set import student_samples
+from fedkd.callbacks import RoundMetrics
+from fedkd.data.bins import Bins
+from fedkd.data.labels import LabelSpec
+from fedkd.data.server_config import GENERATOR_BASELINE
+from fedkd.data.transfer import held_out_start
+from fedkd.data.types import to_inputs
+from fedkd.data.types.spec import InputSpec
+from fedkd.errors import Notice, ReleaseError
+from fedkd.federation.privacy.budget_split import BudgetSplit
+from fedkd.federation.protocol.fields import Fields
+from fedkd.federation.protocol.sampling import Template, encode_generator
+from fedkd.federation.public_facts import generator_features
+from fedkd.federation.releases.steps import Values
+from fedkd.federation.teacher_interface import Aggregate
+from fedkd.methods import needs_bias
+from fedkd.models import parse_model
+from fedkd.models.standalone import make_standalone
+from fedkd.pipeline.queries import Queries, QuerySource
+from fedkd.pipeline.rounds import RoundsResult, RoundStudent
+from fedkd.results.seed_result import SeedResult
+from fedkd.students.label_spaces import build_label_spaces, declared_positive
+from fedkd.students.parent_student import Parent, count_private
+from fedkd.students.server_teacher import ServerTeacher
+from fedkd.students.student_trainer import StudentTrainer
+from fedkd.transport.ground_cost import LabelSpace
+
+from .algorithm_outputs import (
+    call_algorithm,
+    complete_soft_labels,
+    distill_once_error,
+    store_predictions,
+    store_soft_labels,
+)
+from .context import RunContext
+from .evaluation.agreement import evaluate_agreement
+from .evaluation.classifier_scores import evaluate_classifiers
+from .evaluation.client_evaluation import evaluate_on_clients
+from .evaluation.other_experiments import add_rows, link_students
+from .round_aggregate import RoundAggregate, RoundOutcome, require_one_method
+from .round_collector import RoundCollector
+from .runtime import GridFederation
+from .steps.masked_predictions import summed_teachers
+from .steps.statistic_store import StatisticStore
+from .steps.teacher_replies import ProtocolSettings, write_checkpoint
+
+
+class ClassificationServer:
+    """Runs an algorithm with global students, and implements its ``Students``."""
+
+    def __init__(self, context: RunContext) -> None:
+        plan = context.plan
+        manifest = context.manifest
+        self.context = context
+        self.parent = Parent.load(context.folder)
+        self.queries = StatisticStore(context).draw_queries(query_source(context))
+        self.settings = protocol_settings(context, self.queries)
+
+        spaces = build_label_spaces(plan.labels, plan.methods, manifest, context.folder.cache.root)
+        self.space = spaces[plan.labels.geometry]
+        positive = declared_positive(plan.labels, manifest.class_names)
+        self.pipeline = plan.pipeline(spaces, positive)
+        self.federation = GridFederation(
+            context, plan.algorithm, self.settings.generator, self, teachers=self._collect
+        )
+        self.aggregation = plan.aggregation
+        self.has_generator = self.queries.generator is not None
+        self.history: list[RoundOutcome] = []
+        self._fitted: dict[int, RoundStudent] = {}  # the last student of `fit`, by its round
+        self._trained: set[str] = set()  # the clients whose teachers earlier rounds have distilled
+        self._collector: RoundCollector | None = None  # that of the latest round
+        self._aggregate: RoundAggregate | None = None  # likewise
+        has_budget = BudgetSplit.read(context.folder.budget_split).num_rounds > 0
+        is_redistilled = context.folder.origin.is_file()
+        self._skips_steps = is_redistilled or (plan.shares_budget and not has_budget)
+        if is_redistilled and context.folder.soft_labels.is_file():
+            # `fedkd redistill` has copied the result of the rounds.
+            self.pipeline = replace(self.pipeline, soft_labels=np.load(context.folder.soft_labels))
+            if not context.folder.kept_student.is_dir():
+                text = "The soft labels are shared: they come from the original run's rounds."
+                context.folder.warn(Notice(text, code="shared_soft_labels"))
+            if not any(method.requirements.follow_ups for method in plan.methods):
+                self.pipeline = replace(self.pipeline, has_teachers=False)
+        self.methods = tuple(self.pipeline.methods)
+
+        self.trainer = trainer = _student_trainer(context, self.space)
+        self.held_out = _agreement_samples(context)
+        self.teacher: ServerTeacher | None = None
+        if plan.server is not None:
+            # Each round may hold out other samples, so the server's baselines predict them all.
+            evaluated = replace(trainer, test=trainer.transfer) if self.held_out else trainer
+            with context.folder.stage("server model"):
+                self.teacher = ServerTeacher(plan.server, plan.release, evaluated)
+            self.trainer = self.teacher.configure_trainer(trainer)
+        if context.folder.kept_student.is_dir():
+            self.pipeline = replace(self.pipeline, kept_student=context.folder.kept_student)
+
+    def run(self) -> SeedResult:
+        """Call the algorithm's server function, and evaluate the students that it has distilled."""
+        self.context.progress.start()
+        if self._skips_steps:
+            stored = self._collect().predict() if self.pipeline.has_teachers else None
+            self.distill(self.aggregate(stored))
+            self.federation.report(RoundMetrics(1, 1))
+        else:
+            call_algorithm(self.context, self.federation)
+        if not self.history:
+            raise distill_once_error(self.context)
+        self.context.dispatcher.title_prefix = ""
+        return self._with_lineage(self.evaluate(self.history))
+
+    def _with_lineage(self, result: SeedResult) -> SeedResult:
+        """Add the student's weight in a later job, and its comparison with any parent."""
+        last = self.history[-1]
+        result = replace(result, num_private=count_private(self.queries, last.replies.transfer))
+        if self.parent is None:
+            return result
+        has_test_set = self.context.plan.data.has_test_set
+        test_probs = last.students[self.methods[0].key] if has_test_set else None
+        return replace(result, comparison=self.parent.compare(test_probs, last.rounds))
+
+    def fit(self, index: int, soft_labels: FloatArray) -> RoundStudent:
+        """Train the student of a round on soft labels. The main student continues from the last."""
+        last = max(self._fitted, default=-1)
+        if index <= last:
+            message = f"`students.fit` needs an $key above {last}, but got $value."
+            raise ReleaseError(message, key="index", value=index)
+        require_one_method(self.pipeline)
+        if self.context.plan.teacher_rounds.count > 1:
+            message = "Each round of this algorithm has its own students, so it cannot call $key."
+            raise ReleaseError(message, key="students.fit")
+        folder = self.context.folder.at_round(index)
+        view = store_soft_labels(self.settings, folder, soft_labels)
+        main = self.methods[0]
+        space = self.pipeline.spaces[main.key]
+        start = self._fitted.get(last)
+        student = self.trainer.refit(main, space, index, view.transfer, None, start)
+        self._fitted = {index: student}
+        self.pipeline = replace(self.pipeline, kept_student=student.folder)
+        return student
+
+    def aggregate(self, predictions: Mapping[str, Values] | None = None) -> RoundAggregate:
+        """Give the round's teachers the weights of each method."""
+        collector = self._collect()
+        if predictions is None and collector.outputs is None:
+            collector.use_classifier()
+        elif predictions is not None and self.context.plan.algorithm.aggregates_predictions:
+            replies = store_predictions(collector.settings, self.federation, predictions)
+            collector.accept(replies, has_teachers=True)
+            write_checkpoint(collector.folder, replies)
+        elif predictions is not collector.outputs:
+            raise ReleaseError(
+                "$key must be what `federation.teachers.predict` returned in this round.",
+                key="predictions",
+                hint="To pass the releases of your own steps, set `aggregates_predictions = True`.",
+            )
+        self._aggregate = self._weigh(collector)
+        return self._aggregate
+
+    def distill(self, targets: Aggregate | FloatArray | RoundsResult) -> None:
+        """Train the round's students, which continue from those of any earlier round."""
+        collector = self._collect()
+        is_repeated = any(outcome.folder == collector.folder for outcome in self.history)
+        if is_repeated or len(self.history) == self.context.plan.teacher_rounds.count:
+            raise distill_once_error(self.context)
+        aggregate = self._aggregate
+        rounds = targets if isinstance(targets, RoundsResult) else None
+        if aggregate is None:
+            aggregate = self._from_soft_labels(rounds.soft_labels if rounds else targets)
+        elif rounds is None and targets is not aggregate:
+            rounds = RoundsResult((), 0, complete_soft_labels(collector.settings, targets))
+        outcome = aggregate.distill(rounds, self.pipeline.kept_student)
+        self.history.append(outcome)
+        self._trained.update(summed_teachers(self.context) or outcome.replies.client_sizes)
+
+    def score(self) -> float:
+        """Return the last main student's log-likelihood on the server's validation set."""
+        if self.teacher is None or not self.history:
+            message = "$key needs a distilled student and a [server] table."
+            raise ReleaseError(message, key="students.score")
+        return self.teacher.score_student(self.history[-1].folder.student(self.methods[0].key))
+
+    def _from_soft_labels(self, labels: object) -> RoundAggregate:
+        """Let an algorithm's own soft labels stand in for the teachers."""
+        plan = self.context.plan
+        if plan.algorithm.aggregates_predictions or not plan.trains_in_steps:
+            # The scenario's weights and aggregation settings were accepted on that promise.
+            message = "The algorithm $value must call $key before it distills."
+            raise ReleaseError(message, key="students.aggregate", value=plan.algorithm.name)
+        collector = self._collect()
+        replies = store_soft_labels(collector.settings, collector.folder, labels)
+        collector.accept(replies, has_teachers=False)
+        write_checkpoint(collector.folder, replies)
+        return self._weigh(collector)
+
+    def _collect(self) -> RoundCollector:
+        """Return the collector of the current round, which has that round's queries."""
+        folder = self.federation.folder
+        if self._collector is not None and self._collector.folder == folder:
+            return self._collector
+        settings = self.settings
+        samples = self.trainer.transfer
+        rows = self.context.plan.teacher_rounds.queries(folder.round or 0, len(samples))
+        if len(rows) < len(samples):
+            transfer = replace(settings.transfer, query_range=(rows.start, rows.stop))
+            settings = replace(settings, transfer=transfer)
+            samples = samples[rows.start : rows.stop]
+        queries = replace(self.queries, samples=samples)
+        self._collector = RoundCollector(
+            self.context, self.federation, folder, settings, queries, self._trained, self.teacher
+        )
+        self._aggregate = None
+        return self._collector
+
+    def _weigh(self, collector: RoundCollector) -> RoundAggregate:
+        previous = self.history[-1].folder if self.history else None
+        trainer = replace(self.trainer, folder=collector.folder, previous_round=previous)
+        if collector.settings.transfer.query_range is not None:
+            samples = collector.queries.samples
+            trainer = replace(trainer, transfer=samples, fit_inputs=trainer.transfer)
+            if self.held_out:
+                trainer = replace(trainer, test=to_inputs(samples)[self.held_out])
+        return RoundAggregate(collector, self.pipeline, trainer, self.parent)
+
+    def evaluate(self, history: Sequence[RoundOutcome]) -> SeedResult:
+        """Evaluate all models on the test set and, if configured, the main student on clients."""
+        context = self.context
+        plan = context.plan
+        for method in self.methods:
+            make_standalone(history[-1].folder.student(method.key), context.folder.cache)
+        evaluation = None
+        if plan.clients.evaluate_student:
+            student = history[-1].folder.student(self.methods[0].key)
+            all_were_trained = history[0].has_teachers and len(history) == 1
+            with context.folder.stage("client evaluation"):
+                generator = None if all_were_trained else self.settings.generator
+                evaluation = evaluate_on_clients(context, student, generator)
+        baselines = self.teacher.baselines if self.teacher else {}
+        has_test_set = plan.data.has_test_set
+        if plan.sampling and self.queries.generator is not None:
+            inputs = (context.test if has_test_set else context.transfer).inputs
+            baselines |= {GENERATOR_BASELINE: self.queries.classify(inputs)}
+        others = link_students(history[-1].folder)
+        evaluate = evaluate_classifiers if has_test_set else evaluate_agreement
+        return add_rows(evaluate(context, history, self.space, baselines, evaluation), others, plan)
+
+
+def query_source(context: RunContext) -> QuerySource:
+    """Return the run's public samples, or how to draw synthetic ones."""
+    plan = context.plan
+    names = context.manifest.class_names
+    public = to_inputs(context.transfer.inputs)
+    featurize = partial(generator_features, plan, public, cache_dir=context.folder.cache.root)
+    if plan.sampling is None:
+        return QuerySource(names, public, plan.generator, featurize=featurize)
+    generator = plan.generator or Template.of(public).uniform_generator(len(names))
+    size = plan.sampling.num_samples
+    return QuerySource(names, None, generator, size, context.seed, featurize)
+
+
+def _agreement_samples(context: RunContext) -> range:
+    """Return the samples of a round on which a run without a test set measures agreement.
+
+    With ``data.cv``, the folds' scores replace that agreement, so students also train on them.
+    """
+    plan = context.plan
+    stop = (
+        plan.teacher_rounds.num_queries(len(context.transfer.inputs))
+        - context.manifest.num_augmented
+    )
+    return range(0) if plan.data.has_test_set else range(held_out_start(stop), stop)
+
+
+def _student_trainer(context: RunContext, space: LabelSpace) -> StudentTrainer:
+    """Describe the students' data, and what is saved with them."""
+    plan = context.plan
+    data = plan.data
+    transfer = to_inputs(context.transfer.inputs)
+    num_queries = plan.teacher_rounds.num_queries(len(transfer))
+    samples = student_samples(data, num_queries, context.manifest.num_augmented)
+    test = context.test.inputs if data.has_test_set else transfer[_agreement_samples(context)]
+    fit_inputs = None
+    if samples.held_out:
+        train = transfer[[i for i in range(len(transfer)) if i not in samples.held_out]]
+        # Clients rebuild the preprocessing of tables and images from the whole transfer set.
+        fit_inputs = transfer if transfer.schema else train
+    bins = None
+    if plan.labels.bins and space.coordinates is not None:
+        bins = Bins(plan.labels.bins, tuple(space.coordinates[:, 0].tolist()))
+    has_texts = InputSpec.of(transfer).input_type == "text"
+    return StudentTrainer(
+        context.folder,
+        parse_model(plan.student, "student"),
+        tuple(context.manifest.class_names),
+        context.seed,
+        transfer,
+        test,
+        fit_inputs=fit_inputs,
+        samples=samples,
+        code_version=plan.code_version,
+        input_columns=data.input_columns or ([data.text_column] if has_texts else ()),
+        labels=LabelSpec(data.label_column, original=plan.labels.original),
+        bins=bins,
+    )
+
+
+def protocol_settings(context: RunContext, queries: Queries) -> ProtocolSettings:
+    """Describe the public sets and the generator of a run."""
+    plan = context.plan
+    generator = queries.generator if plan.sampling else None
+    return ProtocolSettings(
+        class_names=tuple(context.manifest.class_names),
+        transfer=context.transfer,
+        test=context.test,
+        num_bias_inputs=plan.release.num_bias_inputs if needs_bias(plan.methods) else None,
+        generator=encode_generator(generator.to_bytes()) if generator else {},
+    )
+
+
+def run_algorithm(context: RunContext) -> SeedResult:
+    """Draw any queries, and call the server function of an algorithm without a global student."""
+    algorithm = context.plan.algorithm
+    generator: Fields = {}
+    if algorithm.needs_queries:
+        queries = StatisticStore(context).draw_queries(query_source(context))
+        generator = protocol_settings(context, queries).generator
+    call_algorithm(context, GridFederation(context, algorithm, generator))
+    return SeedResult(context.folder, context.seed, {algorithm.key: {}})

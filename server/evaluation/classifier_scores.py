@@ -1,0 +1,365 @@
+"""Evaluate all students and baselines of one seed on the same test set."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Callable, Collection, Mapping, Sequence
+from dataclasses import asdict, replace
+from functools import partial
+from typing import Any
+
+import numpy as np
+
+from fedkd._utils.arrays import AnyArray, Float32Array, Float64Array, FloatArray
+from fedkd._utils.files import read_arrays, write_arrays, write_json
+from fedkd._utils.spool import LazyMapping
+from fedkd.aggregation.chunks import read_teacher
+from fedkd.aggregation.means import geometric_mean, mixture
+from fedkd.aggregation.robust import leave_one_out_influence
+from fedkd.calibration.decisions import DecisionRule
+from fedkd.calibration.scaling import Calibration
+from fedkd.data.clients_config import NATURAL_PARTITIONS
+from fedkd.data.server_config import GENERATOR_BASELINE
+from fedkd.errors import Notice
+from fedkd.federation.privacy.secure_aggregation.masking import AGGREGATE_NAME
+from fedkd.federation.protocol.predictions import TeacherPredictions
+from fedkd.federation.run_directory import RunDirectory
+from fedkd.methods import parse_methods
+from fedkd.metrics.bootstrap import compute_bootstrap_errors, make_bootstrap
+from fedkd.metrics.chance import check_against_constant
+from fedkd.metrics.scores import (
+    compute_scores,
+    decision_scores,
+    distillation_gap,
+    per_class_scores,
+    regression_scores,
+    score_by_client,
+)
+from fedkd.metrics.sharpness import CONTROL_PREFIX, match_entropy, mean_entropy
+from fedkd.metrics.site_scores import CountError, count_errors_by_site
+from fedkd.results.seed_result import SeedResult
+from fedkd.students.student_trainer import ROUND_OUTPUTS_FILE, read_test_probabilities
+from fedkd.transport.ground_cost import LabelSpace
+
+from ..context import RunContext
+from ..requests import parse_round_index
+from ..round_aggregate import RoundOutcome
+from .client_evaluation import ClientEvaluation
+from .result_file import student_hash
+
+MAX_PAIRWISE_CLIENTS = 32  # with more, teachers are not scored on each other client's test set
+
+
+def evaluate_classifiers(
+    context: RunContext,
+    history: Sequence[RoundOutcome],
+    space: LabelSpace,
+    server_predictions: Mapping[str, Float64Array],
+    client_evaluation: ClientEvaluation | None,
+) -> SeedResult:
+    """Score students, teachers and baselines on the test set, and save their predictions.
+
+    Args:
+        context: The run's settings and datasets.
+        history: The outcome of each round. The last one is evaluated.
+        space: The classes and the ground cost for the metrics.
+        server_predictions: Test probabilities of the server's own models by name,
+            shape (num_samples, num_classes).
+        client_evaluation: The clients' evaluation of the student, if any.
+    """
+    outcome = history[-1]
+    folder = outcome.folder
+    replies = outcome.replies
+    listed = parse_methods(context.plan.listed_methods)  # with those of the other experiments
+    trained = {method.key: read_test_probabilities(folder, method.key) for method in listed}
+    students = trained | sharpness_controls(replace(outcome, methods=listed, students=trained))
+    teachers = teacher_prediction_loaders(replies.test)
+    baselines: dict[str, FloatArray] = {**ensemble_predictions(replies.test, teachers)}
+    mean = baselines.get("teachers-mean")
+    if mean is not None and not outcome.has_teachers:  # The statistics' classifier stands in.
+        baselines = {GENERATOR_BASELINE: mean}
+    baselines |= server_predictions
+    ensemble = outcome.ensembles.get(outcome.methods[0].key)
+    if ensemble is not None and (mean is None or not np.allclose(ensemble, mean, atol=1e-6)):
+        baselines["ensemble"] = ensemble
+    truth = read_arrays(folder.test_labels)
+    y_true = truth["test"].astype(np.int64)
+    owner = truth["client"].astype(np.int64)
+    annotations = folder.test_annotations()
+    names = list(context.clients)
+    rules = {key: DecisionRule.load(folder.student(key)) for key in trained}
+    positive = rules[outcome.methods[0].key].positive
+    predictions = LazyMapping[FloatArray](  # Only one teacher is in memory at a time.
+        {
+            **{key: probs.view for key, probs in students.items()},
+            **teachers,
+            **{key: probs.view for key, probs in baselines.items()},
+        }
+    )
+    metrics = {
+        key: score_by_client(
+            probs.astype(np.float64),
+            y_true,
+            owner,
+            _scored_clients(key, names),
+            cost=space.cost,
+            coordinates=space.coordinates,
+            target=annotations.get("target"),
+            positive=positive,
+        )
+        for key, probs in predictions.items()
+    }
+    for key, probs in outcome.ensembles.items():
+        metrics[key] |= distillation_gap(probs, students[key], y_true)
+    for key, probs in {**students, **baselines}.items():
+        metrics[key] |= decision_scores(probs, y_true, space.cost, rules.get(key))
+    bootstrap = make_bootstrap(
+        y_true, space.cost, space.coordinates, positive=positive, **annotations
+    )
+    for key, errors in compute_bootstrap_errors(predictions, list(students), bootstrap).items():
+        metrics[key] |= errors
+    notices = check_against_constant(outcome.students, baselines, metrics, bootstrap)
+    write_labels(folder, space)
+    plotted = predictions if len(names) <= MAX_PAIRWISE_CLIENTS else {**students, **baselines}
+    saved = {
+        f"probs/{key}": probs.astype(folder.predictions_dtype) for key, probs in plotted.items()
+    }
+    write_arrays(
+        folder.predictions_file, {"y_true": y_true, "client": owner, **annotations, **saved}
+    )
+    return SeedResult(
+        folder=folder,
+        seed=context.seed,
+        methods={key: metrics[key] for key in students},
+        baselines={key: metrics[key] for key in (*teachers, *baselines)},
+        per_class={
+            key: per_class_scores(y_true, probs.argmax(axis=1), context.manifest.class_names)
+            for key, probs in predictions.items()
+        },
+        clients=client_metrics(history, client_evaluation),
+        hashes=result_hashes(outcome),
+        calibration=describe_calibration(outcome),
+        count_errors=_count_errors(context, students[outcome.methods[0].key], truth, positive),
+        warnings=(*space.warnings, *notices),
+        positive=positive,
+        rounds=describe_rounds(history, folder, space),
+        client_evaluation=(
+            client_evaluation.describe(outcome.methods[0].key) if client_evaluation else {}
+        ),
+    )
+
+
+def _count_errors(
+    context: RunContext, probs: FloatArray, truth: Mapping[str, AnyArray], positive: int
+) -> dict[str, CountError | None]:
+    """Test each simulated site's class counts. A deployment's test samples belong to no site."""
+    if context.plan.clients.partition.by not in NATURAL_PARTITIONS:
+        return {}
+    return count_errors_by_site(probs, truth, list(context.manifest.clients), positive)
+
+
+def write_labels(folder: RunDirectory, space: LabelSpace) -> None:
+    """Save the class names and the ground cost for the report."""
+    labels = {
+        "names": list(space.names),
+        "geometry": space.geometry,
+        "cost": space.cost.tolist(),
+        "coordinates": None if space.coordinates is None else space.coordinates.tolist(),
+    }
+    write_json(folder.root / "labels.json", labels)
+
+
+def describe_calibration(outcome: RoundOutcome) -> dict[str, dict[str, Any]]:
+    """Return the record of each student's calibration, without the intercepts."""
+    records = {
+        key: asdict(Calibration.load(outcome.folder.student(key))) for key in outcome.students
+    }
+    for record in records.values():
+        del record["intercepts"]
+    return records
+
+
+def result_hashes(outcome: RoundOutcome) -> dict[str, Any]:
+    """Hash the teachers' predictions and each student."""
+    students = {key: student_hash(outcome.folder, key) for key in outcome.students}
+    return {"teacher_predictions": outcome.replies.transfer.content_hash(), "student": students}
+
+
+def client_metrics(
+    history: Sequence[RoundOutcome], client_evaluation: ClientEvaluation | None
+) -> dict[str, dict[str, Any]]:
+    """Return each client's dataset size, latest self-reported metrics and agreement scores."""
+    clients: dict[str, dict[str, Any]] = defaultdict(dict, client_agreement_metrics(history[-1]))
+    predictions = history[-1].replies.transfer
+    for client, size in zip(predictions.clients, predictions.client_sizes, strict=True):
+        clients[client]["num_samples"] = int(size)
+    for outcome in history:
+        for client, metrics in outcome.replies.teacher_metrics.items():
+            clients[client]["local_test"] = metrics
+            if len(history) > 1 and "personal_accuracy" not in metrics:
+                clients[client].setdefault("local_only", metrics)
+    if client_evaluation:
+        for client, scores in client_evaluation.reported.items():
+            clients[client]["student"] = scores
+    return clients
+
+
+def describe_rounds(
+    history: Sequence[RoundOutcome], folder: RunDirectory, space: LabelSpace
+) -> list[dict[str, Any]]:
+    """Return per-round metrics, or an empty list for a single-round run.
+
+    Each entry has the students' test metrics, the clients' local metrics, and the largest
+    cumulative epsilon of any client (None without differential privacy).
+    """
+    y_true = read_arrays(folder.test_labels)["test"].astype(np.int64)
+    target = folder.test_annotations().get("target")
+
+    def score(probs: Float64Array) -> dict[str, float]:
+        scores = compute_scores(probs, y_true, 1.0 - np.eye(probs.shape[1]), None)
+        metrics = {"accuracy": scores.accuracy, "macro_f1": scores.macro_f1, "nll": scores.nll}
+        if target is not None and space.coordinates is not None:
+            metrics |= regression_scores(probs, target, space.coordinates[:, 0])
+        elif probs.shape[1] == 2 and np.ptp(y_true):
+            from sklearn.metrics import roc_auc_score  # noqa: PLC0415 (slow import)
+
+            metrics["auroc"] = float(roc_auc_score(y_true, probs[:, 1]))
+        return metrics
+
+    if len(history) == 1:
+        return describe_student_rounds(history[0], score)
+    return [
+        {
+            "students": {key: score(probs) for key, probs in outcome.students.items()},
+            "clients": outcome.replies.teacher_metrics,
+            "epsilon": epsilon,
+        }
+        for outcome, epsilon in zip(history, epsilon_by_round(folder, len(history)), strict=True)
+    ]
+
+
+def describe_student_rounds(
+    outcome: RoundOutcome, score: Callable[[Float64Array], dict[str, float]] | None = None
+) -> list[dict[str, Any]]:
+    """Return a record for student 0 and each later student, or none if there were no rounds.
+
+    Args:
+        outcome: The run's only outcome.
+        score: Computes metrics from a student's test probabilities, if there is a test set.
+    """
+    if outcome.rounds is None:
+        return []
+    records = []
+    for index, entry in enumerate(outcome.rounds.history):
+        outputs = read_arrays(outcome.folder.at_round(index).round_dir / ROUND_OUTPUTS_FILE)
+        probs = outputs["test"].astype(np.float64)
+        records.append(
+            {
+                "round": index,
+                "students": {outcome.methods[0].key: score(probs)} if score else {},
+                "clients": {},
+                "teachers": entry.teachers,
+                "held_out_loss": entry.loss,
+                "scales": entry.scales,
+                "kept": index == outcome.rounds.best,
+            }
+        )
+    return records
+
+
+def epsilon_by_round(folder: RunDirectory, num_rounds: int) -> list[float | None]:
+    """Return the largest cumulative epsilon of any client at the end of each round."""
+    spent: list[float | None] = [None] * num_rounds
+    for entry in folder.records("ledger"):
+        for index in range(parse_round_index(entry["request"]), num_rounds):
+            if entry["epsilon_spent"] is not None:
+                spent[index] = max(spent[index] or 0.0, entry["epsilon_spent"])
+    return spent
+
+
+def client_agreement_metrics(outcome: RoundOutcome) -> dict[str, dict[str, float | bool]]:
+    """Score how well each client's predictions match the others'; empty with secure aggregation.
+
+    See :class:`~fedkd.aggregation.robust.AgreementScores`. ``influence`` is the leave-one-out
+    change of the main method's teacher ensemble.
+    """
+    clients = outcome.replies.transfer.clients
+    scores = outcome.agreement_scores
+    if len(clients) < 2:
+        return {}
+    view = outcome.method_predictions[outcome.methods[0].key]
+    influences = leave_one_out_influence(view, outcome.methods[0].weights)
+    by_teacher = dict(zip(view.clients, influences, strict=True))
+    outliers = scores.outliers
+    return {
+        client: {
+            "agreement": float(scores.agreement[index]),
+            "distance": float(scores.distance[index]),
+            "influence": float(by_teacher[client]),
+            "outlier": bool(outliers[index]),
+        }
+        for index, client in enumerate(clients)
+    }
+
+
+def teacher_prediction_loaders(test: TeacherPredictions) -> dict[str, Callable[[], Float32Array]]:
+    """Return a lazy loader for each individual teacher that predicted the whole test set."""
+    return {
+        f"teacher/{client}": partial(read_teacher, test, index, slice(0, test.num_samples))
+        for index, client in enumerate(test.clients)
+        if client != AGGREGATE_NAME and (test.mask is None or test.mask[index].all())
+    }
+
+
+def ensemble_predictions(
+    test: TeacherPredictions, teachers: Collection[str]
+) -> dict[str, Float32Array]:
+    """Return the arithmetic and geometric means of the teachers with complete test predictions.
+
+    Under secure aggregation, only the arithmetic mean is available.
+    """
+    if test.clients == (AGGREGATE_NAME,):
+        return {"teachers-mean": mixture(test, "uniform")}
+    if not teachers:
+        return {}
+    if test.mask is not None:
+        complete = test.mask.all(axis=1, keepdims=True)
+        test = replace(test, mask=np.broadcast_to(complete, test.mask.shape))
+    return {
+        "teachers-mean": mixture(test, "uniform"),
+        "teachers-geometric-mean": geometric_mean(test, "uniform"),
+    }
+
+
+def sharpness_controls(outcome: RoundOutcome) -> dict[str, Float64Array]:
+    """Return baselines that rescale the cross-entropy student to each KNOT student's entropy.
+
+    The exponent γ matches the KNOT student's mean entropy on the test inputs, without using labels,
+    so confidence cannot explain any remaining difference. Both students must use the same
+    aggregation, and preferably the same weighting.
+    """
+    methods = outcome.methods
+    students = outcome.students
+    ce_methods = [m for m in methods if m.name == "cross-entropy"]
+    controls = {}
+    for method in methods:
+        peers = [m for m in ce_methods if m.aggregation == method.aggregation]
+        if method.name == "knot" and peers:
+            key = min(peers, key=lambda m: m.weights != method.weights).key
+            matched, converged = match_entropy(students[key], mean_entropy(students[method.key]))
+            if not converged:
+                message = f"The entropy of {key} could not be matched to that of {method.key}."
+                outcome.folder.warn(Notice(message, code="entropy_match_failed"))
+            controls[f"{CONTROL_PREFIX}{method.key}"] = matched
+    return controls
+
+
+def _scored_clients(key: str, clients: list[str]) -> list[str]:
+    """Return the clients on whose test samples to evaluate a model, with "" for skipped ones.
+
+    With many clients, each teacher is evaluated only on its own client, to avoid quadratic cost.
+    """
+    kind, _, teacher = key.partition("/")
+    if kind != "teacher" or len(clients) <= MAX_PAIRWISE_CLIENTS:
+        return clients
+    return [client if client == teacher else "" for client in clients]

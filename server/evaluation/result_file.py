@@ -1,0 +1,162 @@
+"""Task-independent parts of a result: communication, timings and student hashes."""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Sequence
+from dataclasses import replace
+from pathlib import Path
+
+from fedkd._utils.files import read_json_or_none, slugify
+from fedkd.cache.stages import read_stamps
+from fedkd.data.samples import format_truncated
+from fedkd.data.types import to_inputs
+from fedkd.data.types.spec import InputSpec
+from fedkd.errors import Notice
+from fedkd.federation.plan import Plan
+from fedkd.federation.privacy.budget_split import BudgetSplit
+from fedkd.federation.privacy.contents import released_contents
+from fedkd.federation.releases.steps import Sums
+from fedkd.federation.run_directory import RunDirectory
+from fedkd.federation.trust import ships_with_fedkd
+from fedkd.results.seed_result import SeedResult, read_result
+from fedkd.results.seed_warnings import revise_choices, warning_code
+
+from ..context import AnyContext
+from ..requests import parse_round_index
+
+
+def write_result(result: SeedResult, context: AnyContext) -> None:
+    """Complete a task's result from the manifest and the run logs, and write ``result.json``."""
+    folder = result.folder
+    manifest = context.manifest
+    algorithm = context.plan.algorithm
+    traffic = bytes_by_round(folder, len(result.rounds))
+    # A deployed server only learns from the clients that their teachers are pretrained.
+    events = (e for e in folder.records("events") if e.get("event") == "unknown_sizes")
+    pretrained = {name: {"pretrained": True} for event in events for name in event["clients"]}
+    excluded = (read_json_or_none(folder.origin) or {}).get("excluded", ())
+    used = sorted({(s["stage"], d) for s in read_stamps(folder.root) for d in s.get("devices", ())})
+    num_original = manifest.num_transfer - manifest.num_augmented
+    split = BudgetSplit.read(folder.budget_split)
+    if context.is_deployed and not folder.origin.is_file():
+        _warn_of_missing_clients(folder, context.clients)
+    warnings = [*result.warnings, *_warnings_of_other_experiments(result), *folder.warnings()]
+    planned = revise_choices(context.plan.choices, warnings)
+    choices = [*planned, *([split.describe()] if split.reason else [])]
+    inputs = InputSpec.of(to_inputs(context.transfer.inputs))
+    replace(
+        result,
+        scenario=context.plan.name,
+        choices=[str(choice) for choice in choices],
+        class_names=manifest.class_names,
+        num_transfer=manifest.num_transfer,
+        num_augmented=manifest.num_augmented,
+        num_disclosed=num_original if context.plan.data.discloses_samples else 0,
+        has_teachers=context.plan.has_teachers
+        or bool(split.num_rounds)
+        or context.plan.trains_in_steps,
+        algorithm_name=algorithm.name,
+        trains_in_steps=context.plan.trains_in_steps,
+        is_plugin=not ships_with_fedkd(type(algorithm)),
+        statistics_share=split.statistics_share,
+        clients={
+            name: {**info, **result.clients.get(name, {}), **pretrained.get(name, {})}
+            for name, info in manifest.clients.items()
+            if name not in excluded
+        },
+        rounds=[{**r, "bytes": size} for r, size in zip(result.rounds, traffic, strict=True)],
+        bytes=traffic_totals(folder),
+        contents=_released_contents(context),
+        has_drafted_schema=inputs.schema_origin == "drafted",
+        seconds=stage_seconds(folder),
+        devices={stage: ", ".join(d for s, d in used if s == stage) for stage, _ in used},
+        warnings=[*manifest.warnings, *warnings],
+        warning_codes={**manifest.warning_codes, **{w: warning_code(w) for w in warnings}},
+    ).write()
+
+
+def _released_contents(context: AnyContext) -> Sequence[str]:
+    """Name the kinds of content in the run's ledger."""
+    plan = context.plan
+    steps = plan.schedule(context.manifest.class_names, context.transfer.inputs)
+    sums = {step.name: step.release.content for step in steps if isinstance(step.release, Sums)}
+    is_weighted = False
+    if isinstance(plan, Plan) and plan.teacher_requests is not None:
+        has_odds = plan.instance_weights and plan.privacy.any_client_allows("instance_weights")
+        is_weighted = has_odds or plan.teacher_requests.masks_bias
+    entries = context.folder.records("ledger")
+    return released_contents(entries, sums, has_client_weights=is_weighted)
+
+
+def _warnings_of_other_experiments(result: SeedResult) -> list[Notice]:
+    """Return the further warnings of the scenario's other experiments, each naming its rows."""
+    folder = result.folder
+    known = {*folder.read_manifest().warnings, *folder.warnings(), *result.warnings}
+    warnings = []
+    for other in map(read_result, folder.other_experiments()):
+        names = other.row_names
+        for text in (text for text in other.warnings if text not in known):
+            prefix = "" if any(name in text for name in names) else f"{', '.join(names)}: "
+            warnings.append(Notice(prefix + text, other.warning_codes.get(text, "")))
+    return list(dict.fromkeys(warnings))
+
+
+def _warn_of_missing_clients(folder: RunDirectory, clients: tuple[str, ...]) -> None:
+    senders = {entry["client"] for entry in folder.records("ledger") if entry["arrays"]}
+    missing = [name for name in clients if name not in senders]
+    if senders and missing:
+        count = f"{len(clients) - len(missing)} of {len(clients)} clients"
+        text = f"Only {count} took part. Nothing came from {format_truncated(missing)}."
+        folder.warn(Notice(text, code="missing_clients", clients=missing))
+
+
+def bytes_by_round(folder: RunDirectory, num_rounds: int) -> list[int]:
+    """Return the total message size in bytes for each round."""
+    counts = [0] * num_rounds
+    for record in folder.records("wire"):
+        index = parse_round_index(record.get("request", ""))
+        if index < num_rounds:
+            counts[index] += record.get("bytes", 0)
+    return counts
+
+
+def traffic_totals(folder: RunDirectory) -> dict[str, dict[str, int]]:
+    """Return each client's uploaded (``up``) and downloaded (``down``) message bytes."""
+    totals: dict[str, dict[str, int]] = {}
+    for record in folder.records("wire"):
+        if "alias" in record:  # reassign traffic logged before the node identified itself
+            counts = totals.pop(record["alias"], {})
+        else:
+            counts = {record["direction"]: record["bytes"]}
+        total = totals.setdefault(record["client"], {"up": 0, "down": 0})
+        for direction, count in counts.items():
+            total[direction] += count
+    return dict(sorted(totals.items()))
+
+
+def stage_seconds(folder: RunDirectory) -> dict[str, float]:
+    """Return the duration of each stage in seconds, summed over resumed attempts."""
+    seconds: dict[str, float] = {}
+    for record in folder.records("events"):
+        if record.get("event") == "stage":
+            seconds[record["stage"]] = seconds.get(record["stage"], 0.0) + record["seconds"]
+    return {stage: round(value, 3) for stage, value in seconds.items()}
+
+
+def student_hash(folder: RunDirectory, key: str) -> str:
+    """Return the SHA-256 hash of a student's model files, in sorted order."""
+    directory = folder.student(key)
+    hasher = hashlib.sha256()
+    for file in sorted(directory.rglob("*")):
+        if file.is_file() and file.suffix in {".safetensors", ".json", ".txt"}:
+            hasher.update(f"{file.relative_to(directory).as_posix()}\0".encode())
+            hasher.update(hashlib.sha256(file.read_bytes()).digest())
+    return hasher.hexdigest()
+
+
+def link_main_student(folder: RunDirectory, key: str) -> None:
+    """Create the run directory's ``student`` symlink to the given method's student."""
+    link = folder.root / "student"
+    if not link.is_symlink():
+        link.symlink_to(Path("students") / slugify(key), target_is_directory=True)

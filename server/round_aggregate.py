@@ -1,0 +1,264 @@
+"""Turn one round's replies into weighted teachers, and those into calibrated students."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, replace
+from functools import cached_property
+from pathlib import Path
+
+import numpy as np
+
+from fedkd._utils.arrays import Float32Array, Float64Array, Int64Array
+from fedkd._utils.files import read_json_or_none, write_array
+from fedkd.aggregation.ensemble import Ensemble, smooth_probs
+from fedkd.aggregation.open_set import apply_class_scales
+from fedkd.aggregation.robust import AgreementScores
+from fedkd.errors import ReleaseError
+from fedkd.federation.protocol.predictions import TeacherPredictions
+from fedkd.federation.run_directory import RunDirectory
+from fedkd.methods.base import Method, follow_up_queries
+from fedkd.pipeline.rounds import RoundsResult, RoundStudent, Selection, TeacherKind
+from fedkd.pipeline.settings import PipelineSettings
+from fedkd.pipeline.student import (
+    default_positive,
+    start_from_prototypes,
+)
+from fedkd.pipeline.targets import add_server_teacher, aggregate, check_views, shrink_small_teachers
+from fedkd.students.parent_student import Parent
+from fedkd.students.student_trainer import StudentTrainer
+from fedkd.transport.ground_cost import LabelSpace
+
+from .round_collector import RoundCollector
+from .steps.teacher_replies import ClientReplies
+
+
+@dataclass(frozen=True)
+class RoundOutcome:
+    """Results of one classification round.
+
+    Attributes:
+        folder: Directory of the round.
+        methods: The distillation methods, the main one first.
+        replies: The clients' predictions and metrics.
+        method_predictions: Transfer predictions with each method's aggregation settings applied.
+        agreement_scores: Agreement of each teacher with the others.
+        students: Test probabilities by method key, shape (num_samples, num_classes).
+        ensembles: Test probabilities of each method's teacher ensemble, if available.
+        rounds: The rounds that followed these replies, if any.
+        has_teachers: Whether the replies are those of teachers, and not of the generator alone.
+    """
+
+    folder: RunDirectory
+    methods: tuple[Method, ...]
+    replies: ClientReplies
+    method_predictions: Mapping[str, TeacherPredictions]
+    agreement_scores: AgreementScores
+    students: Mapping[str, Float64Array]
+    ensembles: Mapping[str, Float32Array]
+    rounds: RoundsResult | None = None
+    has_teachers: bool = True
+
+
+class RoundAggregate:
+    """One round's weighted teachers, and the training of students on them.
+
+    It implements :class:`fedkd.algorithms.Aggregate`, which documents its first members.
+
+    Args:
+        collector: Has the round's replies, and asks for any that a method still needs.
+        settings: The methods and their aggregation settings.
+        trainer: Where the students are trained.
+        parent: The earlier student to start from, if any.
+    """
+
+    def __init__(
+        self,
+        collector: RoundCollector,
+        settings: PipelineSettings,
+        trainer: StudentTrainer,
+        parent: Parent | None,
+    ) -> None:
+        self._collector = collector
+        self._settings = replace(settings, has_teachers=collector.has_teachers)
+        self._trainer = trainer
+        self._parent = parent
+        self.method = settings.methods[0]
+        self.space = settings.spaces[self.method.key]
+        self._replies = collector.replies()
+        self._views = aggregate(self._replies, collector.queries, self._settings)
+        self.view = self._views[self.method.key]
+        for notice in check_views(self._replies, self._views.values(), self.space.names):
+            collector.folder.warn(notice)
+
+    @cached_property
+    def starts(self) -> dict[TeacherKind, Ensemble]:
+        """The teachers of student 0, followed by any independent teachers that it lacks."""
+        view = self.view
+        queries = self._collector.queries
+        teachers: dict[TeacherKind, Ensemble] = {}
+        if self._settings.has_teachers:
+            teachers["independent"] = view
+        if self._parent is not None:
+            probs = self._parent.predict(queries.samples)
+        elif not teachers:
+            return {"none": view}
+        elif queries.generator is None or view.robust != "none" or view.trust_weights is not None:
+            return teachers  # One client can falsify the statistics, and so bypass a robust rule.
+        else:
+            probs = queries.classify(queries.samples)
+        return {"none": view.with_soft_labels(smooth_probs(probs).astype(np.float32)), **teachers}
+
+    @cached_property
+    def selection(self) -> Selection:
+        """What the folds selected, or the defaults."""
+        return Selection(**read_json_or_none(self._collector.folder.selection) or {})
+
+    def soft_labels(self) -> Float32Array:
+        """Combine the teachers as the method does, shape (num_queries, num_classes)."""
+        require_one_method(self._settings)
+        probs = self.method.ensemble(self.view, self.space)
+        if probs is None:
+            message = "The algorithm needs soft labels, but the method $value defines no $key."
+            raise ReleaseError(message, key="ensemble", value=self.method.key)
+        return probs
+
+    def refit(
+        self, index: int, targets: Ensemble, rows: Int64Array | None, start: RoundStudent | None
+    ) -> RoundStudent:
+        """Train and save the student of one round, with the arguments of ``Aggregate.refit``."""
+        require_one_method(self._settings)
+        return self._trainer.refit(self.method, self.space, index, targets, rows, start)
+
+    def distill(self, rounds: RoundsResult | None, kept: Path | None) -> RoundOutcome:
+        """Train, calibrate and save the student of each method.
+
+        Args:
+            rounds: The algorithm's own soft labels, which then replace the teachers', if any.
+            kept: The directory of a student to continue from, unless the rounds have kept one.
+
+        Raises:
+            FedkdError: If too few clients answer a follow-up, or a student cannot be trained.
+        """
+        collector = self._collector
+        queries = collector.queries
+        settings = self._settings
+        methods = settings.methods
+        spaces = settings.spaces
+        setup = self._trainer.setup
+        parent = self._parent
+
+        soft_labels = settings.soft_labels if rounds is None else rounds.soft_labels
+        if soft_labels is None:
+            targets = shrink_small_teachers(self._views, self._replies, queries, settings)
+        else:
+            targets = {key: view.with_soft_labels(soft_labels) for key, view in self._views.items()}
+        trainer = self._trainer
+        if rounds is not None and rounds.history:
+            trainer = replace(trainer, only_calibrates=rounds.only_calibrates)
+            kept = rounds.history[rounds.best].student.folder
+        inherited = None
+        if parent is not None and (kept is None or settings.skips_validation):
+            # No validation has weighed the parent against the new data.
+            targets = {
+                m.key: parent.pool(queries, m, targets[m.key], spaces[m.key]) for m in methods
+            }
+            inherited = parent.warm_start(setup)
+        if settings.skips_validation:
+            targets = {key: replace(view, is_validated=False) for key, view in targets.items()}
+
+        asked = [q for m in methods for q in follow_up_queries(m, targets[m.key], spaces[m.key])]
+        if asked and rounds is not None and not settings.has_teachers:
+            collector.answer_follow_ups(self.refit(0, targets[self.method.key], None, None), asked)
+            asked = []
+        collector.follow_up(asked)
+
+        start = kept or inherited or start_from_prototypes(setup, queries)
+        positive = self._positive()
+        students = trainer.train(methods, targets, spaces, positive=positive, start=start)
+        if rounds is not None:
+            write_array(collector.folder.soft_labels, rounds.soft_labels)
+
+        test = collector.received.test
+        if test.clients and not setup.samples.held_out:
+            test = add_server_teacher(collector.as_replies(test, "test"))
+        assert self._replies.agreement is not None, "computed by the collector"
+        return RoundOutcome(
+            collector.folder,
+            tuple(methods),
+            collector.received,
+            self._views,
+            self._replies.agreement,
+            students,
+            method_ensembles(methods, test, self._views, spaces),
+            rounds,
+            settings.has_teachers,
+        )
+
+    def _positive(self) -> int:
+        """Return the positive class. All students share it, so that their metrics compare."""
+        if self._settings.positive is not None:
+            return self._settings.positive
+        if self._parent is not None:  # The sites' thresholds must keep their meaning.
+            return self._parent.student.rule.positive
+        return default_positive(self.view, self._trainer.setup.samples)
+
+
+def require_one_method(settings: PipelineSettings) -> None:
+    """Raise ``ReleaseError`` if other methods' students would learn from the first one's result."""
+    if len(settings.methods) > 1:
+        message = "The algorithm reads a method's result, so its class must set `$key = True`."
+        raise ReleaseError(message, key="depends_on_method")
+
+
+def apply_same_aggregation(
+    predictions: TeacherPredictions, reference: TeacherPredictions
+) -> TeacherPredictions | None:
+    """Apply the teacher weights and prior corrections fitted on ``reference`` to new samples.
+
+    Returns None if a teacher of ``reference`` is missing, since the ensemble would differ.
+    """
+    if not set(reference.clients) <= set(predictions.clients):
+        return None
+    order = [predictions.clients.index(client) for client in reference.clients]
+    view = replace(
+        predictions,
+        clients=reference.clients,
+        client_sizes=reference.client_sizes,
+        bias=reference.bias,
+        mask=None if predictions.mask is None else predictions.mask[order],
+        odds=None if predictions.odds is None else predictions.odds[order],
+        trust_weights=reference.trust_weights,
+        robust=reference.robust,
+        statistics=reference.statistics,
+    )
+    if reference.class_scales is not None:
+        # With an off-domain transfer set, all weights of a test sample would reach the cap.
+        view = apply_class_scales(view, reference.class_scales, bounded=False)
+    return replace(view, prior_factors=reference.prior_factors)
+
+
+def method_ensembles(
+    methods: Sequence[Method],
+    test: TeacherPredictions,
+    views: Mapping[str, TeacherPredictions],
+    spaces: Mapping[str, LabelSpace],
+) -> dict[str, Float32Array]:
+    """Return the teacher ensemble's test predictions for each distillation method.
+
+    Args:
+        methods: The distillation methods.
+        test: The teachers' predictions on the test set.
+        views: Each method's aggregation of the transfer set.
+        spaces: Each method's classes and ground cost.
+
+    Returns:
+        Probabilities of shape (num_samples, num_classes), for the methods that define them.
+    """
+    ensembles = {}
+    for method in methods:
+        view = apply_same_aggregation(test, views[method.key])
+        probs = None if view is None else method.ensemble(view, spaces[method.key])
+        if probs is not None:
+            ensembles[method.key] = probs
+    return ensembles

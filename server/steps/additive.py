@@ -1,0 +1,152 @@
+"""Collect the sums or predictions of a step, plain or masked, and read them from the journal."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+from functools import partial
+from pathlib import Path
+
+import numpy as np
+
+from fedkd._utils.arrays import Float64Array, FloatArray
+from fedkd._utils.files import read_arrays, write_arrays
+from fedkd._utils.spool import LazySequence
+from fedkd.federation.algorithm import Part, Total
+from fedkd.federation.privacy.secure_aggregation.fixed_point import fixed_point_scale
+from fedkd.federation.privacy.secure_aggregation.masking import AGGREGATE_NAME
+from fedkd.federation.protocol.encoding import probability_dtype, round_trip
+from fedkd.federation.protocol.fields import Fields
+from fedkd.federation.releases.statistic import Query
+from fedkd.federation.releases.steps import (
+    IntegerSums,
+    Predictions,
+    Sums,
+)
+from fedkd.federation.requests import STEP
+from fedkd.federation.schedule import Step
+
+from ..context import RunContext
+from ..protocol import accept_metrics, collect_chunks
+from ..requests import Request
+from .prediction_store import PredictionStore, store_aggregate
+from .secure_sums import SecureAggregationServer
+from .statistics import collect
+
+_SUMS_FILE = "sums.npz"
+
+
+@dataclass(frozen=True)
+class AdditiveStep:
+    """A step with ``Sums``, ``Predictions`` or no release.
+
+    Attributes:
+        context: The run, with the step's quorum.
+        step: The step.
+        folder: Its directory in the journal.
+        num_classes: The number of classes.
+        budget_share: The fraction of the DP budget that noisy sums spend.
+        is_secure: Whether the releases are masked.
+    """
+
+    context: RunContext
+    step: Step
+    folder: Path
+    num_classes: int
+    budget_share: float
+    is_secure: bool
+
+    def collect(self, ready: dict[str, int], fields: Fields, terms: Fields) -> list[str]:
+        """Store the releases of the clients with these sizes, and return who delivered them.
+
+        Args:
+            ready: The size of each client that has the step's inputs.
+            fields: The fields of the request.
+            terms: What the members of a secure sum sign.
+        """
+        context = self.context
+        step = self.step
+        if isinstance(step.release, Sums):
+            return self._collect_sums(ready, fields, terms)
+        fields = {**fields, "transfer_id": context.transfer.id}
+        requests = [
+            Request(client, STEP, f"{step.name}/{client}", fields, step=step) for client in ready
+        ]
+        title = f"round {step.round}: {step.name}"
+        if step.release is None:
+            return context.dispatcher.send(requests, accept_metrics, title)
+        store = self._prediction_store()
+        if not self.is_secure:
+            collect_chunks(context.dispatcher, store, requests, title)
+            return [client for client in ready if not store.missing_chunks(client)]
+        privacy = context.plan.privacy
+        server = SecureAggregationServer(
+            context.dispatcher, store.public, list(ready), terms, privacy, context.quorum, fields
+        )
+        total, survivors = server.run(store.label_id, store.num_classes)
+        unit = fixed_point_scale(len(server.terms.members), "uniform")
+        store_aggregate(store, (total / (unit * len(survivors))).astype(np.float32))
+        return survivors
+
+    def read(self, clients: tuple[str, ...]) -> Total:
+        """Return the stored total of the clients that completed the step."""
+        step = self.step
+        if not (clients and step.release):
+            return Total(clients)
+        groups = {AGGREGATE_NAME: clients} if self.is_secure else {c: (c,) for c in clients}
+        if isinstance(step.release, Sums):
+            stored = read_arrays(self.folder / _SUMS_FILE)
+            parts = [
+                Part(group, {name: stored[name][row] for name in step.release.shapes})
+                for row, group in enumerate(groups.values())
+            ]
+            return Total(clients, parts, float(stored["_stddev"]))
+        predictions = self._prediction_store().load_predictions(dict.fromkeys(groups, 1))
+
+        def read(position: int) -> Part:
+            group = groups[predictions.clients[position]]
+            mean = predictions.read(position, slice(0, step.num_queries)).astype(np.float64)
+            if predictions.mask is not None:
+                mean[~predictions.mask[position]] = 0
+            return Part(group, {"probs": len(group) * mean})
+
+        encode = partial(_as_received, self.context)
+        return Total(clients, LazySequence(read, range(len(groups))), encode=encode)
+
+    def _collect_sums(self, sizes: dict[str, int], fields: Fields, terms: Fields) -> list[str]:
+        step = self.step
+        sums = step.release
+        assert isinstance(sums, Sums)
+        integers = IntegerSums(name=step.name, sums=sums)
+        total = collect(
+            self.context,
+            integers,
+            Query(self.num_classes, (), fields),
+            sizes,
+            budget_share=self.budget_share,
+            with_parts=True,
+            given=terms,
+        )
+        parts = [integers.decode(arrays) for arrays in total.parts.values() or [total.arrays]]
+        if self.is_secure and sums.check:  # No client's part of it could be checked.
+            sums.check(parts[0], total.num_samples, len(total.clients))
+        stacked = {name: np.stack([part[name] for part in parts]) for name in sums.shapes}
+        stddev = np.array(total.stddev / sums.scale)
+        write_arrays(self.folder / _SUMS_FILE, {**stacked, "_stddev": stddev})
+        return total.clients
+
+    def _prediction_store(self) -> PredictionStore:
+        step = self.step
+        assert isinstance(step.release, Predictions)
+        context = self.context
+        rows = step.release.rows
+        public = replace(context.transfer, name=step.name, query_range=(rows.start, rows.stop))
+        folder = self.folder / "predictions"
+        return PredictionStore(folder, public, context.label_id, self.num_classes)
+
+
+def _as_received(context: RunContext, probs: Float64Array) -> FloatArray:
+    """Round probabilities of shape (num_samples, num_classes) as a client does to send them."""
+    release = context.plan.release
+    if context.plan.privacy.secure_aggregation:  # Masked values are not quantized.
+        return probs.astype(probability_dtype(release.encoding))
+    return round_trip(probs, release.encoding, release.top_k)

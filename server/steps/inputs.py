@@ -1,0 +1,166 @@
+"""Keep the inputs that a server function sends, and deliver each before a step reads it."""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+
+from fedkd._utils.files import atomic_open
+from fedkd.errors import ReleaseError
+from fedkd.federation.privacy.secure_aggregation.terms import session_name
+from fedkd.federation.protocol.fields import GENERATOR_FIELD, Fields, Scalar
+from fedkd.federation.requests import SEND
+from fedkd.federation.run_directory import ROUNDS_DIR
+from fedkd.federation.schedule import Input, Schedule, Step
+from fedkd.models.safe_load import architecture_hash, pack_weights, weights_hash
+from fedkd.pipeline.rounds import RoundStudent
+
+from ..context import RunContext
+from ..protocol import accept_metrics, send_value, send_values
+from ..requests import Request, require_quorum
+from .masked_predictions import eligible_members
+
+
+@dataclass(frozen=True)
+class Outbox:
+    """The inputs of one run.
+
+    Attributes:
+        context: The run.
+        schedule: The steps that read them.
+        generator: Request fields with the generator of the queries, if clients need one.
+    """
+
+    context: RunContext
+    schedule: Schedule
+    generator: Fields
+    # The file and hash of each value, by name, round and any single recipient
+    _sent: dict[tuple[str, int, str | None], tuple[Path, str]] = field(default_factory=dict)
+    _recipients: dict[tuple[str, int], set[str]] = field(default_factory=dict)
+
+    def store(
+        self, name: str, index: int, value: Mapping[str, Any] | RoundStudent, to: str | None
+    ) -> None:
+        """Check and store an input, for all clients or only for the one named ``to``."""
+        slot = self.schedule.input(name, index)
+        self._check_recipient(slot, to)
+        if slot.is_student:
+            if not isinstance(value, RoundStudent):
+                message = "The input $value declares no $key, so it must be a student."
+                raise ReleaseError(message, key="shapes", value=name)
+            self._sent[name, index, to] = (value.folder, weights_hash(value.folder))
+            return
+        data = slot.encode(value)
+        stem = name if to is None else f"{name}-{self.context.clients.index(to):04d}"
+        file = self.context.folder.root / ROUNDS_DIR / str(index) / "inputs" / f"{stem}.bin"
+        if not file.is_file():
+            with atomic_open(file) as stream:
+                stream.write(data)
+        if file.read_bytes() != data:
+            message = f"The input $value of round {index} was already sent with other values."
+            hint = (
+                "Compute what is not reproducible in `federation.once`. To give each client its "
+                "own values, declare the input with `per_client=True`."
+            )
+            raise ReleaseError(message, value=name, code="second_input", hint=hint)
+        self._sent[name, index, to] = (file, hashlib.sha256(data).hexdigest())
+
+    def digest(self, step: Step, total_samples: int = 0) -> str:
+        """Hash a step with its inputs, or raise ``ReleaseError`` if one of them is not stored."""
+        return step.digest(self._hash_of, self.context.transfer.id, total_samples)
+
+    def check_sent(self, step: Step, clients: Iterable[str]) -> None:
+        """Raise ``ReleaseError`` unless all of a step's inputs are stored for these clients."""
+        for client in clients:
+            for slot in step.inputs.values():
+                self._find(slot, client)
+
+    def _check_recipient(self, slot: Input, to: str | None) -> None:
+        if slot.per_client and to not in self.context.clients:
+            message = f"The input {slot.name!r} is per client, so $key must name one, not $value."
+            hint = "Pass a name from `federation.clients`."
+            raise ReleaseError(message, key="to", value=to, hint=hint)
+        if to is not None and not slot.per_client:
+            message = f"$key is $value, but all clients get the same input {slot.name!r}."
+            hint = "Declare it with `per_client=True`."
+            raise ReleaseError(message, key="to", value=to, hint=hint)
+
+    def _hash_of(self, slot: Input) -> str:
+        if slot.per_client:  # All clients get the same request. Each pins its value on arrival.
+            return ""
+        _, sha256 = self._find(slot)
+        return sha256
+
+    def _find(self, slot: Input, client: str | None = None) -> tuple[Path, str]:
+        """Return the file and hash of the value that a client gets."""
+        key = slot.name, slot.round, client if slot.per_client else None
+        if key not in self._sent:
+            message = f"A step reads the input $value of round {slot.round}, which was not sent."
+            argument = f" with `to={client!r}`" if slot.per_client else ""
+            hint = f"Call `federation.send`{argument} first."
+            raise ReleaseError(message, value=slot.name, code="missing_input", hint=hint)
+        return self._sent[key]
+
+    def _read(self, slot: Input, client: str | None = None) -> tuple[bytes, dict[str, Scalar]]:
+        """Return the bytes that a client gets, and the request fields that describe them."""
+        path, _ = self._find(slot, client)
+        if slot.is_student:
+            return pack_weights(path), {"structure": architecture_hash(path)}
+        return path.read_bytes(), {}
+
+    def prepare(self, step: Step, sizes: Mapping[str, int], quorum: int) -> dict[str, int]:
+        """Send each client what it lacks for a step; return the sizes of those that have it all."""
+        context = self.context
+        session = session_name(step.name, context.transfer.id, step.round)
+        if (context.folder.root / "secure" / session / "terms.json").is_file():
+            return dict(sizes)  # The sum resumes with its own members, even if some have left.
+        clients = list(self.eligible(sizes))
+        keys = [(slot.name, slot.round) for slot in step.inputs.values()]
+        if self.generator and not keys:  # Otherwise, it arrives with the first input.
+            keys = [(GENERATOR_FIELD, 0)]
+        has_generator = self._recipients.setdefault((GENERATOR_FIELD, 0), set())
+        for key in keys:
+            recipients = self._recipients.setdefault(key, set())
+            if lacking := [client for client in clients if client not in recipients]:
+                extra = {} if has_generator.issuperset(lacking) else self.generator
+                recipients.update(self.deliver(*key, lacking, extra))
+                has_generator.update(recipients)
+            clients = [client for client in clients if client in recipients]
+        require_quorum(step.name, len(clients), quorum)
+        return self.eligible({client: sizes[client] for client in clients})
+
+    def deliver(self, name: str, index: int, clients: list[str], extra: Fields) -> list[str]:
+        """Send the input of a round with ``extra`` fields, and return the clients that have it."""
+        dispatcher = self.context.dispatcher
+        fields: dict[str, Scalar] = {"input": name, "input_round": index}
+        if name == GENERATOR_FIELD:
+            fields.update(extra)
+            requests = [
+                Request(client, SEND, f"send/{name}/{client}", fields) for client in clients
+            ]
+            return dispatcher.send(requests, accept_metrics)
+        slot = self.schedule.input(name, index)
+        title = f"sending the {name} to clients"
+
+        def request(client: str, description: dict[str, Scalar]) -> Request:
+            return Request(client, SEND, f"send/{name}-{index}/{client}", fields | description)
+
+        if not slot.per_client:
+            data, description = self._read(slot)
+            requests = [request(client, description) for client in clients]
+            return send_value(dispatcher, requests, data, title, extra)
+        values = {}
+        requests = []
+        for client in clients:
+            values[client], description = self._read(slot, client)
+            requests.append(request(client, description))
+        return send_values(dispatcher, requests, values, title, extra)
+
+    def eligible(self, sizes: Mapping[str, int]) -> dict[str, int]:
+        """Return those that may reply, or raise ``QuorumError`` if a secure sum would lack one."""
+        if self.context.plan.privacy.secure_aggregation:
+            return eligible_members(self.context.dispatcher.folder, sizes)
+        return dict(sizes)

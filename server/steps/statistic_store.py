@@ -1,0 +1,250 @@
+"""Collect a run's statistics, and store them with the generator and its samples."""
+
+from __future__ import annotations
+
+import inspect
+import json
+from collections.abc import Mapping
+from dataclasses import replace
+from functools import cached_property, partial
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+
+from fedkd._utils.arrays import AnyArray, GenericArray
+from fedkd._utils.files import atomic_open, read_arrays, read_json_or_none, write_arrays, write_json
+from fedkd.data.types import to_inputs
+from fedkd.data.types.base import Inputs
+from fedkd.data.types.storage import write_dataset
+from fedkd.errors import DataError, Notice
+from fedkd.federation.privacy.budget_split import BudgetSplit, share_noise
+from fedkd.federation.protocol.fields import Fields
+from fedkd.federation.protocol.sampling import Template, no_statistics_error
+from fedkd.federation.public_facts import Census, choose_split, public_facts, take_census
+from fedkd.federation.releases import EVALUATION, WORDS
+from fedkd.federation.releases.generators import GeneratorStatistic, Words
+from fedkd.generators import Generator, GeneratorKind, PublicFacts, WordSketch, load_generator
+from fedkd.pipeline.queries import (
+    Queries,
+    QuerySource,
+    check_constant_columns,
+    check_scattered_classes,
+)
+
+from ..context import RunContext
+from .masked_predictions import eligible_members
+from .statistics import discover_contributors, planned_noise, sum_statistic
+
+
+class StatisticStore:
+    """Requests each statistic once, and keeps its sum in ``statistics/NAME.npz``.
+
+    Besides the statistic's arrays, a file has metadata whose names start with an underscore.
+    """
+
+    def __init__(self, context: RunContext) -> None:
+        self.context = context
+        self._statistics = context.plan.privacy.released_statistics
+        self._num_classes = len(context.manifest.class_names)
+
+    def draw_queries(self, source: QuerySource) -> Queries:
+        """Fit any generator to the clients' statistics, and draw the queries unless they are given.
+
+        Raises:
+            QuorumError: If too few clients deliver their statistics.
+            PolicyError: If all of them decline to.
+        """
+        generator = source.generator
+        num_private = None
+        if isinstance(generator, type):
+            kind = generator.from_facts(self._public_facts(generator))
+            total = self._sum_statistics(kind)
+            generator = self._fit_generator(kind, total)
+            num_private = int(total["_num_samples"])
+            notices = generator.warnings()
+            if kind.has_sampler and not total["_stddev"]:
+                num_clients = len(total["_clients"])
+                notices += check_scattered_classes(generator, source.class_names, num_clients)
+            for notice in notices:
+                self.context.folder.warn(notice)
+        samples = source.samples
+        if samples is None:
+            assert generator is not None, "there must be samples or a generator"
+            drawn, transfer_id = generator.draw(source.num_samples, source.seed)
+            samples = self._keep_samples(drawn, transfer_id)
+            for notice in check_constant_columns(samples):
+                self.context.folder.warn(notice)
+        # Rows from a schema alone have no classifier. Statistics that are all noise still have one.
+        if generator is None or (num_private is None and not generator.has_classifier):
+            return Queries(samples)
+        return Queries(samples, generator, num_private, source.featurize)
+
+    def _public_facts(self, kind: type[GeneratorKind]) -> PublicFacts:
+        """Ask the clients for their sizes and words, or recall them if the statistic is stored."""
+        context = self.context
+        return public_facts(
+            context.plan,
+            to_inputs(context.transfer.inputs),
+            self._num_classes,
+            self._census(kind.statistic),
+            vocabulary=self._vocabulary() if kind.needs_vocabulary else (),
+            cache_dir=context.folder.cache.root,
+        )
+
+    def _sum_statistics(self, kind: GeneratorKind) -> Mapping[str, AnyArray]:
+        """Collect the generator's statistic and then all others, as far as they are not stored."""
+        statistic = self._statistics[kind.statistic]
+        assert isinstance(statistic, GeneratorStatistic)
+        total = self._total(kind.statistic, statistic.parameters(kind))
+        self.collect_remaining()
+        return total
+
+    def collect_remaining(self) -> None:
+        """Collect the statistics that no generator needs, such as those of plugins."""
+        for name in self._statistics:
+            if name != EVALUATION:
+                self._total(name, {})
+
+    def _fit_generator(self, kind: GeneratorKind, total: Mapping[str, AnyArray]) -> Generator:
+        """Fit a generator. One that clients receive is stored, as they accept only one per run."""
+        fit = partial(kind.fit, total, float(total["_noise"]))
+        if not kind.has_sampler:
+            return fit()
+        folder = self.context.folder
+        if not folder.generator.is_file():
+
+            def write() -> None:
+                with atomic_open(folder.generator) as file:
+                    file.write(fit().to_bytes())
+
+            arrays = [total[key] for key in (*kind.shapes, "_noise")]
+            inputs = [kind.name, kind.to_dict(), inspect.getmodule(kind), arrays]
+            output = str(folder.generator.relative_to(folder.root))
+            folder.cache.run("generators", inputs, folder.root, [output], write)
+        return load_generator(folder.generator.read_bytes())
+
+    def _keep_samples(self, samples: Any, transfer_id: str) -> Inputs:
+        """Store the samples, and make them the subject of all further requests."""
+        context = self.context
+        file = context.folder.public / "transfer.jsonl"
+        if not file.is_file():
+            write_dataset(file, Template.read(context.folder.public).wrap(samples))
+        # Students of a run that moves to another machine keep training on identical values.
+        inputs = context.folder.public_inputs("transfer")
+        context.transfer = replace(context.transfer, inputs=inputs, sampled_id=transfer_id)
+        return inputs
+
+    @cached_property
+    def _sizes(self) -> dict[str, int]:
+        """The training set size of each client that is willing to send statistics."""
+        sizes = discover_contributors(self.context)
+        declining = self.context.dispatcher.without_statistics
+        willing = {client: size for client, size in sizes.items() if client not in declining}
+        if not willing:
+            raise no_statistics_error(list(sizes))
+        return willing
+
+    def _census(self, name: str) -> Census:
+        """Return the clients that a statistic was planned for, or else ask them now."""
+        if self.context.folder.statistic(name).is_file():
+            return Census(*json.loads(str(self._total(name, {})["_census"])))
+        if pinned := read_json_or_none(self._census_file(name)):
+            return Census(*pinned)
+        noise = share_noise(planned_noise(self.context, self._sizes), self._budget_share(name))
+        return take_census(self.context.plan.privacy, list(self._sizes.values()), noise)
+
+    def _census_file(self, name: str) -> Path:
+        return self.context.folder.statistic(name).with_suffix(".census.json")
+
+    def _budget_share(self, name: str) -> float:
+        """Return the budget fraction that a statistic keeps. Rounds may share the generator's."""
+        if name != self.context.plan.privacy.generator_statistic:
+            return 1.0
+        return divide_budget(self.context, self._sizes).statistics_share
+
+    def _vocabulary(self) -> list[str]:
+        """Return the clients' words, the most widespread first."""
+        census = self._census(WORDS)
+        sketch = WordSketch.plan(census.num_samples, census.num_clients)
+        found, is_complete = sketch.decode(self._total(WORDS, Words().parameters(sketch))["sketch"])
+        if not is_complete:
+            text = (
+                f"Only {len(found):,} of the clients' words could be decoded, because they are too "
+                "many or a client sent invalid ones. Try an 'encoder', or provide public texts."
+            )
+            self.context.folder.warn(Notice(text, code="incomplete_vocabulary", count=len(found)))
+        return list(found)
+
+    def _total(self, name: str, parameters: Fields) -> Mapping[str, GenericArray]:
+        """Return the stored sum of a statistic, after collecting it if there is none."""
+        file = self.context.folder.statistic(name)
+        if not file.is_file():
+            with self.context.folder.stage("statistics"):
+                write_arrays(file, self._collect(name, parameters))
+        total = read_arrays(file)
+        if "_census" not in total:
+            message = "$value was written by an earlier version of fedkd."
+            hint = "Run the server with that version until the job completes, or repeat the run."
+            raise DataError(message, value=str(file), hint=hint)
+        return total
+
+    def _collect(self, name: str, parameters: Fields) -> dict[str, GenericArray]:
+        context = self.context
+        plan = context.plan
+        census = self._census(name)
+        secure = plan.privacy.secure_aggregation
+        sizes = eligible_members(context.folder, self._sizes) if secure else self._sizes
+        statistic = self._statistics[name]
+        share = self._budget_share(name)
+        # Clients refuse a second plan, whoever has come or gone. A secure sum pins its clients.
+        if context.is_deployed and not secure:
+            write_json(self._census_file(name), census)
+        total = sum_statistic(context, statistic, parameters, sizes, budget_share=share)
+        absent = [client for client in context.clients if client not in total.clients]
+        if absent:
+            text = f"The summed statistics lack those of {', '.join(absent)}."
+            self.context.folder.warn(Notice(text, code="missing_statistics", clients=absent))
+        return {
+            **total.arrays,
+            "_stddev": np.array(total.stddev),
+            "_noise": np.array(total.noise),
+            "_clients": np.array(total.clients),
+            "_num_samples": np.array(total.num_samples),
+            "_census": np.array(json.dumps(census)),
+        }
+
+
+def divide_budget(context: RunContext, sizes: Mapping[str, int]) -> BudgetSplit:
+    """Choose between statistics only and rounds too, or recall the run's choice.
+
+    Args:
+        context: A run whose clients have described themselves, and released nothing yet.
+        sizes: The declared size of each client that will send statistics.
+
+    Raises:
+        PolicyError: If the scenario asks for rounds, but a client declines.
+    """
+    folder = context.folder
+    plan = context.plan
+    if not plan.shares_budget or folder.budget_split.is_file():
+        return BudgetSplit.read(folder.budget_split)
+    class_names = context.manifest.class_names
+    needed = set(plan.schedule(class_names, context.transfer.inputs).kinds)
+    described = context.dispatcher.descriptions
+    steps = {name: str(described.get(name, {}).get("steps", "")).split() for name in sizes}
+    declining = [name for name in sizes if not needed.issubset(steps[name])]
+    split = choose_split(
+        plan,
+        len(class_names),
+        list(sizes.values()),
+        planned_noise(context, sizes),
+        declining=declining,
+    )
+    if declining:
+        text = f"There are no rounds, because {split.reason}."
+        folder.warn(Notice(text, code="rounds_declined", clients=declining))
+    for notice in split.warnings():
+        folder.warn(notice)
+    split.write(folder.budget_split)
+    return split

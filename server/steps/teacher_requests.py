@@ -1,0 +1,149 @@
+"""Take the steps that see only the clients' teachers, and store their releases for the students.
+
+Clients replay these releases at no cost, so the journal does not fix who took part. Until the round
+has its checkpoint, a resumed run asks whoever is present for the chunks that are still missing.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, replace
+
+from fedkd._utils.spool import LazySequence
+from fedkd.errors import Notice, QuorumError
+from fedkd.federation.algorithm import Part, Total
+from fedkd.federation.protocol.fields import Fields
+from fedkd.federation.releases.steps import Outputs, Scalars, TeacherProbabilities
+from fedkd.federation.requests import STEP
+from fedkd.federation.schedule import Step
+
+from ..context import RunContext
+from ..protocol import collect_chunks, collect_whole
+from ..requests import Request, require_quorum
+from .masked_predictions import sum_probabilities
+from .outputs import collect_scalars
+from .prediction_store import OutputStore, PredictionStore
+
+
+@dataclass(frozen=True)
+class TeacherStep:
+    """One such step, in the round that the dispatcher is in.
+
+    Attributes:
+        context: The run.
+        step: The step.
+        sizes: The size of each client to ask.
+        quorum: The fewest clients that must deliver each chunk, if the step is required.
+    """
+
+    context: RunContext
+    step: Step
+    sizes: Mapping[str, int]
+    quorum: int
+
+    def scalars(self, release: Scalars, ready: Sequence[str], fields: Fields) -> Total:
+        """Ask the clients that have the step's inputs. The probabilities decide on the quorum."""
+        name = self.step.name
+        requests = [r for r in self._requests(name, fields) if r.client in ready]
+        return collect_scalars(
+            self.context.dispatcher, requests, f"teachers: {name}", release.check
+        )
+
+    def probabilities(self, release: TeacherProbabilities, history: str) -> Total:
+        """Store each teacher's probabilities or, under secure aggregation, their weighted mean.
+
+        Args:
+            release: The step's release.
+            history: The hash of all that the server has had the teachers learn.
+
+        Raises:
+            QuorumError: If the step is required, and too few clients deliver a chunk.
+        """
+        context = self.context
+        name = release.public_set
+        store = prediction_store(context, name, release.rows)
+        if self.step.required:
+            self._require_teachers()
+        if context.plan.privacy.secure_aggregation:
+            try:
+                clients = sum_probabilities(
+                    context, store, self.sizes, self.quorum, step=self.step.name, history=history
+                )
+            except QuorumError:
+                if self.step.required:
+                    raise
+                return Total()
+            return Total(tuple(clients))
+        requests = self._requests(f"predict/{name}", {})
+        title = f"predicting {name} samples"
+        collect_chunks(context.dispatcher, store, requests, title, quorum=self._num_required)
+        if self.step.required:
+            self._warn_of_missing(store)
+        return Total(tuple(self.sizes))
+
+    def outputs(self, release: Outputs, ready: Sequence[str], save_as: str) -> Total:
+        """Store other outputs beside the probabilities. Missing rows are NaN.
+
+        Args:
+            release: The step's release.
+            ready: The clients that have the step's inputs.
+            save_as: The name of each client's file.
+
+        Raises:
+            QuorumError: If the step is required, and too few clients deliver a chunk.
+        """
+        dispatcher = self.context.dispatcher
+        name = self.step.name
+        store = OutputStore.beside(
+            prediction_store(self.context, "transfer", release.rows), release, save_as
+        )
+        requests = self._requests(name, {"transfer_id": store.public.id})
+        clients = list(self.sizes)
+        if release.is_chunked:
+            skip = set(clients) - set(ready)
+            title = f"{release.declared.kind} for transfer samples"
+            collect_chunks(dispatcher, store, requests, title, quorum=self._num_required, skip=skip)
+            for client in clients:
+                store.fill_missing(client)
+        else:
+            clients = collect_whole(dispatcher, store, requests, f"teachers: {name}")
+            require_quorum(name, len(clients), self._num_required)
+        return Total(tuple(clients), LazySequence(lambda c: Part((c,), store.read(c)), clients))
+
+    @property
+    def _num_required(self) -> int:
+        return self.quorum if self.step.required else 0
+
+    def _requests(self, prefix: str, fields: Fields) -> list[Request]:
+        named = {**fields, "step": self.step.name}
+        return [Request(c, STEP, f"{prefix}/{c}", named, step=self.step) for c in self.sizes]
+
+    def _require_teachers(self) -> None:
+        if not self.sizes:
+            raise QuorumError(
+                "No teacher trained: every client refused or failed.",
+                key="clients.quorum",
+                value=0,
+                hint="See events.jsonl for the reasons. Policies must allow teachers, unless "
+                "`privacy.statistics_only` is set.",
+            )
+        require_quorum("train", len(self.sizes), self.quorum)
+
+    def _warn_of_missing(self, store: PredictionStore) -> None:
+        for client in self.sizes:
+            missing = sum(stop - start for start, stop in store.missing_chunks(client))
+            if count := store.count_abstentions(client) + missing:
+                total = len(store.public)
+                text = f"{client} has no prediction for {count} of {total} transfer samples."
+                notice = Notice(text, code="missing_predictions", client=client, count=count)
+                self.context.dispatcher.folder.warn(notice)
+
+
+def prediction_store(context: RunContext, name: str, rows: range | None = None) -> PredictionStore:
+    """Open the current round's store for some or all rows of the "transfer" or the "test" set."""
+    folder = context.dispatcher.folder
+    public = context.test if name == "test" else context.transfer
+    if rows is not None and rows != range(len(public.inputs)):
+        public = replace(public, query_range=(rows.start, rows.stop))
+    path = folder.test_predictions if name == "test" else folder.transfer_predictions
+    return PredictionStore(path, public, context.label_id, len(context.manifest.class_names))
