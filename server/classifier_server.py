@@ -9,7 +9,6 @@ from functools import partial
 import numpy as np
 
 from fedkd._utils.arrays import FloatArray
-from fedkd.app.prepare.transfer_set import student_samples
 from fedkd.callbacks import RoundMetrics
 from fedkd.data.bins import Bins
 from fedkd.data.labels import LabelSpec
@@ -25,6 +24,7 @@ from fedkd.federation.public_facts import generator_features
 from fedkd.federation.releases.steps import Values
 from fedkd.federation.teacher_interface import Aggregate
 from fedkd.methods import needs_bias
+from fedkd.methods.transfer import student_samples
 from fedkd.models import parse_model
 from fedkd.models.standalone import make_standalone
 from fedkd.pipeline.queries import Queries, QuerySource

@@ -35,6 +35,8 @@ from fedkd.methods.spec import MethodSpec
 from fedkd.models.spec import ModelSpec, TeacherSpec
 from fedkd.pipeline.settings import PipelineSettings
 from fedkd.topics.config import TopicsConfig
+from fedkd.topics.model.settings import resolve_student
+from fedkd.topics.word_queries import MIN_PSEUDO_DOCUMENTS, PSEUDO_DOCUMENTS_PER_TOPIC
 from fedkd.transport.ground_cost import LabelSpace
 
 
@@ -314,3 +316,12 @@ class Plan(BasePlan):
             num_folds=self.num_folds,
             skips_validation=self.skips_validation,
         )
+
+
+def num_pseudo_documents(plan: TopicPlan) -> int:
+    """Return the number of pseudo-documents a student trains on, besides any public ones."""
+    transfer = plan.data.transfer
+    if transfer.is_sampled and transfer.max_samples:
+        return transfer.max_samples
+    num_topics = resolve_student(plan.topics).num_topics
+    return max(MIN_PSEUDO_DOCUMENTS, PSEUDO_DOCUMENTS_PER_TOPIC * num_topics)

@@ -14,6 +14,8 @@ from fedkd._utils.arrays import Int64Array
 from fedkd._utils.seeds import make_rng
 from fedkd.aggregation.ensemble import Ensemble
 from fedkd.aggregation.open_set import known_samples
+from fedkd.data.config import DataConfig
+from fedkd.data.transfer import held_out_start
 from fedkd.data.types.base import Inputs
 from fedkd.models.training.trainer import MIN_VALIDATION_SAMPLES
 
@@ -85,3 +87,10 @@ def augmented_samples(
     unique = {key: index for index, key in enumerate(augmented.duplicate_keys())}
     taken = {*inputs.duplicate_keys(), *(() if exclude is None else exclude.duplicate_keys())}
     return augmented[[index for key, index in unique.items() if key not in taken]]
+
+
+def student_samples(data: DataConfig, num_transfer: int, num_augmented: int) -> StudentSamples:
+    """Assign the roles of ``num_transfer`` samples, including ``num_augmented`` at the end."""
+    stop = num_transfer - num_augmented
+    start = stop if data.has_test_scores else held_out_start(stop)
+    return StudentSamples.of(start, num_augmented, held_out=range(start, stop))

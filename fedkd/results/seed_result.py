@@ -36,6 +36,7 @@ from fedkd.results.stored_settings import read_scenario_values
 from fedkd.transport.ground_cost import LabelSpace
 
 CLIENTS_PREFIX = "clients/"  # of the models that an algorithm left at the clients
+MAJORITY_BASELINE = "majority-class"
 
 
 @dataclass(frozen=True)

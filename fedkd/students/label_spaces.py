@@ -7,12 +7,10 @@ from dataclasses import replace
 from pathlib import Path
 
 from fedkd._utils.arrays import Float64Array
-from fedkd.app.report.terminal.dry_run import MAX_CLASSES
 from fedkd.data.config import LabelsConfig
 from fedkd.data.federated_data import Federation, PublicSets
 from fedkd.data.label_space import build_label_space
 from fedkd.data.labels import pos_label_index
-from fedkd.data.samples import format_truncated
 from fedkd.errors import ArgumentError, ScenarioError, rescope_error_key
 from fedkd.federation.run_directory import Manifest
 from fedkd.methods.base import Method
@@ -105,20 +103,3 @@ def declared_positive(settings: LabelsConfig, class_names: Sequence[str]) -> int
         return pos_label_index(settings.pos_label, class_names, "labels.pos_label")
     except ArgumentError as error:
         raise ScenarioError.from_errors([error]) from None
-
-
-def describe_labels(space: LabelSpace, *, with_cost: bool) -> str:
-    """Format the class names with their coordinates, in index order, and optionally the cost."""
-    positions: Sequence[str] = [""] * len(space.names)
-    if space.geometry == "matrix":
-        positions = [f" (row {row})" for row in range(1, len(space.names) + 1)]
-    elif space.coordinates is not None and space.geometry != "embedding":
-        rows = space.coordinates.tolist()
-        positions = [f" ({', '.join(f'{value:g}' for value in row)})" for row in rows]
-    names = ", ".join(f"{name}{at}" for name, at in zip(space.names, positions, strict=True))
-    if len(space.names) > MAX_CLASSES and not any(positions):
-        names = f"{len(space.names)} classes ({format_truncated(space.names)})"
-    if not with_cost:
-        return names
-    hint = " (all errors cost the same, so KNOT acts like KD)" if space.geometry == "onehot" else ""
-    return f"{names}; ground cost {space.geometry}{hint}"

@@ -10,14 +10,13 @@ import scipy
 
 from fedkd._utils.arrays import FloatArray, Int64Array
 from fedkd.aggregation.means import mixture
-from fedkd.app.report.summary import MAJORITY_BASELINE
 from fedkd.calibration.decisions import DecisionRule
 from fedkd.data.transfer import held_out_start
 from fedkd.data.types.storage import fingerprint
 from fedkd.errors import DataError, Notice
 from fedkd.metrics.bootstrap import compute_bootstrap_errors, make_bootstrap
 from fedkd.metrics.calibration import PROB_FLOOR
-from fedkd.results.seed_result import SeedResult
+from fedkd.results.seed_result import MAJORITY_BASELINE, SeedResult
 from fedkd.transport.ground_cost import LabelSpace
 
 from ..context import RunContext

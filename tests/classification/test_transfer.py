@@ -12,12 +12,13 @@ from fedkd.aggregation.ensemble import ArrayEnsemble
 from fedkd.app.check.classifier_check import dry_run
 from fedkd.app.prepare.classifier_data import build_federation
 from fedkd.app.prepare.deployed.classifier_setup import server_setup
-from fedkd.app.prepare.transfer_set import augment_transfer_set, student_samples
+from fedkd.app.prepare.transfer_set import augment_transfer_set
 from fedkd.app.run.task_type import get_task
 from fedkd.data.federated_data import PublicSets
 from fedkd.data.samples import Samples
 from fedkd.data.types.text import Texts
 from fedkd.errors import ScenarioError
+from fedkd.methods.transfer import student_samples
 from fedkd.pipeline import fitting as training
 from tests.errors import codes, raises
 from tests.system.small import run, small, write_server_csv

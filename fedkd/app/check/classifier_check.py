@@ -26,6 +26,7 @@ from fedkd.app.report.terminal.dry_run import (
     PlanItem,
     PlannedClient,
     describe_client_sampling,
+    describe_labels,
 )
 from fedkd.app.scenario.config import Scenario
 from fedkd.app.scenario.published import describe_deviations
@@ -52,7 +53,7 @@ from fedkd.methods.knot import KNOT
 from fedkd.models import parse_teachers
 from fedkd.models.teachers.frozen import FrozenTeacher
 from fedkd.results.formatting import format_bytes
-from fedkd.students.label_spaces import build_label_spaces, describe_labels
+from fedkd.students.label_spaces import build_label_spaces
 
 SMALL_TRANSFER_SIZE = 1000
 SMALL_CLIENT_SIZE = 100  # a smaller client may get no training samples with another seed

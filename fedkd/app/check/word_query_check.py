@@ -5,11 +5,12 @@ from __future__ import annotations
 import math
 
 from fedkd.app.prepare.topic_data import DEFAULT_CLASS_NAME, baseline_warnings, check_lsa_corpus
+from fedkd.app.prepare.topic_limits import response_bytes
 from fedkd.app.report.terminal.dry_run import DryRun, PlanItem
 from fedkd.app.scenario.config import TopicScenario
 from fedkd.data.federated_data import Federation
 from fedkd.errors import DataError
-from fedkd.federation.plan import TopicPlan
+from fedkd.federation.plan import num_pseudo_documents
 from fedkd.federation.privacy.description import describe_statistics
 from fedkd.federation.privacy.discrete_gaussian import NoiseShare
 from fedkd.federation.releases.topic_statistics import SKETCH, WEIGHT_PER_DOCUMENT
@@ -17,25 +18,8 @@ from fedkd.federation.topics.vocabulary import release_word_counts
 from fedkd.topics.method import WORD_COUNT_CONTROL, word_query_students
 from fedkd.topics.model.settings import resolve_student
 from fedkd.topics.word_queries import (
-    MIN_PSEUDO_DOCUMENTS,
-    PSEUDO_DOCUMENTS_PER_TOPIC,
     empty_responses_error,
 )
-
-
-def num_pseudo_documents(plan: TopicPlan) -> int:
-    """Return the number of pseudo-documents a student trains on, besides any public ones."""
-    transfer = plan.data.transfer
-    if transfer.is_sampled and transfer.max_samples:
-        return transfer.max_samples
-    num_topics = resolve_student(plan.topics).num_topics
-    return max(MIN_PSEUDO_DOCUMENTS, PSEUDO_DOCUMENTS_PER_TOPIC * num_topics)
-
-
-def response_bytes(scenario: TopicScenario, vocab_size: int) -> int:
-    """Return the size of one client's responses, which have a value for each pair of words."""
-    is_masked = scenario.plan.privacy.secure_aggregation
-    return vocab_size**2 * (4 if is_masked else 8)
 
 
 def upload_bytes(scenario: TopicScenario, vocab_size: int) -> int:

@@ -15,7 +15,7 @@ from torch import nn
 
 from fedkd._utils.session import SESSION_MODULE, Session
 from fedkd._utils.user_code import Function, find_function, register, serialize, short_name
-from fedkd.app.prepare.estimator_checks import merge_layouts, read_layouts
+from fedkd.app.infer.column_layouts import merge_layouts, read_layouts
 from fedkd.app.scenario.config import AnyScenario, Scenario
 from fedkd.cache.fingerprint import fingerprint
 from fedkd.errors import ArgumentError, ArgumentTypeError, ScenarioError

@@ -6,7 +6,6 @@ import math
 from collections.abc import Collection
 from functools import partial
 
-from fedkd.app.check.word_query_check import response_bytes
 from fedkd.app.prepare.forecast.limits import Limits
 from fedkd.app.prepare.topic_data import client_steps, resolve_teachers
 from fedkd.app.scenario.config import TopicScenario
@@ -50,3 +49,9 @@ def step_bytes(
     else:
         size = sum(len(word.encode()) + _WORD_BYTES for word in words)
     return size + _HEADER_BYTES * max(1, math.ceil(step.num_queries / scenario.run.chunk_size))
+
+
+def response_bytes(scenario: TopicScenario, vocab_size: int) -> int:
+    """Return the size of one client's responses, which have a value for each pair of words."""
+    is_masked = scenario.plan.privacy.secure_aggregation
+    return vocab_size**2 * (4 if is_masked else 8)

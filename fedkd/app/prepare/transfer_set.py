@@ -7,25 +7,16 @@ from dataclasses import replace
 from typing import TypeVar
 
 from fedkd.app.scenario.config import Scenario
-from fedkd.data.config import DataConfig
 from fedkd.data.federated_data import Federation, PublicSets
 from fedkd.data.samples import Samples, concat_datasets
-from fedkd.data.transfer import held_out_start
 from fedkd.data.types.base import Inputs
 from fedkd.errors import DataError, Notice, ScenarioError
 from fedkd.federation.teacher_rounds import TeacherRounds
-from fedkd.methods.transfer import StudentSamples, augmented_samples
+from fedkd.methods.transfer import augmented_samples, student_samples
 
 OFF_DOMAIN_AUC = 0.9
 
 _Data = TypeVar("_Data", Federation, PublicSets)
-
-
-def student_samples(data: DataConfig, num_transfer: int, num_augmented: int) -> StudentSamples:
-    """Assign the roles of ``num_transfer`` samples, including ``num_augmented`` at the end."""
-    stop = num_transfer - num_augmented
-    start = stop if data.has_test_scores else held_out_start(stop)
-    return StudentSamples.of(start, num_augmented, held_out=range(start, stop))
 
 
 def augment_transfer_set(data: _Data, test: Inputs, scenario: Scenario, seed: int) -> _Data:

@@ -58,7 +58,6 @@ AGREEMENT_SPECS = {  # for runs without a test set
     "kl": Metric("KL to teachers", False, "KL", "KL divergence to the teachers"),
 }
 AGREEMENT_CAVEAT = "Agreement is not accuracy: without test labels, shared errors go unnoticed."
-MAJORITY_BASELINE = "majority-class"
 CENTRALIZED_BASELINE = "centralized"
 SITE_EFFECT_BASELINE = "centralized+site"
 CLIENT_MODELS = "client-models"

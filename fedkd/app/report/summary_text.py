@@ -24,7 +24,6 @@ from fedkd.app.report.summary import (
     CENTRALIZED_BASELINE,
     CLIENT_MODELS,
     LOCAL_BASELINE,
-    MAJORITY_BASELINE,
     MAX_TEACHERS,
     MEAN_BASELINE,
     OWN_ACCURACY,
@@ -45,7 +44,13 @@ from fedkd.results.formatting import (
     format_number,
     join_words,
 )
-from fedkd.results.seed_result import CLIENTS_PREFIX, SeedResult, kept_round, load_results
+from fedkd.results.seed_result import (
+    CLIENTS_PREFIX,
+    MAJORITY_BASELINE,
+    SeedResult,
+    kept_round,
+    load_results,
+)
 
 _MAX_NAMES = 10
 _MAX_COMPARED = 2  # further methods in the headline

@@ -15,10 +15,9 @@ from scipy import sparse
 from fedkd._utils.arrays import Float64Array
 from fedkd._utils.files import read_arrays, read_json
 from fedkd._utils.seeds import derive_seed, make_rng
-from fedkd.app.check.word_query_check import num_pseudo_documents
 from fedkd.cache.keys import digest
 from fedkd.errors import rescope_error_key
-from fedkd.federation.plan import TopicPlan
+from fedkd.federation.plan import TopicPlan, num_pseudo_documents
 from fedkd.federation.releases import WORD_ANSWERS
 from fedkd.federation.run_directory import RunDirectory
 from fedkd.federation.tasks import TOPIC_MODEL, Task, run_tasks

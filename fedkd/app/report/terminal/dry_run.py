@@ -11,6 +11,7 @@ import numpy as np
 from fedkd.app.report.terminal.table import format_table
 from fedkd.app.scenario.config import AnyScenario
 from fedkd.data.federated_data import ClientDataset
+from fedkd.data.samples import format_truncated
 from fedkd.federation.algorithm import Algorithm
 from fedkd.federation.multi_round import count_sampled
 from fedkd.federation.plan import Choice
@@ -18,6 +19,7 @@ from fedkd.federation.privacy.description import describe_disclosure
 from fedkd.results.formatting import format_bytes, shorten
 from fedkd.results.seed_warnings import revise_choices
 from fedkd.text import sanitize
+from fedkd.transport.ground_cost import LabelSpace
 
 MAX_CLASSES = 20
 _INDENT = 13
@@ -177,3 +179,20 @@ def _client_tables(plan: DryRun) -> Iterator[str]:
         columns.append(["classes", *(f"{count} of {num_classes}" for count in present)])
     header, *rows = zip(*columns, strict=True)
     yield f"\n{format_table(header, rows)}\n"
+
+
+def describe_labels(space: LabelSpace, *, with_cost: bool) -> str:
+    """Format the class names with their coordinates, in index order, and optionally the cost."""
+    positions: Sequence[str] = [""] * len(space.names)
+    if space.geometry == "matrix":
+        positions = [f" (row {row})" for row in range(1, len(space.names) + 1)]
+    elif space.coordinates is not None and space.geometry != "embedding":
+        rows = space.coordinates.tolist()
+        positions = [f" ({', '.join(f'{value:g}' for value in row)})" for row in rows]
+    names = ", ".join(f"{name}{at}" for name, at in zip(space.names, positions, strict=True))
+    if len(space.names) > MAX_CLASSES and not any(positions):
+        names = f"{len(space.names)} classes ({format_truncated(space.names)})"
+    if not with_cost:
+        return names
+    hint = " (all errors cost the same, so KNOT acts like KD)" if space.geometry == "onehot" else ""
+    return f"{names}; ground cost {space.geometry}{hint}"
