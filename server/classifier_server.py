@@ -47,7 +47,7 @@ from .context import RunContext
 from .evaluation.agreement import evaluate_agreement
 from .evaluation.classifier_scores import evaluate_classifiers
 from .evaluation.client_evaluation import evaluate_on_clients
-from .evaluation.other_experiments import add_rows, link_students
+from .evaluation.result_file import add_rows, link_students
 from .round_aggregate import RoundAggregate, RoundOutcome, require_one_method
 from .round_collector import RoundCollector
 from .runtime import GridFederation

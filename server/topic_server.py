@@ -7,9 +7,12 @@ from dataclasses import asdict, fields, replace
 
 from fedkd._utils.files import read_json, write_json
 from fedkd.errors import Notice
+from fedkd.federation.plan import TopicPlan
+from fedkd.federation.run_directory import RunDirectory
 from fedkd.federation.topics.algorithm import DistilledTopics, TopicReplies
 from fedkd.results.seed_result import SeedResult
-from fedkd.students.topics import create_students
+from fedkd.students.topics.from_documents import DocumentStudents
+from fedkd.students.topics.from_words import WordStudents
 
 from .context import TopicContext
 from .evaluation.result_file import student_hash
@@ -59,3 +62,11 @@ class TopicServer:
             context.folder.warn(Notice(message, code="excluded_vocabulary"))
         teachers = {c: metrics for c, metrics in replies.teachers.items() if c in kept}
         return replace(replies, clients={c: replies.clients[c] for c in kept}, teachers=teachers)
+
+
+def create_students(
+    plan: TopicPlan, seed: int, folder: RunDirectory
+) -> DocumentStudents | WordStudents:
+    """Return the students that learn from the releases of a plan's algorithm."""
+    kind = WordStudents if plan.topics.queries_words else DocumentStudents
+    return kind(plan, seed, folder)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+import os
 from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
@@ -19,6 +20,7 @@ from fedkd.federation.privacy.contents import released_contents
 from fedkd.federation.releases.steps import Sums
 from fedkd.federation.run_directory import RunDirectory
 from fedkd.federation.trust import ships_with_fedkd
+from fedkd.methods import parse_methods
 from fedkd.results.seed_result import SeedResult, read_result
 from fedkd.results.seed_warnings import revise_choices, warning_code
 
@@ -160,3 +162,36 @@ def link_main_student(folder: RunDirectory, key: str) -> None:
     link = folder.root / "student"
     if not link.is_symlink():
         link.symlink_to(Path("students") / slugify(key), target_is_directory=True)
+
+
+def link_students(folder: RunDirectory) -> dict[str, SeedResult]:
+    """Link the other experiments' students into ``folder``; return each one's result by its key."""
+    results = map(read_result, folder.other_experiments())
+    by_key = {key: result for result in results for key in result.hashes.get("student", ())}
+    for key, result in by_key.items():
+        link = folder.student(key)
+        if not link.exists():
+            link.symlink_to(os.path.relpath(result.folder.student(key), link.parent))
+    return by_key
+
+
+def add_rows(result: SeedResult, others: dict[str, SeedResult], plan: Plan) -> SeedResult:
+    """Complete a result with those of :func:`link_students`, in the scenario's order.
+
+    Scores that ``result`` has for their students prevail, since they are paired with the others.
+    """
+    methods = dict(result.methods)
+    hashes = dict(result.hashes["student"])
+    calibration = dict(result.calibration)
+    for key, other in others.items():
+        methods[key] = {**other.methods[key], **methods.get(key, {})}
+        hashes[key] = other.hashes["student"][key]
+        calibration[key] = other.calibration[key]
+    keys = [method.key for method in parse_methods(plan.listed_methods)]
+    return replace(
+        result,
+        methods={key: methods[key] for key in keys} | methods,
+        hashes={**result.hashes, "student": {key: hashes[key] for key in keys}},
+        calibration=calibration,
+        unread_steps=plan.unread_steps,
+    )

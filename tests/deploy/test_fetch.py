@@ -13,8 +13,7 @@ from fedkd.app.deploy import node
 from fedkd.app.deploy.approval.data_version import refresh_data
 from fedkd.app.deploy.approval.decisions import reject_job
 from fedkd.app.deploy.students import fetch, listing
-from fedkd.app.deploy.students.client_model import save_client_model
-from fedkd.app.deploy.students.personalize import find_client, personalize_client
+from fedkd.app.deploy.students.personalize import find_client, personalize_client, save_client_model
 from fedkd.data.bins import Bins
 from fedkd.data.types.storage import load_dataset
 from fedkd.errors import DataError, DeployError, ModelError, ReleaseError

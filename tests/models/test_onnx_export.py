@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 import torch
 
-from fedkd.app.report.onnx_readme import write_onnx_readme
+from fedkd.app.run.classifier_task import write_onnx_readme
 from fedkd.data.types import to_inputs
 from fedkd.errors import ModelError
 from fedkd.models.base import Classifier

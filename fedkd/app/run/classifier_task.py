@@ -9,6 +9,7 @@ from pathlib import Path
 from rich.cells import cell_len
 
 from fedkd._utils.arrays import AnyArray
+from fedkd._utils.files import write_text
 from fedkd.algorithms import ALGORITHMS
 from fedkd.app.baselines.classifier_baselines import add_baselines, check_baselines, has_baselines
 from fedkd.app.check.classifier_check import dry_run
@@ -17,6 +18,7 @@ from fedkd.app.prepare.deployed.classifier_setup import ClassifierClientSetup, s
 from fedkd.app.prepare.unlabeled import check_classes
 from fedkd.app.report.metrics import Metric
 from fedkd.app.report.opening import opening_html
+from fedkd.app.report.parts import render_template
 from fedkd.app.report.summary import (
     AGREEMENT_SPECS,
     DECISION_SPECS,
@@ -39,6 +41,8 @@ from fedkd.generators import GENERATORS
 from fedkd.methods import METHODS, parse_methods
 from fedkd.methods.validation import check_custom_method
 from fedkd.models import MODELS, check_model_specs
+from fedkd.models.base import CLASS_NAMES_KEY
+from fedkd.models.onnx_export import OPSET, ExportResult
 from fedkd.results.formatting import pad
 from fedkd.results.seed_result import SeedResult, load_results
 from fedkd.text import sanitize
@@ -138,7 +142,6 @@ class ClassificationTask:
 
     def export_student(self, student: Path, file: Path) -> str:
         """Export a classifier as an ONNX graph that outputs class probabilities."""
-        from fedkd.app.report.onnx_readme import write_onnx_readme  # noqa: PLC0415
         from fedkd.models.onnx_export import export_onnx  # noqa: PLC0415  # only needed for exports
 
         export = export_onnx(student, file)
@@ -167,3 +170,14 @@ def _check_plugins(scenario: Scenario) -> None:
             robust=scenario.plan.aggregation.for_method(method.aggregation).robust,
             is_summed=scenario.plan.secure_sum is not None,
         )
+
+
+def write_onnx_readme(export: ExportResult) -> None:
+    """Write a Markdown file with a runnable example next to the exported graph."""
+    text = render_template(
+        "onnx_readme.md.jinja",
+        export=export,
+        opset=OPSET,
+        metadata_key=CLASS_NAMES_KEY,
+    )
+    write_text(export.file.with_suffix(".md"), text)

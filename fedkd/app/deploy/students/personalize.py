@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import shutil
 from contextlib import chdir
 from dataclasses import dataclass
@@ -10,15 +11,20 @@ from tempfile import TemporaryDirectory
 from typing import Any
 
 from fedkd._utils.arrays import Float64Array
-from fedkd._utils.files import check_writable
+from fedkd._utils.files import check_writable, file_lock, read_json
 from fedkd._utils.registry import load_plugins
 from fedkd.app.baselines.site_comparison import Site, read_test_targets, score_site
+from fedkd.app.deploy.students.fetch import relink
 from fedkd.distillation.classifier import TrainedClassifier
 from fedkd.distillation.personalize import BLEND_FILE, PersonalizedStudent, fit_personalized
-from fedkd.errors import DataError, ModelError, rescope_error_key
+from fedkd.errors import DataError, FedkdError, ModelError, rescope_error_key
 from fedkd.federation.deployment_settings import STATE_DIR, STUDENT_LINK
 from fedkd.federation.protocol.client_config import CLIENT_CONFIG_FILE, read_client_config
 from fedkd.federation.run_directory import completed_seeds
+
+logger = logging.getLogger(__name__)
+MODELS_DIR = "models"
+MODEL_LINK = "model"
 
 
 @dataclass(frozen=True)
@@ -151,3 +157,29 @@ def personalize_client(
         shutil.rmtree(target, ignore_errors=True)
         saved.rename(target)
     return result, {"positive": positive, "clients": {config.name: entry}}
+
+
+def save_client_model(folder: Path, student: Path) -> None:
+    """Store the client's own model in ``models/JOB-SEED``, and point the link ``model`` at it.
+
+    It needs a classification job that the client took part in. A failure may depend on the private
+    data, so it is only logged.
+
+    Args:
+        folder: The client's directory.
+        student: One of its ``students``.
+    """
+    folder = folder.resolve()
+    config_file = job_dir(folder, student) / CLIENT_CONFIG_FILE
+    if not config_file.is_file() or not read_json(config_file).get("class_names"):
+        return
+    target = folder / MODELS_DIR / student.name
+    with file_lock(folder / STATE_DIR / "models.lock"):
+        try:
+            if not (target / BLEND_FILE).is_file():
+                model, _ = personalize_client(find_client(folder, None, student), target)
+                level = logging.INFO if model.blend.intercept else logging.WARNING
+                logger.log(level, "Saved this client's model in %s. %s", target, model.describe())
+            relink(folder / MODEL_LINK, target)
+        except FedkdError as error:
+            logger.warning("The student was not personalized. %s", error)
