@@ -23,7 +23,7 @@ from fedkd.federation.privacy.budget import (
     open_budget,
 )
 from fedkd.federation.privacy.config import PrivacyPolicy, get_mechanism
-from fedkd.federation.privacy.history import History, refuse_combination
+from fedkd.federation.privacy.history import JobHistory, refuse_combination
 from fedkd.federation.privacy.keystream import NoiseStream
 from fedkd.federation.privacy.ledger import (
     Decision,
@@ -364,7 +364,7 @@ def _protect(mechanism: Mechanism, probs: Float64Array, stream: NoiseStream) -> 
     return protected if mechanism.unit else np.where(missing[:, None], 0.0, protected)
 
 
-def claim_data(client: Client, history: History) -> None:
+def claim_data(client: Client, history: JobHistory) -> None:
     """Let a deployed client's job go first, and return the jobs that it rules out to the operator.
 
     They then wait for a review, instead of failing when their turn comes. Hold the client's lock.

@@ -48,7 +48,7 @@ def correct_bias(
 
 
 @dataclass(frozen=True)
-class Teacher:
+class AddedTeacher:
     """The predictions of a model on the server, which joins the clients' teachers.
 
     Attributes:
@@ -149,7 +149,7 @@ class Ensemble(ABC):
         (num_samples, num_classes, num_subclasses).
         """
 
-    def with_teacher(self, teacher: Teacher) -> Self:
+    def with_teacher(self, teacher: AddedTeacher) -> Self:
         """Return a copy with another teacher, which has no odds, class counts or follow-ups."""
         index, changes = self._store(teacher)
 
@@ -174,7 +174,7 @@ class Ensemble(ABC):
         return replace(self, soft_labels=positive, mask=None, instance_weights=None, robust="none")
 
     @abstractmethod
-    def _store(self, teacher: Teacher) -> tuple[int, dict[str, Any]]:
+    def _store(self, teacher: AddedTeacher) -> tuple[int, dict[str, Any]]:
         """Keep a new teacher's probabilities; return its index and the fields that change."""
 
     def read_mask(self, rows: slice) -> Float32Array:
@@ -211,6 +211,6 @@ class ArrayEnsemble(Ensemble):
         """Copy a teacher's probabilities from the array."""
         return np.array(self.probs[rows, teacher_index], np.float32, order="C")
 
-    def _store(self, teacher: Teacher) -> tuple[int, dict[str, Any]]:
+    def _store(self, teacher: AddedTeacher) -> tuple[int, dict[str, Any]]:
         probs = np.insert(self.probs, 0, teacher.probs, axis=1)
         return 0, {"probs": probs, "names": (teacher.name, *self.teacher_names)}

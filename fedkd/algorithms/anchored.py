@@ -60,7 +60,7 @@ from fedkd.algorithms import (
     softmax,
     teacher_steps,
 )
-from fedkd.calibration.participants import Roster, explain_roster
+from fedkd.calibration.participants import Participants, explain_roster
 from fedkd.calibration.validation import (
     MAX_LOSS,
     SCALES,
@@ -72,7 +72,7 @@ from fedkd.calibration.validation import (
 from fedkd.callbacks import UNANSWERED, RoundMetrics
 from fedkd.errors import ModelError, Notice
 from fedkd.generators.perturbation import COUNT_NOISE
-from fedkd.methods.anchored_rule import Change, Rule, Validation, check_veto
+from fedkd.methods.anchored_rule import AggregationRule, Change, Validation, check_veto
 from fedkd.models import can_anchor
 from fedkd.models.base import EstimatorModel, TrainableModel
 from fedkd.models.training.divergence import check_divergence
@@ -273,12 +273,12 @@ class AnchoredRounds(BoundedRounds):
         return rounds.result()
 
 
-def _roster(facts: Facts, members: Mapping[str, Member]) -> Roster:
+def _roster(facts: Facts, members: Mapping[str, Member]) -> Participants:
     """Sort the clients by the steps that they take."""
     steps = {TEACHING} if facts.skips_validation else {VALIDATION, TEACHING}
     teachers = {n: m for n, m in members.items() if steps <= set(m.steps)}
     others = {name: member for name, member in members.items() if name not in teachers}
-    return Roster(
+    return Participants(
         {name: member.num_samples for name, member in teachers.items()},
         list(others),
         has_corrections=not all(m.has_student_architecture for m in teachers.values()),
@@ -296,7 +296,7 @@ class _Rounds:
     settings: AnchoredRounds
     federation: Federation
     first: Aggregate  # the teachers or the classifier that the rounds start from
-    roster: Roster
+    roster: Participants
     history: list[Round] = field(default_factory=list)
     validations: list[Validation] = field(default_factory=list)
     first_sums: Validation = field(default_factory=dict)  # student 0's, without the bound
@@ -435,9 +435,9 @@ class _Rounds:
         return view
 
     @cached_property
-    def _rule(self) -> Rule:
+    def _rule(self) -> AggregationRule:
         sizes = {name: max(m.num_samples, 1) for name, m in self.federation.members.items()}
-        return Rule(self.first.method, self.first.space, self._view, sizes)
+        return AggregationRule(self.first.method, self.first.space, self._view, sizes)
 
     @property
     def _student(self) -> RoundStudent:

@@ -273,7 +273,9 @@ class Descent:
         prior = np.zeros_like(self.coefficients)
         unit = 1 / self.features[:, 0].mean()  # the coefficient that adds 1 to a logit
         prior[0] = unit * (self.log_prior - self.log_prior.mean())
-        moments = [_Moments(votes, self.features) for votes in self._history[-CALIBRATION_ROUNDS:]]
+        moments = [
+            _VoteMoments(votes, self.features) for votes in self._history[-CALIBRATION_ROUNDS:]
+        ]
         prior_logits = self.features @ prior
         evidence = self.features @ self.coefficients - prior_logits
         constant = INTERCEPT_STDDEV * unit * self.features[:, 0]
@@ -295,7 +297,7 @@ class Descent:
         return calibrated
 
 
-class _Moments:
+class _VoteMoments:
     """One round's votes along the intercepts, and along the scale of that round's logits."""
 
     def __init__(self, votes: _Votes, features: Float64Array) -> None:

@@ -14,7 +14,7 @@ from fedkd.errors import Notice
 
 
 @dataclass(frozen=True)
-class Roster:
+class Participants:
     """The clients, grouped by the steps that they accept.
 
     Attributes:
@@ -63,7 +63,7 @@ class Roster:
 
 
 def explain_roster(
-    roster: Roster, max_client_weight: float, *, has_rounds: bool
+    roster: Participants, max_client_weight: float, *, has_rounds: bool
 ) -> Iterator[Notice]:
     """Say why the clients' policies allow less than the scenario asks for."""
     if not (roster.can_run_rounds or roster.skips_validation):
@@ -88,7 +88,7 @@ def explain_roster(
         yield Notice(text, code="rounds_declined", clients=list(roster.others))
 
 
-def _missing_validation(roster: Roster) -> Notice:
+def _missing_validation(roster: Participants) -> Notice:
     """Explain a run that has one round, because too few samples or no clients validate."""
     minimum = round(MIN_HELD_OUT_SAMPLES / VALIDATION_FRACTION)
     if roster.is_small or roster.validators:

@@ -34,7 +34,7 @@ MAX_CACHED_SAMPLES = 100_000
 class PublicSets:
     """The public data that a deployed server loads for a job.
 
-    ``test`` is the student's test set. See :class:`Federation` for the other attributes.
+    ``test`` is the student's test set. See :class:`FederatedData` for the other attributes.
     """
 
     class_names: tuple[str, ...]
@@ -57,7 +57,7 @@ class ClientDataset:
 
 
 @dataclass(frozen=True)
-class Federation:
+class FederatedData:
     """All datasets of a simulated federation.
 
     Attributes:
@@ -91,7 +91,7 @@ class Federation:
     has_drafted_schema: bool = False
     has_given_test_set: bool = False
 
-    def with_drafted_schema(self, schema: DataSchema) -> Federation:
+    def with_drafted_schema(self, schema: DataSchema) -> FederatedData:
         """Read all tables with a schema that was drafted from the clients' training sets.
 
         Other rows keep any values outside its ranges and categories, as in predictions.
@@ -116,7 +116,7 @@ class Federation:
             has_drafted_schema=True,
         )
 
-    def with_coverage(self, notes: Sequence[Notice]) -> Federation:
+    def with_coverage(self, notes: Sequence[Notice]) -> FederatedData:
         """Add the results of :func:`fedkd.models.coverage.check_coverage`."""
         warnings = (*self.warnings, *(note for note in notes if note.code))
         return replace(self, warnings=warnings, text_loss=tuple(n for n in notes if not n.code))
@@ -128,7 +128,7 @@ def split_federation(
     clients: ClientsConfig,
     seed: int,
     server: ServerConfig | None = None,
-) -> Federation:
+) -> FederatedData:
     """Load a scenario's data, select the transfer set and partition the rest across clients.
 
     The result is deterministic and cached until an input file changes. Do not modify its arrays.
@@ -159,14 +159,14 @@ def split_federation(
     return _split(texts, seed, environment)
 
 
-def forget_large_splits(federation: Federation) -> None:
+def forget_large_splits(federation: FederatedData) -> None:
     """Empty the cache of :func:`split_federation` if it would keep much memory during a run."""
     if sum(len(client.train) for client in federation.clients) > MAX_CACHED_SAMPLES:
         _split.cache_clear()
 
 
 @lru_cache(maxsize=4)
-def _split(tables: tuple[str | None, ...], seed: int, environment: object) -> Federation:
+def _split(tables: tuple[str | None, ...], seed: int, environment: object) -> FederatedData:
     """Build a federation from JSON-encoded configs. ``environment`` is only a cache key."""
     data = DataConfig.model_validate_json(str(tables[0]))
     labels = LabelsConfig.model_validate_json(str(tables[1]))
@@ -220,7 +220,7 @@ def _split(tables: tuple[str | None, ...], seed: int, environment: object) -> Fe
         warnings += find_server_only_classes(
             server_data, [client.train for client in datasets], corpus.class_names
         )
-    return Federation(
+    return FederatedData(
         class_names=corpus.class_names,
         values=corpus.values,
         coordinates=corpus.coordinates,

@@ -32,7 +32,7 @@ from fedkd.federation.deployment_settings import CLIENT_FILE, STATE_DIR
 from fedkd.federation.privacy.policy import POLICY_FILE
 from fedkd.federation.protocol.client_config import check_agreement
 from fedkd.federation.protocol.job import JOB_FILE, Job
-from fedkd.federation.protocol.roster import ROSTER_FILE, Member, Roster
+from fedkd.federation.protocol.roster import ROSTER_FILE, Roster, RosterEntry
 from fedkd.federation.protocol.signatures import NODE_KEY_FILE, PEERS_DIR, public_key
 from fedkd.flower.job import ADMITTED, NEW_RUN_HINT, JobDraft, open_settings
 from fedkd.flower.modules import shared_fingerprint
@@ -94,7 +94,7 @@ class NodeDirectory:
         self.root = Path(node.folder).expanduser().resolve()
         self.state = self.root / STATE_DIR
 
-    def enroll(self) -> Member:
+    def enroll(self) -> RosterEntry:
         """Return the node's entry in the roster. The first call creates its key."""
         node = self.node
         key = self.root / NODE_KEY_FILE
@@ -106,7 +106,7 @@ class NodeDirectory:
                 write_marker(self.root)
                 make_node_key(key, node.name)
         size = node.num_samples
-        return Member(name=node.name, key=public_key(key), num_samples=size, admitted=ADMITTED)
+        return RosterEntry(name=node.name, key=public_key(key), num_samples=size, admitted=ADMITTED)
 
     def join(self, roster: Roster, job_id: str) -> str:
         """Approve the node's own job with an untrusted roster, and return the name of its run.

@@ -27,7 +27,7 @@ from fedkd.federation.progress import read_rounds, watch_rounds
 from fedkd.federation.protocol.fields import Fields
 from fedkd.federation.protocol.job import JOB_FILE, Job
 from fedkd.federation.protocol.messages import parse_description, read_refusal, request_content
-from fedkd.federation.protocol.roster import Member, Roster
+from fedkd.federation.protocol.roster import Roster, RosterEntry
 from fedkd.federation.run_directory import RunDirectory
 from fedkd.flower import modules
 from fedkd.flower.job import JOIN, NEW_RUN_HINT, JobDraft, open_settings
@@ -172,7 +172,7 @@ def _wait_for_nodes(grid: Grid, count: int, timeout: float) -> list[int]:
 
 def _ask(
     grid: Grid, nodes: Sequence[int], fields: Fields, timeout: float
-) -> tuple[list[Member], str]:
+) -> tuple[list[RosterEntry], str]:
     """Send a join request. Return the nodes that accept it, and why the others do not."""
     fields = {**fields, "protocol": PROTOCOL_VERSION}
     messages = [Message(request_content(fields), node, JOIN) for node in nodes]
@@ -181,14 +181,14 @@ def _ask(
     failures = []
     for node in nodes:
         outcome = _read_member(replies[node]) if node in replies else "No reply."
-        if isinstance(outcome, Member):
+        if isinstance(outcome, RosterEntry):
             members.append(outcome)
         else:
             failures.append(f"Node {node}: {printable(outcome[:_MAX_REASON_LENGTH])}")
     return members, " ".join(failures)
 
 
-def _read_member(reply: Message) -> Member | str:
+def _read_member(reply: Message) -> RosterEntry | str:
     """Return the roster entry in an untrusted reply, or the reason why it has none."""
     if reply.has_error():
         return f"Flower error {reply.error.code}: {reply.error.reason}"
@@ -196,6 +196,6 @@ def _read_member(reply: Message) -> Member | str:
     if refusal is not None:
         return refusal.reason
     try:
-        return Member.model_validate_json(str(parse_description(reply.content).get("member")))
+        return RosterEntry.model_validate_json(str(parse_description(reply.content).get("member")))
     except ValidationError:
         return "The reply is malformed."

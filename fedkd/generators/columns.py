@@ -24,7 +24,7 @@ MAX_OCTAVES = 16  # by which the bins next to zero are subdivided
 
 
 @dataclass(frozen=True, eq=False)
-class Cells(ABC):
+class ColumnPartition(ABC):
     """A partition of one column's values. The last cell holds missing values.
 
     Attributes:
@@ -61,7 +61,7 @@ class Cells(ABC):
 
 
 @dataclass(frozen=True, eq=False)
-class Bins(Cells):
+class NumericBins(ColumnPartition):
     """Intervals of a numeric or date column. Values outside its range count as the nearest bin.
 
     Attributes:
@@ -148,7 +148,7 @@ class Bins(Cells):
 
 
 @dataclass(frozen=True, eq=False)
-class Categories(Cells):
+class Categories(ColumnPartition):
     """The unordered values of a categorical column.
 
     Attributes:
@@ -174,7 +174,7 @@ class Categories(Cells):
 
 
 @dataclass(frozen=True, eq=False)
-class Word(Cells):
+class Word(ColumnPartition):
     """Whether a free-text column contains one word of its declared vocabulary."""
 
     word: str
@@ -203,7 +203,7 @@ def word_sets(column: Column, texts: AnyArray) -> AnyArray:
     return np.fromiter(map(vocabulary.intersection, tokens), object, len(texts))
 
 
-def divide_column(column: Column, num_bins: int) -> list[Cells]:
+def divide_column(column: Column, num_bins: int) -> list[ColumnPartition]:
     """Return a column's partition, or one per word of a free-text column.
 
     Raises:
@@ -211,7 +211,7 @@ def divide_column(column: Column, num_bins: int) -> list[Cells]:
     """
     if column.is_numeric:
         grid = _grid(column, num_bins)
-        return [Bins(column, _subdivide(column, grid), grid)]
+        return [NumericBins(column, _subdivide(column, grid), grid)]
     names = column.vocabulary if column.kind == "text" else column.levels
     if names is None or any(len(name) > MAX_NAME_LENGTH for name in names):
         raise _undeclared(column, "`vocabulary`" if column.kind == "text" else "`enum`")

@@ -10,7 +10,7 @@ import numpy as np
 import scipy
 
 from fedkd._utils.arrays import BoolArray, Float64Array
-from fedkd.generators.columns import Bins, Cells, Word
+from fedkd.generators.columns import ColumnPartition, NumericBins, Word
 
 FALSE_DISCOVERY_RATE = 0.05
 SPECIAL_DISCOVERY_RATE = 0.005  # for cells that are empty in most columns
@@ -34,7 +34,7 @@ class Marginal:
         probs: Cell probabilities, with the shape of ``histograms``.
     """
 
-    cells: Cells
+    cells: ColumnPartition
     histograms: Float64Array
     noise: float
     resolved: BoolArray
@@ -93,7 +93,7 @@ class Marginal:
 
 
 def estimate_marginals(
-    columns: Sequence[Cells], histograms: Float64Array, counts: Float64Array, noise: float
+    columns: Sequence[ColumnPartition], histograms: Float64Array, counts: Float64Array, noise: float
 ) -> list[Marginal]:
     """Tell the cells that hold rows from those that hold only noise, and estimate the former.
 
@@ -115,7 +115,9 @@ def estimate_marginals(
     for cells, span in zip(columns, spans, strict=True):
         regular = span.start + np.flatnonzero(~is_special[span])
         found = _discoveries(p_values[regular], FALSE_DISCOVERY_RATE)
-        if isinstance(cells, Bins):  # The next bin has the tail, and noise there does no harm.
+        if isinstance(
+            cells, NumericBins
+        ):  # The next bin has the tail, and noise there does no harm.
             found = scipy.ndimage.binary_dilation(found)
         resolved[regular] = found
     shrunk = histograms.copy()
@@ -235,11 +237,11 @@ def _p_values(histograms: Float64Array, noise: float) -> Float64Array:
     return np.asarray((2 * np.minimum(pooled, fullest)).clip(max=1))
 
 
-def _is_special(cells: Cells) -> BoolArray:
+def _is_special(cells: ColumnPartition) -> BoolArray:
     """Mark the cells that are empty in most columns: missing, and exact decimal values."""
     is_special = np.zeros(cells.size, bool)
     is_special[-1] = not isinstance(cells, Word)
-    if isinstance(cells, Bins) and cells.widths.any():
+    if isinstance(cells, NumericBins) and cells.widths.any():
         is_special[:-1] = cells.widths == 0
     return is_special
 

@@ -19,7 +19,7 @@ from fedkd._utils.arrays import Float64Array
 from fedkd.data.types.base import Inputs
 from fedkd.data.types.embedded import Embedded
 from fedkd.data.types.table import TableRows, to_data_schema
-from fedkd.generators.columns import Bins
+from fedkd.generators.columns import NumericBins
 from fedkd.generators.hashed_texts import NUM_HASHES, hash_ngrams
 from fedkd.generators.tables import TableKind
 from fedkd.models.bow.tfidf import TfIdf
@@ -113,7 +113,7 @@ class KernelWeights(QueryWeights):
             return np.asarray(rows / np.linalg.norm(rows, axis=1, keepdims=True).clip(_TINY))
         columns = []
         for cells, values in zip(self._layout.columns, self._layout.read(samples), strict=True):
-            if isinstance(cells, Bins):
+            if isinstance(cells, NumericBins):
                 columns.append(np.interp(values, cells.grid, np.linspace(-1, 1, len(cells.grid))))
             else:
                 indicators = np.equal.outer(cells.encode(values), np.arange(cells.size - 1))

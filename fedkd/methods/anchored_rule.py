@@ -34,7 +34,7 @@ class Change(NamedTuple):
 
 
 @dataclass(frozen=True)
-class Rule:
+class AggregationRule:
     """A method with its aggregation settings.
 
     Attributes:

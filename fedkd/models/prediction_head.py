@@ -19,14 +19,14 @@ from fedkd.errors import ArgumentError
 UNKNOWN_CLASS_MARGIN = 30.0  # in logits, which makes its probability less than 1e-13
 
 
-class Head(NamedTuple):
+class HeadWeights(NamedTuple):
     """The ``weight``, shape (num_classes, dim), and ``bias``, shape (num_classes,), of a layer."""
 
     weight: Float64Array
     bias: Float64Array
 
 
-def nearest_prototype(prototypes: ArrayLike, is_known: ArrayLike | None = None) -> Head:
+def nearest_prototype(prototypes: ArrayLike, is_known: ArrayLike | None = None) -> HeadWeights:
     """Return the linear layer that predicts the class of the nearest prototype.
 
     In −‖x − p‖² = 2pᵀx − ‖p‖² − ‖x‖², the last term is the same for all classes. The softmax of the
@@ -59,13 +59,13 @@ def nearest_prototype(prototypes: ArrayLike, is_known: ArrayLike | None = None) 
         raise ArgumentError(message, key="is_known")
     # No constant logit is below those of all samples, so stay behind a known class instead.
     points[~known] = points[known][0]
-    return Head(2 * points, -np.square(points).sum(axis=1) - UNKNOWN_CLASS_MARGIN * ~known)
+    return HeadWeights(2 * points, -np.square(points).sum(axis=1) - UNKNOWN_CLASS_MARGIN * ~known)
 
 
-def swap_head(layer: nn.Linear, head: Head) -> Head:
+def swap_head(layer: nn.Linear, head: HeadWeights) -> HeadWeights:
     """Copy ``head`` into a layer with a bias, and return the values that it had before."""
     parameters = layer.weight.detach(), layer.bias.detach()
-    previous = Head(*(parameter.cpu().double().numpy().copy() for parameter in parameters))
+    previous = HeadWeights(*(parameter.cpu().double().numpy().copy() for parameter in parameters))
     for parameter, values in zip(parameters, head, strict=True):
         parameter.copy_(torch.tensor(values, dtype=parameter.dtype))
     return previous

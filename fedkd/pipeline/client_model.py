@@ -32,7 +32,7 @@ from fedkd.models.head import capture_inputs, output_layer, pool_features
 from fedkd.models.inputs import ModelInputs, eval_batches, prefetch, take_rows, training_batches
 from fedkd.models.modules.model import FactoryClassifier, LinearHeadClassifier, ModuleModel
 from fedkd.models.modules.snapshots import load_snapshot
-from fedkd.models.prediction_head import Head, swap_head
+from fedkd.models.prediction_head import HeadWeights, swap_head
 from fedkd.models.runtime import autocast_to, classifier_option, keep_on_device, use_hardware
 from fedkd.models.serialization import README_FILE
 from fedkd.models.training import embeddings, trainer
@@ -86,7 +86,7 @@ class ClientModel:
     scope: ExitStack | None = None
     simulation_id: Hashable = None
     _has_own_loop: bool = field(default=False, init=False, repr=False)
-    _prediction_head: Head | None = field(default=None, init=False, repr=False)
+    _prediction_head: HeadWeights | None = field(default=None, init=False, repr=False)
     _calls: Iterator[int] = field(default_factory=count, init=False, repr=False)
 
     @cached_property
@@ -207,7 +207,7 @@ class ClientModel:
                 code="no_linear_head",
                 hint="Return the outputs of a trainable float32 `nn.Linear` that has a bias.",
             )
-        head = Head(np.array(weight, np.float64), np.array(bias, np.float64))
+        head = HeadWeights(np.array(weight, np.float64), np.array(bias, np.float64))
         for name, values in head._asdict().items():
             shape = tuple(layer.get_parameter(name).shape)
             if values.shape != shape or not np.isfinite(values).all():
@@ -338,7 +338,9 @@ class ClientModel:
         file = self.folder / TRAINING_HEAD_FILE
         if file.is_file():
             arrays: dict[str, Any] = read_arrays(file)
-            self._prediction_head = swap_head(embeddings.last_layer(classifier), Head(**arrays))
+            self._prediction_head = swap_head(
+                embeddings.last_layer(classifier), HeadWeights(**arrays)
+            )
         return classifier
 
     def _prepare_own_loop(self) -> None:

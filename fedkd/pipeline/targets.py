@@ -10,7 +10,7 @@ import numpy as np
 
 from fedkd._utils.arrays import Float64Array, softmax
 from fedkd.aggregation.config import AggregationConfig
-from fedkd.aggregation.ensemble import Ensemble, EnsembleT, Teacher, correct_bias, smooth_probs
+from fedkd.aggregation.ensemble import AddedTeacher, Ensemble, EnsembleT, correct_bias, smooth_probs
 from fedkd.aggregation.means import mixture
 from fedkd.aggregation.open_set import reported_priors
 from fedkd.aggregation.priors import cap_client_sizes, fit_ensemble, prior_correction_factors
@@ -59,7 +59,7 @@ class Replies(Generic[EnsembleT]):
 
     predictions: EnsembleT
     secure_sum: SecureSum | None = None
-    server_teacher: Teacher | None = None
+    server_teacher: AddedTeacher | None = None
     has_excluded: bool = False
     agreement: AgreementScores | None = None
 
@@ -165,7 +165,7 @@ def add_server_teacher(replies: Replies[EnsembleT]) -> EnsembleT:
     return predictions.with_teacher(_as_term(teacher, secure_sum))
 
 
-def _as_term(teacher: Teacher, secure_sum: SecureSum) -> Teacher:
+def _as_term(teacher: AddedTeacher, secure_sum: SecureSum) -> AddedTeacher:
     """Give a teacher the weights and prior correction that it would have had inside the sum."""
     factors = None
     if secure_sum.prior_strength:

@@ -291,7 +291,7 @@ _STORED_FIELDS = [item.name for item in fields(SeedResult) if item.name != "fold
 
 
 @dataclass(frozen=True)
-class Predictions:
+class PooledPredictions:
     """A model's test probabilities (num_samples, num_classes) and labels, pooled over seeds."""
 
     probs: Float64Array
@@ -338,7 +338,7 @@ def load_labels(results: Iterable[SeedResult]) -> LabelSpace | None:
     return None
 
 
-def load_predictions(results: Iterable[SeedResult], key: str) -> Predictions | None:
+def load_predictions(results: Iterable[SeedResult], key: str) -> PooledPredictions | None:
     """Pool the test predictions of the model named ``key`` over seeds, skipping invalid files.
 
     Probabilities are stored as float16, so they are renormalized. Returns None if no seed has any.
@@ -356,7 +356,7 @@ def load_predictions(results: Iterable[SeedResult], key: str) -> Predictions | N
         y_true.append(labels)
     if not probs or len({p.shape[1] for p in probs}) > 1:
         return None
-    return Predictions(np.concatenate(probs), np.concatenate(y_true))
+    return PooledPredictions(np.concatenate(probs), np.concatenate(y_true))
 
 
 def mean_bytes_sent(results: Iterable[SeedResult]) -> float:

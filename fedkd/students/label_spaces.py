@@ -8,7 +8,7 @@ from pathlib import Path
 
 from fedkd._utils.arrays import Float64Array
 from fedkd.data.config import LabelsConfig
-from fedkd.data.federated_data import Federation, PublicSets
+from fedkd.data.federated_data import FederatedData, PublicSets
 from fedkd.data.label_space import build_label_space
 from fedkd.data.labels import pos_label_index
 from fedkd.errors import ArgumentError, ScenarioError, rescope_error_key
@@ -23,7 +23,7 @@ from fedkd.transport.solver import ClosedFormTransport, build_transport
 def build_label_spaces(
     settings: LabelsConfig,
     methods: Sequence[Method],
-    data: Federation | PublicSets | Manifest,
+    data: FederatedData | PublicSets | Manifest,
     cache_dir: Path | None = None,
 ) -> dict[str, LabelSpace]:
     """Build a label space for each geometry named in ``[labels]`` or by a method.

@@ -11,7 +11,7 @@ import numpy as np
 from fedkd._utils.arrays import Float64Array
 from fedkd._utils.files import read_arrays, write_arrays
 from fedkd._utils.seeds import derive_seed, make_rng
-from fedkd.aggregation.ensemble import Teacher
+from fedkd.aggregation.ensemble import AddedTeacher
 from fedkd.aggregation.weights import bias_vector
 from fedkd.data.samples import Samples, concat_datasets
 from fedkd.data.server_config import SERVER, SERVER_LABELS_BASELINE, SERVER_MODEL, ServerConfig
@@ -62,12 +62,12 @@ class ServerTeacher:
             SERVER_LABELS_BASELINE: self.probs["server_only_probs"],
         }
 
-    def predict(self, name: Literal["transfer", "test"], *, with_bias: bool) -> Teacher | None:
+    def predict(self, name: Literal["transfer", "test"], *, with_bias: bool) -> AddedTeacher | None:
         """Return the predictions of the model trained on server data, if ``use_as_teacher``."""
         if not self.settings.use_as_teacher:
             return None
         bias = self.bias() if with_bias else None
-        return Teacher(SERVER, self.probs[f"{name}_probs"], len(self.dataset), bias)
+        return AddedTeacher(SERVER, self.probs[f"{name}_probs"], len(self.dataset), bias)
 
     def score_student(self, student: Path) -> float:
         """Return a saved student's mean log-likelihood on the server's validation set."""

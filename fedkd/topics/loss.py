@@ -37,7 +37,7 @@ class TopicTargets:
 
 
 @dataclass(frozen=True)
-class TopicDistillationLoss:
+class StudentObjective:
     """Topic model loss: ELBO and distillation terms, (1 − α)(RL + KL) + α (λ W₂² + T² CE).
 
     RL + KL is the negative ELBO, and CE = −Σ_v q_v log softmax(l_S/T)_v is the word cross-entropy.

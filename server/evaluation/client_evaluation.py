@@ -25,7 +25,7 @@ from ..context import RunContext
 from ..protocol import discover_clients, send_value
 from ..requests import Request, RequestDispatcher
 from ..steps.masked_predictions import eligible_members
-from ..steps.statistics import Total, sum_statistic
+from ..steps.statistics import StatisticTotal, sum_statistic
 
 MAX_TEST_SAMPLES = 10**6  # per client, since clients do not declare the size of their test sets
 
@@ -118,7 +118,9 @@ def _covered_clients(context: RunContext, clients: Sequence[str]) -> list[str]:
     return [name for name in clients if name not in uncovered]
 
 
-def _collect_sums(context: RunContext, student: Path, clients: Sequence[str]) -> Total | None:
+def _collect_sums(
+    context: RunContext, student: Path, clients: Sequence[str]
+) -> StatisticTotal | None:
     """Sum the evaluation statistic over some clients, or warn and return None if that fails."""
     if not clients:
         return None
@@ -142,7 +144,7 @@ def _collect_sums(context: RunContext, student: Path, clients: Sequence[str]) ->
     return total if secure or total.stddev else _without_impossible_sums(total)
 
 
-def _without_impossible_sums(total: Total) -> Total | None:
+def _without_impossible_sums(total: StatisticTotal) -> StatisticTotal | None:
     """Leave out the clients whose sums without DP no test set could have."""
     parts = {client: sums for client, sums in total.parts.items() if could_be_honest(sums)}
     if not parts:

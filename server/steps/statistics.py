@@ -43,7 +43,7 @@ _MAX_DEMAND_IF_EXACT = 4.0  # about epsilon = 1
 
 
 @dataclass(frozen=True)
-class Total:
+class StatisticTotal:
     """The sum of a statistic over clients.
 
     Attributes:
@@ -93,7 +93,7 @@ def sum_statistic(
     *,
     budget_share: float = 1.0,
     with_parts: bool = False,
-) -> Total:
+) -> StatisticTotal:
     """Take the step of one of the job's statistics. See :func:`collect` for the arguments."""
     context = copy(context)
     plan = context.plan
@@ -121,7 +121,7 @@ def collect(
     budget_share: float = 1.0,
     with_parts: bool = False,
     given: Fields | None = None,
-) -> Total:
+) -> StatisticTotal:
     """Sum a statistic over the clients. Each client's policy decides whether there is noise.
 
     Under secure aggregation, the clients share the noise that the strictest of them needs, and any
@@ -156,7 +156,7 @@ def collect(
         Request(client, STEP, f"{statistic.name}/{client}", fields, limit) for client in sizes
     ]
     with TemporaryFile(dir=context.folder.root) as file:
-        replies = _Replies(context, statistic, query, sizes, budget_share, VectorSpool(file))
+        replies = _StoredReplies(context, statistic, query, sizes, budget_share, VectorSpool(file))
         clients = context.dispatcher.send(requests, replies.accept, statistic.name)
         num_excused = len(context.dispatcher.without_statistics - set(sizes))
         require_quorum(statistic.name, len(clients), max(1, context.quorum - num_excused))
@@ -168,7 +168,7 @@ def collect(
 
 
 @dataclass
-class _Replies:
+class _StoredReplies:
     """The unmasked replies to one query, on disk. See :func:`collect` for the attributes."""
 
     context: AnyContext
@@ -208,7 +208,7 @@ class _Replies:
         agreed = _num_units(self.context, client, self.sizes[client])
         return agreed / _num_units(self.context, client, self._reported_size(client))
 
-    def sum(self, clients: list[str]) -> Total:
+    def sum(self, clients: list[str]) -> StatisticTotal:
         """Clip and add the replies of these clients, except for those with far too much noise."""
         statistic = self.statistic
         query = self.query
@@ -327,7 +327,7 @@ def _collect_masked(
     fields: Mapping[str, Scalar],
     *,
     given: Fields,
-) -> Total:
+) -> StatisticTotal:
     dispatcher = context.dispatcher
     privacy = context.plan.privacy
     reported = {**sizes, **dispatcher.outgrown}
@@ -415,7 +415,9 @@ def _decode(
     values: Float64Array,
     stddev: float,
     clients: list[str],
-) -> Total:
+) -> StatisticTotal:
     """Convert a sum of shape (num_values,) and its noise level from fixed point."""
     resolution = statistic.resolution(query)
-    return Total(statistic.unflatten(values / resolution, query), stddev / resolution, clients)
+    return StatisticTotal(
+        statistic.unflatten(values / resolution, query), stddev / resolution, clients
+    )

@@ -13,7 +13,7 @@ import pytest
 from fedkd.aggregation.anchored import anchored_targets, bound_change
 from fedkd.aggregation.ensemble import ArrayEnsemble
 from fedkd.algorithms import Facts
-from fedkd.algorithms.anchored import AnchoredRounds, Roster, _Rounds
+from fedkd.algorithms.anchored import AnchoredRounds, Participants, _Rounds
 from fedkd.calibration.validation import SCALES, ValidationSums
 from fedkd.methods.knot import KNOT
 from fedkd.pipeline.rounds import Round, RoundStudent
@@ -77,7 +77,7 @@ def test_client_cannot_escape_the_bound_by_answering_only_once(bounded):
     federation = SimpleNamespace(facts=Facts(5, 300), members=members)
     history = [Round(start, None, "independent")]
     settings = AnchoredRounds(bounded=bounded, rounds=3)
-    rounds = _Rounds(settings, federation, first, Roster({"0": 9}, ["1"]), history)
+    rounds = _Rounds(settings, federation, first, Participants({"0": 9}, ["1"]), history)
     (pull,) = rounds._pulls(["1"], range(300))
     for change in (pull.probs, rounds._with_unheard_clients(student) - student):
         assert (np.abs(change).sum(axis=1).max() <= 0.05 + 1e-9) == bounded
@@ -109,7 +109,7 @@ def test_liar_cannot_overrule_a_unanimous_validation(bounded, gain, before, afte
         Mock(parts=[*first, validation("liar", before)]),
         Mock(parts=[*second, validation("liar", after, count=count)]),
     ]
-    rounds = _Rounds(AnchoredRounds(bounded=bounded), federation, start, Roster(sizes))
+    rounds = _Rounds(AnchoredRounds(bounded=bounded), federation, start, Participants(sizes))
     rounds.begin()
     assert rounds.judge(Mock(), "anchored", asked=sizes) == (gain > 0)
 
@@ -140,7 +140,7 @@ def test_small_gain_ends_the_rounds_unless_it_could_matter_to_a_few(
     for reply in replies:
         reply.arrays["observed"] = 200 * np.array([rarest_class, 1, 1, 1, 1])
     federation.sum.side_effect = [Mock(parts=[reply]) for reply in replies]
-    rounds = _Rounds(AnchoredRounds(), federation, start, Roster(sizes))
+    rounds = _Rounds(AnchoredRounds(), federation, start, Participants(sizes))
     rounds.begin()
     assert rounds.judge(Mock(), "anchored", asked=list(asked)) == goes_on
     assert rounds.best == 1

@@ -12,7 +12,7 @@ from fedkd.aggregation.ensemble import ArrayEnsemble
 from fedkd.calibration.validation import ValidationSums, held_out_losses
 from fedkd.data.config import LabelsConfig
 from fedkd.data.label_space import build_label_space
-from fedkd.methods.anchored_rule import Change, Rule
+from fedkd.methods.anchored_rule import AggregationRule, Change
 from fedkd.methods.base import Method, Targets, concat_chunks
 from fedkd.methods.knot import KNOT
 from fedkd.transport.barycenter import barycenter_of_unordered, barycenter_on_line
@@ -37,7 +37,7 @@ def rule(method, geometry="ordinal", **fields):
     space = build_label_space(LabelsConfig(geometry=geometry), "1234")
     probs = REPLIES.swapaxes(0, 1)
     first = ArrayEnsemble(50, 4, SHARES, probs=probs, names=tuple(SIZES), **fields)
-    return Rule(method, space, first, SIZES)
+    return AggregationRule(method, space, first, SIZES)
 
 
 def combine(rule, steps=STEPS):

@@ -7,7 +7,7 @@ import pytest
 
 from fedkd.data.clients_config import ClientsConfig
 from fedkd.data.config import DataConfig, LabelsConfig
-from fedkd.data.federated_data import Federation, split_federation
+from fedkd.data.federated_data import FederatedData, split_federation
 from fedkd.text import normalize_text
 from tests.errors import codes
 
@@ -18,17 +18,17 @@ MOODS = {
 }
 
 
-def split(data: dict, clients: dict, labels: dict | None = None, seed: int = 0) -> Federation:
+def split(data: dict, clients: dict, labels: dict | None = None, seed: int = 0) -> FederatedData:
     return split_federation(
         DataConfig(**data), LabelsConfig(**labels or {}), ClientsConfig(**clients), seed
     )
 
 
-def texts(federation: Federation, part: str) -> list[str]:
+def texts(federation: FederatedData, part: str) -> list[str]:
     return [text for client in federation.clients for text in getattr(client, part).text]
 
 
-def assert_invariants(federation: Federation) -> None:
+def assert_invariants(federation: FederatedData) -> None:
     train, test = ({normalize_text(t) for t in texts(federation, p)} for p in ("train", "test"))
     transfer = {normalize_text(text) for text in federation.transfer.text}
     assert not transfer & train and not transfer & test

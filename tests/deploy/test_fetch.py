@@ -8,7 +8,7 @@ from unittest import mock
 import pytest
 
 import fedkd
-from fedkd.app.baselines.site_comparison import Site
+from fedkd.app.baselines.site_comparison import PersonalizationInputs
 from fedkd.app.deploy import node
 from fedkd.app.deploy.approval.data_version import refresh_data
 from fedkd.app.deploy.approval.decisions import reject_job
@@ -119,7 +119,7 @@ def test_service_receives_the_student_without_reading_private_data(finished, cli
 
 def test_personalization_does_not_use_the_cache_of_the_service(client, run):
     (student,) = download(client, run)
-    with mock.patch.object(Site, "read", wraps=Site.read) as read:
+    with mock.patch.object(PersonalizationInputs, "read", wraps=PersonalizationInputs.read) as read:
         save_client_model(client, student)
     cache = read.call_args.args[2]
     assert cache.is_relative_to(client / "models") and not cache.exists()

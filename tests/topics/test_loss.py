@@ -8,7 +8,7 @@ import torch
 
 from fedkd.models.determinism import fork_rng
 from fedkd.topics.alignment import TopicAggregator
-from fedkd.topics.loss import TopicDistillationLoss, TopicTargets
+from fedkd.topics.loss import StudentObjective, TopicTargets
 from fedkd.topics.method import TopicMethod
 from fedkd.topics.model.inference import infer_posterior, raw_logits, word_distributions
 from fedkd.topics.model.network import build_network
@@ -25,7 +25,7 @@ from tests.topics.synthetic import (
 
 def make_loss(targets, temperature=1.0, **options):
     method = TopicMethod(temperature=temperature, latent_weight=1.0, **options)
-    return TopicDistillationLoss(targets, method)
+    return StudentObjective(targets, method)
 
 
 def paper_loss(student, output, dense, teacher, *, alpha, temperature):

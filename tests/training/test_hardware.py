@@ -19,7 +19,7 @@ from fedkd.models.determinism import single_thread
 from fedkd.models.hf.transformer import Transformer
 from fedkd.models.teachers.frozen import FrozenTeacher
 from fedkd.models.training import minibatches, trainer
-from fedkd.topics.loss import TopicDistillationLoss, TopicTargets
+from fedkd.topics.loss import StudentObjective, TopicTargets
 from fedkd.topics.method import TopicMethod
 from fedkd.topics.model.inference import evaluate_likelihood
 from fedkd.topics.model.network import build_network
@@ -143,7 +143,7 @@ def test_topic_distillation_matches_across_devices():
     documents, devices = make_documents().select(np.arange(20)), set()
     latent, covered = torch.ones(20, NUM_TOPICS), torch.ones(NUM_TOPICS, dtype=torch.bool)
     targets = TopicTargets(torch.ones(20, VOCAB_SIZE) / VOCAB_SIZE, latent, latent, covered)
-    loss = TopicDistillationLoss(targets, TopicMethod(latent_weight=1))
+    loss = StudentObjective(targets, TopicMethod(latent_weight=1))
 
     def perplexity():
         network = build_network(make_architecture(), 0)

@@ -25,7 +25,7 @@ from fedkd.app.infer.python_inputs import (
     subtable,
 )
 from fedkd.app.infer.python_models import check_num_teachers, model_tables, with_models
-from fedkd.app.infer.site_inputs import Site, count_unused_splits, keep_string_codes, read_sites
+from fedkd.app.infer.site_inputs import SiteData, count_unused_splits, keep_string_codes, read_sites
 from fedkd.app.run.run_result import MAX_WARNINGS, RunResults
 from fedkd.app.run.task_type import make_plan
 from fedkd.app.scenario.config import AnyScenario, Scenario
@@ -175,7 +175,7 @@ def _read_datasets(value: Any, key: str) -> Any:
 
 
 def _infer(
-    sites: Sequence[Site],
+    sites: Sequence[SiteData],
     writer: FrameWriter,
     given: ColumnRoles,
     schema: DataSchema | None,

@@ -24,7 +24,7 @@ from fedkd.app.audit.attacks.statistics import statistic_scores
 from fedkd.app.audit.client_statistics import PlannedStatistic, plan_statistic
 from fedkd.app.audit.probes import PROBE_MODULE, probe_anchored, probe_correction
 from fedkd.app.audit.shadow_models import distilled_predictions
-from fedkd.app.audit.trials import Scores, Trial
+from fedkd.app.audit.trials import MembershipTrial, Scores
 from fedkd.app.engines.apps import import_app_module
 from fedkd.data.samples import Samples
 from fedkd.data.types.base import Inputs
@@ -129,7 +129,7 @@ class ClientAudit:
         }
         return gaps + [text for text, applies in conditions.items() if applies]
 
-    def attack(self, trial: Trial, workspace: Path) -> Scores:
+    def attack(self, trial: MembershipTrial, workspace: Path) -> Scores:
         """Run every attack that the job allows.
 
         Args:
@@ -146,7 +146,7 @@ class _Attacker:
     """Attacks one trial. The client replicas live in ``folder``."""
 
     job: ClientAudit
-    trial: Trial
+    trial: MembershipTrial
     folder: Path
 
     def run(self) -> dict[str, Float64Array]:

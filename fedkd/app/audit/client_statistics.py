@@ -12,7 +12,7 @@ import numpy as np
 
 from fedkd._utils.arrays import AnyArray, Float64Array
 from fedkd._utils.seeds import make_rng, seed_material
-from fedkd.app.audit.trials import Trial
+from fedkd.app.audit.trials import MembershipTrial
 from fedkd.data.samples import Samples
 from fedkd.data.types.base import Inputs
 from fedkd.federation.privacy.config import PrivacyPolicy, get_mechanism
@@ -63,7 +63,7 @@ class PlannedStatistic:
 
 def plan_statistic(
     name: str,
-    trial: Trial,
+    trial: MembershipTrial,
     *,
     config: ClientConfig,
     policy: PrivacyPolicy,

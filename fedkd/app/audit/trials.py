@@ -23,7 +23,7 @@ _NO_INDICES = np.empty(0, np.int64)
 
 
 @dataclass(frozen=True)
-class Trial:
+class MembershipTrial:
     """One round of the membership inference game.
 
     Attributes:
@@ -55,7 +55,9 @@ def pool_scores(parts: Iterable[Scores]) -> Scores:
     }
 
 
-def simulated_trial(private: Samples, held_out: Samples, max_samples: int) -> Trial | None:
+def simulated_trial(
+    private: Samples, held_out: Samples, max_samples: int
+) -> MembershipTrial | None:
     """Return a trial on a client's whole training set, unless it has too few candidates.
 
     The attacker knows two thirds of the training set.
@@ -80,7 +82,7 @@ def simulated_trial(private: Samples, held_out: Samples, max_samples: int) -> Tr
     )
     if len(challenge.members) < MIN_CANDIDATES or is_candidate.all():
         return None
-    return Trial(private, challenge, private.select(np.flatnonzero(~is_candidate)))
+    return MembershipTrial(private, challenge, private.select(np.flatnonzero(~is_candidate)))
 
 
 def _assign_folds(samples: Samples) -> Int64Array:

@@ -11,7 +11,7 @@ from pathlib import Path
 from fedkd._utils.files import read_arrays
 from fedkd._utils.progress import announce, track
 from fedkd._utils.runtime import default_device
-from fedkd.app.baselines.site_comparison import Site, score_client_models
+from fedkd.app.baselines.site_comparison import PersonalizationInputs, score_client_models
 from fedkd.data.bins import Bins
 from fedkd.data.labels import LabelSpec
 from fedkd.distillation.classifier import TrainedClassifier
@@ -105,7 +105,7 @@ class ClientModels(Mapping[str, TrainedClassifier]):
     def _personalize(self, name: str) -> TrainedClassifier:
         student = self._student
         client = self._folder.client(self._indices[name])
-        site = Site.read(client, student.spec, self._folder.cache.root)
+        site = PersonalizationInputs.read(client, student.spec, self._folder.cache.root)
         if is_deep(site.config.teacher):
             announce(f"Training the model of {name} in this process, on {default_device()}.")
         with rescope_error_key("model", "teacher"):

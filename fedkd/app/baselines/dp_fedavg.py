@@ -125,7 +125,8 @@ class DPFedAvgTrainer(FedAvgTrainer):
         self.layers = network.layers.eval()
         parts = self.shards if privacy.unit == "client" else [np.concatenate(self.shards)]
         self.batches = [
-            Batch.of(network.features(self.inputs, rows), self.labels[rows]) for rows in parts
+            LabeledFeatures.of(network.features(self.inputs, rows), self.labels[rows])
+            for rows in parts
         ]
         self.weights = torch.ones(len(parts) if privacy.unit == "client" else len(parts[0]))
         if privacy.unit == "person":
@@ -190,7 +191,7 @@ class DPFedAvgTrainer(FedAvgTrainer):
 
 
 @dataclass(frozen=True)
-class Batch:
+class LabeledFeatures:
     """Labeled features.
 
     Attributes:
@@ -224,7 +225,7 @@ class SampleGradients:
     the sparse features of a bag of words.
     """
 
-    def __init__(self, layers: nn.Sequential, batch: Batch) -> None:
+    def __init__(self, layers: nn.Sequential, batch: LabeledFeatures) -> None:
         self.batch = batch
         self.linear = [layer for layer in layers if isinstance(layer, nn.Linear)]
         first, *rest = layers

@@ -54,7 +54,7 @@ Outcomes = dict[str, AnyArray]  # a site's predictions by model, and the truth, 
 
 
 @dataclass(frozen=True)
-class Site:
+class PersonalizationInputs:
     """The inputs of a client's personalization.
 
     Attributes:
@@ -72,7 +72,9 @@ class Site:
     queries: Inputs | None = None
 
     @classmethod
-    def read(cls, folder: Path, spec: InputSpec, cache_dir: Path | None = None) -> Site:
+    def read(
+        cls, folder: Path, spec: InputSpec, cache_dir: Path | None = None
+    ) -> PersonalizationInputs:
         """Read a client's directory for one run, with inputs as a student's ``spec`` has them."""
 
         def read_samples(name: str) -> Samples:
@@ -85,7 +87,7 @@ class Site:
         queries = _read_queries(folder, config) if _has_own_architecture(config) else None
         return cls(config, read_samples("private"), read_samples("test"), cache_dir, queries)
 
-    def with_test_target(self, target: Float64Array | None) -> Site:
+    def with_test_target(self, target: Float64Array | None) -> PersonalizationInputs:
         """Add the unbinned target of the test set, shape (num_samples,), which its file lacks."""
         return replace(self, test=replace(self.test, target=target))
 
@@ -171,7 +173,7 @@ def score_site(folds: Sequence[Outcomes], positive: int, bins: Bins | None) -> d
     """Pool a site's disjoint test sets, and return its entry in ``SeedResult.sites``.
 
     Args:
-        folds: The result of :meth:`Site.outcomes` for each test set.
+        folds: The result of :meth:`PersonalizationInputs.outcomes` for each test set.
         positive: Index of the event among two classes.
         bins: The student's bins, if the target is continuous.
     """
@@ -232,7 +234,9 @@ def predict_sites(scenario: Scenario, result: SeedResult) -> None:
     student = folder.student(next(iter(result.methods)))
     spec = InputSpec.load(student)
     folders = map(folder.client, range(scenario.clients.count))
-    sites = {index: Site.read(client, spec) for index, client in enumerate(folders)}
+    sites = {
+        index: PersonalizationInputs.read(client, spec) for index, client in enumerate(folders)
+    }
     labels = read_arrays(folder.test_labels)["test"].astype(np.int64)
     pooled = Samples.of(folder.public_inputs("test"), labels)
     rows = _pooled_rows(len(pooled), list(sites))
@@ -287,7 +291,9 @@ def read_test_targets(folder: RunDirectory) -> dict[int, Float64Array]:
     return {int(index): target[truth["client"] == index] for index in np.unique(truth["client"])}
 
 
-def predict_own_model(site: Site, pooled: Inputs, folder: RunDirectory, output: str) -> None:
+def predict_own_model(
+    site: PersonalizationInputs, pooled: Inputs, folder: RunDirectory, output: str
+) -> None:
     """Save the probabilities of a site's own model that its blend needs, if it has them."""
     site = replace(site, cache_dir=folder.cache.root)
     recipe = site.own_model
@@ -310,7 +316,7 @@ def predict_own_model(site: Site, pooled: Inputs, folder: RunDirectory, output: 
 
 
 def _personalize_all(
-    sites: list[tuple[Site, Int64Array, Path]],
+    sites: list[tuple[PersonalizationInputs, Int64Array, Path]],
     pooled: Samples,
     folder: RunDirectory,
     student_dir: Path,
@@ -321,7 +327,7 @@ def _personalize_all(
     ``saved`` has the models that the algorithm left at clients, which they keep instead.
     """
     student = load_classifier(student_dir, folder.cache.root)
-    probs = Site.predict(student, pooled.inputs)
+    probs = PersonalizationInputs.predict(student, pooled.inputs)
     outcomes = []
     for site, rows, file in sites:
         local = replace(site, cache_dir=folder.cache.root)
@@ -335,7 +341,7 @@ def _personalize_all(
 
 @rescope_error_key("model", "teacher")
 def _personalize(
-    site: Site,
+    site: PersonalizationInputs,
     student: Classifier,
     own: Outcomes,
     pooled: Samples,

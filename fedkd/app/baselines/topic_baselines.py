@@ -33,7 +33,7 @@ from fedkd.students.topics.topic_scores import (
 from fedkd.topics.alignment import hellinger
 from fedkd.topics.config import NUM_POSTERIOR_SAMPLES, TopicBaseline, TopicsConfig
 from fedkd.topics.data.vocabulary import Vocabulary
-from fedkd.topics.loss import TopicDistillationLoss, TopicTargets
+from fedkd.topics.loss import StudentObjective, TopicTargets
 from fedkd.topics.method import TopicMethod, parse_topic_methods
 from fedkd.topics.model.factory import load_embeddings, train_model
 from fedkd.topics.model.files import load_topic_model
@@ -179,7 +179,7 @@ class BaselineTrainer:
             normalized=method.soft_label == "bn",
         )
         targets = TopicTargets(torch.from_numpy(words))
-        loss = TopicDistillationLoss(
+        loss = StudentObjective(
             targets, TopicMethod(alpha=method.alpha, temperature=method.temperature)
         )
         settings = student_settings(self.topics.student, self.topics.encoder)

@@ -30,7 +30,7 @@ from fedkd.app.report.terminal.dry_run import (
 )
 from fedkd.app.scenario.config import Scenario
 from fedkd.app.scenario.published import describe_deviations
-from fedkd.data.federated_data import Federation, split_federation
+from fedkd.data.federated_data import FederatedData, split_federation
 from fedkd.data.server_config import ServerConfig
 from fedkd.data.server_data import ServerDataset
 from fedkd.data.transfer import held_out_start
@@ -174,7 +174,7 @@ def dry_run(scenario: Scenario) -> DryRun:
     )
 
 
-def _check_other_seeds(scenario: Scenario, federation: Federation, seeds: Sequence[int]) -> None:
+def _check_other_seeds(scenario: Scenario, federation: FederatedData, seeds: Sequence[int]) -> None:
     """Check the partitions of further seeds, if they could fail although the first one passed."""
     smallest = min(len(client.train) for client in federation.clients)
     at_risk = scenario.plan.privacy != PrivacyConfig() or smallest < SMALL_CLIENT_SIZE
@@ -191,7 +191,7 @@ def _check_other_seeds(scenario: Scenario, federation: Federation, seeds: Sequen
             check_client_sizes(scenario, other)
 
 
-def _describe_queries(data: Federation, num_bytes: int) -> Iterator[PlanItem]:
+def _describe_queries(data: FederatedData, num_bytes: int) -> Iterator[PlanItem]:
     """Describe what augmentation costs each client."""
     total = len(data.transfer)
     count = data.num_augmented
@@ -235,7 +235,7 @@ def _bag_of_words_advice(scenario: Scenario, num_transfer: int) -> Iterator[Noti
         )
 
 
-def _frozen_student_advice(scenario: Scenario, federation: Federation) -> Iterator[Notice]:
+def _frozen_student_advice(scenario: Scenario, federation: FederatedData) -> Iterator[Notice]:
     """Warn if a head on frozen embeddings is to learn from ready-made transformers."""
     if scenario.student.model != "encoder":
         return
@@ -249,7 +249,7 @@ def _frozen_student_advice(scenario: Scenario, federation: Federation) -> Iterat
 
 
 def _label_skew_advice(
-    scenario: Scenario, methods: Sequence[Method], federation: Federation
+    scenario: Scenario, methods: Sequence[Method], federation: FederatedData
 ) -> Iterator[Notice]:
     """Suggest better settings if the average client has at most half of the classes."""
     mean_classes = fmean(np.unique(client.train.label).size for client in federation.clients)
@@ -277,7 +277,7 @@ def _describe_instance_weights(count: int, num_clients: int) -> Notice:
 
 
 def _describe_privacy(
-    scenario: Scenario, federation: Federation, resolved: ClientPolicies
+    scenario: Scenario, federation: FederatedData, resolved: ClientPolicies
 ) -> Iterator[PlanItem]:
     """Describe the guarantee and the privacy cost of each distinct client policy."""
     if not resolved.policies:
@@ -297,7 +297,7 @@ def _describe_privacy(
 
 
 def _plan_clients(
-    scenario: Scenario, federation: Federation, uploads: Sequence[Counter[str]]
+    scenario: Scenario, federation: FederatedData, uploads: Sequence[Counter[str]]
 ) -> Iterator[PlannedClient]:
     teachers = parse_teachers(scenario.teacher, [client.name for client in federation.clients])
     for client, teacher, sizes in zip(federation.clients, teachers, uploads, strict=True):

@@ -30,7 +30,7 @@ from fedkd.app.report.terminal.dry_run import (
     describe_client_sampling,
 )
 from fedkd.app.scenario.config import TopicScenario
-from fedkd.data.federated_data import Federation
+from fedkd.data.federated_data import FederatedData
 from fedkd.data.samples import Samples
 from fedkd.errors import (
     DataError,
@@ -140,7 +140,7 @@ def dry_run(scenario: TopicScenario) -> DryRun:
 
 def _check_seed(
     scenario: TopicScenario, corpus: TopicCorpus, seed: int
-) -> tuple[Federation, list[TopicModelSettings], int, tuple[str, ...]]:
+) -> tuple[FederatedData, list[TopicModelSettings], int, tuple[str, ...]]:
     """Validate one random seed's data partition.
 
     Returns:
@@ -205,7 +205,7 @@ def _load_corpus(scenario: TopicScenario, seed: int) -> tuple[TopicCorpus, Corpu
 def _plan_clients(
     scenario: TopicScenario,
     vocab_size: int,
-    federation: Federation,
+    federation: FederatedData,
     teachers: list[TopicModelSettings],
     query_counts: Sequence[int],
 ) -> Iterator[PlannedClient]:
@@ -247,7 +247,10 @@ def _describe_rounds(
 
 
 def _check_clients(
-    federation: Federation, teachers: list[TopicModelSettings], words: frozenset[str], quorum: int
+    federation: FederatedData,
+    teachers: list[TopicModelSettings],
+    words: frozenset[str],
+    quorum: int,
 ) -> list[str]:
     """Warn about clients with too little data, or raise ``QuorumError`` if too few remain."""
     errors = {}
@@ -266,7 +269,7 @@ def _check_clients(
 
 
 def _estimate_vocabulary(
-    topics: TopicsConfig, federation: Federation
+    topics: TopicsConfig, federation: FederatedData
 ) -> tuple[frozenset[str], tuple[str, ...]]:
     """Return the words of the shared vocabulary and any warnings, or raise if it is too small."""
     min_df = topics.vocabulary.min_client_df

@@ -8,7 +8,7 @@ from fedkd.app.prepare.topic_data import DEFAULT_CLASS_NAME, baseline_warnings, 
 from fedkd.app.prepare.topic_limits import response_bytes
 from fedkd.app.report.terminal.dry_run import DryRun, PlanItem
 from fedkd.app.scenario.config import TopicScenario
-from fedkd.data.federated_data import Federation
+from fedkd.data.federated_data import FederatedData
 from fedkd.errors import DataError
 from fedkd.federation.plan import num_pseudo_documents
 from fedkd.federation.privacy.description import describe_statistics
@@ -29,7 +29,7 @@ def upload_bytes(scenario: TopicScenario, vocab_size: int) -> int:
     return response_bytes(scenario, vocab_size) + sketch_bytes
 
 
-def check_responses(scenario: TopicScenario, federation: Federation) -> None:
+def check_responses(scenario: TopicScenario, federation: FederatedData) -> None:
     """Raise :class:`FedkdError` if the responses would be empty or too large."""
     topics = scenario.topics
     privacy = scenario.plan.privacy

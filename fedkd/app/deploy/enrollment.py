@@ -42,9 +42,9 @@ from fedkd.federation.deployment_settings import (
 from fedkd.federation.protocol.roster import (
     ROSTER_FILE,
     Document,
-    Member,
     PublicKey,
     Roster,
+    RosterEntry,
     read_roster,
 )
 from fedkd.federation.protocol.signatures import (
@@ -295,7 +295,9 @@ def admit(folder: Path, file: Path, num_samples: int | None = None) -> Roster:
             message = "The application of $value declares no size."
             hint = "Pass the size that you agreed on with --num-samples."
             raise DeployError(message, key="--num-samples", value=name, hint=hint)
-        member = Member(name=name, key=key, num_samples=num_samples, admitted=datetime.now(UTC))
+        member = RosterEntry(
+            name=name, key=key, num_samples=num_samples, admitted=datetime.now(UTC)
+        )
         if current and current.key == key:
             resized = current.model_copy(update={"num_samples": num_samples})
             members[members.index(current)] = resized
@@ -361,7 +363,7 @@ def _apply(key: Path, name: str, invitation: str, size: int | None = None) -> Pa
     return key.with_name(APPLICATION_FILE)
 
 
-def _check_application(folder: Path, application: Application, current: Member | None) -> None:
+def _check_application(folder: Path, application: Application, current: RosterEntry | None) -> None:
     file = _invitation_file(folder, application.name)
     is_backed = current is not None and application.is_signed_by(current.key)
     if not is_backed and file.is_file():
@@ -377,13 +379,13 @@ def _invitation_file(folder: Path, name: str) -> Path:
     return folder / "invitations" / f"{name}.json"
 
 
-def _retire(members: list[Member], name: str) -> list[Member]:
+def _retire(members: list[RosterEntry], name: str) -> list[RosterEntry]:
     now = {"retired": datetime.now(UTC)}
     return [m.model_copy(update=now) if m.name == name and not m.retired else m for m in members]
 
 
 @contextmanager
-def _edit_roster(folder: Path) -> Iterator[list[Member]]:
+def _edit_roster(folder: Path) -> Iterator[list[RosterEntry]]:
     read_server_settings(folder)  # A client's roster only changes through `trust`.
     with file_lock(folder / ".roster.lock"):
         members = list(read_roster(folder).members)

@@ -63,7 +63,7 @@ class Call:
 
 
 @dataclass(eq=False)
-class _Worker:
+class _GpuActor:
     """An actor, with a reference to what it is doing: starting, running ``call`` or nothing."""
 
     actor: Any
@@ -84,7 +84,7 @@ class GpuPool:
 
     def __init__(self) -> None:
         self._queue: list[Call] = []
-        self._workers: list[_Worker] = []
+        self._workers: list[_GpuActor] = []
 
     @property
     def pending(self) -> list[Any]:
@@ -144,7 +144,7 @@ class GpuPool:
                 return self._queue.pop(index)
         return None
 
-    def _collect(self, worker: _Worker) -> None:
+    def _collect(self, worker: _GpuActor) -> None:
         """Handle the end of a worker's start or call, and replace the worker if it failed."""
         reference = worker.pending
         call = worker.call
@@ -168,7 +168,7 @@ class GpuPool:
         self._finish(call, reference, retry=not (outcome.is_healthy or worker.is_fresh))
         worker.is_fresh = False
 
-    def _blame_failed_start(self, worker: _Worker) -> Call | None:
+    def _blame_failed_start(self, worker: _GpuActor) -> Call | None:
         """Return the waiting call that a failed start counts against, so that starts cannot loop.
 
         Starts that overlap count once. Ray keeps placing actors on a dead node until it misses
@@ -211,9 +211,9 @@ class GpuPool:
         for reservation, count in missing.items():
             for _ in range(min(count, MAX_STARTING) - starting[reservation]):
                 actor = _ACTOR.options(**reservation._asdict()).remote()
-                self._workers.append(_Worker(actor, reservation, actor.node.remote()))
+                self._workers.append(_GpuActor(actor, reservation, actor.node.remote()))
 
-    def _stop(self, worker: _Worker) -> None:
+    def _stop(self, worker: _GpuActor) -> None:
         self._workers.remove(worker)
         if ray.is_initialized():  # An abandoned iterator may outlive the connection.
             ray.kill(worker.actor)

@@ -13,7 +13,7 @@ from fedkd.app.infer.interview import IS_CONSTANT, NAMES_THE_SITE
 from fedkd.app.infer.label_coding import check_classes
 from fedkd.app.infer.pandas_metadata import declared_order, label_dtypes
 from fedkd.app.infer.scaffold import TransferChoice, draft_data_schema, scaffold_scenario
-from fedkd.app.infer.site_inputs import Site
+from fedkd.app.infer.site_inputs import SiteData
 from fedkd.data.bins import Bins
 from fedkd.data.datasets.conversion import class_column
 from fedkd.data.labels import LabelSpec, label_type
@@ -43,7 +43,7 @@ class InferredScenario:
 
 
 def infer_scenario(
-    sites: Sequence[Site],
+    sites: Sequence[SiteData],
     sources: Sequence[ResolvedSource],
     given: ColumnRoles,
     schema: DataSchema | None,
@@ -118,7 +118,7 @@ def infer_scenario(
 
 
 def tensor_scenario(
-    sites: Sequence[Site], label: str, input_type: str, unused: Mapping[str, Any]
+    sites: Sequence[SiteData], label: str, input_type: str, unused: Mapping[str, Any]
 ) -> InferredScenario:
     """Return the scenario for arrays or images, which have no columns to infer anything from.
 
@@ -192,7 +192,7 @@ def _declared_features(
 
 
 def _check_features(
-    sites: Sequence[Site], tables: interview.Tables, features: Sequence[str]
+    sites: Sequence[SiteData], tables: interview.Tables, features: Sequence[str]
 ) -> None:
     """Refuse a site that has no more than half of the inputs, which suggests other names."""
     for site, table in zip(sites, tables.values(), strict=True):
@@ -204,7 +204,7 @@ def _check_features(
 
 
 def _original_labels(
-    sites: Sequence[Site],
+    sites: Sequence[SiteData],
     cells: Mapping[str, Sequence[Any]],
     label: str,
     class_names: Sequence[str],

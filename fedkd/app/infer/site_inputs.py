@@ -40,7 +40,7 @@ _SPLIT_HINT = (
 
 
 @dataclass(frozen=True)
-class Site:
+class SiteData:
     """One site's data.
 
     Attributes:
@@ -92,7 +92,7 @@ class Site:
 
 def read_sites(
     sites: Any, label: str | None, settings: Mapping[str, Any]
-) -> tuple[list[Site], str | None, list[Notice]]:
+) -> tuple[list[SiteData], str | None, list[Notice]]:
     """Check and name the sites.
 
     Args:
@@ -136,7 +136,7 @@ def read_sites(
     return result, label, notices
 
 
-def count_unused_splits(sites: Sequence[Site], read: Collection[str]) -> Iterator[Notice]:
+def count_unused_splits(sites: Sequence[SiteData], read: Collection[str]) -> Iterator[Notice]:
     """Count the rows of the splits in memory other than "train" and those ``read``."""
     for site in sites:
         for split in sorted(site.splits.keys() - {"train", *read}):
@@ -145,12 +145,12 @@ def count_unused_splits(sites: Sequence[Site], read: Collection[str]) -> Iterato
             yield Notice(text, code="unused_rows", count=count)
 
 
-def keep_string_codes(sites: Sequence[Site]) -> tuple[list[Site], dict[str, str]]:
+def keep_string_codes(sites: Sequence[SiteData]) -> tuple[list[SiteData], dict[str, str]]:
     """Make numbers that are stored as strings categorical, and return an example per column."""
     named = [site for site in sites if site.unnamed_shape is None]
     examples = find_string_codes([frame for site in named for frame in site.frames.values()])
 
-    def convert(site: Site) -> Site:
+    def convert(site: SiteData) -> SiteData:
         if isinstance(site.data, ResolvedSource) or not examples:
             return site
         frames = {
@@ -207,11 +207,11 @@ def _is_pair(data: Any) -> bool:
     return isinstance(data, tuple | list) and len(data) == 2
 
 
-def _read_site(name: str, key: str, data: Any, label: str) -> Site:
+def _read_site(name: str, key: str, data: Any, label: str) -> SiteData:
     if isinstance(data, str | os.PathLike):
         with rescope_error_key("data.source", key):
             (source,) = resolve_sources(str(_existing_path(data, key)))
-        return Site(name, key, source)
+        return SiteData(name, key, source)
     shape = None
     if _is_pair(data):
         data, shape = _read_pair(data[0], data[1], label, key)
@@ -223,7 +223,7 @@ def _read_site(name: str, key: str, data: Any, label: str) -> Site:
         parts[split] = read if isinstance(read, Items) else _check_frame(read, key)
     index = tuple(index_names(parts["train"]))
     parts = {split: with_index_columns(part, index) for split, part in parts.items()}
-    return Site(name, key, parts, shape, index)
+    return SiteData(name, key, parts, shape, index)
 
 
 def _split_key(site_key: str, split: str) -> str:
@@ -231,7 +231,7 @@ def _split_key(site_key: str, split: str) -> str:
 
 
 def _read_pair(X: Any, y: Any, label: str, key: str) -> tuple[Any, tuple[int, ...] | None]:
-    """Return ``(X, y)`` as items or a DataFrame, and the latter's :attr:`Site.unnamed_shape`.
+    """Return ``(X, y)`` as items or a DataFrame, and the latter's :attr:`SiteData.unnamed_shape`.
 
     Args:
         X: The samples.
@@ -268,13 +268,13 @@ def _find_label(items: Items) -> str:
     )
 
 
-def _convert_sites(sites: Sequence[Site], settings: Mapping[str, Any]) -> list[Site]:
+def _convert_sites(sites: Sequence[SiteData], settings: Mapping[str, Any]) -> list[SiteData]:
     """Convert the items of all sites to DataFrames that share their classes."""
     label = settings["label_column"]
     parts = {_split_key(s.key, split): part for s in sites for split, part in s.splits.items()}
     frames = to_frames(parts, settings)
 
-    def convert(site: Site) -> Site:
+    def convert(site: SiteData) -> SiteData:
         own = {split: frames[_split_key(site.key, split)] for split in site.splits}
         if not isinstance(site.splits.get("train"), Items):
             return replace(site, data=own or site.data)
@@ -315,7 +315,7 @@ def _check_frame(data: Any, key: str) -> Any:
 
 
 def _read_inputs(X: Any, key: str) -> tuple[pd.DataFrame, tuple[int, ...] | None]:
-    """Return ``X`` as a DataFrame, and its :attr:`Site.unnamed_shape`."""
+    """Return ``X`` as a DataFrame, and its :attr:`SiteData.unnamed_shape`."""
     if is_frame(X):
         return pd.DataFrame(to_pandas(X)), None
     if hasattr(X, "toarray"):
@@ -346,10 +346,10 @@ def _add_labels(inputs: pd.DataFrame, y: Any, label: str, key: str) -> pd.DataFr
     return inputs.assign(**{label: pd.Categorical(column) if is_categorical else labels.ravel()})
 
 
-def _check_shapes(sites: Sequence[Site]) -> None:
+def _check_shapes(sites: Sequence[SiteData]) -> None:
     """Refuse inputs that can be matched neither by name nor by position."""
 
-    def describe(site: Site) -> str:
+    def describe(site: SiteData) -> str:
         if site.unnamed_shape is None:
             return f"{site.tensor_type}s" if site.tensor_type else "named columns"
         return f"{site.unnamed_shape[0]} unnamed columns" if site.unnamed_shape else "only texts"

@@ -36,7 +36,7 @@ from fedkd.cache.keys import digest, function_files, source_files
 from fedkd.cache.stages import shared_cache_dir
 from fedkd.config import client_key_path
 from fedkd.data.catalog.recipes import bundled_schema
-from fedkd.data.federated_data import Federation, split_federation
+from fedkd.data.federated_data import FederatedData, split_federation
 from fedkd.data.readers.sources import resolve_sources
 from fedkd.data.types import concat_inputs
 from fedkd.data.types.base import Inputs
@@ -66,8 +66,8 @@ from fedkd.students.label_spaces import build_label_spaces
 
 
 def prepare(
-    scenario: Scenario, seed: int, folder: RunDirectory, split: Federation | None = None
-) -> Federation:
+    scenario: Scenario, seed: int, folder: RunDirectory, split: FederatedData | None = None
+) -> FederatedData:
     """Build one seed's federation and write its policies and server data.
 
     Args:
@@ -140,7 +140,9 @@ def input_hashes(scenario: Scenario) -> dict[str, str]:
     return hash_files(files, scenario.run.input_dir) | commits
 
 
-def build_federation(scenario: Scenario, seed: int, split: Federation | None = None) -> Federation:
+def build_federation(
+    scenario: Scenario, seed: int, split: FederatedData | None = None
+) -> FederatedData:
     """Partition the data for one seed, or take ``split``, and check that all models accept it.
 
     Raises:
@@ -215,7 +217,7 @@ def build_federation(scenario: Scenario, seed: int, split: Federation | None = N
     return replace(federation, warnings=(*federation.warnings, *notes)).with_coverage(coverage)
 
 
-def _all_inputs(federation: Federation) -> list[Inputs]:
+def _all_inputs(federation: FederatedData) -> list[Inputs]:
     datasets = [federation.transfer, *(client.train for client in federation.clients)]
     datasets += [client.test for client in federation.clients]
     if federation.server is not None:
@@ -223,7 +225,9 @@ def _all_inputs(federation: Federation) -> list[Inputs]:
     return [dataset.inputs for dataset in datasets]
 
 
-def _load_federation(scenario: Scenario, seed: int, split: Federation | None = None) -> Federation:
+def _load_federation(
+    scenario: Scenario, seed: int, split: FederatedData | None = None
+) -> FederatedData:
     check_data_size(scenario)
     if split is not None:
         federation = split
@@ -400,7 +404,7 @@ def _smoke_test(
 
 
 def _check_pretrained(
-    scenario: Scenario, federation: Federation, teachers: Sequence[ModelConfig]
+    scenario: Scenario, federation: FederatedData, teachers: Sequence[ModelConfig]
 ) -> list[Notice]:
     """Check the sizes and predictions of the pretrained teachers, and return any warnings."""
     pretrained = [teacher for teacher in teachers if isinstance(teacher, PretrainedTeacher)]

@@ -7,7 +7,7 @@ from collections.abc import Iterator, Sequence
 from fedkd.app.scenario.config import Scenario
 from fedkd.data.coverage.findings import REFERENCE
 from fedkd.data.coverage.tables import UNDECLARED
-from fedkd.data.federated_data import Federation
+from fedkd.data.federated_data import FederatedData
 from fedkd.data.types import concat_inputs
 from fedkd.errors import Notice
 from fedkd.generators.texts import MIN_WORD_PEOPLE
@@ -21,7 +21,7 @@ MAX_COUNTED_TEXTS = 5000
 
 
 def check_federation(
-    scenario: Scenario, data: Federation, teachers: Sequence[ModelConfig], student: ModelConfig
+    scenario: Scenario, data: FederatedData, teachers: Sequence[ModelConfig], student: ModelConfig
 ) -> list[Notice]:
     """Check the sites, and any separate transfer set and server data.
 
@@ -57,7 +57,7 @@ def check_federation(
     return notices
 
 
-def _check_rare_words(data: Federation) -> Iterator[Notice]:
+def _check_rare_words(data: FederatedData) -> Iterator[Notice]:
     """Say how much text the clients' word counts leave out, if it is much."""
     num_texts = num_words = num_rare = 0
     for client in sorted(data.clients, key=lambda client: -len(client.train)):
@@ -81,7 +81,7 @@ def _check_rare_words(data: Federation) -> Iterator[Notice]:
 
 
 def _text_uses(
-    data: Federation,
+    data: FederatedData,
     teachers: Sequence[ModelConfig],
     student: ModelConfig | None,
     public: Sequence[str],

@@ -14,7 +14,7 @@ from fedkd.app.infer.column_layouts import (
     read_layouts,
 )
 from fedkd.app.scenario.config import Scenario
-from fedkd.data.federated_data import Federation
+from fedkd.data.federated_data import FederatedData
 from fedkd.data.samples import Samples, format_truncated
 from fedkd.data.types.base import Inputs
 from fedkd.data.types.table import TableRows
@@ -29,7 +29,7 @@ _TRIAL_SAMPLES_PER_CLASS = 100
 
 
 def check_own_estimators(
-    scenario: Scenario, federation: Federation, teachers: Sequence[ModelConfig]
+    scenario: Scenario, federation: FederatedData, teachers: Sequence[ModelConfig]
 ) -> Iterator[Notice]:
     """Try each of the user's estimators on its largest simulated client, and yield any warnings.
 

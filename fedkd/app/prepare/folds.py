@@ -9,7 +9,7 @@ import numpy as np
 from fedkd._utils.arrays import Int64Array
 from fedkd.app.scenario.compatibility import features, keys_ruling_out
 from fedkd.app.scenario.config import Scenario
-from fedkd.data.federated_data import ClientDataset, Federation
+from fedkd.data.federated_data import ClientDataset, FederatedData
 from fedkd.data.samples import format_truncated
 from fedkd.errors import DataError
 from fedkd.metrics.site_scores import find_limitation
@@ -18,7 +18,7 @@ from fedkd.models.personalization.blend import assign_folds
 SMALL_TEST_SET = 100  # With fewer samples, an accuracy's margin of error can exceed 0.1.
 
 
-def assign_client_folds(data: Federation, num_folds: int, seed: int) -> list[Int64Array]:
+def assign_client_folds(data: FederatedData, num_folds: int, seed: int) -> list[Int64Array]:
     """Return the folds of each client's samples, shape (num_samples,), stratified by class.
 
     A person, or else the copies of a record, stay in one fold even if they are at several sites.
@@ -42,7 +42,7 @@ def assign_client_folds(data: Federation, num_folds: int, seed: int) -> list[Int
     return assigned
 
 
-def split_fold(data: Federation, fold: int, num_folds: int, seed: int) -> Federation:
+def split_fold(data: FederatedData, fold: int, num_folds: int, seed: int) -> FederatedData:
     """Return the federation that tests on one fold and trains on all the others.
 
     Args:
@@ -59,7 +59,7 @@ def split_fold(data: Federation, fold: int, num_folds: int, seed: int) -> Federa
     return replace(data, clients=tuple(clients))
 
 
-def reason_to_cross_validate(scenario: Scenario, data: Federation) -> str:
+def reason_to_cross_validate(scenario: Scenario, data: FederatedData) -> str:
     """Say why ``data.cv`` would help a run, or return "" if it would not or cannot be used.
 
     A test set that the user supplied may be from another time or place, so folds do not replace it.

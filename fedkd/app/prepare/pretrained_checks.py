@@ -9,7 +9,7 @@ from statistics import median
 
 from fedkd.app.prepare.forecast.privacy_units import count_people
 from fedkd.app.scenario.config import Scenario
-from fedkd.data.federated_data import Federation
+from fedkd.data.federated_data import FederatedData
 from fedkd.data.readers.sources import resolve_sources
 from fedkd.data.samples import format_truncated
 from fedkd.data.server_config import SERVER, ServerConfig
@@ -23,7 +23,7 @@ MAX_SIZE_RATIO = 2  # between the size that a client reports and that of its dat
 
 
 def check_pretrained_clients(
-    scenario: Scenario, federation: Federation, teachers: Sequence[ModelConfig]
+    scenario: Scenario, federation: FederatedData, teachers: Sequence[ModelConfig]
 ) -> list[Notice]:
     """Return warnings about the clients' data, given each client's teacher.
 
@@ -37,7 +37,7 @@ def check_pretrained_clients(
 
 
 def _check_reported_sizes(
-    scenario: Scenario, federation: Federation, teachers: Sequence[ModelConfig]
+    scenario: Scenario, federation: FederatedData, teachers: Sequence[ModelConfig]
 ) -> Iterator[Notice]:
     """Warn about clients whose statistics would be planned and clipped for the wrong size.
 
@@ -74,7 +74,7 @@ def _check_reported_sizes(
 
 
 def _check_test_leakage(
-    scenario: Scenario, federation: Federation, teachers: Sequence[ModelConfig]
+    scenario: Scenario, federation: FederatedData, teachers: Sequence[ModelConfig]
 ) -> Iterator[Notice]:
     """Warn if the test set is held out from files that pretrained classifiers may have seen."""
     pairs = zip(federation.clients, teachers, strict=True)

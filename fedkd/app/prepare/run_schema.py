@@ -11,7 +11,7 @@ from fedkd._utils.arrays import AnyArray
 from fedkd._utils.imports import require
 from fedkd.app.infer.data_profile import is_identifier
 from fedkd.app.scenario.config import Scenario
-from fedkd.data.federated_data import Federation
+from fedkd.data.federated_data import FederatedData
 from fedkd.data.samples import format_truncated
 from fedkd.data.schema import DataSchema, report_findings
 from fedkd.data.schema.cells import number_name
@@ -47,7 +47,7 @@ def schema_warnings(scenario: Scenario) -> list[Notice]:
     return []
 
 
-def draft_missing_domains(federation: Federation, scenario: Scenario) -> Federation:
+def draft_missing_domains(federation: FederatedData, scenario: Scenario) -> FederatedData:
     """Draft what a generator needs and a table's schema lacks, as ``fedkd init`` would.
 
     Only a simulation without DP may take that from the private data. Other runs are unchanged.
@@ -112,7 +112,7 @@ def check_word_splitting(
         check_splittable(texts)
 
 
-def check_columns(federation: Federation, scenario: Scenario) -> Iterator[Notice]:
+def check_columns(federation: FederatedData, scenario: Scenario) -> Iterator[Notice]:
     """Warn about the columns of a table that models would read better with another schema."""
     transfer = federation.transfer.inputs
     if not isinstance(transfer, TableRows):
@@ -168,7 +168,7 @@ def _check_identifiers(schema: DataSchema, arrays: Mapping[str, AnyArray]) -> It
         yield Notice(text, code="identifier_columns", shareable=True, columns=names)
 
 
-def _training_rows(federation: Federation) -> TableRows | None:
+def _training_rows(federation: FederatedData) -> TableRows | None:
     """Return all clients' training rows, or None if a simulation has no such tables."""
     if not isinstance(federation.transfer.inputs, TableRows):
         return None

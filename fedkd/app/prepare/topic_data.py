@@ -20,7 +20,7 @@ from fedkd.app.prepare.forecast.data_size import check_data_size
 from fedkd.app.prepare.forecast.limits import Limits
 from fedkd.app.prepare.topic_advice import advise
 from fedkd.app.scenario.config import TopicScenario
-from fedkd.data.federated_data import ClientDataset, Federation, source_names
+from fedkd.data.federated_data import ClientDataset, FederatedData, source_names
 from fedkd.data.partition import partition
 from fedkd.data.samples import Samples
 from fedkd.data.types.text import Texts
@@ -194,7 +194,9 @@ def _test_indices(
     return np.flatnonzero(is_test)
 
 
-def build_topic_federation(scenario: TopicScenario, corpus: TopicCorpus, seed: int) -> Federation:
+def build_topic_federation(
+    scenario: TopicScenario, corpus: TopicCorpus, seed: int
+) -> FederatedData:
     """Sample the public documents and partition the remaining ones across clients.
 
     Raises:
@@ -224,7 +226,7 @@ def build_topic_federation(scenario: TopicScenario, corpus: TopicCorpus, seed: i
     datasets = [ClientDataset(s.name, private.select(s.train), test.select(s.test)) for s in shards]
     texts = {client.name: client.train.text for client in datasets}
     warnings += advise(scenario.topics, texts)
-    return Federation(
+    return FederatedData(
         class_names=corpus_class_names(corpus),
         values=None,
         coordinates=None,
@@ -246,7 +248,7 @@ def corpus_to_dataset(corpus: TopicCorpus) -> Samples:
     return Samples.of(Texts(corpus.texts), np.maximum(labels, 0))
 
 
-def prepare(scenario: TopicScenario, seed: int, folder: RunDirectory) -> Federation:
+def prepare(scenario: TopicScenario, seed: int, folder: RunDirectory) -> FederatedData:
     """Partition the corpus and write client configs, policies, embeddings and evaluation data."""
     check_data_size(scenario)
     corpus = read_corpus(scenario, seed)
@@ -279,7 +281,7 @@ def prepare(scenario: TopicScenario, seed: int, folder: RunDirectory) -> Federat
     return federation
 
 
-def client_steps(scenario: TopicScenario, federation: Federation, index: int) -> Schedule:
+def client_steps(scenario: TopicScenario, federation: FederatedData, index: int) -> Schedule:
     """Return the steps that a client takes. Raise ``PolicyError`` if the run needs others."""
     plan = scenario.plan
     policy = plan.privacy.for_client(index, federation.clients[index].name)
@@ -290,7 +292,7 @@ def client_steps(scenario: TopicScenario, federation: Federation, index: int) ->
     return schedule.admitted(admission)
 
 
-def build_policies(scenario: TopicScenario, federation: Federation) -> dict[str, PrivacyPolicy]:
+def build_policies(scenario: TopicScenario, federation: FederatedData) -> dict[str, PrivacyPolicy]:
     """Resolve each client's privacy policy and check that it permits the run."""
     plan = scenario.plan
     policies = {}
@@ -312,7 +314,7 @@ def check_packages(scenario: TopicScenario, teachers: Sequence[TopicModelSetting
         require("tomotopy")
 
 
-def check_encoders(topics: TopicsConfig, federation: Federation) -> Federation:
+def check_encoders(topics: TopicsConfig, federation: FederatedData) -> FederatedData:
     """Check the text encoders of the student and all teachers, and record their text loss."""
     names = used_encoders(topics, federation)
     texts = federation.transfer.text
@@ -326,7 +328,7 @@ def check_encoders(topics: TopicsConfig, federation: Federation) -> Federation:
     return federation.with_coverage(notices)
 
 
-def used_encoders(topics: TopicsConfig, federation: Federation) -> list[str]:
+def used_encoders(topics: TopicsConfig, federation: FederatedData) -> list[str]:
     """Return the distinct text encoders that the student and the teachers need."""
     models = (resolve_student(topics), *resolve_teachers(topics, federation))
     return list(dict.fromkeys(model.encoder for model in models if model.inputs != "bow"))
@@ -352,7 +354,7 @@ def baseline_warnings(topics: TopicsConfig) -> tuple[str, ...]:
     return (Notice(message, code="baselines_skipped", shareable=True),)
 
 
-def resolve_teachers(topics: TopicsConfig, federation: Federation) -> list[TopicModelSettings]:
+def resolve_teachers(topics: TopicsConfig, federation: FederatedData) -> list[TopicModelSettings]:
     """Return each client's topic model settings with overrides applied."""
     return [
         resolve_teacher(topics, topics.teacher.for_client(index, client.name))

@@ -9,7 +9,7 @@ from functools import partial
 from fedkd.app.prepare.forecast.limits import Limits
 from fedkd.app.prepare.topic_data import client_steps, resolve_teachers
 from fedkd.app.scenario.config import TopicScenario
-from fedkd.data.federated_data import Federation
+from fedkd.data.federated_data import FederatedData
 from fedkd.federation.releases import WORD_ANSWERS
 from fedkd.federation.releases.steps import Outputs
 from fedkd.federation.releases.topic_statistics import SKETCH
@@ -21,7 +21,7 @@ _HEADER_BYTES = 1024  # per reply: the names, shapes and fingerprints of its arr
 _WORD_BYTES = 5  # besides its letters: a count and a separator
 
 
-def client_limits(scenario: TopicScenario, data: Federation, vocab_size: int) -> list[Limits]:
+def client_limits(scenario: TopicScenario, data: FederatedData, vocab_size: int) -> list[Limits]:
     """Return the limits that each client needs, for a vocabulary of at most ``vocab_size``."""
     min_df = scenario.topics.vocabulary.min_client_df
     limits = []

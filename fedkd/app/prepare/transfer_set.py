@@ -7,7 +7,7 @@ from dataclasses import replace
 from typing import TypeVar
 
 from fedkd.app.scenario.config import Scenario
-from fedkd.data.federated_data import Federation, PublicSets
+from fedkd.data.federated_data import FederatedData, PublicSets
 from fedkd.data.samples import Samples, concat_datasets
 from fedkd.data.types.base import Inputs
 from fedkd.errors import DataError, Notice, ScenarioError
@@ -16,7 +16,7 @@ from fedkd.methods.transfer import augmented_samples, student_samples
 
 OFF_DOMAIN_AUC = 0.9
 
-_Data = TypeVar("_Data", Federation, PublicSets)
+_Data = TypeVar("_Data", FederatedData, PublicSets)
 
 
 def augment_transfer_set(data: _Data, test: Inputs, scenario: Scenario, seed: int) -> _Data:

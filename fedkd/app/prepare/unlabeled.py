@@ -8,7 +8,7 @@ from typing import Any
 from fedkd.app.scenario.config import Scenario
 from fedkd.data.config import DataConfig
 from fedkd.data.corpus import Corpus, load_unlabeled
-from fedkd.data.federated_data import ClientDataset, Federation
+from fedkd.data.federated_data import ClientDataset, FederatedData
 from fedkd.data.partition import numbered_clients
 from fedkd.data.samples import Samples
 from fedkd.data.server_data import ServerDataset, split_server_data
@@ -34,7 +34,7 @@ def check_held_out(scenario: Scenario, num_transfer: int) -> None:
         raise DataError(message, key=key, value=error.value, hint="Increase it.") from error
 
 
-def build_unlabeled_federation(scenario: Scenario, seed: int) -> Federation:
+def build_unlabeled_federation(scenario: Scenario, seed: int) -> FederatedData:
     """Use the distinct texts of ``data.source`` as the transfer set. Clients get no data.
 
     Raises:
@@ -60,7 +60,7 @@ def build_unlabeled_federation(scenario: Scenario, seed: int) -> Federation:
             raise ScenarioError(message, key=f"labels.{key}")
     clients = tuple(ClientDataset(name, transfer.select([]), transfer.select([])) for name in names)
     server, notes = load_server_data(scenario, classes, transfer, seed)
-    return Federation(classes, None, None, clients, transfer, (*warnings, *notes), server)
+    return FederatedData(classes, None, None, clients, transfer, (*warnings, *notes), server)
 
 
 def load_server_data(

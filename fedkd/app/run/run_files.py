@@ -26,7 +26,7 @@ from fedkd.app.scenario.published import describe_deviations
 from fedkd.calibration.validation import can_validate
 from fedkd.columns.cells import release_memory
 from fedkd.data.config import LabelsConfig
-from fedkd.data.federated_data import Federation, PublicSets, forget_large_splits
+from fedkd.data.federated_data import FederatedData, PublicSets, forget_large_splits
 from fedkd.data.samples import Samples, encode_groups
 from fedkd.data.types import concat_inputs
 from fedkd.data.types.base import Inputs
@@ -98,7 +98,7 @@ def _prepare_experiment(scenario: AnyScenario, seed: int, folder: RunDirectory) 
 
 
 def write_federation(
-    scenario: AnyScenario, seed: int, federation: Federation, folder: RunDirectory
+    scenario: AnyScenario, seed: int, federation: FederatedData, folder: RunDirectory
 ) -> None:
     """Write the directory of every simulated client, then the server's files.
 
@@ -173,7 +173,7 @@ def write_scenario(folder: RunDirectory, scenario: AnyScenario) -> None:
 
 def write_server_files(
     folder: RunDirectory,
-    data: Federation | PublicSets,
+    data: FederatedData | PublicSets,
     tests: Sequence[Samples],
     *,
     truth: Mapping[str, AnyArray],
@@ -310,14 +310,14 @@ def _algorithm_job(scenario: Scenario, facts: Facts, total_samples: int | None) 
     return AlgorithmJob(settings, facts, scenario.student, teachers_only)
 
 
-def _ground_cost(labels: LabelsConfig, federation: Federation) -> tuple[tuple[float, ...], ...]:
+def _ground_cost(labels: LabelsConfig, federation: FederatedData) -> tuple[tuple[float, ...], ...]:
     """Return the cost between classes, shape (num_classes, num_classes)."""
     spaces = build_label_spaces(labels, (), federation)
     return tuple(map(tuple, spaces[labels.geometry].cost.tolist()))
 
 
 def _client_statistics(
-    federation: Federation, teachers: TeacherSpec, adversaries: Container[str]
+    federation: FederatedData, teachers: TeacherSpec, adversaries: Container[str]
 ) -> dict[str, dict[str, Any]]:
     num_classes = len(federation.class_names)
     return {
@@ -345,14 +345,14 @@ def environment_info() -> dict[str, object]:
     }
 
 
-def _target_mean(federation: Federation) -> dict[str, AnyArray]:
+def _target_mean(federation: FederatedData) -> dict[str, AnyArray]:
     """Return the training mean of a continuous target, which only a baseline reads."""
     targets = [c.train.target for c in federation.clients if c.train.target is not None]
     values = np.concatenate([np.empty(0), *targets])
     return {"target_mean": np.array(values.mean())} if len(values) else {}
 
 
-def _fine_labels(federation: Federation) -> dict[str, Int64Array]:
+def _fine_labels(federation: FederatedData) -> dict[str, Int64Array]:
     """Encode the transfer samples' domains as integer labels, if every sample has a domain."""
     domains = federation.transfer.domain
     if not domains or "" in domains:

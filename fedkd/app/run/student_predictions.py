@@ -28,7 +28,7 @@ _ARGUMENTS = "the arguments"
 
 
 @dataclass(frozen=True)
-class Part:
+class InputPart:
     """The samples of one data file, or of consecutive literal values.
 
     Attributes:
@@ -136,7 +136,7 @@ def _check_output(output: Path, arguments: Sequence[str]) -> None:
     check_writable(output, is_dir=False)
 
 
-def _other_columns(part: Part) -> dict[str, Any]:
+def _other_columns(part: InputPart) -> dict[str, Any]:
     """Return the columns of a file that are not inputs, or else what identifies each sample."""
     from fedkd.data.readers.files import read_files  # noqa: PLC0415  # imports pyarrow
 
@@ -151,7 +151,7 @@ def _other_columns(part: Part) -> dict[str, Any]:
     return others
 
 
-def _read_arguments(student: Path, arguments: Sequence[str], text: str | None) -> list[Part]:
+def _read_arguments(student: Path, arguments: Sequence[str], text: str | None) -> list[InputPart]:
     spec = InputSpec.load(student)
     kind = get_input_type(spec.input_type)
     names = spec.columns or kind.default_columns(["x"])
@@ -165,18 +165,20 @@ def _read_arguments(student: Path, arguments: Sequence[str], text: str | None) -
             for file in group:
                 with rescope_error_key("data.text_column", "--text"):
                     table, _ = read_table(Path(file), file, columns)
-                parts.append(Part(file, spec.conform(table.inputs, file), inputs or [columns.text]))
+                parts.append(
+                    InputPart(file, spec.conform(table.inputs, file), inputs or [columns.text])
+                )
         elif len(group) % len(names):
             message = "$key must be a data file, or one value for each of the columns $value."
             raise DataError(message, key="INPUTS", value=list(names))
         else:
             cells = {name: group[i :: len(names)] for i, name in enumerate(names)}
             samples = replace(spec, columns=names).read(cells, "INPUTS")
-            parts.append(Part(_ARGUMENTS, samples, names))
+            parts.append(InputPart(_ARGUMENTS, samples, names))
     return parts
 
 
-def _by_origin(parts: Sequence[Part]) -> dict[str, Inputs]:
+def _by_origin(parts: Sequence[InputPart]) -> dict[str, Inputs]:
     origins = dict.fromkeys(part.origin for part in parts)
     return {name: concat_inputs(p.inputs for p in parts if p.origin == name) for name in origins}
 

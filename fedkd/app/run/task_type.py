@@ -23,7 +23,7 @@ from fedkd.app.scenario.config import AnyScenario, Scenario, TopicScenario
 from fedkd.app.scenario.execution import check_output_dir
 from fedkd.app.scenario.experiments import renumber_tables
 from fedkd.app.scenario.unused import check_settings_are_used
-from fedkd.data.federated_data import Federation
+from fedkd.data.federated_data import FederatedData
 from fedkd.data.types.base import Inputs
 from fedkd.errors import DataError, ScenarioError
 from fedkd.federation.client_settings import ClientSettings
@@ -55,7 +55,7 @@ class TaskType(Protocol[ScenarioT]):
     def input_hashes(self, scenario: ScenarioT) -> dict[str, str]:
         """Return the SHA-256 hash of each input file, or a Hub dataset's commit, by name."""
 
-    def prepare(self, scenario: ScenarioT, seed: int, folder: RunDirectory) -> Federation:
+    def prepare(self, scenario: ScenarioT, seed: int, folder: RunDirectory) -> FederatedData:
         """Partition the data across simulated clients and write the task-specific run files.
 
         Raises :class:`~fedkd.errors.FedkdError` if the data, models or policies are invalid.

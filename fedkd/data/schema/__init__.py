@@ -15,14 +15,14 @@ Example:
 from fedkd.data.schema.draft import draft_schema
 from fedkd.data.schema.model import Column, Constraints, DataSchema, ImageSchema, RelativeTo
 from fedkd.data.schema.sampling import sample_column
-from fedkd.data.schema.validation import Finding, apply_schema, report_findings
+from fedkd.data.schema.validation import InvalidCells, apply_schema, report_findings
 
 __all__ = [
     "Column",
     "Constraints",
     "DataSchema",
-    "Finding",
     "ImageSchema",
+    "InvalidCells",
     "RelativeTo",
     "apply_schema",
     "draft_schema",

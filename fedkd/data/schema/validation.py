@@ -59,7 +59,7 @@ _CATEGORY_LIMIT = (
 
 
 @dataclass(frozen=True)
-class Finding:
+class InvalidCells:
     """Cells of one column that violate the schema or are not read literally.
 
     Findings describe private data, so they must never leave a client.
@@ -86,7 +86,7 @@ class Finding:
         """Whether the schema forbids these cells."""
         return self.kind in _VIOLATIONS
 
-    def without_values(self) -> Finding:
+    def without_values(self) -> InvalidCells:
         """Return a copy that quotes neither cells nor a schema, which may be drafted from them."""
         return replace(self, examples=(), expected=_UNQUOTED.get(self.kind, "of the schema"))
 
@@ -113,7 +113,7 @@ class Finding:
 
 def apply_schema(
     schema: DataSchema, table: Any, *, repair: bool = False
-) -> tuple[dict[str, AnyArray], list[Finding]]:
+) -> tuple[dict[str, AnyArray], list[InvalidCells]]:
     """Parse a table's cells as the schema declares, without raising for any value.
 
     Each cell is read on its own, so neighboring tables give neighboring results, as differential
@@ -137,17 +137,17 @@ def apply_schema(
 
 def parse_columns(
     schema: DataSchema, cells: Mapping[str, Any], *, repair: bool = False
-) -> tuple[dict[str, Any], list[Finding]]:
+) -> tuple[dict[str, Any], list[InvalidCells]]:
     """Like :func:`apply_schema`, but return the columns of strings as :class:`Coded`."""
     num_rows = len(next(iter(cells.values()), ()))
     names = set(schema.names)
-    findings = [Finding(name, "extra", num_rows) for name in cells if name not in names]
+    findings = [InvalidCells(name, "extra", num_rows) for name in cells if name not in names]
     arrays = {}
     for column in schema.fields:
         codes = schema.missing_codes(column)
         is_absent = column.name not in cells
         values = [""] * num_rows if is_absent else cells[column.name]
-        findings += [Finding(column.name, "absent", num_rows)] if is_absent else []
+        findings += [InvalidCells(column.name, "absent", num_rows)] if is_absent else []
         arrays[column.name], found = _read_column(column, values, codes, repair=repair)
         findings += found
     for difference in schema.model_columns:
@@ -157,7 +157,7 @@ def parse_columns(
 
 def _check_difference(
     difference: Column, arrays: dict[str, AnyArray], *, repair: bool
-) -> list[Finding]:
+) -> list[InvalidCells]:
     """Find a relative column's differences outside their range. A repair changes ``arrays``."""
     if difference.relative_to is None:
         return []
@@ -172,10 +172,12 @@ def _check_difference(
     examples = tuple(dict.fromkeys(f"{gap:g}" for gap in gaps.tolist()))[:MAX_EXAMPLES]
     valid = _expected(difference, "out_of_range")
     expected = f"{difference.relative_to.field!r} is outside the range {valid}"
-    return [Finding(difference.name, "difference_out_of_range", len(gaps), examples, expected)]
+    return [InvalidCells(difference.name, "difference_out_of_range", len(gaps), examples, expected)]
 
 
-def report_findings(findings: Iterable[Finding], origin: str, *, repaired: bool) -> list[Notice]:
+def report_findings(
+    findings: Iterable[InvalidCells], origin: str, *, repaired: bool
+) -> list[Notice]:
     """Turn the findings of :func:`apply_schema` into warnings with the code ``schema_<kind>``.
 
     Args:
@@ -236,7 +238,7 @@ def _read_notation(column: Column, text: str) -> float | None:
 
 def _read_column(
     column: Column, cells: Any, codes: set[str], *, repair: bool
-) -> tuple[Any, list[Finding]]:
+) -> tuple[Any, list[InvalidCells]]:
     """Parse one column, and collect the rows of each kind of finding."""
     cells = cells if isinstance(cells, np.ndarray) else to_cells(cells)
     read = _read_numbers if column.is_numeric else _read_strings
@@ -253,7 +255,7 @@ def _read_column(
         if len(rows := np.flatnonzero(mask)):
             examples = dict.fromkeys(str(cells[row])[:40] for row in rows[:100].tolist())
             shown = () if kind == "required" else tuple(examples)[:MAX_EXAMPLES]
-            findings.append(Finding(column.name, kind, len(rows), shown, expected))
+            findings.append(InvalidCells(column.name, kind, len(rows), shown, expected))
     return values, findings
 
 

@@ -23,7 +23,7 @@ from fedkd.data.coverage.tables import (
     find_undeclared_differences,
     summarize_table,
 )
-from fedkd.data.schema import Column, DataSchema, Finding, sample_column
+from fedkd.data.schema import Column, DataSchema, InvalidCells, sample_column
 from fedkd.data.schema.differences import from_differences, to_differences
 from fedkd.data.schema.draft import (
     find_missing_codes,
@@ -203,7 +203,7 @@ class TableRows(Inputs):
             raise DataError(message, key="data.input_columns", value=name, hint=hint)
         return rows
 
-    def apply(self, schema: DataSchema, *, repair: bool = False) -> tuple[Self, list[Finding]]:
+    def apply(self, schema: DataSchema, *, repair: bool = False) -> tuple[Self, list[InvalidCells]]:
         """Read these rows as a schema declares; see :func:`fedkd.data.schema.apply_schema`."""
         cells = self.cells()
         for column in schema.fields if self.raw_cells else ():

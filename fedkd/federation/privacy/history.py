@@ -69,7 +69,7 @@ class JobRecord:
 
 
 @dataclass
-class History:
+class JobHistory:
     """The jobs in a deployed client's ledger.
 
     Attributes:
@@ -77,7 +77,7 @@ class History:
         answered: Those that got a reply about the current data.
 
     Example:
-        >>> history = History({"a": JobRecord(has_dp=False), "b": JobRecord()}, {"a", "b"})
+        >>> history = JobHistory({"a": JobRecord(has_dp=False), "b": JobRecord()}, {"a", "b"})
         >>> history.combinable(history.answered, has_dp=True)
         ['a']
     """

@@ -27,7 +27,7 @@ from fedkd.errors import LedgerError
 from fedkd.federation.privacy.accountant import PrivacyEvent, count_events
 from fedkd.federation.privacy.description import describe_entry
 from fedkd.federation.privacy.guarantee import PRIVACY_UNITS, get_privacy_unit
-from fedkd.federation.privacy.history import History, JobScope
+from fedkd.federation.privacy.history import JobHistory, JobScope
 from fedkd.federation.protocol.receipts import RECEIPT, EntrySigner
 from fedkd.federation.protocol.release import PrivacyCost, Release, RowRange
 
@@ -279,7 +279,7 @@ class Ledger:
     budget_start: int = 0
     accounted: set[tuple[PrivacyEvent, str | None]] = field(default_factory=set)
     decisions: list[LedgerEntry] = field(default_factory=list)
-    history: History = field(default_factory=History)
+    history: JobHistory = field(default_factory=JobHistory)
     _entries: dict[Hashable, LedgerEntry] = field(default_factory=dict)
     _releases: set[Hashable] = field(default_factory=set)
     _offset: int = 0

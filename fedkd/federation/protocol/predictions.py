@@ -13,7 +13,7 @@ import numpy as np
 
 from fedkd._utils.arrays import Float32Array, GenericArray
 from fedkd._utils.files import write_array
-from fedkd.aggregation.ensemble import Ensemble, Teacher
+from fedkd.aggregation.ensemble import AddedTeacher, Ensemble
 from fedkd.federation.protocol.encoding import decode
 
 NpyHeader = tuple[np.dtype[np.generic], tuple[int, ...], int]
@@ -117,7 +117,7 @@ class TeacherPredictions(Ensemble, PredictionFiles):
             stored = torch.from_numpy(stored).float().numpy()
         return decode(stored, self.num_classes)
 
-    def _store(self, teacher: Teacher) -> tuple[int, dict[str, Any]]:
+    def _store(self, teacher: AddedTeacher) -> tuple[int, dict[str, Any]]:
         write_array(self.path(teacher.name), teacher.probs.astype(np.float32))
         clients = tuple(sorted([*self.clients, teacher.name]))
         return clients.index(teacher.name), {"clients": clients}

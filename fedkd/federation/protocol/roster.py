@@ -48,7 +48,7 @@ class Document(BaseConfig):
         write_text(file, self.model_dump_json(indent=1) + "\n")
 
 
-class Member(BaseConfig):
+class RosterEntry(BaseConfig):
     """One key of a client. ``num_samples`` is the agreed size, which caps the client's weight."""
 
     name: ClientName
@@ -61,7 +61,7 @@ class Member(BaseConfig):
 class Roster(Document):
     """The keys of a federation in order of admission. Retired keys still verify old ledgers."""
 
-    members: tuple[Member, ...] = ()
+    members: tuple[RosterEntry, ...] = ()
 
     @model_validator(mode="after")
     def _check_distinct(self) -> Self:
@@ -71,7 +71,7 @@ class Roster(Document):
         return self
 
     @property
-    def active(self) -> dict[str, Member]:
+    def active(self) -> dict[str, RosterEntry]:
         """The current clients, sorted by name."""
         members = sorted(self.members, key=lambda member: member.name)
         return {member.name: member for member in members if member.retired is None}

@@ -6,7 +6,7 @@ import numpy as np
 import scipy
 
 from fedkd._utils.arrays import Float64Array, Int64Array
-from fedkd.generators.columns import Bins
+from fedkd.generators.columns import NumericBins
 from fedkd.generators.moments import clipped_eigh
 from fedkd.generators.tables.moments import TableMoments
 
@@ -34,7 +34,7 @@ def fit_copula(moments: TableMoments, rank: int) -> tuple[Float64Array, Float64A
     for index, (marginal, features, span) in enumerate(moments.columns):
         probs = marginal.probs
         order = np.arange(probs.shape[1], dtype=np.float64)
-        if features.size and isinstance(marginal.cells, Bins):
+        if features.size and isinstance(marginal.cells, NumericBins):
             values = features[:-1, 0]
             mixing[span.start, 2 * index] = 1
             slopes[:, 2 * index] = _mean_slopes(probs[:, :-1], values)

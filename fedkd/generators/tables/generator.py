@@ -23,7 +23,7 @@ from fedkd.generators.base import (
     inverse_cdf,
     standard_normal,
 )
-from fedkd.generators.columns import Bins, Cells, divide_column, word_sets
+from fedkd.generators.columns import ColumnPartition, NumericBins, divide_column, word_sets
 
 DEFAULT_BINS = 12  # without DP. More bins reveal more, and the noise leaves little of them.
 MAX_BIN_SHARE = 0.75  # of a column's values, beyond which its range is too wide
@@ -43,7 +43,7 @@ class TableLayout(GeneratorKind):
     num_bins: int = DEFAULT_BINS
 
     @cached_property
-    def columns(self) -> list[Cells]:
+    def columns(self) -> list[ColumnPartition]:
         """The partition of each column. The words of free-text columns come last."""
         fields = sorted(self.schema.model_columns, key=lambda column: column.kind == "text")
         return [cells for column in fields for cells in divide_column(column, self.num_bins)]
@@ -94,9 +94,9 @@ class TableGenerator(Generator):
         for cells, span in zip(self.kind.columns, self.kind.spans, strict=True):
             present = pooled[span][:-1]
             if pooled[span] @ self.parameters["resolved"][span] < 1 - MAX_UNRESOLVED_SHARE:
-                remedy = "" if isinstance(cells, Bins) else ", or merge rare categories"
+                remedy = "" if isinstance(cells, NumericBins) else ", or merge rare categories"
                 thin[remedy].append(cells.column.feature_name)
-            elif isinstance(cells, Bins):
+            elif isinstance(cells, NumericBins):
                 largest = present[~cells.is_exact].max(initial=0)
                 if largest > MAX_BIN_SHARE * present.sum():
                     coarse.append(cells.column.feature_name)
@@ -135,7 +135,7 @@ class TableGenerator(Generator):
             for label, rows in members.items():
                 probs = self.parameters["probs"][label, span]
                 value, missingness = uniforms[rows, 2 * index : 2 * index + 2].T
-                if isinstance(column, Bins):
+                if isinstance(column, NumericBins):
                     bins, positions[rows, index] = column.locate(probs[:-1], value)
                     cells[rows, index] = np.where(1 - missingness < probs[-1], len(probs) - 1, bins)
                 else:

@@ -22,14 +22,14 @@ from fedkd.generators.base import (
     check_integer,
     log_prior,
 )
-from fedkd.generators.columns import FEATURE_SCALE, Bins, Word
+from fedkd.generators.columns import FEATURE_SCALE, NumericBins, Word
 from fedkd.generators.histograms import estimate_marginals
 from fedkd.generators.moments import GramCode
 from fedkd.generators.perturbation import COUNT_NOISE, Perturbation, SampleWeights
 from fedkd.generators.tables.classifier import fit_classifier
 from fedkd.generators.tables.copula import fit_copula
 from fedkd.generators.tables.generator import TableGenerator, TableLayout
-from fedkd.generators.tables.moments import ClassSums, TableMoments
+from fedkd.generators.tables.moments import FeatureSums, TableMoments
 
 MAX_BINS = 48
 MIN_NOISY_BINS = 4
@@ -153,7 +153,11 @@ class TableKind(TableLayout):
     def _summed(self) -> list[int]:
         """The indices of the numeric columns with features, which have class sums without DP."""
         pairs = enumerate(zip(self.columns, self.features, strict=True))
-        return [index for index, (cells, table) in pairs if isinstance(cells, Bins) and table.size]
+        return [
+            index
+            for index, (cells, table) in pairs
+            if isinstance(cells, NumericBins) and table.size
+        ]
 
     @property
     def _num_sums(self) -> int:
@@ -207,7 +211,7 @@ class TableKind(TableLayout):
         tables = []
         for cells in self.columns:
             table = np.zeros((cells.size, 0), np.int64)
-            if (2 if isinstance(cells, Bins) else cells.size) <= room:
+            if (2 if isinstance(cells, NumericBins) else cells.size) <= room:
                 table = cells.features(missing=self.moments != 1 and not isinstance(cells, Word))
             room -= table.shape[1]
             tables.append(table)
@@ -308,7 +312,7 @@ class TableKind(TableLayout):
         for index, own in zip(self._summed, sums[2:], strict=False):
             values = features[index][:, 0]
             marginals[index] = marginals[index].match_sums(values, own, variance, counts)
-            direct_sums[starts[index]] = ClassSums(own, np.array(variance))
+            direct_sums[starts[index]] = FeatureSums(own, np.array(variance))
         moments = TableMoments(
             marginals,
             features,
@@ -365,7 +369,7 @@ def schema_generator(schema: DataSchema, num_classes: int) -> TableGenerator:
     parameters = {name: np.zeros(shape) for name, shape in kind.parameter_shapes.items()}
     for cells, span in zip(kind.columns, kind.spans, strict=True):
         probs = np.append(np.full(cells.size - 1, 1 / (cells.size - 1)), 0)
-        if isinstance(cells, Bins):
+        if isinstance(cells, NumericBins):
             is_even = not (cells.column.skewed or cells.column.typical_range)
             positions = np.interp(cells.edges, cells.grid, range(len(cells.grid)))
             masses = (cells.widths if is_even else np.diff(positions)) + 1e-100

@@ -19,7 +19,7 @@ BALANCED_SIZE = 50  # Smaller classes have less say in the variances of the clas
 NUM_BALANCING_SWEEPS = 5
 
 
-class ClassSums(NamedTuple):
+class FeatureSums(NamedTuple):
     """Unbiased sums of features by class.
 
     Attributes:
@@ -63,7 +63,7 @@ class TableMoments:
     counts: Float64Array
     gram: Float64Array | None
     gram_noise: Float64Array
-    direct_sums: dict[int, ClassSums]
+    direct_sums: dict[int, FeatureSums]
 
     @cached_property
     def size(self) -> float:
@@ -93,17 +93,17 @@ class TableMoments:
         return self._ranges > 0
 
     @cached_property
-    def class_sums(self) -> ClassSums:
+    def class_sums(self) -> FeatureSums:
         """Each class's sums of the features minus their :attr:`center`."""
         parts = [
-            ClassSums(*marginal.sum_features(table - self.center[span], self.counts))
+            FeatureSums(*marginal.sum_features(table - self.center[span], self.counts))
             for marginal, table, span in self.columns
         ]
         values, variances = map(np.hstack, zip(*parts, strict=True))
         for index, direct in self.direct_sums.items():
             values[:, index] = direct.values - self.counts * self.center[index]
             variances[index] = direct.variances * (1 + self.center[index] ** 2)
-        return ClassSums(values, variances)
+        return FeatureSums(values, variances)
 
     @property
     def signal(self) -> float:

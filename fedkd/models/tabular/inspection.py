@@ -21,7 +21,7 @@ _LEAF = -1  # scikit-learn's marker for a node without children
 
 
 @dataclass(frozen=True)
-class Feature:
+class EstimatorInput:
     """One input of an estimator, equal to ``(value - center) * scale``.
 
     Attributes:
@@ -50,11 +50,11 @@ def missing_indicator(column: str) -> str:
     return f"{column} is missing"
 
 
-def describe_features(encoder: TableEncoder) -> list[Feature]:
+def describe_features(encoder: TableEncoder) -> list[EstimatorInput]:
     """Describe each output of ``encoder.transform(..., squash=False)``."""
     columns = [c for c in to_data_schema(encoder.spec.schema).model_columns if c.is_numeric]
     features = [
-        Feature(
+        EstimatorInput(
             column.feature_name, center, scale, is_indicator=False, is_date=column.kind == "date"
         )
         for column, center, scale in zip(columns, encoder.center, encoder.scale, strict=True)
@@ -65,7 +65,7 @@ def describe_features(encoder: TableEncoder) -> list[Feature]:
         names += [f"{name} = {value}" if value else missing_indicator(name) for value in known]
     for name in encoder.categories:
         names += [f"{name} contains {word}" for word in encoder.words.get(name, ())]
-    return features + [Feature(name) for name in names]
+    return features + [EstimatorInput(name) for name in names]
 
 
 def linear_coefficients(

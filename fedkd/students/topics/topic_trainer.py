@@ -31,7 +31,7 @@ from fedkd.topics.alignment import (
     transport_latents,
 )
 from fedkd.topics.data.vocabulary import Vocabulary
-from fedkd.topics.loss import TopicDistillationLoss, TopicTargets
+from fedkd.topics.loss import StudentObjective, TopicTargets
 from fedkd.topics.method import TopicMethod
 from fedkd.topics.model.factory import load_embeddings, train_model
 from fedkd.topics.model.files import load_topic_network, save_topic_model
@@ -130,7 +130,7 @@ class TopicStudentTrainer:
                 objective: Objective = negative_elbo
                 if method.alpha:
                     targets = self._targets(method, settings.num_topics)
-                    objective = TopicDistillationLoss(targets, method)
+                    objective = StudentObjective(targets, method)
                 network, history = train_model(
                     settings,
                     self.documents.transfer,

@@ -23,7 +23,7 @@ from fedkd.app.deploy.approval.sizes import (
     TYPICAL_HIDDEN_SIZE,
     TYPICAL_IMAGE_SIZE,
     TYPICAL_WIDTH,
-    Demand,
+    CostItem,
     Network,
     dense,
     drawn_bytes,
@@ -58,7 +58,7 @@ CLIPPING_PRODUCTS = 100  # Clipping and rounding a value takes as long as so man
 class JobCost:
     """The demands of each seed of a job. Seeds run one after another."""
 
-    seeds: Sequence[Sequence[Demand]]
+    seeds: Sequence[Sequence[CostItem]]
 
     @property
     def memory_gb(self) -> float:
@@ -109,7 +109,7 @@ def estimate_cost(
     return JobCost(seeds)
 
 
-def _too_expensive(name: str, limit: float, need: str, largest: Demand) -> PolicyError:
+def _too_expensive(name: str, limit: float, need: str, largest: CostItem) -> PolicyError:
     return PolicyError(
         f"The job needs about {need}, mostly for {largest.cause}, but $key is $value.",
         key=f"approval.{name}",
@@ -137,7 +137,7 @@ class _ClassifierJob:
     num_private: int
     schedule: Schedule
 
-    def demands(self) -> Iterator[Demand]:
+    def demands(self) -> Iterator[CostItem]:
         num_classes = len(self.public.class_names)
         num_public = self._num_queries + len(self.public.test) + len(self.public.labeled)
         # Outputs without a row per query summarize inputs that the client generates.
@@ -148,7 +148,7 @@ class _ClassifierJob:
         num_samples = num_public + self.num_private
         num_outputs = (num_samples + num_classes) * num_classes  # with the ground cost
         cause = f"{num_classes:,} classes × {num_samples:,} samples"
-        yield Demand(cause, "data.transfer.max_samples", OUTPUT_BYTES * num_outputs)
+        yield CostItem(cause, "data.transfer.max_samples", OUTPUT_BYTES * num_outputs)
 
         width, inputs = self._inputs(num_public)
         yield inputs
@@ -167,7 +167,7 @@ class _ClassifierJob:
         epochs = step.epochs or (TYPICAL_EPOCHS if step.trains else 1)
         return epochs * (num_public + self.num_private)
 
-    def _step_demand(self, teacher: Network) -> Demand:
+    def _step_demand(self, teacher: Network) -> CostItem:
         """The client stores the inputs and sums of all steps, and may run its teacher in each."""
         steps = self.schedule.on_samples
         num_values = sum(s.release.num_values for s in steps if isinstance(s.release, Sums))
@@ -179,14 +179,14 @@ class _ClassifierJob:
             if isinstance(step.release, ClippedSums):
                 products = step.num_query_weights**2 + CLIPPING_PRODUCTS * step.release.num_values
                 seconds += SECONDS_PER_PRODUCT * self.num_private * products
-        return Demand(f"{len(steps):,} steps", "algorithm", OUTPUT_BYTES * num_values, seconds)
+        return CostItem(f"{len(steps):,} steps", "algorithm", OUTPUT_BYTES * num_values, seconds)
 
     @property
     def _num_queries(self) -> int:
         sampling = self.scenario.plan.sampling
         return sampling.num_samples if sampling else len(self.public.transfer)
 
-    def _inputs(self, num_public: int) -> tuple[float, Demand]:
+    def _inputs(self, num_public: int) -> tuple[float, CostItem]:
         """Return the number of features of a sample, and the memory of all samples."""
         public = self.public
         transfer = public.transfer
@@ -203,9 +203,9 @@ class _ClassifierJob:
             others = (*public.test.as_text(), *public.labeled.as_text())
             num_derived = num_public - len(others)
             num_bytes = CHARACTER_BYTES * (width * num_derived + sum(map(len, others)))
-        return width, Demand(f"{num_public:,} samples", "data.transfer.max_samples", num_bytes)
+        return width, CostItem(f"{num_public:,} samples", "data.transfer.max_samples", num_bytes)
 
-    def _table_inputs(self, rows: TableRows, num_public: int) -> tuple[float, Demand]:
+    def _table_inputs(self, rows: TableRows, num_public: int) -> tuple[float, CostItem]:
         """The job's schema also decides what the client's own rows expand to."""
         columns = to_data_schema(rows.schema).fields
         width = sum(max_features(column, len(rows)) for column in columns)
@@ -215,25 +215,25 @@ class _ClassifierJob:
             row_bytes = sum(map(drawn_bytes, columns))
             num_bytes += row_bytes * self._num_queries * (1 + len(self.scenario.seeds))
         cause = f"{width:,} features × {num_samples:,} rows"
-        return width, Demand(cause, "data.schema", num_bytes)
+        return width, CostItem(cause, "data.schema", num_bytes)
 
-    def _teacher_demands(self, teacher: Network, num_public: int) -> Iterator[Demand]:
+    def _teacher_demands(self, teacher: Network, num_public: int) -> Iterator[CostItem]:
         mechanism = get_mechanism(self.policy)
         rounds = self.scenario.plan.teacher_rounds
         training = teacher.seconds(TYPICAL_EPOCHS * (self.num_private + num_public))
-        yield Demand("training a teacher", "seeds", teacher.num_bytes, training)
+        yield CostItem("training a teacher", "seeds", teacher.num_bytes, training)
 
         steps = rounds.num_trainings * getattr(mechanism, "steps", 0)
         seconds = teacher.seconds(steps * self.num_private)
-        yield Demand(f"{steps:,} DP-SGD steps", "privacy.mechanism.steps", seconds=seconds)
+        yield CostItem(f"{steps:,} DP-SGD steps", "privacy.mechanism.steps", seconds=seconds)
 
         num_teachers = rounds.count * getattr(mechanism, "num_teachers", 0)
         seconds = teacher.seconds(num_teachers * num_public)
         cause = f"{num_teachers:,} sub-teachers"
-        yield Demand(cause, "privacy.mechanism.num_teachers", seconds=seconds)
+        yield CostItem(cause, "privacy.mechanism.num_teachers", seconds=seconds)
 
         num_passes = sum(self._num_passes(step) for step in self.schedule if step.changes_teacher)
-        yield Demand(
+        yield CostItem(
             "the teacher's further epochs", "algorithm", seconds=teacher.seconds(num_passes)
         )
 
@@ -241,14 +241,14 @@ class _ClassifierJob:
         counts = [s["num_classes"] * s["num_subclasses"] for s in sizes if "num_subclasses" in s]
         if counts:
             fitting = dense([TYPICAL_HIDDEN_SIZE, sum(counts)])
-            yield Demand(
+            yield CostItem(
                 f"{sum(counts):,} pseudo-subclasses",
                 "method.num_subclasses",
                 OUTPUT_BYTES * max(counts) * self._num_queries,
                 fitting.seconds(TYPICAL_EPOCHS * self._num_queries),
             )
 
-    def _student_demands(self, width: float) -> Iterator[Demand]:
+    def _student_demands(self, width: float) -> Iterator[CostItem]:
         num_passes = sum(self._num_passes(step) for step in self.schedule if step.uses_student)
         if num_passes:
             model = parse_model(self.scenario.student, "student")
@@ -257,58 +257,60 @@ class _ClassifierJob:
                 values, self.public.transfer, width, len(self.public.class_names)
             )
             cause = f"a student with {student.weights:,.0f} weights"
-            yield Demand(cause, "student", num_bytes=student.num_bytes)
-            yield Demand(f"the rounds of {cause}", "algorithm", seconds=student.seconds(num_passes))
+            yield CostItem(cause, "student", num_bytes=student.num_bytes)
+            yield CostItem(
+                f"the rounds of {cause}", "algorithm", seconds=student.seconds(num_passes)
+            )
             if tokens := values.get("eval_batch_tokens"):  # Even one text is padded to a batch.
                 num_bytes = OUTPUT_BYTES * TYPICAL_WIDTH * tokens
-                yield Demand("the encoder's batches", "student.eval_batch_tokens", num_bytes)
+                yield CostItem("the encoder's batches", "student.eval_batch_tokens", num_bytes)
             if isinstance(model, BackboneModel):
                 yield _image_batch_demand(model)
             elif isinstance(model, Transformer):
                 yield _text_batch_demand(model)
 
 
-def _image_batch_demand(model: BackboneModel) -> Demand:
+def _image_batch_demand(model: BackboneModel) -> CostItem:
     """Even one small image is enlarged to the input size, and may be repeated to fill a batch."""
     size = model.image_size or _TYPICAL_BACKBONE_IMAGE_SIZE
     count = model.eval_batch_size or EVAL_BATCH_SIZE
     key = "student.eval_batch_size" if count > EVAL_BATCH_SIZE else "student.image_size"
     cause = f"batches of {count:,} images of {size:,} × {size:,} pixels"
-    return Demand(cause, key, _BATCH_PIXEL_BYTES * count * size**2)
+    return CostItem(cause, key, _BATCH_PIXEL_BYTES * count * size**2)
 
 
-def _text_batch_demand(model: Transformer) -> Demand:
+def _text_batch_demand(model: Transformer) -> CostItem:
     """Every text counts as a long one, since the server chooses queries and the rest is private."""
     length = model.max_length or _TYPICAL_MAX_TOKENS
     count = model.eval_batch_size or model.batch_size
     key = "student.eval_batch_size" if model.eval_batch_size else "student.batch_size"
     cause = f"batches of {count:,} texts of {length:,} tokens"
-    return Demand(cause, key, _BATCH_TOKEN_BYTES * count * length)
+    return CostItem(cause, key, _BATCH_TOKEN_BYTES * count * length)
 
 
 def _topic_demands(
     scenario: TopicScenario, public: PublicData, settings: ClientSettings, num_private: int
-) -> Iterator[Demand]:
+) -> Iterator[CostItem]:
     """The server sends the vocabulary later, so it counts as the largest that a client accepts."""
     topics = scenario.topics
     num_words = topics.max_vocab_size
     num_topics = topics.with_defaults(settings.topics or TopicModelConfig()).num_topics
     documents = (*public.transfer.as_text(), *public.test.as_text())
     cause = f"{len(documents):,} documents"
-    yield Demand(cause, "data.transfer.max_samples", CHARACTER_BYTES * sum(map(len, documents)))
+    yield CostItem(cause, "data.transfer.max_samples", CHARACTER_BYTES * sum(map(len, documents)))
 
     model = dense([num_words, num_topics or TYPICAL_HIDDEN_SIZE])
     num_passes = TYPICAL_EPOCHS * num_private + NUM_POSTERIOR_SAMPLES * len(documents)
     seconds = model.seconds(scenario.plan.teacher_rounds.count * num_passes)
-    yield Demand("the topic model and its rounds", "topics", model.num_bytes, seconds)
+    yield CostItem("the topic model and its rounds", "topics", model.num_bytes, seconds)
 
     # Inputs are decoded one at a time. The vocabulary consists of bytes, and has a fixed limit.
     slots = scenario.plan.schedule(public.class_names, public.transfer).inputs.values()
     shapes = [s for slot in slots if slot.dtype != "uint8" for s in (slot.shapes or {}).values()]
     largest = max(map(math.prod, shapes), default=0)
-    yield Demand("the student's topics", "topics.student.num_topics", OUTPUT_BYTES * largest)
+    yield CostItem("the student's topics", "topics.student.num_topics", OUTPUT_BYTES * largest)
 
     kind, _, dim = topics.encoder.partition(":")
     if kind == "lsa" and dim.isdigit():
         num_values = int(dim) * (len(documents) + num_private + num_words)
-        yield Demand("the documents' embeddings", "topics.encoder", FEATURE_BYTES * num_values)
+        yield CostItem("the documents' embeddings", "topics.encoder", FEATURE_BYTES * num_values)

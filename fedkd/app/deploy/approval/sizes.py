@@ -33,7 +33,7 @@ TYPICAL_IMAGE_SIZE = 64
 AUGMENTED_IMAGE_SIZE = 224
 
 
-class Demand(NamedTuple):
+class CostItem(NamedTuple):
     """One part of a job's cost for one seed, and the scenario's setting that lowers it."""
 
     cause: str

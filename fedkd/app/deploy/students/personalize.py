@@ -13,7 +13,7 @@ from typing import Any
 from fedkd._utils.arrays import Float64Array
 from fedkd._utils.files import check_writable, file_lock, read_json
 from fedkd._utils.registry import load_plugins
-from fedkd.app.baselines.site_comparison import Site, read_test_targets, score_site
+from fedkd.app.baselines.site_comparison import PersonalizationInputs, read_test_targets, score_site
 from fedkd.app.deploy.students.fetch import relink
 from fedkd.distillation.classifier import TrainedClassifier
 from fedkd.distillation.personalize import BLEND_FILE, PersonalizedStudent, fit_personalized
@@ -140,7 +140,9 @@ def personalize_client(
             message = "The student's classes are $value, but this client's data has other ones."
             raise ModelError(message, key="student", value=list(student.class_names))
         cache = files.cache or Path(staging) / "cache"
-        site = Site.read(files.data, student.spec, cache).with_test_target(files.test_target)
+        site = PersonalizationInputs.read(files.data, student.spec, cache).with_test_target(
+            files.test_target
+        )
         result, recipe = fit_personalized(student, site.train, site.own_model, site.queries)
         own = None
         if recipe is None:

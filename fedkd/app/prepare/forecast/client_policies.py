@@ -19,7 +19,7 @@ from fedkd.app.prepare.forecast.privacy_units import (
 from fedkd.app.prepare.forecast.synthetic_queries import forecast_split
 from fedkd.app.scenario.config import Scenario
 from fedkd.app.scenario.consent import check_scenario_entries
-from fedkd.data.federated_data import Federation
+from fedkd.data.federated_data import FederatedData
 from fedkd.errors import Notice, PolicyError
 from fedkd.federation.privacy.accountant import (
     PrivacyEvent,
@@ -70,7 +70,7 @@ class ClientPolicies:
     events: dict[str, PrivacyEvent | None]
 
 
-def build_policies(scenario: Scenario, federation: Federation) -> ClientPolicies:
+def build_policies(scenario: Scenario, federation: FederatedData) -> ClientPolicies:
     """Build and calibrate each client's policy from the ``[privacy]`` table.
 
     Raises:
@@ -177,7 +177,7 @@ def _check_evaluation_share(scenario: Scenario) -> None:
         )
 
 
-def check_client_sizes(scenario: Scenario, federation: Federation) -> None:
+def check_client_sizes(scenario: Scenario, federation: FederatedData) -> None:
     """Raise ``PolicyError`` if fewer than a quorum of clients have enough training samples."""
     refusals = {}
     sizes = public_sizes(scenario, federation)
@@ -207,7 +207,7 @@ def count_queries(scenario: Scenario, schedule: Schedule) -> int:
 
 
 def describe_privacy_cost(
-    scenario: Scenario, federation: Federation, policy: PrivacyPolicy, event: PrivacyEvent | None
+    scenario: Scenario, federation: FederatedData, policy: PrivacyPolicy, event: PrivacyEvent | None
 ) -> Iterator[str]:
     """Describe a privacy policy's epsilon and utility loss, given one seed's DP ``event``.
 
@@ -288,7 +288,9 @@ def describe_privacy_cost(
         yield Notice(text, code="shared_budget", epsilon=total)
 
 
-def forecast_signal(scenario: Scenario, data: Federation, resolved: ClientPolicies) -> list[Notice]:
+def forecast_signal(
+    scenario: Scenario, data: FederatedData, resolved: ClientPolicies
+) -> list[Notice]:
     """Forecast the model's utility, if all clients add DP noise to statistics or gradients."""
     noises = []
     for name, event in resolved.events.items():

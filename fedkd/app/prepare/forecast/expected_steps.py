@@ -13,7 +13,7 @@ from fedkd.app.prepare.forecast.synthetic_queries import forecast_split, statist
 from fedkd.app.prepare.forecast.uploads import Uploads
 from fedkd.app.report.terminal.dry_run import PlanItem, describe_client_sampling
 from fedkd.app.scenario.config import Scenario
-from fedkd.data.federated_data import Federation
+from fedkd.data.federated_data import FederatedData
 from fedkd.errors import Notice
 from fedkd.federation.algorithm import Member, common_steps, declined_steps
 from fedkd.federation.multi_round import count_rounds
@@ -40,7 +40,7 @@ class RoundsForecast:
     members: Mapping[str, Member] = field(default_factory=dict)
 
     @classmethod
-    def of(cls, scenario: Scenario, federation: Federation) -> Self:
+    def of(cls, scenario: Scenario, federation: FederatedData) -> Self:
         """Decide as the server would."""
         plan = scenario.plan
         split = forecast_split(scenario, federation)
@@ -89,7 +89,7 @@ class RoundsForecast:
             yield "step", notice
 
 
-def simulated_schedule(scenario: Scenario, data: Federation) -> Schedule:
+def simulated_schedule(scenario: Scenario, data: FederatedData) -> Schedule:
     """Return the algorithm's steps for the data of one seed."""
     is_deployed = scenario.run.backend == "remote"  # The test set then stays on the server.
     return scenario.plan.schedule(
@@ -124,7 +124,7 @@ class Usage:
     """The most that one seed of a scenario asks of each client, by its index."""
 
     scenario: Scenario
-    federation: Federation
+    federation: FederatedData
 
     @cached_property
     def forecast(self) -> RoundsForecast:

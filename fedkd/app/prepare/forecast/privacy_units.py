@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter
 
 from fedkd.app.scenario.config import Scenario
-from fedkd.data.federated_data import Federation
+from fedkd.data.federated_data import FederatedData
 from fedkd.errors import Notice
 from fedkd.federation.privacy.config import PrivacyPolicy
 from fedkd.federation.privacy.description import describe_group_privacy
@@ -31,7 +31,7 @@ def client_policy(scenario: Scenario, index: int, name: str) -> PrivacyPolicy:
     return policy
 
 
-def count_people(scenario: Scenario, federation: Federation) -> dict[str, int]:
+def count_people(scenario: Scenario, federation: FederatedData) -> dict[str, int]:
     """Return the number of people in the training set of each client with person-level DP."""
     if not scenario.data.group_column:
         return {}
@@ -42,13 +42,13 @@ def count_people(scenario: Scenario, federation: Federation) -> dict[str, int]:
     }
 
 
-def public_sizes(scenario: Scenario, federation: Federation) -> list[int]:
+def public_sizes(scenario: Scenario, federation: FederatedData) -> list[int]:
     """Return the training set size that each client reports: its people, or else its records."""
     people = count_people(scenario, federation)
     return [people.get(client.name, len(client.train)) for client in federation.clients]
 
 
-def group_privacy_warnings(scenario: Scenario, federation: Federation) -> list[Notice]:
+def group_privacy_warnings(scenario: Scenario, federation: FederatedData) -> list[Notice]:
     """Warn if a client with record-level DP has several records of one person."""
     sizes = [
         max(Counter(client.train.group).values())

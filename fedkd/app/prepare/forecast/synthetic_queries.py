@@ -15,7 +15,7 @@ from fedkd.app.prepare.unlabeled import check_classes, load_server_data
 from fedkd.app.report.terminal.dry_run import PlanItem
 from fedkd.app.scenario.config import Scenario
 from fedkd.data.bins import bin_names
-from fedkd.data.federated_data import ClientDataset, Federation
+from fedkd.data.federated_data import ClientDataset, FederatedData
 from fedkd.data.partition import numbered_clients
 from fedkd.data.readers.conforming import select_input_columns
 from fedkd.data.samples import Samples, format_truncated
@@ -55,7 +55,7 @@ from fedkd.results.formatting import format_bytes
 ASSUMED_CLIENT_SIZE = 1000  # for forecasts, where only the deployed clients know their data
 
 
-def build_empty_federation(scenario: Scenario, seed: int) -> Federation:
+def build_empty_federation(scenario: Scenario, seed: int) -> FederatedData:
     """Describe a deployment without a dataset, from its schema and class names alone.
 
     Raises:
@@ -76,7 +76,7 @@ def build_empty_federation(scenario: Scenario, seed: int) -> Federation:
     names = numbered_clients(scenario.clients.count)
     clients = tuple(ClientDataset(name, empty, empty) for name in names)
     server, warnings = load_server_data(scenario, classes, empty, seed)
-    return Federation(classes, values, None, clients, empty, warnings, server)
+    return FederatedData(classes, values, None, clients, empty, warnings, server)
 
 
 def _empty_inputs(scenario: Scenario, declared: DataSchema) -> Inputs:
@@ -94,7 +94,7 @@ def _empty_inputs(scenario: Scenario, declared: DataSchema) -> Inputs:
     return Texts()
 
 
-def add_placeholders(federation: Federation, scenario: Scenario) -> Federation:
+def add_placeholders(federation: FederatedData, scenario: Scenario) -> FederatedData:
     """Mark a federation's transfer set as sampled, and fill it with placeholders.
 
     Raises:
@@ -106,7 +106,7 @@ def add_placeholders(federation: Federation, scenario: Scenario) -> Federation:
     return replace(federation, transfer=transfer, is_sampled=True)
 
 
-def _forecast_clients(scenario: Scenario, data: Federation) -> tuple[Sequence[int], float]:
+def _forecast_clients(scenario: Scenario, data: FederatedData) -> tuple[Sequence[int], float]:
     """Return the clients' sizes, and the noise multiplier of a statistic with its whole budget."""
     plan = scenario.plan
     has_data = plan.data.has_source
@@ -123,7 +123,7 @@ def _forecast_noise(scenario: Scenario, num_queries: int, num_classes: int) -> f
     return mechanism.scale if mechanism.unit else 0.0
 
 
-def forecast_split(scenario: Scenario, data: Federation) -> BudgetSplit:
+def forecast_split(scenario: Scenario, data: FederatedData) -> BudgetSplit:
     """Decide as the server would whether votes share the budget. Deployed clients may decline.
 
     Raises:
@@ -145,7 +145,7 @@ def forecast_split(scenario: Scenario, data: Federation) -> BudgetSplit:
 
 
 def forecast_generator(
-    scenario: Scenario, data: Federation, *, exact_size: bool = True
+    scenario: Scenario, data: FederatedData, *, exact_size: bool = True
 ) -> tuple[GeneratorKind, dict[str, Query]]:
     """Return the kind that a run would plan, and its query of each statistic by name.
 
@@ -196,7 +196,7 @@ def _generator_query(plan: Plan, kind: GeneratorKind, base: Query) -> dict[str, 
     return {kind.statistic: replace(base, parameters=statistic.parameters(kind))}
 
 
-def _try_plugin(plan: Plan, data: Federation, facts: PublicFacts) -> GeneratorKind:
+def _try_plugin(plan: Plan, data: FederatedData, facts: PublicFacts) -> GeneratorKind:
     """Plan a custom generator, and raise ``ScenarioError`` unless it works on placeholders."""
     assert plan.generator is not None
     template = Template.of(data.transfer.inputs)
@@ -218,7 +218,7 @@ def _try_plugin(plan: Plan, data: Federation, facts: PublicFacts) -> GeneratorKi
     return kind
 
 
-def statistic_bytes(scenario: Scenario, data: Federation) -> dict[str, int]:
+def statistic_bytes(scenario: Scenario, data: FederatedData) -> dict[str, int]:
     """Return the size of one client's upload of each statistic, by name."""
     plan = scenario.plan
     queries = forecast_generator(scenario, data)[1] if plan.generator else {}
@@ -261,7 +261,7 @@ def _query_bytes(plan: Plan, queries: Mapping[str, Query], default: Query) -> di
     return sizes
 
 
-def _plain_query(plan: Plan, data: Federation) -> Query:
+def _plain_query(plan: Plan, data: FederatedData) -> Query:
     """Return the query of a statistic without parameters."""
     if plan.privacy.generator_statistic:  # Statistics come before the transfer set.
         return Template.of(data.transfer.inputs).query(len(data.class_names))
@@ -269,7 +269,7 @@ def _plain_query(plan: Plan, data: Federation) -> Query:
 
 
 def _forecast_vocabulary(
-    scenario: Scenario, data: Federation, query: Query, *, complete: bool
+    scenario: Scenario, data: FederatedData, query: Query, *, complete: bool
 ) -> list[str]:
     words = Words()
     sketch = words.sketch(query)
@@ -297,7 +297,7 @@ def describe_samples(scenario: Scenario) -> str:
 
 def describe_sampling(
     scenario: Scenario,
-    data: Federation,
+    data: FederatedData,
     policies: Mapping[str, PrivacyPolicy],
     *,
     sends_students: bool,

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 from fedkd.app.report.charts.html import LegendEntry, Mark, StripChart, StripRow, interval_marks
 from fedkd.app.report.summary import MAX_TEACHERS, Summary, SummaryRow
-from fedkd.results.seed_result import Predictions, SeedResult, load_predictions
+from fedkd.results.seed_result import PooledPredictions, SeedResult, load_predictions
 from fedkd.transport.ground_cost import LabelSpace
 
 MAX_PANELS = 12
@@ -59,7 +59,7 @@ def _marks(row: SummaryRow, summary: Summary, metric: str) -> tuple[Mark, ...]:
 
 def predictions_to_plot(
     results: Sequence[SeedResult], summary: Summary, labels: LabelSpace | None
-) -> dict[str, Predictions]:
+) -> dict[str, PooledPredictions]:
     """Load the test predictions of the teacher ensemble and of the first few methods."""
     names = [row.name for row in summary.methods_in_order][: MAX_PANELS - 1]
     predictions = {name: load_predictions(results, name) for name in (_ENSEMBLE, *names)}

@@ -11,7 +11,7 @@ from fedkd._utils.arrays import Int64Array
 from fedkd.app.report.parts import render_template
 from fedkd.metrics.sharpness import CONTROL_PREFIX
 from fedkd.results.formatting import format_number
-from fedkd.results.seed_result import Predictions
+from fedkd.results.seed_result import PooledPredictions
 from fedkd.transport.ground_cost import LabelSpace
 
 MAX_MATRIX_CLASSES = 12
@@ -19,7 +19,9 @@ MAX_PAIRS = 20
 MAX_METHODS = 6
 
 
-def confusion_section(predictions: Mapping[str, Predictions], labels: LabelSpace | None) -> str:
+def confusion_section(
+    predictions: Mapping[str, PooledPredictions], labels: LabelSpace | None
+) -> str:
     """Render the report's confusion matrices, skipping temperature-scaled copies of a baseline."""
     render = partial(render_template, "sections/confusions.html", labels=labels)
     counts = {
@@ -51,7 +53,7 @@ def confusion_section(predictions: Mapping[str, Predictions], labels: LabelSpace
     return render(pairs=pairs, models=models)
 
 
-def _count_pairs(predictions: Predictions) -> Int64Array:
+def _count_pairs(predictions: PooledPredictions) -> Int64Array:
     """Count samples by true and predicted class, shape (num_classes, num_classes)."""
     counts = np.zeros((predictions.probs.shape[1],) * 2, np.int64)
     np.add.at(counts, (predictions.y_true, predictions.probs.argmax(axis=1)), 1)

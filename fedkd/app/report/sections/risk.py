@@ -16,7 +16,7 @@ from fedkd.app.report.layout import SvgFigure
 from fedkd.app.report.parts import render_template
 from fedkd.app.report.summary import Summary
 from fedkd.results.formatting import format_number, shorten
-from fedkd.results.seed_result import Predictions, SeedResult, load_predictions
+from fedkd.results.seed_result import PooledPredictions, SeedResult, load_predictions
 
 THRESHOLDS = (0.01, 0.02, 0.05, 0.1, 0.2, 0.3, 0.5, 0.7, 0.9)
 MAX_STUDENTS = 2
@@ -108,7 +108,7 @@ def _risk_groups(is_event: BoolArray, risk: Float64Array, num_groups: int) -> Cu
 
 
 def _draw_curves(
-    models: Mapping[str, Predictions],
+    models: Mapping[str, PooledPredictions],
     positive: int,
     titles: tuple[str, str, str],
     compute: Callable[[BoolArray, Float64Array], Curve],
