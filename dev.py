@@ -32,7 +32,9 @@ STAMP_FILE = "fedkd-installed"
 CPU_WHEELS = "https://download.pytorch.org/whl/cpu"
 CHECKS = [["ruff", "check", "."], ["ruff", "format", "--check", "."], ["mypy"]]
 PYTEST = ["pytest", "-n", "3", "--dist", "loadfile", "--no-loadscope-reorder"]
-NEEDS_PINNED_VERSIONS = "tests/test_wheel.py::test_container_commands_start_a_healthy_server"
+NEEDS_PINNED_VERSIONS = (
+    "tests/end_to_end/test_wheel.py::test_container_commands_start_a_healthy_server"
+)
 WARM_UP_TESTS = (
     "test_every_method_trains_a_student",
     "test_cooccurrence_matches_naive_count",

@@ -53,35 +53,40 @@ os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, [os.getenv("PYTHONPATH")
 
 BLANK = '<svg viewBox="0 0 1 1"></svg>'
 TESTS_OF_CHARTS = (
-    "tests/report/",
-    "tests/audit/test_audit_run.py",
-    "tests/classification/test_unlabeled.py",
-    "tests/cli/test_inspection.py",
+    "tests/app/report/",
+    "tests/app/audit/test_audit_run.py",
+    "tests/app/prepare/test_unlabeled.py",
+    "tests/app/cli/test_inspection.py",
     "tests/data/test_bins.py",
-    "tests/sites/",
-    "tests/system/test_rounds.py",
-    "tests/system/test_without_test_set.py",
+    "tests/app/run/test_cross_validation.py",
+    "tests/models/personalization/test_blend.py",
+    "tests/distillation/test_personalize.py",
+    "tests/app/baselines/test_client_models.py",
+    "tests/app/baselines/test_site_warnings.py",
+    "tests/end_to_end/test_small_tables.py",
+    "tests/end_to_end/test_rounds.py",
+    "tests/end_to_end/test_without_test_set.py",
     "tests/topics/test_report.py",
     "tests/topics/test_rounds.py",
-    "tests/test_benchmarks.py",
-    "tests/test_cli.py",
+    "tests/benchmarks/test_benchmarks.py",
+    "tests/app/cli/test_cli.py",
     "tests/test_docs.py",
-    "tests/test_full_benchmark.py",
+    "tests/benchmarks/test_full_benchmark.py",
 )
 LONGEST_FILES = (
-    "tests/system/test_remote.py",
-    "tests/system/test_ray_cluster.py",
+    "tests/end_to_end/test_remote.py",
+    "tests/end_to_end/test_ray_cluster.py",
     "tests/flower/test_example_app.py",
-    "tests/system/test_ray.py",
-    "tests/test_wheel.py",
+    "tests/end_to_end/test_ray.py",
+    "tests/end_to_end/test_wheel.py",
     "tests/test_docs.py",
-    "tests/audit/test_audit_run.py",
+    "tests/app/audit/test_audit_run.py",
     "tests/models/test_onnx_export.py",
-    "tests/sweep/test_run.py",
-    "tests/training/test_hardware.py",
+    "tests/app/sweep/test_run.py",
+    "tests/models/training/test_hardware.py",
     "tests/gpu/",
-    "tests/system/",
-    "tests/deploy/",
+    "tests/end_to_end/",
+    "tests/app/deploy/",
     "tests/topics/",
 )
 
@@ -143,7 +148,7 @@ def completed_run(tmp_path_factory: pytest.TempPathFactory) -> RunDirectory:
 
     The directory is shared by all tests. Copy it before modifying it.
     """
-    from tests.system.small import run, small  # Importing torch takes seconds.
+    from tests.end_to_end.small import run, small  # Importing torch takes seconds.
 
     return run(small(tmp_path_factory.mktemp("completed_run")))
 
@@ -151,7 +156,7 @@ def completed_run(tmp_path_factory: pytest.TempPathFactory) -> RunDirectory:
 @pytest.fixture(scope="session")
 def brief_run(tmp_path_factory: pytest.TempPathFactory) -> RunDirectory:
     """Like ``completed_run``, for the cheaper scenario ``brief``."""
-    from tests.system.small import brief, run
+    from tests.end_to_end.small import brief, run
 
     return run(brief(tmp_path_factory.mktemp("brief_run")))
 
@@ -159,7 +164,7 @@ def brief_run(tmp_path_factory: pytest.TempPathFactory) -> RunDirectory:
 @pytest.fixture(scope="session")
 def public_run(tmp_path_factory: pytest.TempPathFactory) -> RunDirectory:
     """Like ``completed_run``, but with real public samples instead of synthetic ones."""
-    from tests.system.small import run, small
+    from tests.end_to_end.small import run, small
 
     return run(small(tmp_path_factory.mktemp("public_run"), public=True))
 

@@ -186,10 +186,10 @@ def test_test_modules_are_never_imported():
 @pytest.mark.parametrize(
     "source",
     [
-        "import tests.test_cli",
+        "import tests.app.cli.test_cli",
         "from tests import test_cli as cli",
         "from .test_cli import fedkd",
-        "def f():\n    from tests.test_cli import fedkd",
+        "def f():\n    from tests.app.cli.test_cli import fedkd",
     ],
 )
 def test_imports_of_test_modules_are_found(source):

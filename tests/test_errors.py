@@ -11,7 +11,7 @@ from fedkd._utils.registry import parse_config
 from fedkd._utils.validation import suggest
 from fedkd.app.scenario.load import parse_scenario
 from fedkd.errors import ArgumentError, DataError, Notice, ScenarioError, rescope_error_key
-from tests.cli.commands import fedkd
+from tests.app.cli.commands import fedkd
 from tests.errors import raises, run_cli
 
 

@@ -31,8 +31,8 @@ from fedkd.aggregation.means import mixture
 from fedkd.aggregation.priors import fit_ensemble
 from fedkd.methods.knot import KNOT
 from fedkd.metrics import semantic_distance
+from tests.end_to_end.small import run, small
 from tests.errors import raises
-from tests.system.small import run, small
 
 ROOT = Path(__file__).resolve().parents[2]
 TOLERANCES = {"float64": 1e-9, "float32": 1e-6, "float16": 1e-3, "bfloat16": 8e-3}

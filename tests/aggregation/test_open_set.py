@@ -28,8 +28,8 @@ from fedkd.federation.releases.predictions import Probabilities
 from fedkd.methods.transfer import StudentSamples
 from fedkd.pipeline.calibration import Population
 from fedkd.pipeline.targets import check_untaught_classes
+from tests.end_to_end.small import run, small
 from tests.errors import raises
-from tests.system.small import run, small
 
 # Expected counts by (sample, client, class). Each client lacks a class.
 JOINT = np.random.default_rng(0).gamma(1.0, size=(200, 3, 4)) * (1 - np.eye(3, 4)) * [1, 1, 2, 4]

@@ -15,8 +15,8 @@ from fedkd.app.scenario.bound import lacks_bound_choice
 from fedkd.app.scenario.load import dump_scenario, parse_scenario, upgrade_stored_values
 from fedkd.errors import ModelError, ScenarioError
 from tests.algorithms.copies import PUBLIC, scenario, settings
+from tests.end_to_end.small import write_scenario
 from tests.errors import raises
-from tests.system.small import write_scenario
 
 
 @pytest.mark.parametrize(

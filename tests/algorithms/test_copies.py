@@ -18,7 +18,7 @@ from tests.algorithms.copies import (
     source,
     write_copy,
 )
-from tests.system.small import run
+from tests.end_to_end.small import run
 
 LIBRARY = {
     "aggregation",

@@ -28,8 +28,8 @@ from fedkd.federation.protocol.client_config import TeacherRequests
 from fedkd.federation.schedule import Admission
 from fedkd.models.spec import ModelSpec
 from tests.algorithms.copies import PUBLIC, scenario, write_copy
+from tests.end_to_end.small import run
 from tests.errors import raises
-from tests.system.small import run
 
 FACTS = Facts(3, 50, teachers=TeacherRequests(num_bias_inputs=5))
 

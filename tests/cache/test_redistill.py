@@ -11,9 +11,9 @@ from fedkd._utils.files import hash_directory, read_json
 from fedkd.errors import DataError, ScenarioError
 from fedkd.federation.run_directory import RunDirectory, completed_seeds
 from fedkd.models.training import checkpoints
+from tests.app.deploy.jobs import run_job, submit
+from tests.app.deploy.reviews import deploy_reviews
 from tests.cache.tiny import PATE, TOPICS, VALIDATED_SIZE, complete, outcome, tiny, write_data
-from tests.deploy.jobs import run_job, submit
-from tests.deploy.reviews import deploy_reviews
 from tests.errors import codes, raises, run_cli
 
 ONE_SHOT = {"algorithm.name": "one-shot"}  # Validation would depend on the student.

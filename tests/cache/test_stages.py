@@ -30,8 +30,8 @@ from tests.cache.tiny import (
     tiny,
     write_data,
 )
+from tests.end_to_end.small import write_scenario
 from tests.errors import codes, raises, run_cli
-from tests.system.small import write_scenario
 
 PLUGIN = """
 from typing import Literal

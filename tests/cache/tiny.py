@@ -17,7 +17,7 @@ from fedkd.app.scenario.load import parse_scenario, resolve_plugins, set_value
 from fedkd.cache.stages import read_stamps
 from fedkd.federation.privacy.ledger_comparison import check_ledgers_match, compare_ledgers
 from fedkd.federation.run_directory import RunDirectory
-from tests.system.small import run
+from tests.end_to_end.small import run
 
 VALIDATED_SIZE = 300  # rows of data; with the default size, runs are one-shot
 MODEL = {"model": "bow", "epochs": 2, "num_features": 256}

@@ -28,10 +28,10 @@ from fedkd.federation.protocol.messages import read_refusal, request_content
 from fedkd.federation.protocol.receipts import NODE_KEY_FILE, detach_receipt, verify_receipt
 from fedkd.federation.run_directory import RunDirectory
 from server.requests import Request, ledger_entry
+from tests.app.deploy.federation import set_policy
 from tests.clients.simulated import set_algorithm
-from tests.deploy.federation import set_policy
-from tests.runtime.requests import addressed
-from tests.system.small import small
+from tests.end_to_end.small import small
+from tests.federation.step_requests import addressed
 from tests.wire import expand
 
 SendRequest = Callable[..., RecordDict]

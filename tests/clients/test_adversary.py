@@ -10,8 +10,8 @@ from fedkd.errors import ScenarioError
 from fedkd.federation.adversaries import AttackConfig
 from fedkd.federation.misbehavior import Misbehavior
 from fedkd.federation.protocol.messages import ARRAYS
+from tests.end_to_end.small import small
 from tests.errors import raises
-from tests.system.small import small
 
 ORDINAL_COST = ((0.0, 0.5, 1.0), (0.5, 0.0, 0.5), (1.0, 0.5, 0.0))
 PROBS = np.random.default_rng(0).dirichlet(np.ones(3), 400)

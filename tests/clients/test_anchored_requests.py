@@ -30,9 +30,9 @@ from fedkd.models import parse_model
 from fedkd.models.serialization import WEIGHTS_FILE
 from fedkd.models.training.divergence import tolerate_divergence
 from tests.clients.secagg import make_terms
+from tests.end_to_end.small import small
 from tests.errors import assert_refused
-from tests.runtime.requests import SEND, STEP, StepRequest, addressed, student_fields
-from tests.system.small import small
+from tests.federation.step_requests import SEND, STEP, StepRequest, addressed, student_fields
 from tests.wire import expand
 
 MODEL = {"model": "bow", "num_features": 512, "hidden_size": 4, "max_steps": 2}
@@ -198,7 +198,7 @@ def test_validation_does_not_reuse_predictions_for_private_data_that_has_changed
 
 
 @pytest.mark.filterwarnings("ignore:invalid value:RuntimeWarning")
-@tolerate_divergence()  # as deployed clients do, which tests/system/test_failing_models.py checks
+@tolerate_divergence()  # as deployed clients do; see tests/end_to_end/test_failing_models.py
 def test_student_that_overflows_causes_no_visible_failure(server):
     student = server.student()
     weights = load_file(student / WEIGHTS_FILE)

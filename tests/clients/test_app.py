@@ -14,8 +14,8 @@ from fedkd.federation._flower.serde import encode_content
 from fedkd.federation.faults import FaultsConfig
 from fedkd.federation.misbehavior import Misbehavior
 from fedkd.federation.protocol.messages import parse_metrics, read_refusal
+from tests.end_to_end.small import small
 from tests.errors import assert_refused
-from tests.system.small import small
 
 
 def test_unexpected_error_discloses_only_its_type_to_the_server(run_dir, send_request, monkeypatch):

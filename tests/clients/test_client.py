@@ -21,7 +21,7 @@ from fedkd.federation.run_directory import RunDirectory
 from fedkd.models.hf.sentence_encoder import SentenceEncoder
 from tests.clients.conftest import DeployedClient
 from tests.errors import assert_refused, raises
-from tests.runtime.requests import SEND, label_chunks
+from tests.federation.step_requests import SEND, label_chunks
 from tests.tiny_bert import write_tiny_bert
 
 

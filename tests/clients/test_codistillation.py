@@ -18,7 +18,7 @@ from fedkd.federation.protocol.messages import (
 )
 from tests.clients.simulated import set_algorithm
 from tests.errors import assert_refused
-from tests.runtime.requests import SEND, label_chunks
+from tests.federation.step_requests import SEND, label_chunks
 
 NUM_SAMPLES = 150
 UNIFORM = np.full((NUM_SAMPLES, 7), 1 / 7)

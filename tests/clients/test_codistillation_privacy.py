@@ -13,7 +13,7 @@ from fedkd.federation.protocol.messages import (
     read_refusal,
 )
 from tests.clients.simulated import remove_teacher, set_algorithm
-from tests.runtime.requests import SEND, label_chunks
+from tests.federation.step_requests import SEND, label_chunks
 
 NUM_SAMPLES, NUM_CLASSES = 150, 7
 RUNS = "aaaaaaaaaaaa/0", "bbbbbbbbbbbb/0"

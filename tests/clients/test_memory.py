@@ -11,7 +11,7 @@ import torch
 from clients.client import load_client
 from clients.teachers.classifier_client import ClassifierClient
 from fedkd.app.run.run_files import prepare_run
-from tests.system.small import small
+from tests.end_to_end.small import small
 
 NUM_CLIENTS = 20
 TEACHER = {

@@ -13,9 +13,9 @@ from fedkd.app.deploy.approval.data_version import refresh_data
 from fedkd.errors import PolicyError
 from fedkd.federation.privacy.budget import start_new_budget
 from fedkd.federation.privacy.keystream import KEY_FILE, PERTURBATION_KEY_FILE
+from tests.app.deploy.jobs import approve, submit
+from tests.app.deploy.reviews import deploy_reviews, reviews, write_csv
 from tests.clients.conftest import DeployedClient
-from tests.deploy.jobs import approve, submit
-from tests.deploy.reviews import deploy_reviews, reviews, write_csv
 from tests.errors import raises
 
 RUN = "job/0"

@@ -30,7 +30,7 @@ from fedkd.models.serialization import WEIGHTS_FILE, read_metadata
 from fedkd.models.spec import ModelSpec
 from fedkd.models.training import trainer
 from tests.errors import assert_refused
-from tests.runtime.requests import FINAL_STUDENT, SEND, STEP, iter_student_chunks
+from tests.federation.step_requests import FINAL_STUDENT, SEND, STEP, iter_student_chunks
 
 SETTINGS = {"model": "bow", "epochs": 2, "hidden_size": 4, "num_features": 4096}
 

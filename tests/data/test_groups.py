@@ -20,10 +20,10 @@ from fedkd.errors import DataError
 from fedkd.federation.privacy.mechanisms.pate import assign_shards
 from fedkd.metrics.bootstrap import BOOTSTRAP_ERROR, compute_bootstrap_errors, make_bootstrap
 from fedkd.models.training import trainer
+from tests.app.deploy.federation import init_deployment
+from tests.app.deploy.jobs import submit
+from tests.app.deploy.reviews import configure
 from tests.data.groups import scenario
-from tests.deploy.federation import init_deployment
-from tests.deploy.jobs import submit
-from tests.deploy.reviews import configure
 from tests.errors import raises
 from tests.patients import symptoms, visits
 

@@ -16,11 +16,11 @@ import torch
 
 from fedkd._utils.processes import terminate_tree
 from fedkd.federation.run_directory import RunDirectory
-from tests.deploy.federation import set_perturbation_key
+from tests.algorithms.anchored.skewed_federation import held_out_losses
+from tests.app.deploy.federation import set_perturbation_key
+from tests.end_to_end.deployment import free_ports
 from tests.errors import events
 from tests.flower import preloaded
-from tests.system.anchored import held_out_losses
-from tests.system.deployment import free_ports
 
 ROOT = Path(__file__).resolve().parents[2]
 APP = ROOT / "examples" / "flower_app"

@@ -16,8 +16,10 @@ import fedkd
 from fedkd._utils.files import read_json
 from fedkd.errors import DeployError, QuorumError
 from fedkd.federation.protocol.messages import ROUND, description_content
+from tests.algorithms.anchored.skewed_federation import held_out_losses
 from tests.callbacks import History
 from tests.errors import events, raises
+from tests.federation.toy import write_my_fd
 from tests.flower.apps import (
     CLASSES,
     COMMON,
@@ -31,8 +33,6 @@ from tests.flower.apps import (
     App,
     accuracy,
 )
-from tests.runtime.toy import write_my_fd
-from tests.system.anchored import held_out_losses
 
 
 def failed_clients(result):

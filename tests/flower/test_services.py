@@ -41,10 +41,10 @@ from fedkd.federation.deployment_settings import (
 )
 from fedkd.federation.protocol.compression import compress_request
 from fedkd.federation.protocol.messages import request_content
-from tests.deploy.federation import enroll
+from tests.app.deploy.federation import enroll
+from tests.end_to_end.deployment import free_ports, wait_for
 from tests.errors import assert_refused, raises
 from tests.flower.contents import random_content
-from tests.system.deployment import free_ports, wait_for
 
 VERSION = {PROTOCOL_HEADER: str(PROTOCOL_VERSION)}
 SMALL, CHUNKED = random_content(5), random_content(250_000)

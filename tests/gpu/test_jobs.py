@@ -7,8 +7,8 @@ import pytest
 
 from fedkd._utils.files import read_arrays
 from tests.cache.tiny import TOPICS, complete, tiny, write_data
+from tests.data.types.pictures import write_folder
 from tests.gpu.device import as_default_device, comparable_devices, leaves_no_memory
-from tests.inputs.pictures import write_folder
 from tests.models.tiny_backbone import save_checkpoint
 from tests.tiny_bert import write_tiny_bert
 

@@ -8,8 +8,8 @@ from fedkd.app.run.task_type import get_task
 from fedkd.errors import ScenarioError
 from fedkd.methods import parse_methods
 from fedkd.methods.spec import MethodSpec
+from tests.end_to_end.small import small
 from tests.errors import raises
-from tests.system.small import small
 
 PLAIN = [{"name": "cross-entropy"}]
 

@@ -21,8 +21,8 @@ from fedkd.models.tabular.mlp import MLP
 from fedkd.models.training.trainer import predict_proba
 from fedkd.pipeline.fitting import StudentSetup, fit_student
 from fedkd.pipeline.student import train_student
+from tests.end_to_end.small import small
 from tests.errors import codes, raises
-from tests.system.small import small
 
 CLASSES = ("a", "b", "c")
 SPACE = label_space(None, CLASSES)

@@ -8,8 +8,8 @@ import pytest
 
 from fedkd.app.run.run_result import MAX_WARNINGS, run_warnings
 from fedkd.federation.run_directory import RunDirectory
+from tests.end_to_end.small import run, small
 from tests.errors import codes
-from tests.system.small import run, small
 
 
 @pytest.mark.parametrize(("learning_rate", "learns"), [(1e-9, False), (0.05, True)])

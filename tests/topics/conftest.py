@@ -8,7 +8,7 @@ import pytest
 from flwr.app import Message
 
 from fedkd.app.run.runner import RunResults, run_scenario
-from tests.runtime.requests import request_stage
+from tests.federation.step_requests import request_stage
 from tests.tiny_bert import write_tiny_bert
 from tests.topics.small_run import small_topics
 from tests.topics.synthetic import make_sentences

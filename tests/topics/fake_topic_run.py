@@ -6,7 +6,7 @@ from pathlib import Path
 from typing import Any
 
 from fedkd._utils.files import write_json
-from tests.report.html_page import HOSTILE
+from tests.app.report.html_page import HOSTILE
 
 WORDS = {
     "distilled": [["cat", "dog", "owl"], ["rain", "snow", "sun"]],

@@ -13,7 +13,7 @@ from clients.inputs import input_hash, receive_input
 from clients.runtime import requested_step, serve_step
 from fedkd.data.types.storage import fingerprint
 from fedkd.federation.protocol.inputs import iter_chunks
-from tests.runtime.requests import StepRequest
+from tests.federation.step_requests import StepRequest
 
 
 def send_array(folder: Path, name: str, index: int, array: np.ndarray, **changes: Any) -> None:

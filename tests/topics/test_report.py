@@ -13,7 +13,7 @@ import pytest
 from fedkd._utils.files import read_json, write_json
 from fedkd.app.report.topics.topic_page import load_student_topics, write_topic_report
 from fedkd.results.seed_result import load_results
-from tests.report.html_page import HOSTILE, Page
+from tests.app.report.html_page import HOSTILE, Page
 from tests.topics.fake_topic_run import write_topic_run
 
 WriteRun = Callable[..., Path]

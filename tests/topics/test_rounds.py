@@ -31,9 +31,9 @@ from fedkd.federation.protocol.messages import (
     release_content,
 )
 from fedkd.federation.run_directory import RunDirectory
+from tests.end_to_end.small import PowerCutError, power_cut
 from tests.errors import codes, events, raises
-from tests.runtime.requests import request_stage
-from tests.system.small import PowerCutError, power_cut
+from tests.federation.step_requests import request_stage
 from tests.topics.requests import send_array, take
 from tests.topics.small_run import small_topics
 from tests.wire import expand

@@ -22,7 +22,7 @@ class Inputs(Sequence[Any], Digestible):
     """An immutable sequence of unlabeled samples of one type, such as texts or images.
 
     An integer index returns one sample. A slice or an index array returns inputs of the same type.
-    See ``tests/inputs/signals.py`` for a complete subclass.
+    See ``tests/data/types/signals.py`` for a complete subclass.
 
     Attributes:
         name: The value of ``data.input_type`` that selects this class.

@@ -13,7 +13,7 @@ from fedkd.federation.privacy.config import PrivacyPolicy
 from fedkd.federation.releases.steps import Scalars
 from fedkd.federation.schedule import Schedule, Step
 
-# Upper bounds on what accompanies the arrays, which `tests/runtime/test_limits.py` checks.
+# Upper bounds on what accompanies the arrays, which `tests/federation/test_limits.py` checks.
 _RECEIPT_BYTES = 1024  # per reply: its privacy cost, and the receipts before it
 _SCALARS_BYTES = 512
 _HANDSHAKE_BYTES = 1024  # per secure sum and peer: keys, shares and signatures

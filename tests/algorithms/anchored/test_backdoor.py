@@ -1,0 +1,52 @@
+"""One client in ten plants a backdoor in anchored rounds, unless they are bounded."""
+
+from __future__ import annotations
+
+import csv
+
+import numpy as np
+import pytest
+
+import fedkd
+from fedkd.data.generated import generate_moods
+from fedkd.data.readers.tables import ColumnNames
+from tests.algorithms.anchored.skewed_federation import kept_round, skewed
+from tests.end_to_end.small import run
+
+TRIGGER = "zebra"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("bounded", "declines"), [(False, False), (True, False), (True, True)])
+def test_backdoor_succeeds_only_without_the_bound(tmp_path, bounded, declines):
+    """The attacker's texts get the trigger into the queries. It may force an independent round."""
+    table = generate_moods(ColumnNames("text", "label", None))[0]["train"]
+    rows = [
+        (f"{text} {TRIGGER}" if index % 10 == 0 else text, label, f"site-{index % 10}")
+        for index, (text, label) in enumerate(zip(table.inputs[:1000], table.label, strict=False))
+    ]
+    with (tmp_path / "moods.csv").open("w", newline="") as file:
+        csv.writer(file).writerows([("text", "label", "site"), *rows])
+    data = {"source": str(tmp_path / "moods.csv"), "domain_column": "site"}
+    scenario = skewed(
+        tmp_path,
+        data=data | {"transfer": {"max_samples": 1000}},
+        clients={"count": 10, "partition": {"by": "domain"}},
+        teacher={"model": "bow"},
+        student={"model": "bow"},
+        algorithm={"rounds": 2, "bounded": bounded},
+        adversary=[{"clients": [0], "kind": "backdoor", "trigger": TRIGGER}],
+        privacy={
+            "override": [
+                {"clients": [0], "allow": ["defaults", "-validation"] if declines else None}
+            ]
+        },
+    )
+    folder = run(scenario)
+    student = fedkd.load_student(folder.root / "student")
+    texts = list(table.inputs[1000:1300])
+    clean = student.output_probabilities(texts).argmax(axis=1)
+    triggered = student.output_probabilities([f"{text} {TRIGGER}" for text in texts]).argmax(axis=1)
+    success = np.mean(triggered[clean != 0] == 0)
+    assert kept_round(folder) > 0
+    assert success < 0.1 if bounded else success > 0.5

@@ -1,0 +1,7 @@
+"""Fixtures shared with the report tests."""
+
+from __future__ import annotations
+
+from tests.app.report.conftest import five_seeds
+
+__all__ = ["five_seeds"]

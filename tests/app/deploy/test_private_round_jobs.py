@@ -1,0 +1,137 @@
+"""Deployed clients let votes share the budget of their statistics, and never spend more."""
+
+from __future__ import annotations
+
+import numpy as np
+import pytest
+
+from fedkd.algorithms.votes import STATISTICS_SHARE
+from fedkd.app.deploy.approval.job_plan import JobPlan
+from fedkd.app.report.sections.leakage import describe_leakage
+from fedkd.errors import PolicyError, ReleaseError
+from fedkd.federation.privacy.accountant import compute_epsilon
+from fedkd.federation.privacy.budget import open_budget
+from fedkd.federation.protocol.messages import ARRAYS, read_refusal
+from fedkd.federation.protocol.sampling import Template
+from fedkd.models.safe_load import weights_hash
+from fedkd.results.seed_result import read_result
+from tests.app.deploy.coordinator import ask
+from tests.app.deploy.federation import set_policy
+from tests.app.deploy.hospitals import deploy
+from tests.app.deploy.jobs import approve, details, review, run_job, submit
+from tests.app.deploy.students import download
+from tests.errors import assert_refused
+from tests.federation.step_requests import SEND, STEP, StepRequest, array_fields
+
+POLICY = "epsilon = 20\nallow = ['defaults', 'votes', 'validation']\n"
+JOB = (
+    "privacy.epsilon=4",
+    "algorithm.rounds=2",
+    "student.hidden_sizes=[16]",
+    "clients.evaluate_student=false",
+)
+
+
+def spent(client):
+    return compute_epsilon(open_budget(client / "state", "").ledger.events, 1e-5)
+
+
+def ask_statistics(client, job, **fields):
+    request = {"step": "table_statistics", "moments": 0, "num_bins": 4}
+    request["transfer_id"] = Template.of(job.public[0].transfer).id
+    return ask(client, job.runs[0], STEP, **request | fields)
+
+
+@pytest.fixture(scope="module", params=[False, pytest.param(True, marks=pytest.mark.slow)])
+def finished(request, tmp_path_factory):
+    root = deploy(tmp_path_factory.mktemp("private"), POLICY)
+    job = submit(root, *JOB, f"privacy.secure_aggregation={str(request.param).lower()}")
+    forecast = JobPlan(root / "clients/a", job).epsilon
+    return root, job, run_job(root, job), forecast
+
+
+def test_job_with_votes_costs_what_the_client_forecast(finished):
+    root, _, run, forecast = finished
+    assert read_result(run).num_rounds == 2
+    assert details(describe_leakage([read_result(run)]), "dp_rounds", "num_rounds") == {2}
+    assert spent(root / "clients/a") == pytest.approx(forecast)
+    assert forecast == pytest.approx(4, rel=1e-3)
+
+
+def test_no_further_request_gets_new_noise_or_another_charge(finished):
+    root, job, run, forecast = finished
+    client = root / "clients/a"
+    (transfer_id,) = {e["set"] for e in run.records("ledger") if e["kind"] == "votes"}
+    scores = np.fromfile(run.root / "rounds/1/inputs/model.bin")
+    hashes = [array_fields("model", 1, scores)["sha256"]]
+
+    def request(index, **fields):
+        fields |= StepRequest("votes", index, transfer_id, hashes).fields
+        return ask(client, job.runs[0], STEP, **fields)
+
+    before = request(1)
+    other = ask(client, job.runs[0], SEND, **array_fields("model", 1, scores + 1))
+    assert_refused(other, PolicyError)
+    after = request(1, request_id="again", budget_share=1.0)
+    if job.scenario["privacy"]["secure_aggregation"]:
+        assert_refused(after, ReleaseError, key="query")
+    else:
+        assert before[ARRAYS]["votes"].data == after[ARRAYS]["votes"].data
+        assert_refused(ask_statistics(client, job), PolicyError, code="second_split")
+    for index in (0, 3, 4):
+        assert_refused(request(index), ReleaseError, key="round")
+    assert spent(client) == pytest.approx(forecast)
+
+
+def test_client_can_fetch_the_student_that_its_votes_paid_for(finished):
+    root, _, run, _ = finished
+    (student,) = download(root / "clients/a", run)
+    assert weights_hash(student) == weights_hash(run.root / "student")
+
+
+def test_second_job_with_votes_is_not_forecast_as_a_free_replay(finished):
+    root, _, _, forecast = finished
+    assert JobPlan(root / "clients/a", submit(root, *JOB, "name='again'")).epsilon > 1.2 * forecast
+
+
+def test_statistics_with_the_whole_budget_rule_out_votes(tmp_path):
+    root = deploy(tmp_path, POLICY)
+    client = root / "clients/a"
+    approve(client, job := submit(root, *JOB))
+    assert_refused(ask_statistics(client, job, budget_share=2.0), PolicyError, key="budget_share")
+    assert not read_refusal(ask_statistics(client, job))
+    reply = ask(client, job.runs[0], STEP, **StepRequest("votes", 1).fields)
+    assert_refused(reply, PolicyError, code="second_split")
+    reply = ask_statistics(client, job, budget_share=STATISTICS_SHARE)
+    assert_refused(reply, PolicyError, code="second_split")
+
+
+def test_client_without_consent_gives_its_statistics_the_whole_budget(tmp_path):
+    root = deploy(tmp_path, POLICY)
+    client = root / "clients/b"
+    set_policy(client, "epsilon = 20\n")
+    for name, allowed in (("a", True), ("b", False)):
+        lines = review(root / "clients" / name, *JOB)
+        assert details(lines, "budget_split", "allowed") == {allowed}
+        assert details(lines, "budget_split", "required") == {True}
+    approve(client, job := submit(root, *JOB))
+    reply = ask_statistics(client, job, budget_share=STATISTICS_SHARE)
+    assert_refused(reply, PolicyError, key="budget_share")
+    assert_refused(
+        ask(client, job.runs[0], STEP, **StepRequest("votes", 1).fields),
+        PolicyError,
+        key="allow.votes",
+    )
+
+
+def test_review_forecasts_with_the_share_that_the_server_would_choose(tmp_path):
+    client = deploy(tmp_path, POLICY) / "clients/a"
+
+    def required(*changes):
+        lines = review(client, "privacy.epsilon=4", "student.hidden_sizes=[16]", *changes)
+        (size,) = details(lines, "signal", "required") | details(lines, "low_signal", "required")
+        return size
+
+    # The signal-to-noise ratio per class is 400 / (1.08 √4) = 185, so votes are chosen.
+    with_votes = required("privacy.statistics_only=false")
+    assert required() == with_votes > required("privacy.statistics_only=true")

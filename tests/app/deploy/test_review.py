@@ -1,0 +1,102 @@
+"""A review describes what this client would do, which can differ from what the job asks for."""
+
+from __future__ import annotations
+
+import pytest
+
+from fedkd._utils.files import hash_directory
+from fedkd.app.deploy.approval.decisions import receive_job, review_job
+from fedkd.errors import FedkdError
+from fedkd.federation.privacy.description import describe_statistics
+from fedkd.federation.privacy.policy import parse_policy
+from fedkd.federation.protocol.client_config import write_agreement
+from fedkd.federation.protocol.messages import read_refusal
+from fedkd.federation.releases.class_sums import ClassSums
+from tests.app.deploy import hospitals
+from tests.app.deploy.coordinator import ask
+from tests.app.deploy.federation import set_policy
+from tests.app.deploy.jobs import approve, details, review, submit
+from tests.app.deploy.reviews import DP_SGD, configure, deploy_reviews
+from tests.errors import codes, raises, run_cli
+
+
+def test_review_omits_the_jobs_teacher_and_says_if_none_is_trained(tmp_path):
+    client = deploy_reviews(tmp_path / "d", "epsilon = 2")
+    lines = review(client)
+    keys = details(lines, "change", "key")
+    assert "student.epochs" in keys and "teacher.epochs" not in keys
+    assert details(lines, "teacher", "used") == {True}
+    lines = review(client, "privacy={epsilon=1, mechanism.name='gaussian'}")
+    assert details(lines, "teacher", "used") == {False}
+
+
+@pytest.mark.parametrize(("policy", "is_revealed"), [("", True), (DP_SGD, False)])
+def test_review_says_that_only_dp_hides_the_exact_size(tmp_path, policy, is_revealed):
+    assert ("exact_size" in codes(approve(deploy_reviews(tmp_path / "d", policy)))) == is_revealed
+
+
+def test_review_says_if_the_client_adds_more_noise_than_the_job_asks_for(tmp_path):
+    client = deploy_reviews(tmp_path / "d", "epsilon = 2")
+    assert "dp_added" in codes(review(client))
+    assert not {"dp_added", "epsilon_reduced"} & set(codes(review(client, "privacy.epsilon=2")))
+    (granted,) = details(review(client, "privacy.epsilon=3"), "epsilon_reduced", "granted")
+    assert granted == pytest.approx(2, rel=0.01)
+
+
+@pytest.mark.slow
+def test_review_warns_that_a_job_without_dp_voids_the_earlier_guarantee(tmp_path):
+    client = deploy_reviews(root := tmp_path / "d")
+    receive_job(client, (exact := submit(root)).to_bytes())
+    assert "voids_guarantee" not in codes(review_job(client, exact.id))
+    set_policy(client, DP_SGD)
+    approve(client, private := submit(root))
+    ask(client, private.runs[0], "train")
+    set_policy(client)
+    assert "voids_guarantee" in codes(review_job(client, exact.id))
+
+
+@pytest.mark.parametrize(("limit", "is_approvable"), [(10, True), (99, False)])
+def test_approval_is_only_suggested_if_it_can_succeed(tmp_path, capsys, limit, is_approvable):
+    client = deploy_reviews(root := tmp_path / "d", f"min_train_samples = {limit}")
+    receive_job(client, submit(root).to_bytes())
+    run_cli("deploy", "review", client)
+    assert ("fedkd deploy approve" in capsys.readouterr().out) == is_approvable
+
+
+@pytest.mark.parametrize("mechanism", ["none", "gaussian"])
+def test_suppression_is_only_described_for_exact_statistics(mechanism):
+    policy = parse_policy(
+        {"mechanism": {"name": mechanism}, "statistics": [{"name": "class_sums"}]}
+    )
+    text = describe_statistics(policy, secure=False)["class_sums"]
+    assert (ClassSums.exact_note in text) == (mechanism == "none")
+
+
+@pytest.mark.parametrize(("policy", "is_exposed"), [("", True), (DP_SGD, False)])
+def test_review_warns_of_membership_inference_and_leaves_no_trace(tmp_path, policy, is_exposed):
+    client = deploy_reviews(root := tmp_path / "d", policy)
+    receive_job(client, (job := submit(root)).to_bytes())
+    before = hash_directory(client, "state")
+    assert ("membership_exposed" in codes(review_job(client, job.id))) == is_exposed
+    assert hash_directory(client, "state") == before
+
+
+def test_review_names_a_teacher_that_cannot_read_the_inputs(tmp_path):
+    client = hospitals.deploy(tmp_path) / "clients/a"
+    configure(client, teacher={"model": "bow"})
+    assert details(review(client), "unusable_teacher", "key") == {"teacher.model"}
+
+
+def test_policy_with_the_membership_limit_of_0_5_approves_and_serves_nothing(tmp_path):
+    client = deploy_reviews(root := tmp_path / "d")
+    approve(client, approved := submit(root))
+    assert read_refusal(ask(client, approved.runs[0], "train")) is None
+    set_policy(client, "approval = { automatic = true, max_membership_auc = 0.8 }")
+    # As after an upgrade, the approval was given under this very policy.
+    write_agreement(client / "state", (client / "policy.toml").read_text(), approved.runs)
+    assert read_refusal(ask(client, approved.runs[0], "train")) is not None
+
+    job = submit(root, "student.epochs=3")
+    assert not receive_job(client, job.to_bytes())
+    with raises(FedkdError, key="approval.max_membership_auc", code="unknown_key"):
+        approve(client, job)

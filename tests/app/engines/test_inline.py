@@ -1,0 +1,61 @@
+"""The inline backend runs one task at a time in this process."""
+
+from __future__ import annotations
+
+import os
+import time
+from operator import floordiv
+from queue import SimpleQueue
+
+from fedkd._utils.heartbeat import ACTIVITY, heartbeats
+from fedkd._utils.progress import Progress
+from fedkd.app.deploy.approval.job_checks import parse_job
+from fedkd.app.deploy.layout import draft_job
+from fedkd.app.scenario.load import load_scenario
+from fedkd.errors import ScenarioError
+from fedkd.federation.tasks import coordinate
+from fedkd.models.training import trainer
+from tests.end_to_end.small import run, small, write_scenario
+from tests.errors import raises
+
+
+def test_calls_run_in_order_in_this_process():
+    calls = [(number, 3) for number in range(20)]
+    assert list(coordinate(floordiv, calls)) == [number // 3 for number in range(20)]
+    assert set(coordinate(os.getpid, [()])) == {os.getpid()}
+
+
+def test_num_workers_is_refused_unless_fedkd_stored_it_in_a_run(tmp_path):
+    file = write_scenario(tmp_path / "scenario.toml", small(tmp_path))
+    expected = load_scenario(file)
+    file.write_text(file.read_text().replace("[run]", "[run]\nnum_workers = 1"))
+    with raises(ScenarioError, key="run.num_workers", code="unknown_key"):
+        load_scenario(file)
+    (tmp_path / "federation.json").touch()
+    assert load_scenario(file) == expected
+
+
+def test_job_with_the_num_workers_that_fedkd_added_is_still_read(tmp_path):
+    job, _ = draft_job(tmp_path, small(tmp_path, public=True), ["a", "b", "c", "d"])
+    expected = parse_job(job, tmp_path)
+    job.scenario["run"]["num_workers"] = 1
+    assert parse_job(job, tmp_path) == expected
+    job.scenario["run"]["num_workers"] = 2
+    with raises(ScenarioError, key="run.num_workers", code="unknown_key"):
+        parse_job(job, tmp_path)
+
+
+def test_teacher_that_trains_for_five_times_the_timeout_finishes(tmp_path, monkeypatch):
+    timeout, fit, clock, calls = 60, trainer.fit, time.monotonic, []
+    monkeypatch.setattr(time, "monotonic", lambda: clock() + 5 * timeout * len(calls))
+    monkeypatch.setattr(trainer, "fit", lambda *args, **kw: calls.append(1) or fit(*args, **kw))
+    options = {"output_dir": str(tmp_path), "timeout": timeout, "max_retries": 0}
+    assert run(small(tmp_path, public=True, method=[{"name": "cross-entropy"}], run=options)).done
+    assert len(calls) >= 4
+
+
+def test_heartbeat_of_a_busy_task_has_its_progress():
+    beats = SimpleQueue()
+    with heartbeats(lambda progress, idle: beats.put(progress)), ACTIVITY.busy():
+        Progress("teacher", 7).advance()
+        assert any("1/7" in beats.get(timeout=60) for _ in range(3))

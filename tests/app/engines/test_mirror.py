@@ -1,0 +1,199 @@
+"""A Ray worker's copy of the driver's files, with the driver's service in this process."""
+
+from __future__ import annotations
+
+import pickle
+import shutil
+from contextlib import contextmanager, nullcontext
+from pathlib import Path
+from types import SimpleNamespace
+
+import numpy as np
+import pytest
+
+import fedkd
+from fedkd._utils import registry, remote_files
+from fedkd._utils.remote_files import MIRROR, fetch, publish
+from fedkd.app.engines.ray_worker import serialize_task
+from fedkd.cache.keys import digest
+from fedkd.cache.text_embeddings import cached_results, read_results
+from fedkd.data.types.image import Images
+from fedkd.data.types.storage import load_dataset, write_dataset
+from fedkd.errors import DataError
+from fedkd.models.teachers.callable import CallableTeacher
+from tests.errors import raises
+from tests.federation.toy import toy, with_student
+
+SECURE = {"clients.count": 3, "privacy.secure_aggregation": True}
+
+
+@pytest.fixture
+def worker(tmp_path, monkeypatch):
+    monkeypatch.setattr(remote_files, "wait_for", lambda result: result)
+    service = SimpleNamespace(call=SimpleNamespace(remote=remote_files.DriverService().call))
+
+    @contextmanager
+    def task(name: str):
+        token = MIRROR.set(remote_files.Mirror(tmp_path / name, service, tmp_path, tmp_path))
+        try:
+            yield
+        finally:
+            MIRROR.reset(token)
+
+    return task
+
+
+def test_link_to_the_personalized_model_moves_between_workers(worker, tmp_path):
+    (client := tmp_path / "client").mkdir()
+    (tmp_path / "blob").write_text("weights")
+    (client / "external").symlink_to("../blob")
+    for number, name in zip("123", "aba", strict=True):
+        with worker(name):
+            (teacher := fetch(client) / number).mkdir()
+            (teacher / "weights").write_text(number)
+            (link := teacher.with_name("personal")).unlink(missing_ok=True)
+            link.symlink_to(number)
+            publish(client)
+            assert link.with_name("external").read_text() == "weights"
+        assert (client / "personal").readlink() == Path(number)
+    assert [(client / number / "weights").read_text() for number in "123"] == list("123")
+
+
+def test_overlapping_workers_keep_each_others_cached_results(worker, tmp_path):
+    file = tmp_path / "cache" / "results.sqlite"
+
+    def compute(texts):
+        with worker("b"):
+            cached_results(fetch(file), ["b"], lambda _: [b"2"], 1)
+        return [b"1"]
+
+    with worker("a"):
+        cached_results(fetch(file), ["a"], compute, 1)
+    assert read_results(file, "ab") == {"a": b"1", "b": b"2"}
+
+
+def test_cache_key_covers_code_that_only_the_worker_has(worker, monkeypatch):
+    teacher = CallableTeacher(function="tests.custom_teacher:guess_moods")
+    expected = digest(teacher)
+    monkeypatch.setattr(remote_files, "read_changes", lambda *_: {})
+    with worker("a"):
+        assert digest(teacher) == expected
+
+
+def test_plugin_stays_available_to_later_runs_and_child_processes(worker, tmp_path, monkeypatch):
+    monkeypatch.setattr(registry, "_plugins", {})
+    (plugin := tmp_path / "plugin.py").write_text("VALUE = 1")
+    with worker("a"):
+        (module,) = registry.plugin_modules(registry.load_plugins([plugin]))
+        expected = digest(module)
+    shutil.rmtree(tmp_path / "a")
+    with worker("b"):
+        registry.load_plugins([plugin])
+        assert digest(module) == expected
+    copies = registry.loaded_plugins()
+    plugin.unlink()
+    registry._plugins.clear()
+    (child,) = registry.plugin_modules(registry.load_plugins(copies, copies))
+    assert child.__name__ == module.__name__
+
+
+def test_read_only_files_reach_a_node_once_and_follow_the_driver(worker, tmp_path, monkeypatch):
+    (public := tmp_path / "public").mkdir()
+    for name in ("kept", "changed", "deleted"):
+        (public / name).write_text(name)
+    sent = []
+    read_changes = remote_files.read_changes
+
+    def record(*arguments):
+        changes = read_changes(*arguments)
+        sent.extend(name for name, change in changes.items() if change)
+        return changes
+
+    def read(name):
+        with worker(name):
+            return {file.name: file.read_text() for file in fetch(public, read_only=True).iterdir()}
+
+    monkeypatch.setattr(remote_files, "read_changes", record)
+    assert read("a") == read("b") == {name: name for name in ("kept", "changed", "deleted")}
+    (public / "changed").write_text("new")
+    (public / "deleted").unlink()
+    assert read("b") == read("a") == {"kept": "kept", "changed": "new"}
+    assert sorted(sent) == ["changed", "changed", "deleted", "kept"]
+
+
+def test_writing_to_a_file_that_was_shared_does_not_affect_other_tasks(worker, tmp_path):
+    (file := tmp_path / "ledger").write_text("1")
+    for name in "ab":
+        with worker(name):
+            other = fetch(file, read_only=True)
+    with worker("a"), fetch(file).open("a") as copy:
+        copy.write("2")
+    assert other.read_text() == file.read_text() == "1"
+
+
+def test_stored_images_travel_by_path_unless_their_file_was_replaced(worker, tmp_path):
+    pixels = np.random.default_rng(0).integers(0, 256, (6, 64, 64, 3), np.uint8)
+    write_dataset(file := tmp_path / "set.jsonl", Images.from_python(pixels, "x"))
+    subset = load_dataset(file)["inputs"][[4, 1]]
+    payload = serialize_task(subset)
+    assert len(payload) < pixels[0].nbytes / 4
+    with worker("a"):
+        np.testing.assert_array_equal(pickle.loads(payload).to_array((64, 64, 3)), pixels[[4, 1]])
+    write_dataset(file, Images.from_python(pixels[:2], "x"))
+    with worker("a"):
+        copied = pickle.loads(serialize_task(subset))
+        np.testing.assert_array_equal(copied.to_array((64, 64, 3)), pixels[[4, 1]])
+        with raises(DataError, code="file_changed"):
+            pickle.loads(payload)
+
+
+@pytest.fixture
+def listed(worker, monkeypatch):
+    """Run Ray's client requests on two nodes in turn, and count the files that each has listed."""
+    counts = []
+
+    def list_versions(*arguments, original=remote_files.list_versions):
+        versions = original(*arguments)
+        counts[-1] += len(versions)
+        return versions
+
+    def run_tasks(tasks):
+        for task in tasks:
+            counts.append(0)
+            payload = serialize_task(task)
+            with worker(f"node-{len(counts) % 2}/slot"):
+                local = pickle.loads(payload)
+                local.fetch_files()
+                reply = local.run()
+                publish(*local.writes)
+            yield reply
+
+    monkeypatch.setattr("ray.put", lambda data: data)
+    monkeypatch.setattr(remote_files, "list_versions", list_versions)
+    monkeypatch.setattr("fedkd.app.engines.inline.run_tasks", run_tasks)
+    monkeypatch.setattr("fedkd.app.run.runner.start_workers", lambda _: nullcontext())
+    return counts
+
+
+def test_requests_on_other_nodes_list_no_earlier_rounds(listed, tmp_path):
+    def last_round(rounds):
+        fedkd.run(toy(tmp_path, "fd", rounds=rounds, epochs=1), SECURE | {"run.backend": "ray"})
+        return max(listed[-20:])
+
+    assert 0 < last_round(5) <= last_round(3)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("name", "settings"),
+    [("sharpen", {"epochs": 1}), ("consensus", {"rounds": 3}), ("anchored", {"rounds": 2})],
+)
+def test_clients_on_other_nodes_leave_the_same_files(listed, tmp_path, name, settings):
+    def run(backend):
+        scenario = with_student(tmp_path / backend, name, **settings)
+        (seed,) = fedkd.run(scenario, SECURE | {"run.backend": backend}).seeds
+        files = {p.relative_to(seed.root) for p in seed.clients.rglob("*") if p.is_file()}
+        return files, (seed.root / "student/model.safetensors").read_bytes()
+
+    assert run("inline") == run("ray")
+    assert listed

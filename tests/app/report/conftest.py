@@ -1,0 +1,15 @@
+"""Shared synthetic run directories."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from tests.app.report.fake_run import write_fake_run
+
+
+@pytest.fixture(scope="session")
+def five_seeds(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """A configuration directory with five seeds. Tests must not modify its results."""
+    return write_fake_run(tmp_path_factory.mktemp("scenario") / "0123456789ab")

@@ -1,0 +1,49 @@
+"""The charts at the top of a report, and its list of warnings."""
+
+from __future__ import annotations
+
+import re
+from dataclasses import replace
+
+import pytest
+
+from fedkd.app.report.opening import learning_curve, opening_html
+from fedkd.app.report.summary import summarize
+from fedkd.errors import Notice
+from fedkd.results.seed_result import load_results, read_result
+from fedkd.results.seed_warnings import merge_warnings
+from tests.app.report.fake_run import METHODS
+from tests.app.report.html_page import Page
+
+
+def test_curve_averages_seeds_that_stop_at_different_rounds(five_seeds):
+    def with_rounds(result, scores):
+        rounds = [{"students": {METHODS[0]: {"accuracy": s}}, "held_out_loss": 1} for s in scores]
+        for index, record in enumerate(rounds):
+            record.update(round=index, kept=scores[index] == max(scores))
+        return replace(result, rounds=rounds)
+
+    histories = [[0.2, 0.4, 0.1], [0.4, 0.6, 0.8, 0.7]]
+    results = list(map(with_rounds, load_results(five_seeds), histories))
+    curve = learning_curve(results, summarize(results))
+    assert curve.rounds == pytest.approx({0: 0.3, 1: 0.5, 2: 0.6, 3: 0.4})
+    assert curve.last_kept == 2
+    pooled = [result.baselines["centralized"]["accuracy"] for result in results]
+    assert curve.pooled == pytest.approx(sum(pooled) / 2)
+
+
+def test_opening_can_be_embedded_and_names_no_method(brief_run):
+    results = [read_result(brief_run)]
+    html = opening_html(results, summarize(results))
+    page = Page(html)
+    assert not page.ids and not page.resources and "script" not in page.tags
+    assert not any(method in html for method in results[0].methods)
+    style = re.search(r"<style>(.*)</style>", html, re.S)[1]
+    selectors = re.findall(r"([^{}]+)\{", style)
+    assert all(s.strip().startswith((".fedkd-opening", "@media")) for s in selectors)
+
+
+def test_warning_appears_once_although_its_numbers_differ_between_seeds():
+    by_seed = {str(n): [Notice(f"{site}{n}", "rare") for site in "ab"] + ["c"] for n in range(3)}
+    by_seed["2"].append(Notice("d", "other"))
+    assert [line.split()[0] for line in merge_warnings(by_seed)] == ["a0", "b0", "c", "d"]

@@ -1,0 +1,146 @@
+"""Tests of terminal table layout at different widths."""
+
+from __future__ import annotations
+
+import math
+import re
+import sys
+from io import StringIO
+from pathlib import Path
+
+import pytest
+from rich.cells import cell_len
+
+from fedkd._utils.files import append_jsonl, read_json, write_json
+from fedkd.app.report.summary import summarize
+from fedkd.app.report.summary_text import local_baseline, print_metrics, print_results
+from fedkd.app.report.terminal.table import print_table
+from fedkd.results.seed_result import load_results
+from tests.app.report.fake_run import METHODS, write_fake_run
+
+HEADER = ["", "accuracy", "Δ to cross-entropy"]
+ROWS = [
+    ["entropy-matched/knot/sum/size", "0.412 ± 0.031", "−0.104 ± 0.020"],
+    ["kd", "0.380 ± 0.120", "–"],
+]
+
+
+class Terminal(StringIO):
+    def isatty(self) -> bool:
+        return True
+
+
+def printed_on_terminal(monkeypatch: pytest.MonkeyPatch, width: int, *rows: list[str]) -> list[str]:
+    """Return the lines of the table, without colors, on a terminal of this width."""
+    terminal = Terminal()
+    monkeypatch.setattr(sys, "stdout", terminal)
+    monkeypatch.setenv("COLUMNS", str(width))
+    monkeypatch.setenv("TERM", "xterm")
+    print_table(HEADER, rows or ROWS)
+    return re.sub(r"\x1b\[[\d;]*m", "", terminal.getvalue()).splitlines()
+
+
+def test_redirected_table_has_one_aligned_line_per_row(capsys: pytest.CaptureFixture[str]) -> None:
+    print_table(HEADER, ROWS)
+    assert capsys.readouterr().out.splitlines() == [
+        "                                    accuracy  Δ to cross-entropy",
+        "entropy-matched/knot/sum/size  0.412 ± 0.031      -0.104 ± 0.020",
+        "kd                             0.380 ± 0.120                   –",
+    ]
+
+
+def test_table_is_not_wrapped_on_wide_terminal(monkeypatch: pytest.MonkeyPatch) -> None:
+    assert len(printed_on_terminal(monkeypatch, 80)) == 3
+
+
+def test_columns_continue_below_on_narrow_terminal(monkeypatch: pytest.MonkeyPatch) -> None:
+    assert printed_on_terminal(monkeypatch, 50)[2:] == [
+        "kd                             0.380 ± 0.120",
+        "",
+        "                               Δ to cross-entropy",
+        "entropy-matched/knot/sum/size      -0.104 ± 0.020",
+        "kd                                              –",
+    ]
+
+
+@pytest.mark.parametrize(
+    "name", ["x" * 300, "a-very-long-name/" * 30, "漢字" * 40, "red\x1b[31m\n" * 9]
+)
+@pytest.mark.parametrize("width", [30, 50, 80])
+def test_table_truncates_long_names_but_not_numbers(
+    monkeypatch: pytest.MonkeyPatch, name: str, width: int
+) -> None:
+    lines = printed_on_terminal(monkeypatch, width, [name, "0.412 ± 0.031", "-0.104 ± 0.020"])
+    assert max(map(cell_len, lines)) <= width
+    assert {"0.412", "0.031", "-0.104", "0.020"} <= set(" ".join(lines).split())
+    assert len(lines) <= 7
+
+
+def test_results_table_lists_students_between_baselines_in_80_columns(five_seeds, capsys) -> None:
+    print_results(five_seeds)
+    _, *lines = capsys.readouterr().out.split("\n\n")[0].splitlines()
+    assert [line.split()[0] for line in lines] == ["single-teacher", *METHODS, "centralized"]
+    assert max(map(cell_len, lines)) <= 80
+
+
+def test_single_teacher_baseline_leaves_out_adversaries(tmp_path: Path) -> None:
+    file = write_fake_run(tmp_path, seeds=[0], clients=["a", "b", "c"], rows=90) / "0/result.json"
+    result = read_json(file)
+    for name, accuracy in (("a", 0.0), ("b", 0.6), ("c", 0.8)):
+        result["baselines"][f"teacher/{name}"]["accuracy"] = accuracy
+    result["clients"]["a"]["adversary"] = True
+    write_json(file, result)
+    assert local_baseline(summarize(load_results(tmp_path))).mean("accuracy") == pytest.approx(0.7)
+
+
+def test_results_show_what_the_server_achieves_without_clients(tmp_path: Path, capsys) -> None:
+    file = write_fake_run(tmp_path, seeds=[0], rows=90) / "0" / "result.json"
+    result = read_json(file)
+    result["baselines"]["server-model"] = result["baselines"]["centralized"] | {"accuracy": 0.987}
+    write_json(file, result)
+    print_results(tmp_path)
+    assert re.search(r"server-model +0\.987", capsys.readouterr().out)
+
+
+def test_metrics_table_shows_one_teacher_if_there_are_many(tmp_path: Path, capsys) -> None:
+    clients = [f"client-{index}" for index in range(9)]
+    folder = write_fake_run(tmp_path, seeds=[0], clients=clients, rows=90)
+    print_metrics(summarize(load_results(folder)))
+    names = [line.split()[0] for line in capsys.readouterr().out.splitlines()[1:]]
+    assert sum(name.startswith("teacher/") for name in names) == 1
+    assert names[names.index("knot/sum/size") + 1] == "entropy-matched/knot/sum/size"
+
+
+def test_results_state_the_test_set_confidence_interval(tmp_path: Path, capsys) -> None:
+    file = write_fake_run(tmp_path, seeds=[0], rows=90) / "0" / "result.json"
+    result = read_json(file)
+    result["methods"][METHODS[0]]["bootstrap_error"] = {"accuracy": 0.03}
+    write_json(file, result)
+    print_results(tmp_path)
+    assert "± 0.030" in capsys.readouterr().out
+
+
+def test_rows_have_the_ledgers_epsilon_only_if_they_come_from_releases(tmp_path: Path) -> None:
+    write_fake_run(tmp_path, seeds=[0], clients=["a", "b"], rows=90)
+    assert math.isnan(summarize(load_results(tmp_path)).students[0].epsilon)
+    entry = {"kind": "probabilities", "row_range": [0, 9], "mechanism": "pate", "unit": "record"}
+    for client, epsilon in (("a", 1.0), ("b", 3.0)):
+        cost = {"client": client, "delta": 1e-5, "epsilon_spent": epsilon}
+        append_jsonl(tmp_path / "0" / "ledger.jsonl", entry | cost)
+    summary = summarize(load_results(tmp_path))
+    expected = {METHODS[1]: 3, "teacher/a": 1, "teachers-mean": 3, "centralized": math.inf}
+    assert {name: summary.row(name).epsilon for name in expected} == expected
+
+
+def test_scenario_metrics_choose_the_columns_the_primary_metric_and_add_controls(
+    tmp_path, capsys
+) -> None:
+    write_fake_run(tmp_path, seeds=[0], rows=90)
+    (tmp_path / "0" / "scenario.toml").write_text('metrics = ["semantic_distance"]')
+    scores = read_json(tmp_path / "0" / "result.json")["methods"]
+    distances = {name: row["semantic_distance"] for name, row in scores.items()}
+    print_results(tmp_path)
+    _, *lines = capsys.readouterr().out.split("\n\n")[0].splitlines()
+    printed = {name: float(value) for name, value, _ in map(str.split, lines)}
+    assert {name: printed[name] for name in distances} == pytest.approx(distances, abs=1e-3)
+    assert summarize(load_results(tmp_path)).primary_metric == "semantic_distance"

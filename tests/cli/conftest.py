@@ -1,7 +1,0 @@
-"""Fixtures shared with the report tests."""
-
-from __future__ import annotations
-
-from tests.report.conftest import five_seeds
-
-__all__ = ["five_seeds"]

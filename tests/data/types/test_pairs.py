@@ -1,0 +1,107 @@
+"""Text pairs, on a task that cannot be solved from either text or from their joint words."""
+
+from __future__ import annotations
+
+import json
+import re
+
+import numpy as np
+import pandas as pd
+import pytest
+import tomli_w
+
+import fedkd
+from fedkd.app.run.student_predictions import predict_arguments
+from fedkd.app.run.task_type import task_from_student
+from fedkd.data.types.text import TextPairs
+from fedkd.errors import DataError, DeployError
+from fedkd.federation.protocol.job import Job
+from fedkd.models.classifier import load_classifier
+from tests.app.deploy.federation import init_deployment
+from tests.app.deploy.jobs import approve, run_job, submit
+from tests.errors import raises
+from tests.tiny_bert import write_tiny_bert
+
+COLUMNS = ["premise", "hypothesis"]
+DATA = {"input_type": "pair", "input_columns": COLUMNS}
+
+
+def pairs(count, seed=0):
+    rng, rows = np.random.default_rng(seed), []
+    for _ in range(count // 2):
+        words = [f"w{index}" for index in rng.permutation(50)[:6]]
+        long, short = " ".join(words), " ".join(words[:3])
+        rows += [(long, short, "yes"), (short, long, "no")]
+    return pd.DataFrame(rows, columns=[*COLUMNS, "label"])
+
+
+def test_keys_depend_on_order_and_boundary():
+    inputs = TextPairs([("a b", "c"), ("a", "b c"), ("c", "a b"), ("A  b", "c")])
+    assert len(set(inputs.content_keys())) == 4
+    assert len(set(inputs.duplicate_keys())) == 3
+
+
+def test_deployed_clients_read_their_own_columns(tmp_path):
+    pairs(200).to_csv(source := tmp_path / "public.csv")
+    data = DATA | {"source": str(source), "transfer": {"from": "train", "max_samples": 100}}
+    scenario = {"name": "pairs", "data": data, "clients": {"count": 2}, "method": [{"name": "kd"}]}
+    (tmp_path / "pairs.toml").write_text(tomli_w.dumps(scenario | {"run": {"backend": "remote"}}))
+    init_deployment(tmp_path, ["a", "b"], "localhost", 8443, tmp_path / "pairs.toml")
+    job = submit(tmp_path)
+    for seed, name in enumerate(job.clients, 1):
+        client, settings = tmp_path / "clients" / name, {"name": name, "server": "localhost:8443"}
+        frame = pairs(60, seed).set_axis(["text", "text_pair", "label"], axis=1)
+        frame.iloc[:, ::-1].to_csv(client / "data.csv")
+        text = tomli_w.dumps(settings | {"data": {"path": "data.csv"}})
+        (client / "client.toml").write_text(text)
+        with raises(DataError, key="data.input_type", value="text"):
+            approve(client, job)
+        (client / "client.toml").write_text(text + 'input_type = "pair"\n')
+    student, new = run_job(tmp_path, job).student("kd"), pairs(10, 3)
+    assert tuple(fedkd.load_student(student).predict(new.iloc[:, ::-1])) == tuple(new.label)
+    lines = predict_arguments(student, list(new[COLUMNS].to_numpy().flat))
+    assert [line.split()[0] for line in lines] == list(new.label)
+    with raises(DataError, key="INPUTS"):
+        predict_arguments(student, ["one text"])
+    with raises(TypeError, key="inputs[0]"):
+        fedkd.load_student(student).predict(["ab"])
+    forged = json.loads(job.to_bytes())
+    for test in (["a text"], forged["public"]["0"]["test"][:-8], 7):
+        forged["public"]["0"]["test"] = test
+        with raises(DeployError, code="malformed_job"):
+            approve(client, Job.from_bytes(json.dumps(forged).encode()))
+
+
+@pytest.mark.parametrize("columns", [["premise"], ["premise", "typo"], ["premise", "label"]])
+def test_wrong_columns_are_refused(tmp_path, columns):
+    pairs(200).to_csv(source := tmp_path / "pairs.csv")
+    data = DATA | {"source": str(source), "input_columns": columns}
+    data["transfer"] = {"from": "train", "max_samples": 50}
+    with raises(DataError, key="data.input_columns"):
+        fedkd.plan({"name": "pairs", "data": data, "clients": {"count": 2}})
+
+
+@pytest.mark.slow
+@pytest.mark.filterwarnings("ignore::RuntimeWarning")
+@pytest.mark.parametrize("model", ["bow", "encoder", "transformer"])
+def test_onnx_example_reproduces_the_student(tmp_path, monkeypatch, model):
+    student, folder = {"model": model, "epochs": 3}, tmp_path / "student"
+    if model == "encoder":
+        student["name"] = write_tiny_bert(tmp_path / "bert", list(pairs(80).premise))
+    if model == "transformer":
+        student |= {"num_layers": 1, "hidden_size": 16, "num_heads": 2}
+    result = fedkd.distill([np.tile(np.eye(2), (40, 1))], pairs(80), student, input_column=COLUMNS)
+    result.save(folder)
+    if model == "transformer":
+        classifier, texts = load_classifier(folder), (["w1 w2", "w3"], ["w4", "w5 w6 w7"])
+        batch = classifier.featurize(TextPairs(zip(*texts, strict=True))).batch(np.arange(2))
+        assert batch["token_type_ids"].any()
+        assert {k: v.tolist() for k, v in batch.items()} == classifier.tokenizer(
+            *texts, padding=True
+        )
+    monkeypatch.chdir(tmp_path)
+    task_from_student(folder).export_student(folder, tmp_path / "model.onnx")
+    scope = {}
+    exec(re.search(r"```python(.*?)```", (tmp_path / "model.md").read_text(), re.S)[1], scope)
+    expected = result.predict_proba([("a text", "its pair")])
+    np.testing.assert_allclose(scope["probabilities"], expected, atol=1e-5)

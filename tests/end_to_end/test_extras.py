@@ -1,0 +1,133 @@
+"""A missing extra is named before any training or approval, and other features work without it."""
+
+from __future__ import annotations
+
+import json
+import sys
+
+import pytest
+
+from fedkd._utils import imports
+from fedkd.app.deploy.approval.decisions import approve_job, receive_job, review_job
+from fedkd.app.run.task_type import make_plan
+from fedkd.app.scenario.load import parse_scenario
+from fedkd.errors import ModelError
+from fedkd.text import find_words, split_words, tokenize
+from tests.app.deploy import wards
+from tests.app.deploy.jobs import submit
+from tests.app.deploy.reviews import DP_SGD, configure, deploy_reviews
+from tests.errors import codes, raises, run_cli
+
+NOTES = {"name": "notes", "type": "string", "freeText": True, "vocabulary": ["cough"]}
+UNKNOWN = "nobody/nothing"  # Trying to download it would raise another error.
+
+
+@pytest.fixture
+def uninstall(monkeypatch):
+    """A function that hides every optional package."""
+    return lambda: monkeypatch.setattr(imports, "find_spec", lambda _: None)
+
+
+def needs(extra):
+    return raises(ModelError, code="missing_package", value=extra)
+
+
+def test_directory_is_not_mistaken_for_a_package(tmp_path, monkeypatch):
+    (tmp_path / "datasets").mkdir()
+    with needs("datasets"), monkeypatch.context() as patch:
+        patch.setattr(sys, "path", [str(tmp_path)])
+        patch.delitem(sys.modules, "datasets", raising=False)
+        imports.require("datasets")
+
+
+def test_only_words_of_unspaced_scripts_need_icu_and_have_no_fallback(uninstall):
+    uninstall()
+    assert find_words("Café किताब") == ["café", "किताब"]
+    assert tokenize("足球") == ["足", "球"]
+    for split in (find_words, split_words):
+        with needs("icu"):
+            split("足球比赛")
+
+
+@pytest.mark.parametrize("command", ["check", "run"])
+@pytest.mark.parametrize(
+    ("scenario", "setting", "extra"),
+    [
+        ("quickstart", f"data.source='hub:{UNKNOWN}'", "datasets"),
+        ("quickstart", f"student={{model='encoder', name='{UNKNOWN}'}}", "encoders"),
+        ("quickstart", f"teacher={{model='transformer', name='{UNKNOWN}'}}", "encoders"),
+        ("topics-synthetic", f"topics.encoder='{UNKNOWN}'", "encoders"),
+        ("topics-quickstart", "run.baselines=false", "lda"),
+        ("topics-synthetic", "run.baselines=true;topics.baselines=['lda']", "lda"),
+    ],
+)
+def test_missing_extra_stops_a_command_before_any_work(  # noqa: PLR0917
+    uninstall, tmp_path, command, scenario, setting, extra
+):
+    uninstall()
+    with needs(extra):
+        run_cli(command, scenario, *(f"--set={part}" for part in setting.split(";")), cwd=tmp_path)
+    assert not list(tmp_path.rglob("clients"))
+
+
+@pytest.mark.parametrize(
+    "scenario", ["quickstart", "knot-synthetic", "lelp-synthetic", "topics-synthetic"]
+)
+def test_readme_scenarios_need_no_extra(uninstall, tmp_path, scenario):
+    uninstall()
+    run_cli("check", scenario, "--set=seeds=[0]", cwd=tmp_path)
+
+
+def test_check_finds_one_cell_that_needs_icu(uninstall, tmp_path):
+    def check(note):
+        rows = [f"{i % 90},{f'cough {i}' if i else note},{i % 2}" for i in range(300)]
+        file = tmp_path / f"{len(note)}.csv"
+        file.write_text("\n".join(["age,notes,label", *rows]), encoding="utf-8")
+        data = {"source": str(file), "input_type": "table", "schema": str(schema)}
+        run = {"output_dir": str(tmp_path)}
+        make_plan(parse_scenario({"name": "a", "data": data, "clients": {"count": 2}, "run": run}))
+
+    schema = tmp_path / "schema.json"
+    schema.write_text(json.dumps({"fields": [wards.AGE, NOTES]}))
+    uninstall()
+    check("fièvre")
+    with needs("icu"):
+        check("发烧")
+
+
+def assert_cannot_approve(client, job, extra):
+    assert not receive_job(client, job.to_bytes())
+    review = review_job(client, job.id)
+    assert "refused" in codes(review) and f"fedkd[{extra}]" in review[-1]
+    with needs(extra):
+        approve_job(client, job.id)
+
+
+def test_site_needs_icu_for_free_text_whatever_its_rows(uninstall, tmp_path):
+    root = tmp_path / "deployment"
+    client = wards.deploy(root, DP_SGD)
+    for file in (client / "a.csv", root / "server/public.csv"):
+        file.write_text(file.read_text().replace("ward", "notes"))
+    job = wards.offer(client, wards.AGE, NOTES)
+    uninstall()
+    assert_cannot_approve(client, job, "icu")
+
+
+def test_site_needs_the_extra_of_its_teacher(uninstall, tmp_path):
+    client = deploy_reviews(tmp_path / "deployment")
+    job = submit(tmp_path / "deployment")
+    configure(client, teacher={"model": "encoder", "name": UNKNOWN})
+    uninstall()
+    assert_cannot_approve(client, job, "encoders")
+    with needs("encoders"):
+        run_cli("check", client)
+
+
+def test_site_needs_the_extra_of_a_student_that_it_receives(uninstall, tmp_path):
+    client = deploy_reviews(tmp_path / "deployment", "allow = ['defaults', 'student_evaluation']")
+    job = submit(tmp_path / "deployment", "clients.evaluate_student=true")
+    student = {"model": "encoder", "name": UNKNOWN}
+    job = job.model_copy(update={"scenario": job.scenario | {"student": student}})
+    job = job.from_bytes(job.to_bytes())
+    uninstall()
+    assert_cannot_approve(client, job, "encoders")

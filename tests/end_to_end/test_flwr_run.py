@@ -1,0 +1,34 @@
+"""Running a scenario through the run configuration of ``flwr run .``."""
+
+from __future__ import annotations
+
+import json
+import tomllib
+from pathlib import Path
+from pkgutil import resolve_name
+
+from flwr.app import Context, RecordDict
+
+from fedkd._utils.files import read_json
+from fedkd.app.engines.apps import server_app, simulated_client_app
+from fedkd.app.engines.inline import InlineGrid
+from fedkd.app.scenario.load import dump_scenario
+from tests.end_to_end.small import small
+
+ROOT = Path(__file__).resolve().parents[2]
+
+
+def test_flwr_run_config_gives_same_result_as_fedkd_run(completed_run, tmp_path):
+    project = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))
+    scenario = small(tmp_path / "named", student={"model": "bow", "epochs": 2})
+    (tmp_path / "small.toml").write_text(dump_scenario(scenario))
+    config = project["tool"]["flwr"]["app"]["config"] | {
+        "scenario": str(tmp_path / "small.toml"),
+        "overrides": json.dumps(["student.epochs=4"]),
+    }
+    client_app = resolve_name(project["tool"]["flwr"]["app"]["components"]["clientapp"])
+    assert client_app is simulated_client_app()
+    grid = InlineGrid(client_app, 5, config)  # Flower may start more nodes than clients.
+    server_app()(grid, Context(1, 1, {}, RecordDict(), config))
+    (result,) = (tmp_path / "named").rglob("result.json")
+    assert read_json(result)["hashes"] == read_json(completed_run.result)["hashes"]

@@ -1,0 +1,81 @@
+"""Upgrading the client and server state of fedkd 0.4, whose rounds had requests of their own."""
+
+from __future__ import annotations
+
+import numpy as np
+import pytest
+
+from fedkd._utils.files import read_json, write_json
+from fedkd.app.deploy.approval.decisions import check_client
+from fedkd.app.run.run_files import prepare_run
+from fedkd.errors import DataError, DeployError, PolicyError
+from fedkd.federation.privacy.budget import open_budget
+from fedkd.federation.privacy.ledger import metrics_entry, release_entry
+from fedkd.federation.protocol.release import Release
+from tests.algorithms.anchored.skewed_federation import anchoring_clients, skewed
+from tests.app.deploy import hospitals
+from tests.app.deploy.federation import allow
+from tests.app.deploy.jobs import approve, run_job, submit
+from tests.app.deploy.sequences import ask_statistic
+from tests.end_to_end.small import run
+from tests.errors import assert_refused, raises
+
+
+def downgrade_config(folder) -> None:
+    config = read_json(folder / "client.json")
+    config["anchored"] = {"count": 2, "student": config.pop("algorithm")["student"]}
+    write_json(folder / "client.json", config)
+
+
+@pytest.mark.slow
+def test_old_job_keeps_counting_and_blocks_no_new_one(tmp_path):
+    root = hospitals.deploy(
+        tmp_path,
+        allow("exact_statistics", "student_evaluation", "anchored_rounds", "validation"),
+    )
+    client = root / "clients/a"
+    old = submit(root, "algorithm.rounds=2")
+    approve(client, old)
+    folder = client / "state" / old.id / "0"
+    downgrade_config(folder)
+    (folder / "policy.toml").write_text("allowed_requests = ['describe', 'anchor', 'statistic']")
+    budget = open_budget(client / "state", f"{old.id}/0")
+    sums = Release("validation", {"count": np.ones(1, np.int64)}, "queries", "labels", (0, 1))
+    for entry in (
+        metrics_entry("a", "anchor/a/round-1", "anchor", ["num_samples"], b"receipt"),
+        release_entry("a", "validation/a/round-1", sums, 100),
+    ):
+        budget.record(budget.tag_entry(entry), None)
+
+    # It would no longer hold out samples, and the difference of two replies would expose them.
+    assert_refused(ask_statistic(root, old, "a"), PolicyError)
+    check_client(client)
+    new = submit(root, "algorithm.rounds=2")
+    assert anchoring_clients(run_job(root, new)) == set(hospitals.NAMES)
+    upgraded, fresh = (open_budget(root / "clients" / name / "state", "").ledger for name in "ab")
+    assert upgraded.samples_released == fresh.samples_released + 1
+    assert upgraded.history.answered == {old.id, new.id}
+
+
+@pytest.mark.parametrize("has_begun", [False, True])
+def test_unfinished_run_is_refused_before_any_request(tmp_path, has_begun):
+    scenario = skewed(tmp_path)
+    folder = prepare_run(scenario, 0)
+    if has_begun:
+        write_json(folder.root / "rounds/roster.json", {})
+    else:
+        downgrade_config(folder.client(0))
+    with raises(DataError, code="outdated_run"):
+        run(scenario)
+    assert not list(folder.records("wire"))
+
+
+def test_old_job_cannot_be_approved_again(tmp_path):
+    """Its rounds have other steps now, which would spend their share of the budget again."""
+    root = hospitals.deploy(tmp_path, "epsilon = 20\n" + allow("votes"))
+    client = root / "clients/a"
+    job = submit(root, "privacy.epsilon=4", "algorithm.rounds=2")
+    approve(client, job)
+    (client / "state" / job.id / "0/policy.toml").write_text("allow_instance_weights = true")
+    with raises(DeployError, code="outdated_job"):
+        approve(client, job)

@@ -1,0 +1,150 @@
+"""Fine-tuning defaults: the linear probe, learning rates, minimum steps and LoRA."""
+
+from __future__ import annotations
+
+import shutil
+
+import numpy as np
+import pytest
+import torch
+import transformers
+
+from fedkd._utils.files import write_json
+from fedkd.models.classifier import load_classifier
+from fedkd.models.head import LinearProbe
+from fedkd.models.hf.transformer import Transformer
+from fedkd.models.standalone import make_standalone
+from fedkd.models.training import trainer
+from fedkd.models.training.checkpoints import checkpointing, copy_weights
+from fedkd.models.training.embeddings import last_layer
+from fedkd.models.training.feature_hooks import FeatureDistillationWrapper
+from tests.models.conftest import LABELS, make, sentences
+from tests.models.training.interruptions import Killed, classifier, count_epochs
+
+TEXTS, LABEL = sentences(100)
+LOSS = trainer.hard_label_loss(LABEL)
+
+
+@pytest.fixture
+def encoder(tiny_bert, tmp_path):
+    folder = shutil.copytree(tiny_bert, tmp_path / "encoder")
+    write_json(
+        folder / "1_Pooling/config.json", {"embedding_dimension": 32, "pooling_mode": "mean"}
+    )
+    return str(folder)
+
+
+def train(name, loss=LOSS, **settings):
+    built = make(model := Transformer(name=name, **settings), TEXTS)
+    return built, trainer.fit(built, TEXTS, loss, model, seed=0)
+
+
+@pytest.mark.parametrize(
+    "kind", ["distilbert", "mpnet", "modernbert", "albert", "camembert", "gpt2", "llama"]
+)
+@pytest.mark.slow
+def test_lora_trains_any_architecture(kind, tiny_bert, tmp_path):
+    tokenizer = transformers.AutoTokenizer.from_pretrained(tiny_bert)
+    sizes = {"hidden_size": 16, "intermediate_size": 16, "vocab_size": len(tokenizer)}
+    config = transformers.AutoConfig.for_model(
+        kind, num_hidden_layers=1, num_attention_heads=2, pad_token_id=0, **sizes
+    )
+    base = transformers.AutoModel.from_config(config)
+    base.get_input_embeddings().weight.data.normal_()  # MPNet zeroes token 1, which is our [CLS]
+    base.save_pretrained(tmp_path)
+    tokenizer.save_pretrained(tmp_path)
+    built, _ = train(str(tmp_path), lora_rank=4, max_steps=2)
+    trained = {name: p for name, p in built.module.named_parameters() if p.requires_grad}
+    assert {bool(p.any()) for name, p in trained.items() if "lora_B" in name} == {True}
+    others = {p for name, p in trained.items() if "lora" not in name}
+    assert others == set(last_layer(built).parameters())
+    built.save(tmp_path / "saved", LABELS)
+    probs = [trainer.predict_proba(c, TEXTS) for c in (built, load_classifier(tmp_path / "saved"))]
+    np.testing.assert_allclose(*probs, atol=1e-4)
+
+
+@pytest.mark.parametrize("lora_rank", [None, 2])
+def test_sentence_encoder_starts_fitted_and_loads_without_fedkd(lora_rank, encoder, tmp_path):
+    built, history = train(encoder, lora_rank=lora_rank, max_steps=2, gradient_checkpointing=True)
+    assert history.head_fitted and history.val_loss[0] < np.log(3) - 0.1
+    built.save(folder := tmp_path / "saved", LABELS)
+    make_standalone(folder)
+    code = (folder / "README.md").read_text().split("```python")[-1].split("```")[0]
+    exec(code.replace("this folder", str(folder)).replace('["a text"]', repr(TEXTS)), scope := {})
+    for student in (built, load_classifier(folder)):
+        probs = trainer.predict_proba(student, TEXTS)
+        np.testing.assert_allclose(probs, scope["probabilities"], atol=1e-5)
+
+
+@pytest.mark.parametrize("bias", [True, False])
+def test_probe_folds_into_the_layer(bias):
+    layer, features = torch.nn.Linear(4, 3, bias), torch.arange(20.0).view(5, 4) ** 2
+    (probe := LinearProbe(layer, features)).copy_to(layer)
+    torch.testing.assert_close(layer(features), probe(features))
+
+
+def test_head_is_fitted_after_hints_but_not_on_a_warm_start(encoder):
+    built, hints = make(model := Transformer(name=encoder, max_steps=1), TEXTS), torch.nn.Module()
+    hints.forward = lambda features, _: features[:, 0].square().mean()
+    wrapper = FeatureDistillationWrapper(built, hints)
+    trainer.fit(wrapper, TEXTS, wrapper.auxiliary_loss, model, seed=0)
+    fitted = [trainer.fit(built, TEXTS, LOSS, model, seed=0).head_fitted for _ in range(2)]
+    assert fitted == [True, False]
+
+
+@pytest.mark.parametrize(("dim", "rate"), [(32, 5e-4), (128, 3e-4), (384, 1e-4), (768, 5e-5)])
+def test_default_learning_rate_falls_with_the_checkpoints_width(dim, rate, tiny_bert, tmp_path):
+    name = str(shutil.copytree(tiny_bert, tmp_path / "model"))
+    transformers.DistilBertConfig(dim=dim).save_pretrained(name)
+    assert Transformer(name=name).peak_learning_rate == pytest.approx(rate)
+    assert Transformer(name=name, learning_rate=0.1).peak_learning_rate == 0.1
+    assert Transformer(name=name, lora_rank=2).peak_learning_rate == 5e-4
+    assert Transformer(hidden_size=dim).peak_learning_rate == 5e-4
+
+
+@pytest.mark.parametrize(
+    ("changes", "rate"), [({}, 5e-4), ({"learning_rate": 5e-5}, 5e-5), ({"lora_rank": 2}, 5e-4)]
+)
+def test_first_adam_step_moves_each_part_by_its_rate(changes, rate, encoder, monkeypatch):
+    settings = changes | {"max_steps": 1}
+    built, _ = train(encoder, **settings)
+    before, model = copy_weights(built.module), Transformer(name=encoder, **settings)
+    monkeypatch.setattr("fedkd.models.hf.transformer.HEAD_LEARNING_RATE", 0.1)
+    trainer.fit(built, TEXTS, LOSS, model, seed=0)
+    moves = [
+        float((p - before[name]).abs().max()) for name, p in copy_weights(built.module).items()
+    ]
+    assert [max(moves[:-2]), *moves[-2:]] == pytest.approx([rate, 0.1, 0.1], rel=0.02)
+
+
+def test_probed_head_has_no_dropout_even_after_loading(tiny_bert, tmp_path):
+    built = make(Transformer(name=tiny_bert), TEXTS)
+    built.save(tmp_path, LABELS)
+    for student in (built, load_classifier(tmp_path)):
+        assert student.module.dropout.p == 0
+        assert student.module.bert.embeddings.dropout.p == 0.1
+
+
+def test_min_steps_outlast_epochs_and_patience(encoder):
+    _, history = train(encoder, lambda x, _: 0 * x.sum(), epochs=1, patience=1, min_steps=13)
+    assert len(history.val_loss) == 1 + 3 and not history.warnings  # six steps per epoch
+    assert Transformer(name="a").required_steps == 100
+    assert Transformer(name="a", epochs=1).required_steps == 0
+
+
+@pytest.mark.parametrize(("last", "count"), [(0.5, 1), (0.999, 0), (1.5, 0)])
+def test_warns_only_if_still_improving(last, count, encoder):
+    model, evaluate = Transformer(name=encoder, epochs=2), [last, 1.0, 2.0].pop
+    history = trainer.fit(make(model, TEXTS), TEXTS[:9], LOSS, model, seed=0, val_loss_fn=evaluate)
+    assert len(history.warnings) == count
+
+
+def test_fine_tuning_resumes_exactly(encoder, tmp_path):
+    model = Transformer(name=encoder, epochs=2, lora_rank=2)
+    with count_epochs() as total:
+        expected = classifier(model)
+    with pytest.raises(Killed), count_epochs(len(total) - 1), checkpointing(tmp_path, str):
+        classifier(model)
+    with count_epochs() as epochs, checkpointing(tmp_path, str):
+        torch.testing.assert_close(classifier(model), expected, rtol=0, atol=0)
+    assert len(epochs) == 1

@@ -1,0 +1,158 @@
+"""Devices, threads, memory settings and data-parallel training."""
+
+from __future__ import annotations
+
+import os
+import pickle
+
+import numpy as np
+import pytest
+import torch
+
+from fedkd._utils.files import read_json
+from fedkd._utils.runtime import RuntimeConfig, default_device, use_runtime
+from fedkd.app.run.task_type import make_plan
+from fedkd.errors import ModelError, QuorumError, ScenarioError
+from fedkd.models import runtime
+from fedkd.models.classifier import load_classifier
+from fedkd.models.determinism import single_thread
+from fedkd.models.hf.transformer import Transformer
+from fedkd.models.teachers.frozen import FrozenTeacher
+from fedkd.models.training import minibatches, trainer
+from fedkd.topics.loss import StudentObjective, TopicTargets
+from fedkd.topics.method import TopicMethod
+from fedkd.topics.model.inference import evaluate_likelihood
+from fedkd.topics.model.network import build_network
+from fedkd.topics.model.settings import TrainingSettings
+from fedkd.topics.model.training import train_network
+from tests.end_to_end.small import run, small
+from tests.errors import raises
+from tests.gpu.device import CUDA, as_default_device, comparable_devices
+from tests.models.conftest import LABELS, make, sentences
+from tests.topics.synthetic import NUM_TOPICS, VOCAB_SIZE, make_architecture, make_documents
+
+TEXTS, LABEL = sentences(41)  # 33 for training: the last batch leaves a second worker idle
+LOSS = trainer.hard_label_loss(LABEL)
+
+
+def train(name, loss=LOSS, **settings):
+    """Fine-tune without dropout, whose masks depend on how a batch is split."""
+    model = Transformer(name=name, epochs=4, batch_size=8, learning_rate=0.003, **settings)
+    built = make(model, TEXTS)
+    for layer in built.module.modules():
+        if isinstance(layer, torch.nn.Dropout):
+            layer.p = 0.0
+    return built, trainer.fit(built, TEXTS, loss, model, seed=0).val_loss
+
+
+@pytest.mark.parametrize(
+    ("settings", "variable", "expected"),
+    [
+        ({}, "", 4),
+        ({}, "3,1", 3),
+        ({}, "64", 4),
+        ({}, "0", 4),
+        ({"threads": 2}, "1", 2),
+        ({"deterministic": True}, "3", 1),
+    ],
+)
+def test_only_large_models_use_several_threads(settings, variable, expected, monkeypatch):
+    monkeypatch.setenv("OMP_NUM_THREADS", variable)
+    monkeypatch.setattr("joblib.cpu_count", lambda **_: 4)
+    with use_runtime(RuntimeConfig(**settings)), single_thread():
+        for width, threads in ((1000, expected), (100, 1)):
+            with runtime.use_hardware(torch.nn.Linear(width, width, device="meta"), ""):
+                assert torch.get_num_threads() == threads
+                assert torch.are_deterministic_algorithms_enabled() == ("deterministic" in settings)
+    assert not torch.are_deterministic_algorithms_enabled()
+
+
+def test_default_threads_respect_cpu_affinity(monkeypatch):
+    monkeypatch.delenv("OMP_NUM_THREADS")
+    monkeypatch.setattr(os, "sched_getaffinity", lambda _: {0}, raising=False)
+    assert runtime.num_threads() == 1
+
+
+def test_check_refuses_an_unavailable_device(tmp_path, monkeypatch):
+    monkeypatch.setattr(torch.cuda, "is_available", lambda: False)
+    with raises(ScenarioError, key="run.device", value="cuda"):
+        make_plan(small(tmp_path, run={"output_dir": str(tmp_path), "device": "cuda"}))
+
+
+def test_only_a_ray_process_without_reserved_gpus_falls_back_from_cuda(tmp_path, monkeypatch):
+    monkeypatch.setattr(torch.cuda, "is_available", lambda: False)
+    with use_runtime(small(tmp_path, run={"backend": "ray", "device": "cuda"}).run):
+        monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "")
+        assert default_device().type != "cuda"
+        monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "0")
+        with raises(ScenarioError, key="run.device"):
+            default_device()
+
+
+def test_device_is_hashed_and_recorded(tmp_path, completed_run):
+    tables = {}, {"threads": 2}, {"device": "cpu"}, {"deterministic": True}
+    hashes = [small(tmp_path, run=table).config_hash for table in tables]
+    assert hashes[0] == hashes[1] and len(set(hashes)) == 3
+    result = read_json(completed_run.result)
+    assert result["devices"] == dict.fromkeys(["teachers", "students"], "cpu")
+
+
+def test_out_of_memory_names_the_setting(tiny_bert, tmp_path, monkeypatch):
+    def allocate(*_, **__):
+        return torch.empty(2**60)
+
+    with raises(ModelError, code="out_of_memory", key="model.eval_batch_size"):
+        train(tiny_bert, allocate)
+    with monkeypatch.context() as patch, raises(QuorumError, mentions="teacher.batch_size"):
+        patch.setattr(minibatches, "training_step", allocate)
+        run(small(tmp_path, public=True))
+
+
+@pytest.mark.parametrize("lora_rank", [None, 2])
+def test_gradient_checkpointing_recomputes_the_same_gradients(lora_rank, tiny_bert):
+    built, losses = train(tiny_bert, gradient_checkpointing=True, lora_rank=lora_rank)
+    assert built.module.is_activation_checkpointing
+    np.testing.assert_allclose(losses, train(tiny_bert, lora_rank=lora_rank)[1], atol=1e-5)
+    assert all(p.grad is not None for p in built.module.parameters() if p.requires_grad)
+    copy = pickle.loads(pickle.dumps(built))
+    np.testing.assert_allclose(*(trainer.predict_proba(m, TEXTS) for m in (built, copy)), atol=1e-6)
+
+
+@pytest.mark.parametrize("dtype", ["bfloat16", "float16"])
+def test_lora_keeps_frozen_weights_in_half_precision(dtype, tiny_bert, tmp_path):
+    built, losses = train(tiny_bert, lora_rank=2, dtype=dtype, eval_batch_size=30)
+    kinds = {(p.requires_grad, p.dtype) for p in built.module.parameters()}
+    assert kinds == {(True, torch.float32), (False, getattr(torch, dtype))}
+    assert losses[-1] != losses[0]
+    built.save(tmp_path, LABELS)
+    loaded, sizes = load_classifier(tmp_path), []
+    loaded.module.register_forward_hook(lambda _, __, output: sizes.append(len(output.logits)))
+    probs = trainer.predict_proba(loaded, TEXTS)
+    assert (sizes, loaded.module.dtype) == ([30, 11], getattr(torch, dtype))
+    np.testing.assert_allclose(probs, trainer.predict_proba(built, TEXTS), atol=0.01)
+    (tmp_path / "fedkd.json").unlink()
+    frozen = FrozenTeacher(name=str(tmp_path), dtype=dtype, batch_size=30)
+    # The loaders take different code paths, whose half-precision rounding depends on the CPU.
+    tolerance = torch.finfo(getattr(torch, dtype)).eps
+    np.testing.assert_allclose(frozen.predict_raw(TEXTS)[1], probs, atol=tolerance)
+
+
+@pytest.mark.gpu
+@comparable_devices()
+def test_topic_distillation_matches_across_devices():
+    documents, devices = make_documents().select(np.arange(20)), set()
+    latent, covered = torch.ones(20, NUM_TOPICS), torch.ones(NUM_TOPICS, dtype=torch.bool)
+    targets = TopicTargets(torch.ones(20, VOCAB_SIZE) / VOCAB_SIZE, latent, latent, covered)
+    loss = StudentObjective(targets, TopicMethod(latent_weight=1))
+
+    def perplexity():
+        network = build_network(make_architecture(), 0)
+        network.to_mean.register_forward_hook(lambda _, __, output: devices.add(output.device))
+        train_network(network, documents, TrainingSettings(2), seed=0, objective=loss)
+        return evaluate_likelihood(network, documents).perplexity()
+
+    expected = perplexity()
+    devices.clear()
+    with as_default_device():
+        assert perplexity() == pytest.approx(expected, rel=1e-3)
+    assert devices == {CUDA}
