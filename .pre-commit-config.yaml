@@ -12,6 +12,12 @@ repos:
         entry: ruff format
         language: system
         types_or: [python, pyi]
+      - id: import-linter
+        name: import-linter
+        entry: lint-imports
+        language: system
+        pass_filenames: false
+        types: [python]
       - id: mypy
         name: mypy
         entry: mypy

@@ -30,7 +30,7 @@ SCRIPTS = ENVIRONMENT / ("Scripts" if os.name == "nt" else "bin")
 PYTHON = SCRIPTS / ("python.exe" if os.name == "nt" else "python")
 STAMP_FILE = "fedkd-installed"
 CPU_WHEELS = "https://download.pytorch.org/whl/cpu"
-CHECKS = [["ruff", "check", "."], ["ruff", "format", "--check", "."], ["mypy"]]
+CHECKS = [["ruff", "check", "."], ["ruff", "format", "--check", "."], ["lint-imports"], ["mypy"]]
 PYTEST = ["pytest", "-n", "3", "--dist", "loadfile", "--no-loadscope-reorder"]
 NEEDS_PINNED_VERSIONS = (
     "tests/end_to_end/test_wheel.py::test_container_commands_start_a_healthy_server"

@@ -4,13 +4,16 @@ from __future__ import annotations
 
 import ast
 import re
-from collections import defaultdict
+import shutil
+import subprocess
+import sys
+from collections import Counter
 from collections.abc import Iterator
 from functools import cache
-from graphlib import CycleError, TopologicalSorter
-from importlib.util import resolve_name
+from graphlib import TopologicalSorter
 from pathlib import Path
 
+import grimp
 import pytest
 
 from fedkd._utils.validation import valid_keys_at
@@ -23,9 +26,6 @@ from fedkd.models import MODELS
 
 ROOT = Path(__file__).resolve().parents[1]
 APPS = ("clients", "server")
-# Everything else under `fedkd/` is the library, layer 0. The two Flower apps come last.
-LAYERS = {"federation": 1, "algorithms": 2, "clients": 4, "server": 4}
-LAYERS |= dict.fromkeys(("app", "flower", "testing", "fedkd", "__main__"), 3)
 
 
 def source_files(*packages: str) -> list[Path]:
@@ -44,81 +44,66 @@ MODULES = {
 }
 
 
-def package(module: str, depth: int = 1) -> str:
-    """Return the first ``depth`` parts of a module's name below ``fedkd``."""
-    return ".".join(module.removeprefix("fedkd.").split(".")[:depth])
-
-
-def imported_names(node: ast.AST, parent: str, *, plugins: bool) -> Iterator[str]:
-    """Yield the names in all import statements, and all strings that could be imported by name.
-
-    Args:
-        node: The code to search.
-        parent: The package that relative imports start from.
-        plugins: Whether to include the built-in classes of a ``Registry``. Like any plugin, they
-            may use the registry that lists them, so they count for layers but not for cycles.
-    """
-    children = list(ast.iter_child_nodes(node))
-    if isinstance(node, ast.Import):
-        yield from (alias.name for alias in node.names)
-    elif isinstance(node, ast.ImportFrom):
-        origin = resolve_name("." * node.level + (node.module or ""), parent)
-        names = (f"{origin}.{alias.name}" for alias in node.names)
-        yield from (name if name in MODULES else origin for name in names)
-    elif isinstance(node, ast.Constant) and str(node.value).startswith("fedkd."):
-        yield node.value.partition(":")[0]
-    elif isinstance(node, ast.Call) and ast.unparse(node.func).endswith("Registry"):
-        children = node.args[1:] if plugins else []  # the first names an entry point group
-    for child in children:
-        yield from imported_names(child, parent, plugins=plugins)
-
-
 @cache
-def import_graph(*, plugins: bool) -> dict[str, set[str]]:
-    graph = {}
-    for module, file in MODULES.items():
-        parent = file.rpartition("/")[0].replace("/", ".")
-        names = set(imported_names(syntax_tree(file), parent, plugins=plugins))
-        graph[module] = (names & MODULES.keys()) - {module}
-    return graph
+def import_graph() -> dict[str, set[str]]:
+    """Return the modules that each one imports, as import-linter sees them."""
+    graph = grimp.build_graph("fedkd", *APPS, cache_dir=None)
+    return {module: graph.find_modules_directly_imported_by(module) for module in graph.modules}
 
 
-def test_imports_point_down_the_layers():
-    violations = {
-        f"{module} imports {name}"
-        for module, names in import_graph(plugins=True).items()
-        for name in names
-        if LAYERS.get(package(name), 0) > LAYERS.get(package(module), 0)
-    }
-    assert not violations, "\n".join(sorted(violations))
+def named_modules(node: ast.AST) -> Iterator[str]:
+    """Yield the modules that strings name, such as a registry's built-in classes."""
+    children = list(ast.iter_child_nodes(node))
+    if isinstance(node, ast.Constant) and str(node.value).startswith("fedkd."):
+        yield from {node.value.partition(":")[0]} & MODULES.keys()
+    elif isinstance(node, ast.Call) and ast.unparse(node.func).endswith("Registry"):
+        children = node.args[1:]  # The first names an entry point group.
+    for child in children:
+        yield from named_modules(child)
 
 
-def test_nothing_imports_the_simulated_adversaries_and_faults():
-    graph = import_graph(plugins=True)
-    simulation = {module for module in graph if module.startswith("clients.simulation")}
-    assert simulation
-    assert not [module for module in graph.keys() - simulation if graph[module] & simulation]
+def lint_with_imports(folder: Path, added: dict[str, list[str]]) -> subprocess.CompletedProcess:
+    """Run import-linter on a copy of the source, in which some files import further modules."""
+    shutil.copy(ROOT / "pyproject.toml", folder)
+    for file in FILES:
+        imports = "".join(f"import {name}\n" for name in added.get(file, ()))
+        (folder / file).parent.mkdir(parents=True, exist_ok=True)
+        (folder / file).write_bytes((ROOT / file).read_bytes() + imports.encode())
+    command = [Path(sys.executable).with_name("lint-imports"), "--no-cache"]
+    return subprocess.run(command, cwd=folder, capture_output=True, text=True, check=False)
 
 
-def test_server_and_clients_find_algorithms_only_through_the_registry():
-    packages = ("clients.", "server.", "fedkd.federation.", "fedkd.app.deploy.")
-    importers = {
-        module
-        for module, names in import_graph(plugins=True).items()
-        if any(name.startswith("fedkd.algorithms.") for name in names)
-    }
-    assert importers
-    assert not [module for module in importers if f"{module}.".startswith(packages)]
+def test_contracts_also_hold_for_modules_that_are_imported_by_name(tmp_path):
+    named = {file: list(named_modules(syntax_tree(file))) for file in FILES}
+    assert "fedkd.methods.knot" in named["fedkd/methods/__init__.py"]
+    result = lint_with_imports(tmp_path, named)
+    assert result.returncode == 0, result.stdout
 
 
-def test_only_the_application_and_the_entry_points_know_the_scenario():
-    importers = {
-        module
-        for module, names in import_graph(plugins=True).items()
-        if any(name.startswith("fedkd.app.scenario") for name in names) and package(module) != "app"
-    }
-    own_apps = {f"fedkd.flower.{name}" for name in ("job", "modules", "node")}
-    assert importers == {"fedkd", "fedkd.testing", "clients.app", "server.app", *own_apps}
+@pytest.mark.parametrize(
+    ("file", "module"),
+    [
+        ("server/runtime.py", "fedkd.app.cli.app"),
+        ("fedkd/app/report/page.py", "fedkd.app.deploy.status"),
+        ("fedkd/losses/kd.py", "fedkd.federation.plan"),
+        ("clients/gate.py", "fedkd.algorithms.anchored"),
+        ("clients/app.py", "clients.simulation.attacks"),
+    ],
+)
+def test_import_against_the_order_fails_the_checks(tmp_path, file, module):
+    result = lint_with_imports(tmp_path, {file: [module]})
+    assert result.returncode == 1 and module in result.stdout
+
+
+def test_modules_have_no_import_cycles():
+    """import-linter orders packages, but not the modules within the innermost of them."""
+    TopologicalSorter(import_graph()).prepare()
+
+
+def test_no_two_classes_share_a_name():
+    nodes = (node for file in FILES for node in syntax_tree(file).body)
+    counts = Counter(node.name.lstrip("_") for node in nodes if isinstance(node, ast.ClassDef))
+    assert not [name for name, count in counts.items() if count > 1]
 
 
 def test_tables_that_the_plan_completes_are_read_from_the_plan():
@@ -132,33 +117,6 @@ def test_tables_that_the_plan_completes_are_read_from_the_plan():
     }
     assert readers
     assert all(file.startswith("fedkd/app/scenario/") for file in readers), readers
-
-
-@pytest.mark.parametrize("depth", [1, 99], ids=["packages", "modules"])
-def test_imports_have_no_cycles(depth):
-    graph = defaultdict(set)
-    for module, names in import_graph(plugins=False).items():
-        if module != "fedkd":  # it only re-exports, lazily
-            source = package(module, depth)
-            graph[source] |= {package(name, depth) for name in names} - {source}
-    try:
-        TopologicalSorter(graph).prepare()
-    except CycleError as error:
-        pytest.fail(" <- ".join(error.args[1]))
-
-
-@pytest.mark.parametrize(
-    "source",
-    [
-        "def f():\n    from fedkd.app import api",
-        "from ..app.api import run",
-        'import_module("fedkd.app.api.scenarios")',
-        'TABLE = {"run": "fedkd.app.api.scenarios:run"}',
-    ],
-)
-def test_lazy_relative_and_dynamic_imports_are_found(source):
-    names = imported_names(ast.parse(source), "fedkd.losses", plugins=False)
-    assert list(names) == ["fedkd.app.api.scenarios"]
 
 
 def imported_test_modules(source: str) -> set[str]:
