@@ -29,6 +29,7 @@ if TYPE_CHECKING:
     from fedkd.distillation.augmentation import augment
     from fedkd.distillation.classifier import TrainedClassifier
     from fedkd.distillation.open_set import open_set_odds
+    from fedkd.distillation.personalize import personalize
     from fedkd.federation.plan import Plan
     from fedkd.federation.privacy.mechanisms.base import Mechanism
     from fedkd.methods.base import Method, Requirements

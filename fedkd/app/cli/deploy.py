@@ -13,6 +13,7 @@ from fedkd.app import deploy
 from fedkd.app.cli import approval, enrollment
 from fedkd.app.cli.arguments import Overrides, ScenarioFile
 from fedkd.app.cli.groups import DeployCommands
+from fedkd.federation import deployment_settings
 
 app = typer.Typer(cls=DeployCommands, help="Create, start and stop a multi-machine deployment.")
 app.add_typer(approval.app)
@@ -61,8 +62,8 @@ def check_directory(folder: Path) -> None:
     set_private_umask()
     for warning in deploy.certificates.check_expiry(folder):
         typer.echo(warning)
-    if deploy.settings.is_server(folder):
-        deploy.settings.read_server_settings(folder)
+    if deployment_settings.is_server(folder):
+        deployment_settings.read_server_settings(folder)
     else:
         from fedkd.app.deploy.approval.decisions import check_client
 
@@ -73,7 +74,7 @@ def check_directory(folder: Path) -> None:
 
 def _serve(folder: Path) -> None:
     folder = folder.resolve()
-    server = deploy.settings.is_server(folder)
+    server = deployment_settings.is_server(folder)
     with deploy.daemon.service_process(folder):
         if server:
             deploy.server.ServerService(folder).run()
@@ -93,7 +94,7 @@ def up(
     if foreground:
         _serve(folder)
         return
-    deploy.settings.is_server(folder)
+    deployment_settings.is_server(folder)
     state = "Started" if deploy.daemon.up(folder) else "Already running"
     typer.echo(f"{state}. The log is {folder / deploy.daemon.LOG_FILE}.")
 

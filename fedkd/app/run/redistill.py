@@ -47,7 +47,7 @@ _COPIED = (
 )
 
 
-class _Part(NamedTuple):
+class _ReusedExperiment(NamedTuple):
     """Some of the new methods, and the original experiment whose releases they learn from."""
 
     old: AnyScenario
@@ -122,23 +122,25 @@ def redistill_run(
         return RunResults(base, tuple(folders), task.write_report(base))
 
 
-def _match_experiments(old: AnyScenario, new: AnyScenario, *, has_soft_labels: bool) -> list[_Part]:
+def _match_experiments(
+    old: AnyScenario, new: AnyScenario, *, has_soft_labels: bool
+) -> list[_ReusedExperiment]:
     """Give each method the releases of its own original experiment, or else those of the first."""
     if not (isinstance(old, Scenario) and isinstance(new, Scenario) and new.method):
-        return [_Part(old, new)]
+        return [_ReusedExperiment(old, new)]
     if len(old.experiments) == 1 and not has_soft_labels:
-        return [_Part(old, experiment) for experiment in new.experiments]
+        return [_ReusedExperiment(old, experiment) for experiment in new.experiments]
     originals = dict(zip((m.key for m in parse_methods(old.method)), old.method, strict=True))
     parts = []
     for method, spec in zip(parse_methods(new.method), new.method, strict=True):
         original = originals.get(method.key, old.method[0])
         alone = new.model_copy(update={"method": (spec,)})
-        parts.append(_Part(old.model_copy(update={"method": (original,)}), alone))
+        parts.append(_ReusedExperiment(old.model_copy(update={"method": (original,)}), alone))
     return parts
 
 
 def _distill(
-    part: _Part,
+    part: _ReusedExperiment,
     scenario: AnyScenario,
     source: RunDirectory,
     folder: RunDirectory,

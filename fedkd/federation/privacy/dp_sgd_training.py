@@ -47,7 +47,7 @@ NUM_MATCHING_STEPS = 5  # Each is bounded, and an overconfident teacher needs a 
 MIN_FREQUENCY_RATIO = 0.1  # Noise can make the corrected frequency of a class negative.
 
 
-class _Batch(NamedTuple):
+class _WeightedRecords(NamedTuple):
     features: Tensor
     targets: Tensor
     sample_weight: Tensor
@@ -99,7 +99,7 @@ def fit_dp_sgd(
         return adapter.precompute(network.features(inputs, row))
 
     batches = [
-        _Batch(
+        _WeightedRecords(
             torch.cat([precompute(row) for row in np.array_split(rows, len(rows) or 1)]),
             torch.from_numpy(label[rows]),
             torch.from_numpy(weights[rows]).float(),
@@ -141,7 +141,7 @@ def _predict(layers: nn.Module, features: Tensor) -> Tensor:
     return torch.softmax(layers.eval()(features).double(), dim=1).nan_to_num()
 
 
-def _residual_sum(layers: nn.Module, batches: list[_Batch]) -> Float64Array:
+def _residual_sum(layers: nn.Module, batches: list[_WeightedRecords]) -> Float64Array:
     """Return each class's size minus its summed probability, shape (num_classes,)."""
     sums = []
     for features, targets, sample_weight in batches:
@@ -168,7 +168,7 @@ def _fit_intercepts(public: Float64Array, residuals: Float64Array, stddev: float
 def _train(
     layers: nn.Module,
     optimizer: torch.optim.Optimizer,
-    batches: list[_Batch],
+    batches: list[_WeightedRecords],
     *,
     event: PrivacyEvent,
     max_grad_norm: float,
