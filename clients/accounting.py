@@ -8,6 +8,7 @@ from dataclasses import dataclass
 
 from fedkd._utils.files import read_json_or_none, write_json, write_text
 from fedkd.errors import BudgetError
+from fedkd.federation.client_config import FORECAST_FILE, TRAINING_FILE
 from fedkd.federation.privacy.accountant import (
     PrivacyEvent,
     as_gaussian,
@@ -31,7 +32,6 @@ from fedkd.federation.privacy.mechanisms import Mechanism
 from fedkd.federation.privacy.policy import (
     read_client_policy,
 )
-from fedkd.federation.protocol.client_config import FORECAST_FILE, TRAINING_FILE
 from fedkd.federation.protocol.release import PrivacyCost, Release
 
 from .client import RELEASES_DIR, Client

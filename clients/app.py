@@ -22,8 +22,8 @@ from fedkd._utils.runtime import use_runtime
 from fedkd.app.scenario.load import run_dir_from_run_config
 from fedkd.cache.memory import bypass_memory_caches
 from fedkd.errors import LedgerError, rescope_error_key
+from fedkd.federation.client_config import check_agreement
 from fedkd.federation.decision_entries import record_request_refusal
-from fedkd.federation.protocol.client_config import check_agreement
 from fedkd.federation.protocol.compression import compress_reply
 from fedkd.federation.protocol.fields import (
     GENERATOR_FIELD,

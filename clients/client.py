@@ -28,6 +28,7 @@ from fedkd.cache.stages import StageCache
 from fedkd.data.types.base import Inputs
 from fedkd.data.types.storage import StoredDataset, fingerprint, load_dataset
 from fedkd.errors import DataError, ReleaseError
+from fedkd.federation.client_config import STATISTICS_DIR, ClientConfig, read_client_config
 from fedkd.federation.privacy.config import PrivacyPolicy, get_mechanism
 from fedkd.federation.privacy.keystream import (
     PERTURBATION_KEY_FILE,
@@ -39,7 +40,6 @@ from fedkd.federation.privacy.mechanisms.base import TeacherSetup
 from fedkd.federation.privacy.policy import (
     read_policy,
 )
-from fedkd.federation.protocol.client_config import STATISTICS_DIR, ClientConfig, read_client_config
 from fedkd.federation.protocol.fields import Scalar
 from fedkd.federation.protocol.receipts import EntrySigner, receipt_signer
 from fedkd.federation.protocol.release import RowRange

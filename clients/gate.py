@@ -16,6 +16,7 @@ from fedkd._utils.files import file_lock, read_text_or_none
 from fedkd.algorithms import client_admission
 from fedkd.errors import PolicyError
 from fedkd.federation._flower.serde import content_bytes, encode_content
+from fedkd.federation.client_config import approved_runs, write_agreement
 from fedkd.federation.decision_entries import BY_POLICY, record_decision
 from fedkd.federation.privacy.budget import (
     LOCK_FILE,
@@ -38,7 +39,6 @@ from fedkd.federation.privacy.policy import (
     check_policy,
     read_client_policy,
 )
-from fedkd.federation.protocol.client_config import approved_runs, write_agreement
 from fedkd.federation.protocol.encoding import describe_encoding, encode, prediction_mask
 from fedkd.federation.protocol.fields import Fields
 from fedkd.federation.protocol.messages import (

@@ -9,9 +9,9 @@ from fedkd._utils.files import atomic_open
 from fedkd.data.types.base import Inputs
 from fedkd.data.types.storage import fingerprint, load_dataset
 from fedkd.errors import PolicyError, ReleaseError
-from fedkd.federation.protocol.client_config import ClientConfig
+from fedkd.federation.client_config import ClientConfig
 from fedkd.federation.protocol.fields import GENERATOR_FIELD, Fields
-from fedkd.federation.protocol.sampling import Template, decode_generator
+from fedkd.federation.releases.drawn_queries import Template, decode_generator
 from fedkd.federation.run_directory import GENERATOR_FILE, TEMPLATE_FILE
 from fedkd.generators import load_generator
 

@@ -20,7 +20,7 @@ from fedkd._utils.disk import disk_full_error, is_disk_error
 from fedkd._utils.files import append_jsonl, read_jsonl
 from fedkd.data.types.storage import fingerprint
 from fedkd.errors import FedkdError, PolicyError
-from fedkd.federation.protocol.client_config import REFUSALS_FILE
+from fedkd.federation.client_config import REFUSALS_FILE
 from fedkd.federation.protocol.messages import DISCLOSED_ERRORS, ROUND, Failure, parse_request
 from fedkd.federation.protocol.request_fields import CheckedFields
 from fedkd.federation.requests import STEP

@@ -23,13 +23,13 @@ from fedkd.data.types.base import Inputs
 from fedkd.data.types.storage import fingerprint
 from fedkd.errors import DataError, FedkdError, PolicyError, ReleaseError
 from fedkd.federation.algorithm import Record
-from fedkd.federation.privacy.public_features import frozen_features
+from fedkd.federation.client_config import CLIENT_CONFIG_FILE, Facts
 from fedkd.federation.privacy.secure_aggregation.terms import NO_HISTORY
-from fedkd.federation.protocol.client_config import CLIENT_CONFIG_FILE, Facts
 from fedkd.federation.protocol.inputs import flatten_arrays
 from fedkd.federation.protocol.messages import DISCLOSED_ERRORS
 from fedkd.federation.releases.base import Arrays
 from fedkd.federation.releases.predictions import Probabilities
+from fedkd.federation.releases.public_features import frozen_features
 from fedkd.federation.releases.statistic import PrivateData
 from fedkd.federation.releases.steps import ClippedSums, Predictions, Sums
 from fedkd.federation.run_directory import MODEL_DIR, STEPS_DIR

@@ -16,9 +16,9 @@ import numpy as np
 from fedkd._utils.arrays import Int64Array
 from fedkd._utils.files import read_json, read_json_or_none, write_json
 from fedkd.errors import DataError, PolicyError, ReleaseError
+from fedkd.federation.client_config import TOPIC_CONFIG_FILE
 from fedkd.federation.privacy.config import get_mechanism
 from fedkd.federation.privacy.people import sum_over_people
-from fedkd.federation.protocol.client_config import TOPIC_CONFIG_FILE
 from fedkd.federation.protocol.fields import Fields
 from fedkd.federation.protocol.release import Release, check_field
 from fedkd.federation.releases import EVALUATION

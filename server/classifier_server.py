@@ -19,8 +19,8 @@ from fedkd.data.types.spec import InputSpec
 from fedkd.errors import Notice, ReleaseError
 from fedkd.federation.privacy.budget_split import BudgetSplit
 from fedkd.federation.protocol.fields import Fields
-from fedkd.federation.protocol.sampling import Template, encode_generator
 from fedkd.federation.public_facts import generator_features
+from fedkd.federation.releases.drawn_queries import Template, encode_generator
 from fedkd.federation.releases.steps import Values
 from fedkd.federation.teacher_interface import Aggregate
 from fedkd.methods import needs_bias

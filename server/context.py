@@ -11,7 +11,7 @@ from flwr.serverapp import Grid
 from fedkd.data.types.storage import fingerprint
 from fedkd.federation.plan import BasePlan, Plan, TopicPlan
 from fedkd.federation.progress import RoundReporter
-from fedkd.federation.protocol.sampling import Template
+from fedkd.federation.releases.drawn_queries import Template
 from fedkd.federation.run_directory import RunDirectory
 
 from .protocol import discover_clients

@@ -24,7 +24,7 @@ from fedkd.federation.releases.steps import Values
 from fedkd.federation.run_directory import RunDirectory
 from fedkd.federation.teacher_steps import BIAS, EVALUATE, PREDICT, PREDICT_TEST, TRAIN
 from fedkd.methods import needs_bias, parse_methods
-from fedkd.methods.subclass.query import FollowUpQuery, follow_up_response
+from fedkd.methods.subclass_query import FollowUpQuery, follow_up_response
 from fedkd.models.classifier import load_classifier
 from fedkd.models.determinism import single_thread
 from fedkd.models.training.embeddings import embed, head_weights

@@ -24,11 +24,11 @@ from fedkd.data.types.base import Inputs
 from fedkd.data.types.storage import fingerprint
 from fedkd.errors import Notice, PolicyError, QuorumError, ReleaseError
 from fedkd.federation.algorithm import Algorithm, Member, Part, Total, common_steps, declined_steps
+from fedkd.federation.client_config import Facts
 from fedkd.federation.privacy.secure_aggregation.fixed_point import SumWeighting
 from fedkd.federation.privacy.secure_aggregation.sizes import size_settings
 from fedkd.federation.privacy.secure_aggregation.terms import NO_HISTORY, extend_history
 from fedkd.federation.progress import observer_of
-from fedkd.federation.protocol.client_config import Facts
 from fedkd.federation.protocol.fields import Fields, Scalar
 from fedkd.federation.releases.base import ArrayRelease, Arrays
 from fedkd.federation.releases.statistic import Statistic

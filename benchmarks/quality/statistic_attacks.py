@@ -19,8 +19,8 @@ from fedkd._utils.files import write_json, write_text
 from fedkd.data.catalog.download import fetch_dataset
 from fedkd.data.schema import draft_schema
 from fedkd.data.types.table import TableRows
-from fedkd.federation.privacy.public_features import frozen_features
 from fedkd.federation.releases.generators import Words
+from fedkd.federation.releases.public_features import frozen_features
 from fedkd.federation.releases.statistic import PrivateData, Query
 from fedkd.generators import (
     EmbeddingKind,

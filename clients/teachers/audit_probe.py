@@ -15,7 +15,7 @@ from fedkd.data.types.base import Inputs
 from fedkd.federation.privacy.config import get_mechanism
 from fedkd.federation.protocol.encoding import encode_top_k, quantize_sqrt, value_dtype
 from fedkd.losses.subclass.assignment import SubclassConfig, project_embeddings
-from fedkd.methods.subclass.query import FollowUpKind, FollowUpQuery
+from fedkd.methods.subclass_query import FollowUpKind, FollowUpQuery
 from fedkd.models.base import ModelConfig
 from fedkd.models.determinism import single_thread
 from fedkd.models.training.embeddings import embed, head_weights

@@ -15,8 +15,8 @@ from fedkd._utils.arrays import GenericArray
 from fedkd._utils.files import write_array
 from fedkd.algorithms import ALGORITHMS
 from fedkd.cache.keys import fields_except
+from fedkd.federation.client_config import LABELED_FILE
 from fedkd.federation.privacy.config import get_mechanism
-from fedkd.federation.protocol.client_config import LABELED_FILE
 from fedkd.federation.protocol.messages import Metrics
 from fedkd.models import MODELS, parse_teacher
 

@@ -22,10 +22,10 @@ from fedkd.aggregation.weights import bias_vector
 from fedkd.data.types.spec import InputSpec
 from fedkd.errors import ReleaseError
 from fedkd.federation.privacy.config import get_mechanism
-from fedkd.federation.privacy.metric_noise import noisy_sums
 from fedkd.federation.protocol.encoding import prediction_mask, probability_dtype, value_dtype
 from fedkd.federation.protocol.messages import Metrics
 from fedkd.federation.protocol.release import Release, RowRange
+from fedkd.federation.releases.metric_noise import noisy_sums
 from fedkd.federation.releases.predictions import Probabilities
 from fedkd.federation.releases.replies import SCORES
 from fedkd.federation.run_directory import PERSONALIZED_LINK, ROUNDS_DIR

@@ -19,8 +19,8 @@ from fedkd.generators.perturbation import noisy_frequencies, typical_rows_per_pe
 from fedkd.models import parse_teacher
 from fedkd.models.classifier import load_classifier
 from fedkd.models.determinism import single_thread
+from fedkd.models.open_set_model import fit_open_set, open_set_config, predict_odds
 from fedkd.models.serialization import README_FILE
-from fedkd.models.training.open_set import fit_open_set, open_set_config, predict_odds
 
 from ..client import Client
 

@@ -22,9 +22,9 @@ from fedkd._utils.seeds import derive_seed
 from fedkd.data.samples import Samples
 from fedkd.data.types.storage import load_dataset
 from fedkd.errors import ModelError
+from fedkd.federation.client_config import LABELED_FILE
 from fedkd.federation.privacy.config import get_mechanism
 from fedkd.federation.privacy.secure_aggregation.terms import extend_history
-from fedkd.federation.protocol.client_config import LABELED_FILE
 from fedkd.federation.run_directory import PERSONALIZED_LINK
 from fedkd.federation.teacher_rounds import DEFAULT_PHASE_EPOCHS, TeacherRounds
 from fedkd.models import Classifier, TrainableModel, classifier, parse_model

@@ -15,13 +15,13 @@ from fedkd.cache.keys import digest
 from fedkd.errors import ReleaseError, rescope_error_key
 from fedkd.federation.privacy.policy import check_topic_policy
 from fedkd.federation.protocol.messages import Metrics
+from fedkd.federation.protocol.topic_encoding import pack_words
+from fedkd.federation.protocol.word_counts import release_word_counts
 from fedkd.federation.topics.client_config import (
     TopicClientConfig,
     read_topic_client_config,
 )
-from fedkd.federation.topics.encoding import pack_words
 from fedkd.federation.topics.predictions import NamedArrays, predict_for_query
-from fedkd.federation.topics.vocabulary import release_word_counts
 from fedkd.models.determinism import single_thread
 from fedkd.models.training.checkpoints import checkpointing
 from fedkd.models.training.rare_features import common_terms

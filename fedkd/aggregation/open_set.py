@@ -1,4 +1,4 @@
-"""Instance weights from the odds of open-set models (:mod:`fedkd.models.training.open_set`).
+"""Instance weights from the odds of open-set models (:mod:`fedkd.models.open_set_model`).
 
 If teacher k has odds o_k(x) ∝ p_k(x) / p_public(x), then Σ_k n_k o_k(x) p_k(c|x) is proportional to
 the posterior of the pooled data, whatever the partition. Estimated odds are poorly calibrated, so

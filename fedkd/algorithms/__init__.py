@@ -24,9 +24,9 @@ from fedkd.federation.algorithm import (
     Site,
     Total,
 )
+from fedkd.federation.client_config import ClientConfig, Facts
 from fedkd.federation.multi_round import BoundedRounds, MultiRound, RepeatedDistillation
 from fedkd.federation.privacy.config import PrivacyPolicy
-from fedkd.federation.protocol.client_config import ClientConfig, Facts
 from fedkd.federation.releases.steps import ClippedSums, Predictions, Sums, Values
 from fedkd.federation.schedule import Admission, Input, Schedule, Step
 from fedkd.federation.statistic_steps import full_schedule

@@ -11,12 +11,12 @@ from pydantic import Field
 
 from fedkd.errors import ReleaseError
 from fedkd.federation.algorithm import Algorithm, Federation, Member, Site
+from fedkd.federation.protocol.topic_encoding import SEPARATOR, pack_words, unpack_words
+from fedkd.federation.protocol.word_counts import build_shared_vocabulary
 from fedkd.federation.releases.base import Arrays
 from fedkd.federation.releases.steps import Outputs
 from fedkd.federation.releases.topics import MAX_CHARS, WordCounts
 from fedkd.federation.schedule import Input, Step
-from fedkd.federation.topics.encoding import SEPARATOR, pack_words, unpack_words
-from fedkd.federation.topics.vocabulary import build_shared_vocabulary
 from fedkd.topics.config import TopicsConfig
 from fedkd.topics.data.vocabulary import Vocabulary
 

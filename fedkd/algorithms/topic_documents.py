@@ -21,15 +21,15 @@ from pydantic import Field
 from fedkd.algorithms._vocabulary import TRAIN, VOCABULARY, TopicAlgorithm, as_vocabulary
 from fedkd.errors import Notice, ReleaseError
 from fedkd.federation.algorithm import Federation, Member, Site
+from fedkd.federation.client_config import Facts
 from fedkd.federation.multi_round import RepeatedDistillation
-from fedkd.federation.protocol.client_config import Facts
+from fedkd.federation.protocol.topic_encoding import pack_words
 from fedkd.federation.releases.base import Arrays
 from fedkd.federation.releases.replies import CodistillationMetrics, Evaluation, TrainingMetrics
 from fedkd.federation.releases.steps import Outputs, Scalars, Values
 from fedkd.federation.releases.topics import TopicOutputs, TopicSummary
 from fedkd.federation.schedule import Input, Step
 from fedkd.federation.topics.algorithm import DistilledTopics, TopicReplies, predictions_name
-from fedkd.federation.topics.encoding import pack_words
 from fedkd.federation.topics.metrics import check_evaluation_metrics, check_training_metrics
 from fedkd.topics.config import DEFAULT_NUM_TOPICS
 from fedkd.topics.data.vocabulary import Vocabulary

@@ -21,7 +21,7 @@ from fedkd.algorithms._vocabulary import TRAIN, TopicAlgorithm, as_vocabulary
 from fedkd.callbacks import RoundMetrics
 from fedkd.errors import Notice
 from fedkd.federation.algorithm import Federation, Member, Site
-from fedkd.federation.protocol.client_config import Facts
+from fedkd.federation.client_config import Facts
 from fedkd.federation.releases.base import Arrays
 from fedkd.federation.releases.replies import TrainingReceipt
 from fedkd.federation.releases.steps import Scalars

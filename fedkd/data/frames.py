@@ -19,9 +19,9 @@ from fedkd._utils.files import hash_file, write_secret
 from fedkd._utils.imports import import_optional
 from fedkd.columns.dataframes import INDEX_COLUMNS, is_dataframe, to_pandas, with_index_columns
 from fedkd.data.datasets.conversion import ClassColumn, class_column
-from fedkd.data.datasets.items import is_arrow_dataset
 from fedkd.data.partition import numbered_clients
 from fedkd.data.schema import DataSchema
+from fedkd.data.types.dataset_items import is_arrow_dataset
 from fedkd.errors import ArgumentError, ArgumentTypeError
 
 

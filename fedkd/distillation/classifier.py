@@ -20,9 +20,9 @@ from fedkd.calibration.decisions import DecisionRule, RuleName
 from fedkd.columns.alignment import align_cost, find_labels
 from fedkd.data.bins import Bins
 from fedkd.data.coverage.findings import Summary
-from fedkd.data.datasets.items import read_dataset
 from fedkd.data.labels import LabelSpec, pos_label_index
 from fedkd.data.types.base import Inputs, single_sample_error
+from fedkd.data.types.dataset_items import read_dataset
 from fedkd.data.types.spec import InputSpec, select_samples
 from fedkd.distillation.inputs import match_labels, read_inputs, read_labels
 from fedkd.errors import ArgumentError, ArgumentTypeError, Notice

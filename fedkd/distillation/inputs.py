@@ -15,12 +15,18 @@ from fedkd._utils.array_checks import as_array
 from fedkd._utils.arrays import AnyArray
 from fedkd.columns.dataframes import has_categoricals, to_pandas
 from fedkd.data.datasets.classes import match_known_classes, trace_labels
-from fedkd.data.datasets.items import Items, from_tensor, is_array, is_arrow_dataset, read_dataset
 from fedkd.data.labels import LabelSpec
 from fedkd.data.readers.conforming import describe_inferred_types
 from fedkd.data.schema import DataSchema, report_findings
 from fedkd.data.types import to_inputs
 from fedkd.data.types.base import Inputs
+from fedkd.data.types.dataset_items import (
+    Items,
+    from_tensor,
+    is_array,
+    is_arrow_dataset,
+    read_dataset,
+)
 from fedkd.data.types.spec import InputSpec, as_rows, column_names, select_samples
 from fedkd.data.types.table import TableRows, infer_schema
 from fedkd.data.types.text import Texts, is_pair

@@ -9,12 +9,12 @@ import numpy as np
 import torch
 
 from fedkd._utils.arrays import Float32Array
-from fedkd.data.datasets.items import read_dataset
+from fedkd.data.types.dataset_items import read_dataset
 from fedkd.distillation.augmentation import unwrap
 from fedkd.distillation.inputs import default_columns, read_typed
 from fedkd.distillation.students import ModuleConfig, parse_student
 from fedkd.errors import ArgumentError, ArgumentTypeError
-from fedkd.models.training.open_set import fit_open_set, open_set_config, predict_odds
+from fedkd.models.open_set_model import fit_open_set, open_set_config, predict_odds
 
 
 def open_set_odds(

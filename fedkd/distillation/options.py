@@ -20,7 +20,7 @@ from fedkd.data.label_space import build_label_space
 from fedkd.distillation.teachers import Names, by_teacher
 from fedkd.errors import ArgumentError, ArgumentTypeError, ScenarioError
 from fedkd.methods import METHODS, Method
-from fedkd.methods.subclass.query import FollowUpQuery, follow_up_response
+from fedkd.methods.subclass_query import FollowUpQuery, follow_up_response
 from fedkd.methods.validation import check_custom_method
 from fedkd.transport.ground_cost import LabelSpace
 

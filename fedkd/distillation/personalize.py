@@ -12,9 +12,9 @@ import numpy as np
 
 from fedkd._utils.arrays import AnyArray, FloatArray, Int64Array
 from fedkd._utils.files import check_writable, write_json
-from fedkd.data.datasets.items import read_dataset
 from fedkd.data.samples import Samples
 from fedkd.data.types.base import Inputs
+from fedkd.data.types.dataset_items import read_dataset
 from fedkd.distillation.classifier import TrainedClassifier
 from fedkd.distillation.inputs import match_labels, read_labels
 from fedkd.errors import ArgumentError, Notice

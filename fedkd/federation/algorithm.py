@@ -25,7 +25,7 @@ from fedkd.config import BaseConfig, ExtensibleConfig
 from fedkd.data.samples import format_truncated
 from fedkd.data.types.base import Inputs
 from fedkd.errors import Notice, QuorumError, ScenarioError
-from fedkd.federation.protocol.client_config import Facts
+from fedkd.federation.client_config import Facts
 from fedkd.federation.protocol.fields import Fields
 from fedkd.federation.releases.base import ArrayRelease, Arrays
 from fedkd.federation.releases.steps import ClippedSums, Values

@@ -18,9 +18,9 @@ from fedkd.federation.privacy.budget_split import (
 )
 from fedkd.federation.privacy.config import PrivacyConfig
 from fedkd.federation.privacy.discrete_gaussian import NoiseShare
-from fedkd.federation.privacy.public_features import frozen_features
 from fedkd.federation.privacy.secure_aggregation.terms import plan_tolerance
-from fedkd.federation.protocol.sampling import Template
+from fedkd.federation.releases.drawn_queries import Template
+from fedkd.federation.releases.public_features import frozen_features
 from fedkd.generators import SENSITIVITY, PublicFacts
 
 _MIN_NOISE = 1e-9

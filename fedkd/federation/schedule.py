@@ -19,13 +19,13 @@ import numpy as np
 
 from fedkd.data.types.storage import fingerprint
 from fedkd.errors import Notice, PolicyError, ReleaseError, ScenarioError
+from fedkd.federation.client_config import Facts
 from fedkd.federation.privacy.config import (
     RESERVED_NAMES,
     PrivacyPolicy,
     get_mechanism,
 )
 from fedkd.federation.privacy.policy import check_accepts, check_statistics
-from fedkd.federation.protocol.client_config import Facts
 from fedkd.federation.protocol.fields import GENERATOR_FIELD
 from fedkd.federation.protocol.inputs import (
     flatten_arrays,

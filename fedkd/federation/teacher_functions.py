@@ -14,7 +14,7 @@ from fedkd.federation.releases.base import Arrays
 from fedkd.federation.releases.steps import Values
 from fedkd.federation.teacher_interface import Teacher
 from fedkd.losses.subclass.assignment import SubclassConfig
-from fedkd.methods.subclass.query import FollowUpKind, FollowUpQuery
+from fedkd.methods.subclass_query import FollowUpKind, FollowUpQuery
 
 
 def train(teacher: Teacher) -> Mapping[str, float]:

@@ -7,7 +7,7 @@ from functools import partial
 
 from fedkd.errors import ScenarioError
 from fedkd.federation import teacher_functions
-from fedkd.federation.protocol.client_config import Facts
+from fedkd.federation.client_config import Facts
 from fedkd.federation.releases import ARRAY_RELEASES
 from fedkd.federation.releases.base import Arrays
 from fedkd.federation.releases.predictions import Bias, Probabilities
@@ -20,7 +20,7 @@ from fedkd.federation.releases.replies import (
 from fedkd.federation.releases.steps import Outputs, Scalars, TeacherProbabilities
 from fedkd.federation.schedule import Input, Step
 from fedkd.federation.teacher_interface import Teacher
-from fedkd.methods.subclass.query import describe_query
+from fedkd.methods.subclass_query import describe_query
 
 TRAIN = "train"
 PREDICT = "predict_transfer"

@@ -14,7 +14,7 @@ from collections.abc import Iterator
 from dataclasses import replace
 from functools import partial
 
-from fedkd.federation.protocol.client_config import Facts
+from fedkd.federation.client_config import Facts
 from fedkd.federation.schedule import Schedule, Step
 from fedkd.federation.teacher_functions import is_teacher_function
 from fedkd.federation.teacher_rounds import TeacherRounds

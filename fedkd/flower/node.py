@@ -28,9 +28,9 @@ from fedkd.data.config import ReaderConfig
 from fedkd.data.datasets.conversion import to_client_frame
 from fedkd.data.frames import FrameWriter
 from fedkd.errors import ArgumentError, DataError, DeployError, PolicyError
+from fedkd.federation.client_config import check_agreement
 from fedkd.federation.deployment_settings import CLIENT_FILE, STATE_DIR
 from fedkd.federation.privacy.policy import POLICY_FILE
-from fedkd.federation.protocol.client_config import check_agreement
 from fedkd.federation.protocol.job import JOB_FILE, Job
 from fedkd.federation.protocol.roster import ROSTER_FILE, Roster, RosterEntry
 from fedkd.federation.protocol.signatures import NODE_KEY_FILE, PEERS_DIR, public_key

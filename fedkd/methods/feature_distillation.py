@@ -21,7 +21,7 @@ from fedkd.aggregation.ensemble import Ensemble
 from fedkd.losses.subclass.assignment import SubclassConfig
 from fedkd.methods.base import FollowUpMixin, Requirements, Targets
 from fedkd.methods.kd import LossWeight, TemperatureMethod, soft_cross_entropy
-from fedkd.methods.subclass.query import FollowUpQuery
+from fedkd.methods.subclass_query import FollowUpQuery
 from fedkd.models.base import Classifier
 from fedkd.models.training.embeddings import last_layer
 from fedkd.transport.ground_cost import LabelSpace

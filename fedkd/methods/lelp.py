@@ -26,8 +26,8 @@ from fedkd.methods.base import (
     concat_chunks,
 )
 from fedkd.methods.kd import ConsensusMethod, SoftTargets
-from fedkd.methods.subclass.query import FollowUpKind, FollowUpQuery
-from fedkd.methods.subclass.targets import (
+from fedkd.methods.subclass_query import FollowUpKind, FollowUpQuery
+from fedkd.methods.subclass_targets import (
     SubclassTargets,
     missing_subclass_warnings,
     oracle_subclasses,

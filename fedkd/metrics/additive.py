@@ -32,7 +32,7 @@ def sum_shapes(num_classes: int) -> dict[str, tuple[int, ...]]:
 
     ``classes`` has the true, predicted and correct counts, and ``risks`` a histogram of the second
     class's logit for each label. ``noise`` is 0 for exact sums, and otherwise lets sites add up the
-    variance of :mod:`fedkd.federation.privacy.metric_noise`.
+    variance of :mod:`fedkd.federation.releases.metric_noise`.
     """
     shapes = {"totals": (len(TOTALS),), "classes": (3, num_classes), "noise": (1,)}
     return shapes | ({"risks": (2, len(LOGIT_EDGES) - 1)} if num_classes == 2 else {})

@@ -30,8 +30,8 @@ from fedkd.models.determinism import fork_rng
 from fedkd.models.device import module_device
 from fedkd.models.head import capture_inputs, output_layer, pool_features
 from fedkd.models.inputs import ModelInputs, eval_batches, prefetch, take_rows, training_batches
+from fedkd.models.module_snapshots import load_snapshot
 from fedkd.models.modules.model import FactoryClassifier, LinearHeadClassifier, ModuleModel
-from fedkd.models.modules.snapshots import load_snapshot
 from fedkd.models.prediction_head import HeadWeights, swap_head
 from fedkd.models.runtime import autocast_to, classifier_option, keep_on_device, use_hardware
 from fedkd.models.serialization import README_FILE

@@ -27,13 +27,11 @@ from fedkd.models import Classifier, TrainableModel, classifier
 from fedkd.models.base import SCHEDULE_KEYS
 from fedkd.models.determinism import fork_rng, single_thread
 from fedkd.models.inputs import ModelInputs, Subset
+from fedkd.models.output_calibration import fold_calibration
 from fedkd.models.output_layout import DEFAULT_LAYOUT, OutputLayout
 from fedkd.models.runtime import compute_device
 from fedkd.models.shallow import ShallowModel
 from fedkd.models.subclass_head import MarginalizedClassifier
-from fedkd.models.training.calibration import (
-    fold_calibration,
-)
 from fedkd.models.training.feature_hooks import FeatureDistillationWrapper
 from fedkd.models.training.trainer import (
     History,

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from fedkd._utils.arrays import Float64Array
-from fedkd.methods.subclass.query import FollowUpQuery, follow_up_response
+from fedkd.methods.subclass_query import FollowUpQuery, follow_up_response
 from fedkd.models.base import Classifier
 from fedkd.models.training.embeddings import embed, head_weights
 from fedkd.models.training.subclass_distillation import learned_conditionals

@@ -24,11 +24,8 @@ from fedkd.metrics.risk import positive_class
 from fedkd.models import Classifier, TrainableModel
 from fedkd.models.determinism import single_thread
 from fedkd.models.head import output_layer
+from fedkd.models.output_calibration import apply_calibration, calibrate
 from fedkd.models.output_layout import DEFAULT_LAYOUT
-from fedkd.models.training.calibration import (
-    apply_calibration,
-    calibrate,
-)
 from fedkd.models.training.trainer import (
     History,
     predict_logits,

@@ -13,10 +13,7 @@ from fedkd.aggregation.ensemble import Ensemble
 from fedkd.methods.base import Method, TunableMixin, checked_targets
 from fedkd.models import TrainableModel
 from fedkd.models.determinism import single_thread
-from fedkd.models.training.calibration import (
-    estimate_temperature,
-    temper,
-)
+from fedkd.models.output_calibration import estimate_temperature, temper
 from fedkd.models.training.trainer import (
     predict_proba,
     train_val_split,

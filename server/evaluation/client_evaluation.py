@@ -11,10 +11,10 @@ import numpy as np
 
 from fedkd.calibration.decisions import DecisionRule
 from fedkd.errors import Notice, PolicyError, QuorumError, ReleaseError
-from fedkd.federation.privacy.metric_noise import could_be_honest, scores_with_noise
 from fedkd.federation.protocol.fields import Fields, Scalar
 from fedkd.federation.releases import EVALUATION
 from fedkd.federation.releases.evaluation import StudentEvaluation
+from fedkd.federation.releases.metric_noise import could_be_honest, scores_with_noise
 from fedkd.federation.requests import SEND
 from fedkd.federation.statistic_steps import (
     FINAL_STUDENT,

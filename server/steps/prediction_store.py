@@ -25,7 +25,7 @@ from fedkd.federation.releases import ARRAY_RELEASES
 from fedkd.federation.releases.base import ArrayRelease
 from fedkd.federation.releases.predictions import Probabilities
 from fedkd.federation.releases.steps import Outputs
-from fedkd.methods.subclass.query import FollowUpQuery
+from fedkd.methods.subclass_query import FollowUpQuery
 
 from ..release_store import ReleaseStore
 

@@ -20,9 +20,9 @@ from fedkd.data.types.storage import write_dataset
 from fedkd.errors import DataError, Notice
 from fedkd.federation.privacy.budget_split import BudgetSplit, share_noise
 from fedkd.federation.protocol.fields import Fields
-from fedkd.federation.protocol.sampling import Template, no_statistics_error
 from fedkd.federation.public_facts import Census, choose_split, public_facts, take_census
 from fedkd.federation.releases import EVALUATION, WORDS
+from fedkd.federation.releases.drawn_queries import Template, no_statistics_error
 from fedkd.federation.releases.generators import GeneratorStatistic, Words
 from fedkd.generators import Generator, GeneratorKind, PublicFacts, WordSketch, load_generator
 from fedkd.pipeline.queries import (

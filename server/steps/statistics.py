@@ -22,8 +22,8 @@ from fedkd.federation.privacy.secure_aggregation.terms import max_spare_clients
 from fedkd.federation.protocol.fields import Fields, Scalar
 from fedkd.federation.protocol.messages import parse_release
 from fedkd.federation.protocol.release import Release
-from fedkd.federation.protocol.sampling import Template
 from fedkd.federation.releases import EVALUATION
+from fedkd.federation.releases.drawn_queries import Template
 from fedkd.federation.releases.statistic import STATISTIC_ROWS, AdditiveRelease, Query, Statistic
 from fedkd.federation.requests import STEP
 from fedkd.generators.perturbation import COUNT_NOISE

@@ -21,7 +21,7 @@ from fedkd.data.types.array import Arrays
 from fedkd.errors import ArgumentError, ModelError
 from fedkd.generators.perturbation import Perturbation
 from fedkd.models import MODELS
-from fedkd.models.modules.snapshots import finish_snapshot
+from fedkd.models.module_snapshots import finish_snapshot
 from fedkd.pipeline.local_data import LocalData
 from tests.errors import raises
 from tests.tiny_bert import write_tiny_bert

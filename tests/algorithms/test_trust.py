@@ -23,8 +23,8 @@ from fedkd.app.audit.run import audit_run
 from fedkd.app.scenario.consent import BUILT_IN_ENTRIES
 from fedkd.errors import DataError, ScenarioError
 from fedkd.federation import teacher_functions
+from fedkd.federation.client_config import TeacherRequests
 from fedkd.federation.privacy.config import PrivacyPolicy
-from fedkd.federation.protocol.client_config import TeacherRequests
 from fedkd.federation.schedule import Admission
 from fedkd.models.spec import ModelSpec
 from tests.algorithms.copies import PUBLIC, scenario, write_copy

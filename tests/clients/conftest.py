@@ -20,10 +20,10 @@ from fedkd.app.deploy.certificates import make_node_key
 from fedkd.app.engines.inline import InlineGrid
 from fedkd.app.run.run_files import prepare_run
 from fedkd.data.types.storage import fingerprint
+from fedkd.federation.client_config import read_client_config
 from fedkd.federation.privacy.config import PrivacyPolicy
 from fedkd.federation.privacy.ledger import comparable_fields
 from fedkd.federation.privacy.policy import write_policy
-from fedkd.federation.protocol.client_config import read_client_config
 from fedkd.federation.protocol.messages import read_refusal, request_content
 from fedkd.federation.protocol.receipts import NODE_KEY_FILE, detach_receipt, verify_receipt
 from fedkd.federation.run_directory import RunDirectory

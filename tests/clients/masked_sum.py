@@ -21,14 +21,9 @@ from fedkd._utils.arrays import Int64Array
 from fedkd._utils.files import write_text
 from fedkd.app.deploy.certificates import make_node_key
 from fedkd.app.engines.inline import InlineGrid
+from fedkd.federation.client_config import AlgorithmJob, ClientConfig, Facts, write_agreement
 from fedkd.federation.privacy.config import PrivacyPolicy
 from fedkd.federation.privacy.policy import write_policy
-from fedkd.federation.protocol.client_config import (
-    AlgorithmJob,
-    ClientConfig,
-    Facts,
-    write_agreement,
-)
 from fedkd.federation.protocol.fields import Fields
 from fedkd.federation.protocol.job import JOB_FILE
 from fedkd.federation.protocol.receipts import ClientRegistry

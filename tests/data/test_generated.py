@@ -5,7 +5,7 @@ import pytest
 from sklearn.feature_extraction.text import HashingVectorizer
 from sklearn.naive_bayes import MultinomialNB
 
-from fedkd.data.generated import generate_moods
+from fedkd.data.readers.generated import generate_moods
 from fedkd.data.readers.tables import ColumnNames, Table
 from fedkd.errors import DataError
 from tests.errors import raises

@@ -7,7 +7,7 @@ import pytest
 from sklearn.datasets import load_digits
 
 from fedkd.data.readers.tables import ColumnNames
-from fedkd.data.vectors import DATASET_NAMES, generate_vectors, read_vectors
+from fedkd.data.readers.vectors import DATASET_NAMES, generate_vectors, read_vectors
 from fedkd.errors import DataError
 from tests.errors import raises
 

@@ -32,7 +32,7 @@ from fedkd.calibration.scaling import Calibration
 from fedkd.data.labels import LabelSpec
 from fedkd.data.schema import DataSchema
 from fedkd.errors import StructuredError
-from fedkd.models.training.calibration import fold_calibration
+from fedkd.models.output_calibration import fold_calibration
 from tests.errors import raises
 
 RNG = np.random.default_rng(0)

@@ -15,7 +15,7 @@ from fedkd.app.engines.inline import MessageHook
 from fedkd.app.run.runner import open_engine, run_seed
 from fedkd.app.scenario.config import Scenario
 from fedkd.app.scenario.load import dump_scenario, parse_scenario
-from fedkd.data.generated import generate_moods
+from fedkd.data.readers.generated import generate_moods
 from fedkd.data.readers.tables import ColumnNames
 from fedkd.federation.run_directory import RunDirectory
 from tests.federation.step_requests import request_stage

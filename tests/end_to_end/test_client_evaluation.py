@@ -9,8 +9,8 @@ from flwr.app import Context, Message
 
 from clients.app import app
 from fedkd._utils.files import read_json
+from fedkd.app.report.federated_scores import client_evaluation_section
 from fedkd.app.report.page import write_report
-from fedkd.app.report.sections.client_evaluation import client_evaluation_section
 from fedkd.app.run.task_type import make_plan
 from fedkd.errors import PolicyError, ScenarioError
 from fedkd.federation.protocol.messages import metrics_content, parse_request

@@ -24,7 +24,7 @@ from fedkd.federation.protocol.messages import (
     release_content,
 )
 from fedkd.federation.protocol.release import PrivacyCost, Release
-from fedkd.federation.topics.vocabulary import build_shared_vocabulary
+from fedkd.federation.protocol.word_counts import build_shared_vocabulary
 from fedkd.topics.config import TopicsConfig
 from server import requests
 from server.outages import failure_reasons

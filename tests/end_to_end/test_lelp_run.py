@@ -22,7 +22,7 @@ from fedkd.federation._flower.serde import decode_content
 from fedkd.federation.privacy.ledger import comparable_fields
 from fedkd.federation.protocol.messages import parse_release, parse_request
 from fedkd.losses.subclass.assignment import SubclassConfig
-from fedkd.methods.subclass.query import describe_query, query_name
+from fedkd.methods.subclass_query import describe_query, query_name
 from fedkd.models import classifier
 from fedkd.models.training import trainer
 from fedkd.models.training.embeddings import embed, head_weights

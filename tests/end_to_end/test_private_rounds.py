@@ -9,8 +9,8 @@ import pytest
 import fedkd
 from fedkd.algorithms.votes import VOTES
 from fedkd.app.audit.attacks.canary import audit_canaries
+from fedkd.app.report.leakage import describe_leakage
 from fedkd.app.report.page import render_report
-from fedkd.app.report.sections.leakage import describe_leakage
 from fedkd.app.report.summary import summarize
 from fedkd.app.run.redistill import redistill_run
 from fedkd.app.run.task_type import make_plan

@@ -9,9 +9,9 @@ import pytest
 from clients.simulation.faults import FAULT_STAGES
 from fedkd.algorithms import Facts
 from fedkd.algorithms.anchored import AnchoredRounds
+from fedkd.federation.client_config import TeacherRequests
 from fedkd.federation.faults import FaultsConfig, FaultStage
 from fedkd.federation.privacy.config import PrivacyPolicy
-from fedkd.federation.protocol.client_config import TeacherRequests
 from fedkd.federation.requests import REQUESTS, RequestKind
 from fedkd.federation.schedule import Admission
 from fedkd.federation.statistic_steps import full_schedule

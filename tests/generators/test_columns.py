@@ -8,7 +8,7 @@ from sklearn.metrics import log_loss, roc_auc_score
 
 from fedkd.data.schema import DataSchema
 from fedkd.data.types.table import TableRows
-from fedkd.federation.protocol.sampling import Template
+from fedkd.federation.releases.drawn_queries import Template
 from fedkd.generators import SENSITIVITY, TableKind
 from fedkd.models.tabular.preprocessing import TableEncoder
 from tests.generators.attacks import Dataset

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 import numpy as np
 
 from fedkd.federation.protocol.predictions import TeacherPredictions
-from fedkd.methods.subclass.query import FollowUpQuery
+from fedkd.methods.subclass_query import FollowUpQuery
 
 
 def write_follow_ups(

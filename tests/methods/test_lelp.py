@@ -17,8 +17,8 @@ from fedkd.methods.base import follow_up_queries
 from fedkd.methods.kd import KD
 from fedkd.methods.lelp import LELP
 from fedkd.methods.spec import MethodSpec
-from fedkd.methods.subclass.query import follow_up_response
-from fedkd.methods.subclass.targets import missing_subclass_warnings
+from fedkd.methods.subclass_query import follow_up_response
+from fedkd.methods.subclass_targets import missing_subclass_warnings
 from fedkd.models.output_layout import OutputLayout
 from tests.errors import raises
 

@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 from scipy.special import expit
 
-from fedkd.federation.privacy.metric_noise import could_be_honest, noisy_sums, scores_with_noise
+from fedkd.federation.releases.metric_noise import could_be_honest, noisy_sums, scores_with_noise
 from fedkd.generators.perturbation import COUNT_NOISE, Perturbation
 from fedkd.metrics.additive import SENSITIVITY, UNIT, scores_from_sums, sum_scores, sum_shapes
 from fedkd.metrics.risk import compute_risk_scores

@@ -18,8 +18,8 @@ from fedkd.metrics.calibration import negative_log_likelihood
 from fedkd.models import classifier as saved
 from fedkd.models.base import Classifier, TrainableModel
 from fedkd.models.determinism import single_thread
+from fedkd.models.output_calibration import calibrate
 from fedkd.models.training import trainer
-from fedkd.models.training.calibration import calibrate
 from fedkd.models.training.trainer import History
 from tests.errors import raises
 

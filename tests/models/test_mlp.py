@@ -17,11 +17,11 @@ from fedkd.models.base import Classifier, TrainableModel
 from fedkd.models.bow.model import BagOfWords
 from fedkd.models.hf.transformer import Transformer
 from fedkd.models.inputs import Subset
+from fedkd.models.output_calibration import calibrate
 from fedkd.models.output_layout import OutputLayout
 from fedkd.models.subclass_head import MarginalizedClassifier
 from fedkd.models.tabular.mlp import MLP
 from fedkd.models.training import trainer
-from fedkd.models.training.calibration import calibrate
 from fedkd.models.training.embeddings import embed, head_weights
 from tests.errors import raises
 

@@ -17,7 +17,7 @@ from fedkd.federation.protocol.release import Release, RowRange
 from fedkd.federation.releases.predictions import Bias
 from fedkd.federation.releases.steps import Outputs
 from fedkd.losses.subclass.assignment import SubclassConfig
-from fedkd.methods.subclass.query import FollowUpQuery
+from fedkd.methods.subclass_query import FollowUpQuery
 from server.release_store import PublicSet, ReleaseStore
 from server.steps.prediction_store import OutputStore, PredictionStore
 from tests.errors import raises

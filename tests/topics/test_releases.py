@@ -14,8 +14,8 @@ from fedkd.app.run.runner import run_scenario
 from fedkd.errors import ReleaseError
 from fedkd.federation.protocol.messages import metrics_content, parse_metrics
 from fedkd.federation.protocol.release import Release
+from fedkd.federation.protocol.topic_encoding import pack_words
 from fedkd.federation.releases.topics import TopicOutputs, TopicSummary, WordCounts
-from fedkd.federation.topics.encoding import pack_words
 from fedkd.federation.topics.metrics import check_evaluation_metrics, check_training_metrics
 from fedkd.federation.topics.predictions import predict_for_query
 from fedkd.topics.method import TopicQuery

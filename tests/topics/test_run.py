@@ -10,7 +10,7 @@ from fedkd.app.report.topics.topic_summary import print_topic_table
 from fedkd.app.run.runner import run_scenario
 from fedkd.app.scenario.load import load_scenario
 from fedkd.federation._flower.serde import decode_content
-from fedkd.federation.topics.encoding import unpack_words
+from fedkd.federation.protocol.topic_encoding import unpack_words
 from fedkd.topics.model.files import load_topic_model
 from tests.topics.small_run import small_topics
 from tests.wire import expand_bytes

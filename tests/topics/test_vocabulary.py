@@ -6,18 +6,15 @@ import numpy as np
 import pytest
 
 from fedkd.errors import QuorumError, ReleaseError
-from fedkd.federation.schedule import Input
-from fedkd.federation.topics.encoding import (
+from fedkd.federation.protocol.topic_encoding import (
     decode_top_k,
     encode_top_k,
     mean_distribution,
     pack_words,
     unpack_words,
 )
-from fedkd.federation.topics.vocabulary import (
-    build_shared_vocabulary,
-    build_vocabulary,
-)
+from fedkd.federation.protocol.word_counts import build_shared_vocabulary, build_vocabulary
+from fedkd.federation.schedule import Input
 from fedkd.topics.config import MAX_VOCAB_SIZE, TopicsConfig, VocabularyConfig
 from fedkd.topics.data.vocabulary import Vocabulary
 from tests.errors import raises

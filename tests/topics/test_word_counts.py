@@ -19,12 +19,9 @@ from fedkd.federation.privacy.config import PrivacyPolicy
 from fedkd.federation.privacy.ledger import read_ledger
 from fedkd.federation.privacy.ledger_comparison import check_ledgers_match, compare_ledgers
 from fedkd.federation.privacy.policy import write_policy
+from fedkd.federation.protocol.topic_encoding import unpack_words
+from fedkd.federation.protocol.word_counts import document_frequencies, release_word_counts
 from fedkd.federation.run_directory import RunDirectory
-from fedkd.federation.topics.encoding import unpack_words
-from fedkd.federation.topics.vocabulary import (
-    document_frequencies,
-    release_word_counts,
-)
 from tests.errors import events, raises
 from tests.topics.small_run import small_topics
 

@@ -39,7 +39,7 @@ from fedkd.data.types import concat_inputs
 from fedkd.data.types.base import Inputs
 from fedkd.data.types.embedded import Embedded
 from fedkd.data.types.storage import load_dataset
-from fedkd.federation.protocol.sampling import Template, encode_generator
+from fedkd.federation.releases.drawn_queries import Template, encode_generator
 from fedkd.federation.run_directory import RunDirectory
 from fedkd.generators import EmbeddingKind, Generator, GeneratorKind, TableKind, load_generator
 from fedkd.generators.tables.kind import MAX_BINS

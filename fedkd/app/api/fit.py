@@ -33,10 +33,10 @@ from fedkd.app.scenario.load import resolve_plugins
 from fedkd.app.scenario.tables import as_table_list
 from fedkd.callbacks import Callback
 from fedkd.data.bins import Bins
-from fedkd.data.datasets.items import read_dataset
 from fedkd.data.frames import FrameWriter
 from fedkd.data.readers.sources import resolve_sources
 from fedkd.data.schema import DataSchema
+from fedkd.data.types.dataset_items import read_dataset
 from fedkd.errors import ArgumentError, Notice
 
 

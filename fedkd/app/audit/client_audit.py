@@ -30,19 +30,19 @@ from fedkd.data.samples import Samples
 from fedkd.data.types.base import Inputs
 from fedkd.data.types.storage import load_dataset, write_dataset
 from fedkd.data.types.text import Texts
+from fedkd.federation.client_config import ClientConfig
 from fedkd.federation.privacy.config import PrivacyPolicy
 from fedkd.federation.privacy.policy import (
     write_policy,
 )
-from fedkd.federation.protocol.client_config import ClientConfig
 from fedkd.federation.protocol.encoding import decode
-from fedkd.federation.protocol.sampling import Template
 from fedkd.federation.releases import EVALUATION, WORDS
+from fedkd.federation.releases.drawn_queries import Template
 from fedkd.generators import GENERATORS
 from fedkd.losses.subclass.assignment import SubclassConfig
 from fedkd.models import is_trainable, parse_model, parse_teacher
 from fedkd.models.architecture import has_same_architecture
-from fedkd.models.training.open_set import MIN_BACKGROUND, open_set_config
+from fedkd.models.open_set_model import MIN_BACKGROUND, open_set_config
 from fedkd.text import tokenize
 
 MAX_ATTACKED_ROUNDS = 10

@@ -15,10 +15,10 @@ from fedkd._utils.seeds import make_rng, seed_material
 from fedkd.app.audit.trials import MembershipTrial
 from fedkd.data.samples import Samples
 from fedkd.data.types.base import Inputs
+from fedkd.federation.client_config import ClientConfig
 from fedkd.federation.privacy.config import PrivacyPolicy, get_mechanism
-from fedkd.federation.privacy.public_features import frozen_features
-from fedkd.federation.protocol.client_config import ClientConfig
-from fedkd.federation.protocol.sampling import Template
+from fedkd.federation.releases.drawn_queries import Template
+from fedkd.federation.releases.public_features import frozen_features
 from fedkd.generators import SENSITIVITY, GeneratorKind, Perturbation, PublicFacts
 from fedkd.generators.discriminant import normalize
 from fedkd.generators.registry import find_by_statistic

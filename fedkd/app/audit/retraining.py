@@ -15,10 +15,10 @@ from fedkd.app.scenario.config import Scenario
 from fedkd.data.samples import Samples
 from fedkd.data.types.storage import load_dataset
 from fedkd.errors import Notice
+from fedkd.federation.client_config import read_client_config
 from fedkd.federation.privacy.config import PrivacyPolicy, get_mechanism
 from fedkd.federation.privacy.policy import read_policy
-from fedkd.federation.protocol.client_config import read_client_config
-from fedkd.federation.protocol.sampling import Template
+from fedkd.federation.releases.drawn_queries import Template
 from fedkd.federation.run_directory import RunDirectory
 from fedkd.methods import parse_methods
 

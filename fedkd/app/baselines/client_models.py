@@ -17,7 +17,7 @@ from fedkd.data.labels import LabelSpec
 from fedkd.distillation.classifier import TrainedClassifier
 from fedkd.distillation.personalize import fit_personalized
 from fedkd.errors import Notice, rescope_error_key
-from fedkd.federation.protocol.client_config import CLIENT_CONFIG_FILE
+from fedkd.federation.client_config import CLIENT_CONFIG_FILE
 from fedkd.federation.run_directory import RunDirectory
 from fedkd.metrics.client_accuracy import client_accuracies
 from fedkd.models import is_deep

@@ -26,8 +26,8 @@ from fedkd.data.types.spec import InputSpec
 from fedkd.data.types.storage import load_dataset
 from fedkd.distillation.personalize import distill_blend
 from fedkd.errors import rescope_error_key
-from fedkd.federation.protocol.client_config import ClientConfig, read_client_config
-from fedkd.federation.protocol.sampling import Template
+from fedkd.federation.client_config import ClientConfig, read_client_config
+from fedkd.federation.releases.drawn_queries import Template
 from fedkd.federation.run_directory import GENERATOR_FILE, RunDirectory
 from fedkd.federation.tasks import Role, Task, run_tasks
 from fedkd.generators import load_generator

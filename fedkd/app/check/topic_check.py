@@ -42,11 +42,8 @@ from fedkd.errors import (
 )
 from fedkd.federation.algorithm import Algorithm
 from fedkd.federation.multi_round import count_rounds, count_sampled, sample_names
+from fedkd.federation.protocol.word_counts import build_shared_vocabulary, release_word_counts
 from fedkd.federation.releases.topics import TopicOutputs
-from fedkd.federation.topics.vocabulary import (
-    build_shared_vocabulary,
-    release_word_counts,
-)
 from fedkd.results.formatting import format_bytes
 from fedkd.topics.config import TopicsConfig, VocabularyConfig
 from fedkd.topics.data.corpus import TopicCorpus

@@ -13,8 +13,8 @@ from fedkd.errors import DataError
 from fedkd.federation.plan import num_pseudo_documents
 from fedkd.federation.privacy.description import describe_statistics
 from fedkd.federation.privacy.discrete_gaussian import NoiseShare
+from fedkd.federation.protocol.word_counts import release_word_counts
 from fedkd.federation.releases.topic_statistics import SKETCH, WEIGHT_PER_DOCUMENT
-from fedkd.federation.topics.vocabulary import release_word_counts
 from fedkd.topics.method import WORD_COUNT_CONTROL, word_query_students
 from fedkd.topics.model.settings import resolve_student
 from fedkd.topics.word_queries import (

@@ -23,10 +23,10 @@ from fedkd.app.scenario.config import AnyScenario, Scenario, TopicScenario
 from fedkd.app.scenario.load import read_scenario
 from fedkd.errors import PolicyError
 from fedkd.federation.algorithm import AlgorithmSpec
+from fedkd.federation.client_config import read_client_config
 from fedkd.federation.deployment_settings import CLIENT_FILE, read_client_settings
 from fedkd.federation.privacy.allow_list import DEFAULT_ENTRIES, DEFAULTS
 from fedkd.federation.privacy.policy import POLICY_FILE
-from fedkd.federation.protocol.client_config import read_client_config
 from fedkd.federation.protocol.job import JOB_FILE
 from fedkd.federation.protocol.roster import ROSTER_FILE, read_roster
 from fedkd.federation.run_directory import RunDirectory

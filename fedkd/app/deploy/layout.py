@@ -28,9 +28,9 @@ from fedkd.data.schema import DataSchema
 from fedkd.data.types.base import Inputs
 from fedkd.data.types.spec import InputSpec
 from fedkd.errors import DataError, DeployError, ModelError, ReleaseError, rescope_error_key
+from fedkd.federation.client_config import check_transfer_size
 from fedkd.federation.deployment_settings import STATE_DIR, WORK_DIR
 from fedkd.federation.multi_round import count_rounds
-from fedkd.federation.protocol.client_config import check_transfer_size
 from fedkd.federation.protocol.job import JOB_FILE, MAX_SAMPLED, MAX_SEEDS, Job
 from fedkd.federation.protocol.roster import Roster, read_roster
 from fedkd.federation.run_directory import RunDirectory

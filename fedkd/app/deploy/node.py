@@ -20,6 +20,7 @@ from fedkd.app.deploy.status import Monitor
 from fedkd.app.deploy.worker import ForkedCall, Worker, repeat
 from fedkd.errors import DeployError, FedkdError, ReleaseError
 from fedkd.federation._flower.serde import content_bytes
+from fedkd.federation.client_config import is_approved
 from fedkd.federation.deployment_settings import (
     DECISIONS_FILE,
     DELIVERED_FILE,
@@ -30,7 +31,6 @@ from fedkd.federation.deployment_settings import (
     read_client_settings,
     split_address,
 )
-from fedkd.federation.protocol.client_config import is_approved
 from fedkd.federation.protocol.compression import decompress_request
 from fedkd.federation.protocol.job import JobId
 from fedkd.federation.protocol.messages import Failure, read_refusal, refusal_content

@@ -28,10 +28,10 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from fedkd.errors import FedkdError
+from fedkd.federation.client_config import is_approved
 from fedkd.federation.deployment_settings import read_client_settings
 from fedkd.federation.privacy.config import PrivacyPolicy, get_mechanism
 from fedkd.federation.privacy.policy import read_client_policy, read_policy
-from fedkd.federation.protocol.client_config import is_approved
 from fedkd.federation.requests import REQUESTS
 
 MAX_STEP_SECONDS = 600.0  # Doubling a long training would run into the server's time limit.

@@ -21,8 +21,8 @@ from fedkd.app.scenario.config import AnyScenario, Scenario, TopicScenario
 from fedkd.app.scenario.execution import ExecutionConfig
 from fedkd.app.scenario.generators import frozen_encoder
 from fedkd.errors import EngineError, ScenarioError, closest
+from fedkd.federation.client_config import read_client_config
 from fedkd.federation.privacy.policy import POLICY_FILE
-from fedkd.federation.protocol.client_config import read_client_config
 from fedkd.federation.protocol.messages import REQUEST, parse_request
 from fedkd.federation.releases import EVALUATION
 from fedkd.federation.requests import SEND, STEP

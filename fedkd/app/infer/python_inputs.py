@@ -44,10 +44,10 @@ from fedkd.data.datasets.conversion import (
     to_frame,
     to_frames,
 )
-from fedkd.data.datasets.items import Items, is_dataset, read_dataset
 from fedkd.data.frames import FrameWriter, client_frames, is_frame
 from fedkd.data.partition import apply_partitioner
 from fedkd.data.schema import DataSchema
+from fedkd.data.types.dataset_items import Items, is_dataset, read_dataset
 from fedkd.data.types.text import TextPairs
 from fedkd.errors import ArgumentError, ArgumentTypeError, DataError, ModelError
 from fedkd.methods import METHODS, Method

@@ -24,10 +24,10 @@ from fedkd.data.datasets.conversion import (
     to_frames,
     wanted_columns,
 )
-from fedkd.data.datasets.items import Items, is_dataset, read_dataset
 from fedkd.data.frames import FrameWriter, is_frame
 from fedkd.data.readers.sources import ResolvedSource, find_client_files, resolve_sources
 from fedkd.data.samples import format_truncated
+from fedkd.data.types.dataset_items import Items, is_dataset, read_dataset
 from fedkd.data.types.spec import column_names
 from fedkd.errors import ArgumentError, ArgumentTypeError, Notice, rescope_error_key
 

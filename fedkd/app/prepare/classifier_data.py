@@ -41,9 +41,9 @@ from fedkd.data.readers.sources import resolve_sources
 from fedkd.data.types import concat_inputs
 from fedkd.data.types.base import Inputs
 from fedkd.errors import ModelError, Notice, ScenarioError, rescope_error_key
+from fedkd.federation.client_config import LABELED_FILE
 from fedkd.federation.privacy.config import get_mechanism
 from fedkd.federation.privacy.policy import write_policy
-from fedkd.federation.protocol.client_config import LABELED_FILE
 from fedkd.federation.run_directory import RunDirectory
 from fedkd.losses.subclass.assignment import SubclassConfig
 from fedkd.methods import Method, parse_methods

@@ -10,12 +10,12 @@ from fedkd.app.prepare.forecast.limits import Limits
 from fedkd.app.prepare.topic_data import client_steps, resolve_teachers
 from fedkd.app.scenario.config import TopicScenario
 from fedkd.data.federated_data import FederatedData
+from fedkd.federation.protocol.word_counts import release_word_counts
 from fedkd.federation.releases import WORD_ANSWERS
 from fedkd.federation.releases.steps import Outputs
 from fedkd.federation.releases.topic_statistics import SKETCH
 from fedkd.federation.releases.topics import TopicOutputs, TopicSummary
 from fedkd.federation.schedule import Step
-from fedkd.federation.topics.vocabulary import release_word_counts
 
 _HEADER_BYTES = 1024  # per reply: the names, shapes and fingerprints of its arrays
 _WORD_BYTES = 5  # besides its letters: a count and a separator

@@ -17,8 +17,8 @@ from urllib.parse import quote
 import tomli_w
 
 from fedkd._utils.files import read_json_or_none, write_text
+from fedkd.app.report.leakage import describe_scope
 from fedkd.app.report.parts import render_template
-from fedkd.app.report.sections.leakage import describe_scope
 from fedkd.app.report.sites_text import site_warnings
 from fedkd.app.scenario.sharing import PathMask
 from fedkd.results.formatting import join_words

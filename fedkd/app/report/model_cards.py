@@ -12,9 +12,9 @@ from typing import Any
 import tomli_w
 
 from fedkd._utils.files import read_json_or_none
+from fedkd.app.report.federated_scores import federated_headline
 from fedkd.app.report.metrics import MetricStats
 from fedkd.app.report.parts import render_template
-from fedkd.app.report.sections.client_evaluation import federated_headline
 from fedkd.app.report.sites_text import describe_folds
 from fedkd.app.report.summary import Summary
 from fedkd.app.scenario.sharing import PathMask

@@ -9,8 +9,8 @@ from dataclasses import dataclass, replace
 from statistics import fmean
 
 from fedkd.app.report.charts.html import Scale
+from fedkd.app.report.federated_scores import federated_headline
 from fedkd.app.report.parts import render_template
-from fedkd.app.report.sections.client_evaluation import federated_headline
 from fedkd.app.report.site_summary import SiteRow, SiteSummary
 from fedkd.app.report.sites_text import SITE_SPECS, describe_folds, format_gain
 from fedkd.app.report.summary import CENTRALIZED_BASELINE, Summary

@@ -21,16 +21,16 @@ from fedkd.app.report.comparison import (
     compares_algorithms,
     table_to_dict,
 )
+from fedkd.app.report.federated_scores import client_evaluation_section
 from fedkd.app.report.layout import describe_seeds, render_page, write_page
+from fedkd.app.report.leakage import describe_leakage
 from fedkd.app.report.metrics import MetricStats, ScoreGroup, ScoreRow, compare_rows, score_cell
 from fedkd.app.report.model_cards import write_model_cards
 from fedkd.app.report.opening import opening_html
 from fedkd.app.report.sections.algorithms import algorithms_section
 from fedkd.app.report.sections.audit import audit_section
-from fedkd.app.report.sections.client_evaluation import client_evaluation_section
 from fedkd.app.report.sections.communication import draw_communication
 from fedkd.app.report.sections.confusions import MAX_METHODS, confusion_section
-from fedkd.app.report.sections.leakage import describe_leakage
 from fedkd.app.report.sections.risk import risk_section
 from fedkd.app.report.sections.rounds import rounds_section
 from fedkd.app.report.sections.scores import measured_metrics, scores_section

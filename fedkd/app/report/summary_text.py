@@ -15,9 +15,9 @@ from fedkd.app.report.comparison import (
     compares_algorithms,
     print_comparison,
 )
+from fedkd.app.report.federated_scores import federated_headline
+from fedkd.app.report.leakage import describe_leakage
 from fedkd.app.report.metrics import aggregate_seeds, compare_to_baseline, max_bootstrap_error
-from fedkd.app.report.sections.client_evaluation import federated_headline
-from fedkd.app.report.sections.leakage import describe_leakage
 from fedkd.app.report.sites_text import describe_folds, print_sites, site_headline
 from fedkd.app.report.summary import (
     AGREEMENT_CAVEAT,

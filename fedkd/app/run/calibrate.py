@@ -20,6 +20,7 @@ from fedkd.data.types.spec import InputSpec
 from fedkd.errors import DataError, rescope_error_key
 from fedkd.models import classifier
 from fedkd.models.determinism import single_thread
+from fedkd.models.output_calibration import apply_calibration
 from fedkd.models.serialization import (
     HISTORY_FILE,
     METADATA_FILE,
@@ -31,7 +32,6 @@ from fedkd.models.serialization import (
 from fedkd.models.standalone import make_standalone
 from fedkd.models.subclass_head import LAYOUT_FILE, MarginalizedClassifier, describe_layout
 from fedkd.models.training import trainer
-from fedkd.models.training.calibration import apply_calibration
 
 MIN_SAMPLES = 20
 _NOTE = """The temperature and intercepts were fitted to {num_samples} samples from {source}.

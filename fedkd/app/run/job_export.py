@@ -22,7 +22,7 @@ from fedkd.app.scenario.unused import check_settings_are_used
 from fedkd.data.schema import DataSchema
 from fedkd.errors import ArgumentError, Notice, ScenarioError
 from fedkd.federation.multi_round import BoundedRounds, count_rounds
-from fedkd.federation.protocol.sampling import Template
+from fedkd.federation.releases.drawn_queries import Template
 from fedkd.federation.run_directory import RunDirectory
 
 SETTINGS_FILE = "job.toml"

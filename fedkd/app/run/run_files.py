@@ -33,15 +33,11 @@ from fedkd.data.types.base import Inputs
 from fedkd.data.types.storage import write_dataset
 from fedkd.errors import FedkdError, shareable_text
 from fedkd.federation.adversaries import attacks_by_client
+from fedkd.federation.client_config import AlgorithmJob, ClientConfig, Facts
 from fedkd.federation.misbehavior import Misbehavior
 from fedkd.federation.privacy.secure_aggregation.fixed_point import SumWeighting
-from fedkd.federation.protocol.client_config import (
-    AlgorithmJob,
-    ClientConfig,
-    Facts,
-)
 from fedkd.federation.protocol.config import ReleaseConfig
-from fedkd.federation.protocol.sampling import Template
+from fedkd.federation.releases.drawn_queries import Template
 from fedkd.federation.run_directory import PRIVATE_LOG, Manifest, RunDirectory
 from fedkd.methods import parse_methods
 from fedkd.models import is_pretrained

@@ -18,8 +18,8 @@ from fedkd.app.report.comparison import (
     compares_algorithms,
 )
 from fedkd.app.report.history import history_frame, load_history
+from fedkd.app.report.leakage import describe_leakage, describe_scope
 from fedkd.app.report.parts import render_template
-from fedkd.app.report.sections.leakage import describe_leakage, describe_scope
 from fedkd.app.report.site_summary import sites_frame, summarize_sites
 from fedkd.app.report.sites_text import describe_folds, site_findings, site_headline, site_warnings
 from fedkd.app.report.summary import LOCAL_BASELINE

@@ -221,7 +221,7 @@ def _simulate(grid_factory: GridFactory, folder: RunDirectory, seed: int) -> Non
     config: UserConfig = {"seed": seed, "run-folder": str(folder.root.resolve())}
     apps.server_app()(grid_factory(folder, config), Context(1, 1, {}, RecordDict(), dict(config)))
     for model in folder.find_client_models([MODEL_DIR]).values():
-        from fedkd.models.modules.snapshots import finish_snapshot  # noqa: PLC0415  # slow import
+        from fedkd.models.module_snapshots import finish_snapshot  # noqa: PLC0415  # slow import
 
         finish_snapshot(model)
 

@@ -26,8 +26,8 @@ from fedkd.app.scenario.unused import check_settings_are_used
 from fedkd.data.federated_data import FederatedData
 from fedkd.data.types.base import Inputs
 from fedkd.errors import DataError, ScenarioError
+from fedkd.federation.client_config import check_transfer_size
 from fedkd.federation.client_settings import ClientSettings
-from fedkd.federation.protocol.client_config import check_transfer_size
 from fedkd.federation.protocol.job import PublicData
 from fedkd.federation.run_directory import RunDirectory
 from fedkd.models.student import Student

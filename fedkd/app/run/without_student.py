@@ -16,8 +16,8 @@ from fedkd.app.report.comparison import (
 )
 from fedkd.app.report.epsilon import PrivacyCosts
 from fedkd.app.report.layout import describe_seeds, render_page, write_page
+from fedkd.app.report.leakage import describe_leakage
 from fedkd.app.report.metrics import Metric, aggregate_seeds
-from fedkd.app.report.sections.leakage import describe_leakage
 from fedkd.app.report.summary import (
     LOCAL_BASELINE,
     METRIC_SPECS,

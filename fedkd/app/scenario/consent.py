@@ -7,9 +7,9 @@ from contextlib import suppress
 
 from fedkd.algorithms import ALGORITHMS
 from fedkd.errors import PolicyError, closest
+from fedkd.federation.client_config import Facts
 from fedkd.federation.privacy.allow_list import SHARED_ENTRIES, UNVALIDATED_ROUNDS
 from fedkd.federation.privacy.config import PrivacyConfig, PrivacyPolicy
-from fedkd.federation.protocol.client_config import Facts
 
 BUILT_IN_ENTRIES = (*SHARED_ENTRIES, "anchored_rounds", UNVALIDATED_ROUNDS, "votes")
 _TYPICAL_FACTS = Facts(num_classes=2, num_queries=1000)

@@ -19,9 +19,9 @@ from fedkd.app.scenario.requirements import check_algorithm_fits
 from fedkd.app.scenario.tables import ClassificationTables, TopicTables
 from fedkd.data.clients_config import NATURAL_PARTITIONS
 from fedkd.federation.algorithm import Algorithm
+from fedkd.federation.client_config import FollowUp, Sampling, TeacherRequests
 from fedkd.federation.plan import Plan, TopicPlan
 from fedkd.federation.privacy.config import MechanismSpec, sends_only_statistics
-from fedkd.federation.protocol.client_config import FollowUp, Sampling, TeacherRequests
 from fedkd.methods import METHODS, Method, needs_bias, parse_methods
 from fedkd.models import is_deep
 from fedkd.models.spec import teacher_tables

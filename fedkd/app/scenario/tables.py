@@ -28,9 +28,9 @@ from fedkd.config import (
 )
 from fedkd.data.clients_config import BaseClientsConfig, ClientsConfig
 from fedkd.data.config import BaseDataConfig, DataConfig, LabelsConfig
+from fedkd.data.readers.vectors import GENERATED_INPUT_TYPES
 from fedkd.data.server_config import ServerConfig
 from fedkd.data.types import INPUT_TYPES
-from fedkd.data.vectors import GENERATED_INPUT_TYPES
 from fedkd.errors import ScenarioError, closest
 from fedkd.federation.adversaries import AdversaryConfig
 from fedkd.federation.algorithm import AlgorithmSpec

@@ -9,7 +9,7 @@ import numpy as np
 
 from fedkd._utils.arrays import AnyArray
 from fedkd.data.coverage.findings import REFERENCE, Finding, Problem, Summary
-from fedkd.data.types.pixels import FULL_RANGES, MIN_LEVELS, PixelRange, infer_pixel_range
+from fedkd.data.pixels import FULL_RANGES, MIN_LEVELS, PixelRange, infer_pixel_range
 
 MAX_IMAGES = 64  # decoded per dataset
 MAX_SIDE = 256  # pixels examined per side

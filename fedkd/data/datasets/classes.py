@@ -16,7 +16,13 @@ from typing import Any
 import numpy as np
 
 from fedkd._utils.arrays import Int64Array
-from fedkd.data.datasets.items import Items, from_tensor, is_arrow_dataset, is_dataset, is_instance
+from fedkd.data.types.dataset_items import (
+    Items,
+    from_tensor,
+    is_arrow_dataset,
+    is_dataset,
+    is_instance,
+)
 from fedkd.errors import ArgumentError
 
 Numbering = Mapping[int, str]  # the class name of each label

@@ -19,7 +19,9 @@ from fedkd.data.datasets.classes import (
     trace_labels,
     unmatched_classes,
 )
-from fedkd.data.datasets.items import (
+from fedkd.data.readers.cleaning import sort_class_names
+from fedkd.data.types.array import encode_cell
+from fedkd.data.types.dataset_items import (
     Items,
     from_tensor,
     is_array,
@@ -28,8 +30,6 @@ from fedkd.data.datasets.items import (
     is_tensor,
     read_dataset,
 )
-from fedkd.data.readers.cleaning import sort_class_names
-from fedkd.data.types.array import encode_cell
 from fedkd.errors import ArgumentError
 
 # Keys in the `attrs` of a converted DataFrame
@@ -254,7 +254,7 @@ def _encode(cell: Any) -> Any:
 
 def _to_numpy(value: Any) -> Any:
     if is_image(value):  # It may have a palette.
-        from fedkd.data.types.pixels import standardize  # noqa: PLC0415  # imports Pillow
+        from fedkd.data.pixels import standardize  # noqa: PLC0415  # imports Pillow
 
         value = standardize(value)
     return np.asarray(from_tensor(value))

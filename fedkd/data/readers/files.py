@@ -29,9 +29,9 @@ from fedkd.data.readers.tables import (
     RawTable,
     to_python_values,
 )
+from fedkd.data.readers.vectors import read_vectors
 from fedkd.data.types.spec import InputSpec
 from fedkd.data.types.storage import INPUTS_SUFFIX, load_dataset
-from fedkd.data.vectors import read_vectors
 from fedkd.errors import DataError, closest
 
 _SIGNATURES = {  # lowercased magic bytes -> (file type, hint)

@@ -11,10 +11,10 @@ from itertools import filterfalse
 from pathlib import Path
 from typing import Any
 
+from fedkd.data.pixels import FULL_RANGES
 from fedkd.data.readers.tables import ColumnNames, RawTable, Table
 from fedkd.data.samples import format_truncated
 from fedkd.data.types.image import Images
-from fedkd.data.types.pixels import FULL_RANGES
 from fedkd.errors import Notice
 
 _JPEG = (".jpg", ".jpeg", ".jpe", ".jfif")

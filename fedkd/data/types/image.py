@@ -20,10 +20,7 @@ from fedkd._utils.arrays import AnyArray, Int64Array
 from fedkd._utils.progress import track
 from fedkd.data.coverage.findings import Finding, Labels, Summary
 from fedkd.data.coverage.images import MAX_IMAGES, ImageSample, check_images, summarize_images
-from fedkd.data.schema.model import ImageSchema
-from fedkd.data.types.array import decode_cell
-from fedkd.data.types.base import Inputs, Schema, single_sample_error
-from fedkd.data.types.pixels import (
+from fedkd.data.pixels import (
     PixelRange,
     infer_pixel_range,
     open_image,
@@ -31,6 +28,9 @@ from fedkd.data.types.pixels import (
     to_8_bit,
     to_pixels,
 )
+from fedkd.data.schema.model import ImageSchema
+from fedkd.data.types.array import decode_cell
+from fedkd.data.types.base import Inputs, Schema, single_sample_error
 from fedkd.errors import DataError
 
 _HEADER = struct.Struct("<3I")

@@ -12,9 +12,9 @@ import numpy as np
 from fedkd._utils.files import read_json, write_json
 from fedkd.columns.cells import to_cells
 from fedkd.columns.dataframes import to_pandas, with_index_columns
-from fedkd.data.datasets.items import Items, from_tensor, is_dataset, is_tensor, read_dataset
 from fedkd.data.types import get_input_type
 from fedkd.data.types.base import Inputs, Schema
+from fedkd.data.types.dataset_items import Items, from_tensor, is_dataset, is_tensor, read_dataset
 from fedkd.data.types.embedded import Embedded
 from fedkd.data.types.table import TableRows
 from fedkd.data.types.text import TextPairs, Texts

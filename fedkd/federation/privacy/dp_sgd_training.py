@@ -22,7 +22,7 @@ from fedkd._utils.progress import Progress
 from fedkd.calibration import Calibration, match_prior
 from fedkd.federation.privacy.accountant import PrivacyEvent
 from fedkd.federation.privacy.keystream import NoiseKey
-from fedkd.federation.privacy.public_features import latent_basis, sample_features
+from fedkd.federation.releases.public_features import latent_basis, sample_features
 from fedkd.generators.prototypes import fit_projection, signal_to_noise
 from fedkd.models.determinism import flush_denormals
 from fedkd.models.inputs import ModelInputs

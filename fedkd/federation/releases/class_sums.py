@@ -9,7 +9,6 @@ import numpy as np
 
 from fedkd._utils.arrays import Float64Array, FloatArray
 from fedkd.errors import PolicyError
-from fedkd.federation.privacy.public_features import frozen_features
 from fedkd.federation.protocol.fields import Fields
 from fedkd.federation.releases.base import FRAMING_BYTES, Arrays
 from fedkd.federation.releases.generators import (
@@ -17,6 +16,7 @@ from fedkd.federation.releases.generators import (
     encoder_mismatch,
     refusing_invalid_plans,
 )
+from fedkd.federation.releases.public_features import frozen_features
 from fedkd.federation.releases.statistic import PrivateData, Query
 from fedkd.generators.base import GeneratorKind
 from fedkd.generators.discriminant import normalize

@@ -6,8 +6,8 @@ from collections.abc import Mapping
 from typing import ClassVar, Literal
 
 from fedkd._utils.arrays import AnyArray
-from fedkd.federation.privacy.metric_noise import noisy_sums
 from fedkd.federation.releases.base import Protections
+from fedkd.federation.releases.metric_noise import noisy_sums
 from fedkd.federation.releases.statistic import PrivateData, Query, Shapes, Statistic
 from fedkd.generators.perturbation import COUNT_NOISE
 from fedkd.metrics.additive import SENSITIVITY, sum_shapes

@@ -21,11 +21,11 @@ from fedkd._utils.arrays import AnyArray, Float64Array
 from fedkd.data.schema import DataSchema
 from fedkd.data.types.storage import fingerprint
 from fedkd.errors import ArgumentError, PolicyError, ReleaseError
-from fedkd.federation.privacy.public_features import frozen_features
 from fedkd.federation.protocol.fields import Fields
+from fedkd.federation.protocol.word_counts import release_word_counts
 from fedkd.federation.releases.base import WITHOUT_MECHANISM, Arrays, Protections
+from fedkd.federation.releases.public_features import frozen_features
 from fedkd.federation.releases.statistic import PrivateData, Query, Shapes, Statistic
-from fedkd.federation.topics.vocabulary import release_word_counts
 from fedkd.generators import (
     SENSITIVITY,
     EmbeddingKind,

@@ -88,7 +88,7 @@ class CodistillationMetrics(TrainingMetrics):
 class Evaluation(ScalarReply):
     """Metrics of a teacher or a co-distilled model on private test data.
 
-    A classifier's have the noise of :func:`~fedkd.federation.privacy.metric_noise.noisy_sums`.
+    A classifier's have the noise of :func:`~fedkd.federation.releases.metric_noise.noisy_sums`.
     """
 
     kind = "evaluate"

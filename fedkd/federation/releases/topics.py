@@ -10,6 +10,7 @@ import numpy as np
 
 from fedkd._utils.arrays import GenericArray
 from fedkd.errors import ReleaseError
+from fedkd.federation.protocol.topic_encoding import TOP_WORDS, unpack_words
 from fedkd.federation.releases.base import (
     FLOATS,
     WITHOUT_MECHANISM,
@@ -17,7 +18,6 @@ from fedkd.federation.releases.base import (
     Arrays,
     ArraySpec,
 )
-from fedkd.federation.topics.encoding import TOP_WORDS, unpack_words
 from fedkd.topics.config import MAX_VOCAB_SIZE
 
 MAX_CHARS = 1_000
@@ -100,7 +100,7 @@ class TopicSummary(ArrayRelease):
 class TopicOutputs(ArrayRelease):
     """Each document's topic posterior and its word distribution, dense or as the top k words.
 
-    :mod:`fedkd.federation.topics.encoding` describes the top-k encoding.
+    :mod:`fedkd.federation.protocol.topic_encoding` describes the top-k encoding.
     """
 
     kind = "topics"

@@ -9,7 +9,7 @@ from pydantic import ValidationError
 from fedkd._utils.files import write_text
 from fedkd.config import BaseConfig
 from fedkd.errors import DataError
-from fedkd.federation.protocol.client_config import TOPIC_CONFIG_FILE
+from fedkd.federation.client_config import TOPIC_CONFIG_FILE
 from fedkd.topics.config import (
     TopicModelConfig,
     TopicsConfig,

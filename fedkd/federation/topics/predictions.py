@@ -7,13 +7,13 @@ from collections.abc import Mapping
 import numpy as np
 
 from fedkd._utils.arrays import Float32Array, GenericArray, softmax
-from fedkd.federation.releases.topics import MAX_LOG_VARIANCE
-from fedkd.federation.topics.encoding import (
+from fedkd.federation.protocol.topic_encoding import (
     TOP_WORDS,
     decode_top_k,
     encode_top_k,
     mean_distribution,
 )
+from fedkd.federation.releases.topics import MAX_LOG_VARIANCE
 from fedkd.topics.method import TopicQuery
 from fedkd.topics.metrics.diversity import top_words
 from fedkd.topics.model.inference import infer_posterior, topic_word_scores, word_distributions

@@ -48,7 +48,7 @@ _SOURCES = (
     "models/vision/backbone.py",
     "models/hf/loading.py",
     "data/types/image.py",
-    "data/types/pixels.py",
+    "data/pixels.py",
     "models/pipeline.py",
     "models/vision/classifier.py",
 )

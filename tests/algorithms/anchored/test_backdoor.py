@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 import fedkd
-from fedkd.data.generated import generate_moods
+from fedkd.data.readers.generated import generate_moods
 from fedkd.data.readers.tables import ColumnNames
 from tests.algorithms.anchored.skewed_federation import kept_round, skewed
 from tests.end_to_end.small import run

@@ -12,7 +12,7 @@ import fedkd
 from fedkd.algorithms import Sums
 from fedkd.algorithms.anchored import TEACHING, VALIDATION
 from fedkd.app.engines.inline import InlineGrid
-from fedkd.app.report.sections.leakage import describe_leakage
+from fedkd.app.report.leakage import describe_leakage
 from fedkd.errors import ArgumentError, PolicyError, ReleaseError
 from fedkd.federation._flower.serde import decode_content
 from fedkd.federation.privacy.allow_list import intersect, is_allowed

@@ -28,9 +28,9 @@ from fedkd.data.types.array import Arrays
 from fedkd.errors import DataError, ModelError, ScenarioError
 from fedkd.models.head import output_layer
 from fedkd.models.modules.model import ModuleModel
+from fedkd.models.output_calibration import fold_calibration
 from fedkd.models.personalization.blend import Blend
 from fedkd.models.personalization.classifier import PersonalizedClassifier
-from fedkd.models.training.calibration import fold_calibration
 from fedkd.models.training.trainer import predict_proba
 from tests.algorithms.anchored.skewed_federation import held_out_losses
 from tests.errors import raises

@@ -8,7 +8,7 @@ import pytest
 from clients.client import load_client
 from clients.teachers.audit_probe import validation_indices
 from fedkd.app.audit.run import audit_run
-from fedkd.app.report.sections.leakage import describe_audit
+from fedkd.app.report.leakage import describe_audit
 from fedkd.results.seed_result import read_result
 from tests.algorithms.anchored.skewed_federation import skewed
 from tests.app.deploy.reviews import WORDS, write_csv

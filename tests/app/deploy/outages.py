@@ -132,7 +132,7 @@ class Federation:
         monkeypatch.setattr("server.requests.time", clock)
         monkeypatch.setattr(scheduler, "ForkedCall", InlineCall)
         monkeypatch.setattr(worker, "STAGE_LISTENERS", [])
-        monkeypatch.setattr("fedkd.federation.privacy.metric_noise.NUM_NOISE_DRAWS", 1)  # slow
+        monkeypatch.setattr("fedkd.federation.releases.metric_noise.NUM_NOISE_DRAWS", 1)  # slow
 
         @contextmanager
         def open_run(address, folder, config, limit):

@@ -10,7 +10,7 @@ from fedkd.app.deploy.approval.decisions import receive_job
 from fedkd.data.types.storage import fingerprint
 from fedkd.federation.protocol.job import Job
 from fedkd.federation.protocol.messages import ARRAYS, parse_description, read_refusal
-from fedkd.federation.protocol.sampling import Template
+from fedkd.federation.releases.drawn_queries import Template
 from tests.app.deploy import hospitals
 from tests.app.deploy.coordinator import ask
 from tests.app.deploy.jobs import submit

@@ -9,8 +9,8 @@ import pytest
 
 from fedkd._utils.files import hash_directory, read_json, read_jsonl
 from fedkd.app.deploy.approval.decisions import check_client, pending_jobs, receive_job, review_job
+from fedkd.app.report.federated_scores import federated_headline
 from fedkd.app.report.page import write_report
-from fedkd.app.report.sections.client_evaluation import federated_headline
 from fedkd.app.run.task_type import make_plan
 from fedkd.app.scenario.load import read_scenario
 from fedkd.data.types.storage import fingerprint

@@ -16,8 +16,8 @@ from fedkd.app.deploy.approval.decisions import (
 )
 from fedkd.app.deploy.approval.new_budget import start_new_budget
 from fedkd.errors import DeployError, PolicyError
+from fedkd.federation.client_config import AGREEMENT_FILE
 from fedkd.federation.privacy.ledger import read_ledger
-from fedkd.federation.protocol.client_config import AGREEMENT_FILE
 from fedkd.federation.protocol.messages import ARRAYS, read_refusal
 from tests.app.deploy import hospitals
 from tests.app.deploy.coordinator import ask

@@ -11,7 +11,7 @@ from fedkd.data.schema import DataSchema
 from fedkd.data.types.text import Texts
 from fedkd.errors import PolicyError
 from fedkd.federation.protocol.messages import ARRAYS, read_refusal
-from fedkd.federation.protocol.sampling import Template
+from fedkd.federation.releases.drawn_queries import Template
 from fedkd.generators import TextKind
 from tests.app.deploy import hospitals
 from tests.app.deploy.coordinator import PUBLIC, ROUNDS, ask, forge, offer, send_labels

@@ -12,10 +12,10 @@ import pytest
 from fedkd.app.deploy.approval.decisions import receive_job
 from fedkd.errors import DeployError, LedgerError, PolicyError
 from fedkd.federation import decision_entries
+from fedkd.federation.client_config import is_approved
 from fedkd.federation.privacy import ledger
 from fedkd.federation.privacy.budget import open_budget
 from fedkd.federation.privacy.ledger_comparison import check_signatures, compare_ledgers
-from fedkd.federation.protocol.client_config import is_approved
 from fedkd.federation.protocol.messages import read_refusal
 from tests.app.deploy.coordinator import ask
 from tests.app.deploy.jobs import approve, submit

@@ -10,7 +10,7 @@ from clients.app import app
 from clients.runtime import serve_step
 from clients.simulation.faults import ClientCrashError
 from fedkd.app.deploy.demo import run_demo
-from fedkd.app.report.sections.leakage import describe_leakage
+from fedkd.app.report.leakage import describe_leakage
 from fedkd.data.types.storage import fingerprint
 from fedkd.errors import BudgetError, PolicyError, QuorumError, ReleaseError
 from fedkd.federation.privacy.keystream import NoiseStream

@@ -11,7 +11,7 @@ from fedkd.app.run.run_files import prepare_run
 from fedkd.app.scenario.bound import check_bound_choice
 from fedkd.data.types.storage import fingerprint
 from fedkd.errors import BudgetError, PolicyError
-from fedkd.federation.protocol.client_config import write_agreement
+from fedkd.federation.client_config import write_agreement
 from fedkd.federation.protocol.messages import read_refusal
 from tests.app.deploy.coordinator import ask
 from tests.app.deploy.federation import set_policy

@@ -7,7 +7,7 @@ import pytest
 from fedkd._utils.files import count_rows, read_arrays, read_json
 from fedkd.algorithms.anchored import VALIDATION
 from fedkd.app.deploy.enrollment import admit, trust
-from fedkd.federation.topics import vocabulary
+from fedkd.federation.protocol import word_counts
 from fedkd.pipeline.local_data import LocalData
 from tests.algorithms.anchored.skewed_federation import held_out_losses, step_dir
 from tests.app.deploy import hospitals
@@ -71,13 +71,13 @@ def test_noisy_sums_of_grown_clients_stand_for_the_samples_in_them(tmp_path, kin
 @pytest.mark.slow
 def test_word_counts_of_a_grown_topic_client_are_scaled(topic_deployment, monkeypatch):
     received = []
-    build = vocabulary.build_vocabulary
+    build = word_counts.build_vocabulary
 
     def record_counts(counts, *args):
         received.append(counts)
         return build(counts, *args)
 
-    monkeypatch.setattr(vocabulary, "build_vocabulary", record_counts)
+    monkeypatch.setattr(word_counts, "build_vocabulary", record_counts)
     run_job(topic_deployment, submit(topic_deployment))
     agree_on(topic_deployment, {"client-0": 20, "client-1": 5000, "client-2": 5000})
     run_job(topic_deployment, submit(topic_deployment))

@@ -23,7 +23,7 @@ from fedkd.errors import DeployError
 from fedkd.federation.privacy.discrete_gaussian import NoiseShare
 from fedkd.federation.privacy.secure_aggregation.terms import session_name
 from fedkd.federation.protocol.messages import ARRAYS, read_refusal
-from fedkd.federation.protocol.sampling import Template, encode_generator
+from fedkd.federation.releases.drawn_queries import Template, encode_generator
 from fedkd.generators import TableKind
 from fedkd.generators.query_weights import query_weights
 from fedkd.models import parse_model

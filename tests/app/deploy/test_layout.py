@@ -33,11 +33,11 @@ from fedkd.errors import (
     ReleaseError,
     ScenarioError,
 )
+from fedkd.federation.client_config import read_client_config
 from fedkd.federation.privacy.config import ClientPolicy, PrivacyPolicy
 from fedkd.federation.privacy.description import describe_guarantee
 from fedkd.federation.privacy.ledger import read_ledger
 from fedkd.federation.privacy.policy import read_policy
-from fedkd.federation.protocol.client_config import read_client_config
 from fedkd.federation.protocol.job import Job
 from fedkd.federation.run_directory import RunDirectory
 from tests.app.deploy.conftest import CLIENTS

@@ -7,12 +7,12 @@ import pytest
 
 from fedkd.algorithms.votes import STATISTICS_SHARE
 from fedkd.app.deploy.approval.job_plan import JobPlan
-from fedkd.app.report.sections.leakage import describe_leakage
+from fedkd.app.report.leakage import describe_leakage
 from fedkd.errors import PolicyError, ReleaseError
 from fedkd.federation.privacy.accountant import compute_epsilon
 from fedkd.federation.privacy.budget import open_budget
 from fedkd.federation.protocol.messages import ARRAYS, read_refusal
-from fedkd.federation.protocol.sampling import Template
+from fedkd.federation.releases.drawn_queries import Template
 from fedkd.models.safe_load import weights_hash
 from fedkd.results.seed_result import read_result
 from tests.app.deploy.coordinator import ask

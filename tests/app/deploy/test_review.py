@@ -7,9 +7,9 @@ import pytest
 from fedkd._utils.files import hash_directory
 from fedkd.app.deploy.approval.decisions import receive_job, review_job
 from fedkd.errors import FedkdError
+from fedkd.federation.client_config import write_agreement
 from fedkd.federation.privacy.description import describe_statistics
 from fedkd.federation.privacy.policy import parse_policy
-from fedkd.federation.protocol.client_config import write_agreement
 from fedkd.federation.protocol.messages import read_refusal
 from fedkd.federation.releases.class_sums import ClassSums
 from tests.app.deploy import hospitals

@@ -14,8 +14,8 @@ from fedkd._utils.files import read_jsonl
 from fedkd._utils.registry import load_plugins
 from fedkd.data.types.storage import fingerprint
 from fedkd.errors import DataError, PolicyError, QuorumError, ReleaseError
+from fedkd.federation.client_config import REFUSALS_FILE
 from fedkd.federation.privacy.ledger import read_ledger
-from fedkd.federation.protocol.client_config import REFUSALS_FILE
 from fedkd.federation.protocol.messages import ARRAYS, ROUND
 from tests.app.deploy.coordinator import ask
 from tests.app.deploy.distributed_dp import TRUSTING, charges, deploy

@@ -20,7 +20,7 @@ from fedkd.data.schema import DataSchema
 from fedkd.data.types.table import TableRows
 from fedkd.errors import DeployError, PolicyError, ReleaseError
 from fedkd.federation.protocol.messages import read_refusal
-from fedkd.federation.protocol.sampling import Template, encode_generator
+from fedkd.federation.releases.drawn_queries import Template, encode_generator
 from fedkd.generators import TableGenerator, schema_generator
 from fedkd.results.seed_result import read_result
 from tests.app.deploy.coordinator import ask

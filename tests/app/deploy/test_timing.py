@@ -13,12 +13,12 @@ from fedkd.app.deploy.approval.job_plan import JobPlan
 from fedkd.app.deploy.worker import handle_requests
 from fedkd.app.engines.inline import InlineGrid
 from fedkd.errors import ScenarioError
+from fedkd.federation.client_config import is_approved
 from fedkd.federation.privacy import dp_sgd_training
 from fedkd.federation.privacy.accountant import compute_epsilon
 from fedkd.federation.privacy.budget import open_budget
 from fedkd.federation.privacy.ledger import read_ledger
 from fedkd.federation.privacy.mechanisms import pate
-from fedkd.federation.protocol.client_config import is_approved
 from fedkd.federation.protocol.messages import read_refusal, request_content
 from tests.app.deploy.coordinator import PUBLIC, ask, forge, offer
 from tests.app.deploy.jobs import approve, submit

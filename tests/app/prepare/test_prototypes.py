@@ -19,8 +19,8 @@ from fedkd.errors import ModelError, PolicyError, ReleaseError, ScenarioError
 from fedkd.federation.privacy.discrete_gaussian import NoiseShare
 from fedkd.federation.privacy.keystream import NoiseStream
 from fedkd.federation.privacy.ledger import read_ledger
-from fedkd.federation.privacy.public_features import frozen_features
 from fedkd.federation.protocol.messages import ARRAYS, read_refusal
+from fedkd.federation.releases.public_features import frozen_features
 from fedkd.federation.requests import REQUESTS
 from fedkd.generators import SENSITIVITY
 from fedkd.models.spec import ModelSpec
@@ -75,7 +75,7 @@ def test_settings_that_need_teachers_are_refused(tmp_path, key, value):
 
 
 def test_check_refuses_too_many_features(tmp_path, monkeypatch):
-    monkeypatch.setattr("fedkd.federation.privacy.public_features.MAX_EMBEDDING_DIM", 8)
+    monkeypatch.setattr("fedkd.federation.releases.public_features.MAX_EMBEDDING_DIM", 8)
     with raises(ModelError, key="teacher.model"):
         dry_run(tiny(tmp_path, PRIVATE, public=True))
 

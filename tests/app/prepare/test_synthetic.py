@@ -21,7 +21,7 @@ from fedkd.cache.stages import read_stamps
 from fedkd.calibration.validation import VALIDATION_FRACTION
 from fedkd.data.types.table import TableRows
 from fedkd.errors import DataError, PolicyError, ReleaseError, ScenarioError
-from fedkd.federation.protocol.sampling import encode_generator
+from fedkd.federation.releases.drawn_queries import encode_generator
 from fedkd.federation.run_directory import GENERATOR_FILE, RunDirectory
 from fedkd.generators import EmbeddingKind, TableGenerator, load_generator
 from fedkd.models.tabular.preprocessing import TableEncoder

@@ -20,7 +20,7 @@ from fedkd.federation.privacy.accountant import PrivacyEvent
 from fedkd.federation.privacy.dp_sgd_training import fit_dp_sgd
 from fedkd.federation.privacy.keystream import NoiseKey
 from fedkd.federation.privacy.mechanisms.pate import _fit_shard
-from fedkd.federation.privacy.public_features import frozen_features
+from fedkd.federation.releases.public_features import frozen_features
 from fedkd.models.spec import ModelSpec
 from tests.errors import raises
 from tests.models.own_modules import FrozenNorm, KeptInEval, Net, X, Y, built, settings_of

@@ -16,11 +16,12 @@ from clients.client import Client, load_client
 from clients.evaluation import save_predictions
 from clients.statistics import StatisticRequest
 from fedkd._utils.registry import load_plugins
+from fedkd.app.report.leakage import describe_leakage
 from fedkd.app.report.model_cards import privacy_metadata
-from fedkd.app.report.sections.leakage import describe_leakage
 from fedkd.app.run.task_type import make_plan
 from fedkd.data.types import to_inputs
 from fedkd.errors import PolicyError
+from fedkd.federation.client_config import ClientConfig
 from fedkd.federation.privacy import dp_sgd_training
 from fedkd.federation.privacy.config import PrivacyPolicy
 from fedkd.federation.privacy.keystream import NoiseKey
@@ -30,10 +31,9 @@ from fedkd.federation.privacy.mechanisms.base import TeacherSetup
 from fedkd.federation.privacy.mechanisms.dp_sgd import DPSGD
 from fedkd.federation.privacy.people import sum_over_people
 from fedkd.federation.privacy.policy import resolve_unit, write_policy
-from fedkd.federation.privacy.public_features import frozen_features
-from fedkd.federation.protocol.client_config import ClientConfig
 from fedkd.federation.releases import STATISTICS
 from fedkd.federation.releases.class_sums import projection_parameters
+from fedkd.federation.releases.public_features import frozen_features
 from fedkd.federation.releases.statistic import PrivateData, Query
 from fedkd.generators import TableKind
 from fedkd.generators.prototypes import fit_projection

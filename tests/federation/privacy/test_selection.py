@@ -5,7 +5,7 @@ import tomllib
 import numpy as np
 import pytest
 
-from fedkd.app.report.sections.leakage import describe_leakage
+from fedkd.app.report.leakage import describe_leakage
 from fedkd.app.run.task_type import make_plan
 from fedkd.app.scenario.load import dump_scenario, parse_scenario
 from fedkd.errors import ModelError, PolicyError

@@ -8,10 +8,10 @@ from sklearn.metrics import roc_auc_score
 
 from fedkd.app.deploy.approval.job_plan import JobPlan
 from fedkd.app.deploy.approval.review import describe_plan
+from fedkd.app.prepare.forecast.signal_to_noise import forecast_utility
 from fedkd.app.scenario.load import parse_scenario
 from fedkd.data.schema.model import DataSchema
 from fedkd.data.types.table import TableRows
-from fedkd.federation.privacy.utility import forecast_utility
 from fedkd.generators import SENSITIVITY, PublicFacts
 from tests.app.deploy.jobs import submit
 from tests.app.deploy.reviews import deploy_reviews

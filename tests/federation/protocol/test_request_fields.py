@@ -12,7 +12,7 @@ import pytest
 import clients
 from fedkd.errors import ReleaseError
 from fedkd.federation.protocol.request_fields import REQUEST_FIELDS, TERM_SETTINGS, CheckedFields
-from fedkd.federation.protocol.sampling import decode_generator
+from fedkd.federation.releases.drawn_queries import decode_generator
 from tests.errors import raises
 
 ROOT = Path(clients.__file__).parent

@@ -5,7 +5,7 @@ from __future__ import annotations
 import numpy as np
 
 from fedkd.losses.subclass.assignment import SubclassConfig
-from fedkd.methods.subclass.query import query_name
+from fedkd.methods.subclass_query import query_name
 
 MEMBERSHIP = np.random.default_rng(0).random((5, 2)).astype(np.float16)
 

@@ -8,8 +8,8 @@ import pytest
 from fedkd._utils.arrays import softmax
 from fedkd.errors import ModelError
 from fedkd.models.bow.model import BagOfWords, BowClassifier
+from fedkd.models.output_calibration import calibrate, estimate_temperature, temper
 from fedkd.models.training import trainer
-from fedkd.models.training.calibration import calibrate, estimate_temperature, temper
 from tests.errors import raises
 from tests.models.conftest import make, sentences
 

@@ -15,7 +15,7 @@ from fedkd._utils.arrays import Float64Array, Int64Array
 from fedkd.errors import ModelError
 from fedkd.models.base import Precision
 from fedkd.models.inputs import VectorInputs
-from fedkd.models.training.calibration import calibrate
+from fedkd.models.output_calibration import calibrate
 from tests.errors import raises
 
 

@@ -22,12 +22,12 @@ from fedkd._utils.registry import load_plugins
 from fedkd.data.schema import DataSchema
 from fedkd.data.types.storage import fingerprint
 from fedkd.errors import DataError
+from fedkd.federation.client_config import AGREEMENT_FILE
 from fedkd.federation.client_settings import ClientSettings
 from fedkd.federation.decision_entries import operator_identity, record_revocation
 from fedkd.federation.deployment_settings import STATE_DIR, read_client_settings
 from fedkd.federation.privacy.budget import LOCK_FILE
 from fedkd.federation.privacy.ledger import DECISION_KIND, LEDGER_FILE, iter_entries
-from fedkd.federation.protocol.client_config import AGREEMENT_FILE
 from fedkd.models import is_pretrained, parse_teacher
 from fedkd.models.spec import ModelSpec
 from fedkd.models.teachers.base import PretrainedTeacher

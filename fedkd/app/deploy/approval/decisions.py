@@ -30,6 +30,13 @@ from fedkd.app.deploy.approval.schema import check_routine_schema, job_schema
 from fedkd.app.deploy.reply_times import coarse_approval_time
 from fedkd.app.scenario.config import Scenario
 from fedkd.errors import DeployError, Notice, PolicyError, closest
+from fedkd.federation.client_config import (
+    AGREEMENT_FILE,
+    REFUSALS_FILE,
+    approved_runs,
+    is_approved,
+    write_agreement,
+)
 from fedkd.federation.decision_entries import (
     BY_OPERATOR,
     BY_POLICY,
@@ -49,13 +56,6 @@ from fedkd.federation.privacy import budget
 from fedkd.federation.privacy.history import JobScope
 from fedkd.federation.privacy.ledger import Decision
 from fedkd.federation.privacy.policy import POLICY_FILE, read_client_policy
-from fedkd.federation.protocol.client_config import (
-    AGREEMENT_FILE,
-    REFUSALS_FILE,
-    approved_runs,
-    is_approved,
-    write_agreement,
-)
 from fedkd.federation.protocol.job import JOB_FILE, Job
 from fedkd.federation.protocol.roster import ROSTER_FILE
 

@@ -13,14 +13,11 @@ from fedkd.app.scenario.load import parse_scenario, upgrade_stored_values
 from fedkd.app.scenario.paths import resolve_paths
 from fedkd.data.types.spec import InputSpec
 from fedkd.errors import DeployError, PolicyError
+from fedkd.federation.client_config import CLIENT_CONFIG_FILE, check_transfer_size
 from fedkd.federation.privacy import policy as policies
 from fedkd.federation.privacy.budget import open_budget
 from fedkd.federation.privacy.config import (
     QuerySource,
-)
-from fedkd.federation.protocol.client_config import (
-    CLIENT_CONFIG_FILE,
-    check_transfer_size,
 )
 from fedkd.federation.protocol.job import Job
 from fedkd.models.base import TrainableModel

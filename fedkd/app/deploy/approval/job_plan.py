@@ -50,6 +50,13 @@ from fedkd.app.scenario.config import AnyScenario, Scenario, TopicScenario
 from fedkd.app.scenario.consent import check_policy_entries
 from fedkd.data.types.storage import fingerprint, write_dataset
 from fedkd.errors import DataError, PolicyError
+from fedkd.federation.client_config import (
+    CLIENT_CONFIG_FILE,
+    FORECAST_FILE,
+    STATISTICS_DIR,
+    TRAINING_FILE,
+    ClientConfig,
+)
 from fedkd.federation.deployment_settings import STATE_DIR, check_model_section
 from fedkd.federation.privacy import policy as policies
 from fedkd.federation.privacy.accountant import PrivacyEvent
@@ -65,17 +72,10 @@ from fedkd.federation.privacy.forecast import plan_spending
 from fedkd.federation.privacy.ledger import LEDGER_FILE, read_ledger, release_identity
 from fedkd.federation.privacy.mechanisms.base import SharesBudget
 from fedkd.federation.privacy.secure_aggregation.terms import max_noise_shares, plan_tolerance
-from fedkd.federation.protocol.client_config import (
-    CLIENT_CONFIG_FILE,
-    FORECAST_FILE,
-    STATISTICS_DIR,
-    TRAINING_FILE,
-    ClientConfig,
-)
 from fedkd.federation.protocol.job import Job
 from fedkd.federation.protocol.roster import ROSTER_FILE, read_roster
-from fedkd.federation.protocol.sampling import Template
 from fedkd.federation.protocol.signatures import PEERS_DIR
+from fedkd.federation.releases.drawn_queries import Template
 from fedkd.federation.releases.steps import ClippedSums, Sums
 from fedkd.federation.run_directory import run_name
 from fedkd.federation.schedule import Schedule

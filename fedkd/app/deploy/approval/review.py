@@ -11,6 +11,7 @@ from fedkd.algorithms import client_admission, client_schedule, full_job_schedul
 from fedkd.app.deploy.approval.job_plan import JobPlan
 from fedkd.app.deploy.approval.privacy_unit import describe_unit
 from fedkd.app.deploy.approval.schema import job_schema, schema_terms
+from fedkd.app.prepare.forecast.signal_to_noise import forecast_utility
 from fedkd.app.scenario.config import Scenario, TopicScenario
 from fedkd.cache.keys import digest
 from fedkd.data.samples import format_truncated
@@ -30,10 +31,9 @@ from fedkd.federation.privacy.description import (
 )
 from fedkd.federation.privacy.forecast import EXHAUSTED_FRACTION
 from fedkd.federation.privacy.mechanisms.dp_sgd import DPSGD
-from fedkd.federation.privacy.utility import forecast_utility
 from fedkd.federation.protocol.job import Job
-from fedkd.federation.protocol.sampling import Template
 from fedkd.federation.public_facts import choose_split
+from fedkd.federation.releases.drawn_queries import Template
 from fedkd.federation.releases.replies import Description
 from fedkd.federation.run_directory import MODEL_DIR
 from fedkd.models import parse_teacher

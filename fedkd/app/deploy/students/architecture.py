@@ -18,7 +18,7 @@ import numpy as np
 
 from fedkd.data.types.base import Inputs
 from fedkd.errors import ReleaseError
-from fedkd.federation.protocol.sampling import Template
+from fedkd.federation.releases.drawn_queries import Template
 from fedkd.models.base import Classifier, TrainableModel
 from fedkd.models.classifier import find_tokenizer, load_classifier
 from fedkd.models.hf.encoder import EncoderClassifier, EncoderModel

@@ -18,8 +18,8 @@ from fedkd.app.deploy.students.fetch import relink
 from fedkd.distillation.classifier import TrainedClassifier
 from fedkd.distillation.personalize import BLEND_FILE, PersonalizedStudent, fit_personalized
 from fedkd.errors import DataError, FedkdError, ModelError, rescope_error_key
+from fedkd.federation.client_config import CLIENT_CONFIG_FILE, read_client_config
 from fedkd.federation.deployment_settings import STATE_DIR, STUDENT_LINK
-from fedkd.federation.protocol.client_config import CLIENT_CONFIG_FILE, read_client_config
 from fedkd.federation.run_directory import completed_seeds
 
 logger = logging.getLogger(__name__)

@@ -47,11 +47,11 @@ from fedkd.data.types.base import Inputs
 from fedkd.data.types.storage import write_dataset
 from fedkd.data.types.text import Texts
 from fedkd.errors import DataError, Notice, PolicyError, ScenarioError
+from fedkd.federation.client_config import LABELED_FILE, ClientConfig
 from fedkd.federation.client_settings import ClientDataConfig, PrivateFile
 from fedkd.federation.privacy.config import PrivacyPolicy, get_mechanism
-from fedkd.federation.protocol.client_config import LABELED_FILE, ClientConfig
-from fedkd.federation.protocol.sampling import Template
 from fedkd.federation.public_facts import generator_features
+from fedkd.federation.releases.drawn_queries import Template
 from fedkd.federation.run_directory import RunDirectory
 from fedkd.federation.schedule import Admission, Step
 from fedkd.methods import parse_methods

@@ -11,9 +11,9 @@ from typing import Any, Generic, TypeVar
 from fedkd.app.scenario.tables import BaseScenario
 from fedkd.data.federated_data import PublicSets
 from fedkd.data.samples import Samples
+from fedkd.federation.client_config import ClientConfig
 from fedkd.federation.client_settings import ClientSettings, PrivateFile
 from fedkd.federation.privacy.config import PrivacyPolicy
-from fedkd.federation.protocol.client_config import ClientConfig
 from fedkd.federation.protocol.job import PublicData
 from fedkd.federation.run_directory import RunDirectory
 from fedkd.federation.schedule import Step

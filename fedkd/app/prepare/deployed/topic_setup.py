@@ -31,10 +31,10 @@ from fedkd.data.readers.tables import SUFFIXES, ColumnNames
 from fedkd.data.samples import Samples, format_truncated
 from fedkd.data.types.text import Texts
 from fedkd.errors import DataError, Notice
+from fedkd.federation.client_config import ClientConfig
 from fedkd.federation.client_settings import ClientDataConfig, ClientSettings, PrivateFile
 from fedkd.federation.privacy.config import PrivacyPolicy
 from fedkd.federation.privacy.policy import check_topic_policy
-from fedkd.federation.protocol.client_config import ClientConfig
 from fedkd.federation.protocol.job import PublicData
 from fedkd.federation.run_directory import RunDirectory
 from fedkd.federation.schedule import Step

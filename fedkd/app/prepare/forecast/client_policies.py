@@ -16,6 +16,7 @@ from fedkd.app.prepare.forecast.privacy_units import (
     public_sizes,
     seeds_per_budget,
 )
+from fedkd.app.prepare.forecast.signal_to_noise import forecast_utility
 from fedkd.app.prepare.forecast.synthetic_queries import forecast_split
 from fedkd.app.scenario.config import Scenario
 from fedkd.app.scenario.consent import check_scenario_entries
@@ -48,9 +49,8 @@ from fedkd.federation.privacy.policy import (
     scenario_error_paths,
 )
 from fedkd.federation.privacy.secure_aggregation.terms import max_noise_shares
-from fedkd.federation.privacy.utility import forecast_utility
-from fedkd.federation.protocol.sampling import Template, no_statistics_error
 from fedkd.federation.releases import EVALUATION
+from fedkd.federation.releases.drawn_queries import Template, no_statistics_error
 from fedkd.federation.releases.steps import Sums, TeacherProbabilities
 from fedkd.federation.schedule import Schedule
 

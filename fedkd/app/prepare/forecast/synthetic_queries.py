@@ -32,7 +32,6 @@ from fedkd.federation.privacy.config import (
     get_mechanism,
 )
 from fedkd.federation.privacy.policy import calibrate_policy
-from fedkd.federation.protocol.sampling import Template, encode_generator
 from fedkd.federation.public_facts import (
     choose_split,
     generator_features,
@@ -40,6 +39,7 @@ from fedkd.federation.public_facts import (
     take_census,
 )
 from fedkd.federation.releases import WORDS
+from fedkd.federation.releases.drawn_queries import Template, encode_generator
 from fedkd.federation.releases.generators import GeneratorStatistic, Words
 from fedkd.federation.releases.statistic import PrivateData, Query
 from fedkd.federation.schedule import Admission

@@ -16,8 +16,8 @@ from fedkd._utils.files import read_json
 from fedkd.app.report.charts.html import Mark, StripChart, StripRow
 from fedkd.app.report.charts.svg import BACKGROUND_COLOR, MUTED_COLOR, TEXT_COLOR, draw_svg
 from fedkd.app.report.layout import SvgFigure, describe_seeds, render_page, write_page
+from fedkd.app.report.leakage import describe_leakage
 from fedkd.app.report.model_cards import write_model_cards
-from fedkd.app.report.sections.leakage import describe_leakage
 from fedkd.app.report.sections.rounds import rounds_section
 from fedkd.app.report.sections.scores import scores_section
 from fedkd.app.report.summary import TEACHER_PREFIX, write_summary

@@ -7,8 +7,8 @@ from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
 
+from fedkd.app.report.leakage import describe_contents, describe_disclosed
 from fedkd.app.report.metrics import Metric
-from fedkd.app.report.sections.leakage import describe_contents, describe_disclosed
 from fedkd.app.report.summary import TEACHER_PREFIX, Summary, SummaryRow, summarize_metrics
 from fedkd.app.report.summary_text import print_metrics
 from fedkd.app.report.terminal.table import print_notes

@@ -17,7 +17,7 @@ from fedkd.federation.releases import ARRAY_RELEASES, CLASS_SUMS, TOPIC_STATISTI
 from fedkd.federation.releases.base import Protection
 from fedkd.federation.releases.predictions import Bias, MaskedPredictions, Probabilities
 from fedkd.federation.releases.replies import CodistillationMetrics, TrainingMetrics
-from fedkd.methods.subclass.query import FollowUpKind
+from fedkd.methods.subclass_query import FollowUpKind
 from fedkd.models import MODELS, TrainableModel, is_pretrained, is_trainable
 from fedkd.topics.config import TopicUploadConfig
 

@@ -15,7 +15,7 @@ from fedkd.data.samples import format_truncated
 from fedkd.errors import Notice, ScenarioError
 from fedkd.losses.subclass.assignment import SubclassConfig, subclass_conditionals
 from fedkd.methods.kd import SoftTargets
-from fedkd.methods.subclass.query import FollowUpQuery
+from fedkd.methods.subclass_query import FollowUpQuery
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -24,8 +24,8 @@ from fedkd.data.types.storage import fingerprint, load_dataset, write_dataset
 from fedkd.data.types.table import TableRows, to_data_schema
 from fedkd.data.types.text import Texts
 from fedkd.errors import PolicyError, ReleaseError
-from fedkd.federation.privacy.public_features import frozen_features
 from fedkd.federation.protocol.fields import GENERATOR_FIELD, Fields, Scalar
+from fedkd.federation.releases.public_features import frozen_features
 from fedkd.federation.releases.statistic import Query
 from fedkd.federation.run_directory import TEMPLATE_FILE
 from fedkd.generators import (

@@ -21,7 +21,7 @@ from fedkd.federation.privacy.secure_aggregation.fixed_point import SumWeighting
 from fedkd.federation.protocol.config import Encoding
 from fedkd.federation.teacher_rounds import TeacherRounds
 from fedkd.losses.subclass.assignment import SubclassConfig
-from fedkd.methods.subclass.query import FollowUpKind
+from fedkd.methods.subclass_query import FollowUpKind
 from fedkd.models.spec import ModelSpec
 
 CLIENT_CONFIG_FILE = "client.json"

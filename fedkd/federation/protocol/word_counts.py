@@ -9,7 +9,7 @@ import regex
 
 from fedkd.data.samples import format_truncated
 from fedkd.errors import Notice, QuorumError
-from fedkd.federation.topics.encoding import TOP_WORDS
+from fedkd.federation.protocol.topic_encoding import TOP_WORDS
 from fedkd.topics.config import DEFAULT_NUM_TOPICS, MAX_VOCAB_SIZE, TopicsConfig, VocabularyConfig
 from fedkd.topics.data.vocabulary import Vocabulary
 

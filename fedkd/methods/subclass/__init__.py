@@ -1,1 +1,0 @@
-"""Teacher queries and student targets for pseudo-subclasses (LELP, Loo et al., 2024)."""
