@@ -16,9 +16,9 @@ from pathlib import Path
 from flwr.app import Context, Message, RecordDict
 from flwr.clientapp import ClientApp
 
+from fedkd._utils.compute_settings import use_runtime
 from fedkd._utils.files import unsynced_writes
 from fedkd._utils.heartbeat import ACTIVITY
-from fedkd._utils.runtime import use_runtime
 from fedkd.app.scenario.load import run_dir_from_run_config
 from fedkd.cache.memory import bypass_memory_caches
 from fedkd.errors import LedgerError, rescope_error_key
@@ -42,17 +42,17 @@ from fedkd.federation.protocol.request_fields import CheckedFields
 from fedkd.federation.releases.steps import StatisticSums
 from fedkd.federation.requests import request_kind
 from fedkd.federation.schedule import Step
-from fedkd.models.modules.outputs import only_log_changed_outputs
+from fedkd.models.modules.recorded_outputs import only_log_changed_outputs
 from fedkd.models.training.checkpoints import checkpointing
 from fedkd.models.training.divergence import tolerate_divergence
 
 from .client import Client, load_client
 from .gate import open_gate
-from .inputs import receive_input
 from .public_sets import accept_generator
+from .received_inputs import receive_input
 from .refusals import check_refusals, refusal_message, step_id
-from .runtime import requested_step, serve_step
 from .secure_aggregation import SecureAggregationClient
+from .step_runner import requested_step, serve_step
 
 app = ClientApp()
 Handler = Callable[[Client, Fields], Release | RecordDict]

@@ -59,7 +59,7 @@ from fedkd.federation.schedule import Step
 from .accounting import ClientAccountant, teacher_origin
 from .client import Client
 from .declarations import check_arrays, check_release_kind, check_scalars, find_declaration
-from .evaluation import bind_test_set
+from .student_evaluation import bind_test_set
 
 
 @dataclass(frozen=True)

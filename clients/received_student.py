@@ -24,7 +24,7 @@ from fedkd.errors import FedkdError, ReleaseError
 from fedkd.federation.privacy.config import sends_only_statistics
 from fedkd.federation.protocol.fields import Fields
 from fedkd.federation.protocol.messages import Metrics
-from fedkd.models import Classifier, TrainableModel, classifier, parse_model
+from fedkd.models import Classifier, TrainableModel, parse_model, saved_classifier
 from fedkd.models.determinism import flush_denormals, single_thread
 from fedkd.models.modules.adapter import IsolatedClassifier, ModuleClassifier
 from fedkd.models.rowwise import RowwiseLinear
@@ -34,8 +34,8 @@ from fedkd.models.training import trainer
 
 from .client import Client
 from .downloads import Download
-from .evaluation import save_predictions
 from .refusals import ERROR_LOG_FILE, log_error
+from .student_evaluation import save_predictions
 from .teachers.classifier_client import ClassifierClient, score_predictions
 
 STUDENT_DIR = "student"
@@ -167,7 +167,9 @@ def _evaluate(client: Client) -> dict[str, Metrics]:
         test = client.load_private_data("test")
         if test["inputs"]:
             with single_thread():
-                student = classifier.load_classifier(client.folder / STUDENT_DIR, client.cache_dir)
+                student = saved_classifier.load_classifier(
+                    client.folder / STUDENT_DIR, client.cache_dir
+                )
                 probs = _predict(student, test["inputs"], has_dp=bool(client.policy.protected_unit))
             probs[~np.isfinite(probs).all(axis=1)] = 1 / probs.shape[1]
             metrics["student"] = score_predictions(probs, test["label"])

@@ -25,7 +25,7 @@ from fedkd.errors import DataError, FedkdError, PolicyError, ReleaseError
 from fedkd.federation.algorithm import Record
 from fedkd.federation.client_config import CLIENT_CONFIG_FILE, Facts
 from fedkd.federation.privacy.secure_aggregation.terms import NO_HISTORY
-from fedkd.federation.protocol.inputs import flatten_arrays
+from fedkd.federation.protocol.input_encoding import flatten_arrays
 from fedkd.federation.protocol.messages import DISCLOSED_ERRORS
 from fedkd.federation.releases.base import Arrays
 from fedkd.federation.releases.predictions import Probabilities
@@ -43,8 +43,8 @@ from fedkd.pipeline.client_model import ClientModel
 from fedkd.pipeline.local_data import LocalData
 
 from .client import Client
-from .inputs import input_hash, load_input
 from .public_sets import public_fingerprint, read_template
+from .received_inputs import input_hash, load_input
 from .refusals import ERROR_LOG_FILE, log_error
 from .state import STATE_DIR, VALUES_FILE, StepState, publish_model, step_dir
 from .teachers.cached_stages import cached_step

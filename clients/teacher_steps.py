@@ -29,9 +29,9 @@ from fedkd.federation.schedule import Step
 from fedkd.models.base import Classifier
 
 from .client import Client
-from .inputs import input_hash, load_input
-from .outputs import is_masked, release_chunk, requested_rows
 from .public_sets import public_fingerprint
+from .received_inputs import input_hash, load_input
+from .release_parts import is_masked, release_chunk, requested_rows
 from .state import step_dir
 from .teachers.classifier_client import ClassifierClient
 from .teachers.masked_predictions import mask_probabilities

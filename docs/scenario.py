@@ -13,7 +13,7 @@ from pydantic import BaseModel
 from pydantic.fields import FieldInfo
 from pydantic_core import PydanticUndefined
 
-from fedkd._utils.validation import nested_config_type, valid_keys_at
+from fedkd._utils.config_errors import nested_config_type, valid_keys_at
 from fedkd.app.scenario.algorithm import UnnamedRounds, built_in_algorithms
 from fedkd.app.scenario.config import Scenario, TopicScenario
 from fedkd.federation.privacy.mechanisms import MECHANISMS

@@ -42,7 +42,7 @@ from fedkd.federation.releases.steps import ClippedSums, IntegerSums
 from fedkd.federation.requests import STEP
 from fedkd.federation.run_directory import MODEL_DIR, RunDirectory
 from fedkd.federation.schedule import Step
-from fedkd.models.classifier import load_classifier
+from fedkd.models.saved_classifier import load_classifier
 from fedkd.models.training.trainer import predict_proba
 from fedkd.results.seed_result import read_result
 from fedkd.topics.model.files import load_topic_model
@@ -257,7 +257,7 @@ def _assert_at_most(subject: str, value: float, limit: float) -> None:
 def _effect_of_one_person(client: Any, step: Step, sums: ClippedSums) -> float:
     """Return the change in a client's noiseless release when its first privacy unit is removed."""
     site = import_app_module("clients.site").LocalSite(client, replace(step, release=sums))
-    compute = import_app_module("clients.runtime").exact_integers
+    compute = import_app_module("clients.step_runner").exact_integers
     integers = IntegerSums(name=step.name, sums=sums)
     query = Query(site.facts.num_classes, ())
     difference = compute(site, integers, query)

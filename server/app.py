@@ -7,7 +7,7 @@ from pathlib import Path
 from flwr.app import Context
 from flwr.serverapp import Grid, ServerApp
 
-from fedkd._utils.runtime import use_runtime
+from fedkd._utils.compute_settings import use_runtime
 from fedkd.app.run.run_files import prepare_run
 from fedkd.app.run.runner import open_engine, run_other_experiments
 from fedkd.app.run.task_type import get_task

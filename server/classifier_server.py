@@ -51,7 +51,7 @@ from .evaluation.result_file import add_rows, link_students
 from .round_aggregate import RoundAggregate, RoundOutcome, require_one_method
 from .round_collector import RoundCollector
 from .runtime import GridFederation
-from .steps.masked_predictions import summed_teachers
+from .steps.prediction_sums import summed_teachers
 from .steps.statistic_store import StatisticStore
 from .steps.teacher_replies import ProtocolSettings, write_checkpoint
 

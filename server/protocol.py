@@ -14,7 +14,7 @@ from fedkd._utils.files import read_json_or_none
 from fedkd._utils.logs import is_plain_text
 from fedkd.errors import Notice, ReleaseError
 from fedkd.federation.protocol.fields import Fields, Scalar
-from fedkd.federation.protocol.inputs import chunk_bytes, iter_chunks
+from fedkd.federation.protocol.input_encoding import chunk_bytes, iter_chunks
 from fedkd.federation.protocol.messages import parse_description, parse_metrics
 from fedkd.federation.protocol.release import check_field
 from fedkd.federation.releases.replies import MAX_SAMPLES

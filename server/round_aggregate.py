@@ -12,10 +12,10 @@ import numpy as np
 from fedkd._utils.arrays import Float32Array, Float64Array, Int64Array
 from fedkd._utils.files import read_json_or_none, write_array
 from fedkd.aggregation.ensemble import Ensemble, smooth_probs
-from fedkd.aggregation.open_set import apply_class_scales
+from fedkd.aggregation.instance_weights import apply_class_scales
 from fedkd.aggregation.robust import AgreementScores
 from fedkd.errors import ReleaseError
-from fedkd.federation.protocol.predictions import TeacherPredictions
+from fedkd.federation.protocol.prediction_reader import TeacherPredictions
 from fedkd.federation.run_directory import RunDirectory
 from fedkd.methods.base import Method, follow_up_queries
 from fedkd.pipeline.rounds import RoundsResult, RoundStudent, Selection, TeacherKind

@@ -19,14 +19,14 @@ from fedkd.aggregation.robust import check_variation, compute_agreement_scores
 from fedkd.errors import ReleaseError
 from fedkd.federation.algorithm import Federation
 from fedkd.federation.privacy.secure_aggregation.masking import AGGREGATE_NAME
-from fedkd.federation.protocol.predictions import TeacherPredictions
+from fedkd.federation.protocol.prediction_reader import TeacherPredictions
 from fedkd.federation.releases.steps import Values
 from fedkd.federation.run_directory import RunDirectory
 from fedkd.federation.teacher_steps import BIAS, EVALUATE, PREDICT, PREDICT_TEST, TRAIN
 from fedkd.methods import needs_bias, parse_methods
 from fedkd.methods.subclass_query import FollowUpQuery, follow_up_response
-from fedkd.models.classifier import load_classifier
 from fedkd.models.determinism import single_thread
+from fedkd.models.saved_classifier import load_classifier
 from fedkd.models.training.embeddings import embed, head_weights
 from fedkd.pipeline.queries import Queries
 from fedkd.pipeline.rounds import RoundStudent
@@ -36,8 +36,8 @@ from fedkd.students.server_teacher import ServerTeacher
 from .context import RunContext
 from .release_store import not_stored_error
 from .runtime import known_clients
-from .steps.masked_predictions import read_secure_sum, summed_size
 from .steps.prediction_store import OutputStore, store_aggregate
+from .steps.prediction_sums import read_secure_sum, summed_size
 from .steps.statistic_store import StatisticStore
 from .steps.teacher_replies import (
     ClientReplies,

@@ -43,19 +43,19 @@ from fedkd.federation.requests import STEP
 from fedkd.federation.run_directory import ROUNDS_DIR
 from fedkd.federation.schedule import Step
 from fedkd.federation.teacher_interface import Students, Teachers
-from fedkd.federation.topics.algorithm import TopicStudents
+from fedkd.federation.topics.topic_interface import TopicStudents
 from fedkd.pipeline.rounds import RoundStudent
 
 from .context import Context, RunContext
 from .protocol import discover_clients
 from .requests import Request, require_quorum
 from .steps.additive import AdditiveStep
-from .steps.inputs import Outbox
-from .steps.masked_predictions import eligible_teachers
-from .steps.outputs import collect_outputs, collect_scalars
+from .steps.gathered_outputs import collect_outputs, collect_scalars
+from .steps.input_delivery import Outbox
+from .steps.prediction_sums import eligible_teachers
 from .steps.secure_protocol import checkpoint
 from .steps.secure_sums import unmasked_sums
-from .steps.statistics import discover_contributors, sum_statistic
+from .steps.statistic_collector import discover_contributors, sum_statistic
 from .steps.teacher_requests import TeacherStep
 
 _EXHAUSTED_FILE = "out_of_budget.json"
@@ -390,7 +390,7 @@ class GridFederation:
         expect: Callable[[str], ArrayRelease] | None = None,
         check: Callable[[Mapping[str, float]], None] | None = None,
     ) -> Total:
-        """Take a step with outputs of the samples, as :mod:`server.steps.outputs` describes."""
+        """Take a step with outputs of the samples, as :mod:`server.steps.gathered_outputs` describes."""
         context = self._context
         exhausted = context.dispatcher.out_of_budget
         record = self._folder(step) / _EXHAUSTED_FILE

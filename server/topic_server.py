@@ -9,7 +9,7 @@ from fedkd._utils.files import read_json, write_json
 from fedkd.errors import Notice
 from fedkd.federation.plan import TopicPlan
 from fedkd.federation.run_directory import RunDirectory
-from fedkd.federation.topics.algorithm import DistilledTopics, TopicReplies
+from fedkd.federation.topics.topic_interface import DistilledTopics, TopicReplies
 from fedkd.results.seed_result import SeedResult
 from fedkd.students.topics.from_documents import DocumentStudents
 from fedkd.students.topics.from_words import WordStudents
@@ -21,7 +21,7 @@ from .runtime import GridFederation
 
 
 class TopicServer:
-    """Implements :class:`fedkd.federation.topics.algorithm.TopicStudents`, which documents it."""
+    """Implements :class:`fedkd.federation.topics.topic_interface.TopicStudents`, which documents it."""
 
     def __init__(self, context: TopicContext) -> None:
         self.public_documents = context.transfer.inputs

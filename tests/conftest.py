@@ -20,7 +20,7 @@ from hypothesis import HealthCheck, settings
 
 from fedkd._utils.arrays import Float64Array
 from fedkd._utils.garbage_collection import tune_gc
-from fedkd.federation.protocol.predictions import TeacherPredictions
+from fedkd.federation.protocol.prediction_reader import TeacherPredictions
 from fedkd.generators.base import DEFAULT_PERTURBATION
 from tests.gpu import isolation
 from tests.subprocess_site import seeded_secrets
@@ -261,5 +261,9 @@ def hard_labels(monkeypatch):
 @pytest.fixture
 def unlimited_mean_weights(monkeypatch):
     """Only clip instance weights, like clients that cannot see each other's under their masks."""
-    monkeypatch.setattr("fedkd.aggregation.open_set.limit_mean_weights", lambda weights: weights)
-    monkeypatch.setattr("fedkd.aggregation.open_set.discount_unsupported", lambda _, same: same)
+    monkeypatch.setattr(
+        "fedkd.aggregation.instance_weights.limit_mean_weights", lambda weights: weights
+    )
+    monkeypatch.setattr(
+        "fedkd.aggregation.instance_weights.discount_unsupported", lambda _, same: same
+    )

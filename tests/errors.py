@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 from pydantic import BaseModel, ValidationError
 
-from fedkd._utils.validation import translate_errors
+from fedkd._utils.config_errors import translate_errors
 from fedkd.errors import StructuredError
 
 

@@ -12,7 +12,7 @@ from torch import Tensor
 from fedkd._utils.arrays import Float64Array
 from fedkd.aggregation.ensemble import PROB_FLOOR
 from fedkd.federation.protocol.encoding import decode
-from fedkd.federation.protocol.predictions import TeacherPredictions
+from fedkd.federation.protocol.prediction_reader import TeacherPredictions
 from fedkd.transport.kernel import GibbsKernel
 from fedkd.transport.sinkhorn import SinkhornOutput, solve, weighted_costs
 

@@ -16,7 +16,7 @@ from pathlib import Path
 import grimp
 import pytest
 
-from fedkd._utils.validation import valid_keys_at
+from fedkd._utils.config_errors import valid_keys_at
 from fedkd.algorithms import ALGORITHMS
 from fedkd.app.scenario.config import Scenario, TopicScenario
 from fedkd.federation.client_settings import ClientSettings

@@ -7,8 +7,8 @@ import pickle
 import pytest
 from pydantic import BaseModel, model_validator
 
+from fedkd._utils.config_errors import suggest
 from fedkd._utils.registry import parse_config
-from fedkd._utils.validation import suggest
 from fedkd.app.scenario.load import parse_scenario
 from fedkd.errors import ArgumentError, DataError, Notice, ScenarioError, rescope_error_key
 from tests.app.cli.commands import fedkd

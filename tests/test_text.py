@@ -13,7 +13,7 @@ from fedkd.data.schema import DataSchema
 from fedkd.data.schema.draft import draft_schema, infer_type
 from fedkd.data.types.text import Texts
 from fedkd.errors import DataError, ModelError
-from fedkd.generators.columns import word_sets
+from fedkd.generators.column_partitions import word_sets
 from fedkd.models.bow.model import BagOfWords
 from fedkd.models.tabular.preprocessing import TableEncoder
 from fedkd.text import TOKEN, UNSPACED_RUN, find_words, normalize, normalize_text, tokenize

@@ -31,9 +31,9 @@ from fedkd.app.scenario.load import parse_scenario
 from fedkd.data.catalog.download import fetch_dataset
 from fedkd.federation.run_directory import RunDirectory
 from fedkd.models import Classifier
-from fedkd.models.classifier import load_classifier
 from fedkd.models.hf.transformer import Transformer
 from fedkd.models.personalization.own_model import OwnModel
+from fedkd.models.saved_classifier import load_classifier
 from fedkd.models.training.trainer import predict_proba
 from fedkd.results.seed_result import read_result
 

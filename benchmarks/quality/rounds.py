@@ -25,7 +25,7 @@ from benchmarks.quality.full.supervised import average_weights
 from benchmarks.quality.settings import BOOSTING, PARTITIONS
 from benchmarks.suite import cases as suite
 from benchmarks.suite.scores import PooledData
-from fedkd._utils.runtime import use_runtime
+from fedkd._utils.compute_settings import use_runtime
 from fedkd.app.run.runner import open_engine, run_seed
 from fedkd.app.scenario.config import Scenario
 from fedkd.app.scenario.load import parse_scenario

@@ -20,15 +20,15 @@ from typing import Any
 import numpy as np
 import torch
 
+from fedkd._utils.compute_settings import RuntimeConfig, default_device, use_runtime
 from fedkd._utils.files import read_json
-from fedkd._utils.runtime import RuntimeConfig, default_device, use_runtime
 from fedkd.app.run.runner import run_scenario
 from fedkd.app.scenario.config import Scenario
 from fedkd.app.scenario.load import load_scenario, parse_scenario
 from fedkd.methods import METHODS
 from fedkd.models.base import Classifier
+from fedkd.models.hardware import describe_device
 from fedkd.models.hf.transformer import Transformer
-from fedkd.models.runtime import describe_device
 from fedkd.models.training import trainer
 
 REPEATS = 3

@@ -19,7 +19,7 @@ from sklearn.preprocessing import OneHotEncoder, StandardScaler
 
 from benchmarks.evidence import Record
 from fedkd._utils.arrays import FloatArray, Int64Array
-from fedkd._utils.runtime import use_runtime
+from fedkd._utils.compute_settings import use_runtime
 from fedkd.app.run.run_result import find_student_dir
 from fedkd.app.run.runner import open_engine, run_seed
 from fedkd.app.run.task_type import get_task

@@ -19,13 +19,13 @@ from fedkd.cache.keys import digest
 from fedkd.calibration.validation import ValidationSums
 from fedkd.federation.misbehavior import read_misbehavior
 from fedkd.federation.protocol.encoding import probability_dtype
-from fedkd.federation.protocol.inputs import flatten_arrays, unpack_arrays
+from fedkd.federation.protocol.input_encoding import flatten_arrays, unpack_arrays
 from fedkd.federation.releases.steps import Predictions, Sums
 from fedkd.models.base import Classifier
 
 from ..app import gated
-from ..runtime import serve_step
 from ..site import LocalSite
+from ..step_runner import serve_step
 from ..teachers.classifier_client import ClassifierClient
 from .attacks import Attack
 

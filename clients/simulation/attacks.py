@@ -11,7 +11,7 @@ import numpy as np
 
 from fedkd._utils.arrays import BoolArray, Float64Array, GenericArray
 from fedkd._utils.seeds import make_rng
-from fedkd.aggregation.open_set import MAX_ODDS, MIN_ODDS
+from fedkd.aggregation.instance_weights import MAX_ODDS, MIN_ODDS
 from fedkd.calibration.validation import MAX_LOSS, SCALES, ValidationSums
 from fedkd.federation.adversaries import AttackConfig
 

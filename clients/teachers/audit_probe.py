@@ -23,7 +23,7 @@ from fedkd.pipeline.follow_up import compute_follow_up
 
 from ..client import load_latest_client
 from .classifier_client import ClassifierClient
-from .open_set import has_open_set, open_set_odds
+from .instance_odds import has_open_set, open_set_odds
 
 
 def probe(folder: Path, inputs: Sequence[Any]) -> GenericArray:

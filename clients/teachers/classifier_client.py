@@ -31,7 +31,7 @@ from fedkd.federation.releases.replies import SCORES
 from fedkd.federation.run_directory import PERSONALIZED_LINK, ROUNDS_DIR
 from fedkd.metrics.additive import scores_from_sums
 from fedkd.metrics.scores import compute_scores
-from fedkd.models import Classifier, classifier, parse_teacher
+from fedkd.models import Classifier, parse_teacher, saved_classifier
 from fedkd.models.base import EstimatorModel, TrainableModel
 from fedkd.models.determinism import single_thread
 from fedkd.models.output_layout import DEFAULT_LAYOUT, OutputLayout
@@ -46,7 +46,7 @@ from ..client import RELEASES_DIR, Client
 from ..gate import charge_training
 from ..public_sets import public_fingerprint
 from .cached_stages import cached_outputs, cached_teacher
-from .open_set import class_prior, has_open_set, open_set_odds, train_open_set
+from .instance_odds import class_prior, has_open_set, open_set_odds, train_open_set
 from .pretrained import get_pretrained_teacher, predict_pretrained, prepare_pretrained
 from .retraining import (
     get_personalized_round,
@@ -102,7 +102,7 @@ class ClassifierClient:
                 hint="Use a distillation method that only needs predictions.",
             )
         cache_dir = self.client.cache_dir if private_inputs else self.client.public_cache_dir
-        return classifier.load_classifier(self.client.round_dir / "teacher", cache_dir)
+        return saved_classifier.load_classifier(self.client.round_dir / "teacher", cache_dir)
 
     def predict(self, inputs: Sequence[Any]) -> Float64Array:
         """Return class probabilities or PATE vote fractions, shape (num_samples, num_classes).

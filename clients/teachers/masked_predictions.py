@@ -15,7 +15,7 @@ from dataclasses import replace
 import numpy as np
 
 from fedkd._utils.arrays import AnyArray
-from fedkd.aggregation.open_set import MAX_WEIGHT
+from fedkd.aggregation.instance_weights import MAX_WEIGHT
 from fedkd.aggregation.weights import WeightingScheme
 from fedkd.errors import PolicyError, ReleaseError
 from fedkd.federation.privacy.config import get_mechanism
@@ -36,7 +36,7 @@ from ..gate import get_gate
 from ..public_sets import PUBLIC_SETS, public_fingerprint
 from ..secure_aggregation import SecureAggregationClient
 from .classifier_client import ClassifierClient
-from .open_set import fit_class_scales, has_open_set, weigh_locally
+from .instance_odds import fit_class_scales, has_open_set, weigh_locally
 from .retraining import teacher_history
 
 

@@ -27,10 +27,10 @@ from fedkd.federation.privacy.config import get_mechanism
 from fedkd.federation.privacy.secure_aggregation.terms import extend_history
 from fedkd.federation.run_directory import PERSONALIZED_LINK
 from fedkd.federation.teacher_rounds import DEFAULT_PHASE_EPOCHS, TeacherRounds
-from fedkd.models import Classifier, TrainableModel, classifier, parse_model
+from fedkd.models import Classifier, TrainableModel, parse_model, saved_classifier
 from fedkd.models.bow.model import BowClassifier
 from fedkd.models.determinism import single_thread
-from fedkd.models.inputs import Subset
+from fedkd.models.featurized import Subset
 from fedkd.models.training import trainer
 from fedkd.models.training.label_loss import teacher_loss
 
@@ -148,7 +148,7 @@ def select_personalized_model(client: Client) -> None:
 
 
 def _predict_classes(client: Client, inputs: Sequence[Any]) -> Int64Array:
-    teacher = classifier.load_classifier(client.round_dir / "teacher", client.cache_dir)
+    teacher = saved_classifier.load_classifier(client.round_dir / "teacher", client.cache_dir)
     probs = trainer.predict_proba(teacher, inputs)
     return np.asarray(probs.argmax(axis=1), np.int64)
 
@@ -201,5 +201,5 @@ def pretrain(client: Client) -> Path | None:
 
 def load_with_extended_vocab(folder: Path, inputs: Sequence[Any], cache_dir: Path) -> Classifier:
     """Load a teacher and, for bag-of-words models, extend its vocabulary with ``inputs``."""
-    teacher = classifier.load_classifier(folder, cache_dir)
+    teacher = saved_classifier.load_classifier(folder, cache_dir)
     return teacher.extend_vocab(inputs) if isinstance(teacher, BowClassifier) else teacher

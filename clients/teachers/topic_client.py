@@ -17,11 +17,8 @@ from fedkd.federation.privacy.policy import check_topic_policy
 from fedkd.federation.protocol.messages import Metrics
 from fedkd.federation.protocol.topic_encoding import pack_words
 from fedkd.federation.protocol.word_counts import release_word_counts
-from fedkd.federation.topics.client_config import (
-    TopicClientConfig,
-    read_topic_client_config,
-)
-from fedkd.federation.topics.predictions import NamedArrays, predict_for_query
+from fedkd.federation.topics.topic_client_config import TopicClientConfig, read_topic_client_config
+from fedkd.federation.topics.topic_predictions import NamedArrays, predict_for_query
 from fedkd.models.determinism import single_thread
 from fedkd.models.training.checkpoints import checkpointing
 from fedkd.models.training.rare_features import common_terms
@@ -41,7 +38,7 @@ from ..client import Client
 
 @dataclass(frozen=True)
 class TopicClient:
-    """Implements :class:`fedkd.federation.topics.algorithm.LocalTopicModel`, which documents it.
+    """Implements :class:`fedkd.federation.topics.topic_interface.LocalTopicModel`, which documents it.
 
     Documents are tokenized by whitespace. Models and predictions are cached under ``topics/``.
     """

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from contextvars import ContextVar
 
 from fedkd._utils.arrays import Float32Array
-from fedkd._utils.runtime import default_device
+from fedkd._utils.compute_settings import default_device
 
 Embed = Callable[[], Float32Array]
 OFFLOAD: ContextVar[Callable[[Embed], Float32Array] | None] = ContextVar("offload", default=None)

@@ -23,9 +23,9 @@ from typing import Any, Generic, TypeVar, get_args
 
 from pydantic import BaseModel, ValidationError
 
+from fedkd._utils.config_errors import suggest, translate_errors
 from fedkd._utils.remote_files import fetch_input
 from fedkd._utils.session import current_session
-from fedkd._utils.validation import suggest, translate_errors
 from fedkd.errors import ScenarioError
 
 ConfigT = TypeVar("ConfigT", bound=BaseModel)

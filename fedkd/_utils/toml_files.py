@@ -8,7 +8,7 @@ from typing import Any, TypeVar
 
 from pydantic import BaseModel, ValidationError
 
-from fedkd._utils.validation import translate_errors
+from fedkd._utils.config_errors import translate_errors
 from fedkd.errors import FedkdError, ScenarioError
 
 Config = TypeVar("Config", bound=BaseModel)

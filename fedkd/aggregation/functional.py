@@ -28,8 +28,8 @@ from fedkd._utils.arrays import AnyArray, Float64Array
 from fedkd.aggregation.chunks import chunk_slices, iter_chunks, weighted_sum
 from fedkd.aggregation.config import AggregationConfig, RobustRule
 from fedkd.aggregation.ensemble import ArrayEnsemble
+from fedkd.aggregation.instance_weights import MAX_ODDS, MIN_ODDS
 from fedkd.aggregation.means import mixture, weighted_geometric_mean
-from fedkd.aggregation.open_set import MAX_ODDS, MIN_ODDS
 from fedkd.aggregation.priors import fit_ensemble, tune_prior_strength
 from fedkd.aggregation.robust import weighted_median
 from fedkd.aggregation.weights import WeightingScheme, scheme_weights

@@ -15,8 +15,12 @@ from fedkd._utils.arrays import BoolArray, Float32Array, Float64Array
 from fedkd.aggregation.chunks import chunk_slices, read_teachers
 from fedkd.aggregation.config import AggregationConfig
 from fedkd.aggregation.ensemble import Ensemble, EnsembleT
+from fedkd.aggregation.instance_weights import (
+    apply_class_scales,
+    fit_instance_weights,
+    reported_priors,
+)
 from fedkd.aggregation.means import mixture
-from fedkd.aggregation.open_set import apply_class_scales, fit_instance_weights, reported_priors
 from fedkd.aggregation.robust import AgreementScores, compute_agreement_scores
 
 PSEUDO_COUNT = 1.0  # additive smoothing of the prior, per class

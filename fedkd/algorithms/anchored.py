@@ -29,7 +29,7 @@ from typing import Any, Literal
 import numpy as np
 from numpy.typing import NDArray
 
-from fedkd.aggregation.anchored import (
+from fedkd.aggregation.anchored_targets import (
     ANCHOR_TEMPERATURE,
     STEP_SIZE,
     anchored_targets,

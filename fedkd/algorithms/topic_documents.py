@@ -29,8 +29,8 @@ from fedkd.federation.releases.replies import CodistillationMetrics, Evaluation,
 from fedkd.federation.releases.steps import Outputs, Scalars, Values
 from fedkd.federation.releases.topics import TopicOutputs, TopicSummary
 from fedkd.federation.schedule import Input, Step
-from fedkd.federation.topics.algorithm import DistilledTopics, TopicReplies, predictions_name
 from fedkd.federation.topics.metrics import check_evaluation_metrics, check_training_metrics
+from fedkd.federation.topics.topic_interface import DistilledTopics, TopicReplies, predictions_name
 from fedkd.topics.config import DEFAULT_NUM_TOPICS
 from fedkd.topics.data.vocabulary import Vocabulary
 from fedkd.topics.method import TopicMethod, TopicQuery

@@ -32,7 +32,7 @@ from fedkd.federation.releases.topic_statistics import (
     WordFrequencies,
 )
 from fedkd.federation.schedule import Step
-from fedkd.federation.topics.algorithm import TopicReplies
+from fedkd.federation.topics.topic_interface import TopicReplies
 from fedkd.topics.data.vocabulary import Vocabulary
 
 _ALL = "the clients"  # the one source of masked counts, as warnings name it

@@ -20,11 +20,11 @@ from typing import Any
 import numpy as np
 from pydantic import BaseModel
 
+from fedkd._utils.compute_settings import current_runtime
 from fedkd._utils.files import BUNDLED_DIR, bundled_path, hash_directory, hash_file
 from fedkd._utils.offload import embedding_device_type
 from fedkd._utils.registry import patching_plugins
 from fedkd._utils.remote_files import fetch
-from fedkd._utils.runtime import current_runtime
 from fedkd._utils.user_code import find_function, is_fingerprinted
 
 _LIBRARIES = ("torch", "numpy", "scipy", "scikit_learn", "numba", "opacus")

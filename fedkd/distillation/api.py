@@ -59,12 +59,12 @@ from fedkd.methods.transfer import StudentSamples
 from fedkd.models import TrainableModel
 from fedkd.models.coverage import TextUse, check_coverage, save_reference
 from fedkd.models.determinism import fork_rng
+from fedkd.models.hardware import choose_device
 from fedkd.models.modules.adapter import ModuleClassifier
-from fedkd.models.runtime import choose_device
 from fedkd.models.serialization import save_calibration
 from fedkd.models.standalone import make_standalone
 from fedkd.models.subclass_head import LAYOUT_FILE
-from fedkd.models.teachers.columns import needed_columns
+from fedkd.models.teachers.fitted_columns import needed_columns
 from fedkd.models.training.trainer import History
 from fedkd.pipeline.fitting import StudentSetup
 from fedkd.pipeline.queries import Queries

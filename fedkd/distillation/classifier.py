@@ -29,12 +29,12 @@ from fedkd.errors import ArgumentError, ArgumentTypeError, Notice
 from fedkd.metrics.scores import expected_values
 from fedkd.models import Classifier
 from fedkd.models.base import SoftLabelClassifier
-from fedkd.models.classifier import find_tokenizer, load_class_names, load_classifier
 from fedkd.models.coverage import TextUse, check_coverage, load_reference
 from fedkd.models.determinism import single_thread
+from fedkd.models.hardware import unwrap
 from fedkd.models.modules.adapter import ModuleClassifier
 from fedkd.models.personalization.classifier import PersonalizedClassifier
-from fedkd.models.runtime import unwrap
+from fedkd.models.saved_classifier import find_tokenizer, load_class_names, load_classifier
 from fedkd.models.subclass_head import class_module
 from fedkd.models.training.trainer import predict_proba
 

@@ -11,8 +11,8 @@ import numpy as np
 
 from fedkd._utils.array_checks import as_array, as_cost
 from fedkd._utils.arrays import AnyArray
+from fedkd._utils.config_errors import suggest
 from fedkd._utils.registry import load_plugins, parse_config
-from fedkd._utils.validation import suggest
 from fedkd.aggregation.config import AggregationConfig
 from fedkd.columns.alignment import align_cost
 from fedkd.data.config import LabelsConfig
@@ -20,8 +20,8 @@ from fedkd.data.label_space import build_label_space
 from fedkd.distillation.teachers import Names, by_teacher
 from fedkd.errors import ArgumentError, ArgumentTypeError, ScenarioError
 from fedkd.methods import METHODS, Method
+from fedkd.methods.requirement_checks import check_custom_method
 from fedkd.methods.subclass_query import FollowUpQuery, follow_up_response
-from fedkd.methods.validation import check_custom_method
 from fedkd.transport.ground_cost import LabelSpace
 
 FollowUp = Callable[[FollowUpQuery], Sequence[AnyArray]]

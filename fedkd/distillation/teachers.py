@@ -29,7 +29,7 @@ from fedkd.models.modules.adapter import eval_logits
 from fedkd.models.serialization import METADATA_FILE
 from fedkd.models.teachers.base import parse_predictions
 from fedkd.models.teachers.class_names import match_spellings
-from fedkd.models.teachers.columns import (
+from fedkd.models.teachers.fitted_columns import (
     fitted_columns,
     model_behind,
     needed_columns,

@@ -32,7 +32,7 @@ from fedkd.federation.releases.steps import ClippedSums, Values
 from fedkd.federation.schedule import Schedule, Step
 from fedkd.federation.teacher_interface import Students, Teachers
 from fedkd.federation.teacher_rounds import TeacherRounds
-from fedkd.federation.topics.algorithm import LocalTopicModel, TopicStudents
+from fedkd.federation.topics.topic_interface import LocalTopicModel, TopicStudents
 from fedkd.federation.trust import ships_with_fedkd, teacher_problems, with_consent
 from fedkd.methods.spec import MethodSpec
 from fedkd.models.base import Classifier, ModelConfig, TrainableModel
@@ -60,8 +60,10 @@ class ReceivedStudent:
 
     def load(self) -> Classifier:
         """Return a new copy, which the step may train. It is on its device until the step ends."""
-        from fedkd.models.classifier import load_classifier  # noqa: PLC0415  # imports PyTorch
-        from fedkd.models.runtime import keep_on_device  # noqa: PLC0415
+        from fedkd.models.hardware import keep_on_device  # noqa: PLC0415
+        from fedkd.models.saved_classifier import (  # noqa: PLC0415  # imports PyTorch
+            load_classifier,
+        )
 
         classifier = load_classifier(self._folder, self._cache_dir)
         if self._scope is not None:

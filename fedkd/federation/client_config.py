@@ -11,9 +11,9 @@ from typing import Any, Literal, Self
 
 from pydantic import TypeAdapter
 
+from fedkd._utils.compute_settings import RuntimeConfig
 from fedkd._utils.files import read_json, read_json_or_none, read_text_or_none, write_json
 from fedkd._utils.registry import load_plugins
-from fedkd._utils.runtime import RuntimeConfig
 from fedkd.data.schema import DataSchema
 from fedkd.data.types.table import TableRows, to_data_schema
 from fedkd.errors import DataError, DeployError, PolicyError

@@ -27,7 +27,7 @@ from fedkd.federation.privacy.config import (
 )
 from fedkd.federation.privacy.policy import check_accepts, check_statistics
 from fedkd.federation.protocol.fields import GENERATOR_FIELD
-from fedkd.federation.protocol.inputs import (
+from fedkd.federation.protocol.input_encoding import (
     flatten_arrays,
     pack_shapes,
     unpack_arrays,

@@ -14,8 +14,8 @@ from itertools import starmap
 from pathlib import Path
 from typing import Any, Generic, Literal, Protocol, TypeVar
 
+from fedkd._utils.compute_settings import RUNTIME, RuntimeConfig
 from fedkd._utils.remote_files import fetch, fetch_on_demand
-from fedkd._utils.runtime import RUNTIME, RuntimeConfig
 from fedkd._utils.session import current_session
 from fedkd._utils.user_code import RunFunctions
 

@@ -14,7 +14,7 @@ from typing import Any, Self
 
 from fedkd._utils.registry import load_plugins, plugin_hash
 from fedkd._utils.session import open_session
-from fedkd.app.deploy.layout import (
+from fedkd.app.deploy.job_creation import (
     as_remote,
     check_deployable,
     check_one_experiment,

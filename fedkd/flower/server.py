@@ -14,7 +14,7 @@ from pydantic import ValidationError
 
 from fedkd._utils.files import read_json, write_json
 from fedkd._utils.logs import printable
-from fedkd.app.deploy.layout import write_job
+from fedkd.app.deploy.job_creation import write_job
 from fedkd.app.engines import apps
 from fedkd.app.infer.python_inputs import ScenarioLike, snapshot_dir
 from fedkd.app.run.run_files import write_scenario

@@ -10,7 +10,7 @@ import numpy as np
 import scipy
 
 from fedkd._utils.arrays import BoolArray, Float64Array
-from fedkd.generators.columns import ColumnPartition, NumericBins, Word
+from fedkd.generators.column_partitions import ColumnPartition, NumericBins, Word
 
 FALSE_DISCOVERY_RATE = 0.05
 SPECIAL_DISCOVERY_RATE = 0.005  # for cells that are empty in most columns

@@ -19,7 +19,7 @@ from fedkd._utils.arrays import Float64Array
 from fedkd.data.types.base import Inputs
 from fedkd.data.types.embedded import Embedded
 from fedkd.data.types.table import TableRows, to_data_schema
-from fedkd.generators.columns import NumericBins
+from fedkd.generators.column_partitions import NumericBins
 from fedkd.generators.hashed_texts import NUM_HASHES, hash_ngrams
 from fedkd.generators.tables import TableKind
 from fedkd.models.bow.tfidf import TfIdf

@@ -10,7 +10,7 @@ from typing import NamedTuple
 import numpy as np
 
 from fedkd._utils.arrays import Float64Array, FloatArray, softmax
-from fedkd.aggregation.anchored import ANCHOR_TEMPERATURE, aggregate_steps
+from fedkd.aggregation.anchored_targets import ANCHOR_TEMPERATURE, aggregate_steps
 from fedkd.aggregation.ensemble import PROB_FLOOR, ArrayEnsemble, Ensemble
 from fedkd.calibration.validation import ValidationSums
 from fedkd.errors import Notice

@@ -59,7 +59,7 @@ from fedkd.config import BaseConfig
 from fedkd.errors import Notice, ScenarioError
 from fedkd.losses.subclass.assignment import SubclassConfig
 from fedkd.methods.subclass_query import FollowUpKind, FollowUpQuery
-from fedkd.models.inputs import take_rows
+from fedkd.models.featurized import take_rows
 from fedkd.models.output_layout import DEFAULT_LAYOUT, OutputLayout
 from fedkd.transport.ground_cost import Geometry, LabelSpace
 

@@ -24,7 +24,7 @@ from fedkd.methods.base import (
     concat_chunks,
     cross_entropy,
 )
-from fedkd.models.inputs import take_rows
+from fedkd.models.featurized import take_rows
 from fedkd.transport.ground_cost import LabelSpace
 
 

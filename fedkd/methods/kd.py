@@ -16,7 +16,7 @@ from fedkd.config import PositiveFloat
 from fedkd.losses.kd import soften, tempered_cross_entropy
 from fedkd.methods.base import Method, Requirements, Targets, TunableMixin
 from fedkd.methods.baselines import AveragingMethod
-from fedkd.models.inputs import take_rows
+from fedkd.models.featurized import take_rows
 from fedkd.transport.ground_cost import LabelSpace
 
 TEMPERATURE_GRID = (1.0, 2.0, 4.0, 8.0)

@@ -31,7 +31,7 @@ from fedkd.methods.base import (
     cross_entropy,
 )
 from fedkd.methods.kd import KD
-from fedkd.models.inputs import take_rows
+from fedkd.models.featurized import take_rows
 from fedkd.transport.barycenter import closed_form_barycenter
 from fedkd.transport.base import Transport
 from fedkd.transport.ground_cost import Geometry, LabelSpace

@@ -36,7 +36,7 @@ from fedkd.methods.subclass_targets import (
     subclass_balance,
     tempered_subclasses,
 )
-from fedkd.models.inputs import take_rows
+from fedkd.models.featurized import take_rows
 from fedkd.models.output_layout import OutputLayout
 from fedkd.transport.ground_cost import LabelSpace
 

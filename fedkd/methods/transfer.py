@@ -13,7 +13,7 @@ import numpy as np
 from fedkd._utils.arrays import Int64Array
 from fedkd._utils.seeds import make_rng
 from fedkd.aggregation.ensemble import Ensemble
-from fedkd.aggregation.open_set import known_samples
+from fedkd.aggregation.instance_weights import known_samples
 from fedkd.data.config import DataConfig
 from fedkd.data.transfer import held_out_start
 from fedkd.data.types.base import Inputs

@@ -6,8 +6,8 @@ import os
 from collections.abc import Collection, Mapping, Sequence
 from typing import Any
 
+from fedkd._utils.config_errors import suggest
 from fedkd._utils.registry import Registry
-from fedkd._utils.validation import suggest
 from fedkd.errors import ScenarioError
 from fedkd.models.base import Classifier, EstimatorModel, ModelConfig, TrainableModel
 from fedkd.models.spec import ModelSpec, TeacherSpec

@@ -11,7 +11,7 @@ import torch
 from torch import Tensor, nn
 
 from fedkd._utils.arrays import Int64Array
-from fedkd.models.inputs import ModelInputs
+from fedkd.models.featurized import ModelInputs
 
 LayerT = TypeVar("LayerT", bound=nn.Module)
 

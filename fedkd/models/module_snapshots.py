@@ -18,9 +18,9 @@ from typing import Any
 from torch import nn
 
 from fedkd.cache.memory import SizedCache
-from fedkd.models.classifier import load_classifier
 from fedkd.models.modules.copying import copy_module
 from fedkd.models.modules.model import OUTPUTS_KEY, FactoryClassifier, LinearHeadClassifier
+from fedkd.models.saved_classifier import load_classifier
 from fedkd.models.serialization import WEIGHTS_FILE, read_metadata, read_weights, write_weights
 
 MAX_TEMPLATE_BYTES = 2**22  # Training a larger module takes far longer than building it.

@@ -17,15 +17,15 @@ import torch
 from torch import Tensor, nn
 
 from fedkd._utils.arrays import FloatArray
+from fedkd._utils.compute_settings import RuntimeConfig, use_runtime
 from fedkd._utils.files import check_writable
 from fedkd._utils.imports import import_optional, require
-from fedkd._utils.runtime import RuntimeConfig, use_runtime
 from fedkd._utils.seeds import make_rng
 from fedkd.calibration import Calibration, DecisionRule
 from fedkd.data.types.table import TableRows, to_data_schema
 from fedkd.data.types.text import TextPairs
 from fedkd.errors import ModelError
-from fedkd.models import classifier
+from fedkd.models import saved_classifier
 from fedkd.models.base import (
     CLASS_NAMES_KEY,
     OUTPUT_NAME,
@@ -91,8 +91,8 @@ def export_onnx(student: Path, file: Path) -> ExportResult:
     """
     check_writable(file)
     check_export_target(file)
-    model = classifier.load_classifier(student)
-    names = classifier.load_class_names(student)
+    model = saved_classifier.load_classifier(student)
+    names = saved_classifier.load_class_names(student)
     inner = model
     layout = DEFAULT_LAYOUT
     if isinstance(model, MarginalizedClassifier):

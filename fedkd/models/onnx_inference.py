@@ -25,11 +25,11 @@ from fedkd.models.base import (
     SPEC_KEY,
 )
 from fedkd.models.bow.ngrams import as_documents
+from fedkd.models.featurized import eval_batches
+from fedkd.models.hardware import num_threads
 from fedkd.models.hf.allow_list import check_model_dir
 from fedkd.models.hf.loading import import_transformers
 from fedkd.models.hf.tokenization import tokenize, unpadded_batches
-from fedkd.models.inputs import eval_batches
-from fedkd.models.runtime import num_threads
 from fedkd.text import normalize
 
 BATCH_SIZE = 16

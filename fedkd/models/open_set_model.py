@@ -14,13 +14,13 @@ import numpy as np
 
 from fedkd._utils.arrays import AnyArray, Float64Array, Int64Array
 from fedkd._utils.seeds import make_rng
-from fedkd.aggregation.open_set import MAX_ODDS, MIN_ODDS
+from fedkd.aggregation.instance_weights import MAX_ODDS, MIN_ODDS
 from fedkd.columns.cells import row_blocks
 from fedkd.data.types.base import Inputs
 from fedkd.data.types.embedded import Embedded
 from fedkd.models import parse_model
 from fedkd.models.base import Classifier, ModelConfig, TrainableModel
-from fedkd.models.inputs import VectorInputs
+from fedkd.models.featurized import VectorInputs
 from fedkd.models.spec import ModelSpec
 from fedkd.models.tabular.mlp import MLP
 from fedkd.models.training import trainer

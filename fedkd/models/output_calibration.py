@@ -23,8 +23,8 @@ from fedkd.calibration.scaling import (
 from fedkd.errors import ModelError
 from fedkd.models.base import Classifier
 from fedkd.models.bow.sparse_layer import SparseEmbeddingBag
+from fedkd.models.featurized import ModelInputs
 from fedkd.models.head import output_layer_among
-from fedkd.models.inputs import ModelInputs
 from fedkd.models.modules.adapter import ModuleClassifier
 from fedkd.models.output_layout import DEFAULT_LAYOUT, OutputLayout
 from fedkd.models.subclass_head import MarginalizedClassifier

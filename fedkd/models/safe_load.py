@@ -17,7 +17,7 @@ from torch import Tensor
 
 from fedkd._utils.files import read_json_or_none
 from fedkd.errors import ModelError, ReleaseError
-from fedkd.models import classifier
+from fedkd.models import saved_classifier
 from fedkd.models.hf.transformer import HEAD_DIRS
 from fedkd.models.serialization import WEIGHTS_FILE, read_metadata, read_weights, write_weights
 
@@ -105,7 +105,7 @@ def load_untrusted_weights(
     for prefix, names in local.items():  # No path comes from the peer.
         write_weights(folder / prefix, {name: weights[prefix + name] for name in names})
     try:
-        classifier.load_classifier(folder, cache_dir)
+        saved_classifier.load_classifier(folder, cache_dir)
     except (ModelError, *_LOAD_ERRORS) as error:
         message = "The received weights do not form a valid classifier ($value)."
         raise ReleaseError(

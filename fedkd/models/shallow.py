@@ -20,7 +20,7 @@ from pydantic import Field, model_validator
 from fedkd._utils.arrays import Int64Array
 from fedkd.errors import ScenarioError
 from fedkd.models.base import Classifier, TrainableModel
-from fedkd.models.inputs import ModelInputs
+from fedkd.models.featurized import ModelInputs
 
 if TYPE_CHECKING:
     from torch import Tensor, nn

@@ -16,7 +16,7 @@ from fedkd._utils.files import read_json, write_json
 from fedkd._utils.imports import import_optional
 from fedkd.cache.stages import StageCache
 from fedkd.models.determinism import fork_rng
-from fedkd.models.features import Head
+from fedkd.models.frozen_features import Head
 from fedkd.models.hf.allow_list import check_model_dir
 from fedkd.models.hf.encoder import MODULES_DIR, EncoderModel
 from fedkd.models.hf.loading import quiet_transformers

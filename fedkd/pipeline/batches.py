@@ -11,7 +11,7 @@ from torch import Tensor, nn
 
 from fedkd._utils.arrays import Int64Array
 from fedkd.errors import ArgumentError
-from fedkd.models.inputs import ModelInputs
+from fedkd.models.featurized import ModelInputs
 from fedkd.models.modules.adapter import to_batch
 
 

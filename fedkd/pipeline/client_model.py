@@ -25,15 +25,15 @@ from fedkd.data.types.spec import InputSpec
 from fedkd.errors import ArgumentError, ModelError
 from fedkd.models.base import Classifier, TrainableModel
 from fedkd.models.bow.sparse_layer import SparseEmbeddingBag
-from fedkd.models.classifier import load_classifier
 from fedkd.models.determinism import fork_rng
 from fedkd.models.device import module_device
+from fedkd.models.featurized import ModelInputs, eval_batches, prefetch, take_rows, training_batches
+from fedkd.models.hardware import autocast_to, classifier_option, keep_on_device, use_hardware
 from fedkd.models.head import capture_inputs, output_layer, pool_features
-from fedkd.models.inputs import ModelInputs, eval_batches, prefetch, take_rows, training_batches
 from fedkd.models.module_snapshots import load_snapshot
 from fedkd.models.modules.model import FactoryClassifier, LinearHeadClassifier, ModuleModel
 from fedkd.models.prediction_head import HeadWeights, swap_head
-from fedkd.models.runtime import autocast_to, classifier_option, keep_on_device, use_hardware
+from fedkd.models.saved_classifier import load_classifier
 from fedkd.models.serialization import README_FILE
 from fedkd.models.training import embeddings, trainer
 from fedkd.models.training.divergence import check_divergence

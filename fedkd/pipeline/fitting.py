@@ -23,13 +23,13 @@ from fedkd.methods.base import Method, Targets, checked_targets
 from fedkd.methods.baselines import CrossEntropy
 from fedkd.methods.feature_distillation import FeatureMethod
 from fedkd.methods.transfer import StudentSamples
-from fedkd.models import Classifier, TrainableModel, classifier
+from fedkd.models import Classifier, TrainableModel, saved_classifier
 from fedkd.models.base import SCHEDULE_KEYS
 from fedkd.models.determinism import fork_rng, single_thread
-from fedkd.models.inputs import ModelInputs, Subset
+from fedkd.models.featurized import ModelInputs, Subset
+from fedkd.models.hardware import compute_device
 from fedkd.models.output_calibration import fold_calibration
 from fedkd.models.output_layout import DEFAULT_LAYOUT, OutputLayout
-from fedkd.models.runtime import compute_device
 from fedkd.models.shallow import ShallowModel
 from fedkd.models.subclass_head import MarginalizedClassifier
 from fedkd.models.training.feature_hooks import FeatureDistillationWrapper
@@ -106,7 +106,7 @@ class StudentSetup:
     def build(self, layout: OutputLayout = DEFAULT_LAYOUT) -> Classifier:
         """Initialize a student with the output heads in ``layout``, or load a warm start."""
         if self.init_from is not None and layout == DEFAULT_LAYOUT:
-            student = classifier.load_classifier(self.init_from, self.cache_dir)
+            student = saved_classifier.load_classifier(self.init_from, self.cache_dir)
             # Undo calibration: a sharpened student would barely learn, and the targets lack it.
             return fold_calibration(student, Calibration.load(self.init_from).inverse())
         inputs = self.transfer if self.fit_inputs is None else self.fit_inputs

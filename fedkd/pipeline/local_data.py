@@ -17,7 +17,7 @@ from fedkd.generators.perturbation import Perturbation, sample_weight
 from fedkd.models.architecture import has_same_architecture
 from fedkd.models.base import Classifier, EstimatorModel, ModelConfig, TrainableModel
 from fedkd.models.determinism import single_thread
-from fedkd.models.training.anchored import AnchoredTask
+from fedkd.models.training.anchored_teacher import AnchoredTask
 from fedkd.models.training.rare_features import drop_rare_features
 from fedkd.models.training.trainer import predict_logits
 

@@ -10,7 +10,7 @@ import torch
 
 from fedkd._utils.arrays import Float64Array, Int64Array
 from fedkd._utils.seeds import derive_seed
-from fedkd.aggregation.anchored import ANCHOR_TEMPERATURE
+from fedkd.aggregation.anchored_targets import ANCHOR_TEMPERATURE
 from fedkd.aggregation.ensemble import Ensemble
 from fedkd.calibration.decisions import DecisionRule
 from fedkd.calibration.scaling import Calibration, fit_to_labels
@@ -32,8 +32,8 @@ from fedkd.models.training.trainer import (
     predict_proba,
     validation_indices,
 )
-from fedkd.pipeline.calibration import Population, fit_calibration
 from fedkd.pipeline.fitting import StudentSetup, fit_student
+from fedkd.pipeline.label_free_calibration import Population, fit_calibration
 from fedkd.pipeline.queries import Queries
 from fedkd.pipeline.tuning import score_candidates
 from fedkd.transport.ground_cost import LabelSpace

@@ -11,8 +11,8 @@ import numpy as np
 from fedkd._utils.arrays import Float64Array, softmax
 from fedkd.aggregation.config import AggregationConfig
 from fedkd.aggregation.ensemble import AddedTeacher, Ensemble, EnsembleT, correct_bias, smooth_probs
+from fedkd.aggregation.instance_weights import reported_priors
 from fedkd.aggregation.means import mixture
-from fedkd.aggregation.open_set import reported_priors
 from fedkd.aggregation.priors import cap_client_sizes, fit_ensemble, prior_correction_factors
 from fedkd.aggregation.robust import AgreementScores
 from fedkd.aggregation.weights import WeightingScheme, scheme_weights
@@ -21,7 +21,7 @@ from fedkd.data.samples import format_truncated
 from fedkd.data.types.table import TableRows
 from fedkd.errors import Notice
 from fedkd.methods.base import Method
-from fedkd.pipeline.calibration import add_class_prior
+from fedkd.pipeline.label_free_calibration import add_class_prior
 from fedkd.pipeline.queries import Queries
 from fedkd.pipeline.settings import PipelineSettings
 
@@ -90,7 +90,9 @@ def aggregate(
             if not (is_limited and settings.has_teachers):
                 view = add_class_prior(view, clients, queries)
             fitted[only_clients, config] = view
-        statistics = {name: clients.statistics[name] for name in method.requirements.statistics}
+        statistics = {
+            name: clients.statistic_requests[name] for name in method.requirements.statistics
+        }
         views[method.key] = replace(fitted[only_clients, config], statistics=statistics)
     return views
 

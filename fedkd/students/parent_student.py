@@ -19,7 +19,7 @@ from fedkd.data.types import to_inputs
 from fedkd.distillation.classifier import TrainedClassifier
 from fedkd.federation.ancestors import Ancestor, read_ancestors
 from fedkd.federation.privacy.guarantee import weakest_guarantee
-from fedkd.federation.protocol.predictions import TeacherPredictions
+from fedkd.federation.protocol.prediction_reader import TeacherPredictions
 from fedkd.federation.run_directory import RunDirectory
 from fedkd.methods.base import Method
 from fedkd.metrics.comparison import compare_models

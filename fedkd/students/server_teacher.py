@@ -20,7 +20,7 @@ from fedkd.data.types import concat_inputs, to_inputs
 from fedkd.federation.protocol.config import ReleaseConfig
 from fedkd.federation.tasks import Task, run_tasks
 from fedkd.metrics.calibration import negative_log_likelihood
-from fedkd.models import Classifier, classifier
+from fedkd.models import Classifier, saved_classifier
 from fedkd.models.determinism import single_thread
 from fedkd.models.training.trainer import fit, hard_label_loss, predict_proba
 from fedkd.students.student_trainer import StudentTrainer
@@ -72,7 +72,7 @@ class ServerTeacher:
     def score_student(self, student: Path) -> float:
         """Return a saved student's mean log-likelihood on the server's validation set."""
         with single_thread():
-            model = classifier.load_classifier(student, self.trainer.folder.cache.root)
+            model = saved_classifier.load_classifier(student, self.trainer.folder.cache.root)
             probs = predict_proba(model, self.validation.inputs)
         return -negative_log_likelihood(probs, self.validation.label)
 
@@ -91,7 +91,7 @@ class ServerTeacher:
         trainer = self.trainer
         if self.settings.model_path is None:
             self._train(data.train, SERVER_MODEL).save(self.model_dir, trainer.class_names)
-        model = classifier.load_classifier(self.model_dir, trainer.folder.cache.root)
+        model = saved_classifier.load_classifier(self.model_dir, trainer.folder.cache.root)
         pooled = concat_datasets([data.validation, data.train])
         baseline = self._train(pooled, SERVER_LABELS_BASELINE)
         return {
@@ -129,5 +129,5 @@ class ServerTeacher:
         rng = make_rng(self.trainer.seed, "", 0, "random inputs")  # the same as on the clients
         inputs = to_inputs(self.trainer.transfer).content_free(self.release.num_bias_inputs, rng)
         with single_thread():
-            probs = predict_proba(classifier.load_classifier(self.model_dir), inputs)
+            probs = predict_proba(saved_classifier.load_classifier(self.model_dir), inputs)
         return bias_vector(probs, self.release.bias_estimator)

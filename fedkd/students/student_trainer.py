@@ -21,7 +21,7 @@ from fedkd.data.types import to_inputs
 from fedkd.data.types.spec import InputSpec
 from fedkd.errors import Notice, rescope_error_key
 from fedkd.federation.progress import observer_of
-from fedkd.federation.protocol.predictions import TeacherPredictions
+from fedkd.federation.protocol.prediction_reader import TeacherPredictions
 from fedkd.federation.run_directory import RunDirectory
 from fedkd.federation.tasks import Task, run_tasks
 from fedkd.methods.base import Method
@@ -29,7 +29,7 @@ from fedkd.methods.transfer import StudentSamples
 from fedkd.models import Classifier, TrainableModel
 from fedkd.models.coverage import save_reference
 from fedkd.models.determinism import single_thread
-from fedkd.models.inputs import ModelInputs
+from fedkd.models.featurized import ModelInputs
 from fedkd.models.serialization import HISTORY_FILE, save_calibration
 from fedkd.models.training.checkpoints import checkpointing
 from fedkd.models.training.trainer import (

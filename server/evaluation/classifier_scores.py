@@ -22,7 +22,7 @@ from fedkd.data.clients_config import NATURAL_PARTITIONS
 from fedkd.data.server_config import GENERATOR_BASELINE
 from fedkd.errors import Notice
 from fedkd.federation.privacy.secure_aggregation.masking import AGGREGATE_NAME
-from fedkd.federation.protocol.predictions import TeacherPredictions
+from fedkd.federation.protocol.prediction_reader import TeacherPredictions
 from fedkd.federation.run_directory import RunDirectory
 from fedkd.methods import parse_methods
 from fedkd.metrics.bootstrap import compute_bootstrap_errors, make_bootstrap

@@ -24,8 +24,8 @@ from fedkd.models.safe_load import architecture_hash, pack_weights, weights_hash
 from ..context import RunContext
 from ..protocol import discover_clients, send_value
 from ..requests import Request, RequestDispatcher
-from ..steps.masked_predictions import eligible_members
-from ..steps.statistics import StatisticTotal, sum_statistic
+from ..steps.prediction_sums import eligible_members
+from ..steps.statistic_collector import StatisticTotal, sum_statistic
 
 MAX_TEST_SAMPLES = 10**6  # per client, since clients do not declare the size of their test sets
 

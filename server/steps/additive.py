@@ -30,7 +30,7 @@ from ..protocol import accept_metrics, collect_chunks
 from ..requests import Request
 from .prediction_store import PredictionStore, store_aggregate
 from .secure_sums import SecureAggregationServer
-from .statistics import collect
+from .statistic_collector import collect
 
 _SUMS_FILE = "sums.npz"
 

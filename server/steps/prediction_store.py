@@ -15,11 +15,11 @@ from fedkd._utils.files import (
     append_jsonl,
     write_array,
 )
-from fedkd.aggregation.open_set import MAX_ODDS, MIN_ODDS
+from fedkd.aggregation.instance_weights import MAX_ODDS, MIN_ODDS
 from fedkd.errors import ReleaseError
 from fedkd.federation.privacy.secure_aggregation.masking import AGGREGATE_NAME
 from fedkd.federation.protocol.encoding import prediction_mask, to_storage_format
-from fedkd.federation.protocol.predictions import TeacherPredictions
+from fedkd.federation.protocol.prediction_reader import TeacherPredictions
 from fedkd.federation.protocol.release import Release, RowRange
 from fedkd.federation.releases import ARRAY_RELEASES
 from fedkd.federation.releases.base import ArrayRelease

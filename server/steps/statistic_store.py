@@ -33,8 +33,8 @@ from fedkd.pipeline.queries import (
 )
 
 from ..context import RunContext
-from .masked_predictions import eligible_members
-from .statistics import discover_contributors, planned_noise, sum_statistic
+from .prediction_sums import eligible_members
+from .statistic_collector import discover_contributors, planned_noise, sum_statistic
 
 
 class StatisticStore:

@@ -13,7 +13,7 @@ from fedkd.data.types.storage import fingerprint
 from fedkd.errors import DataError, Notice
 from fedkd.federation.protocol.fields import Scalar
 from fedkd.federation.protocol.messages import Metrics
-from fedkd.federation.protocol.predictions import TeacherPredictions
+from fedkd.federation.protocol.prediction_reader import TeacherPredictions
 from fedkd.federation.run_directory import RunDirectory
 
 from ..release_store import PublicSet, drop_excluded_clients, not_stored_error

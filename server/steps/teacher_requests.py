@@ -20,9 +20,9 @@ from fedkd.federation.schedule import Step
 from ..context import RunContext
 from ..protocol import collect_chunks, collect_whole
 from ..requests import Request, require_quorum
-from .masked_predictions import sum_probabilities
-from .outputs import collect_scalars
+from .gathered_outputs import collect_scalars
 from .prediction_store import OutputStore, PredictionStore
+from .prediction_sums import sum_probabilities
 
 
 @dataclass(frozen=True)

@@ -18,7 +18,7 @@ from fedkd.aggregation.means import geometric_mean, mixture
 from fedkd.aggregation.priors import fit_ensemble, mean_predictions
 from fedkd.aggregation.weights import WeightingScheme, scheme_weights
 from fedkd.federation.protocol.encoding import decode, encode_top_k, quantize_sqrt
-from fedkd.federation.protocol.predictions import TeacherPredictions
+from fedkd.federation.protocol.prediction_reader import TeacherPredictions
 from tests.oracles import reference_probs
 
 NUM_SAMPLES = 30

@@ -15,8 +15,8 @@ from clients.teachers.classifier_client import ClassifierClient
 from fedkd._utils.files import read_json, write_rows
 from fedkd.aggregation import prepare_teachers, soft_labels
 from fedkd.aggregation.ensemble import ArrayEnsemble
+from fedkd.aggregation.instance_weights import discount_unsupported, fit_instance_weights
 from fedkd.aggregation.means import mixture
-from fedkd.aggregation.open_set import discount_unsupported, fit_instance_weights
 from fedkd.app.run.run_files import prepare_run
 from fedkd.errors import ArgumentError, ReleaseError
 from fedkd.federation.adversaries import AttackConfig
@@ -26,7 +26,7 @@ from fedkd.federation.protocol.encoding import encode
 from fedkd.federation.protocol.release import Release
 from fedkd.federation.releases.predictions import Probabilities
 from fedkd.methods.transfer import StudentSamples
-from fedkd.pipeline.calibration import Population
+from fedkd.pipeline.label_free_calibration import Population
 from fedkd.pipeline.targets import check_untaught_classes
 from tests.end_to_end.small import run, small
 from tests.errors import raises
@@ -41,7 +41,7 @@ SHARDS = {"count": 4, "partition": {"by": "shards", "shards_per_client": 1}}
 @pytest.mark.usefixtures("unlimited_mean_weights")
 @pytest.mark.parametrize("strength", [0, 1])
 def test_miscalibrated_odds_give_the_pooled_posterior_without_clipping(strength, monkeypatch):
-    monkeypatch.setattr("fedkd.aggregation.open_set.MAX_WEIGHT", np.inf)
+    monkeypatch.setattr("fedkd.aggregation.instance_weights.MAX_WEIGHT", np.inf)
     biased = JOINT * np.random.default_rng(1).uniform(0.2, 5, (3, 4))
     odds = biased.sum(axis=2)
     labels = soft_labels(
@@ -75,7 +75,9 @@ def test_student_does_not_learn_the_labels_of_unknown_samples():
 
 
 def test_total_and_per_sample_weights_are_bounded(monkeypatch):
-    monkeypatch.setattr("fedkd.aggregation.open_set.discount_unsupported", lambda _, same: same)
+    monkeypatch.setattr(
+        "fedkd.aggregation.instance_weights.discount_unsupported", lambda _, same: same
+    )
     odds = np.full((3, 1000), 1e-9)
     odds[0], odds[1, -1], odds[2, :250] = 1e3, 1e3, 1  # everywhere, on one sample, honest
     ensemble = ArrayEnsemble(1000, 4, np.ones(3), odds=odds, probs=np.tile(PROBS, (5, 1, 1)))

@@ -13,7 +13,7 @@ from fedkd._utils.registry import load_plugins
 from fedkd.algorithms import ALGORITHMS, ReceivedStudent
 from fedkd.app.audit.run import audit_run
 from fedkd.errors import DataError, ReleaseError, ScenarioError
-from fedkd.models.classifier import load_classifier
+from fedkd.models.saved_classifier import load_classifier
 from fedkd.models.training.trainer import predict_logits
 from fedkd.pipeline.fitting import fit_student
 from fedkd.results.seed_result import read_result

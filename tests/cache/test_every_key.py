@@ -19,7 +19,7 @@ from pydantic import BaseModel
 
 from clients.teachers import cached_stages
 from docs.scenario import is_list
-from fedkd._utils.validation import nested_config_type
+from fedkd._utils.config_errors import nested_config_type
 from fedkd.app.run.task_type import get_task
 from fedkd.app.scenario.algorithm import UnnamedRounds
 from fedkd.app.scenario.config import Scenario

@@ -19,13 +19,13 @@ from fedkd.federation.privacy.keystream import NoiseKey, NoiseStream
 from fedkd.methods.knot import KNOT
 from fedkd.metrics.scores import decision_scores
 from fedkd.models.bow.model import BagOfWords
-from fedkd.models.inputs import VectorInputs
+from fedkd.models.featurized import VectorInputs
 from fedkd.models.output_calibration import apply_calibration
 from fedkd.models.output_layout import OutputLayout
 from fedkd.models.shallow import DenseNetwork
 from fedkd.models.subclass_head import MarginalizedClassifier
 from fedkd.models.training.trainer import predict_proba
-from fedkd.pipeline.calibration import Population, fit_calibration
+from fedkd.pipeline.label_free_calibration import Population, fit_calibration
 from tests.errors import raises
 from tests.models.conftest import sentences
 

@@ -152,7 +152,9 @@ def test_understated_total_gives_no_more_weight_than_being_the_only_client(serve
 
 
 def test_teacher_predicts_only_on_the_queries_of_its_round(server, monkeypatch):
-    monkeypatch.setattr("fedkd.aggregation.anchored.MAX_ROUND_QUERIES", len(server.queries) - 1)
+    monkeypatch.setattr(
+        "fedkd.aggregation.anchored_targets.MAX_ROUND_QUERIES", len(server.queries) - 1
+    )
     monkeypatch.setattr(algorithms, "_build_schedule", algorithms._build_schedule.__wrapped__)
     server.start(1)
     server.train(1)

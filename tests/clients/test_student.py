@@ -25,7 +25,7 @@ from fedkd.federation.privacy.policy import write_policy
 from fedkd.federation.protocol.messages import parse_metrics, parse_release, read_refusal
 from fedkd.federation.run_directory import RunDirectory
 from fedkd.metrics.additive import scores_from_sums
-from fedkd.models import classifier, parse_model
+from fedkd.models import parse_model, saved_classifier
 from fedkd.models.serialization import WEIGHTS_FILE, read_metadata
 from fedkd.models.spec import ModelSpec
 from fedkd.models.training import trainer
@@ -76,7 +76,7 @@ def test_client_evaluates_student_and_keeps_the_exact_metrics_to_itself(
     student, send_request, run_dir
 ):
     local_test = read_rows(run_dir.client(0) / "test.jsonl")
-    probs = trainer.predict_proba(classifier.load_classifier(student), local_test["text"])
+    probs = trainer.predict_proba(saved_classifier.load_classifier(student), local_test["text"])
     accuracy = (probs.argmax(axis=1) == local_test["label"]).mean()
     size = (student / WEIGHTS_FILE).stat().st_size
     assert parse_metrics(send_student(send_request, student, 5000)) == {"bytes": size}
@@ -89,7 +89,7 @@ def test_client_evaluates_student_and_keeps_the_exact_metrics_to_itself(
     assert 0 < abs(teacher["accuracy"] - saved["local_only"]["accuracy"]) * len(probs) < 10
     assert np.array_equal(
         trainer.predict_proba(
-            classifier.load_classifier(run_dir.client(0) / "student"), local_test["text"]
+            saved_classifier.load_classifier(run_dir.client(0) / "student"), local_test["text"]
         ),
         probs,
     )
@@ -238,14 +238,16 @@ def test_failed_teacher_training_does_not_allow_evaluating_a_second_student(
 def test_nan_student_predictions_are_scored_as_uniform(student, send_request, run_dir):
     """Missing metrics would reveal that a test sample contains the word that triggers the NaN."""
     texts = read_rows(run_dir.client(0) / "test.jsonl")["text"]
-    word = classifier.load_classifier(student).featurize(texts[:1]).matrix.indices[0]
+    word = saved_classifier.load_classifier(student).featurize(texts[:1]).matrix.indices[0]
     arrays = {name: 0 * array for name, array in load_file(student / WEIGHTS_FILE).items()}
     arrays["features.buckets"] = load_file(student / WEIGHTS_FILE)["features.buckets"]
     arrays["features.idf"] += 1
     arrays["weight"][word, 0] = arrays["bias"][0] = 3e38
     arrays["out.weight"][:, 0] = 1e-38
     save_file(arrays, student / WEIGHTS_FILE)
-    assert np.isnan(trainer.predict_proba(classifier.load_classifier(student), texts[:1])).all()
+    assert np.isnan(
+        trainer.predict_proba(saved_classifier.load_classifier(student), texts[:1])
+    ).all()
     assert read_refusal(send_student(send_request, student)) is None
     metrics = parse_scores(evaluate(send_request, student))
     labels = len(read_json(run_dir.client(0) / "client.json")["class_names"])

@@ -16,7 +16,7 @@ import pyarrow as pa
 import pyarrow.csv as pc
 
 from fedkd._utils.files import read_json
-from fedkd.app.deploy.layout import create_job
+from fedkd.app.deploy.job_creation import create_job
 from fedkd.app.scenario.config import Scenario
 from fedkd.app.scenario.load import parse_scenario
 from fedkd.federation.privacy.ledger_comparison import LedgerComparison, compare_ledgers

@@ -13,7 +13,7 @@ from fedkd._utils.files import read_arrays
 from fedkd.distillation.augmentation import AugmentedSet
 from fedkd.federation.run_directory import RunDirectory
 from fedkd.methods import METHODS
-from fedkd.models.classifier import load_classifier
+from fedkd.models.saved_classifier import load_classifier
 from fedkd.models.training.embeddings import embed, head_weights
 from fedkd.results.seed_result import read_result
 from fedkd.students import student_trainer as server

@@ -10,7 +10,7 @@ from flwr.app import ConfigRecord, RecordDict
 from flwr.clientapp import ClientApp
 
 from clients.app import app
-from fedkd.app.deploy.students.validation import check_student
+from fedkd.app.deploy.students.download_checks import check_student
 from fedkd.app.report.terminal.ledger import print_ledger
 from fedkd.app.run.task_type import get_task
 from fedkd.errors import ReleaseError

@@ -9,7 +9,7 @@ import pytest
 from flwr.app import Message
 
 from clients.client import load_client
-from clients.runtime import serve_step
+from clients.step_runner import serve_step
 from fedkd._utils import registry
 from fedkd._utils.files import read_json, read_jsonl, read_rows
 from fedkd.app.run.runner import run_scenario
@@ -23,7 +23,7 @@ from fedkd.federation.privacy.ledger import comparable_fields
 from fedkd.federation.protocol.messages import parse_release, parse_request
 from fedkd.losses.subclass.assignment import SubclassConfig
 from fedkd.methods.subclass_query import describe_query, query_name
-from fedkd.models import classifier
+from fedkd.models import saved_classifier
 from fedkd.models.training import trainer
 from fedkd.models.training.embeddings import embed, head_weights
 from tests.end_to_end.small import Recorder, run, small
@@ -80,7 +80,7 @@ def test_each_lelp_variant_trains_a_usable_student(traffic):
     assert set(result["methods"]) == expected
     for key in expected:
         probs = trainer.predict_proba(
-            classifier.load_classifier(folder.student(key)), ["the day was long"]
+            saved_classifier.load_classifier(folder.student(key)), ["the day was long"]
         )
         assert probs.shape == (1, len(result["class_names"]))
         np.testing.assert_allclose(probs.sum(), 1)
@@ -110,7 +110,7 @@ def test_lelp_replies_contain_only_requested_arrays_and_no_head_weights(traffic)
     stream = b"\0".join(expand_bytes(data) for *_, data in messages)
     for index in range(4):
         client = load_client(folder.client(index))
-        head = head_weights(classifier.load_classifier(client.folder / "teacher"))
+        head = head_weights(saved_classifier.load_classifier(client.folder / "teacher"))
         assert head.astype(np.float32).tobytes()[:32] not in stream
         assert head.astype(np.float16).tobytes()[:32] not in stream
 
@@ -118,7 +118,7 @@ def test_lelp_replies_contain_only_requested_arrays_and_no_head_weights(traffic)
 def test_released_embeddings_are_in_null_space_of_classifier_head(traffic):
     folder, _ = traffic
     client = load_client(folder.client(1))
-    teacher = classifier.load_classifier(client.folder / "teacher")
+    teacher = saved_classifier.load_classifier(client.folder / "teacher")
     texts = read_rows(folder.public / "transfer.jsonl")["text"]
     (file,) = (folder.transfer_predictions / client.config.name).glob("embeddings-*.npy")
     released = np.load(file).astype(np.float64)
@@ -259,7 +259,7 @@ def test_lelp_can_release_pseudo_subclasses_learned_during_teacher_training(tmp_
     scenario = lelp_scenario(tmp_path, teacher=BOW | {"num_subclasses": 3}, method=[method])
     folder = run(scenario)
     client = load_client(folder.client(0))
-    teacher = classifier.load_classifier(client.folder / "teacher")
+    teacher = saved_classifier.load_classifier(client.folder / "teacher")
     texts = read_rows(folder.public / "transfer.jsonl")["text"]
     fine = trainer.predict_proba(teacher.inner, texts).reshape(len(texts), -1, 3)
     np.testing.assert_allclose(fine.sum(axis=2), trainer.predict_proba(teacher, texts), atol=1e-6)
@@ -286,7 +286,7 @@ def test_feature_distillation_methods_fetch_embeddings_once_and_save_no_extra_la
     assert set(read_json(folder.result)["methods"]) == {"kd", *names}
     requests = {e["request"] for e in folder.records("ledger") if e["kind"] == "embeddings"}
     assert len({request.split("/")[0] for request in requests}) == 1
-    plain = classifier.load_classifier(folder.student("kd")).module.state_dict()
+    plain = saved_classifier.load_classifier(folder.student("kd")).module.state_dict()
     for name in names:
-        state = classifier.load_classifier(folder.student(name)).module.state_dict()
+        state = saved_classifier.load_classifier(folder.student(name)).module.state_dict()
         assert {k: v.shape for k, v in state.items()} == {k: v.shape for k, v in plain.items()}

@@ -25,8 +25,8 @@ from fedkd.app.scenario.execution import ExecutionConfig
 from fedkd.cache import stages
 from fedkd.errors import EngineError, ModelError
 from fedkd.federation.tasks import ENGINE, Task, coordinate, run_tasks
+from fedkd.models.hardware import explain_out_of_memory
 from fedkd.models.hf.encoder import EncoderModel
-from fedkd.models.runtime import explain_out_of_memory
 from fedkd.models.training import trainer
 from fedkd.models.vision.backbone import BackboneModel
 from tests.end_to_end.small import same_result, small

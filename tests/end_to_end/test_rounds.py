@@ -24,7 +24,7 @@ from fedkd.federation.privacy.accountant import PrivacyEvent, compute_epsilon
 from fedkd.federation.privacy.guarantee import guarantees_by_client
 from fedkd.federation.protocol.messages import parse_request
 from fedkd.federation.run_directory import RunDirectory
-from fedkd.models import classifier
+from fedkd.models import saved_classifier
 from fedkd.models.training.trainer import predict_proba
 from fedkd.results.seed_result import read_result
 from tests.app.run.scores import accuracies, left_models
@@ -81,7 +81,7 @@ def test_personalized_model_outperforms_local_only_model(three_rounds):
     result = read_json(three_rounds.result)
     for index, metrics in enumerate(result["clients"].values()):
         personal = (three_rounds.client(index) / "personal").resolve()
-        assert classifier.load_classifier(personal).num_classes == 7
+        assert saved_classifier.load_classifier(personal).num_classes == 7
         assert metrics["local_test"]["personal_accuracy"] > metrics["local_only"]["accuracy"]
         newest = personal == three_rounds.client(index) / "rounds/2/teacher"
         assert newest == (metrics["local_test"]["personal_nll"] == metrics["local_test"]["nll"])
@@ -174,13 +174,13 @@ def test_rounds_match_reference_fedmd_implementation(tmp_path, monkeypatch):
     for index, name in enumerate(read_json(folder.root / "federation.json")["clients"]):
         client_dir = folder.client(index)
         rows = load_dataset(client_dir / "private.jsonl")
-        teacher = classifier.load_classifier(client_dir / "teacher")
+        teacher = saved_classifier.load_classifier(client_dir / "teacher")
         vectors = torch.from_numpy(teacher.embed(rows["inputs"]))
         clients.append(ReferenceClient(name, teacher.module, vectors, torch.tensor(rows["label"])))
     public = torch.from_numpy(teacher.embed(folder.public_inputs("transfer")))
     fedmd(clients, public, [sent[1], sent[2]], seed=0, epochs=2, lr=0.005)
     for index, client in enumerate(clients):
-        actual = classifier.load_classifier(
+        actual = saved_classifier.load_classifier(
             folder.client(index) / "rounds/2/teacher"
         ).module.state_dict()
         for name, tensor in client.network.state_dict().items():
@@ -283,7 +283,7 @@ def test_early_stopping_follows_the_likelihood_of_the_server_validation_set(tmp_
     validation = ServerDataset.read(folder.server).validation
     losses = []
     for index in range(len(read_json(folder.result)["rounds"])):
-        student = classifier.load_classifier(folder.at_round(index).student("cross-entropy"))
+        student = saved_classifier.load_classifier(folder.at_round(index).student("cross-entropy"))
         probs = predict_proba(student, validation.inputs)
         losses.append(-np.log(probs[np.arange(len(probs)), validation.label]).mean())
     assert (np.diff(losses[:-1]) < 0).all() and losses[-1] >= losses[-2]

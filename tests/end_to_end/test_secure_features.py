@@ -14,7 +14,7 @@ from fedkd.federation.privacy.ledger_comparison import check_ledgers_match, comp
 from fedkd.federation.run_directory import RunDirectory
 from server import runtime
 from server.classifier_server import ClassificationServer
-from server.steps import inputs
+from server.steps import input_delivery
 from server.steps.secure_sums import SecureAggregationServer
 from tests.end_to_end.dropouts import DropoutClients
 from tests.end_to_end.small import run, small, write_server_csv
@@ -160,7 +160,7 @@ def refusals(scenario, num_opened):
 
 @pytest.mark.parametrize(("attack", "key"), [("other-labels", "history"), ("skip", "session")])
 def test_server_cannot_treat_one_teacher_differently(attack, key, tmp_path, monkeypatch):
-    honest_send, honest_sum = inputs.send_value, runtime.GridFederation.sum
+    honest_send, honest_sum = input_delivery.send_value, runtime.GridFederation.sum
 
     def send_other_labels(dispatcher, requests, data, *rest):
         crafted = np.full(len(data) // 2, 1 / 7, np.float16).tobytes()
@@ -175,7 +175,7 @@ def test_server_cannot_treat_one_teacher_differently(attack, key, tmp_path, monk
     if attack == "skip":
         monkeypatch.setattr(runtime.GridFederation, "sum", skip)
     else:
-        monkeypatch.setattr(inputs, "send_value", send_other_labels)
+        monkeypatch.setattr(input_delivery, "send_value", send_other_labels)
     scenario = five_clients(tmp_path, algorithm=rounds(), privacy=SECURE)
     assert refusals(scenario, num_opened=1) == {"client-0": key}
 

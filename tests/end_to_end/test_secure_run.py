@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 
 from clients.client import load_client
-from clients.runtime import serve_step
+from clients.step_runner import serve_step
 from fedkd._utils.files import read_json, read_jsonl
 from fedkd.aggregation.config import AggregationConfig
 from fedkd.aggregation.ensemble import PROB_FLOOR
@@ -29,7 +29,7 @@ from fedkd.federation.privacy.secure_aggregation.weighting import (
     plan_secure_aggregation,
 )
 from fedkd.federation.protocol.messages import parse_request
-from fedkd.federation.protocol.predictions import TeacherPredictions
+from fedkd.federation.protocol.prediction_reader import TeacherPredictions
 from fedkd.methods import parse_methods
 from tests.end_to_end.dropouts import DropoutClients
 from tests.end_to_end.small import run, small

@@ -13,7 +13,7 @@ from fedkd.app.scenario.load import parse_scenario
 from fedkd.errors import ModelError
 from fedkd.federation.run_directory import RunDirectory
 from fedkd.models.bow.model import BagOfWords
-from fedkd.models.coverage.text import MULTILINGUAL, measure_text_loss
+from fedkd.models.coverage.text_loss import MULTILINGUAL, measure_text_loss
 from fedkd.models.determinism import fork_rng
 from fedkd.models.hf.encoder import EncoderModel
 from fedkd.models.hf.transformer import Transformer

@@ -10,12 +10,12 @@ import pytest
 from scipy.stats import entropy
 
 from clients.client import load_client
-from clients.inputs import load_input
+from clients.received_inputs import load_input
 from fedkd._utils.files import read_json
 from fedkd.app.report.page import write_report
 from fedkd.app.run.task_type import make_plan
 from fedkd.federation.run_directory import RunDirectory
-from fedkd.models import classifier
+from fedkd.models import saved_classifier
 from fedkd.models.training.trainer import predict_proba
 from fedkd.results.seed_result import read_result
 from tests.app.deploy.federation import allow
@@ -42,7 +42,7 @@ def expected_scores(folder: RunDirectory, model: Path, inputs: Any) -> dict[str,
     sizes = read_json(folder.checkpoint)["sizes"]
     stored = [np.load(folder.transfer_predictions / name / "probs.npy") for name in sizes]
     targets = np.average(stored, axis=0, weights=list(sizes.values()))[-len(inputs) :]
-    probs = predict_proba(classifier.load_classifier(model), inputs)
+    probs = predict_proba(saved_classifier.load_classifier(model), inputs)
     return {
         "agreement": np.mean(targets.argmax(1) == probs.argmax(1)),
         "kl": entropy(targets, probs, axis=1).mean(),

@@ -12,7 +12,7 @@ from flwr.app import Message
 
 from fedkd.data.types.storage import fingerprint
 from fedkd.federation.privacy.secure_aggregation.terms import session_name
-from fedkd.federation.protocol.inputs import iter_chunks
+from fedkd.federation.protocol.input_encoding import iter_chunks
 from fedkd.models.safe_load import architecture_hash, pack_weights
 
 SEND = "train.send"

@@ -34,7 +34,7 @@ from fedkd.errors import (
 )
 from fedkd.federation.privacy.accountant import compute_epsilon
 from fedkd.federation.privacy.budget import open_budget
-from fedkd.federation.protocol.inputs import iter_chunks, pack_shapes
+from fedkd.federation.protocol.input_encoding import iter_chunks, pack_shapes
 from fedkd.federation.protocol.messages import ARRAYS, read_refusal
 from fedkd.federation.releases.drawn_queries import Template
 from fedkd.federation.run_directory import RunDirectory

@@ -11,7 +11,7 @@ from flwr.server.superlink.linkstate.utils import dict_to_message, message_to_di
 
 from fedkd.errors import DeployError
 from fedkd.federation._flower.chunking import MAX_INLINE_BYTES, IncomingMessage, OutgoingMessage
-from fedkd.federation._flower.runtime import set_identity
+from fedkd.federation._flower.process_state import set_identity
 from fedkd.federation._flower.serde import encode_content
 from tests.errors import raises
 

@@ -9,7 +9,7 @@ import pytest
 from flwr.app import Message, RecordDict
 
 from fedkd.federation import _flower
-from fedkd.federation._flower.runtime import set_identity, set_message_id
+from fedkd.federation._flower.process_state import set_identity, set_message_id
 from fedkd.federation._flower.serde import content_bytes, decode_content, encode_content
 from fedkd.federation._flower.superlink import FLEET_PREFIX, RUNTIME_PREFIX
 from tests.flower.contents import random_content

@@ -19,7 +19,7 @@ from flwr.proto.runtime_pb2 import (
 from fedkd.federation._flower import executor
 from fedkd.federation._flower.chunking import MAX_INLINE_BYTES, IncomingMessage, OutgoingMessage
 from fedkd.federation._flower.executor import UNREADABLE, LongPollingGrid
-from fedkd.federation._flower.runtime import set_identity
+from fedkd.federation._flower.process_state import set_identity
 from fedkd.federation.protocol.messages import max_reply_bytes, request_content
 
 

@@ -16,7 +16,7 @@ from fedkd.algorithms.anchored import TEACHING
 from fedkd.app.deploy.approval.decisions import reject_job
 from fedkd.errors import DataError, PolicyError, QuorumError, ReleaseError
 from fedkd.federation.protocol.compression import decompress_reply
-from fedkd.federation.protocol.inputs import iter_chunks
+from fedkd.federation.protocol.input_encoding import iter_chunks
 from fedkd.federation.protocol.messages import ARRAYS, ROUND, read_refusal
 from fedkd.flower.job import JOIN
 from tests.errors import assert_refused, raises

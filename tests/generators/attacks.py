@@ -30,7 +30,7 @@ from fedkd.generators import (
     TableKind,
     TextKind,
 )
-from fedkd.generators.columns import FEATURE_SCALE
+from fedkd.generators.column_partitions import FEATURE_SCALE
 from fedkd.generators.discriminant import normalize
 from fedkd.generators.embeddings import FEATURE_NORM
 from fedkd.generators.hashed_texts import SKETCH_SHARE

@@ -8,7 +8,7 @@ import pytest
 from fedkd.data.schema import DataSchema
 from fedkd.data.types.table import TableRows
 from fedkd.generators import EmbeddingKind, Perturbation, TableKind, TextKind
-from fedkd.generators.columns import FEATURE_SCALE
+from fedkd.generators.column_partitions import FEATURE_SCALE
 from fedkd.generators.perturbation import COUNT_NOISE
 from tests.generators.attacks import Dataset, Setting, attack, reconstruct_only_patient
 from tests.generators.conftest import bounded

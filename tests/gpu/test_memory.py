@@ -16,8 +16,8 @@ import fedkd
 from fedkd.algorithms import Algorithm, Step
 from fedkd.errors import FedkdError, ModelError
 from fedkd.models import device
+from fedkd.models.hardware import use_hardware
 from fedkd.models.hf.transformer import Transformer
-from fedkd.models.runtime import use_hardware
 from fedkd.models.teachers.frozen import FrozenTeacher
 from fedkd.models.training import trainer
 from tests.errors import raises

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 import numpy as np
 
-from fedkd.federation.protocol.predictions import TeacherPredictions
+from fedkd.federation.protocol.prediction_reader import TeacherPredictions
 from fedkd.methods.subclass_query import FollowUpQuery
 
 

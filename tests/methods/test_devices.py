@@ -14,14 +14,14 @@ from fedkd._utils.arrays import Int64Array
 from fedkd.data.config import LabelsConfig
 from fedkd.data.label_space import build_label_space
 from fedkd.data.types import to_inputs
-from fedkd.federation.protocol.predictions import TeacherPredictions
+from fedkd.federation.protocol.prediction_reader import TeacherPredictions
 from fedkd.methods import METHODS, Method
 from fedkd.methods.base import follow_up_queries
 from fedkd.methods.knot import KNOT
 from fedkd.methods.lelp import LELP
 from fedkd.models.base import TrainableModel
+from fedkd.models.featurized import VectorInputs
 from fedkd.models.hf.transformer import Transformer
-from fedkd.models.inputs import VectorInputs
 from fedkd.models.tabular.mlp import MLP, MLPClassifier
 from fedkd.pipeline.fitting import StudentSetup, fit_student
 from fedkd.pipeline.student import student_seed

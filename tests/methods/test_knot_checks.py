@@ -14,7 +14,7 @@ from fedkd._utils.arrays import Float64Array
 from fedkd.aggregation.weights import scheme_weights
 from fedkd.data.config import LabelsConfig
 from fedkd.data.label_space import build_label_space
-from fedkd.federation.protocol.predictions import TeacherPredictions
+from fedkd.federation.protocol.prediction_reader import TeacherPredictions
 from fedkd.methods.base import Method
 from fedkd.methods.baselines import CrossEntropy, LogitAverage, SymmetricKL
 from fedkd.methods.knot import KNOT

@@ -15,7 +15,7 @@ from fedkd._utils.arrays import Float64Array
 from fedkd.aggregation import chunks
 from fedkd.data.config import LabelsConfig
 from fedkd.data.label_space import build_label_space
-from fedkd.federation.protocol.predictions import TeacherPredictions
+from fedkd.federation.protocol.prediction_reader import TeacherPredictions
 from fedkd.losses import knot_loss
 from fedkd.methods import knot
 from fedkd.methods.base import Method, Targets

@@ -18,7 +18,7 @@ import numpy as np
 from fedkd.data.types.spec import InputSpec
 from fedkd.data.types.table import TableRows
 from fedkd.errors import ModelError
-from fedkd.models.classifier import load_classifier
+from fedkd.models.saved_classifier import load_classifier
 from fedkd.models.tabular.estimator import ESTIMATORS, SklearnModel
 from fedkd.models.training.trainer import predict_proba
 

@@ -7,9 +7,9 @@ import pytest
 import torch
 
 from fedkd.errors import ModelError
-from fedkd.models.classifier import load_classifier
 from fedkd.models.head import capture_inputs, output_layer
 from fedkd.models.safe_load import architecture_hash, load_untrusted_weights, pack_weights
+from fedkd.models.saved_classifier import load_classifier
 from fedkd.models.training import trainer
 from fedkd.models.vision.backbone import BackboneModel
 from tests.errors import raises

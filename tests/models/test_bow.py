@@ -13,7 +13,7 @@ import torch
 from sklearn.feature_extraction.text import TfidfVectorizer
 
 from fedkd.errors import ModelError
-from fedkd.models import classifier
+from fedkd.models import saved_classifier
 from fedkd.models.bow.model import BagOfWords
 from fedkd.models.bow.tfidf import TfIdf
 from fedkd.models.serialization import METADATA_FILE, read_weights, write_weights
@@ -72,7 +72,7 @@ def test_load_bow_rejects_mismatched_tensors(
     tensors = read_weights(tmp_path)
     write_weights(tmp_path, tensors | {name: corrupt(tensors.get(name))})
     with raises(ModelError, key="weights", mentions=() if name == "features.idf" else name):
-        classifier.load_classifier(tmp_path)
+        saved_classifier.load_classifier(tmp_path)
 
 
 @pytest.mark.parametrize("change", [{"labels": LABELS[:2]}, {"hidden_size": 0}, {"hidden_size": 5}])
@@ -83,7 +83,7 @@ def test_load_bow_rejects_metadata_inconsistent_with_weights(
     metadata = json.loads((tmp_path / METADATA_FILE).read_text())
     (tmp_path / METADATA_FILE).write_text(json.dumps(metadata | change))
     with raises(ModelError, key="weights"):
-        classifier.load_classifier(tmp_path)
+        saved_classifier.load_classifier(tmp_path)
 
 
 def test_bow_predictions_are_independent_of_order_and_batch_size():
@@ -123,14 +123,14 @@ def test_bow_ignores_out_of_vocabulary_words():
 
 def test_load_classifier_rejects_missing_or_corrupt_files(tmp_path: Path):
     with raises(ModelError, key="folder"):
-        classifier.load_classifier(tmp_path)
+        saved_classifier.load_classifier(tmp_path)
     (tmp_path / "fedkd.json").write_text('{"format_version": 2, "kind": "tree", "labels": []}')
     with raises(ModelError, key="kind", value="tree"):
-        classifier.load_classifier(tmp_path)
+        saved_classifier.load_classifier(tmp_path)
     (tmp_path / "fedkd.json").write_text("nonsense")
     with raises(ModelError, key=METADATA_FILE):
-        classifier.load_classifier(tmp_path)
+        saved_classifier.load_classifier(tmp_path)
     make(BagOfWords(), TEXTS).save(tmp_path, LABELS)
     (tmp_path / "model.safetensors").write_bytes(b"cut off")
     with raises(ModelError, key="weights"):
-        classifier.load_classifier(tmp_path)
+        saved_classifier.load_classifier(tmp_path)

@@ -19,8 +19,8 @@ from fedkd.data.types import to_inputs
 from fedkd.errors import ModelError
 from fedkd.models.allocation import SPARE_VALUES, AllocationLimit
 from fedkd.models.bow.model import BagOfWords
-from fedkd.models.classifier import load_classifier
 from fedkd.models.hf.transformer import Transformer
+from fedkd.models.saved_classifier import load_classifier
 from fedkd.models.tabular.estimator import ESTIMATORS
 from fedkd.models.tabular.mlp import MLP
 from fedkd.models.training.trainer import predict_proba

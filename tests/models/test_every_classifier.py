@@ -15,7 +15,7 @@ import torch
 from fedkd._utils.arrays import softmax
 from fedkd.errors import ModelError
 from fedkd.metrics.calibration import negative_log_likelihood
-from fedkd.models import classifier as saved
+from fedkd.models import saved_classifier as saved
 from fedkd.models.base import Classifier, TrainableModel
 from fedkd.models.determinism import single_thread
 from fedkd.models.output_calibration import calibrate
@@ -30,7 +30,7 @@ TEXTS, Y_TRUE = sentences(80)
 LOW_LEVEL_EXAMPLE = """
 from pathlib import Path
 
-from fedkd.models.classifier import load_class_names, load_classifier
+from fedkd.models.saved_classifier import load_class_names, load_classifier
 from fedkd.models.training.trainer import predict_proba
 
 folder = Path("this folder")

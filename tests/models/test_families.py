@@ -9,7 +9,7 @@ import pytest
 import torch
 from transformers import AutoConfig, AutoModel
 
-from fedkd.models import classifier
+from fedkd.models import saved_classifier
 from fedkd.models.determinism import fork_rng
 from fedkd.models.hf.sentence_encoder import load_sentence_encoder
 from fedkd.models.hf.tokenization import train_tokenizer
@@ -65,5 +65,5 @@ def test_architecture_supports_training_embedding_and_reloading(
     logits = torch.from_numpy(vectors @ head_weights(built).T + bias)
     np.testing.assert_allclose(torch.softmax(logits.double(), -1), probs, atol=1e-5)
     built.save(tmp_path / "saved", LABELS)
-    loaded = classifier.load_classifier(tmp_path / "saved")
+    loaded = saved_classifier.load_classifier(tmp_path / "saved")
     np.testing.assert_allclose(trainer.predict_proba(loaded, texts), probs, atol=1e-6)

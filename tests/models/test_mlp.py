@@ -12,11 +12,11 @@ import torch
 from fedkd._utils.arrays import softmax
 from fedkd.data.types import to_inputs
 from fedkd.errors import DataError, ModelError
-from fedkd.models import classifier
+from fedkd.models import saved_classifier as classifier
 from fedkd.models.base import Classifier, TrainableModel
 from fedkd.models.bow.model import BagOfWords
+from fedkd.models.featurized import Subset
 from fedkd.models.hf.transformer import Transformer
-from fedkd.models.inputs import Subset
 from fedkd.models.output_calibration import calibrate
 from fedkd.models.output_layout import OutputLayout
 from fedkd.models.subclass_head import MarginalizedClassifier

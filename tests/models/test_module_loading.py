@@ -14,9 +14,9 @@ from torch import nn
 from fedkd._utils import user_code
 from fedkd.data.types.array import Arrays
 from fedkd.errors import ModelError, ScenarioError
-from fedkd.models.classifier import load_classifier
-from fedkd.models.modules.outputs import only_log_changed_outputs
+from fedkd.models.modules.recorded_outputs import only_log_changed_outputs
 from fedkd.models.safe_load import architecture_hash, load_untrusted_weights, pack_weights
+from fedkd.models.saved_classifier import load_classifier
 from fedkd.models.serialization import read_weights, write_weights
 from fedkd.models.training.trainer import predict_logits
 from tests.errors import raises

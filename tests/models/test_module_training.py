@@ -22,7 +22,7 @@ from fedkd.distillation.students import ModuleConfig
 from fedkd.errors import ArgumentError, ModelError, ScenarioError
 from fedkd.models.output_calibration import apply_calibration
 from fedkd.models.training import trainer
-from fedkd.models.training.anchored import AnchoredTask
+from fedkd.models.training.anchored_teacher import AnchoredTask
 from fedkd.models.training.optimizer import ProximalSGD
 from tests.errors import raises
 from tests.models.own_modules import FrozenNorm, KeptInEval, Net, X, Y, built, settings_of

@@ -14,9 +14,9 @@ from PIL import Image, JpegImagePlugin
 
 from fedkd.data.types.image import Images
 from fedkd.errors import DataError
-from fedkd.models import pipeline
+from fedkd.models import prefetch
+from fedkd.models.featurized import Subset
 from fedkd.models.hf.encoder import EncoderModel
-from fedkd.models.inputs import Subset
 from fedkd.models.training import trainer
 from fedkd.models.vision import classifier
 from fedkd.models.vision.cnn import CNN
@@ -30,8 +30,8 @@ def use_workers(monkeypatch):
     """Return a function that makes all loading use ``count`` workers."""
 
     def use(count, daemon=False):
-        monkeypatch.setattr(pipeline, "MIN_LOADING_SECONDS", 0)
-        monkeypatch.setattr(pipeline, "num_workers", lambda: count)
+        monkeypatch.setattr(prefetch, "MIN_LOADING_SECONDS", 0)
+        monkeypatch.setattr(prefetch, "num_workers", lambda: count)
         monkeypatch.setitem(multiprocessing.current_process()._config, "daemon", daemon)
 
     return use
@@ -42,9 +42,9 @@ def locate(batch):
 
 
 def test_fast_loading_starts_no_worker(monkeypatch):
-    monkeypatch.setattr(pipeline, "num_workers", lambda: 2)
-    monkeypatch.setattr(pipeline, "MIN_LOADING_SECONDS", 60)
-    assert {row[2] for row in pipeline.load_batches(locate, BATCHES)} == {threading.get_native_id()}
+    monkeypatch.setattr(prefetch, "num_workers", lambda: 2)
+    monkeypatch.setattr(prefetch, "MIN_LOADING_SECONDS", 60)
+    assert {row[2] for row in prefetch.load_batches(locate, BATCHES)} == {threading.get_native_id()}
 
 
 @pytest.mark.parametrize("daemon", [False, True])
@@ -56,11 +56,11 @@ def test_workers_keep_the_order_and_the_fields_of_errors(daemon, use_workers):
 
     use_workers(2, daemon)
     before = set(multiprocessing.active_children())
-    indices, _, threads = np.array(list(pipeline.load_batches(locate, BATCHES))).T
+    indices, _, threads = np.array(list(prefetch.load_batches(locate, BATCHES))).T
     assert indices.tolist() == list(range(9)) and threading.get_native_id() not in threads
     with raises(DataError, code="bad_array", value=7):
-        list(pipeline.load_batches(load, BATCHES))
-    abandoned = pipeline.load_batches(locate, BATCHES)
+        list(prefetch.load_batches(load, BATCHES))
+    abandoned = prefetch.load_batches(locate, BATCHES)
     next(abandoned)
     abandoned.close()
     assert set(multiprocessing.active_children()) <= before
@@ -100,11 +100,11 @@ def test_training_with_dropout_is_identical_with_any_workers(
 @pytest.mark.parametrize(("limit", "copies"), [(100, 1), (8, 3)])
 def test_rows_are_copied_to_the_host_in_chunks(limit, copies, monkeypatch):
     calls = []
-    monkeypatch.setattr(pipeline, "MAX_PENDING_VALUES", limit)
+    monkeypatch.setattr(prefetch, "MAX_PENDING_VALUES", limit)
     monkeypatch.setattr(torch.Tensor, "cpu", lambda tensor: calls.append(1) or tensor)
     values = torch.arange(18.0).view(9, 2).bfloat16()
     out = np.empty((9, 2), np.float32)
-    pipeline.collect_rows(((batch, values[batch]) for batch in BATCHES[::-1]), out)
+    prefetch.collect_rows(((batch, values[batch]) for batch in BATCHES[::-1]), out)
     assert out.tolist() == values.tolist() and len(calls) == copies
 
 

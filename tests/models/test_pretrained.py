@@ -15,7 +15,7 @@ from transformers import AutoModel, AutoModelForSequenceClassification, AutoToke
 
 from fedkd._utils.files import write_json, write_text
 from fedkd.errors import ModelError
-from fedkd.models import classifier
+from fedkd.models import saved_classifier
 from fedkd.models.hf import hub
 from fedkd.models.hf.encoder import EncoderModel
 from fedkd.models.hf.hub import resolve_model_dir
@@ -150,17 +150,17 @@ def test_load_classifier_rejects_missing_or_modified_encoder(tiny_bert: str, tmp
     built.save(tmp_path / "head", LABELS)
     shutil.rmtree(tmp_path / "body")
     with raises(ModelError, key="model.name", code="missing_directory"):
-        classifier.load_classifier(tmp_path / "head")
+        saved_classifier.load_classifier(tmp_path / "head")
     bundled_dir = tmp_path / "head" / "encoder"
     copy_without(tiny_bert, bundled_dir)
     assert np.array_equal(
-        trainer.predict_proba(classifier.load_classifier(tmp_path / "head"), TEXTS),
+        trainer.predict_proba(saved_classifier.load_classifier(tmp_path / "head"), TEXTS),
         trainer.predict_proba(built, TEXTS),
     )
     tokenizer = train_tokenizer(["other words entirely"], 290, 64)
     tokenizer.save_pretrained(bundled_dir)
     with raises(ModelError, key="encoder"):
-        classifier.load_classifier(tmp_path / "head")
+        saved_classifier.load_classifier(tmp_path / "head")
 
 
 def test_embed_texts_returns_one_float64_vector_per_text(tiny_bert: str, tmp_path: Path):

@@ -13,7 +13,7 @@ from clients import received_student
 from fedkd._utils.files import write_json
 from fedkd.data.types import to_inputs
 from fedkd.errors import ReleaseError
-from fedkd.models import classifier
+from fedkd.models import saved_classifier
 from fedkd.models.base import TrainableModel
 from fedkd.models.hf.transformer import Transformer
 from fedkd.models.safe_load import architecture_hash, load_untrusted_weights, pack_weights
@@ -35,7 +35,7 @@ def assert_weights_round_trip(model: TrainableModel, texts: list[str], folder: P
         folder / "rebuilt", LABELS
     )
     load_untrusted_weights(folder / "rebuilt", data, model.vocab_weight_names)
-    rebuilt = classifier.load_classifier(folder / "rebuilt")
+    rebuilt = saved_classifier.load_classifier(folder / "rebuilt")
     np.testing.assert_array_equal(
         trainer.predict_proba(rebuilt, texts), trainer.predict_proba(source, texts)
     )

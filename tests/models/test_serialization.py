@@ -30,10 +30,10 @@ def student(tmp_path: Path) -> Path:
 def test_transformers_pipeline_uses_scenario_class_names(student: Path) -> None:
     from transformers import pipeline
 
-    from fedkd.models import classifier
+    from fedkd.models import saved_classifier
 
     (predictions,) = pipeline("text-classification", model=str(student), top_k=None)(TEXTS[:1])
-    (expected,) = trainer.predict_proba(classifier.load_classifier(student), TEXTS[:1])
+    (expected,) = trainer.predict_proba(saved_classifier.load_classifier(student), TEXTS[:1])
     assert {a["label"]: a["score"] for a in predictions} == pytest.approx(
         dict(zip(LABELS, expected, strict=True)), abs=1e-5
     )

@@ -10,7 +10,7 @@ from safetensors.numpy import save_file
 
 from fedkd._utils.files import write_json
 from fedkd.errors import ModelError
-from fedkd.models import classifier
+from fedkd.models import saved_classifier
 from fedkd.models.hf.encoder import EncoderModel
 from fedkd.models.hf.sentence_encoder import load_sentence_encoder
 from fedkd.models.training import trainer
@@ -65,7 +65,7 @@ def test_head_on_static_embeddings_fits_and_reloads(static_folder: str, tmp_path
     assert (probs.argmax(axis=1) == Y_TRUE).mean() > 0.9
     built.save(tmp_path / "saved", LABELS)
     assert np.array_equal(
-        trainer.predict_proba(classifier.load_classifier(tmp_path / "saved"), TEXTS), probs
+        trainer.predict_proba(saved_classifier.load_classifier(tmp_path / "saved"), TEXTS), probs
     )
 
 

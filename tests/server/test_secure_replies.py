@@ -14,7 +14,7 @@ from fedkd.federation.protocol.release import Release
 from fedkd.federation.run_directory import RunDirectory
 from server.release_store import PublicSet
 from server.steps import secure_sums
-from server.steps.masked_predictions import eligible_members
+from server.steps.prediction_sums import eligible_members
 from server.steps.secure_protocol import parse_keys, parse_messages
 from server.steps.secure_sums import MaskedStore
 from tests.errors import raises

@@ -9,10 +9,10 @@ import numpy as np
 
 from clients.client import load_client
 from clients.gate import get_gate
-from clients.inputs import input_hash, receive_input
-from clients.runtime import requested_step, serve_step
+from clients.received_inputs import input_hash, receive_input
+from clients.step_runner import requested_step, serve_step
 from fedkd.data.types.storage import fingerprint
-from fedkd.federation.protocol.inputs import iter_chunks
+from fedkd.federation.protocol.input_encoding import iter_chunks
 from tests.federation.step_requests import StepRequest
 
 

@@ -7,7 +7,7 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
-from clients.runtime import _release_outputs
+from clients.step_runner import _release_outputs
 from clients.teachers.topic_client import TopicClient
 from fedkd._utils.files import read_json
 from fedkd.app.run.runner import run_scenario
@@ -17,7 +17,7 @@ from fedkd.federation.protocol.release import Release
 from fedkd.federation.protocol.topic_encoding import pack_words
 from fedkd.federation.releases.topics import TopicOutputs, TopicSummary, WordCounts
 from fedkd.federation.topics.metrics import check_evaluation_metrics, check_training_metrics
-from fedkd.federation.topics.predictions import predict_for_query
+from fedkd.federation.topics.topic_predictions import predict_for_query
 from fedkd.topics.method import TopicQuery
 from fedkd.topics.model.network import build_network
 from tests.errors import events, raises
@@ -196,7 +196,7 @@ def test_round_completes_without_malicious_clients(tmp_path, monkeypatch):
         return metrics_content(corrupt(parse_metrics(reply)))
 
     monkeypatch.setattr("clients.declarations.check_layout", lambda *_: None)  # They skip it.
-    monkeypatch.setattr("clients.runtime._release_outputs", corrupted)
+    monkeypatch.setattr("clients.step_runner._release_outputs", corrupted)
     scenario = small_topics(
         tmp_path,
         clients={"count": 6, "quorum": 2, "partition": {"by": "iid"}},

@@ -28,10 +28,10 @@ from sklearn.preprocessing import QuantileTransformer, normalize
 
 from clients.client import load_client
 from clients.public_sets import accept_generator, public_fingerprint
-from clients.statistics import StatisticRequest
+from clients.statistic_requests import StatisticRequest
 from clients.teachers.classifier_client import ClassifierClient
 from fedkd._utils.files import read_arrays, read_json
-from fedkd.aggregation.anchored import ANCHOR_TEMPERATURE, query_range
+from fedkd.aggregation.anchored_targets import ANCHOR_TEMPERATURE, query_range
 from fedkd.algorithms.anchored import TEACHING
 from fedkd.calibration.validation import UNITS
 from fedkd.data.samples import Samples
@@ -44,7 +44,7 @@ from fedkd.federation.run_directory import RunDirectory
 from fedkd.generators import EmbeddingKind, Generator, GeneratorKind, TableKind, load_generator
 from fedkd.generators.tables.kind import MAX_BINS
 from fedkd.models import parse_model
-from fedkd.models.classifier import load_classifier
+from fedkd.models.saved_classifier import load_classifier
 from fedkd.models.training.trainer import predict_logits
 
 Array = np.ndarray[Any, Any]

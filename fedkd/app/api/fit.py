@@ -30,7 +30,7 @@ from fedkd.app.run.run_result import MAX_WARNINGS, RunResults
 from fedkd.app.run.task_type import make_plan
 from fedkd.app.scenario.config import AnyScenario, Scenario
 from fedkd.app.scenario.load import resolve_plugins
-from fedkd.app.scenario.tables import as_table_list
+from fedkd.app.scenario.sections import as_table_list
 from fedkd.callbacks import Callback
 from fedkd.data.bins import Bins
 from fedkd.data.frames import FrameWriter

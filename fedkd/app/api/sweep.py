@@ -10,7 +10,7 @@ from typing import Any
 from fedkd._utils.files import write_text
 from fedkd.app.infer.python_inputs import ScenarioLike, open_scenario
 from fedkd.app.scenario.load import dump_scenario
-from fedkd.app.scenario.sweep import SweepConfig
+from fedkd.app.scenario.sweep_config import SweepConfig
 from fedkd.app.sweep.points import to_toml
 from fedkd.app.sweep.results import SweepResults
 from fedkd.app.sweep.runner import run_sweep

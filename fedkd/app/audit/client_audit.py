@@ -15,7 +15,7 @@ from tempfile import TemporaryDirectory
 import numpy as np
 
 from fedkd._utils.arrays import Float64Array
-from fedkd.aggregation.open_set import MAX_WEIGHT
+from fedkd.aggregation.instance_weights import MAX_WEIGHT
 from fedkd.algorithms import client_schedule
 from fedkd.algorithms.anchored import is_teaching, validate
 from fedkd.app.audit.attacks.membership import confidence_scores

@@ -11,7 +11,7 @@ import numpy as np
 from fedkd._utils.arrays import AnyArray, Float64Array, Int64Array
 from fedkd._utils.files import write_arrays, write_text
 from fedkd._utils.progress import Progress
-from fedkd.aggregation.anchored import ANCHOR_TEMPERATURE
+from fedkd.aggregation.anchored_targets import ANCHOR_TEMPERATURE
 from fedkd.app.audit.challenge import ChallengeSet, sample_challenge_set
 from fedkd.app.audit.membership import AttackInputs
 from fedkd.app.audit.shadow_models import shadow_predictions
@@ -25,7 +25,7 @@ from fedkd.federation.run_directory import RunDirectory
 from fedkd.models import TrainableModel, parse_model, parse_teacher
 from fedkd.models.base import EstimatorModel
 from fedkd.models.determinism import single_thread
-from fedkd.models.training.anchored import AnchoredTask
+from fedkd.models.training.anchored_teacher import AnchoredTask
 from fedkd.models.training.trainer import predict_proba
 from fedkd.pipeline.local_data import finite_logits
 

@@ -15,7 +15,7 @@ from fedkd._utils.arrays import Float64Array, Int64Array
 from fedkd._utils.seeds import derive_seed, make_rng
 from fedkd.models import TrainableModel
 from fedkd.models.determinism import single_thread
-from fedkd.models.inputs import Subset
+from fedkd.models.featurized import Subset
 from fedkd.models.training import trainer
 
 NUM_SHADOW_MODELS = 4

@@ -8,9 +8,9 @@ from dataclasses import replace
 from functools import cached_property
 from pathlib import Path
 
+from fedkd._utils.compute_settings import default_device
 from fedkd._utils.files import read_arrays
 from fedkd._utils.progress import announce, track
-from fedkd._utils.runtime import default_device
 from fedkd.app.baselines.site_comparison import PersonalizationInputs, score_client_models
 from fedkd.data.bins import Bins
 from fedkd.data.labels import LabelSpec

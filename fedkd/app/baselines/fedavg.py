@@ -25,8 +25,8 @@ from fedkd.errors import ModelError
 from fedkd.federation._flower.serde import content_bytes
 from fedkd.models.base import Classifier, TrainableModel
 from fedkd.models.determinism import fork_rng
-from fedkd.models.inputs import Subset, training_batches
-from fedkd.models.runtime import keep_on_device
+from fedkd.models.featurized import Subset, training_batches
+from fedkd.models.hardware import keep_on_device
 from fedkd.models.training import minibatches, trainer
 from fedkd.models.training.optimizer import ProximalSGD
 

@@ -35,10 +35,10 @@ from fedkd.metrics.site_scores import OWN, PERSONALIZED, STUDENT, compare_on_sit
 from fedkd.models import Classifier, parse_model, parse_teacher
 from fedkd.models.architecture import has_same_architecture
 from fedkd.models.base import EstimatorModel, TrainableModel
-from fedkd.models.classifier import load_classifier
 from fedkd.models.determinism import single_thread
 from fedkd.models.personalization.blend import Blend
 from fedkd.models.personalization.own_model import OwnModel, blend_with_own_model
+from fedkd.models.saved_classifier import load_classifier
 from fedkd.models.teachers.base import (
     PretrainedTeacher,
     query_teacher,

@@ -181,8 +181,8 @@ def fetch(
     """Download a student as DIR/student, compare it with any parent, and write DIR/model."""
     os.environ.setdefault("HF_HUB_OFFLINE", "1")  # A job must not trigger downloads.
     from fedkd._utils.files import check_writable
-    from fedkd.app.deploy.students.comparison import compare_with_parent, fetch_parent
     from fedkd.app.deploy.students.fetch import fetch_students
+    from fedkd.app.deploy.students.parent_comparison import compare_with_parent, fetch_parent
     from fedkd.app.deploy.students.personalize import save_client_model
     from fedkd.text import sanitize
 

@@ -50,7 +50,7 @@ def invite(
         enrollment.check_name(name)
     terms: dict[str, Any] = {}
     if job:
-        from fedkd.app.deploy.layout import invitation_terms
+        from fedkd.app.deploy.job_creation import invitation_terms
         from fedkd.app.scenario.load import read_scenario
 
         scenario = read_scenario(job, overrides or ()).experiments[0]

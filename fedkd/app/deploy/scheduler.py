@@ -340,7 +340,7 @@ def _readiness(job: str, heartbeat: Heartbeat | None) -> str:
 
 def prepare_job(folder: Path, text: str, parent: JobStatus | None = None) -> JobStatus:
     """Validate a submitted scenario, given as TOML, and prepare its public data."""
-    from fedkd.app.deploy import layout  # noqa: PLC0415  # imports PyTorch
+    from fedkd.app.deploy import job_creation  # noqa: PLC0415  # imports PyTorch
 
     values = tomllib.loads(text)
     if not Path(values.get("run", {}).get("input_dir", "")).is_dir():
@@ -351,7 +351,7 @@ def prepare_job(folder: Path, text: str, parent: JobStatus | None = None) -> Job
         hint = "Enroll them with `fedkd deploy invite`."
         raise DeployError("The roster has no clients.", code="no_clients", hint=hint)
     scenario = parse_scenario(values)
-    job = layout.create_job(folder, scenario, parent)
+    job = job_creation.create_job(folder, scenario, parent)
     return JobStatus(
         id=job.id,
         name=scenario.name,
@@ -360,8 +360,8 @@ def prepare_job(folder: Path, text: str, parent: JobStatus | None = None) -> Job
         clients=clients,
         quorum=scenario.clients.required_replies(len(clients), deployed=True),
         timeout=scenario.run.timeout,
-        shared=layout.count_shared_samples(job, scenario),
-        indirect=layout.find_indirect_disclosures(job, scenario),
+        shared=job_creation.count_shared_samples(job, scenario),
+        indirect=job_creation.find_indirect_disclosures(job, scenario),
     )
 
 

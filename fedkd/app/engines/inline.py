@@ -14,7 +14,7 @@ from flwr.serverapp import Grid
 
 from fedkd._utils.heartbeat import ACTIVITY
 from fedkd.app.engines.apps import simulated_client_app
-from fedkd.federation._flower.runtime import Run, set_identity, set_message_id
+from fedkd.federation._flower.process_state import Run, set_identity, set_message_id
 from fedkd.federation._flower.serde import decode_content, encode_content
 from fedkd.federation.run_directory import RunDirectory
 from fedkd.federation.tasks import Task, run_tasks

@@ -25,6 +25,7 @@ import ray
 from ray import cloudpickle, exceptions
 
 from fedkd._utils.arrays import Float32Array
+from fedkd._utils.compute_settings import current_runtime
 from fedkd._utils.files import file_lock
 from fedkd._utils.garbage_collection import tune_gc
 from fedkd._utils.heartbeat import ACTIVITY, INTERVAL_SECONDS, heartbeats
@@ -33,7 +34,6 @@ from fedkd._utils.offload import OFFLOAD, Embed
 from fedkd._utils.progress import disable_progress
 from fedkd._utils.registry import load_plugins
 from fedkd._utils.remote_files import MIRROR, Mirror, publish, wait_for
-from fedkd._utils.runtime import current_runtime
 from fedkd._utils.session import open_session
 from fedkd.cache.keys import code_hash
 from fedkd.cache.stages import CACHE_VARIABLE, USED_DEVICES
@@ -186,7 +186,7 @@ def execute(task_id: str, driver: DriverInfo, plugins: tuple[str, ...], payload:
 
 def _embed_on_gpu(driver: DriverInfo, task_id: str, cache: str, embed: Embed) -> Float32Array:
     """Have the driver run ``embed`` as a GPU task; see :mod:`~fedkd.app.engines.ray_embedding`."""
-    from fedkd.models.runtime import num_threads  # noqa: PLC0415  # imports PyTorch
+    from fedkd.models.hardware import num_threads  # noqa: PLC0415  # imports PyTorch
 
     runtime = current_runtime().model_copy(update={"threads": num_threads()})
     payload = serialize_task(Payload(Task(_with_devices, (embed,), runtime=runtime), cache))

@@ -31,7 +31,7 @@ from fedkd.app.scenario.config import AnyScenario
 from fedkd.app.scenario.execution import ExecutionConfig, check_output_dir
 from fedkd.app.scenario.load import parse_scenario, read_values, resolve_plugins, set_value
 from fedkd.app.scenario.paths import resolve_paths, unresolve_paths
-from fedkd.app.scenario.tables import as_table_list
+from fedkd.app.scenario.sections import as_table_list
 from fedkd.columns.alignment import align, find_labels
 from fedkd.config import BaseConfig
 from fedkd.data.config import DataConfig

@@ -6,7 +6,7 @@ from collections.abc import Iterator, Sequence
 
 from fedkd.app.scenario.config import Scenario
 from fedkd.data.coverage.findings import REFERENCE
-from fedkd.data.coverage.tables import UNDECLARED
+from fedkd.data.coverage.table_rules import UNDECLARED
 from fedkd.data.federated_data import FederatedData
 from fedkd.data.types import concat_inputs
 from fedkd.errors import Notice

@@ -15,7 +15,7 @@ from fedkd.data.samples import format_truncated
 from fedkd.data.server_config import SERVER, ServerConfig
 from fedkd.errors import ModelError, Notice, ScenarioError, rescope_error_key
 from fedkd.federation.releases import EVALUATION
-from fedkd.models import ModelConfig, TrainableModel, classifier
+from fedkd.models import ModelConfig, TrainableModel, saved_classifier
 from fedkd.models.serialization import read_metadata
 from fedkd.models.teachers.base import PretrainedTeacher
 
@@ -121,7 +121,7 @@ def check_server_model(
         return
     with rescope_error_key("folder", "server.model_path"):
         saved = read_metadata(Path(server.model_path))
-        names = classifier.load_class_names(Path(server.model_path))
+        names = saved_classifier.load_class_names(Path(server.model_path))
     mismatch = partial(ModelError, key="server.model_path", value=server.model_path)
     if names != tuple(class_names):
         raise mismatch(

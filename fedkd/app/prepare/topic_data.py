@@ -33,7 +33,7 @@ from fedkd.federation.privacy.policy import (
 )
 from fedkd.federation.run_directory import RunDirectory
 from fedkd.federation.schedule import Admission, Schedule
-from fedkd.federation.topics.client_config import topic_client_config
+from fedkd.federation.topics.topic_client_config import topic_client_config
 from fedkd.models.determinism import single_thread
 from fedkd.models.hf.hub import local_model_files
 from fedkd.models.spec import ModelSpec

@@ -8,6 +8,7 @@ from pathlib import Path
 from statistics import fmean
 from typing import Any
 
+from fedkd.app.report.algorithm_table import build_table, compares_algorithms, table_to_dict
 from fedkd.app.report.charts.clients import (
     MAX_CLIENTS,
     draw_labels,
@@ -16,11 +17,6 @@ from fedkd.app.report.charts.clients import (
     project_labels,
 )
 from fedkd.app.report.charts.methods import MAX_PANELS, predictions_to_plot
-from fedkd.app.report.comparison import (
-    build_table,
-    compares_algorithms,
-    table_to_dict,
-)
 from fedkd.app.report.federated_scores import client_evaluation_section
 from fedkd.app.report.layout import describe_seeds, render_page, write_page
 from fedkd.app.report.leakage import describe_leakage

@@ -10,11 +10,7 @@ from statistics import fmean
 
 import numpy as np
 
-from fedkd.app.report.comparison import (
-    build_table,
-    compares_algorithms,
-    print_comparison,
-)
+from fedkd.app.report.algorithm_table import build_table, compares_algorithms, print_comparison
 from fedkd.app.report.federated_scores import federated_headline
 from fedkd.app.report.leakage import describe_leakage
 from fedkd.app.report.metrics import aggregate_seeds, compare_to_baseline, max_bootstrap_error

@@ -18,7 +18,7 @@ from fedkd.data.corpus import load_labeled
 from fedkd.data.labels import LabelSpec
 from fedkd.data.types.spec import InputSpec
 from fedkd.errors import DataError, rescope_error_key
-from fedkd.models import classifier
+from fedkd.models import saved_classifier
 from fedkd.models.determinism import single_thread
 from fedkd.models.output_calibration import apply_calibration
 from fedkd.models.serialization import (
@@ -83,7 +83,7 @@ def calibrate_student(
             key="folder",
             value=str(target),
         )
-    names = classifier.load_class_names(student)
+    names = saved_classifier.load_class_names(student)
     spec = InputSpec.load(student)
     text = text or (spec.columns[0] if spec.input_type == "text" and spec.columns else "text")
     label = label or LabelSpec.load(student).column
@@ -111,7 +111,7 @@ def calibrate_student(
         staging = Path(folder) / "draft"
         saved = Path(folder) / "saved"
         with single_thread():
-            model = classifier.load_classifier(student)
+            model = saved_classifier.load_classifier(student)
             inputs = trainer.as_inputs(model, dataset.inputs)
             probs = trainer.predict_proba(model, inputs)
             fitted = fit_to_labels(probs, dataset.label)

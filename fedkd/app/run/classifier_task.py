@@ -39,7 +39,7 @@ from fedkd.federation.privacy.mechanisms import MECHANISMS
 from fedkd.federation.releases import EVALUATION, STATISTICS
 from fedkd.generators import GENERATORS
 from fedkd.methods import METHODS, parse_methods
-from fedkd.methods.validation import check_custom_method
+from fedkd.methods.requirement_checks import check_custom_method
 from fedkd.models import MODELS, check_model_specs
 from fedkd.models.base import CLASS_NAMES_KEY
 from fedkd.models.onnx_export import OPSET, ExportResult

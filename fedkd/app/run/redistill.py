@@ -11,8 +11,8 @@ from itertools import takewhile
 from pathlib import Path
 from typing import NamedTuple
 
+from fedkd._utils.compute_settings import use_runtime
 from fedkd._utils.files import read_json_or_none, truncate_name, write_json
-from fedkd._utils.runtime import use_runtime
 from fedkd.app.engines.apps import import_app_module
 from fedkd.app.engines.inline import InlineGrid
 from fedkd.app.run.run_files import write_scenario

@@ -35,8 +35,8 @@ from fedkd.federation.run_directory import (
 from fedkd.federation.schedule import Step
 from fedkd.federation.tasks import Task, run_tasks
 from fedkd.metrics.client_accuracy import client_accuracies, mean_over_clients
-from fedkd.models.classifier import load_classifier
 from fedkd.models.determinism import fork_rng, single_thread
+from fedkd.models.saved_classifier import load_classifier
 from fedkd.models.training.trainer import predict_logits
 
 

@@ -13,9 +13,9 @@ from typing import Any
 import numpy as np
 
 from fedkd._utils.arrays import AnyArray, Int64Array
+from fedkd._utils.compute_settings import RuntimeConfig, default_device
 from fedkd._utils.files import write_arrays, write_json, write_text
 from fedkd._utils.format_version import write_marker
-from fedkd._utils.runtime import RuntimeConfig, default_device
 from fedkd.app.prepare.folds import reason_to_cross_validate
 from fedkd.app.prepare.forecast.privacy_units import count_people
 from fedkd.app.run.task_type import get_task
@@ -41,7 +41,7 @@ from fedkd.federation.releases.drawn_queries import Template
 from fedkd.federation.run_directory import PRIVATE_LOG, Manifest, RunDirectory
 from fedkd.methods import parse_methods
 from fedkd.models import is_pretrained
-from fedkd.models.runtime import describe_device, num_threads
+from fedkd.models.hardware import describe_device, num_threads
 from fedkd.models.spec import ModelSpec, TeacherSpec
 from fedkd.results.seed_warnings import warning_code
 from fedkd.students.label_spaces import build_label_spaces

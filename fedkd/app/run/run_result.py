@@ -13,10 +13,7 @@ from typing import TYPE_CHECKING, Any
 
 from fedkd._utils.arrays import GenericArray
 from fedkd._utils.files import read_arrays, read_json, read_json_or_none
-from fedkd.app.report.comparison import (
-    build_table,
-    compares_algorithms,
-)
+from fedkd.app.report.algorithm_table import build_table, compares_algorithms
 from fedkd.app.report.history import history_frame, load_history
 from fedkd.app.report.leakage import describe_leakage, describe_scope
 from fedkd.app.report.parts import render_template

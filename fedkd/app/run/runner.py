@@ -12,10 +12,10 @@ from pathlib import Path
 from flwr.app import Context, RecordDict
 from flwr.clientapp import ClientApp
 
+from fedkd._utils.compute_settings import use_runtime
 from fedkd._utils.files import list_files, read_text_or_none, write_text
 from fedkd._utils.progress import LogFunction, label_stages
 from fedkd._utils.registry import load_plugins
-from fedkd._utils.runtime import use_runtime
 from fedkd.app.engines import apps
 from fedkd.app.engines.inline import GridFactory, InlineGrid, MessageHook, UserConfig
 from fedkd.app.engines.placement import client_task_options, plan_placement

@@ -12,8 +12,8 @@ from pathlib import Path
 from typing import Any, Protocol
 
 from fedkd._utils.arrays import AnyArray
+from fedkd._utils.compute_settings import default_device, use_runtime
 from fedkd._utils.files import check_writable, read_json
-from fedkd._utils.runtime import default_device, use_runtime
 from fedkd.app.prepare.deployed.job_setup import ClientSetup, ScenarioT, ServerSetup
 from fedkd.app.report.metrics import Metric
 from fedkd.app.report.summary import Summary

@@ -9,11 +9,7 @@ from statistics import fmean
 
 from fedkd._utils.files import read_arrays
 from fedkd.app.baselines.local_only import score_local_models, train_local_models
-from fedkd.app.report.comparison import (
-    build_table,
-    print_comparison,
-    table_to_dict,
-)
+from fedkd.app.report.algorithm_table import build_table, print_comparison, table_to_dict
 from fedkd.app.report.epsilon import PrivacyCosts
 from fedkd.app.report.layout import describe_seeds, render_page, write_page
 from fedkd.app.report.leakage import describe_leakage

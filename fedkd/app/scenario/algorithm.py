@@ -9,8 +9,8 @@ from typing import Any
 import tomli_w
 from pydantic import ValidationError
 
+from fedkd._utils.config_errors import suggest
 from fedkd._utils.registry import parse_config
-from fedkd._utils.validation import suggest
 from fedkd.algorithms import ALGORITHMS
 from fedkd.algorithms.consensus import ConsensusRounds
 from fedkd.errors import ScenarioError

@@ -9,7 +9,7 @@ from typing import Any, Self
 from fedkd.app.scenario.config_hash import with_defaults
 from fedkd.app.scenario.experiments import listed_methods, renumber_tables, split_experiments
 from fedkd.app.scenario.resolve_plan import resolve_plan, resolve_topic_plan
-from fedkd.app.scenario.tables import ClassificationTables, TopicTables
+from fedkd.app.scenario.sections import ClassificationTables, TopicTables
 from fedkd.federation.plan import Plan, TopicPlan
 from fedkd.federation.privacy.mechanisms import MECHANISMS
 from fedkd.methods import METHODS, parse_methods

@@ -8,8 +8,8 @@ from typing import Annotated, Literal, Self
 
 from pydantic import Field, model_validator
 
+from fedkd._utils.compute_settings import RuntimeConfig
 from fedkd._utils.files import can_write
-from fedkd._utils.runtime import RuntimeConfig
 from fedkd.config import BaseConfig, PositiveFloat, PositiveInt
 from fedkd.errors import ScenarioError
 

@@ -16,7 +16,7 @@ from typing import TypeVar
 from fedkd._utils.files import slugify
 from fedkd.app.scenario.algorithm import own_methods, parse_algorithm, takes_methods
 from fedkd.app.scenario.resolve_plan import resolve_plan
-from fedkd.app.scenario.tables import BaseScenario, ClassificationTables
+from fedkd.app.scenario.sections import BaseScenario, ClassificationTables
 from fedkd.config import ExtensibleConfig
 from fedkd.errors import FedkdError, ScenarioError
 from fedkd.federation.algorithm import AlgorithmSpec

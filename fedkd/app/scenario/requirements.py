@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from fedkd.app.scenario.algorithm import own_methods, takes_methods
 from fedkd.app.scenario.compatibility import features
 from fedkd.app.scenario.compatibility.base import Settings, match_keys
-from fedkd.app.scenario.tables import ClassificationTables
+from fedkd.app.scenario.sections import ClassificationTables
 from fedkd.errors import ScenarioError
 from fedkd.federation.algorithm import Algorithm
 from fedkd.federation.schedule import Schedule

@@ -16,7 +16,7 @@ from fedkd.app.scenario.compatibility import features, keys_ruling_out
 from fedkd.app.scenario.consent import check_scenario_entries
 from fedkd.app.scenario.generators import frozen_encoder, input_type
 from fedkd.app.scenario.requirements import check_algorithm_fits
-from fedkd.app.scenario.tables import ClassificationTables, TopicTables
+from fedkd.app.scenario.sections import ClassificationTables, TopicTables
 from fedkd.data.clients_config import NATURAL_PARTITIONS
 from fedkd.federation.algorithm import Algorithm
 from fedkd.federation.client_config import FollowUp, Sampling, TeacherRequests

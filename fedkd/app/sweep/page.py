@@ -6,8 +6,8 @@ from pathlib import Path
 
 from markupsafe import Markup
 
+from fedkd.app.report.algorithm_table import HEADER, LEGEND, print_comparison
 from fedkd.app.report.charts.html import StripChart, StripRow, interval_marks
-from fedkd.app.report.comparison import HEADER, LEGEND, print_comparison
 from fedkd.app.report.layout import render_page, write_page
 from fedkd.app.report.parts import render_template
 from fedkd.app.report.sections.algorithms import curves_svg

@@ -14,15 +14,15 @@ import pandas as pd
 from matplotlib.figure import Figure
 
 from fedkd._utils.format_version import FORMAT_VERSION, VERSION_KEY
-from fedkd.app.report.comparison import table_to_dict
+from fedkd.app.report.algorithm_table import table_to_dict
 from fedkd.app.report.history import history_frame, load_history
 from fedkd.app.report.metrics import Metric, MetricStats, aggregate_seeds
 from fedkd.app.report.sections.algorithms import Comparison, draw_curves, figure_size
 from fedkd.app.scenario.sharing import PathMask
 from fedkd.app.sweep.curves import PrivacyCurves
-from fedkd.app.sweep.evaluation import TrialResult
 from fedkd.app.sweep.figure import FIGURE_NAME, make_figure
 from fedkd.app.sweep.points import Trial
+from fedkd.app.sweep.trial_scores import TrialResult
 from fedkd.errors import ArgumentError
 from fedkd.results.formatting import shorten
 

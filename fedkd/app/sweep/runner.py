@@ -7,18 +7,18 @@ from dataclasses import replace
 
 from fedkd._utils.files import check_writable, write_json
 from fedkd._utils.progress import LogFunction, announce
-from fedkd.app.report.comparison import compares_algorithms
+from fedkd.app.report.algorithm_table import compares_algorithms
 from fedkd.app.report.metrics import Metric
 from fedkd.app.report.sections.algorithms import Comparison
 from fedkd.app.run.reuse import describe_reuse
 from fedkd.app.run.runner import start_workers
 from fedkd.app.sweep.curves import list_statistics, read_curves
-from fedkd.app.sweep.evaluation import run_trial
 from fedkd.app.sweep.page import write_sweep_page
 from fedkd.app.sweep.points import Trial
 from fedkd.app.sweep.privacy import write_curves
 from fedkd.app.sweep.results import ACCURACY, EvaluatedTrial, SweepResults
 from fedkd.app.sweep.sweep_plan import SweepPlan
+from fedkd.app.sweep.trial_scores import run_trial
 from fedkd.errors import DataError
 from fedkd.federation.run_directory import lock_run_directory
 from fedkd.federation.tasks import coordinate

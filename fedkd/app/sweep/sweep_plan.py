@@ -10,7 +10,7 @@ from fedkd.app.report.metrics import Metric
 from fedkd.app.run.task_type import get_task
 from fedkd.app.scenario.config import AnyScenario
 from fedkd.app.scenario.load import load_scenario
-from fedkd.app.scenario.sweep import SweepConfig
+from fedkd.app.scenario.sweep_config import SweepConfig
 from fedkd.app.scenario.unused import check_settings_are_used
 from fedkd.app.sweep.curves import BudgetRuns, list_trials, plan_budgets
 from fedkd.app.sweep.points import (

@@ -17,7 +17,7 @@ import numpy as np
 
 from fedkd._utils.arrays import AnyArray, Float64Array
 from fedkd.columns.cells import Coded, row_blocks
-from fedkd.data.coverage.columns import (
+from fedkd.data.coverage.column_summaries import (
     IQR_PER_STD,
     MAX_CODES,
     MIN_ROWS,

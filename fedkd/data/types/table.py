@@ -17,7 +17,7 @@ import numpy as np
 from fedkd._utils.arrays import AnyArray, Float64Array, Int64Array
 from fedkd.columns.cells import Cells, Coded, row_blocks, to_cells
 from fedkd.data.coverage import findings as coverage
-from fedkd.data.coverage.tables import (
+from fedkd.data.coverage.table_rules import (
     check_tables,
     find_undeclared,
     find_undeclared_differences,

@@ -33,7 +33,7 @@ from flwr.supercore.inflatable.inflatable_utils import (
 )
 
 from fedkd.errors import DeployError
-from fedkd.federation._flower.runtime import set_message_id
+from fedkd.federation._flower.process_state import set_message_id
 from fedkd.federation._flower.serde import content_bytes
 
 MAX_INLINE_BYTES = 1_000_000

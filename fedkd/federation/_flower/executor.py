@@ -54,7 +54,7 @@ from fedkd.federation._flower.chunking import (
     OutgoingMessage,
 )
 from fedkd.federation._flower.node import MAX_BACKOFF, LongPollInterceptor, RunConfig, backoff
-from fedkd.federation._flower.runtime import set_identity
+from fedkd.federation._flower.process_state import set_identity
 from fedkd.federation._flower.serde import content_bytes
 from fedkd.federation.protocol.fields import TRAINS
 

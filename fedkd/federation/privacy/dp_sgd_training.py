@@ -25,7 +25,7 @@ from fedkd.federation.privacy.keystream import NoiseKey
 from fedkd.federation.releases.public_features import latent_basis, sample_features
 from fedkd.generators.prototypes import fit_projection, signal_to_noise
 from fedkd.models.determinism import flush_denormals
-from fedkd.models.inputs import ModelInputs
+from fedkd.models.featurized import ModelInputs
 from fedkd.models.rowwise import RowwiseLinear
 from fedkd.models.shallow import DenseNetwork
 from fedkd.models.training.checkpoints import Checkpoint

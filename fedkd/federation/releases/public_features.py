@@ -18,7 +18,7 @@ from fedkd.federation.releases.predictions import MAX_EMBEDDING_DIM
 from fedkd.models import parse_teacher
 from fedkd.models.base import TrainableModel
 from fedkd.models.determinism import single_thread
-from fedkd.models.inputs import ModelInputs
+from fedkd.models.featurized import ModelInputs
 from fedkd.models.shallow import DenseClassifier, DenseNetwork
 from fedkd.models.spec import ModelSpec
 

@@ -6,7 +6,7 @@ import numpy as np
 import scipy
 
 from fedkd._utils.arrays import Float64Array, Int64Array
-from fedkd.generators.columns import NumericBins
+from fedkd.generators.column_partitions import NumericBins
 from fedkd.generators.moments import clipped_eigh
 from fedkd.generators.tables.moments import TableMoments
 

@@ -23,7 +23,12 @@ from fedkd.generators.base import (
     inverse_cdf,
     standard_normal,
 )
-from fedkd.generators.columns import ColumnPartition, NumericBins, divide_column, word_sets
+from fedkd.generators.column_partitions import (
+    ColumnPartition,
+    NumericBins,
+    divide_column,
+    word_sets,
+)
 
 DEFAULT_BINS = 12  # without DP. More bins reveal more, and the noise leaves little of them.
 MAX_BIN_SHARE = 0.75  # of a column's values, beyond which its range is too wide

@@ -22,7 +22,7 @@ from fedkd.generators.base import (
     check_integer,
     log_prior,
 )
-from fedkd.generators.columns import FEATURE_SCALE, NumericBins, Word
+from fedkd.generators.column_partitions import FEATURE_SCALE, NumericBins, Word
 from fedkd.generators.histograms import estimate_marginals
 from fedkd.generators.moments import GramCode
 from fedkd.generators.perturbation import COUNT_NOISE, Perturbation, SampleWeights

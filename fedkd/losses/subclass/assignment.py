@@ -27,7 +27,7 @@ from fedkd.losses.subclass.basis import (
     randomized_pca_basis,
     rotate,
 )
-from fedkd.losses.subclass.statistics import class_moments
+from fedkd.losses.subclass.class_moments import class_moments
 
 Splitter = Literal["pca", "random-projection", "k-means", "random", "uniform", "learned"]
 MIN_KMEANS_WEIGHT = 0.01  # relative to the largest; skipping the rest keeps many classes fast

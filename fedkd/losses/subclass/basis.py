@@ -10,7 +10,7 @@ import scipy
 
 from fedkd._utils.arrays import Float64Array, FloatArray
 from fedkd.errors import ModelError
-from fedkd.losses.subclass.statistics import Moments
+from fedkd.losses.subclass.class_moments import Moments
 
 Rotation = Literal["random", "none"]
 MAX_EXACT_PCA_DIM = 2048

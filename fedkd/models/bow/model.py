@@ -33,7 +33,7 @@ from fedkd.models.bow.ngrams import FEATURES_VERSION, compare_pair, ngram_graph
 from fedkd.models.bow.sparse_layer import SparseEmbeddingBag
 from fedkd.models.bow.tfidf import MAX_FEATURES, SparseInputs, TfIdf
 from fedkd.models.determinism import fork_rng
-from fedkd.models.inputs import ModelInputs
+from fedkd.models.featurized import ModelInputs
 from fedkd.models.serialization import (
     corrupt_model_error,
     read_metadata,

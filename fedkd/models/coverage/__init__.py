@@ -79,7 +79,9 @@ def check_coverage(
     notices = group_findings(findings)
     for use in texts:
         if use.train or use.other:
-            from fedkd.models.coverage.text import measure_text_loss  # noqa: PLC0415  # slow import
+            from fedkd.models.coverage.text_loss import (  # noqa: PLC0415  # slow import
+                measure_text_loss,
+            )
 
             notices += measure_text_loss(use.role, use.model, use.train, use.other)
     return notices

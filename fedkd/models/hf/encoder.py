@@ -30,7 +30,7 @@ from fedkd.models.base import (
     ValidationFraction,
 )
 from fedkd.models.determinism import fork_rng
-from fedkd.models.features import FeatureClassifier, Head
+from fedkd.models.frozen_features import FeatureClassifier, Head
 from fedkd.models.hf.hub import model_files
 from fedkd.models.hf.sentence_encoder import (
     SentenceEncoder,

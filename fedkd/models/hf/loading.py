@@ -17,6 +17,7 @@ from fedkd._utils.imports import import_optional
 from fedkd._utils.memory_limit import memory_limit
 from fedkd.errors import ModelError
 from fedkd.models.allocation import AllocationLimit
+from fedkd.models.hardware import explain_out_of_memory
 from fedkd.models.hf.allow_list import check_model_dir
 from fedkd.models.hf.hub import (
     CONFIG_FILES,
@@ -27,7 +28,6 @@ from fedkd.models.hf.hub import (
     find_dir_with,
     model_load_error,
 )
-from fedkd.models.runtime import explain_out_of_memory
 
 NO_TOKEN_LIMIT = 2**30
 MAX_VALUES_PER_WEIGHT = 16  # in a network, per saved one. Weights can be tied or packed.

@@ -16,30 +16,30 @@ import torch
 from pydantic import TypeAdapter
 
 from fedkd._utils.arrays import Float32Array, Float64Array, Int32Array, Int64Array
+from fedkd._utils.compute_settings import current_runtime, default_device
 from fedkd._utils.files import hash_directory, modification_stamp, read_json_or_none, write_json
 from fedkd._utils.imports import import_optional, require
 from fedkd._utils.offload import OFFLOAD, embedding_device_type, run_embedding
 from fedkd._utils.progress import track
-from fedkd._utils.runtime import current_runtime, default_device
 from fedkd.cache.keys import digest, environment_key
 from fedkd.cache.stages import CACHE_VARIABLE
 from fedkd.cache.text_embeddings import cached_embeddings
 from fedkd.models.base import Precision
 from fedkd.models.determinism import fork_rng
+from fedkd.models.featurized import eval_batches
+from fedkd.models.hardware import use_hardware
 from fedkd.models.hf import loading
 from fedkd.models.hf.allow_list import check_model_dir
 from fedkd.models.hf.hub import find_base_model, model_files, model_load_error, resolve_model_dir
 from fedkd.models.hf.tokenization import TokenInputs, static_tokenizer
-from fedkd.models.inputs import eval_batches
-from fedkd.models.pipeline import collect_rows, to_device
-from fedkd.models.runtime import use_hardware
+from fedkd.models.prefetch import collect_rows, to_device
 
 SOURCES = (  # all of fedkd's code that can change an embedding or a description
     "models/hf/allow_list.py",
     "models/hf/loading.py",
     "models/hf/sentence_encoder.py",
     "models/hf/tokenization.py",
-    "models/pipeline.py",
+    "models/prefetch.py",
 )
 EVAL_BATCH_SIZE = 64
 # Incomplete batches are filled with repeated texts, so a larger token budget slows small inputs.

@@ -47,7 +47,7 @@ from fedkd.models.hf.loading import (
     wrap_load_errors,
 )
 from fedkd.models.hf.tokenization import TokenInputs, token_export_spec, tokenize, train_tokenizer
-from fedkd.models.pipeline import to_device
+from fedkd.models.prefetch import to_device
 from fedkd.models.serialization import read_metadata, save_classifier
 
 HEAD_DIRS = POOLING_DIR, _, _ = "1_Pooling", "2_LayerNorm", "3_Dense"

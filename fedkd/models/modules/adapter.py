@@ -19,7 +19,7 @@ from fedkd._utils.files import write_json
 from fedkd.errors import ArgumentError, ArgumentTypeError
 from fedkd.models.determinism import fork_rng
 from fedkd.models.device import module_device
-from fedkd.models.inputs import LazyRows
+from fedkd.models.featurized import LazyRows
 from fedkd.models.modules.copying import copy_module, isolated
 from fedkd.models.serialization import METADATA_FILE, WEIGHTS_FILE
 from fedkd.models.training.trainer import EVAL_BATCH_SIZE

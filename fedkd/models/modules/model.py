@@ -17,7 +17,7 @@ from pydantic import Field
 from torch import Tensor, nn
 
 from fedkd._utils.arrays import Int64Array
-from fedkd._utils.runtime import default_device
+from fedkd._utils.compute_settings import default_device
 from fedkd._utils.seeds import derive_seed
 from fedkd._utils.user_code import Function, find_function, is_fingerprinted, short_name
 from fedkd.cache.keys import function_files
@@ -26,8 +26,9 @@ from fedkd.errors import ArgumentError, ModelError, Notice, ScenarioError, Struc
 from fedkd.models.base import Classifier, Epochs, LearningRate, StepConfig, TrainableModel
 from fedkd.models.determinism import fork_rng
 from fedkd.models.device import CPU, module_device, move
+from fedkd.models.featurized import ModelInputs
+from fedkd.models.hardware import keep_on_device, unwrap
 from fedkd.models.head import capture_inputs, output_layer
-from fedkd.models.inputs import ModelInputs
 from fedkd.models.modules.adapter import (
     ModuleClassifier,
     check_registered,
@@ -39,8 +40,7 @@ from fedkd.models.modules.adapter import (
 )
 from fedkd.models.modules.batches import BatchFormat
 from fedkd.models.modules.copying import copy_module, isolated
-from fedkd.models.modules.outputs import RecordedOutputs, report_changed_outputs
-from fedkd.models.runtime import keep_on_device, unwrap
+from fedkd.models.modules.recorded_outputs import RecordedOutputs, report_changed_outputs
 from fedkd.models.serialization import (
     read_metadata,
     read_weights,

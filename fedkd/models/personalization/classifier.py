@@ -13,10 +13,10 @@ import torch
 
 from fedkd._utils.arrays import Int64Array
 from fedkd.models.base import Classifier
-from fedkd.models.inputs import VectorInputs
+from fedkd.models.featurized import VectorInputs
+from fedkd.models.hardware import unwrap
 from fedkd.models.modules.model import FactoryClassifier
 from fedkd.models.personalization.blend import MIN_PROBABILITY, Blend
-from fedkd.models.runtime import unwrap
 from fedkd.models.serialization import read_metadata, save_classifier
 from fedkd.models.subclass_head import class_module
 from fedkd.models.training.trainer import predict_proba

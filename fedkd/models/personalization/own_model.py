@@ -16,8 +16,8 @@ from fedkd.data.types.table import TableRows
 from fedkd.metrics.risk import squared_errors
 from fedkd.models.base import Classifier, EstimatorModel, TrainableModel
 from fedkd.models.determinism import single_thread
+from fedkd.models.hardware import classifier_option
 from fedkd.models.personalization.blend import MIN_SAMPLES, Blend, assign_folds, fit_blend
-from fedkd.models.runtime import classifier_option
 from fedkd.models.shallow import ShallowModel
 from fedkd.models.training import trainer
 from fedkd.models.training.linear import fit_single_class

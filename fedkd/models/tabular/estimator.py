@@ -26,15 +26,15 @@ from fedkd.errors import ArgumentError, ModelError, ScenarioError, closest
 from fedkd.models.allocation import limit_to
 from fedkd.models.base import Classifier, EstimatorModel, TrainableModel
 from fedkd.models.determinism import single_thread
-from fedkd.models.inputs import VectorInputs
+from fedkd.models.featurized import VectorInputs
 from fedkd.models.serialization import read_metadata, read_weights, save_classifier
 from fedkd.models.tabular.estimator_file import read_estimator
-from fedkd.models.tabular.features import to_sparse
 from fedkd.models.tabular.own_estimator import OwnEstimator
 from fedkd.models.tabular.preprocessing import TableEncoder
 from fedkd.models.tabular.regressors import REGRESSORS, fitted_values, make_regressor
 from fedkd.models.tabular.selectors import column_arguments, encoded_columns
 from fedkd.models.tabular.soft_labels import WeightedRows, fit_weighted_rows
+from fedkd.models.tabular.wide_features import to_sparse
 
 logger = logging.getLogger(__name__)
 

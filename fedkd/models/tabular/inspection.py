@@ -11,7 +11,7 @@ import pandas as pd
 
 from fedkd.data.types.table import to_data_schema
 from fedkd.models.base import Classifier
-from fedkd.models.inputs import VectorInputs
+from fedkd.models.featurized import VectorInputs
 from fedkd.models.tabular.estimator import EstimatorStudent
 from fedkd.models.tabular.preprocessing import TableEncoder
 from fedkd.models.training.trainer import predict_proba

@@ -28,8 +28,8 @@ from fedkd.models.base import (
     TrainableModel,
 )
 from fedkd.models.determinism import fork_rng
-from fedkd.models.features import FeatureClassifier, Head
-from fedkd.models.inputs import LazyRows
+from fedkd.models.featurized import LazyRows
+from fedkd.models.frozen_features import FeatureClassifier, Head
 from fedkd.models.serialization import read_metadata, read_weights, save_classifier
 from fedkd.models.tabular.preprocessing import TableEncoder
 

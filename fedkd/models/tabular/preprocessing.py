@@ -25,7 +25,7 @@ from fedkd.data.types.array import Arrays
 from fedkd.data.types.spec import InputSpec
 from fedkd.data.types.table import TableRows, to_data_schema
 from fedkd.errors import ModelError
-from fedkd.models.tabular.features import TableFeatures
+from fedkd.models.tabular.wide_features import TableFeatures
 from fedkd.models.tabular.word_graph import WORD_GRAPH, WORD_OPSETS, word_parameters
 from fedkd.text import find_words
 

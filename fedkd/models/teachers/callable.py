@@ -16,7 +16,7 @@ from fedkd._utils.session import SESSION_MODULE, current_session
 from fedkd.data.types import to_inputs
 from fedkd.errors import ModelError
 from fedkd.models.teachers.base import PretrainedTeacher, parse_predictions
-from fedkd.models.teachers.columns import model_behind, select_columns
+from fedkd.models.teachers.fitted_columns import model_behind, select_columns
 
 
 class CallableTeacher(PretrainedTeacher):

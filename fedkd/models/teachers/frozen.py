@@ -12,15 +12,16 @@ import torch
 from pydantic import Field
 
 from fedkd._utils.arrays import Float64Array
+from fedkd._utils.compute_settings import default_device
 from fedkd._utils.files import modification_stamp
 from fedkd._utils.imports import require
 from fedkd._utils.remote_files import fetch_input
-from fedkd._utils.runtime import default_device
 from fedkd.config import PositiveInt
 from fedkd.data.types.spec import InputSpec
 from fedkd.errors import ModelError, rescope_error_key
-from fedkd.models import classifier
+from fedkd.models import saved_classifier
 from fedkd.models.base import MaxLength, Precision
+from fedkd.models.hardware import num_threads, use_hardware
 from fedkd.models.hf.hub import auxiliary_files, resolve_model_dir
 from fedkd.models.hf.loading import (
     import_transformers,
@@ -31,7 +32,6 @@ from fedkd.models.hf.loading import (
 )
 from fedkd.models.hf.tokenization import unpadded_batches
 from fedkd.models.hf.transformer import AUTO_CLASS
-from fedkd.models.runtime import num_threads, use_hardware
 from fedkd.models.serialization import METADATA_FILE
 from fedkd.models.teachers.base import PretrainedTeacher
 from fedkd.models.training import trainer
@@ -93,8 +93,8 @@ def _open(path: Path, version: object, settings: str) -> PredictFunction:
     """Load a classifier as a prediction function. ``version`` only invalidates the cache."""
     teacher = FrozenTeacher.model_validate_json(settings)
     if (path / METADATA_FILE).is_file():
-        student = classifier.load_classifier(path)
-        names = classifier.load_class_names(path)
+        student = saved_classifier.load_classifier(path)
+        names = saved_classifier.load_class_names(path)
         read = InputSpec.load(path).read
         size = teacher.batch_size
         return lambda x: (names, trainer.predict_proba(student, read(x, "The dataset"), size))

@@ -10,8 +10,8 @@ from torch import nn
 from fedkd._utils.arrays import Float32Array, Float64Array
 from fedkd.errors import ModelError
 from fedkd.models.base import Classifier
+from fedkd.models.featurized import ModelInputs
 from fedkd.models.head import output_layer
-from fedkd.models.inputs import ModelInputs
 from fedkd.models.subclass_head import MarginalizedClassifier
 from fedkd.models.training.trainer import as_inputs, layer_inputs
 

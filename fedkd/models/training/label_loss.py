@@ -9,7 +9,7 @@ from torch import Tensor
 
 from fedkd._utils.arrays import Int64Array
 from fedkd.models.base import TrainableModel
-from fedkd.models.inputs import take_rows
+from fedkd.models.featurized import take_rows
 from fedkd.models.training.trainer import LossFunction, hard_label_loss
 
 

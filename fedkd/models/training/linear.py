@@ -25,7 +25,7 @@ from fedkd._utils.arrays import Int64Array
 from fedkd.errors import Notice
 from fedkd.models.base import Classifier
 from fedkd.models.bow.sparse_layer import BIAS_FEATURE
-from fedkd.models.inputs import ModelInputs
+from fedkd.models.featurized import ModelInputs
 from fedkd.models.shallow import MAX_LBFGS_ITERATIONS, DenseClassifier, DenseNetwork, ShallowModel
 from fedkd.models.training.checkpoints import copy_weights
 

@@ -21,13 +21,9 @@ from fedkd.models.base import (
     TrainableModel,
 )
 from fedkd.models.device import module_device
+from fedkd.models.featurized import ModelInputs, prefetch, training_batches
+from fedkd.models.hardware import autocast, classifier_option, unwrap
 from fedkd.models.head import output_layer
-from fedkd.models.inputs import (
-    ModelInputs,
-    prefetch,
-    training_batches,
-)
-from fedkd.models.runtime import autocast, classifier_option, unwrap
 from fedkd.models.training.checkpoints import Checkpoint, copy_weights
 from fedkd.models.training.optimizer import Optimizer
 

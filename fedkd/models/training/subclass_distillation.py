@@ -12,7 +12,7 @@ from torch import Tensor
 from fedkd._utils.arrays import Float64Array, Int64Array, softmax
 from fedkd.errors import ModelError
 from fedkd.models.base import Classifier
-from fedkd.models.inputs import ModelInputs
+from fedkd.models.featurized import ModelInputs
 from fedkd.models.output_layout import OutputLayout
 from fedkd.models.subclass_head import MarginalizedClassifier
 from fedkd.models.training.trainer import LossFunction, hard_label_loss, predict_proba

@@ -20,17 +20,11 @@ from fedkd._utils.seeds import derive_seed, make_rng
 from fedkd.errors import ModelError, Notice
 from fedkd.models.base import Classifier, SoftLabelClassifier, TrainableModel
 from fedkd.models.determinism import fork_rng
+from fedkd.models.featurized import ModelInputs, VectorInputs, eval_batches, prefetch, take_rows
+from fedkd.models.hardware import autocast, classifier_option, computing
 from fedkd.models.head import LinearProbe, capture_inputs, output_layer, pool_features
 from fedkd.models.hf.encoder import EncoderModel
-from fedkd.models.inputs import (
-    ModelInputs,
-    VectorInputs,
-    eval_batches,
-    prefetch,
-    take_rows,
-)
-from fedkd.models.pipeline import collect_rows
-from fedkd.models.runtime import autocast, classifier_option, computing
+from fedkd.models.prefetch import collect_rows
 from fedkd.models.shallow import ShallowModel
 from fedkd.models.training.divergence import check_divergence
 from fedkd.models.training.linear import fit_linear

@@ -16,11 +16,11 @@ from pydantic import Field, model_validator
 from torch import Tensor, nn
 
 from fedkd._utils.arrays import Float32Array, Int64Array
+from fedkd._utils.compute_settings import default_device
 from fedkd._utils.files import hash_directory, read_json_or_none
 from fedkd._utils.imports import require
 from fedkd._utils.offload import OFFLOAD, embedding_device_type, run_embedding
 from fedkd._utils.progress import track
-from fedkd._utils.runtime import default_device
 from fedkd._utils.seeds import derive_seed
 from fedkd.cache.text_embeddings import cached_embeddings
 from fedkd.config import PositiveInt
@@ -35,11 +35,11 @@ from fedkd.models.base import (
     TrainableModel,
 )
 from fedkd.models.determinism import fork_rng
-from fedkd.models.features import FeatureClassifier, Head
+from fedkd.models.featurized import eval_batches
+from fedkd.models.frozen_features import FeatureClassifier, Head
+from fedkd.models.hardware import autocast_to, use_hardware
 from fedkd.models.hf import hub, loading
-from fedkd.models.inputs import eval_batches
-from fedkd.models.pipeline import collect_rows, to_device
-from fedkd.models.runtime import autocast_to, use_hardware
+from fedkd.models.prefetch import collect_rows, to_device
 from fedkd.models.vision.classifier import MAX_IMAGE_SIZE, ImageClassifier, load_pixels
 
 EVAL_BATCH_SIZE = 16
@@ -49,7 +49,7 @@ _SOURCES = (
     "models/hf/loading.py",
     "data/types/image.py",
     "data/pixels.py",
-    "models/pipeline.py",
+    "models/prefetch.py",
     "models/vision/classifier.py",
 )
 

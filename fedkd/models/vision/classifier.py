@@ -14,8 +14,8 @@ from torch import Tensor, nn
 from fedkd._utils.arrays import AnyArray, Int64Array
 from fedkd.data.types.image import Images
 from fedkd.models.base import ExportSpec
-from fedkd.models.inputs import eval_batches
-from fedkd.models.pipeline import load_batches, to_device
+from fedkd.models.featurized import eval_batches
+from fedkd.models.prefetch import load_batches, to_device
 from fedkd.models.serialization import CARD
 
 MAX_IMAGE_SIZE = 4096  # pixels per side, so that a saved model cannot demand any amount of memory

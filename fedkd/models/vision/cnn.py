@@ -14,15 +14,15 @@ from pydantic import Field
 from torch import Tensor, nn
 
 from fedkd._utils.arrays import Int64Array
-from fedkd._utils.runtime import default_device
+from fedkd._utils.compute_settings import default_device
 from fedkd._utils.seeds import derive_seed
 from fedkd.config import PositiveInt
 from fedkd.models import serialization as files
 from fedkd.models.allocation import limit_to
 from fedkd.models.base import Epochs, LearningRate, StepConfig, TrainableModel
 from fedkd.models.determinism import fork_rng
-from fedkd.models.inputs import ModelInputs
-from fedkd.models.pipeline import to_device
+from fedkd.models.featurized import ModelInputs
+from fedkd.models.prefetch import to_device
 from fedkd.models.shallow import DenseNetwork
 from fedkd.models.vision.classifier import MAX_IMAGE_SIZE, ImageClassifier
 

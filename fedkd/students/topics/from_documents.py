@@ -12,8 +12,8 @@ from fedkd._utils.arrays import Int64Array
 from fedkd._utils.files import read_json
 from fedkd.federation.plan import TopicPlan
 from fedkd.federation.run_directory import RunDirectory
-from fedkd.federation.topics.algorithm import DistilledTopics, TopicReplies
 from fedkd.federation.topics.metrics import TRAINING_COUNTS
+from fedkd.federation.topics.topic_interface import DistilledTopics, TopicReplies
 from fedkd.results.seed_result import SeedResult
 from fedkd.students.topics.stored_predictions import TopicTeacherPredictions
 from fedkd.students.topics.topic_scores import TopicScorer, write_topics

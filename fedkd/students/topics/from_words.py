@@ -21,7 +21,7 @@ from fedkd.federation.plan import TopicPlan, num_pseudo_documents
 from fedkd.federation.releases import WORD_ANSWERS
 from fedkd.federation.run_directory import RunDirectory
 from fedkd.federation.tasks import TOPIC_MODEL, Task, run_tasks
-from fedkd.federation.topics.algorithm import DistilledTopics, TopicReplies
+from fedkd.federation.topics.topic_interface import DistilledTopics, TopicReplies
 from fedkd.models.determinism import single_thread
 from fedkd.models.training.checkpoints import checkpointing
 from fedkd.results.seed_result import SeedResult

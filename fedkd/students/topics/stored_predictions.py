@@ -13,8 +13,8 @@ from fedkd._utils.arrays import Float32Array, Float64Array, GenericArray, Int64A
 from fedkd._utils.files import read_arrays
 from fedkd.federation.privacy.ledger import hash_release
 from fedkd.federation.protocol.release import Release
-from fedkd.federation.topics.algorithm import predictions_name
-from fedkd.federation.topics.predictions import decode_word_probs
+from fedkd.federation.topics.topic_interface import predictions_name
+from fedkd.federation.topics.topic_predictions import decode_word_probs
 from fedkd.topics.data.vocabulary import Vocabulary
 from fedkd.topics.method import TopicMethod, TopicQuery
 

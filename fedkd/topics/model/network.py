@@ -16,10 +16,10 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional as F
 
-from fedkd._utils.runtime import default_device
+from fedkd._utils.compute_settings import default_device
 from fedkd.errors import ModelError
 from fedkd.models.determinism import fork_rng
-from fedkd.models.runtime import use_hardware
+from fedkd.models.hardware import use_hardware
 from fedkd.topics.model.inputs import DocumentInputs, SparseBowBatch
 from fedkd.topics.model.settings import TopicArchitecture
 

@@ -24,7 +24,7 @@ from fedkd._utils.files import write_text
 from fedkd.cache.text_embeddings import cached_embeddings
 from fedkd.errors import ModelError, Notice, rescope_error_key
 from fedkd.models.bow.tfidf import normalized_tfidf
-from fedkd.models.coverage.text import measure_text_loss
+from fedkd.models.coverage.text_loss import measure_text_loss
 from fedkd.models.hf.encoder import EncoderModel
 from fedkd.models.hf.sentence_encoder import load_sentence_encoder, open_sentence_encoder
 from fedkd.topics.data.vocabulary import Vocabulary

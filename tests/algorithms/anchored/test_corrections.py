@@ -16,7 +16,7 @@ from fedkd.data.types import to_inputs
 from fedkd.data.types.image import Images
 from fedkd.models.tabular.estimator import SklearnModel
 from fedkd.models.tabular.regressors import REGRESSORS, fitted_values, make_regressor
-from fedkd.models.training.anchored import AnchoredTask
+from fedkd.models.training.anchored_teacher import AnchoredTask
 from fedkd.models.vision.cnn import CNN
 
 QUERY_GROUPS = np.arange(2000) % 2

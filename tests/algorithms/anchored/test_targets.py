@@ -10,7 +10,7 @@ from unittest.mock import Mock
 import numpy as np
 import pytest
 
-from fedkd.aggregation.anchored import anchored_targets, bound_change
+from fedkd.aggregation.anchored_targets import anchored_targets, bound_change
 from fedkd.aggregation.ensemble import ArrayEnsemble
 from fedkd.algorithms import Facts
 from fedkd.algorithms.anchored import AnchoredRounds, Participants, _Rounds

@@ -10,13 +10,13 @@ import torch
 from scipy.special import softmax
 from sklearn.linear_model import LinearRegression, LogisticRegression
 
-from fedkd.aggregation.anchored import anchored_targets
+from fedkd.aggregation.anchored_targets import anchored_targets
 from fedkd.calibration.scaling import fit_to_labels
 from fedkd.data.types import to_inputs
 from fedkd.models.head import output_layer
 from fedkd.models.hf.encoder import EncoderModel
 from fedkd.models.tabular.mlp import MLP
-from fedkd.models.training.anchored import AnchoredTask
+from fedkd.models.training.anchored_teacher import AnchoredTask
 from fedkd.models.training.trainer import predict_logits, predict_proba
 
 LINEAR = MLP(hidden_sizes=())

@@ -14,7 +14,7 @@ from fedkd.app.audit.trials import simulated_trial
 from fedkd.data.samples import Samples
 from fedkd.data.types.text import Texts
 from fedkd.generators import EmbeddingKind
-from fedkd.models.training.anchored import AnchoredTask
+from fedkd.models.training.anchored_teacher import AnchoredTask
 from tests.app.deploy.reviews import WORDS, reviews, write_csv
 from tests.errors import codes
 

@@ -10,7 +10,7 @@ from flwr.clientapp import ClientApp
 
 from clients.app import app
 from fedkd.app.deploy.approval.decisions import approve_job, receive_job, review_job
-from fedkd.app.deploy.layout import create_job
+from fedkd.app.deploy.job_creation import create_job
 from fedkd.app.engines.inline import InlineGrid
 from fedkd.app.scenario.bound import lacks_bound_choice
 from fedkd.app.scenario.load import read_scenario

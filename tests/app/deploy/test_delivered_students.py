@@ -12,7 +12,7 @@ import torch
 
 import fedkd
 from fedkd.app.deploy.approval.job_checks import parse_job
-from fedkd.app.deploy.students.validation import ApprovedJob, check_student
+from fedkd.app.deploy.students.download_checks import ApprovedJob, check_student
 from fedkd.calibration import DecisionRule
 from fedkd.data.types.spec import InputSpec
 from fedkd.errors import ModelError, ReleaseError

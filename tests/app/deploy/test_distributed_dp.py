@@ -7,8 +7,8 @@ import pytest
 from dp_accounting import get_epsilon_gaussian, get_sigma_gaussian
 
 from clients.app import app
-from clients.runtime import serve_step
 from clients.simulation.faults import ClientCrashError
+from clients.step_runner import serve_step
 from fedkd.app.deploy.demo import run_demo
 from fedkd.app.report.leakage import describe_leakage
 from fedkd.data.types.storage import fingerprint

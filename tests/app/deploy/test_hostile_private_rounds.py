@@ -13,8 +13,8 @@ import pytest
 import torch
 
 from clients.client import load_client
-from clients.evaluation import load_test_data
 from clients.public_sets import accept_generator, public_fingerprint
+from clients.student_evaluation import load_test_data
 from fedkd.algorithms.votes import STATISTICS_SHARE
 from fedkd.app.audit.attacks.scoring import evaluate_attack
 from fedkd.app.deploy.approval.job_plan import JobPlan

@@ -22,7 +22,7 @@ import json, sys
 from unittest.mock import Mock
 from flwr.app import Message
 from fedkd.app.deploy.worker import handle_requests
-from fedkd.federation._flower.runtime import set_identity
+from fedkd.federation._flower.process_state import set_identity
 from fedkd.federation.protocol.messages import request_content
 
 state, run, transfer_id = sys.argv[1:]

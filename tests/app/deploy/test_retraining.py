@@ -15,9 +15,9 @@ from fedkd._utils.files import read_rows
 from fedkd.app.cli import deploy as commands
 from fedkd.app.deploy.approval.data_version import refresh_data
 from fedkd.app.deploy.approval.new_budget import start_new_budget
-from fedkd.app.deploy.layout import create_job
+from fedkd.app.deploy.job_creation import create_job
 from fedkd.app.deploy.students import fetch
-from fedkd.app.deploy.students.comparison import compare_with_parent, fetch_parent
+from fedkd.app.deploy.students.parent_comparison import compare_with_parent, fetch_parent
 from fedkd.app.report.model_cards import write_model_cards
 from fedkd.app.report.summary import summarize
 from fedkd.app.scenario.load import read_scenario
@@ -130,7 +130,7 @@ def test_fetch_reads_private_data_only_after_its_last_request(month_two, monkeyp
     monkeypatch.setenv("HF_HUB_OFFLINE", "1")
     order = []
     monkeypatch.setattr(
-        "fedkd.app.deploy.students.comparison._compare", lambda *_: order.append("private")
+        "fedkd.app.deploy.students.parent_comparison._compare", lambda *_: order.append("private")
     )
     with serve(parent, edit=lambda _: order.append("request")):
         commands.fetch(client)

@@ -21,7 +21,7 @@ from fedkd.federation.privacy.secure_aggregation.sizes import size_settings
 from fedkd.federation.protocol.messages import ROUND, parse_request
 from server.requests import RequestDispatcher
 from server.run import run_seed
-from server.steps.statistics import planned_noise
+from server.steps.statistic_collector import planned_noise
 from tests.app.deploy.federation import set_policy
 from tests.app.deploy.jobs import approve, deployed_client_app, run_job, server_run, submit
 from tests.app.deploy.reviews import DP_SGD, configure, deploy_reviews
@@ -219,9 +219,9 @@ def test_sums_that_could_be_subtracted_stop_before_anyone_pays_for_the_next(
         run_without(root, job, "b", seed=1)
     assert len(noise_levels(client)) == 1
     with monkeypatch.context() as hostile, raises(QuorumError):
-        hostile.setattr("server.steps.masked_predictions._first_sum", lambda _: None)
+        hostile.setattr("server.steps.prediction_sums._first_sum", lambda _: None)
         hostile.setattr("server.steps.secure_sums.first_sums", lambda _: {})
-        hostile.setattr("server.steps.masked_predictions.size_settings", first_sizes)
+        hostile.setattr("server.steps.prediction_sums.size_settings", first_sizes)
         run_without(root, job, "b", seed=1)
     refusals = events(server_run(root, job, 1), key="members")
     assert {event["client"] for event in refusals} == set("acd")

@@ -21,7 +21,7 @@ from fedkd.federation.protocol.job import Job
 from fedkd.federation.protocol.messages import ARRAYS, ROUND, parse_description, read_refusal
 from fedkd.federation.protocol.release import Release
 from fedkd.federation.requests import REQUESTS
-from fedkd.models import classifier
+from fedkd.models import saved_classifier
 from tests.app.deploy.coordinator import (
     FIXED_NOISE,
     PUBLIC,
@@ -225,7 +225,7 @@ def test_dp_sgd_step_size_does_not_depend_on_the_exact_sample_count(tmp_path, mo
 
 def test_public_texts_never_hit_the_embedding_cache_of_private_texts(tmp_path, monkeypatch):
     client, caches = deploy_reviews(tmp_path / "d", FIXED_NOISE), {}
-    build, load = TeacherSetup.build, classifier.load_classifier
+    build, load = TeacherSetup.build, saved_classifier.load_classifier
 
     def spy_build(setup, *args, **kwargs):
         caches["training"] = setup.cache_dir
@@ -236,7 +236,7 @@ def test_public_texts_never_hit_the_embedding_cache_of_private_texts(tmp_path, m
         return load(folder, cache_dir)
 
     monkeypatch.setattr(TeacherSetup, "build", spy_build)
-    monkeypatch.setattr(classifier, "load_classifier", spy_load)
+    monkeypatch.setattr(saved_classifier, "load_classifier", spy_load)
     run, public_id = offer(client, [MEMBER, *PUBLIC])
     ask(client, run, "predict_transfer", transfer_id=public_id)
     assert caches["training"] != caches["prediction"]

@@ -9,7 +9,7 @@ from dp_accounting import GaussianDpEvent
 from dp_accounting.pld import PLDAccountant
 
 from clients.client import Client
-from clients.runtime import serve_step
+from clients.step_runner import serve_step
 from fedkd._utils.files import read_jsonl
 from fedkd._utils.registry import load_plugins
 from fedkd.data.types.storage import fingerprint

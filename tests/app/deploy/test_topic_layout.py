@@ -19,7 +19,7 @@ from fedkd.errors import FedkdError
 from fedkd.federation.deployment_settings import read_client_settings
 from fedkd.federation.privacy.budget import open_budget
 from fedkd.federation.run_directory import RunDirectory
-from fedkd.federation.topics.client_config import read_topic_client_config
+from fedkd.federation.topics.topic_client_config import read_topic_client_config
 from tests.app.deploy.conftest import notice_counts
 from tests.app.deploy.jobs import approve, run_job, server_run, submit
 from tests.app.deploy.topic_deployment import (

@@ -10,7 +10,7 @@ from queue import SimpleQueue
 from fedkd._utils.heartbeat import ACTIVITY, heartbeats
 from fedkd._utils.progress import Progress
 from fedkd.app.deploy.approval.job_checks import parse_job
-from fedkd.app.deploy.layout import draft_job
+from fedkd.app.deploy.job_creation import draft_job
 from fedkd.app.scenario.load import load_scenario
 from fedkd.errors import ScenarioError
 from fedkd.federation.tasks import coordinate

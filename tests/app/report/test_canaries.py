@@ -19,9 +19,9 @@ from fedkd._utils.format_version import check_version
 from fedkd.app.report.page import write_report
 from fedkd.app.run.runner import run_scenario
 from fedkd.app.scenario.sharing import PathMask
-from fedkd.app.sweep.evaluation import TrialResult
 from fedkd.app.sweep.page import write_sweep_page
 from fedkd.app.sweep.results import EvaluatedTrial
+from fedkd.app.sweep.trial_scores import TrialResult
 from fedkd.data.schema import draft_schema
 from fedkd.errors import (
     DataError,

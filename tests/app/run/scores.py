@@ -9,7 +9,7 @@ import numpy as np
 
 from fedkd.algorithms import Algorithm, Step
 from fedkd.data.types.storage import load_dataset
-from fedkd.models.classifier import load_classifier
+from fedkd.models.saved_classifier import load_classifier
 from fedkd.models.training.trainer import predict_proba
 
 CLIENT_COLUMNS = ["client_own_accuracy", "client_all_accuracy"]

@@ -5,7 +5,7 @@ from __future__ import annotations
 from pydantic import Field
 
 from docs.scenario import format_default, type_name
-from fedkd._utils.validation import nested_config_type, valid_keys_at
+from fedkd._utils.config_errors import nested_config_type, valid_keys_at
 from fedkd.app.scenario.config import Scenario, TopicScenario
 from fedkd.app.scenario.load import parse_scenario
 from fedkd.config import BaseConfig

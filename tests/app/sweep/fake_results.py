@@ -11,11 +11,11 @@ import numpy as np
 from fedkd.app.report.metrics import Metric, aggregate_seeds
 from fedkd.app.report.summary import METRIC_SPECS
 from fedkd.app.sweep.curves import CurvePoint, PrivacyCurves
-from fedkd.app.sweep.evaluation import TrialResult
 from fedkd.app.sweep.page import write_sweep_page
 from fedkd.app.sweep.points import Trial
 from fedkd.app.sweep.privacy import write_curves
 from fedkd.app.sweep.results import EvaluatedTrial, SweepResults
+from fedkd.app.sweep.trial_scores import TrialResult
 from tests.app.report.fake_audit import write_fake_audit
 from tests.app.report.fake_run import write_fake_run
 from tests.end_to_end.small import small

@@ -14,10 +14,10 @@ import fedkd
 from fedkd.app.infer.python_inputs import open_scenario
 from fedkd.app.report.metrics import aggregate_seeds
 from fedkd.app.sweep.curves import plan_budgets
-from fedkd.app.sweep.evaluation import TrialResult
 from fedkd.app.sweep.figure import make_figure
 from fedkd.app.sweep.points import Trial
 from fedkd.app.sweep.sweep_plan import plan_sweep
+from fedkd.app.sweep.trial_scores import TrialResult
 from fedkd.results.seed_result import read_result
 from tests.app.sweep.fake_results import fake_curves, fake_results
 

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from fedkd.app.scenario.load import load_scenario
-from fedkd.app.scenario.sweep import SweepConfig
+from fedkd.app.scenario.sweep_config import SweepConfig
 from fedkd.app.sweep.points import (
     SweepFile,
     describe_size,

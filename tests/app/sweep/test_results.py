@@ -8,7 +8,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from fedkd.app.sweep.evaluation import TrialResult
+from fedkd.app.sweep.trial_scores import TrialResult
 from tests.app.report.html_page import Page
 from tests.app.sweep.fake_results import SCORE, fake_results, write_fake_page
 

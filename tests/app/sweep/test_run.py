@@ -83,16 +83,16 @@ def test_failed_trial_is_reported_and_other_trials_are_tabulated(
     plan = plan_sweep(file, grid=["student.hidden_size=[0,8]"])
     broken = plan.trials[1].scenario.folder()
 
-    from fedkd.app.sweep import evaluation
+    from fedkd.app.sweep import trial_scores
 
-    run = evaluation.run_scenario
+    run = trial_scores.run_scenario
 
     def run_or_fail(scenario: Scenario, **options: object) -> object:
         if scenario.folder() == broken:
             raise ValueError("disk full")
         return run(scenario, **options)
 
-    monkeypatch.setattr(evaluation, "run_scenario", run_or_fail)
+    monkeypatch.setattr(trial_scores, "run_scenario", run_or_fail)
     results = run_sweep(plan)
     fine, faulty = (evaluated.result.error for evaluated in results.trials)
     assert fine == ""

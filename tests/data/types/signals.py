@@ -7,7 +7,7 @@ import numpy as np
 
 from fedkd.data.types import Inputs
 from fedkd.models import TrainableModel, serialization
-from fedkd.models.features import FeatureClassifier, Head
+from fedkd.models.frozen_features import FeatureClassifier, Head
 
 
 class Signals(Inputs):

@@ -16,7 +16,7 @@ from fedkd.app.run.task_type import task_from_student
 from fedkd.data.types.text import TextPairs
 from fedkd.errors import DataError, DeployError
 from fedkd.federation.protocol.job import Job
-from fedkd.models.classifier import load_classifier
+from fedkd.models.saved_classifier import load_classifier
 from tests.app.deploy.federation import init_deployment
 from tests.app.deploy.jobs import approve, run_job, submit
 from tests.errors import raises

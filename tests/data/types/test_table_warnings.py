@@ -11,7 +11,7 @@ from sklearn.linear_model import LogisticRegression
 
 import fedkd
 from fedkd.app.run.student_predictions import predict_arguments
-from fedkd.data.coverage.columns import ColumnSummary
+from fedkd.data.coverage.column_summaries import ColumnSummary
 from fedkd.data.coverage.site_differences import find_recoding
 from fedkd.data.schema import DataSchema
 from fedkd.errors import DataError

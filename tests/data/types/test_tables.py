@@ -25,9 +25,9 @@ from fedkd.data.schema.inference import parse_column
 from fedkd.data.types.spec import InputSpec
 from fedkd.data.types.storage import decode_inputs, encode_inputs
 from fedkd.errors import DataError, StructuredError
-from fedkd.models.classifier import load_classifier
 from fedkd.models.onnx_export import export_onnx
 from fedkd.models.onnx_inference import predict_onnx
+from fedkd.models.saved_classifier import load_classifier
 from fedkd.models.tabular import estimator as estimator_module
 from fedkd.models.tabular.estimator import ESTIMATORS, SklearnModel
 from fedkd.models.tabular.mlp import MLP

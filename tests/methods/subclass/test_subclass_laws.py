@@ -22,7 +22,7 @@ from fedkd.losses.subclass.basis import (
     randomized_pca_basis,
     rotate,
 )
-from fedkd.losses.subclass.statistics import chunk_moments, class_moments
+from fedkd.losses.subclass.class_moments import chunk_moments, class_moments
 from tests.errors import raises
 
 RNG = np.random.default_rng(0)

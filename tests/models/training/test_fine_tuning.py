@@ -10,9 +10,9 @@ import torch
 import transformers
 
 from fedkd._utils.files import write_json
-from fedkd.models.classifier import load_classifier
 from fedkd.models.head import LinearProbe
 from fedkd.models.hf.transformer import Transformer
+from fedkd.models.saved_classifier import load_classifier
 from fedkd.models.standalone import make_standalone
 from fedkd.models.training import trainer
 from fedkd.models.training.checkpoints import checkpointing, copy_weights

@@ -9,14 +9,14 @@ import numpy as np
 import pytest
 import torch
 
+from fedkd._utils.compute_settings import RuntimeConfig, default_device, use_runtime
 from fedkd._utils.files import read_json
-from fedkd._utils.runtime import RuntimeConfig, default_device, use_runtime
 from fedkd.app.run.task_type import make_plan
 from fedkd.errors import ModelError, QuorumError, ScenarioError
-from fedkd.models import runtime
-from fedkd.models.classifier import load_classifier
+from fedkd.models import hardware
 from fedkd.models.determinism import single_thread
 from fedkd.models.hf.transformer import Transformer
+from fedkd.models.saved_classifier import load_classifier
 from fedkd.models.teachers.frozen import FrozenTeacher
 from fedkd.models.training import minibatches, trainer
 from fedkd.topics.loss import StudentObjective, TopicTargets
@@ -61,7 +61,7 @@ def test_only_large_models_use_several_threads(settings, variable, expected, mon
     monkeypatch.setattr("joblib.cpu_count", lambda **_: 4)
     with use_runtime(RuntimeConfig(**settings)), single_thread():
         for width, threads in ((1000, expected), (100, 1)):
-            with runtime.use_hardware(torch.nn.Linear(width, width, device="meta"), ""):
+            with hardware.use_hardware(torch.nn.Linear(width, width, device="meta"), ""):
                 assert torch.get_num_threads() == threads
                 assert torch.are_deterministic_algorithms_enabled() == ("deterministic" in settings)
     assert not torch.are_deterministic_algorithms_enabled()
@@ -70,7 +70,7 @@ def test_only_large_models_use_several_threads(settings, variable, expected, mon
 def test_default_threads_respect_cpu_affinity(monkeypatch):
     monkeypatch.delenv("OMP_NUM_THREADS")
     monkeypatch.setattr(os, "sched_getaffinity", lambda _: {0}, raising=False)
-    assert runtime.num_threads() == 1
+    assert hardware.num_threads() == 1
 
 
 def test_check_refuses_an_unavailable_device(tmp_path, monkeypatch):

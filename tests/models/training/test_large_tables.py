@@ -9,8 +9,8 @@ from fedkd.data.types.table import TableRows
 from fedkd.generators.perturbation import Perturbation
 from fedkd.metrics.risk import replicate_risk_scores
 from fedkd.models.tabular.estimator import SklearnModel
-from fedkd.models.tabular.features import to_sparse
 from fedkd.models.tabular.mlp import MLP
+from fedkd.models.tabular.wide_features import to_sparse
 from fedkd.models.training import trainer
 from fedkd.pipeline.local_data import LocalData
 

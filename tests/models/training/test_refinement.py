@@ -12,9 +12,9 @@ from scipy.special import softmax
 from fedkd.app.run.runner import run_scenario
 from fedkd.data.types.text import Texts
 from fedkd.models.bow.model import BagOfWords
-from fedkd.models.classifier import load_classifier
 from fedkd.models.hf.transformer import Transformer
-from fedkd.models.training import anchored, trainer
+from fedkd.models.saved_classifier import load_classifier
+from fedkd.models.training import anchored_teacher, trainer
 from fedkd.models.training.minibatches import MinibatchLoop
 from fedkd.pipeline.fitting import StudentSetup
 from fedkd.pipeline.rounds import Round, RoundsResult, RoundStudent
@@ -74,8 +74,8 @@ def test_teacher_reads_each_text_once_with_little_padding_and_true_anchors(tiny_
         assert np.ptp(inputs.lengths[batch]) <= 5 < np.ptp(inputs.lengths)
         batches.append(batch)
 
-    monkeypatch.setattr(anchored, "training_step", record)
-    anchored.AnchoredTask(texts[:400], texts[400:], LABEL, 0.5, 0).teach_from_student(
+    monkeypatch.setattr(anchored_teacher, "training_step", record)
+    anchored_teacher.AnchoredTask(texts[:400], texts[400:], LABEL, 0.5, 0).teach_from_student(
         student, model
     )
     assert sorted(i for i in np.concatenate(batches) if i >= 400) == list(range(400, 640))

@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 import torch
 
-from fedkd.models import classifier
+from fedkd.models import saved_classifier as classifier
 from fedkd.models.base import StepConfig
 from fedkd.models.determinism import single_thread
 from fedkd.models.hf.transformer import Transformer

@@ -14,7 +14,7 @@ from torch import Tensor, nn
 from fedkd._utils.arrays import Float64Array, Int64Array
 from fedkd.errors import ModelError
 from fedkd.models.base import Precision
-from fedkd.models.inputs import VectorInputs
+from fedkd.models.featurized import VectorInputs
 from fedkd.models.output_calibration import calibrate
 from tests.errors import raises
 

@@ -9,13 +9,13 @@ import pytest
 import torch
 
 from fedkd.errors import ModelError
-from fedkd.models import classifier
+from fedkd.models import saved_classifier
 from fedkd.models.base import TrainableModel
 from fedkd.models.bow.model import BagOfWords
 from fedkd.models.determinism import single_thread
+from fedkd.models.featurized import eval_batches, training_batches
 from fedkd.models.hf.encoder import EncoderModel
 from fedkd.models.hf.transformer import Transformer
-from fedkd.models.inputs import eval_batches, training_batches
 from fedkd.models.training import trainer
 from tests.errors import raises
 from tests.models.conftest import LABELS, make, sentences
@@ -179,7 +179,7 @@ def test_cpu_dtype_defaults_to_float32_and_bfloat16_is_close(
         trainer.fit(built, TEXTS, trainer.hard_label_loss(Y_TRUE), model, seed=0)
         predictions[precision] = trainer.predict_proba(built, TEXTS)
         built.save(tmp_path / str(precision), LABELS)
-        loaded = classifier.load_classifier(tmp_path / str(precision))
+        loaded = saved_classifier.load_classifier(tmp_path / str(precision))
         np.testing.assert_array_equal(trainer.predict_proba(loaded, TEXTS), predictions[precision])
     np.testing.assert_array_equal(predictions["float32"], predictions[None])
     assert 0 < np.abs(predictions["bfloat16"] - predictions[None]).max() < 0.05

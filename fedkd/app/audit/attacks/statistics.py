@@ -13,7 +13,7 @@ import numpy as np
 
 from fedkd._utils.arrays import AnyArray, Float64Array, Int64Array
 from fedkd.generators import GeneratorKind, HashedTextKind, TableKind, TextKind
-from fedkd.generators.columns import FEATURE_SCALE
+from fedkd.generators.column_partitions import FEATURE_SCALE
 from fedkd.generators.discriminant import normalize
 
 PSEUDO_COUNT = 0.05

@@ -6,7 +6,7 @@ from copy import deepcopy
 from pathlib import Path
 
 from fedkd._utils.files import read_json
-from fedkd.app.deploy.layout import check_deployable
+from fedkd.app.deploy.job_creation import check_deployable
 from fedkd.app.prepare.transfer_set import draw_augmented
 from fedkd.app.scenario.config import AnyScenario, Scenario
 from fedkd.app.scenario.load import parse_scenario, upgrade_stored_values

@@ -20,11 +20,11 @@ from fedkd.data.types.base import Inputs
 from fedkd.errors import ReleaseError
 from fedkd.federation.releases.drawn_queries import Template
 from fedkd.models.base import Classifier, TrainableModel
-from fedkd.models.classifier import find_tokenizer, load_classifier
+from fedkd.models.hardware import unwrap
 from fedkd.models.hf.encoder import EncoderClassifier, EncoderModel
 from fedkd.models.hf.loading import load_config
 from fedkd.models.hf.transformer import Transformer
-from fedkd.models.runtime import unwrap
+from fedkd.models.saved_classifier import find_tokenizer, load_classifier
 from fedkd.models.serialization import read_metadata
 from fedkd.models.tabular.estimator import ESTIMATORS, EstimatorStudent, SklearnStudent
 from fedkd.models.vision.backbone import BackboneModel

@@ -19,8 +19,8 @@ from fedkd.app.deploy.approval.job_checks import parse_job
 from fedkd.app.deploy.connection import connect
 from fedkd.app.deploy.probe import diagnose, raise_for_refusal
 from fedkd.app.deploy.students.architecture import unapproved_error
+from fedkd.app.deploy.students.download_checks import ApprovedJob, check_student
 from fedkd.app.deploy.students.listing import LATEST, ListedFile, Listing
-from fedkd.app.deploy.students.validation import ApprovedJob, check_student
 from fedkd.app.scenario.config import Scenario
 from fedkd.errors import DeployError, ReleaseError
 from fedkd.federation.deployment_settings import (

@@ -17,7 +17,7 @@ from fedkd.errors import DeployError
 from fedkd.federation.ancestors import Ancestor, read_ancestors, write_ancestors
 from fedkd.federation.protocol.job import Job
 from fedkd.federation.run_directory import RunDirectory
-from fedkd.models.classifier import load_class_names, load_classifier
+from fedkd.models.saved_classifier import load_class_names, load_classifier
 from fedkd.results.seed_result import read_result
 
 

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Generic, TypeVar
 
-from fedkd.app.scenario.tables import BaseScenario
+from fedkd.app.scenario.sections import BaseScenario
 from fedkd.data.federated_data import PublicSets
 from fedkd.data.samples import Samples
 from fedkd.federation.client_config import ClientConfig

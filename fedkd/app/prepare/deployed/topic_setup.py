@@ -38,7 +38,7 @@ from fedkd.federation.privacy.policy import check_topic_policy
 from fedkd.federation.protocol.job import PublicData
 from fedkd.federation.run_directory import RunDirectory
 from fedkd.federation.schedule import Step
-from fedkd.federation.topics.client_config import topic_client_config
+from fedkd.federation.topics.topic_client_config import topic_client_config
 from fedkd.models.determinism import single_thread
 from fedkd.students.topics.topic_scores import REFERENCE_FILE
 from fedkd.topics.config import TopicModelConfig

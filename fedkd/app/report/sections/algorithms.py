@@ -13,8 +13,8 @@ from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 from matplotlib.ticker import MaxNLocator
 
+from fedkd.app.report.algorithm_table import HEADER, LEGEND, TableRow, build_table
 from fedkd.app.report.charts.svg import BLUE, GREY, ORANGE, draw_svg
-from fedkd.app.report.comparison import HEADER, LEGEND, TableRow, build_table
 from fedkd.app.report.history import SCORES, load_history
 from fedkd.app.report.layout import SvgFigure
 from fedkd.app.report.parts import render_template

@@ -5,7 +5,7 @@ from __future__ import annotations
 from fedkd.app.scenario.algorithm import UnnamedRounds
 from fedkd.app.scenario.choices.draft import Draft
 from fedkd.app.scenario.compatibility import features, keys_ruling_out
-from fedkd.app.scenario.tables import ClassificationTables
+from fedkd.app.scenario.sections import ClassificationTables
 from fedkd.federation.multi_round import BoundedRounds, count_rounds
 from fedkd.federation.privacy.allow_list import skips_validation
 from fedkd.federation.privacy.config import sends_only_statistics

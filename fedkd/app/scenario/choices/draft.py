@@ -6,7 +6,7 @@ from typing import Any, Generic, TypeVar
 
 from fedkd.aggregation.config import AggregationConfig
 from fedkd.app.scenario.algorithm import parse_algorithm
-from fedkd.app.scenario.tables import BaseScenario
+from fedkd.app.scenario.sections import BaseScenario
 from fedkd.data.clients_config import ClientsConfig
 from fedkd.data.config import DataConfig
 from fedkd.federation.algorithm import Algorithm, AlgorithmSpec

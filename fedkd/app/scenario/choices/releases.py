@@ -5,7 +5,7 @@ from __future__ import annotations
 from fedkd.app.scenario.choices.draft import Draft
 from fedkd.app.scenario.compatibility import features, keys_ruling_out
 from fedkd.app.scenario.generators import choose_generator, input_type
-from fedkd.app.scenario.tables import ClassificationTables, TopicTables
+from fedkd.app.scenario.sections import ClassificationTables, TopicTables
 from fedkd.data.config import SAMPLED_ORIGINS
 from fedkd.errors import PolicyError, ScenarioError
 from fedkd.federation.privacy.allow_list import NOISY_STATISTICS

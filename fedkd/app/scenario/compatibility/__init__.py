@@ -13,7 +13,7 @@ from collections.abc import Sequence
 from fedkd.app.scenario.compatibility import features
 from fedkd.app.scenario.compatibility.base import Conflict, Feature, Rule, Settings
 from fedkd.app.scenario.compatibility.rules import RULES
-from fedkd.app.scenario.tables import BaseScenario
+from fedkd.app.scenario.sections import BaseScenario
 from fedkd.errors import DeployError, ScenarioError
 
 __all__ = ["RULES", "check_conflicts", "features", "find_conflicts", "keys_ruling_out"]

@@ -9,7 +9,7 @@ from typing import Any
 from fedkd.aggregation.config import AggregationConfig
 from fedkd.algorithms.one_shot import OneShot
 from fedkd.app.scenario.algorithm import parse_algorithm, parse_topic_rounds
-from fedkd.app.scenario.tables import BaseScenario, ClassificationTables
+from fedkd.app.scenario.sections import BaseScenario, ClassificationTables
 from fedkd.errors import FedkdError
 from fedkd.federation.algorithm import Algorithm
 from fedkd.federation.privacy.config import PrivacyConfig

@@ -7,7 +7,7 @@ from typing import Any
 
 from fedkd.app.scenario.compatibility.base import Finder, Settings, Use
 from fedkd.app.scenario.generators import input_type
-from fedkd.app.scenario.tables import ClassificationTables
+from fedkd.app.scenario.sections import ClassificationTables
 from fedkd.federation.privacy.config import (
     PrivacyPolicy,
     StatisticSpec,

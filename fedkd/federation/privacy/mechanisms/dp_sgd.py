@@ -31,7 +31,7 @@ from fedkd.errors import ModelError, PolicyError, rescope_error_key
 from fedkd.federation.privacy.accountant import PrivacyEvent, calibrate_noise
 from fedkd.federation.privacy.mechanisms.base import SharesBudget, TeacherSetup, require_epsilon
 from fedkd.federation.privacy.people import person_weights
-from fedkd.models import classifier, parse_model
+from fedkd.models import parse_model, saved_classifier
 from fedkd.models.base import Classifier
 from fedkd.models.determinism import single_thread
 from fedkd.models.shallow import DenseClassifier
@@ -115,7 +115,7 @@ class DPSGD(SharesBudget):
         def load(cache_dir: Path | None) -> Classifier:
             if setup.init_from is None:
                 return replace(setup, cache_dir=cache_dir).build(public, fit_inputs=public)
-            return classifier.load_classifier(setup.init_from, cache_dir)
+            return saved_classifier.load_classifier(setup.init_from, cache_dir)
 
         with single_thread():
             parse_model(setup.model, "teacher").check_dp_sgd(public)

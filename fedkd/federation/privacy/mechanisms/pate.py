@@ -34,7 +34,7 @@ from fedkd.federation.privacy.accountant import PrivacyEvent
 from fedkd.federation.privacy.keystream import NoiseStream
 from fedkd.federation.privacy.mechanisms.base import OutputPerturbation, SharesBudget, TeacherSetup
 from fedkd.federation.privacy.people import missing_groups_error
-from fedkd.models import Classifier, classifier, is_trainable, parse_model, parse_teacher
+from fedkd.models import Classifier, is_trainable, parse_model, parse_teacher, saved_classifier
 from fedkd.models.base import EstimatorModel
 from fedkd.models.determinism import single_thread
 from fedkd.models.training import trainer
@@ -154,7 +154,7 @@ class PATE(OutputPerturbation, SharesBudget):
             if (folder / ABSTAINS_FILE).is_file():
                 continue
             with _abstaining_on_error(folder):
-                teacher = classifier.load_classifier(folder, cache_dir=setup.cache_dir)
+                teacher = saved_classifier.load_classifier(folder, cache_dir=setup.cache_dir)
                 probs = trainer.predict_proba(teacher, inputs)
                 decided = np.flatnonzero(np.ptp(probs, axis=1) > 0)  # neither uniform nor NaN
                 votes[decided, probs[decided].argmax(axis=1)] += 1

@@ -15,7 +15,7 @@ from fedkd._utils.files import (
     write_json,
 )
 from fedkd.aggregation.ensemble import PROB_FLOOR
-from fedkd.aggregation.open_set import MAX_WEIGHT
+from fedkd.aggregation.instance_weights import MAX_WEIGHT
 from fedkd.aggregation.weights import WeightingScheme
 from fedkd.data.server_data import ServerDataset
 from fedkd.errors import QuorumError, ReleaseError
@@ -26,7 +26,7 @@ from fedkd.federation.privacy.secure_aggregation.fixed_point import (
 from fedkd.federation.privacy.secure_aggregation.masking import AGGREGATE_NAME
 from fedkd.federation.privacy.secure_aggregation.sizes import size_settings
 from fedkd.federation.privacy.secure_aggregation.terms import session_name
-from fedkd.federation.protocol.predictions import TeacherPredictions
+from fedkd.federation.protocol.prediction_reader import TeacherPredictions
 from fedkd.federation.run_directory import RunDirectory
 from fedkd.pipeline.targets import SecureSum
 

@@ -34,10 +34,10 @@ from fedkd.federation.schedule import Step
 
 from .client import Client
 from .declarations import check_layout
-from .evaluation import bind_test_set, check_evaluation, load_test_data
 from .gate import get_gate
 from .public_sets import read_template
 from .secure_aggregation import SecureAggregationClient
+from .student_evaluation import bind_test_set, check_evaluation, load_test_data
 from .sums import Draw, Drawn, Term
 
 QUERIES_DIR = "queries"

@@ -6,7 +6,7 @@ samples, the teacher minimizes::
     T² · mean over queries of CE(f, teacher at T)  +  3 s · mean over its own samples of CE
 
 The first term, the anchor, stands in for the other clients' data. See
-:mod:`fedkd.aggregation.anchored` for how the server combines the teachers.
+:mod:`fedkd.aggregation.anchored_targets` for how the server combines the teachers.
 """
 
 from __future__ import annotations
@@ -24,15 +24,15 @@ from torch.nn import functional
 from fedkd._utils.arrays import Float64Array, Int64Array, softmax
 from fedkd._utils.progress import track
 from fedkd._utils.seeds import derive_seed, make_rng
-from fedkd.aggregation.anchored import ANCHOR_TEMPERATURE
+from fedkd.aggregation.anchored_targets import ANCHOR_TEMPERATURE
 from fedkd.data.types.base import Inputs
 from fedkd.data.types.embedded import Embedded
 from fedkd.models.base import Classifier, EstimatorModel, TrainableModel
 from fedkd.models.bow.model import BowClassifier
 from fedkd.models.determinism import fork_rng
+from fedkd.models.featurized import ModelInputs, Subset, take_rows
+from fedkd.models.hardware import computing
 from fedkd.models.head import output_layer
-from fedkd.models.inputs import ModelInputs, Subset, take_rows
-from fedkd.models.runtime import computing
 from fedkd.models.shallow import ShallowModel
 from fedkd.models.training.linear import fit_linear
 from fedkd.models.training.minibatches import MinibatchLoop, train_without_noise, training_step

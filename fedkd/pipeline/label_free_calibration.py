@@ -13,8 +13,12 @@ import numpy as np
 
 from fedkd._utils.arrays import Float64Array, Int64Array
 from fedkd.aggregation.ensemble import Ensemble, EnsembleT
+from fedkd.aggregation.instance_weights import (
+    class_credibility,
+    fit_instance_weights,
+    reported_priors,
+)
 from fedkd.aggregation.means import mixture
-from fedkd.aggregation.open_set import class_credibility, fit_instance_weights, reported_priors
 from fedkd.aggregation.priors import mean_predictions
 from fedkd.calibration.scaling import Calibration, PriorSource, fit_to_labels, match_prior
 from fedkd.generators.perturbation import COUNT_NOISE

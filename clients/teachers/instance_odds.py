@@ -12,14 +12,14 @@ import numpy as np
 from fedkd._utils.arrays import Float32Array, Float64Array
 from fedkd._utils.files import write_array
 from fedkd.aggregation.ensemble import ArrayEnsemble
-from fedkd.aggregation.open_set import apply_class_scales, fit_instance_weights
+from fedkd.aggregation.instance_weights import apply_class_scales, fit_instance_weights
 from fedkd.federation.protocol.encoding import prediction_mask
 from fedkd.federation.protocol.release import Release
 from fedkd.generators.perturbation import noisy_frequencies, typical_rows_per_person
 from fedkd.models import parse_teacher
-from fedkd.models.classifier import load_classifier
 from fedkd.models.determinism import single_thread
 from fedkd.models.open_set_model import fit_open_set, open_set_config, predict_odds
+from fedkd.models.saved_classifier import load_classifier
 from fedkd.models.serialization import README_FILE
 
 from ..client import Client

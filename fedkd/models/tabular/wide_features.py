@@ -10,7 +10,7 @@ import scipy
 
 from fedkd._utils.arrays import BoolArray, Float32Array, Int32Array, Int64Array
 from fedkd.columns.cells import release_memory, row_blocks
-from fedkd.models.inputs import LazyRows
+from fedkd.models.featurized import LazyRows
 
 
 @dataclass(frozen=True)

@@ -1,6 +1,6 @@
 """Selection of the device, precision and CPU threads that models use.
 
->>> from fedkd._utils.runtime import RuntimeConfig, default_device, use_runtime
+>>> from fedkd._utils.compute_settings import RuntimeConfig, default_device, use_runtime
 >>> with use_runtime(RuntimeConfig(device="cpu", deterministic=True)):
 ...     default_device().type, num_threads()
 ('cpu', 1)
@@ -17,8 +17,8 @@ from typing import Any
 
 import torch
 
+from fedkd._utils.compute_settings import current_runtime, default_device
 from fedkd._utils.heartbeat import ACTIVITY
-from fedkd._utils.runtime import current_runtime, default_device
 from fedkd.cache.stages import USED_DEVICES
 from fedkd.errors import FedkdError, ModelError
 from fedkd.models.base import Classifier

@@ -13,7 +13,7 @@ from scipy.special import bdtrc
 
 from fedkd._utils.arrays import AnyArray
 from fedkd.data.coverage import site_differences
-from fedkd.data.coverage.columns import (
+from fedkd.data.coverage.column_summaries import (
     MAX_CODES,
     MIN_ROWS,
     ColumnSummary,

@@ -10,8 +10,8 @@ from fedkd.errors import FedkdError, ModelError
 from fedkd.models import MODELS, is_pretrained
 from fedkd.models.base import Classifier, EstimatorModel, TrainableModel
 from fedkd.models.determinism import fork_rng
+from fedkd.models.hardware import unwrap
 from fedkd.models.personalization.classifier import KIND, PersonalizedClassifier
-from fedkd.models.runtime import unwrap
 from fedkd.models.serialization import METADATA_FILE, corrupt_model_error, read_metadata
 from fedkd.models.subclass_head import LAYOUT_FILE, MarginalizedClassifier, read_layout
 

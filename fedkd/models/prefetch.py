@@ -16,8 +16,8 @@ from torch import Tensor
 from torch.utils.data import DataLoader, Dataset
 
 from fedkd._utils.arrays import AnyArray, Int64Array
-from fedkd._utils.runtime import default_device
-from fedkd.models.runtime import num_threads
+from fedkd._utils.compute_settings import default_device
+from fedkd.models.hardware import num_threads
 
 LoadFunction = Callable[[Int64Array], AnyArray]
 MAX_WORKERS = 8

@@ -12,15 +12,15 @@ from typing import Annotated, Any, Self
 
 from pydantic import Field, model_validator
 
+from fedkd._utils.config_errors import FolderName, valid_keys_at
 from fedkd._utils.registry import plugin_hash
-from fedkd._utils.validation import FolderName, valid_keys_at
 from fedkd.aggregation.config import AggregationConfig, BaseAggregationConfig
 from fedkd.app.scenario.algorithm import default_methods, rounds_table_error
 from fedkd.app.scenario.baselines import BaselineConfig
 from fedkd.app.scenario.config_hash import config_hash
 from fedkd.app.scenario.execution import ExecutionConfig
 from fedkd.app.scenario.paths import unresolve_paths
-from fedkd.app.scenario.sweep import SweepConfig
+from fedkd.app.scenario.sweep_config import SweepConfig
 from fedkd.config import (
     BaseConfig,
     OverrideConfig,

@@ -13,7 +13,7 @@ from torch.nn import functional as F
 
 from fedkd._utils.arrays import Float32Array, Int64Array
 from fedkd.data.types.embedded import Embedded
-from fedkd.models.inputs import LazyRows, VectorInputs
+from fedkd.models.featurized import LazyRows, VectorInputs
 from fedkd.models.shallow import DenseNetwork
 
 

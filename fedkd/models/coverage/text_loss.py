@@ -10,9 +10,9 @@ from tokenizers import Tokenizer
 
 from fedkd.errors import Notice
 from fedkd.models.base import Classifier, ModelConfig
-from fedkd.models.classifier import find_tokenizer, load_classifier
 from fedkd.models.hf.loading import load_config, load_tokenizer, token_limit
 from fedkd.models.hf.sentence_encoder import open_sentence_encoder
+from fedkd.models.saved_classifier import find_tokenizer, load_classifier
 from fedkd.models.serialization import METADATA_FILE
 from fedkd.text import tokenize
 

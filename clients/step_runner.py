@@ -40,10 +40,10 @@ from fedkd.federation.schedule import Step
 
 from .client import Client
 from .gate import get_gate
-from .outputs import is_masked, release_chunk, requested_rows
+from .release_parts import is_masked, release_chunk, requested_rows
 from .secure_aggregation import SecureAggregationClient
 from .site import LocalSite
-from .statistics import StatisticRequest, check_share_is_left
+from .statistic_requests import StatisticRequest, check_share_is_left
 from .sums import Draw, Drawn, Term
 from .teacher_steps import serve_teacher_step
 from .teachers.classifier_client import ClassifierClient

@@ -21,7 +21,7 @@ from fedkd.pipeline.rounds import RoundStudent
 from ..context import RunContext
 from ..protocol import accept_metrics, send_value, send_values
 from ..requests import Request, require_quorum
-from .masked_predictions import eligible_members
+from .prediction_sums import eligible_members
 
 
 @dataclass(frozen=True)

@@ -35,7 +35,7 @@ from fedkd.federation.protocol.job import JOB_FILE, MAX_SAMPLED, MAX_SEEDS, Job
 from fedkd.federation.protocol.roster import Roster, read_roster
 from fedkd.federation.run_directory import RunDirectory
 from fedkd.models import parse_model
-from fedkd.models.classifier import load_classifier
+from fedkd.models.saved_classifier import load_classifier
 from fedkd.models.serialization import read_metadata
 
 
