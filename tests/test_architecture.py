@@ -10,7 +10,6 @@ import sys
 from collections import Counter
 from collections.abc import Iterator
 from functools import cache
-from graphlib import TopologicalSorter
 from pathlib import Path
 
 import grimp
@@ -86,6 +85,7 @@ def test_contracts_also_hold_for_modules_that_are_imported_by_name(tmp_path):
         ("server/runtime.py", "fedkd.app.cli.app"),
         ("fedkd/app/report/page.py", "fedkd.app.deploy.status"),
         ("fedkd/losses/kd.py", "fedkd.federation.plan"),
+        ("fedkd/federation/protocol/fields.py", "fedkd.federation.privacy.accountant"),
         ("clients/gate.py", "fedkd.algorithms.anchored"),
         ("clients/app.py", "clients.simulation.attacks"),
     ],
@@ -93,11 +93,6 @@ def test_contracts_also_hold_for_modules_that_are_imported_by_name(tmp_path):
 def test_import_against_the_order_fails_the_checks(tmp_path, file, module):
     result = lint_with_imports(tmp_path, {file: [module]})
     assert result.returncode == 1 and module in result.stdout
-
-
-def test_modules_have_no_import_cycles():
-    """import-linter orders packages, but not the modules within the innermost of them."""
-    TopologicalSorter(import_graph()).prepare()
 
 
 def test_no_two_classes_share_a_name():

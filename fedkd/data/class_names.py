@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
 
+from fedkd.data.catalog.recipes import unknown_name_error
 from fedkd.data.readers.cleaning import all_numeric, sort_class_names, to_class_name
 from fedkd.data.readers.sources import Points, Source
-from fedkd.data.samples import unknown_name_error
 from fedkd.errors import DataError, Notice
 
 

@@ -11,6 +11,7 @@ import numpy as np
 from fedkd._utils.arrays import BoolArray, Int64Array
 from fedkd.columns.cells import factorize, release_memory
 from fedkd.data import quality_checks
+from fedkd.data.catalog.recipes import unknown_name_error
 from fedkd.data.class_names import (
     filter_class_names,
     merge_class_names,
@@ -29,7 +30,6 @@ from fedkd.data.samples import (
     hash_order,
     hash_texts,
     largest_remainder,
-    unknown_name_error,
 )
 from fedkd.data.types.base import Inputs
 from fedkd.data.types.spec import InputSpec

@@ -22,14 +22,9 @@ from fedkd._utils.imports import import_optional
 from fedkd._utils.seeds import derive_seed
 from fedkd._utils.session import current_session
 from fedkd.columns.cells import Coded
+from fedkd.data.catalog.recipes import unknown_name_error
 from fedkd.data.clients_config import ClientsConfig
-from fedkd.data.samples import (
-    Samples,
-    encode_groups,
-    hash_order,
-    largest_remainder,
-    unknown_name_error,
-)
+from fedkd.data.samples import Samples, encode_groups, hash_order, largest_remainder
 from fedkd.errors import ArgumentError, DataError
 
 _UNSAFE_CHARS = re.compile(r'[\\/:*?"<>|\x00-\x1f]')

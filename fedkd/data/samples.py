@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import hashlib
 from collections import Counter
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
 from itertools import chain
 from pathlib import Path
@@ -18,7 +18,6 @@ from fedkd.data.types import concat_inputs, to_inputs
 from fedkd.data.types.base import Inputs
 from fedkd.data.types.storage import fingerprint, write_dataset
 from fedkd.data.types.table import TableRows
-from fedkd.errors import DataError, closest
 
 MAX_LISTED = 10
 # Far below 1, because correlated columns make coincidences likelier than the estimate.
@@ -188,20 +187,6 @@ def format_truncated(items: Sequence[object]) -> str:
     """Join the first ``MAX_LISTED`` items with commas, adding an ellipsis if there are more."""
     text = ", ".join(str(item) for item in items[:MAX_LISTED])
     return f"{text}, …" if len(items) > MAX_LISTED else text
-
-
-def unknown_name_error(noun: str, key: str, name: str, choices: Collection[str]) -> DataError:
-    """Build the error for a name that does not exist, with the closest match as a suggestion.
-
-    Args:
-        noun: What the name refers to, such as "column", "class", "split" or "domain".
-        key: The setting that contains the name.
-        name: The unknown name.
-        choices: The names that exist.
-    """
-    message = f"$key refers to $value, but there is no such {noun}."
-    hint = f"Available: {', '.join(choices) or 'none'}."
-    return DataError(message, key=key, value=name, suggestion=closest(name, choices), hint=hint)
 
 
 def record_keys(inputs: Inputs, order: Int64Array | None = None) -> tuple[str, ...]:

@@ -6,9 +6,10 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
+from fedkd.data.catalog.recipes import unknown_name_error
 from fedkd.data.config import DataConfig, LabelsConfig
 from fedkd.data.corpus import Corpus, load_labeled
-from fedkd.data.samples import Samples, format_truncated, unknown_name_error
+from fedkd.data.samples import Samples, format_truncated
 from fedkd.data.server_config import ServerConfig
 from fedkd.data.transfer import TransferSplit, unique_indices, whole_groups
 from fedkd.data.types.spec import InputSpec

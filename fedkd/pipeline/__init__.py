@@ -8,7 +8,7 @@
 :mod:`~fedkd.pipeline.local_data`   a client's side of them: its split, sums and teacher
 :mod:`~fedkd.pipeline.label_free_calibration`  the student's temperature and intercepts
 :mod:`~fedkd.pipeline.student`      a method's tuned and calibrated student
-:mod:`~fedkd.pipeline.tuning`       trial students that select its hyperparameters
+:mod:`~fedkd.pipeline.student`       trial students that select its hyperparameters
 :mod:`~fedkd.pipeline.fitting`      a student's model and data, and a single fit
 ==================================  ======================================================
 """

@@ -7,9 +7,9 @@ from scipy import sparse
 from scipy.optimize import linear_sum_assignment
 
 from fedkd.errors import ModelError
+from fedkd.students.topics.topic_scores import downstream_accuracy
 from fedkd.topics.data.corpus import load_corpus
 from fedkd.topics.data.vocabulary import Vocabulary
-from fedkd.topics.metrics.quality import downstream_accuracy
 from fedkd.topics.model.inference import held_out_likelihood
 from fedkd.topics.model.lda import fit_lda, fold_in
 from tests.errors import raises

@@ -7,10 +7,10 @@ import pytest
 from scipy.sparse import csr_array
 
 from fedkd.errors import DataError
+from fedkd.students.topics.topic_scores import downstream_accuracy
 from fedkd.topics.data.corpus import load_corpus
 from fedkd.topics.data.vocabulary import Vocabulary
 from fedkd.topics.metrics.diversity import diversity, top_words
-from fedkd.topics.metrics.quality import downstream_accuracy
 from fedkd.topics.model.inference import held_out_likelihood, perplexity
 from tests.errors import raises
 

@@ -7,7 +7,7 @@ import math
 import torch
 from torch import Tensor
 
-from fedkd.transport.log_domain import STEPS_PER_EPSILON, epsilon_schedule
+from fedkd.transport._kernels.stabilized import STEPS_PER_EPSILON, epsilon_schedule
 
 MAX_CHUNK_ELEMENTS = 2**22
 

@@ -14,7 +14,7 @@ from fedkd._utils.progress import LogFunction
 from fedkd.algorithms import client_admission, full_job_schedule
 from fedkd.app.deploy import daemon, enrollment
 from fedkd.app.deploy.approval.decisions import approve_job, receive_job, review_job
-from fedkd.app.deploy.job_creation import check_deployable
+from fedkd.app.deploy.approval.job_checks import check_deployable
 from fedkd.app.deploy.submit import JobClient
 from fedkd.app.run.run_files import prepare_run, row_names
 from fedkd.app.run.task_type import get_task

@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import os
 import tomllib
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from dataclasses import replace
 from datetime import UTC, datetime
 from pathlib import Path
@@ -14,6 +14,7 @@ from typing import Any
 import numpy as np
 
 from fedkd._utils.files import write_json, write_text
+from fedkd.app.deploy.approval.job_checks import check_deployable
 from fedkd.app.deploy.status import JobStatus, describe_disclosure
 from fedkd.app.deploy.students.parent import ParentJob
 from fedkd.app.prepare.deployed.job_setup import ServerSetup
@@ -27,38 +28,15 @@ from fedkd.app.scenario.unused import check_settings_are_used
 from fedkd.data.schema import DataSchema
 from fedkd.data.types.base import Inputs
 from fedkd.data.types.spec import InputSpec
-from fedkd.errors import DataError, DeployError, ModelError, ReleaseError, rescope_error_key
+from fedkd.errors import DeployError, ModelError, ReleaseError, rescope_error_key
 from fedkd.federation.client_config import check_transfer_size
 from fedkd.federation.deployment_settings import STATE_DIR, WORK_DIR
-from fedkd.federation.multi_round import count_rounds
-from fedkd.federation.protocol.job import JOB_FILE, MAX_SAMPLED, MAX_SEEDS, Job
+from fedkd.federation.protocol.job import JOB_FILE, Job
 from fedkd.federation.protocol.roster import Roster, read_roster
 from fedkd.federation.run_directory import RunDirectory
 from fedkd.models import parse_model
 from fedkd.models.saved_classifier import load_classifier
 from fedkd.models.serialization import read_metadata
-
-
-def check_deployable(scenario: AnyScenario, clients: Sequence[str]) -> None:
-    """Raise :class:`FedkdError` if a scenario needs a simulation or does not fit the clients."""
-    num_bias_inputs = 0 if isinstance(scenario, TopicScenario) else scenario.release.num_bias_inputs
-    sampling = scenario.plan.sampling
-    for key, value, limit in (
-        ("seeds", len(scenario.seeds), MAX_SEEDS),
-        ("algorithm.rounds", count_rounds(scenario.plan.algorithm), 1000),
-        ("data.transfer.max_samples", sampling.num_samples if sampling else 0, MAX_SAMPLED),
-        ("data.transfer.num_augmented", scenario.plan.data.transfer.num_augmented, MAX_SAMPLED),
-        ("release.num_bias_inputs", num_bias_inputs, 100_000),
-    ):
-        if value > limit:
-            raise DeployError(f"A job limits $key to {limit:,}, got $value.", key=key, value=value)
-    get_task(scenario).check(scenario, deployed=True)
-    check_one_experiment(scenario)
-    if scenario.clients.count != len(clients):
-        message = f"$key is $value, but the federation has {len(clients)} clients."
-        hint = f"Invite and admit all of them, or pass `--set clients.count={len(clients)}`."
-        raise DataError(message, key="clients.count", value=scenario.clients.count, hint=hint)
-    scenario.check_clients(clients)
 
 
 def check_one_experiment(scenario: AnyScenario) -> None:

@@ -35,10 +35,11 @@ from fedkd.app.infer.scaffold import TransferChoice, default_num_bins, suggest_n
 from fedkd.app.scenario.paths import relative_path
 from fedkd.columns.cells import Categorical
 from fedkd.data.bins import Bins, quantile_bins
+from fedkd.data.catalog.recipes import unknown_name_error
 from fedkd.data.readers.cleaning import all_numeric, sort_class_names
 from fedkd.data.readers.conforming import similar_columns
 from fedkd.data.readers.sources import ResolvedSource
-from fedkd.data.samples import format_truncated, unknown_name_error
+from fedkd.data.samples import format_truncated
 from fedkd.data.schema.cells import is_missing
 from fedkd.data.schema.draft import infer_type
 from fedkd.errors import DataError, Notice, closest

@@ -9,7 +9,7 @@ from tempfile import TemporaryDirectory
 from fedkd._utils.files import can_write, file_lock, hash_file, write_text
 from fedkd._utils.progress import announce, is_interactive
 from fedkd.data.catalog import recipes
-from fedkd.data.samples import unknown_name_error
+from fedkd.data.catalog.recipes import unknown_name_error
 from fedkd.errors import DataError
 
 

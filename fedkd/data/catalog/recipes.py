@@ -5,6 +5,7 @@ from __future__ import annotations
 import hashlib
 import os
 import tomllib
+from collections.abc import Collection
 from functools import cache
 from pathlib import Path
 
@@ -12,6 +13,7 @@ from pydantic import Field
 
 from fedkd._utils.files import read_text_or_none
 from fedkd.config import BaseConfig
+from fedkd.errors import DataError, closest
 
 DATA_ENV_VAR = "FEDKD_DATA"
 FINGERPRINT_FILE = ".recipe"
@@ -113,3 +115,17 @@ def find_dataset(name: str) -> Path | None:
         return None
     folder = dataset_cache() / recipe.folder
     return folder if read_text_or_none(folder / FINGERPRINT_FILE) == recipe.fingerprint else None
+
+
+def unknown_name_error(noun: str, key: str, name: str, choices: Collection[str]) -> DataError:
+    """Build the error for a name that does not exist, with the closest match as a suggestion.
+
+    Args:
+        noun: What the name refers to, such as "column", "class", "split" or "domain".
+        key: The setting that contains the name.
+        name: The unknown name.
+        choices: The names that exist.
+    """
+    message = f"$key refers to $value, but there is no such {noun}."
+    hint = f"Available: {', '.join(choices) or 'none'}."
+    return DataError(message, key=key, value=name, suggestion=closest(name, choices), hint=hint)

@@ -6,10 +6,11 @@ import re
 from collections.abc import Iterable, Sequence
 from dataclasses import replace
 
+from fedkd.data.catalog.recipes import unknown_name_error
 from fedkd.data.config import DataConfig
 from fedkd.data.readers.sources import Source
 from fedkd.data.readers.tables import ColumnNames, Table
-from fedkd.data.samples import format_truncated, unknown_name_error
+from fedkd.data.samples import format_truncated
 from fedkd.data.schema import DataSchema, report_findings
 from fedkd.data.schema.readings import describe_readings
 from fedkd.data.types.spec import InputSpec

@@ -12,14 +12,20 @@ from pathlib import Path
 from fedkd._utils.files import list_files, suggest_path
 from fedkd.data.bins import bin_names
 from fedkd.data.catalog.download import fetch_dataset
-from fedkd.data.catalog.recipes import Recipe, dataset_name, find_dataset, load_catalog
+from fedkd.data.catalog.recipes import (
+    Recipe,
+    dataset_name,
+    find_dataset,
+    load_catalog,
+    unknown_name_error,
+)
 from fedkd.data.readers.cleaning import HOLD_OUT_HINT, clean_tables, to_class_name
 from fedkd.data.readers.generated import generate_moods
 from fedkd.data.readers.hub import hub_commit, read_hub
 from fedkd.data.readers.images import METADATA_FILES, find_images
 from fedkd.data.readers.tables import NPZ_SUFFIX, SUFFIXES, ColumnNames, RawTable, Table
 from fedkd.data.readers.vectors import CLASS_NAMES, DATASET_NAMES, find_npz_splits, generate_vectors
-from fedkd.data.samples import format_truncated, unknown_name_error
+from fedkd.data.samples import format_truncated
 from fedkd.errors import DataError, closest
 
 Points = dict[str, tuple[float, ...]]

@@ -11,8 +11,8 @@ from typing import Any, Literal
 from numpy import float64
 
 from fedkd._utils.arrays import Float64Array, GenericArray
+from fedkd.data.catalog.recipes import unknown_name_error
 from fedkd.data.config import ReaderConfig
-from fedkd.data.samples import unknown_name_error
 from fedkd.data.schema import DataSchema, ImageSchema
 from fedkd.data.types import get_input_type
 from fedkd.data.types.base import Inputs

@@ -8,14 +8,18 @@ from functools import cached_property
 from typing import Any
 
 import numpy as np
+from numpy.typing import NDArray
+from sklearn.pipeline import make_pipeline
+from sklearn.preprocessing import StandardScaler
+from sklearn.svm import LinearSVC
 
+from fedkd._utils.arrays import Float64Array, Int64Array
 from fedkd._utils.files import read_arrays, read_json, read_rows, write_json
 from fedkd.errors import DataError
 from fedkd.federation.run_directory import RunDirectory
 from fedkd.topics.data.vocabulary import Vocabulary
 from fedkd.topics.metrics.diversity import top_words
 from fedkd.topics.metrics.evaluation import TopicEvaluator
-from fedkd.topics.metrics.quality import cross_validated_accuracy, downstream_accuracy
 from fedkd.topics.model.factory import count_parameters, load_embeddings
 from fedkd.topics.model.inference import (
     TopicModel,
@@ -28,6 +32,7 @@ from fedkd.topics.model.settings import TopicModelSettings
 
 REFERENCE_FILE = "reference.jsonl"  # the documents on which coherence is computed
 TOPICS_FILE = "topics.json"
+NUM_FOLDS = 5
 
 
 @dataclass(frozen=True)
@@ -116,3 +121,39 @@ def write_topics(
         values["topics"][name] = metrics["topics"]
         values["npmi"][name] = metrics["npmi_by_topic"]
     write_json(file, values | entries)
+
+
+def downstream_accuracy(theta: Float64Array, labels: Int64Array, splits: NDArray[np.str_]) -> float:
+    """Return the test accuracy of a linear SVM trained on standardized topic proportions.
+
+    Args:
+        theta: Topic proportions, shape (num_docs, num_topics).
+        labels: Class indices, shape (num_docs,). Documents labeled -1 are ignored.
+        splits: 'train' or 'test' for each document, shape (num_docs,).
+
+    Raises:
+        DataError: If there are fewer than two training classes or no labeled test documents.
+    """
+    train, test = ((splits == name) & (labels >= 0) for name in ("train", "test"))
+    if not test.any() or len(np.unique(labels[train])) < 2:
+        raise DataError(
+            "$key must cover two training classes and at least one test document.", key="labels"
+        )
+    classifier = make_pipeline(StandardScaler(), LinearSVC(random_state=0, dual=False))
+    classifier.fit(theta[train], labels[train])
+    return float(classifier.score(theta[test], labels[test]))
+
+
+def cross_validated_accuracy(theta: Float64Array, labels: Int64Array) -> float:
+    """Return the five-fold cross-validated :func:`downstream_accuracy`, on fixed random folds.
+
+    Args:
+        theta: Topic proportions, shape (num_docs, num_topics).
+        labels: Class indices, shape (num_docs,).
+
+    Raises:
+        DataError: If a fold is empty or leaves fewer than two classes to train on.
+    """
+    folds = np.random.default_rng(0).permutation(len(labels)) % NUM_FOLDS
+    splits = (np.where(folds == fold, "test", "train") for fold in range(NUM_FOLDS))
+    return float(np.mean([downstream_accuracy(theta, labels, split) for split in splits]))

@@ -22,11 +22,11 @@ from torch import Tensor
 
 from fedkd._utils.arrays import Float64Array, Int64Array, check_shape
 from fedkd._utils.jit import jit_compile
-from fedkd.transport.log_domain import STEPS_PER_EPSILON, epsilon_schedule
 
 MAX_SCALING = 1e30  # larger scalings are absorbed into the potentials
 MIN_EXPONENT, MAX_EXPONENT = -690.0, 690.0  # safe range of exp in float64
 EXP_DIVISOR = 4096.0  # exp(z) = exp(z/4096)^4096, twelve squarings
+STEPS_PER_EPSILON = 2
 
 
 def solve_stabilized(
@@ -197,3 +197,9 @@ def _softmin(
             if marginal[j] > 0:
                 total += marginal[j] * math.exp((potential[j] - cost[i, j]) / epsilon - highest)
         out[i] = -epsilon * (highest + math.log(total))
+
+
+def epsilon_schedule(max_cost: float, epsilon: float) -> list[float]:
+    """Return the ε-scaling schedule, halving from ``max_cost`` while it exceeds ``epsilon``."""
+    halvings = max(0, math.ceil(math.log2(max_cost / epsilon))) if max_cost > 0 else 0
+    return [max_cost / 2**step for step in range(halvings)]

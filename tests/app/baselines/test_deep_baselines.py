@@ -7,7 +7,8 @@ import pytest
 from fedkd.app.run.runner import pending_seeds, run_scenario
 from fedkd.models.training import trainer
 from fedkd.models.training.anchored_teacher import AnchoredTask
-from fedkd.pipeline import student, tuning
+from fedkd.pipeline import student
+from fedkd.pipeline import student as tuning
 from fedkd.results.seed_result import read_result
 from tests.cache.tiny import tiny
 from tests.data.types.pictures import write_folder

@@ -10,9 +10,9 @@ import tomli_w
 
 from clients.client import load_client
 from fedkd._utils.files import write_secret
+from fedkd.app.deploy.approval.job_checks import check_deployable
 from fedkd.app.deploy.demo import enroll_clients
 from fedkd.app.deploy.enrollment import init_server
-from fedkd.app.deploy.job_creation import check_deployable
 from fedkd.app.run.task_type import get_task
 from fedkd.app.scenario.load import read_scenario
 from fedkd.federation.privacy.keystream import PERTURBATION_KEY_FILE

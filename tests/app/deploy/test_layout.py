@@ -18,8 +18,8 @@ from clients.client import load_client
 from clients.teachers.classifier_client import ClassifierClient
 from fedkd._utils.files import read_json, read_rows, write_json
 from fedkd.app.cli.app import app
+from fedkd.app.deploy.approval.job_checks import check_deployable
 from fedkd.app.deploy.approval.new_budget import start_new_budget
-from fedkd.app.deploy.job_creation import check_deployable
 from fedkd.app.run.run_files import prepare_run
 from fedkd.app.scenario.load import dump_scenario, read_scenario
 from fedkd.data.types.storage import fingerprint

@@ -8,7 +8,7 @@ from itertools import combinations, product
 
 import pytest
 
-from fedkd.app.deploy.job_creation import check_deployable
+from fedkd.app.deploy.approval.job_checks import check_deployable
 from fedkd.app.run.runner import run_scenario
 from fedkd.app.run.task_type import make_plan
 from fedkd.app.scenario.compatibility import RULES, check_conflicts, features, find_conflicts

@@ -2,24 +2,26 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from copy import deepcopy
 from pathlib import Path
 
 from fedkd._utils.files import read_json
-from fedkd.app.deploy.job_creation import check_deployable
 from fedkd.app.prepare.transfer_set import draw_augmented
-from fedkd.app.scenario.config import AnyScenario, Scenario
+from fedkd.app.run.task_type import get_task
+from fedkd.app.scenario.config import AnyScenario, Scenario, TopicScenario
 from fedkd.app.scenario.load import parse_scenario, upgrade_stored_values
 from fedkd.app.scenario.paths import resolve_paths
 from fedkd.data.types.spec import InputSpec
-from fedkd.errors import DeployError, PolicyError
+from fedkd.errors import DataError, DeployError, PolicyError
 from fedkd.federation.client_config import CLIENT_CONFIG_FILE, check_transfer_size
+from fedkd.federation.multi_round import count_rounds
 from fedkd.federation.privacy import policy as policies
 from fedkd.federation.privacy.budget import open_budget
 from fedkd.federation.privacy.config import (
     QuerySource,
 )
-from fedkd.federation.protocol.job import Job
+from fedkd.federation.protocol.job import MAX_SAMPLED, MAX_SEEDS, Job
 from fedkd.models.base import TrainableModel
 
 
@@ -125,3 +127,25 @@ def check_earlier_approval(run_dir: Path, teacher_dir: str) -> None:
     if job in history.answered and not earlier.is_file():
         message = "This client has answered job $value, whose directory was since deleted."
         raise DeployError(message, value=job, code="deleted_job", hint=hint)
+
+
+def check_deployable(scenario: AnyScenario, clients: Sequence[str]) -> None:
+    """Raise :class:`FedkdError` if a scenario needs a simulation or does not fit the clients."""
+    num_bias_inputs = 0 if isinstance(scenario, TopicScenario) else scenario.release.num_bias_inputs
+    sampling = scenario.plan.sampling
+    for key, value, limit in (
+        ("seeds", len(scenario.seeds), MAX_SEEDS),
+        ("algorithm.rounds", count_rounds(scenario.plan.algorithm), 1000),
+        ("data.transfer.max_samples", sampling.num_samples if sampling else 0, MAX_SAMPLED),
+        ("data.transfer.num_augmented", scenario.plan.data.transfer.num_augmented, MAX_SAMPLED),
+        ("release.num_bias_inputs", num_bias_inputs, 100_000),
+    ):
+        if value > limit:
+            raise DeployError(f"A job limits $key to {limit:,}, got $value.", key=key, value=value)
+    get_task(scenario).check(scenario, deployed=True)
+    check_one_experiment(scenario)
+    if scenario.clients.count != len(clients):
+        message = f"$key is $value, but the federation has {len(clients)} clients."
+        hint = f"Invite and admit all of them, or pass `--set clients.count={len(clients)}`."
+        raise DataError(message, key="clients.count", value=scenario.clients.count, hint=hint)
+    scenario.check_clients(clients)
