@@ -390,7 +390,7 @@ class GridFederation:
         expect: Callable[[str], ArrayRelease] | None = None,
         check: Callable[[Mapping[str, float]], None] | None = None,
     ) -> Total:
-        """Take a step with outputs of the samples, as :mod:`server.steps.gathered_outputs` describes."""
+        """Take a step with outputs of the samples. See :mod:`server.steps.gathered_outputs`."""
         context = self._context
         exhausted = context.dispatcher.out_of_budget
         record = self._folder(step) / _EXHAUSTED_FILE

@@ -21,7 +21,7 @@ from .runtime import GridFederation
 
 
 class TopicServer:
-    """Implements :class:`fedkd.federation.topics.topic_interface.TopicStudents`, which documents it."""
+    """Implements :class:`fedkd.federation.topics.topic_interface.TopicStudents`."""
 
     def __init__(self, context: TopicContext) -> None:
         self.public_documents = context.transfer.inputs

@@ -12,7 +12,6 @@ from collections.abc import Iterator
 from functools import cache
 from pathlib import Path
 
-import grimp
 import pytest
 
 from fedkd._utils.config_errors import valid_keys_at
@@ -41,13 +40,6 @@ FILES = [file.relative_to(ROOT).as_posix() for file in source_files("fedkd", *AP
 MODULES = {
     file.removesuffix(".py").removesuffix("/__init__").replace("/", "."): file for file in FILES
 }
-
-
-@cache
-def import_graph() -> dict[str, set[str]]:
-    """Return the modules that each one imports, as import-linter sees them."""
-    graph = grimp.build_graph("fedkd", *APPS, cache_dir=None)
-    return {module: graph.find_modules_directly_imported_by(module) for module in graph.modules}
 
 
 def named_modules(node: ast.AST) -> Iterator[str]:

@@ -38,7 +38,7 @@ from ..client import Client
 
 @dataclass(frozen=True)
 class TopicClient:
-    """Implements :class:`fedkd.federation.topics.topic_interface.LocalTopicModel`, which documents it.
+    """Implements :class:`fedkd.federation.topics.topic_interface.LocalTopicModel`.
 
     Documents are tokenized by whitespace. Models and predictions are cached under ``topics/``.
     """

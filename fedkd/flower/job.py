@@ -14,8 +14,8 @@ from typing import Any, Self
 
 from fedkd._utils.registry import load_plugins, plugin_hash
 from fedkd._utils.session import open_session
-from fedkd.app.deploy.approval.job_checks import check_deployable
-from fedkd.app.deploy.job_creation import as_remote, check_one_experiment, job_settings, load_setups
+from fedkd.app.deploy.approval.job_checks import check_deployable, check_one_experiment
+from fedkd.app.deploy.job_creation import as_remote, job_settings, load_setups
 from fedkd.app.infer.python_inputs import (
     ScenarioLike,
     Table,

@@ -90,9 +90,7 @@ def aggregate(
             if not (is_limited and settings.has_teachers):
                 view = add_class_prior(view, clients, queries)
             fitted[only_clients, config] = view
-        statistics = {
-            name: clients.statistic_requests[name] for name in method.requirements.statistics
-        }
+        statistics = {name: clients.statistics[name] for name in method.requirements.statistics}
         views[method.key] = replace(fitted[only_clients, config], statistics=statistics)
     return views
 

@@ -22,13 +22,12 @@ from fedkd.app.run.run_files import write_scenario, write_server_files
 from fedkd.app.run.task_type import get_task
 from fedkd.app.scenario.bound import check_bound_choice
 from fedkd.app.scenario.config import AnyScenario, Scenario, TopicScenario
-from fedkd.app.scenario.experiments import position
 from fedkd.app.scenario.load import dump_scenario
 from fedkd.app.scenario.unused import check_settings_are_used
 from fedkd.data.schema import DataSchema
 from fedkd.data.types.base import Inputs
 from fedkd.data.types.spec import InputSpec
-from fedkd.errors import DeployError, ModelError, ReleaseError, rescope_error_key
+from fedkd.errors import ModelError, ReleaseError, rescope_error_key
 from fedkd.federation.client_config import check_transfer_size
 from fedkd.federation.deployment_settings import STATE_DIR, WORK_DIR
 from fedkd.federation.protocol.job import JOB_FILE, Job
@@ -37,24 +36,6 @@ from fedkd.federation.run_directory import RunDirectory
 from fedkd.models import parse_model
 from fedkd.models.saved_classifier import load_classifier
 from fedkd.models.serialization import read_metadata
-
-
-def check_one_experiment(scenario: AnyScenario) -> None:
-    """Raise :class:`DeployError` unless the schedule that clients approve serves all methods."""
-    for other in scenario.experiments[1:]:
-        if len(scenario.algorithm) > 1:
-            key = "algorithm.1.name"
-            value = scenario.algorithm[1].name
-        else:
-            key = f"method.{position(other.method[0], scenario.method)}.name"
-            value = other.method[0].name
-        raise DeployError(
-            "$key is $value, which needs its own releases, and so its own job.",
-            key=key,
-            value=value,
-            code="several_experiments",
-            hint="Remove it. `fedkd deploy submit` queues one job per experiment.",
-        )
 
 
 def create_job(folder: Path, scenario: AnyScenario, parent: JobStatus | None = None) -> Job:

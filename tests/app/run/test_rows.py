@@ -7,7 +7,7 @@ import torch
 from safetensors.torch import load_file
 
 import fedkd
-from fedkd.app.deploy.job_creation import check_one_experiment
+from fedkd.app.deploy.approval.job_checks import check_one_experiment
 from fedkd.app.deploy.status import JobStatus
 from fedkd.app.deploy.submit import JobClient
 from fedkd.app.report.summary import summarize

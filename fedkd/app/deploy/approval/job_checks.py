@@ -10,6 +10,7 @@ from fedkd._utils.files import read_json
 from fedkd.app.prepare.transfer_set import draw_augmented
 from fedkd.app.run.task_type import get_task
 from fedkd.app.scenario.config import AnyScenario, Scenario, TopicScenario
+from fedkd.app.scenario.experiments import position
 from fedkd.app.scenario.load import parse_scenario, upgrade_stored_values
 from fedkd.app.scenario.paths import resolve_paths
 from fedkd.data.types.spec import InputSpec
@@ -149,3 +150,21 @@ def check_deployable(scenario: AnyScenario, clients: Sequence[str]) -> None:
         hint = f"Invite and admit all of them, or pass `--set clients.count={len(clients)}`."
         raise DataError(message, key="clients.count", value=scenario.clients.count, hint=hint)
     scenario.check_clients(clients)
+
+
+def check_one_experiment(scenario: AnyScenario) -> None:
+    """Raise :class:`DeployError` unless the schedule that clients approve serves all methods."""
+    for other in scenario.experiments[1:]:
+        if len(scenario.algorithm) > 1:
+            key = "algorithm.1.name"
+            value = scenario.algorithm[1].name
+        else:
+            key = f"method.{position(other.method[0], scenario.method)}.name"
+            value = other.method[0].name
+        raise DeployError(
+            "$key is $value, which needs its own releases, and so its own job.",
+            key=key,
+            value=value,
+            code="several_experiments",
+            hint="Remove it. `fedkd deploy submit` queues one job per experiment.",
+        )

@@ -50,7 +50,7 @@ from fedkd.generators import (
     PublicFacts,
     WordSketch,
 )
-from fedkd.generators.base import SENSITIVITY, GeneratorKind
+from fedkd.generators.base import SENSITIVITY
 from fedkd.generators.clipping import clipping_weights
 from fedkd.generators.registry import load_generator
 from fedkd.results.formatting import format_bytes
