@@ -1,4 +1,12 @@
-"""Compute the privacy cost of a client's training and releases, and enforce its budget."""
+"""Compute the privacy cost of a client's training and releases, and enforce its budget.
+
+The gate (:mod:`clients.gate`) calls this module before a release leaves. Each use of DP noise is a
+``PrivacyEvent`` in the client's ledger, and ε is computed by composing all events of the budget.
+DP-SGD is charged per training, whereas noisy sums and predictions are charged by what is released.
+
+An *origin* is the ID of one training or one draw of noise. The ledger stores it with the event, so
+that a retry or a later job that reuses the same noise is not charged again.
+"""
 
 from __future__ import annotations
 
@@ -75,7 +83,11 @@ class ClientAccountant:
         self.budget.record(self.budget.tag_entry(entry, origin), self.client.sign_entry)
 
     def reserve(self, purpose: str, count: int) -> None:
-        """Count new noisy predictions against those that the teacher's review forecast.
+        """Count new noisy predictions against the number that was approved for this teacher.
+
+        Approving a deployed job can store that number in the teacher's forecast file. Predictions
+        may be paid for in advance, so any beyond it could go uncharged. Without the file, this does
+        nothing. ``purpose`` identifies the ``count`` predictions, so a retry counts once.
 
         Raises:
             BudgetError: If they exceed the approved number.
@@ -112,7 +124,8 @@ class ClientAccountant:
             unmasked = compute_unmasked_epsilon(spent, policy.delta)
             parameters["epsilon_unmasked"] = unmasked if math.isfinite(unmasked) else None
         total = compute_epsilon(spent, policy.delta)
-        bound = total if math.isfinite(total) else None  # Old vocabularies can exhaust delta.
+        # Epsilon is infinite if vocabularies released by an older fedkd have used up delta.
+        bound = total if math.isfinite(total) else None
         return PrivacyCost(name, parameters, unit, policy.delta, cost, bound)
 
     def release_event(
@@ -153,9 +166,11 @@ class ClientAccountant:
             client = client.at_round(client.round - 1)
 
     def _planned_predictions(self, mechanism: Mechanism) -> PrivacyEvent | None:
-        """Return the cost of all approved predictions, if their teacher's training has none.
+        """Return the cost of all approved predictions if they are paid in advance, or else None.
 
-        They are charged when training starts, as DP-SGD is. :meth:`reserve` allows no more.
+        This applies to a mechanism such as PATE, which trains the teacher at no privacy cost and
+        adds noise to its predictions. They are charged when training starts, as DP-SGD is, and
+        :meth:`reserve` allows no more than were paid for.
         """
         if not (mechanism.trains_teacher and mechanism.spends_per_release):
             return None
@@ -178,7 +193,9 @@ class ClientAccountant:
             self._check_epsilon(event, policy.epsilon, policy.delta)
         events = (*self.budget.ledger.events, event)
         check_unmasked_epsilon(events, policy)
-        if self.client.config.deployed:  # Jobs that were approved together add up.
+        # Without a budget of its own, a client caps the epsilon that jobs can choose. Check that
+        # cap here too, because jobs that were approved together may exceed it only in total.
+        if self.client.config.deployed:
             own = read_client_policy(self.client.root.parent)
             check_coordinator_epsilon(own, compute_epsilon(events, policy.delta))
 
@@ -200,13 +217,15 @@ def teacher_origin(client: Client) -> str:
     """Return an ID of the teacher's training run, so that its privacy cost is charged once."""
     if not client.config.deployed:
         return client.noise_key.stream("teacher", "origin").name if client.round else ""
-    # The ID is random: equal weights must not make a second training free, or visible.
+    # The ID is random, and not a hash of the weights. Otherwise, a second training that gave equal
+    # weights would be free, and the missing charge would reveal that they are equal.
     file = client.round_dir / RELEASES_DIR / "origin"
     paid = client.round_dir / TRAINING_FILE
     is_trained = (client.round_dir / "teacher.json").is_file()
     if not is_trained and get_mechanism(client.policy).trains_teacher:
         return paid.read_text(encoding="utf-8") if paid.is_file() else secrets.token_hex(16)
-    # Once anything may be released, training again is no longer free.
+    # The `paid` file lets an interrupted training resume for free. Move it away once the teacher is
+    # finished and can release outputs, so that another training is charged again.
     if is_trained and paid.is_file():
         file.parent.mkdir(exist_ok=True)
         paid.replace(file)

@@ -1,8 +1,12 @@
-"""The Flower ClientApp, with one handler per message type behind the client's privacy gate.
+"""The Flower ClientApp, where every request from the server enters a client.
 
-A handler takes the client and the request fields and returns a release or metrics. Register the
-message type of a new handler in :mod:`fedkd.federation.requests`, and the fields that it reads in
-:mod:`fedkd.federation.protocol.request_fields`.
+The server can ask a client to ``describe`` itself, ``send`` it an input, ask it to take a ``step``,
+or run the handshake of secure aggregation. Each handler is wrapped by :func:`gated`, so that the
+privacy gate (:mod:`clients.gate`) checks the request and the reply. An exception becomes a refusal
+without private details (:mod:`clients.refusals`).
+
+Do not add a message type for a new algorithm. Declare its steps in an
+:class:`~fedkd.federation.algorithm.Algorithm`, and ``send`` and ``step`` will serve them.
 """
 
 from __future__ import annotations
@@ -107,7 +111,7 @@ def gated(handler: Handler) -> Callable[[Message, Context], Message]:
 
 
 def _record_refusal(context: Context, message: Message, failure: Failure) -> None:
-    """Enter a refusal in a deployed client's ledger. A simulation has it in ``events.jsonl``."""
+    """Enter a refusal in a deployed client's ledger. In a simulation, only the server logs it."""
     state = context.node_config.get("data-dir")
     if state is not None:
         run_folder = str(context.run_config.get("run-folder"))
@@ -116,6 +120,7 @@ def _record_refusal(context: Context, message: Message, failure: Failure) -> Non
 
 
 def _reply(handler: Handler, client: Client, message: Message) -> RecordDict:
+    """Select the round's teacher, authorize the request, handle it and release the reply."""
     message_type = message.metadata.message_type
     fields = CheckedFields(parse_request(message.content))
     kind = request_kind(message_type)

@@ -1,4 +1,10 @@
-"""Task-independent client state: configuration, privacy policy and private data."""
+"""A client's view of its own directory: configuration, privacy policy and private data.
+
+:mod:`clients.app` loads a new :class:`Client` for every request, so whatever must outlast a request
+is a file. ``private.jsonl`` has the training data, and ``teacher.json`` marks a round whose teacher
+is trained. A simulated client's directory belongs to one run. A deployed client also has a
+``root``, whose ledger and privacy budget span all of its jobs.
+"""
 
 from __future__ import annotations
 
@@ -87,12 +93,17 @@ class Client:
         return folder / STATISTICS_DIR if self.serves_statistics else folder
 
     def for_statistics(self) -> Client:
-        """Return a copy with the statistics' own mechanism and files, if the teacher has others."""
+        """Return the client to use for releasing statistics.
+
+        If the teacher's mechanism, such as DP-SGD, shares its budget with the statistics, this is a
+        copy with the Gaussian mechanism and a separate directory. Otherwise, it is this client.
+        """
         return replace(self, serves_statistics=True) if self.policy.shared_mechanism else self
 
     def at_round(self, number: int) -> Client:
         """Return this client, set to its latest trained round, at most ``number``."""
-        if not (self.teacher_dir / "teacher.json").is_file():  # Later teachers depend on the first.
+        # Later teachers continue from the first, so none is valid without it.
+        if not (self.teacher_dir / "teacher.json").is_file():
             return replace(self, round=0) if self.round else self  # A copy would lose its caches.
         last = 0 if self.config.rounds is None else self.config.rounds.count - 1
         rounds = (replace(self, round=earlier) for earlier in range(min(number, last), 0, -1))
@@ -113,9 +124,10 @@ class Client:
 
     @property
     def cache(self) -> StageCache:
-        """The simulation's cache, or a deployed client's own.
+        """The cache of models and outputs: the simulation's, or a deployed client's own.
 
-        The latter shares no stages between jobs: reuse would reveal whether private data changed.
+        A deployed client shares no cached stages between jobs, because the speed of a cache hit
+        would tell the server that the private data has not changed.
         """
         if self.config.deployed or self.folder.parent.name != "clients":
             return StageCache(self.root / "cache", shares_stages=False)
@@ -197,7 +209,10 @@ class Client:
 
     @property
     def capped_samples(self) -> int:
-        """The size that sets the teacher's weight: its public one, but at most the roster's."""
+        """The size that weights the teacher: its public size, capped by the deployment's roster.
+
+        The roster lists the enrolled clients, each with the number of samples that was agreed.
+        """
         size = self.num_teacher_samples or 1
         file = self.root.parent / ROSTER_FILE
         members = read_roster(file).active if self.config.deployed and file.is_file() else {}
@@ -239,10 +254,12 @@ class Client:
     def release_once(
         self, request: str, mechanism: str, draw: Callable[[NoiseStream], dict[str, GenericArray]]
     ) -> tuple[dict[str, GenericArray], str]:
-        """Return the noisy arrays of a request and the ID of their noise.
+        """Draw a request's noisy arrays once, and return them with the ID of their noise.
 
-        A deployed client stores them with the teacher and replays them for the same ``request``,
-        which must consist of public values. Noise is never applied twice or derived from the data.
+        Fresh noise on the same values could be averaged away. A deployed client therefore stores
+        the arrays with the teacher, and replays them for the same ``request``. That key must
+        consist of public values, or a replay would show whether the data has changed. A simulation
+        stores nothing, because its seed gives the same noise again.
         """
         stream = self.noise_key.stream(request, mechanism)
         if not self.config.deployed:
@@ -330,6 +347,7 @@ class Client:
         }
 
     def _describe_steps(self) -> dict[str, Scalar]:
+        """List the accepted steps and, if needed, whether the teacher is built like the student."""
         schedule = self.schedule
         if not schedule:
             return {}

@@ -1,7 +1,12 @@
 """Check an outgoing reply against its declaration, before anything is sent or charged.
 
-Clients check names, dtypes and shapes. Only the server checks values: a refusal that depended on
-them would reveal something about the private data without noise or a ledger entry.
+A *declaration* (:mod:`fedkd.federation.releases`) lists the arrays or fields of one kind of reply,
+and the privacy mechanisms that can protect them. The gate refuses whatever is not declared, so that
+a bug or a plugin cannot send extra data by accident.
+
+These checks cover names, dtypes and shapes, and leave the values to the server. A refusal that
+depended on the values would reveal something about the private data without noise or a ledger
+entry.
 """
 
 from __future__ import annotations

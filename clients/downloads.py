@@ -1,4 +1,8 @@
-"""Assemble a value that the untrusted server sends in chunks. Only the first valid one is kept."""
+"""Assemble a value that the untrusted server sends in chunks, such as a student's weights.
+
+Only the first valid value is kept, and sending it again succeeds. Any other value is refused, or
+the server could probe the private data with more inputs than the job allows.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +21,7 @@ from fedkd.federation.protocol.messages import Metrics
 
 @dataclass(frozen=True)
 class Download:
-    """The place of one value, such as a student.
+    """The files in which one value from the server is assembled and pinned.
 
     Attributes:
         folder: The directory that receives it.
@@ -96,5 +100,6 @@ class Download:
             if not is_disk_error(error):
                 self._part.unlink(missing_ok=True)
             raise
-        # Only the final chunk is sent again after a crash or a full disk.
+        # Keep the partial file until here. After a crash or a full disk, the server repeats only
+        # the final chunk, so the earlier ones must still be there.
         self._part.unlink(missing_ok=True)

@@ -1,4 +1,16 @@
-"""The privacy gate, which enforces a client's policy and logs its replies in the ledger."""
+"""The privacy gate, which enforces a client's policy and logs its replies in the ledger.
+
+The *policy* lists what the client may release, and its privacy budget. The *ledger* records what it
+has released. :mod:`clients.app` calls the gate twice for each request:
+
+1. :meth:`Gate.authorize` refuses a forbidden request before its handler runs. The rules for which
+   steps a policy admits are in :class:`fedkd.federation.schedule.Admission`.
+2. :meth:`Gate.release_reply` checks the reply against its declaration, adds any noise to
+   predictions, enforces the budget and the limits, and writes the ledger entry.
+
+Sums get their noise earlier, in :mod:`clients.sums`, because it must be added before any masks. The
+gate refuses by raising an error, which :mod:`clients.refusals` turns into a reply.
+"""
 
 from __future__ import annotations
 
@@ -83,14 +95,18 @@ class Gate:
     def authorize(self, asked: RequestKind | Step, fields: Fields) -> None:
         """Raise :class:`PolicyError` if the policy forbids a request, before it is handled."""
         policy = self.policy
-        if self.client.config.deployed:  # An approval may be older than the need for consent.
+        # Check the operator's consent to jobs without DP on every request, because the job may have
+        # been approved before that consent was required.
+        if self.client.config.deployed:
             own = read_client_policy(self.client.root.parent)
             check_dp_consent(own, policy)
-            if own.approval.automatic:  # Otherwise, the operator has weighed all jobs together.
+            # With manual approval, the operator has already reviewed the jobs together.
+            if own.approval.automatic:
                 claim_data(self.client, self.budget.ledger.history)
         if isinstance(asked, Step):
             client_admission(self.client.config, self.policy).check(asked)
-        if not (self.client.folder / POLICY_FILE).is_file():  # It has no limits.
+        # A client without a policy file has no budget or query limit to check.
+        if not (self.client.folder / POLICY_FILE).is_file():
             return
         _, spec = _declared(asked)
         check_policy(policy, self.client.num_teacher_samples)
@@ -98,7 +114,9 @@ class Gate:
             event = self.accountant.unaccounted_training(get_mechanism(policy))
             if event is not None:
                 self.accountant.check_budget(event)
-        # Whether a follow-up fails depends on the teacher's weights, and a refusal is not charged.
+        # A follow-up asks the teacher for further outputs, such as LELP's embeddings. Whether it
+        # fails depends on the teacher's weights, and a refusal is not charged. The training must
+        # therefore be paid for first, or the server could probe the teacher for free.
         is_follow_up = (
             isinstance(asked, Step) and isinstance(asked.release, Outputs) and asked.inputs
         )
@@ -145,7 +163,12 @@ class Gate:
     def _remember_scalars(
         self, asked: RequestKind | Step, entry: LedgerEntry, fields: Fields
     ) -> LedgerEntry:
-        """Tie exact sizes and metrics to their samples, and note who is in a confirmed sum."""
+        """Record what a deployed client's reply of scalars commits it to, and return its entry.
+
+        Exact sizes and metrics tie their samples to the current privacy budget, so that a new
+        budget cannot treat them as unused. If the reply signs the participants or survivors of a
+        secure sum, the ledger entry gets their names.
+        """
         is_exact = not self.policy.protected_unit
         kind, _ = _declared(asked)
         has_metrics = isinstance(asked, Step) and isinstance(asked.release, Scalars)
@@ -197,7 +220,8 @@ class Gate:
         def draw(name: str, stream: NoiseStream) -> dict[str, GenericArray]:
             raw = release.arrays[name]
             noisy = _protect(mechanism, np.atleast_2d(np.asarray(raw, np.float64)), stream)
-            return {name: noisy.reshape(raw.shape)}  # A later job may ask for a higher precision.
+            # Store float64, because a later job may replay these values at a higher precision.
+            return {name: noisy.reshape(raw.shape)}
 
         arrays = dict(release.arrays)
         origin = release.origin
@@ -244,6 +268,7 @@ class Gate:
         return find_declaration(release.kind, self.client.full_schedule)
 
     def _encode(self, release: Release) -> Release:
+        """Convert unmasked probabilities to the job's wire encoding, such as top-k."""
         if release.kind != Probabilities.kind or "masked" in release.arrays:
             return release
         encoding = self.client.config.encoding
@@ -254,7 +279,11 @@ class Gate:
         return replace(release, arrays=arrays, mechanism=processing)
 
     def _check_repeats(self, release: Release, mechanism: Mechanism) -> None:
-        """Refuse to resend predictions for the same samples with other chunking or DP settings."""
+        """Refuse to resend predictions for the same samples with other chunking or DP settings.
+
+        Such a request would draw new noise for the same predictions, which the server could average
+        with the earlier reply.
+        """
         start, stop = release.row_range
         current = ((start, stop), mechanism.name, mechanism.parameters)
         public_set = (self.budget.run, release.kind, release.transfer_id)
@@ -365,9 +394,12 @@ def _protect(mechanism: Mechanism, probs: Float64Array, stream: NoiseStream) -> 
 
 
 def claim_data(client: Client, history: JobHistory) -> None:
-    """Let a deployed client's job go first, and return the jobs that it rules out to the operator.
+    """Reserve a deployed client's data for this job, and revoke the approvals that conflict.
 
-    They then wait for a review, instead of failing when their turn comes. Hold the client's lock.
+    Without DP, the releases of two jobs can reveal more together than apart, for example if the
+    server subtracts their secure sums. Unless the operator has reviewed such jobs together, only
+    the first to send a request may run. The others then wait for a review, instead of failing when
+    their turn comes. The caller must hold the client's lock.
 
     Raises:
         PolicyError: If another job went first, and no operator has weighed the two together.

@@ -1,4 +1,10 @@
-"""Read or regenerate the public datasets of an approved run."""
+"""Read or regenerate the public datasets of an approved run.
+
+The *transfer set* has the samples that teachers predict for the student, and the public *test set*
+is for scoring. A synthetic transfer set is not sent as samples. The server sends a *generator*,
+fitted to the clients' summed statistics, from which each client draws the same samples with the
+run's seed. The job's *template* fixes their input type and schema beforehand.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""Receive the values that the server chooses for steps. Each is checked, and pinned on arrival."""
+"""Receive the inputs of steps: values that the server chooses, such as soft labels or a student.
+
+This module handles the ``send`` message. The schedule declares a *slot* for each input, with its
+name, round and shapes. A value is checked against its slot, and pinned on arrival: the client
+refuses a second value, so the server cannot rerun a step with other inputs to learn more.
+"""
 
 from __future__ import annotations
 
@@ -37,7 +42,8 @@ def receive_input(client: Client, fields: Fields) -> Metrics:
         ReleaseError: If the input is not scheduled, or its value is invalid.
     """
     name = str(fields["input"])
-    if name == GENERATOR_FIELD:  # Any request can carry the generator, so it is already stored.
+    # Any request can carry the generator, so `clients.app` has already stored it.
+    if name == GENERATOR_FIELD:
         return {"bytes": 0}
     slot = client.full_schedule.input(name, int(fields["input_round"]))
     if slot == FINAL_STUDENT:

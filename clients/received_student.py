@@ -1,7 +1,9 @@
-"""Federated evaluation: receive the trained student and evaluate it on a client's test set.
+"""Receive a student from the server, and evaluate the final one on the client's test set.
 
-The server is untrusted, so a client accepts one student per configuration and seed, loads only
-weights into an architecture that it builds itself. Metrics leave only as an additive statistic.
+A student arrives as the input of a round, or for federated evaluation at the end of a run. The
+server is untrusted, so the client builds the approved architecture itself and loads only weights
+into it. It accepts one final student per job and seed, because each further one could probe the
+test set. The metrics leave only as an additive statistic (:mod:`clients.student_evaluation`).
 """
 
 from __future__ import annotations
@@ -81,7 +83,8 @@ def receive_student(
         _build_student(
             client, model, folder, weights, structure=fields["structure"], template=template
         )
-        # The server chose the weights, so it could make them slow for one sample.
+        # The server could craft weights that cause slow denormal arithmetic for one sample, and
+        # detect that sample from the response time.
         with flush_denormals() if client.policy.protected_unit else nullcontext():
             return evaluate()
 
@@ -89,7 +92,7 @@ def receive_student(
 
 
 def max_student_bytes(model: TrainableModel) -> int:
-    """Return the most weights that the approved student can have, in bytes."""
+    """Return the size limit of the approved student's weights, in bytes."""
     limit = MAX_STUDENT_BYTES
     if model.is_fine_tuned:  # A half-precision checkpoint doubles in size when it is trained.
         limit += 2 * sum(file.stat().st_size for file in list_files(model.files()).values())
@@ -146,7 +149,11 @@ def _build_untrained(client: Client, model: TrainableModel) -> Classifier:
 
 
 def _predict(student: Classifier, samples: Inputs, *, has_dp: bool) -> Float64Array:
-    """Return probabilities, shape (num_samples, num_classes). Under DP, each is computed alone."""
+    """Return the student's probabilities, shape (num_samples, num_classes).
+
+    Under DP, each sample is predicted alone. In a batch, one record could change the others'
+    outputs, and so change the metrics by more than the sensitivity that the noise assumes.
+    """
     if not has_dp:
         return trainer.predict_proba(student, samples)
     inputs = student.featurize(samples)
@@ -174,7 +181,8 @@ def _evaluate(client: Client) -> dict[str, Metrics]:
             probs[~np.isfinite(probs).all(axis=1)] = 1 / probs.shape[1]
             metrics["student"] = score_predictions(probs, test["label"])
             save_predictions(client, probs, test)
-            if not sends_only_statistics(client.policy):  # Else it has none.
+            # A client that sends only statistics has no teacher to evaluate.
+            if not sends_only_statistics(client.policy):
                 local_only = ClassifierClient(replace(client, round=0))
                 metrics["local_only"] = local_only.evaluate_round_teacher()
     except Exception as error:

@@ -1,9 +1,12 @@
 """Convert client errors into refusals that do not leak private data.
 
+This module decides what the server is told when a request fails. The policy itself is enforced in
+:mod:`clients.gate`.
+
 Policy, ledger and protocol errors are safe to disclose. Other errors can depend on private data,
 so a server that provokes them could use them as a side channel. A deployed client logs them locally
 and replies with a fixed message. After 100 such errors, it stops until its operator intervenes.
-A step's inputs are pinned, so its retries ask nothing new, and its failures count as one.
+All failures of one step count as one, because its inputs cannot change between retries.
 """
 
 from __future__ import annotations
@@ -31,7 +34,8 @@ logger = logging.getLogger(__name__)
 
 ERROR_LOG_FILE = "errors.log"
 MAX_REDACTED_REFUSALS = 100
-MAX_STEP_FAILURES = 10  # The cause may be transient, such as a lack of memory.
+# A step gets several attempts, because the cause may be transient, such as a lack of memory.
+MAX_STEP_FAILURES = 10
 REDACTED_MESSAGE = f"DataError: The request failed. See {ERROR_LOG_FILE} on the client."
 
 
@@ -77,7 +81,8 @@ def refusal_message(
         step: The request's :func:`step_id`.
     """
     deployed = has_data_dir or (client is not None and client.config.deployed)
-    if deployed and is_disk_error(error):  # The server waits, and this does not pause the client.
+    # Disclose a full disk, so that the server waits. It does not count toward pausing the client.
+    if deployed and is_disk_error(error):
         logger.warning("A request failed because the disk is full: %r", error)
         return Failure.from_error(disk_full_error())
     name = type(error).__name__

@@ -1,4 +1,8 @@
-"""Read which part of a step's release a request asks for, and cut it from the arrays."""
+"""Read which part of a step's release a request asks for, and cut it from the arrays.
+
+The server requests outputs with one row per query in *chunks*, ranges of rows that fit in a
+message. The range is untrusted, so it must lie within the rows that the schedule gives the step.
+"""
 
 from __future__ import annotations
 
@@ -27,7 +31,11 @@ def requested_rows(fields: Fields, rows: range) -> RowRange:
 
 
 def is_masked(is_required: bool, step: Step, fields: Fields) -> bool:
-    """Return whether a request is part of a secure sum, or raise ``ReleaseError`` if it must be."""
+    """Return whether a request is part of a secure sum.
+
+    If masks are required and the request has no terms for them, this raises ``ReleaseError``. The
+    server could otherwise bypass secure aggregation by asking for the plain values.
+    """
     if is_required and "terms" not in fields:
         message = "This client requires secure aggregation, and refuses to send $value alone."
         raise ReleaseError(message, key="query", value=step.name)

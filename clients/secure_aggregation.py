@@ -1,4 +1,10 @@
-"""The client side of secure aggregation, which sums integer arrays for a malicious server.
+"""The client side of secure aggregation, which lets the server learn only a sum over clients.
+
+Each client adds random masks to its integers, and the masks can be removed only from the total. One
+sum is a *session*, and its *terms* state the invited members, the tolerated collusion and dropout,
+and the weights or noise. Each client *deals* shares of its two secrets to a *committee* of clients,
+so that the sum survives dropouts. Its *neighbors* are the clients with which it shares masks. The
+*participants* have completed this setup, and the *survivors* have also uploaded.
 
 A session pins its terms, neighbors, participants and survivors on first use. Retries get identical
 replies and conflicting requests are refused, because reusing a mask on different values or
@@ -104,9 +110,10 @@ class SecureAggregationClient:
         return {"complaints": json.dumps([dealer for dealer, pair in held.items() if not pair])}
 
     def open_shares(self, fields: Fields) -> dict[str, str]:
-        """Resolve complaints by showing the server the shares of the ``accusers``.
+        """Resolve complaints by showing the server the shares that were dealt to the ``accusers``.
 
-        The server may have invented them, so this happens once and for few shares.
+        The server could invent complaints to collect enough shares to recover this client's
+        secrets. The client therefore opens only a few shares, for one list of accusers.
 
         Raises:
             ReleaseError: If the accusers are too many, or not on the committee.
@@ -185,7 +192,11 @@ class SecureAggregationClient:
         return {"messages": json.dumps(shares)}
 
     def verified_size(self, size: int, weighting: SumWeighting) -> int:
-        """Check the sizes behind the total, and return this client's, capped by the roster."""
+        """Check the members' sizes in the terms, and return this client's, capped by the roster.
+
+        Sizes set the weights in the sum. With false ones, the server could make one client dominate
+        the sum, and so read its values.
+        """
         roster = read_roster(self.client.root.parent)
         agreed = {name: member.num_samples for name, member in roster.active.items()}
         sizes = verify_sizes(self.terms.settings, weighting, self.terms.members, agreed)
@@ -233,9 +244,11 @@ class SecureAggregationClient:
 
     @property
     def _members_key(self) -> str:
-        """Name of the survivors that this sum must share with others: by default, the whole job.
+        """The name under which the survivors are pinned, shared by sums that must agree on them.
 
-        If all teachers have DP, each seed and round has new noise, so only its own sums must agree.
+        Subtracting two sums that differ by one client would expose that client, so by default the
+        whole job has one name. If all teachers have DP, each seed and round has new noise, and gets
+        its own name.
         """
         config = self.client.config
         if not config.sum_weighting.allows_absentees:
@@ -252,6 +265,7 @@ class SecureAggregationClient:
 
     @cached_property
     def _roster(self) -> Any:
+        """The session's accepted terms, members and committee, not the deployment's roster."""
         return self.stored("roster", self._accept_terms)
 
     @property
@@ -286,9 +300,11 @@ class SecureAggregationClient:
         return roster | {"committee": asdict(committee), "context": context}
 
     def _start_over(self) -> None:
-        """Replace the session by one with new secrets and fewer members, unless it is too late.
+        """Replace the session by one with new secrets and fewer members.
 
-        Terms thus never recur, so this client cannot confirm two lists under the same ones.
+        This is refused once the client has uploaded or confirmed the survivors. Since the members
+        must shrink, the same terms never recur, and the server cannot get two different lists
+        confirmed under them.
         """
         folder = self._folder
         is_committed = any((folder / f"{n}.json").is_file() for n in ("uploaded", "survivors"))
@@ -297,7 +313,9 @@ class SecureAggregationClient:
         roster = self._accept_terms()
         abandoned = folder.with_name(f".{folder.name}")
         shutil.rmtree(abandoned, ignore_errors=True)
-        folder.rename(abandoned)  # at once, so that no secret outlives the state that guards it
+        # Rename before deleting, which is atomic. A crash during deletion could otherwise leave the
+        # secrets in place without the pins that prevent their reuse.
+        folder.rename(abandoned)
         shutil.rmtree(abandoned)
         self.stored("roster", lambda: roster)
 

@@ -1,4 +1,13 @@
-"""Run a step's function on the private data, once, and check its result against the declaration."""
+"""Run a step's function on the private data, once, and check its result against the declaration.
+
+A *site* is the object that an algorithm's step function gets as its first argument. It gives access
+to the client's samples, model and state. :mod:`clients.step_runner` creates a :class:`LocalSite`
+for each request, and adds any noise and masks to the values that it returns. The result is stored,
+so that all chunks and retries of a step come from the same values.
+
+A step with ``ClippedSums`` gets one record at a time instead of the site. Clipping each record's
+result bounds the sensitivity for DP.
+"""
 
 from __future__ import annotations
 
@@ -54,16 +63,21 @@ if TYPE_CHECKING:
 
 _REQUEST_FILE = "request.json"
 _OUTPUTS_FILE = "outputs.npz"
-_NORM_SLACK = 2  # as on the server, for noise that a step adds itself
+# Sums may exceed their declared norm by this factor, here and on the server, to leave room for
+# noise that a step adds itself.
+_NORM_SLACK = 2
 
 
 @dataclass(frozen=True)
 class LocalSite:
-    """Implements :class:`fedkd.federation.algorithm.Site`, which documents its first properties.
+    """A client's private data and state, as one step sees them.
+
+    :class:`fedkd.federation.algorithm.Site` documents the members that step functions may use. The
+    others, such as :meth:`pin` and :meth:`values`, are for the step runner.
 
     Attributes:
         client: The client.
-        step: A step that it takes.
+        step: The step that the client is taking.
         total_samples: The size of all clients that take a weighted step, or else 0.
     """
 
@@ -130,7 +144,7 @@ class LocalSite:
 
     @property
     def share(self) -> float:
-        """The client's fraction of the samples."""
+        """The client's fraction of the samples of all clients that take this weighted step."""
         self._require("weighted", self.step.weighted)
         return min(1.0, self.client.capped_samples / self.total_samples)
 
@@ -173,7 +187,10 @@ class LocalSite:
 
     @cached_property
     def digest(self) -> str:
-        """The hash of all that the server chose. Without an input, this raises ``ReleaseError``."""
+        """The hash of the step and the server's choices for it: inputs, queries and total size.
+
+        Reading it raises ``ReleaseError`` if an input has not arrived.
+        """
         hash_of = partial(input_hash, self.client)
         return self.step.digest(hash_of, self.queries_id, self.total_samples)
 
@@ -191,7 +208,7 @@ class LocalSite:
 
     @property
     def history(self) -> str:
-        """The hash of all that the server chose for the steps whose state this one inherits."""
+        """The chained :attr:`digest` of the earlier steps whose state this step inherits."""
         return StepState(self.client, self.step).history if self.step.keeps_state else NO_HISTORY
 
     def check_ready(self) -> None:
@@ -210,7 +227,7 @@ class LocalSite:
         return read_arrays(self._folder / _OUTPUTS_FILE)
 
     def pin(self) -> None:
-        """Fix the step's inputs, or raise ``PolicyError`` if it was asked with others."""
+        """Store the step's digest, or raise ``PolicyError`` if an earlier request had another."""
         file = self._folder / _REQUEST_FILE
         if not file.is_file():
             write_json(file, self.digest)
@@ -230,8 +247,11 @@ class LocalSite:
 
         def compute() -> None:
             values = self._compute()
-            if "model" in vars(self):  # The step has used it, perhaps in its own training loop.
-                with self._scope:  # If the step has only read its labels, it is loaded here.
+            # `model` is a cached property, so this tests whether the step has used the model. The
+            # step may have trained it in its own loop, so check for divergence here.
+            if "model" in vars(self):
+                # The network is loaded here if the step has only read the model's labels.
+                with self._scope:
                     check_divergence(self.model.classifier.module)
                     self.model.save(self._folder / MODEL_DIR)
             write_array(file, values)
@@ -248,7 +268,7 @@ class LocalSite:
 
     @single_thread()
     def clipped_sum(self, data: PrivateData) -> Int64Array:
-        """Sum the clipped terms of each record on its own, shape (num_values,)."""
+        """Call the step on each record alone, and sum the clipped results, shape (num_values,)."""
         release = self.step.release
         assert isinstance(release, ClippedSums)
         compute = self._bind_inputs()
@@ -257,7 +277,8 @@ class LocalSite:
         weigh = self._weigh(inputs)
         empty = inputs[:0]  # Slicing a table takes longer than all else that a record needs.
         failure = None
-        # The server's inputs could cause denormals, and so make one record slow.
+        # Crafted inputs could cause slow denormal arithmetic for one record, whose presence the
+        # response time would then reveal.
         with flush_denormals(), self._scope:
             for row, label in enumerate(data.labels.tolist()):
                 try:
@@ -269,7 +290,9 @@ class LocalSite:
         if failure is not None:
             if not (self.client.config.deployed and self.client.policy.protected_unit):
                 raise self._failed(failure) from failure
-            self.log(failure)  # A visible failure would reveal the record, which counts as zero.
+            # The server could craft inputs that fail on one record, and detect it by the refusal.
+            # Only log the error, and let the record count as zero.
+            self.log(failure)
         return total
 
     @cached_property
@@ -313,7 +336,9 @@ class LocalSite:
             probs = flatten_arrays(arrays, {"probs": shape})
             Probabilities().check_values({"probs": probs.reshape(shape).astype(np.float32)})
             return probs
-        except DISCLOSED_ERRORS as error:  # The server would see their text, and so the data.
+        # Errors of these types are sent to the server, but a step's message may quote private data.
+        # Convert them to a type that a deployed client withholds.
+        except DISCLOSED_ERRORS as error:
             raise self._failed(error) from error
         except Exception as error:
             if isinstance(error, FedkdError) or is_disk_error(error):
@@ -324,14 +349,16 @@ class LocalSite:
         """Keep sums within the range that the client's public size allows."""
         size = max(self.client.num_samples, 1)
         norm = float(np.linalg.norm(values)) / size
-        if not norm <= _NORM_SLACK * release.max_norm:  # They could overflow a masked sum.
+        # Larger values could overflow a masked sum. The negated test also rejects NaN.
+        if not norm <= _NORM_SLACK * release.max_norm:
             message = f"The sums have a norm of {norm:.3g} per sample, but $key is $value."
             raise ReleaseError(message, key="max_norm", value=release.max_norm)
-        # The server checks them against the declared size, which the data may have outgrown.
+        # The server checks sums against the declared size, so scale them down if the data has grown
+        # beyond it.
         return values * min(1.0, (self.client.num_teacher_samples or size) / size)
 
     def _failed(self, error: Exception) -> DataError:
-        """Describe a step's exception for its author. A deployed client only logs the result."""
+        """Wrap a step's exception with its traceback, in an error that deployed clients redact."""
         if not self.client.config.deployed:
             self.log(error)
         reason = str(error) if isinstance(error, FedkdError) else repr(error)
@@ -342,6 +369,7 @@ class LocalSite:
         return DataError(message, value=self.step.name, code="step_failed", hint=hint)
 
     def _require(self, option: str, is_declared: bool) -> None:
+        """Raise ``DataError`` if a step uses a feature without declaring its ``option``."""
         if not is_declared:
             message = "The step $value reads what its algorithm must declare by setting $key."
             raise DataError(message, key=option, value=self.step.name, code="step_failed")

@@ -1,4 +1,9 @@
-"""The files and the model that one step with ``keeps_state`` hands on to the next.
+"""Carry a client's files and model from one step with ``keeps_state`` to the next.
+
+Algorithms such as FD use this state to keep training a client's model across rounds. Such steps
+must come in the schedule's order. A step's *digest* hashes the server's choices for it, and the
+*history* chains the digests behind a state. The members of a secure sum compare their histories, so
+that the server cannot single out a client through the inputs of an earlier step.
 
 A step works on a copy of the last state, in its own directory ``steps/ROUND/NAME``, so that it can
 start again after an interruption. One record names the latest step. Finding the state therefore
@@ -60,7 +65,7 @@ class StepState:
 
     @property
     def history(self) -> str:
-        """The hash of all that the server chose for the steps whose state this one inherits."""
+        """The chained digests of the earlier steps whose state this step inherits."""
         file = step_dir(self.client, self.step) / _HISTORY_FILE
         if file.is_file():
             return str(read_json(file))
@@ -68,7 +73,9 @@ class StepState:
         return history
 
     def advance(self, digest: str, compute: Callable[[], None]) -> None:
-        """Call ``compute``, which finishes the step with this ``digest``, on the last state.
+        """Copy the last finished step's state, and call ``compute`` to take this step on it.
+
+        Once the step has finished, its ``digest`` becomes part of the history.
 
         Raises:
             PolicyError: If a later step has begun.
@@ -83,14 +90,16 @@ class StepState:
         folder = step_dir(self.client, step)
         begun = _Latest(position, str(folder.relative_to(self._root)), digest, parent, history)
         write_json(self._root / _LATEST_FILE, asdict(begun))
-        if self.client.config.secure_aggregation:  # Its sum may be resumed after later steps.
+        # Keep this step's history, because its secure sum may be resumed after later steps.
+        if self.client.config.secure_aggregation:
             write_json(folder / _HISTORY_FILE, history)
 
-        for leftover in (STATE_DIR, MODEL_DIR):  # of an interrupted attempt
+        # Remove what an interrupted attempt has left behind.
+        for leftover in (STATE_DIR, MODEL_DIR):
             shutil.rmtree(folder / leftover, ignore_errors=True)
         inherited = self._root / parent / STATE_DIR
         if parent:
-            # A crash may have kept that step from publishing its model.
+            # A crash may have kept the previous step from making its model the current one.
             publish_model(self.client, fetch(self._root / parent))
         if parent and inherited.is_dir():  # Ray copies no empty directory.
             shutil.copytree(inherited, folder / STATE_DIR)
@@ -106,7 +115,8 @@ class StepState:
         file = fetch(self._root / _LATEST_FILE)
         if file.is_file():
             return _Latest(**read_json(file))
-        # Starting over would let the server ask for the steps in another order.
+        # State without this record comes from an older fedkd. Treating the client as new would let
+        # the server ask for the steps in another order.
         if any(fetch(self._root).glob(f"*/*/{STATE_DIR}")):
             message = "This client's steps were begun by an earlier version of fedkd."
             raise PolicyError(message, code="outdated_job", hint="Start a new run or job.")

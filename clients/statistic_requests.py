@@ -1,8 +1,13 @@
-"""Serve the step of a declared statistic, whose parameters the server chooses once.
+"""Serve a request for a statistic: integer arrays, such as histograms, that the server sums.
 
-The server also chooses once per run whether a generator's statistics get the whole DP budget; see
-:mod:`fedkd.federation.privacy.budget_split`. If so, the client refuses the steps that would share
-it, so the shares sum to at most 1.
+Statistics usually open a run, where their sum is used to fit the generator of a synthetic transfer
+set. The final student's evaluation is one too. Here, a *query* is a statistic's public inputs and
+the parameters that the server chooses. This module checks the query and computes the values, and
+:mod:`clients.sums` adds any DP noise and masks.
+
+The server chooses once per run whether a generator's statistics get the whole DP budget, or leave a
+share for later rounds (:mod:`fedkd.federation.privacy.budget_split`). If they get all of it, the
+client refuses those rounds, so that the shares sum to at most 1.
 """
 
 from __future__ import annotations
@@ -101,7 +106,7 @@ class StatisticRequest:
         return term.masked(session, share, statistic.name)
 
     def _draw_once(self, header: Release, draw: Draw) -> Drawn:
-        """Replay noisy values to later jobs too, and exact ones only within the run."""
+        """Compute the release or replay it: across jobs under DP, and otherwise within the run."""
         client = self.client
         key = self.statistic.replay_key(self.query)
         job = None if client.policy.protected_unit else client.run_name
@@ -127,8 +132,9 @@ class StatisticRequest:
     def compute(self) -> Int64Array:
         """Return the values of an admitted query before DP noise, shape (num_values,).
 
-        They are the same with and without masks, since the server may know the peers' values.
-        Call this only for a new release: each replay would let the server time it again for free.
+        Masked values get the same protection as plain ones, because a server that knows the peers'
+        values can subtract them from the sum. Call this only for a new release. If replays called
+        it, the server could time the computation repeatedly without spending any budget.
         """
         client = self.client
         unit = client.policy.protected_unit
@@ -147,7 +153,8 @@ class StatisticRequest:
         try:
             check_layout(declared, Release(declared.kind, arrays, "", "", STATISTIC_ROWS))
         except ReleaseError as error:
-            # A plugin's shapes may depend on the data. Deployed clients redact and count this type.
+            # A plugin's shapes may depend on the data, so raise a `DataError`, which a deployed
+            # client redacts and counts toward its limit of failures.
             raise DataError(
                 "The statistic $value computed other arrays than it declares ($key).",
                 key=error.key,
@@ -162,7 +169,8 @@ class StatisticRequest:
         if self.statistic.name == EVALUATION:
             return load_test_data(client)
         sampling = client.config.sampling
-        # Held-out samples must not shape student 0. A user's own statistic describes all of them.
+        # The first student learns from the generator and is validated on the held-out samples, so
+        # the generator must not see them. A user's own statistic covers all samples.
         is_for_generator = isinstance(self.statistic, GeneratorStatistic | Words)
         columns = client.load_private_data("private", with_held_out=not is_for_generator)
         return PrivateData(
@@ -177,7 +185,10 @@ class StatisticRequest:
         )
 
     def _pin_query(self, folder: Path) -> None:
-        """Refuse a second query for a run's or a job's directory, before reading any data."""
+        """Pin the query in a run's or a job's ``folder``, and refuse any other.
+
+        Each further choice of parameters would be a new question about the same records.
+        """
         name = self.statistic.name
         key = self.statistic.replay_key(self.query)
         file = folder / QUERIES_DIR / f"{name}.json"
@@ -209,7 +220,8 @@ def claim_share(client: Client, statistic: str, requested: float) -> float:
     if requested not in allowed:
         message = f"This client gives {statistic!r} a $key of {sorted(allowed)}, not $value."
         raise PolicyError(message, key="budget_share", value=requested)
-    if is_for_generator:  # even without steps, which a later approval could add
+    # Pin the share even if no step needs the rest now, because a later approval could add one.
+    if is_for_generator:
         if not (client.folder / _SHARE_FILE).is_file():
             write_json(client.folder / _SHARE_FILE, requested)
         _check_share(client, requested)

@@ -2,6 +2,15 @@
 
 A request only selects a step. Its function, shapes, bound and share of the budget come from the
 schedule that this client derives itself, and everything is checked before private data is read.
+
+:func:`serve_step` runs after the gate has authorized the request, and passes it on:
+
+- A statistic goes to :mod:`clients.statistic_requests`.
+- A step that sees only the trained teacher goes to :mod:`clients.teacher_steps`.
+- Any other step runs on the private samples in :mod:`clients.site`.
+
+Sums get their DP noise in :mod:`clients.sums`, and masks come from
+:mod:`clients.secure_aggregation`. The release then returns to the gate.
 """
 
 from __future__ import annotations
@@ -105,7 +114,7 @@ def serve_step(
 
 
 def _join_session(client: Client, step: Step, fields: Fields) -> SecureAggregationClient | None:
-    """Return the secure sum of a step, or None if the job has no masks."""
+    """Return the step's secure aggregation session, or None if the job has no masks."""
     if not is_masked(client.config.secure_aggregation, step, fields):
         return None
     session = SecureAggregationClient.from_request(client, fields)
@@ -115,7 +124,12 @@ def _join_session(client: Client, step: Step, fields: Fields) -> SecureAggregati
 
 
 def _open_session(site: LocalSite, fields: Fields) -> SecureAggregationClient | None:
-    """Return the secure sum of a step, if all its members sign what this client was given."""
+    """Join any secure sum of the step, and check that its members all got the same inputs.
+
+    The terms that every member signs must have this client's digest and history. Otherwise, the
+    server could steer all other clients to known outputs, and read this client's from the sum
+    (Pasquini et al., 2022).
+    """
     step = site.step
     session = _join_session(site.client, step, fields)
     if session is None:
@@ -132,10 +146,11 @@ def _open_session(site: LocalSite, fields: Fields) -> SecureAggregationClient | 
 
 
 def _check_total(session: SecureAggregationClient, total_samples: int) -> None:
-    """Refuse a weighted step unless it has the members' total size, in every round alike.
+    """Refuse a weighted step unless ``total_samples`` is the members' total, in every round.
 
-    A share is at most 1, so two low totals would weight the largest client differently from all
-    others, and the two sums could be solved for it. A huge total would round the others away.
+    A client's weight is its size divided by that total, capped at 1. With two understated totals,
+    the cap would scale the largest client differently from all others, and the server could solve
+    the two sums for its values. With a huge total, the smaller clients' values would round to zero.
     """
     client = session.client
     if session.terms.settings.get("total_samples") != total_samples:
@@ -183,13 +198,15 @@ def _release_predictions(
 
 
 def _release_sums(site: LocalSite, sums: Sums, session: SecureAggregationClient | None) -> Release:
+    """Release a step's sums as fixed-point integers, with any DP noise and masks."""
     client = site.client
     integers = IntegerSums(name=site.step.name, sums=sums)
     query = Query(site.facts.num_classes, ())
     compute = partial(exact_integers, site, integers, query)
     budget_share = job_schedule(client.config).budget_share
     term = Term(client, _header(site), integers, query, budget_share, compute)
-    if not (session or isinstance(sums, ClippedSums)):  # They have no noise, and the site has them.
+    # Plain, unclipped sums get no DP noise, and the site already stores them for retries.
+    if not (session or isinstance(sums, ClippedSums)):
         return replace(term.header, arrays=integers.unflatten(compute(), query))
 
     def draw_once(header: Release, draw: Draw) -> Drawn:
@@ -208,7 +225,10 @@ def _release_sums(site: LocalSite, sums: Sums, session: SecureAggregationClient 
 
 
 def exact_integers(site: LocalSite, integers: IntegerSums, query: Query) -> Int64Array:
-    """Return a step's sums before any noise, bounded for the policy's unit, shape (num_values,)."""
+    """Return a step's fixed-point sums before any DP noise, shape (num_values,).
+
+    Under DP, they are clipped for the unit that the policy protects: a record, person or client.
+    """
     client = site.client
     unit = client.policy.protected_unit
 

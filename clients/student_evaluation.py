@@ -1,6 +1,7 @@
-"""A received student's predictions on the client's test set, for the "evaluation" statistic.
+"""Keep the final student's predictions on the client's test set, for federated evaluation.
 
-They are computed when the student arrives, so that a request for the statistic runs no model.
+:mod:`clients.received_student` computes them when the student arrives. The server then requests the
+"evaluation" statistic, which sums metrics over these stored predictions and runs no model.
 """
 
 from __future__ import annotations
@@ -62,7 +63,10 @@ def save_predictions(client: Client, probs: Float64Array, test: StoredDataset) -
 
 
 def load_test_data(client: Client) -> PrivateData:
-    """Return the saved predictions, or no samples if there are none: failing would tell why."""
+    """Return the saved predictions, or an empty dataset if there are none.
+
+    An error would tell the server that the test set is empty, or that the student failed on it.
+    """
     file = client.folder / PREDICTIONS_FILE
     saved: dict[str, AnyArray] = read_arrays(file) if file.is_file() else {}
     return PrivateData(

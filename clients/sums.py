@@ -1,4 +1,14 @@
-"""Release a client's term of a sum: plain or masked, and exact or with local or shared noise."""
+"""Add differential privacy (DP) noise and masks to a client's contribution to a sum.
+
+Statistics and the noisy or masked sums of steps pass through :class:`Term` on their way to the
+gate, which charges their cost. ``Term._draw`` adds the discrete Gaussian noise, in one of two
+amounts:
+
+- :meth:`Term.plain` adds all the noise that the policy requires, because the server sees this
+  client's values.
+- :meth:`Term.masked` adds only a share. Under secure aggregation, the server sees only the total,
+  in which the honest clients' shares add up to the required noise (distributed DP).
+"""
 
 from __future__ import annotations
 
@@ -26,14 +36,14 @@ Drawn = tuple[dict[str, GenericArray], str]  # the arrays, and the ID of their n
 
 @dataclass(frozen=True)
 class Term:
-    """A client's integers in a statistic or in a step's sums, which are not computed yet.
+    """One client's contribution to a sum, which is computed only when it is released.
 
     Attributes:
         client: The client.
         header: The release, without arrays.
         declared: The shapes and the sensitivity.
-        query: Their public inputs.
-        budget_share: The fraction of a release's privacy budget that it spends.
+        query: The public inputs that determine those shapes and the sensitivity.
+        budget_share: The fraction of a release's privacy budget that this term spends.
         compute: Returns the exact integers, shape (num_values,). A replay does not call it.
     """
 
@@ -52,7 +62,10 @@ class Term:
         return NoiseShare(multiplier, self.declared.sent_sensitivity(self.query))
 
     def plain(self, draw_once: Callable[[Release, Draw], Drawn]) -> Release:
-        """Release it without masks. ``draw_once`` checks the budget, or replays earlier values."""
+        """Release the term without masks, and with all the noise that the policy requires.
+
+        ``draw_once`` checks the budget before new noise is drawn, or replays earlier values.
+        """
         noise = self.noise
         header = self.header
         if noise.noise_multiplier:
@@ -62,12 +75,14 @@ class Term:
         return replace(header, arrays=arrays, origin=origin or header.origin)
 
     def masked(self, session: SecureAggregationClient, share: NoiseShare, subject: str) -> Release:
-        """Release it with masks and the agreed noise, drawn once per ``subject`` and run."""
+        """Release the term with masks and a noise share, drawn once per ``subject`` and run."""
         client = self.client.at_round(0)
         terms = session.terms
         purpose = repr((subject, client.run_name, terms.members, terms.tolerance, share))
         arrays, origin = client.release_once(purpose, "noise share", partial(self._draw, share))
-        session.pin("noise", origin)  # New noise under the same masks would reveal the difference.
+        # If two uploads had the same masks but different noise, the server could subtract them to
+        # cancel the masks, and learn the difference.
+        session.pin("noise", origin)
         header = replace(self.header, mechanism="exact", origin=origin or self.header.origin)
         if share.noise_multiplier:
             trust = asdict(terms.tolerance) | {"num_honest": share.num_honest}
@@ -76,15 +91,21 @@ class Term:
         return session.mask(header, self.declared.flatten(arrays, self.query)[None])
 
     def _draw(self, share: NoiseShare, stream: NoiseStream) -> dict[str, GenericArray]:
+        """Compute the exact integers, and add discrete Gaussian noise if ``share`` has any."""
         exact = self.compute()
-        if self.client.policy.protected_unit:  # Later approvals see this file, and plan a replay.
+        # This marker tells the approval of a later job to plan for a replay of these values.
+        if self.client.policy.protected_unit:
             write_json(self.client.teacher_dir / "teacher.json", {})
         # One draw covers all arrays, because each call would restart the stream.
         values = share.add_to(exact, stream) if share.noise_multiplier else exact
         return self.declared.unflatten(values, self.query)
 
     def agreed_noise(self, session: SecureAggregationClient) -> NoiseShare:
-        """Return the signed noise. Peers rely on it, even if this client needs less."""
+        """Return this client's share of the noise that the session's terms state.
+
+        The client adds it even if its own policy needs less, because its peers' guarantees rely on
+        it. If its policy needs more, this raises ``PolicyError``.
+        """
         terms = session.terms
         own = self.noise
         noise = float(terms.settings.get("noise_multiplier", 0))

@@ -1,4 +1,10 @@
-"""Serve the steps that see only the client's teacher. The gate adds any noise to their releases."""
+"""Serve the steps that see only the client's teacher, as in one-shot KNOT or co-distillation.
+
+The function of a step with ``on_teacher`` gets a view of the teacher instead of the private
+samples. The teacher is trained under the policy's privacy mechanism, so with DP-SGD its outputs are
+post-processing. Noise on predictions, as with PATE, is added afterward by
+:meth:`clients.gate.Gate.apply_mechanism`.
+"""
 
 from __future__ import annotations
 
@@ -64,13 +70,18 @@ def serve_teacher_step(
 
 
 def _check_teachers_round(client: Client, step: Step, fields: Fields) -> None:
-    """Refuse a later round's new queries, which the server could ask again of each new teacher."""
+    """Refuse queries outside those of the round in which the current teacher was trained.
+
+    The server could otherwise ask every round's teacher for a later round's queries, and get more
+    predictions than the schedule lists.
+    """
     own = client.schedule.by_name[step.name].get(client.round)
     if own and own.release and client.schedule.teacher_changes:
         requested_rows(fields, own.release.rows)
 
 
 def _compute(teacher: ClassifierClient, step: Step) -> dict[str, Any]:
+    """Call the step's function with the teacher and its inputs, and return its outputs."""
     assert step.compute is not None, "the schedule requires it"
     for slot in step.inputs.values():
         input_hash(teacher.client, slot)  # It raises if the input has not arrived.
@@ -83,8 +94,9 @@ def _compute(teacher: ClassifierClient, step: Step) -> dict[str, Any]:
 def _probabilities(teacher: ClassifierClient, step: Step) -> GenericArray:
     """Return a step's probabilities for a whole public set, shape (num_samples, num_classes).
 
-    Every chunk and every retry must come from the same values, or they could reuse a mask. The
-    teacher stores its own probabilities, and those of an algorithm's function are stored here.
+    All chunks and retries must come from the same values. If one mask covered two different values,
+    the server could subtract the uploads to remove it. The teacher caches its own probabilities,
+    and the result of an algorithm's custom function is stored here.
 
     Raises:
         DataError: If an algorithm's function fails, or returns anything else.
@@ -111,7 +123,10 @@ def _probabilities(teacher: ClassifierClient, step: Step) -> GenericArray:
 
 @dataclass
 class _TeacherView:
-    """Implements :class:`fedkd.federation.teacher_interface.Teacher`, which documents it."""
+    """The teacher as a step's function sees it, without the private samples.
+
+    :class:`fedkd.federation.teacher_interface.Teacher` documents the members.
+    """
 
     _teacher: ClassifierClient
     _step: Step

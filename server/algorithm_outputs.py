@@ -1,4 +1,9 @@
-"""Call an algorithm's server function, and check and store what it produces."""
+"""Call an algorithm's server function, and check and store what it produces.
+
+The *server function* is the algorithm's ``run`` method. It can return arrays, and can pass its own
+soft labels or predictions to ``federation.students``. Those are stored in the format of teachers'
+predictions, so that distillation methods read them in the same way.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +30,7 @@ def call_algorithm(context: RunContext, federation: GridFederation) -> None:
 
     Raises:
         QuorumError: If too few clients complete a required step.
-        ScenarioError: If the function returns anything else.
+        ScenarioError: If it returns no dictionary of arrays. With a student, None is allowed too.
     """
     algorithm = federation.algorithm
     folder = context.folder
@@ -112,7 +117,7 @@ def _normalized(labels: object, shape: tuple[int, int]) -> Float32Array:
 
 
 def distill_once_error(context: RunContext) -> ScenarioError:
-    """Return the error for a server function that distills never, or a second time."""
+    """Return the error for a server function that never distills, or does so too often."""
     return ScenarioError(
         "The `run` method of $value must call `federation.students.distill` exactly once.",
         key="algorithm.name",

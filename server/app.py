@@ -1,4 +1,8 @@
-"""The Flower ServerApp, which runs one seed of a scenario."""
+"""The Flower ServerApp, which runs one seed of a scenario.
+
+This entry point finds or prepares the run directory, locks it, and passes the scenario's plan to
+:func:`server.run.run_seed`. No other module of the server reads a scenario.
+"""
 
 from __future__ import annotations
 
@@ -46,7 +50,9 @@ def main(grid: Grid, context: Context) -> None:
             raise ScenarioError(message, key="data.cv", value=cv, hint="Use `fedkd run`.")
         check_output_dir(scenario.run.output_dir)
         folder = prepare_run(scenario, seed)
-        if scenario.experiments[1:]:  # The nodes of a Flower run serve only one directory.
+        # Further experiments have their own run directories, but the nodes of a Flower run serve
+        # only one. Run those experiments on fedkd's own engine.
+        if scenario.experiments[1:]:
             with open_engine(scenario) as grid_for:
                 run_other_experiments(scenario, seed, grid_for)
     # A run that was just stopped only releases the lock when it sends its next message.

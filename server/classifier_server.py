@@ -1,4 +1,15 @@
-"""The server side of a classification run."""
+"""The server side of a classification run.
+
+:func:`server.run.run_seed` creates a :class:`ClassificationServer`, which goes through three
+stages:
+
+1. It loads the transfer set, or draws one from a *generator* fitted to the clients' statistics.
+2. It calls the algorithm's ``run`` method, which calls back to ``aggregate`` and ``distill``.
+3. It evaluates the students.
+
+Each distillation method trains one student, and the first method's is the *main student*. A
+*parent* is the student of an earlier job that this run continues from.
+"""
 
 from __future__ import annotations
 
@@ -57,7 +68,12 @@ from .steps.teacher_replies import ProtocolSettings, write_checkpoint
 
 
 class ClassificationServer:
-    """Runs an algorithm with global students, and implements its ``Students``."""
+    """Runs a classification algorithm, and trains its students.
+
+    The algorithm sees this object as ``federation.students``, whose interface is
+    :class:`fedkd.federation.teacher_interface.Students`. The constructor draws the queries, so it
+    may already ask the clients for statistics.
+    """
 
     def __init__(self, context: RunContext) -> None:
         plan = context.plan
@@ -121,7 +137,10 @@ class ClassificationServer:
         return self._with_lineage(self.evaluate(self.history))
 
     def _with_lineage(self, result: SeedResult) -> SeedResult:
-        """Add the student's weight in a later job, and its comparison with any parent."""
+        """Add the private sample count, which weights this student as a later job's parent.
+
+        If this run has a parent itself, also add the comparison with it.
+        """
         last = self.history[-1]
         result = replace(result, num_private=count_private(self.queries, last.replies.transfer))
         if self.parent is None:
@@ -195,7 +214,8 @@ class ClassificationServer:
         """Let an algorithm's own soft labels stand in for the teachers."""
         plan = self.context.plan
         if plan.algorithm.aggregates_predictions or not plan.trains_in_steps:
-            # The scenario's weights and aggregation settings were accepted on that promise.
+            # The scenario's weights and aggregation settings were accepted because this algorithm
+            # aggregates teachers. Skipping that call would silently ignore them.
             message = "The algorithm $value must call $key before it distills."
             raise ReleaseError(message, key="students.aggregate", value=plan.algorithm.name)
         collector = self._collect()
@@ -224,6 +244,7 @@ class ClassificationServer:
         return self._collector
 
     def _weigh(self, collector: RoundCollector) -> RoundAggregate:
+        """Aggregate a round's replies, with a trainer for that round's queries and directory."""
         previous = self.history[-1].folder if self.history else None
         trainer = replace(self.trainer, folder=collector.folder, previous_round=previous)
         if collector.settings.transfer.query_range is not None:
@@ -270,9 +291,10 @@ def query_source(context: RunContext) -> QuerySource:
 
 
 def _agreement_samples(context: RunContext) -> range:
-    """Return the samples of a round on which a run without a test set measures agreement.
+    """Return the queries on which students are compared with teachers if there is no test set.
 
-    With ``data.cv``, the folds' scores replace that agreement, so students also train on them.
+    With ``data.cv``, cross-validation scores replace that comparison, so students also train on
+    these queries.
     """
     plan = context.plan
     stop = (

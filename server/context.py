@@ -1,4 +1,9 @@
-"""The server's run context, for every task (classification or topic modeling)."""
+"""The server's run context, for every task (classification or topic modeling).
+
+:func:`server.run.run_seed` creates one :class:`Context` and passes it to the rest of the server. It
+holds the plan (the resolved settings), the run directory, the public datasets and the dispatcher
+that sends requests to clients.
+"""
 
 from __future__ import annotations
 
@@ -43,7 +48,9 @@ class Context(Generic[PlanT_co]):
         self.is_deployed = folder.deployment.is_file()
         clients = plan.clients
         self.quorum = clients.required_replies(clients.count, deployed=self.is_deployed)
-        if plan.sampling:  # The task replaces it once there is a generator.
+        # A synthetic transfer set does not exist yet. Its template, which has the input type and
+        # schema, stands in until `StatisticStore.draw_queries` replaces it.
+        if plan.sampling:
             template = Template.read(folder.public)
             self.transfer = PublicSet(
                 "transfer", template.inputs, run.chunk_size, None, template.id

@@ -1,4 +1,9 @@
-"""Wait a limited time for deployed clients that cannot reply, and explain clients' failures."""
+"""Wait a limited time for deployed clients that cannot reply, and explain clients' failures.
+
+An *outage* means that a client is offline, has a full disk or has lost its process. Unlike a
+refusal, it can pass. :mod:`server.requests` therefore repeats the request for a while. If too few
+clients remain, the run stops so that it can resume when they return.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +30,7 @@ def is_transient(failure: Failure) -> bool:
 
 
 class Patience:
-    """The pauses between the repetitions of one attempt, which double and add up to ``seconds``."""
+    """Exponential backoff for repeating a request, with a deadline ``seconds`` from now."""
 
     def __init__(self, seconds: float) -> None:
         self._deadline = time.monotonic() + seconds
@@ -57,7 +62,10 @@ class Availability:
     away: set[int] = field(default_factory=set)
 
     def require(self, nodes: Mapping[str, int]) -> None:
-        """Raise ``DeployError`` if an outage leaves too few of these nodes, by name or alias."""
+        """Raise ``DeployError`` if an outage leaves fewer than ``minimum`` clients.
+
+        ``nodes`` maps client names, and the aliases used before discovery, to Flower node IDs.
+        """
         present = {name: node for name, node in nodes.items() if node not in self.away}
         missing = [name for name in self.clients if name not in present]
         # A connected node without a name has refused the job, which is no outage.

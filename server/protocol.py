@@ -1,4 +1,9 @@
-"""Protocol steps shared by all tasks."""
+"""The exchanges that all tasks share: discover clients, send values and collect replies.
+
+:func:`discover_clients` is a run's first contact, and learns which Flower node is which client. The
+other functions split large values and releases into *chunks* that fit in one message.
+:mod:`server.steps` builds on them, and :mod:`server.requests` sends each message.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""Chunked public datasets and the base class for storing the clients' releases."""
+"""Chunked public datasets and the base class for storing the clients' releases.
+
+A client's outputs for a public dataset may not fit in one message, so the server requests them in
+*chunks*, which are ranges of rows. A store validates each chunk against the release's declaration
+and saves it. It also knows which chunks are missing, so that a resumed run asks only for those.
+"""
 
 from __future__ import annotations
 
@@ -27,10 +32,11 @@ class PublicSet:
 
     Attributes:
         name: Either "transfer" or "test".
-        inputs: All texts of the dataset.
+        inputs: All samples of the dataset.
         chunk_size: Maximum number of samples per chunk.
         query_range: Index range queried in this round, or None for the whole dataset.
-        sampled_id: Identifies a sampled set, whose last bits differ between machines.
+        sampled_id: The ID of a synthetic set. Its samples cannot be hashed instead, because their
+            last bits differ between machines.
     """
 
     name: str

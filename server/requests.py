@@ -1,4 +1,10 @@
-"""Send requests to clients, with validation, retries and logging."""
+"""Send requests to clients, with validation, retries and logging.
+
+Every message of a run goes through :meth:`RequestDispatcher.send`. Clients are untrusted, so a
+reply is checked for its size, its format and, in a deployment, its *receipt*: the client's
+signature of its ledger entry. The caller's ``accept`` function then checks the contents. An
+accepted reply is recorded in the server's *ledger*, the log of what the clients have released.
+"""
 
 from __future__ import annotations
 
@@ -292,7 +298,11 @@ class RequestDispatcher:
         attempt: int,
         accept: ReplyHandler,
     ) -> dict[str, Failure]:
-        """Give a deployed client that cannot reply as much time to recover as a silent one."""
+        """Make one attempt, and repeat it for deployed clients that report a transient failure.
+
+        A client with a full disk fails at once, and would use up its retries in seconds. Repeating
+        the request until the timeout gives it as long to recover as a silent client gets.
+        """
         patience = Patience(self.timeout)
         failures = self._attempt(requests, last, attempt, accept)
         while self.availability is not None:
@@ -398,6 +408,11 @@ class RequestDispatcher:
         return None
 
     def _message(self, request: Request, attempt: int, failure: Failure | None) -> Message:
+        """Build the Flower message for one attempt, and log its size.
+
+        In a deployment, it cites the client's last receipt, so that the client can detect that its
+        own ledger was truncated or rolled back.
+        """
         fields: dict[str, Scalar] = {
             "request_id": request.request_id,
             "attempt": attempt,

@@ -1,4 +1,10 @@
-"""Turn one round's replies into weighted teachers, and those into calibrated students."""
+"""Turn one round's replies into weighted teachers, and those into calibrated students.
+
+This follows :mod:`server.round_collector`. Each distillation method gets a *view*: the stored
+predictions with that method's aggregation settings applied. This module only connects the parts.
+:mod:`fedkd.pipeline.targets` builds the views, :mod:`fedkd.aggregation.weights` defines the teacher
+weights, including KNOT's, and :mod:`fedkd.students.student_trainer` trains the students.
+"""
 
 from __future__ import annotations
 
@@ -63,12 +69,13 @@ class RoundOutcome:
 class RoundAggregate:
     """One round's weighted teachers, and the training of students on them.
 
-    It implements :class:`fedkd.algorithms.Aggregate`, which documents its first members.
+    ``federation.students.aggregate`` returns this object to the algorithm.
+    :class:`fedkd.algorithms.Aggregate` documents the members that algorithms may use.
 
     Args:
         collector: Has the round's replies, and asks for any that a method still needs.
         settings: The methods and their aggregation settings.
-        trainer: Where the students are trained.
+        trainer: Trains and saves the students.
         parent: The earlier student to start from, if any.
     """
 
@@ -93,7 +100,11 @@ class RoundAggregate:
 
     @cached_property
     def starts(self) -> dict[TeacherKind, Ensemble]:
-        """The teachers of student 0, followed by any independent teachers that it lacks."""
+        """The ensembles from which the first students of further rounds learn, in order.
+
+        "none" involves no client's teacher: it has the predictions of the parent student or of the
+        generator's classifier. "independent" has the teachers that clients trained on their own.
+        """
         view = self.view
         queries = self._collector.queries
         teachers: dict[TeacherKind, Ensemble] = {}
@@ -104,14 +115,16 @@ class RoundAggregate:
         elif not teachers:
             return {"none": view}
         elif queries.generator is None or view.robust != "none" or view.trust_weights is not None:
-            return teachers  # One client can falsify the statistics, and so bypass a robust rule.
+            # With a robust rule, do not start from the generator's classifier. One client could
+            # falsify the statistics behind it, and so bypass the rule.
+            return teachers
         else:
             probs = queries.classify(queries.samples)
         return {"none": view.with_soft_labels(smooth_probs(probs).astype(np.float32)), **teachers}
 
     @cached_property
     def selection(self) -> Selection:
-        """What the folds selected, or the defaults."""
+        """The choices that cross-validation has made for this run, or else the defaults."""
         return Selection(**read_json_or_none(self._collector.folder.selection) or {})
 
     def soft_labels(self) -> Float32Array:
@@ -159,7 +172,8 @@ class RoundAggregate:
             kept = rounds.history[rounds.best].student.folder
         inherited = None
         if parent is not None and (kept is None or settings.skips_validation):
-            # No validation has weighed the parent against the new data.
+            # No validation has weighed the parent student against the new data, so pool its
+            # predictions with the new targets.
             targets = {
                 m.key: parent.pool(queries, m, targets[m.key], spaces[m.key]) for m in methods
             }
@@ -199,7 +213,8 @@ class RoundAggregate:
         """Return the positive class. All students share it, so that their metrics compare."""
         if self._settings.positive is not None:
             return self._settings.positive
-        if self._parent is not None:  # The sites' thresholds must keep their meaning.
+        # Keep the parent's positive class, to which the sites' decision thresholds refer.
+        if self._parent is not None:
             return self._parent.student.rule.positive
         return default_positive(self.view, self._trainer.setup.samples)
 
@@ -233,7 +248,8 @@ def apply_same_aggregation(
         statistics=reference.statistics,
     )
     if reference.class_scales is not None:
-        # With an off-domain transfer set, all weights of a test sample would reach the cap.
+        # Do not cap the instance weights here. If the transfer set is from another domain, every
+        # teacher's weight on a test sample would reach the cap, and all would count the same.
         view = apply_class_scales(view, reference.class_scales, bounded=False)
     return replace(view, prior_factors=reference.prior_factors)
 

@@ -1,4 +1,11 @@
-"""Collect what one round's students learn from, or reload it when the run resumes."""
+"""Collect what one round's students learn from, or reload it when the run resumes.
+
+``federation.teachers.predict()`` leads here. The clients train their teachers and send
+probabilities for the queries, which :mod:`server.round_aggregate` then weights. A method such as
+LELP also needs a *follow-up*: a second request, for embeddings or pseudo-subclasses, that depends
+on the aggregated soft labels. In a run without teachers, the classifier that the generator derives
+from the clients' statistics takes their place.
+"""
 
 from __future__ import annotations
 
@@ -51,7 +58,8 @@ from .steps.teacher_replies import (
 class RoundCollector:
     """Collects the replies of one round, and checkpoints them once they are complete.
 
-    It implements :class:`fedkd.algorithms.Teachers`, which documents its first methods.
+    The algorithm sees this object as ``federation.teachers``. :class:`fedkd.algorithms.Teachers`
+    documents the methods that it may call.
 
     Attributes:
         context: The run.
@@ -62,7 +70,7 @@ class RoundCollector:
         trained: The clients whose teachers have predicted in an earlier round.
         server_teacher: The model trained on the server's data, if any.
         received: Once they are collected, all predictions, including those for the test set.
-        has_teachers: Whether they come from the clients' models.
+        has_teachers: Whether those predictions come from the clients' models.
         outputs: What :meth:`predict` has returned, if it was called.
     """
 
@@ -80,7 +88,7 @@ class RoundCollector:
     _start: float = field(default_factory=time.perf_counter)
 
     def train(self) -> Mapping[str, Collection[str]]:
-        """Train the new teachers, and return the steps of each client that has one."""
+        """Have clients train any missing teachers; return the steps each ready client accepts."""
         if self._checkpoint or not self.context.plan.has_teachers:
             return {}
         if self._ready is None:
@@ -140,11 +148,15 @@ class RoundCollector:
         return replace(self.as_replies(predictions, "transfer"), agreement=agreement)
 
     def follow_up(self, queries: Sequence[FollowUpQuery]) -> None:
-        """Store the responses next to the predictions, where the methods read them."""
+        """Collect the teachers' answers to follow-up queries, and checkpoint the round.
+
+        The answers are stored next to the predictions, where the methods read them.
+        """
         if self._checkpoint and not self.folder.origin.is_file():
             return
         clients = self.received.transfer.clients
-        if self.folder.origin.is_file():  # `fedkd redistill` cannot ask.
+        # `fedkd redistill` contacts no clients, so the answers must already be stored.
+        if self.folder.origin.is_file():
             transfer, _ = self.settings.stores(self.folder)
             for query in queries:
                 if all(map(OutputStore.for_query(transfer, query).missing_chunks, clients)):
@@ -176,7 +188,7 @@ class RoundCollector:
     def as_replies(
         self, predictions: TeacherPredictions, name: Literal["transfer", "test"]
     ) -> Replies[TeacherPredictions]:
-        """Add what else the server knows about one set's predictions."""
+        """Bundle one public set's predictions with any secure sum's weights and server teacher."""
         plan = self.context.plan
         is_transfer = name == "transfer"
         secure_sum = None
@@ -200,7 +212,7 @@ class RoundCollector:
         return read_checkpoint(self.folder, self.settings)
 
     def _request(self, among: Collection[str] | None) -> ClientReplies:
-        """Collect the probabilities, and then what only weights or baselines need."""
+        """Collect the teachers' probabilities, then any biases, test predictions and metrics."""
         federation = self.federation
         requests = federation.facts.teachers
         assert requests is not None, "the plan has teachers"
@@ -209,7 +221,7 @@ class RoundCollector:
         clients = federation.sum(PREDICT, index, [c for c in self.train() if c in asked]).clients
         if requests.num_bias_inputs:
             clients = tuple(federation.gather(BIAS, index, clients))
-        # The test set comes after them, as it may exhaust a query limit.
+        # Ask for the test set after what the students need, as it may use up `max_queries`.
         if requests.predicts_test and federation.facts.num_test:
             federation.sum(PREDICT_TEST, index, clients)
         evaluations = federation.gather(EVALUATE, index, clients) if requests.evaluates else {}
@@ -234,7 +246,8 @@ class RoundCollector:
             matches = (n for n, asked in unused.items() if asked == (query.kind, query.split))
             name = next(matches, query.name)  # The schedule refuses what no method has declared.
             unused.pop(name, None)
-            # Clients accept one set of soft labels, but a resumed run may have further teachers.
+            # Clients accept only one set of soft labels. Store it, because a resumed run may have
+            # further teachers and would compute another.
             labels = federation.once(f"{name} {self._index}", {"probs": query.membership}.copy)
             federation.send(name, self._index, labels)
             federation.gather(name, self._index, clients, save_as=query.name)

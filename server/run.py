@@ -1,4 +1,8 @@
-"""The run driver: the algorithm and the result of one seed, for every task."""
+"""Run one seed from start to finish: call the algorithm, and write the result.
+
+The run directory already has the public data and the list of clients. :func:`run_seed` hands it to
+:mod:`server.classifier_server` or :mod:`server.topic_server`, and finally marks it ``DONE``.
+"""
 
 from __future__ import annotations
 

@@ -1,7 +1,12 @@
-"""Run any algorithm's server function on Flower's ``Grid``, with a journal.
+"""Implement the ``federation`` through which an algorithm's ``run`` method reaches the clients.
 
-Each step is stored in ``rounds/ROUND/steps/NAME`` when it ends, with the clients that completed it.
-A resumed run calls the server function again, and so asks for nothing twice.
+``send`` stores an input for a later step. ``sum`` asks clients to take a step and returns the total
+of their releases, and ``gather`` returns each client's own. What the step declares decides which
+module of :mod:`server.steps` collects it.
+
+The *journal* stores each finished additive step in ``rounds/ROUND/steps/NAME``, with the clients
+that completed it. A resumed run calls ``run`` again from the start, and reads those steps from the
+journal. Other steps, such as the teachers', are asked again for whatever is not stored.
 """
 
 from __future__ import annotations
@@ -62,7 +67,9 @@ _EXHAUSTED_FILE = "out_of_budget.json"
 
 
 class GridFederation:
-    """Implements :class:`fedkd.federation.algorithm.Federation`, which documents its methods.
+    """An algorithm's connection to the clients, over Flower's ``Grid``.
+
+    :class:`fedkd.federation.algorithm.Federation` documents the methods.
 
     Args:
         context: The run, after any queries have been drawn.
@@ -95,7 +102,8 @@ class GridFederation:
             num_augmented=context.manifest.num_augmented,
             num_test=0 if context.is_deployed else len(context.test),
         )
-        # Only the steps of classifiers read more than what all plans have.
+        # The context is typed for classification, but may have a topic plan. That is safe because
+        # the steps of topic models read only the fields that all plans have.
         self._context: RunContext = context
         self._schedule = algorithm.checked_schedule(self.facts)
         context.dispatcher.training_steps = {
@@ -110,14 +118,15 @@ class GridFederation:
         self._teachers = teachers
         self._is_secure = context.plan.privacy.secure_aggregation
         self._journal = context.folder.root / ROUNDS_DIR
-        # For the digest of each step that changed the sites' state, the hash of all up to it
+        # Maps the digest of each step that changed the clients' state to the chained hash of all
+        # such steps up to it. Clients compute the same hash, and sign it in secure sums.
         self._history: dict[str, str] = {}
         self._teacher_histories: list[str] = []  # by round
         self._asked: dict[tuple[str, int], list[str]] = {}  # the clients, by step and round
 
     @property
     def has_own_steps(self) -> bool:
-        """Whether any step is one that policies have to allow by the algorithm's name."""
+        """Whether policies must allow any step as "ALGORITHM.STEP", as for a plugin's steps."""
         return any(step.has_own_entry for step in self._schedule.kinds.values())
 
     @property
@@ -170,7 +179,7 @@ class GridFederation:
         context.progress.start()
 
     def present(self, *, sampled_only: bool = True) -> dict[str, Member]:
-        """Ask who is there now."""
+        """Return the clients that are available now, by default only those of this round."""
         context = self._context
         sizes = discover_clients(context.dispatcher, self.clients, self.quorum, context.label_id)
         if self._is_secure and any(step.on_teacher for step in self._schedule.kinds.values()):
@@ -197,7 +206,7 @@ class GridFederation:
         *,
         to: str | None = None,
     ) -> None:
-        """Check and store an input."""
+        """Check and store an input. Clients receive it when a step that reads it is requested."""
         self._outbox.store(name, index, value, to)
 
     def sum(
@@ -318,14 +327,19 @@ class GridFederation:
         return {"members": members, "noise": dispatcher.noise_multipliers}
 
     def _secure_members(self, members: Mapping[str, Member]) -> dict[str, Member]:
-        """Limit the members to their common steps, without any that would leave none to take."""
+        """Limit the members to the steps that all accept, since secure sums need the same clients.
+
+        A client that declines every step would leave none. It is dropped if the run can go on
+        without it.
+        """
         idle = [client for client, member in members.items() if not member.steps]
         if not 0 < len(idle) < len(members):
             self._report_lost_steps(members)
             return common_steps(members)
         sums = dict(unmasked_sums(self._context.folder)).values()
         summed = {client for s in sums if not s.get("noisy") for client in s["clients"]}
-        # A client that declines may still teach or send statistics, and exact sums cannot lose it.
+        # Such a client must stay if its teacher may still predict, or if it is already in an exact
+        # sum. Subtracting a later sum without it would reveal its contribution.
         must_stay = not (self._context.plan.trains_in_steps and summed.isdisjoint(idle))
         outcome = "no client can take one" if must_stay else "the others go on alone"
         text = f"{format_truncated(idle)} declined every step, so {outcome} in secure aggregation."
@@ -337,7 +351,8 @@ class GridFederation:
         offered = {step for member in members.values() for step in member.steps}
         offered &= set(self._schedule.on_samples.kinds)
         clients = [name for name, member in members.items() if offered - set(member.steps)]
-        if clients and self.algorithm.explains_declined_steps:  # Else `members` has named them.
+        # For other algorithms, the `members` property has already warned about these clients.
+        if clients and self.algorithm.explains_declined_steps:
             lost = sorted(set().union(*(offered - set(members[name].steps) for name in clients)))
             text = (
                 f"{format_truncated(clients)} declined {format_truncated(lost)}. Secure sums need "
@@ -355,7 +370,8 @@ class GridFederation:
             message = "Call `begin_round` before the teachers' steps of round $value."
             raise ReleaseError(message, key="round", value=step.round)
         clients = list(self.present() if among is None else among)
-        known = context.dispatcher.sizes  # It lacks those that have left since a stored sum.
+        # After a restart, this lacks the clients of a stored sum that have since left.
+        known = context.dispatcher.sizes
         asked = TeacherStep(
             context, step, {c: known[c] for c in clients if c in known}, self.quorum
         )
@@ -372,7 +388,10 @@ class GridFederation:
         return asked.scalars(step.release, clients, self._outbox.generator if is_first else {})
 
     def _teacher_history(self, last_round: int) -> str:
-        """Return the hash of all steps that change the teachers up to a round. Each counts once."""
+        """Return the chained hash of the steps that change the teachers, up to ``last_round``.
+
+        A client joins a secure sum only if its own teacher has this history.
+        """
         histories = self._teacher_histories
         for index in range(len(histories), last_round + 1):
             history = histories[-1] if histories else ""
@@ -390,11 +409,11 @@ class GridFederation:
         expect: Callable[[str], ArrayRelease] | None = None,
         check: Callable[[Mapping[str, float]], None] | None = None,
     ) -> Total:
-        """Take a step with outputs of the samples. See :mod:`server.steps.gathered_outputs`."""
+        """Take a step that reads private samples, and releases ``Outputs`` or ``Scalars``."""
         context = self._context
         exhausted = context.dispatcher.out_of_budget
         record = self._folder(step) / _EXHAUSTED_FILE
-        # A resumed run may skip the step in which a client's budget ran out.
+        # Recall whose budgets ran out, since a resumed run may skip the step that showed it.
         for file in self._unread_exhausted - {record}:
             exhausted.update(read_json(file))
             self._unread_exhausted.remove(file)
@@ -447,17 +466,20 @@ class GridFederation:
             with context.in_round(step.round, step.name, reveals=step.reveals):
                 ready = self._outbox.prepare(step, sizes, context.quorum)
                 clients = self._additive(context, step).collect(ready, fields, terms)
-                if not self._is_secure or step.release is None:  # Else budget may be spent.
+                # A secure sum checks its own quorum. Rejecting it here could waste spent budget.
+                if not self._is_secure or step.release is None:
                     require_quorum(step.name, len(clients), context.quorum)
                 if step.release is None and step.keeps_state and step.required:
-                    # A client that misses it could never sign the history of a later secure sum.
+                    # Raise if a member of the secure sums has missed this step. Its state would
+                    # have another history than its peers', so it could not join a later sum.
                     self._outbox.eligible(dict.fromkeys(clients, 0))
         except (PolicyError, QuorumError, ReleaseError) as error:
             if step.required:
                 raise
             if any(slot.is_student for slot in step.inputs.values()):
                 context.dispatcher.check_student_is_accepted(sizes)
-            error.hint = None  # It says to run again, which would not repeat this step.
+            # The hint says to run again, but the journal will record this step as finished.
+            error.hint = None
             text = f"Round {step.round} has no {step.name}. {error}"
             self.report(Notice(text, code="round_failed", round=step.round, step=step.name))
             return []

@@ -1,4 +1,8 @@
-"""The server side of a run that distills topic models, with a checkpoint for each round."""
+"""The server side of a run that distills topic models, with a checkpoint for each round.
+
+This is the counterpart of :mod:`server.classifier_server`. The algorithm queries the clients' topic
+models, and :mod:`fedkd.students.topics` trains and scores the students.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +25,10 @@ from .runtime import GridFederation
 
 
 class TopicServer:
-    """Implements :class:`fedkd.federation.topics.topic_interface.TopicStudents`."""
+    """Runs a topic algorithm, which sees this object as ``federation.topic_students``.
+
+    :class:`fedkd.federation.topics.topic_interface.TopicStudents` documents that interface.
+    """
 
     def __init__(self, context: TopicContext) -> None:
         self.public_documents = context.transfer.inputs
@@ -44,7 +51,8 @@ class TopicServer:
         with folder.stage("clients"):
             if not file.is_file():
                 write_json(file, asdict(ask()))
-        stored = read_json(file)  # Earlier versions wrote other fields.
+        # Checkpoints of earlier fedkd versions have other fields, so keep only the known ones.
+        stored = read_json(file)
         replies = TopicReplies(**{f.name: stored.get(f.name, {}) for f in fields(TopicReplies)})
         if folder.origin.is_file() and replies.clients:
             replies = self._without_excluded(replies)

@@ -76,7 +76,7 @@ class Adversary(ClassifierClient):
 
 
 class AdversarySite(LocalSite):
-    """The same client in the steps of an algorithm."""
+    """The attacker in steps that read its private samples, such as those of anchored rounds."""
 
     def values(self) -> Float64Array:
         """Poison any predictions and validation sums, shape (num_values,)."""
@@ -95,5 +95,5 @@ class AdversarySite(LocalSite):
         return flatten_arrays(asdict(attack.poison_validation(sums, progress)), shapes)
 
 
-# It replaces the handler of steps in `clients.app`.
+# For an attacker, `SimulatedClientApp` calls this in place of the handler `clients.app.step`.
 poisoned_step = gated(partial(serve_step, site_type=AdversarySite, teacher_type=Adversary))

@@ -1,4 +1,8 @@
-"""Poisoning attacks on a teacher's outputs, for testing robust aggregation."""
+"""Poisoning attacks on a teacher's outputs, for testing robust aggregation.
+
+These are functions of arrays. :mod:`clients.simulation.adversary` applies them to a simulated
+client's replies.
+"""
 
 from __future__ import annotations
 
@@ -57,7 +61,9 @@ class Attack:
     def poison_odds(
         self, odds: Float64Array, set_name: str, inputs: Sequence[Any] = ()
     ) -> Float64Array:
-        """Claim the largest open-set odds for the poisoned samples. A backdoor disowns all others.
+        """Claim the largest open-set odds, and so the most weight, for the poisoned samples.
+
+        A backdoor attacker also claims the smallest odds for all other samples.
 
         Args:
             odds: The honest odds, shape (num_samples,).
@@ -68,7 +74,9 @@ class Attack:
         return np.where(self._poison_mask(len(odds), set_name, inputs), MAX_ODDS, others)
 
     def poison_validation(self, sums: ValidationSums, progress: float) -> ValidationSums:
-        """Let a backdoor praise each student over the last, or the server would discard its rounds.
+        """Forge a backdoor attacker's validation losses, so that each student beats the last.
+
+        With honest losses, the server could discard the rounds that planted the backdoor.
 
         Args:
             sums: The honest sums. Other attacks return them.

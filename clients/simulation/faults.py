@@ -1,4 +1,8 @@
-"""Fault injection: simulate client crashes, delays and corrupt replies."""
+"""Fault injection: simulate client crashes, delays and corrupt replies.
+
+:mod:`clients.simulation.app` applies the scenario's ``faults`` around the honest client, to
+exercise the server's validation, retries and quorum.
+"""
 
 from __future__ import annotations
 
@@ -62,7 +66,11 @@ def sample_fault(faults: FaultsConfig, folder: Path, message: Message) -> FaultK
 
 
 def _stage(schedule: Schedule, message: Message) -> FaultStage | None:
-    """Return the stage of a request. A step and its inputs have that of its release, if any."""
+    """Return the value of ``faults.stages`` that selects a request, or None if it never fails.
+
+    A step with ``Outputs`` or ``Scalars``, and the delivery of its inputs, are classified by the
+    kind of release. Other requests are classified by their message type.
+    """
     fields = parse_request(message.content)
     for step in schedule.kinds.values():
         inputs = [slot.name for slot in step.inputs.values()]

@@ -1,4 +1,9 @@
-"""Query a simulated client directly for privacy audits, bypassing its release cache and ledger."""
+"""Query a simulated client directly for privacy audits, bypassing its release cache and ledger.
+
+``fedkd audit`` attacks a finished run, and needs the outputs that a client would release for
+samples of the attack's choice. :mod:`fedkd.app.audit.probes` loads this module by name. No request
+from a server reaches it.
+"""
 
 from __future__ import annotations
 

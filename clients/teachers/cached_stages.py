@@ -1,5 +1,8 @@
 """The cached stages of a classification client: its teacher and the teacher's raw outputs.
 
+A *stage* is a computation whose files are cached under a hash of its inputs. This module chooses
+those inputs, so that simulations that differ only in unrelated settings can share a teacher.
+
 Cached outputs pass through the privacy gate like new ones, so every run has a complete ledger.
 """
 
@@ -24,7 +27,8 @@ from ..client import Client
 from ..public_sets import public_fingerprint
 from .pretrained import get_pretrained_teacher
 
-# Settings that never change a teacher's raw outputs, and those that only apply after training.
+# Cache keys omit `_UNRELATED` settings and the policy's `_LIMITS`, which never change a teacher's
+# raw outputs. Keys for training also omit the settings in `_AFTER_TRAINING`.
 _UNRELATED = (
     "algorithm",
     "public_dir",
@@ -95,6 +99,7 @@ def cached_outputs(
 
 
 def _settings(client: Client, *ignored: str) -> object:
+    """Return the settings that belong in a cache key, without the ``ignored`` fields."""
     config = client.config
     policy = client.policy
     teacher = parse_teacher(config.teacher, "teacher")

@@ -1,4 +1,10 @@
-"""Train, query and evaluate a client's classification teacher."""
+"""Train, query and evaluate a client's classification teacher.
+
+:mod:`clients.teacher_steps` calls this module. In a one-shot run, ``train`` fits the teacher to the
+private data, and ``release_predictions`` returns its probabilities for the transfer set. ``bias``
+estimates the class bias from which KNOT can weight the teachers. In co-distillation, ``learn``
+continues training on the server's soft labels. Every release still has to pass the gate.
+"""
 
 from __future__ import annotations
 
@@ -127,7 +133,7 @@ class ClassifierClient:
         Args:
             inputs: Public samples.
             soft_labels: Their targets, shape (len(inputs), num_classes).
-            digest: The hash of all that the server chose for this training.
+            digest: The hash of the step, its inputs and its queries, for the teacher's history.
 
         Raises:
             ReleaseError: If there is no earlier teacher.
@@ -187,7 +193,8 @@ class ClassifierClient:
         arrays = {"probs": np.ascontiguousarray(probs[rows])}
         if has_open_set(self.client):
             arrays["log_odds"] = np.array(self._log_odds(name, inputs)[rows])
-            # A pretrained teacher also knows classes that its owner lacks.
+            # Send no class frequencies for a pretrained teacher. They describe the client's data,
+            # whereas the teacher may also know classes that this data lacks.
             if get_pretrained_teacher(self.client) is None:
                 arrays["class_prior"] = self._class_prior(probs)
         return Release(
@@ -211,7 +218,9 @@ class ClassifierClient:
         inputs = transfer.content_free(config.num_bias_inputs, rng)
         probs = np.asarray(self._probabilities(f"random-{public_id[:16]}", inputs), np.float64)
         probs = probs[prediction_mask(probs)]
-        if not len(probs) and get_mechanism(self.client.policy).unit:  # A refusal has no noise.
+        # Under DP, fall back to a uniform prediction. A refusal would reveal, without any noise,
+        # that the teacher predicted nothing.
+        if not len(probs) and get_mechanism(self.client.policy).unit:
             probs = np.ones((1, probs.shape[1]))
         probs /= probs.sum(axis=1, keepdims=True)  # Undo float16 rounding of the sums.
         if not len(probs):
@@ -247,9 +256,10 @@ class ClassifierClient:
         return score_predictions(probs, test["label"])
 
     def _noisy_metrics(self) -> Metrics:
-        """Evaluate this round's teacher with the noise of the student's evaluation.
+        """Evaluate this round's teacher, with the same noise as in the student's evaluation.
 
-        Otherwise, the accuracy of a teacher that always predicts one class would count that class.
+        If a teacher always predicts one class, its exact accuracy would reveal how many test
+        samples have that class.
         """
         test = self.client.load_private_data("test")
         probs = self._predict_test(test["inputs"])
@@ -335,9 +345,11 @@ class ClassifierClient:
             history = fit(setup.settings(len(label)))
             is_small = 0 < history.num_val <= trainer.MIN_VALIDATION_SAMPLES
             if is_small and not history.best_epoch and setup.init_from is None:
-                # So few validation samples, often of unseen classes, favor the untrained model.
+                # Early stopping kept the untrained model, which a tiny validation set often favors
+                # because it has unseen classes. Train again without validation.
                 fit(model.without_validation(len(label)))
-        for warning in history.warnings:  # only logged, since it depends on private data
+        # These warnings depend on the private data, so they are logged and never sent.
+        for warning in history.warnings:
             logging.getLogger(__name__).warning("Teacher %s: %s", config.name, warning)
         final = teacher if no_subclasses else MarginalizedClassifier(num_classes, teacher, layout)
         final.save(client.round_dir / "teacher", config.class_names)

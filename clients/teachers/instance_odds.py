@@ -1,4 +1,11 @@
-"""A client's open-set model, which is trained once and weights its teacher in every round."""
+"""A client's open-set model, which is trained once and weights its teacher in every round.
+
+A teacher predicts something even for samples unlike any that it has seen. The *open-set model*
+learns to tell the client's data from the transfer set, and its *odds* say how typical a sample is
+of the client. :mod:`fedkd.aggregation.instance_weights` turns the odds and class frequencies into
+*instance weights*, one per teacher and sample. That happens on the server, except under secure
+aggregation, where each client weights its own predictions.
+"""
 
 from __future__ import annotations
 
@@ -52,7 +59,7 @@ def train_open_set(client: Client) -> None:
         )
     model.save(_folder(client), [str(index) for index in range(model.num_classes)])
     (_folder(client) / README_FILE).unlink(missing_ok=True)
-    # Every chunk needs the class prior.
+    # Every chunk of predictions includes the class prior, so keep the labels at hand.
     write_array(_folder(client) / "labels.npy", label)
     if data.get("group"):
         rows = typical_rows_per_person(label, data["group"], len(client.config.class_names))
@@ -65,7 +72,7 @@ def has_open_set(client: Client) -> bool:
 
 
 def open_set_odds(client: Client, inputs: Sequence[Any]) -> Float64Array:
-    """Return the odds that each text is from the client's data rather than the transfer set."""
+    """Return the odds that each sample is from the client's data rather than the transfer set."""
     with single_thread():
         return predict_odds(load_classifier(_folder(client), client.public_cache_dir), inputs)
 
@@ -90,7 +97,8 @@ def fit_class_scales(transfer: Release) -> Float64Array:
 def weigh_locally(chunk: Release, scales: Float64Array) -> Float32Array:
     """Return a chunk's instance weights, shape (num_samples,), clipped as on the server.
 
-    The further bounds need the other clients' predictions, which secure aggregation hides.
+    The server's other limits on a weight do not apply, because they need the other clients'
+    predictions, which secure aggregation hides.
     """
     weights = apply_class_scales(_as_ensemble(chunk), scales[None]).instance_weights
     assert weights is not None

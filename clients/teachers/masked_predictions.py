@@ -1,4 +1,7 @@
-"""The integers that a classification client contributes to secure aggregation.
+"""Weight, quantize and mask a teacher's predictions for secure aggregation.
+
+The server sees only the sum, so it cannot weight the teachers. Each client applies its own weight
+here, and :mod:`server.steps.prediction_sums` divides the sum by the total weight.
 
 To prevent differencing attacks, the transfer and test sets must be disjoint, a job keeps its
 weights across seeds and rounds, and all teachers in a sum must train on the same soft labels.
@@ -56,7 +59,8 @@ def mask_probabilities(
     """
     session = SecureAggregationClient.from_request(teacher.client, fields)
     public_id = str(fields["transfer_id"])
-    # A teacher that has not trained in this round is still at an earlier one, and cannot stand in.
+    # `client.round` is the round in which the teacher last trained. This check thus also refuses an
+    # older teacher, which would cancel if the server subtracted two rounds' sums.
     if session.terms.session != session_name(set_name, public_id, teacher.client.round):
         message = "This secure aggregation is for another dataset or round."
         raise ReleaseError(message, key="session")
@@ -73,11 +77,14 @@ def _weighted_predictions(
 ) -> tuple[Release, AnyArray]:
     """Return a chunk of predictions, and its weighted values in fixed point."""
     client = session.client
-    # Sampled rows can equal test rows by chance. Refusing one of the two sums is enough.
+    # A sample in both public sets would be in two differently weighted sums. Synthetic rows can
+    # equal test rows by chance, so with those, refuse only the test set's sum.
     must_differ = set_name == "test" or not client.config.sampling
     if must_differ and session.stored("overlap", lambda: _public_sets_overlap(client)):
         raise ReleaseError("The transfer and test sets must not overlap.", key="session")
-    if client.config.sampling:  # The session's name is too short to rule out two generators.
+    # Compare the full fingerprint of the queries. The session's name has only a prefix, for which
+    # the server could find two generators, and so give clients different queries.
+    if client.config.sampling:
         own = public_fingerprint(client.folder, client.config, "transfer")
         if session.terms.settings.get("transfer_id") != own:
             raise ReleaseError("This client has another $key than its peers.", key="generator")
@@ -103,7 +110,8 @@ def _weighted_predictions(
     elif strength:
         correct = teacher.prior_correction_factors
         factors = np.array(session.stored("scales", lambda: correct(strength).tolist()))
-    if client.config.instance_weights:  # All members leave room for the largest weight.
+    # Scale the weights to at most 1, on all members alike, so that the sum cannot overflow.
+    if client.config.instance_weights:
         weights /= MAX_WEIGHT
     probs = decode(chunk.arrays["probs"], len(client.config.class_names)).astype(np.float64)
     weighted = weights[:, None] * weighted_contribution(
@@ -141,7 +149,9 @@ def _parse_settings(
     smallest_total = max(size, 1) if approved.max_client_weight == 1 else 1
     if not total >= smallest_total:
         raise ReleaseError("$key is smaller than this client's dataset.", key="total_samples")
-    if max(size, 1) / total < MIN_SIZE_WEIGHT:  # It would count as a member but hide nobody.
+    # A client whose values round to zero would count as a member of the sum, but would not help to
+    # hide the others' values.
+    if max(size, 1) / total < MIN_SIZE_WEIGHT:
         message = "$key is so large that this client's predictions would be rounded away."
         raise ReleaseError(message, key="total_samples")
     return scheme, strength, approved.size_weight(size, total)

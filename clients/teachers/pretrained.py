@@ -1,4 +1,8 @@
-"""Query a client's pretrained teacher, which needs no local training."""
+"""Query a client's pretrained teacher, which needs no local training.
+
+Such a teacher is a model or function that the client already has (:mod:`fedkd.models.teachers`).
+Its classes are mapped to the job's, and it abstains on a sample if no probability falls on them.
+"""
 
 from __future__ import annotations
 

@@ -1,5 +1,10 @@
 """Train a client's teacher on the server's labeled data or soft labels, as in FedMD.
 
+*Pretraining* uses the server's labeled data before the first round. In *co-distillation*, each
+later round trains the teacher on the server's soft labels (FedMD's *digest* phase), and then on the
+private data again (*revisit*). The client keeps the best of these teachers as its *personalized
+model*.
+
 The data is public and has no privacy cost. However, a server that chooses the texts and labels can
 make the teacher leak more about its private data, so the client's policy must allow this.
 """
@@ -43,7 +48,10 @@ PRETRAINED_DIR = "pretrained"
 
 
 def record_history(client: Client, digest: str) -> None:
-    """Add the hash of the step that trains this round's teacher to those of its ancestors."""
+    """Extend the teacher's history by the hash of the step that trains it in this round.
+
+    The members of a secure sum compare histories, to check that all learned the same soft labels.
+    """
     previous = teacher_history(client.at_round(client.round - 1))
     write_json(client.round_dir / HISTORY_FILE, extend_history(previous, digest))
 
@@ -54,10 +62,10 @@ def teacher_history(client: Client) -> str:
 
 
 def must_change_teacher(client: Client) -> bool:
-    """Return whether early stopping may not keep the previous round's teacher.
+    """Return whether the teacher must change, even if early stopping prefers the previous one.
 
-    An unchanged teacher cancels between two secure sums, and a server can choose soft labels for
-    which this happens to all teachers but one.
+    An unchanged teacher cancels when two rounds' secure sums are subtracted. The server could
+    choose soft labels that leave all teachers but one unchanged, and so isolate that one.
     """
     return client.config.secure_aggregation
 
@@ -87,7 +95,9 @@ def train_on_soft_labels(
         if must_change_teacher(client) and not history.best_epoch:
             steps = settings.max_epochs * math.ceil(len(samples) / model.batch_size)
             digest(settings.model_copy(update={"max_steps": steps}))
-    except ModelError as error:  # A refusal would reveal at no cost that a DP teacher diverged.
+    # A deployed client with DP ignores divergence. A refusal would tell the server something about
+    # the teacher's weights without being charged to the budget.
+    except ModelError as error:
         if not (config.deployed and mechanism.unit and error.code == "non_finite_loss"):
             raise
     if client.last_trained.round != client.round:  # revisit_epochs = 0

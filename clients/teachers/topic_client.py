@@ -1,4 +1,9 @@
-"""Train, query and evaluate a client's topic model."""
+"""Train, query and evaluate a client's topic model.
+
+The steps of a topic algorithm reach this teacher as ``site.topic_model``. It is trained on the
+private documents with the vocabulary that the server sends, and is then queried with public
+documents or with single words. :mod:`fedkd.topics` has the models and the mathematics.
+"""
 
 from __future__ import annotations
 
@@ -147,7 +152,11 @@ class TopicClient:
         return teacher_settings(self.config.model, self.config.encoder)
 
     def _training_documents(self, vocabulary: Vocabulary) -> DocumentInputs:
-        """Return the private documents without rare words, which the server could ask about."""
+        """Return the private documents, without rare words in their bags of words.
+
+        The server could otherwise put a rare word in the vocabulary, and see from the model's
+        outputs whether anyone at this client uses it.
+        """
         data = self.client.load_private_data("private")
         words = [text.split() for text in data["inputs"]]
         common = common_terms(words, self.client.min_document_frequency, data.get("group", ()))

@@ -1,5 +1,7 @@
 """Score a finished run, and write its ``result.json``.
 
-Start at ``classifier_scores``, which uses the test set. Without one, ``agreement`` compares the
-students with the teachers, and ``client_evaluation`` asks the clients.
+Start at ``classifier_scores.py``, which scores students, teachers and baselines on the test set.
+Without a test set, ``agreement.py`` compares the students with the teachers. In either case,
+``client_evaluation.py`` can have the clients score the student on their own test data.
+``result_file.py`` adds traffic, timings and warnings, and writes the file.
 """

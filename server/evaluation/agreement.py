@@ -1,4 +1,9 @@
-"""Evaluate students without a test set, by their agreement with the teachers."""
+"""Evaluate students without a test set, by their agreement with the teachers.
+
+Such a run holds some transfer samples out of distillation. *Agreement* is the fraction of them on
+which a student predicts the same class as the teachers' mean. It measures how well the student
+imitates the teachers, and not whether either is right.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""Evaluate all students and baselines of one seed on the same test set."""
+"""Evaluate all students and baselines of one seed on the same test set.
+
+:mod:`server.classifier_server` calls :func:`evaluate_classifiers` after the last round. The
+baselines here are those that the server can compute, such as single teachers and their mean.
+Baselines that need private data are added later, by :mod:`fedkd.app.baselines`.
+"""
 
 from __future__ import annotations
 
@@ -76,7 +81,8 @@ def evaluate_classifiers(
     teachers = teacher_prediction_loaders(replies.test)
     baselines: dict[str, FloatArray] = {**ensemble_predictions(replies.test, teachers)}
     mean = baselines.get("teachers-mean")
-    if mean is not None and not outcome.has_teachers:  # The statistics' classifier stands in.
+    # Without teachers, the stored predictions are those of the generator's classifier.
+    if mean is not None and not outcome.has_teachers:
         baselines = {GENERATOR_BASELINE: mean}
     baselines |= server_predictions
     ensemble = outcome.ensembles.get(outcome.methods[0].key)
@@ -152,7 +158,10 @@ def evaluate_classifiers(
 def _count_errors(
     context: RunContext, probs: FloatArray, truth: Mapping[str, AnyArray], positive: int
 ) -> dict[str, CountError | None]:
-    """Test each simulated site's class counts. A deployment's test samples belong to no site."""
+    """Compare the predicted and true class counts of each site, if the clients are real sites.
+
+    This needs a simulation, because a deployment's test samples belong to no site.
+    """
     if context.plan.clients.partition.by not in NATURAL_PARTITIONS:
         return {}
     return count_errors_by_site(probs, truth, list(context.manifest.clients), positive)
@@ -241,7 +250,10 @@ def describe_rounds(
 def describe_student_rounds(
     outcome: RoundOutcome, score: Callable[[Float64Array], dict[str, float]] | None = None
 ) -> list[dict[str, Any]]:
-    """Return a record for student 0 and each later student, or none if there were no rounds.
+    """Return a record for each student of rounds that refit one, such as anchored rounds.
+
+    The first record is for student 0, from which the rounds start. Without such rounds, the list is
+    empty.
 
     Args:
         outcome: The run's only outcome.

@@ -1,4 +1,9 @@
-"""Federated evaluation of the trained student on the clients' local test sets."""
+"""Federated evaluation of the trained student on the clients' local test sets.
+
+With ``clients.evaluate_student``, the server sends the final student to the clients. Each returns
+sums over its test samples, from whose total the metrics follow. These sums are an ordinary
+statistic, so differential privacy (DP) and secure aggregation apply to them.
+"""
 
 from __future__ import annotations
 
@@ -90,7 +95,8 @@ def evaluate_on_clients(
     positive = DecisionRule.load(student).positive
     scores, errors = scores_with_noise(total.arrays, total.stddev, positive)
     if context.plan.privacy.protected_unit == "client":
-        scores.pop("num_samples")  # Each client scaled its sums.
+        # Under client-level DP, each client scales its sums, so their total is no sample count.
+        scores.pop("num_samples")
     parts = {} if total.stddev else total.parts
     return ClientEvaluation(
         withheld=tuple(client for client in received if client not in total.clients),
@@ -145,7 +151,7 @@ def _collect_sums(
 
 
 def _without_impossible_sums(total: StatisticTotal) -> StatisticTotal | None:
-    """Leave out the clients whose sums without DP no test set could have."""
+    """Drop the clients whose sums no test set could produce. This assumes no DP noise."""
     parts = {client: sums for client, sums in total.parts.items() if could_be_honest(sums)}
     if not parts:
         return None

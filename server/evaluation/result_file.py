@@ -1,4 +1,9 @@
-"""Task-independent parts of a result: communication, timings and student hashes."""
+"""Task-independent parts of a result: communication, timings and student hashes.
+
+:func:`write_result` ends every run, and writes the ``result.json`` that reports read. A scenario
+whose methods need separate runs has several *experiments*. :func:`link_students` and
+:func:`add_rows` merge the other experiments into the first one's result.
+"""
 
 from __future__ import annotations
 
@@ -179,9 +184,10 @@ def link_students(folder: RunDirectory) -> dict[str, SeedResult]:
 
 
 def add_rows(result: SeedResult, others: dict[str, SeedResult], plan: Plan) -> SeedResult:
-    """Complete a result with those of :func:`link_students`, in the scenario's order.
+    """Add the other experiments' methods to a result, in the scenario's order.
 
-    Scores that ``result`` has for their students prevail, since they are paired with the others.
+    ``others`` comes from :func:`link_students`. If both have a score for a student, that of
+    ``result`` is kept, because it comes from a paired comparison of all students.
     """
     methods = dict(result.methods)
     hashes = dict(result.hashes["student"])

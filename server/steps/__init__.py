@@ -1,5 +1,15 @@
-"""Collect and store each kind of release that a step can have.
+"""Collect, validate and store what clients release in a step.
 
-``server/runtime.py`` chooses among them. Start at ``additive``, for sums and predictions, or at
-``teacher_requests``, for the steps on the clients' teachers.
+:mod:`server.runtime` chooses a module by what the step declares. Start at ``teacher_requests.py``
+for a one-shot run, or at ``additive.py`` for anchored rounds and custom algorithms.
+
+- Inputs that steps read: ``input_delivery.py``.
+- Sums and predictions from private samples: ``additive.py``.
+- Outputs that are never summed: ``gathered_outputs.py``.
+- Teachers' outputs: ``teacher_requests.py`` asks, ``prediction_store.py`` stores, and
+  ``teacher_replies.py`` checkpoints.
+- Statistics: ``statistic_collector.py`` sums them, and ``statistic_store.py`` keeps the totals and
+  draws the synthetic transfer set.
+- Secure aggregation: ``secure_sums.py`` runs a sum, ``secure_protocol.py`` has its messages, and
+  ``prediction_sums.py`` applies it to teachers.
 """

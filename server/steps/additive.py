@@ -1,4 +1,10 @@
-"""Collect the sums or predictions of a step, plain or masked, and read them from the journal."""
+"""Collect the sums or predictions of a step, plain or masked, and read them from the journal.
+
+A step is *additive* if its releases can be summed over clients, which lets secure aggregation mask
+them. ``federation.sum`` collects such a step once, into its directory in the run's journal, and
+always reads the result from there. The returned ``Total`` has one ``Part`` per client, or a single
+part for all clients under secure aggregation.
+"""
 
 from __future__ import annotations
 
@@ -56,7 +62,7 @@ class AdditiveStep:
     is_secure: bool
 
     def collect(self, ready: dict[str, int], fields: Fields, terms: Fields) -> list[str]:
-        """Store the releases of the clients with these sizes, and return who delivered them.
+        """Request the step, store the releases, and return the clients that delivered them.
 
         Args:
             ready: The size of each client that has the step's inputs.
@@ -127,7 +133,8 @@ class AdditiveStep:
             given=terms,
         )
         parts = [integers.decode(arrays) for arrays in total.parts.values() or [total.arrays]]
-        if self.is_secure and sums.check:  # No client's part of it could be checked.
+        # Masks hid the individual replies, so the step's check can only run on their total.
+        if self.is_secure and sums.check:
             sums.check(parts[0], total.num_samples, len(total.clients))
         stacked = {name: np.stack([part[name] for part in parts]) for name in sums.shapes}
         stddev = np.array(total.stddev / sums.scale)

@@ -1,5 +1,8 @@
 """Gather the ``Outputs`` or ``Scalars`` of a step that sees a client's samples.
 
+These are arrays or named numbers that the server reads per client, and never sums or masks, such as
+a topic model's outputs and metrics.
+
 Clients replay these releases at no cost, so the journal does not fix who took part. Each call asks
 for what is still missing, and a later round can ask a new client for an earlier step.
 """

@@ -1,4 +1,10 @@
-"""Keep the inputs that a server function sends, and deliver each before a step reads it."""
+"""Keep the inputs that a server function sends, and deliver each before a step reads it.
+
+An *input* is a value that the algorithm chooses for a step, such as soft labels or a student.
+``federation.send`` only puts it in the :class:`Outbox`, so that it later goes to just the clients
+that take the step. Clients accept one value per input and round (:mod:`clients.received_inputs`),
+so a resumed run must send the same bytes.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +32,7 @@ from .prediction_sums import eligible_members
 
 @dataclass(frozen=True)
 class Outbox:
-    """The inputs of one run.
+    """The inputs that an algorithm has sent in one run, and the clients that have received them.
 
     Attributes:
         context: The run.
@@ -89,7 +95,9 @@ class Outbox:
             raise ReleaseError(message, key="to", value=to, hint=hint)
 
     def _hash_of(self, slot: Input) -> str:
-        if slot.per_client:  # All clients get the same request. Each pins its value on arrival.
+        # All clients get the same digest in their request, so it omits per-client values. Each
+        # client still pins its own value on arrival.
+        if slot.per_client:
             return ""
         _, sha256 = self._find(slot)
         return sha256
@@ -119,7 +127,8 @@ class Outbox:
             return dict(sizes)  # The sum resumes with its own members, even if some have left.
         clients = list(self.eligible(sizes))
         keys = [(slot.name, slot.round) for slot in step.inputs.values()]
-        if self.generator and not keys:  # Otherwise, it arrives with the first input.
+        # The generator travels with the first input, so a step without inputs sends it alone.
+        if self.generator and not keys:
             keys = [(GENERATOR_FIELD, 0)]
         has_generator = self._recipients.setdefault((GENERATOR_FIELD, 0), set())
         for key in keys:
@@ -160,7 +169,10 @@ class Outbox:
         return send_values(dispatcher, requests, values, title, extra)
 
     def eligible(self, sizes: Mapping[str, int]) -> dict[str, int]:
-        """Return those that may reply, or raise ``QuorumError`` if a secure sum would lack one."""
+        """Return the sizes of the clients that may take a step.
+
+        Under secure aggregation, this raises ``QuorumError`` if a required member is missing.
+        """
         if self.context.plan.privacy.secure_aggregation:
             return eligible_members(self.context.dispatcher.folder, sizes)
         return dict(sizes)

@@ -1,4 +1,9 @@
-"""On-disk storage of classifier predictions, with one array per client, filled in chunks."""
+"""On-disk storage of classifier predictions, with one array per client, filled in chunks.
+
+The arrays are memory-mapped, so that all teachers' predictions need not fit in memory together.
+Aggregation reads them through ``TeacherPredictions``. Probabilities that belong to no single
+client, such as a secure sum, are stored under the pseudo-client ``sum``.
+"""
 
 from __future__ import annotations
 
@@ -71,7 +76,7 @@ class PredictionStore(ClassificationStore):
         return Probabilities(num_classes=self.num_classes)
 
     def check(self, client: str, release: Release, row_range: RowRange) -> None:
-        """Also require the encoding of the client's earlier chunks."""
+        """Validate a chunk, which must have the encoding of the client's earlier chunks."""
         super().check(client, release, row_range)
         _check_consistent(self.folder / client / "probs.npy", to_storage_format(release.arrays))
 
@@ -165,7 +170,7 @@ class OutputStore(ClassificationStore):
         return self.release.declared
 
     def check(self, client: str, release: Release, row_range: RowRange) -> None:
-        """Also require the dtype and dimension of the client's earlier chunks."""
+        """Validate a chunk, which must have the dtype and width of the client's earlier chunks."""
         super().check(client, release, row_range)
         _check_consistent(self._path(client), release.arrays[release.kind])
 
@@ -188,7 +193,10 @@ class OutputStore(ClassificationStore):
             append_jsonl(self.folder / client / self.log_name, {"row_range": list(chunk)})
 
     def fill_missing(self, client: str) -> None:
-        """Store NaN if the client sent nothing. An axis of its own choice gets the size 1."""
+        """Store an array of NaN if the client sent nothing.
+
+        An axis whose size the client chooses, such as the embedding dimension, gets the size 1.
+        """
         declared = self.release.declared
         _, *axes = declared.specs[declared.kind].shape
         shape = [declared.sizes.get(str(axis), 1) for axis in axes]

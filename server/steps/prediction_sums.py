@@ -1,4 +1,10 @@
-"""Collect the weighted mean of the clients' predictions by secure aggregation."""
+"""Collect the weighted mean of the clients' predictions by secure aggregation.
+
+Each client uploads its weighted probabilities and the weight itself, under masks
+(:mod:`clients.teachers.masked_predictions`). The server unmasks their sum, and stores the mean as a
+single teacher. :func:`eligible_members` keeps the same clients in all sums of a job, because
+clients refuse sums whose difference would expose one of them.
+"""
 
 from __future__ import annotations
 
@@ -38,7 +44,9 @@ WEIGHTS_FILE = f"{AGGREGATE_NAME}/weights.npz"
 
 
 def eligible_teachers(context: RunContext, sizes: Mapping[str, int]) -> dict[str, int]:
-    """Return those that can be in this round's sum, before any training spends a privacy budget.
+    """Return the sizes of the clients whose teachers can be in this round's secure sum.
+
+    This is checked before training, so that no privacy budget is spent on a sum that must fail.
 
     Raises:
         QuorumError: If the sum needs a client that is missing.
@@ -49,7 +57,7 @@ def eligible_teachers(context: RunContext, sizes: Mapping[str, int]) -> dict[str
 
 
 def summed_teachers(context: RunContext) -> list[str]:
-    """Return the clients in this round's sum for the transfer set, or none if it is still open."""
+    """Return the clients in this round's sum for the transfer set, or [] until it is unmasked."""
     folder = context.dispatcher.folder
     session = session_name("transfer", context.transfer.id, folder.round or 0)
     opened = read_json_or_none(folder.root / "secure" / session / "opened.json")
@@ -79,7 +87,7 @@ def sum_probabilities(
         sizes: The size of each client to invite.
         quorum: The fewest clients in the sum.
         step: The step that releases the probabilities.
-        history: The hash of all that the server has had the teachers learn.
+        history: The chained hash of the co-distillation steps that the teachers have taken.
 
     Raises:
         QuorumError: If too few clients remain to unmask the sum.
@@ -96,7 +104,9 @@ def sum_probabilities(
     members = summed_teachers(context) or list(eligible_teachers(context, sizes))
     server_size = _server_size(context)
     settings = size_settings(weighting, {name: known[name] for name in members}, server_size)
-    if first := _first_sum(folder):  # Another total would reweight capped clients, who refuse it.
+    # Keep the first sum's sizes. Another total would change the relative weight of capped clients,
+    # so clients refuse it.
+    if first := _first_sum(folder):
         earlier = read_json(first / "terms.json")["settings"]
         settings = {key: earlier[key] for key in settings}
     is_transfer = store.public.name == "transfer"
@@ -192,7 +202,7 @@ def _first_sum(folder: RunDirectory) -> Path | None:
 
 
 def _remember_sizes(folder: RunDirectory, sizes: Mapping[str, int]) -> dict[str, int]:
-    """Add the sizes from before a restart, since a sum can include clients that have left."""
+    """Store these sizes and return all known ones, since a sum's clients may leave later."""
     file = folder.root / "secure" / "sizes.json"
     known: dict[str, int] = (read_json_or_none(file) or {}) | dict(sizes)
     write_json(file, known)

@@ -1,5 +1,11 @@
 """The messages of one secure aggregation, and the server's checks of them.
 
+:mod:`server.steps.secure_sums` calls ``set_up`` before the masked upload, and ``unmask`` after it.
+Each client, as a *dealer*, splits two secrets into shares for the *holders* on a committee, and
+publishes *dealings* against which the shares can be verified. To unmask the sum, the server
+recovers the "self" secret of each *survivor*, a client that uploaded, and the "mask" secret of each
+dropout.
+
 Everything that unmasking depends on is verified before any client uploads, so an invalid message
 only excludes its sender.
 :mod:`fedkd.federation.privacy.secure_aggregation` has the protocol and its security argument.
@@ -76,7 +82,7 @@ class SecureProtocol:
         return list(self._ready)
 
     def discard_setup(self) -> None:
-        """Delete the checkpoints of :meth:`set_up`, in an order that an interruption survives."""
+        """Delete the setup's checkpoints, last first, so that a crash leaves a valid prefix."""
         for step in reversed(_SETUP_STEPS):
             (self.folder / f"{step}.json").unlink(missing_ok=True)
 
@@ -281,7 +287,7 @@ class SecureProtocol:
         return dict(checkpoint(self.folder, step, collect))
 
     def _accumulate(self, step: str, fields: Reply, parse: Parser) -> Reply:
-        """Run a step after the upload. Replies add up across restarts, since each one helps."""
+        """Run a step after the upload. Replies are stored, so a restart asks only for the rest."""
         file = self.folder / f"{step}.json"
         replies: Reply = read_json_or_none(file) or {}
         missing = {client: values for client, values in fields.items() if client not in replies}
@@ -298,7 +304,8 @@ class SecureProtocol:
         def accept(request: Request, content: RecordDict) -> None:
             try:
                 replies[request.client] = parse(request.client, parse_description(content))
-            except ReleaseError:  # It may quote the client, so it stays out of the report.
+            # The error may quote the client, so note only the client's name for the report.
+            except ReleaseError:
                 rejected.add(request.client)
                 raise
 
@@ -352,7 +359,8 @@ def parse_keys(reply: Reply) -> dict[str, str]:
     _check_hex("keys", [reply["confirm"]], SECRET_BYTES)
     if not (masking.is_public_key(keys["mask"]) and masking.is_public_key(keys["seal"])):
         raise ReleaseError("The public $key must be points on the curve P-256.", key="keys")
-    if not re.fullmatch("[0-9a-f]{0,256}", keys.get("signature", "")):  # It is relayed to all.
+    # The signature is relayed to other clients, so limit its length and characters.
+    if not re.fullmatch("[0-9a-f]{0,256}", keys.get("signature", "")):
         raise ReleaseError("The $key of the public keys is invalid.", key="signature")
     return keys
 

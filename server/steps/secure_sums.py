@@ -1,5 +1,10 @@
 """The server side of secure aggregation, which sums the clients' integer arrays.
 
+Clients upload masked arrays, of which only the total can be unmasked, or *opened*. The *terms* of a
+sum state its members, its tolerance for collusion and dropout, and its weights or noise. Uploading
+noisy values spends privacy budget even if the sum then fails. Such a sum therefore waits for
+*spare* clients, beyond the minimum that unmasking needs.
+
 This module decides who takes part and when it is safe to upload. The cryptographic steps are in
 :mod:`server.steps.secure_protocol`.
 :mod:`fedkd.federation.privacy.secure_aggregation` has the protocol and its security argument.
@@ -88,7 +93,8 @@ class SecureAggregationServer:
         num_spare: How many clients the sum must still be able to lose when the upload starts.
         is_noisy: Whether the clients require distributed noise. Such a sum may have other clients
             than the job's other sums, since subtracting them exposes nobody.
-        allows_absentees: Whether it may also, because every teacher has its own new DP noise.
+        allows_absentees: Whether the sum may lack clients of earlier sums, because every teacher
+            has its own new DP noise.
     """
 
     dispatcher: RequestDispatcher
@@ -140,7 +146,11 @@ class SecureAggregationServer:
 
     @cached_property
     def _num_spare(self) -> int:
-        """A job that has spent budget goes on without spare clients, rather than waste it."""
+        """The number of spare clients to require.
+
+        It is 0 once the job has unmasked a sum, because stopping would waste the budget spent on
+        it.
+        """
         return 0 if first_sums(self.dispatcher.folder) else self.num_spare
 
     def _invite(self) -> dict[str, Any]:
@@ -170,7 +180,8 @@ class SecureAggregationServer:
         )
         masks = []
         if terms.masked:
-            # A client that missed the upload can later stand in for a survivor that stays silent.
+            # In a noisy sum, a client that missed the upload may still confirm the survivors, in
+            # place of a survivor that has gone silent.
             masks = protocol.unmask(survivors, ready if self.is_noisy else survivors)
         write_array(self._folder / "sum.npy", store.read_sum(survivors, masks))
         dropped = sorted(set(invited) - set(survivors))
@@ -225,7 +236,8 @@ class SecureAggregationServer:
             self.dispatcher.request_chunk(store, chunk, requests, title)
             clients = [client for client in clients if chunk in store.received_chunks(client)]
         self._require_unmaskable(protocol, "upload", clients)
-        if not protocol.terms.settings.get("noise_multiplier"):  # Else stopping wastes budget.
+        # Noisy uploads have already spent budget, so their sum goes on below the quorum.
+        if not protocol.terms.settings.get("noise_multiplier"):
             require_quorum("secure aggregation: upload", len(clients), self.quorum)
         return clients
 
@@ -233,7 +245,8 @@ class SecureAggregationServer:
         """Check that the sum can go on after a step before the upload."""
         self._require_unmaskable(protocol, step, clients)
         require_quorum(f"secure aggregation: {step}", len(clients), self.quorum)
-        # Spare clients insure against faulty ones, so each that is already exposed needs none.
+        # Spare clients insure against faulty ones, so require one fewer for each faulty client that
+        # has already been excluded.
         num_spare = max(0, self._num_spare - len(set(protocol.invalid_clients) - set(clients)))
         committee = protocol.committee
         num_holders = len(set(clients).intersection(committee.members))
@@ -272,16 +285,17 @@ class _NoSpareError(Exception):
 
 
 def unmasked_sums(folder: RunDirectory) -> Iterator[tuple[Path, dict[str, Any]]]:
-    """Yield the directory and summary of each sum that a run, or its deployed job, has opened.
+    """Yield the directory and summary of each sum that a run, or its deployed job, has unmasked.
 
-    This reads them all, so a step uses :func:`first_sums`.
+    This reads a file per sum. Code that runs in every step should use :func:`first_sums`, which
+    reads an index.
     """
     for run in _runs_of_job(folder):
         yield from _read_unmasked(run)
 
 
 def first_sums(folder: RunDirectory) -> dict[SumKind, Path]:
-    """Return the directory of one of :func:`unmasked_sums` per kind: the first by seed and name."""
+    """Return the directory of the job's first unmasked sum of each kind, by seed and name."""
     sums: dict[SumKind, Path] = {}
     for run in _runs_of_job(folder):
         for kind, name in _read_index(run).items():

@@ -1,4 +1,10 @@
-"""Collect any additive statistic: plain or masked, and exact or with local or distributed noise."""
+"""Collect any additive statistic: plain or masked, and exact or with local or distributed noise.
+
+:func:`collect` sums integer arrays over clients, for a generator's statistics, the student's
+evaluation and the ``Sums`` of an algorithm's steps. Clients add any DP noise (:mod:`clients.sums`),
+and the server tracks how much of it is in the total. Plain replies are checked and clipped, to
+limit the influence of a dishonest client. Masked replies cannot be checked.
+"""
 
 from __future__ import annotations
 
@@ -35,11 +41,16 @@ from ..requests import Request, require_quorum
 from .secure_sums import SecureAggregationServer, pin_clients
 
 _MAX_NOISE_MULTIPLIER = 1e15  # A client cannot even sample this much noise.
-_MAX_NOISE_RATIO = 10  # to the median client's noise
-_MIN_QUIET_WEIGHT = 0.5  # Honest clients with a stricter budget are scaled down a little.
+# A plain reply can be dropped if its noise exceeds the median client's by this factor.
+_MAX_NOISE_RATIO = 10
+# Warn only of weights below this, since honest clients with a stricter budget are also scaled down
+# a little.
+_MIN_QUIET_WEIGHT = 0.5
 # All members of a masked sum add the noise that the strictest needs, so the limits are tighter.
 _MAX_DEMAND_RATIO = 3
-_MAX_DEMAND_IF_EXACT = 4.0  # about epsilon = 1
+# The largest noise multiplier that a client may demand if the median client needs none. It
+# corresponds to about epsilon = 1.
+_MAX_DEMAND_IF_EXACT = 4.0
 
 
 @dataclass(frozen=True)
@@ -50,7 +61,8 @@ class StatisticTotal:
         arrays: The declared arrays, in the units that the statistic computes.
         stddev: Standard deviation of the DP noise in each value, or 0.
         clients: The clients in the sum.
-        perturbation: The standard deviation of the noise of the clients without DP.
+        perturbation: Standard deviation of the noise with which clients without DP hide small
+            counts.
         num_samples: The number of samples that the sum stands for.
         parts: Each client's own arrays at its capped size, if they were asked for and not masked.
     """
@@ -277,8 +289,9 @@ class _StoredReplies:
 def planned_noise(context: AnyContext, clients: Iterable[str]) -> float:
     """Return the noise multiplier to plan a query for: the median that the clients report.
 
-    It is 0 if the job lets a client send exact values and that client does, because it accepts no
-    other plan. Where the job requires noise, a client that reports none is ignored.
+    The result is 0 if any client sends exact values with the job's permission, because such a
+    client refuses a query that was planned for noise. If the job requires noise of a client that
+    reports none, that client is ignored.
     """
     reported = {client: context.dispatcher.noise_multipliers[client] for client in clients}
     exact = (client for client, noise in reported.items() if not noise)
@@ -301,9 +314,11 @@ def _num_units(context: AnyContext, client: str, num_samples: int) -> int:
 def _drop_noisy_clients(
     context: AnyContext, name: str, stddevs: Mapping[str, float], signals: Mapping[str, float]
 ) -> list[str]:
-    """Return the clients to sum. Claiming more noise raises a client's norm limit, so it is capped.
+    """Return the clients to sum, without those that report far too much noise.
 
-    A client is left out if its noise far exceeds the others' and any signal that it could add.
+    A client's norm limit grows with its reported noise, so an attacker could claim huge noise to
+    dominate the total. A client is left out if its noise far exceeds the median, and also exceeds
+    any signal that it could add.
 
     Args:
         context: The run.
@@ -328,6 +343,7 @@ def _collect_masked(
     *,
     given: Fields,
 ) -> StatisticTotal:
+    """Sum a statistic by secure aggregation. See :func:`collect` for the arguments."""
     dispatcher = context.dispatcher
     privacy = context.plan.privacy
     reported = {**sizes, **dispatcher.outgrown}

@@ -1,4 +1,12 @@
-"""Collect a run's statistics, and store them with the generator and its samples."""
+"""Collect a run's statistics, and store them with the generator and its samples.
+
+This is the first stage of a classification run. Clients send statistics, such as histograms. The
+server fits a *generator* to their sum and, without public data, draws the transfer set from it.
+
+A statistic's parameters depend on a *census* of the clients' number, total size and noise. Deployed
+clients accept only one set of parameters and one generator per run, so the census and the generator
+are stored for a resumed run.
+"""
 
 from __future__ import annotations
 
@@ -81,7 +89,7 @@ class StatisticStore:
         return Queries(samples, generator, num_private, source.featurize)
 
     def _public_facts(self, kind: type[GeneratorKind]) -> PublicFacts:
-        """Ask the clients for their sizes and words, or recall them if the statistic is stored."""
+        """Return what a generator is planned from, including the census and any vocabulary."""
         context = self.context
         return public_facts(
             context.plan,
@@ -107,7 +115,7 @@ class StatisticStore:
                 self._total(name, {})
 
     def _fit_generator(self, kind: GeneratorKind, total: Mapping[str, AnyArray]) -> Generator:
-        """Fit a generator. One that clients receive is stored, as they accept only one per run."""
+        """Fit a generator, and store it if clients will draw from it: they accept one per run."""
         fit = partial(kind.fit, total, float(total["_noise"]))
         if not kind.has_sampler:
             return fit()
@@ -125,12 +133,13 @@ class StatisticStore:
         return load_generator(folder.generator.read_bytes())
 
     def _keep_samples(self, samples: Any, transfer_id: str) -> Inputs:
-        """Store the samples, and make them the subject of all further requests."""
+        """Store the drawn samples, and make them the transfer set of all further requests."""
         context = self.context
         file = context.folder.public / "transfer.jsonl"
         if not file.is_file():
             write_dataset(file, Template.read(context.folder.public).wrap(samples))
-        # Students of a run that moves to another machine keep training on identical values.
+        # Read the stored samples, since a run that resumes on another machine could draw slightly
+        # different ones.
         inputs = context.folder.public_inputs("transfer")
         context.transfer = replace(context.transfer, inputs=inputs, sampled_id=transfer_id)
         return inputs
@@ -146,7 +155,7 @@ class StatisticStore:
         return willing
 
     def _census(self, name: str) -> Census:
-        """Return the clients that a statistic was planned for, or else ask them now."""
+        """Return the stored census that a statistic was planned with, or take a new one."""
         if self.context.folder.statistic(name).is_file():
             return Census(*json.loads(str(self._total(name, {})["_census"])))
         if pinned := read_json_or_none(self._census_file(name)):
@@ -197,7 +206,8 @@ class StatisticStore:
         sizes = eligible_members(context.folder, self._sizes) if secure else self._sizes
         statistic = self._statistics[name]
         share = self._budget_share(name)
-        # Clients refuse a second plan, whoever has come or gone. A secure sum pins its clients.
+        # Store the census before asking. After a restart, other clients may be present, and the
+        # changed parameters would be refused. For a secure sum, `pin_clients` does this.
         if context.is_deployed and not secure:
             write_json(self._census_file(name), census)
         total = sum_statistic(context, statistic, parameters, sizes, budget_share=share)
@@ -216,7 +226,9 @@ class StatisticStore:
 
 
 def divide_budget(context: RunContext, sizes: Mapping[str, int]) -> BudgetSplit:
-    """Choose between statistics only and rounds too, or recall the run's choice.
+    """Decide whether the statistics get the whole DP budget, or share it with the rounds.
+
+    The choice is stored, because clients accept only one split per run.
 
     Args:
         context: A run whose clients have described themselves, and released nothing yet.

@@ -1,6 +1,10 @@
 """The teachers' replies in a round, with a checkpoint so that a resumed run does not ask again.
 
 Clients that dropped out stay excluded, so that resuming produces the same students.
+
+:mod:`server.round_collector` writes the checkpoint once a round's replies are complete.
+``fedkd redistill``, which trains new students without contacting clients, starts from a copy of it.
+Such a run is recognized by the file ``folder.origin``.
 """
 
 from __future__ import annotations
@@ -22,7 +26,7 @@ from .prediction_store import PredictionStore
 
 @dataclass(frozen=True)
 class ProtocolSettings:
-    """The context of one round's stored replies.
+    """The classes and public sets that are needed to store and read one round's replies.
 
     Attributes:
         class_names: Class names, in index order.

@@ -1,5 +1,9 @@
 """Take the steps that see only the clients' teachers, and store their releases for the students.
 
+These steps have ``on_teacher`` set: a client trains its teacher, or returns the teacher's
+probabilities, bias, embeddings or metrics. :mod:`server.round_collector` decides their order, and
+:mod:`clients.teacher_steps` answers them.
+
 Clients replay these releases at no cost, so the journal does not fix who took part. Until the round
 has its checkpoint, a resumed run asks whoever is present for the chunks that are still missing.
 """
@@ -27,7 +31,7 @@ from .prediction_sums import sum_probabilities
 
 @dataclass(frozen=True)
 class TeacherStep:
-    """One such step, in the round that the dispatcher is in.
+    """The requests for one step on the clients' teachers, in the dispatcher's current round.
 
     Attributes:
         context: The run.
@@ -42,7 +46,10 @@ class TeacherStep:
     quorum: int
 
     def scalars(self, release: Scalars, ready: Sequence[str], fields: Fields) -> Total:
-        """Ask the clients that have the step's inputs. The probabilities decide on the quorum."""
+        """Collect numbers, such as training metrics, from the ``ready`` clients.
+
+        No quorum applies here. It is checked when the probabilities are collected.
+        """
         name = self.step.name
         requests = [r for r in self._requests(name, fields) if r.client in ready]
         return collect_scalars(
@@ -54,7 +61,7 @@ class TeacherStep:
 
         Args:
             release: The step's release.
-            history: The hash of all that the server has had the teachers learn.
+            history: The chained hash of the co-distillation steps that the teachers have taken.
 
         Raises:
             QuorumError: If the step is required, and too few clients deliver a chunk.
