@@ -1,4 +1,9 @@
-"""Aggregation of teacher predictions: weighting, averaging, prior correction and robustness."""
+"""Aggregation of teacher predictions: weighting, averaging, prior correction and robustness.
+
+Start at :mod:`.functional`, which has the public functions on tensors and arrays. :mod:`.weights`
+decides how much each teacher counts, as in KNOT, and :mod:`.means` averages the teachers. A run
+reads predictions in chunks through :mod:`.ensemble`, because they may not fit in memory.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,24 @@
-"""Per-sample teacher weighting schemes of KNOT (Bhardwaj et al., 2022)."""
+"""Per-sample teacher weighting schemes of KNOT (Bhardwaj et al., 2022).
+
+A scheme decides how much teacher k counts on the sample x. A method's ``weights`` key selects one:
+
+- ``uniform``: All teachers count equally.
+- ``size``: A teacher counts by its share of the training samples, n_k / Σ_j n_j.
+- ``norm``: It counts by the distance of its prediction from uniform, ‖p_k(x) − 1/C‖₂ for C classes.
+- ``bias``: It counts by ‖p_k(x) − b_k‖₂, where the *bias vector* b_k is its mean prediction on
+  random inputs. A teacher thus counts for little where it only repeats what it would say anyway.
+
+To add a scheme, name it in ``WeightingScheme``, give it a branch in :func:`scheme_weights`, and
+test it in ``tests/aggregation/test_weights.py``. Describe it for users in
+:data:`fedkd.methods.base.WEIGHTS_DESCRIPTION` and
+:func:`fedkd.aggregation.functional.teacher_weights`.
+
+Under secure aggregation, each client computes its own unnormalized weight, without seeing the other
+teachers or ``sizes``. A new scheme's weights must then lie in [0, 1], or
+:func:`fedkd.federation.privacy.secure_aggregation.fixed_point.fixed_point_scale` must know their
+bound. If they depend on the predictions, also list the scheme in
+:func:`fedkd.app.scenario.compatibility.finders.masked_confidence_weights`.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +44,7 @@ def scheme_weights(
 ) -> Float64Array:
     """Compute the teacher weights w_k(x), shape (num_teachers, num_samples).
 
-    See :func:`fedkd.aggregation.teacher_weights` for the formulas.
+    The module's docstring has the formulas.
 
     Args:
         weighting: Name of the scheme.
@@ -33,7 +53,8 @@ def scheme_weights(
         sizes: Training set sizes n_k, shape (num_teachers,).
         bias: Mean predictions b_k on random inputs, shape (num_teachers, num_classes).
         normalize: Whether each sample's weights sum to 1. All-zero weights become uniform.
-        factors: Trust multipliers, 0 for missing predictions, shape (num_teachers, num_samples).
+        factors: Multipliers that apply before normalization, such as the trust in each teacher,
+            shape (num_teachers, num_samples). They are 0 for missing predictions.
 
     Raises:
         ScenarioError: If the ``bias`` scheme lacks a bias vector for some teacher.

@@ -1,6 +1,18 @@
-"""Federated algorithms, one per file: client steps, a server function and a schedule of releases.
+"""Federated algorithms, one per file, and the interface for writing your own.
 
-Import their interface from here, as ``docs/algorithms.md`` does. The built-in classification
+An algorithm says who computes what, and when. The student's loss is a separate choice, made in
+:mod:`fedkd.methods`. Each algorithm has three parts:
+
+- *Steps* are functions that run on a client. What a step sends back is its *release*.
+- The *schedule* lists every step in advance, so that a client can approve the job and refuse
+  anything else.
+- The server function, ``run``, sends inputs to the clients and combines their releases.
+
+Start at :mod:`.one_shot`, which follows KNOT from the teachers to the student in three calls.
+:mod:`.fd` is a short algorithm with a step of its own. The defaults are :mod:`.anchored` and, under
+differential privacy without public data, :mod:`.votes`.
+
+Import the interface from this package, as ``docs/algorithms.md`` does. The built-in classification
 algorithms use nothing else of the runtime, so a renamed copy of any of them works as a plugin.
 """
 
@@ -111,6 +123,9 @@ def __getattr__(name: str) -> object:
 
 def job_schedule(config: ClientConfig) -> Schedule:
     """Derive the schedule of a client's job with the algorithm that is installed here.
+
+    The job supplies only the algorithm's name, its settings and public facts. The untrusted server
+    therefore cannot define a step, or misstate what a step releases.
 
     Raises:
         PolicyError: If an earlier version of fedkd has approved the job.

@@ -1,4 +1,9 @@
-"""The first step of the topic algorithms: a shared vocabulary from the clients' word counts."""
+"""The first step of the topic algorithms: a shared vocabulary from the clients' word counts.
+
+The outputs of topic models can only be combined if they refer to the same words. Each client
+therefore lists its frequent words, and the server selects one vocabulary and sends it to all
+clients before they train.
+"""
 
 from __future__ import annotations
 
@@ -64,7 +69,11 @@ class TopicAlgorithm(Algorithm):
         )
 
     def vocabulary_input(self) -> Input:
-        """Declare the vocabulary. With several, the server could probe the private documents."""
+        """Declare the vocabulary as an input of round 0, which all later rounds reuse.
+
+        A client accepts one value per input and round. If each round had its own vocabulary, the
+        server could vary the words to probe the private documents.
+        """
         shapes = {"words": (self.topics.max_vocab_size * _MAX_WORD_BYTES,)}
         return Input(VOCABULARY, 0, shapes, dtype="uint8", at_most=True, check=self._check_words)
 
@@ -105,7 +114,14 @@ class TopicAlgorithm(Algorithm):
         counts: Mapping[str, Mapping[str, int]],
         sizes: Mapping[str, int],
     ) -> Vocabulary:
-        """Choose the vocabulary from these sources and the public documents."""
+        """Choose the vocabulary from the clients' word counts and the public documents.
+
+        Args:
+            federation: Provides the public documents, and shows any warnings.
+            counts: For each client, the number of its documents that contain each word. Under
+                secure aggregation, a single entry stands for all clients.
+            sizes: The number of documents behind each entry of ``counts``.
+        """
         public = federation.topic_students.public_documents
         vocabulary, notices = build_shared_vocabulary(counts, sizes, public, self.topics)
         for notice in notices:
@@ -113,6 +129,7 @@ class TopicAlgorithm(Algorithm):
         return vocabulary
 
     def _check_words(self, arrays: Arrays) -> None:
+        """Refuse a vocabulary from the server that is too large, malformed or has duplicates."""
         limit = self.topics.max_vocab_size  # Each word adds hundreds of parameters.
         if np.count_nonzero(arrays["words"] == ord(SEPARATOR)) >= limit:
             raise ReleaseError(f"$key has more than {limit} words.", key=VOCABULARY)

@@ -1,20 +1,35 @@
 """Anchored rounds: correct the student with the clients' data until validation stops improving.
 
+A teacher that has seen only one client's data (an *independent* teacher) knows little about the
+other clients' data. An *anchored* teacher starts from the global student instead. It fits its
+client's labels while staying close to the student on the *queries*, the unlabeled public or
+synthetic samples that all parties have. The server combines the teachers' changes to the student's
+probabilities, and trains the student on the result. The part in brackets repeats:
+
 ::
 
     student 0 ─► validation ─► [ teachers' probabilities ─► targets ─► student ─► validation ]
                  (clients)       (clients)                                        (clients)
 
-Student 0 learns from the generator's classifier, if there is one. Independent teachers, if they are
-needed, predict in round 1. All other teachers are anchored to the previous student. Round r
-starts from student r − 1, so the last student is validated in a further round without teachers.
+Start reading at :meth:`AnchoredRounds.improve`, which is this loop.
+:mod:`fedkd.aggregation.anchored_targets` explains why it approaches training on pooled data.
 
-The method combines the teachers of each round, and distills the final student from the soft labels
-that result. After cross-validation, clients hold nothing out, and the folds say when to stop.
-Bounded rounds do not stop early, because one client could cause that by reporting a high loss. The
-exception is a rule that follows the majority, such as the median, which outvotes that client.
+*Student 0* is the starting point. It learns from the *generator's classifier*, a simple model that
+the server fits to the clients' summed statistics, or else from independent teachers. If a run has
+both, student 1 learns from the independent teachers. Round r starts from student r − 1, so the last
+student is validated in a further round without teachers.
 
-A job that allows only probabilities has no validation. Every round is then taken and kept.
+To validate a student, each client reports its loss on held-out samples for a grid of *blends*:
+weighted sums of the logits of that student and of student 0. The best student's blend gives the
+soft labels from which the final student is distilled.
+
+Normally, the rounds stop once the held-out loss no longer falls. There are three exceptions:
+
+- With ``bounded``, which limits each client's influence, all rounds run. Otherwise, one client
+  could stop them by reporting a high loss. A rule that follows the majority, such as the median,
+  outvotes that client, and so may still stop early.
+- After cross-validation, clients hold nothing out, and the folds have selected the last round.
+- If a job allows only probabilities, there is no validation, so every round is taken and kept.
 """
 
 from __future__ import annotations
@@ -97,7 +112,16 @@ _TINY = 1e-300
 
 
 def validate(site: Site, student: ReceivedStudent, first: ReceivedStudent) -> Values:
-    """Client step: sum the held-out loss of each blend of a student with student 0."""
+    """Client step: sum the held-out loss of each blend of a student with student 0.
+
+    Args:
+        site: The client.
+        student: The student to validate.
+        first: Student 0. Its logits are cached, because every round needs them.
+
+    Returns:
+        The fields of :class:`~fedkd.calibration.validation.ValidationSums`, by name.
+    """
 
     def predict(model: ReceivedStudent) -> Float64Array:
         return site.data.predict(model.load(), model.settings)
@@ -108,7 +132,16 @@ def validate(site: Site, student: ReceivedStudent, first: ReceivedStudent) -> Va
 
 
 def teach(share: float | None, site: Site, student: ReceivedStudent) -> Values:
-    """Client step: train a teacher on what the student gets wrong, and predict the queries."""
+    """Client step: train a teacher on what the student gets wrong, and predict the queries.
+
+    Args:
+        share: The teacher's weight, or None to use the client's share of the samples.
+        site: The client.
+        student: The student that the teacher is anchored to.
+
+    Returns:
+        "probs" on this round's queries at ``ANCHOR_TEMPERATURE``, shape (num_queries, num_classes).
+    """
     teacher = site.teacher
     assert isinstance(teacher, TrainableModel | EstimatorModel), "others decline the step"
     probs = site.data.teach(
@@ -122,7 +155,9 @@ def teach(share: float | None, site: Site, student: ReceivedStudent) -> Values:
     )
     is_finite = bool(np.isfinite(probs).all())
     check_divergence(has_finite_outputs=is_finite)
-    if not is_finite:  # A deployed client hides its failure, and proposes no change instead.
+    # In a simulation, the check above has raised. A deployed client hides the failure, which
+    # depends on private data, by replying with the student's own probabilities.
+    if not is_finite:
         site.log(
             ModelError("An anchored teacher diverged. Lower $key.", key="teacher.learning_rate")
         )
@@ -132,7 +167,10 @@ def teach(share: float | None, site: Site, student: ReceivedStudent) -> Values:
 
 
 def is_teaching(step: Step) -> bool:
-    """Return whether a step trains an anchored teacher. A plugin's step could have its name."""
+    """Return whether a step trains an anchored teacher.
+
+    This compares the step's function, because a plugin could reuse the step's name.
+    """
     return step.function is teach
 
 
@@ -164,7 +202,11 @@ class AnchoredRounds(BoundedRounds):
         return 1 / self.num_sampled(facts.num_clients)
 
     def schedule(self, facts: Facts) -> Iterator[Step]:
-        """Validate each student and, if there are several rounds, teach from all but the last."""
+        """Yield the independent teachers' steps, and then each round's validation and teaching.
+
+        The student that is sent in round r is student r − 1. One extra round therefore validates
+        the last student. With ``rounds = 1``, students are validated, but no teacher is anchored.
+        """
         yield from teacher_steps(facts)
         validates = not facts.skips_validation
         consent = ("anchored_rounds", "validation") if validates else ("unvalidated_rounds",)
@@ -211,7 +253,13 @@ class AnchoredRounds(BoundedRounds):
         *,
         has_generator: bool,
     ) -> Opening:
-        """Ask independent teachers first if they bring in something that anchored ones cannot.
+        """Decide whether the rounds can run, and whether independent teachers predict first.
+
+        The rounds cannot run if too few samples or clients take part, or if ``max_client_weight``
+        caps a client, which the rounds would count in full.
+
+        Independent teachers are skipped only if the generator's classifier can train student 0,
+        every client can continue from the student's weights, and no setting needs them.
 
         Args:
             facts: The job's public facts.
@@ -230,7 +278,7 @@ class AnchoredRounds(BoundedRounds):
         return Opening(asks_teachers, notices=notices)
 
     def run(self, federation: Federation) -> None:
-        """Distill the result of the rounds or, if the clients rule them out, their teachers."""
+        """Distill the result of the rounds or, if they cannot run, the independent teachers."""
         students = federation.students
         opening = self.opening(
             federation.facts,
@@ -255,7 +303,13 @@ class AnchoredRounds(BoundedRounds):
         federation.report(RoundMetrics(1, 1))
 
     def improve(self, federation: Federation, first: Aggregate) -> RoundsResult:
-        """Distill the first students, and improve the last while the held-out loss falls."""
+        """Run the rounds, and return their students and the final soft labels.
+
+        Args:
+            federation: The server's access to the clients.
+            first: What the first students learn from: the generator's classifier, the independent
+                teachers, or both.
+        """
         state = _Refit if federation.facts.num_folds else _Rounds
         if federation.facts.skips_validation:
             state = _Unvalidated
@@ -274,7 +328,7 @@ class AnchoredRounds(BoundedRounds):
 
 
 def _roster(facts: Facts, members: Mapping[str, Member]) -> Participants:
-    """Sort the clients by the steps that they take."""
+    """Group the clients by whether they train anchored teachers, only validate, or do neither."""
     steps = {TEACHING} if facts.skips_validation else {VALIDATION, TEACHING}
     teachers = {n: m for n, m in members.items() if steps <= set(m.steps)}
     others = {name: member for name, member in members.items() if name not in teachers}
@@ -299,7 +353,8 @@ class _Rounds:
     roster: Participants
     history: list[Round] = field(default_factory=list)
     validations: list[Validation] = field(default_factory=list)
-    first_sums: Validation = field(default_factory=dict)  # student 0's, without the bound
+    # Student 0's validation sums as reported. Bounded rounds clip all losses around these.
+    first_sums: Validation = field(default_factory=dict)
     best: int = 0
 
     @property
@@ -309,7 +364,11 @@ class _Rounds:
 
     @property
     def last(self) -> int:
-        """The number of the last possible round. If validation fails, none is anchored."""
+        """The number of the last possible round.
+
+        If no client has validated student 0, later students cannot be compared with it, so there
+        are no anchored rounds.
+        """
         num_starts = len(self.first.starts)
         return num_starts - 1 + (self._num_anchored if self.first_sums else 0)
 
@@ -329,7 +388,8 @@ class _Rounds:
         view = self._view
         refit = self.first.refit
         if self.settings.bounded and self._num_anchored:
-            # One client can bring about this round, so it must not be a way around the bound.
+            # Any client can force a round of independent teachers. Bound that round too, or the
+            # client could use it to escape the limit on its influence.
             rows = range(view.num_samples)
             pulls = self._pulls(view.teacher_names, rows)
             targets = self._move(rows, self._rule.combine(self._anchor(rows), pulls))
@@ -366,7 +426,16 @@ class _Rounds:
     def judge(
         self, student: RoundStudent, teachers: TeacherKind, *, asked: Collection[str]
     ) -> bool:
-        """Validate a student, keep it if it is the best, and return whether to go on."""
+        """Validate a student, keep it if it is the best, and return whether to go on.
+
+        A round without a gain normally ends the run. If only some clients taught in it, the run
+        goes on, because the remaining clients' data could still help.
+
+        Args:
+            student: The new student.
+            teachers: The kind of teachers that it has learned from.
+            asked: The clients that were asked for an anchored teacher in this round.
+        """
         index = self.index
         sums = self._validate(student, teachers)
         # Compare on the same clients, since losses differ more between clients than rounds.
@@ -393,7 +462,11 @@ class _Rounds:
         return others_could_help
 
     def result(self) -> RoundsResult:
-        """Blend the best student with student 0, and calibrate the blend, by their validation."""
+        """Build the final soft labels from the best student and its validation.
+
+        The held-out losses give the weights of that student's blend with student 0. Intercepts then
+        shift the blend, so that it predicts the class sizes that the clients reported.
+        """
         best = self.history[self.best].student.logits
         first = self.history[0].student.logits
         probs = softmax(best)
@@ -403,7 +476,8 @@ class _Rounds:
                 for notice in check_veto(self.validations[0], self.validations[self.best]):
                     self.federation.report(notice)
             logits = blend(best, first, scales)
-            # A client could claim any class sizes, and a biased one has the wrong ones.
+            # Skip the intercepts if the run guards against single clients. They are fitted to the
+            # reported class sizes, which a dishonest or biased client would distort.
             if not (self.settings.bounded or self._rule.follows_majority):
                 noise = COUNT_NOISE * len(self.roster.validators) ** 0.5
                 logits = logits + total.intercepts(best, first, scales, noise)
@@ -425,6 +499,7 @@ class _Rounds:
 
     @property
     def _num_anchored(self) -> int:
+        """The largest number of anchored rounds. Independent teachers use up one of ``rounds``."""
         has_independent = "independent" in self.first.starts
         return self.settings.rounds - has_independent if self.roster.sizes else 0
 
@@ -445,10 +520,14 @@ class _Rounds:
 
     @property
     def _rows(self) -> range:
+        """The queries of the next round. The rounds take turns on a large transfer set."""
         return query_range(self.index, self._view.num_samples)
 
     def _validate(self, student: RoundStudent, teachers: TeacherKind) -> Validation:
-        """Add a student to the history, with the sums of the clients that validate it."""
+        """Have the clients validate a student, add it to the history, and return their sums.
+
+        The result is empty if too few clients reply now, or did so for student 0.
+        """
         sums: Validation = {}
         if self.first_sums or not self.history:
             self.federation.send("student", self.index + 1, student)
@@ -481,20 +560,29 @@ class _Rounds:
         return total.loss, total.scales
 
     def _move(self, rows: range, change: Float64Array) -> Ensemble:
-        """Return the student's own soft labels, with a change to those of some rows."""
+        """Return the next targets: the student's soft labels, moved along ``change`` on ``rows``.
+
+        The change, shape (len(rows), num_classes), applies at ``ANCHOR_TEMPERATURE``. The result is
+        converted back to temperature 1.
+        """
         logits = self._student.logits.copy()
         targets = anchored_targets(softmax(logits[rows], ANCHOR_TEMPERATURE), change)
         logits[rows] = ANCHOR_TEMPERATURE * np.log(targets.clip(_TINY))
         return self._view.with_soft_labels(softmax(logits).astype(np.float32))
 
     def _anchor(self, rows: range) -> Float64Array:
+        """Return the student's softened probabilities, from which all changes are measured."""
         return softmax(self._student.logits[rows], ANCHOR_TEMPERATURE)
 
     def _changes(self, teachers: Collection[str]) -> Iterator[Change]:
-        """Ask the anchored teachers, and yield each one's change, or that of a secure sum."""
+        """Ask for anchored teachers, and yield how each one's probabilities differ from the anchor.
+
+        Under secure aggregation, the server sees only a sum, so all clients yield a single change.
+        """
         total = self.federation.sum(TEACHING, self.index, teachers)
         anchor = self._anchor(self._rows)
-        # All clients round alike, so the error would add up unless the anchor has it too.
+        # Clients round their probabilities to send them. Round the anchor in the same way, or the
+        # rounding error would count as a change, and add up over the clients.
         rounded = np.asarray(total.encode(anchor), np.float64)
         total_weight = self._rule.weight(teachers)
         for part in total.parts:
@@ -505,20 +593,27 @@ class _Rounds:
             yield Change(part.clients[0], share, self._bounded(anchor, change, share))
 
     def _pulls(self, clients: Collection[str], rows: range) -> Iterator[Change]:
-        """Yield changes toward teachers that predicted once, or the rounds would unlearn them."""
+        """Yield changes that pull the student toward these clients' independent teachers.
+
+        A client that cannot train anchored teachers predicts only once. Its predictions must count
+        again in each round, or the student would gradually unlearn them.
+        """
         anchor = self._anchor(rows)
         for client, share, change in self._toward(clients, anchor, rows, ANCHOR_TEMPERATURE):
             yield Change(client, share, self._bounded(anchor, change / STEP_SIZE, share))
 
     def _with_unheard_clients(self, probs: Float64Array) -> Float64Array:
-        """Mix in the teachers of the clients that do not validate, as one round would.
+        """Mix the teachers of the clients that do not validate into the final soft labels.
 
-        Validation has fitted ``probs`` to the other clients' data, whose classes may differ. It is
-        thus their joint teacher, and not yet the federation's.
+        Validation has fitted ``probs``, shape (num_queries, num_classes), to the validating clients
+        alone, which may lack some of the other clients' classes. So ``probs`` counts as the teacher
+        of the validating clients, and is combined with the others' independent teachers.
         """
         validators = self.roster.validators
         unheard = set(self.roster.others) - set(validators)
-        num_steps = STEP_SIZE * max(self._num_anchored, 1)  # as far as teaching could have led
+        # Under a bound, allow this one change as much as the client could have moved the targets by
+        # teaching in every round.
+        num_steps = STEP_SIZE * max(self._num_anchored, 1)
         changes = [
             Change(client, share, self._bounded(probs, change, num_steps * share))
             for client, share, change in self._toward(unheard, probs, range(len(probs)), 1.0)
@@ -533,7 +628,11 @@ class _Rounds:
     def _toward(
         self, clients: Collection[str], probs: Float64Array, rows: range, temperature: float
     ) -> Iterator[Change]:
-        """Yield how these clients' independent teachers differ, by their weight on each query."""
+        """Yield the difference between each client's independent teacher and ``probs``.
+
+        The teacher is first softened to ``temperature``. Each query's difference is multiplied by
+        the teacher's weight on that query.
+        """
         trusted = set(self._rule.trusted(clients))
         for index, name in enumerate(self._view.teacher_names):
             if name in trusted:
@@ -544,7 +643,11 @@ class _Rounds:
                 yield Change(name, self._share(name), change)
 
     def _bounded(self, anchor: Float64Array, change: Float64Array, share: float) -> Float64Array:
-        """Apply any bound, which a client must not escape by declining the rounds either."""
+        """Limit one client's change in proportion to its ``share``, if the rounds are bounded.
+
+        Changes from independent teachers pass through here too. Otherwise, a client could escape
+        the bound by declining the anchored rounds.
+        """
         return bound_change(anchor, change, share) if self.settings.bounded else change
 
     def _share(self, client: str) -> float:
@@ -570,7 +673,8 @@ class _Rounds:
 
     def _end_unanswered(self, teachers: TeacherKind) -> None:
         """End the rounds at a student that too few clients validated."""
-        if teachers == "independent":  # They need no validation.
+        # Keep a student of independent teachers even without validation, as a one-shot run would.
+        if teachers == "independent":
             self.best = self.index - 1
         self._report("too few replies" if teachers == "independent" else UNANSWERED)
         if self.first_sums:
@@ -585,7 +689,11 @@ class _Rounds:
 
 
 class _Refit(_Rounds):
-    """Rounds on all samples, with the folds' selection. The clients' sums only give intercepts."""
+    """The rounds of the final run after cross-validation, which trains on all samples.
+
+    Nothing is held out, so the number of rounds and the blend are those that the folds selected.
+    Clients still take the validation step, because its class sizes give the intercepts.
+    """
 
     @property
     def last(self) -> int:
@@ -629,7 +737,10 @@ class _Unvalidated(_Rounds):
         return self.judge(self.first.refit(0, view, None, None), teachers, asked=())
 
     def aggregate(self, teachers: Collection[str]) -> Float64Array | None:
-        """Send the student, which no validation has delivered, and combine the changes to it."""
+        """Send the student to the clients, and combine their teachers' changes to it.
+
+        In validated rounds, the clients already have the student from its validation.
+        """
         self.federation.send("student", self.index, self._student)
         return super().aggregate(teachers)
 

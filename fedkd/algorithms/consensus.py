@@ -1,12 +1,17 @@
 """Consensus rounds: between rounds, independent teachers train on their ensemble's soft labels.
 
+Each client's teacher predicts the *queries*, which are unlabeled samples that all parties have. The
+aggregate of these predictions is the *consensus*. In the next round, each teacher trains on the
+consensus (*digest*), then on its private data (*revisit*), and predicts again. The clients thus
+learn from each other without receiving a model, which is also called co-distillation.
+
 ::
 
     one-shot distillation ─► [ consensus ─► digest and revisit ─► one-shot distillation ]
                                             (clients)
 
 This is the protocol of FedMD (Li and Wang, 2019) and, with new queries in each round, of DS-FL
-(Itahara et al., 2021). Each round's students start from those of the last.
+(Itahara et al., 2021). Each round's students start from those of the previous round.
 """
 
 from __future__ import annotations
@@ -38,7 +43,7 @@ _TOLERANCE = 0.01  # for the sum of float16 probabilities
 
 
 def codistill(rows: range, teacher: Teacher, consensus: Values) -> dict[str, int]:
-    """Client step: train the teacher on the soft labels of these queries."""
+    """Client step: train the teacher on the consensus for ``rows``, and then on private data."""
     teacher.learn(teacher.queries[rows.start : rows.stop], consensus["probs"])
     return {"num_samples": len(rows)}
 
@@ -96,7 +101,9 @@ class ConsensusRounds(RepeatedDistillation):
         for index in range(self.rounds):
             queries = self.teacher_rounds.queries(index, facts.num_queries)
             steps = list(teacher_steps(facts, index, queries))
-            if index:  # It follows the training, since a client may be sampled for the first time.
+            # Co-distillation comes after the training step, because a client that is sampled for
+            # the first time has no teacher yet.
+            if index:
                 steps.insert(1, self._codistillation(facts, index))
             yield from steps
 
@@ -113,10 +120,14 @@ class ConsensusRounds(RepeatedDistillation):
         self.run_rounds(federation, run_round, lambda _: students.score())
 
     def _teach(self, federation: Federation, last: Aggregate, index: int) -> list[str]:
-        """Train the teachers on the last consensus, and return the clients that can predict."""
+        """Train the teachers on the last consensus, and return the clients that can predict.
+
+        A client that declines co-distillation still predicts, with its unchanged teacher.
+        """
         size = len(self._consensus_rows(federation.facts, index))
         probs = last.soft_labels()[:size].astype("float16")
-        # A run may resume on a machine that rounds differently, and clients pin the consensus.
+        # Store the consensus, because a client refuses a second value for the same round. A run
+        # that resumes on another machine could otherwise compute slightly different numbers.
         consensus = federation.once(f"{CONSENSUS} {index}", {"probs": probs}.copy)
         federation.send(CONSENSUS, index, consensus)
         accepted = federation.teachers.train()
@@ -137,7 +148,11 @@ class ConsensusRounds(RepeatedDistillation):
         return codistillation_step(CODISTILL, index, partial(codistill, rows), consensus=labels)
 
     def _consensus_rows(self, facts: Facts, index: int) -> range:
-        """Return the queries whose soft labels teachers learn at the start of a round."""
+        """Return the queries whose soft labels teachers learn at the start of a round.
+
+        These are the previous round's queries. Without a test set, the last original queries
+        evaluate the students, so the range ends before them.
+        """
         rows = self.teacher_rounds.queries(index - 1, facts.num_queries)
         if facts.has_test_set:
             return rows

@@ -1,8 +1,10 @@
 """DS-FL (Itahara et al., 2021): clients and student learn from a sharpened mean prediction.
 
-The paper calls this entropy reduction aggregation (ERA). It draws other queries in each round, as
-``samples_per_round`` does.
-``fedkd check`` lists all deviations from the paper.
+The mean prediction of non-IID clients tends to be flat, so the server passes it through a softmax
+with a low temperature. The paper calls this entropy reduction aggregation (ERA). The paper also
+uses different public samples in each round, for which you can set ``samples_per_round``.
+
+The rounds are in :mod:`.consensus`. ``fedkd check`` lists all deviations from the paper.
 """
 
 from __future__ import annotations

@@ -1,8 +1,10 @@
 """FedMD (Li and Wang, 2019): clients learn from the mean of their logits on public samples.
 
-In each round, a client digests that consensus and then revisits its private data. The paper's
-result is the clients' models. Here, a student on the server also matches the consensus.
-``fedkd check`` lists all deviations from the paper.
+In each round, a client trains on that mean, the *consensus*, and then on its private data again.
+The paper calls these phases digest and revisit, and its result is the clients' models. Here, a
+student on the server also learns to match the consensus.
+
+The rounds are in :mod:`.consensus`. ``fedkd check`` lists all deviations from the paper.
 """
 
 from __future__ import annotations

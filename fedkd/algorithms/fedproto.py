@@ -81,7 +81,13 @@ class FedProto(MultiRound):
             )
 
     def train(self, site: Site, shared: Mapping[str, Any] | None = None) -> dict[str, Any]:
-        """Client step: learn from the labels and from any global prototypes."""
+        """Client step: learn from the labels and from any global prototypes.
+
+        Returns:
+            The client's "prototypes", shape (num_classes, dim), and "clients", shape
+            (num_classes,), which marks the classes that it has. Summed over the clients, the second
+            array is the divisor of each class's mean.
+        """
         model = site.model
         if shared is None:
             model.train(self.epochs)
@@ -108,7 +114,8 @@ class FedProto(MultiRound):
     def adopt(self, site: Site, shared: Mapping[str, Any]) -> None:
         """Client step: predict the class of the nearest global prototype from now on."""
         weight, bias = nearest_prototype(shared["prototypes"], shared["clients"] > 0)
-        pooling = self.resize(torch.eye(site.model.head.in_features)).numpy()  # as a matrix
+        # Pooling is linear, so it can be written as a matrix and folded into the output layer.
+        pooling = self.resize(torch.eye(site.model.head.in_features)).numpy()
         site.model.predict_with(weight @ pooling.T, bias)
 
     def resize(self, embeddings: Tensor) -> Tensor:

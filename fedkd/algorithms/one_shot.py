@@ -1,5 +1,9 @@
 """One-shot distillation: independent teachers predict the queries once.
 
+Each client trains a *teacher* on its own data alone. The *queries*, or transfer set, are unlabeled
+public or synthetic samples that all parties have. The server weights the teachers' predictions for
+them, and trains one *student* for each distillation method in the scenario.
+
 ::
 
     teachers ─► probabilities ─► weights ─► [ subclasses or embeddings ] ─► students

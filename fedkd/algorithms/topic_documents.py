@@ -1,12 +1,17 @@
 """Topic distillation on public documents, with the loss of Adhya and Sanyal (2023).
 
+Each client trains a neural topic model, its teacher, on a shared vocabulary. For every public
+document, it sends the teacher's topic posterior and word distribution. The server distills these
+into one topic model, the student. The part in brackets repeats in each round:
+
 ::
 
     word counts ─► vocabulary ─► [ train ─► predict the documents ─► student ─► its topics ]
     (clients)                      (clients)
 
 After the first round, each teacher starts anew from the student's topics, so a client that missed a
-round can rejoin. One that declines this keeps the teacher and the predictions of the first round.
+round can rejoin. A client that declines to train on those topics keeps its teacher and its
+predictions from the first round.
 """
 
 from __future__ import annotations
@@ -125,6 +130,7 @@ class DocumentQueries(TopicAlgorithm, RepeatedDistillation):
         )
 
     def _output_steps(self, training: Step, rows: range) -> Iterator[Step]:
+        """Yield the steps that query and evaluate the teacher that ``training`` has produced."""
         index = training.round
         step = partial(
             Step,
@@ -163,13 +169,21 @@ class DocumentQueries(TopicAlgorithm, RepeatedDistillation):
         )
 
     def _name(self, kind: str, index: int, query: TopicQuery | None = None) -> str:
-        """Name a step. Those of later rounds differ, since a client can decline them alone."""
+        """Return the name of a step, given its round and the soft labels that it asks for.
+
+        A client accepts or declines all steps of one name together. Later rounds therefore have
+        other names, so that a client can decline them and still take part in the first round.
+        """
         name = f"codistilled_{kind}" if index else kind
         position = self.queries.index(query) if query else 0
         return f"{name}_{position + 1}" if position else name
 
     def _ask(self, federation: Federation, history: Sequence[DistilledTopics]) -> TopicReplies:
-        """Take a round's steps. Failing clients are left out, as long as there is a quorum."""
+        """Take a round's steps. Failing clients are left out, as long as there is a quorum.
+
+        Clients are grouped by the round in which their teacher is trained: the current one, or
+        round 0 for those that decline to train on the student's topics.
+        """
         index = len(history)
         if history:
             vocabulary = history[-1].vocabulary
@@ -220,7 +234,8 @@ class DocumentQueries(TopicAlgorithm, RepeatedDistillation):
             save_as=f"{file}-summary",
             expect=lambda client: TopicSummary(**outputs[client].sizes),
         )
-        # A summary may be from an earlier round or attempt, and would not fit another teacher.
+        # A stored summary may be from an earlier round or attempt. Exclude a client that now
+        # reports another number of topics, because its predictions would not match that summary.
         consistent = []
         for client, summary in summaries.items():
             before = len(summary["mass"])
@@ -241,7 +256,8 @@ def _offer_topics(
     """Send the inputs of a later round, and return the clients that decline to train on them."""
     federation.send(VOCABULARY, 0, {"words": pack_words(last.vocabulary.words)})
     beta = last.topics.clip(min=np.finfo(np.float16).min).astype(np.float16)
-    # A run may resume on a machine that rounds differently, and clients pin the topics.
+    # Store the topics, because a client refuses a second value for the same round. A run that
+    # resumes on another machine could otherwise compute slightly different numbers.
     pinned = federation.once(f"{STUDENT_TOPICS} {index}", {"beta": beta}.copy)
     federation.send(STUDENT_TOPICS, index, pinned)
     declining = [client for client, member in present.items() if CODISTILL not in member.steps]
@@ -263,6 +279,7 @@ def _as_floats(replies: Mapping[str, Values]) -> ClientMetrics:
 
 
 def _npmi(documents: Sequence[str], student: DistilledTopics) -> float:
+    """Return the student's topic coherence (NPMI), or the minimum of −1 if it is undefined."""
     words = np.array(student.vocabulary.words)[top_words(student.topics)]
     npmi, *_ = evaluate_topics(documents, words.tolist())
     return float(np.nan_to_num(npmi, nan=-1.0))

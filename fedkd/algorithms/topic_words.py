@@ -1,12 +1,18 @@
 """Topic distillation with word queries, which needs no public document.
 
+For each word of a shared vocabulary, a client's topic model answers the query "which words
+accompany this one?". The responses do not depend on the number or order of a model's topics, so the
+server can sum them. It then samples bags of words (*pseudo-documents*) from the sum, and trains the
+student on those. :mod:`fedkd.topics.word_queries` has the mathematics.
+
 ::
 
     word counts ─► vocabulary ─► train ─► query each word ─► sum ─► pseudo-documents ─► student
     (clients)                    (clients)
 
-The responses are a declared statistic. Under secure aggregation, two more replace the word counts.
-:mod:`fedkd.topics.word_queries` has the mathematics.
+The responses are an additive statistic, which the runtime schedules and can mask. Under secure
+aggregation, the vocabulary comes from two more such sums, so that no client shows its own list of
+words: the first finds the words, and the second counts them.
 """
 
 from __future__ import annotations
@@ -57,7 +63,7 @@ class WordQueries(TopicAlgorithm):
     sums_words: bool = Field(False, description="Whether no client lists its words on its own.")
 
     def schedule(self, facts: Facts) -> Iterator[Step]:
-        """Yield the steps other than the statistics."""
+        """Yield the steps that list words and train. The runtime adds those of the statistics."""
         if not self.sums_words:
             yield self.word_counts_step()
         yield Step(
@@ -85,7 +91,8 @@ class WordQueries(TopicAlgorithm):
         if self.topics.vocabulary.strategy == "public":
             return self.select_words(federation, {}, {}), list(members)
         counts, clients = _sum_word_counts(federation, list(members))
-        # A masked sum has no caps.
+        # One client's counts cannot be scaled down inside a masked sum. Use the clients' full sizes
+        # to match, even if they exceed the sizes agreed for the deployment.
         size = sum(member.uncapped_samples for c, member in members.items() if c in clients)
         return self.select_words(federation, {_ALL: counts}, {_ALL: size}), clients
 
@@ -99,7 +106,11 @@ class WordQueries(TopicAlgorithm):
 
 
 def _sum_word_counts(federation: Federation, among: list[str]) -> tuple[dict[str, int], list[str]]:
-    """Find the clients' words and then count them, in two sums. Return who is in the last."""
+    """Find the clients' words with one sum, and count them with a second one.
+
+    Returns:
+        The total count of each word, and the clients that took part in the last sum.
+    """
     total = federation.sum(TopicWords().name, 0, among)
     found, is_complete = SKETCH.decode(total["sketch"])
     if not is_complete:

@@ -1,16 +1,26 @@
 """Private votes: rounds under differential privacy, in which each record votes on the queries.
 
+A *record* is one private sample, and the *queries* are synthetic samples that all parties have. No
+teacher is trained. Instead, the server keeps a score for each class on some of the queries. The
+scores start from the *generator's classifier*, a simple model fitted to the clients' noisy
+statistics, and the part in brackets improves them in each round:
+
 ::
 
     generator's classifier ─► [ scores ─► noisy votes ─► step ─► calibration ] ─► soft labels
                                            (clients)
 
-A record's logits are the queries' scores, summed with its weights on them. It votes its clipped
-residual with the same weights. **The votes are thus a clipped, noisy gradient, not a teacher's
-probabilities:** this is DP gradient descent (Bassily et al., 2014) on a kernel model. They add up,
-so clients can share the noise, and the partition into clients has no effect.
+Each record has a weight on each query, which measures their similarity. The record's logits are the
+weighted sum of the queries' scores, and its *residual* is its one-hot label minus the softmax of
+these logits. Its *votes* are the clipped residual, spread over the queries with the same weights.
 
-Every round's budget is set aside in advance. Instead of stopping early, the steps damp themselves.
+**The votes are thus a clipped, noisy gradient, not a teacher's probabilities:** this is DP gradient
+descent (Bassily et al., 2014) on a kernel model. Votes add up, so clients can share the noise, and
+the sum of the votes does not depend on which client has which record.
+
+Every round's privacy budget is set aside in advance, and no samples are held out for early
+stopping. The optimizer, :class:`Descent`, shrinks its own steps instead. Start reading at
+:meth:`PrivateVotes.improve`.
 """
 
 from __future__ import annotations
@@ -49,7 +59,9 @@ MAX_WORDS = 2048
 MAX_WORD_VOTES = 2**16  # words × classes, which each record has to clip
 # Chosen on six of the quality suite's twelve tables, and checked on the others.
 STATISTICS_SHARE = 0.2
-RESIDUAL_NORM = 0.7  # Most residuals are far below their maximum of √2, and would drown in noise.
+# The L2 norm to which residuals are clipped. Most are far below their maximum of √2, and would
+# drown in noise that is calibrated to that maximum.
+RESIDUAL_NORM = 0.7
 MAX_STEP = 4.0
 NOISE_DAMPING = 1.5
 SIZE_DAMPING = 0.02
@@ -60,10 +72,14 @@ FULL_RATE_ROUNDS = 5  # More rounds take smaller steps.
 WORD_STATISTICS_SHARE = 0.7
 # Chosen on held-out training samples of the suite's tables and texts.
 FIRST_CALIBRATED_ROUND = 3  # Any earlier, a larger scale would amplify the noise of the start.
-CALIBRATION_ROUNDS = 2  # whose votes count. Earlier scores are too far from the current ones.
-INTERCEPT_STDDEV = 0.5  # of the prior on one correction
+# Calibration uses the votes of this many recent rounds. Older votes were cast on scores that are
+# too far from the current ones.
+CALIBRATION_ROUNDS = 2
+# Standard deviations of the normal prior on a calibration's intercepts, and on its log scale.
+INTERCEPT_STDDEV = 0.5
 LOG_SCALE_STDDEV = 0.3
-MAX_DEVIATIONS = 4.0  # from that prior, whatever a dishonest client votes
+# A calibration stays within this many standard deviations, whatever a dishonest client votes.
+MAX_DEVIATIONS = 4.0
 QUERY_ERROR = 0.3  # relative error of the votes, if queries stand in for the records
 MAX_CALIBRATION_QUERIES = 2000
 _START_RIDGE = 0.1
@@ -75,7 +91,14 @@ _REVEALS = (
 
 
 def vote(record: Record, model: Values) -> Values:
-    """Client step: return one record's votes, shape (num_queries, num_classes), of norm ≤ 1."""
+    """Client step: return one record's votes, shape (num_queries, num_classes), of norm ≤ 1.
+
+    The runtime calls this for each record, sums the results, and adds the noise.
+
+    Args:
+        record: One private sample, with its label and its weights on the queries.
+        model: The server's current "scores", shape (num_queries, num_classes).
+    """
     weights = record.query_weights
     residual = -softmax(weights @ model["scores"])
     residual[record.label] += 1
@@ -86,8 +109,10 @@ def vote(record: Record, model: Values) -> Values:
 def clipping_bias(logits: Float64Array) -> Float64Array:
     """Return the shift of logits, shape (..., num_classes), that undoes the residuals' clipping.
 
-    Clipped votes cancel where the true rate of each class y is proportional to
-    p_y · max(‖e_y − p‖, ``RESIDUAL_NORM``).
+    Clipping shrinks large residuals, such as those of a rare class, so descent on clipped votes
+    underestimates that class. For predicted probabilities p and one-hot labels e_y, the votes
+    cancel where the true rate of each class y is proportional to p_y · max(‖e_y − p‖,
+    ``RESIDUAL_NORM``). The shift is the logarithm of the second factor.
 
     Example:
         >>> logits = np.log([0.95, 0.05])
@@ -100,6 +125,9 @@ def clipping_bias(logits: Float64Array) -> Float64Array:
 
 def bounded_sum(votes: Float64Array, sizes: Sequence[int]) -> Float64Array:
     """Sum the clients' votes, each clipped to the median norm per sample.
+
+    The server cannot verify that a client has clipped its records. This keeps one client from
+    outweighing the others with arbitrarily large votes.
 
     Args:
         votes: Each client's votes, shape (num_clients, rank, num_classes).
@@ -155,7 +183,15 @@ class PrivateVotes(BoundedRounds):
         students.distill(self.improve(federation, students.aggregate()))
 
     def improve(self, federation: Federation, first: Aggregate) -> RoundsResult:
-        """Start from the generator's classifier, follow the votes, and label the transfer set."""
+        """Start from the generator's classifier, follow the votes, and label the transfer set.
+
+        The server optimizes in an orthonormal basis of the records' possible weights, whose size is
+        called ``rank`` in this module. A query's features are its own weights in that basis.
+
+        Args:
+            federation: The server's access to the clients.
+            first: The aggregate that holds the generator's classifier.
+        """
         from fedkd.generators.query_weights import query_weights  # noqa: PLC0415  # imports PyTorch
 
         queries = federation.queries
@@ -171,7 +207,8 @@ class PrivateVotes(BoundedRounds):
         num_rounds = self.rounds
         descent = Descent(start, features[:MAX_CALIBRATION_QUERIES], log_prior, num_rounds)
         for index in range(1, num_rounds + 1):
-            # A run may resume on a machine that rounds differently, and clients pin the scores.
+            # Store the scores with `once`, because a client refuses a second value for a round. A
+            # run that resumes on another machine could compute slightly different numbers.
             model = {"scores": basis @ descent.coefficients}
             federation.send("model", index, federation.once(f"model {index}", model.copy))
             total = federation.sum(VOTES, index)
@@ -192,6 +229,7 @@ class PrivateVotes(BoundedRounds):
         return RoundsResult((), 0, softmax(logits + clipping_bias(logits)).astype(np.float32))
 
     def _size(self, facts: Facts) -> int:
+        """Return the number of queries, or of words, that records vote on."""
         if facts.queries_are_words:
             return max(NUM_QUERIES, min(MAX_WORDS, MAX_WORD_VOTES // facts.num_classes))
         return min(NUM_QUERIES, facts.num_queries)
@@ -205,10 +243,12 @@ def _statistics_share(facts: Facts) -> float:
 def _fit_classifier(
     features: Float64Array, probs: FloatArray, log_prior: Float64Array, weight: float
 ) -> Float64Array:
-    """Regress the generator's logits on the queries' features, shape (rank, num_classes).
+    """Return starting coefficients, shape (rank, num_classes), that imitate the generator.
 
-    They are shrunk toward the prior by ``weight``, the statistics' signal-to-noise ratio relative
-    to that with the whole budget. A few damped steps could not unlearn all their noise.
+    This is a ridge regression of the logits of the generator's classifier on the queries' features.
+    The logits are first shrunk toward the class prior, because a few damped steps could not unlearn
+    all their noise. They keep the fraction ``weight``, which is the statistics' signal-to-noise
+    ratio relative to what the whole budget would give.
     """
     logits = weight * np.log(probs.clip(_MIN_PROBABILITY)) + (1 - weight) * log_prior
     logits -= clipping_bias(log_prior)
@@ -236,7 +276,8 @@ class Descent:
 
     Attributes:
         coefficients: The current model, shape (rank, num_classes).
-        features: Those of the queries, shape (num_queries, rank). The first is nearly constant.
+        features: The queries' features, shape (num_queries, rank). The first column is nearly
+            constant, so the first row of ``coefficients`` acts as the intercepts.
         log_prior: The logarithms of the class frequencies, shape (num_classes,).
         num_rounds: The planned number of steps.
     """
@@ -249,7 +290,13 @@ class Descent:
     _history: list[_Votes] = field(default_factory=list)
 
     def step(self, votes: Float64Array, stddev: float, num_samples: int) -> None:
-        """Follow the summed votes of so many samples, which have this noise in each value."""
+        """Update the coefficients with one round's votes, and calibrate them in later rounds.
+
+        Args:
+            votes: The noisy sum of the votes, shape (rank, num_classes).
+            stddev: The standard deviation of the noise in each of its values.
+            num_samples: The total size of the clients that voted.
+        """
         gradient = votes - votes.mean(axis=1, keepdims=True)  # A residual sums to zero.
         self._history.append(_Votes(self.coefficients, gradient, stddev, num_samples))
         damping = NOISE_DAMPING * stddev * math.sqrt(self.num_rounds)
@@ -258,8 +305,10 @@ class Descent:
         directions, values, _ = np.linalg.svd(gradients, full_matrices=False)
         step = directions / np.hypot(damping, values / MAX_STEP) @ (directions.T @ gradient)
         self._velocity = MOMENTUM * self._velocity + step
-        self._velocity[0] = 0  # The intercepts would overshoot.
-        rate = min(1.0, math.sqrt(FULL_RATE_ROUNDS / self.num_rounds))  # or many would overfit
+        # The intercepts get no momentum, with which they would overshoot.
+        self._velocity[0] = 0
+        # A long run takes smaller steps, because many full steps would overfit.
+        rate = min(1.0, math.sqrt(FULL_RATE_ROUNDS / self.num_rounds))
         self.coefficients = self.coefficients + rate * (step + MOMENTUM * self._velocity)
         if len(self._history) >= min(FIRST_CALIBRATED_ROUND, self.num_rounds):
             self.coefficients = self._calibrated()
@@ -298,7 +347,11 @@ class Descent:
 
 
 class _VoteMoments:
-    """One round's votes along the intercepts, and along the scale of that round's logits."""
+    """The summary of one round's votes that calibration tries to reproduce.
+
+    It has one moment per class, which is the vote on that class's intercept. One more moment is the
+    vote along the round's other coefficients, which says whether the logits should grow or shrink.
+    """
 
     def __init__(self, votes: _Votes, features: Float64Array) -> None:
         # Unlike later coefficients, this direction is independent of the round's noise.

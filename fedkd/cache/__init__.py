@@ -1,1 +1,5 @@
-"""The content-addressed cache of teachers, predictions, embeddings, students and baselines."""
+"""The content-addressed cache of teachers, predictions, embeddings, students and baselines.
+
+A result is stored under a hash of its settings, data and code, so runs can share the stages that
+they have in common. Start at :mod:`.stages`. :mod:`.keys` computes the hashes.
+"""

@@ -1,4 +1,9 @@
-"""Probability calibration, and the decision rules that apply to its result."""
+"""Probability calibration, and the decision rules that apply to its result.
+
+Start at :mod:`.scaling`, which has the temperature and the intercepts. :mod:`.validation` fits them
+from sums that the clients report, so that the server needs no labels. :mod:`.decisions` turns
+probabilities into classes.
+"""
 
 from fedkd.calibration.decisions import (
     DecisionRule,

@@ -1,8 +1,21 @@
 """The interface of a federated algorithm: a schedule of client steps, and a server function.
 
-A step sees only a :class:`Site`, and the server function only a :class:`Federation`. Messages,
-chunks, retries, resuming, signatures, masks and noise are the runtime's job, in ``clients/`` and
-``server/``. :mod:`fedkd.algorithms` has the built-in algorithms.
+Start at :class:`Algorithm`, whose subclasses implement two methods:
+
+- ``schedule`` lists the *steps*, which are the functions that clients may be asked to run. A step
+  gets a :class:`Site` with its client's data, and returns a *release*: the arrays that leave the
+  client. Steps that differential privacy (DP) can protect see only one :class:`Record` at a time,
+  or only the trained teacher.
+- ``run`` is the *server function*. It gets a :class:`Federation`, with which it sends inputs to the
+  clients and sums their releases.
+
+The *queries*, or transfer set, are unlabeled public or synthetic samples that all parties have.
+Synthetic queries come from a *generator*, which the server fits to the clients' summed statistics.
+These statistics also give a simple model, the *generator's classifier*.
+
+Messages, chunks, retries, resuming, signatures, masks and noise are left to the *runtime*, in
+``clients/`` and ``server/``. :mod:`fedkd.algorithms` has the built-in algorithms, and
+``docs/algorithms.md`` is a tutorial.
 """
 
 from __future__ import annotations
@@ -45,7 +58,10 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True)
 class ReceivedStudent:
-    """The student as a step's input: checked weights in an architecture that the client built.
+    """The global student, as a client's step receives it from the server.
+
+    The server is untrusted, so it sends only weights. The client checks them, and builds the
+    architecture itself from the job that it approved.
 
     Attributes:
         settings: The student's settings in the approved job.
@@ -83,7 +99,10 @@ class ReceivedStudent:
 
 @dataclass(frozen=True)
 class Record:
-    """All that a step with ``ClippedSums`` sees of a client.
+    """One private sample, which a step that releases ``ClippedSums`` gets in place of a ``Site``.
+
+    The runtime calls such a step once per sample, and clips the results before it sums them. That
+    bounds each sample's influence, as differential privacy requires.
 
     Attributes:
         inputs: One private sample, as inputs of length 1. Empty if it has ``query_weights``.
@@ -100,7 +119,11 @@ class Record:
 
 
 class Site(Protocol):
-    """All that any other step sees of its client. It has no access to messages or the policy."""
+    """A step's view of the client that it runs on: private data, own model and storage.
+
+    It is the first argument of a step's function, unless the step gets a :class:`Record` or a
+    ``Teacher``. It has no access to messages or to the client's privacy policy.
+    """
 
     @property
     def facts(self) -> Facts:
@@ -145,7 +168,11 @@ class Site(Protocol):
         """Derive a seed for this run, client, round and ``purpose``. It is not secret."""
 
     def cached(self, key: str, compute: Callable[[], Float64Array]) -> Float64Array:
-        """Call ``compute`` once. Its private array may depend only on the data and on ``key``."""
+        """Return the array that the client has stored under ``key``, or ``compute`` and store it.
+
+        The array stays private. It may depend only on the client's data and on ``key``, because
+        later steps reuse it.
+        """
 
     def log(self, error: Exception) -> None:
         """Record an error for the client's operator, without telling the server."""
@@ -156,10 +183,10 @@ class Member:
     """A client's description of itself, as sent to the server.
 
     Attributes:
-        num_samples: Its size, but at most the one agreed for a deployment.
-        steps: The names of the steps that it takes.
+        num_samples: The client's number of samples, capped at the size agreed for a deployment.
+        steps: The names of the steps that the client accepts.
         has_student_architecture: Whether its own model could start from the student's weights.
-        uncapped_samples: Its size, even if that has outgrown the agreed one.
+        uncapped_samples: The client's number of samples without that cap.
     """
 
     num_samples: int
@@ -169,7 +196,7 @@ class Member:
 
 
 def declined_steps(schedule: Schedule, members: Mapping[str, Member]) -> Iterator[Notice]:
-    """Name the members that do not take each step."""
+    """Yield one warning for each step that some clients decline, with their names."""
     for step in schedule.kinds:
         if clients := [name for name, member in members.items() if step not in member.steps]:
             text = (
@@ -179,9 +206,9 @@ def declined_steps(schedule: Schedule, members: Mapping[str, Member]) -> Iterato
 
 
 def common_steps(members: Mapping[str, Member]) -> dict[str, Member]:
-    """Limit the members of secure sums to the steps that all of them take.
+    """Limit each client to the steps that all clients accept, for secure aggregation.
 
-    Sums over different clients could be subtracted.
+    If two sums covered different clients, the server could subtract them to isolate a client.
 
     >>> common_steps({"a": Member(9, ["x", "y"]), "b": Member(5, ["y"])})["a"].steps
     ['y']
@@ -192,7 +219,12 @@ def common_steps(members: Mapping[str, Member]) -> dict[str, Member]:
 
 @dataclass(frozen=True)
 class Part:
-    """The summed ``arrays`` of one of the smallest groups of ``clients`` that the server sees."""
+    """One term of a :class:`Total`: a client's release, or a secure sum of several releases.
+
+    Attributes:
+        clients: The clients that contributed.
+        arrays: Their summed arrays, by name.
+    """
 
     clients: tuple[str, ...]
     arrays: Values
@@ -200,7 +232,10 @@ class Part:
 
 @dataclass(frozen=True)
 class Total:
-    """The sum of a step's releases. ``total["name"]`` is one array. It is false without clients.
+    """The sum of the clients' releases for one step, as ``Federation.sum`` returns it.
+
+    ``total["name"]`` is one summed array. A total without clients is false, so ``if not total``
+    detects an optional step that too few clients answered.
 
     Attributes:
         clients: The clients in the sum.
@@ -236,10 +271,11 @@ class Total:
 
 
 class Federation(Protocol):
-    """All that a server function sees.
+    """The server's access to the clients and the students, which ``Algorithm.run`` receives.
 
-    To resume a run, the runtime calls the function again, and finished steps return from a journal.
-    The function must therefore be deterministic, apart from what it computes in :meth:`once`.
+    The runtime stores the result of each finished step in a journal. To resume an interrupted run,
+    it calls ``run`` again from the start, and answers those steps from the journal. ``run`` must
+    therefore be deterministic, apart from what it computes in :meth:`once`.
     """
 
     @property
@@ -278,13 +314,13 @@ class Federation(Protocol):
         """Start round ``index``, with the sampled clients ``among`` and its own students."""
 
     def present(self, *, sampled_only: bool = True) -> Mapping[str, Member]:
-        """Ask which clients are available now. The reply is not journaled.
+        """Ask which clients are available now. A resumed run may get a different answer.
 
         Args:
             sampled_only: Whether to return only the clients that were sampled for this round.
 
         Raises:
-            QuorumError: If they are too few.
+            QuorumError: If too few clients are available.
         """
 
     def require_quorum(self, stage: str, clients: Collection[str]) -> None:
@@ -329,8 +365,9 @@ class Federation(Protocol):
             index: Its round.
             among: The clients to ask, of those that accept it. By default, all of them. A step
                 has one total per round, so give each group of clients a step of its own.
-            parameters: Those of a statistic. Each in ``privacy.statistics`` is a step of round 0,
-                which is summed once per run, into a single part.
+            parameters: The statistic's parameters, if ``name`` is one of ``privacy.statistics``.
+                Each statistic is a step of round 0, which is summed once per run, into a single
+                part.
 
         Raises:
             ReleaseError: If the step is not scheduled, one of its inputs was not sent, or
@@ -350,20 +387,25 @@ class Federation(Protocol):
     ) -> Mapping[str, Values]:
         """Like :meth:`sum` for an ``individual`` step, but return each client's arrays by name.
 
-        ``Outputs`` and ``Scalars`` come from whoever is there, and need a quorum only in their own
-        round. Whatever they determine must thus be computed in :meth:`once`.
+        For a step that releases ``Outputs`` or ``Scalars``, the replies come from the clients that
+        are available, and need a quorum only in the step's own round. A resumed run can thus get
+        other clients' replies, so compute whatever depends on them in :meth:`once`.
 
         Args:
             name: The step.
             index: Its round.
             among: The clients to ask.
             save_as: The name under which methods find a teacher's outputs; by default, their kind.
-            expect: Declares a client's ``Outputs`` of its samples, with sizes that are known now.
-            check: Likewise rejects its ``Scalars``, by raising ``ReleaseError``.
+            expect: Given a client's name, returns the declaration that its ``Outputs`` must match.
+                Use it for sizes that the schedule could not know, such as that of a vocabulary.
+            check: Takes a client's ``Scalars``, and raises ``ReleaseError`` to reject them.
         """
 
     def once(self, key: str, compute: Callable[[], Arrays]) -> Arrays:
-        """Compute arrays that a resumed run could not reproduce, such as those trained on a GPU.
+        """Compute arrays and store them, so that a resumed run gets exactly the same values.
+
+        Use this for results that may not be reproducible, such as those of training on a GPU.
+        Clients refuse an input that differs from the one they already got for that round.
 
         Args:
             key: A name for the result that is unique in the run.
@@ -379,9 +421,11 @@ class Opening:
     """The start of a run with a global student, given the steps that the clients accept.
 
     Attributes:
-        asks_teachers: Whether independent teachers first predict the queries.
-        runs: Whether further steps follow. If not, the students learn from them alone.
-        notices: Why that is less than the scenario asks for.
+        asks_teachers: Whether the run begins with the predictions of independent teachers, which
+            have learned only from their own client's data.
+        runs: Whether the algorithm's further steps follow. If not, the students learn from the
+            independent teachers alone.
+        notices: Warnings that explain why the run does less than the scenario asks for.
     """
 
     asks_teachers: bool = False
@@ -401,24 +445,28 @@ class AlgorithmSpec(ExtensibleConfig):
 
     @property
     def settings(self) -> dict[str, Any]:
-        """The other keys, as written."""
+        """The table's keys other than ``name``, which the algorithm has not yet validated."""
         return {key: v for key, v in (self.model_extra or {}).items() if v is not None}
 
 
 class Algorithm(BaseConfig):
-    """Base class for who computes what, and when. Its fields are the keys of ``[[algorithm]]``.
+    """Base class of federated algorithms. Its fields are the keys of ``[[algorithm]]``.
 
-    A job carries only the name and the settings, so each client runs its own installed copy. The
-    class attributes tell ``check`` what the algorithm needs before any data is read. They are the
-    same for built-in algorithms and plugins, and none of them allows a release.
+    Implement :meth:`schedule` to declare what clients compute, and :meth:`run` for the server's
+    side. A job carries only the algorithm's name and settings, so each client runs its own
+    installed copy of the code.
+
+    The class attributes tell ``fedkd check`` what the algorithm needs before any data is read. They
+    mean the same for built-in algorithms and plugins. None of them permits a client to send
+    anything, which only that client's policy can do.
 
     Attributes:
-        has_student: Whether it trains the global student, with ``federation.students``.
-        needs_queries: Whether an algorithm without one gets the public or synthetic transfer set.
+        has_student: Whether the algorithm trains a global student, with ``federation.students``.
+        needs_queries: Whether it needs the public or synthetic transfer set even without a student.
         uses_teachers: Whether it schedules ``teacher_steps``, so that the runtime trains each
             client's teacher. It then works with every method, with DP-SGD and with PATE.
-        aggregates_predictions: Whether it instead passes each client's own ``Predictions`` to
-            ``students.aggregate``, so that methods can weight them.
+        aggregates_predictions: Whether it gathers ``Predictions`` with steps of its own, and passes
+            them to ``students.aggregate``, so that methods can weight the clients.
         depends_on_method: Whether a method can affect its releases or soft labels, so that each
             method needs its own run.
         validates_student: Whether clients validate and correct the student on their samples. That
@@ -427,7 +475,8 @@ class Algorithm(BaseConfig):
             declare a ``statistics_share``. They are skipped if the budget is too small to divide.
         replaces_head: Whether a step calls ``site.model.predict_with``, for which each client's
             own module must end in a linear layer.
-        explains_declined_steps: Whether it tells the user itself which clients declined a step.
+        explains_declined_steps: Whether it warns about clients that decline a step, so that the
+            runtime need not.
     """
 
     has_student: ClassVar[bool] = False
@@ -452,7 +501,7 @@ class Algorithm(BaseConfig):
 
     @property
     def has_queries(self) -> bool:
-        """Whether it gets a transfer set, on which any student learns."""
+        """Whether the algorithm gets a transfer set. One with a student always does."""
         return self.needs_queries or self.has_student
 
     @property
@@ -462,7 +511,7 @@ class Algorithm(BaseConfig):
 
     @property
     def teacher_rounds(self) -> TeacherRounds:
-        """How often it trains and queries the runtime's teachers. By default, at most once."""
+        """How often the clients' teachers are trained and queried. By default, at most once."""
         return TeacherRounds()
 
     @abstractmethod
@@ -475,7 +524,7 @@ class Algorithm(BaseConfig):
 
     @abstractmethod
     def run(self, federation: Federation) -> Arrays | None:
-        """Run the server's side, and return the arrays to save. With a student, it need not.
+        """Run the server's side, and return arrays to save, or None if a student is the result.
 
         Args:
             federation: Sends inputs to the clients, and sums or gathers their steps.
@@ -489,7 +538,7 @@ class Algorithm(BaseConfig):
         *,
         has_generator: bool,
     ) -> Opening:
-        """Tell ``check`` how the run would begin, if that depends on the clients.
+        """Tell ``fedkd check`` how the run would begin, if that depends on the clients.
 
         Args:
             facts: The job's public facts.
@@ -502,6 +551,9 @@ class Algorithm(BaseConfig):
     @final
     def checked_schedule(self, facts: Facts) -> Schedule:
         """Return the steps of :meth:`schedule`, or raise ``ScenarioError`` if they are invalid.
+
+        Each returned step also lists all entries that it needs in a client's ``allow`` list, which
+        :mod:`fedkd.federation.trust` decides.
 
         Args:
             facts: The job's public facts, such as its number of classes.
@@ -521,7 +573,7 @@ class Algorithm(BaseConfig):
         return Schedule(tuple(with_consent(s, self.name, is_shipped=is_shipped) for s in steps))
 
     def _declaration_problems(self, schedule: Schedule, facts: Facts) -> Iterator[str]:
-        """Yield the ways in which the steps contradict the class attributes, as predicates."""
+        """Yield how the steps contradict the class attributes, to complete "The algorithm ..."."""
         if not (schedule or self.uses_teachers):
             yield "has no steps"
         if schedule.sends_students and not self.has_student:

@@ -1,4 +1,9 @@
-"""The earlier jobs from whose students a run's student descends."""
+"""The earlier jobs from whose students a run's student descends.
+
+A deployed job can start from the student of an earlier job, its *parent*. The new student then also
+depends on what clients released for the parent and for the parent's own ancestors, so its privacy
+statement must cover those jobs too.
+"""
 
 from __future__ import annotations
 
@@ -22,7 +27,7 @@ class Ancestor(BaseModel):
         num_samples: The total size of its clients.
         released: A description of each client's releases.
         guarantees: Each client's guarantee at the end of the job.
-        caveats: What these do not cover.
+        caveats: What the guarantees do not cover.
     """
 
     job: str

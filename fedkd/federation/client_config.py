@@ -1,4 +1,10 @@
-"""A client's local run configuration, which the server cannot change."""
+"""A client's local run configuration, which the server cannot change.
+
+:class:`ClientConfig` is written to ``client.json`` when a run is prepared, and the client answers
+all requests by it. It includes the job's public :class:`Facts`, from which the client derives the
+steps that it may be asked for. The file that an operator edits by hand, ``client.toml``, is defined
+in :mod:`.client_settings`.
+"""
 
 from __future__ import annotations
 
@@ -87,7 +93,10 @@ class TeacherRequests:
 
 @dataclass(frozen=True)
 class Facts:
-    """The public facts about a job, known before it runs. A schedule may depend on nothing else.
+    """The public facts about a job, such as its numbers of classes and queries.
+
+    An algorithm's schedule may depend only on these facts and on its own settings. Both are known
+    before the job runs, so the server and each client derive the same schedule.
 
     Attributes:
         num_classes: The number of classes.
@@ -98,7 +107,8 @@ class Facts:
         num_clients: The number of clients in the job, present or not.
         teachers: What ``teacher_steps`` asks for, or None if the clients train no teachers.
         num_folds: The number of folds, if cross-validation has replaced the run's own validation.
-        has_test_set: If not, the last queries evaluate the students, and no model may learn them.
+        has_test_set: Whether a test set evaluates the students. If not, the last original queries
+            do, so no model may train on them.
         queries_are_words: Whether a record's ``query_weights`` are on the words of a vocabulary.
         secure_aggregation: Whether releases are masked, so that the server only sees their sum.
         skips_validation: Whether the job allows rounds, but not the release of held-out losses.
@@ -134,14 +144,14 @@ class Facts:
 
 @dataclass(frozen=True)
 class AlgorithmJob:
-    """All from which a client derives the schedule of its job.
+    """The part of a job from which a client derives the steps that it may be asked for.
 
     Attributes:
         settings: The algorithm's name and settings, as JSON values.
         facts: The public sizes and schema.
         student: Model settings of any student that the server sends.
-        teachers_only: Whether it declines all steps on its samples, because the clients together
-            have too few to validate a student.
+        teachers_only: Whether the client takes only the steps that train and query its teacher,
+            because all clients together have too few samples to validate a student.
     """
 
     settings: dict[str, Any]

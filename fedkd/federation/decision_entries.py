@@ -1,7 +1,9 @@
 """Record a deployed client's approvals and refusals in its ledger. They spend no budget.
 
-The server sees the number and hash of later entries, and operators may share their ledger. Entries
-are therefore salted, and neither their reasons nor their number depends on private values.
+The ledger is a client's hash-chained log of what it has sent. The server does not get these
+decision entries, but it sees the position and hash of later entries, and operators may share their
+ledger. Decision entries are therefore salted, and neither their reasons nor their number depends on
+private values.
 """
 
 from __future__ import annotations
@@ -37,12 +39,16 @@ _MAX_NAME_LENGTH = 100
 
 
 def operator_identity(name: str = "") -> tuple[str, str]:
-    """Return a decision's ``by`` and ``user``. Unlike ``getpass``, this ignores the environment."""
+    """Return who makes a decision: the operator's stated name, and the system's user name.
+
+    The user name is that of the process's owner. ``getpass`` would read it from environment
+    variables, which the caller can set to anything.
+    """
     return printable(name, _MAX_NAME_LENGTH) or BY_OPERATOR, psutil.Process().username()
 
 
 def record_decision(folder: Path, decision: Decision) -> None:
-    """Append a decision to the ledger of a client's directory. Hold the client's lock.
+    """Append a decision to a client's ledger. The caller must hold the client's lock.
 
     Raises:
         LedgerError: If the ledger was modified or truncated, and the decision is an approval.
@@ -59,7 +65,7 @@ def record_decision(folder: Path, decision: Decision) -> None:
 
 
 def record_revocation(folder: Path, reason: str, identity: tuple[str, str]) -> None:
-    """Record that all approvals were withdrawn, by the result of :func:`operator_identity`."""
+    """Record that all approvals were withdrawn. ``identity`` is from :func:`operator_identity`."""
     by, user = identity
     record_decision(folder, Decision(outcome="revoked", job="", by=by, user=user, reason=reason))
 
@@ -99,7 +105,10 @@ def _refusal(job_id: str, reason: str) -> Decision:
 
 
 def _record_refusal(folder: Path, decision: Decision) -> None:
-    """Record a refusal unless it repeats one of today's or these are too many. This never fails."""
+    """Record a refusal, unless it repeats one of today's or the daily limit is reached.
+
+    A failure to write is only logged, so that it cannot hide the reason for the refusal.
+    """
     today = datetime.now(UTC).date().isoformat()
     try:
         with file_lock(folder / STATE_DIR / LOCK_FILE):
@@ -122,7 +131,8 @@ def _append(folder: Path, budget: Budget, decision: Decision) -> None:
     salt = secrets.token_hex(16)  # Otherwise the server could guess the entry from its hash.
     entry = metrics_entry(name, f"{DECISION_KIND}/{salt}", DECISION_KIND, [], b"")
     fields = {"decision": decision, "description": _describe(decision), "run": ""}
-    has_key = (folder / NODE_KEY_FILE).is_file()  # Losing it must not prevent a rejection.
+    # Sign only if the node key exists. An operator who has lost it must still be able to reject.
+    has_key = (folder / NODE_KEY_FILE).is_file()
     sign = receipt_signer(state / DECISION_KIND, state) if has_key else None
     budget.record(cast("LedgerEntry", {**entry, **fields}), sign)
 

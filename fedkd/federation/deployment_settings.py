@@ -27,7 +27,8 @@ WORK_DIR = "work"  # The server's results.
 STUDENT_LINK = "student"  # to the newest one that a client has received
 DELIVERED_FILE = "delivered"  # in a client's directory of a job, once it has the students
 OPEN_JOBS_FILE = f"{STATE_DIR}/open-jobs.json"  # What a client last heard from the server.
-# In the state: what later approvals depend on. Unlike the ledger, it is never archived.
+# The decisions that later approvals depend on, in STATE_DIR. Unlike the ledger, this file is never
+# archived.
 DECISIONS_FILE = "approvals.jsonl"
 TOKEN_FILE = "control.token"  # Authorizes submitting and canceling jobs.
 MAX_OUTAGE_HOURS = 24.0

@@ -1,6 +1,11 @@
 """Base classes with the settings that many algorithms share: rounds, sampling, stopping, bounds.
 
-``check`` knows what these settings mean, so it refuses their conflicts for any algorithm.
+- :class:`MultiRound` has a number of rounds, and samples the clients of each.
+- :class:`BoundedRounds` adds a switch that limits each client's influence.
+- :class:`RepeatedDistillation` adds a loop that distills in every round, with early stopping.
+
+Inherit these settings instead of defining your own. ``fedkd check`` knows what they mean, and so
+can refuse conflicts, such as ``bounded`` with secure aggregation, for a plugin too.
 """
 
 from __future__ import annotations
@@ -77,8 +82,9 @@ def sample_names(names: Sequence[str], count: int, seed: int, index: int) -> lis
 class BoundedRounds(MultiRound):
     """Base class for an algorithm that can limit the influence of each client.
 
-    The algorithm applies the bound itself. It needs each client's own release, so ``bounded`` is
-    refused under secure aggregation.
+    This class only declares the setting ``bounded``, and the subclass must apply the limit. Doing
+    so takes each client's own release, which secure aggregation hides, so the two cannot be
+    combined.
     """
 
     bounded: bool | None = Field(
@@ -101,11 +107,11 @@ class RepeatedDistillation(MultiRound):
 
     @property
     def teacher_rounds(self) -> TeacherRounds:
-        """Each round has its own teachers."""
+        """The teachers are trained and queried once in each of the ``rounds``."""
         return TeacherRounds(self.rounds)
 
     def should_stop(self, scores: Sequence[float]) -> bool:
-        """Return whether the last ``patience`` of the rounds' ``scores`` all missed the best."""
+        """Return whether the highest of the ``scores`` is at least ``patience`` rounds old."""
         best_round = scores.index(max(scores))
         return self.patience is not None and len(scores) - 1 - best_round >= self.patience
 
@@ -119,11 +125,12 @@ class RepeatedDistillation(MultiRound):
 
         Args:
             federation: The clients. Within a round, only the sampled ones are ``present``.
-            run_round: Takes the outcomes so far, and returns the next.
-            score: Returns an outcome's early-stopping metric. Higher is better.
+            run_round: Runs one round. It gets its own results from all earlier rounds.
+            score: Maps a result of ``run_round`` to the early-stopping metric. Higher is better.
 
         Raises:
-            QuorumError: If too few clients reply in the first round, or later despite budget.
+            QuorumError: If too few clients reply. If exhausted privacy budgets cause that after the
+                first round, the run ends with a warning instead.
         """
         history: list[OutcomeT] = []
         scores: list[float] = []

@@ -1,6 +1,11 @@
 """The :class:`Plan`: what a run will do, with every automatic choice made.
 
-``fedkd/app/scenario/resolve_plan.py`` derives it from a scenario, on the server and each client.
+A *scenario* holds the settings as the user wrote them, and is never rewritten. It can leave much
+open, such as the algorithm, the transfer set or the privacy mechanism. The plan fills these in, and
+records each decision as a :class:`Choice` with its reason, which ``fedkd check`` prints.
+
+This module only defines the result. :mod:`fedkd.app.scenario.resolve_plan` makes the choices from
+public settings, so the server and each client can derive the plan on their own.
 """
 
 from __future__ import annotations
@@ -44,10 +49,11 @@ class Choice(NamedTuple):
     """Something that fedkd decided because the scenario does not say.
 
     Attributes:
-        key: The scenario key that would have said it, or a noun if there is no such key.
+        key: The scenario key that the user left unset, or a noun if no key controls the choice.
         value: What was chosen.
-        reason: Why, as a clause.
-        cause: The key that led to the choice, which a refusal names if the user wrote it.
+        reason: A clause that can follow "because".
+        cause: The key that led to the choice. If the choice conflicts with another setting, the
+            error names this key, provided that the user wrote it.
     """
 
     key: str
@@ -75,12 +81,14 @@ class RequestSettings:
 class BasePlan:
     """The settings with which a scenario will run. ``scenario.plan`` returns it.
 
-    The tables are the scenario's, completed by the ``choices``. Code below ``fedkd/app/`` reads
-    only this. Both tasks share one protocol, so keys that topic scenarios lack have their defaults.
+    Attributes such as ``data`` and ``privacy`` are the scenario's TOML tables, completed by the
+    ``choices``. The layers below :mod:`fedkd.app` read the plan, and never the scenario.
+    Classifiers and topic models share one runtime, so a topic plan has default values for the keys
+    that only classification scenarios have.
 
     Attributes:
         name: The scenario's name.
-        algorithm: What the runtime runs.
+        algorithm: The federated algorithm, with its settings.
         sampling: How the transfer set is drawn from a generator, or None if it has real samples.
         trains_baselines: Whether a simulation trains the student's architecture again, to compare.
         choices: The automatic choices, with their reasons.
@@ -110,7 +118,10 @@ class BasePlan:
 
     @cached_property
     def has_teachers(self) -> bool:
-        """Whether the runtime's teachers are distilled, and not statistics or other steps."""
+        """Whether the runtime trains a teacher at each client.
+
+        It does not if clients send only statistics, or if the algorithm trains in its own steps.
+        """
         return not (self.trains_in_steps or sends_only_statistics(self.privacy))
 
     @property
@@ -142,7 +153,7 @@ class BasePlan:
         Args:
             class_names: The classes.
             transfer: The transfer set. A sampled one need not exist yet.
-            sizes: Any ``num_augmented`` and ``num_test``.
+            sizes: Values for the fields ``num_augmented`` and ``num_test`` of the result.
         """
         num_queries = self.sampling.num_samples if self.sampling else len(transfer)
         facts = Facts.of(class_names, transfer, num_queries)
@@ -180,11 +191,14 @@ class TopicPlan(BasePlan):
 class Plan(BasePlan):
     """The plan of a classification ``Scenario``, or of the first of its ``experiments``.
 
+    A scenario that compares algorithms or methods is divided into experiments, which run separately
+    so that none affects another's result.
+
     Attributes:
         listed_methods: The methods of all experiments, whose students the result compares.
         unread_steps: For each method's key, the steps that only other methods ask for.
         teacher_requests: What the methods need of the runtime's teachers, if there are any.
-        queries_are_words: Whether records are compared with single words instead of samples.
+        queries_are_words: Whether private samples vote on single words instead of whole queries.
         requires_rounds: Whether the scenario asks for rounds under DP, whatever their noise.
         compares_sites: Whether a simulation trains each site's own model, to show what it gains.
         num_folds: The number of folds, if their validation replaces that of the run.
@@ -228,7 +242,7 @@ class Plan(BasePlan):
         Args:
             class_names: The classes.
             transfer: The transfer set. A sampled one need not exist yet.
-            sizes: Any ``num_augmented`` and ``num_test``.
+            sizes: Values for the fields ``num_augmented`` and ``num_test`` of the result.
         """
         return replace(
             super().facts(class_names, transfer, **sizes),
@@ -258,7 +272,8 @@ class Plan(BasePlan):
     def shares_budget(self) -> bool:
         """Whether the algorithm may share the DP budget of the generator's statistics.
 
-        The clients' sizes decide; see :func:`fedkd.federation.public_facts.choose_split`.
+        Whether it does is decided once the clients' sizes are known, because the noise could drown
+        the rounds of a small federation. See :func:`fedkd.federation.public_facts.choose_split`.
         """
         return self.algorithm.shares_budget
 
@@ -269,7 +284,10 @@ class Plan(BasePlan):
 
     @cached_property
     def instance_weights(self) -> bool:
-        """Whether any method uses instance weights and the privacy settings may allow them."""
+        """Whether any method uses instance weights and the privacy settings may allow them.
+
+        Instance weights make a teacher count most on the queries that resemble its client's data.
+        """
         if not (self.privacy.override or self.privacy.permits_instance_weights):
             return False
         tables = [(method.model_extra or {}).get("aggregation", {}) for method in self.method]
@@ -291,7 +309,11 @@ class Plan(BasePlan):
 
     @property
     def methods(self) -> tuple[Method, ...]:
-        """The distillation methods, without the steps that clients take before a secure sum."""
+        """The distillation methods, as the server applies them.
+
+        Under secure aggregation, clients weight and correct their predictions before masking them.
+        The methods are then adapted, so that the server does not do this a second time.
+        """
         methods = parse_methods(self.method)
         if self.secure_sum is None:
             return methods
@@ -311,7 +333,9 @@ class Plan(BasePlan):
             {m.key: spaces[m.requirements.geometry or self.labels.geometry] for m in methods},
             has_teachers=self.has_teachers,
             positive=positive,
-            # DP, further rounds and the server's data each regularize in their own way.
+            # Teachers of a very small table may be blended with the generator's classifier against
+            # overfitting. DP, further rounds and server data already regularize, so they rule it
+            # out.
             may_shrink=not (self.privacy.uses_dp or self.teacher_rounds.count > 1 or self.server),
             num_folds=self.num_folds,
             skips_validation=self.skips_validation,

@@ -17,10 +17,11 @@ from fedkd.federation.schedule import Step
 
 
 class RoundObserver:
-    """Follows a run from outside. Nothing returns from it to the server or the algorithm.
+    """Receives a run's events, without returning anything to the server or the algorithm.
 
-    This class only shows the rounds that an algorithm reports, and passes them to a callback. A
-    simulation's scorer also handles the other events.
+    This base class prints each round that the algorithm reports, and passes it to a callback. In a
+    simulation, :mod:`fedkd.app.run.round_scorer` also handles the other events, to score the models
+    after each round.
     """
 
     def __init__(self, callback: Callback) -> None:
@@ -50,7 +51,8 @@ class RoundObserver:
         """Handle the end of the algorithm, before its result is written."""
 
 
-# Flower's run config, the only way into a ServerApp, cannot hold objects.
+# The observer reaches the server through a context variable, because a ServerApp's only argument
+# for settings, Flower's run config, cannot hold objects.
 _OBSERVER: ContextVar[tuple[Path, RoundObserver] | None] = ContextVar("observer", default=None)
 
 

@@ -1,4 +1,9 @@
-"""The public facts from which a generator is planned, in a run and in its forecast."""
+"""The public facts from which a generator is planned, in a run and in its forecast.
+
+A *generator* draws a synthetic transfer set, and is fitted to the sum of the clients' statistics.
+These statistics must be planned before any are sent, from what is public: the schema, the declared
+sizes and the noise level. ``fedkd check`` uses the same functions to forecast a run.
+"""
 
 from __future__ import annotations
 
@@ -27,10 +32,10 @@ _MIN_NOISE = 1e-9
 
 
 class Census(NamedTuple):
-    """The clients that will send statistics.
+    """The number, total size and total noise of the clients that will send statistics.
 
     Attributes:
-        num_clients: How many they are.
+        num_clients: The number of clients.
         num_samples: The total training set size that they declare.
         noise_multiplier: DP noise in their sum, relative to the sensitivity, or 0.
     """
@@ -75,6 +80,9 @@ def choose_split(
 ) -> BudgetSplit:
     """Decide whether rounds share the statistics' privacy budget, from public facts alone.
 
+    Sharing the budget makes the statistics noisier. Unless the scenario asks for rounds, they
+    therefore run only if the mean class size is at least ``MIN_SNR`` times the noise in the sum.
+
     Args:
         plan: A plan that ``shares_budget``.
         num_classes: Number of classes.
@@ -94,7 +102,8 @@ def choose_split(
         )
     if declining:
         return BudgetSplit(reason=f"{format_truncated(sorted(declining))} decline the rounds")
-    noise = max(noise_multiplier, _MIN_NOISE)  # Clients report it, and may be wrong.
+    # The clients report the noise multiplier, so guard against dividing by a false 0.
+    noise = max(noise_multiplier, _MIN_NOISE)
     snr = sum(sizes) / num_classes / take_census(plan.privacy, sizes, noise).noise_multiplier
     reason = f"the signal-to-noise ratio per class is {snr:.1f}, and rounds need {MIN_SNR:g}"
     if plan.requires_rounds:
@@ -152,7 +161,7 @@ def generator_features(
     """Return the frozen features that a generator reads, shape (num_samples, dim).
 
     Args:
-        plan: Synthetic embeddings are those of its student, and class sums those of its teacher.
+        plan: Selects the model: its student if the transfer set is synthetic, or else its teacher.
         public: The public samples, on which the teacher's preprocessing is fitted.
         samples: The samples to compute features of.
         cache_dir: Directory for cached features, or None to disable caching.

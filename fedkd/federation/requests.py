@@ -1,7 +1,8 @@
 """The kinds of request that the server can send to a client, and their properties.
 
-The gate, ledgers, secure aggregation and the server all use this table. Add no kind to it: an
-:class:`~fedkd.federation.algorithm.Algorithm` needs only "send" and "step".
+A client's gate (``clients/gate.py``), the ledgers, secure aggregation and the server all look up
+requests in ``REQUESTS``. A new :class:`~fedkd.federation.algorithm.Algorithm` needs no new kind:
+"send" delivers any of its inputs, and "step" runs any step of its schedule.
 """
 
 from __future__ import annotations

@@ -34,7 +34,8 @@ _DONE = "DONE"
 PRIVATE_LOG = "private_details"  # messages that may quote cells and paths, for the terminal
 ROUNDS_DIR = "rounds"
 STEPS_DIR = "steps"
-# Not below `rounds`, which a new teacher deletes: the server could then send a second value.
+# The values that a client has accepted from the server. They are kept outside ROUNDS_DIR, which a
+# new teacher deletes, because the server could then send a second value for the same round.
 INPUTS_DIR = "inputs"
 SECURE_DIR = "secure"
 # A client adds to these in every round. On another Ray node, it has only the parts that it fetches.
@@ -191,7 +192,7 @@ class RunDirectory:
 
     @property
     def budget_split(self) -> Path:
-        """File that says whether teachers share the privacy budget of the statistics, and why."""
+        """File that says whether rounds share the privacy budget of the statistics, and why."""
         return self.root / "budget_split.json"
 
     @property
@@ -250,20 +251,24 @@ class RunDirectory:
         return self.root / "selection.json"
 
     def fold(self, number: int) -> RunDirectory:
-        """Return the run directory of one of those folds."""
+        """Return the run directory of one cross-validation fold."""
         return RunDirectory(self.folds / f"fold-{number}")
 
     @property
     def is_fold(self) -> bool:
-        """Whether this is such a fold, or one of its experiments."""
+        """Whether this directory is a cross-validation fold, or an experiment within one."""
         return re.fullmatch(r"fold-\d+", self.root.name) is not None
 
     def experiment(self, key: str) -> RunDirectory:
-        """Return this seed's directory for a further experiment, given its first method's key."""
+        """Return this seed's directory for a further experiment, given its first method's key.
+
+        Algorithms or methods that cannot share the clients' replies run as separate experiments.
+        The first experiment uses the seed's own directory.
+        """
         return RunDirectory(self.root / EXPERIMENTS_DIR / slugify(key) / self.root.name)
 
     def other_experiments(self) -> list[RunDirectory]:
-        """Return those of these directories that are complete."""
+        """Return the directories of this seed's further experiments that are complete."""
         files = sorted(self.root.glob(f"{EXPERIMENTS_DIR}/*/*/{_DONE}"))
         return [RunDirectory(file.parent) for file in files]
 
@@ -274,7 +279,11 @@ class RunDirectory:
 
     @property
     def predictions_dtype(self) -> str:
-        """Their precision. Those of a fold are scored again, and the others are only plotted."""
+        """The precision of ``predictions_file``.
+
+        A fold's predictions are scored again later, so they need more than those that are only
+        plotted.
+        """
         return "float32" if self.is_fold else "float16"
 
     @property
@@ -346,7 +355,8 @@ class RunDirectory:
     def client_models(self) -> dict[str, Path]:
         """Return the directory of each model that an algorithm left at a simulated client.
 
-        It is the model of its steps, or else its best teacher if rounds trained teachers further.
+        That is the model that the algorithm's steps trained as ``site.model``. If the rounds
+        trained the teachers further instead, it is the client's best teacher.
         """
         clients = map(self.client, range(len(self.read_manifest().clients)))
         has_new_teachers = any((client / PERSONALIZED_LINK).is_dir() for client in clients)

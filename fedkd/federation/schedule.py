@@ -1,7 +1,17 @@
-"""The schedule: the most that an algorithm will ask of a client.
+"""The schedule: a list of everything that an algorithm may ask of a client.
 
-Server and clients derive it from the job, with their own code. ``check``, limits, approval, cost
-and the gate all read this one description, and a client refuses whatever it lacks.
+A client does not trust the server, so it must know before a job starts what it will compute and
+send. The server and each client therefore derive the schedule from the job's settings, with their
+own installed code. A request can then only select a step, and a client refuses any that its
+schedule lacks. ``fedkd check``, cost estimates and the operator's review read the same schedule.
+
+- A :class:`Step` is one function call on a client. Its *release* declares what the client sends.
+- An :class:`Input` is a value that the server sends for a step.
+- A :class:`Schedule` holds all steps, and checks that their declarations are consistent.
+- :class:`Admission` decides which steps a client accepts under its *policy*, which states the
+  releases that it allows and the differential privacy (DP) mechanism that protects them.
+
+``clients/gate.py`` enforces the result on each request.
 """
 
 from __future__ import annotations
@@ -53,7 +63,8 @@ from fedkd.federation.requests import RequestSpec
 from fedkd.models import is_trainable
 from fedkd.models.spec import ModelSpec
 
-_DECLARED_KINDS = (Outputs, Scalars, TeacherProbabilities)  # Ledgers name these, not their steps.
+# Ledgers record these releases under the kind that they declare, and others under the step's name.
+_DECLARED_KINDS = (Outputs, Scalars, TeacherProbabilities)
 _RELEASE_TYPES = (*_DECLARED_KINDS, Predictions, Sums, ClippedSums)
 MAX_STEPS = 10_000  # A few bytes of an untrusted job can ask for any number of rounds.
 _RUNTIME_NAMES = (GENERATOR_FIELD, "masked", "origin", "final_student", "local_evaluation")
@@ -62,11 +73,14 @@ _NAME = re.compile("[a-z][a-z0-9_]{0,39}")  # Names become directories and field
 
 @dataclass(frozen=True)
 class Input:
-    """A value that the server chooses. A client accepts only one per name and round.
+    """The declaration of a value that the server sends to clients, such as soft labels.
+
+    A client accepts only one value per name and round, so that the server cannot probe its data by
+    repeating a step with other values.
 
     Attributes:
         name: The name under which the server sends it.
-        round: The round in which it does.
+        round: The round in which the server sends it. Steps of later rounds can read it too.
         shapes: The shapes of its arrays, whose values must be finite. None stands for the weights
             of the job's student.
         dtype: The precision in which the arrays are sent, or "uint8" for bytes.
@@ -87,18 +101,18 @@ class Input:
 
     @property
     def num_bytes(self) -> int:
-        """The largest size of its arrays as sent, or 0 for the student."""
+        """The largest size of the encoded arrays, or 0 if the input is the student."""
         shapes = self.shapes or {}
         header = pack_shapes(shapes) if self.at_most else b""
         return len(header) + np.dtype(self.dtype).itemsize * sum(map(math.prod, shapes.values()))
 
     @property
     def is_student(self) -> bool:
-        """Whether it consists of the student's weights."""
+        """Whether the input consists of the student's weights."""
         return self.shapes is None
 
     def encode(self, arrays: Any) -> bytes:
-        """Return its arrays as sent, or raise ``ReleaseError`` if no client could decode them."""
+        """Serialize arrays for sending, or raise ``ReleaseError`` if they do not fit the input."""
         shapes = self.shapes or {}
         header = b""
         if self.at_most:
@@ -118,38 +132,46 @@ class Input:
 
 @dataclass(frozen=True)
 class Step:
-    """One computation of one client in one round. It runs once; retries get the stored result.
+    """The declaration of one computation on a client in one round, and of what it sends back.
+
+    A client runs a step once, and answers a repeated request with the stored result.
 
     Attributes:
-        name: Steps of one name differ only in their round, inputs and sizes. A client accepts or
-            declines them together.
+        name: A lowercase identifier. Steps of one name may differ only in their round, inputs and
+            sizes, because a client accepts or declines them together.
         round: The round, for progress and traffic. Any numbering from 0 will do.
         compute: Called as ``compute(site, **inputs)``, and returns the release's arrays by name.
             The steps that the runtime adds for the job's statistics and final student have none.
-        release: What leaves the client, or None if only a receipt does.
+        release: The type and shapes of what leaves the client, such as ``Sums`` or ``Predictions``.
+            With None, the client only confirms that it has taken the step.
         reveals: What the release contains and can reveal, as a noun phrase for the operator.
         inputs: The values from the server that ``compute`` gets, by the name of its argument.
-        check: Takes those values alone, and raises ``ReleaseError`` if they do not fit together.
+        check: Takes the same inputs as ``compute``, without the site, and raises ``ReleaseError``
+            if they do not fit together.
         after: The name of any step of the same round whose function must have run before.
         individual: Whether the server needs each client's release, which rules out secure
             aggregation. Only such a step can be gathered.
         required: Whether the run stops, to be resumed later, if too few clients reply. Otherwise,
             the step then has an empty total.
-        weighted: Whether it reads ``site.share``.
-        holds_out: Whether it needs samples that the client keeps out of all training.
+        weighted: Whether the step reads ``site.share``, the client's fraction of the samples.
+        holds_out: Whether the step needs validation samples, which the client then keeps out of all
+            training.
         on_teacher: Whether it gets a :class:`~fedkd.algorithms.Teacher` in place of the
             site. It then only post-processes what the policy's mechanism has protected. Such steps
             come from ``teacher_steps`` and ``codistillation_step``.
-        keeps_state: Whether it reads or changes what earlier such steps have left at the site.
+        keeps_state: Whether the step uses state that lasts from round to round, such as
+            ``site.model`` or ``site.state_dir``.
         trains: Whether it trains a model, for estimates of cost and for Ray's resources.
-        epochs: For how long it does, if the job chooses that.
+        epochs: The number of epochs that the step trains for, if the job's settings choose it.
         num_query_weights: The size of ``record.query_weights``, if it reads them.
-        statistics_share: If below 1, a generator's statistics keep this fraction of their DP
-            budget, and such steps divide the rest. See ``Algorithm.shares_budget``.
+        statistics_share: Set this below 1 to share one DP budget with the statistics behind the
+            synthetic transfer set. The statistics keep this fraction, and the noisy steps divide
+            the rest. See ``Algorithm.shares_budget``.
         consent: Entries that it needs in a policy's ``allow`` list. A plugin's step always needs
             "ALGORITHM.STEP" as well, such as "fd.class_means".
-        supports: Tells whether a client's teacher can take the step. By default, any can, but one
-            that ``trains`` and ``keeps_state`` needs a model that learns by gradient descent.
+        supports: Takes the settings of a client's model, and returns whether that model can take
+            the step. By default, any model can, except that a step that ``trains`` and
+            ``keeps_state`` needs one that learns by gradient descent.
 
     Example:
         >>> import numpy as np
@@ -184,44 +206,45 @@ class Step:
 
     @property
     def function(self) -> object:
-        """Its ``compute``, without any arguments that ``functools.partial`` has bound."""
+        """The step's ``compute``, without any arguments that ``functools.partial`` has bound."""
         return self.compute.func if type(self.compute) is partial else self.compute
 
     @property
     def has_own_entry(self) -> bool:
-        """Whether a policy must allow it as "ALGORITHM.STEP"."""
+        """Whether a client's ``allow`` list must name this very step, as "ALGORITHM.STEP"."""
         return any("." in entry for entry in self.consent)
 
     @property
     def protections(self) -> Protections:
-        """The types of privacy mechanism under which a client takes it."""
+        """The types of privacy mechanism under which a client may take the step."""
         if self.on_teacher and self.release:
             return self.release.protections
-        # A function of all samples has no bound. Even its failure or delay could reveal a record.
+        # Nothing bounds one record's effect on a function that sees all samples. DP thus rules out
+        # such a step even without a release, since its failure or delay could reveal a record.
         if self.release is None or self.has_outputs:
             return WITHOUT_MECHANISM
         return self.release.protections
 
     @property
     def spec(self) -> RequestSpec:
-        """The release that the gate and the server's ledger allow as its reply."""
+        """The types of reply that the step may have, and whether they can spend privacy budget."""
         replies = self.release.replies if self.release else (StepReceipt,)
         has_arrays = self.release is not None and not isinstance(self.release, Scalars)
         return RequestSpec((), replies, spends_budget=has_arrays)
 
     @property
     def num_queries(self) -> int:
-        """Its cost toward ``max_queries``. Sums count as one."""
+        """What the step counts toward a policy's ``max_queries``. A sum counts as one query."""
         return len(self.release.rows) if self.release else 0
 
     @property
     def has_outputs(self) -> bool:
-        """Whether it releases ``Outputs`` or ``Scalars``, which are never added or masked."""
+        """Whether the step releases ``Outputs`` or ``Scalars``, which are never added or masked."""
         return isinstance(self.release, Outputs | Scalars)
 
     @property
     def changes_teacher(self) -> bool:
-        """Whether it gives the client a new teacher for this round and the later ones."""
+        """Whether the step gives the client a new teacher for this round and the later ones."""
         return self.on_teacher and self.keeps_state
 
     @property
@@ -237,8 +260,9 @@ class Step:
     def digest(self, hash_of: Callable[[Input], str], queries_id: str, total_samples: int) -> str:
         """Hash all that the server chose for this step. The clients of a secure sum sign it.
 
-        A server could otherwise steer all but one of them to known outputs, and read the last
-        one's from the sum (Pasquini et al., 2022).
+        The signatures prove that all clients got the same inputs. Otherwise, the server could send
+        all but one client inputs for which it knows the outputs, and subtract these from the sum to
+        read the remaining client's release (Pasquini et al., 2022).
 
         Args:
             hash_of: Returns the hash of an input's value.
@@ -253,10 +277,14 @@ class Step:
 class Admission:
     """Decides which steps a client takes, from public settings alone.
 
+    The server learns which steps a client declines, so the decision must not depend on private
+    data.
+
     Attributes:
         policy: The client's policy for the job.
-        teacher: Its own model.
-        deployed: Whether it is deployed, and thus has to opt in.
+        teacher: The settings of the client's own model.
+        deployed: Whether the client is deployed. Unlike a simulated one, it has to opt in to
+            releases beyond the defaults.
         secure: Whether the job has secure aggregation.
     """
 
@@ -289,7 +317,9 @@ class Admission:
             hint = "Turn it off, or use an algorithm that only needs sums."
             raise PolicyError(message, key="privacy.secure_aggregation", value=True, hint=hint)
         if step.weighted and self.secure and not step.release:
-            # False totals could single out the largest client in its state, and so in a later sum.
+            # Clients verify the total size as part of a secure sum, and this step has none. With a
+            # false total, the server could single out the largest client through the state that the
+            # step leaves, and so in a later sum.
             message = f"$key cannot verify the total size for {subject}, which has no release."
             hint = "Read `site.share` in the step that releases the weighted values."
             raise PolicyError(message, key="privacy.secure_aggregation", value=True, hint=hint)
@@ -299,7 +329,8 @@ class Admission:
             raise PolicyError(message, key="privacy.mechanism", value=mechanism.name)
         is_protected = mechanism.unit is None or mechanism.protection == "dp-training"
         if step.on_teacher and step.has_own_entry and not is_protected:
-            # PATE's teacher is not private. Only the noise on its exact votes makes them so.
+            # PATE protects only the teachers' votes, by adding noise to them. The teachers
+            # themselves are not private, so a plugin's function on them would have no guarantee.
             raise PolicyError(
                 f"$key is $value, whose teacher is not private, so {subject} may not read it.",
                 key="privacy.mechanism",
@@ -321,8 +352,9 @@ class Admission:
     def check_inputs(self, step: Step) -> None:
         """Raise ``PolicyError`` for per-client inputs in a job with secure aggregation.
 
-        The server could steer all clients but one to known outputs, and read that one's from a sum
-        (Pasquini et al., 2022). Through the state, this holds for a step without a release too.
+        The server could send all but one client inputs for which it knows the outputs, and read the
+        remaining client's release from the sum (Pasquini et al., 2022). A step without a release is
+        refused too, because it can store its inputs for a later step.
         """
         if self.secure and step.has_per_client_inputs:
             message = f"$key cannot hide a client that gets its own inputs, as in {step.name!r}."
@@ -383,7 +415,7 @@ class Schedule:
 
     @cached_property
     def kinds(self) -> dict[str, Step]:
-        """The first step of each name, which stands for the others."""
+        """The first step of each name. It represents the later ones, which have the same terms."""
         return {name: next(iter(rounds.values())) for name, rounds in self.by_name.items()}
 
     @cached_property
@@ -443,7 +475,11 @@ class Schedule:
 
     @cached_property
     def budget_share(self) -> float:
-        """The fraction of the schedule's DP budget that each noisy step spends, in 1 / σ²."""
+        """The fraction of the DP budget that each step with ``ClippedSums`` spends.
+
+        These steps divide equally what the statistics leave. Gaussian releases compose by adding 1
+        / σ², so a step with the share s has the noise σ / √s.
+        """
         available = 1 - self.statistics_share if self.statistics_share < 1 else 1
         return available / max(1, sum(isinstance(step.release, ClippedSums) for step in self))
 
@@ -470,17 +506,24 @@ class Schedule:
 
     @cached_property
     def _with_per_client_inputs(self) -> dict[str, Step]:
-        """One such step of each name. The first round of that name may have no inputs at all."""
+        """For each name, a step that has per-client inputs, if there is one.
+
+        Checking ``kinds`` alone would miss a step that only gets such inputs after its first round.
+        """
         return {step.name: step for step in self if step.has_per_client_inputs}
 
     def check_required(self, admission: Admission) -> None:
         """Raise ``PolicyError`` if a client declines a required step, or every step."""
-        for step in self._with_per_client_inputs.values():  # No client could take an optional one.
+        # Under secure aggregation, every client would decline a step with per-client inputs, so
+        # refuse the job even if that step is optional.
+        for step in self._with_per_client_inputs.values():
             admission.check_inputs(step)
-        # Steps that share the statistics' budget can all be declined, and leave it to them.
+        # A client may decline every step if the steps share the statistics' budget. It then still
+        # contributes its statistics, which get the whole budget.
         takes_none = not self.admitted(admission) and self.statistics_share == 1
         for step in self.kinds.values():
-            # An unchanged teacher would cancel between two secure sums.
+            # Under secure aggregation, no client may decline to update its teacher. Its predictions
+            # would cancel in the difference of two rounds' sums, which then hides fewer clients.
             if step.required or takes_none or (step.changes_teacher and admission.secure):
                 admission.check(step)
 
@@ -493,8 +536,9 @@ class Schedule:
         return self._derive((before, after), chain(before, self, after))
 
     def _derive(self, key: object, steps: Iterator[Step]) -> Schedule:
-        """Collect ``steps``, unless an earlier call had an equal ``key``."""
-        for earlier_key, schedule in self._derived:  # Steps cannot be hashed.
+        """Build a schedule from ``steps``, or return the one that is cached for ``key``."""
+        # The cache is a list, because a key can contain steps, which cannot be hashed.
+        for earlier_key, schedule in self._derived:
             if earlier_key == key:
                 return schedule
         schedule = Schedule(tuple(steps))
@@ -514,7 +558,7 @@ class Schedule:
             yield Notice(text, code="release", kind=name, count=len(steps))
 
     def _problems(self, step: Step, facts: Facts) -> Iterator[str]:
-        """Yield the mistakes in the declaration of a step, as predicates."""
+        """Yield the mistakes in a step's declaration, as phrases that complete "The step ..."."""
         release = step.release
         slots = step.inputs.values()
         arrays = release.shapes if isinstance(release, Sums) else ()
@@ -543,7 +587,7 @@ class Schedule:
 
 
 def _release_problems(step: Step, facts: Facts) -> Iterator[str]:
-    """Yield the ways in which a step does not suit its release, as predicates."""
+    """Yield how a step contradicts its release, as phrases that complete "The step ..."."""
     release = step.release
     if release and not step.reveals:
         yield "does not say what its release `reveals`"
@@ -570,7 +614,7 @@ def _release_problems(step: Step, facts: Facts) -> Iterator[str]:
 
 
 def _terms(step: Step) -> object:
-    """Return the releases that an operator agrees to, once for all steps of a name."""
+    """Return the properties that all steps of a name must share, as they are approved together."""
     return (
         type(step.release),
         step.reveals,

@@ -35,12 +35,17 @@ class Splits:
         write_json(self._file(job, "samples"), people or rows)
 
     def record_held_out(self, job: str, indices: Int64Array) -> None:
-        """Remember which of those samples, shape (num_held_out,), the job never trains on."""
+        """Remember the indices, shape (num_held_out,), of the samples that a job holds out."""
         if not self._file(job, "held-out").is_file():
             write_json(self._file(job, "held-out"), indices.tolist())
 
     def look_up(self, jobs: Iterable[str], dataset: Path) -> dict[str, BoolArray]:
-        """Return masks of samples any job ``used`` and ``trained`` on, each (num_samples,)."""
+        """Find the samples of ``dataset`` that any of the earlier ``jobs`` has seen.
+
+        Returns:
+            Two masks of shape (num_samples,): "used" for training or validation, and "trained" on.
+            If samples belong to people, one match marks all of that person's samples.
+        """
         used: set[str] = set()
         trained: set[str] = set()
         for job in jobs:
@@ -58,7 +63,10 @@ class Splits:
         return {"used": find(used), "trained": find(trained)}
 
     def _identify(self, dataset: Path) -> tuple[list[str], list[str]]:
-        """Hash each sample, with a number that tells equal ones apart, and any person's ID."""
+        """Return keyed hashes of the samples, and of their people if the data names any.
+
+        Identical samples are numbered, so that each copy has its own hash.
+        """
         columns = read_rows(dataset)
         keys = read_keys(dataset)
         copies: Counter[tuple[str, int]] = Counter()

@@ -1,4 +1,9 @@
-"""The steps around any algorithm: the job's statistics before it, and the student's evaluation."""
+"""The steps around any algorithm: the job's statistics before it, and the student's evaluation.
+
+A *statistic* is an array that the server sums over the clients, such as the histograms behind a
+synthetic transfer set. An algorithm does not declare these steps. :func:`full_schedule` adds them
+to its schedule, so that they are approved and checked like any other step.
+"""
 
 from __future__ import annotations
 

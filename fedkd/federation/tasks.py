@@ -45,7 +45,8 @@ class Task(Generic[Result]):
         key: Tasks with equal keys do not overlap on Ray, so that they can share cached stages.
         runtime: Hardware settings, by default those of the code that creates the task.
         modules: The run's module factories and training steps, which travel with the task.
-        classes: Likewise, its algorithms and methods that exist only in memory.
+        classes: The run's algorithms and methods that exist only in memory, which also travel with
+            it.
     """
 
     function: Callable[..., Result]

@@ -1,6 +1,8 @@
 """The client's side of the ``teacher_steps``: what each one computes from the teacher.
 
-A policy's entries, such as "predictions", cover these very functions in any algorithm.
+When a client's policy allows an entry such as "predictions", it consents to these functions,
+whichever algorithm schedules them. A plugin that substitutes its own function needs a separate
+entry. :mod:`fedkd.federation.trust` makes that distinction.
 """
 
 from __future__ import annotations
@@ -28,17 +30,17 @@ def predict_queries(teacher: Teacher) -> Arrays:
 
 
 def predict_test_set(teacher: Teacher) -> Arrays:
-    """Return its probabilities for a simulation's test set, which only baselines read."""
+    """Return the teacher's probabilities for a simulation's test set, which only baselines read."""
     return {"probs": teacher.probabilities("test")}
 
 
 def estimate_bias(teacher: Teacher) -> Arrays:
-    """Return its mean prediction on random inputs, from which KNOT derives its weights."""
+    """Return the teacher's mean prediction on random inputs, for KNOT's ``bias`` weights."""
     return {"bias": teacher.bias()}
 
 
 def evaluate(teacher: Teacher) -> Mapping[str, float]:
-    """Return its noisy scores on the client's own test data."""
+    """Return the teacher's noisy scores on the client's own test data."""
     return teacher.evaluate()
 
 
@@ -48,7 +50,7 @@ def follow_up(
     """Return the teacher's pseudo-subclass probabilities or embeddings of the queries.
 
     Args:
-        kind: Which of the two.
+        kind: "subclasses" or "embeddings".
         split: How each class is split.
         teacher: The teacher. The weights of its last layer are used, but never sent.
         soft_labels: The ensemble's ``probs``, so that all teachers split the same samples.

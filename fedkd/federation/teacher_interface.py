@@ -1,7 +1,12 @@
 """The part of the interface for algorithms that distill the clients' teachers into global students.
 
-A client trains its :class:`Teacher` under its policy's mechanism, and pays for that once. A step
-that sees nothing else is post-processing. On the server, the outputs take three calls::
+A :class:`Teacher` is the model that a client trains on its private data. It predicts the *queries*,
+which are unlabeled samples that all parties have. The runtime trains it under the client's privacy
+mechanism. With DP-SGD, for example, training spends the budget, and a step that sees only the
+teacher is post-processing, which costs no more.
+
+On the server, three calls lead from the teachers to the students. The comments name the
+interfaces::
 
     probabilities = federation.teachers.predict()             # Teachers
     aggregate = federation.students.aggregate(probabilities)  # Students, Aggregate
@@ -25,7 +30,11 @@ from fedkd.transport.ground_cost import LabelSpace
 
 
 class Teacher(Protocol):
-    """All that a step ``on_teacher`` sees of its client. It has no private samples."""
+    """A client's private model, which a step ``on_teacher`` gets in place of a ``Site``.
+
+    It has no private samples, so the step sees them only through the model, which the runtime
+    trains under the client's privacy mechanism.
+    """
 
     @property
     def name(self) -> str:
@@ -37,10 +46,10 @@ class Teacher(Protocol):
 
     @property
     def queries(self) -> Inputs:
-        """All queries."""
+        """The whole transfer set, even if the round covers only a part of it."""
 
     def fit(self) -> Mapping[str, float]:
-        """Train it unless it is saved, and return its metrics. Under DP, they are public ones."""
+        """Train the teacher unless it is saved, and return its metrics (under DP, public ones)."""
 
     def probabilities(self, public_set: Literal["transfer", "test"] = "transfer") -> GenericArray:
         """Predict all queries, or another ``public_set``, shape (num_samples, num_classes).
@@ -49,24 +58,33 @@ class Teacher(Protocol):
         """
 
     def bias(self) -> Float32Array:
-        """Return its mean prediction on random inputs, KNOT's b_k, shape (num_classes,)."""
+        """Return the teacher's mean prediction on random inputs, shape (num_classes,).
+
+        This is the bias vector b_k, from which KNOT's ``bias`` weights measure a teacher's
+        confidence.
+        """
 
     def evaluate(self) -> Mapping[str, float]:
-        """Return its noisy scores on the client's test data.
+        """Return the teacher's noisy scores on the client's test data.
 
         Raises:
             ReleaseError: In any step but the one of ``teacher_steps`` that releases these scores.
         """
 
     def outputs(self, key: str, compute: Callable[[Classifier], Float64Array]) -> GenericArray:
-        """Apply a function to its network once per ``key``, and round as the job's encoding does.
+        """Compute other outputs of the teacher's network, rounded as the job sends them.
+
+        Args:
+            key: A name for the result, which is computed only once.
+            compute: Takes the network, and returns an array such as its embeddings of the queries.
 
         Raises:
-            ReleaseError: If it is pretrained, and so has no layers, or if the values overflow.
+            ReleaseError: If the teacher is pretrained, so that its layers are not accessible, or if
+                the values overflow.
         """
 
     def learn(self, samples: Sequence[Any], soft_labels: Float64Array) -> None:
-        """In a step that ``keeps_state``, train it on queries and then again on its private data.
+        """Train the teacher on soft labels and then on private data, if the step ``keeps_state``.
 
         Args:
             samples: Some of the queries.
@@ -75,7 +93,11 @@ class Teacher(Protocol):
 
 
 class Teachers(Protocol):
-    """Takes the ``teacher_steps`` of the current round. A resumed run gets the stored replies."""
+    """The server's access to the clients' teachers, available as ``federation.teachers``.
+
+    Its methods ask the clients to take the current round's ``teacher_steps``. A resumed run gets
+    the stored replies instead.
+    """
 
     def train(self) -> Mapping[str, Collection[str]]:
         """Have the round's clients train their teachers, unless they did in an earlier round.
@@ -104,7 +126,11 @@ class Teachers(Protocol):
 
 
 class Aggregate(Protocol):
-    """One round's teachers, each with the weight that the method gives it."""
+    """One round's teachers, each with the weight that the method gives it.
+
+    ``Students.aggregate`` returns it, and most algorithms just pass it to ``Students.distill``. Its
+    members serve algorithms that go on for further rounds.
+    """
 
     @property
     def method(self) -> Method:
@@ -112,14 +138,16 @@ class Aggregate(Protocol):
 
     @property
     def space(self) -> LabelSpace:
-        """Its classes and ground cost."""
+        """The classes, and the main method's ground cost between them."""
 
     @property
     def starts(self) -> Mapping[TeacherKind, Ensemble]:
-        """What the first students of further rounds can learn from.
+        """The ensembles from which an algorithm can train its first students, by kind of teacher.
 
-        That is the generator's classifier as "none", the "independent" teachers, or both in that
-        order. If the job continues an earlier student, that student replaces the classifier.
+        The key "none" holds the classifier that is fitted to the clients' statistics, without any
+        teacher. "independent" holds the teachers that the clients trained on their own data. If
+        both exist, they come in that order. If the job continues an earlier student, that student
+        replaces the classifier.
         """
 
     @property
@@ -143,7 +171,11 @@ class Aggregate(Protocol):
 
 
 class Students(Protocol):
-    """Trains the global students, one per method. The last ones are the result of the run."""
+    """The server's trainer of global students, available as ``federation.students``.
+
+    It trains one student per distillation method. Those from the last call of :meth:`distill` are
+    the result of the run.
+    """
 
     @property
     def methods(self) -> Sequence[Method]:
@@ -151,18 +183,18 @@ class Students(Protocol):
 
     @property
     def aggregation(self) -> AggregationConfig:
-        """Their aggregation of independent teachers."""
+        """The ``[aggregation]`` settings, which say how independent teachers are combined."""
 
     @property
     def has_generator(self) -> bool:
         """Whether the clients' statistics give a classifier."""
 
     def fit(self, index: int, soft_labels: FloatArray) -> RoundStudent:
-        """Train a student to ``send``, with the main method. It continues from the last one.
+        """Train an intermediate student to ``send`` to the clients, starting from the previous one.
 
         Args:
-            index: Its round, which must be later than that of the last one.
-            soft_labels: Its targets, as for :meth:`distill`.
+            index: The round, which must be later than that of the previous student.
+            soft_labels: The targets for the main method's loss, shape (num_queries, num_classes).
 
         Returns:
             The student, which has its ``logits`` on the queries.

@@ -1,4 +1,8 @@
-"""How often the clients' teachers are trained and queried, which decides what they cost."""
+"""How often the clients' teachers are trained and queried, which decides their privacy cost.
+
+Between two rounds, a teacher can train on the server's soft labels and then on its private data
+again. FedMD (Li and Wang, 2019) calls these phases *digest* and *revisit*.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,12 @@
-"""The steps in which the runtime trains and queries each client's teacher, for any algorithm."""
+"""The steps in which the runtime trains and queries each client's teacher, for any algorithm.
+
+A *teacher* is a client's private model. An algorithm that distills teachers yields
+:func:`teacher_steps` from its schedule, and runs them through ``federation.teachers``, as
+:mod:`fedkd.algorithms.one_shot` does. To train the teachers further between rounds, it adds a
+:func:`codistillation_step`.
+
+This module declares what the steps release. :mod:`.teacher_functions` has the code that they run.
+"""
 
 from __future__ import annotations
 

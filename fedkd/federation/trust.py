@@ -1,10 +1,13 @@
-"""Decide how far the runtime believes what an algorithm declares about its steps.
+"""Decide which entries of a client's ``allow`` list an algorithm's steps need.
 
-All algorithms have the same interface, but an operator's ``allow`` list was written with certain
-code in mind. Its entries, such as "validation", therefore cover only the code that ships with
-fedkd, which is recognized by identity. A name, a base class or a step's own ``consent`` can add a
-requirement, but never meet one. This guards against inheriting trust by accident. It is no sandbox:
-an installed plugin runs in the client's process.
+A client's operator consents to releases by listing entries such as "validation" in its policy. The
+operator has fedkd's own code in mind, but a plugin could declare the same entry for a step that
+sends something else. The general entries therefore cover only code that ships with fedkd. Any other
+step also needs an entry of its own, "ALGORITHM.STEP".
+
+fedkd's code is recognized by object identity, so a plugin gains nothing from reusing a name,
+subclassing a built-in algorithm or declaring a step's ``consent``. This guards against inheriting
+trust by accident. It is no sandbox: an installed plugin runs in the client's process.
 """
 
 from __future__ import annotations
@@ -31,11 +34,13 @@ def ships_with_fedkd(kind: type) -> bool:
 def with_consent(step: Step, algorithm: str, *, is_shipped: bool) -> Step:
     """Return a step whose ``consent`` has all entries that a policy must allow.
 
-    Unless the existing entries cover it, that includes one of its own, such as "fd.class_means".
+    The declared entries suffice if the algorithm is built in, or if the step runs one of fedkd's
+    teacher functions without changing the teacher. Any other step, and any that declares no entry,
+    gets an entry of its own, such as "fd.class_means".
 
     Args:
-        step: The step as declared. If it has a teacher's function, :func:`teacher_problems` must
-            confirm that the rest of it is unchanged too.
+        step: The step as declared. Only its function is recognized here, so the caller must check
+            the other fields of a step on the teacher with :func:`teacher_problems`.
         algorithm: The name of its algorithm.
         is_shipped: Whether that algorithm :func:`ships_with_fedkd`.
     """
@@ -48,8 +53,9 @@ def with_consent(step: Step, algorithm: str, *, is_shipped: bool) -> Step:
 def teacher_problems(schedule: Schedule, facts: Facts, rounds: TeacherRounds) -> Iterator[str]:
     """Yield how the steps on the teachers differ from those that the privacy accounting assumes.
 
-    Each round must have the ``teacher_steps``, of which only the function that predicts may be
-    another. Each later round may also have one ``codistillation_step``.
+    Each round must have the unchanged ``teacher_steps``, except that an algorithm may replace the
+    function that predicts. Each round after the first may also have one ``codistillation_step``.
+    The yielded phrases complete the sentence "The algorithm ...".
 
     Args:
         schedule: The algorithm's steps as declared.
@@ -75,6 +81,7 @@ def teacher_problems(schedule: Schedule, facts: Facts, rounds: TeacherRounds) ->
 
 
 def _is_equivalent(step: Step, expected: Step) -> bool:
+    """Return whether a step is the expected one, apart from a custom function that predicts."""
     predicts_differently = step.name == PREDICT and not is_teacher_function(step.function)
     has_same_call = _call(step) == _call(expected)
     return (has_same_call or predicts_differently) and (

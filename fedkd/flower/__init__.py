@@ -2,6 +2,8 @@
 
 This package only sets up the directories of a deployment. The messages, policies, ledgers, noise
 and masks are those of every other run.
+
+Start at :func:`client_app` for the nodes, and at :func:`run_server` for the server.
 """
 
 from fedkd.flower.client import client_app

@@ -2,6 +2,9 @@
 
 A :class:`GeneratorKind` is planned from public facts. Each client calls its ``compute``, the server
 calls ``fit`` on the (noisy) sum, and everyone calls ``sample`` on the resulting :class:`Generator`.
+
+Start at :mod:`.base` for these interfaces. :mod:`.tables`, :mod:`.texts` and :mod:`.embeddings`
+implement them for different inputs.
 """
 
 from fedkd.generators.base import SENSITIVITY, Generator, GeneratorKind, PublicFacts

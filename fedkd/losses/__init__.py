@@ -3,6 +3,9 @@
 Classes are on the last axis. Targets may be tensors or arrays; they are detached and moved to the
 device of the logits. Half precision is computed and returned in float32, also under autocast.
 Values are not checked with ``validate_args=False``, ``torch.compile`` or ``torch.func``.
+
+Start at :mod:`.kd`, the standard loss. :mod:`.knot`, :mod:`.lelp` and :mod:`.topics` each implement
+one paper.
 """
 
 from typing import TYPE_CHECKING

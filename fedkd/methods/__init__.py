@@ -1,4 +1,13 @@
-"""Distillation methods and their registry."""
+"""Distillation methods, which turn the teachers' predictions into a student's targets and loss.
+
+A scenario selects a method by name in a ``[[method]]`` table. The exchange with the clients is a
+separate choice, made in :mod:`fedkd.algorithms`.
+
+Start at :mod:`.base`, which has the interface and a complete example. :mod:`.kd` is standard
+distillation, :mod:`.knot` uses optimal transport, and :mod:`.lelp` uses pseudo-subclasses. The
+teachers' weights are computed in :mod:`fedkd.aggregation.weights`, and :mod:`fedkd.losses` has the
+losses as plain PyTorch functions.
+"""
 
 from __future__ import annotations
 
@@ -36,7 +45,12 @@ LOSSES_OF_ALGORITHMS = {
 
 
 def parse_methods(specs: Sequence[MethodSpec]) -> tuple[Method, ...]:
-    """Validate a scenario's ``[[method]]`` tables and return the methods in order."""
+    """Validate a scenario's ``[[method]]`` tables and return the methods in order.
+
+    Raises:
+        ScenarioError: If a name is not that of a classification method, a setting is invalid, or a
+            method's name in the results is already taken.
+    """
     methods: list[Method] = []
     for index, spec in enumerate(specs):
         path = f"method.{index}"
@@ -64,5 +78,5 @@ def parse_methods(specs: Sequence[MethodSpec]) -> tuple[Method, ...]:
 
 
 def needs_bias(methods: Sequence[Method]) -> bool:
-    """Return whether any method needs bias vectors (teacher predictions on random text)."""
+    """Return whether any method needs bias vectors (mean teacher predictions on random inputs)."""
     return any(method.weights == "bias" for method in methods)

@@ -1,4 +1,10 @@
-"""Aggregation rules for the clients' updates and validation statistics in anchored rounds."""
+"""Aggregation rules for the clients' updates and validation statistics in anchored rounds.
+
+In :mod:`fedkd.algorithms.anchored`, each client proposes a *change* to the student's probabilities,
+which are called the *anchor*. It also reports the student's loss on held-out samples. By default,
+the server adds up both. A method can instead *follow the majority*, as a median or a Wasserstein
+barycenter does. :class:`AggregationRule` then applies that choice to the changes and to the losses.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +32,14 @@ Validation = Mapping[tuple[str, ...], ValidationSums]
 
 
 class Change(NamedTuple):
-    """One weighted client's update to ``probs``, shape (num_queries, num_classes)."""
+    """One client's proposed change to the student's probabilities.
+
+    Attributes:
+        client: The client's name. For a secure sum, the name of the first client in it.
+        share: The client's fraction of the total weight.
+        probs: The difference in probabilities, shape (num_queries, num_classes). It already
+            reflects the client's weight, so the changes of several clients can be added.
+    """
 
     client: str
     share: float
@@ -35,7 +48,7 @@ class Change(NamedTuple):
 
 @dataclass(frozen=True)
 class AggregationRule:
-    """A method with its aggregation settings.
+    """Combines the clients' changes and losses as a distillation method combines teachers.
 
     Attributes:
         method: The distillation method.
@@ -51,7 +64,7 @@ class AggregationRule:
 
     @property
     def follows_majority(self) -> bool:
-        """Whether it departs from the mean on purpose, to outvote some clients."""
+        """Whether the rule departs from the mean on purpose, to outvote some clients."""
         return self.first.robust == "median" or self.method.requirements.predictions == "individual"
 
     def check_majority(self) -> Iterator[Notice]:
@@ -65,7 +78,10 @@ class AggregationRule:
             yield Notice(text, code="dominant_client", clients=[largest])
 
     def trusted(self, clients: Iterable[str]) -> list[str]:
-        """Return those of the clients whose first teachers `agreement` has kept, if it applies."""
+        """Return the clients that ``robust = "agreement"`` has kept, or all without that setting.
+
+        The setting excludes a client whose independent teacher agrees with no other teacher.
+        """
         trust = self.first.trust_weights
         if trust is None:
             return list(clients)
@@ -73,12 +89,17 @@ class AggregationRule:
         return [name for name in clients if weights.get(name)]
 
     def weight(self, clients: Iterable[str]) -> int:
-        """Return the total weight of some clients, before any that depends on the query."""
+        """Return the clients' total size if the method weights by size, or else their number."""
         return sum(self.sizes[name] if self.method.weights == "size" else 1 for name in clients)
 
     def combine(self, anchor: Float64Array, changes: Iterable[Change]) -> Float64Array:
-        """Aggregate the changes to the ``anchor``, shape (num_queries, num_classes), into one."""
-        if self._is_sum:  # This holds one reply at a time, and is all that a secure sum allows.
+        """Aggregate the changes to the ``anchor``, shape (num_queries, num_classes), into one.
+
+        A weighted mean is simply the sum of the changes. Any other rule must compare the clients on
+        one scale, so each change is first divided by its client's share.
+        """
+        # Adding needs only one reply in memory at a time, and also works under secure aggregation.
+        if self._is_sum:
             return reduce(np.add, (change.probs for change in changes))
         listed = list(changes)
         steps = np.stack([change.probs / change.share for change in listed], axis=1)
@@ -86,7 +107,11 @@ class AggregationRule:
         return sum(change.share for change in listed) * aggregate_steps(anchor, steps, aggregate)
 
     def total(self, validation: Validation) -> ValidationSums:
-        """Combine the clients' losses. Their sum would side with the outvoted clients again."""
+        """Combine the clients' validation losses, by their sum or their weighted median.
+
+        A rule that follows the majority takes the median. With a sum, the clients that it has
+        outvoted could regain their influence when validation selects the student.
+        """
         if not self.follows_majority:
             return ValidationSums.total(validation.values())
         weights = np.array(list(map(self.weight, validation)), np.float64)

@@ -108,12 +108,14 @@ class Requirements:
     """A distillation method's requirements, used to refuse conflicting settings before a run.
 
     Attributes:
-        predictions: The form in which it uses the teachers' probabilities: only their weighted
-            "mean" (required for secure aggregation), any "aggregate" of them, or the "individual"
-            predictions (which rules out robust aggregates such as the median).
-        ground_cost: Whether it uses the ground cost between classes.
+        predictions: The form in which the method uses the teachers' probabilities: only their
+            weighted "mean" (required for secure aggregation), any "aggregate" of them, or the
+            "individual" predictions (which rules out robust aggregates such as the median).
+        ground_cost: Whether the method uses the ground cost, which is the matrix of distances
+            between classes for optimal transport.
         geometry: Geometry of the ground cost, or None to use ``labels.geometry``.
-        follow_ups: Kind and settings of each query of a :class:`FollowUpMixin`.
+        follow_ups: Kind and settings of each request for subclasses or embeddings, which a
+            :class:`FollowUpMixin` sends after the teachers have predicted.
         min_embedding_dim: Smallest usable dimension of the teachers' embeddings.
         one_output_per_class: Whether the student has one output per class, as warm starting needs.
         statistics: Names of the statistics whose totals it reads from ``Ensemble.statistics``. The
@@ -130,7 +132,7 @@ class Requirements:
 
     @property
     def releases(self) -> tuple[str, ...]:
-        """The kinds of release that it needs, from which conflicts with privacy are derived.
+        """The kinds of output that clients must send, which the privacy settings must allow.
 
         "masked" is the additive form of "probabilities", which is enough for their mean.
         """
@@ -190,8 +192,9 @@ class Method(BaseConfig):
     def combine_anchored(self, predictions: Ensemble, space: LabelSpace) -> Float32Array:
         """Combine the teachers of an anchored round, into shape (num_samples, num_classes).
 
-        They are all close to the student. The default is :meth:`ensemble` or, if the method only
-        reads their mean, that mean.
+        Anchored teachers start from the student, so their predictions differ only slightly.
+        Override this if the method's usual aggregate would blur such differences. The default is
+        :meth:`ensemble` or, if the method only reads the teachers' mean, that mean.
 
         Args:
             predictions: The teachers' predictions.
@@ -212,16 +215,18 @@ class Method(BaseConfig):
 
     @property
     def smooth_part(self) -> Method | None:
-        """If :meth:`loss` has kinks, a method whose smooth loss has about the same minimum.
+        """A method with a smooth loss and about the same minimum, or None if none is needed.
 
-        L-BFGS crawls along kinks, so on a fixed schedule it first minimizes that loss.
+        L-BFGS converges slowly where :meth:`loss` is not differentiable. When it trains a student
+        on a fixed schedule, it therefore minimizes the smooth loss first.
         """
         return None
 
     def starting_targets(self, predictions: Ensemble, space: LabelSpace) -> Tensor | None:
         """Return any soft labels, shape (num_samples, num_classes), to fit before :meth:`loss`.
 
-        Cross-entropy to them gives a start to a loss whose gradient can vanish.
+        The student is first trained on them with cross-entropy. Override this if the gradient of
+        :meth:`loss` can vanish far from its minimum. The default, None, skips that stage.
 
         Args:
             predictions: The teachers' predictions.
@@ -316,7 +321,12 @@ def follow_up_queries(
 
 
 def checked_targets(method: Method, predictions: Ensemble, space: LabelSpace) -> Targets:
-    """Build and validate distillation targets. Unnormalized teacher weights are allowed."""
+    """Build and validate distillation targets. Unnormalized teacher weights are allowed.
+
+    Raises:
+        ScenarioError: If ``build_targets`` does not return finite, non-negative ``probs`` of shape
+            (num_samples, num_classes).
+    """
     import torch  # noqa: PLC0415  # not needed for settings
 
     targets = method.build_targets(predictions, space)

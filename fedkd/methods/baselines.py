@@ -1,4 +1,8 @@
-"""Baseline distillation methods that do not use a ground cost."""
+"""Baseline distillation methods, which ignore the distances between classes that KNOT uses.
+
+They include the losses of FedMD, FedDF and DS-FL, whose rounds are in :mod:`fedkd.algorithms`. In
+the formulas, p_k is the prediction of teacher k, w_k is its weight, and c is a class.
+"""
 
 from __future__ import annotations
 

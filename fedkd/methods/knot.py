@@ -1,4 +1,16 @@
-"""KNOT: distillation by weighted optimal transport (Bhardwaj et al., COLING 2022)."""
+"""KNOT: distillation by weighted optimal transport (Bhardwaj et al., COLING 2022).
+
+Cross-entropy treats all wrong classes alike. KNOT instead minimizes the cost of moving the
+student's probability mass to where the teachers have theirs. The *ground cost* gives the price of
+each move between two classes, so predicting four stars instead of five can cost less than
+predicting one.
+
+This module has the method's settings, and builds its targets. The other parts are:
+
+- the teachers' weights w_k: :func:`fedkd.aggregation.weights.scheme_weights`
+- the ground cost: :mod:`fedkd.transport.ground_cost`
+- the loss and its gradient: :mod:`fedkd.losses.knot`
+"""
 
 from __future__ import annotations
 
@@ -41,7 +53,9 @@ MAX_IN_MEMORY_FLOATS = 2**26  # 256 MiB of float32; larger targets are memory-ma
 TEMPERATURE_GRID = (2.0, 1.0, 4.0)  # the first is used if tuning is skipped
 SINKHORN_TOLERANCE = 1e-2  # on the L1 error of the marginals
 MIN_TEACHERS_FOR_MAJORITY = 3
-MIN_START_REG = 0.01  # Unlike the loss, the barycenter has no solver in the log domain.
+# The least regularization of the barycenters from which the `sum` objective starts. Unlike the
+# loss, the barycenter has no solver in the log domain, so smaller values could underflow.
+MIN_START_REG = 0.01
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -62,7 +76,7 @@ class TransportTargets(Targets):
     ce_weight: float = 0.0
 
     def to(self, device: torch.device) -> Self:
-        """Return a copy on ``device``, including the inputs of a closed form."""
+        """Return a copy on ``device``. ``teachers`` stays behind if large or solved on the CPU."""
         moved = replace(super().to(device), transport=self.transport.to(device))
         prepared, weights = self.teachers
         if self.transport.needs_cpu or prepared.numel() > MAX_IN_MEMORY_FLOATS:
@@ -221,13 +235,18 @@ class KNOT(Method, TunableMixin):
             probs=mean,
             transport=transport,
             teachers=(prepared, weights),
-            # Softening would normalize the sum of unnormalized weights.
+            # Skip `soften` at temperature 1. It normalizes each row, which would undo
+            # `normalize_weights = false`.
             soft_probs=mean if temperature == 1 else soften(mean, temperature),
             ce_weight=self._ce_weight,
         )
 
     def starting_targets(self, predictions: Ensemble, space: LabelSpace) -> Tensor | None:
-        """For `sum`, return its minimum: the barycenters, shape (num_samples, num_classes)."""
+        """Return the teachers' barycenters for the `sum` objective, and None for the others.
+
+        The barycenters, shape (num_samples, num_classes), minimize that objective. Fitting them
+        first keeps the student from collapsing to one class.
+        """
         if self.objective != "sum":
             return None
         symmetric = replace(space, cost=(space.cost + space.cost.T) / 2)
@@ -240,9 +259,11 @@ class KNOT(Method, TunableMixin):
         return super().ensemble(predictions, space) if barycenters is None else barycenters.numpy()
 
     def combine_anchored(self, predictions: Ensemble, space: LabelSpace) -> Float32Array:
-        """Use an exact barycenter if there is a closed form, since blur would average small steps.
+        """Combine anchored teachers, with an exact barycenter where the objective and cost allow.
 
-        Independent teachers keep the regularized one, which is better calibrated.
+        Anchored teachers differ only slightly. Entropic regularization would blur these differences
+        into an average, which outvotes no one. Independent teachers keep the regularized
+        barycenter, which is better calibrated.
         """
         exact = closed_form_barycenter(torch.as_tensor(space.cost))
         if self.objective == "mixture" or self.solver != "auto" or exact is None:

@@ -1,4 +1,14 @@
-"""LELP: distillation with pseudo-subclasses for tasks with few classes (Loo et al., 2024)."""
+"""LELP: distillation with pseudo-subclasses for tasks with few classes (Loo et al., 2024).
+
+With few classes, a teacher's probabilities say little about each sample. LELP (Learning Embedding
+Linear Projections) therefore splits each class into *pseudo-subclasses* along the main directions
+of the teacher's embeddings. The student learns to predict these, and sums them to predict a class.
+
+Clients are asked twice. They first send class probabilities, whose weighted mean is the
+*consensus*. The server sends the consensus back in a *follow-up query*, so that all teachers split
+the same groups of samples. The splitting is in :mod:`fedkd.losses.subclass`, and the loss in
+:mod:`fedkd.losses.lelp`.
+"""
 
 from __future__ import annotations
 
@@ -47,7 +57,8 @@ TEMPERATURE_GRID: dict[Objective, tuple[float, ...]] = {
     "joint": (1.0, 4.0),
 }
 NUM_AXES = 5  # default subclasses per class, if they are soft
-NUM_CLUSTERS = 20  # the same if they are hard, so that each carries less information
+# Default subclasses per class if assignments are hard, since each then carries less information.
+NUM_CLUSTERS = 20
 SOFT_BETA = 0.25
 HARD_BETA = 1e-6  # releases only the nearest center, and not the distances to all of them
 MAX_FEW_CLASSES = 10

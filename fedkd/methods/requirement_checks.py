@@ -1,6 +1,8 @@
 """Test on toy predictions whether a custom method works as its ``Requirements`` declare.
 
-A wrong declaration raises no error during a run. The method just computes something else.
+A wrong declaration would raise no error during a run. For example, a majority vote that claims to
+need only the teachers' mean would get that mean as its only voter under secure aggregation. This
+module finds such mistakes beforehand, by comparing the targets with and without the setting.
 """
 
 from __future__ import annotations
@@ -51,7 +53,9 @@ def check_custom_method(method: Method, key: str, *, robust: str, is_summed: boo
     )
     try:
         first, *others = (checked_targets(uniform, item, _SPACE).probs for item in ensembles)
-    except Exception:  # It may need real classes, embeddings or statistics. A run reports bugs.
+    # The method may need real classes, embeddings or statistics, which the toy data lacks. If the
+    # exception is a bug instead, the run itself will report it.
+    except Exception:
         return
     is_repeatable, ignores_median, needs_only_mean = (
         first.allclose(other, atol=_TOLERANCE) for other in others

@@ -1,4 +1,9 @@
-"""Requests for teachers' LELP pseudo-subclasses or embeddings, sent after prediction averaging."""
+"""Requests for teachers' LELP pseudo-subclasses or embeddings, sent after prediction averaging.
+
+Such a *follow-up query* is the second request to a teacher. The server builds a
+:class:`FollowUpQuery` from the teachers' mean prediction (the *consensus*), and each client answers
+it with :func:`follow_up_response`. :mod:`fedkd.methods.lelp` explains pseudo-subclasses.
+"""
 
 from __future__ import annotations
 

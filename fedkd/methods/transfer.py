@@ -1,7 +1,15 @@
 """Augmentation of a transfer set, and the choice of samples that a student trains and validates on.
 
-The transfer set is ordered: validation samples, other originals, held-out samples (only without a
-test set) and augmented samples. These derive from the second group alone, so nothing leaks.
+The transfer set consists of the unlabeled samples that teachers predict and students learn from.
+Once augmented, it has these parts, in order:
+
+- validation samples
+- the original samples that students train on
+- held-out samples, which evaluate the students if there is no test set
+- augmented samples
+
+Augmented samples derive from the second part alone, so that a student never trains on a variant of
+a sample that validates or evaluates it.
 """
 
 from __future__ import annotations
@@ -41,7 +49,8 @@ class StudentSamples:
         """Assign the roles. ``num_original`` counts neither held-out nor augmented samples."""
         if not num_augmented:
             return cls(0, held_out)
-        # Not the student's validation_fraction: releases must stay valid for any other student.
+        # Ignore the student's `validation_fraction`. This split decides which samples are
+        # augmented, and the teachers' predictions on those must stay usable for any other student.
         num_val = max(num_original // 20, min(MIN_VALIDATION_SAMPLES, num_original // 4))
         return cls(min(num_val, MAX_VALIDATION_SAMPLES), held_out)
 

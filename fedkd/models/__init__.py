@@ -1,4 +1,10 @@
-"""Registry of model types and validation of teacher and student settings."""
+"""The models that serve as teachers and students, with their training, saving and export.
+
+Start at :mod:`.base`, which has the interfaces. This module finds a model type by its name in a
+scenario, and validates its settings. The types are in :mod:`.tabular`, :mod:`.bow`, :mod:`.hf` and
+:mod:`.vision`. :mod:`.modules` wraps a user's PyTorch module, and :mod:`.teachers` a pretrained
+model. :mod:`.training` has the training loop.
+"""
 
 from __future__ import annotations
 

@@ -34,7 +34,8 @@ class Round:
 
     Attributes:
         student: The student after this round.
-        loss: :attr:`ValidationSums.loss`, or None if no client validated it.
+        loss: The student's held-out :attr:`~fedkd.calibration.validation.ValidationSums.loss`, or
+            None if no client validated it.
         teachers: The kind of teachers that predicted, or "none" for the statistics alone.
         scales: The weights of its blend with student 0, or None if no client validated it.
     """

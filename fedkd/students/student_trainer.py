@@ -1,4 +1,13 @@
-"""Train one student per distillation method on the teachers' predictions."""
+"""Train one student per distillation method on the teachers' predictions.
+
+The training itself is in :mod:`fedkd.pipeline.student`, which works in memory. This module adds
+what a run needs: each student is a task that can run on Ray, is restored from the cache if its
+inputs are unchanged, and is saved in the run directory.
+
+Start at :meth:`StudentTrainer.train`, which produces the tuned and calibrated students.
+:meth:`StudentTrainer.refit` trains the intermediate students that an algorithm sends to the clients
+between rounds.
+"""
 
 from __future__ import annotations
 
@@ -58,7 +67,7 @@ class BufferedRunDirectory(RunDirectory):
 
 @dataclass(frozen=True)
 class StudentTrainer:
-    """The pipeline's trainer on the server, which runs on workers and saves the students.
+    """Trains and saves a run's students. It is picklable, so that Ray workers can run it.
 
     All students of a run start from the same initialization, so that methods are comparable.
 
@@ -67,11 +76,12 @@ class StudentTrainer:
         model: Model type and hyperparameters of the students.
         class_names: Class names, in index order.
         seed: Run seed.
-        transfer: Texts of the transfer set.
-        test: Texts of the public test set.
+        transfer: The transfer set: the unlabeled samples that the teachers have predicted.
+        test: The samples of the public test set.
         init_from: Directory of a saved classifier to warm-start from, if any.
-        is_continued: Whether that is the student of the method's own rounds.
-        only_calibrates: Whether the targets are that student's own predictions, recalibrated.
+        is_continued: Whether ``init_from`` is the student that this method's own rounds produced.
+        only_calibrates: Whether the targets differ from the predictions of ``init_from`` only by a
+            temperature and intercepts.
         calibration_set: Labeled data on which the calibration is refined, if any.
         previous_round: Directory of the previous round, whose students are trained further.
         fit_inputs: Samples to fit the featurizer on, if ``transfer`` is only this round's subset.
@@ -146,8 +156,8 @@ class StudentTrainer:
 
         Args:
             methods: The distillation methods.
-            views: Each one's ensemble, by its key.
-            spaces: Each one's classes and ground cost.
+            views: The teachers' predictions with each method's aggregation settings, by method key.
+            spaces: The classes and ground cost of each method, by its key.
             positive: Index of the positive class.
             start: A classifier to warm-start from, or the directory of the rounds' student, if any.
         """
@@ -191,8 +201,8 @@ class StudentTrainer:
         Args:
             method: The main distillation method.
             space: Its classes and ground cost.
-            index: The round, or 0 for student 0.
-            view: The round's soft labels, or the ensemble that student 0 learns from.
+            index: The round, or 0 for the initial student that the rounds start from.
+            view: The round's soft labels, or the ensemble that the initial student learns from.
             rows: The queries of the round, shape (count,), or None for all.
             start: The student of the previous round, if any.
         """
@@ -319,7 +329,9 @@ def distill_student(
         buffered._inputs.update(trainer._inputs)
         probs = buffered.distill(method, predictions, space)
         write_arrays(student / "predictions.npz", {"test": probs})
-        if previous is None:  # Otherwise each student has its own saved featurizer.
+        # Share the computed features with the next method's student. Students that continue from a
+        # previous round cannot share them, because each has its own saved featurizer.
+        if previous is None:
             trainer._inputs.update(buffered._inputs)
         return folder.buffer
 

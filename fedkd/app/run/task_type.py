@@ -1,6 +1,7 @@
 """The interface shared by the two task types, classification and topic modeling.
 
-Only this module dispatches on the task type. Other code uses the :class:`TaskType` protocol.
+The runner and the commands use the :class:`TaskType` protocol for the stages that differ between
+the two.
 """
 
 from __future__ import annotations
@@ -35,7 +36,7 @@ from fedkd.results.seed_result import SeedResult
 
 
 class TaskType(Protocol[ScenarioT]):
-    """Task-specific steps of a run, implemented in ``<name>/task.py``."""
+    """Task-specific stages of a run, implemented in ``classifier_task`` and ``topic_task``."""
 
     @property
     def name(self) -> str:

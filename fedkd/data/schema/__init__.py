@@ -3,6 +3,9 @@
 A schema is a Frictionless Table Schema (https://datapackage.org/standard/table-schema/) with a few
 extra properties; see ``docs/tables.md``.
 
+Start at :mod:`.model` for the classes. :mod:`.draft` proposes a schema from data, and
+:mod:`.validation` applies one to a table.
+
 Example:
     >>> schema = draft_schema([{"age": [23, 35, 47, 88, -999, -999]}])
     >>> schema["age"].bounds, schema["age"].missing_values

@@ -1,4 +1,8 @@
-"""Input types: what a sample is, and how it is read, compared, stored and augmented."""
+"""Input types: what a sample is, and how it is read, compared, stored and augmented.
+
+Start at :class:`fedkd.data.types.base.Inputs`, the interface that texts, table rows, images and
+arrays implement.
+"""
 
 from __future__ import annotations
 

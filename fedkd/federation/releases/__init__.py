@@ -11,6 +11,8 @@ derive from these classes. Whatever they do not declare is refused.
 - :mod:`~fedkd.federation.releases.steps`: the sums and predictions of an algorithm's steps
 - :mod:`~fedkd.federation.releases.topic_statistics`: a topic model's responses to words
 - :mod:`~fedkd.federation.releases.replies`: scalar replies, such as metrics
+
+Start at :mod:`.base`, which defines what a declaration states.
 """
 
 from __future__ import annotations

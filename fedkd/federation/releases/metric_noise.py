@@ -135,7 +135,7 @@ def _with_cell_noise(
     """Add noise to all but the class sizes.
 
     Args:
-        sums: Arrays with the shapes of :func:`sum_shapes`.
+        sums: Arrays with the shapes of :func:`~fedkd.metrics.additive.sum_shapes`.
         noise: Independent noise in samples, one for each of their values, shape (num_values,).
         total_scales: Factors for the noise in the totals, shape (len(TOTALS),).
     """

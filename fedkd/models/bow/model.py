@@ -107,7 +107,7 @@ class BagOfWords(ShallowModel):
             num_classes: Number of output logits.
             seed: Seed for weight initialization.
             fit_inputs: Training texts or text pairs, on which the IDF weights are fit.
-            **_: The other arguments of :meth:`TrainableModel.build`, which are not needed.
+            **_: The other arguments of ``TrainableModel.build``, which are not needed.
         """
         tfidf = TfIdf.fit(fit_inputs, self.num_features)
         with fork_rng(derive_seed(seed, "", 0, "initial weights")):

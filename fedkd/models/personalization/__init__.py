@@ -1,4 +1,7 @@
-"""Personalization of a student at one site, on data that never leaves it."""
+"""Personalization of a student at one site, on data that never leaves it.
+
+Start at :mod:`.blend`, which mixes the student's probabilities with those of the site's own model.
+"""
 
 from fedkd.models.personalization.blend import Blend, fit_blend
 

@@ -1,1 +1,4 @@
-"""Topic model metrics: coherence, diversity, perplexity, topic recovery and downstream accuracy."""
+"""Topic model metrics, such as the coherence and diversity of the topics.
+
+Start at :mod:`.evaluation`, which scores topics on a reference corpus.
+"""

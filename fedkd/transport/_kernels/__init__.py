@@ -1,1 +1,5 @@
-"""JIT-compiled Sinkhorn kernels."""
+"""JIT-compiled Sinkhorn kernels.
+
+Start at :mod:`.sinkhorn`, the batched solver. :mod:`.stabilized` works for any regularization, and
+the other modules provide vectorized building blocks.
+"""

@@ -34,4 +34,6 @@ trained like the teacher, or the expected statistics.
   samples.
 
 None of them forges a generator or crafts a student, as a hostile server could.
+
+Start at :mod:`.membership` for the simplest attacks, and at :mod:`.scoring` for their metrics.
 """

@@ -1,1 +1,4 @@
-"""HTML reports and summary tables for topic modeling runs."""
+"""HTML reports and summary tables for topic modeling runs.
+
+Start at :mod:`.topic_summary`, whose numbers :mod:`.topic_page` renders.
+"""

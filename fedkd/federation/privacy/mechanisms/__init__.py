@@ -1,4 +1,8 @@
-"""Registry of privacy mechanisms."""
+"""The differential privacy mechanisms that ``privacy.mechanism`` selects, and their registry.
+
+Start at :mod:`.base`, which has the interface and an example. :mod:`.dp_sgd` adds noise to a
+teacher's training, :mod:`.pate` to its predictions, and :mod:`.gaussian` to sums over records.
+"""
 
 from __future__ import annotations
 

@@ -44,4 +44,7 @@ With distributed noise, nobody uploads unless m + ``spare_clients`` are ready, l
 client that was already exposed as faulty. If dropouts have used up this margin, the rest start over
 as a smaller sum. If they are too few, the job stops with no budget spent. Once budget is spent, the
 job no longer insists on spare clients, nor on the quorum within that sum.
+
+In the code, start at :mod:`.terms` for the thresholds and the committee, and then read
+:mod:`.masking` and :mod:`.sharing`.
 """
