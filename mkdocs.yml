@@ -65,7 +65,7 @@ nav:
 extra_css: [assets/site.css]
 extra:
   polyfills: [assets/iframe-worker.js] # offline search
-hooks: [docs/equations.py]
+hooks: [docs/equations.py, docs/source_links.py]
 plugins:
   - search
   - offline

@@ -18,6 +18,7 @@ import typer
 from typer.testing import CliRunner
 
 import fedkd
+from docs import source_links
 from docs.__main__ import GENERATORS
 from fedkd._utils.files import read_json
 from fedkd.app.cli.app import app
@@ -161,6 +162,17 @@ def test_quickstart_reaches_its_recorded_accuracy(
 def test_documented_quickstart_table_is_the_recorded_result() -> None:
     table = (ROOT / "benchmarks/results/quickstart.txt").read_text("utf-8")
     assert table in PAGES[0].read_text("utf-8") and table in page_text("index")
+
+
+def test_links_to_functions_lead_to_their_definitions() -> None:
+    links = list(source_links.LINK.finditer(page_text("architecture")))
+    assert links
+    for link in links:
+        number = source_links.definition_line(link["file"], link["name"])
+        line = (ROOT / link["file"]).read_text("utf-8").splitlines()[number - 1]
+        assert re.match(rf" *(def|class) {link['name'].rpartition('.')[2]}\b", line)
+    with pytest.raises(KeyError):
+        source_links.definition_line("clients/gate.py", "Gate.open_gate")
 
 
 def test_page_references_are_links() -> None:
