@@ -16,9 +16,11 @@ import numpy as np
 import pandas as pd
 
 from fedkd._utils.arrays import AnyArray, BoolArray, Float64Array, Int64Array
-from fedkd.calibration.decisions import DecisionRule, RuleName
+from fedkd.calibration import Calibration
+from fedkd.calibration.decisions import RULE_FILE, DecisionRule, RuleName
+from fedkd.calibration.scaling import CALIBRATION_FILE
 from fedkd.columns.alignment import align_cost, find_labels
-from fedkd.data.bins import Bins
+from fedkd.data.bins import BINS_FILE, Bins
 from fedkd.data.coverage.findings import Summary
 from fedkd.data.labels import LabelSpec, pos_label_index
 from fedkd.data.types.base import Inputs, single_sample_error
@@ -29,16 +31,25 @@ from fedkd.errors import ArgumentError, ArgumentTypeError, Notice
 from fedkd.metrics.scores import expected_values
 from fedkd.models import Classifier
 from fedkd.models.base import SoftLabelClassifier
-from fedkd.models.coverage import TextUse, check_coverage, load_reference
+from fedkd.models.coverage import (
+    COVERAGE_FILE,
+    TextUse,
+    check_coverage,
+    load_reference,
+    save_reference,
+)
 from fedkd.models.determinism import single_thread
 from fedkd.models.hardware import unwrap
 from fedkd.models.modules.adapter import ModuleClassifier
 from fedkd.models.personalization.classifier import PersonalizedClassifier
 from fedkd.models.saved_classifier import find_tokenizer, load_class_names, load_classifier
-from fedkd.models.subclass_head import class_module
+from fedkd.models.serialization import README_FILE, save_calibration, staged_model
+from fedkd.models.standalone import make_standalone
+from fedkd.models.subclass_head import LAYOUT_FILE, class_module
 from fedkd.models.training.trainer import predict_proba
 
 _INSPECTION_MODULES = ("sklearn.inspection.", "shap.")
+_RECORD_FILES = (README_FILE, CALIBRATION_FILE, RULE_FILE)
 
 
 @dataclass(frozen=True, eq=False)
@@ -58,6 +69,7 @@ class TrainedClassifier:
         reference: The summary of the transfer set for the coverage check, or None to skip it.
         rule: The decision rule that turns probabilities into labels.
         labels: The name of the label column and the type of the labels.
+        records: The contents of the files that describe a loaded student, such as its model card.
 
     Example:
         >>> from fedkd import distill
@@ -74,6 +86,7 @@ class TrainedClassifier:
     reference: Summary | None = field(default=None, repr=False)
     rule: DecisionRule = field(default_factory=DecisionRule, repr=False)
     labels: LabelSpec = field(default_factory=LabelSpec, repr=False)
+    records: Mapping[str, bytes] = field(default_factory=dict, repr=False)
 
     @classmethod
     def load(cls, folder: Path, cache_dir: Path | None = None) -> TrainedClassifier:
@@ -83,6 +96,7 @@ class TrainedClassifier:
             folder: The directory of a saved student.
             cache_dir: A directory in which to cache a frozen encoder's embeddings.
         """
+        files = [folder / name for name in _RECORD_FILES]
         return cls(
             load_classifier(folder, cache_dir),
             load_class_names(folder),
@@ -91,7 +105,37 @@ class TrainedClassifier:
             load_reference(folder),
             DecisionRule.load(folder),
             LabelSpec.load(folder),
+            {file.name: file.read_bytes() for file in files if file.is_file()},
         )
+
+    def save(self, folder: str | Path) -> None:
+        """Save the student and its model card, for ``fedkd.load_student`` and ``fedkd predict``.
+
+        The copy does not need the run directory. Read its card before you share it: the card says
+        whether the files have values from private data, such as a drafted schema.
+
+        Args:
+            folder: The output directory. A student that is already there is replaced.
+
+        Raises:
+            FedkdError: If the directory cannot be written.
+        """
+        optional = (BINS_FILE, COVERAGE_FILE, LAYOUT_FILE, CALIBRATION_FILE)
+        with staged_model(Path(folder), optional) as staging:
+            self._save_parts(staging)
+            make_standalone(staging)
+            for name, content in self.records.items():
+                (staging / name).write_bytes(content)
+            if DecisionRule.load(staging) != self.rule:  # The records predate `with_rule`.
+                save_calibration(staging, self.class_names, Calibration.load(staging), self.rule)
+
+    def _save_parts(self, folder: Path) -> None:
+        """Write the model and everything else that its predictions depend on."""
+        self.model.save(folder, self.class_names)
+        for part in (self.spec, self.rule, self.labels, self.bins):
+            if part is not None:
+                part.save(folder)
+        save_reference(folder, self.reference or {})
 
     @property
     def classes_(self) -> AnyArray:

@@ -20,7 +20,6 @@ from fedkd.distillation.inputs import match_labels, read_labels
 from fedkd.errors import ArgumentError, Notice
 from fedkd.models import parse_teacher
 from fedkd.models.base import Classifier, EstimatorModel, TrainableModel
-from fedkd.models.coverage import save_reference
 from fedkd.models.determinism import single_thread
 from fedkd.models.personalization.blend import Blend
 from fedkd.models.personalization.classifier import PersonalizedClassifier
@@ -54,11 +53,7 @@ class PersonalizedStudent(TrainedClassifier):
         """Save it for ``fedkd.load_student`` and ``fedkd predict``."""
         folder = Path(folder)
         check_writable(folder, is_dir=True)
-        self.model.save(folder, self.class_names)
-        for part in (self.spec, self.rule, self.labels, self.bins):
-            if part is not None:
-                part.save(folder)
-        save_reference(folder, self.reference or {})
+        self._save_parts(folder)
         write_json(folder / BLEND_FILE, asdict(self.blend))
         if (folder / README_FILE).is_file():
             update_readme(folder, {"Personalization": f"{self.describe()} {_WARNING}"}, {})

@@ -2,17 +2,20 @@
 
 from __future__ import annotations
 
+import shutil
 import tomllib
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import Any
 
 from safetensors import SafetensorError, safe_open
 from safetensors.torch import load_file, save_file
 from torch import Tensor
 
-from fedkd._utils.files import read_json, read_json_or_none, write_json, write_text
+from fedkd._utils.files import check_writable, read_json, read_json_or_none, write_json, write_text
 from fedkd._utils.format_version import FORMAT_VERSION, VERSION_KEY, check_version
 from fedkd._utils.user_code import short_name
 from fedkd.calibration import Calibration, DecisionRule
@@ -183,6 +186,29 @@ def save_calibration(
             positive = markdown_code(class_names[rule.positive])
             text += "\n\n" + CARD["positive_class"].format(positive)
         update_readme(folder, {"Calibration": text}, {})
+
+
+@contextmanager
+def staged_model(folder: Path, optional: Sequence[str] = ()) -> Iterator[Path]:
+    """Yield an empty directory, and move what is saved there to ``folder`` if the block succeeds.
+
+    A loaded model may still read files from ``folder``, such as its encoder, so saving it in place
+    could destroy them.
+
+    Args:
+        folder: The model's final directory.
+        optional: Files that only some models have. Those of an earlier model are deleted.
+    """
+    check_writable(folder, is_dir=True)
+    folder.mkdir(parents=True, exist_ok=True)
+    with TemporaryDirectory(dir=folder, prefix=".saving-") as staging:
+        yield Path(staging)
+        for name in optional:
+            (folder / name).unlink(missing_ok=True)
+        for part in list(Path(staging).iterdir()):
+            if part.is_dir() and (folder / part.name).is_dir():
+                shutil.rmtree(folder / part.name)
+            part.replace(folder / part.name)
 
 
 def check_model_format(folder: Path) -> None:

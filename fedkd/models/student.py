@@ -42,3 +42,6 @@ class Student(Protocol):
         Args:
             inputs: A batch of raw samples, such as a DataFrame or a list of texts.
         """
+
+    def save(self, folder: str | Path) -> None:
+        """Save the student and its model card in ``folder``, for ``fedkd.load_student``."""

@@ -120,3 +120,13 @@ def test_only_the_last_rounds_student_is_saved_with_its_sentence_encoder(tiny_be
     (student,) = tmp_path.glob("small/*/0/student")
     assert {path.resolve().parent for path in tmp_path.rglob("*_modules")} == {student.resolve()}
     assert not any(tiny_bert in file.read_text() for file in student.rglob("*.json"))
+
+
+@pytest.mark.parametrize("target", ["copy", "student"])
+def test_loaded_student_is_saved_with_its_encoder_even_in_place(tiny_bert, tmp_path, target):
+    student = fedkd.load_student(save_random(tmp_path / "student", EncoderModel(name=tiny_bert)))
+    expected = student.predict_proba(PROBES)
+    student.save(tmp_path / target)
+    moved = (tmp_path / target).rename(tmp_path / "moved")
+    shutil.rmtree(tmp_path / "student", ignore_errors=True)
+    np.testing.assert_array_equal(fedkd.load_student(moved).predict_proba(PROBES), expected)

@@ -66,6 +66,18 @@ def test_top_words_of_a_topic_are_assigned_to_that_topic(student):
     assert (proportions > 0).all() and all(load_predictor(student).predict(texts))
 
 
+def test_saved_copy_keeps_the_predictions_and_the_card(student, tmp_path):
+    source = shutil.copytree(student, tmp_path / "source")
+    (source / "README.md").write_text("Trained without DP.")
+    original = fedkd.load_student(source)
+    shutil.rmtree(source)
+    original.save(tmp_path / "copy")
+    texts = original.classes_
+    actual = fedkd.load_student(tmp_path / "copy").predict_proba(texts)
+    np.testing.assert_array_equal(actual, original.predict_proba(texts))
+    assert (tmp_path / "copy/README.md").read_text() == "Trained without DP."
+
+
 def test_prediction_is_independent_of_batch(student):
     texts = load_predictor(student).classes_
     batched = load_predictor(student).predict_proba(texts)

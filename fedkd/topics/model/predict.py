@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from textwrap import shorten
 from typing import Any
@@ -11,15 +11,15 @@ from typing import Any
 import numpy as np
 
 from fedkd._utils.arrays import AnyArray, Float64Array
-from fedkd._utils.files import read_json
+from fedkd._utils.files import read_json, read_text_or_none, write_text
 from fedkd.data.types.spec import InputSpec
 from fedkd.models.determinism import single_thread
-from fedkd.models.serialization import METADATA_FILE
+from fedkd.models.serialization import METADATA_FILE, README_FILE, staged_model
 from fedkd.models.student import find_text_column
 from fedkd.text import find_words, sanitize
 from fedkd.topics.data.vocabulary import Vocabulary
 from fedkd.topics.metrics.diversity import top_words
-from fedkd.topics.model.files import load_topic_model
+from fedkd.topics.model.files import load_topic_model, save_topic_model
 from fedkd.topics.model.inference import (
     TopicModel,
     expected_proportions,
@@ -45,6 +45,14 @@ class TopicPredictor:
     vocabulary: tuple[str, ...]
     encoder: TextEncoder | None
     text_column: str = "text"
+    card: str | None = field(default=None, repr=False)
+
+    def save(self, folder: str | Path) -> None:
+        """Save the model and its model card in ``folder``, for ``fedkd.load_student``."""
+        with staged_model(Path(folder)) as staging:
+            save_topic_model(self.model, staging, self.vocabulary, self.encoder or "")
+            if self.card:
+                write_text(staging / README_FILE, self.card)
 
     @property
     def classes_(self) -> AnyArray:
@@ -105,7 +113,8 @@ def load_predictor(folder: Path) -> TopicPredictor:
     metadata = read_json(folder / METADATA_FILE)
     is_bow = isinstance(model, LDA) or model.config.inputs == "bow"
     encoder = None if is_bow else load_text_encoder(folder, metadata)
-    return TopicPredictor(model, vocabulary, encoder, find_text_column(folder))
+    card = read_text_or_none(folder / README_FILE)
+    return TopicPredictor(model, vocabulary, encoder, find_text_column(folder), card)
 
 
 def filter_to_vocabulary(texts: Sequence[str], vocabulary: frozenset[str]) -> list[list[str]]:

@@ -1,0 +1,46 @@
+"""Saving the student of a run in another directory."""
+
+from __future__ import annotations
+
+import shutil
+
+import numpy as np
+import pytest
+
+import fedkd
+from fedkd.data.bins import Bins
+
+TEXTS = ["The soup was burnt and everyone was furious.", "What a lovely day."]
+
+
+@pytest.fixture
+def student(brief_run):
+    return fedkd.load_student(brief_run.root)
+
+
+def test_copy_keeps_predictions_and_records_but_no_test_predictions(brief_run, tmp_path):
+    source = shutil.copytree(brief_run.root / "student", tmp_path / "source")
+    (source / "README.md").write_text("Trained without DP.")
+    assert (source / "predictions.npz").exists()
+    student = fedkd.load_student(source)
+    source = source.rename(tmp_path / "gone")
+    copy = tmp_path / "copy"
+    student.save(str(copy))
+    actual = fedkd.load_student(copy).predict_proba(TEXTS)
+    np.testing.assert_array_equal(actual, student.predict_proba(TEXTS))
+    for name in ("README.md", "calibration.json"):
+        assert (copy / name).read_bytes() == (source / name).read_bytes()
+    assert not (copy / "predictions.npz").exists()
+
+
+def test_copy_keeps_a_changed_decision_rule(student, tmp_path):
+    student.with_rule("balanced").save(tmp_path)
+    assert fedkd.load_student(tmp_path).rule.name == "balanced" != student.rule.name
+
+
+def test_saving_replaces_an_earlier_student_and_keeps_other_files(student, tmp_path):
+    Bins((0.0, 1.0, 2.0), (0.5, 1.5)).save(tmp_path)
+    (tmp_path / "notes.txt").touch()
+    student.save(tmp_path)
+    assert fedkd.load_student(tmp_path).bins is None
+    assert (tmp_path / "notes.txt").exists()
