@@ -57,6 +57,10 @@ nav:
   - Reference:
       - Benchmark: benchmark.md
       - Configuration: scenario.md
+      - Data formats: reference/data.md
+      - Model requirements: reference/models.md
+      - Results and evaluation: reference/evaluation.md
+      - Running simulations: reference/running.md
       - Compatibility: compatibility.md
       - CLI: commands.md
       - Python API: api.md

@@ -175,6 +175,25 @@ def test_links_to_functions_lead_to_their_definitions() -> None:
         source_links.definition_line("clients/gate.py", "Gate.open_gate")
 
 
+@pytest.mark.slow
+@pytest.mark.usefixtures("blank_charts")
+def test_python_and_sites_guides_print_documented_output(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """The second guide continues the first. Blocks tagged ``py`` are fragments, and do not run."""
+    monkeypatch.chdir(tmp_path)
+    text = page_text("python") + page_text("sites")
+    names: dict = {}
+    for snippet in re.findall(r"^```python\n(.*?)^```", text, re.S | re.M):
+        exec(snippet, names)
+        printed = capsys.readouterr().out.splitlines()
+        if expected := re.findall(r"^print\(.*\)  # (.*)$", snippet, re.M):
+            assert printed == expected
+    for model, scores in names["scores"].iterrows():
+        (row,) = re.findall(rf"^{model} +(.*)$", text, re.M)
+        assert list(scores) == pytest.approx([float(cell) for cell in row.split()], abs=0.025)
+
+
 def test_page_references_are_links() -> None:
     assert not re.findall(r"`docs/[\w/-]+\.md`", "".join(page.read_text("utf-8") for page in PAGES))
 
