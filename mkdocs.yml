@@ -65,6 +65,9 @@ nav:
       - CLI: commands.md
       - Python API: api.md
       - Errors: errors.md
+      - Rounds in detail: reference/rounds.md
+      - Plugins and library in detail: reference/plugins.md
+      - Deployment in detail: reference/deployment.md
       - Architecture: architecture.md
 extra_css: [assets/site.css]
 extra:
