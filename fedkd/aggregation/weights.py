@@ -16,14 +16,13 @@ test it in ``tests/aggregation/test_weights.py``. Describe it for users in
 Under secure aggregation, each client computes its own unnormalized weight, without seeing the other
 teachers or ``sizes``. A new scheme's weights must then lie in [0, 1], or
 :func:`fedkd.federation.privacy.secure_aggregation.fixed_point.fixed_point_scale` must know their
-bound. If they depend on the predictions, also list the scheme in
-:func:`fedkd.app.scenario.compatibility.finders.masked_confidence_weights`.
+bound.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import Literal
+from typing import Literal, assert_never
 
 import numpy as np
 
@@ -65,10 +64,12 @@ def scheme_weights(
     elif weighting == "size":
         counts = np.asarray(sizes, np.float64)
         weights = (counts / (counts.sum() or 1.0))[:, None] * trust
-    else:
+    elif weighting in ("bias", "norm"):
         vectors = _checked_bias(bias, len(trust)) if weighting == "bias" else [None] * len(trust)
         pairs = zip(predictions, vectors, strict=True)
         weights = np.stack([_confidence(probs, b) for probs, b in pairs]) * trust
+    else:
+        assert_never(weighting)
     if not normalize:
         return weights
     all_zero = weights.sum(axis=0) <= 0

@@ -155,7 +155,8 @@ def unprotected_statistics(settings: Settings) -> Iterator[Use]:
 def masked_confidence_weights(settings: Settings) -> Iterator[Use]:
     """Find the teacher weights that depend on predictions, if the server only sees their sum."""
     if settings.privacy.secure_aggregation:
-        yield from methods(lambda method: method.weights in ("norm", "bias"), "weights")(settings)
+        constant = ("size", "uniform")
+        yield from methods(lambda method: method.weights not in constant, "weights")(settings)
 
 
 def deployment(settings: Settings) -> Iterator[Use]:
