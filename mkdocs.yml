@@ -20,55 +20,61 @@ theme:
       primary: teal
       toggle: { icon: material/weather-sunny, name: Light }
 nav:
-  - Start:
-      - Overview: index.md
-      - Installation: installation.md
+  - Overview: index.md
+  - Installation: installation.md
+  - Tutorials:
+      - Measure what privacy costs: heart-disease.md
+      - Compare algorithms: comparing.md
+      - Deploy across machines: deploy.md
+  - Guides:
       - Python and notebooks: python.md
-      - Your own models: own-models.md
-      - Four hospitals: heart-disease.md
-      - Your own data: own-data.md
+      - Differential privacy: privacy.md
+      - Data and models:
+          - Your own data: own-data.md
+          - Tables and schemas: tables.md
+          - Texts and images: text.md
+          - Your own models: own-models.md
+          - Pretrained teachers: teachers.md
+      - Experiments and results:
+          - Methods and sweeps: sweep.md
+          - Per-site results and calibration: sites.md
+          - Serving and sharing: serving.md
+          - Ray, GPUs and memory: cluster.md
+      - Your own code:
+          - Your own loop or Flower app: own-code.md
+          - Your own algorithm: algorithms.md
+          - Extending fedkd: extending.md
+      - Deployment:
+          - Jobs and members: deploy-by-hand.md
+          - Approval and audit: approval.md
+          - Students and retraining: retraining.md
+          - Operations: operations.md
   - Concepts:
       - How a run works: rounds.md
       - The transfer set: transfer-set.md
-      - Threat model: threat-model.md
-  - Methods:
       - KNOT: methods/knot.md
       - LELP: methods/lelp.md
       - Topic models: methods/topics.md
-  - Guides:
-      - Tables and schemas: tables.md
-      - Texts and images: text.md
-      - Pretrained teachers: teachers.md
-      - Per-site results and calibration: sites.md
-      - Serving and sharing: serving.md
-      - Differential privacy: privacy.md
-      - Comparing algorithms: comparing.md
-      - Comparing methods: sweep.md
-      - Ray, GPUs and memory: cluster.md
-      - Your own loop or Flower app: own-code.md
-      - Your own algorithm: algorithms.md
-      - Extending fedkd: extending.md
-  - Deployment:
-      - Setup: deploy.md
-      - Jobs and members: deploy-by-hand.md
-      - Approval and audit: approval.md
-      - Students and retraining: retraining.md
-      - Operations: operations.md
+      - Threat model: threat-model.md
+      - Architecture: architecture.md
   - Reference:
       - Benchmark: benchmark.md
       - Configuration: scenario.md
-      - Data formats: reference/data.md
-      - Model requirements: reference/models.md
-      - Results and evaluation: reference/evaluation.md
-      - Running simulations: reference/running.md
       - Compatibility: compatibility.md
       - CLI: commands.md
       - Python API: api.md
       - Errors: errors.md
-      - Rounds in detail: reference/rounds.md
-      - Plugins and library in detail: reference/plugins.md
-      - Deployment in detail: reference/deployment.md
-      - Architecture: architecture.md
+      - Details and edge cases:
+          - Data formats: reference/data.md
+          - Model requirements: reference/models.md
+          - Running simulations: reference/running.md
+          - Rounds: reference/rounds.md
+          - Results and evaluation: reference/evaluation.md
+          - Comparisons: reference/comparisons.md
+          - Privacy mechanisms and releases: reference/privacy-settings.md
+          - Plugins and library: reference/plugins.md
+          - Options for joining: reference/joining.md
+          - Deployment: reference/deployment.md
 extra_css: [assets/site.css]
 extra:
   polyfills: [assets/iframe-worker.js] # offline search

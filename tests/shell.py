@@ -9,6 +9,7 @@ from collections.abc import Callable
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
+import pytest
 from typer.testing import CliRunner
 
 from fedkd.app.cli.app import app
@@ -68,3 +69,13 @@ def run_script(script: str, adapt: Callable[[list[str]], list[str]] = list) -> d
         os.umask(umask)
     assert shell.returncode == 0
     return outputs
+
+
+def assert_ends_with_table(printed: str, documented: str, tolerance: float) -> None:
+    """Check an output against a page's table, whose decimals may differ between CPUs."""
+    expected = _cells(documented)
+    assert _cells(printed)[-len(expected) :] == pytest.approx(expected, abs=tolerance), printed
+
+
+def _cells(table: str) -> list[float | str]:
+    return [float(cell) if re.fullmatch(r"\d+\.\d+", cell) else cell for cell in table.split()]

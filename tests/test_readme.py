@@ -1,10 +1,9 @@
-"""Run the README's Python examples on three small sites."""
+"""Run the README's Python examples."""
 
 from __future__ import annotations
 
 import re
 from ast import literal_eval
-from functools import partial
 from pathlib import Path
 
 import numpy as np
@@ -12,6 +11,7 @@ import pandas as pd
 import pytest
 
 import fedkd
+from tests.shell import assert_ends_with_table
 
 README = (Path(__file__).parents[1] / "README.md").read_text("utf-8")
 CHEAP = {"data.transfer.max_samples": 500, "run.baselines": False}
@@ -28,14 +28,16 @@ SITES = [patients(seed) for seed in range(3)]
 NEW = patients(3)
 
 
-@pytest.mark.parametrize("block", re.findall(r"^```python\n(.*?)^```", README, re.S | re.M))
-def test_example_trains_a_student(block, tmp_path, monkeypatch):
+def test_example_runs_as_pasted_and_prints_its_output(tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr(fedkd, "fit", partial(fedkd.fit, overrides=CHEAP))
-    names = {"fedkd": fedkd, "sites": SITES, "new_patients": NEW.drop(columns="disease")}
-    exec(block, names)
-    assert names["result"].student.score(NEW, NEW.disease) > 0.8
-    assert names["result"].client_models["site-0"].score(NEW, NEW.disease) > 0.8
+    (code,) = re.findall(r"^```python\n(.*?)^```", README, re.S | re.M)
+    output = re.search(r"^```text\n(.*?)^```", README, re.S | re.M)[1]
+    names = {}
+    exec(code, names)
+    assert_ends_with_table(capsys.readouterr().out, output, tolerance=0.035)
+    rows = names["patients"]
+    assert names["result"].student.score(rows, rows.target) > 0.9
+    assert names["result"].client_models["site-0"].score(rows, rows.target) > 0.9
 
 
 def test_one_file_algorithm_trains_a_student(tmp_path, monkeypatch):

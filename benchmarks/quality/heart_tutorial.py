@@ -7,6 +7,7 @@ is secret and differs between jobs.
 from __future__ import annotations
 
 import re
+import shutil
 from contextlib import chdir
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -15,18 +16,21 @@ from tests.shell import run_script, shell_script
 
 PAGE = Path(__file__).parents[2] / "docs" / "heart-disease.md"
 RESULT = Path(__file__).parents[1] / "results" / "heart_tutorial.txt"
+PLOT = PAGE.parent / "assets" / "privacy-utility.png"
+RECORDED_COMMANDS = ("run", "sweep")
 
 
 def _without_progress(arguments: list[str]) -> list[str]:
-    return [*arguments, "--quiet"] if arguments[0] == "run" else arguments
+    return [*arguments, "--quiet"] if arguments[0] in RECORDED_COMMANDS else arguments
 
 
 def main() -> None:
-    """Store each ``fedkd run`` command with its output."""
+    """Store each run and sweep with its output, and the sweep's plot."""
     simulation, _ = re.split(r"^## .*Deploy.*", PAGE.read_text("utf-8"), flags=re.MULTILINE)
     with TemporaryDirectory() as folder, chdir(folder):
         outputs = run_script(shell_script(simulation), _without_progress)
-    runs = [command for command in outputs if command.startswith("run ")]
+        shutil.copy(Path("runs/heart-disease/sweep", PLOT.name), PLOT)
+    runs = [command for command in outputs if command.startswith(RECORDED_COMMANDS)]
     transcript = "\n".join(f"$ fedkd {command}\n{outputs[command]}" for command in runs)
     RESULT.write_text(transcript.replace(f"{folder}/", ""), encoding="utf-8")
 

@@ -23,6 +23,7 @@ from tests.subprocess_site.seeded_secrets import SEED_VARIABLE
 
 ROOT = Path(__file__).parents[2]
 PAGE = (ROOT / "docs/heart-disease.md").read_text(encoding="utf-8")
+SIMULATION = re.compile(r"^fedkd ((?:run|sweep) .*)", re.M)
 SCHEMA = read_json(bundled_schema("heart_disease"))
 # The number of patients and the disease rate of each real file.
 HOSPITALS = {
@@ -57,18 +58,25 @@ def shrink(arguments: list[str]) -> list[str]:
     if arguments[0] == "run":
         changes += ['method=[{name="cross-entropy"}]', "data.transfer.max_samples=1000"]
         changes += ["run.baselines=false", "data.cv=2"]
+    if arguments[0] == "sweep":
+        fewer = {"seeds=[0,1,2]": "seeds=[0]", "privacy.epsilon=[1,3,8]": "privacy.epsilon=[1,8]"}
+        arguments = [fewer.get(argument, argument) for argument in arguments]
+        changes += ["data.transfer.max_samples=300", "student.epochs=2", "run.baselines=false"]
     return [*arguments, *(f"--set={change}" for change in changes)]
 
 
 def test_tutorial_quotes_the_recorded_output_of_each_run() -> None:
     """``python -m benchmarks.quality.heart_tutorial`` records it."""
-    quoted = re.findall(r"^fedkd (run [^\n]*).*?^```text\n(.*?)^```", PAGE, re.S | re.M)
+    commands = re.findall(SIMULATION, PAGE)
+    before, *sections = re.split(SIMULATION, PAGE)[::2]
     recorded = (
         (ROOT / "benchmarks/results/heart_tutorial.txt").read_text("utf-8").split("$ fedkd ")[1:]
     )
-    assert len(quoted) == PAGE.count("```text")
-    for (command, excerpt), output in zip(quoted, recorded, strict=True):
-        assert {command, *excerpt.splitlines()} <= set(output.splitlines())
+    assert "```text" not in before
+    for command, section, output in zip(commands, sections, recorded, strict=True):
+        quoted = "".join(re.findall(r"^```text\n(.*?)^```", section, re.S | re.M))
+        assert quoted
+        assert {command.replace('"', ""), *quoted.splitlines()} <= set(output.splitlines())
 
 
 def test_tutorial_shows_the_bundled_schema() -> None:
@@ -92,6 +100,7 @@ def test_tutorial_deploys_a_private_job_and_no_patient_reaches_the_server(tmp_pa
         for name in (*HOSPITALS, "server"):
             daemon.down(tmp_path / name)
 
+    assert Path("runs/heart-disease/sweep/privacy-utility.csv").is_file()
     bundled = fedkd.plan("heart-disease")
     assert [client.name for client in bundled.clients] == list(HOSPITALS)
     assert bundled.num_disclosed == 0

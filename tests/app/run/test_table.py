@@ -20,6 +20,7 @@ from fedkd.errors import ArgumentError, ScenarioError
 from tests.app.run.scores import CLIENT_COLUMNS, CNN, accuracies, left_models, skewed_digits
 from tests.callbacks import History
 from tests.errors import raises, run_cli
+from tests.shell import assert_ends_with_table
 
 ROOT = Path(__file__).parents[3]
 COLUMNS = ["student_accuracy", *CLIENT_COLUMNS]
@@ -181,7 +182,7 @@ def test_bundled_sweep_gives_one_table_and_one_plot(tmp_path, capsys):
 
 
 @pytest.mark.slow
-def test_guide_runs_and_shows_the_shipped_callback(tmp_path, monkeypatch):
+def test_tutorial_prints_its_output_and_shows_the_shipped_callback(tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
     tensorboard = Mock()
     monkeypatch.setitem(sys.modules, "torch.utils.tensorboard", tensorboard)
@@ -192,6 +193,8 @@ def test_guide_runs_and_shows_the_shipped_callback(tmp_path, monkeypatch):
     ):
         if language == "toml":
             Path(title).write_text(text, "utf-8")
+        elif language == "text":
+            assert_ends_with_table(capsys.readouterr().out, text, tolerance=0.05)
         else:
             assert not title or (ROOT / "examples" / title).read_text("utf-8").endswith(text)
             exec(text, names)
