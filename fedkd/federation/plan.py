@@ -41,8 +41,10 @@ from fedkd.models.spec import ModelSpec, TeacherSpec
 from fedkd.pipeline.settings import PipelineSettings
 from fedkd.topics.config import TopicsConfig
 from fedkd.topics.model.settings import resolve_student
-from fedkd.topics.word_queries import MIN_PSEUDO_DOCUMENTS, PSEUDO_DOCUMENTS_PER_TOPIC
 from fedkd.transport.ground_cost import LabelSpace
+
+MIN_PSEUDO_DOCUMENTS = 3000
+PSEUDO_DOCUMENTS_PER_TOPIC = 150
 
 
 class Choice(NamedTuple):

@@ -29,8 +29,6 @@ from fedkd.topics.model.lda import LDA
 # These defaults were chosen on the validation splits of 20 Newsgroups and BBC News.
 SHARPNESS = 3
 DOCUMENT_LENGTH = 60
-MIN_PSEUDO_DOCUMENTS = 3000
-PSEUDO_DOCUMENTS_PER_TOPIC = 150
 NUM_RESTARTS = 3
 MIN_DOCUMENTS_PER_TOPIC = 10  # A topic of fewer documents is unreliable, and summarizes them.
 NEURAL_TEMPERATURE = 0.3

@@ -38,7 +38,10 @@ ONE_SHOT = {"name": "one-shot"}
     [
         ("steps.input_delivery", {}),
         ("steps.input_delivery", {"privacy": SECURE}),
-        ("steps.input_delivery", {"privacy": {"override": [{"clients": [0], "allow": ["predictions"]}]}}),
+        (
+            "steps.input_delivery",
+            {"privacy": {"override": [{"clients": [0], "allow": ["predictions"]}]}},
+        ),
         ("evaluation.client_evaluation", {"clients": CLIENTS | {"evaluate_student": True}}),
     ],
     ids=["rounds", "secure rounds", "one client declines", "evaluation"],
