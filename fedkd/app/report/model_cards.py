@@ -33,8 +33,9 @@ from fedkd.federation.privacy.guarantee import (
     max_unmasked_epsilon,
     weakest_guarantee,
 )
-from fedkd.federation.privacy.ledger import LedgerEntry
+from fedkd.federation.privacy.ledger import LedgerEntry, release_identity
 from fedkd.federation.privacy.ledger_comparison import ClientTotals, compare_ledgers
+from fedkd.federation.releases.statistic import STATISTIC_ROWS
 from fedkd.generators import load_generator
 from fedkd.models.serialization import METADATA_FILE, README_FILE, update_readme
 from fedkd.results.seed_result import SeedResult, read_result
@@ -177,15 +178,15 @@ def describe_ancestor(job: str, result: SeedResult) -> Ancestor:
 def describe_released(entries: Sequence[LedgerEntry]) -> Mapping[str, str]:
     """List each client's releases, such as "table_statistics, probabilities (8,000 samples)"."""
     sizes: defaultdict[str, Counter[str]] = defaultdict(Counter)
-    chunks = dict.fromkeys(  # A replayed chunk counts once.
-        (e["client"], e["kind"], e["set"], tuple(e["row_range"])) for e in entries if e["row_range"]
-    )
-    for client, kind, _, (start, stop) in chunks:
-        sizes[client][kind] += stop - start
+    # As in `fedkd ledger`, a replayed chunk counts once, and a later round's counts again.
+    releases = {release_identity(entry): entry for entry in entries if entry["row_range"]}
+    for entry in releases.values():
+        start, stop = entry["row_range"]
+        is_statistic = (start, stop) == STATISTIC_ROWS
+        sizes[entry["client"]][entry["kind"]] += 0 if is_statistic else stop - start
     texts = defaultdict[str, str](lambda: "no predictions or statistics")
     for client, counts in sizes.items():
-        # A statistic is recorded as a single row.
-        names = (f"{kind} ({n:,} samples)" if n > 1 else kind for kind, n in counts.items())
+        names = (f"{kind} ({n:,} samples)" if n else kind for kind, n in counts.items())
         texts[client] = ", ".join(names)
     return texts
 

@@ -111,7 +111,8 @@ def not_allowed_error(names: Sequence[str]) -> PolicyError:
     return PolicyError(
         f"This client's policy does not allow {listed}.",
         key=f"allow.{names[0]}",
-        hint=f"To consent, list {listed} in `allow`, as in `allow = {[DEFAULTS, *names]}`.",
+        hint=f"To consent, add {listed} to the entries of `allow`. Only if it is unset, write "
+        f"`allow = {[DEFAULTS, *names]}`.",
     )
 
 

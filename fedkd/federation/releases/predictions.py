@@ -84,7 +84,7 @@ class Subclasses(ArrayRelease):
     """For each class, a distribution over its LELP pseudo-subclasses."""
 
     kind = "subclasses"
-    content = "probabilities"
+    content = "embeddings"  # They are projections of embeddings, and need the same consent.
     reveals = "subclass probabilities for public samples"
     protected_by = _WITH_TEACHER_LAYERS
     specs: Mapping[str, ArraySpec] = {
