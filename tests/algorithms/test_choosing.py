@@ -116,6 +116,7 @@ def test_job_that_an_earlier_version_stored_keeps_its_student(method, rounds, al
 
 
 @pytest.mark.parametrize("ending", ["no bias", "activation"])
+@pytest.mark.usefixtures("small_clusters")
 def test_check_refuses_a_module_whose_head_fedproto_cannot_replace(ending, tmp_path):
     def network(num_features, num_classes):
         head = nn.Linear(8, num_classes, bias=ending != "no bias")

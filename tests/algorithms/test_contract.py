@@ -20,6 +20,8 @@ from tests.errors import raises
 from tests.federation.toy import toy, with_student
 from tests.topics.small_run import small_topics, small_word_queries
 
+pytestmark = pytest.mark.usefixtures("small_clusters")
+
 WITHOUT_RAY = ["ledger", "masked", "resumed", "bound"]
 ONE_METHOD = {"method": [{"name": "cross-entropy"}]}
 TWO_ROUNDS = {"algorithm": {"rounds": 2}}

@@ -20,6 +20,8 @@ from tests.algorithms.copies import (
 )
 from tests.end_to_end.small import run
 
+pytestmark = pytest.mark.usefixtures("small_clusters")
+
 LIBRARY = {
     "aggregation",
     "calibration",
@@ -36,11 +38,12 @@ TWO_ROUNDS = {"algorithm.rounds": 2}
 LOCAL = TWO_ROUNDS | {"algorithm.epochs": 1}
 CONSENSUS = PUBLIC | TWO_ROUNDS | {"algorithm.digest_epochs": 1, "algorithm.revisit_epochs": 1}
 DP_SGD = {"privacy": {"epsilon": 8, "mechanism": {"name": "dp-sgd", "steps": 5}}}
+PATE = {"name": "pate", "num_teachers": 3}
 PAPER = {"method": {"name": "knot", "weights": "bias", "objective": "sum"}}
 CASES = {
     "one-shot": PUBLIC | PAPER,
     "one-shot lelp": PUBLIC | {"method": "lelp"},
-    "one-shot pate": PUBLIC | {"privacy": {"epsilon": 8, "mechanism": {"name": "pate"}}},
+    "one-shot pate": PUBLIC | {"privacy": {"epsilon": 8, "mechanism": PATE}},
     "one-shot masked": SYNTHETIC | {"privacy.secure_aggregation": True},
     "anchored": SYNTHETIC | TWO_ROUNDS | {"algorithm.bounded": True},
     "anchored barycenter": PUBLIC | TWO_ROUNDS | {"method.0.objective": "barycenter"},

@@ -16,6 +16,8 @@ from fedkd.errors import ModelError, PolicyError, QuorumError, ReleaseError, Sce
 from tests.errors import codes, events, raises, run_cli
 from tests.federation.toy import EXAMPLES, ONE, gaussian_epsilon, toy, write_my_fd
 
+pytestmark = pytest.mark.usefixtures("small_clusters")
+
 SECURE = {"privacy.secure_aggregation": True}
 STEP = Step("add", 1, print, Sums(ONE, max_norm=1), reveals="a sum")
 

@@ -21,7 +21,10 @@ from server.classifier_server import ClassificationServer
 from tests.errors import raises
 from tests.federation.toy import gaussian_epsilon, toy, with_student
 
+pytestmark = pytest.mark.usefixtures("small_clusters")
+
 PUBLIC = {"data.transfer.from": "transfer"}
+BRIEF = {"student": {"model": "mlp", "hidden_sizes": [8], "max_steps": 20}}
 TEXTS = {"data.source": "generated:moods"}
 
 
@@ -70,7 +73,7 @@ def test_each_student_continues_from_the_last(teach, monkeypatch):
         students.distill(labels)
 
     monkeypatch.setattr("fedkd.pipeline.student.fit_student", spy)
-    teach(lesson, {"method": [{"name": "cross-entropy"}, {"name": "kd", "temperature": 2}]})
+    teach(lesson, BRIEF | {"method": ["cross-entropy", {"name": "kd", "temperature": 2}]})
     assert starts == [None, *fitted[:2], None, *fitted[2:]] and len(set(fitted)) == 4
 
 
@@ -91,7 +94,7 @@ def test_clients_receive_the_fitted_student(tmp_path, monkeypatch):
     seen = []
     logits = ReceivedStudent.logits
     monkeypatch.setattr(ReceivedStudent, "logits", lambda *a: seen.append(logits(*a)) or seen[-1])
-    (run,) = fedkd.run(with_student(tmp_path)).seeds
+    (run,) = fedkd.run(with_student(tmp_path, epochs=2), BRIEF).seeds
     fitted = np.load(run.at_round(1).round_dir / "outputs.npz")["transfer"]
     assert np.array(seen) == pytest.approx(np.array([fitted] * 4), abs=1e-5)
 
@@ -111,7 +114,7 @@ def test_clients_receive_the_fitted_student(tmp_path, monkeypatch):
 )
 def test_mistakes_of_the_server_function_are_named(teach, lesson, kind, fields):
     with raises(kind, **fields):
-        teach(lesson)
+        teach(lesson, BRIEF)
 
 
 @pytest.mark.parametrize(
@@ -136,7 +139,9 @@ def test_student_has_the_default_method(tmp_path):
     assert [method.name for method in plan.methods] == ["knot"]
 
 
-@pytest.mark.parametrize("changes", [PUBLIC, TEXTS, TEXTS | {"privacy.secure_aggregation": True}])
+@pytest.mark.parametrize(
+    "changes", [PUBLIC | BRIEF, TEXTS, TEXTS | {"privacy.secure_aggregation": True}]
+)
 def test_student_costs_the_budget_that_statistics_and_steps_share(tmp_path, changes):
     changes = changes | {"privacy.epsilon": 2, "method": ["cross-entropy", "knot"]}
     result = fedkd.run(with_student(tmp_path, "teach"), changes)

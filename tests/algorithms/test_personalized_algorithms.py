@@ -1,4 +1,4 @@
-"""Per-client inputs and prediction rules in whole runs: a toy, KT-pFL, FedTGP and FedProto."""
+"""Per-client inputs and prediction rules: a toy, KT-pFL, FedTGP and FedProto."""
 
 from __future__ import annotations
 
@@ -10,10 +10,17 @@ from torch import nn
 from torch.nn import functional
 
 import fedkd
+from fedkd._utils.registry import load_plugins
+from fedkd.algorithms import ALGORITHMS, Facts
+from fedkd.data.types import to_inputs
 from fedkd.errors import ModelError, PolicyError, ReleaseError
+from fedkd.models.tabular.mlp import MLP
 from fedkd.testing import check_algorithm
 from tests.errors import raises
 from tests.federation.toy import EXAMPLES, toy
+from tests.memory_federation import MemoryClient, MemoryFederation
+
+pytestmark = pytest.mark.usefixtures("small_clusters")
 
 Y = np.arange(240) % 3
 X = (np.random.default_rng(0).normal(size=(240, 4)) + 4 * np.eye(4)[Y]).astype(np.float32)
@@ -24,16 +31,16 @@ def network():
     return nn.Sequential(nn.Flatten(), nn.Linear(4, 8), nn.Tanh(), nn.Linear(8, 3))
 
 
-def run(out, algorithm, shifts=(0, 0), overrides=None):
-    """Run with one client per shift, which is added to its labels."""
+def run(out, algorithm):
+    """Run with two clients, whose models are a `network`."""
     sites = {}
-    for index, shift in enumerate(shifts):
+    for index in range(2):
         parts = zip(("train", "test"), np.split(60 * index + np.arange(60), [45]), strict=True)
-        sites[f"site-{index}"] = {name: (X[rows], (Y[rows] + shift) % 3) for name, rows in parts}
-    plugins = [EXAMPLES / "ktpfl.py", EXAMPLES / "fedtgp.py"]
+        sites[f"site-{index}"] = {name: (X[rows], Y[rows]) for name, rows in parts}
+    plugins = [EXAMPLES / "fedtgp.py"]
     scenario = {"plugins": plugins, "data.source": sites, "run.output_dir": str(out)}
     teacher = {"model": network, "learning_rate": 0.05, "batch_size": 15}
-    return fedkd.run(scenario | {"algorithm": algorithm}, overrides, teachers=teacher)
+    return fedkd.run(scenario | {"algorithm": algorithm}, teachers=teacher)
 
 
 def test_each_client_gets_its_own_input_of_any_length(tmp_path, monkeypatch):
@@ -63,8 +70,16 @@ def test_check_refuses_masks_even_if_only_a_later_optional_step_has_such_inputs(
 
 
 def test_ktpfl_learns_which_clients_agree(tmp_path):
-    result = run(tmp_path, {"name": "ktpfl", "rounds": 2}, (0, 0, 1), {"data.transfer": X[180:]})
-    coefficients = result.arrays["coefficients"]
+    load_plugins([EXAMPLES / "ktpfl.py"])
+    inputs = to_inputs(X.reshape(-1, 4))
+    model = MLP(hidden_sizes=(8,), learning_rate=0.05, batch_size=15)
+    clients = {}
+    for index, shift in enumerate((0, 0, 1)):  # The last client has other labels.
+        rows = 60 * index + np.arange(45)
+        clients[f"site-{index}"] = MemoryClient.of(inputs[rows], (Y[rows] + shift) % 3, model)
+    algorithm = ALGORITHMS.find("ktpfl")(rounds=2)
+    federation = MemoryFederation(algorithm, clients, Facts(3, 60), tmp_path, inputs[180:])
+    coefficients = federation.run()["coefficients"]
     assert coefficients[0, 1] > coefficients[0, 2] + 0.05
     assert coefficients[2, 2] > coefficients[2, 0] + 0.05
 

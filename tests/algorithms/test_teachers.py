@@ -14,6 +14,8 @@ from fedkd.results.seed_result import read_result
 from tests.algorithms.copies import PUBLIC, ledger_totals, settings, write_copy
 from tests.errors import raises
 
+pytestmark = pytest.mark.usefixtures("small_clusters")
+
 PLAIN = PUBLIC | {"aggregation": {"instance_weights": "none", "prior_correction": "none"}}
 OWN_STEPS = PUBLIC | {"teacher.max_steps": None, "aggregation.prior_correction": "none"}
 

@@ -31,6 +31,8 @@ from tests.algorithms.copies import PUBLIC, scenario, write_copy
 from tests.end_to_end.small import run
 from tests.errors import raises
 
+pytestmark = pytest.mark.usefixtures("small_clusters")
+
 FACTS = Facts(3, 50, teachers=TeacherRequests(num_bias_inputs=5))
 
 

@@ -29,6 +29,13 @@ LIES = {
 }
 
 
+@pytest.fixture
+def shared_models(tmp_path_factory, monkeypatch):
+    """Train the teachers and students that a lie does not affect only once, with a stage cache."""
+    monkeypatch.setenv("FEDKD_CACHE", str(tmp_path_factory.getbasetemp() / "false-validation"))
+
+
+@pytest.mark.usefixtures("shared_models")
 @pytest.mark.parametrize("lie", LIES)
 def test_bounded_rounds_survive_a_false_loss_or_name_the_client(tmp_path, monkeypatch, lie):
     honest = LocalSite.values

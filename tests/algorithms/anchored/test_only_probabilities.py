@@ -19,6 +19,7 @@ from fedkd.federation.privacy.allow_list import intersect, is_allowed
 from fedkd.results.seed_result import read_result
 from tests.algorithms.anchored.skewed_federation import (
     DATA,
+    FAST,
     anchoring_clients,
     round_accuracies,
     skewed,
@@ -35,6 +36,8 @@ from tests.wire import expand
 ROUNDS = ["predictions", "unvalidated_rounds"]
 ONLY = {"allow": ROUNDS}
 PUBLIC = DATA | {"transfer": {"from": "train", "max_samples": 300}}
+# What clients send does not depend on how well their models learn.
+BRIEF = {role: FAST | {"max_steps": 5} for role in ("teacher", "student")}
 # A client's name, size and teacher type, the steps that it accepts, and receipts.
 PUBLIC_FIELDS = {"client", "num_samples", "teacher", "student_architecture", "steps"}
 PUBLIC_FIELDS |= {"label_id", "bytes"}
@@ -78,23 +81,26 @@ def test_rounds_send_only_probabilities(tmp_path, data):
     assert ("schema_from_private_rows" in notes) == (data is DATA)
 
 
+@pytest.mark.usefixtures("small_clusters")
 def test_default_run_sends_more(tmp_path):
     recorder = Recorder()
-    folder = run(skewed(tmp_path), tap=recorder)
+    folder = run(skewed(tmp_path, **BRIEF), tap=recorder)
     assert other_content(recorder, folder)
     assert read_result(folder).contents == ["probabilities", "statistics"]
 
 
 @pytest.mark.parametrize("secure", [False, True])
 @pytest.mark.parametrize("extra", [[], ["instance_weights"]])
+@pytest.mark.usefixtures("small_clusters")
 def test_summary_counts_instance_weights_as_statistics(tmp_path, secure, extra):
     privacy = {"allow": [*ROUNDS, *extra], "secure_aggregation": secure}
     privacy["override"] = [{"clients": [0], "min_train_samples": 2}]
-    folder = run(skewed(tmp_path, data=PUBLIC, privacy=privacy))
+    folder = run(skewed(tmp_path, data=PUBLIC, privacy=privacy, **BRIEF))
     assert len(anchoring_clients(folder)) == 4
     assert read_result(folder).contents == ["probabilities", *["statistics"] * len(extra)]
 
 
+@pytest.mark.usefixtures("small_clusters")
 def test_summary_names_embeddings(tmp_path):
     folder = run(
         skewed(
@@ -102,6 +108,7 @@ def test_summary_names_embeddings(tmp_path):
             data=PUBLIC,
             method=[{"name": "embedding-distillation"}],
             algorithm={"name": "one-shot"},
+            **BRIEF,
         )
     )
     assert "embeddings" in read_result(folder).contents

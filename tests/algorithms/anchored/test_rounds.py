@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 import fedkd
-from fedkd.algorithms.anchored import TEACHING, VALIDATION
+from fedkd.algorithms.anchored import TEACHING, VALIDATION, AnchoredRounds
 from fedkd.app.report.page import write_report
 from fedkd.app.run.task_type import make_plan
 from fedkd.app.scenario.load import load_scenario
@@ -17,6 +17,7 @@ from fedkd.federation.releases import STATISTICS
 from fedkd.federation.run_directory import RunDirectory
 from fedkd.methods.kd import KD
 from fedkd.models.training.divergence import tolerate_divergence
+from fedkd.models.training.trainer import predict_proba
 from fedkd.results.seed_result import read_result
 from tests.algorithms.anchored.skewed_federation import (
     CLIENTS,
@@ -35,6 +36,7 @@ from tests.algorithms.anchored.skewed_federation import (
     validators,
     warned,
 )
+from tests.algorithms.replay import in_memory
 from tests.end_to_end.hostile import edit_array
 from tests.end_to_end.small import PowerCutError, run, same_result
 from tests.errors import codes, events
@@ -94,6 +96,7 @@ def test_harmful_useless_or_diverged_teachers_leave_student_0_in_place(
 
 
 @pytest.mark.parametrize("privacy", [{}, pytest.param(SECURE, marks=pytest.mark.slow)], ids=str)
+@pytest.mark.usefixtures("small_clusters")
 def test_too_little_validation_data_gives_the_one_shot_student(tmp_path, privacy):
     tables = {"data": DATA | {"max_samples": 120}, "clients": {"count": 3}, "privacy": privacy}
     scenario = skewed(tmp_path, **tables)
@@ -157,12 +160,15 @@ def test_client_that_misses_a_round_costs_only_its_contribution_and_rejoins(plai
 
 
 @pytest.mark.slow
-def test_only_sampled_clients_teach_and_all_validate(tmp_path):
-    folder = run(skewed(tmp_path, algorithm={"rounds": 3, "clients_per_round": 2}))
-    groups = [tuple(teachers(folder, index)) for index in (1, 2, 3)]
+def test_only_sampled_clients_teach_and_all_validate(plain, tmp_path):
+    federation = in_memory(plain, tmp_path, AnchoredRounds(rounds=3, clients_per_round=2))
+    federation.run()
+    groups = [federation.totals[TEACHING, index].clients for index in (1, 2, 3)]
     assert {len(group) for group in groups} == {2} and len(set(groups)) > 1
-    assert all(validators(folder, index) == NAMES for index in range(4))
-    assert accuracy(folder) > round_accuracies(folder)[0] + GAIN / 2
+    assert all(list(federation.totals[VALIDATION, i].clients) == NAMES for i in (1, 2, 3, 4))
+    probs = predict_proba(federation.students.final, plain.public_inputs("test"))
+    correct = probs.argmax(axis=1) == np.load(plain.test_labels)["test"]
+    assert correct.mean() > round_accuracies(plain)[0] + GAIN / 2
 
 
 class CrashAtEachStage:

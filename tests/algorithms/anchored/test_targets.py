@@ -1,22 +1,19 @@
-"""The sum of anchored teachers' changes, and the strict bound on each."""
+"""The sum of anchored teachers' changes, the strict bound on each, and when the rounds stop."""
 
 from __future__ import annotations
 
 from dataclasses import asdict
-from pathlib import Path
-from types import SimpleNamespace
-from unittest.mock import Mock
 
 import numpy as np
 import pytest
 
 from fedkd.aggregation.anchored_targets import anchored_targets, bound_change
-from fedkd.aggregation.ensemble import ArrayEnsemble
-from fedkd.algorithms import Facts
-from fedkd.algorithms.anchored import AnchoredRounds, Participants, _Rounds
+from fedkd.algorithms import Facts, softmax
+from fedkd.algorithms.anchored import TEACHING, VALIDATION, AnchoredRounds
 from fedkd.calibration.validation import SCALES, ValidationSums
+from fedkd.methods.anchored_rule import AggregationRule
 from fedkd.methods.knot import KNOT
-from fedkd.pipeline.rounds import Round, RoundStudent
+from tests.memory_federation import MemoryClient, MemoryFederation, as_sent
 
 
 def distributions(seed: int, concentration: float = 0.3) -> np.ndarray:
@@ -66,30 +63,59 @@ def test_bounded_client_cannot_move_mass_to_a_class_that_the_student_rules_out()
     np.testing.assert_array_equal(bound_change(student, np.array([[-1.0, 1.0]]), 0.5), 0)
 
 
-@pytest.mark.parametrize("bounded", [False, True])
-def test_client_cannot_escape_the_bound_by_answering_only_once(bounded):
-    student = distributions(0, 1.0)
-    probs = np.stack([student, np.eye(5)[np.zeros(300, int)]], axis=1)
-    view = ArrayEnsemble(300, 5, np.array([9.0, 1.0]), probs=probs)
-    start = RoundStudent(Path(), np.log(student))
-    first = SimpleNamespace(starts={"independent": view}, method=KNOT(), space=None)
-    members = {"0": SimpleNamespace(num_samples=9), "1": SimpleNamespace(num_samples=1)}
-    federation = SimpleNamespace(facts=Facts(5, 300), members=members)
-    history = [Round(start, None, "independent")]
-    settings = AnchoredRounds(bounded=bounded, rounds=3)
-    rounds = _Rounds(settings, federation, first, Participants({"0": 9}, ["1"]), history)
-    (pull,) = rounds._pulls(["1"], range(300))
-    for change in (pull.probs, rounds._with_unheard_clients(student) - student):
-        assert (np.abs(change).sum(axis=1).max() <= 0.05 + 1e-9) == bounded
-    if not bounded:
-        np.testing.assert_allclose(change, 0.1 * (probs[:, 1] - student), atol=1e-5)
-
-
-def validation(client: str, loss: float, gain: float = 0, count: float = 100) -> SimpleNamespace:
+def validation(loss: float, gain: float = 0, count: float = 100) -> dict:
     """A reply with student 0's mean loss, which the current student lowers by ``gain``."""
     losses = count * (loss - gain * np.outer(SCALES, np.ones_like(SCALES)))
-    sums = ValidationSums(np.array([count]), losses, np.ones(5), np.ones((2, 5)))
-    return SimpleNamespace(clients=(client,), arrays=asdict(sums))
+    return asdict(ValidationSums(np.array([count]), losses, np.ones(5), np.ones((2, 5))))
+
+
+def scripted(num_samples: int, first: dict | None, later: dict | None, **options) -> MemoryClient:
+    """A client with these validations of student 0 and of later ones, which teaches no change."""
+    replies = {
+        VALIDATION: lambda index, **_: first if index == 1 else later,
+        TEACHING: lambda _, student: {"probs": as_sent(softmax(student.logits, 2))},
+    }
+    return MemoryClient(num_samples, replies=replies, **options)
+
+
+def run_rounds(algorithm, clients, folder, **students) -> MemoryFederation:
+    federation = MemoryFederation(algorithm, clients, Facts(5, 300), folder, **students)
+    federation.run()
+    return federation
+
+
+@pytest.mark.parametrize("bounded", [False, True])
+@pytest.mark.parametrize("validates", [False, True])
+def test_client_cannot_escape_the_bound_by_answering_only_once(
+    tmp_path, monkeypatch, bounded, validates
+):
+    """Its one reply counts in every round if the client validates, and else after the rounds."""
+    seen = []
+    combine = AggregationRule.combine
+
+    def spy(rule, anchor, changes):
+        changes = list(changes)
+        seen.extend((anchor, change.probs) for change in changes if change.client == "once")
+        return combine(rule, anchor, changes)
+
+    monkeypatch.setattr(AggregationRule, "combine", spy)
+    extreme = np.eye(5)[np.zeros(300, int)]
+    declines = [TEACHING] if validates else [TEACHING, VALIDATION]
+    replies = validation(1.0), validation(1.0, gain=0.1)
+    clients = {
+        "honest": scripted(900, *replies, probs=distributions(0, 1.0)),
+        "once": scripted(100, *replies, probs=extreme, declines=declines),
+    }
+    federation = run_rounds(AnchoredRounds(bounded=bounded, rounds=3), clients, tmp_path)
+    assert len(seen) == (2 if validates else 1)
+    for _, change in seen:
+        assert (np.abs(change).sum(axis=1).max() <= 0.05 + 1e-9) == bounded
+    if not validates:
+        ((student, change),) = seen
+        final = federation.students.result.soft_labels
+        np.testing.assert_allclose(final, student + change, atol=1e-6)
+        if not bounded:
+            np.testing.assert_allclose(final - student, 0.1 * (extreme - student), atol=1e-5)
 
 
 @pytest.mark.parametrize("bounded", [False, True])
@@ -97,50 +123,44 @@ def validation(client: str, loss: float, gain: float = 0, count: float = 100) ->
     ("gain", "before", "after", "count"),
     [(0.05, 0.5, 2, 100), (-0.1, 2, 0.5, 100), (0.05, 0.5, 0, 0)],
 )
-def test_liar_cannot_overrule_a_unanimous_validation(bounded, gain, before, after, count):
+def test_liar_cannot_overrule_a_unanimous_validation(
+    bounded, gain, before, after, count, *, tmp_path
+):
     honest = {"a": 0.7, "b": 0.8, "c": 1.2, "d": 1.3}
-    sizes = dict.fromkeys([*honest, "liar"], 1000)
-    view = ArrayEnsemble(300, 5, np.ones(1), probs=distributions(0)[:, None])
-    federation = Mock(members={name: Mock(num_samples=size) for name, size in sizes.items()})
-    start = Mock(starts={"generator": view}, method=KNOT(objective="barycenter"))
-    first = [validation(name, loss) for name, loss in honest.items()]
-    second = [validation(name, loss, gain) for name, loss in honest.items()]
-    federation.sum.side_effect = [
-        Mock(parts=[*first, validation("liar", before)]),
-        Mock(parts=[*second, validation("liar", after, count=count)]),
-    ]
-    rounds = _Rounds(AnchoredRounds(bounded=bounded), federation, start, Participants(sizes))
-    rounds.begin()
-    assert rounds.judge(Mock(), "anchored", asked=sizes) == (gain > 0)
+    clients = {
+        name: scripted(1000, validation(loss), validation(loss, gain))
+        for name, loss in honest.items()
+    }
+    clients["liar"] = scripted(1000, validation(before), validation(after, count=count))
+    students = {"classifier": distributions(0), "method": KNOT(objective="barycenter")}
+    federation = run_rounds(AnchoredRounds(bounded=bounded), clients, tmp_path, **students)
+    assert federation.totals[VALIDATION, 2]
+    assert ((TEACHING, 2) in federation.totals) == (gain > 0)
 
 
 @pytest.mark.parametrize(
-    ("gain", "rarest_class", "smallest_client", "num_held_out", "asked", "goes_on"),
+    ("gain", "rarest_class", "smallest_client", "num_held_out", "num_asked", "goes_on"),
     [
-        (0.0005, 1.0, 1000, 10_000, "ab", False),
-        (0.005, 1.0, 1000, 10_000, "ab", True),
-        (0.0005, 0.01, 1000, 10_000, "ab", True),
-        (0.0005, 1.0, 5, 10_000, "ab", True),
-        (0.0005, 1.0, 1000, 10_000, "a", True),
+        (0.0005, 1.0, 1000, 10_000, 2, False),
+        (0.005, 1.0, 1000, 10_000, 2, True),
+        (0.0005, 0.01, 1000, 10_000, 2, True),
+        (0.0005, 1.0, 5, 10_000, 2, True),
+        (0.0005, 1.0, 1000, 10_000, 1, True),
         # However small, a gain says nothing about a group that is hardly held out.
-        (1e-6, 1.0, 1000, 1000, "ab", False),
-        (1e-6, 0.01, 1000, 1000, "ab", True),
-        (1e-6, 1.0, 5, 1000, "ab", True),
-        (1e-6, 1.0, 1000, 100, "ab", True),
+        (1e-6, 1.0, 1000, 1000, 2, False),
+        (1e-6, 0.01, 1000, 1000, 2, True),
+        (1e-6, 1.0, 5, 1000, 2, True),
+        (1e-6, 1.0, 1000, 100, 2, True),
     ],
 )
 def test_small_gain_ends_the_rounds_unless_it_could_matter_to_a_few(
-    gain, rarest_class, smallest_client, *, num_held_out, asked, goes_on
+    gain, rarest_class, smallest_client, *, num_held_out, num_asked, goes_on, tmp_path
 ):
-    sizes = {"a": 1000, "b": smallest_client}
-    view = ArrayEnsemble(300, 5, np.ones(1), probs=distributions(0)[:, None])
-    federation = Mock(members={name: Mock(num_samples=size) for name, size in sizes.items()})
-    start = Mock(starts={"generator": view}, method=KNOT())
-    replies = [validation("a", loss, count=num_held_out) for loss in (1.0, 1.0 - gain)]
+    replies = [validation(loss, count=num_held_out) for loss in (1.0, 1.0 - gain)]
     for reply in replies:
-        reply.arrays["observed"] = 200 * np.array([rarest_class, 1, 1, 1, 1])
-    federation.sum.side_effect = [Mock(parts=[reply]) for reply in replies]
-    rounds = _Rounds(AnchoredRounds(), federation, start, Participants(sizes))
-    rounds.begin()
-    assert rounds.judge(Mock(), "anchored", asked=list(asked)) == goes_on
-    assert rounds.best == 1
+        reply["observed"] = 200 * np.array([rarest_class, 1, 1, 1, 1])
+    clients = {"a": scripted(1000, *replies), "b": scripted(smallest_client, None, None)}
+    algorithm = AnchoredRounds(clients_per_round=num_asked)
+    federation = run_rounds(algorithm, clients, tmp_path, classifier=distributions(0))
+    assert ((TEACHING, 2) in federation.totals) == goes_on
+    assert federation.students.result.best == 1

@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-import shutil
 from pathlib import Path
 
-import pytest
 from huggingface_hub import ModelCard
 
 from fedkd.app.report.model_cards import privacy_metadata, write_model_cards
@@ -14,15 +12,8 @@ from fedkd.app.run.task_type import task_from_results
 from fedkd.federation.privacy.guarantee import Guarantee
 from fedkd.federation.privacy.ledger import LEDGER_FILE
 from fedkd.federation.privacy.ledger_comparison import ClientTotals
-from fedkd.federation.run_directory import RunDirectory
 from fedkd.models.serialization import update_readme
 from fedkd.results.seed_result import load_results
-
-
-@pytest.fixture
-def run(completed_run: RunDirectory, tmp_path: Path) -> Path:
-    """A writable copy of a run without differential privacy."""
-    return shutil.copytree(completed_run.root.parent, tmp_path / "run", symlinks=True)
 
 
 def stated_privacy(run: Path) -> object:
@@ -30,22 +21,22 @@ def stated_privacy(run: Path) -> object:
     return card.data.get("differential_privacy")
 
 
-def test_card_names_the_clients_without_a_privacy_guarantee(run: Path) -> None:
-    results = load_results(run)
-    write_model_cards(results, task_from_results(run).load_metrics(run))
-    assert stated_privacy(run) == {"unprotected_clients": sorted(results[0].clients)}
+def test_card_names_the_clients_without_a_privacy_guarantee(stored_run: Path) -> None:
+    results = load_results(stored_run)
+    write_model_cards(results, task_from_results(stored_run).load_metrics(stored_run))
+    assert stated_privacy(stored_run) == {"unprotected_clients": sorted(results[0].clients)}
 
 
-def test_card_drops_its_guarantee_if_the_ledgers_were_lost(run: Path) -> None:
-    results = load_results(run)
-    summary = task_from_results(run).load_metrics(run)
+def test_card_drops_its_guarantee_if_the_ledgers_were_lost(stored_run: Path) -> None:
+    results = load_results(stored_run)
+    summary = task_from_results(stored_run).load_metrics(stored_run)
     guarantee = {"unit": "record", "epsilon": 1.0, "delta": 1e-5}
-    update_readme(find_student_dir(run, None), {}, {"differential_privacy": guarantee})
-    assert stated_privacy(run) == guarantee
-    for ledger in run.rglob(LEDGER_FILE):
+    update_readme(find_student_dir(stored_run, None), {}, {"differential_privacy": guarantee})
+    assert stated_privacy(stored_run) == guarantee
+    for ledger in stored_run.rglob(LEDGER_FILE):
         ledger.unlink()
     write_model_cards(results, summary)
-    assert stated_privacy(run) is None
+    assert stated_privacy(stored_run) is None
 
 
 def test_privacy_metadata_covers_all_clients_of_a_large_federation() -> None:

@@ -10,7 +10,7 @@ import pytest
 from fedkd.app.report.opening import learning_curve, opening_html
 from fedkd.app.report.summary import summarize
 from fedkd.errors import Notice
-from fedkd.results.seed_result import load_results, read_result
+from fedkd.results.seed_result import load_results
 from fedkd.results.seed_warnings import merge_warnings
 from tests.app.report.fake_run import METHODS
 from tests.app.report.html_page import Page
@@ -32,8 +32,8 @@ def test_curve_averages_seeds_that_stop_at_different_rounds(five_seeds):
     assert curve.pooled == pytest.approx(sum(pooled) / 2)
 
 
-def test_opening_can_be_embedded_and_names_no_method(brief_run):
-    results = [read_result(brief_run)]
+def test_opening_can_be_embedded_and_names_no_method(stored_run):
+    results = load_results(stored_run)
     html = opening_html(results, summarize(results))
     page = Page(html)
     assert not page.ids and not page.resources and "script" not in page.tags
