@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+from functools import cache
+
 import pytest
 
+from fedkd.data import federated_data
 from fedkd.data.readers import vectors
 
 
@@ -18,3 +21,5 @@ def small_clusters(request, monkeypatch):
         monkeypatch.setattr(vectors, "NUM_FEATURES", 2)
         monkeypatch.setattr(vectors, "NUM_CLUSTERS", 6)
         monkeypatch.setattr(vectors, "CLUSTER_SPLITS", {"train": 800, "test": 100, "transfer": 200})
+        # Splits are cached by the dataset's name, so this test must not share them with others.
+        monkeypatch.setattr(federated_data, "_split", cache(federated_data._split.__wrapped__))

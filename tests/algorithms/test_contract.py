@@ -104,7 +104,7 @@ def test_student_that_differs_between_runs_fails(tmp_path, monkeypatch, check, p
         ClassificationServer, "distill", lambda s, ones: distill(s, ones.cumsum(1) ** next(powers))
     )
     with pytest.raises(AssertionError, match=f"(?s)^{check}:.*{part}"):
-        check_algorithm(with_student(tmp_path, "teach"), checks=[check])
+        check_algorithm(with_student(tmp_path, "teach"), {"clients.count": 3}, checks=[check])
 
 
 @pytest.mark.parametrize("unit", ["record", "person", "client"])

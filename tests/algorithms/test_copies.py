@@ -40,13 +40,17 @@ CONSENSUS = PUBLIC | TWO_ROUNDS | {"algorithm.digest_epochs": 1, "algorithm.revi
 DP_SGD = {"privacy": {"epsilon": 8, "mechanism": {"name": "dp-sgd", "steps": 5}}}
 PATE = {"name": "pate", "num_teachers": 3}
 PAPER = {"method": {"name": "knot", "weights": "bias", "objective": "sum"}}
+THREE_CLIENTS = {"clients.count": 3}  # Otherwise, two are enough.
 CASES = {
     "one-shot": PUBLIC | PAPER,
     "one-shot lelp": PUBLIC | {"method": "lelp"},
     "one-shot pate": PUBLIC | {"privacy": {"epsilon": 8, "mechanism": PATE}},
-    "one-shot masked": SYNTHETIC | {"privacy.secure_aggregation": True},
+    "one-shot masked": SYNTHETIC | THREE_CLIENTS | {"privacy.secure_aggregation": True},
     "anchored": SYNTHETIC | TWO_ROUNDS | {"algorithm.bounded": True},
-    "anchored barycenter": PUBLIC | TWO_ROUNDS | {"method.0.objective": "barycenter"},
+    "anchored barycenter": PUBLIC
+    | THREE_CLIENTS
+    | TWO_ROUNDS
+    | {"method.0.objective": "barycenter"},
     "anchored unvalidated": PUBLIC
     | TWO_ROUNDS
     | {"privacy.allow": ["defaults", "-validation", "unvalidated_rounds"]},
@@ -56,7 +60,7 @@ CASES = {
     | BOW,
     "consensus dp-sgd": CONSENSUS | DP_SGD,
     "fedmd": CONSENSUS,
-    "feddf": CONSENSUS | {"algorithm.clients_per_round": 2},
+    "feddf": CONSENSUS | THREE_CLIENTS | {"algorithm.clients_per_round": 2},
     "ds-fl": CONSENSUS | {"algorithm.samples_per_round": 40},
     "fd": LOCAL,
     "fedproto": LOCAL | {"algorithm.dim": 8},
@@ -65,7 +69,7 @@ CASES = {
 
 def outcome(folder, changes):
     """Run in a directory with its own cache; return the models and the ledger's totals."""
-    checked = scenario(folder, changes)
+    checked = scenario(folder, {"clients.count": 2} | changes)
     make_plan(checked)
     directory = run(checked)
     if checked.plan.has_student:
@@ -90,7 +94,7 @@ def test_renamed_copy_gives_the_same_models_and_ledger(case, tmp_path):
 
 def test_edited_copy_gives_another_student_and_ledger(tmp_path):
     edit = ("teachers.predict()", "teachers.predict(federation.clients[:2])")
-    changes = PUBLIC | {"clients.quorum": 2}
+    changes = PUBLIC | THREE_CLIENTS | {"clients.quorum": 2}
     original = outcome(tmp_path, changes | {"algorithm.name": "one-shot"})
     edited = outcome(tmp_path, changes | write_copy(tmp_path, "one-shot", edit))
     assert original[0] != edited[0]

@@ -25,13 +25,15 @@ pytestmark = pytest.mark.usefixtures("small_clusters")
 
 PUBLIC = {"data.transfer.from": "transfer"}
 BRIEF = {"student": {"model": "mlp", "hidden_sizes": [8], "max_steps": 20}}
+TWO_CLIENTS = {"clients.count": 2}
+SECURE = {"privacy.secure_aggregation": True, "clients.count": 3}
 TEXTS = {"data.source": "generated:moods"}
 
 
 @pytest.fixture
 def teach(tmp_path, monkeypatch):
     """Return a function that runs ``lesson(students, ones)`` as the end of a server function."""
-    scenario = with_student(tmp_path, "teach")
+    scenario = with_student(tmp_path, "teach") | TWO_CLIENTS
     load_plugins(scenario["plugins"])
 
     def run(lesson, changes=()):
@@ -139,11 +141,9 @@ def test_student_has_the_default_method(tmp_path):
     assert [method.name for method in plan.methods] == ["knot"]
 
 
-@pytest.mark.parametrize(
-    "changes", [PUBLIC | BRIEF, TEXTS, TEXTS | {"privacy.secure_aggregation": True}]
-)
+@pytest.mark.parametrize("changes", [PUBLIC | BRIEF, TEXTS, TEXTS | SECURE])
 def test_student_costs_the_budget_that_statistics_and_steps_share(tmp_path, changes):
-    changes = changes | {"privacy.epsilon": 2, "method": ["cross-entropy", "knot"]}
+    changes = TWO_CLIENTS | changes | {"privacy.epsilon": 2, "method": ["cross-entropy", "knot"]}
     result = fedkd.run(with_student(tmp_path, "teach"), changes)
     entries = [e for e in result.seeds[0].records("ledger") if e["client"] == "client-0"]
     noises = [entry["event"]["noise"] for entry in entries if entry["event"]]
@@ -159,7 +159,7 @@ def test_result_has_both_kinds_of_model_and_says_what_the_student_learned_from(t
     data = {"source": "generated:moods", "domain_column": "domain", "max_samples": 200}
     changes = {f"data.{key}": value for key, value in data.items()}
     changes |= {"clients.partition.by": "domain", "run.baselines": True}
-    result = fedkd.run(with_student(tmp_path), changes)
+    result = fedkd.run(with_student(tmp_path, epochs=2), changes)
     (run,) = result.seeds
     assert len(result.student.predict(["so glad"])) == 1
     assert len(result.client_models) == len(result.sites) == 4

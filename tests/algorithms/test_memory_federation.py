@@ -10,6 +10,7 @@ from fedkd.algorithms.anchored import TEACHING, VALIDATION
 from fedkd.models.training.trainer import predict_proba
 from fedkd.students.student_trainer import read_test_probabilities
 from tests.algorithms.anchored.skewed_federation import (
+    FAST,
     held_out_losses,
     kept_round,
     skewed,
@@ -38,7 +39,9 @@ def test_algorithm_without_a_student_returns_the_same_arrays(tmp_path, name):
 
 
 def test_anchored_rounds_have_the_same_clients_losses_and_student(tmp_path):
-    real = run(skewed(tmp_path, algorithm={"rounds": 2, "clients_per_round": 2}))
+    algorithm = {"rounds": 2, "clients_per_round": 2}
+    model = FAST | {"max_steps": 15}
+    real = run(skewed(tmp_path, algorithm=algorithm, teacher=model, student=model))
     federation = in_memory(real, tmp_path / "memory")
     federation.run()
     for index in (1, 2):

@@ -147,6 +147,7 @@ def test_algorithms_do_not_share_the_cached_outputs_of_their_own_functions(tmp_p
 def test_reading_the_teacher_before_it_learns_trains_no_second_one(tmp_path):
     changes = PUBLIC | {"algorithm": {"name": "consensus", "rounds": 2, "revisit_epochs": 0}}
     changes["privacy"] = {"epsilon": 2, "mechanism": {"name": "dp-sgd", "steps": 5}}
+    changes["clients.count"] = 2
     reads = "teacher.fit(), teacher.probabilities(), teacher.bias()"
     copy = write_copy(tmp_path, "consensus", ("teacher.learn(", f"{reads}; teacher.learn("))
     original = fedkd.run(settings(tmp_path / "original"), changes).seeds[0]

@@ -99,6 +99,7 @@ def test_harmful_useless_or_diverged_teachers_leave_student_0_in_place(
 @pytest.mark.usefixtures("small_clusters")
 def test_too_little_validation_data_gives_the_one_shot_student(tmp_path, privacy):
     tables = {"data": DATA | {"max_samples": 120}, "clients": {"count": 3}, "privacy": privacy}
+    tables["teacher"] = FAST | {"max_steps": 10}
     scenario = skewed(tmp_path, **tables)
     one_shot = skewed(tmp_path, algorithm={"name": "one-shot"}, **tables)
     forecast = make_plan(scenario)
