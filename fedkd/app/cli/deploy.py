@@ -13,7 +13,6 @@ from fedkd.app import deploy
 from fedkd.app.cli import approval, enrollment
 from fedkd.app.cli.arguments import Overrides, ScenarioFile
 from fedkd.app.cli.groups import DeployCommands
-from fedkd.federation import deployment_settings
 
 app = typer.Typer(cls=DeployCommands, help="Create, start and stop a multi-machine deployment.")
 app.add_typer(approval.app)
@@ -57,6 +56,7 @@ def demo(
 
 def check_directory(folder: Path) -> None:
     """Validate a server's settings, or a client's with its policy and data. Show the roster."""
+    from fedkd.federation import deployment_settings
     from fedkd.federation.protocol.roster import ROSTER_FILE, read_roster
 
     set_private_umask()
@@ -73,6 +73,8 @@ def check_directory(folder: Path) -> None:
 
 
 def _serve(folder: Path) -> None:
+    from fedkd.federation import deployment_settings
+
     folder = folder.resolve()
     server = deployment_settings.is_server(folder)
     with deploy.daemon.service_process(folder):
@@ -91,6 +93,8 @@ def up(
     ] = False,
 ) -> None:
     """Start the server or client in the background, and wait until it is ready."""
+    from fedkd.federation import deployment_settings
+
     if foreground:
         _serve(folder)
         return

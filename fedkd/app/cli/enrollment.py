@@ -14,7 +14,6 @@ from fedkd.app import deploy
 from fedkd.app.cli.approval import By, print_review
 from fedkd.app.cli.arguments import Overrides, ask
 from fedkd.errors import DeployError
-from fedkd.federation import deployment_settings
 
 if TYPE_CHECKING:
     from fedkd.app.deploy.joining import ClientChoices
@@ -209,6 +208,8 @@ def renew(
     ] = "",
 ) -> None:
     """Renew the server's certificate, or create a client's next key, which `trust` activates."""
+    from fedkd.federation import deployment_settings
+
     if invitation or (folder / deployment_settings.CLIENT_FILE).is_file():
         typer.echo(f"Send {deploy.enrollment.rotate_key(folder, invitation)} to the coordinator.")
     else:

@@ -8,7 +8,6 @@ from fedkd.app.run.runner import pending_seeds, run_scenario
 from fedkd.models.training import trainer
 from fedkd.models.training.anchored_teacher import AnchoredTask
 from fedkd.pipeline import student
-from fedkd.pipeline import student as tuning
 from fedkd.results.seed_result import read_result
 from tests.cache.tiny import tiny
 from tests.data.types.pictures import write_folder
@@ -30,7 +29,6 @@ def fits(monkeypatch):
 
     record(trainer, "fit")
     record(student, "fit_student")
-    record(tuning, "fit_student")
     record(AnchoredTask, "_fit")
     return calls
 

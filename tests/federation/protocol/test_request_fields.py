@@ -19,8 +19,8 @@ ROOT = Path(clients.__file__).parent
 # Keys that are not literals, with the fields that they can stand for.
 COMPUTED_KEYS = {
     ("app.py", "ROUND"): ["round_number"],
-    ("runtime.py", "ROUND"): ["round_number"],
-    ("runtime.py", "key"): ["inputs", "history"],
+    ("step_runner.py", "ROUND"): ["round_number"],
+    ("step_runner.py", "key"): ["inputs", "history"],
     ("app.py", "GENERATOR_FIELD"): ["generator"],
     ("received_student.py", "GENERATOR_FIELD"): ["generator"],
     ("decode_generator", "GENERATOR_FIELD"): ["generator"],
@@ -28,8 +28,8 @@ COMPUTED_KEYS = {
     ("teachers/masked_predictions.py", "key"): ["weights", "prior_strength"],
     ("refusals.py", "ROUND"): ["round_number"],
     # A statistic's parameters and their digests, which are pinned on first use.
-    ("statistics.py", "key"): [],
-    ("statistics.py", "name"): [],
+    ("statistic_requests.py", "key"): [],
+    ("statistic_requests.py", "name"): [],
 }
 
 
