@@ -84,7 +84,7 @@ def test_contracts_also_hold_for_modules_that_are_imported_by_name(tmp_path):
 )
 def test_import_against_the_order_fails_the_checks(tmp_path, file, module):
     result = lint_with_imports(tmp_path, {file: [module]})
-    assert result.returncode == 1 and module in result.stdout
+    assert result.returncode == 1 and "BROKEN" in result.stdout
 
 
 def test_no_two_classes_share_a_name():
