@@ -56,14 +56,17 @@ def test_interrupted_resumed_and_reused_runs_report_each_round_once(tmp_path, ca
     assert max(m.round for m in resumed.rounds if m.kept) == kept_round(folder)
 
 
+@pytest.mark.usefixtures("small_clusters")
 def test_round_that_does_not_lower_the_loss_is_not_kept(tmp_path, monkeypatch):
     monkeypatch.setattr(ValidationSums, "loss", 0.5)
-    rounds = read_rounds(run(skewed(tmp_path)))
+    rounds = read_rounds(run(skewed(tmp_path, clients={"count": 2})))
     assert [(m.round, m.max_rounds, m.kept) for m in rounds] == [(0, 2, True), (1, 2, False)]
 
 
+@pytest.mark.usefixtures("small_clusters")
 def test_rounds_without_validation_have_no_loss(tmp_path):
-    rounds = read_rounds(run(skewed(tmp_path, algorithm={"name": "consensus", "rounds": 2})))
+    algorithm = {"name": "consensus", "rounds": 2, "digest_epochs": 1, "revisit_epochs": 1}
+    rounds = read_rounds(run(skewed(tmp_path, clients={"count": 2}, algorithm=algorithm)))
     assert [(m.round, m.val_loss) for m in rounds] == [(1, None), (2, None)]
 
 

@@ -81,6 +81,7 @@ QUICK = {"method": "cross-entropy", "run.baselines": False, "algorithm.rounds": 
 for role in ("teacher", "student"):
     QUICK |= {f"{role}.max_steps": 25, f"{role}.learning_rate": 0.05}
 ONE_SHOT = QUICK | {"algorithm": {"name": "one-shot", "rounds": None}}
+NO_OPEN_SET = ONE_SHOT | {"aggregation.instance_weights": "none"}
 BASE = {"data": {"source": signals(400, 0), "transfer": signals(100, 1)[0]}, "clients.count": 2}
 DP = ONE_SHOT | {"privacy.epsilon": 8}
 
@@ -159,10 +160,9 @@ def test_arrays_are_images_beside_a_built_in_cnn():
 
 @pytest.mark.parametrize("method", ["cross-entropy", "embedding-distillation", "lelp"])
 def test_plain_training_step_changes_nothing(method):
+    overrides = NO_OPEN_SET | {"method": method, "data.source": signals(160, 0)}
     probs = [
-        fedkd.run(
-            BASE, ONE_SHOT | {"method": method}, student=HeadFirst, training_step=step
-        ).student(X)
+        fedkd.run(BASE, overrides, student=HeadFirst, training_step=step).student(X)
         for step in (None, plain_step)
     ]
     np.testing.assert_allclose(*probs, atol=1e-5)
@@ -173,8 +173,7 @@ def test_changed_training_step_is_not_served_from_the_cache(role, monkeypatch):
     monkeypatch.delenv("FEDKD_CACHE", raising=False)
     scores = []
     for inner in (plain_step, swapping_step):
-        overrides = ONE_SHOT | {f"{role}.training_step": lambda *args, f=inner: f(*args)}
-        overrides["aggregation.instance_weights"] = "none"
+        overrides = NO_OPEN_SET | {f"{role}.training_step": lambda *args, f=inner: f(*args)}
         scores.append(
             fedkd.run(BASE, overrides, student=linear, teachers=linear).student.score(X, Y)
         )
@@ -266,7 +265,7 @@ def test_client_models_are_not_trained_with_a_factory_that_has_changed():
         return nn.Sequential(nn.Flatten(), nn.Linear(10, width), nn.Linear(width, 2))
 
     width = 3
-    result = fedkd.run(BASE, ONE_SHOT, student=linear, teachers=build)
+    result = fedkd.run(BASE, NO_OPEN_SET, student=linear, teachers=build)
     width = 4
     with raises(ModelError, key="factory", value="build"):
         result.client_models["client-0"]
@@ -296,7 +295,7 @@ def test_workers_train_the_same_student():
 
 
 def test_saved_model_needs_a_registered_factory_and_imports_nothing(monkeypatch):
-    result = fedkd.run(BASE, ONE_SHOT, student=linear)
+    result = fedkd.run(BASE, NO_OPEN_SET, student=linear)
     user_code._functions.clear()
     with raises(ScenarioError, value="linear", code="unknown_name"):
         fedkd.load_student(result.folder)
@@ -324,6 +323,7 @@ def test_scenario_file_names_a_factory_of_its_plugin():
     model = '{ model = "module", factory = "build", max_steps = 25, learning_rate = 0.05 }'
     Path("own.toml").write_text(
         f'name = "own"\nplugins = ["nets.py"]\nteacher = {model}\nstudent = {model}\n'
+        "run.baselines = false\n"
         'clients.count = 2\nalgorithm.rounds = 2\nmethod = [{ name = "cross-entropy" }]\n'
         '[data]\nsource = "data.npz"\ninput_type = "array"\n'
         'transfer = { from = "train", max_samples = 80 }'
@@ -395,7 +395,7 @@ def test_personalized_module_predicts_like_its_classifier(blend):
 
 
 def test_lelp_module_returns_one_logit_per_class():
-    student = fedkd.run(BASE, ONE_SHOT | {"method": "lelp"}, student=HeadFirst).student
+    student = fedkd.run(BASE, NO_OPEN_SET | {"method": "lelp"}, student=HeadFirst).student
     probs = student.module_(torch.tensor(X)).softmax(dim=1).detach()
     np.testing.assert_allclose(probs, student.predict_proba(X), atol=1e-5)
 

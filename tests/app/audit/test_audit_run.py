@@ -9,6 +9,7 @@ import numpy as np
 import pytest
 from typer.testing import CliRunner
 
+import fedkd
 from fedkd._utils.files import read_json, read_jsonl
 from fedkd.app.audit.run import (
     audit_run,
@@ -20,7 +21,6 @@ from fedkd.app.audit.run import (
 from fedkd.app.cli.app import app
 from fedkd.app.report.page import write_report
 from fedkd.app.report.sections.audit import print_audit
-from fedkd.app.run.runner import run_scenario
 from fedkd.app.scenario.load import scenario_path
 from fedkd.errors import AuditError, DataError
 from fedkd.federation.run_directory import RunDirectory
@@ -56,7 +56,7 @@ def audited(tmp_path_factory):
         student={"model": "bow", "epochs": 1},
         method=[{"name": "lelp", "split_at": "server", "num_subclasses": 2}],
     )
-    finished = run_scenario(scenario)
+    finished = fedkd.run(scenario, {"run.baselines": False})
     predictions_dir = finished.seeds[0].transfer_predictions
     before = sorted((path, path.stat().st_mtime_ns) for path in predictions_dir.rglob("*"))
     result = CliRunner().invoke(app, ["audit", str(finished.folder.parent), "--max-members", "60"])

@@ -164,6 +164,8 @@ def test_local_only_matches_centralized_only_with_one_client(tmp_path: Path, cou
     config = scenario(
         clients={"count": count, "partition": {"by": "shards"}},
         baseline=[{"name": name} for name in names],
+        algorithm={"name": "one-shot"},
+        aggregation={"instance_weights": "none"},
         teacher={"epochs": 2},  # as the student, which is the centralized model
         run={"output_dir": str(tmp_path)},
     )

@@ -27,12 +27,14 @@ from fedkd.federation.run_directory import RunDirectory
 from tests.app.cli.commands import SCENARIO, fedkd
 from tests.errors import codes, raises, run_cli
 
+BRIEF = ("--set", "algorithm.rounds=2", "--set", "teacher.max_steps=10")
+
 
 @pytest.fixture(scope="module")
 def workspace(tmp_path_factory) -> Path:
     folder = tmp_path_factory.mktemp("home")
     (folder / "tiny.toml").write_text(SCENARIO)
-    result = fedkd("run", "tiny.toml", cwd=folder)
+    result = fedkd("run", "tiny.toml", *BRIEF, cwd=folder)
     assert result.returncode == 0, result.stderr
     (folder / "output.txt").write_text(result.stdout)
     return folder
@@ -134,6 +136,8 @@ def test_sweep_prints_the_warnings_of_its_trials(tmp_path):
         "student.learning_rate=1e-30",  # leaves the student untrained
         "--set",
         "data.max_samples=100",
+        "--set",
+        "aggregation.instance_weights=none",
     )
     result = fedkd("sweep", "tiny.toml", "--grid", "student.epochs=[1]", *changes, cwd=tmp_path)
     assert result.returncode == 0 and re.search(r"^1 +1 +knot", result.stdout, re.M)

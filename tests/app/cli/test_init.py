@@ -28,6 +28,7 @@ from fedkd.data.readers.sources import resolve_sources
 from fedkd.errors import FedkdError
 from tests.errors import raises
 
+pytestmark = pytest.mark.usefixtures("cached_json_schema")
 WORDS = {"schlecht": "slow cold dirty", "geht so": "plain usual fine", "schön": "warm quick fresh"}
 STARS = dict(zip(WORDS, ("1", "3", "5"), strict=True))
 
@@ -64,7 +65,7 @@ def test_init_infers_columns_and_generates_a_runnable_scenario(tmp_path):
     assert (scenario.data.domain_column, scenario.clients.partition.by) == ("shop", "domain")
     assert scenario.labels.values == {"1": 1.0, "3": 3.0, "5": 5.0}
     with chdir(tmp_path):
-        overrides = ["teacher.epochs=1", "student.epochs=1"]
+        overrides = ["teacher.epochs=1", "student.epochs=1", "data.transfer.max_samples=200"]
         results = run_scenario(load_scenario("reviews.toml", overrides))
         result = json.loads(results.seeds[0].result.read_text())
     assert set(result["clients"]) == set(shops)

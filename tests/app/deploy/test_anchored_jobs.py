@@ -48,7 +48,7 @@ def test_consenting_clients_run_rounds_that_are_bounded_unless_they_are_masked(t
 def test_small_deployment_trains_one_shot_teachers(tmp_path, monkeypatch, agreed_size):
     monkeypatch.setattr(federation, "AGREED_SIZE", agreed_size)
     root = hospitals.deploy(tmp_path, CONSENT, size=40)
-    job = submit(root)
+    job = submit(root, "student.epochs=1", "clients.evaluate_student=false")
     run = run_job(root, job)
     assert warned(run, "too_little_validation") and not held_out_losses(run)
     assert len(list(run.transfer_predictions.glob("*/probs.npy"))) == 4

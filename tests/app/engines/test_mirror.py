@@ -175,6 +175,7 @@ def listed(worker, monkeypatch):
     return counts
 
 
+@pytest.mark.usefixtures("small_clusters")
 def test_requests_on_other_nodes_list_no_earlier_rounds(listed, tmp_path):
     def last_round(rounds):
         fedkd.run(toy(tmp_path, "fd", rounds=rounds, epochs=1), SECURE | {"run.backend": "ray"})

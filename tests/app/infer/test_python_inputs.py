@@ -39,6 +39,7 @@ BASE = {
     "clients.count": 2,
     "method": "cross-entropy",
     "run.baselines": False,
+    "aggregation.instance_weights": "none",
 }
 
 
@@ -204,7 +205,8 @@ def test_custom_methods_receive_predictions_shaped_samples_by_teachers_by_classe
             chunks = self.iter_chunks(predictions)
             return Targets(concat_chunks(np.einsum("stc,st->sc", *chunk) for chunk in chunks))
 
-    nll = fedkd.run(BASE, {"method": [Mean, "cross-entropy"]}).metrics.nll
+    weighted = {"aggregation.instance_weights": None}  # the default
+    nll = fedkd.run(BASE, weighted | {"method": [Mean, "cross-entropy"]}).metrics.nll
     assert nll["Mean"] == pytest.approx(nll["cross-entropy"], abs=1e-4)
 
 

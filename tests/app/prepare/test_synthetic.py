@@ -35,6 +35,7 @@ from tests.patients import PATIENT_SCHEMA, patients, symptoms
 from tests.wire import expand_bytes
 
 SHORT_TEACHERS = {"teacher.epochs": None, "teacher.max_steps": 20}
+NO_BASELINES = {"run.baselines": False}
 GENERATOR = "generator-classifier"
 FEDAVG = {"name": "fedavg", "num_rounds": 2, "learning_rate": 0.1}
 
@@ -138,7 +139,7 @@ def test_redistilling_needs_no_client_and_keeps_the_transfer_set(finished):
 
 def test_interrupted_run_resumes_without_asking_for_statistics_again(finished, tmp_path):
     _, result = finished
-    scenario = hospitals(tmp_path, **BRIEF)
+    scenario = hospitals(tmp_path, **BRIEF, **NO_BASELINES)
 
     def interrupt(direction, message, data):
         if direction == "down" and request_stage(message) == (TEACHING, 1):
@@ -221,7 +222,7 @@ def test_constant_synthetic_columns_are_named():
 
 def test_client_that_declines_statistics_still_predicts(tmp_path):
     declines = {"privacy.override": [{"clients": [0], "allow": ["defaults", "-exact_statistics"]}]}
-    scenario = hospitals(tmp_path, **BRIEF, **declines)
+    scenario = hospitals(tmp_path, **BRIEF, **declines, **{"student.epochs": 2})
     assert notices(make_plan(scenario))["statistics_declined"].details["clients"] == ["client-0"]
     result = run(scenario)
     assert releases(result, "client-0") == {"probabilities", "validation"}
@@ -261,7 +262,9 @@ def test_models_scale_a_mostly_constant_column_by_its_range(tmp_path):
     rows = patients(750)
     rows["dose"] = np.where(rows.index % 5, 0, rows.glucose / 100)
     quick = {"data.schema": None, "privacy.statistics_only": True, "student.epochs": 1}
-    transfer = run(hospitals(tmp_path, rows, **quick)).folder.public_inputs("transfer")
+    transfer = run(hospitals(tmp_path, rows, **quick, **NO_BASELINES)).folder.public_inputs(
+        "transfer"
+    )
     assert TableEncoder.fit(transfer).scale[transfer.numeric.index("dose")] < 20
 
 
@@ -287,7 +290,7 @@ def test_budget_goes_to_the_statistics_and_no_prediction_follows(tmp_path, secur
 def test_dp_needs_declared_ranges_and_warns_about_noise(tmp_path):
     with raises(DataError, code="undeclared_domain"):
         make_plan(hospitals(tmp_path, **{"privacy.epsilon": 1, "data.schema": None}))
-    scenario = hospitals(tmp_path, **{"privacy.epsilon": 0.01})
+    scenario = hospitals(tmp_path, **NO_BASELINES, **{"privacy.epsilon": 0.01})
     assert "low_signal" in notices(make_plan(scenario))
     assert codes(run(scenario)) & {"weak_signal", "absent_classes"}
 

@@ -34,6 +34,8 @@ from tests.cache.tiny import tiny, write_data
 pytestmark = pytest.mark.usefixtures("blank_charts")
 SITES = {"data.domain_column": "site", "clients.partition.by": "domain"}
 TWO_FOLDS = SITES | {"data.cv": 2, "algorithm.rounds": 1, "teacher.max_steps": 2}
+SHORT_TEACHERS = {"teacher.max_steps": 10}
+NO_OPEN_SET = {"aggregation.instance_weights": "none"}
 
 
 def split(scenario):
@@ -49,9 +51,9 @@ def patients():
     return frame
 
 
-def fit(frame, folder, **arguments):
+def fit(frame, folder, changes, **arguments):
     small = {"data.transfer.max_samples": 60, "student.epochs": 2}
-    overrides = small | {"run.output_dir": str(folder)}
+    overrides = small | {"run.output_dir": str(folder)} | changes
     sites = {"north": frame[:60], "south": frame[60:]}
     return fedkd.fit(sites, "y", group="person", overrides=overrides, **arguments)
 
@@ -97,7 +99,7 @@ def test_folds_are_suggested_where_they_help_and_are_allowed(size, changes, expe
 
 def test_default_run_only_suggests_folds(tmp_path, monkeypatch):
     monkeypatch.delattr(runner, "run_folds")
-    result = run_scenario(tiny(tmp_path, TWO_FOLDS, {"data.cv": None}))
+    result = run_scenario(tiny(tmp_path, TWO_FOLDS, NO_OPEN_SET, {"data.cv": None}))
     assert result.num_folds is None and result.sites.num_test_samples.sum() == 30
     assert "cv=5" in str(result) and "cv=5" in result.report.read_text()
     assert "out-of-fold" not in str(result)
@@ -129,7 +131,7 @@ def test_scores_are_those_of_the_students_that_did_not_see_the_rows(tmp_path, mo
             balanced[unseen.index] = student.with_rule("balanced").predict(unseen)
 
     monkeypatch.setattr(runner, "_simulate", predict_unseen_rows)
-    result = fit(frame, tmp_path, cv=2)
+    result = fit(frame, tmp_path, SHORT_TEACHERS, cv=2)
 
     scores = result.metrics.iloc[0]
     assert scores.nll == pytest.approx(log_loss(frame.y, risks), abs=1e-5)
@@ -171,7 +173,8 @@ def test_run_is_one_shot_if_its_folds_are_too_small_to_validate(tmp_path):
 
 def test_redistilled_student_of_small_folds_is_blended_too(tmp_path):
     frame = pd.concat([patients(), patients() + np.array([0.1, 0.1, 0, 60])], ignore_index=True)
-    result = fit(frame.assign(y=frame.y > 0), tmp_path, cv=2)
+    changes = SHORT_TEACHERS | {"run.baselines": False}
+    result = fit(frame.assign(y=frame.y > 0), tmp_path, changes, cv=2)
     for _ in range(2):  # The second source has no folds of its own.
         with patch("fedkd.pipeline.targets.mixture", wraps=mixture) as blended:
             result = fedkd.redistill(result.folder)
@@ -181,7 +184,7 @@ def test_redistilled_student_of_small_folds_is_blended_too(tmp_path):
 def test_folds_select_nothing_if_any_client_has_dp(tmp_path):
     write_data(tmp_path / "data.csv", size=780)
     privacy = {"privacy.override": [{"clients": ["x"], "epsilon": 4}], "run.baselines": False}
-    scenario = tiny(tmp_path, TWO_FOLDS, privacy, public=True)
+    scenario = tiny(tmp_path, TWO_FOLDS, privacy, {"data.transfer.num_augmented": 0}, public=True)
     (run,) = run_scenario(scenario).seeds
     result = read_result(run)
     assert result.has_anchored_rounds and not result.is_refit
@@ -223,7 +226,7 @@ def test_student_learns_from_all_rows_with_the_folds_selection(best, secure, tmp
 
 
 def test_mean_baseline_predicts_the_mean_of_the_other_folds(tmp_path):
-    result = fit(patients(), tmp_path, cv=2, bins=3, method="kd")
+    result = fit(patients(), tmp_path, NO_OPEN_SET, cv=2, bins=3, method="kd")
     arrays = read_arrays(result.seeds[0].predictions_file)
     first, second = (arrays["target"][arrays["fold"] == fold] for fold in (0, 1))
     residuals = np.concatenate([first - second.mean(), second - first.mean()])
@@ -233,6 +236,8 @@ def test_mean_baseline_predicts_the_mean_of_the_other_folds(tmp_path):
 def test_every_experiment_and_baseline_is_cross_validated(tmp_path):
     changes = {
         "data.cv": 2,
+        "data.transfer.num_augmented": 0,
+        "clients.count": 2,
         "algorithm": {"name": "consensus", "rounds": 2},
         "method": [{"name": "cross-entropy"}, {"name": "kd"}],
         "baseline": [
@@ -291,12 +296,12 @@ def test_folds_do_not_reach_callbacks_or_redistilled_students(tmp_path):
         def on_round_end(self, metrics):
             rounds.append(metrics)
 
-    scenario = tiny(tmp_path, TWO_FOLDS, {"run.baselines": False})
+    scenario = tiny(tmp_path, TWO_FOLDS, NO_OPEN_SET, {"run.baselines": False})
     result = run_scenario(scenario, callbacks=[Recorder()])
     assert result.num_folds == 2 and len(rounds) == 1
     other = fedkd.redistill(result.folder, {"method": "kd"})
     assert other.num_folds is None and "accuracy" not in other.metrics
-    assert "centralized" in run_scenario(tiny(tmp_path, TWO_FOLDS)).metrics.index
+    assert "centralized" in run_scenario(tiny(tmp_path, TWO_FOLDS, NO_OPEN_SET)).metrics.index
 
 
 @pytest.mark.parametrize(

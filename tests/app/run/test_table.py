@@ -158,7 +158,7 @@ def test_server_takes_the_same_rows_from_every_algorithm(mixed, tmp_path):
     scenario = skewed_digits(
         tmp_path, [{"name": "one-shot"}, FD], method="knot", teacher=ALONE["teacher"]
     )
-    result = fedkd.run(scenario, {"server.max_samples": 50})
+    result = fedkd.run(scenario, {"server.max_samples": 50, "run.baselines": False})
     (run,) = result.experiment("fd").seeds
     assert rows_of(run) == rows_of(result.seeds[0]) != rows_of(mixed.seeds[0])
 
