@@ -143,7 +143,7 @@ def test_request_needing_other_releases_is_refused(changes, exclude, fields, sou
 @pytest.mark.parametrize("task", [SECURE, {"algorithm.rounds": 2}])
 def test_client_cannot_be_removed_after_secure_aggregation_or_several_rounds(task, tmp_path):
     write_data(tmp_path / "data.csv", size=VALIDATED_SIZE)
-    folder = complete(tiny(tmp_path, task, {"teacher.max_steps": 2}))
+    folder = complete(tiny(tmp_path, task, {"run.baselines": False, "teacher.max_steps": 2}))
     with raises(ScenarioError, key=next(iter(task))):
         fedkd.redistill(folder.root, exclude=next(iter(folder.read_manifest().clients)))
 

@@ -29,6 +29,8 @@ from tests.federation.toy import toy
 from tests.hub import MINILM, from_hub
 from tests.tiny_bert import write_tiny_bert
 
+pytestmark = pytest.mark.usefixtures("small_clusters")
+
 EXPLODING = {"learning_rate": 1e30}
 ONE_SHOT = {"name": "one-shot"}
 

@@ -15,6 +15,8 @@ from fedkd.federation.algorithm import Part, Total
 from tests.errors import codes, raises
 from tests.federation.toy import toy
 
+pytestmark = pytest.mark.usefixtures("small_clusters")
+
 
 @pytest.fixture
 def run_with(tmp_path, monkeypatch):

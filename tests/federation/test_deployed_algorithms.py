@@ -71,6 +71,7 @@ EXACT = f"allow = {['defaults', 'exact_statistics', *STEPS]}\n"
 NOISY = "allow = ['defaults', 'count.count']\n"
 SECURE = "privacy.secure_aggregation=true"
 COUNT = ("algorithm.name=count", "privacy.epsilon=2")
+BRIEF = ("algorithm.epochs=1", "teacher.max_steps=5", "student.max_steps=5")
 
 
 @pytest.fixture
@@ -443,7 +444,7 @@ def test_job_sends_its_student_and_has_the_clients_evaluate_the_final_one(root, 
     for name in NAMES:
         set_policy(root / "clients" / name, policy)
     student = ("algorithm.name=sharpen", "method=[{name='kd'}]", "data.transfer.max_samples=200")
-    job = submit(root, *student, *overrides)
+    job = submit(root, *student, *BRIEF, *overrides)
     run = run_job(root, job)
     result = read_result(run)
     assert result.client_evaluation and not result.has_independent_teachers
@@ -480,7 +481,7 @@ def test_job_names_only_a_module_factory_that_is_registered(root, monkeypatch):
     scenario = SCENARIO.replace('algorithm.name = "add"', 'method = [{ name = "cross-entropy" }]')
     (root / "server/scenario.toml").write_text(scenario)
     settings = ("student.model=module", "student.max_steps=5", "data.transfer.max_samples=100")
-    settings += ("algorithm.name=one-shot", "clients.evaluate_student=false")
+    settings += ("algorithm.name=one-shot", "clients.evaluate_student=false", "teacher.max_steps=5")
     with raises(ScenarioError, code="unknown_name"):
         submit(root, *settings, "student.factory=torch.nn:Identity")
     fedkd.register(lambda num_features: nn.Linear(num_features, 2), "net")

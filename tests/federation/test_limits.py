@@ -65,11 +65,13 @@ def demanded(scenario) -> dict[str, int]:
     return dict(dict(make_plan(scenario).releases)["limits"].details)
 
 
+@pytest.mark.usefixtures("small_clusters")
 def test_every_round_counts(tmp_path):
     assert demanded(skewed(tmp_path, algorithm={"rounds": 5}))["max_queries"] == 1 + 6 + 5 * 300
 
 
 @pytest.mark.parametrize("case", CASES)
+@pytest.mark.usefixtures("small_clusters")
 def test_one_less_than_demanded_is_refused(tmp_path, case):
     for key, limit in demanded(limited(tmp_path, case)).items():
         with raises(PolicyError, key=f"privacy.{key}", value=limit - 1):

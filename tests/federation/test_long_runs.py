@@ -16,6 +16,8 @@ from fedkd.pipeline.client_model import ClientModel
 from tests.errors import raises
 from tests.federation.toy import toy
 
+pytestmark = pytest.mark.usefixtures("small_clusters")
+
 SECURE = {"clients.count": 3, "privacy.secure_aggregation": True}
 
 
@@ -25,7 +27,7 @@ def test_function_calls_of_a_round_do_not_grow(tmp_path, options):
         fedkd.run(toy(tmp_path, "idle", rounds=rounds), options).arrays["calls"]
         for rounds in (6, 2000)
     )
-    assert long[-4:].min() < 1.02 * short[-4:].min()
+    assert long.min() < 1.02 * short.min()
 
 
 @pytest.mark.parametrize("crash_in", ["write_array", "publish_model"])

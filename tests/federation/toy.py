@@ -129,7 +129,7 @@ class Echo(Algorithm):
 
 
 class Idle(Algorithm):
-    """Counts the function calls of server and clients in each of up to 20 empty rounds."""
+    """Counts the function calls of server and clients in the last four of up to 20 empty rounds."""
 
     name: Literal["idle"] = "idle"
     rounds: int = 1
@@ -144,11 +144,17 @@ class Idle(Algorithm):
         return term
 
     def run(self, federation):
+        def take_round(index):
+            federation.send("term", index, {"x": [1]})
+            federation.sum("idle", index)
+
+        rounds = range(min(self.rounds, 20))
+        for index in rounds[:-4]:
+            take_round(index)
         calls = []
-        for index in range(min(self.rounds, 20)):
+        for index in rounds[-4:]:
             with cProfile.Profile() as profile:
-                federation.send("term", index, {"x": [1]})
-                federation.sum("idle", index)
+                take_round(index)
             calls.append(sum(entry.callcount for entry in profile.getstats()))
         return {"calls": calls}
 

@@ -42,7 +42,7 @@ def delays(monkeypatch):
 @pytest.fixture(scope="module")
 def finished(tmp_path_factory):
     app = App(tmp_path_factory.mktemp("finished"), SYNTHETIC)
-    app.run()
+    app.first_seed = app.run().seeds[0]
     return app
 
 
@@ -98,9 +98,11 @@ def test_module_learns_from_masked_and_noisy_replies(tmp_path):
 
 
 @pytest.mark.parametrize("uses_dp", [False, True])
-def test_noise_does_not_follow_from_the_seed(uses_dp, tmp_path):
-    options = {"scenario": PRIVATE, "policy": BUDGET} if uses_dp else {"scenario": SYNTHETIC}
-    first, second = (App(tmp_path / name, **options).run().seeds[0] for name in "ab")
+def test_noise_does_not_follow_from_the_seed(uses_dp, finished, tmp_path):
+    if uses_dp:
+        first, second = (App(tmp_path / n, PRIVATE, policy=BUDGET).run().seeds[0] for n in "ab")
+    else:
+        first, second = finished.first_seed, App(tmp_path, SYNTHETIC).run().seeds[0]
     assert first.generator.read_bytes() != second.generator.read_bytes()
 
 

@@ -34,6 +34,9 @@ from tests.flower.apps import (
     accuracy,
 )
 
+# Skips the open-set models, in tests that are not about models or about what a node releases.
+UNWEIGHTED = ONE_SHOT | {"aggregation.instance_weights": "none"}
+
 
 def failed_clients(result):
     return {event["client"] for event in events(result.seeds[0], event="unusable reply")}
@@ -193,7 +196,7 @@ def test_interrupted_run_resumes_with_other_node_ids(tmp_path):
             raise KeyboardInterrupt
         return call_next(message, context)
 
-    app = App(tmp_path, SYNTHETIC)
+    app = App(tmp_path, SYNTHETIC | {"teacher.max_steps": 10})
     with pytest.raises(KeyboardInterrupt):
         app.connect(interrupt).run()
     app.nodes.reverse()
@@ -206,7 +209,7 @@ def test_interrupted_run_resumes_with_other_node_ids(tmp_path):
 
 
 def test_misconfigured_node_costs_only_its_own_contribution(tmp_path):
-    app = App(tmp_path, ONE_SHOT | {"clients.quorum": 2})
+    app = App(tmp_path, UNWEIGHTED | {"clients.quorum": 2})
     app.change(0, data=SITES[0].drop(columns="label"))
     result = app.run()
     assert accuracy(result.student) > 0.85
@@ -214,7 +217,7 @@ def test_misconfigured_node_costs_only_its_own_contribution(tmp_path):
 
 
 def test_nodes_evaluate_the_student_on_their_test_sets(tmp_path):
-    scenario = ONE_SHOT | {"clients.evaluate_student": True}
+    scenario = UNWEIGHTED | {"clients.evaluate_student": True}
     policy = ONE_ROUND | {"allow": ["defaults", "student_evaluation"]}
     result = App(tmp_path, scenario, policy=policy, test=SITES[1]).run()
     scores = read_json(result.seeds[0].result)["client_evaluation"]["scores"]
@@ -222,7 +225,7 @@ def test_nodes_evaluate_the_student_on_their_test_sets(tmp_path):
 
 
 def test_late_node_is_awaited_until_the_timeout(tmp_path):
-    app = App(tmp_path, ONE_SHOT)
+    app = App(tmp_path, UNWEIGHTED)
     nodes = app.grid.get_node_ids()
     app.grid.get_node_ids = lambda: nodes[:2]
     with raises(QuorumError, key="clients.count"):

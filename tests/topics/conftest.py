@@ -50,4 +50,7 @@ def recorded(tmp_path_factory: pytest.TempPathFactory) -> RecordedRun:
     ]
     topics = {"baselines": ["lda", "centralized"]}
     scenario = small_topics(tmp_path_factory.mktemp("runs"), method=methods, topics=topics)
-    return RecordedRun(run_scenario(scenario, on_message=record), messages)
+    with pytest.MonkeyPatch.context() as patch:
+        # Each pass of the soft alignment takes over a second on these barely trained topics.
+        patch.setattr("fedkd.topics.alignment.ITERATIONS", 1)
+        return RecordedRun(run_scenario(scenario, on_message=record), messages)

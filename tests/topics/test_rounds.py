@@ -32,6 +32,7 @@ from fedkd.federation.protocol.messages import (
 )
 from fedkd.federation.run_directory import RunDirectory
 from tests.end_to_end.small import PowerCutError, power_cut
+from tests.end_to_end.small import run as run_without_report
 from tests.errors import codes, events, raises
 from tests.federation.step_requests import request_stage
 from tests.topics.requests import send_array, take
@@ -87,7 +88,7 @@ def test_run_resumed_in_second_round_matches_uninterrupted_run(
 
 def test_clients_are_sampled_per_round_from_seed(tmp_path: Path) -> None:
     rounds = {"rounds": 3, "clients_per_round": 2}
-    folder = run(tmp_path, rounds)
+    folder = run_without_report(small_topics(tmp_path, algorithm=rounds))
     sampled = [frozenset(sample_names(NAMES, 2, 0, index)) for index in range(3)]
     assert len(set(sampled)) > 1, "the test needs different clients in different rounds"
     history = read_json(folder.result)["rounds"]
@@ -138,7 +139,7 @@ def test_codistillation_is_independent_of_earlier_local_models(
 def test_client_refusing_codistillation_keeps_first_round_predictions(tmp_path: Path) -> None:
     override = [{"clients": ["client-1"], "allow": ["defaults", "-codistillation"]}]
     scenario = small_topics(tmp_path, algorithm={"rounds": 2}, privacy={"override": override})
-    folder = run_scenario(scenario).seeds[0]
+    folder = run_without_report(scenario)
     first, last = read_json(folder.result)["rounds"]
     unchanged = [name for name in NAMES if first["clients"][name] == last["clients"][name]]
     assert unchanged == ["client-1"]
@@ -155,10 +156,9 @@ def test_late_client_joins_next_round(tmp_path: Path) -> None:
             raise RuntimeError("offline")
         return app(message, context)
 
-    data = {"source": "generated:topics", "transfer": {"from": "train", "max_samples": 200}}
     clients = {"count": 3, "quorum": 2}
-    scenario = small_topics(tmp_path, algorithm={"rounds": 2}, clients=clients, data=data)
-    folder = run_scenario(scenario, client_app=late_app).seeds[0]  # type: ignore[arg-type]
+    scenario = small_topics(tmp_path, algorithm={"rounds": 2}, clients=clients)
+    folder = run_without_report(scenario, client_app=late_app)  # type: ignore[arg-type]
     first, last = read_json(folder.result)["rounds"]
     assert set(last["clients"]) - set(first["clients"]) == {"client-2"}
     kinds = [e["kind"] for e in folder.records("ledger") if e["client"] == "client-2"]
@@ -166,6 +166,7 @@ def test_late_client_joins_next_round(tmp_path: Path) -> None:
     assert "train" not in kinds, "a late client is initialized from the student's topics"
 
 
+@pytest.mark.usefixtures("blank_charts")
 def test_client_changing_num_topics_between_rounds_is_excluded(tmp_path: Path) -> None:
     """Its stored predictions would mix chunks with five topics and chunks with three."""
 

@@ -269,7 +269,8 @@ def test_student_translates_the_labels_of_a_dataset_that_lacks_a_class():
 @pytest.mark.parametrize("transform", [invert, rename])
 def test_training_and_prediction_see_the_same_transformed_images(transform):
     *sites, public, new = (hub(inverted=True).with_transform(transform) for _ in range(4))
-    student = fedkd.fit(sites, student=linear, overrides=QUICK | {"data.transfer": public}).student
+    overrides = QUICK | {"data.transfer": public, "aggregation.instance_weights": "none"}
+    student = fedkd.fit(sites, student=linear, overrides=overrides).student
     assert student.score(new, [0, 1, 2] * 20) == 1
     assert student.module_(batch()).argmax(dim=1).tolist() == [0, 1, 2] * 20
 
