@@ -16,7 +16,7 @@ test it in ``tests/aggregation/test_weights.py``. Describe it for users in
 Under secure aggregation, each client computes its own unnormalized weight, without seeing the other
 teachers or ``sizes``. A new scheme's weights must then lie in [0, 1], or
 :func:`fedkd.federation.privacy.secure_aggregation.fixed_point.fixed_point_scale` must know their
-bound.
+bound. That applies to one-shot runs: masked anchored rounds accept only ``size`` and ``uniform``.
 """
 
 from __future__ import annotations

@@ -120,7 +120,7 @@ _ANCHORED = (
     Rule(
         f.MASKED_CONFIDENCE_WEIGHTS,
         f.ANCHORED,
-        "no client knows the total of these weights",
+        "under secure aggregation, no client knows the total of these weights",
         steers_defaults=False,  # A choice of weights does not ask for another protocol.
     ),
     Rule(f.UNMET_TEACHERS, f.NO_TEACHERS, "the clients then train no teachers"),
