@@ -8,7 +8,7 @@ from typing import Any
 
 import numpy as np
 from sklearn.compose import make_column_transformer
-from sklearn.ensemble import HistGradientBoostingClassifier
+from sklearn.ensemble import HistGradientBoostingClassifier, RandomForestClassifier
 from sklearn.feature_extraction.text import TfidfVectorizer
 from sklearn.impute import SimpleImputer
 from sklearn.linear_model import LogisticRegression
@@ -86,6 +86,14 @@ class PooledData:
         ece = expected_calibration_error(probs, self.test.label)
         return score(probs, self.test.label) | {"ece": round(float(ece), 4)}
 
+    def score_sites(self, probs: FloatArray) -> Record:
+        """Return :meth:`score` as "student", and each site's own log loss as "sites"."""
+        sites = owners(self.test)
+        true_probs = probs[np.arange(len(probs)), self.test.label]
+        losses = -np.log(true_probs.clip(np.finfo(float).eps))
+        by_site = {str(s): round(float(losses[sites == s].mean()), 4) for s in np.unique(sites)}
+        return {"student": self.score(probs), "sites": by_site}
+
 
 def owners(samples: Samples) -> Int64Array:
     """Return the index of each pooled sample's client, shape (num_samples,)."""
@@ -156,18 +164,21 @@ def score_pooled(scenario: Scenario) -> Record:
 
 
 def score_alone(scenario: Scenario) -> Record:
-    """Score each site's own logistic regression on its own test samples, all taken together."""
+    """Score each site's own model on its own test samples, all taken together."""
     data = PooledData.of(scenario)
     probs = np.empty((len(data.test), data.num_classes))
     for site in np.unique(owners(data.test)):
         train, test = (np.flatnonzero(owners(split) == site) for split in (data.train, data.test))
         own = replace(data, train=data.train.select(train), test=data.test.select(test))
         probs[test] = _predict_alone(own)
-    return {"student": data.score(probs)}
+    return data.score_sites(probs)
 
 
 def _predict_alone(site: PooledData) -> FloatArray:
     """Return one site's test probabilities, shape (num_samples, num_classes).
+
+    The model is a tuned logistic regression. For a table, it is averaged with a random forest,
+    because fedkd's client models can be nonlinear too.
 
     A class that the site has never seen gets its add-one rate, which keeps the log loss finite.
     """
@@ -181,7 +192,11 @@ def _predict_alone(site: PooledData) -> FloatArray:
         if counts.min() < NUM_FOLDS:  # Some fold would lack a class.
             model = model.estimator
         x_train, x_test = _features(site)
-        probs[:, seen] *= model.fit(x_train, labels).predict_proba(x_test)
+        models = [model]
+        if isinstance(site.train.inputs, TableRows):
+            models.append(RandomForestClassifier(random_state=0))
+        predictions = [each.fit(x_train, labels).predict_proba(x_test) for each in models]
+        probs[:, seen] *= np.mean(predictions, axis=0)
     return probs
 
 

@@ -14,6 +14,7 @@ from benchmarks.evidence import grid, measure_missing, measure_or_exit, read_res
 from benchmarks.quality.full import __main__ as command
 from benchmarks.quality.full import flamby, runs, supervised
 from benchmarks.quality.full.records import Results
+from benchmarks.quality.full.tables import site_gains
 from benchmarks.suite.cases import Case
 from benchmarks.suite.scores import PooledData
 from fedkd.app.run.task_type import get_task
@@ -36,6 +37,18 @@ def test_only_missing_and_failed_records_are_measured_again(tmp_path):
     assert [record["square"] for record in read_results(file)] == [0, 1, 4]
     assert all(record["cpu_seconds"] >= 0 for record in read_results(file))
     assert list(tmp_path.iterdir()) == [file]
+
+
+def test_site_gains_are_paired_by_site_and_seed(tmp_path):
+    results = Results(tmp_path / "none.json")
+    losses = {
+        ("alone", 0): {"0": 0.5, "1": 0.2},
+        ("alone", 1): {"0": 9.0, "1": 9.0},  # This seed has no client models to compare with.
+        ("client-models", 0): {"1": 0.3, "0": 0.1},
+    }
+    for (run, seed), sites in losses.items():
+        results.records.append({"case": "a", "run": run, "seed": seed, "sites": sites})
+    assert site_gains(results, "a") == pytest.approx([0.4, -0.1])
 
 
 def test_concurrent_runners_measure_each_record_once(tmp_path):

@@ -83,7 +83,7 @@ def score_client_models(scenario: Scenario) -> Record:
     for site, model in enumerate(run_scenario(scenario).client_models.values()):
         rows = np.flatnonzero(owners(data.test) == site)
         probs[rows] = model.output_probabilities(data.test.select(rows).inputs)
-    return {"student": data.score(probs)}
+    return data.score_sites(probs)
 
 
 def measure(results: Path, case: str, run: str, seed: int) -> Record:

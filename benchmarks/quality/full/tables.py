@@ -111,6 +111,26 @@ def fedavg_cost(fedavg: Record, accuracy: float) -> Record:
     return {name: fedavg[name] * needed / len(curve) for name in ("num_rounds", "up", "down")}
 
 
+def site_gains(results: Results, case: str) -> list[float]:
+    """Return by how much each site's client model lowers its log loss, as a mean over seeds."""
+    alone = results.of(case, ALONE.run)
+    joined = results.of(case, CLIENT_MODELS.run)
+    pairs = [(alone[seed]["sites"], joined[seed]["sites"]) for seed in alone if seed in joined]
+    sites = pairs[0][0] if pairs else ()
+    return [fmean(own[site] - client[site] for own, client in pairs) for site in sites]
+
+
+def _gaining_sites(results: Results) -> str:
+    groups = {f"`{case}`": site_gains(results, case) for case in NATURAL}
+    groups["All"] = [gain for gains in groups.values() for gain in gains]
+    lines = [
+        [title, f"{sum(gain > 0 for gain in gains)} of {len(gains)}", f"{min(gains):+.3f}"]
+        for title, gains in groups.items()
+        if gains
+    ]
+    return _table(["", "Sites that gain", "Smallest gain"], lines)
+
+
 def _with_seeds(text: str, num_seeds: int) -> str:
     if num_seeds >= len(SEEDS):
         return text
@@ -232,6 +252,7 @@ TABLES: dict[str, Callable[[Results], str]] = {
     "natural": partial(
         _scores, _NATURAL_LOSSES, (ALONE, STATISTICS, ROUNDS, CLIENT_MODELS, FEDAVG, POOLED)
     ),
+    "gaining-sites": _gaining_sites,
     "mixed-teachers": lambda _: mixed_teachers.format_table(
         read_results(RESULTS.with_name("mixed_teachers.json"))
     ),
