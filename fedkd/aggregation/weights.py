@@ -64,7 +64,7 @@ def scheme_weights(
     elif weighting == "size":
         counts = np.asarray(sizes, np.float64)
         weights = (counts / (counts.sum() or 1.0))[:, None] * trust
-    elif weighting in ("bias", "norm"):
+    elif weighting == "bias" or weighting == "norm":  # noqa: PLR1714  # lets mypy find a new scheme
         vectors = _checked_bias(bias, len(trust)) if weighting == "bias" else [None] * len(trust)
         pairs = zip(predictions, vectors, strict=True)
         weights = np.stack([_confidence(probs, b) for probs, b in pairs]) * trust

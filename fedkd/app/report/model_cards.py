@@ -179,9 +179,10 @@ def describe_released(entries: Sequence[LedgerEntry]) -> Mapping[str, str]:
     """List each client's releases, such as "table_statistics, probabilities (8,000 samples)"."""
     sizes: defaultdict[str, Counter[str]] = defaultdict(Counter)
     # As in `fedkd ledger`, a replayed chunk counts once, and a later round's counts again.
-    releases = {release_identity(entry): entry for entry in entries if entry["row_range"]}
-    for entry in releases.values():
-        start, stop = entry["row_range"]
+    releases = {
+        (e["client"], release_identity(e)): (e, e["row_range"]) for e in entries if e["row_range"]
+    }
+    for entry, (start, stop) in releases.values():
         is_statistic = (start, stop) == STATISTIC_ROWS
         sizes[entry["client"]][entry["kind"]] += 0 if is_statistic else stop - start
     texts = defaultdict[str, str](lambda: "no predictions or statistics")

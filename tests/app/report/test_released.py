@@ -19,3 +19,8 @@ def test_card_counts_every_round_but_no_replay():
 def test_pseudo_subclasses_count_as_embeddings():
     subclasses = {"kind": "subclasses", "arrays": {"subclasses": {}}}
     assert released_contents([subclasses], {}) == ["embeddings"]
+
+
+def test_card_counts_equal_releases_for_each_client():
+    entries = [entry("probabilities", 250, "same") | {"client": name} for name in "ab"]
+    assert describe_released(entries) == dict.fromkeys("ab", "probabilities (250 samples)")
