@@ -19,6 +19,7 @@ from fedkd._utils.files import read_jsonl
 from fedkd.app.deploy.enrollment import init_server
 from fedkd.app.deploy.status import read_status
 from tests.end_to_end.deployment import free_ports, wait_for
+from tests.shell import shell_script
 
 ROOT = Path(__file__).resolve().parents[2]
 OVERRIDES = (
@@ -128,7 +129,8 @@ def test_demo_writes_a_report(installed, tmp_path):
 def run_guide(name, installed, tmp_path):
     """Run every command in a page, in network namespaces if they are available."""
     page = (ROOT / "docs" / name).read_text(encoding="utf-8")
-    script, shell = "".join(re.findall(r"^```\n(.*?)^```", page, re.S | re.M)), ["bash", "-euxc"]
+    script = shell_script(page)
+    shell = ["bash", "-euxc"]
     isolated = ["unshare", "--map-root-user", "--net", "--mount", *shell]
     if shutil.which("unshare") and subprocess.call([*isolated, NAMESPACES]) == 0:
         script, shell = NAMESPACES + script.replace("localhost", "10.9.0.5"), isolated
