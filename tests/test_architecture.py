@@ -77,7 +77,6 @@ def test_contracts_also_hold_for_modules_that_are_imported_by_name(tmp_path):
         ("server/runtime.py", "fedkd.app.cli.app"),
         ("fedkd/app/report/page.py", "fedkd.app.deploy.status"),
         ("fedkd/losses/kd.py", "fedkd.federation.plan"),
-        ("fedkd/federation/protocol/fields.py", "fedkd.federation.privacy.accountant"),
         ("clients/gate.py", "fedkd.algorithms.anchored"),
         ("clients/app.py", "clients.simulation.attacks"),
     ],
@@ -85,6 +84,14 @@ def test_contracts_also_hold_for_modules_that_are_imported_by_name(tmp_path):
 def test_import_against_the_order_fails_the_checks(tmp_path, file, module):
     result = lint_with_imports(tmp_path, {file: [module]})
     assert result.returncode == 1 and "BROKEN" in result.stdout
+    assert module in result.stdout
+
+
+def test_cycle_between_subpackages_fails_the_checks(tmp_path):
+    added = {"fedkd/federation/protocol/fields.py": ["fedkd.federation.privacy.accountant"]}
+    result = lint_with_imports(tmp_path, added)
+    assert result.returncode == 1 and "BROKEN" in result.stdout
+    assert ".protocol -> .privacy" in result.stdout  # A cycle is reported by package.
 
 
 def test_no_two_classes_share_a_name():
