@@ -1,4 +1,4 @@
-"""What a table loses when its clients release only probabilities, in one round or in several."""
+"""Accuracy and log loss on tables whose clients release only probabilities."""
 
 from __future__ import annotations
 

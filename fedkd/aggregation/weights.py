@@ -30,6 +30,8 @@ from fedkd._utils.arrays import Float64Array, FloatArray
 from fedkd.errors import ScenarioError
 
 WeightingScheme = Literal["uniform", "size", "bias", "norm"]
+# The schemes that ignore the predictions, so that each teacher's share is known before it trains.
+CONSTANT_SCHEMES = ("uniform", "size")
 
 
 def scheme_weights(

@@ -57,7 +57,7 @@ from fedkd.methods.base import follow_up_queries
 from fedkd.methods.lelp import LELP, NUM_AXES
 from fedkd.methods.transfer import StudentSamples
 from fedkd.models import TrainableModel
-from fedkd.models.coverage import TextUse, check_coverage, save_reference
+from fedkd.models.coverage import TextUse, check_coverage
 from fedkd.models.determinism import fork_rng
 from fedkd.models.hardware import choose_device
 from fedkd.models.modules.adapter import ModuleClassifier
@@ -115,10 +115,7 @@ class DistillResult(TrainedClassifier):
         if self._takes_raw_inputs:
             ModuleClassifier(len(self.class_names), self.student).save(folder, self.class_names)
         else:
-            self.model.save(folder, self.class_names)
-            self.spec.save(folder)
-            self.labels.save(folder)
-            save_reference(folder, self.reference or {})
+            self._save_parts(folder)
             make_standalone(folder)
         save_calibration(folder, self.class_names, self.calibration, self.rule)
 

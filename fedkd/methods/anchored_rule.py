@@ -18,6 +18,7 @@ import numpy as np
 from fedkd._utils.arrays import Float64Array, FloatArray, softmax
 from fedkd.aggregation.anchored_targets import ANCHOR_TEMPERATURE, aggregate_steps
 from fedkd.aggregation.ensemble import PROB_FLOOR, ArrayEnsemble, Ensemble
+from fedkd.aggregation.weights import CONSTANT_SCHEMES
 from fedkd.calibration.validation import ValidationSums
 from fedkd.errors import Notice
 from fedkd.methods.base import Method
@@ -121,7 +122,7 @@ class AggregationRule:
     def _is_sum(self) -> bool:
         """Whether the rule is a mean, with the weights that the teachers were trained with."""
         is_mean = self.method.requirements.predictions == "mean" and not self.follows_majority
-        return is_mean and self.method.weights in ("size", "uniform")
+        return is_mean and self.method.weights in CONSTANT_SCHEMES
 
     def _ensemble(self, clients: tuple[str, ...], probs: Float64Array) -> FloatArray:
         num_samples, _, num_classes = probs.shape

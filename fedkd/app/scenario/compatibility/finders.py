@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from typing import Any
 
+from fedkd.aggregation.weights import CONSTANT_SCHEMES
 from fedkd.app.scenario.compatibility.base import Finder, Settings, Use
 from fedkd.app.scenario.generators import input_type
 from fedkd.app.scenario.sections import ClassificationTables
@@ -155,8 +156,8 @@ def unprotected_statistics(settings: Settings) -> Iterator[Use]:
 def masked_confidence_weights(settings: Settings) -> Iterator[Use]:
     """Find the teacher weights that depend on predictions, if the server only sees their sum."""
     if settings.privacy.secure_aggregation:
-        constant = ("size", "uniform")
-        yield from methods(lambda method: method.weights not in constant, "weights")(settings)
+        find = methods(lambda method: method.weights not in CONSTANT_SCHEMES, "weights")
+        yield from find(settings)
 
 
 def deployment(settings: Settings) -> Iterator[Use]:
