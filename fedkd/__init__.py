@@ -40,7 +40,7 @@ if TYPE_CHECKING:
     from fedkd.methods.base import Method, Requirements
     from fedkd.models.student import Student
 
-__version__ = "0.5.0"
+__version__ = "0.6.0"
 __all__ = [
     "Callback",
     "DistillResult",
