@@ -17,7 +17,6 @@ from torch import Tensor
 
 from fedkd._utils.array_checks import as_non_negative
 from fedkd._utils.arrays import AnyArray, Float32Array
-from fedkd._utils.files import check_writable
 from fedkd._utils.progress import disable_progress
 from fedkd.aggregation.ensemble import ArrayEnsemble
 from fedkd.aggregation.functional import as_ensemble
@@ -63,7 +62,6 @@ from fedkd.models.hardware import choose_device
 from fedkd.models.modules.adapter import ModuleClassifier
 from fedkd.models.serialization import save_calibration
 from fedkd.models.standalone import make_standalone
-from fedkd.models.subclass_head import LAYOUT_FILE
 from fedkd.models.teachers.fitted_columns import needed_columns
 from fedkd.models.training.trainer import History
 from fedkd.pipeline.fitting import StudentSetup
@@ -103,15 +101,8 @@ class DistillResult(TrainedClassifier):
         """Your trained module in evaluation mode, or this classifier if the student is built in."""
         return self.model.module if self._takes_raw_inputs else self
 
-    def save(self, folder: str | Path) -> None:
-        """Save a built-in student for ``load_student``, or your module's weights as safetensors.
-
-        Args:
-            folder: The output directory.
-        """
-        folder = Path(folder)
-        check_writable(folder, is_dir=True)
-        (folder / LAYOUT_FILE).unlink(missing_ok=True)  # of an earlier LELP student
+    def _write(self, folder: Path) -> None:
+        """Write a built-in student, or the weights of the user's module as safetensors."""
         if self._takes_raw_inputs:
             ModuleClassifier(len(self.class_names), self.student).save(folder, self.class_names)
         else:

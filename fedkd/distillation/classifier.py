@@ -16,6 +16,7 @@ import numpy as np
 import pandas as pd
 
 from fedkd._utils.arrays import AnyArray, BoolArray, Float64Array, Int64Array
+from fedkd._utils.files import read_json_or_none
 from fedkd.calibration import Calibration
 from fedkd.calibration.decisions import RULE_FILE, DecisionRule, RuleName
 from fedkd.calibration.scaling import CALIBRATION_FILE
@@ -41,10 +42,23 @@ from fedkd.models.coverage import (
 from fedkd.models.determinism import single_thread
 from fedkd.models.hardware import unwrap
 from fedkd.models.modules.adapter import ModuleClassifier
-from fedkd.models.personalization.classifier import PersonalizedClassifier
+from fedkd.models.personalization.classifier import (
+    BLEND_DIRS,
+    BLEND_FILE,
+    KIND,
+    PersonalizedClassifier,
+)
+from fedkd.models.safe_load import WEIGHT_DIRS
 from fedkd.models.saved_classifier import find_tokenizer, load_class_names, load_classifier
-from fedkd.models.serialization import README_FILE, save_calibration, staged_model
-from fedkd.models.standalone import make_standalone
+from fedkd.models.serialization import (
+    ESTIMATOR_FILE,
+    METADATA_FILE,
+    README_FILE,
+    WEIGHTS_FILE,
+    save_calibration,
+    staged_model,
+)
+from fedkd.models.standalone import STANDALONE_PARTS, make_standalone
 from fedkd.models.subclass_head import LAYOUT_FILE, class_module
 from fedkd.models.training.trainer import predict_proba
 
@@ -112,7 +126,8 @@ class TrainedClassifier:
         """Save the student and its model card, for ``fedkd.load_student`` and ``fedkd predict``.
 
         The copy does not need the run directory. Read its card before you share it: the card says
-        whether the files have values from private data, such as a drafted schema.
+        whether the files have values from private data, such as a drafted schema. If you passed
+        your own module to ``fedkd.distill``, its weights are saved as safetensors instead.
 
         Args:
             folder: The output directory. A student that is already there is replaced.
@@ -120,14 +135,18 @@ class TrainedClassifier:
         Raises:
             FedkdError: If the directory cannot be written.
         """
-        optional = (BINS_FILE, COVERAGE_FILE, LAYOUT_FILE, CALIBRATION_FILE)
-        with staged_model(Path(folder), optional) as staging:
-            self._save_parts(staging)
-            make_standalone(staging)
-            for name, content in self.records.items():
-                (staging / name).write_bytes(content)
-            if DecisionRule.load(staging) != self.rule:  # The records predate `with_rule`.
-                save_calibration(staging, self.class_names, Calibration.load(staging), self.rule)
+        folder = Path(folder)
+        with staged_model(folder, _earlier_parts(folder)) as staging:
+            self._write(staging)
+
+    def _write(self, folder: Path) -> None:
+        """Write all that :meth:`save` saves to an empty directory."""
+        self._save_parts(folder)
+        make_standalone(folder)
+        for name, content in self.records.items():
+            (folder / name).write_bytes(content)
+        if DecisionRule.load(folder) != self.rule:  # The records predate `with_rule`.
+            save_calibration(folder, self.class_names, Calibration.load(folder), self.rule)
 
     def _save_parts(self, folder: Path) -> None:
         """Write the model and everything else that its predictions depend on."""
@@ -466,3 +485,18 @@ class TableMasker:
         cells = np.where(mask, np.asarray(row, object), self.background.to_numpy(object))
         names = list(map(str, self.background.columns))
         return (cells[:, [names.index(name) for name in self.columns]],)
+
+
+def _earlier_parts(folder: Path) -> list[str]:
+    """Name what an earlier model in ``folder`` must not leave behind when it is replaced.
+
+    Such a part would change the new model's predictions. The parts of a client model are also
+    private, and would be shared with the student that replaces it.
+    """
+    parts = [BINS_FILE, COVERAGE_FILE, LAYOUT_FILE, CALIBRATION_FILE, BLEND_FILE]
+    metadata = read_json_or_none(folder / METADATA_FILE)
+    if isinstance(metadata, dict):  # Otherwise, files with the following names are the user's.
+        parts += [METADATA_FILE, WEIGHTS_FILE, ESTIMATOR_FILE, *WEIGHT_DIRS, *STANDALONE_PARTS]
+        if metadata.get("kind") == KIND:
+            parts += BLEND_DIRS
+    return parts

@@ -11,7 +11,7 @@ from typing import Any
 import numpy as np
 
 from fedkd._utils.arrays import AnyArray, FloatArray, Int64Array
-from fedkd._utils.files import check_writable, write_json
+from fedkd._utils.files import write_json
 from fedkd.data.samples import Samples
 from fedkd.data.types.base import Inputs
 from fedkd.data.types.dataset_items import read_dataset
@@ -22,13 +22,12 @@ from fedkd.models import parse_teacher
 from fedkd.models.base import Classifier, EstimatorModel, TrainableModel
 from fedkd.models.determinism import single_thread
 from fedkd.models.personalization.blend import Blend
-from fedkd.models.personalization.classifier import PersonalizedClassifier
+from fedkd.models.personalization.classifier import BLEND_FILE, PersonalizedClassifier
 from fedkd.models.personalization.own_model import OwnModel, blend_with_own_model
 from fedkd.models.serialization import README_FILE, update_readme
 from fedkd.models.spec import ModelSpec
 from fedkd.models.training.trainer import predict_proba
 
-BLEND_FILE = "personalization.json"
 _WARNING = "It was fitted on one site's private data without any protection. Do not share it."
 
 
@@ -49,10 +48,8 @@ class PersonalizedStudent(TrainedClassifier):
             return self.blend.describe()
         return "It is the site's own architecture, distilled from the personalized student."
 
-    def save(self, folder: str | Path) -> None:
-        """Save it for ``fedkd.load_student`` and ``fedkd predict``."""
-        folder = Path(folder)
-        check_writable(folder, is_dir=True)
+    def _write(self, folder: Path) -> None:
+        """Write the model and its blend, with a card that says that both are private."""
         self._save_parts(folder)
         write_json(folder / BLEND_FILE, asdict(self.blend))
         if (folder / README_FILE).is_file():

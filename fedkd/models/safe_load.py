@@ -24,7 +24,7 @@ from fedkd.models.serialization import WEIGHTS_FILE, read_metadata, read_weights
 MAX_STUDENT_BYTES = 2**29  # besides those of a pretrained model
 _LOAD_ERRORS = (SafetensorError, ValueError, TypeError, KeyError, RuntimeError, OverflowError)
 _PATH_KEY = "encoder"  # differs between machines; the fingerprint identifies the encoder
-_WEIGHT_DIRS = (*HEAD_DIRS, "backbone")  # a sentence encoder's head, and a fine-tuned vision model
+WEIGHT_DIRS = (*HEAD_DIRS, "backbone")  # a sentence encoder's head, and a fine-tuned vision model
 
 
 def architecture_hash(folder: Path) -> str:
@@ -115,7 +115,7 @@ def load_untrusted_weights(
 
 def _weight_prefixes(folder: Path) -> list[str]:
     """List the directories with weights, of which "" is ``folder`` itself."""
-    return ["", *(f"{name}/" for name in _WEIGHT_DIRS if (folder / name / WEIGHTS_FILE).is_file())]
+    return ["", *(f"{name}/" for name in WEIGHT_DIRS if (folder / name / WEIGHTS_FILE).is_file())]
 
 
 def _read_weights_by_prefix(folder: Path) -> dict[str, dict[str, Tensor]]:

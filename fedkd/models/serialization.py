@@ -25,6 +25,7 @@ from fedkd.text import markdown_code
 
 METADATA_FILE = "fedkd.json"
 WEIGHTS_FILE = "model.safetensors"
+ESTIMATOR_FILE = "estimator.skops"
 # Training artifacts, which are summarized in the model card and not needed for inference.
 HISTORY_FILE = "history.json"
 RUN_ARTIFACTS = (HISTORY_FILE, "predictions.npz")
@@ -197,18 +198,21 @@ def staged_model(folder: Path, optional: Sequence[str] = ()) -> Iterator[Path]:
 
     Args:
         folder: The model's final directory.
-        optional: Files that only some models have. Those of an earlier model are deleted.
+        optional: Files and directories of an earlier model, which are deleted even if the new
+            model has none of that name.
     """
     check_writable(folder, is_dir=True)
     folder.mkdir(parents=True, exist_ok=True)
     with TemporaryDirectory(dir=folder, prefix=".saving-") as staging:
         yield Path(staging)
-        for name in optional:
-            (folder / name).unlink(missing_ok=True)
-        for part in list(Path(staging).iterdir()):
-            if part.is_dir() and (folder / part.name).is_dir():
-                shutil.rmtree(folder / part.name)
-            part.replace(folder / part.name)
+        written = [part.name for part in Path(staging).iterdir()]
+        for name in (*optional, *written):
+            if (folder / name).is_dir():
+                shutil.rmtree(folder / name)
+            elif name not in written:
+                (folder / name).unlink(missing_ok=True)
+        for name in written:
+            Path(staging, name).replace(folder / name)
 
 
 def check_model_format(folder: Path) -> None:

@@ -34,6 +34,7 @@ from fedkd.models.subclass_head import read_layout
 
 _MODULES_FILE = "modules.json"
 _PROMPTS_FILE = "config_sentence_transformers.json"
+STANDALONE_PARTS = (MODULES_DIR, _MODULES_FILE, _PROMPTS_FILE)
 _PROBE_TEXTS = ["DÉJÀ VU: the café is closed!", "a very long text " * 200]
 
 
@@ -84,7 +85,6 @@ def _add_modules(folder: Path, has_copy: bool, cache: StageCache | None) -> bool
     student = EncoderModel.load(folder, cache.root)
     metadata = read_json(folder / METADATA_FILE)
     weights = student.module.state_dict()
-    outputs = MODULES_DIR, _MODULES_FILE, _PROMPTS_FILE
     cache.root.mkdir(parents=True, exist_ok=True)
     with TemporaryDirectory(dir=cache.root) as name:
         scratch = Path(name)
@@ -101,9 +101,9 @@ def _add_modules(folder: Path, has_copy: bool, cache: StageCache | None) -> bool
             return _save_sentence_transformer(scratch, has_copy=False)
 
         inputs = student.encoder.fingerprint, [tuple(w.shape) for w in weights.values()]
-        is_equal = cache.run("encoders", inputs, scratch, outputs, save_template)
+        is_equal = cache.run("encoders", inputs, scratch, STANDALONE_PARTS, save_template)
         _write_head_weights(scratch / MODULES_DIR, student.module)
-        for output in outputs:
+        for output in STANDALONE_PARTS:
             (folder / output).unlink(missing_ok=True)
             if (scratch / output).exists():
                 shutil.move(scratch / output, folder / output)

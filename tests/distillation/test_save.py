@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import shutil
+from dataclasses import replace
 
 import numpy as np
 import pytest
 
 import fedkd
 from fedkd.data.bins import Bins
+from fedkd.models.personalization.classifier import PersonalizedClassifier
 
 TEXTS = ["The soup was burnt and everyone was furious.", "What a lovely day."]
 
@@ -44,3 +46,36 @@ def test_saving_replaces_an_earlier_student_and_keeps_other_files(student, tmp_p
     student.save(tmp_path)
     assert fedkd.load_student(tmp_path).bins is None
     assert (tmp_path / "notes.txt").exists()
+
+
+@pytest.fixture
+def models(student):
+    labels = list(student.classes_[:2]) * 15
+    client = fedkd.personalize(student, TEXTS * 15, labels, teacher=None)
+    blend = replace(client.blend, weight=0.5)
+    return {
+        "run": student,
+        "distill": fedkd.distill([np.tile(np.eye(2), (20, 1))], TEXTS * 20),
+        "client": replace(
+            client, model=PersonalizedClassifier(student.model, student.model, blend)
+        ),
+    }
+
+
+def test_every_kind_of_model_leaves_nothing_of_the_client_model_that_it_replaces(models, tmp_path):
+    def files(folder):
+        return {file.relative_to(folder) for file in folder.rglob("*")}
+
+    earlier = replace(models["client"], bins=Bins((0.0, 1.0, 2.0), (0.5, 1.5)))
+    for name, model in models.items():
+        model.save(tmp_path / name / "fresh")
+        earlier.save(tmp_path / name / "used")
+        model.save(tmp_path / name / "used")
+        assert files(tmp_path / name / "used") == files(tmp_path / name / "fresh")
+
+
+def test_saving_keeps_the_users_directory_with_the_name_of_a_client_models_part(student, tmp_path):
+    (tmp_path / "own").mkdir()
+    student.save(tmp_path)
+    student.save(tmp_path)
+    assert (tmp_path / "own").exists()

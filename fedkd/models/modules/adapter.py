@@ -21,7 +21,7 @@ from fedkd.models.determinism import fork_rng
 from fedkd.models.device import module_device
 from fedkd.models.featurized import LazyRows
 from fedkd.models.modules.copying import copy_module, isolated
-from fedkd.models.serialization import METADATA_FILE, WEIGHTS_FILE
+from fedkd.models.serialization import WEIGHTS_FILE
 from fedkd.models.training.trainer import EVAL_BATCH_SIZE
 
 TRANSFORMER_STUDENT = "`{'model': 'transformer', 'name': DIRECTORY_OR_HUB_ID}`"
@@ -204,7 +204,6 @@ class ModuleClassifier:
     def save(self, folder: Path, class_names: Sequence[str]) -> None:
         """Save the weights for ``safetensors.torch.load_model``, and the class names."""
         folder.mkdir(parents=True, exist_ok=True)
-        (folder / METADATA_FILE).unlink(missing_ok=True)
         with self.module.register_state_dict_post_hook(_remove_compile_prefix):  # type: ignore[no-untyped-call]  # untyped in PyTorch
             save_model(self.module, str(folder / WEIGHTS_FILE))
         write_json(folder / "classes.json", {"class_names": list(class_names)})

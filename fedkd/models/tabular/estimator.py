@@ -27,7 +27,7 @@ from fedkd.models.allocation import limit_to
 from fedkd.models.base import Classifier, EstimatorModel, TrainableModel
 from fedkd.models.determinism import single_thread
 from fedkd.models.featurized import VectorInputs
-from fedkd.models.serialization import read_metadata, read_weights, save_classifier
+from fedkd.models.serialization import ESTIMATOR_FILE, read_metadata, read_weights, save_classifier
 from fedkd.models.tabular.estimator_file import read_estimator
 from fedkd.models.tabular.own_estimator import OwnEstimator
 from fedkd.models.tabular.preprocessing import TableEncoder
@@ -51,7 +51,6 @@ ESTIMATORS = {
         naive_bayes.GaussianNB,
     )
 }
-_FILE = "estimator.skops"
 _MIN_PROBABILITY = 1e-6
 MIN_SOFT_LABEL = 1e-4
 MAX_CLASSES_PER_SAMPLE = 16  # bounds the memory of the repeated rows
@@ -262,9 +261,9 @@ class SklearnModel(EstimatorModel):
         encoder = TableEncoder.load(metadata.values)
         num_classes = len(metadata.class_names)
         if record := metadata.values.get("own_estimator"):
-            own = OwnEstimator.load(folder / _FILE, record, encoder, num_classes)
+            own = OwnEstimator.load(folder / ESTIMATOR_FILE, record, encoder, num_classes)
             return OwnClassifier(num_classes, encoder, own)
-        estimator = read_estimator(folder / _FILE, encoder.dim, num_classes)
+        estimator = read_estimator(folder / ESTIMATOR_FILE, encoder.dim, num_classes)
         if "student" not in metadata.values:
             return EstimatorClassifier(num_classes, encoder, estimator)
         weights = read_weights(folder)
@@ -332,7 +331,7 @@ class EstimatorClassifier:
     def save(self, folder: Path, class_names: Sequence[str]) -> None:
         """Save the preprocessing as JSON and the estimator with skops."""
         save_classifier(self, folder, class_names, "sklearn", **self.encoder.model_dump())
-        import_module("skops.io").dump(self.estimator, folder / _FILE)
+        import_module("skops.io").dump(self.estimator, folder / ESTIMATOR_FILE)
 
 
 @dataclass(frozen=True)
@@ -379,7 +378,7 @@ class OwnClassifier:
         """Save the format of the rows as JSON and the estimator with skops."""
         values = self.encoder.model_dump() | {"own_estimator": self.estimator.record}
         save_classifier(self, folder, class_names, "sklearn", **values)
-        (folder / _FILE).write_bytes(self.estimator.to_bytes())
+        (folder / ESTIMATOR_FILE).write_bytes(self.estimator.to_bytes())
 
 
 def _to_logits(seen: AnyArray, classes: Int64Array, num_classes: int) -> torch.Tensor:
@@ -475,7 +474,7 @@ class EstimatorStudent:
         """Save the preprocessing as JSON, the estimator with skops and the layer as safetensors."""
         values = {"student": self.settings.model_dump(), **self.encoder.model_dump()}
         save_classifier(self, folder, class_names, "sklearn", self.module.state_dict(), **values)
-        import_module("skops.io").dump(self.estimator, folder / _FILE)
+        import_module("skops.io").dump(self.estimator, folder / ESTIMATOR_FILE)
 
 
 def describe_estimator(estimator: Any, key: str) -> dict[str, Any]:

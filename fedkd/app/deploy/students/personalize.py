@@ -16,11 +16,12 @@ from fedkd._utils.registry import load_plugins
 from fedkd.app.baselines.site_comparison import PersonalizationInputs, read_test_targets, score_site
 from fedkd.app.deploy.students.fetch import relink
 from fedkd.distillation.classifier import TrainedClassifier
-from fedkd.distillation.personalize import BLEND_FILE, PersonalizedStudent, fit_personalized
+from fedkd.distillation.personalize import PersonalizedStudent, fit_personalized
 from fedkd.errors import DataError, FedkdError, ModelError, rescope_error_key
 from fedkd.federation.client_config import CLIENT_CONFIG_FILE, read_client_config
 from fedkd.federation.deployment_settings import STATE_DIR, STUDENT_LINK
 from fedkd.federation.run_directory import completed_seeds
+from fedkd.models.personalization.classifier import BLEND_FILE
 
 logger = logging.getLogger(__name__)
 MODELS_DIR = "models"
