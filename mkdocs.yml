@@ -64,6 +64,7 @@ nav:
       - CLI: commands.md
       - Python API: api.md
       - Errors: errors.md
+      - Changelog and upgrading: changelog.md
       - Details and edge cases:
           - Data formats: reference/data.md
           - Model requirements: reference/models.md
@@ -78,7 +79,7 @@ nav:
 extra_css: [assets/site.css]
 extra:
   polyfills: [assets/iframe-worker.js] # offline search
-hooks: [docs/equations.py, docs/source_links.py]
+hooks: [docs/changelog.py, docs/equations.py, docs/source_links.py]
 plugins:
   - search
   - offline

@@ -90,6 +90,7 @@ def test_site_builds_without_warnings_or_remote_assets(tmp_path: Path) -> None:
     for name in ("knot", "lelp", "topics"):  # all LaTeX was converted
         article = (tmp_path / "methods" / f"{name}.html").read_text("utf-8").split("article")[1]
         assert "<math" in article and not {"$", "\\"} & set(article)
+    assert "run.num_workers" in (tmp_path / "changelog.html").read_text("utf-8")
     remote_asset = re.compile(
         r"""<(?:script|img|iframe|link rel="?stylesheet"?)[^>]*(?:src|href)="?http"""
     )

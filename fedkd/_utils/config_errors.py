@@ -17,6 +17,10 @@ from fedkd.errors import ScenarioError, StructuredError, closest
 
 NAME_PATTERN = r"^[A-Za-z0-9][A-Za-z0-9._-]*$"
 FolderName = Annotated[str, Field(pattern=NAME_PATTERN, max_length=MAX_NAME_LENGTH)]
+UPGRADE_HINT = (
+    'If an earlier version accepted it, see the upgrade tables "What you must change" and '
+    '"Removed" in CHANGELOG.md (in the installed fedkd package, and in the documentation).'
+)
 _LIST = "a list"
 _TABLE = "a table"
 # Completes "... must be" for each pydantic error type; the fields come from the error's `ctx`.
@@ -131,7 +135,9 @@ def _translate(
         table = nested_config_type(_annotation_at(model, location[:-1]))
         return _missing_key(key, detail["input"], table)
     if detail["type"] == "extra_forbidden":
-        return _unknown_key(key, detail["input"], valid_keys_at(model, location[:-1]))
+        unknown = _unknown_key(key, detail["input"], valid_keys_at(model, location[:-1]))
+        unknown.suggestion = _find_in_tables(model, key, detail["input"]) or unknown.suggestion
+        return unknown
     cause = detail.get("ctx", {}).get("error")
     if isinstance(cause, StructuredError):
         for error in cause.flatten():
@@ -157,7 +163,7 @@ def _missing_key(key: str, values: Any, table: type[BaseModel] | None) -> Scenar
 
 def _unknown_key(key: str, value: object, valid_keys: Sequence[str]) -> ScenarioError:
     suggestion = suggest(key.rpartition(".")[2], valid_keys)
-    hint = "If an earlier version of fedkd accepted it, see CHANGELOG.md."
+    hint = UPGRADE_HINT
     if valid_keys and not suggestion:
         hint += f" Valid keys are: {', '.join(valid_keys)}."
     return ScenarioError(
@@ -168,6 +174,14 @@ def _unknown_key(key: str, value: object, valid_keys: Sequence[str]) -> Scenario
         suggestion=suggestion,
         hint=hint,
     )
+
+
+def _find_in_tables(model: type[BaseModel], key: str, value: object) -> str | None:
+    """Return the full path of a top-level key that belongs in exactly one of the tables."""
+    if isinstance(value, dict | list | tuple):  # This is more likely a misspelled table.
+        return None
+    tables = [name for name in _annotations(model) if key in valid_keys_at(model, [name])]
+    return f"{tables[0]}.{key}" if len(tables) == 1 else None
 
 
 def _invalid_value(group: Sequence[ErrorDetails], key: str, annotation: Any) -> ScenarioError:

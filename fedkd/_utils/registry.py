@@ -23,7 +23,7 @@ from typing import Any, Generic, TypeVar, get_args
 
 from pydantic import BaseModel, ValidationError
 
-from fedkd._utils.config_errors import suggest, translate_errors
+from fedkd._utils.config_errors import UPGRADE_HINT, suggest, translate_errors
 from fedkd._utils.remote_files import fetch_input
 from fedkd._utils.session import current_session
 from fedkd.errors import ScenarioError
@@ -97,6 +97,7 @@ class Registry(Generic[T]):
             hint = f"Available {noun}s: {', '.join(self.names())}."
             if not suggestion:
                 hint += f" For your own, list its file in `plugins` and set its `{self.key}` field."
+                hint += f" {UPGRADE_HINT}"
             raise ScenarioError(
                 f"Unknown {noun} $value in $key.",
                 key=key,

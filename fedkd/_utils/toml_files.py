@@ -62,11 +62,13 @@ def find_line(text: str, location: Sequence[str]) -> int | None:
     For example, ``["method", "1", "weights"]`` is looked up under the second ``[[method]]``.
     """
     lines = [line.split("#")[0].strip() for line in text.splitlines()]
-    if not lines:
+    if not location:
         return None
-    line = -1
-    table = ""
-    for part in location:
+    line = _find_top_level(lines, location[0])
+    if line is None:
+        return None
+    table = location[0]
+    for part in location[1:]:
         if part.isdecimal():
             repeats = [i for i in range(line, len(lines)) if lines[i] == lines[line]]
             if lines[line].startswith("[[") and int(part) < len(repeats):
@@ -74,13 +76,23 @@ def find_line(text: str, location: Sequence[str]) -> int | None:
             continue
         key = re.compile(rf"(?:^\[*\s*(?:[\w-]+\.)*|[{{,]\s*){re.escape(part)}\b")
         inside = True  # within the parent table or one of its subtables
-        for index in range(max(line, 0), len(lines)):
+        for index in range(line, len(lines)):
             if index > line and lines[index].startswith("["):
                 inside = table in lines[index]
             if inside and key.search(lines[index]):
                 line = index
                 table = part
                 break
-        if line < 0:  # the table is not in the file; do not match the same key in another table
-            return None
-    return None if line < 0 else line + 1
+    return line + 1
+
+
+def _find_top_level(lines: Sequence[str], name: str) -> int | None:
+    """Return the index of a top-level key or table, ignoring keys of that name inside tables."""
+    key = re.compile(rf"\[*\s*{re.escape(name)}\s*[.=\]]")
+    in_table = False
+    for index, line in enumerate(lines):
+        is_header = line.startswith("[")
+        in_table = in_table or is_header
+        if (is_header or not in_table) and key.match(line):
+            return index
+    return None

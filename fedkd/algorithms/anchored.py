@@ -275,7 +275,8 @@ class AnchoredRounds(BoundedRounds):
         all_continue = self.rounds > 1 and not (roster.others or roster.has_corrections)
         is_needed = facts.teachers is not None and facts.teachers.must_be_independent
         asks_teachers = is_needed or not (has_generator and all_continue)
-        return Opening(asks_teachers, notices=notices)
+        replaced_step = TEACHING if asks_teachers else None
+        return Opening(asks_teachers, notices=notices, replaced_step=replaced_step)
 
     def run(self, federation: Federation) -> None:
         """Distill the result of the rounds or, if they cannot run, the independent teachers."""

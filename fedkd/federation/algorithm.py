@@ -426,11 +426,14 @@ class Opening:
         runs: Whether the algorithm's further steps follow. If not, the students learn from the
             independent teachers alone.
         notices: Warnings that explain why the run does less than the scenario asks for.
+        replaced_step: The name of a step that runs once less than scheduled, because the
+            independent teachers use up one of its rounds.
     """
 
     asks_teachers: bool = False
     runs: bool = True
     notices: tuple[Notice, ...] = ()
+    replaced_step: str | None = None
 
 
 class AlgorithmSpec(ExtensibleConfig):

@@ -45,6 +45,7 @@ def check_settings_are_used(scenario: AnyScenario, trials: Sequence[AnyScenario]
     """
     if not isinstance(scenario, Scenario):
         return
+    _check_empty_baselines(scenario)
     experiments = scenario.experiments
     for experiment in experiments:
         plan = experiment.plan
@@ -63,6 +64,21 @@ def check_settings_are_used(scenario: AnyScenario, trials: Sequence[AnyScenario]
     reasons |= dict.fromkeys(_unread_weights(scenario), _NO_TEACHERS)
     reasons |= _unread_knot_keys(scenario)
     _refuse(scenario, reasons)
+
+
+def _check_empty_baselines(scenario: Scenario) -> None:
+    """Refuse ``baseline = []`` where it reads as "no baselines", but the default ones would run."""
+    run = scenario.run
+    is_emptied = "baseline" in scenario.model_fields_set and not scenario.baseline
+    has_defaults = run.baselines is None and run.backend != "remote" and scenario.plan.has_student
+    if is_emptied and has_defaults:
+        raise ScenarioError(
+            "$key = $value does not turn off the default baselines.",
+            key="baseline",
+            value=[],
+            code="unused_key",
+            hint="Set `run.baselines` to false to skip them, or to true to keep them.",
+        )
 
 
 def _common(reasons: list[dict[str, str]]) -> dict[str, str]:

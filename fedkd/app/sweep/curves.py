@@ -197,7 +197,8 @@ def _without_dp(trial: Trial, *, in_grid: bool) -> Trial | None:
         if algorithm.get("name") == "votes":  # They need noise, so the default replaces them.
             del algorithm["name"]
     params["privacy"] = "none"
-    return _derive(trial, params, privacy=None, baseline=tables, data=data, algorithm=algorithms)
+    baseline = tables or None
+    return _derive(trial, params, privacy=None, baseline=baseline, data=data, algorithm=algorithms)
 
 
 def _written(trial: Trial) -> dict[str, Any]:

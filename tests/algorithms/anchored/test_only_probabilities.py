@@ -9,10 +9,12 @@ import numpy as np
 import pytest
 
 import fedkd
+from fedkd._utils.files import read_jsonl
 from fedkd.algorithms import Sums
 from fedkd.algorithms.anchored import TEACHING, VALIDATION
 from fedkd.app.engines.inline import InlineGrid
 from fedkd.app.report.leakage import describe_leakage
+from fedkd.app.run.task_type import make_plan
 from fedkd.errors import ArgumentError, PolicyError, ReleaseError
 from fedkd.federation._flower.serde import decode_content
 from fedkd.federation.privacy.allow_list import intersect, is_allowed
@@ -79,6 +81,17 @@ def test_rounds_send_only_probabilities(tmp_path, data):
     notes = codes(describe_leakage([result]))
     assert "probabilities_leak" in notes
     assert ("schema_from_private_rows" in notes) == (data is DATA)
+
+
+@pytest.mark.usefixtures("small_clusters")
+def test_check_forecasts_the_anchored_teachers_that_the_ledger_counts(tmp_path):
+    scenario = skewed(tmp_path, data=PUBLIC, privacy=ONLY, algorithm={"rounds": 3}, **BRIEF)
+    plan = make_plan(scenario)
+    ledger = read_jsonl(run(scenario).client(0) / "ledger.jsonl")
+    sent = [entry for entry in ledger if entry["row_range"]]
+    assert dict(plan.releases)["step"].details["count"] == len(sent) - 1 == 2
+    num_bytes = sum(entry["wire_bytes"] for entry in sent)
+    assert plan.clients[0].sent_bytes == pytest.approx(num_bytes, rel=0.1)
 
 
 @pytest.mark.usefixtures("small_clusters")

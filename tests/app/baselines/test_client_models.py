@@ -65,7 +65,7 @@ def test_each_site_gets_a_better_model_in_its_own_architecture(tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("baselines", [[], [{"name": "client-models"}, {"name": "local-only"}]])
+@pytest.mark.parametrize("baselines", [None, [{"name": "client-models"}, {"name": "local-only"}]])
 def test_artificial_partition_reports_own_and_pooled_accuracy(baselines, tmp_path):
     site(0, 400).to_csv(file := tmp_path / "all.csv", index=False)
     settings = {

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import re
+
 import pytest
 
 import fedkd
+from fedkd._utils.files import bundled_path
 from fedkd.errors import ScenarioError
 from tests.errors import raises
 
@@ -59,3 +62,19 @@ def test_removed_topic_key_points_to_the_changelog(key, value):
 def test_removed_value_is_refused(key, value):
     with raises(ScenarioError, key=key, value=value):
         fedkd.plan("quickstart", {key: value})
+
+
+@pytest.mark.parametrize(
+    ("key", "value", "name"),
+    [
+        ("run.num_workers", 2, "run.num_workers"),
+        ("privacy.vocabulary_epsilon", 1, "privacy.vocabulary_epsilon"),
+        *(("teacher.model", name, name) for name in ("prompt", "endpoint", "predictions")),
+    ],
+)
+def test_error_names_the_changelog_section_that_lists_a_removed_setting(key, value, name):
+    with raises(ScenarioError, key=key) as caught:
+        fedkd.plan("no-public-data", {key: value})
+    titles = tuple(re.findall('"(.*?)"', caught.value.hint))
+    sections = bundled_path("CHANGELOG.md").read_text("utf-8").split("\n### ")
+    assert any(f"`{name}`" in section for section in sections if section.startswith(titles))

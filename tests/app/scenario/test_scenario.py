@@ -282,3 +282,34 @@ def test_error_in_table_added_by_override_has_no_line_number(tmp_path: Path) -> 
     )
     with expect_error, add_error_locations(file, ["server.max_samples=9"]):
         raise ScenarioError("$key must be false.", key="server.use_as_teacher")
+
+
+def test_missing_name_is_not_located_at_the_name_of_a_method(tmp_path):
+    with raises(ScenarioError, key="name", code="missing_key", line=None):
+        load_scenario(write(tmp_path, MINIMAL.replace('name = "plain"', "")))
+
+
+def test_table_is_not_located_at_an_earlier_key_of_the_same_name(tmp_path):
+    text = MINIMAL + "aggregation = { robust = 'none' }\n[aggregation]\nrobust = 1"
+    with raises(ScenarioError, key="aggregation.robust", line=11):
+        load_scenario(write(tmp_path, text))
+
+
+@pytest.mark.parametrize(
+    ("line", "suggestion"),
+    [
+        ("baselines = false", "run.baselines"),
+        ("baselines = [{ name = 'fedavg' }]", "baseline"),
+        ("epsilon = 1", "privacy.epsilon"),
+        ("seed = 1", "seeds"),
+    ],
+)
+def test_misplaced_top_level_key_suggests_its_table(tmp_path, line, suggestion):
+    with raises(ScenarioError, code="unknown_key", suggestion=suggestion, line=1):
+        load_scenario(write(tmp_path, line + MINIMAL))
+
+
+def test_empty_baseline_list_needs_a_choice_about_the_default_baselines():
+    with raises(ScenarioError, key="baseline", code="unused_key", mentions="run.baselines"):
+        make_plan(load_scenario("no-public-data", ["baseline=[]"]))
+    make_plan(load_scenario("no-public-data", ["baseline=[]", "run.baselines=true"]))

@@ -32,12 +32,14 @@ class RoundsForecast:
         warnings: Why the run would do less than the scenario asks for.
         schedule: The steps that any client would be asked for.
         members: The steps that each one would take.
+        replaced_step: The step of which independent teachers would use up one round.
     """
 
     has_independent_teachers: bool
     warnings: tuple[Notice, ...] = ()
     schedule: Schedule = field(default_factory=Schedule)
     members: Mapping[str, Member] = field(default_factory=dict)
+    replaced_step: str | None = None
 
     @classmethod
     def of(cls, scenario: Scenario, federation: FederatedData) -> Self:
@@ -66,7 +68,19 @@ class RoundsForecast:
         notices = opening.notices
         if not plan.algorithm.explains_declined_steps:
             notices += tuple(declined_steps(schedule, members))
-        return cls(opening.asks_teachers, (*notices, *split.warnings()), taken, members)
+        # Whether deployed clients need independent teachers depends on their unknown consent.
+        replaced = None if scenario.run.backend == "remote" else opening.replaced_step
+        return cls(opening.asks_teachers, (*notices, *split.warnings()), taken, members, replaced)
+
+    def expected(self, schedule: Schedule) -> Schedule:
+        """Return a schedule without the round that independent teachers would use up.
+
+        Limits still count that round, since a deployed client approves the whole schedule.
+        """
+        replaced = next((step for step in schedule if step.name == self.replaced_step), None)
+        if replaced is None:
+            return schedule
+        return Schedule(tuple(step for step in schedule if step is not replaced))
 
     @property
     def has_votes(self) -> bool:
@@ -85,7 +99,7 @@ class RoundsForecast:
             count = count_rounds(algorithm)
             text = f"up to {count}, with {sampling} that accept"
             yield "rounds", Notice(text, code="anchored_rounds", count=count)
-        for notice in self.schedule.describe():
+        for notice in self.expected(self.schedule).describe():
             yield "step", notice
 
 
@@ -144,7 +158,7 @@ class Usage:
         """Return the size of a client's arrays over all rounds, by the name of their step."""
         schedule, uploads = self._clients[index]
         counts: Counter[str] = Counter()
-        for step in schedule:
+        for step in self.forecast.expected(schedule):
             counts[step.name] += uploads.step_bytes(step)
         return +counts
 
