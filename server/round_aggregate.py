@@ -222,7 +222,7 @@ class RoundAggregate:
 def require_one_method(settings: PipelineSettings) -> None:
     """Raise ``ReleaseError`` if other methods' students would learn from the first one's result."""
     if len(settings.methods) > 1:
-        message = "The algorithm reads a method's result, so its class must set `$key = True`."
+        message = "The algorithm reads a method's result, so its class must set $key to True."
         raise ReleaseError(message, key="depends_on_method")
 
 

@@ -152,7 +152,7 @@ class GridFederation:
     def teachers(self) -> Teachers:
         """Takes the steps of the clients' teachers."""
         if self._teachers is None or not self.algorithm.uses_teachers:
-            message = "To query the runtime's teachers, the algorithm must set `$key = True`."
+            message = "To query the runtime's teachers, the algorithm must set $key to True."
             raise ReleaseError(message, key="uses_teachers")
         return self._teachers()
 
@@ -256,7 +256,7 @@ class GridFederation:
         """Take an individual step, and return each client's arrays."""
         step = self._begin_step(name, index, among)
         if not step.individual:
-            message = "To be gathered, the step $value must be declared with `$key=True`."
+            message = "To be gathered, the step $value must set $key to True."
             raise ReleaseError(message, key="individual", value=name)
         if step.on_teacher:
             return _by_client(self._ask_teachers(step, among, save_as))

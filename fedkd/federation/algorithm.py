@@ -494,6 +494,19 @@ class Algorithm(BaseConfig):
         None, description="Name of this algorithm in results. By default, its `name`."
     )
 
+    def __setattr__(self, name: str, value: object) -> None:
+        """Refuse all state, including the private attributes that a frozen model would accept.
+
+        The simulated clients of a process share one instance, so each would read the others' state.
+        """
+        raise ScenarioError(
+            "An algorithm holds only its settings, so it cannot set $key.",
+            key=f"self.{name}",
+            code="stateful_algorithm",
+            hint="Keep a client's state in `site.state_dir`, and the server's in local variables. "
+            "To change a setting, create another instance.",
+        )
+
     @property
     def key(self) -> str:
         """The name of this algorithm in results."""

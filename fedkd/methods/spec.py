@@ -17,6 +17,7 @@ from fedkd.config import (
 from fedkd.errors import ScenarioError
 
 PLAIN_AVERAGE = {"instance_weights": "none", "prior_correction": "none"}
+WEIGHTING_KEYS = ("weights", "normalize_weights")
 
 
 class MethodSpec(ExtensibleConfig):

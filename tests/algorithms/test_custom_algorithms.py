@@ -14,7 +14,7 @@ from fedkd._utils.files import read_arrays
 from fedkd.algorithms import Algorithm, ClippedSums, Facts, Input, Predictions, Step, Sums
 from fedkd.errors import ModelError, PolicyError, QuorumError, ReleaseError, ScenarioError
 from tests.errors import codes, events, raises, run_cli
-from tests.federation.toy import EXAMPLES, ONE, gaussian_epsilon, toy, write_my_fd
+from tests.federation.toy import EXAMPLES, ONE, Add, gaussian_epsilon, toy, write_my_fd
 
 pytestmark = pytest.mark.usefixtures("small_clusters")
 
@@ -250,3 +250,14 @@ def test_run_names_the_clients_that_decline_a_step(tmp_path):
     result = fedkd.run(toy(tmp_path), changes)
     assert result.arrays["totals"].tolist() == [3, 9]
     assert events(result.seeds[0], code="step_declined", kind="add", clients=["client-1"])
+
+
+@pytest.mark.parametrize("name", ["optimizer", "_optimizer"])
+def test_algorithm_refuses_state_that_simulated_clients_would_share(name):
+    with raises(ScenarioError, key=f"self.{name}", code="stateful_algorithm"):
+        setattr(Add(), name, 1)
+
+
+def test_plan_names_an_experiment_without_a_student(tmp_path):
+    algorithms = [{"name": "add"}, {"name": "add", "display_name": "second-sum"}]
+    assert "second-sum" in str(fedkd.plan(toy(tmp_path), {"algorithm": algorithms}))

@@ -178,3 +178,20 @@ def test_redistilling_needs_no_clients_and_repeats_the_student(teach):
     result = teach(lambda students, ones: students.distill(ones.cumsum(axis=1)))
     again = fedkd.redistill(result.folder)
     assert np.array_equal(logits_on_queries(again), logits_on_queries(result))
+
+
+def test_weighting_for_another_algorithm_leaves_the_student_unchanged(teach):
+    def lesson(students, ones):
+        students.distill(np.random.default_rng(0).gamma(ones.cumsum(axis=1)))
+
+    comparison = {
+        "algorithm": [{"name": "teach"}, {"name": "one-shot"}],
+        "method": [{"name": "cross-entropy", "weights": "bias", "normalize_weights": False}],
+        "aggregation.prior_strength": 1.0,
+        "teacher.max_steps": 5,
+    }
+    alone = teach(lesson, BRIEF)
+    compared = teach(lesson, BRIEF | comparison)
+    assert logits_on_queries(compared) == pytest.approx(logits_on_queries(alone), abs=1e-5)
+    (other,) = compared.experiment("one-shot").seeds
+    assert "bias" in {entry["kind"] for entry in other.records("ledger")}

@@ -63,6 +63,7 @@ def describe_leakage(results: Sequence[SeedResult]) -> tuple[str, ...]:
     has_custom_labels = results[0].trains_in_steps and "student" in results[0].hashes
     is_one_of_several = len(results[0].listed_algorithms) > 1
     subject = f"For {results[0].row_names[0]}, clients" if is_one_of_several else "Clients"
+    students = f"The student {results[0].row_names[0]}" if is_one_of_several else "The students"
     return (
         f"{subject} sent {format_bytes(sent)} in total, with {privacy}.",
         *describe_contents(results),
@@ -70,7 +71,7 @@ def describe_leakage(results: Sequence[SeedResult]) -> tuple[str, ...]:
         *([describe_collusion(worst)] if worst and guarantee.unit else []),
         *([] if results[0].has_teachers else [NO_TEACHERS]),
         *([NOISY_VOTES] if results[0].has_private_rounds else []),
-        *([f"The students learned from {results[0].stand_in}."] if has_custom_labels else []),
+        *([f"{students} learned from {results[0].stand_in}."] if has_custom_labels else []),
         *describe_disclosed(results),
         *(f"Chosen: {text}." for text in results[0].choices if text.startswith(_SHOWN_CHOICES)),
         *_describe_split(results),

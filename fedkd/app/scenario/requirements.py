@@ -38,7 +38,6 @@ def _check_methods(scenario: ClassificationTables, algorithm: Algorithm) -> None
     """Require methods that can do without the runtime's teachers."""
     has_each_client = algorithm.aggregates_predictions
     provided = "predictions" if has_each_client else "soft labels"
-    hint = "Use a [[method]] such as 'kd' or 'knot', or an algorithm that sets `uses_teachers`."
     for index, method in enumerate(parse_methods(scenario.method)):
         needs = method.requirements
         if needs.follow_ups or needs.statistics or not needs.one_output_per_class:
@@ -48,12 +47,13 @@ def _check_methods(scenario: ClassificationTables, algorithm: Algorithm) -> None
         else:
             key = "name" if needs.predictions == "individual" else ""
         if key:
+            choice = "'norm'" if key == "weights" else "a [[method]] such as 'kd' or 'knot'"
             raise ScenarioError(
                 f"$key is $value, which needs more than the {provided} of {algorithm.name!r}.",
                 key=f"method.{index}.{key}",
                 value=method.model_dump()[key],
                 code="conflict",
-                hint=hint,
+                hint=f"Use {choice}, or an algorithm that sets `uses_teachers`.",
             )
 
 

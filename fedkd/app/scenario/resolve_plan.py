@@ -8,8 +8,9 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 
+from fedkd.aggregation.config import AggregationConfig
 from fedkd.algorithms import ALGORITHMS
-from fedkd.app.scenario.algorithm import TOPIC_KEYS, parse_topic_rounds
+from fedkd.app.scenario.algorithm import TOPIC_KEYS, parse_topic_rounds, takes_methods
 from fedkd.app.scenario.choices import default_algorithm, releases
 from fedkd.app.scenario.choices.draft import Draft
 from fedkd.app.scenario.compatibility import features, keys_ruling_out
@@ -23,6 +24,7 @@ from fedkd.federation.client_config import FollowUp, Sampling, TeacherRequests
 from fedkd.federation.plan import Plan, TopicPlan
 from fedkd.federation.privacy.config import MechanismSpec, sends_only_statistics
 from fedkd.methods import METHODS, Method, needs_bias, parse_methods
+from fedkd.methods.spec import WEIGHTING_KEYS, MethodSpec
 from fedkd.models import is_deep
 from fedkd.models.spec import teacher_tables
 from fedkd.topics.method import distinct_queries, parse_topic_methods
@@ -90,6 +92,12 @@ def resolve_topic_plan(scenario: TopicTables) -> TopicPlan:
 def _choose_for_own_steps(draft: Draft[ClassificationTables], algorithm: Algorithm) -> None:
     """Plan an algorithm whose clients serve only its own steps and any generator's statistic."""
     draft.set("student", draft.tables.main_model)
+    if algorithm.has_student and not algorithm.aggregates_predictions:
+        # The algorithms of a comparison share these tables. This one has no teachers to combine,
+        # and must train the same student on its own soft labels as it does alone.
+        draft.set("aggregation", AggregationConfig())
+        if takes_methods(algorithm):
+            draft.set("method", tuple(map(_without_weights, draft.tables.method)))
     if algorithm.has_queries:
         releases.choose_transfer_set(draft)
     if draft.privacy.needs_selection:
@@ -110,6 +118,16 @@ def _choose_for_own_steps(draft: Draft[ClassificationTables], algorithm: Algorit
         _choose_baselines(draft)
     else:
         draft.trains_baselines = False
+
+
+def _without_weights(spec: MethodSpec) -> MethodSpec:
+    """Remove a method's settings for combining teachers, and keep its name in the results."""
+    keys = {*WEIGHTING_KEYS, "aggregation"}
+    if spec.model_fields_set.isdisjoint(keys):
+        return spec
+    (method,) = parse_methods([spec])
+    settings = spec.model_dump(exclude=keys)
+    return MethodSpec.model_validate(settings | {"display_name": method.key})
 
 
 def _choose_client_evaluation(draft: Draft[ClassificationTables]) -> None:

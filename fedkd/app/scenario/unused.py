@@ -12,6 +12,7 @@ from fedkd.federation.multi_round import count_rounds
 from fedkd.federation.plan import Plan
 from fedkd.federation.privacy.allow_list import UNVALIDATED_ROUNDS, VALIDATED_ROUNDS
 from fedkd.methods import needs_bias, parse_methods
+from fedkd.methods.spec import WEIGHTING_KEYS
 from fedkd.models.base import SCHEDULE_KEYS
 
 _SEVERAL_ROUNDS_KEYS = (
@@ -20,7 +21,6 @@ _SEVERAL_ROUNDS_KEYS = (
 )
 # In every protocol, the sites' own models read the other keys of `[teacher]`, such as `epochs`.
 _TEACHER_KEYS = ("teacher.loss", "teacher.num_subclasses", "release.encoding", "release.top_k")
-_WEIGHTING_KEYS = ("weights", "normalize_weights")
 _BIAS_KEYS = ("release.bias_estimator", "release.num_bias_inputs")
 _STUDENT_KEYS = (
     *("student", "server", "metrics", "run.baselines", "clients.evaluate_student"),
@@ -105,7 +105,7 @@ def _missing_parts(scenario: Scenario, plan: Plan) -> dict[str, str]:
         reasons = {k: text for k, text in reasons.items() if k.endswith(("loss", "num_subclasses"))}
     teacher_keys = ["aggregation.instance_weights", "method.*.aggregation.instance_weights"]
     if not algorithm.aggregates_predictions:
-        method_keys = (f"method.*.{key}" for key in (*_WEIGHTING_KEYS, "aggregation"))
+        method_keys = (f"method.*.{key}" for key in (*WEIGHTING_KEYS, "aggregation"))
         teacher_keys = ["aggregation", *method_keys]
     reasons |= dict.fromkeys([*teacher_keys, *_BIAS_KEYS], "does not use the runtime's teachers")
     if not algorithm.has_student:
@@ -153,7 +153,7 @@ def _unread_weights(scenario: Scenario) -> Iterator[str]:
     ]
     for index, method in enumerate(parse_methods(scenario.method)):
         if position(scenario.method[index], weighted) is None:
-            for key in method.model_dump(include=set(_WEIGHTING_KEYS), exclude_defaults=True):
+            for key in method.model_dump(include=set(WEIGHTING_KEYS), exclude_defaults=True):
                 yield f"method.{index}.{key}"
 
 

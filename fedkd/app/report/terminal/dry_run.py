@@ -138,7 +138,7 @@ def format_plan(plan: DryRun, width: int | None = None) -> str:
 
 def _describe_experiment(plan: DryRun, first: DryRun) -> Iterator[PlanItem]:
     """Describe a further experiment by what distinguishes it from the first."""
-    names = ", ".join(name for name, _ in plan.students)
+    names = ", ".join(name for name, _ in plan.students) or plan.scenario.plan.algorithm.key
     algorithm = plan.scenario.plan.algorithm.name
     kind = "job" if plan.scenario.run.backend == "remote" else "run"
     cost = "its own releases and privacy cost"
