@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable, Mapping, Sequence
-from functools import partial
 from itertools import permutations
 from os import PathLike, fspath
 from pathlib import Path
@@ -22,12 +21,12 @@ from fedkd.columns.dataframes import to_pandas
 from fedkd.data.labels import LabelType, label_type
 from fedkd.data.samples import format_truncated
 from fedkd.data.types.spec import InputSpec, column_names
-from fedkd.data.types.text import is_pair
 from fedkd.distillation.classifier import TrainedClassifier
 from fedkd.errors import ArgumentError, ArgumentTypeError, Notice, rescope_error_key
 from fedkd.models.modules.adapter import eval_logits
 from fedkd.models.serialization import METADATA_FILE
 from fedkd.models.teachers.base import parse_predictions
+from fedkd.models.teachers.callable import adapt_pipeline
 from fedkd.models.teachers.class_names import match_spellings
 from fedkd.models.teachers.fitted_columns import (
     fitted_columns,
@@ -196,16 +195,7 @@ def _unwrap(teacher: Any) -> Any:
     """Adapt a bound ``predict_proba`` or a Transformers pipeline to expose its class names."""
     if getattr(teacher, "__name__", None) == "predict_proba":
         return getattr(teacher, "__self__", teacher)
-    if getattr(teacher, "task", None) in ("text-classification", "sentiment-analysis"):
-        return partial(_predict_pipeline, teacher)
-    return teacher
-
-
-def _predict_pipeline(pipeline: Any, texts: list[str]) -> Any:
-    inputs = [{"text": x[0], "text_pair": x[1]} if is_pair(x) else x for x in texts]
-    outputs = pipeline(inputs, top_k=None, truncation=True)  # sorted by score, not by class
-    scores = pd.DataFrame([{item["label"]: item["score"] for item in row} for row in outputs])
-    return scores[[name for _, name in sorted(pipeline.model.config.id2label.items())]]
+    return adapt_pipeline(teacher)
 
 
 def _parse(output: Any, key: str) -> NamedProbs:

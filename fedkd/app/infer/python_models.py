@@ -83,6 +83,15 @@ def _model_table(value: Any, key: str) -> Any:
     table = value if isinstance(value, dict) else {"model": value}
     model = table.get("model")
     is_student = key == "student"
+    if isinstance(model, str) and "/" in model:
+        raise ArgumentError(
+            "$key must be a model type, but $value looks like a pretrained model.",
+            key=key,
+            value=model,
+            hint="Pass `{'model': 'encoder', 'name': DIRECTORY_OR_HUB_ID}` to train a head on it. "
+            "Use 'transformer' to fine-tune it, 'backbone' for images, or 'frozen' for a teacher "
+            "that is already a classifier.",
+        )
     if isinstance(model, nn.Module) and not is_student:
         raise ArgumentTypeError(
             "$key is an nn.Module, which could be trained already or still to be trained.",

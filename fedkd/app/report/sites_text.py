@@ -183,8 +183,9 @@ def _describe_slope(sites: SiteSummary, model: str) -> Iterator[str]:
         fault = "extreme" if slope.mean < 1 else "moderate"
         value = format_number(slope.mean, 2)
         text = (
-            f"The {_NOUNS[model]}’s risks are too {fault} (calibration slope {value}). Run "
-            "`fedkd calibrate` on labeled data before personalizing, or use them only for ranking."
+            f"The {_NOUNS[model]}’s risks are too {fault} (the sites’ calibration slopes average "
+            f"{value}). Run `fedkd calibrate` on labeled data before personalizing, or use them "
+            "only for ranking."
         )
         yield Notice(text, code="site_slope", slope=slope.mean)
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Callable, Iterable, Sequence
+from functools import partial
 from importlib import import_module
 from pathlib import Path
 from typing import Annotated, Any, Literal
@@ -14,6 +15,7 @@ from torch import Tensor
 from fedkd._utils.arrays import Float64Array
 from fedkd._utils.session import SESSION_MODULE, current_session
 from fedkd.data.types import to_inputs
+from fedkd.data.types.text import is_pair
 from fedkd.errors import ModelError
 from fedkd.models.teachers.base import PretrainedTeacher, parse_predictions
 from fedkd.models.teachers.fitted_columns import model_behind, select_columns
@@ -49,7 +51,7 @@ class CallableTeacher(PretrainedTeacher):
             ModelError: If a table lacks a column that the model was fitted on, or the function
                 does not return a two-dimensional array.
         """
-        function = self._function()
+        function = adapt_pipeline(self._function())
         samples, missing = select_columns(function, to_inputs(inputs).to_python())
         if missing:
             raise ModelError(
@@ -88,3 +90,21 @@ class CallableTeacher(PretrainedTeacher):
                 hint="Install its package or add its directory to PYTHONPATH.",
             ) from error
         return function
+
+
+def adapt_pipeline(teacher: Any) -> Any:
+    """Make a Transformers text classification pipeline return every class's probability.
+
+    By itself, it returns only the top label and its score. Other teachers are returned unchanged.
+    """
+    if getattr(teacher, "task", None) in ("text-classification", "sentiment-analysis"):
+        return partial(_predict_pipeline, teacher)
+    return teacher
+
+
+def _predict_pipeline(pipeline: Any, texts: list[str]) -> list[dict[str, float]]:
+    inputs = [{"text": x[0], "text_pair": x[1]} if is_pair(x) else x for x in texts]
+    outputs = pipeline(inputs, top_k=None, truncation=True)  # sorted by score, not by class
+    scores = [{item["label"]: item["score"] for item in row} for row in outputs]
+    names = [name for _, name in sorted(pipeline.model.config.id2label.items())]
+    return [{name: row[name] for name in names} for row in scores]

@@ -225,3 +225,9 @@ def test_error_for_invalid_distillation_targets_names_the_method(targets):
 def test_plan_accepts_pandas_arrays_and_displays_its_summary():
     plan = fedkd.plan(BASE, {"data.transfer": pd.array(BASE["data.transfer"])})
     assert (plan.num_transfer, repr(plan)) == (80, str(plan))
+
+
+@pytest.mark.parametrize("key", ["student", "teacher"])
+def test_hub_id_is_not_mistaken_for_a_missing_plugin(key):
+    with raises(fedkd.errors.ArgumentError, key=key, value="org/model"):
+        resolve(BASE, {key: "org/model"})

@@ -140,3 +140,17 @@ def test_callable_teacher_imports_function_and_hashes_its_source(
     for name in ("no_such_module:predict", "user_teacher:missing"):
         with raises(ModelError, key="teacher.function", value=name):
             CallableTeacher(function=name).check(["a"], LABELS)
+
+
+def test_transformers_pipeline_gives_the_probability_of_every_class(tmp_path, monkeypatch):
+    from transformers import pipeline
+
+    from tests.tiny_bert import write_tiny_bert
+
+    texts = ["a good film", "a bad film"]
+    classifier = pipeline("text-classification", str(write_tiny_bert(tmp_path, texts)))
+    classifier.model.config.id2label = {0: "good", 1: "bad"}
+    monkeypatch.setattr(sys.modules[__name__], "classifier", classifier, raising=False)
+    probs, _ = query_teacher(CallableTeacher(function=f"{__name__}:classifier"), texts, LABELS)
+    logits = classifier.model(**classifier.tokenizer(texts, return_tensors="pt")).logits
+    np.testing.assert_allclose(probs, logits.softmax(dim=1).detach()[:, [1, 0]], atol=1e-6)
