@@ -1,4 +1,7 @@
-"""Federate three different CNNs on MNIST: python mnist_cnns.py mnist.npz inline (or ray)."""
+"""Federate three different CNNs on MNIST: python mnist_cnns.py mnist.npz inline (or ray).
+
+``mnist.npz`` is Keras's copy of the dataset, with the arrays ``x_train`` and ``y_train``.
+"""
 
 import sys
 

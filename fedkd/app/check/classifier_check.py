@@ -222,15 +222,15 @@ def _bag_of_words_advice(scenario: Scenario, num_transfer: int) -> Iterator[Noti
         return
     if scenario.data.context_turns:
         yield Notice(
-            "A bag-of-words model cannot separate an utterance from its context, which cost 0.11 "
-            "macro-F1 in our emotion benchmark. Remove `data.context_turns` or use a transformer.",
+            "A bag-of-words model cannot separate an utterance from its context, which can cost "
+            "accuracy. Remove `data.context_turns` or use a transformer.",
             code="bow_with_context",
         )
     if num_transfer < SMALL_TRANSFER_SIZE:
         yield Notice(
-            f"The transfer set has only {num_transfer} samples. In our benchmarks, a bag-of-words "
-            "student's accuracy trailed its teachers by up to 0.2 with 500 samples and 0.05 with "
-            "2,000. Add samples or set `student.model = 'encoder'`.",
+            f"The transfer set has only {num_transfer} samples. A bag-of-words student learns "
+            "only the words in them, so it can be far less accurate than its teachers. "
+            "Add samples or set `student.model = 'encoder'`.",
             code="small_transfer_set",
         )
 
