@@ -15,7 +15,6 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
-from functools import partial
 
 import numpy as np
 
@@ -30,15 +29,14 @@ from fedkd.data.types.spec import InputSpec
 from fedkd.errors import Notice, ReleaseError
 from fedkd.federation.privacy.budget_split import BudgetSplit
 from fedkd.federation.protocol.fields import Fields
-from fedkd.federation.public_facts import generator_features
-from fedkd.federation.releases.drawn_queries import Template, encode_generator
+from fedkd.federation.releases.drawn_queries import encode_generator
 from fedkd.federation.releases.steps import Values
 from fedkd.federation.teacher_interface import Aggregate
 from fedkd.methods import needs_bias
 from fedkd.methods.transfer import student_samples
 from fedkd.models import parse_model
 from fedkd.models.standalone import make_standalone
-from fedkd.pipeline.queries import Queries, QuerySource
+from fedkd.pipeline.queries import Queries
 from fedkd.pipeline.rounds import RoundsResult, RoundStudent
 from fedkd.results.seed_result import SeedResult
 from fedkd.students.label_spaces import build_label_spaces, declared_positive
@@ -80,7 +78,7 @@ class ClassificationServer:
         manifest = context.manifest
         self.context = context
         self.parent = Parent.load(context.folder)
-        self.queries = StatisticStore(context).draw_queries(query_source(context))
+        self.queries = StatisticStore(context).draw_queries()
         self.settings = protocol_settings(context, self.queries)
 
         spaces = build_label_spaces(plan.labels, plan.methods, manifest, context.folder.cache.root)
@@ -277,19 +275,6 @@ class ClassificationServer:
         return add_rows(evaluate(context, history, self.space, baselines, evaluation), others, plan)
 
 
-def query_source(context: RunContext) -> QuerySource:
-    """Return the run's public samples, or how to draw synthetic ones."""
-    plan = context.plan
-    names = context.manifest.class_names
-    public = to_inputs(context.transfer.inputs)
-    featurize = partial(generator_features, plan, public, cache_dir=context.folder.cache.root)
-    if plan.sampling is None:
-        return QuerySource(names, public, plan.generator, featurize=featurize)
-    generator = plan.generator or Template.of(public).uniform_generator(len(names))
-    size = plan.sampling.num_samples
-    return QuerySource(names, None, generator, size, context.seed, featurize)
-
-
 def _agreement_samples(context: RunContext) -> range:
     """Return the queries on which students are compared with teachers if there is no test set.
 
@@ -355,7 +340,7 @@ def run_algorithm(context: RunContext) -> SeedResult:
     algorithm = context.plan.algorithm
     generator: Fields = {}
     if algorithm.needs_queries:
-        queries = StatisticStore(context).draw_queries(query_source(context))
+        queries = StatisticStore(context).draw_queries()
         generator = protocol_settings(context, queries).generator
     call_algorithm(context, GridFederation(context, algorithm, generator))
     return SeedResult(context.folder, context.seed, {algorithm.key: {}})

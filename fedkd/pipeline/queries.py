@@ -1,4 +1,4 @@
-"""The queries of a run, their source, and warnings about synthetic ones."""
+"""The queries of a run, and warnings about synthetic ones."""
 
 from __future__ import annotations
 
@@ -10,31 +10,9 @@ from fedkd._utils.arrays import AnyArray, Float64Array
 from fedkd.data.samples import format_truncated
 from fedkd.data.types.table import TableRows
 from fedkd.errors import Notice
-from fedkd.generators.base import Generator, GeneratorKind
+from fedkd.generators.base import Generator
 
 MIN_PEOPLE_PER_CLIENT = 2  # With Poisson counts, a seventh of a class is then alone at a client.
-
-
-@dataclass(frozen=True)
-class QuerySource:
-    """The source of the queries.
-
-    Attributes:
-        class_names: Class names, in index order.
-        samples: The transfer set, or None to draw it from the generator.
-        generator: A fitted generator, a class to plan and fit, or None.
-        num_samples: The number of samples to draw.
-        seed: The run's seed.
-        featurize: For a kind that ``reads_features``, maps samples to their frozen features. By
-            default, the samples are the features.
-    """
-
-    class_names: Sequence[str]
-    samples: Any = None
-    generator: Generator | type[GeneratorKind] | None = None
-    num_samples: int = 0
-    seed: int = 0
-    featurize: Callable[[Any], AnyArray] | None = None
 
 
 @dataclass(frozen=True)
@@ -45,7 +23,8 @@ class Queries:
         samples: The transfer set.
         generator: The generator, if one was fitted to statistics.
         num_private: Total training set size behind those statistics, if it is known.
-        featurize: See :class:`QuerySource`.
+        featurize: For a generator that ``reads_features``, maps samples to their frozen features.
+            By default, the samples are the features.
     """
 
     samples: Any

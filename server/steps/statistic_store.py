@@ -16,7 +16,6 @@ from collections.abc import Mapping
 from dataclasses import replace
 from functools import cached_property, partial
 from pathlib import Path
-from typing import Any
 
 import numpy as np
 
@@ -28,17 +27,18 @@ from fedkd.data.types.storage import write_dataset
 from fedkd.errors import DataError, Notice
 from fedkd.federation.privacy.budget_split import BudgetSplit, share_noise
 from fedkd.federation.protocol.fields import Fields
-from fedkd.federation.public_facts import Census, choose_split, public_facts, take_census
+from fedkd.federation.public_facts import (
+    Census,
+    choose_split,
+    generator_features,
+    public_facts,
+    take_census,
+)
 from fedkd.federation.releases import EVALUATION, WORDS
 from fedkd.federation.releases.drawn_queries import Template, no_statistics_error
 from fedkd.federation.releases.generators import GeneratorStatistic, Words
 from fedkd.generators import Generator, GeneratorKind, PublicFacts, WordSketch, load_generator
-from fedkd.pipeline.queries import (
-    Queries,
-    QuerySource,
-    check_constant_columns,
-    check_scattered_classes,
-)
+from fedkd.pipeline.queries import Queries, check_constant_columns, check_scattered_classes
 
 from ..context import RunContext
 from .prediction_sums import eligible_members
@@ -56,37 +56,36 @@ class StatisticStore:
         self._statistics = context.plan.privacy.released_statistics
         self._num_classes = len(context.manifest.class_names)
 
-    def draw_queries(self, source: QuerySource) -> Queries:
+    def draw_queries(self) -> Queries:
         """Fit any generator to the clients' statistics, and draw the queries unless they are given.
 
         Raises:
             QuorumError: If too few clients deliver their statistics.
             PolicyError: If all of them decline to.
         """
-        generator = source.generator
-        num_private = None
-        if isinstance(generator, type):
-            kind = generator.from_facts(self._public_facts(generator))
-            total = self._sum_statistics(kind)
-            generator = self._fit_generator(kind, total)
-            num_private = int(total["_num_samples"])
-            notices = generator.warnings()
-            if kind.has_sampler and not total["_stddev"]:
-                num_clients = len(total["_clients"])
-                notices += check_scattered_classes(generator, source.class_names, num_clients)
-            for notice in notices:
-                self.context.folder.warn(notice)
-        samples = source.samples
-        if samples is None:
-            assert generator is not None, "there must be samples or a generator"
-            drawn, transfer_id = generator.draw(source.num_samples, source.seed)
-            samples = self._keep_samples(drawn, transfer_id)
-            for notice in check_constant_columns(samples):
-                self.context.folder.warn(notice)
-        # Rows from a schema alone have no classifier. Statistics that are all noise still have one.
-        if generator is None or (num_private is None and not generator.has_classifier):
-            return Queries(samples)
-        return Queries(samples, generator, num_private, source.featurize)
+        context = self.context
+        plan = context.plan
+        public = to_inputs(context.transfer.inputs)
+        if plan.generator is None:
+            if plan.sampling is None:
+                return Queries(public)
+            # Rows from a schema alone have no classifier, so the queries omit their generator.
+            uniform = Template.of(public).uniform_generator(self._num_classes)
+            return Queries(self._draw(uniform, plan.sampling.num_samples))
+
+        kind = plan.generator.from_facts(self._public_facts(plan.generator))
+        total = self._sum_statistics(kind)
+        generator = self._fit_generator(kind, total)
+        notices = generator.warnings()
+        if kind.has_sampler and not total["_stddev"]:
+            num_clients = len(total["_clients"])
+            notices += check_scattered_classes(generator, context.manifest.class_names, num_clients)
+        for notice in notices:
+            context.folder.warn(notice)
+
+        samples = self._draw(generator, plan.sampling.num_samples) if plan.sampling else public
+        featurize = partial(generator_features, plan, public, cache_dir=context.folder.cache.root)
+        return Queries(samples, generator, int(total["_num_samples"]), featurize)
 
     def _public_facts(self, kind: type[GeneratorKind]) -> PublicFacts:
         """Return what a generator is planned from, including the census and any vocabulary."""
@@ -132,9 +131,10 @@ class StatisticStore:
             folder.cache.run("generators", inputs, folder.root, [output], write)
         return load_generator(folder.generator.read_bytes())
 
-    def _keep_samples(self, samples: Any, transfer_id: str) -> Inputs:
-        """Store the drawn samples, and make them the transfer set of all further requests."""
+    def _draw(self, generator: Generator, num_samples: int) -> Inputs:
+        """Draw and store synthetic samples, and make them the context's transfer set."""
         context = self.context
+        samples, transfer_id = generator.draw(num_samples, context.seed)
         file = context.folder.public / "transfer.jsonl"
         if not file.is_file():
             write_dataset(file, Template.read(context.folder.public).wrap(samples))
@@ -142,6 +142,8 @@ class StatisticStore:
         # different ones.
         inputs = context.folder.public_inputs("transfer")
         context.transfer = replace(context.transfer, inputs=inputs, sampled_id=transfer_id)
+        for notice in check_constant_columns(inputs):
+            context.folder.warn(notice)
         return inputs
 
     @cached_property
