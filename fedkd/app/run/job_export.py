@@ -108,7 +108,7 @@ def _remove_simulation(values: Table, simulated: AnyScenario, run: RunDirectory)
     values["seeds"] = [int(run.root.name)]  # Several would share the budget that each had alone.
     values["clients"]["count"] = simulated.clients.count
     names = list(run.read_manifest().clients)
-    tables = [values.get(key, {}) for key in ("teacher", "privacy", "labels")]
+    tables = [values.get(key, {}) for key in ("teacher", "privacy")]
     for table in (*tables, values.get("topics", {}).get("teacher", {})):
         for override in table.get("override", ()):
             clients = override["clients"]

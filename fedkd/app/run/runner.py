@@ -6,7 +6,6 @@ import shutil
 from collections.abc import Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from functools import partial
-from itertools import starmap
 from pathlib import Path
 
 from flwr.app import Context, RecordDict
@@ -78,10 +77,9 @@ def run_scenario(
         for seed in reused:
             _replay(scenario, seed, callback)
         if pending:
-            map_seeds = coordinate if scenario.run.backend == "ray" else starmap
             with open_engine(scenario, on_message, client_app) as grid_for:
                 calls = [(scenario, seed, grid_for, log, callback) for seed in pending]
-                list(map_seeds(_finish_seed, calls))
+                list(coordinate(_finish_seed, calls))
         report = _update_report(task, base)
         return RunResults(base, tuple(folders), report, reused)
 
