@@ -18,7 +18,7 @@ from fedkd._utils.arrays import Float64Array, GenericArray, Int64Array
 from fedkd.data.types import concat_inputs
 from fedkd.data.types.base import Inputs
 from fedkd.federation.privacy.config import get_mechanism
-from fedkd.federation.protocol.encoding import encode_top_k, quantize_sqrt, value_dtype
+from fedkd.federation.protocol.encoding import encode, to_storage_format, value_dtype
 from fedkd.losses.subclass.assignment import SubclassConfig, project_embeddings
 from fedkd.methods.subclass_query import FollowUpKind, FollowUpQuery
 from fedkd.models.base import ModelConfig
@@ -40,9 +40,7 @@ def probe(folder: Path, inputs: Sequence[Any]) -> GenericArray:
     if mechanism.perturbs_predictions:
         stream = client.noise_key.stream("audit", mechanism.name)
         probs = mechanism.apply(probs.astype(np.float64), stream).astype(dtype)
-    if client.config.encoding == "top-k":
-        return encode_top_k(probs, min(client.config.top_k, probs.shape[1]))
-    return quantize_sqrt(probs) if client.config.encoding == "uint8" else probs
+    return to_storage_format(encode(probs, client.config.encoding, client.config.top_k))
 
 
 def probe_odds(folder: Path, inputs: Sequence[Any]) -> Float64Array:

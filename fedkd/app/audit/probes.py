@@ -20,6 +20,7 @@ from fedkd.data.samples import Samples
 from fedkd.data.types import concat_inputs
 from fedkd.data.types.base import Inputs
 from fedkd.data.types.storage import load_dataset
+from fedkd.federation.privacy.secure_aggregation.masking import AGGREGATE_NAME
 from fedkd.federation.protocol.encoding import decode
 from fedkd.federation.run_directory import RunDirectory
 from fedkd.models import TrainableModel, parse_model, parse_teacher
@@ -29,7 +30,6 @@ from fedkd.models.training.anchored_teacher import AnchoredTask
 from fedkd.models.training.trainer import predict_proba
 from fedkd.pipeline.local_data import finite_logits
 
-AGGREGATE_NAME = "sum"
 PROBE_MODULE = "clients.teachers.audit_probe"
 _README = """Created by `fedkd audit` after the run and used only for auditing.
 

@@ -32,7 +32,6 @@ from fedkd.app.audit.membership import (
     run_membership_attacks,
 )
 from fedkd.app.audit.probes import (
-    AGGREGATE_NAME,
     PROBE_MODULE,
     ReceivedPredictions,
     collect_attack_inputs,
@@ -46,6 +45,7 @@ from fedkd.data.types.storage import load_dataset
 from fedkd.errors import AuditError, DataError, Notice
 from fedkd.federation.privacy.config import sends_only_statistics
 from fedkd.federation.privacy.guarantee import guarantees_by_client
+from fedkd.federation.privacy.secure_aggregation.masking import AGGREGATE_NAME
 from fedkd.federation.protocol.encoding import decode, prediction_mask
 from fedkd.federation.run_directory import RunDirectory, completed_seeds, started_seeds
 from fedkd.losses.subclass.assignment import SubclassConfig
