@@ -476,7 +476,7 @@ class GridFederation:
         except (PolicyError, QuorumError, ReleaseError) as error:
             if step.required:
                 raise
-            if any(slot.is_student for slot in step.inputs.values()):
+            if step.uses_student:
                 context.dispatcher.check_student_is_accepted(sizes)
             # The hint says to run again, but the journal will record this step as finished.
             error.hint = None

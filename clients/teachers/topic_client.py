@@ -93,7 +93,7 @@ class TopicClient:
 
         def predict() -> None:
             summary, predictions = predict_for_query(
-                load_topic_network(folder / "model")[0],
+                load_topic_network(folder / "model"),
                 self._documents("transfer", public, vocabulary),
                 query,
                 samples=NUM_POSTERIOR_SAMPLES,
@@ -137,7 +137,7 @@ class TopicClient:
 
     def evaluate(self, vocabulary: Vocabulary) -> Metrics:
         """Report the topic model's test set log-likelihoods."""
-        network, _ = load_topic_network(self._folder(vocabulary) / "model")
+        network = load_topic_network(self._folder(vocabulary) / "model")
         metrics: Metrics = {}
         for name, prefix in (("test", ""), ("own-test", "local_")):
             texts = self.client.inputs(name)

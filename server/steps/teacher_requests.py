@@ -146,11 +146,11 @@ class TeacherStep:
                 self.context.dispatcher.folder.warn(notice)
 
 
-def prediction_store(context: RunContext, name: str, rows: range | None = None) -> PredictionStore:
+def prediction_store(context: RunContext, name: str, rows: range) -> PredictionStore:
     """Open the current round's store for some or all rows of the "transfer" or the "test" set."""
     folder = context.dispatcher.folder
     public = context.test if name == "test" else context.transfer
-    if rows is not None and rows != range(len(public.inputs)):
+    if rows != range(len(public.inputs)):
         public = replace(public, query_range=(rows.start, rows.stop))
     path = folder.test_predictions if name == "test" else folder.transfer_predictions
     return PredictionStore(path, public, context.label_id, len(context.manifest.class_names))

@@ -14,7 +14,6 @@ from fedkd.app.report.charts.clients import (
     draw_labels,
     draw_partition,
     draw_stage_times,
-    project_labels,
 )
 from fedkd.app.report.charts.methods import MAX_PANELS, predictions_to_plot
 from fedkd.app.report.federated_scores import client_evaluation_section
@@ -86,7 +85,7 @@ def render_report(results: Sequence[SeedResult], summary: Summary) -> str:
         facts=_facts(results),
         summary=summary,
         scores=scores_section(summary),
-        geometry=draw_labels(labels) if labels is None or project_labels(labels) else None,
+        geometry=draw_labels(labels),
         seconds=draw_stage_times(results),
     )
     if results[0].num_held_out:

@@ -112,7 +112,7 @@ class TopicStudentTrainer:
         for method, seconds in zip(methods, results, strict=True):
             self.folder.end_stage(f"distill {method.key}", seconds)
             folder = self.folder.student(method.key)
-            students[method.key] = TopicStudent(folder, load_topic_network(folder)[0])
+            students[method.key] = TopicStudent(folder, load_topic_network(folder))
         return students
 
     def _distill(self, method: TopicMethod) -> float:

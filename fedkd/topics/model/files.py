@@ -109,11 +109,11 @@ def load_topic_model(folder: Path) -> tuple[TopicModel, tuple[str, ...]]:
     return model, words
 
 
-def load_topic_network(folder: Path) -> tuple[TopicNetwork, tuple[str, ...]]:
-    """Load a saved model that is known to be a network, and its vocabulary."""
-    model, words = load_topic_model(folder)
+def load_topic_network(folder: Path) -> TopicNetwork:
+    """Load a saved model that is known to be a network."""
+    model, _ = load_topic_model(folder)
     assert isinstance(model, TopicNetwork), "document queries rule out LDA"
-    return model, words
+    return model
 
 
 def _read_network(folder: Path, metadata: dict[str, Any]) -> TopicNetwork:

@@ -51,15 +51,13 @@ def project_labels(labels: LabelSpace) -> tuple[Float64Array, str] | None:
     return vectors[:, top] * np.sqrt(variances), origin
 
 
-def draw_labels(labels: LabelSpace | None) -> SvgFigure:
-    """Plot the classes in one or two dimensions, with the colors of the partition chart."""
+def draw_labels(labels: LabelSpace | None) -> SvgFigure | None:
+    """Plot the classes in the partition chart's colors, or return None if they are equidistant."""
     if labels is None:
         return SvgFigure("The label geometry is not shown because labels.json is missing.")
     projection = project_labels(labels)
     if projection is None:
-        return SvgFigure(
-            f"The label geometry ({labels.geometry}) is not shown: all errors have the same cost."
-        )
+        return None
     points, origin = projection
     is_1d = points.shape[1] == 1
     x = points[:, 0]
