@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import math
 import secrets
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from fedkd._utils.files import read_json_or_none, write_json, write_text
 from fedkd.errors import BudgetError
@@ -40,7 +40,9 @@ from fedkd.federation.privacy.mechanisms import Mechanism
 from fedkd.federation.privacy.policy import (
     read_client_policy,
 )
+from fedkd.federation.privacy.secure_aggregation.terms import max_noise_shares
 from fedkd.federation.protocol.release import PrivacyCost, Release
+from fedkd.federation.protocol.signatures import PEERS_DIR
 
 from .client import RELEASES_DIR, Client
 
@@ -57,6 +59,35 @@ class ClientAccountant:
     client: Client
     policy: PrivacyPolicy
     budget: Budget
+
+    def check_planned_sums(self) -> None:
+        """Refuse to start a deployed run whose noisy sums no longer fit into the budget.
+
+        Approval sets a job's noise but reserves no budget, so another job may have spent it since.
+        If the client only refused the first sum that exceeds the budget, its peers would already
+        have paid for a sum that may never be unmasked.
+
+        Raises:
+            BudgetError: If the run has released nothing yet, and could not finish.
+        """
+        client = self.client
+        mechanism = get_mechanism(self.policy)
+        forecast = read_json_or_none(client.teacher_dir / FORECAST_FILE)
+        if mechanism.protection != "noisy-sums" or not (forecast and forecast["approved"]):
+            return
+        can_replay = (client.teacher_dir / "teacher.json").is_file()
+        has_started = any(run == self.budget.run for run, _, _ in self.budget.ledger.chunks)
+        event = mechanism.event(forecast["approved"], len(client.config.class_names))
+        if can_replay or has_started or event is None:
+            return
+        if client.config.secure_aggregation:
+            num_enrolled = len(list((client.root.parent / PEERS_DIR).glob("*.pub")))
+            event = replace(event, num_honest=max_noise_shares(self.policy, num_enrolled))
+        try:
+            self.check_budget(event)
+        except BudgetError as error:
+            error.hint = f"The operator of {client.config.name} must approve this job again."
+            raise
 
     def charge_training(self) -> None:
         """Charge a DP training that is about to start, unless it resumes one that is paid for."""

@@ -142,7 +142,7 @@ def plan_spending(
     total = compute_epsilon([*ledger.events, event(noise)], policy.delta)
     if exhausted or total > (policy.epsilon or total):
         raise BudgetError(
-            f"$key is $value and {spent:.4g} is spent, which leaves too little for a new teacher.",
+            f"$key is $value and {spent:.4g} is spent, which leaves too little for this job.",
             key="epsilon",
             value=policy.epsilon,
             hint="Raise it, or run `fedkd deploy refresh DIR --new-budget` for other people.",

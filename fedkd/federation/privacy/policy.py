@@ -370,9 +370,16 @@ def accept_policy(
 
     try:
         return accept(requested)
-    except PolicyError:
+    except PolicyError as error:
         name = requested.generator_statistic
         if not name or job.secure_aggregation or sends_only_statistics(job):
+            adds_dp = deployed and own.needs_selection and requested.mechanism.name == "none"
+            if adds_dp and error.key == "privacy.mechanism":  # Neither side has set a mechanism.
+                raise PolicyError(
+                    "The job has no $key, and this client cannot add DP to it on its own.",
+                    key="privacy.epsilon",
+                    hint="Ask the coordinator for a job that sets it.",
+                ) from error
             raise
     others = tuple(spec for spec in requested.statistics if spec.name not in (name, WORDS))
     return accept(requested.model_copy(update={"statistics": others}))

@@ -135,3 +135,9 @@ def test_review_forecasts_with_the_share_that_the_server_would_choose(tmp_path):
     # The signal-to-noise ratio per class is 400 / (1.08 √4) = 185, so votes are chosen.
     with_votes = required("privacy.statistics_only=false")
     assert required() == with_votes > required("privacy.statistics_only=true")
+
+
+def test_refusal_of_a_secure_job_without_dp_names_the_missing_epsilon(tmp_path):
+    root = deploy(tmp_path, POLICY)
+    lines = review(root / "clients/a", "privacy.secure_aggregation=true")
+    assert details(lines, "refused", "key") == {"privacy.epsilon"}

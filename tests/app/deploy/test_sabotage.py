@@ -18,10 +18,11 @@ from fedkd.errors import BudgetError, QuorumError
 from fedkd.federation.privacy.config import PrivacyConfig
 from fedkd.federation.privacy.ledger import read_ledger
 from fedkd.federation.privacy.secure_aggregation.sizes import size_settings
-from fedkd.federation.protocol.messages import ROUND, parse_request
+from fedkd.federation.protocol.messages import ROUND, parse_request, read_refusal
 from server.requests import RequestDispatcher
 from server.run import run_seed
 from server.steps.statistic_collector import planned_noise
+from tests.app.deploy.coordinator import ask
 from tests.app.deploy.federation import set_policy
 from tests.app.deploy.jobs import approve, deployed_client_app, run_job, server_run, submit
 from tests.app.deploy.reviews import DP_SGD, configure, deploy_reviews
@@ -160,6 +161,30 @@ def test_jobs_spend_their_own_epsilon_until_the_budget_is_exhausted(tmp_path):
     assert 2.85 < get_epsilon_gaussian(combined, 1e-5) <= 3
     with raises(BudgetError, key="epsilon"):
         approve(client, submit(root, *settings, "seeds=[2]"))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("epsilon", "unmasked"), [(4, 20), (20, 6)])
+def test_client_whose_budget_went_to_another_job_stops_before_its_peers_pay(
+    tmp_path, epsilon, unmasked
+):
+    # One job costs 3, or 4.5 under collusion. Two cost 4.5, or 6.7.
+    peer = deploy(root := tmp_path / "d", "abc", "epsilon = 20")
+    short = peer.with_name("b")
+    set_policy(short, f"epsilon = {epsilon}\nmax_unmasked_epsilon = {unmasked}")
+    first, second = (submit(root, *JOB, "privacy.spare_clients=0") for _ in range(2))
+    for name in "abc":
+        approve(peer.with_name(name), second)
+    run_job(root, first)
+    with raises(QuorumError):
+        run_without(root, second, absent=None, seed=0)
+    assert len(noise_levels(peer)) == 1
+    assert not read_refusal(ask(short, first.runs[0], "query.describe"))  # A paid job can resume.
+
+    set_policy(short, "epsilon = 4\nmax_unmasked_epsilon = 20")
+    assert summed(run_job(root, second)) == "abc"  # This approves it again.
+    combined = sum(noise**-2 for noise in noise_levels(short)) ** -0.5
+    assert get_epsilon_gaussian(combined, 1e-5) == pytest.approx(4, rel=1e-3)
 
 
 @pytest.mark.parametrize(("exact_clients", "expected"), [([], 3.0), ([1], 3.0), ([0], 0.0)])
