@@ -14,7 +14,7 @@ import math
 import secrets
 from dataclasses import dataclass, replace
 
-from fedkd._utils.files import read_json_or_none, write_json, write_text
+from fedkd._utils.files import read_json, read_json_or_none, write_json, write_text
 from fedkd.errors import BudgetError
 from fedkd.federation.client_config import FORECAST_FILE, TRAINING_FILE
 from fedkd.federation.privacy.accountant import (
@@ -40,7 +40,8 @@ from fedkd.federation.privacy.mechanisms import Mechanism
 from fedkd.federation.privacy.policy import (
     read_client_policy,
 )
-from fedkd.federation.privacy.secure_aggregation.terms import max_noise_shares
+from fedkd.federation.privacy.secure_aggregation.terms import plan_tolerance
+from fedkd.federation.protocol.job import JOB_FILE
 from fedkd.federation.protocol.release import PrivacyCost, Release
 from fedkd.federation.protocol.signatures import PEERS_DIR
 
@@ -81,8 +82,11 @@ class ClientAccountant:
         if can_replay or has_started or event is None:
             return
         if client.config.secure_aggregation:
+            # Clients that enrolled after the job was submitted add no share of its noise.
+            num_members = len(read_json(client.folder.parent / JOB_FILE)["clients"])
             num_enrolled = len(list((client.root.parent / PEERS_DIR).glob("*.pub")))
-            event = replace(event, num_honest=max_noise_shares(self.policy, num_enrolled))
+            tolerance = plan_tolerance(self.policy, num_members, num_enrolled)
+            event = replace(event, num_honest=tolerance.num_honest)
         try:
             self.check_budget(event)
         except BudgetError as error:

@@ -12,6 +12,8 @@ from clients.app import app, client_folder
 from clients.client import load_client
 from clients.secure_aggregation import SecureAggregationClient
 from clients.simulation.faults import ClientCrashError
+from fedkd.app.deploy.demo import enroll_clients
+from fedkd.app.deploy.enrollment import trust
 from fedkd.app.engines.inline import InlineGrid
 from fedkd.app.scenario.load import read_scenario
 from fedkd.errors import BudgetError, QuorumError
@@ -19,11 +21,12 @@ from fedkd.federation.privacy.config import PrivacyConfig
 from fedkd.federation.privacy.ledger import read_ledger
 from fedkd.federation.privacy.secure_aggregation.sizes import size_settings
 from fedkd.federation.protocol.messages import ROUND, parse_request, read_refusal
+from fedkd.federation.protocol.roster import read_roster
 from server.requests import RequestDispatcher
 from server.run import run_seed
 from server.steps.statistic_collector import planned_noise
 from tests.app.deploy.coordinator import ask
-from tests.app.deploy.federation import set_policy
+from tests.app.deploy.federation import AGREED_SIZE, set_policy
 from tests.app.deploy.jobs import approve, deployed_client_app, run_job, server_run, submit
 from tests.app.deploy.reviews import DP_SGD, configure, deploy_reviews
 from tests.errors import events, raises
@@ -185,6 +188,16 @@ def test_client_whose_budget_went_to_another_job_stops_before_its_peers_pay(
     assert summed(run_job(root, second)) == "abc"  # This approves it again.
     combined = sum(noise**-2 for noise in noise_levels(short)) ** -0.5
     assert get_epsilon_gaussian(combined, 1e-5) == pytest.approx(4, rel=1e-3)
+
+
+def test_approved_job_still_starts_after_another_client_enrolls(tmp_path):
+    # Under collusion, the job costs 4.5 among its four clients. Among five, it would cost 5.7.
+    client = deploy(root := tmp_path / "d", "abcd", "epsilon = 3\nmax_unmasked_epsilon = 4.5")
+    job = submit(root, *JOB)
+    approve(client, job)
+    enroll_clients(root, {"e": AGREED_SIZE})
+    trust(client, root / "server/roster.json", read_roster(root / "server").fingerprint)
+    assert not read_refusal(ask(client, job.runs[0], "query.describe"))
 
 
 @pytest.mark.parametrize(("exact_clients", "expected"), [([], 3.0), ([1], 3.0), ([0], 0.0)])
