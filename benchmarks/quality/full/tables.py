@@ -14,7 +14,7 @@ from statistics import fmean
 from typing import NamedTuple
 
 from benchmarks.evidence import REPORTS, Record, read_results
-from benchmarks.quality import mixed_teachers
+from benchmarks.quality import fine_tuning, mixed_teachers, probabilities_only
 from benchmarks.quality.full import flamby
 from benchmarks.quality.full.records import RESULTS, Results
 from benchmarks.quality.full.runs import (
@@ -28,6 +28,7 @@ from benchmarks.quality.full.runs import (
     SMALL,
 )
 from benchmarks.quality.round_leakage import __main__ as round_leakage
+from benchmarks.suite.cases import TABLES as TABLE_NAMES
 from fedkd.app.report.summary_text import rounds_to_match
 from fedkd.metrics.intervals import paired_difference
 from fedkd.results.formatting import DASH, format_interval, format_number
@@ -228,6 +229,36 @@ def _backdoors(_: Results) -> str:
     return _table(["Backdoor success", *datasets.values()], lines)
 
 
+def _only_probabilities(_: Results) -> str:
+    stored = read_results(RESULTS.with_name("probabilities_only.json"))
+    records = [record for record in stored if record["table"] in TABLE_NAMES]
+    titles = ("Probabilities, once", "Probabilities, in rounds", "Also statistics and validation")
+    lines = [
+        [title, _accuracy_and_loss([r for r in records if r["releases"] == releases])]
+        for title, releases in zip(titles, probabilities_only.ALLOW, strict=True)
+    ]
+    return _table(["Clients send", "Accuracy / log loss"], lines)
+
+
+def _fine_tuning(_: Results) -> str:
+    records = {
+        (record["case"], record["dataset"]): record
+        for record in read_results(fine_tuning.RESULTS)
+        if record["seed"] == fine_tuning.REPORTING_SEED
+    }
+    lines = []
+    for case in ("alone", "frozen", "one-shot", "rounds", "pooled", "pooled-fixed"):
+        title = fine_tuning.CASES[case][0]
+        runs = (records[case, dataset] for dataset in fine_tuning.DATASETS)
+        lines.append([title, *(_accuracy_and_loss(run["models"]) for run in runs)])
+    return _table(["Accuracy / log loss", *fine_tuning.DATASETS.values()], lines)
+
+
+def _accuracy_and_loss(scores: Sequence[Record]) -> str:
+    means = (fmean(score[metric] for score in scores) for metric in ("accuracy", "log_loss"))
+    return " / ".join(f"{mean:.3f}" for mean in means)
+
+
 def _speed(_: Results) -> str:
     ratios: dict[str, dict[str, str]] = {}
     for record in read_results(RESULTS.with_name("peers.json")):
@@ -241,7 +272,7 @@ _NATURAL_LOSSES = [
     *(Row(f"`{name}`", (name,), "nll") for name in NATURAL),
     Row("Mean", NATURAL, "nll"),
 ]
-_DETAILS = (Column("0.4.0", "0.4.0"), *MAIN, LOGISTIC, BOOSTING)
+_DETAILS = (Column("0.5.0", "0.5.0"), *MAIN, LOGISTIC, BOOSTING)
 _OTHER_MODELS = (ROUNDS, ALONE, XGBOOST, LOGISTIC, BOOSTING)
 TABLES: dict[str, Callable[[Results], str]] = {
     "readme": partial(_scores, _HEADLINES, (STATISTICS, ROUNDS, FEDAVG, POOLED)),
@@ -257,6 +288,8 @@ TABLES: dict[str, Callable[[Results], str]] = {
         read_results(RESULTS.with_name("mixed_teachers.json"))
     ),
     "privacy": partial(_scores, _rows(PRIVATE), PRIVACY),
+    "only-probabilities": _only_probabilities,
+    "fine-tuning": _fine_tuning,
     "losses": _losses,
     "differences": _differences,
     "traffic": _traffic,
