@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import ExitStack
 from itertools import product
 from pathlib import Path
+from statistics import fmean
 from typing import Any
 
 from fedkd._utils.files import file_lock, slugify, write_text
@@ -41,6 +42,12 @@ def write_results(file: Path, results: Sequence[Record]) -> None:
 def find_result(file: Path, key: Mapping[str, Any]) -> Record | None:
     """Return the stored record that has all the fields of ``key``, if there is one."""
     return next((record for record in read_results(file) if key.items() <= record.items()), None)
+
+
+def format_accuracy_and_loss(scores: Sequence[Record], separator: str = " / ") -> str:
+    """Format the mean ``accuracy`` and the mean ``log_loss`` of some records."""
+    means = (fmean(score[metric] for score in scores) for metric in ("accuracy", "log_loss"))
+    return separator.join(f"{mean:.3f}" for mean in means)
 
 
 def grid(**fields: Iterable[Any]) -> list[Record]:

@@ -43,7 +43,6 @@ from fedkd.federation.privacy.policy import (
 from fedkd.federation.privacy.secure_aggregation.terms import plan_tolerance
 from fedkd.federation.protocol.job import JOB_FILE
 from fedkd.federation.protocol.release import PrivacyCost, Release
-from fedkd.federation.protocol.signatures import PEERS_DIR
 
 from .client import RELEASES_DIR, Client
 
@@ -84,7 +83,7 @@ class ClientAccountant:
         if client.config.secure_aggregation:
             # Clients that enrolled after the job was submitted add no share of its noise.
             num_members = len(read_json(client.folder.parent / JOB_FILE)["clients"])
-            num_enrolled = len(list((client.root.parent / PEERS_DIR).glob("*.pub")))
+            num_enrolled = len(list(client.peers_dir.glob("*.pub")))
             tolerance = plan_tolerance(self.policy, num_members, num_enrolled)
             event = replace(event, num_honest=tolerance.num_honest)
         try:

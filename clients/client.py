@@ -50,6 +50,7 @@ from fedkd.federation.protocol.fields import Scalar
 from fedkd.federation.protocol.receipts import EntrySigner, receipt_signer
 from fedkd.federation.protocol.release import RowRange
 from fedkd.federation.protocol.roster import ROSTER_FILE, read_roster
+from fedkd.federation.protocol.signatures import PEERS_DIR
 from fedkd.federation.run_directory import ROUNDS_DIR, RunDirectory, run_name
 from fedkd.federation.schedule import Schedule
 from fedkd.federation.splits import EARLIER_SPLIT_FILE, Splits
@@ -91,6 +92,11 @@ class Client:
         """Directory of the first round's teacher, which outlives a job in a deployment."""
         folder = Path(os.path.normpath(self.folder / self.config.teacher_dir))
         return folder / STATISTICS_DIR if self.serves_statistics else folder
+
+    @property
+    def peers_dir(self) -> Path:
+        """Directory with the public keys of a deployment's enrolled clients."""
+        return self.root.parent / PEERS_DIR
 
     def for_statistics(self) -> Client:
         """Return the client to use for releasing statistics.

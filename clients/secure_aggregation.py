@@ -38,7 +38,7 @@ from fedkd.federation.privacy.secure_aggregation.terms import Committee, Terms, 
 from fedkd.federation.protocol.fields import Fields
 from fedkd.federation.protocol.release import Release
 from fedkd.federation.protocol.roster import read_roster
-from fedkd.federation.protocol.signatures import NODE_KEY_FILE, PEERS_DIR, sign, verify_signature
+from fedkd.federation.protocol.signatures import NODE_KEY_FILE, sign, verify_signature
 from fedkd.federation.run_directory import SECURE_DIR
 
 from .client import Client
@@ -260,10 +260,6 @@ class SecureAggregationClient:
         return fetch(self.client.folder / SECURE_DIR / self.terms.session)
 
     @cached_property
-    def _peers_dir(self) -> Path:
-        return self.client.root.parent / PEERS_DIR
-
-    @cached_property
     def _roster(self) -> Any:
         """The session's accepted terms, members and committee, not the deployment's roster."""
         return self.stored("roster", self._accept_terms)
@@ -287,7 +283,7 @@ class SecureAggregationClient:
         client = self.client
         terms = self.terms
         deployed = self.client.config.deployed
-        peers = {file.stem: file for file in self._peers_dir.glob("*.pub")} if deployed else {}
+        peers = {file.stem: file for file in client.peers_dir.glob("*.pub")} if deployed else {}
         self._check_members("members", terms.members, peers if deployed else terms.members)
         terms.tolerance.check(client.policy, len(terms.members), len(peers))
         if deployed:
@@ -355,7 +351,7 @@ class SecureAggregationClient:
         return shared | {"confirm": {name: keys[name]["confirm"] for name in keys}}
 
     def _is_signed(self, name: str, keys: Mapping[str, str]) -> bool:
-        file = self._peers_dir / f"{name}.pub"
+        file = self.client.peers_dir / f"{name}.pub"
         text = signed_keys(self._roster["context"], name, keys)
         signature = keys.get("signature", "")
         return not self.client.config.deployed or verify_signature(file, text, signature)

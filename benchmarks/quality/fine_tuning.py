@@ -11,7 +11,6 @@ import argparse
 import os
 import re
 from pathlib import Path
-from statistics import fmean
 from tempfile import TemporaryDirectory
 from time import process_time
 from typing import Any
@@ -21,7 +20,14 @@ import numpy as np
 import pandas as pd
 from sklearn.metrics import log_loss
 
-from benchmarks.evidence import REPORTS, Record, find_result, grid, measure_or_exit
+from benchmarks.evidence import (
+    REPORTS,
+    Record,
+    find_result,
+    format_accuracy_and_loss,
+    grid,
+    measure_or_exit,
+)
 from benchmarks.quality.settings import MINILM, method
 from fedkd._utils.files import write_text
 from fedkd.app.baselines.supervised import read_private_data
@@ -146,11 +152,11 @@ def _table(dataset: str, seed: int) -> list[str]:
     ]
     for case, record in records.items():
         models = record["models"]
-        means = [f"{fmean(m[metric] for m in models):.3f}" for metric in ("accuracy", "log_loss")]
+        means = format_accuracy_and_loss(models, " | ")
         used = models if case == "alone" else models * NUM_CLIENTS
         sites = ", ".join(f"{model['by_site'][i]:.3f}" for i, model in enumerate(used))
         ratio = record["training_seconds"] / pooled["training_seconds"]
-        lines.append(f"| {CASES[case][0]} | {' | '.join(means)} | {sites} | {ratio:.1f}× |")
+        lines.append(f"| {CASES[case][0]} | {means} | {sites} | {ratio:.1f}× |")
     return [*lines, ""]
 
 

@@ -3,14 +3,20 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from statistics import fmean
 
 import numpy as np
 import pandas as pd
 from sklearn.datasets import load_digits
 
 import fedkd
-from benchmarks.evidence import Record, command_line, grid, measure_or_exit, read_results
+from benchmarks.evidence import (
+    Record,
+    command_line,
+    format_accuracy_and_loss,
+    grid,
+    measure_or_exit,
+    read_results,
+)
 from benchmarks.suite.cases import TABLES, data_dir
 
 ALLOW = {
@@ -64,8 +70,7 @@ def format_table(records: Sequence[Record]) -> str:
         cells = [title]
         for releases in ALLOW:
             runs = [r for r in records if r["table"] in tables and r["releases"] == releases]
-            means = (fmean(run[metric] for run in runs) for metric in ("accuracy", "log_loss"))
-            cells.append(" / ".join(f"{mean:.3f}" for mean in means))
+            cells.append(format_accuracy_and_loss(runs))
         lines.append(cells)
     return "\n".join(f"| {' | '.join(cells)} |" for cells in lines)
 

@@ -13,7 +13,7 @@ from pathlib import Path
 from statistics import fmean
 from typing import NamedTuple
 
-from benchmarks.evidence import REPORTS, Record, read_results
+from benchmarks.evidence import REPORTS, Record, format_accuracy_and_loss, read_results
 from benchmarks.quality import fine_tuning, mixed_teachers, probabilities_only
 from benchmarks.quality.full import flamby
 from benchmarks.quality.full.records import RESULTS, Results
@@ -234,7 +234,7 @@ def _only_probabilities(_: Results) -> str:
     records = [record for record in stored if record["table"] in TABLE_NAMES]
     titles = ("Probabilities, once", "Probabilities, in rounds", "Also statistics and validation")
     lines = [
-        [title, _accuracy_and_loss([r for r in records if r["releases"] == releases])]
+        [title, format_accuracy_and_loss([r for r in records if r["releases"] == releases])]
         for title, releases in zip(titles, probabilities_only.ALLOW, strict=True)
     ]
     return _table(["Clients send", "Accuracy / log loss"], lines)
@@ -250,13 +250,8 @@ def _fine_tuning(_: Results) -> str:
     for case in ("alone", "frozen", "one-shot", "rounds", "pooled", "pooled-fixed"):
         title = fine_tuning.CASES[case][0]
         runs = (records[case, dataset] for dataset in fine_tuning.DATASETS)
-        lines.append([title, *(_accuracy_and_loss(run["models"]) for run in runs)])
+        lines.append([title, *(format_accuracy_and_loss(run["models"]) for run in runs)])
     return _table(["Accuracy / log loss", *fine_tuning.DATASETS.values()], lines)
-
-
-def _accuracy_and_loss(scores: Sequence[Record]) -> str:
-    means = (fmean(score[metric] for score in scores) for metric in ("accuracy", "log_loss"))
-    return " / ".join(f"{mean:.3f}" for mean in means)
 
 
 def _speed(_: Results) -> str:
