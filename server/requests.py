@@ -516,9 +516,11 @@ def wait_for_nodes(grid: Grid, count: int, quorum: int) -> list[int]:
 def require_quorum(stage: str, present: int, quorum: int) -> None:
     """Raise :class:`QuorumError` if fewer than ``quorum`` clients completed a stage."""
     if present < quorum:
+        # If all clients fail, as with a bug in a step, then no quorum is low enough.
+        alternative = ", or lower `clients.quorum`" if present else ""
         raise QuorumError(
             f"Only $value of the required {quorum} clients completed the step {stage!r}.",
             key="clients.quorum",
             value=present,
-            hint="See events.jsonl for the failures, or lower `clients.quorum`.",
+            hint=f"See events.jsonl for the failures{alternative}.",
         )

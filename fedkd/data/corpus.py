@@ -83,10 +83,16 @@ def load_corpus(
     columns = ColumnNames.of(data, domain=domain, bins=labels_config.bins)
     transfer_split = data.transfer.split
     split_names = ("train", "test" if data.test_size else "train", transfer_split, extra_split)
-    sources = [
-        read_source(resolved, lenient_columns(columns), split_names, seed)
-        for resolved in resolve_sources(data.source)
-    ]
+    try:
+        sources = [
+            read_source(resolved, lenient_columns(columns), split_names, seed)
+            for resolved in resolve_sources(data.source)
+        ]
+    except DataError as error:
+        # Texts are only the default. Naming any column as the text would ignore all the others.
+        if data.input_type is None and (error.key, error.value) == ("data.text_column", "text"):
+            error.add_hint('If the columns are features, set `data.input_type = "table"`.')
+        raise
     sources = conform_sources(sources, data)
     release_memory()
     rename = resolve_rename(sources, labels_config.rename)

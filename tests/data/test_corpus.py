@@ -34,6 +34,14 @@ def write_dataset(write, name: str, train: list, test: list | None = None, names
     return str(path.parent)
 
 
+def test_table_read_as_text_is_refused_with_the_setting_that_reads_it(write) -> None:
+    rows = [(age, "ab"[age % 2]) for age in range(20, 60)]
+    source = str(write("patients.csv", rows, header=("age", "label")))
+    with raises(DataError, key="data.text_column", mentions=["data.input_type"]):
+        load(source)
+    assert load(source, input_type="table").class_names == ("a", "b")
+
+
 def test_class_names_are_sorted_or_taken_from_labels_json(write) -> None:
     words = load(write_dataset(write, "words", [("a", "pos"), ("b", "neg")], TEST))
     assert words.class_names == ("neg", "pos")

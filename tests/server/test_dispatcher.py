@@ -180,6 +180,13 @@ def test_quorum_error_is_raised_only_below_quorum(tmp_path, monkeypatch):
         require_quorum("train", 3, 4)
 
 
+@pytest.mark.parametrize(("present", "can_help"), [(0, False), (1, True)])
+def test_lower_quorum_is_only_suggested_if_it_can_help(present, can_help):
+    with pytest.raises(QuorumError) as raised:
+        require_quorum("train", present, 3)
+    assert ("clients.quorum" in raised.value.hint) == can_help
+
+
 def test_failure_reasons_summarize_latest_request_per_client(tmp_path):
     server = dispatcher(
         tmp_path,
