@@ -88,12 +88,12 @@ def _peers() -> str:
 
 
 def _fit() -> str:
-    """Tabulate the time of ``fit`` beside that of the other checkout."""
+    """Tabulate the time and memory of ``fit`` beside those of the other checkout."""
     rows = [
         {
             "Run": name,
-            "CPU s": run["cpu_seconds"],
-            "Before": run["other_cpu_seconds"],
+            "Now": run["value"],
+            "Before": run["other_value"],
             "Ratio": f"{run['ratio']:.2f}",
         }
         for name, run in _read("fit").items()
