@@ -79,21 +79,9 @@ def load_corpus(
         DataError: If a source, column or class does not match the configuration.
         ScenarioError: If class positions are given as a list, but the classes have no order.
     """
-    domain = None if data.domain_column == "source" else data.domain_column
-    columns = ColumnNames.of(data, domain=domain, bins=labels_config.bins)
     transfer_split = data.transfer.split
     split_names = ("train", "test" if data.test_size else "train", transfer_split, extra_split)
-    try:
-        sources = [
-            read_source(resolved, lenient_columns(columns), split_names, seed)
-            for resolved in resolve_sources(data.source)
-        ]
-    except DataError as error:
-        # Texts are only the default. Naming any column as the text would ignore all the others.
-        if data.input_type is None and (error.key, error.value) == ("data.text_column", "text"):
-            error.add_hint('If the columns are features, set `data.input_type = "table"`.')
-        raise
-    sources = conform_sources(sources, data)
+    sources = _read_sources(data, labels_config, split_names, seed)
     release_memory()
     rename = resolve_rename(sources, labels_config.rename)
     renamed = [rename_classes(source, rename) for source in sources]
@@ -224,6 +212,25 @@ def load_labeled(
     seen = [*names, *sorted(unknown)] if unknown else []
     warnings += quality_checks.find_similar_names("classes", seen, "Use one spelling.")
     return splits["train"], (*content.warnings, *warnings)
+
+
+def _read_sources(
+    data: DataConfig, labels_config: LabelsConfig, split_names: Sequence[str], seed: int
+) -> list[Source]:
+    """Read the needed splits of every source, and bring their inputs to one schema."""
+    domain = None if data.domain_column == "source" else data.domain_column
+    columns = ColumnNames.of(data, domain=domain, bins=labels_config.bins)
+    try:
+        sources = [
+            read_source(resolved, lenient_columns(columns), split_names, seed)
+            for resolved in resolve_sources(data.source)
+        ]
+    except DataError as error:
+        # Texts are only the default. Naming any column as the text would ignore all the others.
+        if data.input_type is None and (error.key, error.value) == ("data.text_column", "text"):
+            error.add_hint('If the columns are features, set `data.input_type = "table"`.')
+        raise
+    return conform_sources(sources, data)
 
 
 def _reject_position_lists(labels_config: LabelsConfig, names: tuple[str, ...]) -> None:
