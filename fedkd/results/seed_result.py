@@ -50,7 +50,7 @@ class SeedResult:
         bytes: Traffic of each client, "up" and "down".
         contents: What the ledger says left the clients, such as "probabilities" or "statistics".
         has_drafted_schema: Whether a table's ranges and categories come from private rows.
-        seconds: Duration of each stage.
+        seconds: Duration of each stage of training, without baselines or other experiments.
         hashes: Hashes of the stored predictions and, under "student", of each student.
         warning_codes: The code of each of the ``warnings``, by its text.
         rounds: Metrics of each round. Empty for a single round. Anchored rounds start with student
@@ -144,6 +144,11 @@ class SeedResult:
         listed = [name for name in self.listed_algorithms if name in others]
         names = dict.fromkeys([*self.methods, *listed, *others])
         return [name for name in names if not name.startswith(CONTROL_PREFIX)]
+
+    @property
+    def is_one_of_several(self) -> bool:
+        """Whether some rows of the table come from another algorithm or a run of their own."""
+        return len(self.listed_algorithms) > 1 or bool(self._other_experiments)
 
     @cached_property
     def listed_algorithms(self) -> list[str]:

@@ -61,7 +61,7 @@ def describe_leakage(results: Sequence[SeedResult]) -> tuple[str, ...]:
         entry for result in results for entry in read_jsonl(result.folder.root / LEDGER_FILE)
     )
     has_custom_labels = results[0].trains_in_steps and "student" in results[0].hashes
-    is_one_of_several = len(results[0].listed_algorithms) > 1
+    is_one_of_several = results[0].is_one_of_several
     subject = f"For {results[0].row_names[0]}, clients" if is_one_of_several else "Clients"
     students = f"The student {results[0].row_names[0]}" if is_one_of_several else "The students"
     return (

@@ -144,13 +144,14 @@ def _facts(results: Sequence[SeedResult]) -> list[tuple[str, str]]:
     sizes = {"Private samples": sum(first.train_sizes.values())}
     if first.num_held_out:
         sizes |= {"Transfer samples": first.num_transfer or 0, "Held out": first.num_held_out}
+    scope = f" for {first.row_names[0]}" if first.is_one_of_several else ""
     return [
         describe_seeds(results),
         ("Clients", str(len(first.clients))),
         *((name, f"{size:,}") for name, size in sizes.items() if size),
         ("Classes", str(len(first.class_names))),
-        ("Sent by clients", format_bytes(mean_bytes_sent(results))),
-        ("Time per seed", time),
+        (f"Sent by clients{scope}", format_bytes(mean_bytes_sent(results))),
+        (f"Training time per seed{scope}", time),
     ]
 
 

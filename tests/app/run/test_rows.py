@@ -10,6 +10,7 @@ import fedkd
 from fedkd.app.deploy.approval.job_checks import check_one_experiment
 from fedkd.app.deploy.status import JobStatus
 from fedkd.app.deploy.submit import JobClient
+from fedkd.app.report.leakage import describe_leakage
 from fedkd.app.report.summary import summarize
 from fedkd.app.run.run_result import find_ledger_dirs
 from fedkd.app.run.task_type import make_plan
@@ -108,6 +109,13 @@ def test_published_algorithm_names_its_deviations(tmp_path, algorithm, changes, 
     plan = tiny(tmp_path, [], algorithm=algorithm, **changes).plan
     assert [method.key for method in plan.methods] == [algorithm["name"]]
     assert [d for n in describe_deviations(plan) for d in n.details["deviations"]] == deviations
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("changes", "is_named"), [(ROUNDS, True), ({"public": True}, False)])
+def test_total_upload_names_its_row_unless_all_rows_share_the_run(tmp_path, changes, is_named):
+    result = read_result(run(tiny(tmp_path, [KNOT, PLAIN], **changes)))
+    assert ("knot" in describe_leakage([result])[0]) == is_named
 
 
 def test_error_names_the_method_by_its_position_in_the_scenario(tmp_path):
