@@ -51,6 +51,7 @@ from fedkd.models.personalization.classifier import (
 from fedkd.models.safe_load import WEIGHT_DIRS
 from fedkd.models.saved_classifier import find_tokenizer, load_class_names, load_classifier
 from fedkd.models.serialization import (
+    CONFIG_FILE,
     ESTIMATOR_FILE,
     METADATA_FILE,
     README_FILE,
@@ -142,9 +143,9 @@ class TrainedClassifier:
     def _write(self, folder: Path) -> None:
         """Write all that :meth:`save` saves to an empty directory."""
         self._save_parts(folder)
-        make_standalone(folder)
         for name, content in self.records.items():
             (folder / name).write_bytes(content)
+        make_standalone(folder)  # An older card's example may be for another format.
         if DecisionRule.load(folder) != self.rule:  # The records predate `with_rule`.
             save_calibration(folder, self.class_names, Calibration.load(folder), self.rule)
 
@@ -499,4 +500,6 @@ def _earlier_parts(folder: Path) -> list[str]:
         parts += [METADATA_FILE, WEIGHTS_FILE, ESTIMATOR_FILE, *WEIGHT_DIRS, *STANDALONE_PARTS]
         if metadata.get("kind") == KIND:
             parts += BLEND_DIRS
+        if metadata.get("kind") == "transformer":  # Transformers would fill it with random weights.
+            parts.append(CONFIG_FILE)
     return parts

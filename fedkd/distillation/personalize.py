@@ -36,15 +36,17 @@ class PersonalizedStudent(TrainedClassifier):
     """A student that was adapted to one site. It is as private as that site's data.
 
     Attributes:
-        blend: The site's intercept, and the weight of its own model. ``model`` is that blend, or
-            the site's own architecture after learning from it.
+        blend: The site's intercept, and the weight of its own model.
+        is_distilled: Whether ``model`` is the site's own architecture after learning from the
+            blend, instead of the blend itself.
     """
 
     blend: Blend = field(default_factory=Blend)
+    is_distilled: bool = False
 
     def describe(self) -> str:
         """Say in one sentence what the model is."""
-        if isinstance(self.model, PersonalizedClassifier):
+        if not self.is_distilled:
             return self.blend.describe()
         return "It is the site's own architecture, distilled from the personalized student."
 
@@ -142,11 +144,10 @@ def fit_personalized(
     with single_thread():
         own_probs = predict_proba(own, queries) if own is not None and queries else None
     model = distill_blend(student.model, blend, data, recipe, queries, own_probs=own_probs)
-    if model is None:
-        model = PersonalizedClassifier(student.model, own, blend)
+    blended = PersonalizedClassifier(student.model, own, blend)
     values = {part.name: getattr(student, part.name) for part in fields(TrainedClassifier)}
-    values["model"] = model
-    return PersonalizedStudent(**values, blend=blend), selected
+    values["model"] = model or blended.as_transformer() or blended
+    return PersonalizedStudent(**values, blend=blend, is_distilled=model is not None), selected
 
 
 def distill_blend(

@@ -27,6 +27,7 @@ from fedkd.models.device import module_device, on_device
 MIN_PARALLEL_PARAMETERS = 1_000_000  # smaller models gain too little to pay for synchronization
 
 _chosen_device: ContextVar[torch.device | None] = ContextVar("chosen_device", default=None)
+_full_precision = ContextVar("full_precision", default=False)
 
 
 def num_threads() -> int:
@@ -144,9 +145,19 @@ def autocast(classifier: Classifier) -> AbstractContextManager[object]:
 
 def autocast_to(precision: str | None, device: torch.device) -> AbstractContextManager[object]:
     """Autocast to a precision such as "bfloat16". None and "float32" change nothing."""
-    if precision is None or precision == "float32":
+    if precision is None or precision == "float32" or _full_precision.get():
         return nullcontext()
     return torch.autocast(device.type, getattr(torch, precision))
+
+
+@contextmanager
+def full_precision() -> Iterator[None]:
+    """Make the models in the block compute without autocast, as an exported graph does."""
+    token = _full_precision.set(True)
+    try:
+        yield
+    finally:
+        _full_precision.reset(token)
 
 
 def unwrap(classifier: Classifier) -> Classifier:

@@ -6,6 +6,7 @@ import json
 import logging
 import shutil
 import warnings
+from collections.abc import Sequence
 from dataclasses import asdict, dataclass, replace
 from itertools import pairwise
 from pathlib import Path
@@ -34,9 +35,11 @@ from fedkd.models.base import (
     ExportSpec,
 )
 from fedkd.models.determinism import single_thread
+from fedkd.models.hardware import full_precision
 from fedkd.models.hf.loading import quiet_transformers
 from fedkd.models.onnx_inference import predict_onnx
 from fedkd.models.output_layout import DEFAULT_LAYOUT, OutputLayout
+from fedkd.models.personalization.classifier import PersonalizedClassifier, log_probs
 from fedkd.models.subclass_head import MarginalizedClassifier
 from fedkd.models.training import trainer
 
@@ -80,6 +83,7 @@ def export_onnx(student: Path, file: Path) -> ExportResult:
     """Export a saved classifier as an ONNX model that outputs class probabilities.
 
     The file is only written after its predictions have been verified against the student's.
+    Both are computed in float32, whatever the student's ``dtype``.
 
     Args:
         student: Directory of the saved student.
@@ -95,15 +99,20 @@ def export_onnx(student: Path, file: Path) -> ExportResult:
     names = saved_classifier.load_class_names(student)
     inner = model
     layout = DEFAULT_LAYOUT
-    if isinstance(model, MarginalizedClassifier):
-        inner = model.inner
-        layout = model.layout
+    intercept: tuple[float, ...] = ()
+    if isinstance(model, PersonalizedClassifier) and model.own is None:
+        inner = model.student
+        intercept = model.blend.intercept
+    if isinstance(inner, MarginalizedClassifier):
+        layout = inner.layout
+        inner = inner.inner
     if not isinstance(inner, ExportableClassifier):
         raise ModelError(
             "The model type of the student $value does not support ONNX export.",
             key="student",
             value=str(student),
-            hint="Use a 'bow', 'mlp', 'cnn', 'encoder' or 'transformer' student.",
+            hint="Use a 'bow', 'mlp', 'cnn', 'encoder' or 'transformer' student. To personalize it "
+            "without a second model, pass `teacher=None` to `fedkd.personalize`.",
         )
     spec = inner.export_spec()
     texts = spec.probe_texts or probe_texts()
@@ -120,11 +129,11 @@ def export_onnx(student: Path, file: Path) -> ExportResult:
             "calibration": Calibration.load(student).describe(),
             "decision_rule": json.dumps(asdict(DecisionRule.load(student))),
         }
-        staged.write_bytes(build_graph(spec, layout, {**metadata, **spec.metadata}))
+        staged.write_bytes(build_graph(spec, layout, {**metadata, **spec.metadata}, intercept))
         parsed = texts
         if isinstance(texts, TableRows):  # The graph must read raw cells as `predict` does.
             parsed, _ = texts.apply(to_data_schema(texts.schema))
-        with single_thread():
+        with single_thread(), full_precision():
             original = trainer.predict_proba(model, parsed)
         exported = predict_onnx(staged, texts)
         difference = check_outputs(exported, original)
@@ -145,22 +154,38 @@ def check_export_target(file: Path) -> None:
 
 
 class ProbabilityWrapper(nn.Module):
-    """Wrapper that converts logits of classes or within-class clusters to class probabilities."""
+    """Convert logits of classes or subclasses to probabilities, with any site's ``intercept``."""
 
-    def __init__(self, network: nn.Module, layout: OutputLayout) -> None:
+    def __init__(
+        self, network: nn.Module, layout: OutputLayout, intercept: Sequence[float]
+    ) -> None:
         super().__init__()
         self.network = network
         self.layout = layout
+        self.intercept = intercept
 
     def forward(self, *inputs: Tensor) -> Tensor:
         """Return probabilities, shape (batch_size, num_classes)."""
         outputs = self.network(*inputs)
         logits = outputs if self.layout == DEFAULT_LAYOUT else self.layout.class_logits(outputs)
+        if self.intercept:
+            logits = log_probs(logits) + logits.new_tensor(self.intercept)
         return torch.softmax(logits, dim=1)
 
 
-def build_graph(spec: ExportSpec, layout: OutputLayout, metadata: dict[str, str]) -> bytes:
+def build_graph(
+    spec: ExportSpec,
+    layout: OutputLayout,
+    metadata: dict[str, str],
+    intercept: Sequence[float] = (),
+) -> bytes:
     """Serialize the network, its optional preprocessor and the metadata as one ONNX model.
+
+    Args:
+        spec: The network and its inputs.
+        layout: The arrangement of its outputs.
+        metadata: Texts to store in the model, by key.
+        intercept: A site's offset of each class's logit, or () for none.
 
     Raises:
         ModelError: If PyTorch cannot export the architecture.
@@ -173,7 +198,7 @@ def build_graph(spec: ExportSpec, layout: OutputLayout, metadata: dict[str, str]
         with warnings.catch_warnings(), quiet_transformers():
             warnings.simplefilter("ignore")
             program: Any = torch.onnx.export(
-                ProbabilityWrapper(spec.module.cpu().eval(), layout),
+                ProbabilityWrapper(spec.module.cpu().eval(), layout, intercept),
                 tuple(spec.example_inputs.values()),
                 input_names=list(spec.example_inputs),
                 output_names=[OUTPUT_NAME],

@@ -18,13 +18,20 @@ from torch import Tensor
 from fedkd._utils.files import read_json_or_none
 from fedkd.errors import ModelError, ReleaseError
 from fedkd.models import saved_classifier
-from fedkd.models.hf.transformer import HEAD_DIRS
-from fedkd.models.serialization import WEIGHTS_FILE, read_metadata, read_weights, write_weights
+from fedkd.models.hf.pooled import HEAD_DIRS
+from fedkd.models.serialization import (
+    CHECKPOINT_DIR,
+    WEIGHTS_FILE,
+    checkpoint_dir,
+    read_metadata,
+    read_weights,
+    write_weights,
+)
 
 MAX_STUDENT_BYTES = 2**29  # besides those of a pretrained model
 _LOAD_ERRORS = (SafetensorError, ValueError, TypeError, KeyError, RuntimeError, OverflowError)
 _PATH_KEY = "encoder"  # differs between machines; the fingerprint identifies the encoder
-WEIGHT_DIRS = (*HEAD_DIRS, "backbone")  # a sentence encoder's head, and a fine-tuned vision model
+WEIGHT_DIRS = (*HEAD_DIRS, CHECKPOINT_DIR)
 
 
 def architecture_hash(folder: Path) -> str:
@@ -35,7 +42,7 @@ def architecture_hash(folder: Path) -> str:
         values["settings"] = values["settings"] | {"name": None}
     # A scaling that is fitted to generated rows differs between machines in its last bits.
     values = json.loads(json.dumps(values), parse_float=lambda text: f"{float(text):.9g}")
-    tokenizer = read_json_or_none(folder / "tokenizer.json") or {}
+    tokenizer = read_json_or_none(checkpoint_dir(folder) / "tokenizer.json") or {}
     # Each call of a tokenizer overwrites these, so a used one differs from a freshly loaded one.
     tokenizer |= {"truncation": None, "padding": None}
     structure = [metadata.kind, metadata.class_names, values, tokenizer]
@@ -75,8 +82,7 @@ def read_untrusted_weights(
 
 def pack_weights(folder: Path) -> bytes:
     """Return all weights of a saved classifier as the contents of one safetensors file."""
-    prefixes = _weight_prefixes(folder)
-    if len(prefixes) == 1:
+    if _weight_prefixes(folder) == [""]:
         return (folder / WEIGHTS_FILE).read_bytes()
     return safetensors.torch.save(_flatten(_read_weights_by_prefix(folder)))
 
@@ -115,7 +121,8 @@ def load_untrusted_weights(
 
 def _weight_prefixes(folder: Path) -> list[str]:
     """List the directories with weights, of which "" is ``folder`` itself."""
-    return ["", *(f"{name}/" for name in WEIGHT_DIRS if (folder / name / WEIGHTS_FILE).is_file())]
+    nested = [f"{name}/" for name in WEIGHT_DIRS if (folder / name / WEIGHTS_FILE).is_file()]
+    return nested if nested and not (folder / WEIGHTS_FILE).is_file() else ["", *nested]
 
 
 def _read_weights_by_prefix(folder: Path) -> dict[str, dict[str, Tensor]]:

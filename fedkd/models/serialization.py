@@ -25,6 +25,8 @@ from fedkd.text import markdown_code
 
 METADATA_FILE = "fedkd.json"
 WEIGHTS_FILE = "model.safetensors"
+CONFIG_FILE = "config.json"
+CHECKPOINT_DIR = "backbone"  # for a Transformers checkpoint that is not the whole classifier
 ESTIMATOR_FILE = "estimator.skops"
 # Training artifacts, which are summarized in the model card and not needed for inference.
 HISTORY_FILE = "history.json"
@@ -38,6 +40,19 @@ def corrupt_model_error(key: str, path: Path, reason: str) -> ModelError:
     """Return the error for a saved model whose component ``key`` is invalid."""
     message = f"Cannot read $key of the saved model at $value: {reason}."
     return ModelError(message, key=key, value=str(path), hint="Restore or retrain the model.")
+
+
+def checkpoint_dir(folder: Path) -> Path:
+    """Return the directory of a saved model's Transformers checkpoint, or else ``folder``.
+
+    Raises:
+        ModelError: If there are two, since Transformers would load another model than fedkd.
+    """
+    if not (folder / CHECKPOINT_DIR / CONFIG_FILE).is_file():
+        return folder
+    if (folder / CONFIG_FILE).is_file():
+        raise corrupt_model_error(CONFIG_FILE, folder, "it belongs to another model")
+    return folder / CHECKPOINT_DIR
 
 
 @dataclass(frozen=True)

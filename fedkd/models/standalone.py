@@ -20,10 +20,12 @@ from fedkd.models.frozen_features import Head
 from fedkd.models.hf.allow_list import check_model_dir
 from fedkd.models.hf.encoder import MODULES_DIR, EncoderModel
 from fedkd.models.hf.loading import quiet_transformers
+from fedkd.models.hf.pooled import MODULES_FILE, POOLING_DIR
 from fedkd.models.hf.sentence_encoder import SentenceEncoder
 from fedkd.models.output_layout import DEFAULT_LAYOUT
 from fedkd.models.serialization import (
     CARD,
+    CHECKPOINT_DIR,
     METADATA_FILE,
     ONNX_USAGE,
     read_metadata,
@@ -32,9 +34,8 @@ from fedkd.models.serialization import (
 )
 from fedkd.models.subclass_head import read_layout
 
-_MODULES_FILE = "modules.json"
 _PROMPTS_FILE = "config_sentence_transformers.json"
-STANDALONE_PARTS = (MODULES_DIR, _MODULES_FILE, _PROMPTS_FILE)
+STANDALONE_PARTS = (MODULES_DIR, MODULES_FILE, _PROMPTS_FILE)
 _PROBE_TEXTS = ["DÉJÀ VU: the café is closed!", "a very long text " * 200]
 
 
@@ -50,14 +51,15 @@ def make_standalone(folder: Path, cache: StageCache | None = None) -> None:
     metadata = read_metadata(folder)
     title = "Usage without fedkd"
     has_copy = metadata.values.get("encoder") == MODULES_DIR
+    has_pooling = (folder / POOLING_DIR).is_dir()
     if (folder / MODULES_DIR).is_dir() and not has_copy:  # of a student that was saved here before
         (folder / _PROMPTS_FILE).unlink(missing_ok=True)
-        if not metadata.values.get("pooled"):
-            (folder / _MODULES_FILE).unlink(missing_ok=True)
+        if not has_pooling:
+            (folder / MODULES_FILE).unlink(missing_ok=True)
         shutil.rmtree(folder / MODULES_DIR)
     is_text = not metadata.values.get("pairs")
     if is_text and metadata.kind == "transformer":
-        library = "sentence-transformers" if metadata.values.get("pooled") else "transformers"
+        library = "sentence-transformers" if has_pooling else "transformers"
     elif is_text and metadata.kind == "encoder" and _add_modules(folder, has_copy, cache):
         library = "sentence-transformers"
     else:
@@ -65,7 +67,8 @@ def make_standalone(folder: Path, cache: StageCache | None = None) -> None:
             update_readme(folder, {title: ONNX_USAGE}, {"library_name": "fedkd"})
         return
     names, layout = read_layout(folder) or (metadata.class_names, DEFAULT_LAYOUT)
-    lines = ["```python", CARD["snippets"][library], f"labels = {list(names)!r}"]
+    path = "this folder" if layout == DEFAULT_LAYOUT else f"this folder/{CHECKPOINT_DIR}"
+    lines = ["```python", CARD["snippets"][library].format(path), f"labels = {list(names)!r}"]
     if layout != DEFAULT_LAYOUT:
         heads = layout.num_heads
         subclasses = layout.num_subclasses
@@ -114,7 +117,7 @@ def _add_modules(folder: Path, has_copy: bool, cache: StageCache | None) -> bool
 def _write_head_weights(root: Path, head: Head) -> None:
     """Replace the weights of the ``Dense`` modules that :func:`_to_modules` made for a head."""
     layers = [layer for layer in (*head.hidden, head.out) if isinstance(layer, nn.Linear)]
-    first = len(read_json(root / _MODULES_FILE)) + 1  # after the encoder and the normalization
+    first = len(read_json(root / MODULES_FILE)) + 1  # after the encoder and the normalization
     for index, layer in enumerate(layers, first):
         write_weights(root / f"{index}_Dense", layer.state_dict(prefix="linear."))
 
@@ -139,12 +142,12 @@ def _save_sentence_transformer(folder: Path, has_copy: bool) -> bool:
                 module.save(str(root / path))
             entries.append({"idx": index, "name": str(index), "path": path, "type": kind})
         _save_preprocessing(student.encoder, root)
-        write_json(root / _MODULES_FILE, entries[: len(encoder)])
+        write_json(root / MODULES_FILE, entries[: len(encoder)])
         _write_head_weights(root, student.module)  # verify the way that later students are saved
         write_json(folder / METADATA_FILE, metadata | {"encoder": MODULES_DIR})  # fedkd uses it too
         student = replace(student, encoder=replace(student.encoder, precision=None))
         entries = [e | {"path": f"{MODULES_DIR}/{e['path']}".rstrip("/")} for e in entries]
-        write_json(folder / _MODULES_FILE, entries)
+        write_json(folder / MODULES_FILE, entries)
         if has_copy:  # Someone else may have written it.
             check_model_dir(folder, str(folder), as_encoder=True)
         model = import_optional("sentence_transformers").SentenceTransformer(
@@ -154,7 +157,7 @@ def _save_sentence_transformer(folder: Path, has_copy: bool) -> bool:
     expected = student.logits(student.featurize(_PROBE_TEXTS), np.arange(len(_PROBE_TEXTS)))
     if torch.allclose(actual.softmax(dim=1), expected.softmax(dim=1), atol=1e-4):
         return True
-    (folder / _MODULES_FILE).unlink()
+    (folder / MODULES_FILE).unlink()
     return False
 
 

@@ -71,8 +71,9 @@ class MarginalizedClassifier:
 
     def save(self, folder: Path, class_names: Sequence[str]) -> None:
         """Save the wrapped classifier and the mapping from its logits to classes."""
-        self.inner.save(folder, self.layout.output_names(class_names))
+        # This file comes first, since it tells a transformer that its outputs are not the classes.
         write_json(folder / LAYOUT_FILE, {"labels": list(class_names)} | asdict(self.layout))
+        self.inner.save(folder, self.layout.output_names(class_names))
         write_classifier_readme(folder, class_names)
         update_readme(folder, {"Subclasses": describe_layout(self.layout)}, {})
 

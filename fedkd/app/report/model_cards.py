@@ -276,7 +276,7 @@ def find_private_values(result: SeedResult, student: Path) -> dict[str, str]:
     metadata = read_json_or_none(student / METADATA_FILE) or {}
     encoder = metadata.get("encoder") or metadata.get("settings", {}).get("name")
     is_table = spec.input_type == "table"
-    reads_words = metadata.get("kind") == "bow" or (student / "tokenizer.json").is_file()
+    reads_words = metadata.get("kind") in ("bow", "transformer")
     # The preprocessing is fitted on the transfer set.
     has_private_queries = result.num_disclosed > 0
     is_present = {

@@ -20,17 +20,21 @@ from fedkd.data.types.spec import InputSpec
 from fedkd.errors import DataError, rescope_error_key
 from fedkd.models import saved_classifier
 from fedkd.models.determinism import single_thread
+from fedkd.models.hf.pooled import HEAD_DIRS, MODULES_FILE
 from fedkd.models.output_calibration import apply_calibration
 from fedkd.models.serialization import (
+    CONFIG_FILE,
     HISTORY_FILE,
     METADATA_FILE,
+    README_FILE,
     RUN_ARTIFACTS,
     WEIGHTS_FILE,
     save_calibration,
+    staged_model,
     update_readme,
 )
 from fedkd.models.standalone import make_standalone
-from fedkd.models.subclass_head import LAYOUT_FILE, MarginalizedClassifier, describe_layout
+from fedkd.models.subclass_head import MarginalizedClassifier, describe_layout
 from fedkd.models.training import trainer
 
 MIN_SAMPLES = 20
@@ -109,18 +113,19 @@ def calibrate_student(
         raise DataError(message, key="DATA", value=len(dataset), hint=" ".join(warnings))
     with tempfile.TemporaryDirectory() as folder:
         staging = Path(folder) / "draft"
-        saved = Path(folder) / "saved"
         with single_thread():
             model = saved_classifier.load_classifier(student)
             inputs = trainer.as_inputs(model, dataset.inputs)
             probs = trainer.predict_proba(model, inputs)
             fitted = fit_to_labels(probs, dataset.label)
             calibrated = apply_calibration(model, fitted, inputs, probs)
-            calibrated.save(saved, names)
         shutil.copytree(student, staging, ignore=shutil.ignore_patterns(*RUN_ARTIFACTS))
-        for file in saved.iterdir():
-            if file.name in (WEIGHTS_FILE, LAYOUT_FILE) or not (staging / file.name).exists():
-                shutil.copyfile(file, staging / file.name)
+        # The weights can be in several files, and in other ones than an older fedkd wrote.
+        with staged_model(staging, (CONFIG_FILE, WEIGHTS_FILE, MODULES_FILE, *HEAD_DIRS)) as saved:
+            calibrated.save(saved, names)
+            for name in (METADATA_FILE, README_FILE):  # Keep the encoder's location and the scores.
+                if (staging / name).is_file():
+                    shutil.copyfile(staging / name, saved / name)
         result = _evaluate(probs, dataset.label, fitted.temperature)
         note = _NOTE.format(source=f"`{Path(source).name}`", **vars(result))
         weights = tuple(fit_class_weights(fitted.apply(probs)).tolist())

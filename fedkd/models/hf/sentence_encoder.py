@@ -27,7 +27,7 @@ from fedkd.cache.text_embeddings import cached_embeddings
 from fedkd.models.base import Precision
 from fedkd.models.determinism import fork_rng
 from fedkd.models.featurized import eval_batches
-from fedkd.models.hardware import use_hardware
+from fedkd.models.hardware import autocast_to, use_hardware
 from fedkd.models.hf import loading
 from fedkd.models.hf.allow_list import check_model_dir
 from fedkd.models.hf.hub import find_base_model, model_files, model_load_error, resolve_model_dir
@@ -257,8 +257,6 @@ class SentenceEncoder:
         """Embed batches of sample indices, each padded to the largest of its ``lengths``."""
         vectors = np.empty((len(lengths), self.embedding_dim), np.float32)
         device = self._device
-        dtype = getattr(torch, self.precision or "bfloat16")
-        autocast = torch.autocast(device.type, dtype, self.precision is not None)
 
         def embed(indices: Int64Array) -> tuple[Int64Array, torch.Tensor]:
             inputs = collate(indices, int(lengths[indices].max()))
@@ -267,7 +265,12 @@ class SentenceEncoder:
             }
             return indices, self.network(batch)["sentence_embedding"]
 
-        with use_hardware(self.network, "model.max_length", device), torch.no_grad(), autocast:
+        with (
+            use_hardware(self.network, "model.max_length", device),
+            torch.no_grad(),
+            torch.autocast(device.type, enabled=False),  # A caller's would end up in the cache.
+            autocast_to(self.precision, device),
+        ):
             collect_rows(map(embed, track(batches, "Embedding texts")), vectors)
         return vectors
 

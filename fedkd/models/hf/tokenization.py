@@ -121,7 +121,13 @@ def static_tokenizer(definition: str) -> Any:
 
 
 def token_export_spec(
-    module: nn.Module, tokenizer: Any, max_tokens: int, prompt: str = "", pairs: str | None = None
+    module: nn.Module,
+    tokenizer: Any,
+    max_tokens: int,
+    prompt: str = "",
+    pairs: str | None = None,
+    *,
+    padding_side: str = "right",
 ) -> ExportSpec:
     """Return the ONNX export specification of a module that takes token IDs and their mask.
 
@@ -132,6 +138,7 @@ def token_export_spec(
         prompt: Prefix of each text.
         pairs: Whether the two texts of a sample are one "joint" sequence or two "separate" ones.
             None for single texts.
+        padding_side: The side on which ``module`` expects padding, "left" or "right".
     """
     fields = {"input_ids": "ids", "attention_mask": "attention_mask"}
     texts = '["a text"]'
@@ -156,7 +163,12 @@ def token_export_spec(
         example_inputs={name: torch.full((2, 3), int("mask" in name)) for name in code},
         input_description=f"up to {max_tokens} token IDs per text",
         snippet=CARD["snippets"]["onnx-tokens"].format(
-            texts=texts, arrays=arrays, max_tokens=max_tokens, pad=tokenizer.pad_token_id or 0
+            texts=texts,
+            arrays=arrays,
+            tokenizer=tokenizer,
+            max_tokens=max_tokens,
+            pad=tokenizer.pad_token_id or 0,
+            padding_side=padding_side,
         ),
         num_dynamic_axes=2,
         tokenizer=tokenizer,

@@ -8,7 +8,6 @@ import warnings
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any, Literal, Self
 
 import torch
@@ -16,13 +15,11 @@ from pydantic import Field, PrivateAttr, model_validator
 from torch import Tensor, nn
 
 from fedkd._utils.arrays import Int64Array
-from fedkd._utils.files import write_json
 from fedkd._utils.imports import import_optional, require
 from fedkd._utils.seeds import derive_seed
 from fedkd.config import PositiveInt
 from fedkd.data.types.text import TextPairs
 from fedkd.errors import ModelError, ScenarioError
-from fedkd.models.allocation import AllocationLimit
 from fedkd.models.base import (
     BatchSize,
     Epochs,
@@ -36,6 +33,7 @@ from fedkd.models.base import (
 )
 from fedkd.models.determinism import fork_rng
 from fedkd.models.head import output_layer
+from fedkd.models.hf.allow_list import check_model_dir
 from fedkd.models.hf.hub import model_files, resolve_model_dir
 from fedkd.models.hf.loading import (
     import_transformers,
@@ -46,12 +44,17 @@ from fedkd.models.hf.loading import (
     token_limit,
     wrap_load_errors,
 )
+from fedkd.models.hf.pooled import POOLING_DIR, PooledNetwork, load_modules, load_stock_form
 from fedkd.models.hf.tokenization import TokenInputs, token_export_spec, tokenize, train_tokenizer
 from fedkd.models.prefetch import to_device
-from fedkd.models.serialization import read_metadata, save_classifier
+from fedkd.models.serialization import (
+    CHECKPOINT_DIR,
+    checkpoint_dir,
+    read_metadata,
+    save_classifier,
+)
+from fedkd.models.subclass_head import LAYOUT_FILE
 
-HEAD_DIRS = POOLING_DIR, _, _ = "1_Pooling", "2_LayerNorm", "3_Dense"
-_STOCK = "sentence_transformers.sentence_transformer.modules"
 AUTO_CLASS = "AutoModelForSequenceClassification"
 # Adam's best rate is inversely proportional to a network's width (Yang et al., 2022). BERT-base is
 # fine-tuned at 5e-5 (Devlin et al., 2019), and no model faster than it is trained from scratch.
@@ -65,6 +68,11 @@ FINE_TUNING_EPOCHS = 4
 # further from its targets than it began. See benchmarks/reports/fine_tuning.md.
 REFINING_LR_SCALE = 0.3
 MIN_REFINING_STEPS = 30
+# The names of a classification head's dropout rate in the configurations of Transformers.
+_HEAD_DROPOUT_KEYS = (
+    *("classifier_dropout", "classifier_dropout_prob", "cls_dropout"),
+    *("seq_classif_dropout", "summary_last_dropout"),
+)
 
 
 class Transformer(TrainableModel):
@@ -274,7 +282,7 @@ class Transformer(TrainableModel):
             # sentence-transformers would apply a chat template, and use only the encoder of a T5.
             is_generative = tokenizer.chat_template or config.is_encoder_decoder
             if (folder / POOLING_DIR).is_dir() and not is_generative:
-                load = PooledNetwork
+                load = load_modules
             with fork_rng(seed):
                 module = load(folder, self.name, config, dtype)
             vars(output_layer(module))["needs_probe"] = True  # see trainer.fit
@@ -312,17 +320,22 @@ class Transformer(TrainableModel):
     def load(cls, folder: Path, cache_dir: Path | None = None) -> TransformerClassifier:
         """Load a saved transformer classifier."""
         metadata = read_metadata(folder)
-        name = str(resolve_model_dir(str(folder)))
-        config = load_config(folder, name)
-        if metadata.values.get("pooled"):
-            module = PooledNetwork(folder, name, config, config.dtype, new=False)
-        else:
-            module = load_model(AUTO_CLASS, folder, name, config, config.dtype)
+        check_model_dir(folder, str(folder))
+        network = checkpoint_dir(folder)
+        name = str(resolve_model_dir(str(network)))
+        config = load_config(network, name)
+        module: Any = None
+        if metadata.values.get("pooled") and _has_head(config):
+            module = load_stock_form(network, name, copy.deepcopy(config))
+        elif metadata.values.get("pooled"):
+            module = load_modules(network, name, config, config.dtype, head_dir=folder)
+        if module is None:
+            module = load_model(AUTO_CLASS, network, name, config, config.dtype)
         if not metadata.values.get("head_dropout", True):
             disable_head_dropout(module)
         return TransformerClassifier(
             len(metadata.class_names),
-            load_tokenizer(folder, name),
+            load_tokenizer(network, name),
             prepare_module(module, recompute=metadata.values.get("gradient_checkpointing", False)),
             metadata.get_int("max_length"),
             metadata.values.get("dtype"),
@@ -354,6 +367,12 @@ def disable_head_dropout(module: Any) -> None:
     """
     for layer in _head_dropouts(module):
         layer.p = 0.0
+    # The configuration is saved, and applies when a user continues training in Transformers.
+    module.config.update({key: 0.0 for key in _HEAD_DROPOUT_KEYS if hasattr(module.config, key)})
+
+
+def _has_head(config: Any) -> bool:
+    return str((config.architectures or [""])[0]).endswith("ForSequenceClassification")
 
 
 def _head_dropouts(module: Any) -> list[nn.Dropout]:
@@ -385,7 +404,7 @@ def load_with_new_head(folder: Path, name: str, config: Any, dtype: torch.dtype)
         config: The Transformers configuration, with the new ``num_labels``.
         dtype: Floating-point type of the weights.
     """
-    if not str((config.architectures or [""])[0]).endswith("ForSequenceClassification"):
+    if not _has_head(config):
         return load_model(AUTO_CLASS, folder, name, config, dtype, new_head=True)
     auto = getattr(import_transformers(), AUTO_CLASS)
     with wrap_load_errors(name, "config.json"):
@@ -409,11 +428,26 @@ class TransformerClassifier:
     eval_batch_size: int = 32
     pairs: bool = False
 
+    def __post_init__(self) -> None:
+        """Give the tokenizer the settings that our batches assume, since it is saved with them."""
+        config: Any = self.module.config
+        has_types = self.pairs and "token_type_ids" in self.tokenizer.model_input_names
+        settings = {
+            # XLNet classifies from the last position. Left padding would shift other models' input.
+            "padding_side": "left" if config.model_type == "xlnet" else "right",
+            "model_input_names": ["input_ids", "attention_mask"] + ["token_type_ids"] * has_types,
+        }
+        if (
+            config.is_encoder_decoder
+        ):  # BART and T5 refuse a batch if "</s>" in a text adds a token.
+            settings["split_special_tokens"] = True
+        vars(self.tokenizer).update(settings)
+        self.tokenizer.init_kwargs.update(settings)  # Only these are saved.
+
     def featurize(self, texts: Sequence[str]) -> TokenInputs:
         """Tokenize texts."""
-        config: Any = self.module.config
         tokens = tokenize(self.tokenizer, texts, self.max_tokens)
-        return replace(tokens, padding_side="left") if config.model_type == "xlnet" else tokens
+        return replace(tokens, padding_side=self.tokenizer.padding_side)
 
     def logits(self, inputs: TokenInputs, indices: Int64Array) -> Tensor:
         """Return the logits of the samples at ``indices``, shape (batch_size, num_classes).
@@ -431,11 +465,20 @@ class TransformerClassifier:
         """Return the ONNX export specification, with token IDs and attention mask as inputs."""
         module = LogitsWrapper(self.module.float())
         return token_export_spec(
-            module, self.tokenizer, self.max_tokens, pairs="joint" if self.pairs else None
+            module,
+            self.tokenizer,
+            self.max_tokens,
+            pairs="joint" if self.pairs else None,
+            padding_side=self.tokenizer.padding_side,
         )
 
     def save(self, folder: Path, class_names: Sequence[str]) -> None:
-        """Save the model and tokenizer in the standard ``save_pretrained`` format."""
+        """Save the model and tokenizer as a checkpoint for ``pipeline``, if it can be one.
+
+        Transformers would give a sentence encoder without a stock form a random head, and would
+        present LELP's subclasses as classes. Such a network goes into the subdirectory
+        ``backbone``, so that Transformers refuses to load ``folder``.
+        """
         module: Any = self.module
         if hasattr(module, "merge_and_unload"):  # merge LoRA adapters into the weights
             on_cpu = {id(p): nn.Parameter(p.to("cpu", copy=True)) for p in module.parameters()}
@@ -450,55 +493,15 @@ class TransformerClassifier:
         save_classifier(self, folder, class_names, "transformer", dtype=self.precision, **values)
         config.id2label = dict(enumerate(class_names))
         config.label2id = {name: index for index, name in enumerate(class_names)}
+        is_headless = isinstance(module, PooledNetwork) and not module.has_stock_form
+        is_nested = is_headless or (folder / LAYOUT_FILE).is_file()
+        network = folder / CHECKPOINT_DIR if is_nested else folder
         with quiet_transformers():
-            module.save_pretrained(folder)
-            self.tokenizer.save_pretrained(folder)
-
-
-class PooledNetwork(nn.Module):
-    """A trainable sentence encoder with its own pooling and a ``new`` or saved head.
-
-    The heads of Transformers read the first token, which most sentence encoders were not tuned for.
-
-    Args:
-        folder: Local directory of the checkpoint.
-        name: The model's configured name, for error messages.
-        config: The Transformers configuration, with the head's ``num_labels``.
-        dtype: Floating-point type of the backbone's weights.
-        new: Whether to initialize a new head instead of loading the one in ``folder``.
-    """
-
-    def __init__(self, folder: Path, name: str, config: Any, dtype: Any, new: bool = True) -> None:
-        super().__init__()
-        stock = import_optional(_STOCK)
-        paths = [str(folder / path) for path in HEAD_DIRS]
-        self.backbone = load_model("AutoModel", folder, name, config, dtype, new_head=new)
-        with (
-            wrap_load_errors(name, "pooling or head"),
-            AllocationLimit(self.backbone.num_parameters()),
-        ):
-            pooling = stock.Pooling.load(paths[0])
-            dim = pooling.get_embedding_dimension()
-            layers = stock.LayerNorm(dim), stock.Dense(dim, config.num_labels, True, None)
-            if not new:
-                layers = stock.LayerNorm.load(paths[1]), stock.Dense.load(paths[2])
-        self.head = nn.Sequential(pooling, *layers)
-        self.config = self.backbone.config
-
-    def forward(self, **batch: Tensor) -> SimpleNamespace:
-        """Return an object with ``logits``, shape (batch_size, num_classes)."""
-        features = batch | {"token_embeddings": self.backbone(**batch)[0].float()}
-        return SimpleNamespace(logits=self.head(features)["sentence_embedding"])
-
-    def save_pretrained(self, folder: Path) -> None:
-        """Save a model whose ``SentenceTransformer.encode`` returns the logits."""
-        self.backbone.save_pretrained(folder)
-        entries = [{"name": "0", "path": "", "type": f"{_STOCK}.Transformer"}]
-        for path, module in zip(HEAD_DIRS, list[Any](self.head), strict=True):
-            (folder / path).mkdir(exist_ok=True)
-            module.save(str(folder / path))
-            entries.append({"name": path, "path": path, "type": f"{_STOCK}.{path[2:]}"})
-        write_json(folder / "modules.json", entries)
+            if is_headless:
+                module.save_modules(folder)
+            else:
+                module.save_pretrained(network)
+            self.tokenizer.save_pretrained(network)
 
 
 class LogitsWrapper(torch.nn.Module):

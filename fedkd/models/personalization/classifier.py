@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import copy
 import math
 from collections.abc import Callable, Sequence
-from dataclasses import asdict, dataclass, field
+from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
@@ -12,10 +13,14 @@ import numpy as np
 import torch
 
 from fedkd._utils.arrays import Int64Array
+from fedkd.calibration import Calibration
 from fedkd.models.base import Classifier
 from fedkd.models.featurized import VectorInputs
 from fedkd.models.hardware import unwrap
+from fedkd.models.head import output_layer
+from fedkd.models.hf.transformer import TransformerClassifier
 from fedkd.models.modules.model import FactoryClassifier
+from fedkd.models.output_calibration import fold_calibration
 from fedkd.models.personalization.blend import MIN_PROBABILITY, Blend
 from fedkd.models.serialization import read_metadata, save_classifier
 from fedkd.models.subclass_head import class_module
@@ -39,14 +44,15 @@ class BlendedModule(torch.nn.Module):
 
     def forward(self, batch: Any) -> torch.Tensor:
         """Return the site's logits, shape (batch_size, num_classes)."""
-        logits = _log_probs(self.student(batch))
+        logits = log_probs(self.student(batch))
         logits = logits + logits.new_tensor(self.blend.intercept)
         if self.own is None:
             return logits
-        return logits.lerp(_log_probs(self.own(batch)), self.blend.weight)
+        return logits.lerp(log_probs(self.own(batch)), self.blend.weight)
 
 
-def _log_probs(output: Any) -> torch.Tensor:
+def log_probs(output: Any) -> torch.Tensor:
+    """Return the bounded log probabilities that a blend mixes, shape (batch_size, num_classes)."""
     logits: torch.Tensor = getattr(output, "logits", output)
     return logits.log_softmax(dim=1).clamp(min=math.log(MIN_PROBABILITY))
 
@@ -92,6 +98,24 @@ class PersonalizedClassifier:
             return class_module(self.student)
         own_module = None if self.own is None else class_module(self.own)
         return BlendedModule(class_module(self.student), own_module, self.blend).eval()
+
+    def as_transformer(self) -> Classifier | None:
+        """Return the blend as one transformer, which is saved as an ordinary checkpoint.
+
+        Returns:
+            The student with the intercept in its output layer, or the site's own model if it has
+            all the weight. None for other blends, and for a head without a bias, such as GPT-2's.
+        """
+        if self.blend.weight == 1 and isinstance(self.own, TransformerClassifier):
+            return self.own
+        if self.own is not None or not isinstance(self.student, TransformerClassifier):
+            return None
+        head = output_layer(self.student.module)
+        if head is None or head.bias is None:
+            return None
+        shared = {id(p): p for p in set(self.student.module.parameters()) - set(head.parameters())}
+        student = replace(self.student, module=copy.deepcopy(self.student.module, shared))
+        return fold_calibration(student, Calibration(intercepts=self.blend.intercept))
 
     def save(self, folder: Path, class_names: Sequence[str]) -> None:
         """Save the blend, and both models in subdirectories."""

@@ -25,7 +25,7 @@ from fedkd.models.hf.encoder import EncoderClassifier, EncoderModel
 from fedkd.models.hf.loading import load_config
 from fedkd.models.hf.transformer import Transformer
 from fedkd.models.saved_classifier import find_tokenizer, load_classifier
-from fedkd.models.serialization import read_metadata
+from fedkd.models.serialization import checkpoint_dir, read_metadata
 from fedkd.models.tabular.estimator import ESTIMATORS, EstimatorStudent, SklearnStudent
 from fedkd.models.vision.backbone import BackboneModel
 from fedkd.topics.model.files import load_topic_model
@@ -117,11 +117,10 @@ def _saved_settings(folder: Path) -> dict[str, Any]:
     """Return a classifier's metadata, with the configuration of any network that it trains."""
     metadata = read_metadata(folder)
     values = metadata.values
-    is_backbone = metadata.kind == "backbone"
-    if is_backbone:
+    if metadata.kind == "backbone":
         values = {"fine_tune": False, **values["settings"], "fingerprint": values["fingerprint"]}
     settings = {key: value for key, value in values.items() if key not in _LOCATION_KEYS}
-    network = folder / "backbone" if is_backbone else folder
+    network = checkpoint_dir(folder)
     if (network / "config.json").is_file():
         for key, value in load_config(network, str(network)).to_dict().items():
             if key not in _INCIDENTAL_CONFIG_KEYS:
