@@ -12,6 +12,7 @@ from huggingface_hub import HfApi, hf_hub_download
 from fedkd.errors import ModelError
 from fedkd.models.hf.hub import resolve_model_dir
 
+DISTILBERT = "distilbert/distilbert-base-uncased"
 MINILM = "sentence-transformers/all-MiniLM-L6-v2"
 SMOLLM2 = "HuggingFaceTB/SmolLM2-135M-Instruct"
 SST2 = "distilbert/distilbert-base-uncased-finetuned-sst-2-english"

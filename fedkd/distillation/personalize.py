@@ -21,11 +21,13 @@ from fedkd.errors import ArgumentError, Notice
 from fedkd.models import parse_teacher
 from fedkd.models.base import Classifier, EstimatorModel, TrainableModel
 from fedkd.models.determinism import single_thread
+from fedkd.models.hf.transformer import TransformerClassifier
 from fedkd.models.personalization.blend import Blend
 from fedkd.models.personalization.classifier import BLEND_FILE, PersonalizedClassifier
 from fedkd.models.personalization.own_model import OwnModel, blend_with_own_model
 from fedkd.models.serialization import README_FILE, update_readme
 from fedkd.models.spec import ModelSpec
+from fedkd.models.standalone import make_standalone
 from fedkd.models.training.trainer import predict_proba
 
 _WARNING = "It was fitted on one site's private data without any protection. Do not share it."
@@ -53,6 +55,8 @@ class PersonalizedStudent(TrainedClassifier):
     def _write(self, folder: Path) -> None:
         """Write the model and its blend, with a card that says that both are private."""
         self._save_parts(folder)
+        if isinstance(self.model, TransformerClassifier):
+            make_standalone(folder)
         write_json(folder / BLEND_FILE, asdict(self.blend))
         if (folder / README_FILE).is_file():
             update_readme(folder, {"Personalization": f"{self.describe()} {_WARNING}"}, {})

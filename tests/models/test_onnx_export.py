@@ -8,8 +8,10 @@ import numpy as np
 import pytest
 import torch
 
+from fedkd import personalize
 from fedkd.app.run.classifier_task import write_onnx_readme
 from fedkd.data.types import to_inputs
+from fedkd.distillation.classifier import TrainedClassifier
 from fedkd.errors import ModelError
 from fedkd.models.base import Classifier
 from fedkd.models.bow.model import BagOfWords
@@ -18,10 +20,15 @@ from fedkd.models.hf.transformer import Transformer
 from fedkd.models.onnx_export import TOLERANCE, export_onnx
 from fedkd.models.onnx_inference import predict_onnx
 from fedkd.models.output_layout import DEFAULT_LAYOUT, OutputLayout
+from fedkd.models.personalization.blend import Blend
+from fedkd.models.personalization.classifier import PersonalizedClassifier
 from fedkd.models.subclass_head import MarginalizedClassifier
 from fedkd.models.tabular.mlp import MLP
 from fedkd.models.training import trainer
+from fedkd.models.training.embeddings import last_layer
+from fedkd.models.vision.backbone import BackboneModel
 from tests.errors import raises
+from tests.models.tiny_backbone import IMAGES, save_checkpoint
 
 from .conftest import LABELS, sentences
 
@@ -105,3 +112,51 @@ def test_onnx_export_does_not_overwrite_other_tokenizer(tiny_bert: str, tmp_path
         export_onnx(tmp_path / "student", tmp_path / "model.onnx")
     assert (tmp_path / "tokenizer.json").read_text() == "{}"
     assert not (tmp_path / "model.onnx").exists()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", ["transformer", "lora", "encoder", "backbone", "tuned backbone"])
+def test_bfloat16_student_is_exported_in_float32(kind: str, tiny_bert: str, tmp_path: Path) -> None:
+    save_checkpoint(tmp_path / "resnet")
+    text = {"name": tiny_bert, "max_length": 16, "dtype": "bfloat16"}
+    image = {"name": str(tmp_path / "resnet"), "dtype": "bfloat16"}
+    model, inputs = {
+        "transformer": (Transformer(**text), TEXTS),
+        "lora": (Transformer(**text, lora_rank=2), TEXTS),
+        "encoder": (EncoderModel(**text), TEXTS),
+        "backbone": (BackboneModel(**image), IMAGES),
+        "tuned backbone": (BackboneModel(**image, fine_tune=True), IMAGES),
+    }[kind]
+    student = model.build(3, seed=0, public_inputs=inputs, fit_inputs=inputs)
+    last_layer(student).weight.data.normal_(std=0.5)
+    student.save(tmp_path / "student", LABELS)
+    export_onnx(tmp_path / "student", file := tmp_path / "export" / "model.onnx")
+    error = np.abs(predict_onnx(file, inputs) - trainer.predict_proba(student, inputs)).max()
+    assert TOLERANCE < error < 0.05, "the student itself still computes in bfloat16"
+
+
+@pytest.mark.parametrize(
+    ("kind", "layout"),
+    [
+        ("bow", OutputLayout(2, 3)),
+        pytest.param("encoder", DEFAULT_LAYOUT, marks=pytest.mark.slow),
+    ],
+)
+def test_client_model_is_exported_unless_it_blends_two_models(
+    kind: str, layout: OutputLayout, tiny_bert: str, tmp_path: Path
+) -> None:
+    student, texts = random_student(kind, tiny_bert, layout)
+    file = tmp_path / "export" / "model.onnx"
+    blend = PersonalizedClassifier(student, student, Blend((0.0, 1.0, 2.0), weight=0.5))
+    blend.save(tmp_path / "blend", LABELS)
+    with raises(ModelError, key="student"):
+        export_onnx(tmp_path / "blend", file)
+
+    labels = ["fine"] * 50 + ["bad"] * 10
+    local = personalize(TrainedClassifier(student, LABELS), TEXTS, labels, teacher=None)
+    local.save(tmp_path / "local")
+    export_onnx(tmp_path / "local", file)
+    shared = trainer.predict_proba(student, texts)
+    expected = local.blend.apply(shared)
+    assert np.abs(expected - shared).max() > 0.1
+    np.testing.assert_allclose(predict_onnx(file, texts), expected, atol=TOLERANCE)

@@ -37,7 +37,7 @@ from fedkd.federation.privacy.ledger import LedgerEntry, release_identity
 from fedkd.federation.privacy.ledger_comparison import ClientTotals, compare_ledgers
 from fedkd.federation.releases.statistic import STATISTIC_ROWS
 from fedkd.generators import load_generator
-from fedkd.models.serialization import METADATA_FILE, README_FILE, update_readme
+from fedkd.models.serialization import METADATA_FILE, README_FILE, checkpoint_dir, update_readme
 from fedkd.results.seed_result import SeedResult, read_result
 
 _DESCRIPTIONS = {
@@ -276,7 +276,8 @@ def find_private_values(result: SeedResult, student: Path) -> dict[str, str]:
     metadata = read_json_or_none(student / METADATA_FILE) or {}
     encoder = metadata.get("encoder") or metadata.get("settings", {}).get("name")
     is_table = spec.input_type == "table"
-    reads_words = metadata.get("kind") in ("bow", "transformer")
+    has_tokenizer = (checkpoint_dir(student) / "tokenizer.json").is_file()
+    reads_words = metadata.get("kind") == "bow" or has_tokenizer
     # The preprocessing is fitted on the transfer set.
     has_private_queries = result.num_disclosed > 0
     is_present = {

@@ -437,9 +437,8 @@ class TransformerClassifier:
             "padding_side": "left" if config.model_type == "xlnet" else "right",
             "model_input_names": ["input_ids", "attention_mask"] + ["token_type_ids"] * has_types,
         }
-        if (
-            config.is_encoder_decoder
-        ):  # BART and T5 refuse a batch if "</s>" in a text adds a token.
+        if config.is_encoder_decoder:
+            # BART and T5 refuse a batch in which "</s>" adds an end token to one text.
             settings["split_special_tokens"] = True
         vars(self.tokenizer).update(settings)
         self.tokenizer.init_kwargs.update(settings)  # Only these are saved.
