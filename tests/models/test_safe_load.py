@@ -50,13 +50,13 @@ def test_portable_student_is_rebuilt_from_config_and_weights(
 
 def test_sentence_encoder_is_sent_with_its_head(tiny_bert: str, tmp_path: Path) -> None:
     folder = shutil.copytree(tiny_bert, tmp_path / "encoder")
-    pooling = {"embedding_dimension": 32, "pooling_mode": "mean"}
+    pooling = {"embedding_dimension": 32, "pooling_mode": "max"}  # which is saved in several files
     write_json(folder / "1_Pooling/config.json", pooling)
     assert_weights_round_trip(
         Transformer(name=str(folder), max_steps=2), sentences(40)[0], tmp_path
     )
 
-    backbone_only = (tmp_path / "source" / WEIGHTS_FILE).read_bytes()
+    backbone_only = (tmp_path / "source/backbone" / WEIGHTS_FILE).read_bytes()
     with raises(ReleaseError, code="tensor_names"):
         load_untrusted_weights(tmp_path / "rebuilt", backbone_only, ())
 

@@ -156,10 +156,25 @@ def test_pipeline_gives_the_students_probabilities(family, pooling, lora_rank, t
     assert_served(save(student, tmp_path / "student"), predict_proba(student, PROBES))
 
 
+def test_t5_trains_and_predicts_although_a_text_contains_its_end_token(tmp_path):
+    pieces = ["<pad>", "</s>", "<unk>", "▁", *"abcdefghijklmnopqrstuvwxyz"]
+    tokenizer = hf.T5Tokenizer([(piece, -1.0) for piece in pieces], extra_ids=0)
+    tokenizer.save_pretrained(tmp_path / "base")
+    config = hf.T5Config(vocab_size=len(tokenizer), **FAMILIES["t5"])
+    hf.T5Model(config).save_pretrained(tmp_path / "base")
+    settings = {"model": "transformer", "name": str(tmp_path / "base"), "max_length": 32}
+    texts = [f"</s> {TEXTS[0]}", *TEXTS[1:]]
+    student = fedkd.distill([np.eye(3)[Y_TRUE]], texts, settings, class_names=LABELS, epochs=1)
+    student.save(folder := tmp_path / "student")
+    np.testing.assert_allclose(student.predict_proba(PROBES), in_pipeline(folder), atol=1e-5)
+
+
 @pytest.mark.parametrize(("family", "pooling"), [("bert", "mean"), ("roberta", "cls")])
 def test_loading_recovers_a_sentence_encoders_weights_exactly(family, pooling, tmp_path):
     student = random_student(tmp_path, family, pooling)
-    loaded = load_classifier(save(student, tmp_path / "student")).module.state_dict()
+    sent = pack_weights(save(student, tmp_path / "student"))
+    load_untrusted_weights(tmp_path / "student", sent, ())
+    loaded = load_classifier(tmp_path / "student").module.state_dict()
     assert loaded.keys() == student.module.state_dict().keys()
     for name, weight in student.module.state_dict().items():
         assert "pooler" in name or weight.equal(loaded[name]), name

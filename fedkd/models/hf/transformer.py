@@ -32,7 +32,7 @@ from fedkd.models.base import (
     TrainableModel,
 )
 from fedkd.models.determinism import fork_rng
-from fedkd.models.head import output_layer
+from fedkd.models.head import capture_inputs, output_layer
 from fedkd.models.hf.allow_list import check_model_dir
 from fedkd.models.hf.hub import model_files, resolve_model_dir
 from fedkd.models.hf.loading import (
@@ -438,7 +438,7 @@ class TransformerClassifier:
             "model_input_names": ["input_ids", "attention_mask"] + ["token_type_ids"] * has_types,
         }
         if config.is_encoder_decoder:
-            # BART and T5 refuse a batch in which "</s>" adds an end token to one text.
+            # BART refuses a batch in which "</s>" adds an end token to one text.
             settings["split_special_tokens"] = True
         vars(self.tokenizer).update(settings)
         self.tokenizer.init_kwargs.update(settings)  # Only these are saved.
@@ -456,9 +456,25 @@ class TransformerClassifier:
             indices: The batch, as indices into ``inputs``, shape (batch_size,).
         """
         device = next(self.module.parameters()).device
-        batch = {name: to_device(x, device) for name, x in inputs.batch(indices).items()}
-        logits: Tensor = self.module(**batch).logits
+        config: Any = self.module.config
+        batch = inputs.batch(indices)
+        if config.is_encoder_decoder:
+            num_end_tokens = (batch["input_ids"] == config.eos_token_id).sum(dim=1)
+            if len(num_end_tokens.unique()) > 1:
+                return self._logits_one_by_one(inputs, indices)
+        logits: Tensor = self.module(**{k: to_device(x, device) for k, x in batch.items()}).logits
         return logits
+
+    def _logits_one_by_one(self, inputs: TokenInputs, indices: Int64Array) -> Tensor:
+        """Compute a batch that T5 refuses, since its vocabulary finds "</s>" even in plain text.
+
+        The output layer is called once more on the whole batch, for the hooks that read features.
+        """
+        layer: Any = output_layer(self.module)
+        with capture_inputs(layer) as features:
+            for index in indices[:, None]:
+                self.logits(inputs, index)
+        return torch.as_tensor(layer(torch.cat(features)))
 
     def export_spec(self) -> ExportSpec:
         """Return the ONNX export specification, with token IDs and attention mask as inputs."""

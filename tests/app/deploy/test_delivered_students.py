@@ -11,6 +11,7 @@ import pytest
 import torch
 
 import fedkd
+from fedkd._utils.files import write_json
 from fedkd.app.deploy.approval.job_checks import parse_job
 from fedkd.app.deploy.students.download_checks import ApprovedJob, check_student
 from fedkd.calibration import DecisionRule
@@ -47,6 +48,10 @@ def root(tmp_path_factory):
     write_tiny_bert(root / "bert", [text for text, _ in reviews(50, 0)])
     weights = read_weights(shutil.copytree(root / "bert", root / "flipped"))
     write_weights(root / "flipped", {name: value.flip(0) for name, value in weights.items()})
+    for mode in ("mean", "max"):  # Only the first has the form of a stock classifier.
+        folder = shutil.copytree(root / "bert", root / mode)
+        pooling = {"embedding_dimension": 32, "pooling_mode": mode}
+        write_json(folder / "1_Pooling/config.json", pooling)
     save_model2vec(root / "static")
     save_checkpoint(root / "resnet")
     save_checkpoint(root / "vit", "vit")
@@ -85,6 +90,8 @@ def save_student(folder, job, settings, layout=None):
             {"max_length": 5},
             "max_length",
         ),
+        ({"model": "transformer", "name": "./mean"}, {"name": "./max"}, "config.num_hidden_layers"),
+        ({"model": "transformer", "name": "./max"}, {"max_length": 5}, "max_length"),
         ({"model": "cnn"}, {"channels": [3]}, "channels"),
         ({"model": "backbone", "name": "./resnet"}, {"fine_tune": True}, "fine_tune"),
         (
@@ -104,9 +111,12 @@ def test_student_needs_the_settings_of_its_job(root, tmp_path, *, student, chang
             check_student(save_student(tmp_path / "forged", job, student | change), approved)
 
 
-@pytest.mark.parametrize("student", [{"model": "bow"}, SCRATCH])
-def test_subclass_outputs_need_a_method_that_trains_them(root, tmp_path, student):
+@pytest.mark.parametrize(
+    "student", [{"model": "bow"}, SCRATCH, {"model": "transformer", "name": "./mean"}]
+)
+def test_subclass_outputs_need_a_method_that_trains_them(root, tmp_path, student, monkeypatch):
     job = submit(root)
+    monkeypatch.chdir(root)
     folder = save_student(tmp_path, job, student, OutputLayout(1, 3))
     check_student(folder, terms(root, job, student=student, method=[{"name": "lelp"}]))
     for method in ({"name": "lelp", "num_subclasses": 2}, {"name": "cross-entropy"}):
