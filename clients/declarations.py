@@ -23,7 +23,7 @@ from fedkd.federation.protocol.release import Release
 from fedkd.federation.releases import ARRAY_RELEASES
 from fedkd.federation.releases.base import ArrayRelease, ArraySpec, Declaration, Protections
 from fedkd.federation.releases.predictions import Masked
-from fedkd.federation.releases.steps import StatisticSums
+from fedkd.federation.releases.steps import StatisticSums, Sums
 from fedkd.federation.requests import RequestSpec
 from fedkd.federation.schedule import Schedule
 
@@ -67,9 +67,10 @@ def check_arrays(
         # Noise cannot be added under a mask, so the handler must have applied the mechanism.
         if release.applied_mechanism != mechanism.name:
             raise _unprotected(release.kind, mechanism)
+        dtypes = ("int64", "float32") if declared is Sums else ("int64",)  # DP needs integers.
         if "masked" in release.arrays or issubclass(declared, ArrayRelease):
             check_layout(Masked(release.kind), release)
-        elif not release.arrays or any(a.dtype != "int64" for a in release.arrays.values()):
+        elif not release.arrays or any(a.dtype not in dtypes for a in release.arrays.values()):
             raise _undeclared(release.kind, "arrays")
         return {}
     sized = ARRAY_RELEASES[release.kind](num_classes=num_classes)

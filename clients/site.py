@@ -40,7 +40,7 @@ from fedkd.federation.releases.base import Arrays
 from fedkd.federation.releases.predictions import Probabilities
 from fedkd.federation.releases.public_features import frozen_features
 from fedkd.federation.releases.statistic import PrivateData
-from fedkd.federation.releases.steps import ClippedSums, Predictions, Sums
+from fedkd.federation.releases.steps import NORM_SLACK, ClippedSums, Predictions, Sums
 from fedkd.federation.run_directory import MODEL_DIR, STEPS_DIR
 from fedkd.federation.schedule import Input, Step
 from fedkd.generators.query_weights import QueryWeights, query_weights
@@ -63,9 +63,6 @@ if TYPE_CHECKING:
 
 _REQUEST_FILE = "request.json"
 _OUTPUTS_FILE = "outputs.npz"
-# Sums may exceed their declared norm by this factor, here and on the server, to leave room for
-# noise that a step adds itself.
-_NORM_SLACK = 2
 
 
 @dataclass(frozen=True)
@@ -350,9 +347,13 @@ class LocalSite:
         size = max(self.client.num_samples, 1)
         norm = float(np.linalg.norm(values)) / size
         # Larger values could overflow a masked sum. The negated test also rejects NaN.
-        if not norm <= _NORM_SLACK * release.max_norm:
+        if not norm <= NORM_SLACK * release.max_norm:
             message = f"The sums have a norm of {norm:.3g} per sample, but $key is $value."
             raise ReleaseError(message, key="max_norm", value=release.max_norm)
+        largest = 2.0**62 * release.precision if release.precision else np.finfo(np.float32).max
+        if np.abs(values).max() > largest:
+            message = f"The sums exceed {largest:.3g}, the most that $key = $value can represent."
+            raise ReleaseError(message, key="precision", value=release.precision)
         # The server checks sums against the declared size, so scale them down if the data has grown
         # beyond it.
         return values * min(1.0, (self.client.num_teacher_samples or size) / size)

@@ -39,7 +39,7 @@ from fedkd.federation.releases.statistic import STATISTIC_ROWS, PrivateData, Que
 from fedkd.federation.releases.steps import (
     ClippedSums,
     Delivery,
-    IntegerSums,
+    EncodedSums,
     Outputs,
     Predictions,
     StatisticSums,
@@ -135,7 +135,10 @@ def _open_session(site: LocalSite, fields: Fields) -> SecureAggregationClient | 
     if session is None:
         return None
     settings = session.terms.settings
-    for key, own in (("inputs", site.digest), ("history", site.history)):
+    inputs = site.digest
+    if isinstance(step.release, Sums):
+        inputs = _encoding(site, step.release, session).signed_inputs(inputs)
+    for key, own in (("inputs", inputs), ("history", site.history)):
         if settings.get(key) != own:
             raise ReleaseError("This client has other $key than its peers.", key=key)
     if isinstance(step.release, Predictions) and "noise_multiplier" in settings:
@@ -143,6 +146,23 @@ def _open_session(site: LocalSite, fields: Fields) -> SecureAggregationClient | 
     if step.weighted:
         _check_total(session, site.total_samples)
     return session
+
+
+def _encoding(site: LocalSite, sums: Sums, session: SecureAggregationClient | None) -> EncodedSums:
+    """Return how a step's sums are sent, after checking any precision that the server has chosen.
+
+    The server derives it from the clients' sizes, and all members sign the same value. A huge one
+    would round the smaller clients' values to zero, and leave those of the largest. A tiny one
+    would shift the larger values out of the 32 bits, and leave those of the smallest.
+    """
+    if session is None or sums.has_fixed_precision:
+        return EncodedSums(name=site.step.name, sums=sums)
+    precision = float(session.terms.settings.get("precision", 0))
+    finest = sums.finest_precision(site.client.num_teacher_samples or 1)
+    if not finest <= precision <= sums.coarsest_precision:
+        message = "The sum's $key is $value, which is outside the range that this client accepts."
+        raise ReleaseError(message, key="precision", value=precision)
+    return EncodedSums(name=site.step.name, sums=sums, masked_precision=precision)
 
 
 def _check_total(session: SecureAggregationClient, total_samples: int) -> None:
@@ -198,16 +218,17 @@ def _release_predictions(
 
 
 def _release_sums(site: LocalSite, sums: Sums, session: SecureAggregationClient | None) -> Release:
-    """Release a step's sums as fixed-point integers, with any DP noise and masks."""
+    """Release a step's sums, with any DP noise and masks."""
     client = site.client
-    integers = IntegerSums(name=site.step.name, sums=sums)
+    encoded = _encoding(site, sums, session)
     query = Query(site.facts.num_classes, ())
-    compute = partial(exact_integers, site, integers, query)
+    compute = partial(exact_integers, site, encoded, query)
     budget_share = job_schedule(client.config).budget_share
-    term = Term(client, _header(site), integers, query, budget_share, compute)
+    term = Term(client, _header(site), encoded, query, budget_share, compute)
     # Plain, unclipped sums get no DP noise, and the site already stores them for retries.
     if not (session or isinstance(sums, ClippedSums)):
-        return replace(term.header, arrays=integers.unflatten(compute(), query))
+        values = site.values().astype(np.float32) if encoded.is_float else compute()
+        return replace(term.header, arrays=encoded.unflatten(values, query))
 
     def draw_once(header: Release, draw: Draw) -> Drawn:
         def draw_within_budget(stream: NoiseStream) -> dict[str, GenericArray]:
@@ -224,7 +245,7 @@ def _release_sums(site: LocalSite, sums: Sums, session: SecureAggregationClient 
     return term.masked(session, term.agreed_noise(session), site.digest)
 
 
-def exact_integers(site: LocalSite, integers: IntegerSums, query: Query) -> Int64Array:
+def exact_integers(site: LocalSite, integers: EncodedSums, query: Query) -> Int64Array:
     """Return a step's fixed-point sums before any DP noise, shape (num_values,).
 
     Under DP, they are clipped for the unit that the policy protects: a record, person or client.
@@ -240,7 +261,7 @@ def exact_integers(site: LocalSite, integers: IntegerSums, query: Query) -> Int6
         return encode(site.clipped_sum(records))
 
     if not isinstance(integers.sums, ClippedSums):
-        return encode(np.rint(integers.sums.scale * site.values()))
+        return encode(np.rint(integers.scale * site.values()))
     columns = client.load_private_data("private")
     labels = np.asarray(columns["label"], np.int64)
     groups = columns.get("group", ())

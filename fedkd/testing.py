@@ -38,7 +38,7 @@ from fedkd.federation.privacy.config import PrivacyConfig
 from fedkd.federation.privacy.ledger import LEDGER_FILE, open_ledger
 from fedkd.federation.protocol.messages import ROUND, parse_request
 from fedkd.federation.releases.statistic import Query
-from fedkd.federation.releases.steps import ClippedSums, IntegerSums
+from fedkd.federation.releases.steps import ClippedSums, EncodedSums
 from fedkd.federation.requests import STEP
 from fedkd.federation.run_directory import MODEL_DIR, RunDirectory
 from fedkd.federation.schedule import Step
@@ -258,7 +258,7 @@ def _effect_of_one_person(client: Any, step: Step, sums: ClippedSums) -> float:
     """Return the change in a client's noiseless release when its first privacy unit is removed."""
     site = import_app_module("clients.site").LocalSite(client, replace(step, release=sums))
     compute = import_app_module("clients.step_runner").exact_integers
-    integers = IntegerSums(name=step.name, sums=sums)
+    integers = EncodedSums(name=step.name, sums=sums)
     query = Query(site.facts.num_classes, ())
     difference = compute(site, integers, query)
     data = Samples.of(**client.load_private_data("private"))

@@ -449,8 +449,9 @@ class GridFederation:
 
     def _additive(self, context: RunContext, step: Step) -> AdditiveStep:
         share = self._schedule.budget_share
+        size = sum(max(m.num_samples, m.uncapped_samples) for m in self.members.values())
         return AdditiveStep(
-            context, step, self._folder(step), self.facts.num_classes, share, self._is_secure
+            context, step, self._folder(step), self.facts.num_classes, share, self._is_secure, size
         )
 
     def _take(self, step: Step, sizes: Mapping[str, int], fields: Fields) -> list[str]:

@@ -225,6 +225,8 @@ class MemorySite:
             arrays = self._step.compute(self, **inputs)
         if "model" in vars(self):  # The step has used it.
             self.model.save(self.model.folder)
+        if isinstance(release, Sums) and not release.precision:
+            return {k: np.asarray(v, np.float32).astype(float) for k, v in arrays.items()}
         if isinstance(release, Sums):
             scale = release.scale
             return {k: np.rint(scale * np.asarray(v, float)) / scale for k, v in arrays.items()}

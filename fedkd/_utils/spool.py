@@ -9,31 +9,32 @@ from typing import IO, Any, TypeVar
 
 import numpy as np
 
-from fedkd._utils.arrays import Int64Array
+from fedkd._utils.arrays import AnyArray
 from fedkd._utils.compression import compress, decompress
 
 T = TypeVar("T")
 
 
 class VectorSpool:
-    """Named integer vectors, which are compressed into a temporary ``file``."""
+    """Named vectors, which are compressed into a temporary ``file``."""
 
     def __init__(self, file: IO[bytes]) -> None:
         self._file = file
-        self._extents: dict[str, tuple[int, int, int]] = {}  # offset, stored and original size
+        # The offset, the stored and original size, and the dtype
+        self._extents: dict[str, tuple[int, int, int, str]] = {}
 
-    def write(self, name: str, values: Int64Array) -> None:
+    def write(self, name: str, values: AnyArray) -> None:
         """Store a vector of shape (num_values,)."""
         data = compress(values.tobytes(), values.itemsize)
         offset = self._file.seek(0, os.SEEK_END)
         self._file.write(data)
-        self._extents[name] = (offset, len(data), values.nbytes)
+        self._extents[name] = (offset, len(data), values.nbytes, values.dtype.str)
 
-    def read(self, name: str) -> Int64Array:
+    def read(self, name: str) -> AnyArray:
         """Return a stored vector, shape (num_values,), which is read-only."""
-        offset, length, size = self._extents[name]
+        offset, length, size, dtype = self._extents[name]
         self._file.seek(offset)
-        return np.frombuffer(decompress(self._file.read(length), size, name), np.int64)
+        return np.frombuffer(decompress(self._file.read(length), size, name), dtype)
 
 
 @dataclass(frozen=True)

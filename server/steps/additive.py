@@ -24,7 +24,7 @@ from fedkd.federation.protocol.encoding import probability_dtype, round_trip
 from fedkd.federation.protocol.fields import Fields
 from fedkd.federation.releases.statistic import Query
 from fedkd.federation.releases.steps import (
-    IntegerSums,
+    EncodedSums,
     Predictions,
     Sums,
 )
@@ -52,6 +52,7 @@ class AdditiveStep:
         num_classes: The number of classes.
         budget_share: The fraction of the DP budget that noisy sums spend.
         is_secure: Whether the releases are masked.
+        num_samples: The size of all members together, which bounds a masked sum.
     """
 
     context: RunContext
@@ -60,6 +61,7 @@ class AdditiveStep:
     num_classes: int
     budget_share: float
     is_secure: bool
+    num_samples: int
 
     def collect(self, ready: dict[str, int], fields: Fields, terms: Fields) -> list[str]:
         """Request the step, store the releases, and return the clients that delivered them.
@@ -122,22 +124,26 @@ class AdditiveStep:
         step = self.step
         sums = step.release
         assert isinstance(sums, Sums)
-        integers = IntegerSums(name=step.name, sums=sums)
+        precision = sums.masked_precision(self.num_samples, step.name) if self.is_secure else None
+        encoded = EncodedSums(name=step.name, sums=sums, masked_precision=precision)
+        if precision:
+            inputs = encoded.signed_inputs(str(terms["inputs"]))
+            terms = {**terms, "inputs": inputs, "precision": precision}
         total = collect(
             self.context,
-            integers,
+            encoded,
             Query(self.num_classes, (), fields),
             sizes,
             budget_share=self.budget_share,
             with_parts=True,
             given=terms,
         )
-        parts = [integers.decode(arrays) for arrays in total.parts.values() or [total.arrays]]
+        parts = [encoded.decode(arrays) for arrays in total.parts.values() or [total.arrays]]
         # Masks hid the individual replies, so the step's check can only run on their total.
         if self.is_secure and sums.check:
             sums.check(parts[0], total.num_samples, len(total.clients))
         stacked = {name: np.stack([part[name] for part in parts]) for name in sums.shapes}
-        stddev = np.array(total.stddev / sums.scale)
+        stddev = np.array(total.stddev / encoded.scale)
         write_arrays(self.folder / _SUMS_FILE, {**stacked, "_stddev": stddev})
         return total.clients
 

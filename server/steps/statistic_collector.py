@@ -201,6 +201,10 @@ class _StoredReplies:
         declared.check(release, self.context.transfer.id, self.context.label_id, STATISTIC_ROWS)
         statistic.check(release.arrays, query, self._reported_size(request.client))
         noise_multiplier = share_noise(_reported_noise(release), self.budget_share)
+        # The limit on a reply's norm grows with its noise, so a false claim would raise it.
+        if noise_multiplier and not statistic.can_have_noise:
+            message = "These sums have no DP noise, but the reply claims a $key."
+            raise ReleaseError(message, key="noise_multiplier")
         share = NoiseShare(noise_multiplier, statistic.sent_sensitivity(query))
         self._stddevs[request.client] = _stddev(share)
         self.spool.write(request.client, statistic.flatten(release.arrays, query))
@@ -371,6 +375,9 @@ def _collect_masked(
         is_noisy=median_low(demands.values()) > 0,
     )
     terms = server.terms  # A resumed run keeps its first terms.
+    if terms.settings.get("precision") != given.get("precision"):
+        message = "fedkd 0.6.0 began this secure sum, with another $key."
+        raise ReleaseError(message, key="precision", code="outdated_job", hint="Start a new job.")
     noise = float(terms.settings["noise_multiplier"])
     share = NoiseShare(noise, statistic.sent_sensitivity(query), terms.tolerance.num_honest)
     is_client_level = privacy.protected_unit == "client"

@@ -14,12 +14,12 @@ from fedkd.calibration.validation import SCALES, ValidationSums, held_out_losses
 from fedkd.errors import ReleaseError
 from fedkd.federation.client_config import Facts
 from fedkd.federation.releases.statistic import Query
-from fedkd.federation.releases.steps import IntegerSums
+from fedkd.federation.releases.steps import EncodedSums
 from tests.errors import raises
 
 QUERY = Query(3, ())
 DECLARED = AnchoredRounds().checked_schedule(Facts(3, 50)).kinds[VALIDATION].release
-INTEGERS = IntegerSums(name=VALIDATION, sums=DECLARED)
+INTEGERS = EncodedSums(name=VALIDATION, sums=DECLARED)
 
 
 def sample(size: int, a: float = 1.0, b: float = 0.0, offsets=(0, 0, 0), seed: int = 0):

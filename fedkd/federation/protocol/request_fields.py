@@ -76,6 +76,7 @@ TERM_SETTINGS: Mapping[str, RequestField] = {
     ),
     "server_size": RequestField(int, "pinned", "only if the job has a server teacher, and bounded"),
     "total_samples": RequestField(float, "derived", "computed from the sizes"),
+    "precision": RequestField(float, "pinned", "within a limit; the client's own sums must fit"),
     "noise_multiplier": RequestField(float, "derived", "at least what the client's budget needs"),
     "transfer_id": RequestField(str, "derived", "the fingerprint of the client's own draw"),
     "inputs": RequestField(str, "derived", "the hash of the step, its inputs, queries and total"),

@@ -118,6 +118,16 @@ class AdditiveRelease(BaseConfig, Declaration):
             return cls.reveals
         return f"{cls.reveals} (without DP, {cls.exact_note})"
 
+    @property
+    def dtype(self) -> str:
+        """The type of the values on the wire, without masks. DP noise needs integers."""
+        return "int64"
+
+    @property
+    def can_have_noise(self) -> bool:
+        """Whether an honest client may have added DP noise to the values."""
+        return True
+
     @abstractmethod
     def shapes(self, query: Query) -> Shapes:
         """Return the shape of each array, by name."""
@@ -202,7 +212,7 @@ class AdditiveRelease(BaseConfig, Declaration):
         declared = ArrayRelease()
         declared.kind = self.name
         declared.specs = {
-            name: ArraySpec(("int64",), shape) for name, shape in self.shapes(query).items()
+            name: ArraySpec((self.dtype,), shape) for name, shape in self.shapes(query).items()
         }
         return declared
 

@@ -16,7 +16,7 @@ from pydantic import InstanceOf
 
 from fedkd._utils.arrays import Float64Array, Int64Array
 from fedkd._utils.fixed_point import FIXED_POINT_NORM
-from fedkd.errors import ArgumentError
+from fedkd.errors import ArgumentError, PolicyError
 from fedkd.federation.releases.base import (
     ANY_PROTECTION,
     WITHOUT_MECHANISM,
@@ -38,6 +38,12 @@ from fedkd.federation.releases.statistic import (
 
 Values = Mapping[str, Float64Array]
 _CLIPPING_MARGIN = 1 - 1e-9  # for the rounding error of a norm
+# Sums may exceed their declared norm by this factor, at the client and on the server, to leave room
+# for noise that a step adds itself.
+NORM_SLACK = 2
+# The coarsest precision that masked sums get without asking for it. It is the spacing of float16
+# just below 1, and thus that of the probabilities that clients send by default.
+MAX_MASKED_PRECISION = 2**-11
 
 
 class StepRelease(Declaration):
@@ -166,16 +172,17 @@ class TeacherProbabilities(StepRelease):
 
 @dataclass(frozen=True)
 class Sums(StepRelease):
-    """Arrays that a client sums over its samples, and sends in fixed point.
+    """Arrays that a client sums over its samples, such as counts, mean embeddings or weights.
 
     The step sees all samples at once, so its terms may come from a model that was trained on
     them. A client with DP therefore declines it; see :class:`ClippedSums`.
 
     Attributes:
         shapes: The shape of each array, by name.
-        max_norm: The largest L2 norm of one sample's terms, over all arrays together. It sets the
-            range of the integers, and limits a dishonest client.
-        precision: The values are rounded to multiples of this; by default, ``max_norm`` / 4096.
+        max_norm: The largest L2 norm of one sample's terms, over all arrays together. It limits a
+            dishonest client, and sets the range of the integers under secure aggregation.
+        precision: The values are rounded to multiples of this, such as 1 for counts. By default,
+            they are sent as float32, or under secure aggregation with :meth:`finest_precision`.
         check: Takes received arrays and the numbers of samples and clients behind them, and raises
             ``ReleaseError`` if they are impossible.
         content: What a run's summary calls them: "statistics", "embeddings" or "gradients". They
@@ -217,9 +224,61 @@ class Sums(StepRelease):
         return sum(map(math.prod, self.shapes.values()))
 
     @property
+    def has_fixed_precision(self) -> bool:
+        """Whether the values are rounded in the same way with and without secure aggregation."""
+        return self.precision is not None or isinstance(self, ClippedSums)
+
+    @property
     def scale(self) -> float:
-        """The integer value of 1."""
-        return 1 / self.precision if self.precision else FIXED_POINT_NORM / self.max_norm
+        """The factor by which unmasked values are multiplied before they are sent."""
+        if self.precision:
+            return 1 / self.precision
+        return FIXED_POINT_NORM / self.max_norm if self.has_fixed_precision else 1.0
+
+    @property
+    def coarsest_precision(self) -> float:
+        """The limit on a precision that fedkd chooses: 2⁻¹¹, times ``max_norm`` if that is < 1."""
+        return MAX_MASKED_PRECISION * min(1.0, self.max_norm)
+
+    def finest_precision(self, num_samples: int) -> float:
+        """Return the finest power of two at which a masked sum over all clients fits 32 bits.
+
+        Args:
+            num_samples: The number of samples of all clients together.
+
+        Example:
+            >>> Sums({"mean": (3,)}, max_norm=1).finest_precision(1000) == 2**-20
+            True
+        """
+        # Each client can round up by a half, and has at least one sample.
+        largest_integer = max(2**31 - num_samples, 1)
+        precision = NORM_SLACK * num_samples * self.max_norm / largest_integer
+        return 2.0 ** math.ceil(math.log2(precision))
+
+    def masked_precision(self, num_samples: int, step: str) -> float | None:
+        """Return the precision for a secure sum, or None if it is fixed.
+
+        Args:
+            num_samples: The number of samples of all clients together.
+            step: The name of the step, for the error.
+
+        Raises:
+            PolicyError: If the finest precision that fits exceeds :attr:`coarsest_precision`.
+        """
+        if self.has_fixed_precision:
+            return None
+        precision = self.finest_precision(num_samples)
+        if precision > self.coarsest_precision:
+            raise PolicyError(
+                f"With $key, the sums of the step {step!r} would be rounded to multiples of "
+                f"{precision:.3g}, but the limit is {self.coarsest_precision:.3g}.",
+                key="privacy.secure_aggregation",
+                value=True,
+                code="coarse_sums",
+                hint=f"Give the `Sums` a lower `max_norm`, accept `precision={precision!r}`, or "
+                "turn it off.",
+            )
+        return precision
 
 
 @dataclass(frozen=True)
@@ -229,7 +288,8 @@ class ClippedSums(Sums):
     The step's function gets a :class:`~fedkd.federation.algorithm.Record` in place of the site, so
     no term can depend on another record. The bound thus holds whatever the function returns, and
     under DP the sum gets Gaussian noise (Abadi et al., 2016, Algorithm 1). With person-level DP,
-    a person contributes the mean of their records' terms.
+    a person contributes the mean of their records' terms. The noise needs integers, so the default
+    ``precision`` is ``max_norm`` / 4096, with or without secure aggregation.
 
     Example:
         >>> sums = ClippedSums({"x": (2,)}, max_norm=1, precision=0.01)
@@ -283,25 +343,65 @@ class Delivery(StepRelease):
     rows = range(0)
 
 
-class IntegerSums(AdditiveRelease):
-    """The integers in which a step's :class:`Sums` are sent, under the name of that step."""
+class EncodedSums(AdditiveRelease):
+    """The form in which a step's :class:`Sums` are sent, under the name of that step.
+
+    They are integers, except that unmasked sums without a fixed precision are sent as float32.
+
+    Attributes:
+        sums: The step's declaration.
+        masked_precision: The precision in the terms of a secure sum, if ``sums`` leave it open.
+    """
 
     sums: InstanceOf[Sums]
+    masked_precision: float | None = None
+
+    @property
+    def scale(self) -> float:
+        """The factor from real values to encoded ones."""
+        return 1 / self.masked_precision if self.masked_precision else self.sums.scale
+
+    @property
+    def is_float(self) -> bool:
+        """Whether the values are sent as float32."""
+        return not (self.sums.has_fixed_precision or self.masked_precision)
+
+    @property
+    def dtype(self) -> str:
+        """The type of the values on the wire, without masks."""
+        return "float32" if self.is_float else "int64"
+
+    @property
+    def can_have_noise(self) -> bool:
+        """Whether the sums are clipped. A client with DP declines all others."""
+        return isinstance(self.sums, ClippedSums)
+
+    def signed_inputs(self, digest: str) -> str:
+        """Return the "inputs" in the terms of a secure sum, for a step with this ``digest``.
+
+        They include the precision. A client of fedkd 0.6.0, which ignores that setting, therefore
+        refuses the terms, and does not add integers of another scale to the sum.
+        """
+        return f"{digest}/{self.masked_precision!r}" if self.masked_precision else digest
 
     def shapes(self, query: Query) -> Shapes:
         """Return the declared shapes, which no request can change."""
         return self.sums.shapes
 
     def sensitivity(self, query: Query) -> float:
-        """Return the largest norm of one sample's integers."""
-        return self.sums.scale * self.sums.max_norm
+        """Return the largest norm of one sample's encoded terms."""
+        return self.scale * self.sums.max_norm
+
+    def resolution(self, query: Query) -> int:
+        """Return the factor from computed to sent values. Only a fixed precision can need one."""
+        return super().resolution(query) if self.sums.has_fixed_precision else 1
 
     def check(self, arrays: Arrays, query: Query, num_samples: int) -> None:
-        """Apply the declared check to one client's integers."""
+        """Apply the declared check to one client's values."""
         if self.sums.check is not None:
             self.sums.check(self.decode(arrays, self.resolution(query)), num_samples, 1)
 
     def decode(self, arrays: Arrays, resolution: int = 1) -> Values:
-        """Convert computed integers, or sent ones with their ``resolution``, to real values."""
-        divisor = self.sums.scale * resolution
+        """Convert computed values, or sent ones with their ``resolution``, to real values."""
+        divisor = self.scale * resolution
         return {name: np.asarray(array, np.float64) / divisor for name, array in arrays.items()}

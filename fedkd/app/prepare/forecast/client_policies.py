@@ -51,8 +51,9 @@ from fedkd.federation.privacy.policy import (
 from fedkd.federation.privacy.secure_aggregation.terms import max_noise_shares
 from fedkd.federation.releases import EVALUATION
 from fedkd.federation.releases.drawn_queries import Template, no_statistics_error
-from fedkd.federation.releases.steps import Sums, TeacherProbabilities
+from fedkd.federation.releases.steps import NORM_SLACK, ClippedSums, Sums, TeacherProbabilities
 from fedkd.federation.schedule import Schedule
+from fedkd.federation.trust import ships_with_fedkd
 
 
 @dataclass(frozen=True)
@@ -150,16 +151,22 @@ def _has_required_own_step(schedule: Schedule) -> bool:
 
 
 def _check_masked_range(scenario: Scenario, schedule: Schedule, sizes: Sequence[int]) -> None:
-    """Refuse sums that could overflow the integers of secure aggregation, even without noise."""
+    """Refuse sums that could overflow under secure aggregation, or would be rounded too much."""
     privacy = scenario.plan.privacy
     if not privacy.secure_aggregation:
         return
     num_terms = len(sizes) if privacy.protected_unit == "client" else sum(sizes)
+    # A plugin may use the slack on its norm. The built-in steps never do in a single value.
+    slack = 1 if ships_with_fedkd(type(scenario.plan.algorithm)) else NORM_SLACK
     for step in schedule:
-        if not step.has_own_entry:  # The default algorithms go on without a sum that is too large.
-            continue
         sums = step.release
-        if isinstance(sums, Sums) and num_terms * sums.scale * sums.max_norm >= 2**31:
+        # The default algorithms go on without a sum that is too large.
+        if not (step.has_own_entry and isinstance(sums, Sums)):
+            continue
+        if sums.masked_precision(num_terms, step.name):
+            continue
+        bound = num_terms * sums.scale * sums.max_norm
+        if bound * (1 if isinstance(sums, ClippedSums) else slack) >= 2**31:
             message = f"With $key, the sums of the step {step.name!r} could overflow 32 bits."
             hint = "Give them a coarser `precision`, or turn it off."
             raise PolicyError(message, key="privacy.secure_aggregation", value=True, hint=hint)

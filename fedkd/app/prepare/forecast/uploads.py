@@ -25,7 +25,7 @@ from fedkd.federation.releases.predictions import (
     Probabilities,
 )
 from fedkd.federation.releases.statistic import Shapes
-from fedkd.federation.releases.steps import Outputs, StatisticSums, Sums
+from fedkd.federation.releases.steps import EncodedSums, Outputs, StatisticSums, Sums
 from fedkd.federation.schedule import Step
 from fedkd.metrics.additive import sum_shapes
 
@@ -56,7 +56,7 @@ class Uploads:
                 return self._sums_bytes(sum_shapes(self.num_classes))
             return self.statistic_bytes.get(step.name, 0)
         if isinstance(release, Sums):
-            return self._sums_bytes(release.shapes)
+            return self._sums_bytes(release.shapes, EncodedSums(name=step.name, sums=release).dtype)
         if isinstance(release, Outputs):
             return self._output_bytes(release)
         if not step.num_queries:
@@ -70,13 +70,11 @@ class Uploads:
             total += instance_weight_bytes(*shape)
         return total
 
-    def _sums_bytes(self, shapes: Shapes) -> int:
+    def _sums_bytes(self, shapes: Shapes, dtype: str = "int64") -> int:
         if self.plan.privacy.secure_aggregation:
             width = sum(map(math.prod, shapes.values()))
             return release_bytes(MaskedPredictions(width=width).zeros(1))
-        return release_bytes(
-            {name: np.zeros(shape or 1, np.int64) for name, shape in shapes.items()}
-        )
+        return release_bytes({name: np.zeros(shape or 1, dtype) for name, shape in shapes.items()})
 
     def _output_bytes(self, release: Outputs) -> int:
         sizes = {"dim": self.feature_dim or MAX_EMBEDDING_DIM, **release.declared.sizes}
