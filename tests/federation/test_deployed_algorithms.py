@@ -119,7 +119,7 @@ class Server:
 
 def value(reply):
     assert not read_refusal(reply)
-    return reply[ARRAYS]["x"].numpy()[0] / 4096
+    return reply[ARRAYS]["x"].numpy()[0]
 
 
 @pytest.mark.parametrize("overrides", [(), COUNT, (*COUNT, SECURE)])
