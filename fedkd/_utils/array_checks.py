@@ -55,12 +55,16 @@ def as_cost(values: Any, num_classes: int) -> Float64Array:
     return cost
 
 
-def check_distributions(name: str, probs: AnyArray) -> None:
-    """Raise ``ArgumentError`` unless ``probs``, shape (..., num_classes), holds distributions."""
+def check_distributions(name: str, probs: AnyArray, *, allow_missing_mass: bool = False) -> None:
+    """Raise ``ArgumentError`` unless ``probs``, shape (..., num_classes), holds distributions.
+
+    With ``allow_missing_mass``, they may sum to less than 1, as if some classes were left out.
+    """
     sums = probs.sum(axis=-1, dtype=np.float64)
     if not np.isfinite(sums).all():
         raise ArgumentError("$key contains NaN or infinity.", key=name, code="not_finite")
-    if (np.abs(sums - 1) > SUM_TOLERANCE).any() or probs.min(initial=0) < 0:
+    errors = sums - 1 if allow_missing_mass else np.abs(sums - 1)
+    if (errors > SUM_TOLERANCE).any() or probs.min(initial=0) < 0:
         message = "$key must be non-negative and sum to 1 over classes. Apply a softmax to logits."
         raise ArgumentError(message, key=name, code="not_normalized")
 

@@ -44,7 +44,6 @@ from fedkd.distillation.options import FollowUp, label_space, local_follow_up, p
 from fedkd.distillation.querying import query_teachers
 from fedkd.distillation.students import parse_student
 from fedkd.distillation.teachers import (
-    as_names,
     by_teacher,
     check_columns,
     find_label_type,
@@ -62,6 +61,7 @@ from fedkd.models.hardware import choose_device
 from fedkd.models.modules.adapter import ModuleClassifier
 from fedkd.models.serialization import save_calibration
 from fedkd.models.standalone import make_standalone
+from fedkd.models.teachers.class_names import as_names
 from fedkd.models.teachers.fitted_columns import needed_columns
 from fedkd.models.training.trainer import History
 from fedkd.pipeline.fitting import StudentSetup
@@ -151,7 +151,9 @@ def distill(
         teachers: One teacher, a list or dict of them, or probabilities of shape (num_samples,
             num_teachers, num_classes). A teacher is an array or DataFrame of probabilities, a
             function that returns one, a scikit-learn classifier, a module that returns logits, a
-            fedkd student, a Transformers pipeline, or a Hugging Face Hub ID or model directory.
+            fedkd student, a Transformers pipeline (also zero-shot), a PEFT or SetFit model, or a
+            Hugging Face Hub ID or model directory. Its classes are matched by name. Only a bare
+            array, given or returned, is read in the order of ``class_names``.
         transfer: A list of texts, text pairs or images, an array or tensor, a DataFrame or Dataset,
             or the result of ``augment``.
         student: A built-in model type, a module that returns logits and is trained in place, or a
@@ -160,8 +162,8 @@ def distill(
             copy is fit on the soft labels, without the method's loss.
         method: The name of a method, such as ``knot``, ``kd`` or ``lelp``, or a ``Method``.
         plugins: Python files that define further methods.
-        class_names: Classes in the order of the student's outputs, ``cost`` and unnamed teacher
-            columns. By default, they are inferred from the teachers if that is unambiguous.
+        class_names: Classes in the order of the student's outputs, ``cost`` and bare arrays.
+            By default, they are inferred from the teachers if that is unambiguous.
             Predicted labels have the same type.
         pos_label: The positive class among two, to which thresholds and coefficients refer. The
             default is the second class, unless the first is rare (under 30%).

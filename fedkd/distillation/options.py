@@ -17,11 +17,12 @@ from fedkd.aggregation.config import AggregationConfig
 from fedkd.columns.alignment import align_cost
 from fedkd.data.config import LabelsConfig
 from fedkd.data.label_space import build_label_space
-from fedkd.distillation.teachers import Names, by_teacher
+from fedkd.distillation.teachers import by_teacher
 from fedkd.errors import ArgumentError, ArgumentTypeError, ScenarioError
 from fedkd.methods import METHODS, Method
 from fedkd.methods.requirement_checks import check_custom_method
 from fedkd.methods.subclass_query import FollowUpQuery, follow_up_response
+from fedkd.models.teachers.class_names import Names
 from fedkd.transport.ground_cost import LabelSpace
 
 FollowUp = Callable[[FollowUpQuery], Sequence[AnyArray]]

@@ -1,8 +1,7 @@
-"""Prediction with in-memory teachers of any type, and alignment of their classes by name."""
+"""Prediction with in-memory teachers of any type, and inference of their classes."""
 
 from __future__ import annotations
 
-import re
 from collections.abc import Iterable, Mapping, Sequence
 from itertools import permutations
 from os import PathLike, fspath
@@ -11,11 +10,9 @@ from typing import Any
 
 import numpy as np
 import pandas as pd
-import torch
 from torch import Tensor, nn
 
-from fedkd._utils.array_checks import as_array, check_distributions
-from fedkd._utils.arrays import AnyArray, Float32Array
+from fedkd._utils.array_checks import check_distributions
 from fedkd.columns.alignment import is_default_index
 from fedkd.columns.dataframes import to_pandas
 from fedkd.data.labels import LabelType, label_type
@@ -25,9 +22,9 @@ from fedkd.distillation.classifier import TrainedClassifier
 from fedkd.errors import ArgumentError, ArgumentTypeError, Notice, rescope_error_key
 from fedkd.models.modules.adapter import eval_logits
 from fedkd.models.serialization import METADATA_FILE
-from fedkd.models.teachers.base import parse_predictions
-from fedkd.models.teachers.callable import adapt_pipeline
-from fedkd.models.teachers.class_names import match_spellings
+from fedkd.models.teachers.base import NamedProbs, parse_predictions
+from fedkd.models.teachers.callable import predict_with
+from fedkd.models.teachers.class_names import Names, as_names
 from fedkd.models.teachers.fitted_columns import (
     fitted_columns,
     model_behind,
@@ -35,9 +32,8 @@ from fedkd.models.teachers.fitted_columns import (
     select_columns,
 )
 from fedkd.models.teachers.frozen import FrozenTeacher
+from fedkd.models.teachers.text_classifier import is_text_adapter
 
-Names = tuple[str, ...]
-NamedProbs = tuple[Names | None, AnyArray]
 MIN_SHIFTED_AGREEMENT = 0.5
 
 
@@ -57,21 +53,12 @@ def by_teacher(values: Any, key: str, teachers: Mapping[Any, Any] | None = None)
     return {name: items[name] for name in teachers or items}
 
 
-def as_names(classes: Iterable[Any], key: str) -> Names:
-    """Convert distinct class labels to strings, treating 1.0 as 1."""
-    labels = classes.tolist() if hasattr(classes, "tolist") else classes
-    names = tuple(str(c).removesuffix(".0") if isinstance(c, float) else str(c) for c in labels)
-    if isinstance(classes, str | set | Mapping) or not names or len(set(names)) < len(names):
-        raise ArgumentError("$key must list distinct classes, got $value.", key=key, value=classes)
-    return names
-
-
 def find_label_type(class_names: Any, teachers: Iterable[Any]) -> LabelType:
     """Return the type of ``class_names`` or, if that is None, of the teachers' own classes."""
     if class_names is not None:
         return label_type(class_names)
     labels: list[Any] = []
-    for teacher in map(_unwrap, teachers):
+    for teacher in teachers:
         is_frame = isinstance(teacher, pd.DataFrame)
         labels.extend(
             teacher.columns if is_frame else getattr(model_behind(teacher), "classes_", ())
@@ -88,10 +75,12 @@ def predict_teacher(teacher: Any, inputs: Any, transfer: Any, key: str) -> Named
         transfer: The transfer set as the user passed it.
         key: Name of the teacher in errors.
     """
-    teacher = _unwrap(teacher)
+    if getattr(teacher, "__name__", None) == "predict_proba":
+        teacher = getattr(teacher, "__self__", teacher)
+    is_text = isinstance(inputs, list)
     names: Any = None
     if isinstance(teacher, str | PathLike):
-        if not isinstance(inputs, list) and not Path(teacher, METADATA_FILE).is_file():
+        if not is_text and not Path(teacher, METADATA_FILE).is_file():
             hint = "For numeric inputs, pass the loaded model."
             raise ArgumentTypeError("A model name in $key needs text inputs.", key=key, hint=hint)
         with rescope_error_key("teacher.name", key), rescope_error_key("model.name", key):
@@ -99,7 +88,7 @@ def predict_teacher(teacher: Any, inputs: Any, transfer: Any, key: str) -> Named
             by_name = isinstance(transfer, pd.DataFrame) and len(spec.columns) > 1
             samples = spec.read(transfer, "transfer") if by_name else inputs
             names, probs = FrozenTeacher(name=fspath(teacher)).predict_raw(samples)
-    elif isinstance(teacher, nn.Module):
+    elif isinstance(teacher, nn.Module) and not (is_text_adapter(teacher) and is_text):
         probs = eval_logits(teacher, inputs, key).softmax(dim=1).numpy()
         config = getattr(teacher, "config", None)  # Transformers models name their classes here.
         labels = getattr(config, "id2label", None)
@@ -110,20 +99,19 @@ def predict_teacher(teacher: Any, inputs: Any, transfer: Any, key: str) -> Named
         names = teacher.class_names
         probs = teacher.output_probabilities(transfer if by_name else inputs)
     elif hasattr(teacher, "predict_proba") or _is_fitted_method(teacher):
-        predict = getattr(teacher, "predict_proba", teacher)
-        names, probs = _parse(predict(_features(teacher, inputs, transfer, key)), key)
-        names = names or getattr(model_behind(teacher), "classes_", None)
+        names, probs = predict_with(teacher, _features(teacher, inputs, transfer, key), key)
     elif callable(teacher):
         copy = transfer.clone() if isinstance(transfer, Tensor) else inputs.copy()
-        with torch.no_grad():
-            names, probs = _parse(teacher(copy), key)
+        with rescope_error_key("teacher.function", key):
+            names, probs = predict_with(teacher, copy, key)
     else:
         if isinstance(teacher, pd.DataFrame) and isinstance(transfer, pd.DataFrame | pd.Series):
             index = transfer.index if is_default_index(teacher.index) else teacher.index
             if not index.equals(transfer.index):
                 raise ArgumentError("$key must have the same row index as `transfer`.", key=key)
-        names, probs = _parse(teacher, key)
-    if probs.shape[:-1] != (len(inputs),) or (names is None and probs.shape[1] < 2):
+        names, probs = parse_predictions(teacher, key)
+    is_complete = probs.shape[1] >= 2 if names is None else probs.shape[1] == len(names)
+    if len(probs) != len(inputs) or not is_complete:
         message = f"$key must give probabilities of shape ({len(inputs)}, num_classes), got $value."
         raise ArgumentError(message, key=key, value=probs.shape)
     check_distributions(key, probs)
@@ -191,25 +179,6 @@ def _find_unlearnable_columns(
     return notices
 
 
-def _unwrap(teacher: Any) -> Any:
-    """Adapt a bound ``predict_proba`` or a Transformers pipeline to expose its class names."""
-    if getattr(teacher, "__name__", None) == "predict_proba":
-        return getattr(teacher, "__self__", teacher)
-    return adapt_pipeline(teacher)
-
-
-def _parse(output: Any, key: str) -> NamedProbs:
-    if isinstance(output, pd.DataFrame) and not is_default_index(output.columns):
-        return as_names(output.columns, key), as_array(key, output)
-    try:
-        if isinstance(output, list) and output and isinstance(output[0], Mapping):
-            return parse_predictions(output)
-        return None, as_array(key, output)
-    except (TypeError, ValueError) as error:
-        message = "$key must be class probabilities or a model that predicts them, got $value."
-        raise ArgumentTypeError(message, key=key, value=type(output).__name__) from error
-
-
 def infer_classes(outputs: Mapping[str, NamedProbs], *, order_matters: bool) -> Names:
     """Infer the ordered class names from the teachers' outputs, unless they are ambiguous."""
     named = [names for names, _ in outputs.values() if names is not None]
@@ -252,27 +221,3 @@ def check_numbering(outputs: Mapping[str, NamedProbs]) -> list[Notice]:
             )
             return [Notice(text, code="shifted_classes", teachers=[one, other])]
     return []
-
-
-def align_classes(output: NamedProbs, classes: Names, key: str) -> Float32Array:
-    """Reorder a teacher's columns to match ``classes``, with zeros for the classes it lacks."""
-    names = output[0] or classes
-    probs = output[1]
-    if probs.shape[1] != len(names):
-        message = f"$key must have one column for each of {len(names)} classes, but it has $value."
-        raise ArgumentError(message, key=key, value=probs.shape[1])
-    columns = {name: index for index, name in enumerate(classes)}
-    if columns.keys().isdisjoint(names):  # the teacher may have been trained on class indices
-        columns = {f"LABEL_{index}": index for index in range(len(classes))}
-        if not any(re.fullmatch(r"[-.\d]+", name) for name in classes):
-            columns |= {str(index): index for index in range(len(classes))}
-    unknown = [name for name in names if name not in columns]
-    if unknown:
-        message = "$key has the classes $value, which are not in `class_names`."
-        matches = match_spellings(unknown, classes)
-        hint = "Add them, or rename them in `label_maps`"
-        hint += f" with {matches}." if matches else "."
-        raise ArgumentError(message, key=key, value=unknown, code="unmapped_classes", hint=hint)
-    aligned = np.zeros((len(probs), len(classes)), np.float32)
-    aligned[:, [columns[name] for name in names]] = probs
-    return aligned

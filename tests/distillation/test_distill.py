@@ -97,17 +97,21 @@ def test_label_maps_rename_reorder_and_merge_classes():
     [([1, 0, 2], 0, [{0: 1, 1: 0}]), ([0, 1, 2], 0, []), ([0, 1, 2], 2.5, [])],
     ids=["swapped", "same order", "opposite priors"],
 )
-def test_warns_if_placeholder_classes_are_in_another_order(order, prior, expected, recwarn):
+def test_warns_if_a_guessed_order_contradicts_another_teacher(
+    order, prior, expected, recwarn
+):
     rng = np.random.default_rng(0)
     logits = 3 * np.eye(3)[Y] + rng.normal(size=(2, *PROBS.shape))
     logits[0, :, 0] += prior
     logits[1, :, 1] += prior
     named, unnamed = softmax(logits, axis=2)
     placeholders = pd.DataFrame(unnamed[:, order], columns=["LABEL_0", "LABEL_1", "LABEL_2"])
-    uncorrected([pd.DataFrame(named, columns=NAMES), placeholders])
+    guess = dict(zip(placeholders, NAMES, strict=True))
+    uncorrected([pd.DataFrame(named, columns=NAMES), placeholders], label_maps={1: guess})
+    uncorrected({"first": named, "bare": unnamed[:, order]})
     notices = [warning.message.args[0] for warning in recwarn]
     found = [n.details["outputs"] for n in notices if codes([n]) == ["permuted_classes"]]
-    assert found == expected
+    assert found == 2 * expected
 
 
 def test_training_set_sizes_are_matched_by_teacher_name():
@@ -121,7 +125,13 @@ def test_sklearn_teacher_missing_a_class_is_aligned_to_all_classes(labels, colum
     teacher.fit(np.array(TEXTS)[Y > 0], labels[Y > 0])
     expected = np.zeros((120, 3))
     expected[:, columns] = teacher.predict_proba(TEXTS)
-    assert uncorrected([teacher, teacher.predict_proba], TEXTS) == expected
+    teachers = [teacher, teacher.predict_proba]
+    label_maps = None
+    if labels is Y:  # Class numbers are names too, and not positions in `class_names`.
+        with raises(ValueError, key="label_maps[0]", value=["1", "2"]):
+            uncorrected(teachers, TEXTS)
+        label_maps = {index: {1: "mid", 2: "high"} for index in range(2)}
+    assert uncorrected(teachers, TEXTS, label_maps=label_maps) == expected
 
 
 def test_table_columns_are_selected_by_name(tmp_path):
@@ -313,7 +323,7 @@ def test_augmented_table_keeps_its_values_and_dtypes():
         ("teachers[0]", {"teachers": lambda _: Y}),
         ("teachers[0]", {"teachers": object()}),
         ("teachers[0]", {"teachers": network().append(nn.Softmax(1))}),
-        ("teachers[0]", {"teachers": FRAME, "class_names": ["low", "mid", "top"]}),
+        ("label_maps[0]", {"teachers": FRAME, "class_names": ["low", "mid", "top"]}),
         ("teachers[0]", {"teachers": FRAME[::-1], "transfer": pd.Series(TEXTS)}),
         ("teachers[1]", {"teachers": [PROBS, np.full((120, 2), 0.5)]}),
         ("class_names", {"teachers": [FRAME, PROBS]}),

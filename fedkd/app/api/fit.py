@@ -72,6 +72,7 @@ def fit(
         student: A built-in model's name, a scikit-learn estimator or a function that returns an
             ``nn.Module``, as in :func:`run`. The default suits the inputs.
         teachers: One such model for all sites, a list with one per site, or a dict by site name.
+            A model that is already trained is used as it is, as in :func:`run`.
         training_step: A function ``(module, inputs, loss_fn) -> loss`` that trains your modules.
         algorithm: An algorithm's name such as "fedmd", an instance of your own ``Algorithm``, its
             ``[[algorithm]]`` table such as ``{"rounds": 3}``, or a list of these to compare. By

@@ -78,7 +78,8 @@ def run(
         student: A built-in model's name, a scikit-learn estimator, a function that returns an
             ``nn.Module``, or a dict with one of these as ``model`` and its hyperparameters.
         teachers: One such model for all clients, a list with one per client, or a dict by client
-            name. A fitted classifier or a prediction function is used as it is.
+            name. An existing model is used as it is: a fitted classifier, a prediction function, a
+            Hub ID or model directory, a Transformers pipeline, or a PEFT or SetFit model.
         training_step: A function ``(module, inputs, loss_fn) -> loss`` that trains your modules in
             place of ``loss_fn(module(inputs))``.
         fresh: Whether to first delete earlier results of the same configuration. Stages

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import uuid
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from functools import partial
 from pathlib import Path
@@ -92,7 +92,8 @@ def open_scenario(
             yield scenario
         except ModelError as error:
             if session.functions and error.code == "invalid_predictions":
-                hint = "A module factory can only require `num_classes` and `num_features`."
+                hint = "A teacher function maps samples to probabilities. A function that builds "
+                hint += "a module instead can only require `num_classes` and `num_features`."
                 raise ArgumentError(
                     f"$key is invalid. {error}", key="teacher", hint=hint
                 ) from error
@@ -157,7 +158,7 @@ def _copy(value: Any, key: str = "") -> Any:
         value = kind | value.model_dump(by_alias=True, exclude_unset=True)
     if isinstance(value, Mapping):
         return {k: _copy(v, f"{key}.{k}".removeprefix(".")) for k, v in value.items()}
-    if isinstance(value, list | tuple | range):
+    if isinstance(value, Sequence) and not isinstance(value, str | bytes):
         return [_copy(item, f"{key}.{index}") for index, item in enumerate(value)]
     if hasattr(type(value), "tolist"):  # NumPy and pandas arrays and scalars
         return value.tolist()

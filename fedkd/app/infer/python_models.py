@@ -8,6 +8,7 @@ import sys
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from functools import partial
+from pathlib import Path
 from typing import Any
 
 from sklearn.base import clone
@@ -19,11 +20,13 @@ from fedkd.app.infer.column_layouts import merge_layouts, read_layouts
 from fedkd.app.scenario.config import AnyScenario, Scenario
 from fedkd.cache.fingerprint import fingerprint
 from fedkd.errors import ArgumentError, ArgumentTypeError, ScenarioError
+from fedkd.models import MODELS
 from fedkd.models.determinism import fork_rng
 from fedkd.models.modules.copying import copy_module
 from fedkd.models.modules.model import FACTORY_ARGUMENTS, call_factory
 from fedkd.models.tabular.estimator import ESTIMATORS, describe_estimator
 from fedkd.models.tabular.own_estimator import FactoryWithLayout
+from fedkd.models.teachers.text_classifier import is_text_adapter
 
 Table = dict[str, Any]
 FINGERPRINT_LENGTH = 12
@@ -83,21 +86,22 @@ def _model_table(value: Any, key: str) -> Any:
     table = value if isinstance(value, dict) else {"model": value}
     model = table.get("model")
     is_student = key == "student"
-    if isinstance(model, str) and "/" in model:
+    if isinstance(model, str) and _is_checkpoint(model):
+        if not is_student:
+            return table | {"model": "frozen", "name": model}
         raise ArgumentError(
             "$key must be a model type, but $value looks like a pretrained model.",
             key=key,
             value=model,
             hint="Pass `{'model': 'encoder', 'name': DIRECTORY_OR_HUB_ID}` to train a head on it. "
-            "Use 'transformer' to fine-tune it, 'backbone' for images, or 'frozen' for a teacher "
-            "that is already a classifier.",
+            "Use 'transformer' to fine-tune it, or 'backbone' for images.",
         )
-    if isinstance(model, nn.Module) and not is_student:
+    if isinstance(model, nn.Module) and not (is_student or is_text_adapter(model)):
         raise ArgumentTypeError(
             "$key is an nn.Module, which could be trained already or still to be trained.",
             key=key,
             hint="To train it, pass its class or `lambda: module`. To use it as it is, pass a "
-            "function from samples to probabilities.",
+            "function from samples to probabilities or, for a Transformers model, its pipeline.",
         )
     if _is_estimator(model) and (is_student or not _is_fitted(model)):
         return table | _estimator_table(model, table, key if is_student else f"{key}.estimator")
@@ -108,6 +112,11 @@ def _model_table(value: Any, key: str) -> Any:
     if callable(function := getattr(model, "predict_proba", model)):
         return table | {"model": "callable", "function": function}
     return table if isinstance(model, str) else value
+
+
+def _is_checkpoint(name: str) -> bool:
+    """Tell a Hub ID, which is "owner/name", or a model directory from the name of a model type."""
+    return "/" in name or (MODELS.find(name) is None and any(Path(name).glob("*.json")))
 
 
 def _is_estimator(value: object) -> bool:

@@ -87,7 +87,7 @@ def forward(module: nn.Module, batch: Any, key: str) -> Tensor:
 def eval_logits(module: nn.Module, inputs: Any, key: str) -> Tensor:
     """Return a module's logits in evaluation mode, and refuse outputs that are probabilities."""
     batches = (inputs[i : i + EVAL_BATCH_SIZE] for i in range(0, len(inputs), EVAL_BATCH_SIZE))
-    with _evaluation_mode(module), torch.no_grad():
+    with evaluation_mode(module), torch.no_grad():
         logits = torch.cat([forward(module, batch, key).cpu().double() for batch in batches])
     if logits.min() >= 0 and (logits.sum(dim=1) - 1).abs().max() < 5e-3:
         message = "$key must return logits, but it returns probabilities. Remove its softmax."
@@ -96,7 +96,8 @@ def eval_logits(module: nn.Module, inputs: Any, key: str) -> Tensor:
 
 
 @contextmanager
-def _evaluation_mode(module: nn.Module) -> Iterator[None]:
+def evaluation_mode(module: nn.Module) -> Iterator[None]:
+    """Put a module in evaluation mode, and restore the mode of each of its layers afterward."""
     modes = {child: child.training for child in module.modules()}
     module.eval()
     try:
@@ -108,7 +109,7 @@ def _evaluation_mode(module: nn.Module) -> Iterator[None]:
 
 def check_registered(module: nn.Module, batch: Any, key: str) -> None:
     """Raise :class:`ArgumentError` if the logits depend on weights that no optimizer would get."""
-    with _evaluation_mode(module), fork_rng(0, module_device(module)), torch.enable_grad():
+    with evaluation_mode(module), fork_rng(0, module_device(module)), torch.enable_grad():
         # A tensor that each call creates anew, such as an LSTM's initial state, is not a weight.
         first, second = (_gradient_leaves(forward(module, batch, key)) for _ in range(2))
     unregistered = (first & second) - {*module.parameters(), *module.buffers()}

@@ -12,21 +12,23 @@ from contextlib import contextmanager
 from typing import Any, ClassVar, Literal
 
 import numpy as np
+import pandas as pd
 from pydantic import Field
 
+from fedkd._utils.array_checks import as_array, check_distributions
 from fedkd._utils.arrays import Float64Array
+from fedkd.columns.alignment import is_default_index
 from fedkd.config import PositiveInt
 from fedkd.data.types import to_inputs
 from fedkd.data.types.base import Inputs
 from fedkd.data.types.table import TableRows
-from fedkd.errors import FedkdError, ModelError, closest
+from fedkd.errors import ArgumentError, ArgumentTypeError, FedkdError, ModelError
 from fedkd.models.base import ModelConfig
 from fedkd.models.determinism import single_thread
-from fedkd.models.teachers.class_names import are_placeholders
+from fedkd.models.teachers.class_names import Names, as_names, match_classes
 
-MAX_SUGGESTIONS = 10
+NamedProbs = tuple[Names | None, Float64Array]
 MIN_MASS = 1e-6  # a prediction with less mass on the scenario's classes counts as missing
-TOLERANCE = 1e-3  # allowed deviation of a sum of probabilities from 1
 
 
 class PretrainedTeacher(ModelConfig):
@@ -67,11 +69,7 @@ class PretrainedTeacher(ModelConfig):
         A row may sum to less than 1 if the teacher has extra classes. Zeros mean no prediction.
         """
         names, probs = self.predict_raw(inputs)
-        columns = self.map_outputs(names, probs.shape[1], class_names)
-        mass = np.zeros((len(probs), len(class_names)))
-        for source, target in columns.items():
-            mass[:, target] += probs[:, source]
-        return mass
+        return probs @ self.map_outputs(names, probs.shape[1], class_names)
 
     def check(self, inputs: Sequence[Any], class_names: Sequence[str]) -> None:
         """Smoke-test the teacher on public texts.
@@ -90,13 +88,22 @@ class PretrainedTeacher(ModelConfig):
 
     def map_outputs(
         self, names: Sequence[str] | None, num_outputs: int, class_names: Sequence[str]
-    ) -> dict[int, int]:
-        """Map the indices of the teacher's output ``names`` to indices into ``class_names``.
+    ) -> Float64Array:
+        """Return the matrix from outputs to ``class_names``, shape (num_outputs, num_classes).
 
         Raises:
             ModelError: If the outputs are unnamed or a name cannot be matched.
         """
-        names = self.class_names if self.class_names is not None else names
+        given = self.class_names
+        if given and names and sorted(given) == sorted(names) and given != tuple(names):
+            raise ModelError(
+                f"$key is $value, but the model's own order is {list(names)}.",
+                key="teacher.class_names",
+                value=list(given),
+                code="contradicting_classes",
+                hint="Remove it. If the model's names are wrong, correct them in `label_map`.",
+            )
+        names = names if given is None else given
         if names is None or len(names) != num_outputs:
             raise ModelError(
                 f"$key must name the teacher's {num_outputs} outputs in order, but it is $value.",
@@ -104,35 +111,7 @@ class PretrainedTeacher(ModelConfig):
                 value=None if names is None else list(names),
                 hint="Look up the order in the model; it may differ from the scenario's.",
             )
-        mapped = [self.label_map.get(name, name) for name in names]
-        unknown = [name for name in names if self.label_map.get(name, name) not in class_names]
-        if unknown and (self.on_unmapped == "error" or len(unknown) == len(names)):
-            raise ModelError(
-                f"The teacher's classes $value are not in the scenario ({', '.join(class_names)}).",
-                key="teacher.label_map",
-                value=unknown,
-                code="unmapped_classes",
-                hint=_suggest_mapping(unknown, class_names),
-            )
-        for name in self.label_map:
-            if name not in names:
-                raise ModelError(
-                    f"$key contains $value, but the teacher's classes are {', '.join(names)}.",
-                    key="teacher.label_map",
-                    value=name,
-                    suggestion=closest(name, names),
-                )
-        return {i: class_names.index(name) for i, name in enumerate(mapped) if name in class_names}
-
-
-def _suggest_mapping(unknown: Sequence[str], class_names: Sequence[str]) -> str:
-    """Say how to map a teacher's ``unknown`` classes to the scenario's."""
-    if are_placeholders(unknown):
-        return "List its classes in `teacher.class_names`, in the order that it was trained with."
-    # Only suggest similar names, because users would copy an arbitrary guess.
-    matches = {name: closest(name, class_names) for name in unknown[:MAX_SUGGESTIONS]}
-    entries = (f"{name!r} = {repr(match) if match else '…'}" for name, match in matches.items())
-    return f"Set `teacher.label_map = {{ {', '.join(entries)} }}` or `on_unmapped = 'drop'`."
+        return match_classes(names, class_names, self.label_map, drop=self.on_unmapped == "drop")
 
 
 def longest_samples(samples: Sequence[Any]) -> Inputs:
@@ -159,27 +138,49 @@ def query_teacher(
         return np.zeros((0, len(class_names))), np.zeros(0)
     mass = np.asarray(teacher.predict_proba(inputs, class_names), np.float64)
     shape = (len(inputs), len(class_names))
-    total = mass.sum(axis=1) if mass.shape == shape else np.zeros(0)
-    if mass.shape != shape or not (mass >= 0).all() or not (total <= 1 + TOLERANCE).all():
-        got = mass.shape if mass.shape != shape else (float(mass.min()), float(total.max()))
-        what = "their shape is" if mass.shape != shape else "their minimum and largest row sum are"
-        message = f"The teacher must return probabilities of shape {shape}, but {what} $value."
-        raise ModelError(message, value=got, code="invalid_predictions")
+    if mass.shape != shape:
+        message = f"The teacher must return probabilities of shape {shape}, but returned $value."
+        raise ModelError(message, value=mass.shape, code="invalid_predictions")
+    try:
+        check_distributions("teacher", mass, allow_missing_mass=True)
+    except ArgumentError as error:
+        raise ModelError(error.message, key="teacher", code="invalid_predictions") from error
+    total = mass.sum(axis=1)
     mask = total >= MIN_MASS
     probs = np.where(mask[:, None], mass, 0.0) / np.where(mask, total, 1.0)[:, None]
     return probs, np.where(mask, total, 0.0)
 
 
-def parse_predictions(predictions: Any) -> tuple[tuple[str, ...] | None, Float64Array]:
-    """Convert an array or a list of ``{class: probability}`` dicts to names and probabilities.
+def parse_predictions(predictions: Any, key: str) -> NamedProbs:
+    """Return the class names and probabilities, shape (num_samples, num_outputs), of any output.
 
-    The names are None for an array. Classes missing from a dict get probability 0.
+    Args:
+        predictions: A DataFrame with a column per class, a list of ``{class: probability}`` dicts
+            in which a missing class has probability 0, or a bare array, whose names are None.
+        key: Name of the teacher in errors.
+
+    Raises:
+        TypeError: If the predictions are none of these.
     """
-    if len(predictions) and isinstance(predictions[0], Mapping):
-        names = tuple(dict.fromkeys(name for row in predictions for name in row))
-        rows = [[row.get(name, 0.0) for name in names] for row in predictions]
-        return tuple(str(name) for name in names), np.array(rows, np.float64)
-    return None, np.asarray(predictions, np.float64)
+    names = None
+    if isinstance(predictions, pd.DataFrame) and not is_default_index(predictions.columns):
+        names = as_names(predictions.columns, key)
+    try:
+        if isinstance(predictions, list | tuple) and isinstance(predictions[0], Mapping):
+            classes = list(dict.fromkeys(name for row in predictions for name in row))
+            names = as_names(classes, key) if classes else ()
+            predictions = [[float(row.get(name, 0)) for name in classes] for row in predictions]
+        probs = as_array(key, predictions).astype(np.float64)
+        _, _ = probs.shape
+    except (AttributeError, IndexError, TypeError, ValueError) as error:
+        raise ArgumentTypeError(
+            "$key must give class probabilities, but gave a $value of another form.",
+            key=key,
+            value=type(predictions).__name__,
+            hint="Return an array of shape (num_samples, num_classes), or a dict "
+            "`{class: probability}` per sample. Pass a Transformers pipeline itself, unwrapped.",
+        ) from error
+    return names, probs
 
 
 @contextmanager

@@ -1,4 +1,4 @@
-"""A teacher that wraps a user-defined Python function."""
+"""A teacher that wraps a Python function, or a model that is a Python object."""
 
 from __future__ import annotations
 
@@ -9,15 +9,18 @@ from importlib import import_module
 from pathlib import Path
 from typing import Annotated, Any, Literal
 
+import torch
 from pydantic import Field
-from torch import Tensor
+from torch import nn
 
-from fedkd._utils.arrays import Float64Array
 from fedkd._utils.session import SESSION_MODULE, current_session
 from fedkd.data.types import to_inputs
 from fedkd.data.types.text import is_pair
 from fedkd.errors import ModelError
-from fedkd.models.teachers.base import PretrainedTeacher, parse_predictions
+from fedkd.models.modules.adapter import evaluation_mode
+from fedkd.models.teachers import text_classifier
+from fedkd.models.teachers.base import NamedProbs, PretrainedTeacher, parse_predictions
+from fedkd.models.teachers.class_names import as_names
 from fedkd.models.teachers.fitted_columns import model_behind, select_columns
 
 
@@ -44,14 +47,14 @@ class CallableTeacher(PretrainedTeacher):
         source = inspect.getsourcefile(function if inspect.isfunction(function) else module)
         return () if source is None else (Path(source),)
 
-    def predict_raw(self, inputs: Sequence[Any]) -> tuple[tuple[str, ...] | None, Float64Array]:
+    def predict_raw(self, inputs: Sequence[Any]) -> NamedProbs:
         """Call the function and return its class names, if any, and probabilities.
 
         Raises:
-            ModelError: If a table lacks a column that the model was fitted on, or the function
-                does not return a two-dimensional array.
+            ModelError: If a table lacks a column that the model was fitted on.
+            TypeError: If the function does not return a table of numbers.
         """
-        function = adapt_pipeline(self._function())
+        function = self._function()
         samples, missing = select_columns(function, to_inputs(inputs).to_python())
         if missing:
             raise ModelError(
@@ -61,17 +64,7 @@ class CallableTeacher(PretrainedTeacher):
                 code="missing_columns",
                 hint="Add them to the data and to `data.input_columns`, or fit it without them.",
             )
-        output = function(samples)
-        if hasattr(output, "columns"):  # a DataFrame with one column per class
-            output = output.to_dict("records")
-        names, probs = parse_predictions(output.tolist() if isinstance(output, Tensor) else output)
-        if probs.ndim != 2:
-            message = "$key must return an array of shape (num_samples, num_classes), got $value."
-            raise ModelError(
-                message, key="teacher.function", value=probs.shape, code="invalid_predictions"
-            )
-        classes = getattr(model_behind(function), "classes_", ())  # scikit-learn
-        return names or tuple(map(str, classes)) or None, probs
+        return predict_with(function, samples, "teacher.function")
 
     def _function(self) -> Callable[..., Any]:
         module, _, name = self.function.partition(":")
@@ -92,19 +85,64 @@ class CallableTeacher(PretrainedTeacher):
         return function
 
 
-def adapt_pipeline(teacher: Any) -> Any:
-    """Make a Transformers text classification pipeline return every class's probability.
+def predict_with(model: Any, samples: Any, key: str) -> NamedProbs:
+    """Return a model's class names, if it has any, and its probabilities for the samples.
 
-    By itself, it returns only the top label and its score. Other teachers are returned unchanged.
+    Args:
+        model: A function, an object with ``predict_proba`` such as a scikit-learn classifier or a
+            SetFit model, a Transformers pipeline, or a PEFT model.
+        samples: The inputs, in the format that the model takes.
+        key: Name of the model in errors.
     """
-    if getattr(teacher, "task", None) in ("text-classification", "sentiment-analysis"):
-        return partial(_predict_pipeline, teacher)
-    return teacher
+    with torch.no_grad():
+        names, probs = parse_predictions(as_function(model)(samples), key)
+    classes = names or _own_classes(model_behind(model))
+    return None if classes is None else as_names(classes, key), probs
 
 
-def _predict_pipeline(pipeline: Any, texts: list[str]) -> list[dict[str, float]]:
+def as_function(model: Any) -> Any:
+    """Return a function from samples to the probabilities of all classes of a model.
+
+    Calling the model itself would not do: a pipeline or a SetFit model returns only the top class.
+    """
+    task = getattr(model, "task", None)
+    if task == "zero-shot-classification" and _is_stock(model):
+        return partial(text_classifier.predict_zero_shot, model)
+    if task in ("text-classification", "sentiment-analysis"):
+        if _is_stock(model) and not text_classifier.is_regressor(model.model.config):
+            return text_classifier.from_pipeline(model, model._preprocess_params)
+        return partial(_call_pipeline, model)
+    if text_classifier.is_text_adapter(model):
+        return text_classifier.from_adapter(model)
+    return getattr(model, "predict_proba", model)
+
+
+def _is_stock(pipeline: Any) -> bool:
+    """Whether a pipeline is no more than a PyTorch model and its tokenizer."""
+    is_subclass = not type(pipeline).__module__.startswith("transformers.")
+    return not is_subclass and isinstance(pipeline.model, nn.Module)
+
+
+def _call_pipeline(pipeline: Any, texts: list[str]) -> list[dict[str, float]]:
+    """Call a pipeline with steps of its own, such as preprocessing, which must not be skipped."""
     inputs = [{"text": x[0], "text_pair": x[1]} if is_pair(x) else x for x in texts]
-    outputs = pipeline(inputs, top_k=None, truncation=True)  # sorted by score, not by class
+    with evaluation_mode(pipeline.model if isinstance(pipeline.model, nn.Module) else nn.Module()):
+        outputs = pipeline(inputs, top_k=None, truncation=True)  # sorted by score, not by class
     scores = [{item["label"]: item["score"] for item in row} for row in outputs]
     names = [name for _, name in sorted(pipeline.model.config.id2label.items())]
     return [{name: row[name] for name in names} for row in scores]
+
+
+def _own_classes(model: Any) -> Any:
+    """Return the classes of the columns of ``predict_proba``, or None if the model names none.
+
+    scikit-learn keeps them in ``classes_``. A SetFit model has ``labels``, and a head that was
+    fitted either on strings or on some of the indices into ``labels``.
+    """
+    classes = getattr(getattr(model, "model_head", model), "classes_", None)
+    labels = getattr(model, "labels", None)
+    if hasattr(model, "classes_") or not isinstance(labels, list | tuple):
+        return classes
+    if classes is None:
+        return labels
+    return [name if isinstance(name, str) else labels[int(name)] for name in classes]

@@ -1,9 +1,30 @@
-"""Suggestions for mapping a pretrained classifier's class names to the student's."""
+"""Match a pretrained classifier's classes to the student's by name.
+
+``fedkd.distill`` and the clients of a run both use :func:`match_classes`, so a teacher's outputs
+mean the same at every entry point.
+"""
 
 from __future__ import annotations
 
 import re
-from collections.abc import Sequence
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Any
+
+import numpy as np
+
+from fedkd._utils.arrays import Float64Array
+from fedkd.errors import ArgumentError, ModelError, StructuredError, closest
+
+Names = tuple[str, ...]
+
+
+def as_names(classes: Iterable[Any], key: str) -> Names:
+    """Convert distinct class labels to strings, treating 1.0 as 1."""
+    labels = classes.tolist() if hasattr(classes, "tolist") else classes
+    names = tuple(str(c).removesuffix(".0") if isinstance(c, float) else str(c) for c in labels)
+    if isinstance(classes, str | set | Mapping) or not names or len(set(names)) < len(names):
+        raise ArgumentError("$key must list distinct classes, got $value.", key=key, value=classes)
+    return names
 
 
 def are_placeholders(names: Sequence[str]) -> bool:
@@ -11,25 +32,50 @@ def are_placeholders(names: Sequence[str]) -> bool:
     return all(re.fullmatch(r"LABEL_\d+", name) for name in names)
 
 
-def match_spellings(names: Sequence[str], class_names: Sequence[str]) -> dict[str, str]:
-    """Map the ``names`` that differ from exactly one class only in case or word separators.
+def match_classes(
+    names: Sequence[str],
+    class_names: Sequence[str],
+    label_map: Mapping[str, str],
+    *,
+    drop: bool = False,
+    key: str = "teacher.label_map",
+    error: type[StructuredError] = ModelError,
+) -> Float64Array:
+    """Return the matrix that turns a teacher's probabilities into those of the student's classes.
+
+    Names such as ``LABEL_0`` or ``1`` are never read as positions, because nothing says that the
+    teacher numbered its classes as the student does.
+
+    Args:
+        names: The teacher's classes, in the order of its outputs.
+        class_names: The student's classes.
+        label_map: The student's name for each of the teacher's classes that it calls differently.
+            Classes that get the same name are merged.
+        drop: Whether to discard the classes that the student lacks, instead of refusing them.
+        key: Name of ``label_map`` in errors.
+        error: The type of these errors.
+
+    Returns:
+        Zeros and ones, shape (num_outputs, num_classes).
 
     Example:
-        >>> match_spellings(["VERY_GOOD", "bad", "other"], ["very good", "bad"])
-        {'VERY_GOOD': 'very good'}
+        >>> np.array([0.9, 0.1]) @ match_classes(["POS", "bad"], ["bad", "good"], {"POS": "good"})
+        array([0.1, 0.9])
     """
-    candidates: dict[str, list[str]] = {}
-    for name in class_names:
-        candidates.setdefault(_normalize(name), []).append(name)
-    # A model that has both spellings distinguishes them.
-    matches = {name: candidates.get(_normalize(name), []) for name in names}
-    return {
-        name: found[0]
-        for name, found in matches.items()
-        if len(found) == 1 and found[0] not in names
-    }
-
-
-def _normalize(name: str) -> str:
-    """Lowercase a name and unify the separators between its words. A leading minus sign stays."""
-    return re.sub(r"(?<=\w)[-_ ](?=\w)", " ", name.casefold())
+    for name in label_map:
+        if name not in names:
+            message = f"$key contains $value, but the teacher's classes are {', '.join(names)}."
+            raise error(message, key=key, value=name, suggestion=closest(name, names))
+    mapped = [label_map.get(name, name) for name in names]
+    matches = np.equal.outer(np.array(mapped, object), np.array(class_names, object))
+    unknown = [name for name, row in zip(names, matches, strict=True) if not row.any()]
+    if unknown and not (drop and matches.any()):
+        raise error(
+            f"The teacher's classes $value are not among the student's ({', '.join(class_names)}).",
+            key=key,
+            value=unknown,
+            code="unmapped_classes",
+            hint=f"Look up what each one meant in the teacher's training, and set `{key}` to a "
+            "mapping from these names to the student's.",
+        )
+    return np.asarray(matches, np.float64)

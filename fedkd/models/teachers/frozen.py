@@ -7,11 +7,9 @@ from functools import lru_cache
 from pathlib import Path
 from typing import Any, Literal
 
-import numpy as np
 import torch
 from pydantic import Field
 
-from fedkd._utils.arrays import Float64Array
 from fedkd._utils.compute_settings import default_device
 from fedkd._utils.files import modification_stamp
 from fedkd._utils.imports import require
@@ -21,22 +19,20 @@ from fedkd.data.types.spec import InputSpec
 from fedkd.errors import ModelError, rescope_error_key
 from fedkd.models import saved_classifier
 from fedkd.models.base import MaxLength, Precision
-from fedkd.models.hardware import num_threads, use_hardware
+from fedkd.models.hardware import num_threads
 from fedkd.models.hf.hub import auxiliary_files, resolve_model_dir
 from fedkd.models.hf.loading import (
     import_transformers,
     load_config,
     load_model,
     load_tokenizer,
-    token_limit,
 )
-from fedkd.models.hf.tokenization import unpadded_batches
 from fedkd.models.hf.transformer import AUTO_CLASS
 from fedkd.models.serialization import METADATA_FILE
-from fedkd.models.teachers.base import PretrainedTeacher
+from fedkd.models.teachers.base import NamedProbs, PretrainedTeacher, parse_predictions
+from fedkd.models.teachers.text_classifier import TextClassifier, is_regressor
 from fedkd.models.training import trainer
 
-NamedProbs = tuple[tuple[str, ...] | None, Float64Array]
 PredictFunction = Callable[[Sequence[str]], NamedProbs]
 
 
@@ -98,21 +94,23 @@ def _open(path: Path, version: object, settings: str) -> PredictFunction:
         read = InputSpec.load(path).read
         size = teacher.batch_size
         return lambda x: (names, trainer.predict_proba(student, read(x, "The dataset"), size))
-    return _open_transformer(path, teacher)
+    classifier = _open_transformer(path, teacher)
+    return lambda x: parse_predictions(classifier(x), "teacher.name")
 
 
-def _open_transformer(folder: Path, teacher: FrozenTeacher) -> PredictFunction:
+def _open_transformer(folder: Path, teacher: FrozenTeacher) -> TextClassifier:
     name = teacher.name
     config = load_config(folder, name)
     tokenizer = load_tokenizer(folder, name)
     kinds = config.architectures or ["no architecture"]
-    is_regression = config.num_labels < 2 or config.problem_type == "regression"
-    if not kinds[0].endswith("ForSequenceClassification") or is_regression:
+    if not kinds[0].endswith("ForSequenceClassification") or is_regressor(config):
         raise ModelError(
             f"$key must be a classifier with at least two classes, but $value ({kinds[0]}) is not.",
             key="teacher.name",
             value=name,
-            hint="Set `model` to 'encoder' or 'transformer' to train a classification head.",
+            hint="To train a classification head, give this as the teacher's `name`, and 'encoder' "
+            "or 'transformer' as its `model`. If it is a SetFit model, load it with "
+            "`SetFitModel.from_pretrained` and pass the object.",
             code="not_a_classifier",
         )
     module = _load(folder, teacher, config)
@@ -120,21 +118,8 @@ def _open_transformer(folder: Path, teacher: FrozenTeacher) -> PredictFunction:
     text_config = module.config.get_text_config()
     if getattr(text_config, "pad_token_id", None) is None:
         text_config.pad_token_id = -1  # Decoders refuse batches without one, even unpadded ones.
-    limit = token_limit(tokenizer, config, teacher.max_length)
-    size = teacher.batch_size
-
-    def predict(texts: Sequence[str]) -> NamedProbs:
-        logits = np.empty((len(texts), config.num_labels))
-        with use_hardware(module, "teacher.batch_size", device), torch.no_grad():
-            for rows, batch in unpadded_batches(tokenizer, texts, size, max_length=limit):
-                inputs = {key: torch.from_numpy(v).to(module.device) for key, v in batch.items()}
-                logits[rows] = module(**inputs).logits.float().cpu().numpy()
-        if config.problem_type == "multi_label_classification":
-            logits = -np.logaddexp(0, -logits)  # The softmax then normalizes the sigmoids.
-        names = tuple(str(config.id2label[i]) for i in range(config.num_labels))
-        return names, torch.from_numpy(logits).softmax(dim=1).numpy()
-
-    return predict
+    options = {"max_length": teacher.max_length}
+    return TextClassifier(module, tokenizer, teacher.batch_size, options, device)
 
 
 def _is_movable(teacher: FrozenTeacher) -> bool:

@@ -227,7 +227,6 @@ def test_plan_accepts_pandas_arrays_and_displays_its_summary():
     assert (plan.num_transfer, repr(plan)) == (80, str(plan))
 
 
-@pytest.mark.parametrize("key", ["student", "teacher"])
-def test_hub_id_is_not_mistaken_for_a_missing_plugin(key):
-    with raises(fedkd.errors.ArgumentError, key=key, value="org/model"):
-        resolve(BASE, {key: "org/model"})
+def test_hub_id_is_not_mistaken_for_a_missing_plugin():
+    with raises(fedkd.errors.ArgumentError, key="student", value="org/model"):
+        resolve(BASE, {"student": "org/model"})

@@ -81,6 +81,7 @@ def test_teacher_classes_are_mapped_by_name(
         ),
         (("good", "bad"), {"class_names": ("good",)}, {"key": "teacher.class_names"}),
         (None, {}, {"key": "teacher.class_names"}),
+        (("good", "bad"), {"class_names": ("bad", "good")}, {"code": "contradicting_classes"}),
     ],
 )
 def test_unmatched_teacher_class_names_are_rejected(
@@ -132,7 +133,7 @@ def test_callable_teacher_imports_function_and_hashes_its_source(
     monkeypatch.syspath_prepend(tmp_path)
     teacher = CallableTeacher(function="user_teacher:predict")
     assert query_teacher(teacher, ["four", ""], LABELS)[0].tolist() == [[0.6, 0.4], [1, 0]]
-    assert parse_predictions([{"a": 1}, {"b": 1}])[0] == ("a", "b")
+    assert parse_predictions([{"a": 1}, {"b": 1}], "teacher")[0] == ("a", "b")
     before = digest(teacher)
     (tmp_path / "user_teacher.py").write_text(code + "\n", encoding="utf-8")
     assert digest(teacher) != before

@@ -1,0 +1,125 @@
+"""Query a Transformers classifier, whether it came as a directory, a pipeline or an adapter.
+
+All of them become a :class:`TextClassifier`. The same weights therefore give the same
+probabilities, with dropout off and long texts truncated, however the user passed them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Any
+
+import pandas as pd
+import torch
+from torch import Tensor
+
+from fedkd.errors import ModelError
+from fedkd.models.hardware import use_hardware
+from fedkd.models.hf.hub import locate
+from fedkd.models.hf.loading import load_config, load_tokenizer, token_limit
+from fedkd.models.hf.tokenization import unpadded_batches
+from fedkd.models.modules.adapter import evaluation_mode
+
+
+@dataclass(frozen=True)
+class TextClassifier:
+    """A trained ``*ForSequenceClassification`` model with its tokenizer.
+
+    Attributes:
+        module: The model, perhaps with a PEFT adapter. It keeps its mode and its device.
+        tokenizer: Its tokenizer.
+        batch_size: Maximum number of texts per forward pass.
+        options: Arguments of the tokenizer. The model's own limit caps ``max_length``.
+        device: The device to compute on. By default, the module stays where it is.
+    """
+
+    module: Any
+    tokenizer: Any
+    batch_size: int = 1
+    options: Mapping[str, Any] = field(default_factory=dict)
+    device: torch.device | None = None
+
+    def logits(self, texts: Sequence[Any]) -> Tensor:
+        """Return the float64 logits of texts or text pairs, shape (num_samples, num_outputs)."""
+        module = self.module
+        limit = token_limit(self.tokenizer, module.config, self.options.get("max_length"))
+        options = {**self.options, "max_length": limit, "padding": False}
+        options.pop("truncation", None)  # `unpadded_batches` always truncates.
+        logits = torch.empty(len(texts), module.config.num_labels, dtype=torch.float64)
+        hardware = use_hardware(module, "teacher.batch_size", self.device)
+        with hardware, evaluation_mode(module), torch.no_grad():
+            for rows, batch in unpadded_batches(self.tokenizer, texts, self.batch_size, **options):
+                inputs = {key: torch.from_numpy(v).to(module.device) for key, v in batch.items()}
+                logits[rows] = module(**inputs).logits.cpu().double()
+        return logits
+
+    def __call__(self, texts: Sequence[Any]) -> pd.DataFrame:
+        """Return probabilities, shape (num_samples, num_outputs), with ``id2label`` as columns."""
+        config = self.module.config
+        logits = self.logits(texts)
+        if config.problem_type == "multi_label_classification":
+            logits = torch.nn.functional.logsigmoid(logits)  # The softmax normalizes the sigmoids.
+        names = [str(config.id2label[index]) for index in range(config.num_labels)]
+        return pd.DataFrame(logits.softmax(dim=1).numpy(), columns=names)
+
+
+def is_regressor(config: Any) -> bool:
+    """Return whether a Transformers model with a classification head predicts scores instead."""
+    return bool(config.num_labels < 2 or config.problem_type == "regression")
+
+
+def from_pipeline(pipeline: Any, options: Mapping[str, Any]) -> TextClassifier:
+    """Return a pipeline's model and tokenizer, with ``options`` as the tokenizer's arguments."""
+    return TextClassifier(pipeline.model, pipeline.tokenizer, pipeline._batch_size or 1, options)
+
+
+def predict_zero_shot(pipeline: Any, texts: Sequence[str]) -> pd.DataFrame:
+    """Return a zero-shot pipeline's scores, shape (num_samples, num_candidate_labels).
+
+    As in the pipeline, a label's logit says how strongly the text entails a sentence about that
+    label (Yin et al., 2019). With ``multi_label``, the independent scores are normalized.
+    """
+    labels = pipeline._preprocess_params.get("candidate_labels")
+    if labels is None:
+        raise ModelError(
+            "$key is a zero-shot pipeline without classes.",
+            key="teacher.function",
+            code="no_candidate_labels",
+            hint="Create it with `pipeline('zero-shot-classification', candidate_labels=[...])`.",
+        )
+    template = pipeline._preprocess_params.get("hypothesis_template", "This example is {}.")
+    pairs = [(text, template.format(label)) for text in texts for label in labels]
+    logits = from_pipeline(pipeline, {}).logits(pairs)
+    scores = logits[:, pipeline.entailment_id]
+    if pipeline._postprocess_params.get("multi_label"):
+        contradiction = logits[:, -1 if pipeline.entailment_id == 0 else 0]
+        scores = torch.nn.functional.logsigmoid(scores - contradiction)
+    return pd.DataFrame(scores.reshape(len(texts), -1).softmax(dim=1).numpy(), columns=labels)
+
+
+def is_text_adapter(model: Any) -> bool:
+    """Return whether an object is a Transformers text classifier with a PEFT adapter."""
+    is_classifier = type(model).__name__.endswith("ForSequenceClassification")
+    return is_classifier and hasattr(model, "peft_config") and not is_regressor(model.config)
+
+
+def from_adapter(model: Any) -> TextClassifier:
+    """Complete a PEFT model with the tokenizer of the checkpoint that it was loaded from.
+
+    Raises:
+        ModelError: If the adapter is untrained, or that tokenizer cannot be the model's.
+    """
+    # LoRA initializes these to zero. Its user may expect the clients to train it.
+    updates = [weight.any() for key, weight in model.named_parameters() if "lora_B" in key]
+    if updates and not any(updates):
+        message = "$key is an untrained adapter, but fedkd uses such a teacher as it is."
+        hint = "Train it first. To let clients train one, pass "
+        hint += "`{'model': 'transformer', 'name': DIRECTORY_OR_HUB_ID, 'lora_rank': 8}`."
+        raise ModelError(message, key="teacher.function", code="untrained_adapter", hint=hint)
+    name = model.name_or_path
+    if not name or load_config(locate(name), name).vocab_size != model.config.vocab_size:
+        message = "$key has no checkpoint with its vocabulary, so its tokenizer is unknown."
+        hint = "Pass `pipeline('text-classification', model=model, tokenizer=tokenizer)`."
+        raise ModelError(message, key="teacher.function", code="unknown_tokenizer", hint=hint)
+    return TextClassifier(model, load_tokenizer(locate(name), name))
