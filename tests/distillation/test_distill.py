@@ -97,9 +97,7 @@ def test_label_maps_rename_reorder_and_merge_classes():
     [([1, 0, 2], 0, [{0: 1, 1: 0}]), ([0, 1, 2], 0, []), ([0, 1, 2], 2.5, [])],
     ids=["swapped", "same order", "opposite priors"],
 )
-def test_warns_if_a_guessed_order_contradicts_another_teacher(
-    order, prior, expected, recwarn
-):
+def test_warns_if_a_guessed_order_contradicts_another_teacher(order, prior, expected, recwarn):
     rng = np.random.default_rng(0)
     logits = 3 * np.eye(3)[Y] + rng.normal(size=(2, *PROBS.shape))
     logits[0, :, 0] += prior
