@@ -27,10 +27,11 @@ from fedkd._utils.disk import is_disk_error
 from fedkd._utils.files import read_arrays, read_json, write_array, write_arrays, write_json
 from fedkd._utils.remote_files import fetch
 from fedkd._utils.seeds import derive_seed
+from fedkd.algorithms import check_stateless
 from fedkd.data.types import to_inputs
 from fedkd.data.types.base import Inputs
 from fedkd.data.types.storage import fingerprint
-from fedkd.errors import DataError, FedkdError, PolicyError, ReleaseError
+from fedkd.errors import DataError, FedkdError, PolicyError, ReleaseError, ScenarioError
 from fedkd.federation.algorithm import Record
 from fedkd.federation.client_config import CLIENT_CONFIG_FILE, Facts
 from fedkd.federation.privacy.secure_aggregation.terms import NO_HISTORY
@@ -284,6 +285,10 @@ class LocalSite:
                     total += release.clip(flatten_arrays(terms, release.shapes))
                 except Exception as error:
                     failure = error
+        try:
+            check_stateless(self.client.config)
+        except ScenarioError as error:
+            failure = error
         if failure is not None:
             if not (self.client.config.deployed and self.client.policy.protected_unit):
                 raise self._failed(failure) from failure
@@ -323,6 +328,7 @@ class LocalSite:
         try:
             with fork_rng(seed), self._scope:
                 arrays = self._bind_inputs()(self)
+            check_stateless(self.client.config)
             if isinstance(release, Sums):
                 return self._bounded(flatten_arrays(arrays, release.shapes), release)
             if self.step.has_outputs:  # The gate checks them against their declaration.

@@ -19,7 +19,7 @@ from flwr.app import RecordDict
 
 from fedkd._utils.arrays import Float32Array, Float64Array, GenericArray
 from fedkd._utils.files import write_array
-from fedkd.algorithms import ALGORITHMS
+from fedkd.algorithms import ALGORITHMS, check_stateless
 from fedkd.cache.keys import digest
 from fedkd.data.types.base import Inputs
 from fedkd.errors import DataError, ReleaseError
@@ -88,7 +88,9 @@ def _compute(teacher: ClassifierClient, step: Step) -> dict[str, Any]:
     with ExitStack() as scope:
         slots = step.inputs.items()
         inputs = {name: load_input(teacher.client, slot, scope) for name, slot in slots}
-        return dict(step.compute(_TeacherView(teacher, step), **inputs) or {})
+        outputs = dict(step.compute(_TeacherView(teacher, step), **inputs) or {})
+    check_stateless(teacher.client.config)
+    return outputs
 
 
 def _probabilities(teacher: ClassifierClient, step: Step) -> GenericArray:

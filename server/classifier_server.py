@@ -177,10 +177,16 @@ class ClassificationServer:
             collector.accept(replies, has_teachers=True)
             write_checkpoint(collector.folder, replies)
         elif predictions is not collector.outputs:
+            hint = "To pass the releases of your own steps, set `aggregates_predictions = True`."
+            if self.context.plan.algorithm.uses_teachers:
+                hint = (
+                    "To change the teachers' probabilities, pass `predict` to `teacher_steps`. To "
+                    "change the targets, pass your own array to `students.distill`."
+                )
             raise ReleaseError(
                 "$key must be what `federation.teachers.predict` returned in this round.",
                 key="predictions",
-                hint="To pass the releases of your own steps, set `aggregates_predictions = True`.",
+                hint=hint,
             )
         self._aggregate = self._weigh(collector)
         return self._aggregate

@@ -24,7 +24,7 @@ from fedkd.aggregation.chunks import read_teacher
 from fedkd.aggregation.priors import mean_predictions
 from fedkd.aggregation.robust import check_variation, compute_agreement_scores
 from fedkd.errors import ReleaseError
-from fedkd.federation.algorithm import Federation
+from fedkd.federation.algorithm import Federation, read_only
 from fedkd.federation.privacy.secure_aggregation.masking import AGGREGATE_NAME
 from fedkd.federation.protocol.prediction_reader import TeacherPredictions
 from fedkd.federation.releases.steps import Values
@@ -113,7 +113,8 @@ class RoundCollector:
         def read(index: int) -> Values:
             rows = slice(0, stored.num_samples)
             has_predicted = stored.read_mask(rows)[index, :, None]
-            return {"probs": np.where(has_predicted, read_teacher(stored, index, rows), 0.0)}
+            probs = np.where(has_predicted, read_teacher(stored, index, rows), 0.0)
+            return read_only({"probs": probs})
 
         self.outputs = LazyMapping({c: partial(read, i) for i, c in enumerate(stored.clients)})
         return self.outputs

@@ -34,6 +34,11 @@ _BLOCK_BYTES = 2**16
 _SYNCS_WRITES = ContextVar("syncs_writes", default=True)
 
 
+def display_path(path: Path) -> Path:
+    """Shorten a path for display, by making it relative if it is below the working directory."""
+    return path.relative_to(Path.cwd()) if path.is_relative_to(Path.cwd()) else path
+
+
 def bundled_path(name: str) -> Path:
     """Return the path of a bundled directory, such as ``scenarios``, in a wheel or a checkout."""
     return (BUNDLED_DIR if BUNDLED_DIR.is_dir() else BUNDLED_DIR.parents[1]) / name

@@ -21,11 +21,11 @@ from __future__ import annotations
 import json
 from functools import lru_cache
 from importlib import import_module
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 from fedkd._utils.arrays import softmax
 from fedkd._utils.registry import Registry, parse_config
-from fedkd.errors import PolicyError
+from fedkd.errors import PolicyError, ScenarioError
 from fedkd.federation.algorithm import (
     Algorithm,
     Federation,
@@ -36,7 +36,7 @@ from fedkd.federation.algorithm import (
     Site,
     Total,
 )
-from fedkd.federation.client_config import ClientConfig, Facts
+from fedkd.federation.client_config import AlgorithmJob, ClientConfig, Facts
 from fedkd.federation.multi_round import BoundedRounds, MultiRound, RepeatedDistillation
 from fedkd.federation.privacy.config import PrivacyPolicy
 from fedkd.federation.releases.steps import ClippedSums, Predictions, Sums, Values
@@ -45,6 +45,7 @@ from fedkd.federation.statistic_steps import full_schedule
 from fedkd.federation.teacher_interface import Aggregate, Students, Teacher, Teachers
 from fedkd.federation.teacher_rounds import TeacherRounds
 from fedkd.federation.teacher_steps import codistillation_step, teacher_steps
+from fedkd.federation.trust import ships_with_fedkd
 from fedkd.pipeline.rounds import Round, RoundsResult, RoundStudent, Selection
 
 if TYPE_CHECKING:
@@ -140,9 +141,27 @@ def job_schedule(config: ClientConfig) -> Schedule:
             code="outdated_job",
             hint="Submit it again. What it has spent stays in the ledger.",
         )
-    kind = ALGORITHMS.require(job.settings["name"], "algorithm.name")
-    schedule = _build_schedule(kind, json.dumps(job.settings), job.facts)
+    schedule = _installed(job).schedule
     return schedule.on_teacher if job.teachers_only else schedule
+
+
+def check_stateless(config: ClientConfig) -> None:
+    """Raise ``ScenarioError`` if a step has changed the instance of a client's algorithm.
+
+    The clients of a process share that instance, and a restarted client gets a new one. Whatever a
+    step keeps there, as in a dictionary, would thus reach other clients or be lost. Call this
+    before a step's result is stored, or a resumed run would accept it.
+    """
+    assert config.algorithm is not None
+    algorithm, _, initial = _installed(config.algorithm)
+    for name, state in _attribute_hashes(algorithm).items():
+        if initial.get(name, "") not in (state, None):
+            raise ScenarioError(
+                "An algorithm holds only its settings, but a step has changed $key.",
+                key=f"self.{name}",
+                code="stateful_algorithm",
+                hint="Give the step `keeps_state=True`, and save its state in `site.state_dir`.",
+            )
 
 
 def full_job_schedule(config: ClientConfig, policy: PrivacyPolicy) -> Schedule:
@@ -165,6 +184,34 @@ def client_schedule(config: ClientConfig, policy: PrivacyPolicy) -> Schedule:
     return job_schedule(config).admitted(client_admission(config, policy))
 
 
+class _Installed(NamedTuple):
+    """A job's algorithm, its steps, and its attributes' first hashes (None if they have none)."""
+
+    algorithm: Algorithm
+    schedule: Schedule
+    hashes: dict[str, str | None]
+
+
+def _installed(job: AlgorithmJob) -> _Installed:
+    kind = ALGORITHMS.require(job.settings["name"], "algorithm.name")
+    return _build(kind, json.dumps(job.settings), job.facts)
+
+
 @lru_cache(maxsize=8)  # A client needs it several times per request.
-def _build_schedule(kind: type[Algorithm], settings: str, facts: Facts) -> Schedule:
-    return parse_config(kind, json.loads(settings), "algorithm").checked_schedule(facts)
+def _build(kind: type[Algorithm], settings: str, facts: Facts) -> _Installed:
+    algorithm = parse_config(kind, json.loads(settings), "algorithm")
+    schedule = algorithm.checked_schedule(facts)
+    # A value that cannot be read, such as a lock, gets another hash each time.
+    again = _attribute_hashes(algorithm)
+    hashes = {n: h if h == again[n] else None for n, h in _attribute_hashes(algorithm).items()}
+    return _Installed(algorithm, schedule, hashes)
+
+
+def _attribute_hashes(algorithm: Algorithm) -> dict[str, str]:
+    """Hash a plugin's fields, cached properties and private attributes."""
+    if ships_with_fedkd(type(algorithm)):
+        return {}
+    from fedkd.cache.fingerprint import fingerprint  # noqa: PLC0415  # imports PyTorch
+
+    attributes = vars(algorithm) | (algorithm.__pydantic_private__ or {})
+    return {name: fingerprint(value) for name, value in attributes.items()}

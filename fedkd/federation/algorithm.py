@@ -26,6 +26,7 @@ from contextlib import ExitStack
 from dataclasses import dataclass, field, replace
 from functools import cached_property
 from pathlib import Path
+from types import MappingProxyType
 from typing import TYPE_CHECKING, Any, ClassVar, Protocol, final
 
 import numpy as np
@@ -217,17 +218,31 @@ def common_steps(members: Mapping[str, Member]) -> dict[str, Member]:
     return {name: replace(member, steps=steps) for name, member in members.items()}
 
 
+def read_only(arrays: Values) -> Values:
+    """Return a view of a reply in which assigning to an array or a name raises an error.
+
+    Replies are read from disk on each access, so an edit would otherwise be silently lost.
+    """
+    views = {name: np.asarray(array).view() for name, array in arrays.items()}
+    for view in views.values():
+        view.flags.writeable = False
+    return MappingProxyType(views)
+
+
 @dataclass(frozen=True)
 class Part:
     """One term of a :class:`Total`: a client's release, or a secure sum of several releases.
 
     Attributes:
         clients: The clients that contributed.
-        arrays: Their summed arrays, by name.
+        arrays: Their summed arrays, by name. They are :func:`read_only`.
     """
 
     clients: tuple[str, ...]
     arrays: Values
+
+    def __post_init__(self) -> None:
+        vars(self)["arrays"] = read_only(self.arrays)
 
 
 @dataclass(frozen=True)
@@ -386,6 +401,8 @@ class Federation(Protocol):
         check: Callable[[Mapping[str, float]], None] | None = None,
     ) -> Mapping[str, Values]:
         """Like :meth:`sum` for an ``individual`` step, but return each client's arrays by name.
+
+        The replies are read-only. To change them, build a new dictionary with new arrays.
 
         For a step that releases ``Outputs`` or ``Scalars``, the replies come from the clients that
         are available, and need a quorum only in the step's own round. A resumed run can thus get

@@ -118,7 +118,8 @@ class Teachers(Protocol):
         Returns:
             Each client's "probs", shape (num_queries, num_classes), read from disk on access. The
             only name is "sum" under secure aggregation, and if the privacy settings replace the
-            teachers by a classifier that is fitted to the clients' statistics.
+            teachers by a classifier that is fitted to the clients' statistics. They are read-only.
+            To change them, pass ``predict`` to ``teacher_steps``.
 
         Raises:
             QuorumError: If too few clients reply.

@@ -155,7 +155,7 @@ def test_teacher_predicts_only_on_the_queries_of_its_round(server, monkeypatch):
     monkeypatch.setattr(
         "fedkd.aggregation.anchored_targets.MAX_ROUND_QUERIES", len(server.queries) - 1
     )
-    monkeypatch.setattr(algorithms, "_build_schedule", algorithms._build_schedule.__wrapped__)
+    monkeypatch.setattr(algorithms, "_build", algorithms._build.__wrapped__)
     server.start(1)
     server.train(1)
     size = len(server.queries)

@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
+from fedkd._utils.files import display_path
 from fedkd._utils.registry import load_plugins
 from fedkd._utils.session import current_session
 from fedkd.app.infer.python_inputs import ScenarioLike, open_scenario
@@ -117,7 +118,8 @@ def run(
         if current_session().modules:
             results.load_models()
     if seeds := list(results.reused_seeds):
-        message = f"Reused seeds {seeds} from {results.folder}. Pass fresh=True to rerun them."
+        folder = display_path(results.folder)
+        message = f"Reused seeds {seeds} from {folder}. Pass fresh=True to rerun them."
         print(message, file=sys.stderr)
     elif reused := describe_reuse(results.seeds):
         print(f"Reused {reused} from the cache.", file=sys.stderr)
@@ -178,5 +180,5 @@ def load_student(
         ['yes']
     """
     load_plugins(plugins)
-    student = find_student_dir(Path(folder), method)
+    student = find_student_dir(Path(folder).absolute(), method)
     return task_from_student(student).load_student(student)

@@ -19,6 +19,7 @@ import typer.core
 import typer.main
 
 from fedkd import __version__
+from fedkd._utils.files import display_path
 from fedkd._utils.garbage_collection import tune_gc
 from fedkd._utils.logs import configure_logging
 from fedkd._utils.progress import LogFunction, disable_progress, spinner
@@ -133,7 +134,7 @@ def run(
         get_task(scenario).print_table(results.folder)
         for text in run_warnings(results.seeds):
             _print_warning(text)
-    typer.echo(f"report   {results.report}")
+    typer.echo(f"report   {display_path(results.report)}")
     for folder in results.seeds:
         typer.echo(f"result   {folder.result}")
 
@@ -163,7 +164,7 @@ def redistill(
     get_task(scenario).print_table(results.folder)
     for text in results.warnings:
         _print_warning(text)
-    typer.echo(f"report   {results.report}")
+    typer.echo(f"report   {display_path(results.report)}")
 
 
 @app.command()

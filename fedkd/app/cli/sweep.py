@@ -7,6 +7,7 @@ from typing import Annotated
 
 import typer
 
+from fedkd._utils.files import display_path
 from fedkd._utils.progress import LogFunction, disable_progress
 from fedkd.app.cli.arguments import Overrides, Quiet, ScenarioFile
 
@@ -35,7 +36,7 @@ def sweep(
     with disable_progress() if quiet else nullcontext():
         results = run_sweep(plan, log=log)
     if results.curves:
-        print_curves(results.curves, results.folder)
+        print_curves(results.curves, display_path(results.folder))
     else:
         print_sweep_table(results)
         completed = (entry.trial for entry in results.trials if not entry.result.error)
@@ -45,6 +46,6 @@ def sweep(
     for outcome in results.trials:
         if outcome.result.error:
             typer.echo(f"failed   {outcome.trial.name}: {outcome.result.error}", err=True)
-    typer.echo(f"report   {results.report}")
+    typer.echo(f"report   {display_path(results.report)}")
     if any(outcome.result.error for outcome in results.trials):
         raise typer.Exit(1)

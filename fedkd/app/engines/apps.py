@@ -1,23 +1,32 @@
 """Load the ``clients`` and ``server`` Flower apps by module name.
 
-In a checkout they are top-level packages. A wheel installs them as ``fedkd._apps.clients`` and
-``fedkd._apps.server``, so that a user's ``server`` module cannot shadow them.
+They are imported as ``fedkd._apps.clients`` and ``fedkd._apps.server``, so that fedkd neither runs
+nor hides a user's own ``clients`` or ``server`` module.
 """
 
 from __future__ import annotations
 
+import sys
 from importlib import import_module
+from pathlib import Path
 from types import ModuleType
 
 from flwr.clientapp import ClientApp
 from flwr.serverapp import ServerApp
 
-from fedkd._utils.files import BUNDLED_DIR
+from fedkd._utils.files import bundled_path
 
 
 def app_module_name(name: str) -> str:
-    """Return the installed import path of a ``clients`` or ``server`` module."""
-    return f"fedkd.{BUNDLED_DIR.name}.{name}" if BUNDLED_DIR.is_dir() else name
+    """Return the import path of a ``clients`` or ``server`` module.
+
+    ``flwr run`` and the tests import the apps of a checkout by their bare names. Such a copy is
+    reused, because a second one would have its own classes and caches.
+    """
+    package = name.partition(".")[0]
+    folders = getattr(sys.modules.get(package), "__path__", ())
+    is_imported = any(Path(folder).resolve() == bundled_path(package) for folder in folders)
+    return name if is_imported else f"fedkd._apps.{name}"
 
 
 def import_app_module(name: str) -> ModuleType:

@@ -12,12 +12,12 @@ import threading
 import warnings
 from collections.abc import Iterator
 from contextlib import ExitStack, chdir, contextmanager, suppress
+from pathlib import Path
 from typing import Any
 
 import psutil
 import ray
 
-from fedkd._utils.files import BUNDLED_DIR
 from fedkd._utils.processes import wait_or_kill
 from fedkd.app.engines.placement import address_error, cluster_address
 
@@ -44,7 +44,7 @@ def connect(configured: str | None) -> Iterator[None]:
         stack.callback(_shutdown, folder, dict(os.environ))
         options: dict[str, Any] = {"log_to_driver": False, "logging_level": "CRITICAL"}
         if address is None:
-            path = os.pathsep.join([str(BUNDLED_DIR.parents[1]), *filter(None, sys.path)])
+            path = _worker_import_path()
             os.environ.update(PYTHONPATH=path, RAY_TMPDIR=folder, RAY_USAGE_STATS_ENABLED="0")
             # At Ray's default priority, other programs on this machine would starve the workers.
             os.environ.setdefault("RAY_worker_niceness", "0")
@@ -59,6 +59,22 @@ def connect(configured: str | None) -> Iterator[None]:
                 problem = f"Ray cannot connect to it ({error})"
                 raise address_error(configured, problem, "not_ray") from error
         yield
+
+
+def _worker_import_path() -> str:
+    """Return a ``PYTHONPATH`` on which local workers find the same modules as this process.
+
+    A notebook finds its neighbors through the entry "" of ``sys.path``, which means the working
+    directory. That may have changed since, so the directories of all imported modules follow. They
+    include that of fedkd itself, which comes too late to hide a user's ``server.py``.
+    """
+    folders = list(sys.path)
+    for name, module in list(sys.modules.items()):
+        spec = None if "." in name else getattr(module, "__spec__", None)
+        if spec and spec.name == name and spec.has_location:
+            is_package = spec.submodule_search_locations is not None
+            folders.append(str(Path(spec.origin).parents[1 if is_package else 0]))
+    return os.pathsep.join(dict.fromkeys(map(os.path.abspath, folders)))
 
 
 def live_nodes() -> dict[str, dict[str, float]]:

@@ -6,13 +6,13 @@ import sys
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from copy import copy
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import cached_property
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from fedkd._utils.arrays import GenericArray
-from fedkd._utils.files import read_arrays, read_json, read_json_or_none
+from fedkd._utils.files import display_path, read_arrays, read_json, read_json_or_none
 from fedkd.app.report.algorithm_table import build_table, compares_algorithms
 from fedkd.app.report.history import history_frame, load_history
 from fedkd.app.report.leakage import describe_leakage, describe_scope
@@ -63,6 +63,11 @@ class RunResults:
     report: Path
     reused_seeds: tuple[int, ...] = ()
     fit_warnings: tuple[str, ...] = field(default=(), repr=False)
+
+    def __post_init__(self) -> None:
+        # Most results are read on access, when the working directory may have changed.
+        seeds = tuple(replace(seed, root=seed.root.absolute()) for seed in self.seeds)
+        vars(self).update(folder=self.folder.absolute(), seeds=seeds, report=self.report.absolute())
 
     @cached_property
     def student(self) -> Student:
@@ -243,12 +248,11 @@ class RunResults:
         lines += describe_leakage(results)
         lines += filter(None, [describe_scope(results)])
         lines += (f"Warning: {warning}" for warning in self.warnings)
-        return "\n".join([*lines, f"Full report: {self.report}"])
+        return "\n".join([*lines, f"Full report: {display_path(self.report)}"])
 
     def _repr_html_(self) -> str:
         results = [read_result(seed) for seed in self.seeds]
         shown = self.table if compares_algorithms(results) else self.metrics
-        is_below_cwd = self.report.is_relative_to(Path.cwd())
         return render_template(
             "notebook.html",
             opening=task_from_results(self.folder).render_opening(results),
@@ -256,7 +260,7 @@ class RunResults:
             metrics=shown.to_html(float_format="{:.3f}".format, na_rep="", max_rows=40),
             warnings=self.warnings,
             reused_seeds=list(self.reused_seeds),
-            report=self.report.relative_to(Path.cwd()) if is_below_cwd else self.report,
+            report=display_path(self.report),
         )
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
 
+from fedkd.app.scenario.algorithm import own_methods
 from fedkd.app.scenario.compatibility.base import match_keys
 from fedkd.app.scenario.config import AnyScenario, Scenario
 from fedkd.app.scenario.experiments import position, renumber_tables
@@ -95,6 +96,9 @@ def _refuse(scenario: Scenario, reasons: Mapping[str, str], *, with_defaults: bo
     written = scenario.model_dump(
         by_alias=True, exclude_unset=True, exclude_defaults=not with_defaults
     )
+    prescribed = [m for e in scenario.experiments for m in own_methods(e.plan.algorithm)]
+    if all(method in prescribed for method in scenario.method):  # The user has not written them.
+        written.pop("method", None)
     errors = [
         ScenarioError(
             f"$key = $value has no effect, since {reason}.",

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from itertools import product
 from math import prod
 from pathlib import Path
@@ -28,6 +28,8 @@ class Trial:
 
     params: TrialParams
     scenario: AnyScenario
+    # A relative `run.output_dir` must still be found after the working directory has changed.
+    working_dir: Path = field(default_factory=Path.cwd, repr=False, compare=False)
 
     @property
     def name(self) -> str:
@@ -37,7 +39,8 @@ class Trial:
     @property
     def folders(self) -> list[RunDirectory]:
         """The output directory of each seed."""
-        return [RunDirectory(self.scenario.folder(seed)) for seed in self.scenario.seeds]
+        scenario = self.scenario
+        return [RunDirectory(self.working_dir / scenario.folder(seed)) for seed in scenario.seeds]
 
 
 @dataclass(frozen=True)

@@ -49,7 +49,7 @@ class SweepPlan:
     @property
     def folder(self) -> Path:
         """The sweep's output directory, next to the run directories."""
-        return Path(self.scenario.run.output_dir) / self.scenario.name / "sweep"
+        return Path(self.scenario.run.output_dir).absolute() / self.scenario.name / "sweep"
 
     @property
     def size(self) -> str:
