@@ -24,6 +24,8 @@ def run_with_student(tmp_path, algorithm):
     scenario = with_student(tmp_path) | {"algorithm": algorithm}
     if algorithm.fixed_method:
         del scenario["method"]
+        # On synthetic queries, calibration would restore the clients' class frequencies.
+        scenario |= {"data.transfer.from": "train", "data.max_samples": 400}
     return fedkd.run(scenario)
 
 

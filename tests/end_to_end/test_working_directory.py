@@ -29,7 +29,7 @@ if sys.argv[1] == "ray":
     os.chdir("figures")
 fedkd.run(
     {
-        "data": {"source": "generated:clusters", "max_samples": 80},
+        "data": {"source": "generated:clusters", "input_type": "table", "max_samples": 80},
         "clients": {"count": 2},
         "algorithm": {"name": "one-shot"},
         "run": {"backend": sys.argv[1], "baselines": False},

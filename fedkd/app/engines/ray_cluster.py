@@ -18,6 +18,7 @@ from typing import Any
 import psutil
 import ray
 
+from fedkd._utils.files import BUNDLED_DIR
 from fedkd._utils.processes import wait_or_kill
 from fedkd.app.engines.placement import address_error, cluster_address
 
@@ -65,16 +66,19 @@ def _worker_import_path() -> str:
     """Return a ``PYTHONPATH`` on which local workers find the same modules as this process.
 
     A notebook finds its neighbors through the entry "" of ``sys.path``, which means the working
-    directory. That may have changed since, so the directories of all imported modules follow. They
-    include that of fedkd itself, which comes too late to hide a user's ``server.py``.
+    directory. If that has changed since, the directories of those modules take its place. fedkd's
+    own directory comes last, so that a checkout cannot hide a user's ``server.py``.
     """
-    folders = list(sys.path)
-    for name, module in list(sys.modules.items()):
-        spec = None if "." in name else getattr(module, "__spec__", None)
-        if spec and spec.name == name and spec.has_location:
-            is_package = spec.submodule_search_locations is not None
-            folders.append(str(Path(spec.origin).parents[1 if is_package else 0]))
-    return os.pathsep.join(dict.fromkeys(map(os.path.abspath, folders)))
+    folders = [str(Path(entry).absolute()) for entry in sys.path]
+    own = str(BUNDLED_DIR.parents[1])
+    neighbors = []
+    modules = dict(sys.modules) if "" in sys.path else {}
+    for name, module in modules.items():
+        file = Path(getattr(module, "__dict__", {}).get("__file__") or "")
+        path = file.parent if file.stem == "__init__" else file.parent / file.stem
+        if path.name == name and str(path.parent) not in (*folders, own):
+            neighbors.append(str(path.parent))
+    return os.pathsep.join(dict.fromkeys([*neighbors, *folders, own]))
 
 
 def live_nodes() -> dict[str, dict[str, float]]:
