@@ -130,9 +130,9 @@ def test_bfloat16_student_is_exported_in_float32(kind: str, tiny_bert: str, tmp_
     student = model.build(3, seed=0, public_inputs=inputs, fit_inputs=inputs)
     last_layer(student).weight.data.normal_(std=0.5)
     student.save(tmp_path / "student", LABELS)
-    export_onnx(tmp_path / "student", file := tmp_path / "export" / "model.onnx")
+    export = export_onnx(tmp_path / "student", file := tmp_path / "export" / "model.onnx")
     error = np.abs(predict_onnx(file, inputs) - trainer.predict_proba(student, inputs)).max()
-    assert TOLERANCE < error < 0.05, "the student itself still computes in bfloat16"
+    assert export.max_abs_error < 1e-5 < error < 0.05, "only the student computes in bfloat16"
 
 
 @pytest.mark.parametrize(

@@ -90,7 +90,7 @@ def save_student(folder, job, settings, layout=None):
             {"max_length": 5},
             "max_length",
         ),
-        ({"model": "transformer", "name": "./mean"}, {"name": "./max"}, "config.num_hidden_layers"),
+        ({"model": "transformer", "name": "./mean"}, {"name": "./max"}, "config.architectures"),
         ({"model": "transformer", "name": "./max"}, {"max_length": 5}, "max_length"),
         ({"model": "cnn"}, {"channels": [3]}, "channels"),
         ({"model": "backbone", "name": "./resnet"}, {"fine_tune": True}, "fine_tune"),
