@@ -315,7 +315,14 @@ class ClassifierClient:
             return {"num_samples": len(label)}
         num_classes = len(config.class_names)
         if isinstance(model, EstimatorModel):
-            fitted = model.fit(data["inputs"], label, num_classes, public=public, seed=setup.seed)
+            fitted = model.fit(
+                data["inputs"],
+                label,
+                num_classes,
+                public=public,
+                seed=setup.seed,
+                class_names=config.class_names,
+            )
             fitted.save(client.round_dir / "teacher", config.class_names)
             return {"num_samples": len(label)}
         assert isinstance(model, TrainableModel)

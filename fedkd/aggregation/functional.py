@@ -284,10 +284,8 @@ def barycenter(
     """
     ensemble = _ensemble(probs)
     check_literal("solver", solver, Solver)
-    matrix = as_cost(align_cost(cost), ensemble.num_classes)
+    matrix = as_cost(align_cost(cost), range(ensemble.num_classes), symmetric=True)
     matrix /= matrix.max() or 1.0
-    if not np.allclose(matrix, matrix.T, atol=1e-3):
-        raise ArgumentError("$key must be symmetric for barycenters.", key="cost")
     if not _is_between(relative_reg, 1 / RANGE_FLOAT64, 1e6):
         message = f"$key must be between 1/{RANGE_FLOAT64:.0f} and 1e6, got $value."
         raise ArgumentError(message, key="relative_reg", value=relative_reg)

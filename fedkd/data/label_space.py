@@ -9,6 +9,7 @@ from typing import TypeVar
 
 import numpy as np
 
+from fedkd._utils.array_checks import as_cost
 from fedkd._utils.arrays import Float64Array, FloatArray
 from fedkd.data.config import LabelsConfig
 from fedkd.data.readers.cleaning import all_numeric, to_class_name
@@ -59,11 +60,12 @@ def build_label_space(
         cost = _read_matrix(labels_config, names)
     else:
         points = _points(geometry, names, ordinal, coords, embed)
-        with np.errstate(over="ignore"):  # _check_cost reports overflows with the class names
+        with np.errstate(over="ignore"):  # `as_cost` reports overflows with the class names
             cost = cost_matrix(points, power=labels_config.power)
         if geometry in ("coordinates", "embedding"):
             semantic = points
-    _check_cost(cost, names)
+    key = "labels.matrix" if geometry == "matrix" else None
+    cost = as_cost(cost, names, symmetric=True, key=key, error=ScenarioError)
     scale = float(cost.max()) if labels_config.normalize and len(names) > 1 else 1.0
     return LabelSpace(
         names=names,
@@ -211,37 +213,6 @@ def _read_costs(file: Path, names: tuple[str, ...]) -> Float64Array:
     if missing:
         raise ValueError(f"missing row or column {missing[0]!r}")
     return np.array([[to_number(costs[one][other]) for other in names] for one in names])
-
-
-def _check_cost(cost: Float64Array, names: tuple[str, ...]) -> None:
-    count = len(names)
-    if cost.shape != (count, count):
-        raise ScenarioError(
-            f"$key must have shape ({count}, {count}), but its shape is $value.",
-            key="labels.matrix",
-            value=cost.shape,
-            hint=f"Give one row and column per class, in this order: {format_truncated(names)}.",
-        )
-    largest = float(np.abs(cost).max()) if np.isfinite(cost).all() else 1.0
-    with np.errstate(invalid="ignore"):  # the finiteness check reports ∞ − ∞
-        violations = {
-            "finite": ~np.isfinite(cost),
-            "non-negative": cost < 0,
-            "0 on the diagonal": np.eye(count, dtype=bool) & (cost != 0),
-            "symmetric": np.abs(cost - cost.T) > 1e-9 * largest,
-        }
-    for requirement, mask in violations.items():
-        if mask.any():
-            i, j = np.argwhere(mask)[0]
-            raise ScenarioError(
-                f"The ground cost must be {requirement}, but the cost from {names[i]!r} to "
-                f"{names[j]!r} is $value.",
-                value=float(cost[i, j]),
-                code="invalid_ground_cost",
-            )
-    if count > 1 and not cost.any():
-        hint = "Give the classes distinct positions in [labels]."
-        raise ScenarioError("All ground costs are 0.", code="zero_ground_cost", hint=hint)
 
 
 def _warnings(cost: Float64Array, geometry: Geometry, names: tuple[str, ...]) -> tuple[str, ...]:

@@ -104,7 +104,7 @@ def _check_requirements(method: Method, aggregation: AggregationConfig) -> None:
 def label_space(cost: Any, classes: Names) -> LabelSpace:
     """Return the classes with ``cost``, shape (num_classes, num_classes), or a uniform cost."""
     if cost is not None:
-        cost = as_cost(align_cost(cost, classes), len(classes))
+        cost = as_cost(align_cost(cost, classes), classes)
         cost /= cost.max() or 1  # so that learning rates suit any unit
     if cost is None or np.array_equal(cost, 1 - np.eye(len(classes))):
         return build_label_space(LabelsConfig(geometry="onehot"), classes)

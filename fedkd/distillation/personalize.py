@@ -118,7 +118,7 @@ def personalize(
             message = "$key is $value, which cannot be trained for cross-validation."
             raise ArgumentError(message, key="teacher", value=config.model, hint="Pass None.")
         config.check_inputs(samples, "teacher")
-        recipe = OwnModel(config, len(student.class_names), seed)
+        recipe = OwnModel(config, len(student.class_names), seed, class_names=student.class_names)
     result, _ = fit_personalized(student, Samples.of(samples, labels, ids), recipe)
     if not result.blend.intercept:
         notice = Notice(result.blend.describe(), code="not_personalized")

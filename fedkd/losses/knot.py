@@ -220,7 +220,7 @@ class KnotLoss(nn.Module):
         self._objective = objective
         matrix = np.atleast_1d(as_array("cost", align_cost(cost)))
         self._num_classes = max(1, len(matrix))
-        matrix = as_cost(matrix, self._num_classes)
+        matrix = as_cost(matrix, range(self._num_classes))
         self._barycenter = partial(
             barycenter, cost=matrix, solver=solver, relative_reg=relative_reg
         )

@@ -391,7 +391,14 @@ class EstimatorModel(ModelConfig):
 
     @abstractmethod
     def fit(
-        self, inputs: Any, label: Int64Array, num_classes: int, *, public: Any, seed: int
+        self,
+        inputs: Any,
+        label: Int64Array,
+        num_classes: int,
+        *,
+        public: Any,
+        seed: int,
+        class_names: Sequence[str] = (),
     ) -> Classifier:
         """Train a classifier on hard labels.
 
@@ -401,6 +408,7 @@ class EstimatorModel(ModelConfig):
             num_classes: Number of classes that the classifier must predict.
             public: The transfer set, for preprocessing that must not be fit on private data.
             seed: Seed for the estimator.
+            class_names: The names of the classes, for settings that refer to them.
         """
 
     def regress(

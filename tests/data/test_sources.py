@@ -139,7 +139,7 @@ def test_rejects_misspelled_or_unsupported_source_path(tmp_path: Path, name) -> 
         ),
         (
             {"train.csv": "text,label\na,0\n", "test.csv": "text,label\nb,\n"},
-            {"code": "empty_file"},
+            {"code": "unlabeled_test_split"},
         ),
         ({"train-00000-of-00002.csv": "text,label\na,0\n"}, {"code": "missing_shards", "value": 1}),
         ({"train.jsonl": '{"text": {"0": "a"}, "label": {"0": 1}}'}, {"code": "unreadable_file"}),

@@ -80,15 +80,15 @@ def _train_alone(
     """Train one client's model unless it is cached, and save its test probabilities."""
     config = parse_teacher(spec, "teacher")
     assert isinstance(config, TrainableModel | EstimatorModel)
-    num_classes = len(folder.read_manifest().class_names)
+    names = tuple(folder.read_manifest().class_names)
     test = folder.public_inputs("test")
 
     @single_thread()
     @checkpointing(folder.root, lambda: data.inputs)
     @rescope_error_key("model", "teacher")
     def train() -> None:
-        model = OwnModel(config, num_classes, student_seed(seed), folder.cache.root).fit(data)
+        model = OwnModel(config, len(names), student_seed(seed), folder.cache.root, names).fit(data)
         write_arrays(folder.root / output, {"test": predict_proba(model, test)})
 
-    inputs = [config, seed, num_classes, data, test]
+    inputs = [config, seed, names, data, test]
     folder.cache.run("baselines", inputs, folder.root, [output], train)

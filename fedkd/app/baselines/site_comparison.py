@@ -97,7 +97,9 @@ class PersonalizationInputs:
         model = parse_teacher(self.config.teacher, "teacher")
         if not (isinstance(model, TrainableModel | EstimatorModel) and len(self.train)):
             return None
-        return OwnModel(model, len(self.config.class_names), self._seed, self.cache_dir)
+        return OwnModel(
+            model, len(self.config.class_names), self._seed, self.cache_dir, self.config.class_names
+        )
 
     @staticmethod
     def predict(model: Classifier, inputs: Inputs) -> Float64Array:

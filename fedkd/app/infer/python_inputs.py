@@ -91,7 +91,7 @@ def open_scenario(
         try:
             yield scenario
         except ModelError as error:
-            if session.functions and error.code == "invalid_predictions":
+            if session.functions and error.code in ("invalid_predictions", "not_normalized"):
                 hint = "A teacher function maps samples to probabilities. A function that builds "
                 hint += "a module instead can only require `num_classes` and `num_features`."
                 raise ArgumentError(

@@ -21,7 +21,11 @@ from fedkd.app.prepare.forecast.synthetic_queries import (
     build_empty_federation,
     forecast_generator,
 )
-from fedkd.app.prepare.pretrained_checks import check_pretrained_clients, check_server_model
+from fedkd.app.prepare.pretrained_checks import (
+    check_class_order,
+    check_pretrained_clients,
+    check_server_model,
+)
 from fedkd.app.prepare.run_schema import (
     check_columns,
     check_word_splitting,
@@ -416,8 +420,11 @@ def _check_pretrained(
             key="teacher.num_train_samples",
         )
     notes = check_pretrained_clients(scenario, federation, teachers)
-    for teacher in pretrained:
-        check_pretrained_teacher(teacher, federation.transfer.inputs, federation.class_names)
+    for teacher, client in zip(teachers, federation.clients, strict=True):
+        if isinstance(teacher, PretrainedTeacher):
+            check_pretrained_teacher(teacher, federation.transfer.inputs, federation.class_names)
+            if scenario.run.backend != "remote":
+                notes += check_class_order(teacher, client, federation.class_names)
     return notes
 
 

@@ -56,7 +56,14 @@ def check_own_estimators(
 
 def _try_estimator(teacher: SklearnModel, data: Samples, class_names: Sequence[str]) -> None:
     with rescope_error_key("model", "teacher"), TemporaryDirectory() as folder:
-        fitted = teacher.fit(data.inputs, data.label, len(class_names), public=data.inputs, seed=0)
+        fitted = teacher.fit(
+            data.inputs,
+            data.label,
+            len(class_names),
+            public=data.inputs,
+            seed=0,
+            class_names=class_names,
+        )
         fitted.save(Path(folder), class_names)
         predict_proba(teacher.load(Path(folder)), data.inputs)
 

@@ -43,13 +43,17 @@ class ColumnSummary:
     sentinels: dict[str, int] = field(default_factory=dict)
 
     @classmethod
-    def of(cls, cells: AnyArray) -> Self:
-        """Summarize floats with NaN for missing cells, or strings with "", shape (num_rows,)."""
+    def of(cls, cells: AnyArray, num_declared: int = 0) -> Self:
+        """Summarize floats with NaN for missing cells, or strings with "", shape (num_rows,).
+
+        ``counts`` has as many categories as a model encodes, which is at least the ``num_declared``
+        ones of a schema.
+        """
         if cells.dtype == object:
             counts = Counter(cells.tolist())
             del counts[""]
             ranked = sorted(counts.items(), key=lambda item: (-item[1], item[0]))
-            encoded = dict(ranked[: max_categories(len(cells))])
+            encoded = dict(ranked[: max(max_categories(len(cells)), num_declared)])
             return cls(len(cells), counts.total(), len(counts), encoded)
         numbers = np.sort(cells[np.isfinite(cells)])  # A SIMD sort is faster than selection.
         if not len(numbers):

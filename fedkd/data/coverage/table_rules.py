@@ -85,7 +85,8 @@ UNKNOWN = Problem(
 TOO_MANY = Problem(
     "too_many_categories",
     "More categories than models tell apart",
-    "If the rare ones matter, merge them into broader ones.",
+    "If the rare ones matter, list all as the column's `categories` in `data.schema`, or merge "
+    "them into broader ones.",
 )
 OUT_OF_RANGE = Problem(
     "out_of_range",
@@ -113,9 +114,10 @@ _OF_TRANSFER_SET = (IGNORED, UNKNOWN, TOO_MANY, OUT_OF_RANGE, UNSEEN_MISSING)
 _PROBLEMS_IN_ORDER = (SWAPPED_LABELS, *_OF_SITES, *_OF_TRANSFER_SET, SITES_DIFFER)
 
 
-def summarize_table(columns: Columns) -> Summary:
+def summarize_table(columns: Columns, schema: DataSchema | None = None) -> Summary:
     """Summarize each column, of shape (num_rows,), and their correlations, as JSON."""
-    summaries = {name: ColumnSummary.of(cells) for name, cells in columns.items()}
+    declared = {field.name: len(field.levels or ()) for field in schema.fields} if schema else {}
+    summaries = {n: ColumnSummary.of(cells, declared.get(n, 0)) for n, cells in columns.items()}
     result: dict[str, object] = {"columns": {n: asdict(c) for n, c in summaries.items()}}
     if any(column.distinct == 2 for column in summaries.values()):
         features = site_differences.indicator_features(summaries)

@@ -81,6 +81,13 @@ def clean_tables(
             declared or (),
             target=targets.get(split),
         )
+        if split == "test" and not tables[split].inputs and "no label" in invalid:
+            raise DataError(  # Benchmarks such as GLUE hide their test labels.
+                f"The test split, {origins[split]}, has no labels.",
+                code="unlabeled_test_split",
+                hint="Give a labeled split as the test set, as in `data.source = { train = …, "
+                f"test = … }}` with the validation split. {HOLD_OUT_HINT}",
+            )
         for reason, rows in invalid.items():
             noun = "row" if len(rows) == 1 else "rows"
             numbers = format_truncated(rows)

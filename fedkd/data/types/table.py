@@ -240,7 +240,7 @@ class TableRows(Inputs):
 
     def summarize(self) -> coverage.Summary:
         """Summarize each column's range, frequent values and correlations."""
-        return summarize_table(self._comparable_arrays())
+        return summarize_table(self._comparable_arrays(), self.data_schema)
 
     def _comparable_arrays(self) -> dict[str, AnyArray]:
         """Omit dates and free text, which are expected to differ between sites and over time."""

@@ -46,12 +46,14 @@ class OwnModel:
         num_classes: Number of classes in the federation.
         seed: Seed for training.
         cache_dir: Directory for the features of frozen encoders.
+        class_names: The names of the classes, for an estimator's ``class_weight``.
     """
 
     config: TrainableModel | EstimatorModel
     num_classes: int
     seed: int = 0
     cache_dir: Path | None = None
+    class_names: tuple[str, ...] = ()
 
     @property
     def num_needed_predictions(self) -> int:
@@ -99,7 +101,12 @@ class OwnModel:
         config = self.config
         if isinstance(config, EstimatorModel):
             return config.fit(
-                data.inputs, data.label, self.num_classes, public=data.inputs, seed=self.seed
+                data.inputs,
+                data.label,
+                self.num_classes,
+                public=data.inputs,
+                seed=self.seed,
+                class_names=self.class_names,
             )
         with single_thread():
             model = config.build(
@@ -139,7 +146,14 @@ class OwnModel:
         settings = config.as_student()
         if isinstance(config, EstimatorModel) and not (settings and config.can_anchor):
             labels = targets.argmax(axis=1)  # Soft labels would need sample weights.
-            return config.fit(samples, labels, self.num_classes, public=queries, seed=self.seed)
+            return config.fit(
+                samples,
+                labels,
+                self.num_classes,
+                public=queries,
+                seed=self.seed,
+                class_names=self.class_names,
+            )
         assert settings is not None
         model = settings.build(
             self.num_classes,

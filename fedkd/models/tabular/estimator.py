@@ -147,7 +147,14 @@ class SklearnModel(EstimatorModel):
             yield from function_files(self.estimator, "model.estimator")
 
     def fit(
-        self, inputs: Any, label: Int64Array, num_classes: int, *, public: Any, seed: int
+        self,
+        inputs: Any,
+        label: Int64Array,
+        num_classes: int,
+        *,
+        public: Any,
+        seed: int,
+        class_names: Sequence[str] = (),
     ) -> EstimatorClassifier | OwnClassifier:
         """Fit the preprocessing on the public rows, and the estimator on the private ones.
 
@@ -157,11 +164,14 @@ class SklearnModel(EstimatorModel):
             num_classes: Number of classes that the classifier must predict.
             public: The transfer set, for preprocessing that must not be fit on private data.
             seed: Seed for the estimator.
+            class_names: The names of the classes, for settings that refer to them.
         """
         encoder = TableEncoder.fit(public)
         if self.is_registered and len(np.unique(label)) > 1:
             with single_thread():
-                own = self._own_estimator(seed).fit(encoder.read(inputs), label, encoder)
+                own = self._own_estimator(seed).fit(
+                    encoder.read(inputs), label, encoder, class_names
+                )
             return OwnClassifier(num_classes, encoder, own)
         estimator = self.fit_estimator(encoder.transform(inputs), label, seed)
         return EstimatorClassifier(num_classes, encoder, estimator)

@@ -25,6 +25,7 @@ from sklearn.preprocessing import OneHotEncoder
 
 from fedkd._utils.arrays import Float64Array, Int64Array
 from fedkd._utils.user_code import find_function, short_name
+from fedkd.data.labels import LabelSpec
 from fedkd.data.types.table import TableRows, to_data_schema
 from fedkd.errors import ModelError
 from fedkd.models.serialization import corrupt_model_error
@@ -105,18 +106,27 @@ class OwnEstimator:
             return result.updated(whole, fills_missing=True)
         return result
 
-    def fit(self, rows: TableRows, label: Int64Array, encoder: TableEncoder) -> OwnEstimator:
+    def fit(
+        self,
+        rows: TableRows,
+        label: Int64Array,
+        encoder: TableEncoder,
+        class_names: Sequence[str] = (),
+    ) -> OwnEstimator:
         """Fit the rows in the first format that the estimator can read.
 
         Args:
             rows: The training rows.
             label: Their class indices, shape (num_samples,).
             encoder: The public categories, and the encoding of the built-in estimators.
+            class_names: The names of all classes, by which ``class_weight`` may refer to them.
 
         Raises:
             ModelError: If it cannot be fitted in any format.
         """
         self.classes_, indices = np.unique(label, return_inverse=True)
+        for part in _weighted_parts(self.inner):
+            part.set_params(class_weight=self._renumber(part.class_weight, class_names))
         errors = []
         for candidate in self._formats(rows):
             self.format = candidate
@@ -131,6 +141,18 @@ class OwnEstimator:
         hint = "Check that it fits a site's table without the label, and encodes any strings."
         cause = f"{type(errors[0]).__name__}: {errors[0]}"
         raise self.error(f"Cannot fit $key $value. {cause}", hint) from errors[0]
+
+    def _renumber(self, weights: dict[Any, float], class_names: Sequence[str]) -> dict[int, float]:
+        """Key a ``class_weight`` by the consecutive indices that the estimator is fitted on.
+
+        Its keys are the user's labels or, failing that, indices into ``class_names``.
+        """
+        for labels in (LabelSpec().decode(class_names), class_names, range(len(class_names))):
+            if weights.keys() <= set(labels):
+                seen = [labels[index] for index in self.classes_]
+                return {index: weights.get(name, 1.0) for index, name in enumerate(seen)}
+        message = f"$key $value has a `class_weight` for {list(weights)}."
+        raise self.error(message, f"Use the classes {list(class_names)}.", "unknown_class_weight")
 
     def _formats(self, rows: TableRows) -> Iterator[RowFormat | None]:
         """Yield the formats to try, starting with the one closest to the user's table."""
@@ -259,6 +281,8 @@ class OwnEstimator:
             features = self.format.convert(self.format.made_up_rows(encoder.probe_rows(), count))
         else:
             features = np.random.default_rng(0).random((count, encoder.dim), np.float32)
+        for part in _weighted_parts(self.inner):  # The made-up rows lack the user's labels.
+            part.set_params(class_weight=None)
         # If it refuses such rows, the types of its unfitted parts often suffice.
         with suppress(Exception), warnings.catch_warnings(action="ignore"):
             self.inner.fit(features, np.arange(count) % num_classes)
@@ -267,6 +291,11 @@ class OwnEstimator:
     def error(self, message: str, hint: str | None = None, code: str | None = None) -> ModelError:
         """Return an error whose ``$key`` and ``$value`` name this estimator."""
         return ModelError(message, key=_KEY, value=short_name(self.name), hint=hint, code=code)
+
+
+def _weighted_parts(estimator: Any) -> list[Any]:
+    """Return the parts of an estimator that have a weight for each class."""
+    return [p for p in parts(estimator) if isinstance(getattr(p, "class_weight", None), dict)]
 
 
 def _adapt_parts(estimator: Any) -> None:

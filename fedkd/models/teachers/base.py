@@ -22,7 +22,7 @@ from fedkd.config import PositiveInt
 from fedkd.data.types import to_inputs
 from fedkd.data.types.base import Inputs
 from fedkd.data.types.table import TableRows
-from fedkd.errors import ArgumentError, ArgumentTypeError, FedkdError, ModelError
+from fedkd.errors import ArgumentTypeError, FedkdError, ModelError
 from fedkd.models.base import ModelConfig
 from fedkd.models.determinism import single_thread
 from fedkd.models.teachers.class_names import Names, as_names, match_classes
@@ -141,10 +141,7 @@ def query_teacher(
     if mass.shape != shape:
         message = f"The teacher must return probabilities of shape {shape}, but returned $value."
         raise ModelError(message, value=mass.shape, code="invalid_predictions")
-    try:
-        check_distributions("teacher", mass, allow_missing_mass=True)
-    except ArgumentError as error:
-        raise ModelError(error.message, key="teacher", code="invalid_predictions") from error
+    check_distributions("teacher", mass, allow_missing_mass=True, error=ModelError)
     total = mass.sum(axis=1)
     mask = total >= MIN_MASS
     probs = np.where(mask[:, None], mass, 0.0) / np.where(mask, total, 1.0)[:, None]
@@ -180,7 +177,8 @@ def parse_predictions(predictions: Any, key: str) -> NamedProbs:
             hint="Return an array of shape (num_samples, num_classes), or a dict "
             "`{class: probability}` per sample. Pass a Transformers pipeline itself, unwrapped.",
         ) from error
-    return names, probs
+    # A probability that was computed as 1 minus the others can be slightly negative.
+    return names, np.where((probs < 0) & (probs > -MIN_MASS), 0.0, probs)
 
 
 @contextmanager

@@ -93,7 +93,7 @@ def test_unmatched_teacher_class_names_are_rejected(
 
 @pytest.mark.parametrize("raw_probs", [(2.0, 1.0), (-0.1, 1.1), (np.nan, 1.0)])
 def test_query_teacher_rejects_invalid_probabilities(raw_probs: tuple[float, ...]) -> None:
-    with raises(ModelError, code="invalid_predictions"):
+    with raises(ModelError, key="teacher"):
         query_teacher(Stub(names=LABELS, raw_probs=raw_probs), ["any"], LABELS)
 
 

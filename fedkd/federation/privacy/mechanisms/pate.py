@@ -166,7 +166,14 @@ def _fit_shard(setup: TeacherSetup, shard: Samples, public: Sequence[Any]) -> Cl
     model = parse_teacher(setup.model, "teacher")
     if isinstance(model, EstimatorModel):
         num_classes = len(setup.class_names)
-        return model.fit(shard.inputs, shard.label, num_classes, public=public, seed=setup.seed)
+        return model.fit(
+            shard.inputs,
+            shard.label,
+            num_classes,
+            public=public,
+            seed=setup.seed,
+            class_names=setup.class_names,
+        )
     teacher = setup.build(public, fit_inputs=shard.inputs)
     loss = trainer.hard_label_loss(shard.label)
     settings = parse_model(setup.model, "teacher")
