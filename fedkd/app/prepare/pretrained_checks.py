@@ -133,8 +133,8 @@ def check_class_order(
     text = (
         f"The teacher of {client.name} seems to have its classes in the wrong order, since another "
         "order fits that client's labels far better. If so, it misleads the student, and the "
-        "client's gain from joining is false. Look up how it was trained. The better order is "
-        f"`teacher.{key}` = {value}."
+        "client's gain from joining is false. Look up how it was trained. For the classes that "
+        f"are common at this client, the better order is `teacher.{key}` = {value}."
     )
     yield Notice(text, code="permuted_classes", client=client.name, settings={key: value})
 
