@@ -109,8 +109,8 @@ def check_class_order(
     for key in [key for key in aligned if key not in named]:
         predicted = aligned[key].argmax(axis=1)
         # A teacher that hardly ever predicts a class may not know it.
-        known = (np.flatnonzero(np.bincount(y) >= MIN_CLASS_SIZE) for y in (predicted, labels))
-        moves = find_better_order(predicted, labels, np.intersect1d(*known))
+        known = [np.flatnonzero(np.bincount(y) >= MIN_CLASS_SIZE) for y in (predicted, labels)]
+        moves = find_better_order(predicted, labels, np.intersect1d(known[0], known[1]))
         if moves:
             pairs = ", ".join(f"{classes[old]!r} as {classes[new]!r}" for old, new in moves.items())
             text = (

@@ -47,6 +47,7 @@ from fedkd.data.datasets.conversion import (
 from fedkd.data.frames import FrameWriter, client_frames, is_frame
 from fedkd.data.partition import apply_partitioner
 from fedkd.data.schema import DataSchema
+from fedkd.data.types.base import Inputs
 from fedkd.data.types.dataset_items import Items, is_dataset, read_dataset
 from fedkd.data.types.text import TextPairs
 from fedkd.errors import ArgumentError, ArgumentTypeError, DataError, ModelError
@@ -158,7 +159,7 @@ def _copy(value: Any, key: str = "") -> Any:
         value = kind | value.model_dump(by_alias=True, exclude_unset=True)
     if isinstance(value, Mapping):
         return {k: _copy(v, f"{key}.{k}".removeprefix(".")) for k, v in value.items()}
-    if isinstance(value, Sequence) and not isinstance(value, str | bytes):
+    if isinstance(value, Sequence) and not isinstance(value, str | bytes | Inputs):
         return [_copy(item, f"{key}.{index}") for index, item in enumerate(value)]
     if hasattr(type(value), "tolist"):  # NumPy and pandas arrays and scalars
         return value.tolist()
