@@ -319,7 +319,6 @@ class Client:
             and self.policy.allows("pretraining", deployed=config.deployed)
             and not (mechanism.trains_teacher and mechanism.spends_per_release)
             and is_trainable(config.teacher.model)
-            and "num_subclasses" not in config.teacher.settings
         )
 
     @cached_property

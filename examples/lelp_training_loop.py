@@ -18,7 +18,7 @@ student = nn.Sequential(nn.Linear(8, 32), nn.ReLU(), nn.Linear(32, 6), nn.Unflat
 optimizer = torch.optim.Adam(student.parameters(), lr=0.01)
 for batch in torch.randint(512, (300, 64)):
     logits = student(inputs[batch])
-    loss = lelp_loss(logits, probs[batch], subclass_probs[batch], subclass_weight=0.1)
+    loss = lelp_loss(logits, probs[batch], subclass_probs[batch])
     optimizer.zero_grad()
     loss.backward()
     optimizer.step()

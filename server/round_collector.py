@@ -17,7 +17,7 @@ from typing import Literal
 
 import numpy as np
 
-from fedkd._utils.arrays import Float64Array, Int64Array
+from fedkd._utils.arrays import Float64Array
 from fedkd._utils.files import read_arrays, read_json_or_none
 from fedkd._utils.spool import LazyMapping
 from fedkd.aggregation.chunks import read_teacher
@@ -141,7 +141,6 @@ class RoundCollector:
         predictions = replace(
             transfer,
             num_augmented=self.context.manifest.num_augmented,
-            fine_labels=self._true_subclasses(),
             statistics=self._method_statistics(),
         )
         agreement = compute_agreement_scores(predictions, mean_predictions(predictions))
@@ -265,13 +264,6 @@ class RoundCollector:
         for store in [transfer, test] if is_baseline else [transfer]:
             store_aggregate(store, queries.classify(store.public.inputs).astype(np.float32))
         return self.settings.read(self.folder, {AGGREGATE_NAME: queries.num_private or 0}, {})
-
-    def _true_subclasses(self) -> Int64Array | None:
-        """Return the fine-grained labels for oracle baselines. Only simulations have them."""
-        file = self.folder.test_labels
-        labels = read_arrays(file).get("fine") if file.is_file() else None
-        rows = slice(*self.settings.transfer.row_range)
-        return None if labels is None else labels[rows].astype(np.int64)
 
     def _method_statistics(self) -> dict[str, dict[str, Float64Array]]:
         """Return the stored totals of the statistics that any method requires."""

@@ -19,11 +19,11 @@ from fedkd.data.types import concat_inputs
 from fedkd.data.types.base import Inputs
 from fedkd.federation.privacy.config import get_mechanism
 from fedkd.federation.protocol.encoding import encode, to_storage_format, value_dtype
-from fedkd.losses.subclass.assignment import SubclassConfig, project_embeddings
+from fedkd.losses.subclass.assignment import SubclassConfig
 from fedkd.methods.subclass_query import FollowUpKind, FollowUpQuery
 from fedkd.models.base import ModelConfig
 from fedkd.models.determinism import single_thread
-from fedkd.models.training.embeddings import embed, head_weights
+from fedkd.models.training.embeddings import embed
 from fedkd.pipeline.follow_up import compute_follow_up
 
 from ..client import load_latest_client
@@ -68,11 +68,11 @@ def pooled_data(folders: Sequence[Path], model: ModelConfig) -> tuple[Inputs, In
     return concat_inputs(part["inputs"] for part in parts), labels
 
 
-def probe_embeddings(folder: Path, inputs: Sequence[Any], split: SubclassConfig) -> Float64Array:
+def probe_embeddings(folder: Path, inputs: Sequence[Any]) -> Float64Array:
     """Return the embeddings that a client would release, shape (num_samples, embedding_dim)."""
     with single_thread():
         teacher = ClassifierClient(load_latest_client(folder)).teacher()
-        return project_embeddings(embed(teacher, inputs), head_weights(teacher), split)
+        return embed(teacher, inputs).astype(np.float64)
 
 
 def probe_follow_up(

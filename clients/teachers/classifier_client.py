@@ -40,13 +40,10 @@ from fedkd.metrics.scores import compute_scores
 from fedkd.models import Classifier, parse_teacher, saved_classifier
 from fedkd.models.base import EstimatorModel, TrainableModel
 from fedkd.models.determinism import single_thread
-from fedkd.models.output_layout import DEFAULT_LAYOUT, OutputLayout
 from fedkd.models.serialization import README_FILE
-from fedkd.models.subclass_head import MarginalizedClassifier
 from fedkd.models.training import trainer
 from fedkd.models.training.label_loss import teacher_loss
 from fedkd.models.training.linear import fit_single_class
-from fedkd.models.training.subclass_distillation import subclass_training_loss
 
 from ..client import RELEASES_DIR, Client
 from ..gate import charge_training
@@ -319,24 +316,16 @@ class ClassifierClient:
             fitted.save(client.round_dir / "teacher", config.class_names)
             return {"num_samples": len(label)}
         assert isinstance(model, TrainableModel)
-        layout = OutputLayout(1, model.num_subclasses or 1)
-        num_outputs = layout.num_outputs(num_classes)
-        no_subclasses = layout == DEFAULT_LAYOUT
         with single_thread():
             teacher = (
-                setup.build(public, fit_inputs=data["inputs"], num_outputs=num_outputs)
+                setup.build(public, fit_inputs=data["inputs"])
                 if setup.init_from is None
                 else load_with_extended_vocab(setup.init_from, data["inputs"], client.cache_dir)
             )
-            is_new = no_subclasses and setup.init_from is None
-            if is_new and fit_single_class(teacher, label):
+            if setup.init_from is None and fit_single_class(teacher, label):
                 teacher.save(client.round_dir / "teacher", config.class_names)
                 return {"num_samples": len(label)}
-            loss = (
-                teacher_loss(model, label, config.ground_cost)
-                if no_subclasses
-                else subclass_training_loss(label, layout)
-            )
+            loss = teacher_loss(model, label, config.ground_cost)
             title = f"teacher {config.name}"
             fit = partial(
                 trainer.fit, teacher, data["inputs"], loss, seed=setup.seed, progress=title
@@ -351,8 +340,7 @@ class ClassifierClient:
         # These warnings depend on the private data, so they are logged and never sent.
         for warning in history.warnings:
             logging.getLogger(__name__).warning("Teacher %s: %s", config.name, warning)
-        final = teacher if no_subclasses else MarginalizedClassifier(num_classes, teacher, layout)
-        final.save(client.round_dir / "teacher", config.class_names)
+        teacher.save(client.round_dir / "teacher", config.class_names)
         return {"num_samples": len(label)}
 
     def _probabilities(self, name: str, inputs: Sequence[Any]) -> GenericArray:

@@ -53,7 +53,6 @@ from fedkd.errors import ArgumentError, ArgumentTypeError, Notice, rescope_error
 from fedkd.generators import Generator
 from fedkd.methods import Method
 from fedkd.methods.base import follow_up_queries
-from fedkd.methods.lelp import LELP, NUM_AXES
 from fedkd.methods.transfer import StudentSamples
 from fedkd.models import TrainableModel
 from fedkd.models.coverage import TextUse, check_coverage
@@ -237,7 +236,7 @@ def distill(
     _check_device(device, config)
     reference = _check_transfer(samples[: len(samples) - num_generated], config)
     _warn(check_columns(teachers, transfer, columns))
-    method = _adapt_method(method, config, has_cost=cost is not None)
+    _check_student(method, config, has_cost=cost is not None)
     follow_up = None
     if embeddings is not None:
         follow_up = local_follow_up(
@@ -430,18 +429,14 @@ def _generator_inputs(generator: Generator | None, transfer: Any, samples: Any) 
     return read_declared(transfer, list(schema.names), schema, "transfer")
 
 
-def _adapt_method(method: Method, student: TrainableModel, *, has_cost: bool) -> Method:
-    """Fix LELP's number of outputs for a user's module, and refuse what an estimator cannot fit."""
+def _check_student(method: Method, student: TrainableModel, *, has_cost: bool) -> None:
+    """Refuse a method that an estimator cannot fit, and warn if it would not use the loss."""
     needs = method.requirements
     if not student.uses_gradients and (needs.follow_ups or not needs.one_output_per_class):
         message = "$key cannot be $value for a scikit-learn student, which only fits soft labels."
         hint = "Use `method='cross-entropy'`, or `student='mlp'`."
         raise ArgumentError(message, key="method", value=method.name, hint=hint)
     _warn(check_student_loss(method, student, has_cost=has_cost), stacklevel=4)
-    is_tuned = isinstance(method, LELP) and method.splitter == "tuned" and not method.num_subclasses
-    if is_tuned and student.fixed_outputs:
-        return method.model_copy(update={"num_subclasses": NUM_AXES})
-    return method
 
 
 def _check_device(device: str | torch.device | None, config: TrainableModel) -> None:

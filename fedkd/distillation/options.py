@@ -94,10 +94,6 @@ def _check_requirements(method: Method, aggregation: AggregationConfig) -> None:
     if needs.geometry not in (None, "onehot"):
         message = "$key only applies to scenarios. Pass the ground cost as `cost`."
         raise ArgumentError(message, key="geometry", value=needs.geometry)
-    splitter = dict(method).get("splitter")
-    if splitter in ("learned", "oracle"):
-        message = "$key is $value, which needs the teachers and data of a scenario."
-        raise ArgumentError(message, key="splitter", value=splitter, hint="Use 'pca'.")
 
 
 def label_space(cost: Any, classes: Names) -> LabelSpace:

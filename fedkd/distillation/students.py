@@ -75,9 +75,8 @@ def parse_student(
 
         given = {**given, **describe_estimator(given["model"], "student")}
     table = {k: v for k, v in (*given.items(), *overrides.items()) if v is not None}
-    for key in ("num_subclasses", "loss"):
-        if key in table:
-            raise ArgumentError("$key only applies to teachers.", key=f"student.{key}")
+    if "loss" in table:
+        raise ArgumentError("$key only applies to teachers.", key="student.loss")
     model = table.get("model")
     if isinstance(model, nn.Module) and any(p.requires_grad for p in model.parameters()):
         if isinstance(data, TableRows) and data.data_schema:

@@ -241,7 +241,8 @@ _ADAPTER = TypeAdapter(ClientConfig)
 def read_client_config(folder: Path) -> ClientConfig:
     """Read ``client.json`` from a client's directory and import its plugins.
 
-    Fields that only earlier versions had are ignored.
+    Fields that only earlier versions had are ignored. Requests for subclasses or embeddings that
+    fedkd 0.6.0 or earlier approved are dropped, so the client declines them until a new approval.
 
     Raises:
         DeployError: If the run would release something other than what was approved for it.
@@ -251,6 +252,11 @@ def read_client_config(folder: Path) -> ClientConfig:
     if has_pool or values.get("label_set"):
         message = "This run needs a feature that was removed after fedkd 0.5.0."
         raise DeployError(message, code="outdated_job", hint="See CHANGELOG.md, and run it again.")
+    # Such a request has a `rotation`, and could now release more than its review showed: embeddings
+    # without the null-space projection, or those of a pretrained teacher, which used to have none.
+    if teachers := (values.get("algorithm") or {}).get("facts", {}).get("teachers"):
+        follow_ups = teachers.get("follow_ups", ())
+        teachers["follow_ups"] = [asked for asked in follow_ups if "rotation" not in asked[1]]
     values["plugins"] = load_plugins(values["plugins"])
     return _ADAPTER.validate_python(values)
 

@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field
-from typing import Literal, Self, TypeVar
+from typing import Self, TypeVar
 
 import numpy as np
 import torch
 from torch import Tensor, nn
 
-from fedkd._utils.array_checks import check_literal
 from fedkd._utils.arrays import Float64Array, FloatArray, check_shape, softmax
 from fedkd.errors import ArgumentError
 from fedkd.losses._inputs import (
@@ -20,7 +19,6 @@ from fedkd.losses._inputs import (
     as_targets,
     as_tensor,
     broadcast,
-    check_non_negative,
     check_positive,
     reduce,
     should_check,
@@ -29,7 +27,6 @@ from fedkd.losses.kd import entropy, soften, tempered_cross_entropy
 from fedkd.losses.subclass.assignment import SubclassConfig, fit_bases, stack_scores
 from fedkd.losses.subclass.basis import Basis, head_directions, project_out
 
-Objective = Literal["decoupled", "joint"]
 Embeddings = TypeVar("Embeddings", Tensor, FloatArray)
 
 
@@ -123,18 +120,15 @@ def lelp_loss(
     targets: TensorLike,
     subclass_probs: TensorLike,
     *,
-    temperature: float = 4.0,
-    objective: Objective = "decoupled",
-    subclass_weight: float = 1.0,
+    temperature: float = 1.0,
     reduction: Reduction = "mean",
     validate_args: bool = True,
 ) -> Tensor:
     """Compute the LELP loss of a student with one output per class and subclass.
 
-    With p^τ = softmax(log p / τ), the ``joint`` objective is τ² KL(p^τ ⊗ r ‖ softmax(f / τ)) (Loo
-    et al., 2024, section 3), and the student's class logits are a = τ logsumexp_s(f / τ). The
-    ``decoupled`` objective is τ² KL(p^τ ‖ softmax(a / τ)) + λ Σ_c p^τ_c KL(r_c ‖ softmax(f_c)) with
-    a = logsumexp_s f. With one head per teacher, a and the terms in r are averaged over the heads.
+    With p^τ = softmax(log p / τ), the loss is τ² KL(p^τ ⊗ r ‖ softmax(f / τ)) (Loo et al., 2024,
+    section 3). To predict, use the class logits a = τ logsumexp_s(f / τ). With one head per
+    teacher, both are averaged over the heads.
 
     Args:
         logits: Student outputs f, shape (batch_size, num_classes, num_subclasses) or
@@ -143,9 +137,7 @@ def lelp_loss(
             (batch_size, num_classes), or integer class indices, shape (batch_size,).
         subclass_probs: Probabilities r from :class:`SubclassProjection`, shaped like ``logits``.
             Batch and teacher axes of size 1 are broadcast.
-        temperature: Softmax temperature τ of the class probabilities.
-        objective: ``decoupled``, or ``joint`` as in the paper.
-        subclass_weight: Weight λ in the decoupled objective.
+        temperature: Softmax temperature τ.
         reduction: ``mean`` or ``sum`` over samples, or ``none`` for shape (batch_size,).
         validate_args: Whether to check the values of tensors, which waits for their GPU.
 
@@ -156,11 +148,7 @@ def lelp_loss(
         >>> lelp_loss(torch.zeros(1, 2, 2), [[0.5, 0.5]], [[[1.0, 0.0], [0.0, 1.0]]])
         tensor(0.6931)
     """
-    check_literal("objective", objective, Objective)
     check_positive(temperature=temperature)
-    check_non_negative(subclass_weight=subclass_weight)
-    if subclass_weight != 1 and objective == "joint":
-        raise ArgumentError("$key needs LELP's `objective='decoupled'`.", key="subclass_weight")
     check = should_check(logits, validate_args)
     logits = as_float("logits", logits, check=check)
     r = as_probs("subclass_probs", subclass_probs, logits, check=check)
@@ -177,21 +165,15 @@ def lelp_loss(
     p = soften(probs, temperature)
     q = p[:, None, :, None] * r / r.shape[1]
     within = (p * entropy(r).mean(dim=1)).sum(dim=1)
-    if objective == "joint":
-        losses = joint_cross_entropy(logits, q, temperature) - temperature**2 * within
-    else:
-        losses = decoupled_cross_entropy(logits, p, q, temperature, subclass_weight)
-        losses = losses - subclass_weight * within
-    return reduce(losses - temperature**2 * entropy(p), reduction)
+    losses = joint_cross_entropy(logits, q, temperature) - temperature**2 * (entropy(p) + within)
+    return reduce(losses, reduction)
 
 
 class LELPLoss(nn.Module):
     """The module form of :func:`lelp_loss`.
 
     Args:
-        temperature: Softmax temperature τ of the class probabilities.
-        objective: ``decoupled``, or ``joint`` as in the paper.
-        subclass_weight: Weight λ in the decoupled objective.
+        temperature: Softmax temperature τ.
         reduction: ``mean`` or ``sum`` over samples, or ``none``.
         validate_args: Whether to check the values of tensors, which waits for their GPU.
 
@@ -203,16 +185,12 @@ class LELPLoss(nn.Module):
     def __init__(
         self,
         *,
-        temperature: float = 4.0,
-        objective: Objective = "decoupled",
-        subclass_weight: float = 1.0,
+        temperature: float = 1.0,
         reduction: Reduction = "mean",
         validate_args: bool = True,
     ) -> None:
         super().__init__()
         self.temperature = temperature
-        self.objective = objective
-        self.subclass_weight = subclass_weight
         self.reduction = reduction
         self.validate_args = validate_args
 
@@ -229,30 +207,9 @@ class LELPLoss(nn.Module):
             targets,
             subclass_probs,
             temperature=self.temperature,
-            objective=self.objective,
-            subclass_weight=self.subclass_weight,
             reduction=self.reduction,
             validate_args=self.validate_args,
         )
-
-
-def decoupled_cross_entropy(
-    logits: Tensor, p: Tensor, q: Tensor, temperature: float, subclass_weight: float
-) -> Tensor:
-    """Return per-sample LELP loss (class + within-class terms) up to a constant, unvalidated.
-
-    Args:
-        logits: Student outputs, shape (batch_size, num_heads, num_classes, num_subclasses).
-        p: Softened class probabilities, shape (batch_size, num_classes).
-        q: Subclass targets with the shape of ``logits``. They sum to ``p`` over heads and
-            subclasses.
-        temperature: Softmax temperature of the class term.
-        subclass_weight: Weight of the within-class term.
-    """
-    class_logits = logits.logsumexp(dim=3)
-    within = (q * (class_logits.unsqueeze(3) - logits)).sum(dim=(1, 2, 3))
-    between = tempered_cross_entropy(class_logits.mean(dim=1), p, temperature, "none")
-    return subclass_weight * within + temperature**2 * between
 
 
 def joint_cross_entropy(logits: Tensor, q: Tensor, temperature: float) -> Tensor:

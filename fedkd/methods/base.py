@@ -116,7 +116,6 @@ class Requirements:
         geometry: Geometry of the ground cost, or None to use ``labels.geometry``.
         follow_ups: Kind and settings of each request for subclasses or embeddings, which a
             :class:`FollowUpMixin` sends after the teachers have predicted.
-        min_embedding_dim: Smallest usable dimension of the teachers' embeddings.
         one_output_per_class: Whether the student has one output per class, as warm starting needs.
         statistics: Names of the statistics whose totals it reads from ``Ensemble.statistics``. The
             scenario must list them in ``privacy.statistics``.
@@ -126,7 +125,6 @@ class Requirements:
     ground_cost: bool = False
     geometry: Geometry | None = None
     follow_ups: tuple[tuple[FollowUpKind, SubclassConfig], ...] = ()
-    min_embedding_dim: int = 1
     one_output_per_class: bool = True
     statistics: tuple[str, ...] = ()
 
@@ -219,6 +217,15 @@ class Method(BaseConfig):
 
         L-BFGS converges slowly where :meth:`loss` is not differentiable. When it trains a student
         on a fixed schedule, it therefore minimizes the smooth loss first.
+        """
+        return None
+
+    @property
+    def fallback(self) -> Method | None:
+        """The method to use instead if this one's pseudo-subclasses do not help, or None.
+
+        Trial students of both are compared on held-out transfer samples, without labels. The
+        fallback must need nothing of the clients that this method does not ask for.
         """
         return None
 

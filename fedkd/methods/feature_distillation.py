@@ -26,7 +26,7 @@ from fedkd.models.base import Classifier
 from fedkd.models.training.embeddings import last_layer
 from fedkd.transport.ground_cost import LabelSpace
 
-FULL_EMBEDDINGS = SubclassConfig(1, 1.0, "pca", null_projection=False, rotation="none")
+FULL_EMBEDDINGS = SubclassConfig(1, 1.0, "k-means")  # One cluster per class splits nothing.
 
 
 class FeatureMethod(TemperatureMethod, FollowUpMixin):

@@ -49,7 +49,7 @@ class FollowUpQuery:
 def follow_up_response(
     query: FollowUpQuery, embeddings: FloatArray, head: FloatArray | None, teacher: str, seed: int
 ) -> Float64Array:
-    """Compute the pseudo-subclass probabilities or projected embeddings that a query asks for.
+    """Compute the pseudo-subclass probabilities or embeddings that a query asks for.
 
     Args:
         query: The server's request.
@@ -63,8 +63,7 @@ def follow_up_response(
         Shape (num_samples, num_classes, num_subclasses), or (num_samples, dim) for embeddings.
     """
     split = replace(query.split, seed=derive_seed(seed, "", 0, "subclasses"))
-    if head is None:
-        split = replace(split, null_projection=False)
+    if head is None or query.kind == "embeddings":  # Embeddings are released in full.
         head = np.zeros((0, embeddings.shape[1]))
     if query.kind == "embeddings":
         return project_embeddings(embeddings, head, split)
@@ -74,14 +73,9 @@ def follow_up_response(
 
 def describe_query(kind: str, split: SubclassConfig, num_samples: int) -> str:
     """Describe released LELP pseudo-subclasses or embeddings for a client's privacy ledger."""
-    if kind == "subclasses" and split.splitter == "learned":
-        return f"{split.subclasses} subclasses learned during teacher training"
-    subject = f"{kind}, null projection {'on' if split.null_projection else 'off'}"
     if kind == "embeddings":
-        return subject
-    return (
-        f"{split.subclasses} {subject}, fitted on {num_samples} public samples ({split.splitter})"
-    )
+        return kind
+    return f"{split.subclasses} {kind}, fitted on {num_samples} public samples ({split.splitter})"
 
 
 def query_name(kind: str, split: SubclassConfig, membership: Float16Array) -> str:

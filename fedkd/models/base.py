@@ -224,9 +224,6 @@ class TrainableModel(ModelConfig):
         description="Train for exactly this many steps with a cosine learning rate schedule, "
         "instead of using `epochs` and early stopping.",
     )
-    num_subclasses: Annotated[int, Field(ge=2)] | None = Field(
-        None, description="Within-class clusters that a teacher learns per class, for LELP."
-    )
     loss: Literal["cross-entropy", "transport"] = Field(
         "cross-entropy",
         description="Training loss of a teacher. `transport` adds the optimal transport cost to "

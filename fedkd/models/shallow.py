@@ -53,7 +53,7 @@ class ShallowModel(TrainableModel):
         "lbfgs",
         description="`lbfgs` fits a linear model on the full batch with L2 regularization, for at "
         "most `max_steps` iterations. `sgd` takes minibatch steps. It is the default if you set "
-        "`hidden_size`, `num_subclasses`, `epochs`, `patience`, `learning_rate`, `weight_decay`, "
+        "`hidden_size`, `epochs`, `patience`, `learning_rate`, `weight_decay`, "
         "`batch_size` or `max_steps`.",
     )
     l2_strength: L2Strength = 0.5
@@ -61,14 +61,14 @@ class ShallowModel(TrainableModel):
     @model_validator(mode="before")
     @classmethod
     def _default_solver(cls, settings: dict[str, Any]) -> dict[str, Any]:
-        is_linear = not (settings.get("hidden_size") or settings.get("num_subclasses"))
+        is_linear = not settings.get("hidden_size")
         if is_linear and all(settings.get(key) is None for key in (*SGD_KEYS, "max_steps")):
             return settings
         return {"solver": "sgd"} | settings
 
     @model_validator(mode="after")
     def _check_solver(self) -> Self:
-        sgd_only = ("hidden_size", "num_subclasses", *SGD_KEYS)
+        sgd_only = ("hidden_size", *SGD_KEYS)
         for key in self.changed_keys(sgd_only if self.uses_lbfgs else ["l2_strength"]):
             message = f"$key is $value, which does not apply to `solver = '{self.solver}'`."
             hint = "Remove it, or choose the other solver."

@@ -9,7 +9,6 @@ from fedkd._utils.arrays import Float64Array
 from fedkd.methods.subclass_query import FollowUpQuery, follow_up_response
 from fedkd.models.base import Classifier
 from fedkd.models.training.embeddings import embed, head_weights
-from fedkd.models.training.subclass_distillation import learned_conditionals
 
 
 def compute_follow_up(
@@ -28,7 +27,4 @@ def compute_follow_up(
         Subclass probabilities of shape (num_samples, num_classes, num_subclasses), or embeddings
         of shape (num_samples, embedding_dim).
     """
-    split = query.split
-    if query.kind == "subclasses" and split.splitter == "learned":
-        return learned_conditionals(teacher, inputs, split.subclasses, split.beta)
     return follow_up_response(query, embed(teacher, inputs), head_weights(teacher), name, seed)

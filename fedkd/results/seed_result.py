@@ -78,6 +78,7 @@ class SeedResult:
         unread_steps: For each method, the steps of a shared run that only others asked for.
         num_private: The total size of the clients that the students learned from.
         comparison: How the student compares with the earlier one that it started from, if any.
+        fallbacks: The methods whose subclasses did not help, so that their student is ``kd``'s.
     """
 
     folder: RunDirectory
@@ -118,6 +119,7 @@ class SeedResult:
     unread_steps: Mapping[str, Sequence[str]] = field(default_factory=dict)
     num_private: int = 0
     comparison: str = ""
+    fallbacks: Sequence[str] = ()
 
     def write(self) -> None:
         """Write ``result.json``."""

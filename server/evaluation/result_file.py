@@ -59,6 +59,7 @@ def write_result(result: SeedResult, context: AnyContext) -> None:
         result,
         scenario=context.plan.name,
         choices=[str(choice) for choice in choices],
+        fallbacks=[e["method"] for e in folder.records("events") if e.get("code") == "fell_back"],
         class_names=manifest.class_names,
         num_transfer=manifest.num_transfer,
         num_augmented=manifest.num_augmented,

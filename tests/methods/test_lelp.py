@@ -7,6 +7,7 @@ from dataclasses import replace
 import numpy as np
 import pytest
 import torch
+from fedkd.methods.subclass_targets import missing_subclass_warnings
 from torch.nn import functional as F
 
 from fedkd.data.config import LabelsConfig
@@ -18,7 +19,6 @@ from fedkd.methods.kd import KD
 from fedkd.methods.lelp import LELP
 from fedkd.methods.spec import MethodSpec
 from fedkd.methods.subclass_query import follow_up_response
-from fedkd.methods.subclass_targets import missing_subclass_warnings
 from fedkd.models.output_layout import OutputLayout
 from tests.errors import raises
 

@@ -48,8 +48,6 @@ from fedkd.federation.privacy.guarantee import guarantees_by_client
 from fedkd.federation.privacy.secure_aggregation.masking import AGGREGATE_NAME
 from fedkd.federation.protocol.encoding import decode, prediction_mask
 from fedkd.federation.run_directory import RunDirectory, completed_seeds, started_seeds
-from fedkd.losses.subclass.assignment import SubclassConfig
-from fedkd.methods import parse_methods
 from fedkd.models import is_pretrained, parse_model
 from fedkd.results.seed_result import read_result
 
@@ -214,9 +212,7 @@ def audit_seed(
                 folder, scenario, predictions, max_samples, aggregated=aggregated
             )
             notes += found
-            methods = parse_methods(scenario.plan.method)
-            splits = [split for method in methods for _, split in method.requirements.follow_ups]
-            embeddings = attack_embeddings(folder, clients, splits, seed)
+            embeddings = attack_embeddings(folder, clients, seed)
         senders = {entry["client"] for entry in entries if entry["row_range"] is not None}
         trainable = {
             client: path
@@ -325,42 +321,33 @@ def read_predictions(
 
 
 def attack_embeddings(
-    folder: RunDirectory, clients: Sequence[str], splits: Sequence[SubclassConfig], seed: int
+    folder: RunDirectory, clients: Sequence[str], seed: int
 ) -> dict[str, dict[str, float | str]]:
     """Run the nearest-neighbor attack on each client that released embeddings.
 
     Args:
         folder: Run directory of one seed.
         clients: Names of all clients, in the order of their directories.
-        splits: Subclass settings of the methods that requested embeddings. The attack is skipped
-            if they project the embeddings differently.
         seed: Seed of the run.
 
     Returns:
         By client, the metrics of :func:`compare_embeddings`, or the ``reason`` for having none.
     """
-    spaces = {split.null_projection: split for split in splits}
     metrics: dict[str, dict[str, float | str]] = {}
     for index, client in enumerate(clients):
         files = sorted((folder.transfer_predictions / client).glob("embeddings-*.npy"))
         if not files:
             continue
-        if len(spaces) != 1:
-            metrics[client] = {"n": 0, "reason": "the methods use different embedding spaces"}
-            continue
         released = np.load(files[0], mmap_mode="r").astype(np.float64)
         released = released[np.isfinite(released).all(axis=1)]
-        (split,) = spaces.values()
-        private, held_out = (
-            _embed(folder.client(index), part, split) for part in ("private", "test")
-        )
+        private, held_out = (_embed(folder.client(index), part) for part in ("private", "test"))
         metrics[client] = compare_embeddings(released, private, held_out, seed)
     return metrics
 
 
-def _embed(client: Path, part: str, split: SubclassConfig) -> Float64Array:
+def _embed(client: Path, part: str) -> Float64Array:
     inputs = load_dataset(client / f"{part}.jsonl", missing_ok=True)["inputs"][:MAX_SAMPLES]
     if not inputs:
         return np.empty((0, 1))
-    vectors: Float64Array = import_app_module(PROBE_MODULE).probe_embeddings(client, inputs, split)
+    vectors: Float64Array = import_app_module(PROBE_MODULE).probe_embeddings(client, inputs)
     return vectors

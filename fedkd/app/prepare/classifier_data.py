@@ -361,16 +361,10 @@ def follow_up_error(
     if not isinstance(teacher, TrainableModel):
         message = f"{method.key!r} needs access to the teacher's layers, but $key is $value."
         return ModelError(message, key="model", value=teacher.model, hint="Try 'encoder' or 'mlp'.")
-    if split.splitter == "learned":
-        if teacher.num_subclasses == split.subclasses:
-            return None
-        message = f"{method.key!r} needs $key to be {split.subclasses}, but it is $value."
-        return ModelError(message, key="num_subclasses", value=teacher.num_subclasses)
     if _is_linear(teacher):
         message = f"{method.key!r} needs a hidden layer, but $key is 0."
         return ModelError(message, key="hidden_size", value=0, hint="Try 64.")
-    num_outputs = num_classes * (teacher.num_subclasses or 1)
-    min_dim = max(split.min_embedding_dim(num_outputs), method.requirements.min_embedding_dim)
+    min_dim = split.min_embedding_dim(num_classes)
     if teacher.feature_dim is None or teacher.feature_dim >= min_dim:
         return None
     return ModelError(

@@ -83,6 +83,7 @@ class SummaryRow:
         clients: The same metrics on each client's local test set.
         paired: Paired differences from the baseline method. Empty for that method itself.
         epsilon: The privacy cost for the clients: infinite without DP, and NaN if it is unknown.
+        note: What a reader must know about the model behind the name, if anything.
     """
 
     name: str
@@ -91,6 +92,12 @@ class SummaryRow:
     clients: Mapping[str, Mapping[str, MetricStats]]
     paired: Mapping[str, PairedDifference]
     epsilon: float
+    note: str = ""
+
+    @property
+    def label(self) -> str:
+        """The name, followed by any note."""
+        return f"{self.name} ({self.note})" if self.note else self.name
 
     @property
     def is_control(self) -> bool:
@@ -220,6 +227,8 @@ def summarize_metrics(
         metrics = _aggregate(seeds, titles)
         errors = {metric: _mean_error(seeds, PAIRED_BOOTSTRAP_ERROR, metric) for metric in titles}
         clients = _group_by_name([scores.get("clients") or {} for scores in seeds])
+        count = sum(name in result.experiment(name).fallbacks for result in results)
+        extent = f" in {count} of {len(results)} seeds" if count < len(results) else ""
         return SummaryRow(
             name=name,
             is_method=name in methods and not name.startswith(CONTROL_PREFIX),
@@ -227,6 +236,7 @@ def summarize_metrics(
             clients={client: _aggregate(scores, titles) for client, scores in clients.items()},
             paired={} if name == baseline else compare_rows(metrics, baseline_metrics, errors),
             epsilon=costs.epsilon(name),
+            note=f"subclasses did not help{extent}" if count else "",
         )
 
     return Summary(

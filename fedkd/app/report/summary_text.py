@@ -283,7 +283,7 @@ def overview_rows(results: Sequence[SeedResult], summary: Summary) -> list[list[
         traffic = [DASH] * 3 if cost is None else [f"{cost[0]:g}", *map(format_bytes, cost[1:])]
         if row.is_method and len(set(algorithms.values())) > 1:
             traffic[0] = f"{algorithms[row.name]} {traffic[0]}"
-        rows.append([row.name, *scores, *traffic, format_epsilon(row.epsilon)])
+        rows.append([row.label, *scores, *traffic, format_epsilon(row.epsilon)])
     return rows
 
 
@@ -360,7 +360,7 @@ def print_metrics(summary: Summary) -> None:
     lines = []
     for row in rows:
         scores = (format_interval(row.metrics[n].interval, m.decimals) for n, m in shown)
-        lines.append([row.name, *scores, format_epsilon(row.epsilon)])
+        lines.append([row.label, *scores, format_epsilon(row.epsilon)])
     _print_scores(["", *(metric.short_name or metric.title for _, metric in shown), "ε"], lines)
 
 
@@ -381,7 +381,7 @@ def _print_requested(summary: Summary) -> None:
     for row in rows:
         stats = (row.clients.get(site, {}).get(name) for site in sites)
         scores = (format_interval(s.interval if s else None, titles[name].decimals) for s in stats)
-        lines.append([row.name, *scores, format_epsilon(row.epsilon)])
+        lines.append([row.label, *scores, format_epsilon(row.epsilon)])
     print()
     print_table([f"{titles[name].short_name} by site", *sites, "ε"], lines)
 

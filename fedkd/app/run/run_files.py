@@ -12,7 +12,7 @@ from typing import Any
 
 import numpy as np
 
-from fedkd._utils.arrays import AnyArray, Int64Array
+from fedkd._utils.arrays import AnyArray
 from fedkd._utils.compute_settings import RuntimeConfig, default_device
 from fedkd._utils.files import write_arrays, write_json, write_text
 from fedkd._utils.format_version import write_marker
@@ -146,7 +146,7 @@ def write_federation(
         folder,
         federation,
         tests,
-        truth={"client": owner, **_fine_labels(federation), **_target_mean(federation)},
+        truth={"client": owner, **_target_mean(federation)},
         clients=_client_statistics(federation, teachers, attacks),
         inputs=get_task(scenario).input_hashes(scenario),
         cv_reason=reason_to_cross_validate(scenario, federation)
@@ -346,11 +346,3 @@ def _target_mean(federation: FederatedData) -> dict[str, AnyArray]:
     targets = [c.train.target for c in federation.clients if c.train.target is not None]
     values = np.concatenate([np.empty(0), *targets])
     return {"target_mean": np.array(values.mean())} if len(values) else {}
-
-
-def _fine_labels(federation: FederatedData) -> dict[str, Int64Array]:
-    """Encode the transfer samples' domains as integer labels, if every sample has a domain."""
-    domains = federation.transfer.domain
-    if not domains or "" in domains:
-        return {}
-    return {"fine": np.unique(domains, return_inverse=True)[1].astype(np.int64)}

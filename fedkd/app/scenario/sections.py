@@ -313,10 +313,9 @@ class ClassificationTables(BaseScenario):
 
     @model_validator(mode="after")
     def _check_student(self) -> Self:
-        message = "$key does not apply to students. Configure it in [teacher] or [[method]]."
-        for key in ("num_subclasses", "loss"):
-            if (value := self.student.settings.get(key)) is not None:
-                raise ScenarioError(message, key=f"student.{key}", value=value)
+        if (loss := self.student.settings.get("loss")) is not None:
+            message = "$key does not apply to students. Configure it in [teacher] or [[method]]."
+            raise ScenarioError(message, key="student.loss", value=loss)
         return self
 
     def _overrides(self) -> dict[str, Sequence[OverrideConfig]]:

@@ -20,7 +20,7 @@ _SEVERAL_ROUNDS_KEYS = (
     *("algorithm.digest_epochs", "algorithm.revisit_epochs", "algorithm.patience"),
 )
 # In every protocol, the sites' own models read the other keys of `[teacher]`, such as `epochs`.
-_TEACHER_KEYS = ("teacher.loss", "teacher.num_subclasses", "release.encoding", "release.top_k")
+_TEACHER_KEYS = ("teacher.loss", "release.encoding", "release.top_k")
 _BIAS_KEYS = ("release.bias_estimator", "release.num_bias_inputs")
 _STUDENT_KEYS = (
     *("student", "server", "metrics", "run.baselines", "clients.evaluate_student"),
@@ -29,7 +29,7 @@ _STUDENT_KEYS = (
 _TRAINING_KEYS = tuple(
     f"{table}.{key}"
     for table in ("teacher", "teacher.override.*")
-    for key in (*SCHEDULE_KEYS, "loss", "num_subclasses", "solver", "l2_strength")
+    for key in (*SCHEDULE_KEYS, "loss", "solver", "l2_strength")
 )
 _NO_TEACHERS = "the clients send statistics or votes, and no teacher's predictions"
 
@@ -118,7 +118,7 @@ def _missing_parts(scenario: Scenario, plan: Plan) -> dict[str, str]:
         return {}
     reasons = dict.fromkeys(_TRAINING_KEYS, "decides how the clients' models are trained")
     if any(baseline.name == "local-only" for baseline in scenario.baseline):  # It has a schedule.
-        reasons = {k: text for k, text in reasons.items() if k.endswith(("loss", "num_subclasses"))}
+        reasons = {k: text for k, text in reasons.items() if k.endswith("loss")}
     teacher_keys = ["aggregation.instance_weights", "method.*.aggregation.instance_weights"]
     if not algorithm.aggregates_predictions:
         method_keys = (f"method.*.{key}" for key in (*WEIGHTING_KEYS, "aggregation"))

@@ -1,8 +1,9 @@
 """Assignment of samples to pseudo-subclasses (LELP, Loo et al., arXiv 2409.20449, section 3).
 
 1. Project a teacher's transfer set embeddings onto the null space of its classification head.
-2. Run PCA per class and rotate the axes to even out their variances.
-3. Apply a softmax to the PCA scores to get p(subclass | class).
+2. Score each sample against each subclass. The paper runs PCA per class, and rotates the axes to
+   even out their variances. Our default uses the distances to per-class k-means centers.
+3. Apply a softmax to the scores to get p(subclass | class).
 """
 
 from __future__ import annotations
@@ -19,17 +20,15 @@ from fedkd.errors import ReleaseError, ScenarioError
 from fedkd.losses.subclass.basis import (
     MAX_EXACT_PCA_DIM,
     Basis,
-    Rotation,
     head_directions,
     pca_basis,
     project_out,
-    random_basis,
     randomized_pca_basis,
     rotate,
 )
 from fedkd.losses.subclass.class_moments import class_moments
 
-Splitter = Literal["pca", "random-projection", "k-means", "random", "uniform", "learned"]
+Splitter = Literal["k-means", "pca", "random"]
 MIN_KMEANS_WEIGHT = 0.01  # relative to the largest; skipping the rest keeps many classes fast
 
 
@@ -40,29 +39,22 @@ class SubclassConfig:
     Attributes:
         subclasses: Number of subclasses per class.
         beta: Softmax temperature, relative to the root mean square of the scores.
-        splitter: ``pca`` as in the paper, ``learned`` for trained subclass outputs, or an ablation.
-        null_projection: Whether to project out the directions used by the classification head.
-        rotation: Rotation applied to the principal axes.
-        seed: Base seed of the rotations. It is set locally and not sent in requests.
+        splitter: ``k-means``, ``pca`` as in the paper, or ``random`` as a control.
+        seed: Base seed of the random choices. It is set locally and not sent in requests.
     """
 
     subclasses: int = 5
     beta: float = 0.25
     splitter: Splitter = "pca"
-    null_projection: bool = True
-    rotation: Rotation = "random"
     seed: int = 0
 
     def min_embedding_dim(self, num_classes: int) -> int:
         """Return the smallest embedding dimension with one PCA axis per LELP pseudo-subclass."""
-        if self.splitter != "pca":
-            return 1
-        return self.subclasses + (num_classes if self.null_projection else 0)
+        return self.subclasses + num_classes if self.splitter == "pca" else 1
 
     def to_fields(self) -> dict[str, int | float | str]:
         """Return the settings that all clients share, which identify stored replies."""
-        settings = {name: value for name, value in asdict(self).items() if name != "seed"}
-        return settings | {"null_projection": int(self.null_projection)}
+        return {name: value for name, value in asdict(self).items() if name != "seed"}
 
 
 def subclass_conditionals(
@@ -90,8 +82,6 @@ def subclass_conditionals(
         ScenarioError: If the embedding dimension is too small.
     """
     count = split.subclasses
-    if split.splitter == "uniform":
-        return np.full((*membership.shape, count), 1 / count)
     if split.splitter == "random":
         generator = make_rng(split.seed, teacher, 0, "random subclasses")
         return np.eye(count)[generator.integers(count, size=membership.shape)]
@@ -142,12 +132,9 @@ def fit_bases(
     for label, (weights, count, generator) in enumerate(_per_class(membership, split, teacher)):
         if not moments:
             basis = randomized_pca_basis(features, weights, count, seed)
-        elif split.splitter == "random-projection":
-            bases.append(random_basis(moments[label], count, generator))
-            continue
         else:
             basis = pca_basis(moments[label], count)
-        bases.append(rotate(basis, generator) if split.rotation == "random" else basis)
+        bases.append(rotate(basis, generator))
     return bases
 
 
@@ -176,7 +163,7 @@ def _per_class(
 def project_embeddings(
     embeddings: FloatArray, head: FloatArray, split: SubclassConfig
 ) -> Float64Array:
-    """Validate LELP embeddings; optionally project them onto the classifier head's null space.
+    """Validate LELP embeddings, and project them onto the classifier head's null space.
 
     Args:
         embeddings: Teacher embeddings, shape (num_samples, dim).
@@ -195,9 +182,9 @@ def project_embeddings(
             f"LELP needs at least {min_dim} embedding dimensions, but the teacher has $value.",
             value=dim,
             code="embedding_too_small",
-            hint="Use a wider teacher, lower `num_subclasses` or set `null_projection = false`.",
+            hint="Use a wider teacher, or lower `num_subclasses`.",
         )
-    return project_out(values, head_directions(head)) if split.null_projection else values
+    return project_out(values, head_directions(head))
 
 
 def supported_subclasses(num_subclasses: int, num_samples: float) -> int:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import Literal
 
 import numpy as np
 import scipy
@@ -12,7 +11,6 @@ from fedkd._utils.arrays import Float64Array, FloatArray
 from fedkd.errors import ModelError
 from fedkd.losses.subclass.class_moments import Moments
 
-Rotation = Literal["random", "none"]
 MAX_EXACT_PCA_DIM = 2048
 RANK_TOLERANCE = 1e-10
 
@@ -30,6 +28,8 @@ def head_directions(weights: FloatArray) -> Float64Array:
     if head.ndim != 2 or not np.isfinite(head).all():
         message = "The teacher's head weights (shape $value) must be a finite matrix."
         raise ModelError(message, value=head.shape, code="invalid_head", hint="Retrain it.")
+    if not len(head):
+        return head
     if len(head) == 1:
         head = np.concatenate([np.zeros_like(head), head])
     centered = head - head.mean(axis=0)
@@ -104,14 +104,6 @@ def randomized_pca_basis(
     centered = (embeddings - mean) * np.sqrt(normalized)[:, None]
     _, singular_values, axes = randomized_svd(centered, num_components, random_state=seed % 2**32)
     return _from_eigenpairs(mean, singular_values**2, axes.T)
-
-
-def random_basis(moments: Moments, num_components: int, generator: np.random.Generator) -> Basis:
-    """Return random orthonormal directions, as an ablation of PCA."""
-    dim = len(moments.mean)
-    directions = np.linalg.qr(generator.normal(size=(dim, min(num_components, dim))))[0]
-    variances = np.einsum("ds,de,es->s", directions, moments.covariance, directions)
-    return Basis(moments.mean, directions, _radius(variances))
 
 
 def rotate(basis: Basis, generator: np.random.Generator) -> Basis:

@@ -77,7 +77,7 @@ class BagOfWords(ShallowModel):
     model: Literal["bow"] = "bow"
     epochs: Epochs = Field(None, description=f"Maximum training epochs (default {default_epochs}).")
     learning_rate: LearningRate = Field(
-        0.015, description="Initial learning rate. The default is 0.0025 with a hidden layer."
+        0.015, description="Initial learning rate. The default is 0.01 with a hidden layer."
     )
     weight_decay: WeightDecay = 0.0
     patience: Patience = 3
@@ -90,7 +90,7 @@ class BagOfWords(ShallowModel):
     @model_validator(mode="before")
     @classmethod
     def _default_learning_rate(cls, settings: dict[str, Any]) -> dict[str, Any]:
-        return {"learning_rate": 0.0025} | settings if settings.get("hidden_size") else settings
+        return {"learning_rate": 0.01} | settings if settings.get("hidden_size") else settings
 
     @property
     def feature_dim(self) -> int | None:

@@ -123,8 +123,7 @@ class ModuleModel(TrainableModel):
         name = short_name(self.factory)
         trial = "prediction"
         try:
-            num_outputs = num_classes * (self.num_subclasses or 1)
-            classifier = self.build(num_outputs, seed=0, public_inputs=samples)
+            classifier = self.build(num_classes, seed=0, public_inputs=samples)
             inputs = classifier.featurize(samples)
             rows = np.arange(len(samples))
             with keep_on_device(classifier):

@@ -5,13 +5,13 @@ from __future__ import annotations
 import numpy as np
 import pytest
 import torch
-from torch.nn import functional as F
-
-from fedkd.models.output_layout import OutputLayout
 from fedkd.models.training.subclass_distillation import (
     subclass_auxiliary_loss,
     subclass_training_loss,
 )
+from torch.nn import functional as F
+
+from fedkd.models.output_layout import OutputLayout
 
 RNG = torch.Generator().manual_seed(0)
 

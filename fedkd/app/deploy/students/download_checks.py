@@ -33,7 +33,7 @@ from fedkd.distillation.classifier import TrainedClassifier
 from fedkd.errors import ReleaseError
 from fedkd.federation.protocol.job import PublicData
 from fedkd.methods import METHODS, parse_methods
-from fedkd.methods.lelp import LELP, NUM_CLUSTERS
+from fedkd.methods.lelp import LELP
 from fedkd.models import parse_model
 from fedkd.models.base import Classifier
 from fedkd.models.hf.encoder import MODULES_DIR
@@ -184,7 +184,7 @@ def _check_subclasses(student: Classifier, scenario: Scenario) -> None:
     methods = parse_methods(scenario.method)
     if any(method.name not in METHODS.builtin_paths for method in methods):
         return  # A plugin's method may train any outputs.
-    counts = [m.num_subclasses or NUM_CLUSTERS for m in methods if isinstance(m, LELP)]
+    counts = [m.split.subclasses for m in methods if isinstance(m, LELP)]
     if student.layout.num_subclasses > max(counts, default=0):
         raise unapproved_error("num_subclasses", student.layout.num_subclasses)
     if student.layout.num_heads > scenario.clients.count + 1:  # The server can be a teacher too.

@@ -79,5 +79,5 @@ def _score_row(row: SummaryRow, summary: Summary) -> ScoreRow:
     if row.is_control:
         return ScoreRow(row.name, cells, "control", "CE^γ control", epsilon)
     if row.name == summary.baseline:
-        return ScoreRow(row.name, cells, "baseline", "reference", epsilon)
-    return ScoreRow(row.name, cells, epsilon=epsilon)
+        return ScoreRow(row.name, cells, "baseline", row.note or "reference", epsilon)
+    return ScoreRow(row.name, cells, tag=row.note, epsilon=epsilon)

@@ -104,7 +104,7 @@ def key_for_independent_teachers(tables: ClassificationTables) -> str:
     changed = aggregation.model_dump(exclude_defaults=True, exclude={"max_client_weight"})
     is_set = {
         **{f"aggregation.{key}": True for key in changed},
-        **{f"teacher.{key}": key in tables.teacher.settings for key in ("loss", "num_subclasses")},
+        "teacher.loss": "loss" in tables.teacher.settings,
         "method.0.name": bool(method.requirements.follow_ups),
         "method.0.weights": method.weights == "bias",
         "method.0.normalize_weights": not method.normalize_weights,

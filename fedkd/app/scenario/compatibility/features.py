@@ -183,9 +183,6 @@ MASKED_CONFIDENCE_WEIGHTS = Feature(
     finders.masked_confidence_weights,
     remedy="Use 'size' or 'uniform', or set `algorithm.name = 'one-shot'`.",
 )
-ORACLE_SPLITTER = Feature(
-    "the 'oracle' splitter", keys("method.*.splitter", where=lambda value: value == "oracle")
-)
 
 # Aggregation
 LOCAL_PRIOR_CORRECTION = Feature(
@@ -283,9 +280,6 @@ PRETRAINED_TEACHERS = Feature(
 ESTIMATOR_TEACHERS = Feature(
     "scikit-learn teachers",
     keys("teacher.model", where=_is_estimator, given=_has_one_teacher_model),
-)
-SUBCLASS_TEACHER = Feature(
-    "a teacher with subclasses", keys("teacher.num_subclasses", "teacher.override.*.num_subclasses")
 )
 TRANSPORT_TEACHER = Feature(
     "the transport loss for teachers",

@@ -69,7 +69,6 @@ _PRIVACY = (
 )
 
 _NO_ENSEMBLE = "only a single teacher can continue training"
-_NO_SUBCLASSES = "the additional training has no subclass labels"
 _TRAINING = (
     Rule(
         f.ROBUST_MEAN,
@@ -81,9 +80,6 @@ _TRAINING = (
     Rule(f.EXTRA_OUTPUTS, f.ROUNDS, "such a student cannot continue from the previous round"),
     Rule(f.ENSEMBLE_MECHANISM, f.ROUNDS, _NO_ENSEMBLE),
     Rule(f.ENSEMBLE_MECHANISM, f.PRETRAINING, _NO_ENSEMBLE),
-    Rule(f.SUBCLASS_TEACHER, f.ROUNDS, _NO_SUBCLASSES),
-    Rule(f.SUBCLASS_TEACHER, f.PRETRAINING, _NO_SUBCLASSES),
-    Rule(f.TRANSPORT_TEACHER, f.SUBCLASS_TEACHER, "subclasses have no ground cost"),
     Rule(f.LARGE_QUORUM, f.ROUNDS, "no round could reach it", "Lower it, or sample more clients."),
     Rule(
         f.SAMPLES_PER_ROUND,
@@ -132,7 +128,6 @@ _ANCHORED = (
 
 _DATA = (
     Rule(f.AUGMENTATION, f.SAMPLES_PER_ROUND, "the rounds only divide the original samples"),
-    Rule(f.AUGMENTATION, f.ORACLE_SPLITTER, "augmented samples have no true subclass"),
     Rule(f.BASELINES, f.NO_TEST_SET, "there is nothing to evaluate them on"),
     Rule(f.CLIENT_EVALUATION, f.NO_TEST_SET, "the clients have no test data either"),
     Rule(f.CROSS_VALIDATION, f.UNLABELED, "there are no labels to score the folds on"),
@@ -161,7 +156,6 @@ _SAMPLED = (
     ),
     Rule(f.TRANSFER_SOURCE, f.SAMPLED, "there is only one transfer set"),
     Rule(f.AUGMENTATION, f.SAMPLED, "clients download no samples", "Raise `max_samples` instead."),
-    Rule(f.SAMPLED, f.ORACLE_SPLITTER, _NEEDS_REAL_SAMPLES),
     Rule(f.CLASS_SUM_STATISTIC, f.SAMPLED, _NEEDS_REAL_SAMPLES),
     Rule(
         f.NO_TEACHERS,

@@ -106,12 +106,10 @@ class TeacherSetup:
             return model
         return model.for_client(num_samples, len(self.class_names))
 
-    def build(
-        self, public: Sequence[str], *, fit_inputs: Sequence[Any], num_outputs: int | None = None
-    ) -> Classifier:
+    def build(self, public: Sequence[str], *, fit_inputs: Sequence[Any]) -> Classifier:
         """Build an untrained teacher with features fitted on ``fit_inputs``."""
         return parse_model(self.model, "teacher").build(
-            num_outputs or len(self.class_names),
+            len(self.class_names),
             seed=self.seed,
             public_inputs=public,
             fit_inputs=fit_inputs,
