@@ -121,8 +121,8 @@ SCENARIOS: dict[str, dict[str, Any]] = {
         "teacher": {"model": "mlp", "hidden_sizes": [16], "max_steps": 40, "batch_size": 64},
         "student": {"model": "mlp", "hidden_sizes": [16], "max_steps": 40, "batch_size": 64},
         "method": [
-            *({"name": "lelp", "display_name": d, "split_at": d} for d in ("client", "server")),
-            {"name": "lelp", "display_name": "joint", "objective": "joint", "beta": 1.0},
+            {"name": "lelp"},
+            {"name": "lelp", "splitter": "pca", "beta": 1.0},
             {"name": "embedding-distillation"},
         ],
     },

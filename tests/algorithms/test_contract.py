@@ -27,7 +27,7 @@ ONE_METHOD = {"method": [{"name": "cross-entropy"}]}
 TWO_ROUNDS = {"algorithm": {"rounds": 2}}
 PLAIN_MEAN = ONE_METHOD | {"aggregation": {"prior_correction": "none", "instance_weights": "none"}}
 HIDDEN = {"model": "bow", "hidden_size": 16, "epochs": 2}
-LELP = {"name": "lelp", "objective": "decoupled", "splitter": "pca", "num_subclasses": 2}
+LELP = {"name": "lelp", "splitter": "pca", "num_subclasses": 2}
 
 
 def without_student(name, out):

@@ -266,7 +266,7 @@ def test_tuning_leaves_a_module_as_if_the_choice_had_been_given():
 
 
 def test_lelp_trains_a_module_with_one_output_per_subclass():
-    result = fedkd.distill(PROBS, X, network(3 * 5), method="lelp", embeddings=X, epochs=30)
+    result = fedkd.distill(PROBS, X, network(3 * 20), method="lelp", embeddings=X, epochs=30)
     assert (result.predict_proba(X).argmax(axis=1) == Y).mean() > 0.95
 
 

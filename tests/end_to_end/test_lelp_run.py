@@ -38,8 +38,14 @@ BOW = {"model": "bow", "hidden_size": 16, "epochs": 3}
 METHODS = [
     {"name": "kd", "temperature": 4},
     {"name": "lelp", "num_subclasses": 3, "splitter": "pca"},
-    {"name": "lelp", "num_subclasses": 3, "splitter": "pca", "objective": "joint"},
-    {"name": "lelp", "num_subclasses": 3, "split_at": "server"},
+    {
+        "name": "lelp",
+        "num_subclasses": 3,
+        "splitter": "pca",
+        "temperature": 4,
+        "display_name": "b",
+    },
+    {"name": "embedding-distillation"},
 ]
 FOLLOW_UP_FIELDS = {
     "request_id",
@@ -76,7 +82,7 @@ def traffic(tmp_path_factory):
 def test_each_lelp_variant_trains_a_usable_student(traffic):
     folder, _ = traffic
     result = read_json(folder.result)
-    expected = {"kd/4", "lelp/client/pca", "lelp/client/joint/pca", "lelp/server"}
+    expected = {"kd/4", "lelp/pca", "b", "embedding-distillation"}
     assert set(result["methods"]) == expected
     for key in expected:
         probs = trainer.predict_proba(
@@ -115,17 +121,14 @@ def test_lelp_replies_contain_only_requested_arrays_and_no_head_weights(traffic)
         assert head.astype(np.float16).tobytes()[:32] not in stream
 
 
-def test_released_embeddings_are_in_null_space_of_classifier_head(traffic):
+def test_released_embeddings_are_those_of_the_teacher(traffic):
     folder, _ = traffic
     client = load_client(folder.client(1))
     teacher = saved_classifier.load_classifier(client.folder / "teacher")
     texts = read_rows(folder.public / "transfer.jsonl")["text"]
     (file,) = (folder.transfer_predictions / client.config.name).glob("embeddings-*.npy")
     released = np.load(file).astype(np.float64)
-    head = head_weights(teacher)
-    residual = released @ (head - head.mean(axis=0)).T
-    before = embed(teacher, texts).astype(np.float64) @ (head - head.mean(axis=0)).T
-    assert np.abs(residual).max() < 2e-2 * np.abs(before).max()
+    np.testing.assert_allclose(released, embed(teacher, texts), rtol=1e-3, atol=1e-4)
 
 
 def test_privacy_ledgers_and_byte_counts_include_embedding_and_lelp_requests(traffic):
@@ -147,7 +150,7 @@ def test_privacy_ledgers_and_byte_counts_include_embedding_and_lelp_requests(tra
     descriptions = {
         entry["processing"] for entry in client_entries if entry["kind"] == "subclasses"
     }
-    split = SubclassConfig(3, 0.25, "pca", True, "random", 0)
+    split = SubclassConfig(3, 0.25, "pca")
     assert descriptions == {describe_query("subclasses", split, 150)}
     total = sum(sum(direction.values()) for direction in read_json(folder.result)["bytes"].values())
     assert total == sum(len(data) for *_, data in messages)
@@ -173,7 +176,7 @@ def test_pseudo_subclass_requests_are_idempotent_and_validated(traffic):
         if e["kind"] == "subclasses" and e["client"] == client.config.name
     }
     membership = np.fromfile(client.folder / "inputs/0" / entry / "arrays.bin", np.float16)
-    name = query_name("subclasses", SubclassConfig(3, 0.25, "pca", True, "random", 0), membership)
+    name = query_name("subclasses", SubclassConfig(3, 0.25, "pca"), membership)
     stored = np.load(folder.transfer_predictions / client.config.name / f"{name}.npy")
     texts = read_rows(folder.public / "transfer.jsonl")["text"]
     fields = {"step": entry, "start": 0, "stop": 5, "transfer_id": fingerprint(texts)}
@@ -236,9 +239,7 @@ def test_plan_estimates_upload_size_of_lelp_pseudo_subclass_probabilities(traffi
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    "name", ["lelp-digits", "lelp-ablations", "lelp-federated", "lelp-feature-distillation"]
-)
+@pytest.mark.parametrize("name", ["lelp-digits", "lelp-federated", "lelp-feature-distillation"])
 def test_lelp_scenarios_run(name, tmp_path):
     file = Path(__file__).with_name("scenarios") / f"{name}.toml"
     changes = [
@@ -252,23 +253,6 @@ def test_lelp_scenarios_run(name, tmp_path):
     result = read_json(run(load_scenario(file, changes)).result)
     assert result["num_transfer"] == {"lelp-digits": 150}.get(name, 300)
     assert all(metrics["accuracy"] > 0.4 for metrics in result["methods"].values())
-
-
-def test_lelp_can_release_pseudo_subclasses_learned_during_teacher_training(tmp_path):
-    method = {"name": "lelp", "splitter": "learned", "num_subclasses": 3, "objective": "joint"}
-    scenario = lelp_scenario(tmp_path, teacher=BOW | {"num_subclasses": 3}, method=[method])
-    folder = run(scenario)
-    client = load_client(folder.client(0))
-    teacher = saved_classifier.load_classifier(client.folder / "teacher")
-    texts = read_rows(folder.public / "transfer.jsonl")["text"]
-    fine = trainer.predict_proba(teacher.inner, texts).reshape(len(texts), -1, 3)
-    np.testing.assert_allclose(fine.sum(axis=2), trainer.predict_proba(teacher, texts), atol=1e-6)
-    (file,) = (folder.transfer_predictions / client.config.name).glob("subclasses-*.npy")
-    conditional = (fine ** (1 / 0.25)) / (fine ** (1 / 0.25)).sum(axis=2, keepdims=True)
-    np.testing.assert_allclose(np.load(file), conditional, atol=2e-3)
-    descriptions = {e.get("processing") for e in read_jsonl(client.folder / "ledger.jsonl")}
-    split = SubclassConfig(3, 0.25, "learned", True, "random", 0)
-    assert describe_query("subclasses", split, 150) in descriptions
 
 
 def test_feature_distillation_methods_fetch_embeddings_once_and_save_no_extra_layers(

@@ -59,10 +59,6 @@ def test_teacher_pretraining_supports_samples_per_round_if_only_clients_are_teac
     ("changes", "key"),
     [
         ({"server": SERVER | {"model_path": "student"}}, "server.pretrain_teachers"),
-        (
-            {"teacher": {"hidden_size": 8, "override": [{"clients": [1], "num_subclasses": 2}]}},
-            "teacher.override.0.num_subclasses",
-        ),
         ({"privacy": {"epsilon": 9, "mechanism": {"name": "pate"}}}, "privacy.mechanism"),
         (
             {"server": {"max_samples": 99}, "algorithm": {"rounds": 2, "samples_per_round": 70}},

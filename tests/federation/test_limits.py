@@ -23,7 +23,7 @@ from tests.end_to_end.small import run
 from tests.errors import events, raises
 from tests.topics.small_run import small_topics, small_word_queries
 
-LELP = {"name": "lelp", "splitter": "pca", "objective": "joint", "temperature": 1}
+LELP = {"name": "lelp", "splitter": "pca"}
 CONSENSUS = {"name": "consensus", "rounds": 3}
 VOTES = {
     "privacy.epsilon": 1,

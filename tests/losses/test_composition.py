@@ -135,8 +135,7 @@ def test_unchecked_loss_stays_on_the_device_and_reads_no_value(name):
     ("module", "function", "adapt", "options"),
     [
         (KDLoss, kd_loss, lambda loss: loss, {"temperature": 3}),
-        (LELPLoss, lelp_loss, with_subclasses, {"temperature": 3, "subclass_weight": 0.5}),
-        (LELPLoss, lelp_loss, with_subclasses, {"objective": "joint"}),
+        (LELPLoss, lelp_loss, with_subclasses, {"temperature": 3}),
         (
             TopicDistillationLoss,
             topic_distillation_loss,

@@ -166,21 +166,15 @@ def test_kd_loss_matches_kl_div(case, batch, num_classes, t):
     case.check(loss, t**2 * kl(soften(probs, t), logits.double() / t), logits)
 
 
-@pytest.mark.parametrize("options", [{"objective": "joint"}, {"subclass_weight": 0.7}])
 @property_settings
 @given(cases, st.lists(st.sampled_from([3, 2, 1]), min_size=3, max_size=4), temperatures)
-def test_lelp_loss_matches_kl_div(options, case, shape, t):
+def test_lelp_loss_matches_kl_div(case, shape, t):
     logits, (subclass_probs, r) = case.leaf(*shape), case.probs(*shape)
     targets, probs = case.probs(shape[0], shape[-2])
-    loss = lelp_loss(
-        logits, targets, subclass_probs, temperature=t, reduction=case.reduction, **options
-    )
+    loss = lelp_loss(logits, targets, subclass_probs, temperature=t, reduction=case.reduction)
     f, r = (x.double().reshape(shape[0], -1, *shape[-2:]) for x in (logits, r))
     p = soften(probs, t)
-    if "objective" in options:
-        expected = t**2 * kl((p[:, None, :, None] * r).flatten(2), f.flatten(2) / t).mean(1)
-    else:
-        expected = t**2 * kl(p, f.logsumexp(3).mean(1) / t) + 0.7 * (p * kl(r, f).mean(1)).sum(1)
+    expected = t**2 * kl((p[:, None, :, None] * r).flatten(2), f.flatten(2) / t).mean(1)
     case.check(loss, expected, logits)
 
 

@@ -72,8 +72,7 @@ ALL_METHODS: dict[str, Method] = {name: kind() for name, kind in METHODS.built_i
     "knot, barycenter": KNOT(objective="barycenter"),
     SMALL_EPSILON: KNOT(objective="sum", relative_reg=8e-4),
     "knot, closed form": KNOT(objective="sum", geometry="onehot"),
-    "lelp, joint": LELP(objective="joint"),
-    "lelp, server split": LELP(split_at="server"),
+    "lelp, pca": LELP(splitter="pca", temperature=4),
 }
 
 

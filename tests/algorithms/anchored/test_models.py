@@ -78,7 +78,7 @@ def test_boosted_trees_improve_the_student_beside_an_estimator_without_rounds(
 
 @pytest.mark.slow
 def test_lelp_student_keeps_what_the_rounds_learned(tmp_path, checkerboard):
-    method = {"name": "lelp", "splitter": "pca", "objective": "joint", "temperature": 1}
+    method = {"name": "lelp", "splitter": "pca"}
     folder = run(federation(tmp_path, checkerboard, method=[method], algorithm={"rounds": 3}))
     assert "subclasses" in {entry["kind"] for entry in folder.records("ledger")}
     first, final = scores(folder, "nll")

@@ -53,8 +53,8 @@ def audited(tmp_path_factory):
         tmp_path_factory.mktemp("audit"),
         public=True,
         teacher={"model": "bow", "hidden_size": 32, "max_steps": 100},
-        student={"model": "bow", "epochs": 1},
-        method=[{"name": "lelp", "split_at": "server", "num_subclasses": 2}],
+        student={"model": "bow", "hidden_size": 8, "epochs": 1},
+        method=[{"name": "embedding-distillation"}],
     )
     finished = fedkd.run(scenario, {"run.baselines": False})
     predictions_dir = finished.seeds[0].transfer_predictions

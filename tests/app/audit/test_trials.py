@@ -120,10 +120,10 @@ def test_chosen_queries_find_records_unless_all_words_are_dropped(run, tmp_path,
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("split_at", ["server", "client"])
-def test_audit_covers_embeddings_and_subclasses(run, tmp_path, split_at):
-    lelp = {"name": "lelp", "num_subclasses": 2, "split_at": split_at}
-    result = audit_random_labels(run, tmp_path, hidden_size=8, method=[lelp])
+@pytest.mark.parametrize("method", ["embedding-distillation", "lelp"])
+def test_audit_covers_embeddings_and_subclasses(run, tmp_path, method):
+    changes = {"method": [{"name": method}], "student": {"model": "bow", "hidden_size": 8}}
+    result = audit_random_labels(run, tmp_path, hidden_size=8, **changes)
     assert "combined" in result.pooled and "not_attacked" not in codes(result.notes)
 
 

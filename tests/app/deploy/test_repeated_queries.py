@@ -14,6 +14,7 @@ from tests.app.deploy.coordinator import ask, send_labels
 from tests.app.deploy.jobs import approve, run_job, submit
 from tests.app.deploy.reviews import configure, deploy_reviews, reviews, write_csv
 
+ONE_SHOT = "algorithm.name=one-shot"
 EVALUATE = ("teacher.num_features=64", "student.num_features=64", "clients.evaluate_student=true")
 
 
@@ -55,7 +56,8 @@ def test_each_lelp_split_is_served_for_one_version_of_the_consensus(tmp_path):
     root = tmp_path / "d"
     client = deploy_reviews(root)
     configure(client, teacher={"num_features": 64, "hidden_size": 32, "epochs": 2})
-    job = submit(root, "teacher.hidden_size=32", "student.hidden_size=8", "method=[{name='lelp'}]")
+    methods = "method=[{name='lelp', splitter='pca'}, {name='lelp'}]"
+    job = submit(root, "teacher.hidden_size=32", "student.hidden_size=8", methods, ONE_SHOT)
     line = " ".join(n for n in approve(client, job) if n.startswith("  subclasses"))
     assert "pca" in line and "k-means" in line
     run = job.runs[0]

@@ -56,19 +56,8 @@ DP_SGD = {"epsilon": 9, "mechanism": {"name": "dp-sgd"}}
         ({"student": {"model": "encoder", "name": "./gone"}}, {"key": "student.name"}),
         ({"teacher": {"model": "encoder", "name": "./gone"}}, {"key": "teacher.name"}),
         (
-            {
-                "method": [{"name": "lelp", "split_at": "server", "num_subclasses": 9}],
-                "teacher": HIDDEN,
-            },
-            {"key": "teacher.embedding", "value": 8, "mentions": "9"},
-        ),
-        (
-            {"method": [{"name": "lelp"}], "teacher": HIDDEN},
+            {"method": [{"name": "lelp", "splitter": "pca"}], "teacher": HIDDEN},
             {"key": "teacher.embedding", "value": 8, "mentions": "12"},
-        ),
-        (
-            {"method": [{"name": "lelp", "splitter": "learned"}], "teacher": {"num_subclasses": 3}},
-            {"key": "teacher.num_subclasses", "value": 3},
         ),
         (
             {

@@ -126,7 +126,6 @@ def test_unsuitable_generator_is_refused(tmp_path, name, changes):
 @pytest.mark.parametrize(
     ("tables", "written"),
     [
-        ({"method": [{"name": "lelp", "splitter": "oracle"}]}, {"method.0.splitter"}),
         (
             {"privacy": {"epsilon": 3}, "algorithm": {"rounds": 2, "name": "consensus"}},
             {"algorithm.rounds", "privacy.epsilon"},

@@ -71,7 +71,6 @@ OPTIONS = {
     "unnormalized": {"method": [{"name": "cross-entropy", "normalize_weights": False}]},
     "bias-weights": knot(weights="bias"),
     "one-shot": {"algorithm.name": "one-shot"},
-    "oracle": {"method": [{"name": "lelp", "splitter": "oracle"}]},
     "lelp-second": {"method": [{"name": "knot"}, {"name": "lelp"}]},
     "two-weights": {"method": [{"name": "knot"}, {"name": "kd", "weights": "uniform"}]},
     "two-caps": {
@@ -100,7 +99,6 @@ OPTIONS = {
     "indices": {"privacy.override": [{"clients": [0], "max_queries": 9}]},
     "own-teacher": {"teacher.override": first_client(hidden_size=4)},
     "pretrained": {"teacher.model": "callable", "teacher.function": "a:b"},
-    "subclasses": {"teacher.num_subclasses": 2},
     "transport": {"teacher.loss": "transport"},
     "shifts": {"clients.label_shifts": [0, 0, 0, 0, 0, 1]},
     "transformer": {"student.model": "transformer"},
@@ -234,9 +232,6 @@ EXPECTED = {
     "anchored synthetic statistics-only": ["algorithm.name"],
     "anchored bounded secure": ["algorithm.bounded"],
     # Rounds and the server's data
-    "consensus subclasses": ["teacher.num_subclasses"],
-    "pretraining subclasses": ["teacher.num_subclasses"],
-    "transport subclasses": ["teacher.loss"],
     "shifts deployed": ["clients.label_shifts"],
     "shifts unlabeled": ["clients.label_shifts"],
     "pretraining saved-model": ["server.pretrain_teachers"],
@@ -254,7 +249,7 @@ EXPECTED = {
     "sklearn server": ["server.warm_start"],
     "sklearn baseline": ["baseline.0.name"],
     # Data
-    **{f"augmented {name}": ["data.transfer.num_augmented"] for name in ("slices", "oracle")},
+    "augmented slices": ["data.transfer.num_augmented"],
     "no-test baseline": ["baseline"],
     "cv unlabeled": ["data.cv"],
     "cv shifts": ["data.cv"],
@@ -338,7 +333,6 @@ EXPECTED = {
     "synthetic table client-level": ["privacy.unit"],
     "synthetic own-transfer": ["data.transfer.source"],
     "synthetic augmented": ["data.transfer.num_augmented"],
-    "synthetic oracle": ["data.transfer.from"],
     "synthetic exact-sums": ["privacy.statistics.2.name"],
     "synthetic encoder server": ["server"],
     "generator": ["data.transfer.generator"],

@@ -160,13 +160,13 @@ def test_markers_stand_side_by_side_even_if_their_scores_are_equal():
     assert ax.bbox.x0 < pixels[0] and pixels[-1] < ax.bbox.x1
 
 
-@pytest.mark.parametrize(("other", "has_variant"), [("kd", False), ("lelp/server", True)])
+@pytest.mark.parametrize(("other", "has_variant"), [("kd", False), ("lelp/random", True)])
 def test_legend_names_variants_only_to_tell_them_apart(other, has_variant):
     curves = fake_curves()
-    names = {"knot": "lelp/client", "kd": other}
+    names = {"knot": "lelp/pca", "kd": other}
     points = tuple(replace(p, model=names.get(p.model, p.model)) for p in curves.points)
     label = make_figure(replace(curves, points=points)).legends[0].get_texts()[0].get_text()
-    assert label.startswith("LELP") and ("client" in label) == has_variant
+    assert label.startswith("LELP") and ("pca" in label) == has_variant
 
 
 def test_figure_that_the_user_saves_has_no_type_3_fonts(tmp_path):

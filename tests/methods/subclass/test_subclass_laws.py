@@ -124,7 +124,7 @@ def test_randomized_pca_recovers_exact_subspace():
     assert result.radius == pytest.approx(exact.radius, rel=1e-2)
 
 
-@pytest.mark.parametrize("splitter", ["pca", "random-projection", "k-means", "random", "uniform"])
+@pytest.mark.parametrize("splitter", ["pca", "k-means", "random"])
 def test_lelp_pseudo_subclass_probabilities_are_normalized_and_deterministic(splitter):
     embeddings, head, membership = teacher()
     split = SubclassConfig(splitter=splitter)

@@ -101,7 +101,7 @@ def test_lbfgs_refuses_a_loss_that_is_not_finite():
         fitted(BagOfWords(), lambda logits, _: logits.sum() * np.nan)
 
 
-@pytest.mark.parametrize("key", ["epochs", "batch_size", "hidden_size", "num_subclasses"])
+@pytest.mark.parametrize("key", ["epochs", "batch_size", "hidden_size"])
 def test_minibatch_settings_are_never_ignored(key):
     assert BagOfWords(**{key: 2}).solver == "sgd"
     with raises(ScenarioError, key=f"student.{key}"):

@@ -1,4 +1,4 @@
-"""Gradient and numerical stability of the decoupled LELP loss."""
+"""Gradient and numerical stability of the joint LELP loss."""
 
 from __future__ import annotations
 
@@ -6,19 +6,18 @@ from functools import partial
 
 import torch
 
-from fedkd.losses.lelp import decoupled_cross_entropy
+from fedkd.losses.lelp import joint_cross_entropy
 
 
 def make_inputs(dtype: torch.dtype):
     rng = torch.Generator().manual_seed(0)
     logits = 5 * torch.randn(9, 2, 3, 5, generator=rng, dtype=dtype)
-    p = torch.rand(9, 3, generator=rng, dtype=dtype).softmax(dim=1)
     q = torch.rand(logits.shape, generator=rng, dtype=dtype)
     q[::4, 0] = 0.0  # missing predictions of one teacher
-    return logits, partial(decoupled_cross_entropy, p=p, q=q, temperature=3.0, subclass_weight=0.7)
+    return logits, partial(joint_cross_entropy, q=q, temperature=3.0)
 
 
-def test_lelp_decoupled_loss_gradient_matches_finite_differences():
+def test_lelp_joint_loss_gradient_matches_finite_differences():
     logits, loss = make_inputs(torch.float64)
     assert torch.autograd.gradcheck(loss, logits.requires_grad_(), eps=1e-6, atol=1e-7)
 
