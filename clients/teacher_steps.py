@@ -32,6 +32,7 @@ from fedkd.federation.releases.predictions import Probabilities
 from fedkd.federation.releases.replies import Evaluation
 from fedkd.federation.releases.steps import Outputs, Scalars, TeacherProbabilities
 from fedkd.federation.schedule import Step
+from fedkd.models import is_pretrained
 from fedkd.models.base import Classifier
 
 from .client import Client
@@ -41,6 +42,7 @@ from .release_parts import is_masked, release_chunk, requested_rows
 from .state import step_dir
 from .teachers.classifier_client import ClassifierClient
 from .teachers.masked_predictions import mask_probabilities
+from .teachers.pretrained import hidden_layers_error
 
 
 def serve_teacher_step(
@@ -166,6 +168,8 @@ class _TeacherView:
 
     def outputs(self, key: str, compute: Callable[[Classifier], Float64Array]) -> GenericArray:
         if self._step.has_own_entry:  # Runs share a cache, and another algorithm may use this key.
+            if is_pretrained(self._teacher.client.config.teacher.model):  # It has no `Classifier`.
+                raise hidden_layers_error(self._teacher.client)
             job = self._teacher.client.config.algorithm
             assert job is not None
             key = digest([key, ALGORITHMS.parse(job.settings, "algorithm"), self._inputs_digest()])

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import argparse
 import hashlib
+import os
 import re
 import tomllib
 from collections.abc import Iterator
@@ -20,6 +21,7 @@ from typing import Any
 
 import matplotlib as mpl
 import numpy as np
+import pandas as pd
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 
@@ -39,6 +41,18 @@ from fedkd.results.seed_result import read_result
 RESULTS = Path(__file__).parents[1] / "results" / "methods.json"
 SEEDS = (0, 1, 2)
 WITHIN_DOMAIN_COST = 0.25
+TEXT_TASKS = {
+    "clinc150": "CLINC150, merged",
+    "banking77": "Banking77, merged",
+    "ag_news": "AG News",
+    "sentiment140": "Sentiment140",
+}
+MERGED_TASKS = ("clinc150", "banking77")  # Their class is the parity of the original one's index.
+TEXT_SETTINGS: dict[str, dict[str, Any]] = {
+    "public": {},
+    "synthetic": {"data.transfer.from": "synthetic"},
+    "dirichlet": {"clients.partition": {"by": "dirichlet", "alpha": 0.5}},
+}
 TITLES = {
     "knot/sum": "KNOT, `sum`",
     "knot": "KNOT",
@@ -47,8 +61,8 @@ TITLES = {
     "median": "Cross-entropy to the median",
     "kd": "Tuned KD",
     "lelp": "LELP",
+    "lelp/pca": "LELP with PCA",
     "lelp/random": "Random subclasses",
-    "lelp/oracle": "True subclasses",
 }
 
 
@@ -62,6 +76,7 @@ class Case:
         reference: The student that the others are compared with.
         changes: Values that replace the scenario's, by dotted key.
         metric: "accuracy", or "error" for the absolute error with minimum-cost decoding.
+        task: The dataset from which :func:`write_text_task` makes ``data.source``, if any.
     """
 
     title: str
@@ -69,6 +84,7 @@ class Case:
     reference: str = "kd"
     changes: dict[str, Any] = field(default_factory=dict)
     metric: str = "accuracy"
+    task: str = ""
 
 
 def _temperature_scenario(source: str, model: dict[str, Any], **clients: Any) -> dict[str, Any]:
@@ -82,6 +98,13 @@ def _temperature_scenario(source: str, model: dict[str, Any], **clients: Any) ->
 
 
 _ONE_TEACHER = _temperature_scenario("clinc150", MINILM, count=1)
+_LELP_IN_ROUNDS = {
+    "data": {"transfer": {"from": "train", "max_samples": 3000}},
+    "clients": {"count": 4},
+    "teacher": MINILM | {"max_length": 48, "hidden_size": 256},
+    "student": {"model": "bow", "hidden_size": 64},
+    "method": [{"name": "lelp"}, {"name": "kd"}],
+}
 CASES = {
     "knot/biased": Case(
         "One biased rater", "knot-biased-rater", reference="cross-entropy", metric="error"
@@ -99,9 +122,13 @@ CASES = {
         "Banking77, non-IID",
         _temperature_scenario("banking77", MINILM, count=10, partition=PARTITIONS["non-iid"]),
     ),
-    "lelp/clinc150": Case("CLINC150, 1 teacher", "lelp-clinc150"),
-    "lelp/clients": Case("CLINC150, 5 teachers", "lelp-clinc150", changes={"clients.count": 5}),
-    "lelp/images": Case("Fashion-MNIST, CNN", "lelp-fashion-mnist"),
+    **{
+        f"lelp/{setting}/{task}": Case(title, _LELP_IN_ROUNDS, changes=changes, task=task)
+        for setting, changes in TEXT_SETTINGS.items()
+        for task, title in TEXT_TASKS.items()
+    },
+    "lelp/clinc150": Case("`lelp-clinc150`", "lelp-clinc150"),
+    "lelp/sst2": Case("`lelp-sst2`", "lelp-sst2"),
 }
 # The cases in each table of a page, by the table's marker. A page plots its first table.
 PAGES = {
@@ -109,7 +136,10 @@ PAGES = {
         "raters": ("knot/biased", "knot/unbiased"),
         "temperature": ("knot/clinc150", "knot/tree", "knot/banking77"),
     },
-    "lelp": {"subclasses": ("lelp/clinc150", "lelp/clients", "lelp/images")},
+    "lelp": {
+        **{name: tuple(f"lelp/{name}/{task}" for task in TEXT_TASKS) for name in TEXT_SETTINGS},
+        "one-shot": ("lelp/clinc150", "lelp/sst2"),
+    },
 }
 
 
@@ -120,6 +150,20 @@ def tree_cost() -> Float64Array:
     domains = np.array(train.domain)[np.unique(train.label, return_index=True)[1]]
     cost = np.where(domains[:, None] == domains, WITHIN_DOMAIN_COST, 1.0)
     return np.asarray(cost * (1 - np.eye(len(cost))))
+
+
+def write_text_task(task: str, folder: Path) -> str:
+    """Write 7,000 training and 2,000 test texts of a dataset in ``FEDKD_DATA``; return the path."""
+    source = Path(os.environ["FEDKD_DATA"], task)
+    classes = sorted(set(pd.read_csv(source / "train.csv").label))
+    (folder / task).mkdir()
+    for file, size in (("train.csv", 7000), ("test.csv", 2000)):
+        frame = pd.read_csv(source / file)[["text", "label"]].dropna().drop_duplicates("text")
+        frame = frame.sample(frac=1, random_state=0)[:size]
+        labels = frame.label.map(classes.index)
+        frame["label"] = labels % 2 if task in MERGED_TASKS else labels
+        frame.to_csv(folder / task / file, index=False)
+    return str(folder / task)
 
 
 def scenario_tables(case: Case) -> dict[str, Any]:
@@ -137,6 +181,8 @@ def measure(case: Case, seed: int, folder: Path) -> dict[str, dict[str, float]]:
     """Run one seed and return each student's metrics."""
     tables = scenario_tables(case) | {"seeds": [seed]}
     tables["run"]["output_dir"] = str(folder)
+    if case.task:
+        tables["data"]["source"] = write_text_task(case.task, folder)
     if case.changes.get("labels.geometry") == "matrix":
         np.save(folder / "cost.npy", tree_cost())
         tables["labels"]["matrix"] = str(folder / "cost.npy")
@@ -145,6 +191,8 @@ def measure(case: Case, seed: int, folder: Path) -> dict[str, dict[str, float]]:
     students = {}
     for name in filter(TITLES.__contains__, result.methods):
         scores = {metric: result.methods[name][metric] for metric in ("accuracy", "ece")}
+        if name == "lelp":
+            scores["fell_back"] = name in result.experiment(name).fallbacks
         if case.metric == "error":
             probs = arrays[f"probs/{name}"].astype(np.float64)
             levels = np.arange(probs.shape[1])
@@ -155,11 +203,12 @@ def measure(case: Case, seed: int, folder: Path) -> dict[str, dict[str, float]]:
     return students
 
 
-def scores_by_student(name: str) -> dict[str, list[float]]:
+def scores_by_student(name: str, metric: str = "") -> dict[str, list[float]]:
     """Return each student's stored scores in a case, in the order of the seeds."""
     runs = [run["students"] for run in read_results(RESULTS) if run["case"] == name]
     students = [student for student in TITLES if runs and student in runs[0]]
-    return {s: [run[s][CASES[name].metric] for run in runs] for s in students}
+    metric = metric or CASES[name].metric
+    return {s: [run[s][metric] for run in runs] for s in students if metric in runs[0][s]}
 
 
 def _format(interval: Interval, sign: str = "") -> str:
@@ -186,6 +235,9 @@ def table_lines(names: tuple[str, ...]) -> Iterator[str]:
                 difference = paired_difference(scores[student], scores[reference])
                 cells.append(_format(difference.interval, "+"))
         yield f"| {TITLES[student]} | {' | '.join(cells)} |"
+    if "lelp" in measured:
+        counts = (sum(scores_by_student(name, "fell_back").get("lelp", ())) for name in names)
+        yield f"| Seeds in which LELP fell back to KD | {' | '.join(f'{n:g}' for n in counts)} |"
 
 
 def page_file(page: str) -> Path:

@@ -21,7 +21,6 @@ from fedkd.federation.misbehavior import read_misbehavior
 from fedkd.federation.protocol.encoding import probability_dtype
 from fedkd.federation.protocol.input_encoding import flatten_arrays, unpack_arrays
 from fedkd.federation.releases.steps import Predictions, Sums
-from fedkd.models.base import Classifier
 
 from ..app import gated
 from ..site import LocalSite
@@ -64,7 +63,7 @@ class Adversary(ClassifierClient):
         claimed = self.attack.claimed_class_counts(probs)
         return np.asarray(claimed / claimed.sum(), np.float32)
 
-    def outputs(self, key: str, compute: Callable[[Classifier], Float64Array]) -> GenericArray:
+    def outputs(self, key: str, compute: Callable[[Any], Float64Array]) -> GenericArray:
         """Poison the teacher's embeddings or subclass probabilities."""
         honest = super().outputs(key, compute)
         name = f"{key}-{honest.dtype}"

@@ -25,8 +25,10 @@ from fedkd._utils.seeds import make_rng
 from fedkd.aggregation.ensemble import smooth_probs
 from fedkd.aggregation.priors import prior_correction_factors
 from fedkd.aggregation.weights import bias_vector
+from fedkd.cache.keys import digest
 from fedkd.data.types.spec import InputSpec
 from fedkd.errors import ReleaseError
+from fedkd.federation.privacy.allow_list import PRETRAINED_EMBEDDINGS
 from fedkd.federation.privacy.config import get_mechanism
 from fedkd.federation.protocol.encoding import prediction_mask, probability_dtype, value_dtype
 from fedkd.federation.protocol.messages import Metrics
@@ -50,7 +52,12 @@ from ..gate import charge_training
 from ..public_sets import public_fingerprint
 from .cached_stages import cached_outputs, cached_teacher
 from .instance_odds import class_prior, has_open_set, open_set_odds, train_open_set
-from .pretrained import get_pretrained_teacher, predict_pretrained, prepare_pretrained
+from .pretrained import (
+    get_pretrained_teacher,
+    hidden_layers_error,
+    predict_pretrained,
+    prepare_pretrained,
+)
 from .retraining import (
     get_personalized_round,
     load_with_extended_vocab,
@@ -98,12 +105,7 @@ class ClassifierClient:
         """Load the locally trained teacher, raising :class:`ReleaseError` for a pretrained one."""
         self.train()
         if get_pretrained_teacher(self.client) is not None:
-            raise ReleaseError(
-                "$key is $value, a pretrained teacher whose layers are not accessible.",
-                key="teacher.model",
-                value=self.client.config.teacher.model,
-                hint="Use a distillation method that only needs predictions.",
-            )
+            raise hidden_layers_error(self.client)
         cache_dir = self.client.cache_dir if private_inputs else self.client.public_cache_dir
         return saved_classifier.load_classifier(self.client.round_dir / "teacher", cache_dir)
 
@@ -164,13 +166,24 @@ class ClassifierClient:
         public_id = public_fingerprint(self.client.folder, self.client.config, set_name)
         return self._probabilities(f"{set_name}-{public_id[:16]}", inputs)
 
-    def outputs(self, key: str, compute: Callable[[Classifier], Float64Array]) -> GenericArray:
-        """Apply a function to the teacher's network once per key, in the job's encoding."""
-        dtype = value_dtype(self.client.config.encoding)
+    def outputs(self, key: str, compute: Callable[[Any], Float64Array]) -> GenericArray:
+        """Apply a function to the teacher once per key, and return it in the job's encoding.
+
+        The function gets the trained ``Classifier``, or else the ``PretrainedTeacher``.
+        """
+        client = self.client
+        dtype = value_dtype(client.config.encoding)
+        pretrained = get_pretrained_teacher(client)
+        if pretrained is not None:
+            is_allowed = client.policy.allows(PRETRAINED_EMBEDDINGS, deployed=True)
+            if client.config.deployed and not is_allowed:
+                raise hidden_layers_error(client)
+            # Simulated clients share such a teacher's outputs, but each seeds its own subclasses.
+            key = f"{key}-{digest(client.config.name)}"
 
         def encode() -> GenericArray:
             with single_thread():
-                values = compute(self.teacher())
+                values = compute(pretrained or self.teacher())
             with np.errstate(over="ignore"):
                 encoded = values.astype(dtype)
             if not np.isfinite(encoded).all():

@@ -11,6 +11,8 @@ from typing import Any
 
 from fedkd._utils.arrays import Float64Array
 from fedkd._utils.files import append_jsonl
+from fedkd.errors import ReleaseError
+from fedkd.federation.privacy.allow_list import PRETRAINED_EMBEDDINGS
 from fedkd.federation.privacy.policy import check_teacher
 from fedkd.federation.protocol.messages import Metrics
 from fedkd.models import parse_teacher
@@ -33,6 +35,17 @@ def get_pretrained_teacher(client: Client) -> PretrainedTeacher | None:
         return None
     check_teacher(client.policy, client.config.teacher)
     return teacher
+
+
+def hidden_layers_error(client: Client) -> ReleaseError:
+    """Build the refusal of a request for more than a pretrained teacher's probabilities."""
+    return ReleaseError(
+        "$key is $value, a pretrained teacher whose layers are not accessible.",
+        key="teacher.model",
+        value=client.config.teacher.model,
+        hint="Use a distillation method that only needs predictions. For LELP in a deployment, "
+        f"the client can add {PRETRAINED_EMBEDDINGS!r} to `allow` in its policy.",
+    )
 
 
 def predict_pretrained(

@@ -220,15 +220,6 @@ class Method(BaseConfig):
         """
         return None
 
-    @property
-    def fallback(self) -> Method | None:
-        """The method to use instead if this one's pseudo-subclasses do not help, or None.
-
-        Trial students of both are compared on held-out transfer samples, without labels. The
-        fallback must need nothing of the clients that this method does not ask for.
-        """
-        return None
-
     def starting_targets(self, predictions: Ensemble, space: LabelSpace) -> Tensor | None:
         """Return any soft labels, shape (num_samples, num_classes), to fit before :meth:`loss`.
 

@@ -28,7 +28,14 @@ from fedkd.errors import Notice, ScenarioError
 from fedkd.losses.kd import soften
 from fedkd.losses.lelp import joint_cross_entropy
 from fedkd.losses.subclass.assignment import Splitter, SubclassConfig
-from fedkd.methods.base import FollowUpMixin, Method, Requirements, Targets, concat_chunks
+from fedkd.methods.base import (
+    FollowUpMixin,
+    Method,
+    Requirements,
+    Targets,
+    TunableMixin,
+    concat_chunks,
+)
 from fedkd.methods.kd import KD, ConsensusMethod
 from fedkd.methods.subclass_query import FollowUpQuery
 from fedkd.models.featurized import take_rows
@@ -56,7 +63,7 @@ class SubclassTargets(Targets):
     subclasses: Tensor
 
 
-class LELP(ConsensusMethod, FollowUpMixin):
+class LELP(ConsensusMethod, TunableMixin, FollowUpMixin):
     """Distillation with pseudo-subclasses derived from teacher embeddings (Loo et al., 2024).
 
     Each client splits every class of the transfer set into subclasses, and releases
@@ -73,8 +80,8 @@ class LELP(ConsensusMethod, FollowUpMixin):
     transfer samples, without labels, and delivers the ``kd`` student if that wins.
 
     Example:
-        >>> LELP().fallback.key, LELP(splitter="pca").fallback
-        ('kd', None)
+        >>> [candidate.key for candidate in LELP().tuning_candidates]
+        ['lelp', 'kd']
     """
 
     name: Literal["lelp"] = "lelp"
@@ -110,12 +117,16 @@ class LELP(ConsensusMethod, FollowUpMixin):
         return "/".join(("lelp", *(part for part in (splitter, scheme) if part)))
 
     @property
-    def fallback(self) -> Method | None:
-        """Plain distillation from the same teachers, unless the splitter serves as a control."""
+    def tuning_candidates(self) -> tuple[Method, ...]:
+        """This method and, unless its splitter serves as a control, plain distillation."""
         if self.splitter != "k-means":
-            return None
+            return (self,)
         shared = ConsensusMethod.model_fields.keys() - {"name", "display_name"}
-        return KD().model_copy(update={key: getattr(self, key) for key in shared})
+        return self, KD().model_copy(update={key: getattr(self, key) for key in shared})
+
+    def trial_method(self, candidate: Method) -> Method:
+        """Use the same temperature in both trials, so that only the subclasses differ."""
+        return candidate.model_copy(update={"temperature": self.temperature})
 
     @property
     def requirements(self) -> Requirements:

@@ -59,7 +59,7 @@ class TrainedStudent:
 
     Attributes:
         classifier: The student, with one output per class.
-        method: The method with its selected hyperparameters, or its fallback if that won.
+        method: The method with its selected hyperparameters, or ``kd`` if LELP fell back to it.
         targets: The targets that the student was trained on.
         history: Validation losses and the kept epoch.
         tuning_scores: Validation loss of each tuning candidate, or () if there were no trials.
@@ -200,12 +200,22 @@ def train_student(
         ScenarioError: If the method returns invalid targets, or a loss that is not a scalar.
         ModelError: If the student cannot be built or trained.
     """
-    candidates = list_candidates(method, setup)
-    scores = score_candidates(method, candidates, predictions, space, setup)
-    tuned = candidates[int(np.argmin(scores)) if scores else 0]
-    is_continued = setup.is_continued and continues_rounds(tuned)
-    if is_continued:
+    if setup.is_continued and continues_rounds(method):
+        method = round_method(method)
         setup = setup.for_round()
+    candidates = method.tuning_candidates if isinstance(method, TunableMixin) else (method,)
+    scores = score_candidates(method, predictions, space, setup)
+    tuned = candidates[int(np.argmin(scores)) if scores else 0]
+    if _differ_in_outputs(method, tuned):
+        # Train the student that the winner would give alone, with its own tuning or rounds.
+        plain = train_student(tuned, predictions, space, setup)
+        text = (
+            "The subclasses did not help on held-out transfer samples, so this is the student of "
+            f"plain distillation. With `name = {tuned.name!r}`, clients would release less."
+        )
+        notices = (*plain.history.warnings, Notice(text, code="fell_back"))
+        history = replace(plain.history, warnings=notices)
+        return replace(plain, history=history, tuning_scores=scores)
     targets = checked_targets(tuned, predictions, space)
     # Calibration reaches such targets by itself, so fine-tuning on them would only add noise.
     is_trained = setup.only_calibrates and setup.model.is_refining and tuned.calibration != "none"
@@ -214,21 +224,20 @@ def train_student(
         history = History(val_loss=(), best_epoch=0, num_train=0, num_val=0)
     else:
         student, history = fit_student(tuned, targets, predictions, space, setup)
-    if not is_continued and (len(candidates) > 1 or targets.layout != DEFAULT_LAYOUT):
+    if len(candidates) > 1 or targets.layout != DEFAULT_LAYOUT:
         student = _match_confidence(student, targets, predictions, setup)
     if is_trained or history.best_epoch or history.head_fitted:
         notes = _missed_classes(student, targets, predictions, space, setup)
         history = replace(history, warnings=(*history.warnings, *notes))
-    if method.fallback is not None and tuned.name == method.fallback.name:
-        text = (
-            "The subclasses did not help on held-out transfer samples, so this is the student of "
-            f"plain distillation. With `name = {tuned.name!r}`, clients would release less."
-        )
-        history = replace(history, warnings=(*history.warnings, Notice(text, code="fell_back")))
     trained = TrainedStudent(
         student, tuned, targets, history, scores, DecisionRule(), Calibration()
     )
     return _calibrate(trained, predictions, space, setup)
+
+
+def _differ_in_outputs(*methods: Method) -> bool:
+    """Return whether some of the methods train subclass outputs, and others do not."""
+    return len({method.requirements.one_output_per_class for method in methods}) > 1
 
 
 @single_thread()
@@ -315,23 +324,18 @@ def _missed_classes(
     return (Notice(text, code="classes_never_predicted", classes=names),)
 
 
-def list_candidates(method: Method, setup: StudentSetup) -> tuple[Method, ...]:
-    """Return the variants of a method, and of any fallback, from which its student is selected."""
-    if setup.is_continued and continues_rounds(method):
-        return (round_method(method),)
-    own = method.tuning_candidates if isinstance(method, TunableMixin) else (method,)
-    # A user's module has the outputs of the method that they chose, so it cannot fall back.
-    if method.fallback is None or setup.model.fixed_outputs:
-        return own
-    return (*own, *list_candidates(method.fallback, setup))
+def num_tuning_trials(method: Method, model: TrainableModel, num_samples: int) -> int:
+    """Return the number of trials in a method's hyperparameter search on a transfer set."""
+    if not isinstance(method, TunableMixin) or len(method.tuning_candidates) == 1:
+        return 0
+    if not model.uses_gradients:  # The loss has no effect.
+        return 0
+    is_worthwhile = model.cheap_training and num_samples >= MIN_QUICK_TUNING_SAMPLES
+    return len(method.tuning_candidates) if is_worthwhile or not method.quick_tuning else 0
 
 
 def score_candidates(
-    method: Method,
-    candidates: tuple[Method, ...],
-    predictions: Ensemble,
-    space: LabelSpace,
-    setup: StudentSetup,
+    method: Method, predictions: Ensemble, space: LabelSpace, setup: StudentSetup
 ) -> tuple[float, ...]:
     """Score each of a method's tuning candidates, or return () to use the first one.
 
@@ -339,32 +343,32 @@ def score_candidates(
 
     Args:
         method: The distillation method.
-        candidates: The result of :func:`list_candidates`.
         predictions: The teachers' transfer set predictions.
         space: Class names and the ground cost.
         setup: The student's model and data.
     """
     num_original = predictions.num_samples - predictions.num_augmented
-    is_quick = isinstance(method, TunableMixin) and method.quick_tuning
-    is_worthwhile = setup.model.cheap_training and num_original >= MIN_QUICK_TUNING_SAMPLES
-    # Without gradients, the loss has no effect.
-    if len(candidates) == 1 or not setup.model.uses_gradients or (is_quick and not is_worthwhile):
+    if not num_tuning_trials(method, setup.model, num_original):
         return ()
-    if setup.is_continued:
-        # The soft labels are those of the rounds' student, which would fit even the held-out ones.
+    assert isinstance(method, TunableMixin)
+    if _differ_in_outputs(*method.tuning_candidates):
+        if setup.model.fixed_outputs:  # A user's module only has the outputs of the first.
+            return ()
+        # Only one candidate could continue from an earlier student. That student has seen the
+        # held-out samples, and after anchored rounds, the soft labels are its own predictions.
         setup = replace(setup, init_from=None)
     train, val = setup.samples.split(predictions)
     if not len(val):
         train, val = (
             train[rows] for rows in train_val_split(len(train), TUNING_FRACTION, setup.seed)
         )
-    if is_quick:
+    if method.quick_tuning:
         rng = make_rng(setup.seed, "", 0, "tuning samples")
         train, val = (np.sort(rng.permutation(rows)[:MAX_TRIAL_SAMPLES]) for rows in (train, val))
-    trials = (
-        map(method.trial_method, candidates) if isinstance(method, TunableMixin) else candidates
+    return tuple(
+        _score(method.trial_method(candidate), predictions, space, setup, train=train, val=val)
+        for candidate in method.tuning_candidates
     )
-    return tuple(_score(t, predictions, space, setup, train=train, val=val) for t in trials)
 
 
 @single_thread()

@@ -164,7 +164,8 @@ def test_clients_release_one_kind_of_subclass(options, splitter, count):
 
 def test_fallback_combines_and_calibrates_the_teachers_as_lelp_was_asked_to():
     shared = {"weights": "uniform", "calibration": "none", "aggregation": {"robust": "median"}}
-    assert dict(LELP(temperature=3, **shared).fallback) == dict(KD(**shared))
+    _, fallback = LELP(temperature=3, **shared).tuning_candidates
+    assert dict(fallback) == dict(KD(**shared))
 
 
 def test_default_kmeans_release_is_only_the_cluster_of_each_sample(make_predictions, space):

@@ -333,10 +333,11 @@ def attack_embeddings(
     Returns:
         By client, the metrics of :func:`compare_embeddings`, or the ``reason`` for having none.
     """
+    manifest = read_json(folder.manifest)["clients"]
     metrics: dict[str, dict[str, float | str]] = {}
     for index, client in enumerate(clients):
         files = sorted((folder.transfer_predictions / client).glob("embeddings-*.npy"))
-        if not files:
+        if not files or is_pretrained(manifest[client]["teacher"]):  # Its members are unknown.
             continue
         released = np.load(files[0], mmap_mode="r").astype(np.float64)
         released = released[np.isfinite(released).all(axis=1)]

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
@@ -40,6 +40,7 @@ from fedkd.data.federated_data import FederatedData, split_federation
 from fedkd.data.readers.sources import resolve_sources
 from fedkd.data.types import concat_inputs
 from fedkd.data.types.base import Inputs
+from fedkd.data.types.spec import InputSpec
 from fedkd.errors import ModelError, Notice, ScenarioError, rescope_error_key
 from fedkd.federation.client_config import LABELED_FILE
 from fedkd.federation.privacy.config import get_mechanism
@@ -159,8 +160,7 @@ def build_federation(
     federation = augment_transfer_set(federation, test, scenario, seed)
     names = [client.name for client in federation.clients]
     scenario.check_clients(names)
-    warnings = (*federation.warnings, *group_privacy_warnings(scenario, federation))
-    federation = replace(federation, warnings=warnings)
+    notes = [*group_privacy_warnings(scenario, federation)]
     teachers = parse_teachers(scenario.teacher, names)
     student = parse_model(scenario.student, "student")
     if scenario.server is not None:
@@ -177,7 +177,15 @@ def build_federation(
     key = "student" if scenario.plan.shares_budget else "teacher"
     table = TeacherSpec(**scenario.student.settings) if key == "student" else scenario.teacher
     with rescope_error_key("teacher", key):
-        _check_last_layers(methods, table, names, student, num_classes=num_classes, quorum=quorum)
+        _check_last_layers(
+            methods,
+            table,
+            names,
+            student,
+            num_classes=num_classes,
+            quorum=quorum,
+            samples=longest_samples(inputs),
+        )
     trainable = {i: t for i, t in enumerate(teachers) if isinstance(t, TrainableModel)}
     models = dict.fromkeys(trainable.values(), "teacher")
     if scenario.plan.has_student:
@@ -190,7 +198,7 @@ def build_federation(
         if mechanism.needs_linear_layers:
             private[model] = mechanism.name
     cache_dir = shared_cache_dir(scenario.folder().parents[1])
-    notes = _check_models(models, inputs, num_classes, private, cache_dir)
+    notes += _check_models(models, inputs, num_classes, private, cache_dir)
     if scenario.plan.algorithm.replaces_head:
         _check_heads(dict.fromkeys(trainable.values()), longest_samples(inputs), num_classes)
     for estimator in {repr(t): t for t in teachers if isinstance(t, EstimatorModel)}.values():
@@ -204,6 +212,7 @@ def build_federation(
 
         notes += dict.fromkeys(check_own_estimators(scenario, federation, teachers))
     notes += _check_pretrained(scenario, federation, teachers)
+    notes += check_synthetic_texts(scenario, inputs)
     has_server_teacher = scenario.server is not None and scenario.server.use_as_teacher
     num_teachers = (len(names) if scenario.plan.has_teachers else 1) + has_server_teacher
     for method in methods:
@@ -325,6 +334,20 @@ def _needs_frozen_features(model: TrainableModel, mechanism: str) -> ModelError:
     return ModelError(message, key="teacher.model", value=model.model, hint=hint)
 
 
+def check_synthetic_texts(scenario: Scenario, inputs: Inputs) -> Iterator[Notice]:
+    """Warn of each method that would look for subclasses in synthetic texts like ``inputs``."""
+    if not (scenario.plan.sampling and InputSpec.of(inputs).input_type in ("text", "pair")):
+        return
+    for method in parse_methods(scenario.method):
+        if "subclasses" in method.requirements.releases:
+            text = (
+                f"{method.key}: the transfer set is synthetic, but LELP finds its subclasses in "
+                "real texts, so expect no gain over `kd`. Give it public texts in `data.transfer`, "
+                "or use `kd`, for which clients release less."
+            )
+            yield Notice(text, code="synthetic_texts", shareable=True, method=method.key)
+
+
 def _check_last_layers(
     methods: Sequence[Method],
     table: TeacherSpec,
@@ -333,6 +356,7 @@ def _check_last_layers(
     *,
     num_classes: int,
     quorum: int,
+    samples: Inputs,
 ) -> None:
     """Check that the student and enough teachers have the hidden layers the methods need."""
     teachers = parse_teachers(table, names)
@@ -340,7 +364,7 @@ def _check_last_layers(
         for _, split in method.requirements.follow_ups:
             errors: dict[int, ModelError] = {}
             for index, teacher in enumerate(teachers):
-                error = follow_up_error(teacher, method, split, num_classes)
+                error = follow_up_error(teacher, method, split, num_classes, samples)
                 if error:
                     errors[index] = error
             if len(teachers) - len(errors) < quorum:
@@ -355,22 +379,38 @@ def _check_last_layers(
 
 
 def follow_up_error(
-    teacher: ModelConfig, method: Method, split: SubclassConfig, num_classes: int
+    teacher: ModelConfig, method: Method, split: SubclassConfig, num_classes: int, samples: Inputs
 ) -> ModelError | None:
-    """Return an error if the teacher cannot provide embeddings or LELP pseudo-subclasses."""
-    if not isinstance(teacher, TrainableModel):
+    """Return an error if the teacher cannot provide embeddings or LELP pseudo-subclasses.
+
+    Args:
+        teacher: The teacher's settings.
+        method: The method that asks.
+        split: The settings of its request.
+        num_classes: Number of classes.
+        samples: A few inputs, on which a pretrained teacher is tried.
+    """
+    dim = teacher.feature_dim
+    if isinstance(teacher, PretrainedTeacher):
+        try:
+            with model_errors(teacher):
+                num_classes, dim = teacher.embed(samples)[1].shape
+        except ModelError as error:
+            error.key = str(error.key).rpartition(".")[2]  # Callers add the table.
+            return error
+    elif not isinstance(teacher, TrainableModel):
         message = f"{method.key!r} needs access to the teacher's layers, but $key is $value."
         return ModelError(message, key="model", value=teacher.model, hint="Try 'encoder' or 'mlp'.")
-    if _is_linear(teacher):
+    elif _is_linear(teacher):
         message = f"{method.key!r} needs a hidden layer, but $key is 0."
         return ModelError(message, key="hidden_size", value=0, hint="Try 64.")
     min_dim = split.min_embedding_dim(num_classes)
-    if teacher.feature_dim is None or teacher.feature_dim >= min_dim:
+    if dim is None or dim >= min_dim:
         return None
     return ModelError(
         f"{method.key!r} needs teacher embeddings with at least {min_dim} dimensions, not $value.",
         key="embedding",
-        value=teacher.feature_dim,
+        value=dim,
         hint="Use a wider last hidden layer or fewer subclasses.",
     )
 

@@ -19,6 +19,9 @@ VALIDATED_ROUNDS = ("anchored_rounds", "validation")
 # Rounds without validation have their own entry. A list with only "anchored_rounds" has always
 # meant one round, and an upgrade must not turn it into consent to several.
 UNVALIDATED_ROUNDS = "unvalidated_rounds"
+# Up to fedkd 0.6.0, a pretrained teacher released no embeddings or subclasses, whatever the list
+# said. A deployed client with such a teacher therefore needs this entry as well as "embeddings".
+PRETRAINED_EMBEDDINGS = "pretrained_embeddings"
 # What "defaults" stands for in a deployment. In a scenario, it stands for everything.
 DEFAULT_ENTRIES = (
     "predictions",
@@ -40,6 +43,7 @@ SHARED_ENTRIES = (
     "codistillation",
     "pretraining",
     "student_evaluation",
+    PRETRAINED_EMBEDDINGS,
 )
 
 

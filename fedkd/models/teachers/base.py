@@ -16,7 +16,7 @@ import pandas as pd
 from pydantic import Field
 
 from fedkd._utils.array_checks import as_array, check_distributions
-from fedkd._utils.arrays import Float64Array
+from fedkd._utils.arrays import Float64Array, FloatArray
 from fedkd.columns.alignment import is_default_index
 from fedkd.config import PositiveInt
 from fedkd.data.types import to_inputs
@@ -71,6 +71,17 @@ class PretrainedTeacher(ModelConfig):
         names, probs = self.predict_raw(inputs)
         return probs @ self.map_outputs(names, probs.shape[1], class_names)
 
+    def embed(self, inputs: Sequence[Any]) -> tuple[FloatArray, FloatArray]:
+        """Return the inputs and the weights of the model's output layer, as LELP needs them.
+
+        Returns:
+            Embeddings of shape (num_samples, dim), and weights of shape (num_outputs, dim).
+
+        Raises:
+            ModelError: If the model's layers are not accessible, which is the default.
+        """
+        raise no_embeddings_error(self.model)
+
     def check(self, inputs: Sequence[Any], class_names: Sequence[str]) -> None:
         """Smoke-test the teacher on public texts.
 
@@ -112,6 +123,18 @@ class PretrainedTeacher(ModelConfig):
                 hint="Look up the order in the model; it may differ from the scenario's.",
             )
         return match_classes(names, class_names, self.label_map, drop=self.on_unmapped == "drop")
+
+
+def no_embeddings_error(kind: str) -> ModelError:
+    """Build the error for a pretrained teacher of some ``kind`` that only gives probabilities."""
+    return ModelError(
+        "The method needs embeddings, but the teacher ($key: $value) only gives probabilities.",
+        key="model",
+        value=kind,
+        code="no_embeddings",
+        hint="Use the method 'kd', or a Transformers classifier with a linear output layer. Pass "
+        "its directory, Hub ID or plain text-classification pipeline.",
+    )
 
 
 def longest_samples(samples: Sequence[Any]) -> Inputs:

@@ -13,6 +13,7 @@ import torch
 from pydantic import Field
 from torch import nn
 
+from fedkd._utils.arrays import FloatArray
 from fedkd._utils.session import SESSION_MODULE, current_session
 from fedkd.data.types import to_inputs
 from fedkd.data.types.text import is_pair
@@ -65,6 +66,13 @@ class CallableTeacher(PretrainedTeacher):
                 hint="Add them to the data and to `data.input_columns`, or fit it without them.",
             )
         return predict_with(function, samples, "teacher.function")
+
+    def embed(self, inputs: Sequence[Any]) -> tuple[FloatArray, FloatArray]:
+        """Return the embeddings and output weights of a Transformers pipeline or PEFT model."""
+        classifier = as_function(self._function())
+        if isinstance(classifier, text_classifier.TextClassifier):
+            return classifier.embed(to_inputs(inputs).to_python())
+        return super().embed(inputs)
 
     def _function(self) -> Callable[..., Any]:
         module, _, name = self.function.partition(":")

@@ -5,11 +5,12 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Sequence
 from functools import lru_cache
 from pathlib import Path
-from typing import Any, Literal
+from typing import Any, Literal, NamedTuple
 
 import torch
 from pydantic import Field
 
+from fedkd._utils.arrays import FloatArray
 from fedkd._utils.compute_settings import default_device
 from fedkd._utils.files import modification_stamp
 from fedkd._utils.imports import require
@@ -29,11 +30,21 @@ from fedkd.models.hf.loading import (
 )
 from fedkd.models.hf.transformer import AUTO_CLASS
 from fedkd.models.serialization import METADATA_FILE
-from fedkd.models.teachers.base import NamedProbs, PretrainedTeacher, parse_predictions
+from fedkd.models.teachers.base import (
+    NamedProbs,
+    PretrainedTeacher,
+    no_embeddings_error,
+    parse_predictions,
+)
 from fedkd.models.teachers.text_classifier import TextClassifier, is_regressor
-from fedkd.models.training import trainer
+from fedkd.models.training import embeddings, trainer
 
-PredictFunction = Callable[[Sequence[str]], NamedProbs]
+
+class _Functions(NamedTuple):
+    """The two ways to query a loaded model; see :class:`PretrainedTeacher`."""
+
+    predict: Callable[[Sequence[str]], NamedProbs]
+    embed: Callable[[Sequence[str]], tuple[FloatArray, FloatArray]]
 
 
 class FrozenTeacher(PretrainedTeacher):
@@ -65,10 +76,18 @@ class FrozenTeacher(PretrainedTeacher):
 
     def predict_raw(self, inputs: Sequence[Any]) -> NamedProbs:
         """Return the model's class names and its probabilities for each text."""
+        with rescope_error_key("model.eval_batch_size", "teacher.batch_size"):
+            return self._functions().predict(inputs)
+
+    def embed(self, inputs: Sequence[Any]) -> tuple[FloatArray, FloatArray]:
+        """Return the inputs and the weights of the model's output layer."""
+        with rescope_error_key("model.eval_batch_size", "teacher.batch_size"):
+            return self._functions().embed(inputs)
+
+    def _functions(self) -> _Functions:
         path, *_ = files = tuple(self.files())
         version = *map(modification_stamp, files), default_device(), num_threads()
-        with rescope_error_key("model.eval_batch_size", "teacher.batch_size"):
-            return _open(path, version, self.model_dump_json())(inputs)
+        return _open(path, version, self.model_dump_json())
 
 
 def _locate(name: str) -> Path:
@@ -85,17 +104,27 @@ def _locate(name: str) -> Path:
 
 
 @lru_cache(maxsize=2)
-def _open(path: Path, version: object, settings: str) -> PredictFunction:
-    """Load a classifier as a prediction function. ``version`` only invalidates the cache."""
+def _open(path: Path, version: object, settings: str) -> _Functions:
+    """Load a classifier. ``version`` only invalidates the cache."""
     teacher = FrozenTeacher.model_validate_json(settings)
     if (path / METADATA_FILE).is_file():
         student = saved_classifier.load_classifier(path)
         names = saved_classifier.load_class_names(path)
         read = InputSpec.load(path).read
         size = teacher.batch_size
-        return lambda x: (names, trainer.predict_proba(student, read(x, "The dataset"), size))
+
+        def embed(inputs: Sequence[str]) -> tuple[FloatArray, FloatArray]:
+            try:
+                head = embeddings.head_weights(student)
+            except ModelError as error:  # Its hint is for a model that is still to be trained.
+                raise no_embeddings_error("a linear student") from error
+            return embeddings.embed(student, read(inputs, "The dataset")), head
+
+        return _Functions(
+            lambda x: (names, trainer.predict_proba(student, read(x, "The dataset"), size)), embed
+        )
     classifier = _open_transformer(path, teacher)
-    return lambda x: parse_predictions(classifier(x), "teacher.name")
+    return _Functions(lambda x: parse_predictions(classifier(x), "teacher.name"), classifier.embed)
 
 
 def _open_transformer(folder: Path, teacher: FrozenTeacher) -> TextClassifier:

@@ -6,7 +6,7 @@ probabilities, with dropout off and long texts truncated, however the user passe
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -14,12 +14,15 @@ import pandas as pd
 import torch
 from torch import Tensor
 
+from fedkd._utils.arrays import Float64Array
 from fedkd.errors import ModelError
 from fedkd.models.hardware import use_hardware
+from fedkd.models.head import capture_inputs, output_layer
 from fedkd.models.hf.hub import locate
 from fedkd.models.hf.loading import load_config, load_tokenizer, token_limit
 from fedkd.models.hf.tokenization import unpadded_batches
 from fedkd.models.modules.adapter import evaluation_mode
+from fedkd.models.teachers.base import no_embeddings_error
 
 
 @dataclass(frozen=True)
@@ -42,17 +45,46 @@ class TextClassifier:
 
     def logits(self, texts: Sequence[Any]) -> Tensor:
         """Return the float64 logits of texts or text pairs, shape (num_samples, num_outputs)."""
+        return self._run(texts, self.module.config.num_labels, lambda logits: logits)
+
+    def embed(self, texts: Sequence[Any]) -> tuple[Float64Array, Float64Array]:
+        """Return the inputs and the weights of the output layer, as LELP needs them.
+
+        Returns:
+            Embeddings of shape (num_samples, dim), and weights of shape (num_outputs, dim).
+
+        Raises:
+            ModelError: If the model does not end in a linear layer.
+        """
+        layer = output_layer(self.module)
+        if layer is None or layer.out_features != self.module.config.num_labels:
+            raise no_embeddings_error(type(self.module).__name__)
+
+        def read(logits: Tensor) -> Tensor:
+            features = captured.pop()
+            if features.ndim == 2:
+                return features
+            # A decoder applies the layer to every token. Take the one that it read the logits from.
+            errors = (layer.forward(features) - logits[:, None]).abs().sum(dim=2)
+            return features[torch.arange(len(features)), errors.argmin(dim=1)]
+
+        with capture_inputs(layer) as captured:
+            embeddings = self._run(texts, layer.in_features, read)
+        return embeddings.numpy(), layer.weight.detach().cpu().double().numpy()
+
+    def _run(self, texts: Sequence[Any], dim: int, read: Callable[[Tensor], Tensor]) -> Tensor:
+        """Return what ``read`` makes of each batch's logits, with shape (num_samples, dim)."""
         module = self.module
         limit = token_limit(self.tokenizer, module.config, self.options.get("max_length"))
         options = {**self.options, "max_length": limit, "padding": False}
         options.pop("truncation", None)  # `unpadded_batches` always truncates.
-        logits = torch.empty(len(texts), module.config.num_labels, dtype=torch.float64)
+        results = torch.empty(len(texts), dim, dtype=torch.float64)
         hardware = use_hardware(module, "teacher.batch_size", self.device)
         with hardware, evaluation_mode(module), torch.no_grad():
             for rows, batch in unpadded_batches(self.tokenizer, texts, self.batch_size, **options):
                 inputs = {key: torch.from_numpy(v).to(module.device) for key, v in batch.items()}
-                logits[rows] = module(**inputs).logits.cpu().double()
-        return logits
+                results[rows] = read(module(**inputs).logits).cpu().double()
+        return results
 
     def __call__(self, texts: Sequence[Any]) -> pd.DataFrame:
         """Return probabilities, shape (num_samples, num_outputs), with ``id2label`` as columns."""

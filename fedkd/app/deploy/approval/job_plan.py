@@ -168,7 +168,7 @@ class JobPlan:
         self.cost = estimate_cost(self.folder, job, scenario, settings, self.policy)
         self.cost.check(self.own_policy.approval)
         check_augmented(scenario, job)
-        self.notes: list[str] = list(first.warnings())
+        self.notes: list[str] = list(first.warnings(self.policy))
         self.schema = job_schema(job)
         if self.schema:
             check_schema(self.schema, settings.data, self.state)

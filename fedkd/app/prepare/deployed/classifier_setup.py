@@ -14,6 +14,7 @@ from fedkd._utils.user_code import find_function
 from fedkd.app.prepare.classifier_data import (
     check_pretrained_teacher,
     check_student_module,
+    check_synthetic_texts,
     follow_up_error,
 )
 from fedkd.app.prepare.deployed.job_setup import ClientSetup, ServerSetup
@@ -49,13 +50,14 @@ from fedkd.data.types.text import Texts
 from fedkd.errors import DataError, Notice, PolicyError, ScenarioError
 from fedkd.federation.client_config import LABELED_FILE, ClientConfig
 from fedkd.federation.client_settings import ClientDataConfig, PrivateFile
+from fedkd.federation.privacy.allow_list import PRETRAINED_EMBEDDINGS
 from fedkd.federation.privacy.config import PrivacyPolicy, get_mechanism
 from fedkd.federation.public_facts import generator_features
 from fedkd.federation.releases.drawn_queries import Template
 from fedkd.federation.run_directory import RunDirectory
 from fedkd.federation.schedule import Admission, Step
 from fedkd.methods import parse_methods
-from fedkd.models import check_keys, parse_model, parse_teacher
+from fedkd.models import check_keys, is_pretrained, parse_model, parse_teacher
 from fedkd.models.base import ModelConfig
 from fedkd.models.coverage import TextUse, check_coverage
 from fedkd.models.modules.model import ModuleModel
@@ -198,7 +200,7 @@ class ClassifierClientSetup(ClientSetup[Scenario]):
             parse_model(self.scenario.student, "student").check_packages()
         check_word_splitting(self.scenario, [self.public.transfer], deployed=True)
 
-    def warnings(self) -> Iterator[Notice]:
+    def warnings(self, policy: PrivacyPolicy) -> Iterator[Notice]:
         """Warn of requests that the teacher will fail, after it has spent any privacy budget."""
         if factory := self.scenario.student.settings.get("factory"):
             try:
@@ -208,15 +210,24 @@ class ClassifierClientSetup(ClientSetup[Scenario]):
                 yield Notice(text, code="unknown_factory")
         if not self.scenario.plan.has_teachers:
             return
+        teacher = parse_teacher(self.settings.teacher, "teacher")
+        num_classes = len(self.public.class_names)
+        is_allowed = policy.allows(PRETRAINED_EMBEDDINGS, deployed=True)
         for method in parse_methods(self.scenario.method):
-            for _, split in method.requirements.follow_ups:
-                teacher = parse_teacher(self.settings.teacher, "teacher")
-                if error := follow_up_error(teacher, method, split, len(self.public.class_names)):
-                    text = (
-                        f"{error} Unless you change [teacher] in client.toml, this client only "
-                        "sends probabilities, and the job fails if too many do."
+            for kind, split in method.requirements.follow_ups:
+                if is_pretrained(teacher.model) and not is_allowed:
+                    remedy = (
+                        f"{method.key!r} asks for the {kind} of your pretrained teacher. Unless "
+                        f"you add {PRETRAINED_EMBEDDINGS!r} to `allow` in your policy"
                     )
-                    yield Notice(text, code="no_embeddings")
+                elif error := follow_up_error(
+                    teacher, method, split, num_classes, self.transfer[:2]
+                ):
+                    remedy = f"{error} Unless you change [teacher] in client.toml"
+                else:
+                    continue
+                text = f"{remedy}, this client only sends probabilities. The job fails if many do."
+                yield Notice(text, code="no_embeddings")
 
     def step_sizes(self, policy: PrivacyPolicy, total_samples: int) -> Callable[[Step], int]:
         """Return the sizes of arrays. Embeddings of an unknown width count as one number each."""
@@ -285,7 +296,7 @@ class ClassifierServerSetup(ServerSetup[Scenario]):
             check_server_model(server, student, public.class_names, (), client_evaluation=evaluate)
             self.labeled.write(folder.server)
         if public.is_sampled:
-            return ()
+            return list(check_synthetic_texts(self.scenario, public.transfer.inputs))
         transfer = public.transfer.inputs[: len(public.transfer) - public.num_augmented]
         notes = check_coverage(
             transfer.summarize(),

@@ -95,7 +95,7 @@ class ClientSetup(ABC, Generic[ScenarioT]):
     def check_packages(self, *, gets_students: bool) -> None:
         """Raise ``ModelError`` if this client lacks an extra that the job needs."""
 
-    def warnings(self) -> Iterable[str]:
+    def warnings(self, policy: PrivacyPolicy) -> Iterable[str]:
         """Return notes on the teacher for the operator who reviews the job."""
         return ()
 
