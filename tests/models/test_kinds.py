@@ -47,7 +47,7 @@ def test_registry_lists_built_in_models_and_defaults_to_bow() -> None:
     ("model", "settings"),
     [
         (BagOfWords(), {"max_epochs": 8}),
-        (BagOfWords(hidden_size=8), {"learning_rate": 0.0025}),
+        (BagOfWords(hidden_size=8), {"learning_rate": 0.01}),
         (BagOfWords(hidden_size=8, learning_rate=0.1), {"learning_rate": 0.1}),
         (
             EncoderModel(name="a"),
