@@ -20,7 +20,7 @@ import torch
 from pydantic import Field, model_validator
 from torch import Tensor
 
-from fedkd._utils.arrays import BoolArray, Float64Array
+from fedkd._utils.arrays import Float64Array
 from fedkd.aggregation.ensemble import Ensemble
 from fedkd.config import PositiveFloat, PositiveInt
 from fedkd.data.samples import format_truncated
@@ -131,8 +131,11 @@ class LELP(ConsensusMethod, TunableMixin, FollowUpMixin):
     @property
     def requirements(self) -> Requirements:
         """LELP needs the teachers' pseudo-subclasses, and a student with a logit for each."""
-        follow_ups = (("subclasses", self.split),)
-        return replace(super().requirements, follow_ups=follow_ups, one_output_per_class=False)
+        return replace(
+            super().requirements,
+            follow_ups=(("subclasses", self.split),),
+            one_output_per_class=False,
+        )
 
     @property
     def split(self) -> SubclassConfig:
@@ -175,7 +178,7 @@ class LELP(ConsensusMethod, TunableMixin, FollowUpMixin):
         replies = [predictions.follow_up(i, query.name) for i in range(predictions.num_teachers)]
         conditional = np.stack(replies, axis=1, dtype=np.float64)
         notes = _too_few_subclasses(conditional, space)
-        present: BoolArray = np.isfinite(conditional).all(axis=(2, 3))
+        present = np.asarray(np.isfinite(conditional).all(axis=(2, 3)))
         if incomplete := int((~present).any(axis=1).sum()):
             text = f"{incomplete} samples are missing the subclasses of at least one teacher."
             notes = (*notes, Notice(text, code="missing_subclasses", count=incomplete))

@@ -213,7 +213,8 @@ def train_student(
             "The subclasses did not help on held-out transfer samples, so this is the student of "
             f"plain distillation. With `name = {tuned.name!r}`, clients would release less."
         )
-        notices = (*plain.history.warnings, Notice(text, code="fell_back"))
+        causes = checked_targets(method, predictions, space).warnings  # such as a missing teacher
+        notices = (*plain.history.warnings, *causes, Notice(text, code="fell_back"))
         history = replace(plain.history, warnings=notices)
         return replace(plain, history=history, tuning_scores=scores)
     targets = checked_targets(tuned, predictions, space)

@@ -160,7 +160,7 @@ def build_federation(
     federation = augment_transfer_set(federation, test, scenario, seed)
     names = [client.name for client in federation.clients]
     scenario.check_clients(names)
-    notes = [*group_privacy_warnings(scenario, federation)]
+    notes: list[str] = [*group_privacy_warnings(scenario, federation)]
     teachers = parse_teachers(scenario.teacher, names)
     student = parse_model(scenario.student, "student")
     if scenario.server is not None:
