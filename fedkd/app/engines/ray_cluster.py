@@ -12,6 +12,7 @@ import threading
 import warnings
 from collections.abc import Iterator
 from contextlib import ExitStack, chdir, contextmanager, suppress
+from pathlib import Path
 from typing import Any
 
 import psutil
@@ -44,7 +45,7 @@ def connect(configured: str | None) -> Iterator[None]:
         stack.callback(_shutdown, folder, dict(os.environ))
         options: dict[str, Any] = {"log_to_driver": False, "logging_level": "CRITICAL"}
         if address is None:
-            path = os.pathsep.join([str(BUNDLED_DIR.parents[1]), *filter(None, sys.path)])
+            path = _worker_import_path()
             os.environ.update(PYTHONPATH=path, RAY_TMPDIR=folder, RAY_USAGE_STATS_ENABLED="0")
             # At Ray's default priority, other programs on this machine would starve the workers.
             os.environ.setdefault("RAY_worker_niceness", "0")
@@ -59,6 +60,25 @@ def connect(configured: str | None) -> Iterator[None]:
                 problem = f"Ray cannot connect to it ({error})"
                 raise address_error(configured, problem, "not_ray") from error
         yield
+
+
+def _worker_import_path() -> str:
+    """Return a ``PYTHONPATH`` on which local workers find the same modules as this process.
+
+    A notebook finds its neighbors through the entry "" of ``sys.path``, which means the working
+    directory. If that has changed since, the directories of those modules take its place. fedkd's
+    own directory comes last, so that a checkout cannot hide a user's ``server.py``.
+    """
+    folders = [str(Path(entry).absolute()) for entry in sys.path]
+    own = str(BUNDLED_DIR.parents[1])
+    neighbors = []
+    modules = dict(sys.modules) if "" in sys.path else {}
+    for name, module in modules.items():
+        file = Path(getattr(module, "__dict__", {}).get("__file__") or "")
+        path = file.parent if file.stem == "__init__" else file.parent / file.stem
+        if path.name == name and str(path.parent) not in (*folders, own):
+            neighbors.append(str(path.parent))
+    return os.pathsep.join(dict.fromkeys([*neighbors, *folders, own]))
 
 
 def live_nodes() -> dict[str, dict[str, float]]:
