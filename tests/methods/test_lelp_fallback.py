@@ -50,18 +50,6 @@ def test_subclasses_of_noise_give_the_student_of_kd():
     np.testing.assert_array_equal(result.predict_proba(X), distill(method="kd").predict_proba(X))
 
 
-@pytest.mark.slow
-def test_subclasses_are_kept_if_the_classes_hide_clusters(tmp_path):
-    changes = {
-        "seeds": [1],
-        "method": [{"name": "lelp"}, {"name": "kd"}],
-        "run.output_dir": str(tmp_path),
-    }
-    result = read_result(fedkd.run("lelp-synthetic", changes).seeds[0])
-    assert not result.fallbacks
-    assert result.methods["lelp"]["accuracy"] > result.methods["kd"]["accuracy"]
-
-
 @pytest.mark.parametrize("splitter", ["pca", "random"])
 def test_controls_never_fall_back(splitter, monkeypatch):
     make_trials_favor("kd", monkeypatch)

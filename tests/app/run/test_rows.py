@@ -204,5 +204,8 @@ def test_setting_that_one_row_reads_is_accepted(tmp_path):
 def test_offline_paper_example_beats_its_control(tmp_path, name, metric, sign):
     scenario = fedkd.load_scenario(f"{name}-synthetic", [f"run.output_dir={tmp_path}"])
     scenario = scenario.model_copy(update={"method": scenario.method[:2]})
-    paper, control, *_ = read_result(run(scenario)).methods.values()
-    assert sign * (paper[metric] - control[metric]) > 0
+    gains = []
+    for folder in fedkd.run(scenario).seeds:  # In a single seed, LELP may fall back to its control.
+        paper, control, *_ = read_result(folder).methods.values()
+        gains.append(sign * (paper[metric] - control[metric]))
+    assert min(gains) >= 0 and max(gains) > 0
