@@ -25,8 +25,10 @@ from fedkd._utils.seeds import make_rng
 from fedkd.aggregation.ensemble import smooth_probs
 from fedkd.aggregation.priors import prior_correction_factors
 from fedkd.aggregation.weights import bias_vector
+from fedkd.cache.keys import digest
 from fedkd.data.types.spec import InputSpec
 from fedkd.errors import ReleaseError
+from fedkd.federation.privacy.allow_list import PRETRAINED_EMBEDDINGS
 from fedkd.federation.privacy.config import get_mechanism
 from fedkd.federation.protocol.encoding import prediction_mask, probability_dtype, value_dtype
 from fedkd.federation.protocol.messages import Metrics
@@ -40,20 +42,22 @@ from fedkd.metrics.scores import compute_scores
 from fedkd.models import Classifier, parse_teacher, saved_classifier
 from fedkd.models.base import EstimatorModel, TrainableModel
 from fedkd.models.determinism import single_thread
-from fedkd.models.output_layout import DEFAULT_LAYOUT, OutputLayout
 from fedkd.models.serialization import README_FILE
-from fedkd.models.subclass_head import MarginalizedClassifier
 from fedkd.models.training import trainer
 from fedkd.models.training.label_loss import teacher_loss
 from fedkd.models.training.linear import fit_single_class
-from fedkd.models.training.subclass_distillation import subclass_training_loss
 
 from ..client import RELEASES_DIR, Client
 from ..gate import charge_training
 from ..public_sets import public_fingerprint
 from .cached_stages import cached_outputs, cached_teacher
 from .instance_odds import class_prior, has_open_set, open_set_odds, train_open_set
-from .pretrained import get_pretrained_teacher, predict_pretrained, prepare_pretrained
+from .pretrained import (
+    get_pretrained_teacher,
+    hidden_layers_error,
+    predict_pretrained,
+    prepare_pretrained,
+)
 from .retraining import (
     get_personalized_round,
     load_with_extended_vocab,
@@ -101,12 +105,7 @@ class ClassifierClient:
         """Load the locally trained teacher, raising :class:`ReleaseError` for a pretrained one."""
         self.train()
         if get_pretrained_teacher(self.client) is not None:
-            raise ReleaseError(
-                "$key is $value, a pretrained teacher whose layers are not accessible.",
-                key="teacher.model",
-                value=self.client.config.teacher.model,
-                hint="Use a distillation method that only needs predictions.",
-            )
+            raise hidden_layers_error(self.client)
         cache_dir = self.client.cache_dir if private_inputs else self.client.public_cache_dir
         return saved_classifier.load_classifier(self.client.round_dir / "teacher", cache_dir)
 
@@ -167,13 +166,24 @@ class ClassifierClient:
         public_id = public_fingerprint(self.client.folder, self.client.config, set_name)
         return self._probabilities(f"{set_name}-{public_id[:16]}", inputs)
 
-    def outputs(self, key: str, compute: Callable[[Classifier], Float64Array]) -> GenericArray:
-        """Apply a function to the teacher's network once per key, in the job's encoding."""
-        dtype = value_dtype(self.client.config.encoding)
+    def outputs(self, key: str, compute: Callable[[Any], Float64Array]) -> GenericArray:
+        """Apply a function to the teacher once per key, and return it in the job's encoding.
+
+        The function gets the trained ``Classifier``, or else the ``PretrainedTeacher``.
+        """
+        client = self.client
+        dtype = value_dtype(client.config.encoding)
+        pretrained = get_pretrained_teacher(client)
+        if pretrained is not None:
+            is_allowed = client.policy.allows(PRETRAINED_EMBEDDINGS, deployed=True)
+            if client.config.deployed and not is_allowed:
+                raise hidden_layers_error(client)
+            # Simulated clients share such a teacher's outputs, but each seeds its own subclasses.
+            key = f"{key}-{digest(client.config.name)}"
 
         def encode() -> GenericArray:
             with single_thread():
-                values = compute(self.teacher())
+                values = compute(pretrained or self.teacher())
             with np.errstate(over="ignore"):
                 encoded = values.astype(dtype)
             if not np.isfinite(encoded).all():
@@ -326,24 +336,16 @@ class ClassifierClient:
             fitted.save(client.round_dir / "teacher", config.class_names)
             return {"num_samples": len(label)}
         assert isinstance(model, TrainableModel)
-        layout = OutputLayout(1, model.num_subclasses or 1)
-        num_outputs = layout.num_outputs(num_classes)
-        no_subclasses = layout == DEFAULT_LAYOUT
         with single_thread():
             teacher = (
-                setup.build(public, fit_inputs=data["inputs"], num_outputs=num_outputs)
+                setup.build(public, fit_inputs=data["inputs"])
                 if setup.init_from is None
                 else load_with_extended_vocab(setup.init_from, data["inputs"], client.cache_dir)
             )
-            is_new = no_subclasses and setup.init_from is None
-            if is_new and fit_single_class(teacher, label):
+            if setup.init_from is None and fit_single_class(teacher, label):
                 teacher.save(client.round_dir / "teacher", config.class_names)
                 return {"num_samples": len(label)}
-            loss = (
-                teacher_loss(model, label, config.ground_cost)
-                if no_subclasses
-                else subclass_training_loss(label, layout)
-            )
+            loss = teacher_loss(model, label, config.ground_cost)
             title = f"teacher {config.name}"
             fit = partial(
                 trainer.fit, teacher, data["inputs"], loss, seed=setup.seed, progress=title
@@ -358,8 +360,7 @@ class ClassifierClient:
         # These warnings depend on the private data, so they are logged and never sent.
         for warning in history.warnings:
             logging.getLogger(__name__).warning("Teacher %s: %s", config.name, warning)
-        final = teacher if no_subclasses else MarginalizedClassifier(num_classes, teacher, layout)
-        final.save(client.round_dir / "teacher", config.class_names)
+        teacher.save(client.round_dir / "teacher", config.class_names)
         return {"num_samples": len(label)}
 
     def _probabilities(self, name: str, inputs: Sequence[Any]) -> GenericArray:

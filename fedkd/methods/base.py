@@ -116,7 +116,6 @@ class Requirements:
         geometry: Geometry of the ground cost, or None to use ``labels.geometry``.
         follow_ups: Kind and settings of each request for subclasses or embeddings, which a
             :class:`FollowUpMixin` sends after the teachers have predicted.
-        min_embedding_dim: Smallest usable dimension of the teachers' embeddings.
         one_output_per_class: Whether the student has one output per class, as warm starting needs.
         statistics: Names of the statistics whose totals it reads from ``Ensemble.statistics``. The
             scenario must list them in ``privacy.statistics``.
@@ -126,7 +125,6 @@ class Requirements:
     ground_cost: bool = False
     geometry: Geometry | None = None
     follow_ups: tuple[tuple[FollowUpKind, SubclassConfig], ...] = ()
-    min_embedding_dim: int = 1
     one_output_per_class: bool = True
     statistics: tuple[str, ...] = ()
 

@@ -59,7 +59,7 @@ class TrainedStudent:
 
     Attributes:
         classifier: The student, with one output per class.
-        method: The method with its selected hyperparameters.
+        method: The method with its selected hyperparameters, or ``kd`` if LELP fell back to it.
         targets: The targets that the student was trained on.
         history: Validation losses and the kept epoch.
         tuning_scores: Validation loss of each tuning candidate, or () if there were no trials.
@@ -206,6 +206,17 @@ def train_student(
     candidates = method.tuning_candidates if isinstance(method, TunableMixin) else (method,)
     scores = score_candidates(method, predictions, space, setup)
     tuned = candidates[int(np.argmin(scores)) if scores else 0]
+    if _differ_in_outputs(method, tuned):
+        # Train the student that the winner would give alone, with its own tuning or rounds.
+        plain = train_student(tuned, predictions, space, setup)
+        text = (
+            "The subclasses did not help on held-out transfer samples, so this is the student of "
+            f"plain distillation. With `name = {tuned.name!r}`, clients would release less."
+        )
+        causes = checked_targets(method, predictions, space).warnings  # such as a missing teacher
+        notices = (*plain.history.warnings, *causes, Notice(text, code="fell_back"))
+        history = replace(plain.history, warnings=notices)
+        return replace(plain, history=history, tuning_scores=scores)
     targets = checked_targets(tuned, predictions, space)
     # Calibration reaches such targets by itself, so fine-tuning on them would only add noise.
     is_trained = setup.only_calibrates and setup.model.is_refining and tuned.calibration != "none"
@@ -214,7 +225,7 @@ def train_student(
         history = History(val_loss=(), best_epoch=0, num_train=0, num_val=0)
     else:
         student, history = fit_student(tuned, targets, predictions, space, setup)
-    if len(candidates) > 1:
+    if len(candidates) > 1 or targets.layout != DEFAULT_LAYOUT:
         student = _match_confidence(student, targets, predictions, setup)
     if is_trained or history.best_epoch or history.head_fitted:
         notes = _missed_classes(student, targets, predictions, space, setup)
@@ -223,6 +234,11 @@ def train_student(
         student, tuned, targets, history, scores, DecisionRule(), Calibration()
     )
     return _calibrate(trained, predictions, space, setup)
+
+
+def _differ_in_outputs(*methods: Method) -> bool:
+    """Return whether some of the methods train subclass outputs, and others do not."""
+    return len({method.requirements.one_output_per_class for method in methods}) > 1
 
 
 @single_thread()
@@ -336,6 +352,12 @@ def score_candidates(
     if not num_tuning_trials(method, setup.model, num_original):
         return ()
     assert isinstance(method, TunableMixin)
+    if _differ_in_outputs(*method.tuning_candidates):
+        if setup.model.fixed_outputs:  # A user's module only has the outputs of the first.
+            return ()
+        # Only one candidate could continue from an earlier student. That student has seen the
+        # held-out samples, and after anchored rounds, the soft labels are its own predictions.
+        setup = replace(setup, init_from=None)
     train, val = setup.samples.split(predictions)
     if not len(val):
         train, val = (
