@@ -432,7 +432,7 @@ class TransformerClassifier:
         """Give the tokenizer the settings that our batches assume, since it is saved with them."""
         config: Any = self.module.config
         has_types = self.pairs and "token_type_ids" in self.tokenizer.model_input_names
-        settings = {
+        settings: dict[str, Any] = {
             # XLNet classifies from the last position. Left padding would shift other models' input.
             "padding_side": "left" if config.model_type == "xlnet" else "right",
             "model_input_names": ["input_ids", "attention_mask"] + ["token_type_ids"] * has_types,

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import pytest
+import torch
 
 from fedkd._utils.files import write_json
 from fedkd.app.deploy.approval.job_plan import JobPlan
 from fedkd.errors import PolicyError
-from fedkd.models.safe_load import weights_hash
+from fedkd.models.serialization import read_weights
 from fedkd.results.seed_result import read_result
 from tests.app.deploy.federation import set_policy
 from tests.app.deploy.jobs import run_job, submit
@@ -57,4 +58,5 @@ def test_client_teaches_from_the_fine_tuned_student_that_it_receives(client, tmp
     run = run_job(root, job)
     assert read_result(run).rounds[1]["held_out_loss"] is not None
     (received,) = client.glob("state/**/inputs/2/student/student")
-    assert weights_hash(received) == weights_hash(run.at_round(1).student("cross-entropy"))
+    sent = read_weights(run.at_round(1).student("cross-entropy"))
+    torch.testing.assert_close(read_weights(received), sent, rtol=0, atol=0)
