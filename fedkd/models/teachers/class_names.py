@@ -44,7 +44,8 @@ def match_classes(
     """Return the matrix that turns a teacher's probabilities into those of the student's classes.
 
     Names such as ``LABEL_0`` or ``1`` are never read as positions, because nothing says that the
-    teacher numbered its classes as the student does.
+    teacher numbered its classes as the student does. But ``LABEL_1`` is how Transformers spells the
+    label 1, so it matches the class ``1`` if the student's classes are exactly those numbers.
 
     Args:
         names: The teacher's classes, in the order of its outputs.
@@ -67,6 +68,9 @@ def match_classes(
             message = f"$key contains $value, but the teacher's classes are {', '.join(names)}."
             raise error(message, key=key, value=name, suggestion=closest(name, names))
     mapped = [label_map.get(name, name) for name in names]
+    numbers = [name.removeprefix("LABEL_") for name in mapped]
+    if are_placeholders(mapped) and set(numbers) == set(class_names):
+        mapped = numbers
     matches = np.equal.outer(np.array(mapped, object), np.array(class_names, object))
     unknown = [name for name, row in zip(names, matches, strict=True) if not row.any()]
     if unknown and not (drop and matches.any()):

@@ -23,6 +23,7 @@ from fedkd.models.teachers.base import (
     query_teacher,
 )
 from fedkd.models.teachers.callable import CallableTeacher
+from fedkd.models.teachers.class_names import match_classes
 from tests.errors import raises
 
 LABELS = ("bad", "good")
@@ -155,3 +156,11 @@ def test_transformers_pipeline_gives_the_probability_of_every_class(tmp_path, mo
     probs, _ = query_teacher(CallableTeacher(function=f"{__name__}:classifier"), texts, LABELS)
     logits = classifier.model(**classifier.tokenizer(texts, return_tensors="pt")).logits
     np.testing.assert_allclose(probs, logits.softmax(dim=1).detach()[:, [1, 0]], atol=1e-6)
+
+
+def test_placeholder_names_match_only_the_same_integer_labels() -> None:
+    names = ["LABEL_0", "LABEL_1"]
+    assert match_classes(names, ["1", "0"], {}).tolist() == [[0, 1], [1, 0]]
+    with raises(ModelError, code="unmapped_classes"):
+        match_classes(names, ["1", "2"], {}, drop=True)
+    assert match_classes(names, ["1", "2"], {"LABEL_0": "1", "LABEL_1": "2"}).trace() == 2
