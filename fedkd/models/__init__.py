@@ -85,14 +85,10 @@ def parse_model(spec: ModelSpec, path: str) -> TrainableModel:
 
 def parse_teachers(teacher: TeacherSpec, clients: Sequence[str]) -> tuple[ModelConfig, ...]:
     """Return the validated teacher configuration of each client, with overrides applied."""
-    models = []
-    for index, name in enumerate(clients):
-        path = "teacher"
-        for position, override in enumerate(teacher.override):
-            if override.applies_to(index, name):
-                path = f"teacher.override.{position}"
-        models.append(parse_teacher(teacher.for_client(index, name), path))
-    return tuple(models)
+    return tuple(
+        parse_teacher(teacher.for_client(index, name), teacher.table_key(index, name))
+        for index, name in enumerate(clients)
+    )
 
 
 def is_pretrained(kind: str) -> bool:

@@ -52,6 +52,18 @@ class TeacherSpec(ModelSpec):
             settings = apply_overrides(settings, [override], index, name)
         return ModelSpec(**settings)
 
+    def table_key(self, index: int, name: str) -> str:
+        """Return the dotted key of the last table that applies to a client, for messages.
+
+        A setting there is sure to reach that client's teacher. One in ``[teacher]`` may be
+        overridden, and also reaches the other clients' teachers.
+        """
+        key = "teacher"
+        for position, override in enumerate(self.override):
+            if override.applies_to(index, name):
+                key = f"teacher.override.{position}"
+        return key
+
 
 def teacher_tables(teacher: TeacherSpec) -> dict[str, ModelSpec]:
     """Return the model of ``[teacher]``, and of each override, by its key."""

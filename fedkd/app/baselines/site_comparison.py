@@ -28,7 +28,7 @@ from fedkd.distillation.personalize import distill_blend
 from fedkd.errors import rescope_error_key
 from fedkd.federation.client_config import ClientConfig, read_client_config
 from fedkd.federation.releases.drawn_queries import Template
-from fedkd.federation.run_directory import GENERATOR_FILE, RunDirectory
+from fedkd.federation.run_directory import GENERATOR_FILE, PRIVATE_LOG, RunDirectory
 from fedkd.federation.tasks import Role, Task, run_tasks
 from fedkd.generators import load_generator
 from fedkd.metrics.site_scores import OWN, PERSONALIZED, STUDENT, compare_on_site
@@ -200,6 +200,11 @@ def compare_sites(result: SeedResult) -> dict[str, Any]:
     bins = Bins.load(result.folder.student(method))
     outcomes = _read_outcomes(result.folder)
     clients = {name: score_site(folds, result.positive, bins) for name, folds in outcomes.items()}
+    # Any student beats a teacher whose classes are misread, so that is no gain from joining.
+    no_gain = {"limitation": "wrong class order", "paired_errors": {}, "clear_losses": {}}
+    for record in result.folder.records(PRIVATE_LOG):
+        if record.get("code") == "permuted_classes":
+            clients[record["client"]] |= no_gain
     return {"method": method, "positive": result.positive, "clients": clients} if clients else {}
 
 

@@ -454,11 +454,15 @@ def _check_pretrained(
             key="teacher.num_train_samples",
         )
     notes = check_pretrained_clients(scenario, federation, teachers)
-    for teacher, client in zip(teachers, federation.clients, strict=True):
+    for index, (teacher, client) in enumerate(zip(teachers, federation.clients, strict=True)):
         if isinstance(teacher, PretrainedTeacher):
-            check_pretrained_teacher(teacher, federation.transfer.inputs, federation.class_names)
+            table = scenario.teacher.table_key(index, client.name)
+            with rescope_error_key("teacher", table):
+                check_pretrained_teacher(
+                    teacher, federation.transfer.inputs, federation.class_names
+                )
             if scenario.run.backend != "remote":
-                notes += check_class_order(teacher, client, federation.class_names)
+                notes += check_class_order(teacher, client, federation.class_names, table)
     return notes
 
 

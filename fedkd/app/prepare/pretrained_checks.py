@@ -97,12 +97,13 @@ def _check_test_leakage(
 
 
 def check_class_order(
-    teacher: PretrainedTeacher, client: ClientDataset, class_names: Sequence[str]
+    teacher: PretrainedTeacher, client: ClientDataset, class_names: Sequence[str], table: str
 ) -> Iterator[Notice]:
     """Warn if a teacher would fit its client's labels clearly better with its classes reordered.
 
     This reads private labels, so it is only for simulations. It cannot be a refusal, since a weak
-    teacher can look the same on a skewed client.
+    teacher can look the same on a skewed client. The warning gives the better order as a setting
+    in ``table``, the dotted key of that client's teacher.
     """
     train = client.train
     seen = np.unique(train.label)
@@ -133,8 +134,8 @@ def check_class_order(
     text = (
         f"The teacher of {client.name} seems to have its classes in the wrong order, since another "
         "order fits that client's labels far better. If so, it misleads the student, and the "
-        "client's gain from joining is false. Look up how it was trained. For the classes that "
-        f"are common at this client, the better order is `teacher.{key}` = {value}."
+        "client's gain from joining is unknown. Look up how it was trained. For the classes that "
+        f"are common at this client, the better order is `{table}.{key}` = {value}."
     )
     yield Notice(text, code="permuted_classes", client=client.name, settings={key: value})
 

@@ -31,7 +31,7 @@ from fedkd.data.samples import Samples, encode_groups
 from fedkd.data.types import concat_inputs
 from fedkd.data.types.base import Inputs
 from fedkd.data.types.storage import write_dataset
-from fedkd.errors import FedkdError, shareable_text
+from fedkd.errors import FedkdError, Notice, shareable_text
 from fedkd.federation.adversaries import attacks_by_client
 from fedkd.federation.client_config import AlgorithmJob, ClientConfig, Facts
 from fedkd.federation.misbehavior import Misbehavior
@@ -204,7 +204,10 @@ def write_server_files(
         arrays["target"] = np.concatenate(targets)
     write_arrays(folder.test_labels, arrays)
     for warning in data.warnings:
-        folder.log(PRIVATE_LOG, {"warning": warning, "code": warning_code(warning)})
+        client = warning.details.get("client") if isinstance(warning, Notice) else None
+        folder.log(
+            PRIVATE_LOG, {"warning": warning, "code": warning_code(warning), "client": client}
+        )
     manifest = Manifest(
         class_names=data.class_names,
         values=data.values,

@@ -75,11 +75,11 @@ def match_classes(
     unknown = [name for name, row in zip(names, matches, strict=True) if not row.any()]
     if unknown and not (drop and matches.any()):
         raise error(
-            f"The teacher's classes $value are not among the student's ({', '.join(class_names)}).",
+            f"The teacher's classes $value are not among the student's ({', '.join(class_names)}). "
+            "Set $key to a mapping from these names to the student's.",
             key=key,
             value=unknown,
             code="unmapped_classes",
-            hint=f"Look up what each one meant in the teacher's training, and set `{key}` to a "
-            "mapping from these names to the student's.",
+            hint="Look up what each one meant in the teacher's training.",
         )
     return np.asarray(matches, np.float64)

@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import re
+
 import numpy as np
 import pandas as pd
 import pytest
 
 import fedkd
+from fedkd.errors import ModelError
 from fedkd.models.teachers.class_order import find_better_order
 
 OWN_ORDER = ["low", "mid", "high"]
@@ -14,8 +17,8 @@ GUESS = ["mid", "high", "low"]
 PLACEHOLDERS = ["LABEL_0", "LABEL_1", "LABEL_2"]
 
 
-def prices(name):
-    labels = OWN_ORDER * 20
+def prices(name, count=20):
+    labels = OWN_ORDER * count
     return pd.DataFrame({"text": [f"{y} {name}{i}" for i, y in enumerate(labels)], "label": labels})
 
 
@@ -50,9 +53,33 @@ def find(result):
     ],
 )
 def test_warning_names_the_client_and_an_order_that_ends_it(scenario, teacher, advice):
-    found = find(fedkd.plan(scenario, teachers=["bow", teacher]))
-    assert found == [{"client": "b", "settings": advice}]
+    plan = fedkd.plan(scenario, teachers=["bow", teacher])
+    assert find(plan) == [{"client": "b", "settings": advice}]
     assert not find(fedkd.plan(scenario, teachers=["bow", teacher | advice]))
+    ((setting, value),) = advice.items()
+    (key,) = re.findall(rf"`([\w.]+\.{setting})`", " ".join(plan.warnings))
+    assert not find(fedkd.plan(scenario, {key: value}, teachers=["bow", teacher]))
+
+
+def test_error_names_a_key_that_maps_the_classes_of_only_that_teacher(scenario):
+    teachers = [{"model": bare, "class_names": OWN_ORDER}, numbered]
+    with pytest.raises(ModelError) as caught:
+        fedkd.plan(scenario, teachers=teachers)
+    advice = {caught.value.key: dict(zip(PLACEHOLDERS, OWN_ORDER, strict=True))}
+    assert not find(fedkd.plan(scenario, advice, teachers=teachers))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("cv", [None, 2])
+def test_site_has_no_gain_over_a_teacher_in_the_wrong_order(scenario, cv):
+    sites = {name: prices(name, 40) for name in "ab"}
+    teachers = [{"model": bare, "class_names": order} for order in (OWN_ORDER, GUESS)]
+    settings = {"data.source": sites, "data.cv": cv, "run.baselines": True, "student.epochs": 2}
+    gains = fedkd.run(scenario, settings, teachers=teachers).sites
+    assert gains.own.to_dict() == {"a": 1, "b": 0}
+    assert gains.loc["a", ["student_gain", "gain"]].notna().all()
+    assert gains.loc["b", ["student_gain", "gain"]].isna().all()
+    assert gains.note["b"]
 
 
 @pytest.mark.slow
