@@ -101,7 +101,10 @@ def test_feature_distillation_requires_hidden_layers() -> None:
 @pytest.mark.parametrize(
     ("tables", "key"),
     [
-        ({"method": [{"name": "embedding-distillation"}]}, "teacher.model"),
+        (
+            {"teacher": CALLABLE_TEACHER, "method": [{"name": "embedding-distillation"}]},
+            "teacher.model",
+        ),
         (
             {
                 "teacher": CALLABLE_TEACHER,
