@@ -64,7 +64,7 @@ from fedkd.federation.protocol.release import PrivacyCost, Release, RowRange
 from fedkd.federation.releases.base import Declaration
 from fedkd.federation.releases.predictions import Probabilities
 from fedkd.federation.releases.replies import Evaluation, TrainingMetrics
-from fedkd.federation.releases.steps import Outputs, Scalars
+from fedkd.federation.releases.steps import Outputs, Predictions, Scalars
 from fedkd.federation.requests import REQUESTS, RequestKind, RequestSpec
 from fedkd.federation.schedule import Step
 
@@ -146,7 +146,7 @@ class Gate:
         policy = self.policy
         if isinstance(reply, Release):
             check_release_kind(spec, reply, self._declaration(reply))
-            content, entry = self._prepare_release(reply, request)
+            content, entry = self._prepare_release(reply, request, _width(asked))
             self._check_max_queries(
                 reply.row_range, repeated=self.budget.ledger.has_released(entry)
             )
@@ -184,11 +184,13 @@ class Gate:
             return {**entry, "survivors": json.loads(str(fields["survivors"]))}
         return {**entry, "participants": json.loads(str(fields["participants"]))}
 
-    def _prepare_release(self, release: Release, request: str) -> tuple[RecordDict, LedgerEntry]:
+    def _prepare_release(
+        self, release: Release, request: str, width: int | None
+    ) -> tuple[RecordDict, LedgerEntry]:
         """Build the reply and ledger entry for outgoing arrays. Retries cost no extra budget."""
         name = self.client.config.name
         # Encoding after the mechanism is post-processing and has no privacy cost.
-        release = self._encode(self.apply_mechanism(release))
+        release = self._encode(self.apply_mechanism(release, width))
         self.budget.bind_dataset(self.client.folder / "private.jsonl")
         draft = self.budget.tag_entry(release_entry(name, request, release, 0), release.origin)
         existing = self.budget.ledger.find(draft)
@@ -202,8 +204,10 @@ class Gate:
         entry = release_entry(name, request, release, content_bytes(content))
         return content, self.budget.tag_entry(entry, release.origin)
 
-    def apply_mechanism(self, release: Release) -> Release:
+    def apply_mechanism(self, release: Release, width: int | None = None) -> Release:
         """Pass every array of a release through the privacy mechanism, or refuse the release.
+
+        ``width`` is that of a step's ``Predictions``, if they are not over the classes.
 
         Raises:
             ReleaseError: If the kind of release or one of its arrays is not declared.
@@ -211,7 +215,7 @@ class Gate:
         """
         policy = self.policy
         mechanism = get_mechanism(policy)
-        num_classes = len(self.client.config.class_names)
+        num_classes = width or len(self.client.config.class_names)
         pending = check_arrays(release, self._declaration(release), policy, num_classes)
         release = replace(release, applied_mechanism=mechanism.name)
         if not mechanism.perturbs_predictions:
@@ -376,6 +380,11 @@ def _declared(asked: RequestKind | Step) -> tuple[str, RequestSpec]:
         return asked, REQUESTS[asked]
     scalars = asked.spec.scalar_reply
     return scalars.kind if scalars else "step", asked.spec
+
+
+def _width(asked: RequestKind | Step) -> int | None:
+    release = asked.release if isinstance(asked, Step) else None
+    return release.width if isinstance(release, Predictions) else None
 
 
 def _steps(release: Release) -> list[str]:

@@ -18,13 +18,13 @@ from contextlib import ExitStack
 from dataclasses import dataclass, field
 from functools import cached_property, partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import numpy as np
 
 from fedkd._utils.arrays import Float64Array, Int64Array
 from fedkd._utils.disk import is_disk_error
-from fedkd._utils.files import read_arrays, read_json, write_array, write_arrays, write_json
+from fedkd._utils.files import read_json, write_array, write_json
 from fedkd._utils.remote_files import fetch
 from fedkd._utils.seeds import derive_seed
 from fedkd.algorithms import check_stateless
@@ -37,7 +37,6 @@ from fedkd.federation.client_config import CLIENT_CONFIG_FILE, Facts
 from fedkd.federation.privacy.secure_aggregation.terms import NO_HISTORY
 from fedkd.federation.protocol.input_encoding import flatten_arrays
 from fedkd.federation.protocol.messages import DISCLOSED_ERRORS
-from fedkd.federation.releases.base import Arrays
 from fedkd.federation.releases.predictions import Probabilities
 from fedkd.federation.releases.public_features import frozen_features
 from fedkd.federation.releases.statistic import PrivateData
@@ -59,11 +58,7 @@ from .refusals import ERROR_LOG_FILE, log_error
 from .state import STATE_DIR, VALUES_FILE, StepState, publish_model, step_dir
 from .teachers.cached_stages import cached_step
 
-if TYPE_CHECKING:
-    from .teachers.topic_client import TopicClient
-
 _REQUEST_FILE = "request.json"
-_OUTPUTS_FILE = "outputs.npz"
 
 
 @dataclass(frozen=True)
@@ -132,15 +127,6 @@ class LocalSite:
         )
 
     @property
-    def topic_model(self) -> TopicClient:
-        """The client's topic model of this round."""
-        from .teachers.topic_client import (  # noqa: PLC0415  # imports the text encoders
-            load_topic_client,
-        )
-
-        return load_topic_client(self.client, self.step.round)
-
-    @property
     def share(self) -> float:
         """The client's fraction of the samples of all clients that take this weighted step."""
         self._require("weighted", self.step.weighted)
@@ -156,6 +142,11 @@ class LocalSite:
     def cache_dir(self) -> Path:
         """The directory for the features of frozen encoders."""
         return self.client.cache_dir
+
+    @property
+    def public_cache_dir(self) -> Path:
+        """The directory for the features of the queries."""
+        return self.client.public_cache_dir
 
     def seed(self, purpose: str) -> int:
         """Derive a seed for this run, client and round."""
@@ -219,11 +210,6 @@ class LocalSite:
             with self._scope:
                 step.check(**self._load_inputs())
 
-    def outputs(self) -> Arrays:
-        """Like :meth:`values` for a step that ``has_outputs``, but return its arrays by name."""
-        self.values()
-        return read_arrays(self._folder / _OUTPUTS_FILE)
-
     def pin(self) -> None:
         """Store the step's digest, or raise ``PolicyError`` if an earlier request had another."""
         file = self._folder / _REQUEST_FILE
@@ -257,7 +243,7 @@ class LocalSite:
         if not file.is_file():
             if step.keeps_state:
                 StepState(self.client, step).advance(self.digest, compute)
-            elif step.trains and not step.has_outputs:
+            elif step.trains:
                 cached_step(self.client, file, compute, self.digest)
             else:
                 compute()
@@ -331,11 +317,9 @@ class LocalSite:
             check_stateless(self.client.config)
             if isinstance(release, Sums):
                 return self._bounded(flatten_arrays(arrays, release.shapes), release)
-            if self.step.has_outputs:  # The gate checks them against their declaration.
-                write_arrays(self._folder / _OUTPUTS_FILE, arrays)
             if not isinstance(release, Predictions):
                 return np.empty(0)
-            shape = (len(release.rows), self.facts.num_classes)
+            shape = (len(release.rows), release.width or self.facts.num_classes)
             probs = flatten_arrays(arrays, {"probs": shape})
             Probabilities().check_values({"probs": probs.reshape(shape).astype(np.float32)})
             return probs
@@ -350,6 +334,8 @@ class LocalSite:
 
     def _bounded(self, values: Float64Array, release: Sums) -> Float64Array:
         """Keep sums within the range that the client's public size allows."""
+        if release.is_modular:
+            return values
         size = max(self.client.num_samples, 1)
         norm = float(np.linalg.norm(values)) / size
         # Larger values could overflow a masked sum. The negated test also rejects NaN.

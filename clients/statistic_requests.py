@@ -21,7 +21,6 @@ import numpy as np
 from fedkd._utils.arrays import Int64Array
 from fedkd._utils.files import read_json, read_json_or_none, write_json
 from fedkd.errors import DataError, PolicyError, ReleaseError
-from fedkd.federation.client_config import TOPIC_CONFIG_FILE
 from fedkd.federation.privacy.config import get_mechanism
 from fedkd.federation.privacy.people import sum_over_people
 from fedkd.federation.protocol.fields import Fields
@@ -33,7 +32,6 @@ from fedkd.federation.releases.statistic import (
     PrivateData,
     Query,
     Statistic,
-    TopicTeacher,
 )
 from fedkd.federation.schedule import Step
 
@@ -181,7 +179,6 @@ class StatisticRequest:
             public_cache_dir=client.public_cache_dir,
             groups=columns.get("group", ()),
             perturbation=client.perturbation,
-            topic_teacher=_topic_teacher(client),
         )
 
     def _pin_query(self, folder: Path) -> None:
@@ -197,16 +194,6 @@ class StatisticRequest:
         if read_json(file) != key:
             message = "This job already requested the statistic $value with other parameters."
             raise PolicyError(message, value=name, code="second_query", hint="Submit a new job.")
-
-
-def _topic_teacher(client: Client) -> TopicTeacher | None:
-    if not (client.folder / TOPIC_CONFIG_FILE).is_file():
-        return None
-    from .teachers.topic_client import (  # noqa: PLC0415  # imports the text encoders
-        load_topic_client,
-    )
-
-    return load_topic_client(client)
 
 
 def claim_share(client: Client, statistic: str, requested: float) -> float:

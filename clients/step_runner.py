@@ -40,7 +40,6 @@ from fedkd.federation.releases.steps import (
     ClippedSums,
     Delivery,
     EncodedSums,
-    Outputs,
     Predictions,
     StatisticSums,
     Sums,
@@ -49,7 +48,7 @@ from fedkd.federation.schedule import Step
 
 from .client import Client
 from .gate import get_gate
-from .release_parts import is_masked, release_chunk, requested_rows
+from .release_parts import is_masked, requested_rows
 from .secure_aggregation import SecureAggregationClient
 from .site import LocalSite
 from .statistic_requests import StatisticRequest, check_share_is_left
@@ -98,13 +97,11 @@ def serve_step(
         raise ReleaseError("$key must be positive, not $value.", key="total_samples", value=total)
     site = site_type(client, step, total)
     check_field("transfer_id", fields["transfer_id"], site.queries_id)
-    session = _open_session(site, fields) if step.release and not step.has_outputs else None
+    session = _open_session(site, fields) if step.release else None
     if fields["inputs"] != site.common_digest:
         raise ReleaseError("This client received other $key for the step.", key="inputs")
     site.check_ready()
     site.pin()
-    if step.has_outputs:
-        return _release_outputs(site, fields)
     if isinstance(step.release, Predictions):
         return _release_predictions(site, step.release.rows, fields, session)
     if isinstance(step.release, Sums):
@@ -195,13 +192,6 @@ def _header(site: LocalSite) -> Release:
         applied_mechanism=get_mechanism(site.client.policy).name,
         reveals=step.reveals,
     )
-
-
-def _release_outputs(site: LocalSite, fields: Fields) -> Release | RecordDict:
-    release = site.step.release
-    if not isinstance(release, Outputs):
-        return metrics_content({name: value.item() for name, value in site.outputs().items()})
-    return release_chunk(site.client, release, fields, site.outputs)
 
 
 def _release_predictions(

@@ -14,7 +14,8 @@ from pydantic.fields import FieldInfo
 from pydantic_core import PydanticUndefined
 
 from fedkd._utils.config_errors import nested_config_type, valid_keys_at
-from fedkd.app.scenario.algorithm import UnnamedRounds, built_in_algorithms
+from fedkd.algorithms import ALGORITHMS
+from fedkd.app.scenario.algorithm import UnnamedRounds
 from fedkd.app.scenario.config import Scenario, TopicScenario
 from fedkd.federation.privacy.mechanisms import MECHANISMS
 from fedkd.methods import METHODS
@@ -133,9 +134,9 @@ def render() -> str:
         *_table_sections(),
         "## Algorithms",
         "Keys of `[[algorithm]]`. A table without a `name` takes those of `anchored` and of "
-        "`consensus`. With a `[topics]` table, it takes `rounds` (by default 3), `patience` and "
-        "the keys that sample clients.",
-        *_variant_sections(built_in_algorithms(), "name"),
+        "`consensus`. The two topic algorithms only take a `name` here. They get their other "
+        "settings from `[topics]` and `[[method]]`.",
+        *_variant_sections(ALGORITHMS.built_in(), "name"),
         "## Methods",
         "Keys of `[[method]]`. A nested `aggregation` table overrides "
         "[`[aggregation]`](#aggregation) for one method.",
@@ -194,6 +195,8 @@ def _variant_sections(classes: ConfigClasses, selector: str) -> Iterator[str]:
     defaults: dict[tuple[str, str], dict[str, str]] = defaultdict(dict)
     for name, rows in variants.items():
         del rows[selector]
+        if getattr(classes[name], "trains_topics", False):
+            rows.clear()  # Their fields are filled from other tables.
         for key, row in rows.items():
             defaults[key, row.description][name] = row.default
     shared: dict[str, Row] = {}

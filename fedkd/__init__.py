@@ -39,6 +39,7 @@ if TYPE_CHECKING:
     from fedkd.federation.privacy.mechanisms.base import Mechanism
     from fedkd.methods.base import Method, Requirements
     from fedkd.models.student import Student
+    from fedkd.topics.topic_model import TopicModel
 
 __version__ = "0.6.0"
 __all__ = [
@@ -54,6 +55,7 @@ __all__ = [
     "Scenario",
     "Student",
     "SweepResults",
+    "TopicModel",
     "TopicScenario",
     "TrainedClassifier",
     "__version__",
@@ -90,6 +92,7 @@ __getattr__, __dir__, _ = lazy_loader.attach(
         "app.report.terminal.dry_run": ["DryRun"],
         "federation.plan": ["Plan"],
         "app.scenario.load": ["load_scenario"],
+        "topics.topic_model": ["TopicModel"],
         "app.scenario.config": ["Scenario", "TopicScenario"],
         "distillation.classifier": ["TrainedClassifier"],
         "models.student": ["Student"],

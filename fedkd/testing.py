@@ -25,8 +25,7 @@ from fedkd.app.infer.python_inputs import ScenarioLike, open_scenario
 from fedkd.app.prepare.classifier_data import build_federation
 from fedkd.app.prepare.forecast.expected_steps import Usage
 from fedkd.app.prepare.forecast.limits import Limits
-from fedkd.app.prepare.topic_data import build_topic_federation, read_corpus
-from fedkd.app.prepare.topic_limits import client_limits
+from fedkd.app.prepare.topic_data import build_topic_federation, client_limits, split_corpus
 from fedkd.app.run.runner import open_engine, run_seed
 from fedkd.app.run.task_type import get_task
 from fedkd.app.scenario.compatibility import find_conflicts
@@ -45,8 +44,7 @@ from fedkd.federation.schedule import Step
 from fedkd.models.saved_classifier import load_classifier
 from fedkd.models.training.trainer import predict_proba
 from fedkd.results.seed_result import read_result
-from fedkd.topics.model.files import load_topic_model
-from fedkd.topics.model.inference import topic_word_scores
+from fedkd.topics.topic_model import load_topic_model
 
 __all__ = ["check_algorithm"]
 
@@ -141,7 +139,9 @@ class _Contract:
             return "skipped: the algorithm does not run without noise"
         # The teachers' steps adapt to secure aggregation, or there is a rule against it.
         steps = (step for client in self._clients for step in client.schedule)
-        if any(step.individual and step.has_own_entry for step in steps) or find_conflicts(masked):
+        is_fixed = self.scenario.plan.algorithm.trains_topics
+        has_individual = any(s.individual and (s.has_own_entry or is_fixed) for s in steps)
+        if has_individual or find_conflicts(masked):
             return "skipped: the steps or settings rule out secure aggregation"
         # A run with the settings of the reference is already in `root`.
         return _compare(_simulate(masked, self.root), _simulate(plain, self.root), self.atol)
@@ -193,8 +193,8 @@ class _Contract:
         if isinstance(scenario, Scenario):
             usage = Usage(scenario, build_federation(scenario, seed))
             return [usage.limits(index, with_baselines=True) for index in range(len(self._clients))]
-        data = build_topic_federation(scenario, read_corpus(scenario, seed), seed)
-        return client_limits(scenario, data, read_result(self.reference).vocab_size or 0)
+        data = build_topic_federation(scenario, split_corpus(scenario, seed), seed)
+        return client_limits(scenario, data)
 
     @cached_property
     def _clients(self) -> list[Any]:
@@ -219,8 +219,8 @@ def _read_result(run: RunDirectory, *, exact: bool) -> dict[str, AnyArray]:
     if run.soft_labels.is_file():
         return {"soft labels": np.load(run.soft_labels)}
     if read_result(run).vocab_size:
-        model, words = load_topic_model(run.root / "student")
-        return {"words": np.array(words), "topics": topic_word_scores(model)}
+        model = load_topic_model(run.root / "student")
+        return {"words": np.array(model.vocabulary), "topics": model.components_}
     result = read_arrays(run.arrays) if run.arrays.is_file() else {}
     if read_result(run).trains_in_steps and not exact:
         # A student's training can amplify the last bit of its soft labels beyond any tolerance.

@@ -25,6 +25,18 @@ from .steps.prediction_store import MASK_FILE, store_aggregate
 from .steps.teacher_replies import ClientReplies, ProtocolSettings
 
 
+def call_server_function(federation: GridFederation) -> object:
+    """Return what the algorithm's ``run`` method returns, and log why any of its steps failed."""
+    folder = federation.folder
+    num_old_events = sum(1 for _ in folder.records("events"))
+    result = federation.algorithm.run(federation)
+    # The run can survive a step's exception, but its author must still see it.
+    if federation.has_own_steps:
+        for reason in failure_reasons(folder, num_old_events):
+            folder.log(PRIVATE_LOG, {"warning": reason, "code": "failed_request"})
+    return result
+
+
 def call_algorithm(context: RunContext, federation: GridFederation) -> None:
     """Call the server function, and save the arrays that it returns.
 
@@ -34,12 +46,7 @@ def call_algorithm(context: RunContext, federation: GridFederation) -> None:
     """
     algorithm = federation.algorithm
     folder = context.folder
-    num_old_events = sum(1 for _ in folder.records("events"))
-    arrays = algorithm.run(federation)
-    # The run can survive a step's exception, but its author must still see it.
-    if federation.has_own_steps:
-        for reason in failure_reasons(folder, num_old_events):
-            folder.log(PRIVATE_LOG, {"warning": reason, "code": "failed_request"})
+    arrays = call_server_function(federation)
     if arrays is None and algorithm.has_student:
         return
     if not isinstance(arrays, Mapping) or any(np.asarray(a).dtype == "O" for a in arrays.values()):

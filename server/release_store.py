@@ -9,13 +9,13 @@ from __future__ import annotations
 
 import shutil
 from abc import ABC, abstractmethod
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
 from pathlib import Path
 from typing import Any
 
-from fedkd._utils.files import append_jsonl, read_json, read_jsonl, write_arrays
+from fedkd._utils.files import append_jsonl, read_json, read_jsonl
 from fedkd.data.types.storage import fingerprint
 from fedkd.errors import ReleaseError, ScenarioError
 from fedkd.federation.privacy.ledger import hash_release
@@ -156,39 +156,3 @@ class ReleaseStore(ABC):
     @abstractmethod
     def write(self, client: str, release: Release, row_range: RowRange) -> None:
         """Save the arrays received from a client in the server's directory for that client."""
-
-
-@dataclass(frozen=True)
-class FileStore(ReleaseStore):
-    """Storage for any kind of release, with one ``.npz`` file per client and chunk.
-
-    Files are written atomically, so a chunk counts as received once its file exists.
-
-    Attributes:
-        files: File name, without suffix, of each expected chunk.
-        declarations: The kind of release and its sizes, by client.
-    """
-
-    files: Mapping[RowRange, str]
-    declarations: Mapping[str, ArrayRelease]
-
-    @property
-    def chunks(self) -> tuple[RowRange, ...]:
-        """Sample index ranges that each client must send."""
-        return tuple(self.files)
-
-    def received_chunks(self, client: str) -> set[RowRange]:
-        """Return the index ranges of the chunks already saved for a client."""
-        return {chunk for chunk in self.files if self.path(client, chunk).is_file()}
-
-    def declaration(self, client: str) -> ArrayRelease:
-        """Return the declaration that a client's release must match."""
-        return self.declarations[client]
-
-    def write(self, client: str, release: Release, row_range: RowRange) -> None:
-        """Save all arrays of a chunk."""
-        write_arrays(self.path(client, row_range), release.arrays)
-
-    def path(self, client: str, row_range: RowRange) -> Path:
-        """Return the path of the file for one chunk of a client's release."""
-        return self.folder / client / f"{self.files[row_range]}.npz"

@@ -39,9 +39,9 @@ def run_seed(grid: Grid, plan: Plan | TopicPlan, seed: int, folder: RunDirectory
 
         result = ClassificationServer(context).run() if plan.has_student else run_algorithm(context)
     else:
-        from .topic_server import TopicServer  # noqa: PLC0415
+        from .topic_server import run_topics  # noqa: PLC0415
 
-        result = TopicServer(context).run()
+        result = run_topics(context)
     observer_of(folder).on_run_end()
     write_result(result, context)
     if plan.has_student:

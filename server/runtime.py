@@ -20,7 +20,7 @@ from typing import Any
 
 import numpy as np
 
-from fedkd._utils.files import read_arrays, read_json, write_arrays, write_json
+from fedkd._utils.files import read_arrays, write_arrays
 from fedkd._utils.spool import LazyMapping
 from fedkd.callbacks import RoundMetrics
 from fedkd.data.samples import format_truncated
@@ -35,7 +35,7 @@ from fedkd.federation.privacy.secure_aggregation.sizes import size_settings
 from fedkd.federation.privacy.secure_aggregation.terms import NO_HISTORY, extend_history
 from fedkd.federation.progress import observer_of
 from fedkd.federation.protocol.fields import Fields, Scalar
-from fedkd.federation.releases.base import ArrayRelease, Arrays
+from fedkd.federation.releases.base import Arrays
 from fedkd.federation.releases.statistic import Statistic
 from fedkd.federation.releases.steps import (
     ClippedSums,
@@ -44,26 +44,21 @@ from fedkd.federation.releases.steps import (
     TeacherProbabilities,
     Values,
 )
-from fedkd.federation.requests import STEP
 from fedkd.federation.run_directory import ROUNDS_DIR
 from fedkd.federation.schedule import Step
 from fedkd.federation.teacher_interface import Students, Teachers
-from fedkd.federation.topics.topic_interface import TopicStudents
 from fedkd.pipeline.rounds import RoundStudent
 
 from .context import Context, RunContext
 from .protocol import discover_clients
-from .requests import Request, require_quorum
+from .requests import require_quorum
 from .steps.additive import AdditiveStep
-from .steps.gathered_outputs import collect_outputs, collect_scalars
 from .steps.input_delivery import Outbox
 from .steps.prediction_sums import eligible_teachers
 from .steps.secure_protocol import checkpoint
 from .steps.secure_sums import unmasked_sums
 from .steps.statistic_collector import discover_contributors, sum_statistic
 from .steps.teacher_requests import TeacherStep
-
-_EXHAUSTED_FILE = "out_of_budget.json"
 
 
 class GridFederation:
@@ -76,7 +71,6 @@ class GridFederation:
         algorithm: The algorithm.
         generator: Request fields with the generator of the queries, if clients need one.
         students: Trains the global students, if the algorithm has any.
-        topic_students: The same for topic models.
         teachers: Returns the teachers of the current round.
     """
 
@@ -87,7 +81,6 @@ class GridFederation:
         generator: Fields,
         students: Students | None = None,
         *,
-        topic_students: TopicStudents | None = None,
         teachers: Callable[[], Teachers] | None = None,
     ) -> None:
         self.algorithm = algorithm
@@ -114,7 +107,6 @@ class GridFederation:
         observer_of(context.folder).on_schedule(list(self._schedule))
         self._outbox = Outbox(context, self._schedule, generator)
         self._students = students
-        self._topic_students = topic_students
         self._teachers = teachers
         self._is_secure = context.plan.privacy.secure_aggregation
         self._journal = context.folder.root / ROUNDS_DIR
@@ -142,11 +134,9 @@ class GridFederation:
         return self._students
 
     @property
-    def topic_students(self) -> TopicStudents:
-        """Trains the global topic models."""
-        if self._topic_students is None:
-            raise ReleaseError("This run has no topic models.", key="topic_students")
-        return self._topic_students
+    def cache_dir(self) -> Path:
+        """The directory for the features of frozen encoders."""
+        return self._context.folder.cache.root
 
     @property
     def teachers(self) -> Teachers:
@@ -228,8 +218,6 @@ class GridFederation:
         step = self._begin_step(name, index, among)
         if step.on_teacher:
             return self._ask_teachers(step, among)
-        if step.has_outputs:
-            return self._ask_sites(step, among)
         sizes = self._select_members(step, among)
         total_samples = sum(sizes.values()) if step.weighted else 0
         digest = self._outbox.digest(step, total_samples)
@@ -250,8 +238,6 @@ class GridFederation:
         among: Collection[str] | None = None,
         *,
         save_as: str = "",
-        expect: Callable[[str], ArrayRelease] | None = None,
-        check: Callable[[Mapping[str, float]], None] | None = None,
     ) -> Mapping[str, Values]:
         """Take an individual step, and return each client's arrays."""
         step = self._begin_step(name, index, among)
@@ -260,8 +246,6 @@ class GridFederation:
             raise ReleaseError(message, key="individual", value=name)
         if step.on_teacher:
             return _by_client(self._ask_teachers(step, among, save_as))
-        if step.has_outputs:
-            return _by_client(self._ask_sites(step, among, save_as, expect, check))
         return _by_client(self.sum(name, index, among))
 
     def once(self, key: str, compute: Callable[[], Arrays]) -> Arrays:
@@ -400,48 +384,6 @@ class GridFederation:
                     history = extend_history(history, self._outbox.digest(rounds[index]))
             histories.append(history)
         return histories[last_round]
-
-    def _ask_sites(
-        self,
-        step: Step,
-        among: Collection[str] | None,
-        save_as: str = "",
-        expect: Callable[[str], ArrayRelease] | None = None,
-        check: Callable[[Mapping[str, float]], None] | None = None,
-    ) -> Total:
-        """Take a step that reads private samples, and releases ``Outputs`` or ``Scalars``."""
-        context = self._context
-        exhausted = context.dispatcher.out_of_budget
-        record = self._folder(step) / _EXHAUSTED_FILE
-        # Recall whose budgets ran out, since a resumed run may skip the step that showed it.
-        for file in self._unread_exhausted - {record}:
-            exhausted.update(read_json(file))
-            self._unread_exhausted.remove(file)
-        clients = [c for c in (self.present() if among is None else among) if c not in exhausted]
-        quorum = self.quorum if step.required and step.round == (self.folder.round or 0) else 0
-        digest = self._outbox.digest(step)
-        fields: dict[str, Scalar] = {"step": step.name, "inputs": digest}
-        fields["transfer_id"] = context.transfer.id
-        with context.in_round(step.round, step.name):
-            ready = self._outbox.prepare(step, dict.fromkeys(clients, 0), quorum)
-            requests = [Request(c, STEP, f"{step.name}/{c}", fields, step=step) for c in ready]
-            release = step.release
-            if isinstance(release, Scalars):
-                total = collect_scalars(
-                    context.dispatcher, requests, step.name, release.check, check
-                )
-            else:
-                assert isinstance(release, Outputs)
-                name = save_as or f"round-{step.round}-{step.name}"
-                total = collect_outputs(context, requests, release, name, expect)
-        require_quorum(step.name, len(total.clients), quorum)
-        write_json(record, sorted(exhausted.intersection(clients)))
-        return total
-
-    @cached_property
-    def _unread_exhausted(self) -> set[Path]:
-        """The records of exhausted budgets from before a restart, until a step has read them."""
-        return set(self._journal.glob(f"*/steps/*/{_EXHAUSTED_FILE}"))
 
     @property
     def _last_history(self) -> str:

@@ -1,80 +1,55 @@
-"""The server side of a run that distills topic models, with a checkpoint for each round.
+"""The server side of a run that trains topic models.
 
-This is the counterpart of :mod:`server.classifier_server`. The algorithm queries the clients' topic
-models, and :mod:`fedkd.students.topics` trains and scores the students.
+This is the counterpart of :mod:`server.classifier_server`. The algorithm's server function returns
+its models, which are saved as the run's students and scored on the server's documents.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from dataclasses import asdict, fields, replace
-
-from fedkd._utils.files import read_json, write_json
-from fedkd.errors import Notice
-from fedkd.federation.plan import TopicPlan
-from fedkd.federation.run_directory import RunDirectory
-from fedkd.federation.topics.topic_interface import DistilledTopics, TopicReplies
+from fedkd.errors import ScenarioError
+from fedkd.models.determinism import single_thread
+from fedkd.models.training.checkpoints import checkpointing
 from fedkd.results.seed_result import SeedResult
-from fedkd.students.topics.from_documents import DocumentStudents
-from fedkd.students.topics.from_words import WordStudents
+from fedkd.students.topic_scores import TopicScorer
+from fedkd.topics.topic_model import TopicModel
 
+from .algorithm_outputs import call_server_function
 from .context import TopicContext
-from .evaluation.result_file import student_hash
-from .release_store import drop_excluded_clients, not_stored_error
+from .evaluation.result_file import link_students, student_hash
 from .runtime import GridFederation
 
 
-class TopicServer:
-    """Runs a topic algorithm, which sees this object as ``federation.topic_students``.
+def run_topics(context: TopicContext) -> SeedResult:
+    """Call a topic algorithm, and return the scores of its models and of other experiments'.
 
-    :class:`fedkd.federation.topics.topic_interface.TopicStudents` documents that interface.
+    Raises:
+        ScenarioError: If its server function does not return the models that it has announced.
     """
-
-    def __init__(self, context: TopicContext) -> None:
-        self.public_documents = context.transfer.inputs
-        self._context = context
-        self._students = create_students(context.plan, context.seed, context.folder)
-        self._federation = GridFederation(context, context.plan.algorithm, {}, topic_students=self)
-
-    def run(self) -> SeedResult:
-        """Run the algorithm, and evaluate its last students."""
-        self._context.progress.start()
-        self._context.plan.algorithm.run(self._federation)
-        result = self._students.evaluate()
-        hashes = {key: student_hash(result.folder, key) for key in result.methods}
-        return replace(result, hashes={**result.hashes, "student": hashes})
-
-    def distill(self, ask: Callable[[], TopicReplies]) -> DistilledTopics:
-        """Ask the clients unless the round has a checkpoint, and train its students."""
-        folder = self._federation.folder
-        file = folder.topics_checkpoint(folder.round or 0)
-        with folder.stage("clients"):
-            if not file.is_file():
-                write_json(file, asdict(ask()))
-        # Checkpoints of earlier fedkd versions have other fields, so keep only the known ones.
-        stored = read_json(file)
-        replies = TopicReplies(**{f.name: stored.get(f.name, {}) for f in fields(TopicReplies)})
-        if folder.origin.is_file() and replies.clients:
-            replies = self._without_excluded(replies)
-            write_json(file, asdict(replies))
-        if not self._students.has_releases(replies):
-            raise not_stored_error("word distributions of another type or temperature")
-        return self._students.distill(folder, replies)
-
-    def _without_excluded(self, replies: TopicReplies) -> TopicReplies:
-        """Drop the releases of the clients that ``fedkd redistill`` excludes."""
-        context = self._context
-        kept = drop_excluded_clients(context.folder, replies.clients)
-        if len(kept) < len(replies.clients) and context.plan.topics.vocabulary.strategy != "public":
-            message = "The vocabulary still reflects the word counts of the excluded clients."
-            context.folder.warn(Notice(message, code="excluded_vocabulary"))
-        teachers = {c: metrics for c, metrics in replies.teachers.items() if c in kept}
-        return replace(replies, clients={c: replies.clients[c] for c in kept}, teachers=teachers)
-
-
-def create_students(
-    plan: TopicPlan, seed: int, folder: RunDirectory
-) -> DocumentStudents | WordStudents:
-    """Return the students that learn from the releases of a plan's algorithm."""
-    kind = WordStudents if plan.topics.queries_words else DocumentStudents
-    return kind(plan, seed, folder)
+    folder = context.folder
+    algorithm = context.plan.algorithm
+    with single_thread(), checkpointing(folder.root, lambda: algorithm), folder.stage("topics"):
+        models = call_server_function(GridFederation(context, algorithm, {}))
+    names = context.plan.row_names
+    if not isinstance(models, dict) or not all(
+        isinstance(models.get(n), TopicModel) for n in names
+    ):
+        message = f"The `run` method of $value must return a `TopicModel` for each of {names}."
+        raise ScenarioError(
+            message, key="algorithm.name", value=algorithm.name, code="invalid_result"
+        )
+    scorer = TopicScorer(folder, context.plan.topics.preprocessing)
+    scores = {}
+    for name in names:
+        models[name].save(folder.student(name))
+        scores[name] = scorer.score(models[name])
+    others = link_students(folder)
+    for name in context.plan.listed_rows:
+        if name in others:
+            scores[name] = dict(others[name].methods[name])
+    return SeedResult(
+        folder,
+        context.seed,
+        scores,
+        hashes={"student": {name: student_hash(folder, name) for name in scores}},
+        vocab_size=len(models[names[0]].vocabulary),
+    )

@@ -67,7 +67,6 @@ TESTS_OF_CHARTS = (
     "tests/end_to_end/test_rounds.py",
     "tests/end_to_end/test_without_test_set.py",
     "tests/topics/test_report.py",
-    "tests/topics/test_rounds.py",
     "tests/benchmarks/test_benchmarks.py",
     "tests/app/cli/test_cli.py",
     "tests/test_docs.py",

@@ -21,6 +21,7 @@ from fedkd.federation.client_settings import ClientSettings
 from fedkd.federation.privacy.mechanisms import MECHANISMS
 from fedkd.methods import METHODS
 from fedkd.models import MODELS
+from fedkd.topics.method import TopicMethod
 
 ROOT = Path(__file__).resolve().parents[1]
 APPS = ("clients", "server")
@@ -191,6 +192,8 @@ def is_scenario_key(key: str) -> bool:
         if key.startswith(f"{table}."):
             path = key.removeprefix(f"{table}.").split(".")
             candidates += [(config, path) for config in registry.built_in().values()]
+    if key.startswith("method."):
+        candidates.append((TopicMethod, key.split(".")[1:]))
     return any(path[-1] in valid_keys_at(config, path[:-1]) for config, path in candidates)
 
 

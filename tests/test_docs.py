@@ -71,6 +71,8 @@ def test_documented_cli_commands_parse(line: str) -> None:
 @pytest.mark.parametrize("block", code_blocks("toml"))
 def test_documented_toml_blocks_are_valid_scenarios(block: str) -> None:
     values = tomllib.loads(block)
+    if "topics" in values or {"name": "topics"} in values.get("method", ()):
+        values = {"topics": {}, "method": [{"name": "topics"}]} | values
     if "algorithm" not in values:  # It needs its plugin, and `tests/federation` runs that tutorial.
         parse_scenario(MINIMAL_SCENARIO | values)
 

@@ -18,12 +18,7 @@ from fedkd.models.bow.model import BagOfWords
 from fedkd.models.tabular.preprocessing import TableEncoder
 from fedkd.text import TOKEN, UNSPACED_RUN, find_words, normalize, normalize_text, tokenize
 from fedkd.topics.config import PreprocessingConfig
-from fedkd.topics.data.corpus import (
-    build_vectorizer,
-    check_dropped_words,
-    check_stop_words,
-    load_corpus,
-)
+from fedkd.topics.data.words import Documents, check_stop_words
 from tests.errors import raises
 from tests.scripts import FOOD, SPORT, random_texts
 
@@ -71,26 +66,19 @@ def test_onnx_graph_and_snippet_reproduce_the_features():
     np.testing.assert_allclose(actual[:, :-1], expected.to_dense(), atol=1e-6)
 
 
-def test_topics_keep_words_as_written_except_custom_stop_words(tmp_path):
+def topic_words(text, **settings):
+    return Documents.read([text], PreprocessingConfig(**settings)).words[0]
+
+
+def test_topics_keep_words_as_written_except_custom_stop_words():
     words = ["bàn", "bán", "bạn", "ガラス", "カラス", "край", "सरकार", "किताब"]
     words += ["schon", "학교", "the"]
-    rows = random_texts([*words, "schön", "und"], size=4, separator=" ")
-    (tmp_path / "a.csv").write_text("\n".join(["text", *rows]), encoding="utf-8")
-    settings = PreprocessingConfig(stop_words=["UND", "scho\u0308n"])
-    corpus = load_corpus(str(tmp_path / "a.csv"), preprocessing=settings)
-    assert set(corpus.vocabulary) == set(words)
+    text = " ".join([*words, "schön", "und"])
+    assert topic_words(text, stop_words=["UND", "scho\u0308n"]) == words
 
 
 def test_topics_keep_every_word_with_a_letter():
-    analyzer = build_vectorizer(PreprocessingConfig()).build_analyzer()
-    assert analyzer("BRCA1, 5ht2 il_6 2024 ___ β2m") == ["brca1", "5ht2", "il_6", "β2m"]
-
-
-@pytest.mark.parametrize(("codes", "expected"), [("t1 b6 404", [3]), ("tp53 her2 e404", [])])
-def test_frequent_words_that_topics_drop_are_reported(codes, expected):
-    texts = [f"the result is {code}" for code in codes.split()] * 20
-    notices = check_dropped_words(PreprocessingConfig(), texts)
-    assert [notice.details["count"] for notice in notices] == expected
+    assert topic_words("BRCA1, 5ht2 il_6 2024 ___ β2m") == ["brca1", "5ht2", "il_6", "β2m"]
 
 
 def notes_schema(**vocabularies):
@@ -154,8 +142,7 @@ def test_onnx_export_refuses_table_words_that_need_a_dictionary():
 
 
 def test_topics_segment_thai():
-    analyzer = build_vectorizer(PreprocessingConfig()).build_analyzer()
-    assert analyzer("".join(FOOD + SPORT)) == list(FOOD + SPORT)
+    assert topic_words("".join(FOOD + SPORT)) == list(FOOD + SPORT)
 
 
 def test_generated_texts_recombine_words_of_unspaced_scripts():

@@ -90,13 +90,13 @@ def train_and_predict(device: Any, **settings: Any) -> np.ndarray:
         return trainer.predict_proba(built, samples)
 
 
-def topic_perplexity(device: str) -> float:
-    """Return the first student's perplexity in the topic quickstart."""
+def topic_coherence(device: str) -> float:
+    """Return the first student's NPMI in a small topic distillation."""
     with tempfile.TemporaryDirectory() as out:
         changes = [f"run.output_dir={out}", f"run.device={device}", "run.baselines=false"]
-        changes += ["topics.student.model=neural"]  # LDA never uses the device.
-        finished = run_scenario(load_scenario(Path("topics-quickstart"), changes))
-        return next(iter(read_json(finished.seeds[0].result)["methods"].values()))["perplexity"]
+        changes += ["seeds=[0]"]
+        finished = run_scenario(load_scenario(Path("topics-synthetic"), changes))
+        return next(iter(read_json(finished.seeds[0].result)["methods"].values()))["npmi"]
 
 
 def verify(device: str) -> None:
@@ -107,7 +107,7 @@ def verify(device: str) -> None:
     checks = {str(v): (train_and_predict(device, **v) - expected, 0.05) for v in variants}
     if device != "mps":
         checks["determinism"] = train_and_predict(device) - train_and_predict(device), 0.0
-    checks["topic perplexity"] = np.log(topic_perplexity(device) / topic_perplexity("cpu")), 0.1
+    checks["topic coherence"] = topic_coherence(device) - topic_coherence("cpu"), 0.05
     for name, (difference, tolerance) in checks.items():
         error = np.abs(difference).mean()
         print(f"{name}: mean difference {error:.2g}, tolerance {tolerance}")

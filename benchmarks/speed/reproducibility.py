@@ -65,11 +65,11 @@ ANCHORED = {
     "method": [{"name": "knot"}],
     "run": {"chunk_size": 200, "baselines": False},
 }
-TOPIC_WORDS = {
+TOPIC_CLUSTERS = {
     "data": {"source": "generated:topics"},
     "labels": {},
     "clients": {"count": 3},
-    "topics": {"teacher": {"num_topics": 6}, "student": {"num_topics": 6}},
+    "topics": {"student": {"num_topics": 6}},
     "method": [{"name": "topics"}],
     "run": {"baselines": False},
 }
@@ -94,8 +94,8 @@ SCENARIOS: dict[str, dict[str, Any]] = {
     "one-shot-secure": ANCHORED | SECURE | {"algorithm": {"name": "one-shot"}},
     "consensus": ANCHORED | {"algorithm": {"name": "consensus", "rounds": 2}},
     "consensus-secure": ANCHORED | SECURE | {"algorithm": {"name": "consensus", "rounds": 2}},
-    "topic-words": TOPIC_WORDS,
-    "topic-words-secure": TOPIC_WORDS | SECURE,
+    "topic-clusters": TOPIC_CLUSTERS,
+    "topic-clusters-secure": TOPIC_CLUSTERS | SECURE,
     "probabilities": {
         "teacher": BOW | {"override": [{"clients": [1], "hidden_size": 8}]},
         "method": [
@@ -152,16 +152,11 @@ SCENARIOS: dict[str, dict[str, Any]] = {
         "data": {"source": "generated:topics", "transfer": {"from": "train", "max_samples": 120}},
         "labels": {},
         "clients": {"count": 3, "partition": {"by": "dirichlet", "alpha": 0.5}},
-        "algorithm": {"rounds": 2},
         "topics": {
-            "queries": "documents",
-            "encoder": "lsa:16",
-            "baselines": ["lda", "centralized"],
             "teacher": {"num_topics": 6, "hidden_sizes": [20], "epochs": 6, "batch_size": 32},
             "student": {"num_topics": 6, "hidden_sizes": [20], "epochs": 10, "batch_size": 16},
-            "upload": {"top_k": 48},
         },
-        "method": [{"name": "topics"}, {"name": "topics", "alpha": 0.0}],
+        "method": [{"name": "topics"}, {"name": "topics", "control": "undistilled"}],
     },
     "ray": {"run": {"chunk_size": 64, "backend": "ray", "resources": {"num_cpus": 1}}},
     "machines": {"run": {"chunk_size": 4096}},

@@ -1,6 +1,6 @@
 """Train and query a client's *teacher*, the private model whose outputs the student learns from.
 
-Start at ``classifier_client.py``, or at ``topic_client.py`` for topic models. The other modules
+Start at ``classifier_client.py``. The other modules
 support classifiers:
 
 - ``pretrained.py`` queries a model that the client already has.

@@ -19,7 +19,6 @@ EXTRAS = {
     "peft": ("lora", "LoRA, like any PEFT adapter,"),
     "sentence_transformers": ("encoders", "A pretrained text encoder"),
     "timm": ("images", "A timm backbone"),
-    "tomotopy": ("lda", "Training an LDA topic model"),
 }
 
 

@@ -12,8 +12,9 @@ Start at :mod:`.one_shot`, which follows KNOT from the teachers to the student i
 :mod:`.fd` is a short algorithm with a step of its own. The defaults are :mod:`.anchored` and, under
 differential privacy without public data, :mod:`.votes`.
 
-Import the interface from this package, as ``docs/algorithms.md`` does. The built-in classification
-algorithms use nothing else of the runtime, so a renamed copy of any of them works as a plugin.
+Import the interface from this package, as ``docs/algorithms.md`` does. The built-in algorithms
+use nothing else of the runtime, so a renamed copy of any of them works as a plugin. Those for topic
+models are :mod:`.topic_clusters` and :mod:`.topic_distillation`.
 """
 
 from __future__ import annotations
@@ -49,6 +50,7 @@ from fedkd.federation.trust import ships_with_fedkd
 from fedkd.pipeline.rounds import Round, RoundsResult, RoundStudent, Selection
 
 if TYPE_CHECKING:
+    from fedkd.algorithms._topics import TopicAlgorithm
     from fedkd.models.prediction_head import nearest_prototype
     from fedkd.pipeline.batches import Batch, InputBatch
     from fedkd.pipeline.client_model import ClientModel
@@ -82,6 +84,7 @@ __all__ = [
     "Teacher",
     "TeacherRounds",
     "Teachers",
+    "TopicAlgorithm",
     "Total",
     "Values",
     "codistillation_step",
@@ -93,6 +96,7 @@ _NEEDS_TORCH = {
     "Batch": "fedkd.pipeline.batches",
     "ClientModel": "fedkd.pipeline.client_model",
     "InputBatch": "fedkd.pipeline.batches",
+    "TopicAlgorithm": "fedkd.algorithms._topics",
     "nearest_prototype": "fedkd.models.prediction_head",
 }
 
@@ -106,8 +110,8 @@ ALGORITHMS = Registry(
         "fedmd": "fedkd.algorithms.fedmd:FedMD",
         "feddf": "fedkd.algorithms.feddf:FedDF",
         "ds-fl": "fedkd.algorithms.ds_fl:DSFL",
-        "document-queries": "fedkd.algorithms.topic_documents:DocumentQueries",
-        "word-queries": "fedkd.algorithms.topic_words:WordQueries",
+        "topic-clusters": "fedkd.algorithms.topic_clusters:TopicClusters",
+        "topic-distillation": "fedkd.algorithms.topic_distillation:TopicDistillation",
         "fd": "fedkd.algorithms.fd:FD",
         "fedproto": "fedkd.algorithms.fedproto:FedProto",
         "one-shot": "fedkd.algorithms.one_shot:OneShot",

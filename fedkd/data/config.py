@@ -37,10 +37,13 @@ class BaseTransferConfig(BaseConfig):
         "'synthetic', unless there is a `source`.",
         json_schema_extra={"default": "synthetic"},  # The references show what the plan chooses.
     )
+    source: str | None = Field(
+        None, description="Separate dataset whose training split supplies the transfer set."
+    )
     max_samples: PositiveInt | None = Field(
         None,
         description="Maximum number of samples to distill on. By default, all public samples or "
-        "8,000 synthetic ones, or for topic models 150 per topic and at least 3,000.",
+        "8,000 synthetic ones.",
     )
 
     @property
@@ -62,9 +65,6 @@ class TransferConfig(BaseTransferConfig):
         description="The generator of a synthetic transfer set: 'table', 'embeddings', 'text', "
         "'hashed_text' or one from a plugin. By default, the first of these four that is suitable.",
     )
-    source: str | None = Field(
-        None, description="Separate dataset whose training split supplies the transfer set."
-    )
     num_augmented: Annotated[int, Field(ge=0, strict=True)] = Field(
         0,
         description="Maximum number of samples to derive from the public ones and add to them. "
@@ -82,6 +82,11 @@ class BaseReaderConfig(BaseConfig):
 
     text_column: str = Field("text", description="Name of the text column.")
     label_column: str = Field("label", description="Name of the label column.")
+    group_column: str | None = Field(
+        None,
+        description="Column that identifies a person with several rows, such as a patient ID. A "
+        "group stays in one split and one client, and the column is never an input.",
+    )
     delimiter: Annotated[str, Field(min_length=1, max_length=1)] | None = Field(
         None, description="CSV delimiter. Detected from the header by default."
     )
@@ -108,11 +113,6 @@ class ReaderConfig(BaseReaderConfig):
         description="JSON file with the public Table Schema: each column's type, range or "
         "categories and missing-value codes, or the format of images. `fedkd init` drafts one. "
         "In a scenario, 'heart_disease' names that dataset's bundled schema.",
-    )
-    group_column: str | None = Field(
-        None,
-        description="Column that identifies a person with several rows, such as a patient ID. A "
-        "group stays in one split and one client, and the column is never an input.",
     )
     on_bad_cells: Literal["error", "repair"] | None = Field(
         None,
@@ -144,11 +144,6 @@ class BaseDataConfig(BaseReaderConfig):
         "A deployment with a synthetic transfer set needs none."
     )
     transfer: BaseTransferConfig = BaseTransferConfig()
-    labeled: bool = Field(
-        True,
-        description="Set to false to distill pretrained teachers on unlabeled texts. `source` is "
-        "then the transfer set, and the classes come from `labels.keep` or the teachers.",
-    )
     test_size: Annotated[float, Field(ge=0, lt=1)] = Field(
         DEFAULT_TEST_SIZE,
         description="Fraction of the training data held out if there is no test split. With 0, no "
@@ -158,7 +153,7 @@ class BaseDataConfig(BaseReaderConfig):
     @property
     def has_test_set(self) -> bool:
         """Whether students are evaluated on true labels rather than against the teachers."""
-        return self.labeled and self.test_size > 0 and self.has_source
+        return self.test_size > 0 and self.has_source
 
     @property
     def has_test_scores(self) -> bool:
@@ -185,6 +180,11 @@ class DataConfig(ReaderConfig, BaseDataConfig):
     """The dataset that supplies a classifier's private, transfer and test samples."""
 
     transfer: TransferConfig = TransferConfig()
+    labeled: bool = Field(
+        True,
+        description="Set to false to distill pretrained teachers on unlabeled texts. `source` is "
+        "then the transfer set, and the classes come from `labels.keep` or the teachers.",
+    )
     domain_column: str | None = Field(
         None,
         description="Column that assigns each sample to a domain, such as a site, for partitioning "
@@ -203,7 +203,7 @@ class DataConfig(ReaderConfig, BaseDataConfig):
     @property
     def has_test_set(self) -> bool:
         """Whether the run itself holds out labeled samples. With ``cv``, only its folds do."""
-        return super().has_test_set and not self.cv
+        return super().has_test_set and self.labeled and not self.cv
 
     @property
     def has_test_scores(self) -> bool:

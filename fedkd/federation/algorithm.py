@@ -41,12 +41,11 @@ from fedkd.data.types.base import Inputs
 from fedkd.errors import Notice, QuorumError, ScenarioError
 from fedkd.federation.client_config import Facts
 from fedkd.federation.protocol.fields import Fields
-from fedkd.federation.releases.base import ArrayRelease, Arrays
+from fedkd.federation.releases.base import Arrays
 from fedkd.federation.releases.steps import ClippedSums, Values
 from fedkd.federation.schedule import Schedule, Step
 from fedkd.federation.teacher_interface import Students, Teachers
 from fedkd.federation.teacher_rounds import TeacherRounds
-from fedkd.federation.topics.topic_interface import LocalTopicModel, TopicStudents
 from fedkd.federation.trust import ships_with_fedkd, teacher_problems, with_consent
 from fedkd.methods.spec import MethodSpec
 from fedkd.models.base import Classifier, ModelConfig, TrainableModel
@@ -147,10 +146,6 @@ class Site(Protocol):
         """In a step that ``keeps_state``, the client's own model as the last such step left it."""
 
     @property
-    def topic_model(self) -> LocalTopicModel:
-        """In a job with a ``[topics]`` table, the client's topic model."""
-
-    @property
     def share(self) -> float:
         """In a ``weighted`` step, the client's fraction of the samples of all who take it."""
 
@@ -164,6 +159,14 @@ class Site(Protocol):
     @property
     def cache_dir(self) -> Path:
         """A private directory for the features of frozen encoders."""
+
+    @property
+    def public_cache_dir(self) -> Path:
+        """Like ``cache_dir``, for the queries.
+
+        If they shared a cache with the private samples, the time of a step could tell the server
+        whether one of its queries is among those.
+        """
 
     def seed(self, purpose: str) -> int:
         """Derive a seed for this run, client, round and ``purpose``. It is not secret."""
@@ -318,8 +321,8 @@ class Federation(Protocol):
         """Trains the global students, if the algorithm has any."""
 
     @property
-    def topic_students(self) -> TopicStudents:
-        """In a job with a ``[topics]`` table, trains the global topic models."""
+    def cache_dir(self) -> Path:
+        """The server's directory for the features of frozen encoders."""
 
     @property
     def teachers(self) -> Teachers:
@@ -397,25 +400,19 @@ class Federation(Protocol):
         among: Collection[str] | None = None,
         *,
         save_as: str = "",
-        expect: Callable[[str], ArrayRelease] | None = None,
-        check: Callable[[Mapping[str, float]], None] | None = None,
     ) -> Mapping[str, Values]:
         """Like :meth:`sum` for an ``individual`` step, but return each client's arrays by name.
 
-        The replies are read-only. To change them, build a new dictionary with new arrays.
+        For a step on the teachers, the replies come from the clients that are available. A resumed
+        run can thus get other clients' replies, so compute what depends on them in :meth:`once`.
 
-        For a step that releases ``Outputs`` or ``Scalars``, the replies come from the clients that
-        are available, and need a quorum only in the step's own round. A resumed run can thus get
-        other clients' replies, so compute whatever depends on them in :meth:`once`.
+        The replies are read-only. To change them, build a new dictionary with new arrays.
 
         Args:
             name: The step.
             index: Its round.
             among: The clients to ask.
             save_as: The name under which methods find a teacher's outputs; by default, their kind.
-            expect: Given a client's name, returns the declaration that its ``Outputs`` must match.
-                Use it for sizes that the schedule could not know, such as that of a vocabulary.
-            check: Takes a client's ``Scalars``, and raises ``ReleaseError`` to reject them.
         """
 
     def once(self, key: str, compute: Callable[[], Arrays]) -> Arrays:
@@ -497,6 +494,7 @@ class Algorithm(BaseConfig):
             own module must end in a linear layer.
         explains_declined_steps: Whether it warns about clients that decline a step, so that the
             runtime need not.
+        trains_topics: Whether it is a ``TopicAlgorithm``, for scenarios with a ``[topics]`` table.
     """
 
     has_student: ClassVar[bool] = False
@@ -508,6 +506,7 @@ class Algorithm(BaseConfig):
     shares_budget: ClassVar[bool] = False
     replaces_head: ClassVar[bool] = False
     explains_declined_steps: ClassVar[bool] = False
+    trains_topics: ClassVar[bool] = False
 
     name: str
     display_name: str | None = Field(
@@ -556,7 +555,7 @@ class Algorithm(BaseConfig):
         """
 
     @abstractmethod
-    def run(self, federation: Federation) -> Arrays | None:
+    def run(self, federation: Federation) -> Mapping[str, Any] | None:
         """Run the server's side, and return arrays to save, or None if a student is the result.
 
         Args:

@@ -31,7 +31,6 @@ from fedkd.methods.subclass_query import FollowUpKind
 from fedkd.models.spec import ModelSpec
 
 CLIENT_CONFIG_FILE = "client.json"
-TOPIC_CONFIG_FILE = "topics.json"
 LABELED_FILE = "labeled.jsonl"  # the server's data for pretraining, next to the public texts
 AGREEMENT_FILE = "agreement.json"
 FORECAST_FILE = "forecast.json"  # a deployed teacher's noisy predictions: approved and drawn

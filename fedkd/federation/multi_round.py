@@ -101,8 +101,7 @@ class RepeatedDistillation(MultiRound):
     patience: PositiveInt | None = Field(
         None,
         description="Stop after this many rounds without improvement in the student's "
-        "log-likelihood on the server's validation set, or in its topic coherence on the public "
-        "documents. By default, all rounds run.",
+        "log-likelihood on the server's validation set. By default, all rounds run.",
     )
 
     @property

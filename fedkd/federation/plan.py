@@ -40,11 +40,7 @@ from fedkd.methods.spec import MethodSpec
 from fedkd.models.spec import ModelSpec, TeacherSpec
 from fedkd.pipeline.settings import PipelineSettings
 from fedkd.topics.config import TopicsConfig
-from fedkd.topics.model.settings import resolve_student
 from fedkd.transport.ground_cost import LabelSpace
-
-MIN_PSEUDO_DOCUMENTS = 3000
-PSEUDO_DOCUMENTS_PER_TOPIC = 150
 
 
 class Choice(NamedTuple):
@@ -179,9 +175,17 @@ class BasePlan:
 
 @dataclass(frozen=True, kw_only=True)
 class TopicPlan(BasePlan):
-    """The plan of a ``TopicScenario``."""
+    """The plan of a ``TopicScenario``, or of the first of its ``experiments``.
+
+    Attributes:
+        topics: The ``[topics]`` table.
+        row_names: The names of the algorithm's students.
+        listed_rows: Those of all experiments, which the result compares.
+    """
 
     topics: TopicsConfig
+    row_names: tuple[str, ...]
+    listed_rows: tuple[str, ...]
 
     @property
     def queries_transfer_set(self) -> bool:
@@ -342,12 +346,3 @@ class Plan(BasePlan):
             num_folds=self.num_folds,
             skips_validation=self.skips_validation,
         )
-
-
-def num_pseudo_documents(plan: TopicPlan) -> int:
-    """Return the number of pseudo-documents a student trains on, besides any public ones."""
-    transfer = plan.data.transfer
-    if transfer.is_sampled and transfer.max_samples:
-        return transfer.max_samples
-    num_topics = resolve_student(plan.topics).num_topics
-    return max(MIN_PSEUDO_DOCUMENTS, PSEUDO_DOCUMENTS_PER_TOPIC * num_topics)

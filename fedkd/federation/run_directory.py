@@ -387,10 +387,6 @@ class RunDirectory:
         """Return the path of a deployed client's public key."""
         return self.root / "nodes" / f"{name}.pub"
 
-    def topics_checkpoint(self, round_index: int) -> Path:
-        """Return the file with the shared vocabulary and client metrics of a topic model round."""
-        return self.root / f"round-{round_index}.json"
-
     def at_round(self, number: int) -> RunDirectory:
         """Return a copy whose per-round paths refer to round ``number``."""
         return replace(self, round=number)
@@ -400,7 +396,7 @@ class RunDirectory:
         if self.round is None:
             return
         paths = (self.transfer_predictions, self.test_predictions, self.checkpoint, self.students)
-        for path in filter(Path.exists, paths):  # topic models share one store across rounds
+        for path in filter(Path.exists, paths):
             link = self.root / path.name
             link.unlink(missing_ok=True)
             link.symlink_to(path.relative_to(self.root), target_is_directory=path.is_dir())

@@ -221,7 +221,7 @@ class Step:
             return self.release.protections
         # Nothing bounds one record's effect on a function that sees all samples. DP thus rules out
         # such a step even without a release, since its failure or delay could reveal a record.
-        if self.release is None or self.has_outputs:
+        if self.release is None:
             return WITHOUT_MECHANISM
         return self.release.protections
 
@@ -236,11 +236,6 @@ class Step:
     def num_queries(self) -> int:
         """What the step counts toward a policy's ``max_queries``. A sum counts as one query."""
         return len(self.release.rows) if self.release else 0
-
-    @property
-    def has_outputs(self) -> bool:
-        """Whether the step releases ``Outputs`` or ``Scalars``, which are never added or masked."""
-        return isinstance(self.release, Outputs | Scalars)
 
     @property
     def changes_teacher(self) -> bool:
@@ -595,15 +590,10 @@ def _release_problems(step: Step, facts: Facts) -> Iterator[str]:
         yield "has a release that only the runtime schedules (see `privacy.statistics`)"
     if type(step) is not Step or (release is not None and type(release) not in _RELEASE_TYPES):
         yield "subclasses `Step` or its release, which could claim a protection that it lacks"
-    if isinstance(release, TeacherProbabilities) and not step.on_teacher:
-        yield "releases the teacher's probabilities, so it must be `on_teacher`"
+    if isinstance(release, _DECLARED_KINDS) and not step.on_teacher:
+        yield "releases outputs of the teacher, so it must be `on_teacher`"
     if isinstance(release, Outputs) and not step.individual:
         yield "releases arrays that cannot be summed, so it must be `individual`"
-    if step.has_outputs and not step.on_teacher:
-        if isinstance(release, Scalars) and release.declared.private_fields and not step.individual:
-            yield "releases private numbers without masks, so it must be `individual`"
-        if step.weighted or step.keeps_state:
-            yield "can be asked of any client at any time, so it cannot be weighted or keep state"
     if isinstance(release, ClippedSums) and (step.keeps_state or step.holds_out):
         yield "sees one record at a time, so it cannot keep state or hold out samples"
     if isinstance(release, Predictions):

@@ -167,6 +167,8 @@ class NodeDirectory:
         if isinstance(scenario, TopicScenario):
             topic_model = scenario.topics.teacher.for_client(index, node.name)
             values["topics"] = teacher or topic_model.model_dump(exclude_none=True)
+            if scenario.topics.words_column:
+                data["input_columns"] = [scenario.topics.words_column]
         else:
             default = scenario.teacher.for_client(index, node.name)
             teacher = teacher or filter_settings(default.model_dump(exclude_none=True))

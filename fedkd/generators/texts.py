@@ -346,7 +346,7 @@ def _is_common(words: Int64Array, people: Int64Array) -> BoolArray:
     return np.asarray(np.diff(users.indptr)[words] >= MIN_WORD_PEOPLE)
 
 
-def is_word(token: object) -> bool:
+def is_word(token: object, max_bytes: int = MAX_WORD_BYTES) -> bool:
     """Return whether a token may be in a vocabulary: short, printable and without spaces."""
     is_printable = isinstance(token, str) and token.isprintable() and " " not in token
-    return is_printable and 0 < len(str(token).encode()) <= MAX_WORD_BYTES
+    return is_printable and 0 < len(str(token).encode()) <= max_bytes

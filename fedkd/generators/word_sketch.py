@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Self
 
@@ -22,7 +22,7 @@ MIN_CLIENT_WORDS = 500
 # Of a masked value's 32 bits, the others leave room to multiply it by the number of clients.
 BITS_PER_VALUE = 20
 _HEADER = 2  # a count and a checksum
-_WORD_VALUES = 8 * MAX_WORD_BYTES // BITS_PER_VALUE
+_UNDECODABLE_COUNT = 2 ** (33 - BITS_PER_VALUE)  # It shifts a value's highest bit out of 32 bits.
 _PAIR_BYTES = 2 * BITS_PER_VALUE // 8  # Two values hold a whole number of bytes.
 
 
@@ -37,6 +37,7 @@ class WordSketch:
     Attributes:
         max_words: The most words that one client may insert.
         capacity: The number of distinct words that can be decoded.
+        word_bytes: The length limit of a word in UTF-8, a multiple of 5.
 
     Example:
         >>> sketch = WordSketch.plan(num_samples=100, num_clients=2)
@@ -46,6 +47,7 @@ class WordSketch:
 
     max_words: int
     capacity: int
+    word_bytes: int = MAX_WORD_BYTES
 
     def __post_init__(self) -> None:
         check_integer("max_words", self.max_words, 1, MAX_CLIENT_WORDS)
@@ -62,27 +64,35 @@ class WordSketch:
     def shape(self) -> tuple[int, int]:
         """The table's shape, (num_cells, values_per_cell)."""
         cells = max(MIN_CELLS, round(CELLS_PER_WORD * self.capacity / NUM_HASHES))
-        return NUM_HASHES * cells, _HEADER + _WORD_VALUES
+        return NUM_HASHES * cells, _HEADER + 8 * self.word_bytes // BITS_PER_VALUE
 
-    def encode(self, words: Iterable[str]) -> Int64Array:
-        """Return the table of the first ``max_words`` valid words, with the declared shape."""
+    def encode(self, words: Iterable[str], counts: Mapping[str, int] | None = None) -> Int64Array:
+        """Return the table of the first ``max_words`` valid words, with the declared shape.
+
+        With ``counts``, each word is added that many times, so the decoded sum has its total count.
+        """
         table = np.zeros(self.shape, np.int64)
-        cells, rows = self._locate(list(filter(is_word, dict.fromkeys(words)))[: self.max_words])
-        np.add.at(table, cells, rows[:, None].astype(np.int64))
+        listed = [word for word in dict.fromkeys(words) if is_word(word, self.word_bytes)]
+        del listed[self.max_words :]
+        repeats = np.array([counts[word] if counts else 1 for word in listed], np.int64)
+        repeats -= repeats % _UNDECODABLE_COUNT == 0
+        cells, rows = self._locate(listed)
+        np.add.at(table, cells, (repeats[:, None] * rows)[:, None])
         return table
 
-    def is_word_list(self, table: AnyArray) -> bool:
-        """Return whether :meth:`encode` can give an untrusted table of the declared shape."""
+    def is_word_list(self, table: AnyArray, max_count: int = 1) -> bool:
+        """Return whether :meth:`encode` can give an untrusted table, with counts up to a limit."""
         if np.count_nonzero(table[:, 0]) > NUM_HASHES * self.max_words:
             return False  # This bounds the work of decoding.
-        words, _ = self.decode(table)
-        return np.array_equal(self.encode(words), table)
+        counts, _ = self.decode(table)
+        is_bounded = max(counts.values(), default=0) <= max_count
+        return is_bounded and np.array_equal(self.encode(counts, counts), table)
 
     def decode(self, total: AnyArray) -> tuple[dict[str, int], bool]:
         """Recover words from any table of the declared :attr:`shape`, by peeling.
 
         Returns:
-            The number of clients that sent each word, in descending order, and whether these are
+            The number of times that each word was added, in descending order, and whether these are
             all words. They are not if the table is overfull or corrupt.
         """
         check_shape("total", total.shape, self.shape)
@@ -92,7 +102,9 @@ class WordSketch:
         found: dict[str, int] = {}
         pending = np.flatnonzero(table[:, 0])
         while len(pending) and len(found) < len(table):
-            words = [word for word in _guess_words(table[pending]) if word not in found]
+            words = [
+                word for word in _guess_words(table[pending], self.word_bytes) if word not in found
+            ]
             cells, rows = self._locate(words)
             contents = table[cells]  # (num_words, NUM_HASHES, values_per_cell)
             is_alone = (contents == contents[:, :, :1] * rows[:, None]).all(axis=2)
@@ -115,15 +127,18 @@ class WordSketch:
         size = self.shape[0] // NUM_HASHES
         cells = size * np.arange(NUM_HASHES) + hashes[:, :NUM_HASHES] % size
         checksums = hashes[:, -1] % 2**BITS_PER_VALUE
-        rows = np.column_stack([np.ones_like(checksums), checksums, _pack(encoded)])
+        rows = np.column_stack(
+            [np.ones_like(checksums), checksums, _pack(encoded, self.word_bytes)]
+        )
         return cells, rows.astype(np.uint32)
 
 
-def _guess_words(cells: UInt32Array) -> list[str]:
+def _guess_words(cells: UInt32Array, word_bytes: int) -> list[str]:
     """Return the word that each cell would have if it had only one, without duplicates.
 
     Args:
         cells: Rows of a table, shape (num_cells, values_per_cell).
+        word_bytes: The length limit of a word.
     """
     cells = cells[cells[:, 0].astype(np.int32) > 0]
     counts, indices = np.unique(cells[:, 0], return_inverse=True)
@@ -132,22 +147,23 @@ def _guess_words(cells: UInt32Array) -> list[str]:
     inverses = np.array([pow(odd, -1, 2**32) for odd in (counts // powers).tolist()], np.uint32)
     values, remainders = np.divmod(cells * inverses[indices, None], powers[indices, None])
     is_valid = ((remainders == 0) & (values < 2**BITS_PER_VALUE)).all(axis=1)
-    distinct = dict.fromkeys(_unpack(values[is_valid, _HEADER:]))
-    return list(filter(is_word, dict.fromkeys(data.decode(errors="replace") for data in distinct)))
+    distinct = dict.fromkeys(_unpack(values[is_valid, _HEADER:], word_bytes))
+    words = dict.fromkeys(data.decode(errors="replace") for data in distinct)
+    return [word for word in words if is_word(word, word_bytes)]
 
 
-def _pack(words: Sequence[bytes]) -> Int64Array:
-    """Split words into integers of ``BITS_PER_VALUE`` bits, shape (num_words, _WORD_VALUES)."""
-    padded = np.array(words, f"S{MAX_WORD_BYTES}").view(np.uint8)
+def _pack(words: Sequence[bytes], word_bytes: int) -> Int64Array:
+    """Split words into integers of ``BITS_PER_VALUE`` bits, shape (num_words, num_values)."""
+    padded = np.array(words, f"S{word_bytes}").view(np.uint8)
     pairs = padded.reshape(-1, _PAIR_BYTES) @ 256 ** np.arange(_PAIR_BYTES)
     high, low = np.divmod(pairs, 2**BITS_PER_VALUE)
-    return np.column_stack([low, high]).reshape(-1, _WORD_VALUES)
+    return np.column_stack([low, high]).reshape(-1, 8 * word_bytes // BITS_PER_VALUE)
 
 
-def _unpack(values: UInt32Array) -> list[bytes]:
+def _unpack(values: UInt32Array, word_bytes: int) -> list[bytes]:
     """Invert :func:`_pack`."""
     low, high = values.reshape(-1, 2).T.astype(np.int64)
     pairs = (low + (high << BITS_PER_VALUE)).astype("<i8")
     padded = pairs.view(np.uint8).reshape(-1, 8)[:, :_PAIR_BYTES]
-    words: list[bytes] = padded.ravel().view(f"S{MAX_WORD_BYTES}").tolist()
+    words: list[bytes] = padded.ravel().view(f"S{word_bytes}").tolist()
     return words

@@ -37,7 +37,7 @@ class Student(Protocol):
     def predict_proba(self, inputs: Any, /) -> Float64Array:
         """Return class probabilities or topic proportions, shape (num_samples, num_classes).
 
-        Rows sum to 1, or are NaN if no word of the text is in a topic model's vocabulary.
+        Rows sum to 1.
 
         Args:
             inputs: A batch of raw samples, such as a DataFrame or a list of texts.

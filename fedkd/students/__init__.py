@@ -1,5 +1,5 @@
 """Train and save the students of a run.
 
 Start at ``student_trainer``. It runs the in-memory stages of :mod:`fedkd.pipeline` for each method,
-and adds the cache and the run directory. The students of topic models are in ``topics``.
+and adds the cache and the run directory. ``topic_scores`` scores topic models.
 """

@@ -1,7 +1,10 @@
-"""Topic models, and the mathematics of distilling several of them into one.
+"""Topic models, and the mathematics of training one across several sites.
 
-Start at :mod:`.word_queries` for distillation without public documents. With such documents,
-:mod:`.alignment` matches the teachers' topics, and :mod:`.loss` is the student's loss. The exchange
-with the clients is in :mod:`fedkd.algorithms.topic_words` and
-:mod:`fedkd.algorithms.topic_documents`.
+There are two ways to do that, each with its exchange in :mod:`fedkd.algorithms`:
+
+- *Summed clusters* need no public documents. Start at :mod:`.clusters`.
+- *Distillation* trains a neural student on the teachers' answers for public documents. Start at
+  :mod:`.loss`.
+
+Both give a :class:`~fedkd.topics.topic_model.TopicModel`.
 """

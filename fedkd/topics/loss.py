@@ -1,7 +1,10 @@
-"""Distillation loss for neural topic models.
+"""The student's loss in topic distillation.
 
-Extends Adhya & Sanyal, "Improving Neural Topic Models with Wasserstein Knowledge Distillation",
-ECIR 2023, to the aggregated predictions of multiple teachers.
+It comes from Adhya & Sanyal, "Improving Neural Topic Models with Wasserstein Knowledge
+Distillation", ECIR 2023. As published, it transfers almost nothing through the words, for two
+reasons. The decoder's batch normalization and the temperature make the soft labels of all documents
+nearly the same. And a label counts as one word, beside the dozens of real words in a document. The
+default loss therefore sharpens the labels, and counts each as ``LABEL_LENGTH`` words.
 """
 
 from __future__ import annotations
@@ -13,48 +16,41 @@ from torch import Tensor
 
 from fedkd.losses.kd import tempered_cross_entropy
 from fedkd.losses.topics import squared_w2
-from fedkd.topics.method import TopicMethod
+from fedkd.topics.method import DEFAULT_ALPHA, TopicMethod
 from fedkd.topics.model.inputs import SparseBowBatch
 from fedkd.topics.model.network import ForwardOutput, TopicNetwork
-from fedkd.topics.model.training import LossTerms, negative_elbo
+from fedkd.topics.model.training import negative_elbo
 
-
-@dataclass(frozen=True)
-class TopicTargets:
-    """Aggregated teacher predictions used as distillation targets.
-
-    Attributes:
-        word_probs: Soft labels q at the distillation temperature, shape (num_docs, vocab_size).
-        mean: Gaussian posterior means, shape (num_docs, num_topics), or None to omit latents.
-        std: Posterior standard deviations, shape (num_docs, num_topics).
-        covered: Mask of student topics matched by a teacher, shape (num_topics,). Defaults to all.
-    """
-
-    word_probs: Tensor
-    mean: Tensor | None = None
-    std: Tensor | None = None
-    covered: Tensor | None = None
+LABEL_LENGTH = 50  # words, about as many as a short document has
 
 
 @dataclass(frozen=True)
 class StudentObjective:
-    """Topic model loss: ELBO and distillation terms, (1 − α)(RL + KL) + α (λ W₂² + T² CE).
+    """The loss of a neural topic model that learns from documents and from teachers.
 
-    RL + KL is the negative ELBO, and CE = −Σ_v q_v log softmax(l_S/T)_v is the word cross-entropy.
-    W₂² = ‖μ_S − μ_T‖² + ‖σ_S − σ_T‖² compares the posteriors. The loss is summed over the batch.
+    With the negative ELBO L, the word cross-entropy CE_T = −Σ_v q_v log softmax(u / T)_v of the
+    student's logits u, and the squared 2-Wasserstein distance W₂² between the posteriors, it is::
+
+        L + 50 CE_1 + λ W₂²                    with loss = "sharp"
+        (1 − α) L + α (T² CE_T + λ W₂²)        with loss = "paper"
 
     Attributes:
-        targets: Aggregated teacher predictions.
-        method: Sets α, T and λ (1 in the paper).
+        method: Selects the loss, and sets α and T.
+        word_probs: The soft labels q, shape (num_docs, vocab_size).
+        latent_weight: λ.
+        posterior: If λ is positive, the mean and the standard deviation of the teacher's Gaussian
+            posterior, shape (2, num_docs, num_topics).
     """
 
-    targets: TopicTargets
     method: TopicMethod
+    word_probs: Tensor
+    latent_weight: float = 0.0
+    posterior: Tensor | None = None
 
     def __call__(
         self, network: TopicNetwork, output: ForwardOutput, bags: SparseBowBatch, indices: Tensor
-    ) -> tuple[Tensor, LossTerms]:
-        """Return the summed loss and its terms for the documents at ``indices``.
+    ) -> Tensor:
+        """Return the loss of the documents at ``indices``, summed over them.
 
         Args:
             network: The topic model being trained.
@@ -62,24 +58,17 @@ class StudentObjective:
             bags: Word counts of the batch, shape (batch_size, vocab_size).
             indices: Document indices of the batch, shape (batch_size,).
         """
-        elbo_loss, terms = negative_elbo(network, output, bags, indices)
-        targets = self.targets
-        method = self.method
-        probs = targets.word_probs[indices].to(output.logits.device)
-        terms["cross_entropy"] = tempered_cross_entropy(
-            output.logits, probs, method.temperature, "sum"
-        )
-        distillation = method.temperature**2 * terms["cross_entropy"]
-        if method.latent_weight and targets.mean is not None and targets.std is not None:
-            distance = self._latent_distance(output, targets.mean[indices], targets.std[indices])
-            terms["transport"] = distance.sum()
-            distillation = distillation + method.latent_weight * terms["transport"]
-        return (1 - method.alpha) * elbo_loss + method.alpha * distillation, terms
-
-    def _latent_distance(self, output: ForwardOutput, mean: Tensor, std: Tensor) -> Tensor:
-        """Return each document's student-teacher posterior distance over the matched topics."""
-        covered = slice(None) if self.targets.covered is None else self.targets.covered
-        mean, std = (x[:, covered].to(output.mean) for x in (mean, std))
-        student_mean = output.mean[:, covered]
-        log_variance = output.log_variance[:, covered]
-        return squared_w2(student_mean, torch.exp(0.5 * log_variance), mean, std)
+        logits = output.logits
+        own = negative_elbo(network, output, bags, indices)
+        probs = self.word_probs[indices].to(logits)
+        latent = logits.new_zeros(())
+        if self.posterior is not None:
+            mean, std = self.posterior[:, indices].to(logits)
+            distances = squared_w2(output.mean, torch.exp(0.5 * output.log_variance), mean, std)
+            latent = self.latent_weight * distances.sum()
+        if self.method.loss == "sharp":
+            return own + LABEL_LENGTH * tempered_cross_entropy(logits, probs, 1.0, "sum") + latent
+        alpha = self.method.alpha or DEFAULT_ALPHA
+        temperature = self.method.teacher_temperature
+        words = temperature**2 * tempered_cross_entropy(logits, probs, temperature, "sum")
+        return (1 - alpha) * own + alpha * (words + latent)

@@ -3,128 +3,99 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Literal
+from typing import Literal, Self
 
-from pydantic import Field
+from pydantic import Field, model_validator
 
 from fedkd._utils.registry import parse_config
 from fedkd.config import BaseConfig, PositiveFloat
 from fedkd.errors import ScenarioError
-from fedkd.methods.spec import MethodSpec, check_student_names
+from fedkd.methods.spec import MethodSpec
 
-TransportPlanKind = Literal["index", "permutation", "soft", "unbalanced"]
-SoftLabel = Literal["bn", "repo"]
-WORD_COUNT_CONTROL = "word-counts"  # The student of word queries, trained without any topics.
-
-
-class TopicQuery(BaseConfig):
-    """Type and temperature of the word distributions requested from each teacher."""
-
-    temperature: float
-    soft_label: SoftLabel
-
-    @property
-    def name(self) -> str:
-        """The soft label type and temperature, as used in file names and request IDs."""
-        return f"{self.soft_label}-{self.temperature:g}"
+DEFAULT_TEMPERATURES = {"sharp": 0.5, "paper": 2.0}
+DEFAULT_ALPHA = 0.9
+# The keys that each control never reads, since it takes nothing from the teachers.
+_UNREAD_BY_CONTROL = {
+    "uniform": ("latent_weight",),
+    "undistilled": ("latent_weight", "alpha", "temperature"),
+}
 
 
 class TopicMethod(BaseConfig):
-    """One student topic model. The keys from ``alpha`` on need ``topics.queries = "documents"``."""
+    """The loss of one student in topic distillation. All students share the same teachers."""
 
     name: Literal["topics"] = "topics"
     display_name: str | None = Field(
         None, description="Name of the student in results. Derived from its settings by default."
     )
-    alpha: float = Field(
-        0.9, ge=0, le=1, description="Weight of the distillation loss. The ELBO gets 1 - alpha."
+    loss: Literal["sharp", "paper"] = Field(
+        "sharp",
+        description="Add a sharp soft label that counts as 50 words to each document (sharp), or "
+        "use the loss of Adhya & Sanyal as published, in which it counts as one word (paper).",
     )
-    temperature: PositiveFloat = Field(2.0, description="Softmax temperature for distillation.")
-    soft_label: SoftLabel = Field(
-        "bn",
-        description="Compute the teachers' word distributions with the decoder's batch norm (bn), "
-        "or without it as in the code of Adhya & Sanyal (repo).",
+    temperature: PositiveFloat | None = Field(
+        None,
+        description="Softmax temperature of the teachers' word distributions. Defaults to 0.5, or "
+        "to 2 for the paper's loss, which also applies it to the student.",
     )
-    weights: Literal["uniform", "size"] = Field(
-        "size", description="Weight teachers equally (uniform) or by training set size (size)."
+    alpha: float | None = Field(
+        None,
+        gt=0,
+        le=1,
+        description="In the paper's loss, the weight of distillation. The ELBO gets 1 - alpha. "
+        "Defaults to 0.9. For no distillation, use `control = 'undistilled'`.",
     )
-    latent_weight: float = Field(
-        0.0, ge=0, description="Weight of the loss between student and teacher latent posteriors."
+    latent_weight: float | None = Field(
+        None,
+        ge=0,
+        description="Weight of the squared 2-Wasserstein distance between the student's and the "
+        "teacher's posteriors. Defaults to 1 with one client. Several clients cannot have it.",
     )
-    align: TransportPlanKind = Field(
-        "permutation", description="Method for matching topics across teachers before averaging."
-    )
-    standardize: bool = Field(
-        True, description="Scale the teachers' latent means to zero mean and unit variance."
-    )
-    control: Literal["uniform", "shuffled"] | None = Field(
-        None, description="Ablation that makes soft labels uniform or shuffles them by document."
+    control: Literal["uniform", "undistilled"] | None = Field(
+        None,
+        description="Take nothing from the teachers: make the soft labels uniform, or train on "
+        "the public documents alone (undistilled).",
     )
 
-    @property
-    def key(self) -> str:
-        """Name of the student in results, unique within a scenario."""
-        if self.display_name:
-            return self.display_name
-        if self.alpha == 0:
-            return "student-alone"
-        parts = ["topics", self.weights, *filter(None, (self.control,))]
-        if self.latent_weight:
-            parts += [self.align, f"w2-{self.latent_weight:g}"]
-        return "/".join(parts)
+    @model_validator(mode="after")
+    def _check_keys_are_read(self) -> Self:
+        if self.alpha is not None and self.loss != "paper":
+            message = "$key = $value only applies to the paper's loss."
+            hint = "Remove it, or set `loss = 'paper'`."
+            raise ScenarioError(message, key="alpha", value=self.alpha, hint=hint)
+        unread = _UNREAD_BY_CONTROL.get(self.control or "", ())
+        if self.control == "uniform" and self.loss == "sharp":
+            unread += ("temperature",)
+        if self.control == "undistilled" and self.loss == "paper":
+            unread += ("loss",)
+        for key in unread:
+            if getattr(self, key):
+                message = f"$key = $value has no effect on the control {self.control!r}."
+                raise ScenarioError(message, key=key, value=getattr(self, key), hint="Remove it.")
+        return self
 
     @property
-    def query(self) -> TopicQuery:
-        """The soft labels to request from each teacher."""
-        return TopicQuery(temperature=self.temperature, soft_label=self.soft_label)
+    def teacher_temperature(self) -> float:
+        """The temperature of the teachers' word distributions."""
+        return self.temperature or DEFAULT_TEMPERATURES[self.loss]
 
-    @property
-    def needs_alignment(self) -> bool:
-        """Whether the loss compares latents and therefore requires aligned topics."""
-        return bool(self.alpha and self.latent_weight)
+    def wasserstein_weight(self, num_teachers: int) -> float:
+        """Return the weight λ of the 2-Wasserstein term, with the default applied."""
+        if self.latent_weight is None:
+            return float(num_teachers == 1 and not self.control)
+        return self.latent_weight
+
+    def key(self, algorithm: str) -> str:
+        """Return the name of the student in results, given that of its algorithm."""
+        parts = [algorithm, "paper" if self.loss == "paper" else None, self.control]
+        if self.latent_weight is not None:
+            parts.append(f"w2-{self.latent_weight:g}")
+        return self.display_name or "/".join(filter(None, parts))
 
 
 def parse_topic_methods(specs: Sequence[MethodSpec]) -> tuple[TopicMethod, ...]:
-    """Validate a topic scenario's ``[[method]]`` tables, including that their names are unique."""
-    methods: list[TopicMethod] = []
-    for index, spec in enumerate(specs):
-        path = f"method.{index}"
-        if spec.name != "topics":
-            raise ScenarioError(
-                "$key must be 'topics' with [topics], got $value.",
-                key=f"{path}.name",
-                value=spec.name,
-            )
-        methods.append(parse_config(TopicMethod, spec.model_dump(), path))
-    check_student_names([method.key for method in methods])
-    return tuple(methods)
-
-
-def word_query_students(specs: Sequence[MethodSpec]) -> tuple[str, ...]:
-    """Validate the ``[[method]]`` tables of a scenario with word queries; return their names."""
-    methods = parse_topic_methods(specs)
-    for index, method in enumerate(methods):
-        for key in sorted(method.model_fields_set - {"name", "display_name"}):
-            raise ScenarioError(
-                "$key belongs to the loss on public documents, but the queries are words.",
-                key=f"method.{index}.{key}",
-                value=getattr(method, key),
-                hint="Remove it, or set `topics.queries = 'documents'`.",
-            )
-    names = tuple(method.display_name or method.name for method in methods)
-    if WORD_COUNT_CONTROL in names:
-        key = f"method.{names.index(WORD_COUNT_CONTROL)}.display_name"
-        raise ScenarioError(
-            "$key is $value, the control's name.", key=key, value=WORD_COUNT_CONTROL
-        )
-    check_student_names(names)
-    return names
-
-
-def distinct_queries(methods: Sequence[TopicMethod]) -> tuple[TopicQuery, ...]:
-    """Return the distinct teacher queries that the methods need.
-
-    If no method distills, return the first one's query so that the report can still compare topics.
-    """
-    queries = tuple(dict.fromkeys(method.query for method in methods if method.alpha))
-    return queries or (methods[0].query,)
+    """Validate a topic scenario's ``[[method]]`` tables."""
+    return tuple(
+        parse_config(TopicMethod, spec.model_dump(), f"method.{index}")
+        for index, spec in enumerate(specs)
+    )

@@ -5,7 +5,6 @@ for a one-shot run, or at ``additive.py`` for anchored rounds and custom algorit
 
 - Inputs that steps read: ``input_delivery.py``.
 - Sums and predictions from private samples: ``additive.py``.
-- Outputs that are never summed: ``gathered_outputs.py``.
 - Teachers' outputs: ``teacher_requests.py`` asks, ``prediction_store.py`` stores, and
   ``teacher_replies.py`` checkpoints.
 - Statistics: ``statistic_collector.py`` sums them, and ``statistic_store.py`` keeps the totals and

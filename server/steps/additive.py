@@ -154,7 +154,9 @@ class AdditiveStep:
         rows = step.release.rows
         public = replace(context.transfer, name=step.name, query_range=(rows.start, rows.stop))
         folder = self.folder / "predictions"
-        return PredictionStore(folder, public, context.label_id, self.num_classes)
+        return PredictionStore(
+            folder, public, context.label_id, step.release.width or self.num_classes
+        )
 
 
 def _as_received(context: RunContext, probs: Float64Array) -> FloatArray:

@@ -13,18 +13,21 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 
+import numpy as np
+from flwr.app import RecordDict
+
 from fedkd._utils.spool import LazySequence
 from fedkd.errors import Notice, QuorumError
 from fedkd.federation.algorithm import Part, Total
 from fedkd.federation.protocol.fields import Fields
-from fedkd.federation.releases.steps import Outputs, Scalars, TeacherProbabilities
+from fedkd.federation.protocol.messages import parse_metrics
+from fedkd.federation.releases.steps import Outputs, Scalars, TeacherProbabilities, Values
 from fedkd.federation.requests import STEP
 from fedkd.federation.schedule import Step
 
 from ..context import RunContext
-from ..protocol import collect_chunks, collect_whole
+from ..protocol import collect_chunks, collect_replies, collect_whole
 from ..requests import Request, require_quorum
-from .gathered_outputs import collect_scalars
 from .prediction_store import OutputStore, PredictionStore
 from .prediction_sums import sum_probabilities
 
@@ -52,9 +55,15 @@ class TeacherStep:
         """
         name = self.step.name
         requests = [r for r in self._requests(name, fields) if r.client in ready]
-        return collect_scalars(
-            self.context.dispatcher, requests, f"teachers: {name}", release.check
-        )
+
+        def parse(content: RecordDict) -> Values:
+            metrics = parse_metrics(content)
+            if release.check:
+                release.check(metrics)
+            return {key: np.array(value) for key, value in metrics.items()}
+
+        replies = collect_replies(self.context.dispatcher, requests, parse, f"teachers: {name}")
+        return Total(tuple(replies), [Part((c,), values) for c, values in replies.items()])
 
     def probabilities(self, release: TeacherProbabilities, history: str) -> Total:
         """Store each teacher's probabilities or, under secure aggregation, their weighted mean.

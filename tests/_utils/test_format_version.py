@@ -14,7 +14,7 @@ from fedkd.app.run.runner import run_scenario
 from fedkd.errors import DataError, DeployError, LedgerError, ModelError
 from fedkd.federation.privacy.budget import open_budget, start_new_budget
 from fedkd.models.saved_classifier import load_classifier
-from fedkd.topics.model.files import load_topic_model
+from fedkd.topics.topic_model import load_topic_model
 from tests.app.report.fake_run import write_fake_run
 from tests.end_to_end.small import small
 from tests.errors import raises, run_cli

@@ -10,10 +10,10 @@ from pathlib import Path
 from fedkd._utils.registry import load_plugins
 from fedkd.algorithms import ALGORITHMS
 from fedkd.app.infer.python_inputs import merge_settings
-from fedkd.app.scenario.algorithm import TOPIC_ALGORITHMS
 from fedkd.app.scenario.load import parse_scenario
 
-BUILT_IN = sorted(set(ALGORITHMS.builtin_paths) - set(TOPIC_ALGORITHMS))
+# `tests/topics/test_run.py` copies the others.
+BUILT_IN = sorted(name for name, kind in ALGORITHMS.built_in().items() if not kind.trains_topics)
 MLP = {"model": "mlp", "hidden_sizes": [8], "learning_rate": 0.02}
 BRIEF = {"teacher.max_steps": 20, "student": MLP | {"max_steps": 20}, "run.baselines": False}
 PUBLIC = BRIEF | {"data.transfer": {"from": "train", "max_samples": 80}}

@@ -18,7 +18,7 @@ from server.classifier_server import ClassificationServer
 from tests.end_to_end.small import brief, small
 from tests.errors import raises
 from tests.federation.toy import toy, with_student
-from tests.topics.small_run import small_topics, small_word_queries
+from tests.topics.small_run import clustered_topics, small_topics
 
 pytestmark = pytest.mark.usefixtures("small_clusters")
 
@@ -48,8 +48,8 @@ BUILT_IN = [
     (partial(small, public=True, **PLAIN_MEAN, **TWO_ROUNDS), {"masked"}),
     (partial(brief, **ONE_METHOD), {"masked"}),
     (partial(small, privacy={"epsilon": 8}, **ONE_METHOD, **TWO_ROUNDS), {"bound"}),
-    (partial(small_topics, **TWO_ROUNDS), set()),
-    (small_word_queries, {"masked"}),
+    (small_topics, set()),
+    (clustered_topics, {"masked"}),
     (partial(published, "fedmd"), set()),
     (partial(published, "feddf"), set()),
     (partial(published, "ds-fl"), {"masked"}),
@@ -78,6 +78,10 @@ class TestWithRay:
     def test_algorithm_with_a_student_passes(self, tmp_path):
         outcomes = check_algorithm(with_student(tmp_path))
         assert passed(outcomes) == ["ledger", "masked", "resumed", "ray"]
+
+    @pytest.mark.parametrize("scenario", [clustered_topics, small_topics])
+    def test_topic_algorithm_passes(self, tmp_path, scenario):
+        assert passed(check_algorithm(scenario(tmp_path), checks=["ray"])) == ["ray"]
 
     def test_algorithm_that_depends_on_its_process_fails(self, tmp_path):
         with pytest.raises(AssertionError, match=r"^ray:"):

@@ -32,6 +32,7 @@ LIBRARY = {
     "losses",
     "methods",
     "models",
+    "topics",
 }
 BOW = {"teacher": "bow", "student": {"model": "bow", "max_steps": 20}}
 TWO_ROUNDS = {"algorithm.rounds": 2}
@@ -114,7 +115,7 @@ def undocumented_imports(text: str) -> list[str]:
     return [n for n in own if n not in documented and (n.split(".")[1] not in LIBRARY or "._" in n)]
 
 
-@pytest.mark.parametrize("name", BUILT_IN)
+@pytest.mark.parametrize("name", algorithms.ALGORITHMS.builtin_paths)
 def test_built_in_algorithm_imports_only_the_library_and_the_documented_interface(name):
     assert undocumented_imports(source(name)) == []
 

@@ -13,8 +13,8 @@ from fedkd.federation.run_directory import RunDirectory, completed_seeds
 from fedkd.models.training import checkpoints
 from tests.app.deploy.jobs import run_job, submit
 from tests.app.deploy.reviews import deploy_reviews
-from tests.cache.tiny import PATE, TOPICS, VALIDATED_SIZE, complete, outcome, tiny, write_data
-from tests.errors import codes, raises, run_cli
+from tests.cache.tiny import PATE, VALIDATED_SIZE, complete, outcome, tiny, write_data
+from tests.errors import raises, run_cli
 
 ONE_SHOT = {"algorithm.name": "one-shot"}  # Validation would depend on the student.
 SECURE = {"privacy.secure_aggregation": True}
@@ -37,7 +37,6 @@ def source(tmp_path_factory: pytest.TempPathFactory) -> RunDirectory:
         (PATE | {"server.max_samples": 24}, {"student.hidden_size": 4, "method.0.name": "kd"}),
         (SECURE | ONE_SHOT, {"student.hidden_size": 4}),
         (LELP | ONE_SHOT, {"student.epochs": 1}),
-        (TOPICS, {"topics.student.num_topics": 4, "method.0.alpha": 0.5}),
     ],
 )
 @pytest.mark.slow
@@ -66,13 +65,10 @@ def test_client_cannot_be_excluded_from_a_run_without_independent_teachers(tmp_p
         fedkd.redistill(first.root, exclude=["client-1"])
 
 
-@pytest.mark.parametrize("task", [ONE_SHOT, TOPICS])
 @pytest.mark.slow
-def test_excluded_client_has_no_influence_on_the_student(task, tmp_path):
-    override = {
-        f"{'topics.' * (task is TOPICS)}teacher.override": [{"clients": [1], "batch_size": 5}]
-    }
-    runs = [complete(tiny(tmp_path, task, changes)) for changes in ({}, override)]
+def test_excluded_client_has_no_influence_on_the_student(tmp_path):
+    override = {"teacher.override": [{"clients": [1], "batch_size": 5}]}
+    runs = [complete(tiny(tmp_path, ONE_SHOT, changes)) for changes in ({}, override)]
     name = list(runs[0].read_manifest().clients)[1]
     results = [fedkd.redistill(run.root, exclude=[name]) for run in runs]
     students = [
@@ -80,7 +76,6 @@ def test_excluded_client_has_no_influence_on_the_student(task, tmp_path):
     ]
     assert students[0] != students[1] != students[2] == students[3]
     assert not list(results[0].folder.rglob(name))
-    assert ("excluded_vocabulary" in codes(results[0].warnings)) == (task is TOPICS)
 
 
 def test_interrupted_distillation_resumes_from_its_checkpoint(source, tmp_path, monkeypatch):

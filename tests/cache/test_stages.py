@@ -22,7 +22,6 @@ from fedkd.errors import DataError
 from fedkd.models.training import trainer
 from tests.cache.tiny import (
     PATE,
-    TOPICS,
     VALIDATED_SIZE,
     complete,
     computed,
@@ -143,14 +142,11 @@ def test_new_client_and_refreshed_data_train_one_teacher_each(tmp_path):
     assert computed(fedkd.run(joined, fresh=True).folder)["teachers"] == 1
 
 
-@pytest.mark.parametrize(
-    ("task", "added"), [({}, {"name": "kd"}), (TOPICS, {"name": "topics", "alpha": 0.0})]
-)
 @pytest.mark.slow
-def test_added_method_trains_only_its_student(task, added, tmp_path):
-    first = tiny(tmp_path, task)
+def test_added_method_trains_only_its_student(tmp_path):
+    first = tiny(tmp_path)
     complete(first)
-    second = tiny(tmp_path, task, {"method": [first.method[0].model_dump(), added]})
+    second = tiny(tmp_path, {"method": [first.method[0].model_dump(), {"name": "kd"}]})
     assert computed(complete(second).root) == {"students": 1}
 
 

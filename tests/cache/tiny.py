@@ -23,10 +23,9 @@ VALIDATED_SIZE = 300  # rows of data; with the default size, runs are one-shot
 MODEL = {"model": "bow", "epochs": 2, "num_features": 256}
 TOPIC_MODEL = {"num_topics": 3, "hidden_sizes": [4], "epochs": 1}
 TOPICS = {
-    "topics": {"encoder": "lsa:4", "teacher": TOPIC_MODEL, "student": dict(TOPIC_MODEL)},
+    "topics": {"teacher": TOPIC_MODEL, "student": dict(TOPIC_MODEL)},
     "data.transfer.from": "train",
-    "topics.queries": "documents",
-    "topics.upload.top_k": 8,
+    "topics.vocabulary.max_size": 60,
     "method": [{"name": "topics"}],
     "data.transfer.num_augmented": None,
     "teacher": None,

@@ -33,9 +33,6 @@ ALLOWED = {  # written by hand, so that a change to a declaration shows up here
     "bias": "none hard-labels dp-sgd",
     "subclasses": "none dp-sgd",
     "embeddings": "none dp-sgd",
-    "word_counts": "none",
-    "topic_summary": "none",
-    "topics": "none",
     "masked": "",  # unless the mechanism was applied before masking
 }
 
@@ -46,10 +43,6 @@ def step(release) -> Step:
 
 def example(name: str, num_classes: int) -> tuple[Step, Release]:
     probs = np.full((4, num_classes), 1 / num_classes, np.float32)
-    posterior = dict.fromkeys(("mean", "log_variance", "words"), probs.astype(np.float16))
-    words = {"words": np.ones(3, np.uint8), "frequencies": np.ones(1, np.uint32)}
-    summary = {"background": probs[0], "mass": probs[0]}
-    summary["top_words"] = np.ones((num_classes, 10), np.uint16)
     kind, arrays = {
         "probabilities": (name, {"probs": probs}),
         "odds": ("probabilities", {"probs": probs, "log_odds": probs[:, 0]}),
@@ -57,9 +50,6 @@ def example(name: str, num_classes: int) -> tuple[Step, Release]:
         "bias": (name, {"bias": probs[0]}),
         "subclasses": (name, {"subclasses": probs[..., None]}),
         "embeddings": (name, {"embeddings": probs, "probs": probs}),
-        "word_counts": (name, words),
-        "topic_summary": (name, summary),
-        "topics": (name, posterior),
         "masked": (name, {"masked": probs.astype(np.uint32)}),
     }[name]
     return step(Outputs(ARRAY_RELEASES[kind](), range(4))), Release(kind, arrays, "t", "l", (0, 4))

@@ -162,7 +162,7 @@ PREDICTIONS: Mapping[str, Corruption] = {
     "wrong request ID": set_fields(METADATA, request_id="predict/transfer/food/0-64"),
     "wrong sample range": set_fields(METADATA, start=1),
     "wrong transfer set hash": set_fields(METADATA, transfer_id="0" * 64),
-    "wrong release kind": set_fields(METADATA, kind="topics"),
+    "wrong release kind": set_fields(METADATA, kind="embeddings"),
     "deeply nested privacy cost": set_privacy_cost("[" * 9_000),
     "NaN epsilon": set_privacy_cost('{"epsilon_spent": NaN}'),
     "negative epsilon": set_privacy_cost('{"epsilon_spent": -5, "delta": 1e-5, "unit": "client"}'),
@@ -192,13 +192,15 @@ CLASSIFICATION: Table = {
     "subclasses_1": FOLLOW_UPS,
 }
 TOPICS: Table = {
-    "word_counts": {
-        "zero document frequencies": edit_array(lambda counts: counts * 0, "frequencies"),
-        "control characters in words": edit_array(set_first(27), "words"),
+    "common_words": {
+        "garbled word counts": edit_array(set_first(7), "sketch"),
+        "inflated word counts": edit_array(lambda table: table * 1001, "sketch"),
     },
-    "train": {"huge topic count": set_fields(METRICS, num_topics=1e9)},
-    "topic_summary": {"word index out of range": edit_array(set_first(65_535), "top_words")},
-    "topics": {"overflowing variance": edit_array(set_first(60_000), "log_variance")},
+    "cluster_counts": {"missing cluster": edit_array(lambda counts: counts[1:], "counts")},
+    "word_probabilities": {
+        "missing word": edit_array(lambda probs: probs[:, 1:]),
+        "inflated word probabilities": edit_array(lambda probs: probs * 2),
+    },
 }
 SECURE_AGGREGATION: Table = {
     "keys": {"truncated public key": set_fields(DESCRIPTION, mask="0a" * 16)},

@@ -57,8 +57,6 @@ def test_only_words_of_unspaced_scripts_need_icu_and_have_no_fallback(uninstall)
         ("quickstart", f"student={{model='encoder', name='{UNKNOWN}'}}", "encoders"),
         ("quickstart", f"teacher={{model='transformer', name='{UNKNOWN}'}}", "encoders"),
         ("topics-synthetic", f"topics.encoder='{UNKNOWN}'", "encoders"),
-        ("topics-quickstart", "run.baselines=false", "lda"),
-        ("topics-synthetic", "run.baselines=true;topics.baselines=['lda']", "lda"),
     ],
 )
 def test_missing_extra_stops_a_command_before_any_work(  # noqa: PLR0917
@@ -66,12 +64,13 @@ def test_missing_extra_stops_a_command_before_any_work(  # noqa: PLR0917
 ):
     uninstall()
     with needs(extra):
-        run_cli(command, scenario, *(f"--set={part}" for part in setting.split(";")), cwd=tmp_path)
+        run_cli(command, scenario, f"--set={setting}", cwd=tmp_path)
     assert not list(tmp_path.rglob("clients"))
 
 
 @pytest.mark.parametrize(
-    "scenario", ["quickstart", "knot-synthetic", "lelp-synthetic", "topics-synthetic"]
+    "scenario",
+    ["quickstart", "knot-synthetic", "lelp-synthetic", "topics-synthetic", "topics-quickstart"],
 )
 def test_readme_scenarios_need_no_extra(uninstall, tmp_path, scenario):
     uninstall()

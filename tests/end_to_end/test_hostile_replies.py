@@ -97,7 +97,7 @@ def test_hostile_predictions_do_not_block_storing_valid_ones(tmp_path):
     ("scenario", "table", "failing_stage"),
     [
         (classifiers, CLASSIFICATION, "predict"),
-        (topic_models, TOPICS, "word_counts"),
+        (topic_models, TOPICS, "common_words"),
         (secure_aggregation, SECURE_AGGREGATION, "keys"),
     ],
 )

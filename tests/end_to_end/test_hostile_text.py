@@ -24,8 +24,9 @@ from fedkd.federation.protocol.messages import (
     release_content,
 )
 from fedkd.federation.protocol.release import PrivacyCost, Release
-from fedkd.federation.protocol.word_counts import build_shared_vocabulary
-from fedkd.topics.config import TopicsConfig
+from fedkd.topics.config import VocabularyConfig
+from fedkd.topics.data.vocabulary import select_vocabulary
+from fedkd.topics.data.words import Documents
 from server import requests
 from server.outages import failure_reasons
 from tests.end_to_end.small import brief, run
@@ -152,6 +153,6 @@ def test_refusal_is_inert_in_the_terminal_and_absent_from_warnings(tmp_path):
 
 def test_words_with_markup_stay_out_of_the_topic_vocabulary():
     honest = [*(f"word{index}" for index in range(60)), "c++", "किताब", "a\u200cb"]
-    counts = {"a": dict.fromkeys([*honest, MARKUP, r"$\x$", "a\u202eb", "http://x"], 50)}
-    vocabulary, _ = build_shared_vocabulary(counts, {"a": 100}, [], TopicsConfig())
+    counts = dict.fromkeys([*honest, MARKUP, r"$\x$", "a\u202eb", "http://x"], 50)
+    vocabulary = select_vocabulary(counts, 100, Documents([], []), VocabularyConfig())
     assert set(vocabulary.words) == set(honest)

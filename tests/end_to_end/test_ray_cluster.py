@@ -36,7 +36,7 @@ from tests.end_to_end.small import MIXED_TEACHERS, run, same_result, small, writ
 from tests.errors import raises
 from tests.federation.step_requests import request_stage
 from tests.tiny_bert import write_tiny_bert
-from tests.topics.small_run import small_topics, small_word_queries
+from tests.topics.small_run import clustered_topics, small_topics
 
 pytestmark = pytest.mark.slow
 METHOD = [{"name": "cross-entropy"}]
@@ -174,14 +174,12 @@ def rounds(out: Path, run):
     )
 
 
-def topics(out: Path, run):
-    return small_topics(
-        out, topics={"baselines": ["centralized"]}, algorithm={"rounds": 2}, run=run
-    )
+def topic_distillation(out: Path, run):
+    return small_topics(out, run=run)
 
 
-def word_queries(out: Path, run):
-    return small_word_queries(out, topics={"baselines": ["lda"]}, run=run)
+def topic_clusters(out: Path, run):
+    return clustered_topics(out, run=run)
 
 
 def secure_aggregation(out: Path, run):
@@ -214,7 +212,8 @@ def images(out: Path, run):
 
 
 @pytest.mark.parametrize(
-    "make", [rounds, topics, word_queries, secure_aggregation, local_model, tables, images]
+    "make",
+    [rounds, topic_distillation, topic_clusters, secure_aggregation, local_model, tables, images],
 )
 def test_cluster_matches_inline_backend(make, out):
     inline, remote = (make(out, options(out, backend)) for backend in ("inline", "ray"))

@@ -30,6 +30,7 @@ from tests.app.deploy.topic_deployment import NAMES, topic_scenario
 from tests.end_to_end.deployment import Deployment, free_ports, processes_of, running, wait_for
 from tests.end_to_end.small import MIXED_TEACHERS, run, small, write_server_csv
 from tests.errors import events, raises
+from tests.topics.small_run import clustered_topics
 
 CLIENTS = {"count": 3, "partition": {"by": "iid"}}
 # A client plugin that keeps the teacher training for as long as the file `hold` exists.
@@ -198,8 +199,9 @@ def test_anchored_rounds_match_inline_and_skip_a_client_without_consent(deployme
 
 
 @pytest.mark.slow
-def test_topic_rounds_match_inline(deployment, tmp_path):
-    remote, _ = run_both(deployment, topic_scenario(tmp_path, algorithm={"rounds": 2}))
+@pytest.mark.parametrize("scenario", [topic_scenario, clustered_topics])
+def test_topics_match_inline(deployment, tmp_path, scenario):
+    remote, _ = run_both(deployment, scenario(tmp_path))
     assert write_topic_report(remote.root.parent).is_file()
 
 

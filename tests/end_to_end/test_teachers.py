@@ -207,7 +207,6 @@ def test_bundled_mixed_teachers_scenario_beats_chance(bert, tmp_path):
 def test_bundled_pretrained_scenarios_accept_local_encoder(bert, name):
     if name == "topics-quickstart":
         changes = ["data={ source = 'generated:topics' }", f"topics.encoder={bert}"]
-        changes += ["topics.student.inputs=zero-shot"]
     else:
         changes = ["data={source='generated:moods', domain_column='domain'}"]
         changes += ["data.transfer={from='train', max_samples=60}"]

@@ -8,6 +8,7 @@ from transformers import BertConfig, BertForSequenceClassification, BertTokenize
 
 import fedkd
 from fedkd.app.prepare.deployed.classifier_setup import server_setup
+from fedkd.app.prepare.topic_data import check_encoders
 from fedkd.app.run.task_type import make_plan
 from fedkd.app.scenario.load import parse_scenario
 from fedkd.errors import ModelError
@@ -18,8 +19,6 @@ from fedkd.models.determinism import fork_rng
 from fedkd.models.hf.encoder import EncoderModel
 from fedkd.models.hf.transformer import Transformer
 from fedkd.models.teachers.frozen import FrozenTeacher
-from fedkd.topics.data.corpus import load_corpus
-from fedkd.topics.model.text_encoder import check_encoder
 from tests.errors import codes, raises
 from tests.scripts import FOOD, SPORT, random_texts
 
@@ -85,7 +84,7 @@ def test_fractions_at_the_default_limit(bert, kind):
 def test_saved_student_and_topic_encoder_are_measured(bert, tmp_path):
     EncoderModel(name=bert).build(2, seed=0, public_inputs=(), fit_inputs=()).save(tmp_path, "xy")
     assert next(measure_text_loss("", FrozenTeacher(name=str(tmp_path)), (), TEXTS)).details == LOSS
-    assert check_encoder(bert, TEXTS)[0].details == LOSS | {"role": "encoder"}
+    assert next(check_encoders([bert], TEXTS)).details == LOSS | {"role": "encoder"}
 
 
 def test_models_without_a_pretrained_limit_are_measured(bert):
@@ -104,8 +103,3 @@ def test_check_warns_about_a_script_that_the_encoder_lacks(bert, tmp_path):
     assert codes(server_setup(config, 0).prepare(RunDirectory(config.folder() / "0"))) == [
         "text_loss"
     ]
-
-
-def test_topic_corpus_counts_dropped_words(tmp_path):
-    (tmp_path / "a.csv").write_text("text\n" + "the dog\nan ox and a cat too\n" * 5)
-    assert load_corpus(str(tmp_path / "a.csv")).dropped == 0.75

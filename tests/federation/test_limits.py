@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from functools import partial
-
 import pytest
 
 from fedkd.app.run.run_files import prepare_run
@@ -21,7 +19,7 @@ from tests.app.deploy.topic_deployment import make_topic_deployment, topic_scena
 from tests.app.prepare import scenarios
 from tests.end_to_end.small import run
 from tests.errors import events, raises
-from tests.topics.small_run import small_topics, small_word_queries
+from tests.topics.small_run import clustered_topics, small_topics
 
 LELP = {"name": "lelp", "splitter": "pca"}
 CONSENSUS = {"name": "consensus", "rounds": 3}
@@ -104,11 +102,11 @@ def voting(out, privacy):
     [
         (voting, {}),
         (small_topics, {"allow": ["predictions", "word_counts", "topic_summary"]}),
-        (partial(small_topics, algorithm={"rounds": 2}), {}),
-        (small_word_queries, {}),
-        (partial(small_word_queries, clients={"count": 3}), SECURE),
+        (small_topics, {}),
+        (clustered_topics, {}),
+        (clustered_topics, SECURE),
     ],
-    ids=["votes", "documents", "document-rounds", "words", "secure-words"],
+    ids=["votes", "unrouted", "distillation", "clusters", "secure-clusters"],
 )
 def test_demanded_limits_cover_votes_and_topics(tmp_path, build, privacy):
     limits = demanded(build(tmp_path / "plan", privacy=privacy))

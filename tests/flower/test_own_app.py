@@ -33,6 +33,7 @@ from tests.flower.apps import (
     App,
     accuracy,
 )
+from tests.topics.small_run import themed_sites, themes_of
 
 # Skips the open-set models, in tests that are not about models or about what a node releases.
 UNWEIGHTED = ONE_SHOT | {"aggregation.instance_weights": "none"}
@@ -168,10 +169,11 @@ def test_module_reads_texts(tmp_path):
 
 @pytest.mark.slow
 def test_topics(tmp_path):
-    topics = {"teacher": {"num_topics": 2}, "student": {"num_topics": 2}}
-    scenario = {"data.transfer.from": "synthetic", "clients.count": 3, "topics": topics}
-    result = App(tmp_path, scenario, map(reviews, range(3))).run()
-    assert len(set(result.student.predict(["dull slow rude", "kind warm fast"]))) == 2
+    topics = {"student": {"num_topics": 4}, "vocabulary": {"max_size": 100}}
+    scenario = {"data": {}, "clients.count": 3, "topics": topics}
+    policy = {"allow_without_dp": True, "allow": ["defaults", "cluster_sums"]}
+    result = App(tmp_path, scenario, themed_sites().values(), policy=policy).run()
+    assert len(themes_of(result.student)) == 4
 
 
 def test_plugin_algorithm_runs_with_secure_aggregation(tmp_path):

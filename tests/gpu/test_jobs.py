@@ -99,7 +99,7 @@ def test_dp_sgd_keeps_the_convolutions_on_the_device(tmp_path):
 
 
 @pytest.mark.slow
-def test_neural_topic_models_run_their_rounds_on_the_device(tmp_path):
+def test_neural_topic_models_train_on_the_device(tmp_path):
     with as_default_device() as passes, leaves_no_memory():
-        assert complete(tiny(tmp_path, TOPICS, COMMON)).done
+        assert complete(tiny(tmp_path, TOPICS, {"clients.count": 2})).done
     assert passes["Linear", "cuda"]

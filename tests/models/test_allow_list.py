@@ -17,7 +17,7 @@ from fedkd.models.hf.encoder import EncoderModel
 from fedkd.models.hf.transformer import Transformer
 from fedkd.models.teachers.frozen import FrozenTeacher
 from fedkd.models.vision.backbone import BackboneModel
-from fedkd.topics.model.text_encoder import TextEncoder
+from fedkd.topics.encoder import embed_texts
 from tests.errors import raises
 
 from .conftest import LABELS, make
@@ -31,7 +31,7 @@ ROUTES = {
     "transformer": lambda name: make(Transformer(name=name), TEXTS),
     "teacher": lambda name: FrozenTeacher(name=name).predict_raw(TEXTS),
     "backbone": lambda name: BackboneModel(name=name).check_files(),
-    "topics": lambda name: TextEncoder(name).embed(TEXTS),
+    "topics": lambda name: embed_texts(name, TEXTS),
 }
 
 

@@ -25,8 +25,8 @@ from fedkd.models.tabular.estimator import ESTIMATORS
 from fedkd.models.tabular.mlp import MLP
 from fedkd.models.training.trainer import predict_proba
 from fedkd.models.vision.cnn import CNN
-from fedkd.topics.model.files import load_topic_model, save_topic_model
 from fedkd.topics.model.network import TopicArchitecture, build_network
+from fedkd.topics.topic_model import TopicModel, load_topic_model
 from tests.errors import raises
 
 from .conftest import make, sentences
@@ -195,7 +195,9 @@ def test_absurd_size_is_refused_before_it_is_allocated(kind, file, values, tmp_p
 @pytest.mark.usefixtures("no_large_tensors")
 def test_absurd_topic_network_is_refused(tmp_path):
     architecture = TopicArchitecture(vocab_size=3, num_topics=2, embedding_dim=0, inputs="bow")
-    save_topic_model(build_network(architecture, 0), tmp_path, CLASSES, "none")
+    network = build_network(architecture, 0)
+    TopicModel(tuple("abc"), np.ones(3), np.eye(2, 3), network).save(tmp_path)
+    load_topic_model(tmp_path)
     saved = read_json(tmp_path / "fedkd.json")["architecture"]
     edit(tmp_path / "fedkd.json", architecture=saved | {"hidden_sizes": [10**4, 10**4]})
     with raises(ModelError, key="folder"):

@@ -16,14 +16,14 @@ from fedkd.federation.protocol.input_encoding import iter_chunks
 from tests.federation.step_requests import StepRequest
 
 
-def send_array(folder: Path, name: str, index: int, array: np.ndarray, **changes: Any) -> None:
-    """Send an input with one array, whose sizes the server chooses."""
-    (chunk,) = iter_chunks(np.array(array.shape, "<u4").tobytes() + array.tobytes(), 2**24)
-    receive_input(load_client(folder), {"input": name, "input_round": index, **chunk, **changes})
-
-
 def send_words(folder: Path, words: bytes, **changes: Any) -> None:
-    send_array(folder, "vocabulary", 0, np.frombuffer(words, np.uint8), **changes)
+    """Send a vocabulary, with a newline between its words and an IDF of 1 for each."""
+    count = words.count(b"\n") + 1
+    values = np.array([*words, *[1] * count], np.float32)
+    data = np.array([len(words), count], "<u4").tobytes() + values.tobytes()
+    (chunk,) = iter_chunks(data, 2**24)
+    fields = {"input": "vocabulary", "input_round": 0, **chunk, **changes}
+    receive_input(load_client(folder), fields)
 
 
 def take(folder: Path, name: str, index: int = 0, **changes: Any) -> Any:

@@ -1,14 +1,18 @@
-"""Synthetic documents, architectures and teacher outputs for topic model tests."""
+"""Synthetic documents and architectures for topic model tests."""
 
 from __future__ import annotations
 
+from collections.abc import Mapping
+from dataclasses import replace
+from typing import Any
+
 import numpy as np
+import pandas as pd
 from scipy.sparse import csr_array
 from torch import Tensor
 
-from fedkd._utils.arrays import Float64Array, softmax
 from fedkd.topics.model.inputs import DocumentInputs, SparseBowBatch
-from fedkd.topics.model.settings import TopicArchitecture
+from fedkd.topics.model.settings import NetworkSettings, TopicArchitecture
 
 VOCAB_SIZE, EMBEDDING_DIM, NUM_TOPICS = 40, 6, 4
 
@@ -37,32 +41,21 @@ def make_architecture(inputs: str = "zero-shot", **changes: object) -> TopicArch
     return TopicArchitecture(**values | changes)  # type: ignore[arg-type]
 
 
-def make_teacher_outputs(
-    seed: int, count: int = 60, topics: int = NUM_TOPICS
-) -> tuple[Float64Array, Float64Array, Float64Array]:
-    """Sample a teacher's posterior means, standard deviations and word distributions."""
+def themed_texts(counts: Mapping[str, int], seed: int = 0) -> pd.DataFrame:
+    """Return so many texts of each theme, which is their label and the start of all their words."""
     rng = np.random.default_rng(seed)
-    mean = rng.standard_normal((count, topics))
-    std = rng.uniform(0.2, 1.2, (count, topics))
-    return mean, std, softmax(mean) @ rng.dirichlet(np.full(VOCAB_SIZE, 0.1), topics)
-
-
-def make_sentences(count: int, seed: int = 0) -> list[str]:
-    """Return texts of 3 to 12 words about one of three subjects."""
-    rng = np.random.default_rng(seed)
-    common = ["the", "thing", "that", "came", "in", "a", "box", "on", "monday"]
-    subjects = (
-        ["awful", "broken", "poor"],
-        ["usual", "plain", "fair"],
-        ["lovely", "great", "fine"],
-    )
-    return [
-        " ".join([*rng.choice(subjects[rng.integers(3)], 2), *rng.choice(common, length)])
-        for length in rng.integers(1, 11, count)
-    ]
+    labels = [theme for theme, count in counts.items() for _ in range(count)]
+    words = ([label + end for end in rng.choice(list("abcdefghij"), 9)] for label in labels)
+    return pd.DataFrame({"text": [f"The {' '.join(row)}." for row in words], "label": labels})
 
 
 def to_dense(bags: SparseBowBatch) -> Tensor:
     """Return the counts as a dense tensor of shape (batch_size, vocab_size)."""
     zero = bags.count.new_zeros(len(bags.length), bags.vocab_size)
     return zero.index_put((bags.row, bags.word), bags.count)
+
+
+def make_settings(inputs: str = "zero-shot", **changes: Any) -> NetworkSettings:
+    """Return the settings of the architecture above, with three epochs."""
+    settings = NetworkSettings(inputs, NUM_TOPICS, (8,), 0.2, None, 3, 0, 32, 2e-3)
+    return replace(settings, **changes)

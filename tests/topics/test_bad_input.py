@@ -1,99 +1,170 @@
-"""Tests for invalid topic scenarios and clients with unusable data."""
+"""Unusual documents give topics, and bad settings a refusal whose advice works."""
 
 from __future__ import annotations
 
-import json
-
-import numpy as np
+import pandas as pd
 import pytest
 
-from fedkd._utils.files import read_json, read_rows
-from fedkd.app.run.run_files import prepare_run
 from fedkd.app.run.runner import run_scenario
 from fedkd.app.run.task_type import make_plan
-from fedkd.errors import FedkdError, QuorumError, ScenarioError
-from tests.errors import events, raises
-from tests.topics.small_run import small_topics
+from fedkd.errors import DataError, FedkdError
+from fedkd.results.seed_result import read_result
+from tests.end_to_end.small import run
+from tests.errors import raises
+from tests.scripts import random_texts
+from tests.topics.small_run import ALGORITHMS, DISTILLED, of_sites, themed_sites, themes_of, trained
+from tests.topics.synthetic import themed_texts
+
+CLUSTERS = {"algorithm.name": "topic-clusters"}
+PRIVATE = {"topics.public_fraction": None}
 
 
-def test_clients_with_unusable_data_are_excluded(tmp_path):
-    override = [{"clients": [1], "num_topics": 5000}]
-    teacher = {"num_topics": 5, "hidden_sizes": [12], "epochs": 1, "override": override}
-    clients = {"count": 6, "quorum": 2, "partition": {"by": "iid"}}
-    scenario = small_topics(tmp_path, topics={"teacher": teacher}, clients=clients)
-    folder = prepare_run(scenario, 0)
-    private = folder.client(2) / "private.jsonl"
-    labels = read_rows(private)["label"]
-    out_of_vocabulary = [{"text": f"zz{i} yy{i}", "label": label} for i, label in enumerate(labels)]
-    private.write_text(
-        "".join(json.dumps(row) + "\n" for row in out_of_vocabulary), encoding="utf-8"
-    )
-    fewer, narrower = (next(folder.client(n).glob("private-*.npy")) for n in (3, 4))
-    np.save(fewer, np.zeros((3, 16), np.float16))
-    np.save(narrower, np.zeros((len(np.load(narrower)), 8), np.float16))
-    run_scenario(scenario)
-    result = read_json(folder.result)
-    assert set(result["baselines"]) == {"teacher/client-0", "teacher/client-5"}
-    assert events(folder, code="no_words_contributed", clients=["client-2"])
-    assert events(folder, client="client-1", key="num_topics")
-    assert events(folder, client="client-2", key="num_topics")
-    assert events(folder, client="client-3", code="stale_embeddings")
-    assert events(folder, client="client-4", key="embedding_dim")
+def method(**settings):
+    return {"method": [{"name": "topics", **settings}]}
 
 
-def test_run_fails_if_too_few_teachers_train(tmp_path):
-    teacher = {"num_topics": 5, "epochs": 1, "override": [{"clients": [1], "num_topics": 5000}]}
-    with raises(QuorumError, key="clients.quorum", value=2):
-        run_scenario(small_topics(tmp_path, topics={"teacher": teacher}))
-
-
-@pytest.mark.parametrize(
-    ("changes", "key"),
-    [
-        ({"method": [{"name": "topics", "alpha": 1.2}]}, "method.0.alpha"),
-        ({"method": [{"name": "topics", "temperature": 0}]}, "method.0.temperature"),
-        ({"method": [{"name": "knot"}]}, "method.0.name"),
-        ({"method": [{"name": "topics"}, {"name": "topics"}]}, "method.1"),
-        ({"method": [{"name": "topics", "teh": 1}]}, "method.0.teh"),
-        ({"topics": {"student": {"num_topics": 1}}}, "topics.student.num_topics"),
-        ({"topics": {"student": {"hidden_sizes": []}}}, "topics.student.hidden_sizes"),
-        (
-            {
-                "data": {
-                    "source": "generated:topics",
-                    "transfer": {"from": "train", "max_samples": 5000},
-                }
-            },
-            "data.transfer.max_samples",
-        ),
-        ({"clients": {"partition": {"by": "source"}}}, "clients.partition.by"),
-        ({"clients": {"count": 2}, "topics": {"centralized": True}}, "clients.count"),
-        ({"privacy": {"mechanism": {"name": "dp-sgd"}}}, "privacy.mechanism"),
-    ],
-)
-def test_invalid_topic_scenario_is_rejected(tmp_path, changes, key):
-    with raises(ScenarioError, key=key):
-        run_scenario(small_topics(tmp_path, **changes))
-
-
-def test_plan_reports_clients_with_too_few_documents(tmp_path):
-    teacher = {
-        "num_topics": 5,
-        "hidden_sizes": [12],
-        "override": [{"clients": [1], "num_topics": 700}],
-    }
-    clients = {"count": 3, "quorum": 2, "partition": {"by": "iid"}}
-    plan = make_plan(small_topics(tmp_path, topics={"teacher": teacher}, clients=clients))
-    (warning,) = (notice for notice in plan.warnings if notice.code == "client_excluded")
-    assert warning.details == {"client": "client-1"}
-    with raises(QuorumError, key="topics.teacher.num_topics", value=700):
-        make_plan(small_topics(tmp_path, topics={"teacher": teacher}))
+# The scenario, the mistake, the key that the error names, and the change that it advises.
+# Without any, the advice is to remove the mistake.
+MISTAKES = [
+    ({}, {"topics.student.num_topics": 200}, "topics.student.num_topics", None),
+    ({}, {"topics.student.num_topics": 1}, "topics.student.num_topics", None),
+    ({}, {"topics.student.epochs": 3}, "topics.student.epochs", None),
+    ({}, method(loss="paper"), "method.0.loss", None),
+    (CLUSTERS, {"topics.teacher.epochs": 3}, "topics.teacher", None),
+    ({}, {"topics.teacher.epochs": 3}, "data.transfer.source", {"topics.public_fraction": 0.2}),
+    ({}, {"algorithm.name": "topic-distillation"}, "data.transfer.source", DISTILLED),
+    ({}, {"topics.vocabulary.strategy": "public"}, "data.transfer.source", None),
+    ({}, {"topics.vocabulary.min_df": 9000}, "topics.vocabulary", None),
+    ({}, {"topics.vocabulary.min_client_df": 900}, "topics.vocabulary", None),
+    ({}, {"topics.words_column": "text"}, "topics.words_column", None),
+    ({}, {"topics.words_column": "absent"}, "topics.words_column", None),
+    ({}, {"topics.encoder": "lsa:16"}, "topics.encoder", None),
+    ({}, {"algorithm.rounds": 3}, "algorithm.rounds", None),
+    ({}, {"algorithm.name": "fedmd"}, "algorithm.name", CLUSTERS),
+    ({}, {"aggregation.max_client_weight": 0.5}, "aggregation.max_client_weight", None),
+    ({}, {"data.transfer.max_samples": 50}, "data.transfer.max_samples", None),
+    ({}, {"data.transfer.from": "synthetic"}, "data.transfer.from", None),
+    ({}, {"data.transfer.from": "train"}, "data.transfer.from", DISTILLED),
+    ({}, {"privacy.delta": 1e-7}, "privacy.delta", None),
+    ({}, {"run.eval_every": 2}, "run.eval_every", None),
+    (
+        {"topics.words_column": "lemmas"},
+        {"topics.preprocessing.stop_words": False},
+        "topics.preprocessing",
+        None,
+    ),
+    ({}, {"privacy.epsilon": 3}, "privacy.epsilon", None),
+    ({}, {"privacy.min_train_samples": 1000}, "privacy.min_train_samples", None),
+    ({}, {"privacy.max_bytes": 1000}, "privacy.max_bytes", None),
+    ({}, {"privacy.allow": ["defaults", "-cluster_sums"]}, "privacy.allow.cluster_sums", None),
+    ({}, {"privacy.allow": ["cluster_sums"]}, "privacy.allow.word_counts", None),
+    (DISTILLED, {"privacy.secure_aggregation": True}, "privacy.secure_aggregation", None),
+    (DISTILLED, {"topics.student.num_topics": 37}, "topics.student.num_topics", None),
+    (DISTILLED, {"topics.teacher.num_topics": 200}, "topics.teacher.num_topics", None),
+    (DISTILLED, {"topics.public_fraction": 0.9}, "topics.public_fraction", None),
+    (DISTILLED, {"topics.student.inputs": "zero-shot"}, "topics.student.inputs", None),
+    (DISTILLED, {"topics.teacher.inputs": "combined"}, "topics.teacher.inputs", None),
+    (DISTILLED, {"data.transfer.max_samples": 9}, "data.transfer.max_samples", None),
+    (DISTILLED, PRIVATE | {"topics.centralized": True}, "clients.count", None),
+    (DISTILLED, method(latent_weight=1), "method.0.latent_weight", None),
+    (DISTILLED, method(alpha=0.5), "method.0.alpha", method(alpha=0.5, loss="paper")),
+    (DISTILLED, method(control="uniform", temperature=2), "method.0.temperature", None),
+    (DISTILLED, method(control="undistilled", loss="paper"), "method.0.loss", None),
+    (DISTILLED, method(name="knot"), "method.0.name", None),
+    (DISTILLED, {"method": [{"name": "topics"}] * 2}, "method.1", None),
+]
 
 
 @pytest.mark.parametrize(
-    ("topics", "key"), [(5000, "topics.student.num_topics"), (150, "topics.public_fraction")]
+    ("base", "mistake", "key", "advice"), MISTAKES, ids=[row[2] for row in MISTAKES]
 )
-def test_plan_rejects_student_with_too_many_topics(tmp_path, topics, key):
-    data = {"source": "generated:topics", "transfer": {"from": "train", "max_samples": 100}}
+def test_check_and_run_refuse_a_mistake_before_any_request(tmp_path, base, mistake, key, advice):
+    messages = []
     with raises(FedkdError, key=key):
-        make_plan(small_topics(tmp_path, data=data, topics={"student": {"num_topics": topics}}))
+        make_plan(of_sites(tmp_path, base, mistake))
+    with raises(FedkdError, key=key):
+        run_scenario(of_sites(tmp_path, base, mistake), on_message=lambda *m: messages.append(m))
+    assert not messages
+    make_plan(of_sites(tmp_path, base, *((mistake, advice) if advice else ())))
+
+
+def test_single_teacher_needs_the_students_number_of_topics_for_its_posteriors(tmp_path):
+    sites = {"all": themed_texts({"ice": 20, "sun": 20, "elk": 20})}
+    changes = DISTILLED, {"topics.teacher.num_topics": 3}
+    with raises(FedkdError, key="topics.teacher.num_topics", value=3):
+        make_plan(of_sites(tmp_path, *changes, sites=sites))
+    assert trained(of_sites(tmp_path, *changes, method(latent_weight=0), sites=sites))
+
+
+@pytest.mark.parametrize("name", ALGORITHMS)
+def test_sites_with_ten_three_or_only_wordless_documents_do_not_stop_the_others(tmp_path, name):
+    sites = themed_sites() | {
+        "ten": themed_texts({"ice": 10}, seed=7),
+        "three": themed_texts({"sun": 3}, seed=7),
+        "wordless": pd.DataFrame({"text": [f"The {n}!" for n in range(12)], "label": "ice"}),
+    }
+    scenario = of_sites(tmp_path, ALGORITHMS[name], {"data.test_size": 0}, sites=sites)
+    (warning,) = (w for w in make_plan(scenario).warnings if w.code == "small_topic_clients")
+    assert warning.details["clients"] == ["three", "wordless"]
+    result = run_scenario(scenario)
+    assert result.student.num_topics == 4 and len(result.table) == 3
+    assert "small_topic_clients" in read_result(result.seeds[0]).warning_codes.values()
+
+
+def test_empty_texts_are_refused_or_dropped(tmp_path):
+    sites = themed_sites()
+    sites["north"].loc[:2, "text"] = ["", " ", None]
+    with raises(DataError, code="bad_rows"):
+        make_plan(of_sites(tmp_path, sites=sites))
+    assert (
+        len(themes_of(trained(of_sites(tmp_path, {"data.on_bad_rows": "drop"}, sites=sites)))) == 4
+    )
+
+
+def test_identical_documents_give_fewer_topics_with_a_warning(tmp_path):
+    texts = [" ".join(theme + end for end in "abcdef") for theme in ("ice", "elk", "sun")]
+    folder = run(of_sites(tmp_path, sites={"a": pd.DataFrame({"text": texts * 20})}))
+    result = read_result(folder)
+    assert len(result.methods["topic-clusters"]["topics"]) == 3
+    assert "empty_topics" in result.warning_codes.values()
+
+
+@pytest.mark.parametrize(
+    ("separator", "themes"),
+    [
+        ("", ["足球 比赛 教练 球员 冠军 体育", "面包 黄油 牛奶 鸡蛋 厨房 水果"]),
+        (" ", ["सरकार चुनाव मंत्री संसद नेता कानून", "किताब विद्यालय छात्र शिक्षक परीक्षा कक्षा"]),
+        (" ", ["футбол матч тренер игрок мяч край", "хлеб масло молоко яйцо кухня чай"]),
+    ],
+    ids=["Chinese", "Hindi", "Russian"],
+)
+def test_texts_in_other_scripts_give_topics_of_whole_words(tmp_path, separator, themes):
+    sites = {
+        name: pd.DataFrame({"text": random_texts(words.split(), size=4, separator=separator)})
+        for name, words in zip("ab", themes, strict=True)
+    }
+    model = trained(of_sites(tmp_path, {"topics.student.num_topics": 2}, sites=sites))
+    found = {frozenset(word for word, _ in topic) for topic in model.top_words()}
+    assert found == {frozenset(words.split()) for words in themes}
+    assert len(set(model.predict([words.replace(" ", separator) for words in themes])) - {""}) == 2
+
+
+def test_check_validates_every_seed_of_a_small_corpus(tmp_path):
+    # The vocabulary needs the words of "elk", which are too rare if a test document has them.
+    texts = [" ".join(theme + end for end in "abcdef") for theme in ["ice"] * 15 + ["elk"] * 5]
+    sites = {
+        "a": pd.DataFrame({"text": [f"{text} {n}" for n, text in enumerate(texts)], "label": "x"})
+    }
+
+    def plan_errors(*seeds):
+        changes = {"seeds": seeds, "topics.vocabulary.max_df": 1.0, "data.test_size": 0.1}
+        try:
+            make_plan(of_sites(tmp_path, changes, {"topics.student.num_topics": 2}, sites=sites))
+        except FedkdError as error:
+            return [(e.key, e.code, e.value) for e in error.flatten()]
+        return []
+
+    errors = {seed: plan_errors(seed) for seed in range(12)}
+    good = next(seed for seed in errors if not errors[seed])
+    bad = next(seed for seed in errors if errors[seed])
+    assert plan_errors(good, bad) == errors[bad]

@@ -9,13 +9,13 @@ from typing import Any
 import pandas as pd
 import pytest
 
-from fedkd.app.prepare.topic_data import build_topic_federation, input_hashes, read_corpus
+from fedkd.app.prepare.topic_data import build_topic_federation, input_hashes, split_corpus
 from fedkd.app.run.runner import run_scenario
 from fedkd.app.run.task_type import make_plan
 from fedkd.app.scenario.config import TopicScenario
 from fedkd.errors import DataError
 from fedkd.results.seed_result import read_result
-from tests.errors import codes, raises
+from tests.errors import raises
 from tests.topics.small_run import small_topics
 
 THEMES = {"south": ("sun", "dune"), "north": ("ice", "elk")}
@@ -46,16 +46,15 @@ def sources(tmp_path: Path) -> list[str]:
 
 def test_each_client_has_only_documents_of_its_own_file(tmp_path, sources):
     config = scenario(tmp_path, sources)
-    federation = build_topic_federation(config, read_corpus(config, 0), 0)
+    federation = build_topic_federation(config, split_corpus(config, 0), 0)
     assert [(c.name, len(c.test)) for c in federation.clients] == [("south", 20), ("north", 7)]
     assert sum(len(client.train) for client in federation.clients) == 160 - 40
     for client in federation.clients:
-        assert not set(client.train.text) & {*federation.transfer.text, *client.test.text}
+        assert not set(client.train.inputs) & {*federation.transfer.inputs, *client.test.inputs}
         for split in (client.train, client.test):
-            for text, label in zip(split.text, split.label, strict=True):
+            for text, label in zip(split.inputs, split.label, strict=True):
                 assert text.startswith(THEMES[client.name])
                 assert text.startswith(federation.class_names[label])
-    assert "public_from_client_files" in codes(federation.warnings)
 
 
 def test_another_partition_pools_the_files(tmp_path, sources):
@@ -78,4 +77,3 @@ def test_student_learns_the_words_of_all_files(tmp_path, sources):
     result = read_result(outcome.seeds[0])
     assert list(result.clients) == ["south", "north"]
     assert result.vocab_size == 40
-    assert "south" in (outcome.seeds[0].root.parent / "report.html").read_text()

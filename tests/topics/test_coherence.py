@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from pathlib import Path
 
 import numpy as np
@@ -9,11 +10,12 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from fedkd.data.config import BaseReaderConfig
 from fedkd.errors import DataError
+from fedkd.topics.config import TopicsConfig
 from fedkd.topics.data.corpus import load_corpus
-from fedkd.topics.data.vocabulary import Vocabulary
+from fedkd.topics.data.generated import _load_model
 from fedkd.topics.metrics.coherence import C_V_WINDOW, NPMI_WINDOW, c_v, count_cooccurrences, npmi
-from fedkd.topics.metrics.diversity import top_words
 from tests.errors import raises
 
 METRICS = {"c_npmi": (npmi, NPMI_WINDOW), "c_v": (c_v, C_V_WINDOW)}
@@ -37,6 +39,17 @@ def gensim_coherence(name: str, texts, vocabulary, topics, window: int) -> np.nd
     return np.array(model.get_coherence_per_topic())
 
 
+def read(source: str, count: int | None = None) -> tuple[list[str], list[str]]:
+    """Return the first documents of a preprocessed corpus, and their sorted words."""
+    inputs = load_corpus(source, BaseReaderConfig(), TopicsConfig()).samples.inputs
+    texts = [words for _, words in inputs][:count]
+    return texts, sorted(set(" ".join(texts).split()))
+
+
+def top_words(weights: np.ndarray, top: int = 10) -> np.ndarray:
+    return np.argsort(-weights, axis=1, kind="stable")[:, :top]
+
+
 def random_topics(counts: np.ndarray, topics: int, seed: int = 0, top: int = 10) -> np.ndarray:
     weights = np.random.default_rng(seed).random((topics, len(counts))) ** 3
     return top_words(weights * counts, top)
@@ -54,9 +67,9 @@ def test_coherence_matches_gensim(
         folder: Path = request.getfixturevalue("real_data") / corpus
         if not (folder / "corpus.tsv").is_file():
             pytest.skip(f"{corpus} has no corpus.tsv")
-    source = load_corpus(corpus)
-    texts, vocabulary = source.texts[:documents], source.vocabulary
-    topics = random_topics(Vocabulary(vocabulary).to_bow(texts).sum(axis=0), 12)
+    texts, vocabulary = read(corpus, documents)
+    counts = Counter(" ".join(texts).split())
+    topics = random_topics(np.array([counts[word] for word in vocabulary]), 12)
     metric, window = METRICS[name]
     actual = metric(count_cooccurrences(texts, vocabulary, window), topics)
     expected = gensim_coherence(name, texts, vocabulary, topics, window)
@@ -97,11 +110,11 @@ def test_cooccurrence_matches_naive_count(documents: list[list[int]], window: in
 
 
 def test_coherence_is_invariant_to_word_and_topic_order() -> None:
-    corpus = load_corpus("generated:topics")
+    texts, vocabulary = read("generated:topics")
     topics = random_topics(np.ones(220), 6)
-    cooccurrence = count_cooccurrences(corpus.texts, corpus.vocabulary, 10)
+    cooccurrence = count_cooccurrences(texts, vocabulary, 10)
     order = np.random.default_rng(1).permutation(220)
-    permuted = count_cooccurrences(corpus.texts, [corpus.vocabulary[i] for i in order], 10)
+    permuted = count_cooccurrences(texts, [vocabulary[i] for i in order], 10)
     renumbered = np.argsort(order)[topics][::-1]
     for metric in (npmi, c_v):
         np.testing.assert_allclose(
@@ -112,11 +125,10 @@ def test_coherence_is_invariant_to_word_and_topic_order() -> None:
 
 
 def test_true_topics_are_more_coherent_than_random_ones() -> None:
-    corpus = load_corpus("generated:topics")
-    assert corpus.topics is not None
-    true, chance = top_words(corpus.topics), random_topics(np.ones(220), 10)
+    texts, vocabulary = read("generated:topics")
+    true, chance = top_words(_load_model()[1]), random_topics(np.ones(220), 10)
     for metric, window in METRICS.values():
-        cooccurrence = count_cooccurrences(corpus.texts, corpus.vocabulary, window)
+        cooccurrence = count_cooccurrences(texts, vocabulary, window)
         assert metric(cooccurrence, true).mean > metric(cooccurrence, chance).mean + 0.1
 
 

@@ -1,58 +1,45 @@
-"""Tests for topic diversity, perplexity, recovery and downstream accuracy."""
+"""The scores of topics and of topic proportions, against values computed by hand."""
 
 from __future__ import annotations
 
+from math import log
+
 import numpy as np
 import pytest
-from scipy.sparse import csr_array
 
-from fedkd.errors import DataError
-from fedkd.students.topics.topic_scores import downstream_accuracy
-from fedkd.topics.data.corpus import load_corpus
-from fedkd.topics.data.vocabulary import Vocabulary
-from fedkd.topics.metrics.diversity import diversity, top_words
-from fedkd.topics.model.inference import held_out_likelihood, perplexity
-from tests.errors import raises
+from fedkd.topics.metrics.evaluation import score_proportions, score_topics
 
 
-def test_top_words_are_sorted_with_ties_broken_by_index() -> None:
-    assert top_words(np.array([[0.1, 0.5, 0.2, 0.5]]), 3).tolist() == [[1, 3, 2]]
-    with raises(DataError, key="topics.shape"):
-        top_words(np.ones((2, 4)), 5)
+def test_npmi_and_diversity_equal_their_definitions():
+    # Each document is one window: P(a) = 3/5, P(b) = P(c) = 2/5, P(a, b) = 2/5 and P(a, c) = 1/5.
+    scores = score_topics([["a", "b"], ["a", "c"]], ["a b", "b a", "a c", "c", "d"])
+    expected = [log(0.4 / 0.24) / -log(0.4), log(0.2 / 0.24) / -log(0.2)]
+    assert scores["npmi_by_topic"] == pytest.approx(expected)
+    assert scores["npmi"] == pytest.approx(np.mean(expected))
+    assert scores["diversity"] == 3 / 4
 
 
-def test_diversity_is_fraction_of_unique_top_words() -> None:
-    disjoint = np.arange(40).reshape(4, 10)
-    assert diversity(disjoint) == 1
-    assert diversity(np.tile(disjoint[0], (4, 1))) == 1 / 4
+def test_short_topic_is_scored_on_its_own_words():
+    reference = ["a b", "b a", "a c", "c", "d"]
+    scores = score_topics([["a", "b"], ["a", "c", "d"]], reference)
+    assert scores["npmi_by_topic"][0] == score_topics([["a", "b"]], reference)["npmi"]
+    assert scores["diversity"] == 4 / 5
 
 
-def test_perplexity_of_uniform_model_equals_vocab_size() -> None:
-    assert perplexity(50 * np.log(1 / 220), 50) == pytest.approx(220)
-    assert perplexity(0.0, 3) == 1
-    for total, words in ((-1.0, 0), (1.0, 5), (float("nan"), 5)):
-        with raises(DataError, code="undefined_perplexity"):
-            perplexity(total, words)
+@pytest.mark.parametrize("reference", [[], ["other words"]])
+def test_coherence_is_undefined_without_the_words(reference):
+    scores = score_topics([["a", "b"]], reference)
+    assert (scores["npmi"], scores["c_v"], scores["npmi_by_topic"]) == (None, None, [None])
 
 
-def test_sparse_log_likelihoods_match_dense_computation() -> None:
-    rng = np.random.default_rng(0)
-    words, counts = rng.dirichlet(np.ones(6), 4), rng.integers(0, 3, (4, 6)).astype(np.float32)
-    expected = (counts * np.log(0.99 * words + 0.01 / 6)).sum(axis=1)
-    likelihood = held_out_likelihood(words, csr_array(counts))
-    np.testing.assert_allclose(likelihood.log_likelihood, expected, rtol=1e-12)
+def test_proportions_score_by_their_agreement_with_the_classes():
+    labels = np.arange(300) % 3
+    renumbered = np.eye(4)[(labels + 1) % 3]
+    assert score_proportions(renumbered, labels) == pytest.approx({"accuracy": 1, "nmi": 1})
+    chance = score_proportions(np.random.default_rng(0).dirichlet(np.ones(4), 300), labels)
+    assert chance["accuracy"] < 0.45 and chance["nmi"] < 0.05
 
 
-def test_downstream_accuracy_is_high_only_for_informative_proportions() -> None:
-    corpus = load_corpus("generated:topics")
-    assert corpus.labels is not None
-    assert corpus.topics is not None
-    theta = Vocabulary(corpus.vocabulary).to_bow(corpus.texts) @ corpus.topics.T
-    theta = theta / theta.sum(axis=1, keepdims=True)
-    assert downstream_accuracy(theta, corpus.labels, corpus.splits) > 0.95
-    shuffled = np.random.default_rng(0).permutation(theta)
-    assert downstream_accuracy(shuffled, corpus.labels, corpus.splits) < 0.35
-    single_class = corpus.labels.copy()
-    single_class[(corpus.splits == "train") & (corpus.labels > 0)] = -1
-    with raises(DataError, key="labels"):
-        downstream_accuracy(theta, single_class, corpus.splits)
+@pytest.mark.parametrize("labels", [[], [0, 1], [0] * 20, [0] * 19 + [1]])
+def test_too_few_labels_give_no_scores(labels):
+    assert score_proportions(np.full((len(labels), 2), 0.5), np.array(labels, int)) == {}

@@ -1,161 +1,179 @@
-"""End-to-end tests of a topic run's messages, files and results."""
+"""End-to-end tests of both topic algorithms: their messages, results and encoders."""
 
 from __future__ import annotations
+
+from unittest import mock
 
 import numpy as np
 import pytest
 
-from fedkd._utils.files import read_arrays, read_json, read_jsonl, read_rows
+import fedkd
+from fedkd._utils.files import read_json, read_rows
 from fedkd.app.report.topics.topic_summary import print_topic_table
 from fedkd.app.run.runner import run_scenario
-from fedkd.app.scenario.load import load_scenario
-from fedkd.federation._flower.serde import decode_content
-from fedkd.federation.protocol.topic_encoding import unpack_words
-from fedkd.topics.model.files import load_topic_model
-from tests.topics.small_run import small_topics
+from fedkd.errors import ScenarioError
+from fedkd.federation.privacy.ledger_comparison import check_ledgers_match, compare_ledgers
+from fedkd.models.hf.sentence_encoder import open_sentence_encoder
+from fedkd.results.seed_result import read_result
+from tests.algorithms.copies import ledger_totals, write_copy
+from tests.end_to_end.small import run
+from tests.errors import raises
+from tests.topics.small_run import ALGORITHMS, of_sites, themed_sites, themes_of, trained
+from tests.topics.synthetic import themed_texts
 from tests.wire import expand_bytes
 
-REPLIES = {
-    "query.describe": {"description"},
-    "word_counts": {"release.arrays", "release.metadata"},
-    "train.send": {"metrics"},
-    "train": {"metrics"},
-    "topic_summary": {"release.arrays", "release.metadata"},
-    "topics": {"release.arrays", "release.metadata"},
-    "evaluate": {"metrics"},
-}
-ARRAYS = {
-    ("word_counts", frozenset({"words", "frequencies"})),
-    ("topic_summary", frozenset({"background", "top_words", "mass"})),
-    ("topics", frozenset({"mean", "log_variance", "ids", "codes", "range"})),
-}
+THEMES = {"ice", "elk", "sun", "dune"}
+STUDENTS = [
+    "topic-clusters",
+    *(f"topic-distillation{end}" for end in ("", "/paper", "/uniform", "/undistilled")),
+]
 
 
-@pytest.fixture(scope="module")
-def folder(recorded):
-    return recorded.run.seeds[0]
-
-
-def test_clients_send_only_expected_records_and_no_private_text(recorded, folder):
-    arrays = set()
-    texts = {t for p in folder.clients.iterdir() for t in read_rows(p / "private.jsonl")["text"]}
-    for direction, kind, data in recorded.messages:
-        if direction == "down":
-            continue
-        content = decode_content(data)
-        assert set(content) == REPLIES[kind], kind
+def test_clients_send_only_the_declared_steps_and_no_private_text(recorded):
+    texts = [text.encode() for site in themed_sites().values() for text in site["text"]]
+    replies = [(kind, data) for direction, kind, _, data in recorded.messages if direction == "up"]
+    assert {kind for kind, _ in replies} == {
+        *("query.describe", "train.send", "common_words", "center_sums", "topic_word_counts"),
+        *("cluster_counts", "topic_teacher", "word_probabilities"),
+    }
+    for _, data in replies:
         expanded = expand_bytes(data)
-        assert not any(text.encode() in expanded for text in texts)
-        if "release.arrays" in content:
-            names = frozenset(content.array_records["release.arrays"])
-            arrays.add((content.config_records["release.metadata"]["kind"], names))
-    assert arrays == ARRAYS
+        assert not any(text in expanded for text in texts)
+    check_ledgers_match(compare_ledgers(recorded.run.seeds[0].root))
 
 
-def test_rare_private_words_are_not_released(folder):
-    for client in folder.clients.iterdir():
-        texts = [text.split() for text in read_rows(client / "private.jsonl")["text"]]
-        name = read_json(client / "client.json")["name"]
-        words = unpack_words(read_arrays(folder.transfer_predictions / name / "words.npz")["words"])
-        assert words and all(sum(word in text for text in texts) >= 5 for word in words)
+def test_both_algorithms_and_their_controls_share_one_table(recorded):
+    result = read_result(recorded.run.seeds[0])
+    controls = [f"{a}: {name}" for a in ALGORITHMS for name in ("best site alone", "pooled")]
+    assert list(result.methods) == STUDENTS and list(result.baselines) == controls
+    table = recorded.run.table
+    assert set(table.index) == {*STUDENTS, *controls}
+    assert table[["npmi", "diversity", "accuracy", "nmi"]].notna().all(axis=None)
+    assert len(set(result.hashes["student"].values())) == len(STUDENTS)
 
 
-def test_clients_share_vocabulary_and_ledgers_match(folder):
-    vocabulary = read_json(folder.result)["hashes"]["vocabulary"]
-    for client in folder.clients.iterdir():
-        assert [f.name for f in (client / "topics").iterdir()] == [f"{vocabulary[:12]}-0"]
-    entries = [e for p in folder.clients.iterdir() for e in read_jsonl(p / "ledger.jsonl")]
-    server, clients = (
-        {(e["client"], e["request"], e["sha256"]) for e in ledger}
-        for ledger in (folder.records("ledger"), entries)
-    )
-    assert server == clients
-    # Per client: description, word counts, vocabulary, training, summary, two chunks, evaluation.
-    assert len(clients) == 3 * 8
+def test_clusters_find_the_themes_that_no_site_has_alone(recorded):
+    assert themes_of(recorded.run.student) == THEMES
+    nmi = recorded.run.table["nmi"]
+    assert nmi["topic-clusters"] == nmi["topic-clusters: pooled"] == pytest.approx(1)
+    assert nmi["topic-clusters: best site alone"] < 0.9
 
 
-def test_result_has_metrics_for_every_model(folder):
-    result = read_json(folder.result)
-    assert set(result["methods"]) == {
-        "topics/size",
-        "student-alone",
-        "topics/size/soft/w2-0.1",
-        "topics/size/unbalanced/w2-0.1",
-        "topics/size/uniform",
-        "topics/size/shuffled",
-    }
-    assert {"lda", "centralized", "teacher/client-0"} <= set(result["baselines"])
-    for name, model in (result["methods"] | result["baselines"]).items():
-        assert -1 <= model["npmi"] <= 1 and model["perplexity"] > 1, name
-        assert len(model["topics"]) == len(model["npmi_by_topic"])
-    assert len(set(result["hashes"]["student"].values())) == len(result["methods"])
-    losses = result["methods"]["topics/size/unbalanced/w2-0.1"]["loss"]
-    assert set(losses) == {"reconstruction", "kl", "cross_entropy", "transport"}
-    assert "transport" in result["methods"]["topics/size/soft/w2-0.1"]["loss"]
-
-
-def test_parameter_count_includes_text_encoder(recorded, folder):
-    result = read_json(folder.result)
-    counts = result["methods"]["topics/size"]["parameters"]
-    public = read_rows(folder.public / "transfer.jsonl")["text"]
-    # LSA stores an IDF weight and 16 components for each word in the public documents.
-    encoder = 17 * len({word for text in public for word in text.split()})
-    assert counts["with_encoder"] == counts["built"] + encoder
-    lda = result["baselines"]["lda"]["parameters"]
-    assert lda["with_encoder"] == lda["built"]
-    assert f"{counts['with_encoder']:,}" in recorded.run.report.read_text("utf-8")
-
-
-def test_terminal_table_lists_every_model(recorded, folder, capsys):
-    result = read_json(folder.result)
+def test_topics_come_before_their_scores(recorded, capsys):
     print_topic_table(recorded.run.folder)
-    printed = capsys.readouterr().out
-    assert all(f"\n{name}  " in printed for name in result["methods"] | result["baselines"])
-    assert read_json(recorded.run.folder / "summary.json")["paired"]["baseline"] == "topics/size"
+    page = (recorded.run.folder / "report.html").read_text(encoding="utf-8")
+    word = recorded.run.student.top_words(1)[-1][0][0]
+    for text in (capsys.readouterr().out, page):
+        assert text.index(word) < text.index("Diversity")
+    assert word in str(recorded.run) and word in recorded.run._repr_html_()
 
 
-def test_completed_run_is_not_recomputed(folder):
-    before = folder.result.stat().st_mtime_ns
-    run_scenario(load_scenario(folder.scenario))
-    assert folder.result.stat().st_mtime_ns == before
+def test_topics_cannot_be_distilled_again(recorded):
+    with raises(ScenarioError, key="topics", code="topic_model"):
+        fedkd.redistill(recorded.run.folder, {"topics.student.num_topics": 3})
 
 
-def test_centralized_mode_trains_teacher_and_student_on_all_documents(tmp_path):
-    scenario = small_topics(
-        tmp_path,
-        data={"source": "generated:topics"},
-        clients={"count": 1},
-        topics={
-            "centralized": True,
-            "vocabulary": {"strategy": "union", "min_client_df": 1},
-            "student": {"num_topics": 6, "hidden_sizes": "vocabulary", "epochs": 2},
-        },
-        method=[
-            {
-                "name": "topics",
-                "latent_weight": 1.0,
-                "standardize": False,
-            }
-        ],
+def test_masks_leave_the_topics_unchanged(tmp_path):
+    plain, masked = (
+        trained(of_sites(tmp_path, {"privacy.secure_aggregation": on})) for on in (False, True)
     )
-    folder = run_scenario(scenario).seeds[0]
-    result = read_json(folder.result)
-    assert result["num_transfer"] == result["clients"]["client-0"]["num_samples"] == 2000
-    network, words = load_topic_model(folder.root / "student")
-    assert network.config.hidden_sizes == (len(words),)
+    assert masked.top_words() == plain.top_words() and themes_of(masked) == THEMES
+    np.testing.assert_array_equal(masked.idf, plain.idf)
+    np.testing.assert_allclose(masked.assigner, plain.assigner, atol=1e-2)
 
 
-def test_student_without_distillation_adds_no_teacher_query(tmp_path):
-    methods = [{"name": "topics", "temperature": 1.0}, {"name": "topics", "alpha": 0.0}]
-    data = {"source": "generated:topics", "transfer": {"from": "train", "max_samples": 200}}
-    upload = {"upload": {"top_k": "all"}}
-    folder = run_scenario(small_topics(tmp_path, method=methods, data=data, topics=upload)).seeds[0]
-    names = {
-        file.name.rsplit("-", 1)[0] for file in folder.transfer_predictions.glob("*/round-*.npz")
+@pytest.mark.parametrize("name", ALGORITHMS)
+def test_renamed_copy_gives_the_same_topics(tmp_path, name, monkeypatch):
+    monkeypatch.setenv("FEDKD_CACHE", "off")
+    copy = write_copy(tmp_path / name, name)
+    runs = [run(of_sites(tmp_path, ALGORITHMS[name], changes)) for changes in ({}, copy)]
+    expected, actual = (read_result(folder).methods for folder in runs)
+    assert actual == {f"my-{name}": expected[name]}
+    assert ledger_totals(runs[0]) == ledger_totals(runs[1])
+
+
+@pytest.mark.parametrize("name", ALGORITHMS)
+def test_encoder_reads_raw_texts_in_training_and_in_prediction(tmp_path, name, tiny_bert):
+    kind = type(open_sentence_encoder(tiny_bert))
+    scenario = of_sites(tmp_path, ALGORITHMS[name], {"topics.encoder": tiny_bert})
+    foreign = ["Völlig unbekannte Wörter!", "The and of."]
+    with mock.patch.object(kind, "encode", autospec=True, side_effect=kind.encode) as encode:
+        proportions = trained(scenario).transform(foreign)
+    embedded = {text for call in encode.call_args_list for text in call.args[1]}
+    assert embedded == {*foreign, *(t for site in themed_sites().values() for t in site["text"])}
+    assert np.ptp(proportions, axis=1).all() and not np.allclose(*proportions)
+
+
+@pytest.mark.parametrize("name", ALGORITHMS)
+def test_words_column_gives_the_words_of_the_topics(tmp_path, name):
+    scenario = of_sites(tmp_path, ALGORITHMS[name], {"topics.words_column": "lemmas"})
+    assert all(word.isupper() for word in trained(scenario).vocabulary)
+
+
+def test_word_of_few_documents_or_people_does_not_leave_its_site(tmp_path):
+    sites = {name: frame.assign(author=frame.index) for name, frame in themed_sites().items()}
+    for name, frame in sites.items():
+        frame["author"] = name + frame["author"].astype(str)
+        frame.loc[:3, "text"] += " seldom"  # That is enough in total, but not at any one site.
+    sites["north"].loc[10:19, "text"] += " surname"
+    sites["north"].loc[10:19, "author"] = "one person"
+
+    def known(changes):
+        scenario = of_sites(tmp_path, {"data.test_size": 0}, changes, sites=sites)
+        return {"seldom", "surname"} & set(trained(scenario).vocabulary)
+
+    assert known({"topics.vocabulary.min_client_df": 4}) == {"seldom", "surname"}
+    assert known({"data.group_column": "author"}) == set()
+
+
+def test_site_of_four_people_adds_nothing(tmp_path):
+    sites = {name: frame.assign(author=frame.index) for name, frame in themed_sites().items()}
+    for name, frame in sites.items():
+        frame["author"] = name + (frame["author"] % (4 if name == "south" else 100)).astype(str)
+    changes = {"data.group_column": "author", "topics.vocabulary.min_client_df": 2}
+    model = trained(of_sites(tmp_path, changes, sites=sites))
+    assert themes_of(model) == THEMES - {"sun"}
+    assert not model.components_[:, model.vocabulary.index("suna")].any()
+
+
+def test_public_vocabulary_asks_no_client_for_its_words(tmp_path):
+    themed_texts({"ice": 20, "sun": 20, "fog": 20}, seed=5).to_csv(tmp_path / "public.csv")
+    changes = {
+        "algorithm.name": "topic-clusters",
+        "data.transfer.source": str(tmp_path / "public.csv"),
+        "topics.vocabulary.strategy": "public",
     }
-    assert names == {"round-0-bn-1"}
-    arrays = read_arrays(next(folder.transfer_predictions.glob("*/round-0-bn-1-000000000.npz")))
-    assert set(arrays) == {"mean", "log_variance", "words"}
-    matches = read_json(folder.root / "topics.json")["matches"]
-    assert set(matches) == {"topics/size", "student-alone"}
-    assert np.shape(matches["student-alone"]["client-0"]["similarity"]) == (6, 5)
+    folder = run(of_sites(tmp_path, changes))
+    assert {word[:3] for word in fedkd.load_student(folder.root).vocabulary} == {
+        "ice",
+        "sun",
+        "fog",
+    }
+    assert "common_words" not in {entry["kind"] for entry in folder.records("ledger")}
+
+
+def test_only_the_declared_documents_are_public(recorded):
+    folder = recorded.run.seeds[0]
+    public = set(read_rows(folder.public / "transfer.jsonl")["text"])
+    private = {t for c in folder.clients.iterdir() for t in read_rows(c / "private.jsonl")["text"]}
+    test = set(read_rows(folder.public / "test.jsonl")["text"])
+    assert (len(public), len(test), len(public | private | test)) == (36, 36, 180)
+    assert len(private) == 108
+
+
+@pytest.mark.slow
+def test_sweep_varies_the_algorithm_and_the_number_of_topics(tmp_path):
+    scenario = of_sites(tmp_path, ALGORITHMS["topic-distillation"], {"run.baselines": False})
+    grid = {"algorithm.name": list(ALGORITHMS), "topics.student.num_topics": [2, 3]}
+    fedkd.sweep(scenario, grid)
+    results = [read_json(file)["methods"] for file in tmp_path.rglob("0/result.json")]
+    found = {(name, len(row["topics"])) for rows in results for name, row in rows.items()}
+    assert found == {(name, count) for name in ALGORITHMS for count in (2, 3)}
+
+
+def test_completed_run_is_not_recomputed(recorded):
+    folder = recorded.run.seeds[0]
+    messages = []
+    scenario = fedkd.load_scenario(folder.scenario)
+    again = run_scenario(scenario, on_message=lambda *message: messages.append(message))
+    assert again.seeds[0].root == folder.root and not messages

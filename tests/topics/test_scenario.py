@@ -30,10 +30,9 @@ CLASSIFICATION_KEYS = {
     "data.input_type": "text",
     "data.input_columns": "['age']",
     "data.max_samples": "100",
-    "data.group_column": "patient",
+    "data.labeled": "false",
     "data.domain_column": "site",
     "data.on_bad_cells": "repair",
-    "data.transfer.source": "public",
     "data.transfer.generator": "text",
     "data.transfer.num_augmented": "10",
     "clients.label_shifts": "[0, 0, 1]",
@@ -42,8 +41,6 @@ CLASSIFICATION_KEYS = {
     "aggregation.prior_correction": "none",
     "aggregation.prior_strength": "tuned",
     "aggregation.instance_weights": "open-set",
-    "algorithm.samples_per_round": "50",
-    "algorithm.digest_epochs": "1",
     "privacy.epsilon": "3",
     "privacy.mechanism": "{ name = 'dp-sgd' }",
     "privacy.statistics": "[{ name = 'class_sums' }]",
@@ -87,21 +84,28 @@ def test_misspelled_key_is_unknown(file):
         fedkd.load_scenario(file, ["privacy.max_querys=5"])
 
 
-@pytest.mark.parametrize("is_secure", [False, True])
-def test_scenario_saved_by_fedkd_0_3_still_loads(is_secure):
-    values = tomllib.loads(MINIMAL) | {
-        "data": {"source": ["a.csv", "b.csv", "c.csv"]},
-        "privacy": {"secure_aggregation": is_secure},
-    }
-    current = parse_scenario(values)
-    values["data"]["domain_column"] = "source"
-    values["privacy"]["statistics"] = [{"name": s.name} for s in current.plan.privacy.statistics]
-    assert parse_scenario(values) == current
-
-
 def test_python_api_takes_a_dict_or_a_topic_scenario(tmp_path):
     values = {key: value for key, value in tomllib.loads(MINIMAL).items() if key != "method"}
     scenario = fedkd.plan(values, {"run.output_dir": tmp_path}).scenario
     assert [method.name for method in scenario.method] == ["topics"]
     changed = fedkd.plan(scenario, {"topics.student.num_topics": 4}).scenario
     assert changed.plan.topics.student.num_topics == 4
+
+
+@pytest.mark.parametrize(
+    ("changes", "name"),
+    [
+        ([], "topic-clusters"),
+        (["topics.public_fraction=0.1"], "topic-distillation"),
+        (["data.transfer.source=generated:topics"], "topic-distillation"),
+    ],
+)
+def test_default_algorithm_follows_from_the_public_documents(file, changes, name):
+    plan = fedkd.load_scenario(file, changes).plan
+    (choice,) = (choice for choice in plan.choices if choice.key == "algorithm.name")
+    assert plan.algorithm.name == choice.value == name and choice.reason
+
+
+def test_topic_algorithm_needs_a_topics_table():
+    with raises(ScenarioError, key="algorithm.name", code="conflict"):
+        fedkd.plan("quickstart", {"algorithm.name": "topic-clusters"})

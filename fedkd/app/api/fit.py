@@ -1,4 +1,4 @@
-"""Train one classifier from the data of several sites, without writing a scenario."""
+"""Train one classifier or topic model from the data of several sites, without a scenario."""
 
 from __future__ import annotations
 
@@ -17,6 +17,7 @@ from fedkd.app.api.scenarios import run
 from fedkd.app.infer.data_profile import ColumnRoles
 from fedkd.app.infer.fit_messages import reword_errors, reword_warning, schema_required
 from fedkd.app.infer.fit_scenario import InferredScenario, infer_scenario, tensor_scenario
+from fedkd.app.infer.fit_topics import topic_scenario, with_encoder
 from fedkd.app.infer.python_inputs import (
     input_type_for,
     merge_settings,
@@ -44,6 +45,7 @@ def fit(
     sites: Iterable[Any] | Mapping[Any, Any] | str | Path,
     label: str | None = None,
     *,
+    topics: int | None = None,
     student: Any = None,
     teachers: Any = None,
     training_step: Callable[..., Any] | None = None,
@@ -59,7 +61,7 @@ def fit(
     fresh: bool = False,
     callbacks: Sequence[Callback] = (),
 ) -> RunResults:
-    """Simulate a federation of sites on this machine, and distill one classifier.
+    """Simulate a federation of sites on this machine, and train one classifier or topic model.
 
     This infers a scenario as ``fedkd init`` does, prints any warnings to standard error and calls
     :func:`run`. A fifth of each site's samples are held out for testing, unless you pass ``cv``.
@@ -69,6 +71,10 @@ def fit(
             ``(X, y)`` pairs. ``X`` is a DataFrame, texts or an array of shape (num_samples, ...),
             and ``y`` has shape (num_samples,). A directory of files or a ``groupby`` works too.
         label: Name of the label column. By default, it is inferred if that is unambiguous.
+        topics: The number of topics to find in the sites' texts, instead of classifying them. A
+            site can then be a plain list of texts. Any labels only score the topics, and come from
+            ``label`` or a column of that name. ``student`` names a sentence encoder, without which
+            the texts are clustered by TF-IDF. ``group`` is not inferred.
         student: A built-in model's name, a scikit-learn estimator or a function that returns an
             ``nn.Module``, as in :func:`run`. The default suits the inputs.
         teachers: One such model for all sites, a list with one per site, or a dict by site name.
@@ -100,6 +106,7 @@ def fit(
 
     Returns:
         The results. ``student`` is a scikit-learn classifier, and ``sites`` has each site's gain.
+        With ``topics``, it is a :class:`TopicModel`.
 
     Raises:
         ValueError: If the data or an argument is invalid. If ``epsilon`` lacks a schema, the
@@ -110,7 +117,12 @@ def fit(
     Example:
         >>> result = fit({"north": north, "south": south}, label="disease")  # doctest: +SKIP
         >>> result.student.predict(new_patients)  # doctest: +SKIP
+        >>> fit([north_texts, south_texts], topics=20).student.top_words(5)  # doctest: +SKIP
     """
+    if topics is not None:
+        unused = {"schema": schema, "bins": bins, "cv": cv, "training_step": training_step}
+        overrides = with_encoder(overrides, student, epsilon=epsilon, teachers=teachers, **unused)
+        student = None
     if isinstance(teachers, Mapping) and isinstance(sites, Mapping):  # Numbers are names here.
         teachers = {str(name): model for name, model in teachers.items()}
     overrides = with_models(
@@ -132,11 +144,15 @@ def fit(
         writer = FrameWriter(snapshot_dir(changes), None, is_table=True, keys=paths)
         label = _column(data.get("label_column", label), "label")
         given = _given_roles(data, declared, label=label, text=text, group=group)
-        parts, label, notices = read_sites(sites, label, _column_settings(data, given))
+        parts, label, notices = read_sites(
+            sites, label, _column_settings(data, given), needs_labels=topics is None
+        )
         given = replace(given, label=label)
         overrides = {key: _read_datasets(value, key) for key, value in (overrides or {}).items()}
         check_num_teachers(teachers, len(parts))
-        if kind := parts[0].tensor_type:
+        if topics is not None:
+            inferred = topic_scenario(parts, writer, given, topics, changes)
+        elif kind := parts[0].tensor_type:
             unused = {"schema": schema, "text": text, "group": group, "bins": bins}
             inferred = tensor_scenario(parts, str(label), input_type_for(kind, changes), unused)
         else:
@@ -149,10 +165,8 @@ def fit(
         _suit_algorithm(inferred.settings, changes)
         writer.columns = [*inferred.columns, *(v for k, v in data.items() if k.endswith("_column"))]
         settings = inferred.settings | {"data.source": [site.save(writer) for site in parts]}
-        if epsilon is not None:
-            settings["privacy.epsilon"] = epsilon
-        if cv is not None:
-            settings["data.cv"] = cv
+        optional = {"privacy.epsilon": epsilon, "data.cv": cv}
+        settings |= {key: value for key, value in optional.items() if value is not None}
         with open_scenario(settings, overrides) as scenario:
             if scenario.plan.privacy.uses_dp:
                 _refuse_private_settings(inferred, has_public_bins=isinstance(binning, Bins))
@@ -212,7 +226,7 @@ def _suit_algorithm(settings: dict[str, Any], changes: dict[str, Any]) -> None:
     A key that no algorithm reads is refused, so only the user may have written such a key.
     """
     tables = as_table_list(changes.get("algorithm"))
-    if not any(table.get("name") for table in tables):
+    if "topics" in settings or not any(table.get("name") for table in tables):
         return
     settings.pop("method", None)  # It is the default anyway, for the algorithms that take one.
     resolve_plugins(changes, import_plugins=True)
@@ -229,7 +243,8 @@ def _suit_algorithm(settings: dict[str, Any], changes: dict[str, Any]) -> None:
 
 def _other_splits(scenario: AnyScenario) -> list[str]:
     """Return the splits that a run reads besides the training split."""
-    assert isinstance(scenario, Scenario)  # `fit` trains classifiers.
+    if not isinstance(scenario, Scenario):
+        return ["validation", "test"]
     splits = [scenario.plan.data.transfer.split]
     if scenario.plan.data.test_size:
         splits.append("test")

@@ -79,12 +79,16 @@ def init(
         scaffold_scenario,
         scaffold_topics,
     )
+    from fedkd.topics.data.documents import is_octis
 
     can_ask = sys.stdin.isatty() and sys.stdout.isatty()
     interactive = can_ask and text is None and label is None
     data, resolved, target = _find_paths(data, files or [], can_ask=can_ask)
-    sources = [relative_path(source.spec, target.parent) for source in resolved]
-    tables = {source.spec: read_columns(source) for source in resolved}
+    # The documents of an OCTIS corpus are no table: their file has no header.
+    has_octis = topics and is_octis(data)
+    specs = [data] if has_octis else [source.spec for source in resolved]
+    sources = [relative_path(spec, target.parent) for spec in specs]
+    tables = {} if has_octis else {source.spec: read_columns(source) for source in resolved}
     domain = domain or (NO_COLUMN if len(sources) > 1 else None)
     given = ColumnRoles(
         interview.to_column(text),
@@ -95,13 +99,13 @@ def init(
     name = slugify(target.stem).lstrip("._-") or truncate_name("", target.stem)
     transfer = TransferChoice(public, public_samples, backbone)
     if topics:
-        if any((order, bins, given.domain, given.group, transfer != TransferChoice())):
-            message = (
-                "$key cannot be combined with options other than --text, --label and --clients."
-            )
+        if any((order, bins, given.domain, transfer != TransferChoice())):
+            message = "$key only takes the options --text, --label, --group and --clients."
             raise ScenarioError(message, key="--topics")
-        text = interview.choose_text(tables, given, can_ask=can_ask)
-        _init_topics(scaffold_topics(name, sources, (text, label), topics, clients), target)
+        text = None if has_octis else interview.choose_text(tables, given, can_ask=can_ask)
+        _init_topics(
+            scaffold_topics(name, sources, (text, label, given.group), topics, clients), target
+        )
         return
     roles, left_out, role_guesses = interview.choose_roles(
         tables, given, can_ask=can_ask, confirm=interactive

@@ -8,7 +8,8 @@ from typing import Any
 from pydantic import BaseModel
 from pydantic.json_schema import models_json_schema
 
-from fedkd.app.scenario.algorithm import UnnamedRounds, built_in_algorithms
+from fedkd.algorithms import ALGORITHMS
+from fedkd.app.scenario.algorithm import UnnamedRounds
 from fedkd.app.scenario.config import Scenario, TopicScenario
 from fedkd.federation.privacy.mechanisms import MECHANISMS
 from fedkd.methods import METHODS
@@ -22,7 +23,7 @@ def json_schema() -> dict[str, Any]:
     tables = schema["$defs"]
     models = _models(trainable=True)
     tables["MethodSpec"] = _tagged_union(schema, tables["MethodSpec"], "name", _methods())
-    algorithms = _tagged_union(schema, tables["AlgorithmSpec"], "name", built_in_algorithms())
+    algorithms = _tagged_union(schema, tables["AlgorithmSpec"], "name", ALGORITHMS.built_in())
     unnamed = UnnamedRounds.model_json_schema()
     del unnamed["properties"]["name"]
     algorithms["anyOf"].append(unnamed)
@@ -36,6 +37,8 @@ def json_schema() -> dict[str, Any]:
     # Several sources are one client each, which makes [clients] optional.
     several_sources = {"properties": {"source": {"type": "array", "minItems": 2}}}
     several_sources_given = {"properties": {"data": {**several_sources, "required": ["source"]}}}
+    for key in ("data", "method"):  # A topic scenario fills these in.
+        tables[TopicScenario.__name__]["required"].remove(key)
     for kind, _ in kinds:
         tables[kind.__name__]["required"].remove("clients")
         keys = tables[kind.__name__]["properties"]

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import tomli_w
 
-from fedkd._utils.files import count_rows, read_json, read_rows, write_text
+from fedkd._utils.files import count_rows, read_json, read_rows, write_rows, write_text
 from fedkd._utils.progress import LogFunction
 from fedkd.algorithms import client_admission, full_job_schedule
 from fedkd.app.deploy import daemon, enrollment
@@ -21,6 +21,8 @@ from fedkd.app.run.task_type import get_task
 from fedkd.app.scenario.bound import lacks_bound_choice
 from fedkd.app.scenario.config import AnyScenario, Scenario, TopicScenario
 from fedkd.app.scenario.load import read_scenario
+from fedkd.data.types.storage import load_dataset
+from fedkd.data.types.text import TextPairs
 from fedkd.errors import PolicyError
 from fedkd.federation.algorithm import AlgorithmSpec
 from fedkd.federation.client_config import read_client_config
@@ -31,6 +33,7 @@ from fedkd.federation.protocol.job import JOB_FILE
 from fedkd.federation.protocol.roster import ROSTER_FILE, read_roster
 from fedkd.federation.run_directory import RunDirectory
 from fedkd.models import filter_settings, is_pretrained
+from fedkd.topics.data.documents import CORPUS_FILE, VOCABULARY_FILE
 
 DEMO_PRIVACY = "privacy={epsilon=3, secure_aggregation=true, max_unmasked_epsilon=7}"
 
@@ -74,6 +77,9 @@ def imitate_client(folder: Path, scenario: AnyScenario, run: RunDirectory, index
     if isinstance(scenario, TopicScenario):
         topic_model = scenario.topics.teacher.for_client(index, settings.name)
         values["topics"] = topic_model.model_dump(exclude_none=True)
+        data["path"] = _write_documents(folder, source, scenario.topics.words_column)
+        data["input_columns"] = list(filter(None, [scenario.topics.words_column]))
+        data.pop("test", None)  # No step of a topic job reads it.
     else:
         data["class_names"] = read_json(run.manifest)["class_names"]
         model = scenario.teacher.for_client(index, settings.name)
@@ -81,6 +87,22 @@ def imitate_client(folder: Path, scenario: AnyScenario, run: RunDirectory, index
             data.pop("num_samples", None)  # The teacher was not trained on these samples.
         values["teacher"] = filter_settings(model.model_dump(exclude_none=True))
     write_text(folder / CLIENT_FILE, tomli_w.dumps(values))
+
+
+def _write_documents(folder: Path, source: Path, words_column: str | None) -> str:
+    """Save a simulated client's documents in a format that keeps any preprocessed words."""
+    dataset = load_dataset(source / "private.jsonl")
+    inputs = dataset["inputs"]
+    columns = {"text": list(inputs), "group": dataset.get("group")}
+    if words_column:
+        columns |= {"text": [text for text, _ in inputs], words_column: [row for _, row in inputs]}
+    elif isinstance(inputs, TextPairs):
+        lines = "".join(f"{words}\n" for _, words in inputs)
+        write_text(folder / "corpus" / CORPUS_FILE, lines)
+        write_text(folder / "corpus" / VOCABULARY_FILE, "\n".join(sorted(set(lines.split()))))
+        return "corpus"
+    write_rows(folder / "documents.jsonl", {name: rows for name, rows in columns.items() if rows})
+    return "documents.jsonl"
 
 
 def demo_policy(
@@ -120,8 +142,8 @@ def demo_job(scenario: AnyScenario, log: LogFunction) -> AnyScenario:
     changes: dict[str, object] = {"seeds": scenario.seeds[:1]}
     if isinstance(first, Scenario):
         changes["baseline"] = ()
-        if others:
-            log(f"A job is one experiment, so the demo runs only {', '.join(row_names(first))}.")
+    if others:
+        log(f"A job is one experiment, so the demo runs only {', '.join(row_names(first))}.")
     if lacks_bound_choice(first):  # All clients are this machine's, as in a simulation.
         table = first.algorithm[0].model_dump(exclude_unset=True) if first.algorithm else {}
         changes["algorithm"] = (AlgorithmSpec.model_validate(table | {"bounded": False}),)

@@ -171,12 +171,10 @@ def write_job(
 
 def count_shared_samples(job: Job, scenario: AnyScenario) -> dict[str, int]:
     """Count the distinct samples that a job sends to the clients, by the key of their dataset."""
-    transfer_key = labeled_key = "data.source"
-    if not isinstance(scenario, TopicScenario):
-        if scenario.plan.data.transfer.source:
-            transfer_key = "data.transfer.source"
-        if scenario.server and scenario.server.source:
-            labeled_key = "server.source"
+    transfer_key = "data.transfer.source" if scenario.plan.data.transfer.source else "data.source"
+    labeled_key = "data.source"
+    if not isinstance(scenario, TopicScenario) and scenario.server and scenario.server.source:
+        labeled_key = "server.source"
     shared: dict[str, set[str]] = {transfer_key: set(), labeled_key: set()}
     for public in job.public.values():
         original = public.transfer[: len(public.transfer) - public.num_augmented]

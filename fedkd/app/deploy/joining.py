@@ -193,6 +193,8 @@ def _client_settings(
     else:
         model = scenario.topics.teacher.for_client(-1, invitation.name)
         values["topics"] = model.model_dump(mode="json", exclude_none=True)
+        if scenario.topics.words_column:
+            data["input_columns"] = [scenario.topics.words_column]
     if choices.data:
         data["path"] = str(choices.data)
     for override in choices.overrides:

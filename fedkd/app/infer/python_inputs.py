@@ -116,14 +116,13 @@ def merge_settings(source: ScenarioLike, overrides: Mapping[str, Any] | None) ->
     if not isinstance(overrides, Mapping):
         message = "$key must be a dict such as {'student.epochs': 5}, not $value."
         raise ArgumentTypeError(message, key="overrides", value=type(overrides).__name__)
-    has_topics = isinstance(source, Mapping) and "topics" in source
     values: Table = {"name": "run"}
     tables = {str(key).partition(".")[0] for key in overrides}
     if isinstance(source, Mapping):
         tables |= {str(key).partition(".")[0] for key in source}
     # An override can address the default method, but some algorithms take none.
-    if (has_topics or "method" in tables) and not isinstance(source, AnyScenario):
-        values["method"] = [{"name": "topics" if has_topics else "knot"}]
+    if "method" in tables and not isinstance(source, AnyScenario):
+        values["method"] = [{"name": "topics" if "topics" in tables else "knot"}]
     folder = Path()
     if isinstance(source, str | Path):
         folder = Path(source).parent
@@ -252,6 +251,12 @@ def _columns(data: Table) -> dict[str, str]:
     return {role: name for role, name in names.items() if name}
 
 
+def words_column(values: Table) -> list[str]:
+    """Return ``topics.words_column`` of an unvalidated scenario, in a list that may be empty."""
+    topics = values.get("topics")
+    return [topics["words_column"]] if isinstance(topics, dict) and "words_column" in topics else []
+
+
 def snapshot_dir(values: Table) -> Path:
     """Return the directory for the in-memory data of an unvalidated scenario."""
     output_dir = str(subtable(values, "run").get("output_dir", ExecutionConfig().output_dir))
@@ -275,7 +280,8 @@ def save_frames(values: Table) -> dict[str, str]:
     transfer = subtable(data, "transfer")
     inputs = data.get("input_columns", ())
     kind = data.get("input_type") or "text"
-    saved = [*columns.values(), *inputs] if inputs or kind == "text" else None
+    words = words_column(values)
+    saved = [*columns.values(), *inputs, *words] if inputs or kind == "text" else None
     writer = FrameWriter(snapshot_dir(values), saved, is_table=kind == "table")
     writer.index_columns = [*columns.values(), *inputs]
     if isinstance(schema, DataSchema):

@@ -121,16 +121,16 @@ def scaffold_scenario(
 def scaffold_topics(
     name: str,
     sources: list[str],
-    columns: tuple[str, str | None],
+    columns: tuple[str | None, str | None, str | None],
     num_topics: int,
     num_clients: int | None,
 ) -> str:
-    """Return a TOML scenario that distills topic models without any public document.
+    """Return a TOML scenario that finds topics by clustering, without any public document.
 
     Args:
         name: Name of the scenario.
         sources: Raw texts, as names or as paths relative to the scenario file.
-        columns: Names of their text column and, optionally, of their label column.
+        columns: Names of their text, label and group columns. An OCTIS corpus has none.
         num_topics: Number of topics.
         num_clients: Number of clients. Defaults to one per source, or four for a single one.
     """
@@ -138,9 +138,10 @@ def scaffold_topics(
         "topics.toml.jinja",
         schema_file=SCHEMA_FILE,
         name=name,
-        sources=map(_quote, sources),
+        source=_quote(sources[0]) if len(sources) == 1 else f"[{', '.join(map(_quote, sources))}]",
         text_column=columns[0],
         label_column=columns[1],
+        group_column=columns[2],
         num_topics=num_topics,
         num_clients=num_clients or (len(sources) if len(sources) > 1 else 4),
         quote=_quote,

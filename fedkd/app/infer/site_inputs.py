@@ -91,7 +91,7 @@ class SiteData:
 
 
 def read_sites(
-    sites: Any, label: str | None, settings: Mapping[str, Any]
+    sites: Any, label: str | None, settings: Mapping[str, Any], *, needs_labels: bool = True
 ) -> tuple[list[SiteData], str | None, list[Notice]]:
     """Check and name the sites.
 
@@ -99,6 +99,7 @@ def read_sites(
         sites: The argument of ``fit``.
         label: The name of the label column, if it was given.
         settings: The keys of the ``[data]`` table that were given.
+        needs_labels: If false, a site can be a plain sequence of texts.
 
     Returns:
         The sites, the name of the label column unless it remains to be inferred, and warnings.
@@ -111,6 +112,8 @@ def read_sites(
     if isinstance(sites, DataFrameGroupBy):
         sites, notices = split_groups(sites)
     entries = _list_entries(sites)
+    if not needs_labels:
+        entries = {index: _texts_as_frame(data) for index, data in entries.items()}
     pairs = [data for data in entries.values() if _is_pair(data)]
     if pairs and label is None:
         name = getattr(pairs[0][1], "name", None)
@@ -121,7 +124,7 @@ def read_sites(
         for name, (index, data) in zip(names, entries.items(), strict=True)
     ]
     items = [part for site in result for part in site.splits.values() if isinstance(part, Items)]
-    if items and label is None:
+    if items and label is None and needs_labels:
         label = _find_label(items[0])
     settings = {**settings, "label_column": label or "label"}
     result = _convert_sites(result, settings)
@@ -201,6 +204,15 @@ def _existing_path(name: str | os.PathLike[str], key: str) -> Path:
         message = "$key is $value, but there is no such file or directory."
         raise ArgumentError(message, key=key, value=str(name), suggestion=suggest_path(path))
     return path.absolute()
+
+
+def _texts_as_frame(data: Any) -> Any:
+    """Give a plain sequence of texts a column. Other data is returned unchanged."""
+    if isinstance(data, list | tuple | pd.Series | np.ndarray) and any(
+        isinstance(t, str) for t in data
+    ):
+        return pd.DataFrame({"text": list(data)})
+    return data
 
 
 def _is_pair(data: Any) -> bool:

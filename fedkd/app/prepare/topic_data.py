@@ -1,375 +1,340 @@
-"""Split a corpus and prepare the client directories of a topic modeling simulation."""
+"""Split a corpus, validate it, and prepare the client directories of a topic simulation."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections import Counter
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
-from pathlib import Path
+from typing import cast
 
 import numpy as np
 
-from fedkd._utils.arrays import Float16Array, Int64Array
-from fedkd._utils.files import (
-    hash_files,
-    write_array,
-    write_rows,
-)
-from fedkd._utils.imports import require
+from fedkd._utils.arrays import Int64Array
+from fedkd._utils.files import hash_files, write_rows
 from fedkd._utils.seeds import make_rng
+from fedkd.algorithms import TopicAlgorithm
+from fedkd.app.prepare.forecast.client_policies import check_masked_sums
 from fedkd.app.prepare.forecast.data_size import check_data_size
 from fedkd.app.prepare.forecast.limits import Limits
-from fedkd.app.prepare.topic_advice import advise
 from fedkd.app.scenario.config import TopicScenario
+from fedkd.data.config import BaseReaderConfig
 from fedkd.data.federated_data import ClientDataset, FederatedData, source_names
 from fedkd.data.partition import partition
-from fedkd.data.samples import Samples
+from fedkd.data.samples import Samples, format_truncated
 from fedkd.data.types.text import Texts
-from fedkd.errors import DataError, Notice, ScenarioError
+from fedkd.errors import DataError, Notice, ScenarioError, rescope_error_key
 from fedkd.federation.privacy.config import PrivacyPolicy
-from fedkd.federation.privacy.policy import (
-    check_policy,
-    scenario_error_paths,
-    write_policy,
-)
+from fedkd.federation.privacy.policy import check_policy, scenario_error_paths, write_policy
+from fedkd.federation.releases.steps import Predictions, Sums
 from fedkd.federation.run_directory import RunDirectory
-from fedkd.federation.schedule import Admission, Schedule
-from fedkd.federation.topics.topic_client_config import topic_client_config
-from fedkd.models.determinism import single_thread
+from fedkd.federation.schedule import Admission, Schedule, Step
+from fedkd.models.coverage.text_loss import measure_text_loss
+from fedkd.models.hf.encoder import EncoderModel
 from fedkd.models.hf.hub import local_model_files
 from fedkd.models.spec import ModelSpec
-from fedkd.students.topics.topic_scores import REFERENCE_FILE
-from fedkd.text import normalize_text
-from fedkd.topics.config import TopicsConfig
-from fedkd.topics.data.corpus import TopicCorpus, corpus_files, load_corpus
-from fedkd.topics.model.factory import check_topic_packages
-from fedkd.topics.model.settings import (
-    TopicModelSettings,
-    embeddings_filename,
-    resolve_student,
-    resolve_teacher,
-)
-from fedkd.topics.model.text_encoder import check_encoder, embed_documents, parse_lsa_dim
+from fedkd.students.topic_scores import REFERENCE_FILE
+from fedkd.topics.clusters import MIN_GROUP_SIZE
+from fedkd.topics.config import TopicModelConfig, TopicsConfig
+from fedkd.topics.data.corpus import corpus_files, load_corpus
+from fedkd.topics.data.documents import TopicCorpus
+from fedkd.topics.data.vocabulary import Vocabulary, select_vocabulary
+from fedkd.topics.data.words import Documents
+from fedkd.topics.method import parse_topic_methods
+from fedkd.topics.model.settings import teacher_settings
 
 DEFAULT_CLASS_NAME = "document"
+_HEADER_BYTES = 1024  # per reply: the names, shapes and fingerprints of its arrays
+_TOO_MANY_TOPICS = "Use fewer topics or more documents."
 
 
-def read_corpus(scenario: TopicScenario, seed: int) -> TopicCorpus:
-    """Load the corpus of a topic modeling scenario."""
-    topics = scenario.topics
-    data = scenario.data
-    return load_corpus(
-        data.source,
-        text=data.text_column,
-        label=data.label_column if data.labeled else None,
-        delimiter=data.delimiter,
-        on_bad_rows=data.on_bad_rows,
-        preprocessing=topics.preprocessing,
-        seed=seed,
-    )
+def topic_algorithm(scenario: TopicScenario) -> TopicAlgorithm:
+    """Return the algorithm of an experiment. The plan's layer cannot name that class."""
+    return cast(TopicAlgorithm, scenario.plan.algorithm)
 
 
 def input_hashes(scenario: TopicScenario) -> dict[str, str]:
     """Return the SHA-256 hash of every corpus and text encoder file."""
-    topics = scenario.topics
+    files = corpus_files(scenario.data.source) | local_model_files(encoder_names(scenario.topics))
+    if source := scenario.plan.data.transfer.source:
+        files |= corpus_files(source)
+    return hash_files(files, scenario.run.input_dir)
+
+
+def encoder_names(topics: TopicsConfig) -> list[str]:
+    """Return the distinct sentence encoders that a ``[topics]`` table names."""
     models = (topics.student, topics.teacher, *topics.teacher.override)
-    encoders = [topics.encoder, *(model.encoder for model in models)]
-    files = local_model_files(encoders)
-    return hash_files(corpus_files(scenario.data.source) | files, scenario.run.input_dir)
+    names = (topics.encoder, *(model.encoder for model in models))
+    return list(dict.fromkeys(name for name in names if name))
 
 
 @dataclass(frozen=True)
 class CorpusSplit:
-    """Sorted indices of the public, test and private documents, with deduplication warnings."""
+    """The documents of a topic scenario by their role.
 
-    public: Int64Array
-    test: Int64Array
-    private: Int64Array
-    warnings: tuple[str, ...] = ()
+    Attributes:
+        public: The documents that the server and all clients have.
+        private: The documents to divide among simulated clients.
+        test: Labeled documents that no model is trained on. An unlabeled corpus has none.
+        class_names: The classes, or a single placeholder for an unlabeled corpus.
+        warnings: Warnings from reading and splitting the corpus.
+    """
+
+    public: Samples
+    private: Samples
+    test: Samples
+    class_names: tuple[str, ...]
+    warnings: tuple[str, ...]
+
+    def write_reference(self, folder: RunDirectory, topics: TopicsConfig) -> None:
+        """Store the words of all documents, on which the server computes coherence."""
+        parts = (self.public,) if topics.centralized else (self.public, self.private, self.test)
+        words = (Documents.read(part.inputs, topics.preprocessing).words for part in parts)
+        texts = [" ".join(row) for rows in words for row in rows]
+        write_rows(folder.root / REFERENCE_FILE, {"text": texts})
 
 
-def split_corpus(scenario: TopicScenario, corpus: TopicCorpus, seed: int) -> CorpusSplit:
-    """Split a corpus into public, test and private documents.
+def split_corpus(scenario: TopicScenario, seed: int) -> CorpusSplit:
+    """Load a scenario's documents, and split them into public, private and test documents.
 
-    If a source has no test split, ``data.test_size`` of it is sampled. ``topics.public_fraction``
-    is relative to the whole corpus, and a synthetic transfer set needs no public documents.
-    Duplicates of test documents are dropped to prevent leakage.
-    With ``topics.centralized``, all documents are public and private, so metrics are in-sample.
+    If a labeled source has no test split, ``data.test_size`` of it is sampled. Duplicates of test
+    documents are dropped to prevent leakage. With ``topics.centralized``, all documents are public
+    and private, so metrics are in-sample.
 
     Raises:
-        DataError: If fewer than two training documents remain.
-        ScenarioError: If none would be private, or a centralized run has several clients.
+        DataError: If a source cannot be read.
+        ScenarioError: If the public documents are too few or too many.
     """
     topics = scenario.topics
-    count = len(corpus.texts)
+    data = scenario.plan.data
+    corpus = TopicCorpus(Samples.of(Texts(), []), (), np.zeros(0, bool))
+    if data.has_source:
+        corpus = load_corpus(data.source, data, topics, seed)
+    # A partition needs a class for every document.
+    samples = replace(corpus.samples, label=np.maximum(corpus.samples.label, 0))
     generator = make_rng(seed, "", 0, "public documents")
-    transfer = scenario.plan.data.transfer
-    if not scenario.data.has_test_set:  # Only in a deployment.
-        is_all_public = not (scenario.data.labeled or topics.public_fraction or transfer.is_sampled)
-        limit = transfer.max_samples if is_all_public else _num_public(scenario, count)
-        public = np.sort(generator.permutation(count)[:limit])
-        return CorpusSplit(public, public[:0], public[:0])
-    test = _test_indices(corpus, scenario.data.test_size, generator)
-    if topics.centralized:
-        if scenario.clients.count != 1:
-            raise ScenarioError(
-                "$key must be 1 when `topics.centralized` is true, got $value.",
-                key="clients.count",
-                value=scenario.clients.count,
-            )
-        return CorpusSplit(np.arange(count), test, np.arange(count))
-    non_test = np.setdiff1d(np.arange(count), test)
-    test_texts = {normalize_text(corpus.texts[i]) for i in test}
-    train = np.array([j for j in non_test if normalize_text(corpus.texts[j]) not in test_texts])
-    if len(train) < 2:
-        message = "Fewer than 2 documents remain after removing the test set and its duplicates."
-        raise DataError(
-            " ".join([message, *corpus.warnings]),
-            code="too_few_documents",
-            hint="Add more distinct documents or lower `topics.preprocessing.min_df`.",
-        )
-    public_size = _num_public(scenario, count)
-    if public_size >= len(train):
-        max_samples = transfer.max_samples
-        raise ScenarioError(
-            f"$key is $value, so all {len(train)} training documents would be public.",
-            key="data.transfer.max_samples" if max_samples else "topics.public_fraction",
-            value=max_samples or topics.public_fraction,
-            hint="Lower it so that the clients have private documents.",
-        )
-    public = np.sort(generator.permutation(train)[:public_size])
-    duplicates = len(non_test) - len(train)
-    warning = Notice(
-        f"Dropped {duplicates} duplicate(s) of test documents.",
-        code="test_duplicates",
-        shareable=True,
-        count=duplicates,
+    test = _test_indices(corpus, data.test_size, generator)
+    warnings = list(corpus.warnings)
+    keys = samples.inputs.duplicate_keys()
+    test_keys = {keys[index] for index in test}
+    train = np.flatnonzero([topics.centralized or key not in test_keys for key in keys])
+    if (count := len(samples) - len(test) - len(train)) > 0:
+        text = f"Dropped {count} duplicate(s) of test documents."
+        warnings.append(Notice(text, code="test_duplicates", shareable=True, count=count))
+    chosen = np.sort(
+        generator.permutation(train)[: _num_public(scenario, len(samples), len(train))]
     )
-    return CorpusSplit(public, test, np.setdiff1d(train, public), (warning,) if duplicates else ())
+    public = samples.select(chosen)
+    if data.transfer.source:
+        columns = data.model_dump(include={"text_column", "delimiter", "on_bad_rows"})
+        with rescope_error_key("data.source", "data.transfer.source"):
+            other = load_corpus(data.transfer.source, BaseReaderConfig(**columns), topics, seed)
+        kept = np.sort(generator.permutation(len(other.samples))[: data.transfer.max_samples])
+        public = Samples.of(other.samples.inputs[kept])
+        warnings += other.warnings
+    if topic_algorithm(scenario).needs_queries and len(public) < topics.num_topics:
+        raise ScenarioError(
+            f"$key is $value, but there are only {len(public)} public documents to distill on.",
+            key="topics.student.num_topics",
+            value=topics.num_topics,
+            hint=_TOO_MANY_TOPICS,
+        )
+    private = train if topics.centralized else np.setdiff1d(train, chosen)
+    names = corpus.class_names or (DEFAULT_CLASS_NAME,)
+    return CorpusSplit(public, samples.select(private), samples.select(test), names, (*warnings,))
 
 
-def _num_public(scenario: TopicScenario, num_documents: int) -> int:
-    """Return the number of a corpus's documents that the user has declared public.
-
-    Raises:
-        ScenarioError: If the run needs public documents, and the scenario does not say how many.
-    """
+def _num_public(scenario: TopicScenario, num_documents: int, num_train: int) -> int:
+    """Return how many documents of ``data.source`` the user has declared public."""
     transfer = scenario.plan.data.transfer
     fraction = scenario.topics.public_fraction
-    if transfer.is_sampled:
+    if scenario.topics.centralized:
+        return num_train
+    if transfer.source or not (fraction or transfer.from_):
         return 0
-    if fraction is None:
-        # On its own, `max_samples` may have been meant as a number of pseudo-documents.
-        is_chosen = any(choice.key == "data.transfer.from" for choice in scenario.plan.choices)
-        if transfer.max_samples and not is_chosen:
-            return transfer.max_samples
+    count = round(fraction * num_documents) if fraction else transfer.max_samples or 0
+    if count >= num_train and scenario.run.backend != "remote":
         raise ScenarioError(
-            "This run needs public documents, so $key must say how many may become public.",
-            key="topics.public_fraction",
-            code="missing_key",
-            hint="Set it, for example to 0.4, or set `data.transfer = { from = 'train', "
-            "max_samples = N }`. Word queries with `data.transfer.from = 'synthetic'` need none.",
+            f"$key is $value, so all {num_train} training documents would be public.",
+            key="topics.public_fraction" if fraction else "data.transfer.max_samples",
+            value=fraction or count,
+            hint="Lower it so that the clients have private documents.",
         )
-    num_declared = round(fraction * num_documents)
-    if transfer.max_samples and transfer.max_samples > num_declared:
-        raise ScenarioError(
-            f"$key is $value, but `topics.public_fraction` makes only {num_declared} public.",
-            key="data.transfer.max_samples",
-            value=transfer.max_samples,
-            hint="Remove one of the two.",
-        )
-    return transfer.max_samples or num_declared
+    return count
 
 
 def _test_indices(
     corpus: TopicCorpus, test_size: float, generator: np.random.Generator
 ) -> Int64Array:
-    """Return the sorted indices of each source's test split, or of a sample if it has none."""
-    sources = np.array(corpus.sources or [""] * len(corpus))
-    is_test = corpus.splits == "test"
+    """Return the labeled documents of each source's test split, or a sample if it has none."""
+    sources = np.array(corpus.samples.domain)
+    is_labeled = (corpus.samples.label >= 0) & (test_size > 0)
+    is_test = corpus.is_test & is_labeled
     for name in np.unique(sources):
-        indices = np.flatnonzero(sources == name)
+        indices = np.flatnonzero((sources == name) & is_labeled)
         if not is_test[indices].any():
-            size = max(1, round(test_size * len(indices)))
-            is_test[generator.permutation(indices)[:size]] = True
+            is_test[generator.permutation(indices)[: round(test_size * len(indices))]] = True
     return np.flatnonzero(is_test)
 
 
-def build_topic_federation(
-    scenario: TopicScenario, corpus: TopicCorpus, seed: int
-) -> FederatedData:
-    """Sample the public documents and partition the remaining ones across clients.
+def build_topic_federation(scenario: TopicScenario, split: CorpusSplit, seed: int) -> FederatedData:
+    """Partition the private documents across the simulated clients.
 
     Raises:
-        ScenarioError: If the partition is by source, but the corpus has no sources.
+        FedkdError: If a client would have no documents, or an encoder cannot be loaded.
     """
-    split = split_corpus(scenario, corpus, seed)
-    dataset = corpus_to_dataset(corpus)
     clients = scenario.plan.clients
-    warnings = [*corpus.warnings, *split.warnings]
+    private = split.private
+    warnings = list(split.warnings)
     if clients.partition.by == "source":
-        if not corpus.sources:
+        if not any(private.domain):
             message = "$key = $value needs a list of raw text files in `data.source`."
             hint = "Split a preprocessed corpus with `by = 'dirichlet'`."
             raise ScenarioError(message, key="clients.partition.by", value="source", hint=hint)
-        dataset = replace(dataset, domain=corpus.sources)
-        names = source_names(scenario.plan.data, dataset.select(split.private))
-        clients = clients.model_copy(update={"names": names})
-        if count := len(split.public):
-            message = f"{count} documents from the clients' files are treated as public."
-            warnings.append(
-                Notice(message, code="public_from_client_files", shareable=True, count=count)
-            )
-    private = dataset.select(split.private)
-    test = dataset.select(split.test)
-    shards = partition(private, test, clients, seed)
+        clients = clients.model_copy(update={"names": source_names(scenario.plan.data, private)})
+    shards = partition(private, split.test, clients, seed)
     scenario.check_clients([shard.name for shard in shards])
-    datasets = [ClientDataset(s.name, private.select(s.train), test.select(s.test)) for s in shards]
-    texts = {client.name: client.train.text for client in datasets}
-    warnings += advise(scenario.topics, texts)
-    return FederatedData(
-        class_names=corpus_class_names(corpus),
-        values=None,
-        coordinates=None,
-        clients=tuple(datasets),
-        transfer=dataset.select(split.public),
-        warnings=tuple(warnings),
+    datasets = [
+        ClientDataset(s.name, private.select(s.train), split.test.select(s.test)) for s in shards
+    ]
+    federation = FederatedData(
+        split.class_names, None, None, tuple(datasets), split.public, warnings=tuple(warnings)
     )
+    texts = Documents.read(private.inputs, scenario.topics.preprocessing).texts
+    return federation.with_coverage(list(check_encoders(encoder_names(scenario.topics), texts)))
 
 
-def corpus_class_names(corpus: TopicCorpus) -> tuple[str, ...]:
-    """Return the class names, or a single placeholder for an unlabeled corpus."""
-    return corpus.class_names or (DEFAULT_CLASS_NAME,)
+def check_encoders(names: Sequence[str], texts: Sequence[str]) -> Iterator[Notice]:
+    """Load sentence encoders or raise ``ModelError``, and yield how much of the texts they lose."""
+    for name in names:
+        with rescope_error_key("model.name", "topics.encoder"):
+            yield from measure_text_loss("encoder", EncoderModel(name=name), texts, ())
 
 
-def corpus_to_dataset(corpus: TopicCorpus) -> Samples:
-    """Convert a corpus to a dataset, assigning unlabeled documents to class 0."""
-    count = len(corpus.texts)
-    labels = np.zeros(count, np.int64) if corpus.labels is None else corpus.labels
-    return Samples.of(Texts(corpus.texts), np.maximum(labels, 0))
+def check_documents(
+    scenario: TopicScenario, federation: FederatedData
+) -> tuple[Vocabulary, list[Notice]]:
+    """Check that the clients' documents suffice, and return their vocabulary with any warnings.
 
-
-def prepare(scenario: TopicScenario, seed: int, folder: RunDirectory) -> FederatedData:
-    """Partition the corpus and write client configs, policies, embeddings and evaluation data."""
-    check_data_size(scenario)
-    corpus = read_corpus(scenario, seed)
-    federation = build_topic_federation(scenario, corpus, seed)
+    Raises:
+        FedkdError: If there are too few words or documents for the topics.
+    """
     topics = scenario.topics
-    public = federation.transfer.text
-    policies = build_policies(scenario, federation)
-    teachers = resolve_teachers(topics, federation)
-    check_packages(scenario, teachers)
-    federation = check_encoders(topics, federation)
-    encoders = used_encoders(topics, federation)
-    vectors = {
-        encoder: _embed(corpus.texts, encoder, folder.cache.root, public)
-        for encoder in sorted(encoders)
-    }
-    for index, (client, teacher) in enumerate(zip(federation.clients, teachers, strict=True)):
-        client_dir = folder.client(index)
-        client_dir.mkdir(parents=True, exist_ok=True)
-        topic_client_config(topics, topics.teacher.for_client(index, client.name)).write(client_dir)
-        write_policy(client_dir, policies[client.name])
-        if teacher.inputs != "bow":
-            for name, texts in (("private", client.train.text), ("own-test", client.test.text)):
-                file = client_dir / embeddings_filename(name, teacher.encoder)
-                _write_vectors(file, vectors[teacher.encoder], texts)
-    test = [text for client in federation.clients for text in client.test.text]
-    for encoder, embeddings in vectors.items():
-        _write_vectors(folder.public / embeddings_filename("transfer", encoder), embeddings, public)
-        _write_vectors(folder.public / embeddings_filename("test", encoder), embeddings, test)
-    write_rows(folder.root / REFERENCE_FILE, {"text": corpus.texts})
-    return federation
+    algorithm = topic_algorithm(scenario)
+    counts: Counter[str] = Counter()
+    capacity = {}  # the number of groups, or of a teacher's topics, that a client has enough for
+    for index, client in enumerate(federation.clients):
+        documents = algorithm.read(client.train.inputs, client.train.group)
+        policy = scenario.plan.privacy.for_client(index, client.name)
+        minimum = policy.min_document_frequency
+        common = documents.without_rare_words(max(topics.vocabulary.min_client_df, minimum))
+        counts.update(common.frequencies())
+        has_people = len(set(documents.people or range(len(documents)))) >= MIN_GROUP_SIZE
+        capacity[client.name] = has_people * (sum(map(bool, common.words)) // MIN_GROUP_SIZE)
+        if algorithm.trains_networks:
+            teacher = topics.teacher.for_client(index, client.name)
+            usable = documents.without_rare_words(minimum)
+            size = min(sum(map(bool, usable.words)), len(usable.frequencies()))
+            capacity[client.name] = int(size >= check_teacher(scenario, teacher))
+    num_private = sum(len(client.train) for client in federation.clients)
+    if topics.vocabulary.strategy == "public":
+        counts.clear()
+        num_private = 0
+    public = algorithm.read(federation.transfer.inputs)
+    vocabulary = select_vocabulary(counts, num_private, public, topics.vocabulary)
+    total = sum(capacity.values())
+    reason = "fewer than five people's documents with common words"
+    if algorithm.trains_networks:
+        reason = "fewer documents or words than a teacher has topics"
+    if total < (1 if algorithm.trains_networks else topics.num_topics):
+        detail = f"the clients can only form {total} groups of five documents with common words"
+        teacher_topics = algorithm.trains_networks and topics.teacher.num_topics
+        raise DataError(
+            f"$key is $value, but {f'every client has {reason}' if not total else detail}.",
+            key=f"topics.{'teacher' if teacher_topics else 'student'}.num_topics",
+            value=teacher_topics or topics.num_topics,
+            code="too_many_topics",
+            hint=_TOO_MANY_TOPICS,
+        )
+    small = [name for name, size in capacity.items() if not size]
+    text = f"These clients have {reason}, and add nothing: {format_truncated(small)}."
+    notice = Notice(text, code="small_topic_clients", shareable=True, clients=small)
+    return vocabulary, [notice] if small else []
+
+
+def check_teacher(scenario: TopicScenario, model: TopicModelConfig) -> int:
+    """Return a teacher's number of topics, or raise ``ScenarioError`` if it cannot teach."""
+    topics = scenario.topics
+    num_topics = teacher_settings(topics, model).num_topics
+    methods = parse_topic_methods(scenario.method)
+    has_latents = any(method.wasserstein_weight(scenario.clients.count) for method in methods)
+    if has_latents and num_topics != topics.num_topics:
+        raise ScenarioError(
+            f"$key is $value, but the 2-Wasserstein term needs the student's {topics.num_topics}.",
+            key="topics.teacher.num_topics",
+            value=num_topics,
+            code="conflict",
+            hint="Remove it, or set `latent_weight = 0` in each [[method]].",
+        )
+    return num_topics
 
 
 def client_steps(scenario: TopicScenario, federation: FederatedData, index: int) -> Schedule:
     """Return the steps that a client takes. Raise ``PolicyError`` if the run needs others."""
     plan = scenario.plan
     policy = plan.privacy.for_client(index, federation.clients[index].name)
-    schedule = plan.full_schedule(policy, federation.class_names, federation.transfer)
-    secure = plan.privacy.secure_aggregation
-    admission = Admission(policy, ModelSpec(), deployed=False, secure=secure)
+    schedule = plan.schedule(federation.class_names, federation.transfer)
+    admission = Admission(
+        policy, ModelSpec(), deployed=False, secure=plan.privacy.secure_aggregation
+    )
     schedule.check_required(admission)
     return schedule.admitted(admission)
 
 
-def build_policies(scenario: TopicScenario, federation: FederatedData) -> dict[str, PrivacyPolicy]:
-    """Resolve each client's privacy policy and check that it permits the run."""
-    plan = scenario.plan
-    policies = {}
-    for index, client in enumerate(federation.clients):
-        policy = policies[client.name] = plan.privacy.for_client(index, client.name)
-        with scenario_error_paths(plan.privacy, index, client.name):
-            check_policy(policy, len(client.train))
-            steps = client_steps(scenario, federation, index)
-            Limits(steps.num_queries, 0).check(policy)  # The bytes depend on the vocabulary.
-    return policies
+def step_bytes(scenario: TopicScenario, step: Step) -> int:
+    """Return the size of a step's arrays, before compression."""
+    release = step.release
+    is_masked = scenario.plan.privacy.secure_aggregation
+    size = 0
+    if isinstance(release, Sums):
+        size = release.num_values * (8 if release.has_fixed_precision and not is_masked else 4)
+    elif isinstance(release, Predictions):
+        size = len(release.rows) * (release.width or 1) * (4 if is_masked else 2)
+    return size + _HEADER_BYTES * -(-step.num_queries // scenario.run.chunk_size)
 
 
-def check_packages(scenario: TopicScenario, teachers: Sequence[TopicModelSettings] = ()) -> None:
-    """Raise :class:`ModelError` if the student, a teacher or a baseline needs a missing extra."""
-    for model in (resolve_student(scenario.topics), *teachers):
-        check_topic_packages(model)
-    trains_baselines = scenario.run.has_baselines and scenario.run.backend != "remote"
-    if trains_baselines and "lda" in scenario.topics.effective_baselines:
-        require("tomotopy")
-
-
-def check_encoders(topics: TopicsConfig, federation: FederatedData) -> FederatedData:
-    """Check the text encoders of the student and all teachers, and record their text loss."""
-    names = used_encoders(topics, federation)
-    texts = federation.transfer.text
-    for name in names:
-        check_lsa_corpus(name, texts)
-    texts = texts or federation.clients[0].train.text
-    notices = [notice for name in names for notice in check_encoder(name, texts)]
-    if not names and topics.encoder != TopicsConfig().encoder:
-        text = "No model uses `topics.encoder`. Set `inputs` to 'combined' or 'zero-shot' for that."
-        notices.append(Notice(text, code="unused_encoder", shareable=True))
-    return federation.with_coverage(notices)
-
-
-def used_encoders(topics: TopicsConfig, federation: FederatedData) -> list[str]:
-    """Return the distinct text encoders that the student and the teachers need."""
-    models = (resolve_student(topics), *resolve_teachers(topics, federation))
-    return list(dict.fromkeys(model.encoder for model in models if model.inputs != "bow"))
-
-
-def check_lsa_corpus(encoder: str, public: Sequence[str]) -> None:
-    """Raise :class:`ScenarioError` if an encoder is LSA and there is nothing to fit it on."""
-    if parse_lsa_dim(encoder) is not None and not public:
-        raise ScenarioError(
-            "$key is $value, which is fitted on public documents, but there are none.",
-            key="topics.encoder",
-            value=encoder,
-            hint="Use a sentence encoder or `inputs = 'bow'`, or set `topics.public_fraction`.",
-        )
-
-
-def baseline_warnings(topics: TopicsConfig) -> tuple[str, ...]:
-    """Return a warning that a deployment skips baselines, if the scenario lists any."""
-    if not topics.baselines:
-        return ()
-    names = ", ".join(topics.baselines)
-    message = f"Baselines ({names}) need pooled private data and are skipped in a deployment."
-    return (Notice(message, code="baselines_skipped", shareable=True),)
-
-
-def resolve_teachers(topics: TopicsConfig, federation: FederatedData) -> list[TopicModelSettings]:
-    """Return each client's topic model settings with overrides applied."""
+def client_limits(scenario: TopicScenario, federation: FederatedData) -> list[Limits]:
+    """Return the limits with which each client can take all its steps."""
+    schedules = (client_steps(scenario, federation, i) for i in range(len(federation.clients)))
     return [
-        resolve_teacher(topics, topics.teacher.for_client(index, client.name))
-        for index, client in enumerate(federation.clients)
+        Limits.of(steps, scenario.plan, lambda s: step_bytes(scenario, s)) for steps in schedules
     ]
 
 
-def _embed(
-    texts: Sequence[str], encoder: str, cache_dir: Path, public: Sequence[str]
-) -> dict[str, Float16Array]:
-    with single_thread():
-        vectors = embed_documents(texts, encoder, cache_dir, fit_inputs=public)
-    return dict(zip(texts, vectors, strict=True))
+def build_policies(scenario: TopicScenario, federation: FederatedData) -> list[PrivacyPolicy]:
+    """Resolve each client's privacy policy and check that it permits the run."""
+    plan = scenario.plan
+    policies = []
+    for index, client in enumerate(federation.clients):
+        policies.append(plan.privacy.for_client(index, client.name))
+        with scenario_error_paths(plan.privacy, index, client.name):
+            check_policy(policies[-1], len(client.train))
+            steps = client_steps(scenario, federation, index)
+            Limits.of(steps, plan, lambda step: step_bytes(scenario, step)).check(policies[-1])
+    if plan.privacy.secure_aggregation:
+        schedule = plan.schedule(federation.class_names, federation.transfer)
+        check_masked_sums(schedule, sum(len(client.train) for client in federation.clients))
+    return policies
 
 
-def _write_vectors(file: Path, vectors: Mapping[str, Float16Array], texts: Sequence[str]) -> None:
-    if texts:
-        write_array(file, np.stack([vectors[text] for text in texts]))
+def prepare(scenario: TopicScenario, seed: int, folder: RunDirectory) -> FederatedData:
+    """Partition and validate the corpus, and write the policies and the evaluation data."""
+    check_data_size(scenario)
+    split = split_corpus(scenario, seed)
+    federation = build_topic_federation(scenario, split, seed)
+    policies = build_policies(scenario, federation)
+    _, warnings = check_documents(scenario, federation)
+    for index, policy in enumerate(policies):
+        folder.client(index).mkdir(parents=True, exist_ok=True)
+        write_policy(folder.client(index), policy)
+    split.write_reference(folder, scenario.topics)
+    return replace(federation, warnings=(*federation.warnings, *warnings))

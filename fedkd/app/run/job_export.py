@@ -37,7 +37,6 @@ _SIMULATION_KEYS = (
     "clients.partition",
     "clients.names",
     "baseline",
-    "topics.baselines",
     "metrics",
     "sweep",
 )
@@ -122,15 +121,17 @@ def _keep_public_data(values: Table, simulated: AnyScenario) -> None:
     transfer = values["data"].setdefault("transfer", {})
     if data.transfer.is_sampled:
         transfer["from"] = data.transfer.from_
-    elif data.transfer.source or not data.labeled:
+    elif not isinstance(simulated, Scenario) and (data.transfer.source or not data.transfer.from_):
+        values["data"]["source"] = []
+    elif isinstance(simulated, Scenario) and (data.transfer.source or not simulated.data.labeled):
         values["data"] |= {"source": transfer.pop("source", data.source), "labeled": False}
-    elif simulated.plan.queries_transfer_set:
+    elif simulated.plan.queries_transfer_set or not isinstance(simulated, Scenario):
         raise ScenarioError(
             "$key is $value, so the simulation took its transfer set from the sites' data.",
             key="data.transfer.from",
             value=data.transfer.from_,
-            hint="An exported job has no rows. Simulate it with 'synthetic', or for a classifier "
-            "with a public file in `data.transfer.source`.",
+            hint="An exported job has no rows. Simulate it with a public file in "
+            "`data.transfer.source` or, for a classifier, with 'synthetic'.",
         )
     else:
         values["data"]["source"] = []

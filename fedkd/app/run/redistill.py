@@ -34,13 +34,13 @@ from fedkd.results.seed_result import kept_round, read_result
 from fedkd.results.stored_settings import flatten_keys
 
 _SERVER_SIDE = re.compile(
-    r"(name|seeds|metrics|plugins|student|method|aggregation|topics\.student"
+    r"(name|seeds|metrics|plugins|student|method|aggregation"
     r"|labels\.pos_label"
     r"|run(?!\.chunk_size)|labels\.(geometry|values|coordinates|matrix|encoder|power|normalize))\b"
 )
 # What the server had before it trained students, and the simulated clients' ledgers.
 _COPIED = (
-    "federation.json deployment.json round*.json ledger.jsonl wire.jsonl reference.jsonl *.npz "
+    "federation.json deployment.json round*.json ledger.jsonl wire.jsonl *.npz "
     "public/*.* nodes/* server/*.jsonl server/*.inputs *_predictions/*/* clients/*/ledger.jsonl "
     "statistics/*.npz private_details.jsonl budget_split.json ancestors.json "
     "parent_student/**/*.*"
@@ -67,6 +67,10 @@ def redistill_run(
 ) -> RunResults:
     """Write a new run for ``scenario`` from the releases in ``sources``, which are only read."""
     original = load_scenario(sources[0].scenario)
+    if not isinstance(original, Scenario):
+        message = "Only classifiers can be distilled again, but this run has a $key table."
+        hint = "Use `fedkd run`. To compare several students in one run, list them as [[method]]."
+        raise ScenarioError(message, key="topics", code="topic_model", hint=hint)
     if isinstance(original, Scenario) and original.plan.listed_methods != original.method:
         message = "The students of this run are named after its $key tables, so none can be reused."
         hint = "Use `fedkd run`, which takes the teachers from the cache."

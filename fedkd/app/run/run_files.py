@@ -45,6 +45,7 @@ from fedkd.models.hardware import describe_device, num_threads
 from fedkd.models.spec import ModelSpec, TeacherSpec
 from fedkd.results.seed_warnings import warning_code
 from fedkd.students.label_spaces import build_label_spaces
+from fedkd.topics.config import TopicModelConfig
 
 _PACKAGES = ("fedkd", "flwr", "torch", "numpy", "scipy", "scikit-learn", "transformers", "pandas")
 _package_version = cache(metadata.version)  # It parses a file on every call.
@@ -82,7 +83,9 @@ def experiment_folders(
 
 
 def row_names(experiment: AnyScenario) -> list[str]:
-    """Return the rows of a classification experiment: its students, or else its algorithm."""
+    """Return the rows of an experiment: its students, or else its algorithm."""
+    if isinstance(experiment, TopicScenario):
+        return list(experiment.plan.row_names)
     keys = [method.key for method in parse_methods(experiment.method)]
     return keys or [experiment.plan.algorithm.key]
 
@@ -105,7 +108,7 @@ def write_federation(
         folder: Run directory of this seed.
     """
     names = [client.name for client in federation.clients]
-    # Topic clients have a model in another file, and leave these settings at their defaults.
+    # A topic scenario leaves these settings at their defaults.
     teachers = scenario.teacher if isinstance(scenario, Scenario) else TeacherSpec()
     labels = scenario.labels if isinstance(scenario, Scenario) else LabelsConfig()
     attacks = attacks_by_client(scenario.adversary, names) if isinstance(scenario, Scenario) else {}
@@ -130,6 +133,9 @@ def write_federation(
             plugins=scenario.plugins,
             transfer=federation.transfer.inputs,
             total_samples=total_samples,
+            topic_teacher=scenario.topics.teacher.for_client(index, client.name)
+            if isinstance(scenario, TopicScenario)
+            else None,
         )
         config = replace(config, declared_samples=people.get(client.name))
         if config.has_transport_loss:
@@ -237,6 +243,7 @@ def build_client_config(
     num_augmented: int = 0,
     num_test: int = 0,
     deployed: bool = False,
+    topic_teacher: TopicModelConfig | None = None,
 ) -> ClientConfig:
     """Build a client's configuration for one seed of a scenario.
 
@@ -255,6 +262,7 @@ def build_client_config(
         num_test: Size of the test set that the client can be asked to predict.
         deployed: Whether the client is deployed. It then draws unpredictable noise and ignores the
             scenario's hardware settings.
+        topic_teacher: In a topic scenario, the settings of the client's own teacher, if it has any.
     """
     run = scenario.run
     release = scenario.release if isinstance(scenario, Scenario) else ReleaseConfig()
@@ -287,6 +295,9 @@ def build_client_config(
     )
     if isinstance(scenario, TopicScenario):
         settings = scenario.plan.algorithm.model_dump(mode="json")
+        settings["topics"]["teacher"] = (topic_teacher or TopicModelConfig()).model_dump(
+            mode="json"
+        )
         return replace(config, algorithm=AlgorithmJob(settings, facts, ModelSpec()))
     secure_plan = scenario.plan.secure_sum
     return replace(

@@ -20,6 +20,7 @@ from fedkd.app.report.parts import render_template
 from fedkd.app.report.site_summary import sites_frame, summarize_sites
 from fedkd.app.report.sites_text import describe_folds, site_findings, site_headline, site_warnings
 from fedkd.app.report.summary import LOCAL_BASELINE
+from fedkd.app.report.topics.topic_summary import format_topics
 from fedkd.app.run.integrity import report_corruption
 from fedkd.app.run.job_export import SETTINGS_FILE, export_job
 from fedkd.app.run.task_type import TaskType, task_from_results, task_from_student
@@ -76,6 +77,10 @@ class RunResults:
         return task_from_student(folder).load_student(folder)
 
     @property
+    def _has_topics(self) -> bool:
+        return "topics" in read_scenario_values(self.seeds[0].scenario)
+
+    @property
     def num_folds(self) -> int | None:
         """The number of folds if all scores are out-of-fold, or None without cross-validation."""
         return read_result(self.seeds[0]).num_folds
@@ -96,7 +101,7 @@ class RunResults:
         from fedkd.app.baselines import client_models  # noqa: PLC0415  # slow import
 
         seed = self.seeds[0]
-        is_classifier = "topics" not in read_scenario_values(seed.scenario)
+        is_classifier = not self._has_topics
         return client_models.ClientModels(
             seed, has_student=is_classifier and seed.students.is_dir()
         )
@@ -133,9 +138,13 @@ class RunResults:
         one's own and on all test data. NaN means that there is no such model. The other columns are
         ``rounds``, the ``upload`` and ``download`` of all clients in bytes, and ``epsilon``.
         The bytes leave out the messages that only evaluate models.
+
+        For topic models, this is ``metrics``: the students and their controls.
         """
         import pandas as pd  # noqa: PLC0415  # slow to import
 
+        if self._has_topics:
+            return self.metrics
         rows = {row.name: row.means() for row in build_table(list(map(read_result, self.seeds)))}
         return self._labeled(pd.DataFrame.from_dict(rows, orient="index").rename_axis("name"))
 
@@ -240,6 +249,8 @@ class RunResults:
         sites = summarize_sites([r.sites for r in results], results[0].class_names)
         shown = self.table if compares_algorithms(results) else self.metrics.T
         lines = [shown.to_string(float_format="{:.3f}".format, na_rep=""), ""]
+        if self._has_topics:
+            lines[0] = f"{format_topics(results[0])}\n{self.metrics.round(3).to_string()}"
         if sites:
             gains = self.sites.filter(regex="metric|student_gain|note")
             lines += [gains.to_string(float_format="{:+.4f}".format), "", *site_headline(sites)]

@@ -136,7 +136,8 @@ def make_plan(scenario: AnyScenario) -> DryRun:
             plans.append(task.dry_run(experiment))
     warnings = tuple(dict.fromkeys(text for plan in plans for text in plan.warnings))
     plan = replace(plans[0], scenario=scenario, warnings=warnings, others=tuple(plans[1:]))
-    if scenario.run.backend == "remote" and (scenario.plan.has_student or plan.num_transfer):
+    needs_queries = isinstance(scenario, Scenario) and scenario.plan.has_student
+    if scenario.run.backend == "remote" and (needs_queries or plan.num_transfer):
         check_transfer_size(plan.num_transfer)
         check_bound_choice(scenario)
     return plan

@@ -1,31 +1,34 @@
-"""The topic modeling task: distill the clients' topic models into one student."""
+"""The topic modeling task: train one topic model from the clients' documents."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
+from html import escape
 from pathlib import Path
 
 from fedkd._utils.arrays import AnyArray
 from fedkd.app.baselines import topic_baselines
-from fedkd.app.check import word_query_check
 from fedkd.app.check.topic_check import dry_run
 from fedkd.app.prepare.deployed import topic_setup
-from fedkd.app.prepare.topic_data import input_hashes, prepare
+from fedkd.app.prepare.topic_data import input_hashes, prepare, topic_algorithm
 from fedkd.app.report.metrics import Metric
 from fedkd.app.report.summary import (
     Summary,
 )
 from fedkd.app.report.topics.topic_summary import (
     TOPIC_METRIC_SPECS,
+    format_topics,
     print_topic_table,
     summarize_topics,
 )
 from fedkd.app.scenario.compatibility import check_conflicts
 from fedkd.app.scenario.config import TopicScenario
-from fedkd.errors import ModelError
+from fedkd.app.scenario.consent import check_scenario_entries
+from fedkd.errors import ModelError, PolicyError
+from fedkd.federation.client_config import MIN_TRANSFER_SAMPLES
 from fedkd.results.seed_result import SeedResult, load_results
-from fedkd.topics.method import parse_topic_methods
-from fedkd.topics.model import predict
+from fedkd.topics.model.settings import student_settings
+from fedkd.topics.topic_model import format_predictions, load_topic_model
 
 
 class TopicTask:
@@ -40,17 +43,30 @@ class TopicTask:
     has_baselines = staticmethod(topic_baselines.has_baselines)
     add_baselines = staticmethod(topic_baselines.add_baselines)
     print_table = staticmethod(print_topic_table)
-    load_student = staticmethod(predict.load_predictor)
+    load_student = staticmethod(load_topic_model)
     server_setup = staticmethod(topic_setup.server_setup)
     client_setup = staticmethod(topic_setup.TopicClientSetup)
 
     def check(self, scenario: TopicScenario, *, deployed: bool = False) -> None:
-        """Reject invalid methods and conflicting settings."""
-        parse_topic_methods(scenario.method)
+        """Reject invalid algorithms and methods, and conflicting settings."""
         scenario.check_metrics(TOPIC_METRIC_SPECS)
-        check_conflicts(scenario, deployed=deployed)
-        if not scenario.plan.queries_transfer_set:
-            word_query_check.check_student(scenario)
+        privacy = scenario.plan.privacy
+        for experiment in scenario.experiments:
+            check_conflicts(experiment, deployed=deployed)
+            if topic_algorithm(experiment).trains_networks:
+                student_settings(scenario.topics)
+            # The number of public documents changes the sizes of the steps, but not their kinds.
+            schedule = experiment.plan.schedule((), range(MIN_TRANSFER_SAMPLES))
+            check_scenario_entries(privacy, schedule.allow_entries)
+            if privacy.secure_aggregation and any(step.individual for step in schedule):
+                raise PolicyError(
+                    f"$key hides the clients' own replies, but {experiment.plan.algorithm.name!r} "
+                    "weights them.",
+                    key="privacy.secure_aggregation",
+                    value=True,
+                    code="conflict",
+                    hint="Turn it off, or set `algorithm.name = 'topic-clusters'`.",
+                )
 
     def write_report(self, folder: Path) -> Path:
         """Write ``summary.json`` and ``report.html``."""
@@ -61,8 +77,8 @@ class TopicTask:
         return write_topic_report(folder)
 
     def render_opening(self, results: Sequence[SeedResult]) -> str:
-        """Return nothing, so that a notebook shows the metrics."""
-        return ""
+        """Render the topics for a notebook."""
+        return f"<pre>{escape(format_topics(results[0]))}</pre>"
 
     def sweep_metrics(self, scenario: TopicScenario) -> dict[str, Metric]:
         """Return the metrics that a sweep can plot."""
@@ -76,15 +92,16 @@ class TopicTask:
         self, student: Path, texts: Sequence[str], _: object, **_options: bool
     ) -> list[str]:
         """Format the largest topics of each text for the terminal."""
-        return predict.format_predictions(predict.load_predictor(student), texts)
+        return format_predictions(load_topic_model(student), texts)
 
     def tabulate_predictions(
         self, student: Path, texts: Sequence[str], _: object
     ) -> tuple[dict[str, AnyArray], Sequence[str]]:
         """Return the largest topic's words and each topic's proportion, numbered from 1."""
-        model = predict.load_predictor(student)
-        proportions = enumerate(model.predict_proba(texts).T, 1)
-        return {"prediction": model.predict(texts)} | {f"topic_{n}": p for n, p in proportions}, ()
+        model = load_topic_model(student)
+        proportions = model.transform(texts)
+        columns = {f"topic_{number}": column for number, column in enumerate(proportions.T, 1)}
+        return {"prediction": model.name_largest(proportions), **columns}, ()
 
     def export_student(self, student: Path, file: Path) -> str:
         """Raise :class:`ModelError`, since only classifiers can be exported to ONNX."""

@@ -20,9 +20,6 @@ from fedkd.methods import LOSSES_OF_ALGORITHMS
 from fedkd.methods.spec import MethodSpec
 
 DEFAULT_METHOD = {"name": "knot"}
-TOPIC_ALGORITHMS = ("document-queries", "word-queries")  # `topics.queries` selects one of them.
-TOPIC_KEYS = {"rounds", "clients_per_round", "client_fraction", "patience"}
-DEFAULT_TOPIC_ROUNDS = 3  # if there is a table. Without one, there is a single round.
 # These settings are true of an algorithm that lacks the key, so it need not refuse them.
 _ALWAYS_TRUE = (("bounded", False),)
 _TRUE_OF_ONE_SHOT = (*_ALWAYS_TRUE, ("rounds", 1))
@@ -32,13 +29,6 @@ class UnnamedRounds(ConsensusRounds, BoundedRounds):
     """The keys of a table without a name. The plan passes them to the algorithm that it chooses."""
 
     name: str = "default"
-
-
-def built_in_algorithms() -> dict[str, type[Algorithm]]:
-    """Return the classes that a table can name without any plugin."""
-    return {
-        name: kind for name, kind in ALGORITHMS.built_in().items() if name not in TOPIC_ALGORITHMS
-    }
 
 
 def parse_algorithm(spec: AlgorithmSpec) -> Algorithm:
@@ -70,23 +60,23 @@ def parse_algorithm(spec: AlgorithmSpec) -> Algorithm:
     return parse_config(kind, {"name": spec.name, **own}, "algorithm")
 
 
-def parse_topic_rounds(specs: Sequence[AlgorithmSpec]) -> UnnamedRounds:
-    """Return the rounds of a topic scenario, whose algorithm follows from ``topics.queries``.
+def parse_topic_algorithm(spec: AlgorithmSpec, tables: Mapping[str, Any]) -> Algorithm:
+    """Return the topic algorithm that a table names, with those scenario ``tables`` that it reads.
 
     Raises:
-        ScenarioError: If it lists several algorithms, names one, or has a key for classifiers.
+        ScenarioError: If it is not installed, is for classifiers, or a setting is invalid.
     """
-    settings = specs[0].model_dump(exclude_none=True) if specs else {"rounds": 1}
-    foreign = sorted(settings.keys() & UnnamedRounds.model_fields.keys() - TOPIC_KEYS)
-    if foreign or len(specs) > 1:
+    kind = _find(str(spec.name), has_topics=True)
+    for key in sorted(spec.settings.keys() - (kind.model_fields.keys() - tables.keys())):
         raise ScenarioError(
-            "$key only applies to classification, but this scenario has a [topics] table.",
-            key=f"algorithm.{foreign[0] if foreign else 1}",
-            value=settings[foreign[0]] if foreign else "[...]",
-            code="classification_only",
-            hint="Remove it. `topics.queries` selects the algorithm.",
+            f"$key = $value has no effect, since the algorithm is {spec.name!r}.",
+            key=f"algorithm.{key}",
+            value=spec.settings[key],
+            code="unused_key",
+            hint="Remove it. Topic models are configured in [topics], and have fixed rounds.",
         )
-    return parse_config(UnnamedRounds, {"rounds": DEFAULT_TOPIC_ROUNDS} | settings, "algorithm")
+    own = {key: table for key, table in tables.items() if key in kind.model_fields}
+    return parse_config(kind, {"name": spec.name, **spec.settings, **own}, "algorithm")
 
 
 def takes_methods(algorithm: Algorithm) -> bool:
@@ -146,14 +136,16 @@ def rounds_table_error(rounds: object) -> ScenarioError:
     )
 
 
-def _find(name: str) -> type[Algorithm]:
-    if name in TOPIC_ALGORITHMS:
-        message = "$key is $value, which distills topic models."
-        hint = "Remove the name, and set `topics.queries` instead."
-        raise ScenarioError(message, key="algorithm.name", value=name, code="conflict", hint=hint)
+def _find(name: str, *, has_topics: bool = False) -> type[Algorithm]:
     kind = ALGORITHMS.find(name)
+    if kind is not None and kind.trains_topics != has_topics:
+        message = f"$key is $value, which trains {'classifiers' if has_topics else 'topic models'}."
+        hint = "Add a [topics] table. In `fit`, pass `topics`."
+        if has_topics:
+            hint = "Use 'topic-clusters' or 'topic-distillation', or remove the [topics] table."
+        raise ScenarioError(message, key="algorithm.name", value=name, code="conflict", hint=hint)
     if kind is None:
-        known = [other for other in ALGORITHMS.names() if other not in TOPIC_ALGORITHMS]
+        known = ALGORITHMS.names()
         raise ScenarioError(
             "The algorithm $value in $key is not installed on this machine.",
             key="algorithm.name",

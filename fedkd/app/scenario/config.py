@@ -13,6 +13,7 @@ from fedkd.app.scenario.sections import ClassificationTables, TopicTables
 from fedkd.federation.plan import Plan, TopicPlan
 from fedkd.federation.privacy.mechanisms import MECHANISMS
 from fedkd.methods import METHODS, parse_methods
+from fedkd.methods.spec import check_student_names
 from fedkd.models import MODELS
 
 
@@ -77,8 +78,25 @@ class TopicScenario(TopicTables):
 
     @cached_property
     def plan(self) -> TopicPlan:
-        """The settings with which this scenario will run, including every automatic choice."""
-        return resolve_topic_plan(self)
+        """The settings with which this scenario will run, including every automatic choice.
+
+        Raises:
+            ScenarioError: If an algorithm or a method is invalid.
+        """
+        plans = []
+        for experiment in self.experiments:
+            with renumber_tables(self, experiment):
+                plans.append(resolve_topic_plan(experiment))
+        rows = tuple(name for plan in plans for name in plan.row_names)
+        check_student_names(rows)
+        return replace(plans[0], listed_rows=rows)
+
+    @property
+    def experiments(self) -> tuple[Self, ...]:
+        """The scenarios that run in this one's place, each with one algorithm."""
+        if len(self.algorithm) < 2:
+            return (self,)
+        return tuple(self.model_copy(update={"algorithm": (spec,)}) for spec in self.algorithm)
 
 
 AnyScenario = Scenario | TopicScenario

@@ -7,11 +7,12 @@ from collections.abc import Iterator
 from fedkd.app.scenario.algorithm import own_methods, takes_methods
 from fedkd.app.scenario.compatibility import features
 from fedkd.app.scenario.compatibility.base import Settings, match_keys
-from fedkd.app.scenario.sections import ClassificationTables
+from fedkd.app.scenario.sections import ClassificationTables, TopicTables
 from fedkd.errors import ScenarioError
 from fedkd.federation.algorithm import Algorithm
 from fedkd.federation.schedule import Schedule
 from fedkd.methods import parse_methods
+from fedkd.topics.method import parse_topic_methods
 
 # These change the experiment, so even one of several algorithms may not ignore them.
 _TEACHER_KEYS = ("server", "adversary", "privacy.statistics", "privacy.statistics_only")
@@ -81,3 +82,32 @@ def _unsupported_settings(
                     code="unused_key",
                     hint="Remove it. The algorithm's own settings go in [[algorithm]].",
                 )
+
+
+def check_topic_algorithm(scenario: TopicTables, algorithm: Algorithm, *, has_public: bool) -> None:
+    """Raise ``ScenarioError`` if a topic scenario lacks what its algorithm or vocabulary needs."""
+    topics = scenario.topics
+    has_public_words = topics.vocabulary.strategy == "public"
+    if not has_public and (algorithm.needs_queries or has_public_words):
+        subject = "A public vocabulary" if has_public_words else f"The algorithm {algorithm.name!r}"
+        alternative = "`topics.vocabulary.strategy`" if has_public_words else "[topics.teacher]"
+        raise ScenarioError(
+            f"{subject} needs public documents, but $key is not set.",
+            key="data.transfer.source",
+            code="missing_key",
+            hint="Name a file of public texts there, or set `topics.public_fraction`. To cluster "
+            f"without any, remove {alternative} and any [[algorithm]].",
+        )
+    count = scenario.clients.count
+    if topics.centralized and count != 1:
+        message = "$key must be 1 when `topics.centralized` is true, got $value."
+        raise ScenarioError(message, key="clients.count", value=count)
+    for index, method in enumerate(parse_topic_methods(scenario.method)):
+        if method.latent_weight and count > 1:
+            raise ScenarioError(
+                "$key is $value, but the latents of several teachers are different topics.",
+                key=f"method.{index}.latent_weight",
+                value=method.latent_weight,
+                code="conflict",
+                hint="Remove it. The 2-Wasserstein term needs a single client.",
+            )

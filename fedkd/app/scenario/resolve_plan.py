@@ -7,16 +7,15 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import replace
+from typing import TYPE_CHECKING, cast
 
 from fedkd.aggregation.config import AggregationConfig
-from fedkd.algorithms import ALGORITHMS
-from fedkd.app.scenario.algorithm import TOPIC_KEYS, parse_topic_rounds, takes_methods
+from fedkd.app.scenario.algorithm import parse_topic_algorithm, takes_methods
 from fedkd.app.scenario.choices import default_algorithm, releases
 from fedkd.app.scenario.choices.draft import Draft
 from fedkd.app.scenario.compatibility import features, keys_ruling_out
-from fedkd.app.scenario.consent import check_scenario_entries
 from fedkd.app.scenario.generators import frozen_encoder, input_type
-from fedkd.app.scenario.requirements import check_algorithm_fits
+from fedkd.app.scenario.requirements import check_algorithm_fits, check_topic_algorithm
 from fedkd.app.scenario.sections import ClassificationTables, TopicTables
 from fedkd.data.clients_config import NATURAL_PARTITIONS
 from fedkd.federation.algorithm import Algorithm
@@ -27,7 +26,10 @@ from fedkd.methods import METHODS, Method, needs_bias, parse_methods
 from fedkd.methods.spec import WEIGHTING_KEYS, MethodSpec
 from fedkd.models import is_deep
 from fedkd.models.spec import teacher_tables
-from fedkd.topics.method import distinct_queries, parse_topic_methods
+from fedkd.topics.method import parse_topic_methods
+
+if TYPE_CHECKING:
+    from fedkd.algorithms import TopicAlgorithm
 
 MAX_COMPARED_SITES = 100  # Each one trains several models.
 
@@ -71,22 +73,32 @@ def resolve_plan(scenario: ClassificationTables) -> Plan:
 
 
 def resolve_topic_plan(scenario: TopicTables) -> TopicPlan:
-    """Return the plan of a topic scenario. Its clients sample nothing: only the server does."""
+    """Return the plan of one experiment of a topic scenario."""
     draft = Draft(scenario)
-    check_scenario_entries(draft.privacy)
-    releases.choose_documents(draft)
-    shared = draft.shared_settings()
     topics = scenario.topics
-    rounds = parse_topic_rounds(scenario.algorithm)
-    if topics.queries_words:
-        settings = {"name": "word-queries", "sums_words": draft.privacy.secure_aggregation}
-    else:
-        queries = distinct_queries(parse_topic_methods(scenario.method))
-        settings = {"name": "document-queries", "queries": queries}
-        if rounds.rounds > 1:  # One round uses every client.
-            settings |= rounds.model_dump(include=TOPIC_KEYS)
-    algorithm = ALGORITHMS.parse({**settings, "topics": topics}, "topics")
-    return TopicPlan(**shared, algorithm=algorithm, topics=topics, sampling=None)
+    methods = parse_topic_methods(scenario.method)
+    has_public = releases.choose_documents(draft)
+    if draft.algorithm_table.name is None:
+        name = "topic-distillation"
+        if has_public:
+            reason = "there are public documents"
+        elif topics.teacher.model_dump(exclude_defaults=True):
+            reason = "[topics.teacher] describes neural teachers"
+        else:
+            name = "topic-clusters"
+            reason = "there are neither public documents nor neural teachers"
+        draft.choose("algorithm.name", name, reason)
+    algorithm = parse_topic_algorithm(draft.algorithm_table, {"topics": topics, "methods": methods})
+    check_topic_algorithm(draft.tables, algorithm, has_public=has_public)
+    rows = cast("TopicAlgorithm", algorithm).row_names
+    return TopicPlan(
+        **draft.shared_settings(),
+        algorithm=algorithm,
+        topics=topics,
+        sampling=None,
+        row_names=rows,
+        listed_rows=rows,
+    )
 
 
 def _choose_for_own_steps(draft: Draft[ClassificationTables], algorithm: Algorithm) -> None:

@@ -38,7 +38,6 @@ from fedkd.federation.faults import FaultsConfig
 from fedkd.federation.plan import BasePlan
 from fedkd.federation.privacy.config import BasePrivacyConfig, PrivacyConfig
 from fedkd.federation.protocol.config import ReleaseConfig
-from fedkd.federation.releases import TOPIC_STATISTICS, WORD_ANSWERS
 from fedkd.methods.spec import MethodSpec
 from fedkd.models.spec import ModelSpec, TeacherSpec
 from fedkd.topics.config import TopicsConfig
@@ -47,17 +46,11 @@ _TOPIC_DP = "Topic models do not support differential privacy."
 _TOPIC_COUNTERPARTS = {
     "teacher": "Configure the clients' topic models in [topics.teacher].",
     "student": "Configure the distilled topic model in [topics.student].",
-    "baseline": "List topic model baselines in `topics.baselines`.",
-    "release": "Configure what topic models send in [topics.upload].",
+    "baseline": "Remove it. The controls are the best site alone and the pooled documents.",
+    "labeled": "Remove it: topics need no labels. Public documents go in `data.transfer.source`.",
     "epsilon": _TOPIC_DP,
     "mechanism": _TOPIC_DP,
 }
-# Up to 0.3, fedkd itself wrote these values into a topic job and into a run's scenario.toml.
-_ONCE_DERIVED = (
-    ("data", "domain_column", "source"),
-    ("privacy", "statistics", [{"name": WORD_ANSWERS}]),
-    ("privacy", "statistics", [{"name": name} for name in TOPIC_STATISTICS]),
-)
 
 
 def _given_keys(table: object) -> dict[str, Any] | None:
@@ -325,20 +318,19 @@ class ClassificationTables(BaseScenario):
 class TopicTables(BaseScenario):
     """The tables of a topic scenario."""
 
-    topics: TopicsConfig = Field(description="Distill topic models instead of classifiers.")
+    topics: TopicsConfig = Field(description="Train a topic model instead of a classifier.")
 
     @model_validator(mode="before")
     @classmethod
     def _reject_classification_keys(cls, values: Any) -> Any:
         if not isinstance(values, dict):
             return values
-        for name, key, derived in _ONCE_DERIVED:
-            table = _given_keys(values.get(name)) or {}
-            if table.pop(key, None) == derived:
-                values = values | {name: table}
         if errors := list(_classification_errors(values, ())):
             raise ScenarioError.from_errors(errors)
-        return values
+        # A deployed server needs no documents of its own.
+        data = _given_keys(values.get("data", {}))
+        tables = {} if data is None else {"data": {"source": (), **data}}
+        return {"method": [{"name": "topics"}], **values, **tables}
 
     def _overrides(self) -> dict[str, Sequence[OverrideConfig]]:
         return super()._overrides() | {"topics.teacher.override": self.topics.teacher.override}

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
+from typing import TYPE_CHECKING, cast
 
 from fedkd.app.scenario.algorithm import own_methods
 from fedkd.app.scenario.compatibility.base import match_keys
-from fedkd.app.scenario.config import AnyScenario, Scenario
+from fedkd.app.scenario.config import AnyScenario, Scenario, TopicScenario
 from fedkd.app.scenario.experiments import position, renumber_tables
 from fedkd.errors import PolicyError, ScenarioError
 from fedkd.federation.multi_round import count_rounds
@@ -15,7 +16,17 @@ from fedkd.federation.privacy.allow_list import UNVALIDATED_ROUNDS, VALIDATED_RO
 from fedkd.methods import needs_bias, parse_methods
 from fedkd.methods.spec import WEIGHTING_KEYS
 from fedkd.models.base import SCHEDULE_KEYS
+from fedkd.topics.config import TopicModelConfig
+from fedkd.topics.method import TopicMethod
 
+if TYPE_CHECKING:
+    from fedkd.algorithms import TopicAlgorithm
+
+_UNREAD_BY_TOPICS = {
+    "aggregation.max_client_weight": "topic algorithms weight the clients by their documents",
+    "privacy.delta": "topic models have no differential privacy",
+    "run.eval_every": "topic models are only evaluated at the end",
+}
 _SEVERAL_ROUNDS_KEYS = (
     *("algorithm.clients_per_round", "algorithm.client_fraction", "algorithm.samples_per_round"),
     *("algorithm.digest_epochs", "algorithm.revisit_epochs", "algorithm.patience"),
@@ -45,6 +56,7 @@ def check_settings_are_used(scenario: AnyScenario, trials: Sequence[AnyScenario]
     therefore checked only when the sweep passes all of its ``trials``.
     """
     if not isinstance(scenario, Scenario):
+        _refuse(scenario, _unread_topic_keys(scenario, trials))
         return
     _check_empty_baselines(scenario)
     experiments = scenario.experiments
@@ -65,6 +77,23 @@ def check_settings_are_used(scenario: AnyScenario, trials: Sequence[AnyScenario]
     reasons |= dict.fromkeys(_unread_weights(scenario), _NO_TEACHERS)
     reasons |= _unread_knot_keys(scenario)
     _refuse(scenario, reasons)
+
+
+def _unread_topic_keys(scenario: TopicScenario, trials: Sequence[AnyScenario]) -> dict[str, str]:
+    """Return the keys that no algorithm of a topic scenario reads, each with the reason."""
+    unread = dict(_UNREAD_BY_TOPICS)
+    if scenario.topics.words_column:
+        unread["topics.preprocessing"] = "the words come from `topics.words_column`"
+    is_open = scenario.sweep and scenario.sweep.varies_algorithm and not trials
+    algorithms = [e.plan.algorithm for one in (scenario, *trials) for e in one.experiments]
+    if is_open or any(cast("TopicAlgorithm", a).trains_networks for a in algorithms):
+        return unread
+    student = (
+        f"topics.student.{key}" for key in TopicModelConfig.model_fields if key != "num_topics"
+    )
+    method = (f"method.*.{key}" for key in TopicMethod.model_fields if key != "name")
+    reason = f"{algorithms[0].name!r} trains no neural topic models"
+    return unread | dict.fromkeys(("topics.teacher", *student, *method), reason)
 
 
 def _check_empty_baselines(scenario: Scenario) -> None:
@@ -92,7 +121,9 @@ def _common(reasons: list[dict[str, str]]) -> dict[str, str]:
     return {k: text for k, text in merged.items() if all(is_listed(k, own) for own in reasons)}
 
 
-def _refuse(scenario: Scenario, reasons: Mapping[str, str], *, with_defaults: bool = False) -> None:
+def _refuse(
+    scenario: AnyScenario, reasons: Mapping[str, str], *, with_defaults: bool = False
+) -> None:
     written = scenario.model_dump(
         by_alias=True, exclude_unset=True, exclude_defaults=not with_defaults
     )

@@ -43,6 +43,7 @@ SHARED_ENTRIES = (
     "codistillation",
     "pretraining",
     "student_evaluation",
+    "cluster_sums",
     PRETRAINED_EMBEDDINGS,
 )
 

@@ -114,7 +114,6 @@ def _select(data: PrivateData, rows: Int64Array) -> PrivateData:
         labels=data.labels[rows],
         groups=[data.groups[row] for row in rows.tolist()],
         predictions=None if data.predictions is None else data.predictions[rows],
-        topic_teacher=None,  # It has seen all records.
     )
 
 

@@ -30,7 +30,7 @@ from fedkd.federation.privacy.config import (
 )
 from fedkd.federation.privacy.mechanisms import MECHANISMS
 from fedkd.federation.privacy.mechanisms.base import PrivacyUnit, require_epsilon
-from fedkd.federation.releases import TOPIC_STATISTICS, WORDS
+from fedkd.federation.releases import WORDS
 from fedkd.federation.releases.steps import StatisticSums
 from fedkd.models import is_pretrained, is_trainable
 from fedkd.models.spec import ModelSpec
@@ -427,6 +427,6 @@ def check_topic_policy(policy: PrivacyPolicy) -> None:
             value=policy.mechanism.name,
             hint="Remove it.",
         )
-    if any(spec.name not in TOPIC_STATISTICS for spec in policy.statistics):
+    if policy.statistics:
         message = "Topic models do not support $key."
         raise PolicyError(message, key="statistics", hint="Remove it.")

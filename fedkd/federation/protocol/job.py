@@ -41,7 +41,7 @@ class PublicData(BaseConfig):
             field, and need it to stay readable and keep their IDs.
         labeled: Samples that teachers are pretrained on.
         labels: Their class indices.
-        pretokenized: Whether a topic model's documents are only split on whitespace.
+        pretokenized: Unused. Jobs of fedkd 0.6.0 have it, and it is part of their ID.
     """
 
     class_names: Annotated[tuple[str, ...], Field(max_length=MAX_CLASSES)]

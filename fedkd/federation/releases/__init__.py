@@ -4,12 +4,10 @@ Validation, size limits, secure aggregation, DP noise, ledger descriptions and a
 derive from these classes. Whatever they do not declare is refused.
 
 - :mod:`~fedkd.federation.releases.predictions`: a classifier's outputs on public samples
-- :mod:`~fedkd.federation.releases.topics`: word counts and a topic model's outputs
 - :mod:`~fedkd.federation.releases.statistic`: additive statistics, which plugins can add
 - :mod:`~fedkd.federation.releases.generators`: the statistics behind a synthetic transfer set
 - :mod:`~fedkd.federation.releases.evaluation`: the statistic behind a student's test metrics
 - :mod:`~fedkd.federation.releases.steps`: the sums and predictions of an algorithm's steps
-- :mod:`~fedkd.federation.releases.topic_statistics`: a topic model's responses to words
 - :mod:`~fedkd.federation.releases.replies`: scalar replies, such as metrics
 
 Start at :mod:`.base`, which defines what a declaration states.
@@ -20,7 +18,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from fedkd._utils.registry import Registry
-from fedkd.federation.releases import predictions, topics
+from fedkd.federation.releases import predictions
 from fedkd.federation.releases.base import ArrayRelease
 from fedkd.federation.releases.statistic import Statistic
 from fedkd.generators.registry import GENERATORS, find_by_statistic
@@ -35,17 +33,11 @@ ARRAY_RELEASES: Mapping[str, type[ArrayRelease]] = {
         predictions.Subclasses,
         predictions.Embeddings,
         predictions.MaskedPredictions,
-        topics.WordCounts,
-        topics.TopicSummary,
-        topics.TopicOutputs,
     )
 }
 CLASS_SUMS = "class_sums"
 WORDS = "words"
 EVALUATION = "evaluation"
-WORD_ANSWERS = "word_answers"
-# All that a topic job can sum. Only secure aggregation builds the vocabulary from statistics.
-TOPIC_STATISTICS = ("topic_words", "word_frequencies", WORD_ANSWERS)
 
 
 class _StatisticRegistry(Registry[Statistic]):
@@ -76,8 +68,5 @@ STATISTICS = _StatisticRegistry(
         "class_sums": "fedkd.federation.releases.class_sums:ClassSums",
         "evaluation": "fedkd.federation.releases.evaluation:StudentEvaluation",
         "words": "fedkd.federation.releases.generators:Words",
-        "topic_words": "fedkd.federation.releases.topic_statistics:TopicWords",
-        "word_frequencies": "fedkd.federation.releases.topic_statistics:WordFrequencies",
-        "word_answers": "fedkd.federation.releases.topic_statistics:WordAnswers",
     },
 )

@@ -8,11 +8,11 @@ with other bins would have other noise, which could be averaged.
 from __future__ import annotations
 
 import json
-from abc import abstractmethod
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import cache, lru_cache
+from itertools import chain
 from typing import Any, ClassVar, Literal
 
 import numpy as np
@@ -22,7 +22,6 @@ from fedkd.data.schema import DataSchema
 from fedkd.data.types.storage import fingerprint
 from fedkd.errors import ArgumentError, PolicyError, ReleaseError
 from fedkd.federation.protocol.fields import Fields
-from fedkd.federation.protocol.word_counts import release_word_counts
 from fedkd.federation.releases.base import WITHOUT_MECHANISM, Arrays, Protections
 from fedkd.federation.releases.public_features import frozen_features
 from fedkd.federation.releases.statistic import PrivateData, Query, Shapes, Statistic
@@ -162,15 +161,36 @@ def declare_statistic(kind: type[GeneratorKind]) -> type[GeneratorStatistic]:
     return Declared
 
 
-class SketchStatistic(Statistic):
-    """Base class for a list of words in a :class:`~fedkd.generators.WordSketch`."""
+class Words(Statistic):
+    """A client's frequent words in a :class:`~fedkd.generators.WordSketch`, which can be masked.
 
+    It finds a text generator's vocabulary without public data, but also without DP.
+    """
+
+    name: Literal["words"] = "words"
+
+    reveals: ClassVar[str] = (
+        f"the most frequent words of private texts, each used by at least "
+        f"{MIN_WORD_PEOPLE} people, without their counts"
+    )
     protected_by: ClassVar[Protections] = WITHOUT_MECHANISM
-    is_modular = True
+    parameter_names = ("max_words", "capacity")
+    allows_query_per_seed = True  # Each release is the start of one ranked list.
 
-    @abstractmethod
+    def parameters(self, sketch: WordSketch) -> Fields:
+        """Return the request fields from which clients rebuild ``sketch``."""
+        return {name: getattr(sketch, name) for name in self.parameter_names}
+
     def sketch(self, query: Query) -> WordSketch:
-        """Return the sketch that the server and all clients use."""
+        """Rebuild the server's sketch, or raise ``PolicyError`` if its size is invalid."""
+        plan: list[Any] = [query.parameters.get(name) for name in self.parameter_names]
+        with refusing_invalid_plans():
+            return WordSketch(*plan)
+
+    @property
+    def is_modular(self) -> bool:
+        """True, since a sketch is decoded modulo 2³²."""
+        return True
 
     def shapes(self, query: Query) -> Shapes:
         """Declare the sketch's table."""
@@ -185,36 +205,11 @@ class SketchStatistic(Statistic):
         if not self.sketch(query).is_word_list(arrays["sketch"]):
             raise ReleaseError("$key does not encode a valid list of words.", key="sketch")
 
-
-class Words(SketchStatistic):
-    """A client's frequent words in a :class:`~fedkd.generators.WordSketch`, which can be masked.
-
-    It finds a text generator's vocabulary without public data, but also without DP.
-    """
-
-    name: Literal["words"] = "words"
-
-    reveals: ClassVar[str] = (
-        f"the most frequent words of private texts, each used by at least "
-        f"{MIN_WORD_PEOPLE} people, without their counts"
-    )
-    parameter_names = ("max_words", "capacity")
-    allows_query_per_seed = True  # Each release is the start of one ranked list.
-
-    def parameters(self, sketch: WordSketch) -> Fields:
-        """Return the request fields from which clients rebuild ``sketch``."""
-        return {name: getattr(sketch, name) for name in self.parameter_names}
-
-    def sketch(self, query: Query) -> WordSketch:
-        """Rebuild the server's sketch, or raise ``PolicyError`` if its size is invalid."""
-        plan: list[Any] = [query.parameters.get(name) for name in self.parameter_names]
-        with refusing_invalid_plans():
-            return WordSketch(*plan)
-
     def compute(self, data: PrivateData, query: Query) -> Mapping[str, AnyArray]:
-        """Insert the words of enough people, selected as for a topic model's vocabulary."""
-        counts = release_word_counts(_by_person(data.inputs, data.groups), min_df=MIN_WORD_PEOPLE)
-        words = sorted(counts, key=lambda word: (-counts[word], word))
+        """Insert the words of enough people, with the most frequent first."""
+        counts = Counter(chain.from_iterable(_by_person(data.inputs, data.groups)))
+        common = [word for word, count in counts.items() if count >= MIN_WORD_PEOPLE]
+        words = sorted(common, key=lambda word: (-counts[word], word))
         limit = MAX_WORDS_PER_SAMPLE * len(data.inputs)
         return {"sketch": self.sketch(query).encode(words[:limit])}
 
@@ -233,12 +228,12 @@ def _rebuild(
     return kind.from_request(num_classes, schema, planned)
 
 
-def _by_person(texts: Sequence[str], groups: Sequence[str]) -> list[str]:
-    """Join the tokens of each person's texts into one document."""
+def _by_person(texts: Sequence[str], groups: Sequence[str]) -> list[set[str]]:
+    """Return the distinct tokens of each person's texts."""
     tokens: dict[object, list[str]] = defaultdict(list)
     for index, text in enumerate(texts):
         tokens[groups[index] if len(groups) else index] += tokenize(text)
-    return [" ".join(words) for words in tokens.values()]
+    return [set(" ".join(words).split()) for words in tokens.values()]
 
 
 @contextmanager

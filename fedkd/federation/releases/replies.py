@@ -60,15 +60,13 @@ class Description(ScalarReply):
 
 
 class TrainingMetrics(ScalarReply):
-    """The result of training a classifier or a topic model."""
+    """The result of training a teacher."""
 
     kind = "train"
     reveals = "teacher training metrics"
     protected_by = Probabilities.protected_by
     public_fields = frozenset({"num_samples"})
-    private_fields = frozenset(
-        {"epochs", "num_empty_docs", "num_topics", "vocab_size", "reconstruction", "kl"}
-    )
+    private_fields = frozenset({"epochs"})
 
 
 class TrainingReceipt(TrainingMetrics):
@@ -99,10 +97,6 @@ class Evaluation(ScalarReply):
             "num_samples",
             *SCORES,
             *(f"personal_{name}" for name in SCORES),
-            "log_likelihood",
-            "num_tokens",
-            "local_log_likelihood",
-            "local_num_tokens",
         }
     )
 

@@ -13,7 +13,7 @@ from abc import abstractmethod
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any, ClassVar, Protocol
+from typing import Any, ClassVar
 
 import numpy as np
 
@@ -27,7 +27,6 @@ from fedkd.federation.releases.base import ArrayRelease, Arrays, ArraySpec, Decl
 from fedkd.generators.base import GeneratorKind
 from fedkd.generators.perturbation import Perturbation
 from fedkd.models.spec import ModelSpec
-from fedkd.topics.data.vocabulary import Vocabulary
 
 STATISTIC_ROWS = (0, 1)  # A statistic is accounted as one query.
 Shapes = Mapping[str, tuple[int, ...]]
@@ -50,16 +49,6 @@ class Query:
     schema: DataSchema | None = None
 
 
-class TopicTeacher(Protocol):
-    """A client's topic model and documents. Both methods leave out its rare words."""
-
-    def frequent_words(self) -> Mapping[str, int]:
-        """Return the number of private documents that contain each word."""
-
-    def query_words(self, vocabulary: Vocabulary) -> Float64Array:
-        """Query each word, shape (vocab_size, vocab_size). A document weighs at most 1."""
-
-
 @dataclass(frozen=True)
 class PrivateData:
     """A client's training set, and what it needs to compute features.
@@ -75,7 +64,6 @@ class PrivateData:
             protect the values. By default, it has a random key.
         predictions: Only for the student's evaluation, which is on the test set: its
             probabilities, shape (num_samples, num_classes). For validation under DP, its logits.
-        topic_teacher: The topic model of a client that has one.
     """
 
     inputs: Sequence[Any]
@@ -86,7 +74,6 @@ class PrivateData:
     groups: Sequence[str] = ()
     perturbation: Perturbation | None = field(default_factory=Perturbation)
     predictions: Float64Array | None = None
-    topic_teacher: TopicTeacher | None = None
 
 
 class AdditiveRelease(BaseConfig, Declaration):
@@ -98,8 +85,6 @@ class AdditiveRelease(BaseConfig, Declaration):
         allows_query_per_seed: Whether each seed of a job may get exact values for another query.
             By default they share one, since the difference of two releases could isolate a person.
         generator: The kind of generator that is fitted to it, if any.
-        is_modular: Whether the values are codes whose sum is only needed modulo 2³². They may then
-            overflow, and the server relies on :meth:`check` instead of limiting their norm.
     """
 
     additive: ClassVar[bool] = True
@@ -107,7 +92,6 @@ class AdditiveRelease(BaseConfig, Declaration):
     parameter_names: ClassVar[tuple[str, ...]] = ()
     allows_query_per_seed: ClassVar[bool] = False
     generator: ClassVar[type[GeneratorKind] | None] = None
-    is_modular: ClassVar[bool] = False
 
     name: str
 
@@ -127,6 +111,14 @@ class AdditiveRelease(BaseConfig, Declaration):
     def can_have_noise(self) -> bool:
         """Whether an honest client may have added DP noise to the values."""
         return True
+
+    @property
+    def is_modular(self) -> bool:
+        """Whether the values are codes whose sum is only needed modulo 2³².
+
+        They may then overflow, and the server relies on :meth:`check` instead of a norm limit.
+        """
+        return False
 
     @abstractmethod
     def shapes(self, query: Query) -> Shapes:

@@ -130,12 +130,14 @@ class Predictions(StepRelease):
 
     Attributes:
         rows: The consecutive queries that the step predicts on.
+        width: The number of outcomes, if they are not the classes, such as a vocabulary's size.
     """
 
     protected_by = WITHOUT_MECHANISM
     additive = True
 
     rows: range
+    width: int | None = None
 
     @property
     def replies(self) -> tuple[type[Declaration], ...]:
@@ -187,6 +189,9 @@ class Sums(StepRelease):
             ``ReleaseError`` if they are impossible.
         content: What a run's summary calls them: "statistics", "embeddings" or "gradients". They
             are sums over private samples, so they never count as probabilities on the queries.
+        is_modular: Whether the values are integer codes, such as a sketch, whose sum is only needed
+            modulo 2³². With ``precision=1``, they then arrive unchanged. Nothing limits their norm,
+            so only ``check`` restrains a dishonest client.
 
     Raises:
         ArgumentError: If there is no array, ``max_norm`` or ``precision`` is not positive, or
@@ -207,6 +212,7 @@ class Sums(StepRelease):
     precision: float | None = None
     check: Callable[[Values, int, int], None] | None = None
     content: Content = "statistics"
+    is_modular: bool = False
 
     def __post_init__(self) -> None:
         if self.content not in set(get_args(Content)) - {"probabilities"}:
@@ -376,6 +382,11 @@ class EncodedSums(AdditiveRelease):
         """Whether the sums are clipped. A client with DP declines all others."""
         return isinstance(self.sums, ClippedSums)
 
+    @property
+    def is_modular(self) -> bool:
+        """Whether the sums are codes, which must never be scaled."""
+        return self.sums.is_modular
+
     def signed_inputs(self, digest: str) -> str:
         """Return the "inputs" in the terms of a secure sum, for a step with this ``digest``.
 
@@ -394,7 +405,8 @@ class EncodedSums(AdditiveRelease):
 
     def resolution(self, query: Query) -> int:
         """Return the factor from computed to sent values. Only a fixed precision can need one."""
-        return super().resolution(query) if self.sums.has_fixed_precision else 1
+        is_scaled = self.sums.has_fixed_precision and not self.is_modular
+        return super().resolution(query) if is_scaled else 1
 
     def check(self, arrays: Arrays, query: Query, num_samples: int) -> None:
         """Apply the declared check to one client's values."""

@@ -1,4 +1,4 @@
-"""Tokenized documents, and their OCTIS directory format (Terragni et al., EACL 2021)."""
+"""A corpus of documents, and the OCTIS directory format (Terragni et al., EACL 2021)."""
 
 from __future__ import annotations
 
@@ -8,10 +8,13 @@ from pathlib import Path
 
 import numpy as np
 
-from fedkd._utils.arrays import Float64Array, Int64Array
+from fedkd._utils.arrays import BoolArray, Int64Array
 from fedkd.data.readers.cleaning import match_class_names, sort_class_names, to_class_name
 from fedkd.data.readers.sources import read_class_names
-from fedkd.errors import DataError, closest
+from fedkd.data.samples import Samples, format_truncated
+from fedkd.data.types import concat_inputs
+from fedkd.data.types.text import TextPairs
+from fedkd.errors import DataError, Notice, closest
 
 SPLITS = ("train", "val", "test")
 CORPUS_FILE = "corpus.tsv"
@@ -19,52 +22,41 @@ VOCABULARY_FILE = "vocabulary.txt"
 
 
 @dataclass(frozen=True)
-class TokenizedDocuments:
-    """Tokenized documents before vocabulary filtering.
+class TopicCorpus:
+    """The documents of one or more sources.
 
     Attributes:
-        tokens: Tokens of each document, in order.
-        splits: 'train', 'val' or 'test' for each document.
-        origins: Source file and 1-based row number of each document.
-        labels: Class indices (-1 if unknown), shape (num_docs,), or None for an unlabeled source.
-        class_names: Class names.
-        warnings: Warnings from reading the source.
-        topics: True topic-word distributions if known, shape (num_topics, vocab_size).
-        sources: Name of each document's source. Empty for a preprocessed corpus.
+        samples: Raw texts, or pairs of a text and its preprocessed words. The label of an unlabeled
+            document is -1. Its domain is the name of its source, or "" in a preprocessed corpus.
+        class_names: Class names, or none for an unlabeled corpus.
+        is_test: Whether each document is in its source's test split, shape (num_docs,).
+        warnings: Warnings from reading the sources.
     """
 
-    tokens: tuple[tuple[str, ...], ...]
-    splits: tuple[str, ...]
-    origins: tuple[tuple[str, int], ...]
-    labels: Int64Array | None
+    samples: Samples
     class_names: tuple[str, ...]
+    is_test: BoolArray
     warnings: tuple[str, ...] = ()
-    topics: Float64Array | None = None
-    sources: tuple[str, ...] = ()
 
 
-def concat_documents(parts: Sequence[TokenizedDocuments]) -> TokenizedDocuments:
-    """Join the documents of several sources, matching their classes by name.
-
-    The result is unlabeled unless every source has labels.
-    """
+def concat_corpora(parts: Sequence[TopicCorpus]) -> TopicCorpus:
+    """Join the documents of several sources, matching their classes by name."""
     names = tuple(dict.fromkeys(name for part in parts for name in part.class_names))
-    labels = []
-    for part in parts:
-        if part.labels is not None:
-            # The last entry maps an unknown label, -1, to itself.
-            new_index = np.array([*map(names.index, part.class_names), -1], np.int64)
-            labels.append(new_index[part.labels])
-    labeled = len(labels) == len(parts)
-    return TokenizedDocuments(
-        tokens=tuple(row for part in parts for row in part.tokens),
-        splits=tuple(split for part in parts for split in part.splits),
-        origins=tuple(origin for part in parts for origin in part.origins),
-        labels=np.concatenate(labels) if labeled else None,
-        class_names=names if labeled else (),
-        warnings=tuple(warning for part in parts for warning in part.warnings),
-        sources=tuple(source for part in parts for source in part.sources),
+    # The last entry of each lookup table maps an unknown label, -1, to itself.
+    labels = [np.array([*map(names.index, p.class_names), -1])[p.samples.label] for p in parts]
+    samples = Samples(
+        concat_inputs(part.samples.inputs for part in parts),
+        np.concatenate(labels),
+        tuple(source for part in parts for source in part.samples.domain),
+        tuple(group for part in parts for group in part.samples.group),
     )
+    is_test = np.concatenate([part.is_test for part in parts])
+    return TopicCorpus(samples, names, is_test, tuple(w for part in parts for w in part.warnings))
+
+
+def as_preprocessed(documents: Sequence[Sequence[str]]) -> TextPairs:
+    """Pair each document's words with themselves, since it has no other text to embed."""
+    return TextPairs((text, text) for text in map(" ".join, documents))
 
 
 def encode_labels(
@@ -95,10 +87,8 @@ def is_octis(folder: Path) -> bool:
     return (folder / CORPUS_FILE).is_file()
 
 
-def read_octis(
-    folder: Path, name: str, declared: Sequence[str] | None = None
-) -> tuple[TokenizedDocuments, tuple[str, ...]]:
-    """Read the documents and the vocabulary (in file order) of an OCTIS directory.
+def read_octis(folder: Path, name: str, declared: Sequence[str] | None = None) -> TopicCorpus:
+    """Read the documents of an OCTIS directory, without the words that its vocabulary lacks.
 
     ``corpus.tsv`` has no header. Its columns are the preprocessed text, an optional split (train,
     val or test; train by default) and an optional label.
@@ -111,31 +101,29 @@ def read_octis(
     Raises:
         DataError: If a file is missing or malformed.
     """
-    vocabulary = _read_vocabulary(folder / VOCABULARY_FILE, f"{name}/{VOCABULARY_FILE}")
+    if not (folder / VOCABULARY_FILE).is_file():
+        message = f"{name}/{VOCABULARY_FILE} is missing. It must list one word per line."
+        raise DataError(message, code="not_found")
+    listed = _read_lines(folder / VOCABULARY_FILE, f"{name}/{VOCABULARY_FILE}")
+    vocabulary = set(map(str.strip, listed))
     origin = f"{name}/{CORPUS_FILE}"
     lines = _read_lines(folder / CORPUS_FILE, origin)
     rows = [[_unquote(field) for field in line.split("\t")] for line in lines]
     origins = tuple((origin, number) for number in range(1, len(rows) + 1))
     splits = tuple(_parse_split(row, number, origin) for number, row in enumerate(rows, start=1))
     values = [to_class_name(row[2]) if len(row) > 2 else "" for row in rows]
-    labels: Int64Array | None = None
-    names: tuple[str, ...] = ()
-    if any(values):
-        file = folder / "labels.json"
-        declared = declared or (read_class_names(file) if file.is_file() else None)
-        labels, names = encode_labels(values, declared, origins)
-    tokens = tuple(tuple(row[0].split()) for row in rows)
-    return TokenizedDocuments(tokens, splits, origins, labels, names), vocabulary
-
-
-def _read_vocabulary(file: Path, origin: str) -> tuple[str, ...]:
-    if not file.is_file():
-        raise DataError(f"{origin} is missing. It must list one word per line.", code="not_found")
-    words = tuple(word for word in (line.strip() for line in _read_lines(file, origin)) if word)
-    if len(set(words)) != len(words):
-        repeated = next(word for index, word in enumerate(words) if word in words[:index])
-        raise DataError(f"{origin} lists $value twice.", value=repeated, code="duplicate_word")
-    return words
+    file = folder / "labels.json"
+    declared = declared or (read_class_names(file) if file.is_file() else None)
+    labels, names = encode_labels(values, declared if any(values) else None, origins)
+    words = [[word for word in row[0].split() if word in vocabulary] for row in rows]
+    kept = np.flatnonzero(list(map(len, words)))
+    empty = [number for number, row in enumerate(words, 1) if not row]
+    text = (
+        f"Dropped the documents of {origin} without a known word (rows {format_truncated(empty)})."
+    )
+    warnings = (Notice(text, code="short_documents", count=len(empty)),) if empty else ()
+    samples = Samples.of(as_preprocessed(words), labels).select(kept)
+    return TopicCorpus(samples, names, np.array(splits)[kept] == "test", warnings)
 
 
 def _read_lines(file: Path, origin: str) -> list[str]:

@@ -11,10 +11,12 @@ import numpy as np
 
 from fedkd._utils.arrays import Float64Array
 from fedkd._utils.seeds import make_rng
-from fedkd.topics.data.documents import TokenizedDocuments
+from fedkd.data.samples import Samples
+from fedkd.topics.data.documents import TopicCorpus, as_preprocessed
 
 NAME = "generated:topics"
-SPLIT_SIZES = {"train": 1400, "val": 300, "test": 300}
+NUM_DOCUMENTS = 2000
+NUM_TEST = 300
 MEAN_DOCUMENT_LENGTH = 30
 BACKGROUND_WEIGHT = 0.15  # Mass of each topic on common words. The rest follows Zipf's law.
 # The Dirichlet prior of the topic proportions.
@@ -22,21 +24,17 @@ CLASS_TOPIC_ALPHA = 1.5
 OTHER_TOPIC_ALPHA = 0.04
 
 
-def generate_topic_corpus(seed: int = 0) -> tuple[TokenizedDocuments, tuple[str, ...]]:
-    """Sample 2,000 documents from 10 topics and return them with their 220-word vocabulary.
+def generate_topic_corpus(seed: int = 0) -> TopicCorpus:
+    """Sample 2,000 documents from 10 topics over 220 words.
 
     The model is latent Dirichlet allocation (Blei et al., JMLR 2003) with a class-dependent prior:
     θ ~ Dir(α_class) and w ~ Σ_k θ_k β_k. Documents have about 30 words and at least 8. Each of the
-    five classes favors two topics. β is returned in the documents' ``topics`` attribute.
+    five classes favors two topics.
     """
-    vocabulary, topics, _, classes = _load_model()
+    *_, classes = _load_model()
     tokens, labels = _sample_documents(seed)
-    splits = tuple(split for split, size in SPLIT_SIZES.items() for _ in range(size))
-    origins = tuple((NAME, row) for row in range(1, len(tokens) + 1))
-    documents = TokenizedDocuments(
-        tokens, splits, origins, np.array(labels, np.int64), classes, topics=topics
-    )
-    return documents, vocabulary
+    is_test = np.arange(NUM_DOCUMENTS) >= NUM_DOCUMENTS - NUM_TEST
+    return TopicCorpus(Samples.of(as_preprocessed(tokens), labels), classes, is_test)
 
 
 @lru_cache(maxsize=1)  # Planning and every seed of a run read the same corpus.
@@ -44,7 +42,7 @@ def _sample_documents(seed: int) -> tuple[tuple[tuple[str, ...], ...], tuple[int
     """Return the tokens and the class of each document."""
     vocabulary, topics, concentration, classes = _load_model()
     rng = make_rng(seed, "topics", 0, "documents")
-    labels = rng.integers(len(classes), size=sum(SPLIT_SIZES.values()))
+    labels = rng.integers(len(classes), size=NUM_DOCUMENTS)
     words = np.array(vocabulary)
     tokens = []
     for label in labels:

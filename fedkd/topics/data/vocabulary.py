@@ -1,41 +1,123 @@
-"""Vocabulary and bag-of-words encoding for topic models."""
+"""Select the vocabulary of a topic model, and count its words in documents."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections import Counter
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from typing import Any, Self
 
 import numpy as np
+import regex
 from scipy.sparse import csr_array
 
-from fedkd.data.types.storage import fingerprint
+from fedkd._utils.arrays import Float32Array, FloatArray, GenericArray
+from fedkd.errors import DataError, ReleaseError
+from fedkd.topics.config import TOP_WORDS, VocabularyConfig
+from fedkd.topics.data.words import Documents
+
+MAX_WORD_BYTES = 60  # in UTF-8, which takes three bytes per letter in some scripts
+# Reports and terminals show the topics' words. fedkd's tokenizer never returns these characters,
+# which HTML or Markdown would interpret, or which reorder or separate the text.
+_MARKUP = regex.compile(r"[<>\[\]`|*$\\\s\p{Cc}\p{Bidi_Control}]|://")
 
 
-@dataclass(frozen=True)
+@dataclass(frozen=True, eq=False)
 class Vocabulary:
-    """An ordered set of words. Word ``i`` is column ``i`` of a bag-of-words matrix."""
+    """An ordered set of words. Word ``i`` is column ``i`` of a bag-of-words matrix.
+
+    Attributes:
+        words: The words.
+        idf: Their inverse document frequencies, shape (vocab_size,).
+
+    Example:
+        >>> vocabulary = Vocabulary.of({"goal": 2, "match": 1}, num_documents=2)
+        >>> vocabulary.count([["match", "pitch", "match"]]).toarray()
+        array([[0., 2.]], dtype=float32)
+    """
 
     words: tuple[str, ...]
+    idf: Float32Array
 
-    @property
-    def id(self) -> str:
-        """Hash of the words, which identifies the vocabulary in messages."""
-        return fingerprint(self.words)
+    @classmethod
+    def of(cls, frequencies: Mapping[str, int], num_documents: int) -> Self:
+        """Sort the words, and give each the smoothed IDF of scikit-learn's ``TfidfVectorizer``."""
+        words = tuple(sorted(frequencies))
+        counts = np.array([frequencies[word] for word in words], np.float64)
+        return cls(words, np.asarray(1 + np.log((1 + num_documents) / (1 + counts)), np.float32))
 
-    def to_bow(self, texts: Sequence[str]) -> csr_array:
-        """Return float32 word counts with sorted column indices, shape (num_docs, vocab_size).
+    def to_arrays(self) -> dict[str, FloatArray]:
+        """Return the "words" as UTF-8 bytes with a newline between them, and their "idf"."""
+        data = np.frombuffer("\n".join(self.words).encode(), np.uint8)
+        return {"words": data.astype(np.float32), "idf": self.idf}
 
-        Texts are split on whitespace, and out-of-vocabulary words are ignored.
-        """
+    @classmethod
+    def from_arrays(cls, arrays: Mapping[str, GenericArray]) -> Self:
+        """Invert :meth:`to_arrays`, or raise ``ReleaseError`` if untrusted arrays are invalid."""
+        data = np.asarray(arrays["words"], np.float64).clip(0, 255).astype(np.uint8)
+        words = tuple(data.tobytes().decode(errors="replace").split("\n"))
+        idf = np.asarray(arrays["idf"], np.float32)
+        is_valid = all(map(is_valid_word, words)) and len(set(words)) == len(words)
+        if not (is_valid and idf.shape == (len(words),) and idf.min() > 0):
+            message = "$key must list distinct words without markup, each with a positive IDF."
+            raise ReleaseError(message, key="vocabulary")
+        return cls(words, idf)
+
+    def __len__(self) -> int:
+        return len(self.words)
+
+    def count(self, documents: Sequence[Sequence[str]]) -> csr_array:
+        """Return float32 word counts with sorted column indices, shape (num_docs, vocab_size)."""
         from sklearn.feature_extraction.text import CountVectorizer  # noqa: PLC0415  # slow import
 
-        vectorizer = CountVectorizer(analyzer=str.split, vocabulary=self.words, dtype=np.float32)
-        if not texts:
-            return csr_array(np.zeros((0, len(self.words)), np.float32))
-        return csr_array(vectorizer.transform(texts))
+        if not (documents and self.words):
+            return csr_array(np.zeros((len(documents), len(self)), np.float32))
+        vectorizer = CountVectorizer(analyzer=list, vocabulary=self.words, dtype=np.float32)
+        counts: csr_array = csr_array(vectorizer.transform(documents))
+        return counts
 
-    def to_texts(self, bags: csr_array) -> list[str]:
-        """Spell out word counts of shape (num_docs, vocab_size) as space-separated words."""
-        words = np.array(self.words, object)
-        spans = (slice(*bags.indptr[row : row + 2]) for row in range(bags.shape[0]))
-        return [" ".join(words[bags.indices[s]].repeat(bags.data[s].astype(int))) for s in spans]
+    def tfidf(self, counts: csr_array) -> csr_array:
+        """Weight counts of shape (num_docs, vocab_size) by the IDF, and give each row length 1."""
+        weighted = csr_array(counts * self.idf.astype(np.float64))
+        norms = np.sqrt(weighted.power(2).sum(axis=1))
+        scaled: Any = weighted / np.where(norms > 0, norms, 1)[:, None]
+        vectors: csr_array = csr_array(scaled, dtype=np.float32)
+        return vectors
+
+
+def is_valid_word(word: str) -> bool:
+    """Return whether a word fits into the messages, and is safe to display."""
+    return 0 < len(word.encode()) <= MAX_WORD_BYTES and not _MARKUP.search(word)
+
+
+def select_vocabulary(
+    private: Mapping[str, int], num_private: int, public: Documents, config: VocabularyConfig
+) -> Vocabulary:
+    """Select the most frequent words that are neither too rare nor too common.
+
+    Args:
+        private: The number of private documents with each word, summed over the clients.
+        num_private: The number of private documents behind these counts.
+        public: The public documents, whose words count too.
+        config: The limits on the frequencies and on the size.
+
+    Raises:
+        DataError: If too few words remain to describe a topic.
+    """
+    total = Counter(private) + Counter(public.frequencies())
+    num_documents = num_private + len(public)
+    limit = config.max_df * num_documents
+    words = [
+        w for w, count in total.items() if config.min_df <= count <= limit and is_valid_word(w)
+    ]
+    words.sort(key=lambda word: (-total[word], word))
+    if len(words) < TOP_WORDS:
+        remedy = "add public documents" if config.strategy == "public" else "`min_client_df`"
+        raise DataError(
+            f"Only $value words pass the limits of $key, but a topic needs {TOP_WORDS}.",
+            key="topics.vocabulary",
+            value=len(words),
+            code="vocabulary_too_small",
+            hint=f"Raise its `max_df`, or lower its `min_df` and {remedy}.",
+        )
+    return Vocabulary.of({word: total[word] for word in words[: config.max_size]}, num_documents)

@@ -1,64 +1,78 @@
-"""Evaluate topic coherence and diversity on a reference corpus."""
+"""Score a topic model: the coherence and diversity of its topics, and their match with classes."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass
 from typing import Any
 
 import numpy as np
+from sklearn.metrics import normalized_mutual_info_score
+from sklearn.model_selection import PredefinedSplit, cross_val_score
+from sklearn.pipeline import make_pipeline
+from sklearn.preprocessing import StandardScaler
+from sklearn.svm import LinearSVC
 
-from fedkd._utils.arrays import Int64Array
-from fedkd.topics.metrics.coherence import (
-    C_V_WINDOW,
-    NPMI_WINDOW,
-    Cooccurrence,
-    c_v,
-    count_cooccurrences,
-    npmi,
-)
-from fedkd.topics.metrics.diversity import diversity, near_duplicates
+from fedkd._utils.arrays import Float64Array, Int64Array
+from fedkd.topics.metrics.coherence import C_V_WINDOW, NPMI_WINDOW, c_v, count_cooccurrences, npmi
 
-
-@dataclass(frozen=True)
-class TopicEvaluator:
-    """Evaluate topic models using precomputed co-occurrence counts from a reference corpus."""
-
-    vocabulary: tuple[str, ...]
-    npmi_counts: Cooccurrence
-    c_v_counts: Cooccurrence
-
-    @classmethod
-    def from_texts(cls, texts: Sequence[str], vocabulary: Sequence[str]) -> TopicEvaluator:
-        """Count word co-occurrences with the window sizes of NPMI and C_V."""
-        counts = (count_cooccurrences(texts, vocabulary, w) for w in (NPMI_WINDOW, C_V_WINDOW))
-        return cls(tuple(vocabulary), *counts)
-
-    def evaluate(self, topics: Int64Array) -> dict[str, Any]:
-        """Compute coherence and diversity from top word indices of shape (num_topics, 10).
-
-        Coherence is None where the reference corpus lacks the words.
-        """
-        coherence = npmi(self.npmi_counts, topics)
-        return {
-            "npmi": _defined(coherence.mean),
-            "c_v": _defined(c_v(self.c_v_counts, topics).mean),
-            "diversity": diversity(topics),
-            "near_duplicates": near_duplicates(topics),
-            "npmi_by_topic": [_defined(value) for value in coherence.per_topic],
-            "topics": [[self.vocabulary[word] for word in topic] for topic in topics],
-        }
+NUM_FOLDS = 5
 
 
-def evaluate_topics(
-    documents: Sequence[str], topics: Sequence[Sequence[str]]
-) -> tuple[float, float]:
-    """Return the mean NPMI on ``documents`` and the diversity of topics given as word lists."""
-    vocabulary = sorted({word for topic in topics for word in topic})
-    word_ids = {word: index for index, word in enumerate(vocabulary)}
-    indices = np.array([[word_ids[word] for word in topic] for topic in topics], np.int64)
-    counts = count_cooccurrences(documents, vocabulary, NPMI_WINDOW)
-    return npmi(counts, indices).mean, diversity(indices)
+def score_topics(topics: Sequence[Sequence[str]], reference: Sequence[str]) -> dict[str, Any]:
+    """Compute the coherence and the diversity of topics.
+
+    Diversity is the fraction of distinct words among the top words of all topics (Dieng et al.,
+    TACL 2020). Coherence is None where the reference corpus lacks a topic's words.
+
+    Args:
+        topics: The top words of each topic.
+        reference: The documents on which coherence is computed, as words separated by spaces.
+
+    Returns:
+        "npmi", "c_v" and "diversity", with the "topics" and their "npmi_by_topic".
+
+    Example:
+        >>> scores = score_topics([["a", "b"], ["b", "c"]], ["a b", "c"])
+        >>> scores["diversity"], round(scores["npmi_by_topic"][0], 3)
+        (0.75, 1.0)
+    """
+    # The empty word pads the shorter topics. It never occurs, so coherence ignores it.
+    vocabulary = sorted({word for topic in topics for word in topic} | {""})
+    position = {word: index for index, word in enumerate(vocabulary)}
+    indices = np.zeros((len(topics), max(map(len, topics))), np.int64)
+    for row, topic in zip(indices, topics, strict=True):
+        row[: len(topic)] = [position[word] for word in topic]
+    texts = reference or [""]
+    coherence = npmi(count_cooccurrences(texts, vocabulary, NPMI_WINDOW), indices)
+    return {
+        "npmi": _defined(coherence.mean),
+        "c_v": _defined(c_v(count_cooccurrences(texts, vocabulary, C_V_WINDOW), indices).mean),
+        "diversity": (len(vocabulary) - 1) / sum(map(len, topics)),
+        "npmi_by_topic": [_defined(value) for value in coherence.per_topic],
+        "topics": [list(topic) for topic in topics],
+    }
+
+
+def score_proportions(proportions: Float64Array, labels: Int64Array) -> dict[str, float]:
+    """Measure how well the topics of documents agree with their classes.
+
+    Args:
+        proportions: Topic proportions of documents that the model was not trained on, shape
+            (num_docs, num_topics).
+        labels: Their class indices, shape (num_docs,).
+
+    Returns:
+        The "accuracy" of a linear SVM on the proportions, cross-validated on five fixed folds, and
+        the normalized mutual information "nmi" of the class and the largest topic. The result is
+        empty if some fold would leave fewer than two classes to train on.
+    """
+    folds = np.random.default_rng(0).permutation(len(labels)) % NUM_FOLDS
+    if len(labels) < NUM_FOLDS or any(len(set(labels[folds != fold])) < 2 for fold in set(folds)):
+        return {}
+    classifier = make_pipeline(StandardScaler(), LinearSVC(random_state=0, dual=False, tol=1e-2))
+    accuracies = cross_val_score(classifier, proportions, labels, cv=PredefinedSplit(folds))
+    nmi = normalized_mutual_info_score(labels, proportions.argmax(axis=1))
+    return {"accuracy": float(accuracies.mean()), "nmi": float(nmi)}
 
 
 def _defined(value: float) -> float | None:

@@ -1,5 +1,5 @@
-"""Topic model architectures, training, inference, serialization and text encoders.
+"""Neural topic models, which are the teachers and the student of topic distillation.
 
-Start at :mod:`.factory`, which builds and trains a model from its settings. The models are in
-:mod:`.network` and :mod:`.lda`.
+Start at :mod:`.training`, which builds and trains the :mod:`.network` that the :mod:`.settings`
+describe.
 """

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from dataclasses import dataclass
+from pathlib import Path
 
 import numpy as np
 import torch
@@ -11,7 +12,9 @@ from scipy.sparse import csr_array
 from torch import Tensor
 
 from fedkd._utils.arrays import FloatArray, IntegerArray
-from fedkd.errors import DataError
+from fedkd.topics.data.vocabulary import Vocabulary
+from fedkd.topics.data.words import Documents
+from fedkd.topics.encoder import embed_texts
 
 
 @dataclass(frozen=True)
@@ -45,11 +48,24 @@ class DocumentInputs:
     bags: csr_array
     embeddings: FloatArray | None = None
 
-    def __post_init__(self) -> None:
-        if self.embeddings is not None and len(self.embeddings) != self.bags.shape[0]:
-            raise DataError(
-                f"Got {len(self.embeddings)} $key for {len(self)} documents.", key="embeddings"
-            )
+    @classmethod
+    def of(
+        cls,
+        documents: Documents,
+        vocabulary: Vocabulary,
+        encoder: str | None,
+        cache_dir: Path | None,
+    ) -> DocumentInputs:
+        """Count the documents' words and, with an ``encoder``, embed their raw texts.
+
+        Args:
+            documents: The documents.
+            vocabulary: The words to count.
+            encoder: The name of the sentence encoder, if the model has one.
+            cache_dir: The directory in which embeddings are kept, if any.
+        """
+        embeddings = embed_texts(encoder, documents.texts, cache_dir) if encoder else None
+        return cls(vocabulary.count(documents.words), embeddings)
 
     def __len__(self) -> int:
         return int(self.bags.shape[0])
@@ -65,8 +81,8 @@ class DocumentInputs:
         batch_size: int,
         dtype: torch.dtype = torch.float32,
         device: torch.device | str = "cpu",
-    ) -> Iterator[tuple[slice, SparseBowBatch, Tensor | None]]:
-        """Yield the index slice, word counts and embeddings of each consecutive minibatch."""
+    ) -> Iterator[tuple[SparseBowBatch, Tensor | None]]:
+        """Yield the word counts and embeddings of each consecutive minibatch."""
         bags = self.bags
         count, words = self.bags.shape
         row = torch.from_numpy(np.repeat(np.arange(count) % batch_size, np.diff(bags.indptr)))
@@ -82,4 +98,4 @@ class DocumentInputs:
             if self.embeddings is not None:
                 vectors = torch.from_numpy(np.array(self.embeddings[start:stop])).to(device, dtype)
             batch = SparseBowBatch(row[a:b], word[a:b], value[a:b], length[start:stop], int(words))
-            yield slice(start, stop), batch, vectors
+            yield batch, vectors

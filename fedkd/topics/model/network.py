@@ -8,20 +8,25 @@ CombinedTM (Bianchi et al., "Pre-training is a Hot Topic", ACL 2021) and ZeroSho
 from __future__ import annotations
 
 import math
+from collections.abc import Iterator
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from itertools import pairwise
 
+import numpy as np
 import torch
 from torch import Tensor, nn
 from torch.nn import functional as F
 
+from fedkd._utils.arrays import Float64Array
 from fedkd._utils.compute_settings import default_device
-from fedkd.errors import ModelError
 from fedkd.models.determinism import fork_rng
 from fedkd.models.hardware import use_hardware
 from fedkd.topics.model.inputs import DocumentInputs, SparseBowBatch
 from fedkd.topics.model.settings import TopicArchitecture
+
+BATCH_SIZE = 1024  # for inference
+NUM_POSTERIOR_SAMPLES = 10  # averaged for each document's word distribution
 
 
 @dataclass(frozen=True)
@@ -56,19 +61,15 @@ class TopicNetwork(nn.Module):
         first = config.hidden_sizes[0]
         last = config.hidden_sizes[-1]
         topics = config.num_topics
-        vector_dim = config.vocab_size if config.project_embeddings else config.embedding_dim
         fan_in = config.embedding_dim if config.inputs == "zero-shot" else config.vocab_size
         if config.inputs == "combined":
-            fan_in += vector_dim
+            fan_in += config.embedding_dim
         self.word_in = (
             _uniform(fan_in, config.vocab_size, first) if config.inputs != "zero-shot" else None
         )
-        self.adapt = (
-            nn.Linear(config.embedding_dim, config.vocab_size)
-            if config.project_embeddings
-            else None
+        self.vector_in = (
+            _uniform(fan_in, config.embedding_dim, first) if config.inputs != "bow" else None
         )
-        self.vector_in = _uniform(fan_in, vector_dim, first) if config.inputs != "bow" else None
         self.first_bias = _uniform(fan_in, first)
         self.layers = nn.ModuleList([nn.Linear(a, b) for a, b in pairwise(config.hidden_sizes)])
         self.to_mean = nn.Linear(last, topics)
@@ -109,8 +110,9 @@ class TopicNetwork(nn.Module):
         if self.word_in is not None and bags is not None:
             hidden = hidden + sparse_matmul(bags, self.word_in)
         if self.vector_in is not None and vectors is not None:
-            projected = vectors if self.adapt is None else self.adapt(vectors)
-            hidden = torch.addmm(hidden, projected, self.vector_in)
+            # Embeddings have length 1, but the initialization assumes values of unit variance.
+            scale = math.sqrt(self.config.embedding_dim)
+            hidden = torch.addmm(hidden, vectors, self.vector_in, alpha=scale)
         hidden = F.softplus(hidden)
         for layer in self.layers:
             hidden = F.softplus(layer(hidden))
@@ -127,13 +129,43 @@ class TopicNetwork(nn.Module):
         logits = self._batch_norm("word", theta @ self.beta)
         return logits.masked_fill(~self.support, -math.inf) if self.masked else logits
 
-    def topic_scores(self) -> Tensor:
-        """Return the word logits of each topic, shape (num_topics, vocab_size). Requires eval mode.
+    @torch.no_grad()
+    def topic_words(self) -> Float64Array:
+        """Return each topic's word distribution, shape (num_topics, vocab_size), in eval mode.
 
-        Unlike the original code, words are ranked by these logits instead of β. Batch norm rescales
-        each word separately, so raw β values are not comparable across words.
+        Unlike the original code, this includes the decoder's batch norm. It rescales each word
+        separately, so raw β values are not comparable across words.
         """
-        return self._batch_norm("word", self.beta)
+        logits = self.decode(torch.eye(len(self.beta)).to(self.beta))
+        return np.asarray(torch.softmax(logits.cpu().double(), dim=1).numpy())
+
+    @torch.no_grad()
+    def posterior(self, documents: DocumentInputs) -> Tensor:
+        """Return the mean and the standard deviation of z, shape (2, num_docs, num_topics)."""
+        with use_network(self.eval()) as device:
+            batches = documents.batches(BATCH_SIZE, self.beta.dtype, device)
+            outputs = [torch.stack(self.encode(bags, vectors)).cpu() for bags, vectors in batches]
+        mean, log_variance = torch.cat(outputs, dim=1)
+        return torch.stack([mean, torch.exp(0.5 * log_variance)])
+
+    def sample_proportions(self, documents: DocumentInputs, count: int) -> Iterator[Tensor]:
+        """Yield ``count`` draws of the topic proportions, each of shape (num_docs, num_topics).
+
+        All documents share the same fixed noise, so no result depends on the rest of its batch.
+        """
+        mean, std = self.posterior(documents)
+        for noise in np.random.default_rng(0).standard_normal((count, len(self.beta))):
+            yield torch.softmax(mean + std * torch.from_numpy(noise).to(std), dim=1)
+
+    @torch.no_grad()
+    def word_probs(self, documents: DocumentInputs, temperature: float) -> Float64Array:
+        """Return each document's expected word distribution, shape (num_docs, vocab_size).
+
+        This is a teacher's soft label, at the given softmax ``temperature``.
+        """
+        draws = self.sample_proportions(documents, NUM_POSTERIOR_SAMPLES)
+        total = sum(torch.softmax(self.decode(theta) / temperature, dim=1) for theta in draws)
+        return np.asarray(total, np.float64) / NUM_POSTERIOR_SAMPLES
 
     def forward(self, bags: SparseBowBatch | None, vectors: Tensor | None) -> ForwardOutput:
         """Encode the documents, sample z once and decode it into word logits.
@@ -177,23 +209,6 @@ def use_network(network: TopicNetwork) -> AbstractContextManager[torch.device]:
     device = default_device()
     is_unsupported = device.type == "mps" and network.first_bias.dtype == torch.float64
     return use_hardware(network, "model.batch_size", None if is_unsupported else device)
-
-
-def check_documents(network: TopicNetwork, documents: DocumentInputs) -> None:
-    """Raise :class:`ModelError` if the input dimensions do not match the network."""
-    config = network.config
-    width = 0 if documents.embeddings is None else documents.embeddings.shape[1]
-    vector_width = config.embedding_dim if config.inputs != "bow" else width
-    for name, value, required in (
-        ("vocab_size", int(documents.bags.shape[1]), config.vocab_size),
-        ("embedding_dim", width, vector_width),
-    ):
-        if value != required:
-            raise ModelError(
-                f"The inputs have $key $value, but the model needs {required}.",
-                key=name,
-                value=value,
-            )
 
 
 def sparse_matmul(bags: SparseBowBatch, matrix: Tensor) -> Tensor:

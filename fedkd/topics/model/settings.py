@@ -1,18 +1,15 @@
-"""Topic model settings with defaults resolved."""
+"""The settings of a neural topic model, with all defaults resolved."""
 
 from __future__ import annotations
 
 from dataclasses import dataclass
 
-from fedkd.data.types.storage import fingerprint
-from fedkd.errors import DataError, FedkdError, ModelError
-from fedkd.topics.config import DEFAULT_NUM_TOPICS, TopicInputs, TopicModelConfig, TopicsConfig
+from fedkd.errors import ScenarioError
+from fedkd.topics.config import TopicInputs, TopicModelConfig, TopicsConfig
 
-# Default minimum numbers of steps. With fewer, topics stay incoherent even on a small corpus.
-# Teachers with few documents do not improve on test data when trained longer.
-STUDENT_STEPS = 6000
-TEACHER_STEPS = 500
-LDA_SWEEPS = 300
+# The default epochs, and the fewest steps that they are raised to on a small corpus. A teacher that
+# trains longer fits the rare words of its own documents, and passes on less coherent topics.
+DEFAULT_TRAINING = {"teacher": (20, 100), "student": (40, 1000)}
 
 
 @dataclass(frozen=True)
@@ -25,8 +22,6 @@ class TopicArchitecture:
         num_topics: Number of topics.
         embedding_dim: Dimension of the text embeddings, or 0 for ProdLDA.
         hidden_sizes: Encoder layer sizes. The student of Adhya & Sanyal (2023) uses (vocab_size,).
-        project_embeddings: Whether to project embeddings to ``vocab_size`` first, as the original
-            CombinedTM does. This adds parameters but no expressive power.
         dropout: Dropout rate of the hidden units and topic proportions.
     """
 
@@ -34,145 +29,76 @@ class TopicArchitecture:
     vocab_size: int
     num_topics: int
     embedding_dim: int = 0
-    hidden_sizes: tuple[int, ...] = (100, 100)
-    project_embeddings: bool = False
+    hidden_sizes: tuple[int, ...] = (100,)
     dropout: float = 0.2
 
-    def __post_init__(self) -> None:
-        for key, value, minimum in (
-            ("num_topics", self.num_topics, 2),
-            ("vocab_size", self.vocab_size, self.num_topics),
-            ("embedding_dim", self.embedding_dim, int(self.inputs != "bow")),
-        ):
-            if value < minimum:
-                raise ModelError(f"$key must be >= {minimum}, got $value.", key=key, value=value)
-        if min(self.hidden_sizes, default=0) < 1:
-            raise ModelError("$key must list one or more positive sizes.", key="hidden_sizes")
-        if not 0 <= self.dropout < 1:
-            raise ModelError("$key must be in [0, 1).", key="dropout", value=self.dropout)
-        if self.project_embeddings and self.inputs != "combined":
-            raise ModelError("$key requires `inputs = 'combined'`.", key="project_embeddings")
-
 
 @dataclass(frozen=True)
-class TrainingSettings:
-    """Training hyperparameters of a topic network.
+class NetworkSettings:
+    """A neural topic model and its training. Most attributes are those of ``[topics.student]``.
 
-    ``epochs`` is increased as needed to reach ``min_steps`` optimizer steps.
-    """
-
-    epochs: int = 100
-    batch_size: int = 64
-    learning_rate: float = 2e-3
-    min_steps: int = 0
-
-
-@dataclass(frozen=True)
-class TopicModelSettings:
-    """Settings of a topic model with all defaults filled in.
-
-    ``hidden_sizes=None`` means one layer of size ``vocab_size``. ``published`` enables the original
-    CombinedTM's embedding projection, and ``encoder`` is the name of the text encoder. LDA only
-    uses ``num_topics`` and ``training.epochs``, the number of Gibbs sweeps.
+    Attributes:
+        hidden_sizes: The layer sizes. None stands for one layer of the vocabulary's size.
+        encoder: The sentence encoder, or None if the model only reads word counts.
+        min_steps: ``epochs`` is increased as needed to reach this many optimizer steps.
     """
 
     inputs: TopicInputs
     num_topics: int
     hidden_sizes: tuple[int, ...] | None
-    published: bool
     dropout: float
-    encoder: str
-    training: TrainingSettings
-    is_lda: bool = False
+    encoder: str | None
+    epochs: int
+    min_steps: int
+    batch_size: int
+    learning_rate: float
 
     @property
     def description(self) -> str:
-        """The type and size of the model, such as "lda, 20 topics"."""
-        return f"{'lda' if self.is_lda else self.inputs}, {self.num_topics} topics"
+        """The type and size of the model, such as "ProdLDA, 20 topics"."""
+        names = {"bow": "ProdLDA", "combined": "CombinedTM", "zero-shot": "ZeroShotTM"}
+        return f"{names[self.inputs]}, {self.num_topics} topics"
 
     def architecture(self, vocab_size: int, embedding_dim: int) -> TopicArchitecture:
         """Return the network architecture for the given input dimensions."""
+        hidden_sizes = self.hidden_sizes or (vocab_size,)
         return TopicArchitecture(
-            inputs=self.inputs,
-            vocab_size=vocab_size,
-            num_topics=self.num_topics,
-            embedding_dim=embedding_dim,
-            hidden_sizes=(vocab_size,) if self.hidden_sizes is None else self.hidden_sizes,
-            project_embeddings=self.published and self.inputs == "combined",
-            dropout=self.dropout,
+            self.inputs, vocab_size, self.num_topics, embedding_dim, hidden_sizes, self.dropout
         )
 
 
-def teacher_settings(model: TopicModelConfig, encoder: str) -> TopicModelSettings:
-    """Resolve a teacher's settings, defaulting to CombinedTM and the given text encoder."""
-    return _resolve(model, "combined", encoder, TEACHER_STEPS)
+def student_settings(topics: TopicsConfig) -> NetworkSettings:
+    """Resolve the student's settings. With an encoder, it defaults to ZeroShotTM."""
+    return _resolve(topics, topics.student, "student")
 
 
-def student_settings(model: TopicModelConfig, encoder: str) -> TopicModelSettings:
-    """Resolve the student's settings, defaulting to ZeroShotTM and the given text encoder."""
-    return _resolve(model, "zero-shot", encoder, STUDENT_STEPS)
+def teacher_settings(topics: TopicsConfig, model: TopicModelConfig) -> NetworkSettings:
+    """Resolve a teacher's settings. With an encoder, it defaults to CombinedTM."""
+    return _resolve(topics, model, "teacher")
 
 
-def resolve_student(topics: TopicsConfig) -> TopicModelSettings:
-    """Resolve the settings of a scenario's student."""
-    return student_settings(topics.with_defaults(topics.student), topics.encoder)
-
-
-def resolve_teacher(topics: TopicsConfig, model: TopicModelConfig) -> TopicModelSettings:
-    """Resolve the settings of one of a scenario's teachers."""
-    return teacher_settings(topics.with_defaults(model), topics.encoder)
-
-
-def _resolve(
-    model: TopicModelConfig, inputs: TopicInputs, encoder: str, min_steps: int
-) -> TopicModelSettings:
-    hidden: tuple[int, ...] | None = (100, 100)
-    if model.hidden_sizes is not None:
-        hidden = None if model.hidden_sizes == "vocabulary" else tuple(model.hidden_sizes)
-    is_lda = model.model == "lda"
-    return TopicModelSettings(
-        is_lda=is_lda,
-        inputs="bow" if is_lda else model.inputs or inputs,
-        num_topics=model.num_topics or DEFAULT_NUM_TOPICS,
-        hidden_sizes=hidden,
-        published=model.arch == "published",
+def _resolve(topics: TopicsConfig, model: TopicModelConfig, role: str) -> NetworkSettings:
+    """Fill in the defaults, or raise ``ScenarioError`` if the inputs and the encoder disagree."""
+    encoder = model.encoder or topics.encoder
+    with_encoder: TopicInputs = "zero-shot" if role == "student" else "combined"
+    inputs = model.inputs or (with_encoder if encoder else "bow")
+    if (inputs != "bow" and not encoder) or (inputs == "bow" and model.encoder):
+        raise ScenarioError(
+            f"$key is $value, which {'uses no' if encoder else 'needs a'} sentence encoder.",
+            key=f"topics.{role}.inputs",
+            value=inputs,
+            code="conflict",
+            hint=f"Remove it{'' if encoder else ', or set `topics.encoder`'}.",
+        )
+    epochs, min_steps = DEFAULT_TRAINING[role]
+    return NetworkSettings(
+        inputs=inputs,
+        num_topics=model.num_topics or topics.num_topics,
+        hidden_sizes=None if model.hidden_sizes == "vocabulary" else model.hidden_sizes or (100,),
         dropout=0.2 if model.dropout is None else model.dropout,
-        encoder=model.encoder or encoder,
-        training=TrainingSettings(
-            epochs=model.epochs or (LDA_SWEEPS if is_lda else 100),
-            min_steps=0 if model.epochs else min_steps,
-            batch_size=model.batch_size or 64,
-            learning_rate=model.learning_rate or 2e-3,
-        ),
+        encoder=None if inputs == "bow" else encoder,
+        epochs=model.epochs or epochs,
+        min_steps=0 if model.epochs else min_steps,
+        batch_size=model.batch_size or 128,
+        learning_rate=model.learning_rate or 5e-3,
     )
-
-
-def check_num_topics(
-    num_topics: int,
-    sizes: dict[str, int],
-    key: str = "num_topics",
-    error_class: type[FedkdError] = DataError,
-) -> None:
-    """Check that ``num_topics`` is at least 2 and at most each word or document count given.
-
-    Args:
-        num_topics: The requested number of topics.
-        sizes: Upper bounds, keyed by the plural noun that the message uses, such as "documents".
-        key: The setting or argument to name in the error.
-        error_class: The type of error to raise if the check fails.
-    """
-    if num_topics < 2:
-        raise error_class("$key must be at least 2, got $value.", key=key, value=num_topics)
-    for noun, size in sizes.items():
-        if num_topics > size:
-            raise error_class(
-                f"$key is $value, but there are only {size} {noun}.",
-                key=key,
-                value=num_topics,
-                hint="Use fewer topics or more documents.",
-            )
-
-
-def embeddings_filename(name: str, encoder: str) -> str:
-    """Return the file name of a split's precomputed embeddings."""
-    return f"{name}-{fingerprint([encoder])[:12]}.npy"

@@ -10,35 +10,28 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from fedkd._utils.arrays import Int64Array
 from fedkd._utils.progress import Progress
-from fedkd.errors import DataError, ModelError
+from fedkd.errors import ModelError
 from fedkd.models.determinism import fork_rng
 from fedkd.models.training.checkpoints import Checkpoint
 from fedkd.topics.model.inputs import DocumentInputs, SparseBowBatch
 from fedkd.topics.model.network import (
     ForwardOutput,
     TopicNetwork,
-    check_documents,
+    build_network,
     reconstruction_loss,
     use_network,
 )
-from fedkd.topics.model.settings import TrainingSettings
+from fedkd.topics.model.settings import NetworkSettings
 
-LossTerms = dict[str, Tensor]
 ADAM_BETAS = (0.99, 0.99)  # As in the original implementation.
-Objective = Callable[
-    [TopicNetwork, ForwardOutput, SparseBowBatch, Tensor], tuple[Tensor, LossTerms]
-]
-TrainingHistory = list[dict[str, float]]
+Objective = Callable[[TopicNetwork, ForwardOutput, SparseBowBatch, Tensor], Tensor]
 
 
 def negative_elbo(
     network: TopicNetwork, output: ForwardOutput, bags: SparseBowBatch, indices: Tensor
-) -> tuple[Tensor, LossTerms]:
-    """Return the negative ELBO summed over the batch, and its reconstruction and KL terms.
-
-    See Srivastava & Sutton (2017), equation 3.
+) -> Tensor:
+    """Return the negative ELBO, summed over the batch (Srivastava & Sutton, 2017, equation 3).
 
     Args:
         network: The topic model being trained.
@@ -46,84 +39,98 @@ def negative_elbo(
         bags: Word counts of the batch, shape (batch_size, vocab_size).
         indices: Document indices of the batch, shape (batch_size,). Only other objectives use them.
     """
-    reconstruction = reconstruction_loss(output.logits, bags)
-    kl = network.kl(output.mean, output.log_variance)
-    return reconstruction + kl, {"reconstruction": reconstruction, "kl": kl}
+    return reconstruction_loss(output.logits, bags) + network.kl(output.mean, output.log_variance)
+
+
+def train_alone(
+    settings: NetworkSettings, documents: DocumentInputs, seed: int, title: str
+) -> TopicNetwork | None:
+    """Train a network on documents alone. It only predicts the words that they contain.
+
+    Args:
+        settings: Architecture and training settings.
+        documents: Training documents. Those without a word of the vocabulary are skipped.
+        seed: Random seed for initialization and training.
+        title: Title of the progress bar.
+
+    Returns:
+        The network in eval mode, or None if there are fewer documents or words than topics.
+    """
+    documents = documents.select(np.flatnonzero(documents.bags.sum(axis=1)))
+    support = torch.from_numpy(documents.bags.sum(axis=0) > 0)
+    if min(len(documents), int(support.sum())) < settings.num_topics:
+        return None
+    return train_network(settings, documents, seed, title, support=support)
 
 
 def train_network(
-    network: TopicNetwork,
+    settings: NetworkSettings,
     documents: DocumentInputs,
-    settings: TrainingSettings,
-    *,
     seed: int,
+    title: str,
+    *,
     objective: Objective = negative_elbo,
-    progress: str | None = None,
-) -> TrainingHistory:
-    """Train a network in place, switch it to eval mode and return each epoch's mean loss terms.
+    support: Tensor | None = None,
+) -> TopicNetwork:
+    """Build and train a network, and return it in eval mode.
 
     The last incomplete batch of each shuffled epoch is dropped because its batch norm statistics
     would be noisy. Inside ``checkpointing``, training is resumable.
 
     Args:
-        network: New or pretrained network.
-        documents: Training documents.
-        settings: Training hyperparameters.
-        seed: Random seed for shuffling, dropout and posterior sampling.
+        settings: Architecture and training settings.
+        documents: At least two training documents.
+        seed: Random seed for initialization, shuffling, dropout and posterior sampling.
+        title: Title of the progress bar.
         objective: Maps the network, its output, the word counts and the document indices of a batch
-            to the summed loss and its terms.
-        progress: Title of the progress bar.
+            to the summed loss.
+        support: Mask of the words that the model may predict, shape (vocab_size,). Defaults to all.
 
     Raises:
-        DataError: If there are fewer than two documents.
-        ModelError: If the input dimensions do not match the network or the loss is not finite.
+        ModelError: If the loss is not finite.
     """
-    check_documents(network, documents)
-    if len(documents) < 2:
-        raise DataError("Training a topic model needs at least 2 documents.", key="documents")
-    count = len(documents)
-    batch = min(settings.batch_size, count)
-    size = count - count % batch
-    epochs = max(settings.epochs, math.ceil(settings.min_steps * batch / size))
+    count, vocab_size = documents.bags.shape
+    dim = 0 if documents.embeddings is None else documents.embeddings.shape[1]
+    network = build_network(settings.architecture(int(vocab_size), dim), seed)
+    if support is not None:
+        network.restrict_vocabulary(support)
+    batch_size = min(settings.batch_size, count)
+    num_batches = count // batch_size
+    epochs = max(settings.epochs, math.ceil(settings.min_steps / num_batches))
     rng = np.random.default_rng(seed)
-    with use_network(network) as device, fork_rng(seed, device), Progress(progress, epochs) as bar:
-        rate = settings.learning_rate
+    with use_network(network) as device, fork_rng(seed, device), Progress(title, epochs) as bar:
         fused = device.type in ("cpu", "cuda", "mps")
-        optimizer = torch.optim.Adam(network.parameters(), rate, ADAM_BETAS, fused=fused)
-        name = progress, type(network), network.config, settings, seed, count
-        checkpoint = Checkpoint(name, network, optimizer)
-        initial: Any = [], rng.bit_generator.state
-        history, rng.bit_generator.state = checkpoint.restore(initial)
-        bar.advance(len(history))
-        for _ in range(len(history), epochs):
-            order = rng.permutation(count)[:size].reshape(-1, batch)
-            history.append(_train_epoch(network, documents, order, objective, optimizer))
+        optimizer = torch.optim.Adam(
+            network.parameters(), settings.learning_rate, ADAM_BETAS, fused=fused
+        )
+        checkpoint = Checkpoint((title, network.config, settings, seed, count), network, optimizer)
+        initial: Any = 0, rng.bit_generator.state
+        finished, rng.bit_generator.state = checkpoint.restore(initial)
+        bar.advance(finished)
+        for epoch in range(finished, epochs):
+            order = rng.permutation(count)[: num_batches * batch_size].reshape(-1, batch_size)
+            _train_epoch(network, documents, torch.from_numpy(order), objective, optimizer)
             bar.advance()
-            checkpoint.save((history, rng.bit_generator.state))
-    network.eval()
-    return list(history)
+            checkpoint.save((epoch + 1, rng.bit_generator.state))
+    return network.eval()
 
 
 def _train_epoch(
     network: TopicNetwork,
     documents: DocumentInputs,
-    order: Int64Array,
+    order: Tensor,
     objective: Objective,
     optimizer: torch.optim.Optimizer,
-) -> dict[str, float]:
-    """Take a step for each row of document indices in ``order``; return the mean loss terms."""
+) -> None:
+    """Take a step for each row of document indices in ``order``."""
     like = network.train().first_bias
-    sums: dict[str, Tensor] = {}
-    batches = documents.select(order.ravel()).batches(order.shape[1], like.dtype, like.device)
-    for indices, (_, bags, vectors) in zip(torch.from_numpy(order), batches, strict=True):
-        loss, terms = objective(network, network(bags, vectors), bags, indices)
+    shuffled = documents.select(order.numpy().ravel())
+    batches = shuffled.batches(order.shape[1], like.dtype, like.device)
+    for indices, (bags, vectors) in zip(order, batches, strict=True):
+        loss = objective(network, network(bags, vectors), bags, indices)
         optimizer.zero_grad()
         torch.autograd.backward(loss)
         optimizer.step()
-        for name, value in terms.items():
-            sums[name] = sums.get(name, 0) + value.detach()
-    means = {name: float(value) / order.size for name, value in sums.items()}
-    if not np.isfinite(list(means.values())).all():
-        message = f"Training diverged, with loss terms {means}."
-        raise ModelError(message, code="diverged", hint="Lower `learning_rate`.")
-    return means
+    if not all(weights.isfinite().all() for weights in network.parameters()):
+        message = "The training of a topic model diverged."
+        raise ModelError(message, code="diverged", hint="Lower its `learning_rate`.")

@@ -156,8 +156,8 @@ def test_topic_job_does_not_serve_classifier_predictions(topic_deployment):
     client, job = topic_deployment / "clients/client-0", submit(topic_deployment)
     approve(client, job)
     public_id = fingerprint(job.public[0].transfer)
-    # Its own step "train" is that of the topic model, which needs a vocabulary.
-    for step, key in (("predict_transfer", "step"), ("train", "vocabulary")):
+    keys = {"predict_transfer": "step", "train": "step", "topic_teacher": "vocabulary"}
+    for step, key in keys.items():
         reply = ask(client, job.runs[0], step, transfer_id=public_id, inputs="")
         assert_refused(reply, ReleaseError, key=key)
 

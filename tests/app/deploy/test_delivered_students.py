@@ -11,7 +11,7 @@ import pytest
 import torch
 
 import fedkd
-from fedkd._utils.files import write_json
+from fedkd._utils.files import read_rows, write_json
 from fedkd.app.deploy.approval.job_checks import parse_job
 from fedkd.app.deploy.students.download_checks import ApprovedJob, check_student
 from fedkd.calibration import DecisionRule
@@ -28,6 +28,7 @@ from tests.app.deploy.coordinator import forge
 from tests.app.deploy.jobs import approve, run_job, submit
 from tests.app.deploy.reviews import WORDS, deploy_reviews, reviews, write_csv
 from tests.app.deploy.students import download, edit_json
+from tests.app.deploy.topic_deployment import seed_dir
 from tests.errors import raises
 from tests.models.tiny_backbone import save_checkpoint
 from tests.models.tiny_model2vec import save_model2vec
@@ -161,7 +162,10 @@ def test_topic_model_needs_the_size_of_its_job(topic_deployment):
 
 
 def test_approval_runs_the_jobs_encoder_on_no_private_document(topic_deployment):
-    with mock.patch("fedkd.app.prepare.deployed.topic_setup.load_embeddings") as embed:
-        approve(topic_deployment / "clients/client-0")
-    names = {call.args[2] for call in embed.call_args_list}
-    assert "transfer" in names and "private" not in names
+    client = topic_deployment / "clients/client-0"
+    with mock.patch("fedkd.app.prepare.deployed.topic_setup.check_encoders") as check:
+        bert = write_tiny_bert(topic_deployment / "bert", ["some words"])
+        approve(client, submit(topic_deployment, f"topics.encoder={bert}"))
+    (name,), texts = check.call_args.args
+    private = read_rows(seed_dir(client) / "private.jsonl")["text"]
+    assert name.endswith("bert") and texts and not set(texts) & set(private)

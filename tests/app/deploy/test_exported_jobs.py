@@ -43,6 +43,8 @@ from tests.app.deploy.jobs import deployed_client_app, details, server_run
 from tests.app.deploy.students import download, edit_json
 from tests.errors import events, raises
 from tests.patients import PATIENT_SCHEMA, patients
+from tests.topics.small_run import DISTILLED, themed_sites
+from tests.topics.synthetic import themed_texts
 
 SITES = {name: patients(253, seed) for seed, name in enumerate(("east", "north", "south"))}
 EAST = Path("clients/east")
@@ -368,3 +370,37 @@ def test_public_size_does_not_count_the_rows_that_the_invitation_selects():
     join("--epsilon 1 --yes", name="north")
     for name in ("east", "north"):
         assert read_json(Path("clients", name, "application.json"))["num_samples"] == 250
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("has_public", [False, True])
+def test_exported_topic_job_gives_the_simulated_topics(has_public):
+    sites = {
+        name: frame.assign(lemmas=frame["text"].str.upper())
+        for name, frame in zip(SITES, themed_sites().values(), strict=True)
+    }
+    for name, frame in sites.items():
+        frame.to_csv(f"{name}.csv", index=False)
+    settings = {"run.baselines": False, "topics.vocabulary.max_size": 100, "data.test_size": 0}
+    if has_public:
+        themed_texts({"ice": 25, "sun": 25}, seed=4).to_csv("public.csv")
+        settings |= DISTILLED | {"topics.public_fraction": None}
+        settings["data.transfer.source"] = "public.csv"
+    else:
+        settings["topics.words_column"] = "lemmas"
+    simulated = fedkd.fit(sites, topics=4, text="text", overrides=settings)
+    shutil.rmtree("job")
+    simulated.export_job("job")
+    if has_public:
+        shutil.move("public.csv", "job")
+    enroll()
+    job = submit()
+    assert len(job.public[0].transfer) == 50 * has_public
+    assert fedkd.load_student(deploy(job).root).top_words() == simulated.student.top_words()
+
+
+def test_topic_job_is_not_exported_with_the_sites_own_documents():
+    settings = {"algorithm.name": "topic-clusters", "topics.public_fraction": 0.3}
+    simulated = fedkd.fit(themed_sites(), topics=4, overrides=settings | {"run.baselines": False})
+    with raises(ScenarioError, key="data.transfer.from"):
+        simulated.export_job("other")

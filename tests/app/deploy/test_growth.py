@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from fedkd._utils.files import count_rows, read_arrays, read_json
+import fedkd
+from fedkd._utils.files import read_arrays, read_json
 from fedkd.algorithms.anchored import VALIDATION
 from fedkd.app.deploy.enrollment import admit, trust
-from fedkd.federation.protocol import word_counts
 from fedkd.pipeline.local_data import LocalData
 from tests.algorithms.anchored.skewed_federation import held_out_losses, step_dir
 from tests.app.deploy import hospitals
@@ -69,22 +69,10 @@ def test_noisy_sums_of_grown_clients_stand_for_the_samples_in_them(tmp_path, kin
 
 
 @pytest.mark.slow
-def test_word_counts_of_a_grown_topic_client_are_scaled(topic_deployment, monkeypatch):
-    received = []
-    build = word_counts.build_vocabulary
-
-    def record_counts(counts, *args):
-        received.append(counts)
-        return build(counts, *args)
-
-    monkeypatch.setattr(word_counts, "build_vocabulary", record_counts)
-    run_job(topic_deployment, submit(topic_deployment))
+def test_grown_topic_client_still_adds_its_words(topic_deployment):
+    before = run_job(topic_deployment, submit(topic_deployment))
     agree_on(topic_deployment, {"client-0": 20, "client-1": 5000, "client-2": 5000})
-    run_job(topic_deployment, submit(topic_deployment))
-
-    size = count_rows(next(topic_deployment.glob("clients/client-0/state/*/0/private.jsonl")))
-    before, after = received
-    scaled = {word: count * 20 / size for word, count in before[0].items()}
-    assert before[0] != pytest.approx(scaled, abs=1)
-    assert after[0] == pytest.approx(scaled, abs=1)
-    assert after[1:] == before[1:]
+    after = run_job(topic_deployment, submit(topic_deployment))
+    students = [fedkd.load_student(run.root) for run in (before, after)]
+    assert students[0].idf.tolist() == students[1].idf.tolist()
+    assert students[0].top_words() != students[1].top_words()  # Its teacher has lost weight.

@@ -153,18 +153,13 @@ def test_schema_is_refused_before_it_expands(tmp_path, column):
     assert peak < 200e6
 
 
-def test_topic_job_cannot_ask_for_huge_embeddings(topic_deployment):
-    job = submit(topic_deployment)
-    job = forge(job, topics=job.scenario["topics"] | {"encoder": f"lsa:{10**6}"})
-    assert_refused_for(topic_deployment / "clients/client-0", job, key=MEMORY)
-
-
-def test_topic_job_cannot_send_huge_student_topics(topic_deployment):
+def test_topic_job_cannot_ask_for_huge_sums(topic_deployment):
     client = topic_deployment / "clients/client-0"
-    set_policy(client, "allow = ['defaults', 'codistillation']")
-    job = submit(topic_deployment, "algorithm.rounds=2")
+    set_policy(client, "allow = ['defaults', 'cluster_sums']\napproval.max_memory_gb = 0.5")
+    job = submit(topic_deployment)
     JobPlan(client, job)
-    job = forge(job, topics=job.scenario["topics"] | {"student": {"num_topics": 10**7}})
+    topics = {"student": {"num_topics": 1000}, "vocabulary": {"max_size": 16_000}}
+    job = forge(job, topics=topics, algorithm=[{"name": "topic-clusters"}])
     assert_refused_for(client, job, key=MEMORY)
 
 

@@ -24,8 +24,6 @@ from tests.app.deploy.reviews import reviews
 from tests.data.types.pictures import write_folder
 from tests.errors import raises
 
-DOCUMENTS = "topics.queries='documents'", "topics.encoder='lsa:3'", "data.transfer={from='train'}"
-
 
 def rows(marker: str) -> pd.DataFrame:
     """Return 100 rows, each with its own word that starts with ``marker``."""
@@ -119,12 +117,11 @@ def test_only_the_declared_images_are_sent():
 @pytest.mark.parametrize("test_size", [0.2, 0])
 def test_topic_job_sends_only_the_declared_documents(test_size):
     file = init("a.csv b.csv --text text --topics 2 --clients 2")
-    settings = f"data.test_size={test_size}", "topics.preprocessing={min_df=1}"
-    assert submit(file, *settings) == ({}, 0)
-    with raises(ScenarioError, key="topics.public_fraction"):
-        submit(file, *settings, *DOCUMENTS)
-    fraction = "topics.public_fraction=0.3"
-    assert submit(file, *settings, *DOCUMENTS, fraction) == ({"data.source": 60}, 60)
+    setting = f"data.test_size={test_size}"
+    assert submit(file, setting) == ({}, 0)
+    with raises(ScenarioError, key="data.transfer.from"):
+        submit(file, setting, "data.transfer={from='train'}")
+    assert submit(file, setting, "topics.public_fraction=0.3") == ({"data.source": 60}, 60)
 
 
 def test_submit_names_the_rows_but_prints_only_the_id_to_stdout(monkeypatch):

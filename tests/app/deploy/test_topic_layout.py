@@ -2,34 +2,51 @@
 
 from __future__ import annotations
 
-import csv
+import shutil
 import tomllib
-from itertools import product
+from dataclasses import replace
 from pathlib import Path
 
 import numpy as np
 import pytest
 
-from fedkd._utils.files import read_json, read_rows
+import fedkd
+from fedkd._utils.files import read_rows
+from fedkd.app.deploy.approval.decisions import (
+    approved_jobs,
+    check_client,
+    pending_jobs,
+    review_job,
+)
+from fedkd.app.deploy.approval.job_checks import parse_job
 from fedkd.app.deploy.approval.new_budget import read_samples, start_new_budget
-from fedkd.app.prepare.topic_data import baseline_warnings
+from fedkd.app.deploy.demo import imitate_client
+from fedkd.app.deploy.students.download_checks import ApprovedJob, check_student
 from fedkd.app.report.topics.topic_page import write_topic_report
-from fedkd.app.scenario.load import parse_scenario
-from fedkd.errors import FedkdError
+from fedkd.app.run.run_files import prepare_run
+from fedkd.data.types.storage import load_dataset
+from fedkd.errors import PolicyError, ReleaseError
 from fedkd.federation.deployment_settings import read_client_settings
 from fedkd.federation.privacy.budget import open_budget
+from fedkd.federation.protocol.messages import read_refusal
 from fedkd.federation.run_directory import RunDirectory
-from fedkd.federation.topics.topic_client_config import read_topic_client_config
-from tests.app.deploy.conftest import notice_counts
+from fedkd.generators.word_sketch import WordSketch
+from fedkd.results.seed_result import read_result
+from tests.app.deploy.coordinator import ask
+from tests.app.deploy.federation import allow, set_policy
 from tests.app.deploy.jobs import approve, run_job, server_run, submit
+from tests.app.deploy.students import download
 from tests.app.deploy.topic_deployment import (
     NAMES,
     make_topic_deployment,
+    private_texts,
     seed_dir,
     set_data,
-    topic_scenario,
 )
 from tests.end_to_end.small import run as simulate
+from tests.errors import codes, raises
+from tests.topics.requests import take
+from tests.topics.small_run import ALGORITHMS, of_sites, themed_sites, themes_of
 
 
 def test_client_settings_include_per_client_topic_model_overrides(topic_deployment: Path) -> None:
@@ -43,111 +60,88 @@ def test_client_settings_include_per_client_topic_model_overrides(topic_deployme
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("rounds", [1, pytest.param(2, marks=pytest.mark.slow)])
-def test_topic_deployment_matches_simulation_and_resumes_without_retraining(
-    tmp_path: Path, rounds: int
-) -> None:
-    data = {"source": "generated:topics", "transfer": {"from": "train", "max_samples": 200}}
-    methods = [
-        {"name": "topics"},
-        {"name": "topics", "latent_weight": 0.1},
-    ]
-    topics = {"baselines": ["lda"]}
-    scenario = topic_scenario(
-        tmp_path / "runs", data=data, method=methods, topics=topics, algorithm={"rounds": rounds}
-    )
+@pytest.mark.parametrize(
+    ("name", "secure"),
+    [("topic-clusters", False), ("topic-clusters", True), ("topic-distillation", False)],
+)
+def test_deployment_matches_simulation_and_delivers_the_student(tmp_path, name, secure) -> None:
+    sites = dict(zip(NAMES, themed_sites().values(), strict=True))
+    changes = {"privacy.secure_aggregation": secure}
+    if ALGORITHMS[name]:
+        changes["topics.public_fraction"] = 0.3  # A job needs 50 queries.
+    scenario = of_sites(tmp_path, ALGORITHMS[name], changes, sites=sites)
     inline = simulate(scenario)
-    folder = make_topic_deployment(tmp_path, scenario, inline)
-    for name in NAMES:
-        with (folder / "clients" / name / "policy.toml").open("a") as policy:
-            policy.write("\nallow = ['defaults', 'codistillation']\n")
-    job = submit(folder)
-    run = run_job(folder, job)
-    (skipped,) = baseline_warnings(scenario.topics)
-    result, expected = read_json(run.result), read_json(inline.result)
-    assert result["hashes"] == expected["hashes"]
-    paths = sorted(
-        p.relative_to(inline.transfer_predictions)
-        for p in inline.transfer_predictions.rglob("*.npz")
+    root = make_topic_deployment(tmp_path, scenario, inline)
+    for client in NAMES:
+        set_policy(root / "clients" / client, allow("cluster_sums"))
+    run = run_job(root, submit(root))
+    assert read_result(run).hashes == read_result(inline).hashes
+    assert (
+        read_result(run).methods[name]["accuracy"] == read_result(inline).methods[name]["accuracy"]
     )
-    assert paths
-    for path in paths:
-        assert arrays(run.transfer_predictions / path) == arrays(inline.transfer_predictions / path)
-    metrics, expected_metrics = (loaded["methods"]["topics/size"] for loaded in (result, expected))
-    # Perplexity uses random samples that depend on the order of the test documents.
-    assert metrics["perplexity"] == pytest.approx(expected_metrics["perplexity"], rel=0.01)
-    assert "lda" not in result["baselines"] and skipped in result["warnings"]
     assert write_topic_report(run.root.parent).is_file()
-    trained = sorted((folder / "clients").glob("*/state/*/*/topics/*/metrics.json"))
-    before = [file.stat().st_mtime_ns for file in trained]
-    for file in (
-        run.topics_checkpoint(rounds - 1),
-        run.root / "DONE",
-        run.transfer_predictions / "client-1" / f"round-{rounds - 1}-bn-2-000000000.npz",
-    ):
-        file.unlink(missing_ok=True)
-    run_job(folder, job)
-    assert read_json(run.result)["hashes"] == expected["hashes"]
-    if rounds == 1:  # A new job reuses the teachers too.
-        assert read_json(run_job(folder, submit(folder)).result)["hashes"] == expected["hashes"]
-        assert sorted((folder / "clients").rglob("metrics.json")) == trained
-    assert len(before) == 3 * rounds and [file.stat().st_mtime_ns for file in trained] == before
-    assert not list((folder / "server").rglob("private.jsonl"))
+    assert not list((root / "server").rglob("private.jsonl"))
+    (folder,) = download(root / "clients" / NAMES[0], run)
+    assert fedkd.load_student(folder).top_words() == fedkd.load_student(inline.root).top_words()
 
 
-def arrays(file: Path) -> dict[str, bytes]:
-    with np.load(file, allow_pickle=False) as loaded:
-        return {name: loaded[name].tobytes() for name in loaded}
+def test_server_needs_no_documents_and_clients_refuse_a_crafted_student(tmp_path) -> None:
+    root = make_topic_deployment(tmp_path, of_sites(tmp_path), None)
+    for name, frame in zip(NAMES, themed_sites().values(), strict=True):
+        frame.assign(who=frame.index).to_csv(root / "clients" / name / "own.csv")
+        set_data(root / "clients" / name, "own.csv", 'group_column = "who"')
+        set_policy(root / "clients" / name, allow("cluster_sums"))
+    job = submit(root, "data={}", "clients={count=3}")
+    assert not job.public[0].transfer and not job.public[0].test
+    run = run_job(root, job)
+    assert read_result(run).methods["topic-clusters"]["npmi"] is None
+    assert write_topic_report(run.root.parent).is_file()
+    client = root / "clients" / NAMES[0]
+    model = fedkd.load_student(*download(client, run))
+    assert len(themes_of(model)) == 4
+    assert start_new_budget(client, "the same documents", print).code == "budget_carried_over"
+
+    terms = ApprovedJob(parse_job(job, client), job.public[0])
+    twice = [0, 1, 2, 3, 0]
+    crafted = {
+        "encoder": replace(model, encoder="someone/else", fingerprint="0" * 64),
+        "num_topics": replace(
+            model, components_=model.components_[twice], assigner=model.assigner[twice]
+        ),
+    }
+    for key, student in crafted.items():
+        student.save(tmp_path / key)
+        with raises(ReleaseError, key=key):
+            check_student(tmp_path / key, terms)
 
 
 def test_server_and_clients_share_public_but_no_private_documents(
     topic_deployment: Path, simulated_topics: RunDirectory
 ) -> None:
-    run = server_run(topic_deployment, submit(topic_deployment))
-    public = read_rows(run.public / "transfer.jsonl")["text"]
-    assert public == read_rows(simulated_topics.public / "transfer.jsonl")["text"]
-    test = read_rows(run.public / "test.jsonl")["text"]
-    assert sorted(test) == sorted(read_rows(simulated_topics.public / "test.jsonl")["text"])
-    assert read_rows(run.root / "reference.jsonl")["text"] == [*public, *test]
-    server_texts = set(public) | set(test)
+    job = submit(topic_deployment)
+    run = server_run(topic_deployment, job)
+    public = list(run.public_inputs("transfer"))
+    assert public == list(simulated_topics.public_inputs("transfer")) and not job.public[0].test
+    test = list(run.public_inputs("test"))
+    assert sorted(test) == sorted(simulated_topics.public_inputs("test"))
+    reference = read_rows(run.root / "reference.jsonl")["text"]
+    assert set(reference) >= {words for _, words in (*public, *test)}
     for index, name in enumerate(NAMES):
         client = topic_deployment / "clients" / name
-        approve(client)
-        run_dir = seed_dir(client)
-        assert read_rows(run_dir / "texts" / "transfer.jsonl")["text"] == public
-        private = read_rows(run_dir / "private.jsonl")["text"]
-        assert private == read_rows(simulated_topics.client(index) / "private.jsonl")["text"]
-        assert not server_texts & set(private)
-        config = read_topic_client_config(run_dir)
-        assert config == read_topic_client_config(simulated_topics.client(index))
-    with np.load(run.test_labels) as truth:
-        assert set(truth["client"].tolist()) == {-1} and len(truth["test"]) == len(test)
+        approve(client, job)
+        private = private_texts(seed_dir(client))
+        assert private == private_texts(simulated_topics.client(index))
+        assert not set(private) & {text for text, _ in (*public, *test)}
 
 
-def test_duplicates_of_public_documents_are_reported_and_kept(
-    topic_deployment: Path, simulated_topics: RunDirectory
-) -> None:
+def test_client_with_a_group_column_counts_people(topic_deployment: Path) -> None:
     client = topic_deployment / "clients" / "client-0"
-    private = read_rows(simulated_topics.client(0) / "private.jsonl")["text"]
-    public = read_rows(simulated_topics.public / "transfer.jsonl")["text"]
-    with (client / "local.csv").open("w", newline="", encoding="utf-8") as file:
-        writer = csv.writer(file)
-        writer.writerow(["id", "text"])
-        writer.writerows(enumerate([*private, public[0], f"  {public[1]} unheard-of"]))
-    set_data(client, "local.csv", 'test = "local.csv"')
-    notes = approve(client)
-    assert notice_counts(notes, "public_duplicates") == [1]
-    expected = [*private, public[0], f"{public[1]} unheard-of"]
-    assert read_rows(seed_dir(client) / "private.jsonl")["text"] == expected
-    assert read_rows(seed_dir(client) / "test.jsonl")["text"] == expected
-
-
-def test_client_with_a_group_column_refuses_to_count_documents(topic_deployment: Path) -> None:
-    client = topic_deployment / "clients" / "client-0"
-    (client / "local.csv").write_text("text,patient\n" + "rare surname,1\n" * 20)
+    rows = ["surname flu,0\n" if n < 10 else f"flu,{n}\n" for n in range(20)]
+    (client / "local.csv").write_text("text,patient\n" + "".join(rows))
     set_data(client, "local.csv", 'group_column = "patient"')
-    with pytest.raises(FedkdError, match="group_column"):
-        approve(client)
+    approve(client)
+    table = take(seed_dir(client), "common_words").arrays["sketch"]
+    assert WordSketch(2000, 6000, word_bytes=60).decode(table) == ({"flu": 20}, True)
 
 
 def test_client_reads_private_data_from_octis_directory(topic_deployment: Path) -> None:
@@ -158,59 +152,20 @@ def test_client_reads_private_data_from_octis_directory(topic_deployment: Path) 
     lines += [f"{words[3]} {words[1]} unknown\ttest\tx"]
     (client / "octis" / "corpus.tsv").write_text("\n".join(lines) + "\n")
     (client / "octis" / "vocabulary.txt").write_text("\n".join(words) + "\n")
-    set_data(client, "octis", 'test = "octis"')
-    assert notice_counts(approve(client), "small_test_set") == [1]
-    assert len(read_rows(seed_dir(client) / "private.jsonl")["text"]) == 10
-    assert read_rows(seed_dir(client) / "test.jsonl")["text"] == ["word3 word1"]
-
-
-def test_private_texts_are_tokenized_like_the_public_corpus(tmp_path: Path) -> None:
-    subjects = ("Trains", "Boats", "Cafés", "Gardens", "Storms", "Songs")
-    moods = ("fast", "slow", "loud", "green", "wild", "sad")
-    rows = [
-        f"The {subject} of {place} are, {mood}!"
-        for place in ("".join(pair) * 2 for pair in product("bdfgklm", "aeiou"))
-        for subject, mood in zip(subjects, moods, strict=True)
-    ]
-    with (tmp_path / "public.csv").open("w", newline="", encoding="utf-8") as file:
-        csv.writer(file).writerows([["text", "label"], *([row, "a"] for row in rows)])
-    scenario = parse_scenario(
-        {
-            "name": "raw",
-            "data": {"source": str(tmp_path / "public.csv"), "test_size": 0.2},
-            "clients": {"count": 3},
-            "topics": {
-                "queries": "documents",
-                "public_fraction": 0.4,
-                "encoder": "lsa:3",
-                "teacher": {"num_topics": 2},
-                "student": {"num_topics": 2},
-            },
-            "method": [{"name": "topics"}],
-        }
-    )
-    folder = make_topic_deployment(tmp_path, scenario, None)
-    client = folder / "clients" / "client-0"
-    (client / "local.csv").write_text(
-        "text\nThe CAFÉS and a Zeppelin\n42!\nThe zeppelin; loud\nLoud?\n"
-    )
-    set_data(client, "local.csv")
-    notes = approve(client)
-    assert notice_counts(notes, "short_documents") == [1]
-    texts = ["cafés zeppelin", "zeppelin loud", "loud"]
-    assert read_rows(seed_dir(client) / "private.jsonl")["text"] == texts
+    set_data(client, "octis")
+    approve(client)
+    assert private_texts(seed_dir(client)) == [" ".join(words), words[0]] * 5
 
 
 @pytest.mark.slow
-def test_topic_job_needs_no_test_set(topic_deployment: Path) -> None:
-    assert not submit(topic_deployment, "data.test_size=0").public[0].test
-    job = submit(
-        topic_deployment, "data.labeled=false", "data.transfer.max_samples=90", "algorithm.rounds=2"
-    )
-    assert (len(job.public[0].transfer), job.public[0].test) == (90, ())
-    run = run_job(topic_deployment, job)
-    for student in read_json(run.result)["methods"].values():
-        assert np.isfinite(student["npmi"]) and "perplexity" not in student
+def test_distillation_needs_neither_a_test_set_nor_consent_to_counts(
+    topic_deployment: Path,
+) -> None:
+    run = run_job(topic_deployment, submit(topic_deployment, "data.test_size=0"))
+    (student,) = read_result(run).methods.values()
+    assert np.isfinite(student["npmi"]) and "accuracy" not in student
+    assert "step_declined" in codes(run.warnings())
+    assert "cluster_counts" not in {entry["kind"] for entry in run.records("ledger")}
     assert write_topic_report(run.root.parent).is_file()
 
 
@@ -230,3 +185,61 @@ def test_new_budget_recognizes_documents_used_without_their_digit_words(
     set_data(client, path="genes.csv")
     keys = read_samples(client, read_client_settings(client)).keys
     assert {"brca1 gene study", "gene study"} <= set(keys)
+
+
+def test_client_with_a_topic_job_of_version_0_6_goes_on(topic_deployment: Path) -> None:
+    """``topic_job_0_6/`` has a client's documents, and its state after approving word queries."""
+    client = topic_deployment / "clients" / NAMES[0]
+    shutil.copytree(Path(__file__).with_name("topic_job_0_6"), client, dirs_exist_ok=True)
+    set_data(client, "docs.csv")
+    set_policy(client, allow("exact_statistics"))
+    (old,) = approved_jobs(client)
+    open_budget(client / "state", "").bind_dataset(client / "state" / old / "0/private.jsonl")
+
+    assert check_client(client) and pending_jobs(client) == []
+    assert "refused" in codes(review_job(client, old))
+    for step in ("word_counts", "common_words", "center_sums"):
+        assert read_refusal(ask(client, f"{old}/0", step, transfer_id="", inputs=""))
+    approve(client)
+    assert len(approved_jobs(client)) == 2
+
+
+def test_new_budget_recognizes_the_documents_of_version_0_6(topic_deployment: Path) -> None:
+    client = topic_deployment / "clients" / NAMES[0]
+    shutil.copytree(Path(__file__).with_name("topic_job_0_6"), client, dirs_exist_ok=True)
+    (stored,) = client.glob("state/*/0/private.jsonl")
+    open_budget(client / "state", "").bind_dataset(stored)
+    set_data(client, "docs.csv")
+    assert start_new_budget(client, "the same documents", print).code == "budget_carried_over"
+    set_data(client, "documents.jsonl")
+    assert start_new_budget(client, "other documents", print).code == "budget_started"
+
+
+def test_job_only_reads_a_column_that_the_client_offers(tmp_path: Path) -> None:
+    scenario = of_sites(tmp_path, {"topics.words_column": "lemmas"})
+    root = make_topic_deployment(tmp_path, scenario, None)
+    client = root / "clients" / NAMES[0]
+    set_policy(client, allow("cluster_sums"))
+    set_data(client, str(tmp_path / "north.csv"))
+    with raises(PolicyError, key="topics.words_column", value="label"):
+        approve(client, submit(root, "topics.words_column=label"))
+    set_data(client, str(tmp_path / "north.csv"), 'input_columns = ["lemmas"]')
+    assert check_client(client)
+    approve(client)
+    table = take(seed_dir(client), "common_words").arrays["sketch"]
+    assert "ICEA" in WordSketch(2000, 6000, word_bytes=60).decode(table)[0]
+    open_budget(client / "state", "").bind_dataset(seed_dir(client) / "private.jsonl")
+    assert start_new_budget(client, "the same documents", print).code == "budget_carried_over"
+
+
+@pytest.mark.parametrize("words_column", [None, "lemmas"])
+def test_demo_client_has_the_simulated_documents(tmp_path: Path, words_column) -> None:
+    scenario = of_sites(tmp_path, {"topics.words_column": words_column})
+    simulated = prepare_run(scenario, 0)
+    client = make_topic_deployment(tmp_path, scenario, None) / "clients" / NAMES[0]
+    imitate_client(client, scenario, simulated, 0)
+    set_policy(client, allow("cluster_sums"))
+    approve(client)
+    folders = seed_dir(client), simulated.client(0)
+    deployed, expected = (list(load_dataset(f / "private.jsonl")["inputs"]) for f in folders)
+    assert deployed == expected

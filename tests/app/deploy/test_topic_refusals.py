@@ -3,13 +3,11 @@
 from __future__ import annotations
 
 from pathlib import Path
-from typing import Any
 
-import numpy as np
 import pytest
 
-from clients.teachers.topic_client import TopicClient
 from fedkd.app.run.task_type import make_plan
+from fedkd.app.scenario.consent import BUILT_IN_ENTRIES
 from fedkd.errors import (
     DataError,
     DeployError,
@@ -17,11 +15,10 @@ from fedkd.errors import (
     ModelError,
     PolicyError,
     ReleaseError,
+    ScenarioError,
 )
-from fedkd.federation.protocol.messages import parse_metrics
-from fedkd.topics.config import MAX_VOCAB_SIZE
 from tests.app.deploy.federation import allow, init_deployment, set_policy
-from tests.app.deploy.jobs import approve, submit
+from tests.app.deploy.jobs import approve, details, submit
 from tests.app.deploy.topic_deployment import (
     NAMES,
     make_topic_deployment,
@@ -30,22 +27,21 @@ from tests.app.deploy.topic_deployment import (
     topic_scenario,
 )
 from tests.end_to_end.small import write_scenario
-from tests.errors import codes, raises
-from tests.topics.requests import send_array, send_words, take
+from tests.errors import raises
+from tests.topics.requests import send_words, take
 
 DOCUMENTS = ["alpha beta gamma delta epsilon"] * 9
+CLUSTERS = "algorithm.name=topic-clusters", "topics={}"
 
 
 @pytest.mark.parametrize(
     ("lines", "settings", "error", "fields"),
     [
-        (["alpha beta gamma delta epsilon zeta"] * 4, "", DataError, {"key": "topics.num_topics"}),
-        (["alpha beta"] * 9, "", DataError, {"key": "topics.num_topics"}),
         (["", " "], "", DataError, {"code": "bad_rows"}),
-        (DOCUMENTS, 'encoder = "lsa:900"', ModelError, {"key": "topics.encoder"}),
+        (DOCUMENTS, 'inputs = "combined"', ScenarioError, {"key": "topics.teacher.inputs"}),
         (DOCUMENTS, 'encoder = "no/such"', ModelError, {"value": "no/such"}),
     ],
-    ids=["too-few-documents", "too-few-words", "empty-texts", "lsa-too-large", "unknown-encoder"],
+    ids=["empty-texts", "no-encoder", "unknown-encoder"],
 )
 def test_client_preparation_rejects_unusable_data_or_encoder(
     topic_deployment: Path,
@@ -82,56 +78,60 @@ def test_topic_client_rejects_privacy_mechanism_and_teacher_table(
 
 
 def test_deployed_client_rejects_unapproved_requests_and_pins_one_vocabulary(
-    topic_deployment: Path, monkeypatch: pytest.MonkeyPatch
+    topic_deployment: Path,
 ) -> None:
     """Without the limit, a server could count the private documents that contain any word."""
     folder = topic_deployment / "clients" / "client-0"
-    set_policy(folder, allow("exact_statistics") + "\nstatistics = [{ name = 'word_answers' }]")
     approve(folder)
     client = seed_dir(folder)
-    monkeypatch.setattr(TopicClient, "train", lambda *_: {"num_samples": 1.0})
     with raises(ReleaseError, key="vocabulary", value=0):
-        take(client, "train")
-    too_many = "\n".join(map(str, range(MAX_VOCAB_SIZE + 1))).encode()
-    for words in (too_many, b"a\na", b"\xff"):
+        take(client, "topic_teacher")
+    for words in (b"a\na", b"a\n<b>"):
         with raises(ReleaseError, key="vocabulary"):
             send_words(client, words)
-    with raises(ReleaseError, key="words.shape"):
-        send_words(client, b"")
+    with raises(ReleaseError, key="idf.shape"):
+        send_words(client, "\n".join(map(str, range(221))).encode())
     with raises(ReleaseError, key="sha256"):
         send_words(client, b"a\nzeta", sha256="0" * 64)
-    send_words(client, b"a\nzeta")
-    for name in ("topic_summary", "topics", "evaluate"):
-        with raises(ReleaseError, code="out_of_order", value="train"):
-            take(client, name)
     for _ in range(2):
         send_words(client, b"a\nzeta")
-        assert parse_metrics(take(client, "train")) == {"num_samples": 1.0}
+        take(client, "topic_teacher")
     with raises(PolicyError, key="vocabulary"):
         send_words(client, b"b\nzeta")
-    # The job has one round, one set of soft labels and no word queries.
     with raises(ReleaseError, key="round", value=1):
-        take(client, "train", 1)
-    for index in (0, 1):
-        with raises(ReleaseError, key="round", value=index):
-            send_array(client, "student_topics", index, np.ones((2, 2), np.float16))
-    for name, index in (("codistill", 1), ("topic_summary_2", 0), ("word_answers", 0)):
+        take(client, "word_probabilities", 1)
+    with raises(PolicyError, key="allow.cluster_sums"):
+        take(client, "cluster_counts")
+    for name in ("center_sums", "topic_posteriors", "word_answers"):
         with raises(ReleaseError, key="step", value=name):
-            take(client, name, index)
+            take(client, name)
 
 
 def test_approval_counts_the_queries_of_the_accepted_steps(topic_deployment: Path) -> None:
     client = topic_deployment / "clients" / "client-0"
-    job = submit(topic_deployment, "algorithm.rounds=2")
-    per_round = 2 * len(job.public[0].transfer)
-    set_policy(client, f"max_queries = {per_round - 1}")
+    job = submit(topic_deployment)
+    count = len(job.public[0].transfer) + 1  # The list of words counts as one.
+    set_policy(client, f"max_queries = {count - 1}")
     with raises(PolicyError, key="max_queries"):
         approve(client, job)
-    set_policy(client, f"max_queries = {per_round}")
+    set_policy(client, f"max_queries = {count}")
     notes = [n for n in approve(client, job) if "kind" in getattr(n, "details", ())]
     state = {note.details["kind"]: note.code for note in notes}
-    assert state["word_counts"] == state["topics"] == "release"
-    assert state["codistill"] == state["codistilled_topics"] == "step_declined"
+    assert state["common_words"] == state["word_probabilities"] == "release"
+    assert state["cluster_counts"] == "step_declined"
+
+
+def test_no_other_entry_allows_sums_per_cluster(topic_deployment: Path) -> None:
+    client = topic_deployment / "clients" / "client-0"
+    job = submit(topic_deployment, *CLUSTERS, "privacy.allow=['defaults', 'cluster_sums']")
+    others = [entry for entry in BUILT_IN_ENTRIES if entry != "cluster_sums"]
+    for policy in ("", allow(), f"allow = {others}"):
+        set_policy(client, policy)
+        with raises(PolicyError, key="allow.cluster_sums"):
+            approve(client, job)
+    set_policy(client, allow("cluster_sums"))
+    kinds = details(approve(client, job), "release", "kind")
+    assert kinds == {"describe", "common_words", "center_sums", "topic_word_counts"}
 
 
 def test_job_cannot_lower_the_vocabulary_threshold_of_the_policy(topic_deployment: Path) -> None:
@@ -143,30 +143,21 @@ def test_job_cannot_lower_the_vocabulary_threshold_of_the_policy(topic_deploymen
     approve(client, job)
 
 
-@pytest.mark.parametrize(
-    ("topics", "method", "fields"),
-    [
-        ({"centralized": True}, {"name": "topics"}, {"key": "topics.centralized"}),
-        ({}, {"name": "knot"}, {"value": "knot"}),
-    ],
-)
-def test_unsupported_topic_scenarios_cannot_be_deployed(
-    tmp_path: Path, topics: dict[str, Any], method: dict[str, Any], fields: dict[str, str]
-) -> None:
-    with raises(FedkdError, **fields):
-        scenario = topic_scenario(tmp_path / "runs", topics=topics, method=[method])
-        file = write_scenario(tmp_path / "s.toml", scenario)
-        init_deployment(tmp_path / "deployment", NAMES, "localhost", 8443, file)
+def test_centralized_scenario_cannot_be_deployed(tmp_path: Path) -> None:
+    tables = {"data": {"source": "generated:topics"}, "clients": {"count": 1}}
+    scenario = topic_scenario(
+        tmp_path / "runs", topics={"centralized": True, "teacher": {}}, **tables
+    )
+    file = write_scenario(tmp_path / "s.toml", scenario)
+    with raises(FedkdError, key="topics.centralized"):
+        init_deployment(tmp_path / "deployment", NAMES[:1], "localhost", 8443, file)
 
 
-def test_remote_plan_skips_partition_and_baselines(tmp_path: Path) -> None:
+def test_remote_plan_skips_the_partition(tmp_path: Path) -> None:
     run = {"output_dir": str(tmp_path), "backend": "remote"}
-    plan = make_plan(topic_scenario(tmp_path, run=run, topics={"baselines": ["lda"]}))
+    plan = make_plan(topic_scenario(tmp_path, run=run))
     assert plan.data[0][1].startswith("remote")
     assert plan.clients == ()
-    assert "baselines_skipped" in codes(plan.warnings)
-    with raises(DeployError, key="topics.centralized"):
-        make_plan(topic_scenario(tmp_path, run=run, topics={"centralized": True}))
 
 
 def test_student_with_more_topics_than_public_documents_is_rejected(tmp_path: Path) -> None:
@@ -175,7 +166,7 @@ def test_student_with_more_topics_than_public_documents_is_rejected(tmp_path: Pa
     folder = make_topic_deployment(
         tmp_path, topic_scenario(tmp_path, data=data, topics=topics), None
     )
-    with raises(DataError, key="topics.student.num_topics", value=61):
+    with raises(ScenarioError, key="topics.student.num_topics", value=61):
         submit(folder)
 
 
@@ -188,4 +179,5 @@ def test_consent_to_predictions_does_not_release_private_words(topic_deployment:
     with raises(PolicyError, key="allow.word_counts"):
         approve(client)
     approve(client, submit(topic_deployment, "topics.vocabulary.strategy=public"))
-    assert not take(seed_dir(client), "word_counts").arrays["words"].size
+    with raises(ReleaseError, key="step"):
+        take(seed_dir(client), "common_words")

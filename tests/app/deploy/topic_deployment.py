@@ -5,7 +5,9 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
+from fedkd._utils.files import write_rows
 from fedkd.app.scenario.config import TopicScenario
+from fedkd.data.types.storage import load_dataset
 from fedkd.federation.run_directory import RunDirectory
 from tests.app.deploy.federation import init_deployment
 from tests.end_to_end.small import write_scenario
@@ -16,7 +18,7 @@ HETEROGENEOUS_TEACHERS = {
     "num_topics": 5,
     "hidden_sizes": [12],
     "epochs": 2,
-    "override": [{"clients": ["client-1"], "num_topics": 4, "inputs": "bow"}],
+    "override": [{"clients": ["client-1"], "num_topics": 4}],
 }
 
 
@@ -31,10 +33,17 @@ def make_topic_deployment(
     """Create a deployment whose clients use the documents of the simulated run ``private``."""
     folder = base / "deployment"
     init_deployment(folder, NAMES, "localhost", 8443, write_scenario(base / "small.toml", scenario))
-    for index, name in enumerate(NAMES):
-        if private is not None:
-            set_data(folder / "clients" / name, str(private.client(index) / "private.jsonl"))
+    for index, name in enumerate(NAMES if private else ()):
+        client = folder / "clients" / name
+        write_rows(client / "documents.jsonl", {"text": private_texts(private.client(index))})
+        set_data(client, "documents.jsonl")
     return folder
+
+
+def private_texts(folder: Path) -> list[str]:
+    """Return the texts in a client's directory of a run, without any preprocessed words."""
+    inputs = load_dataset(folder / "private.jsonl")["inputs"]
+    return [item if isinstance(item, str) else item[0] for item in inputs]
 
 
 def set_data(client: Path, path: str, extra: str = "") -> None:

@@ -191,8 +191,8 @@ def test_a_size_alone_makes_no_private_sample_public(tmp_path):
     scenario = hospitals(tmp_path, **sized)
     assert scenario.plan.sampling.num_samples == 50
     assert not scenario.plan.data.discloses_samples
-    topics = load_scenario("topics-quickstart", ["data.transfer={max_samples=50}"])
-    assert not topics.plan.data.discloses_samples
+    with raises(ScenarioError, key="data.transfer.max_samples"):
+        _ = load_scenario("topics-quickstart", ["data.transfer={max_samples=50}"]).plan
     for input_type in ("image", "pair"):
         with raises(ScenarioError, key="data.transfer.from", code="missing_key"):
             build(tmp_path, **sized, **{"data.source": "x", "data.input_type": input_type})

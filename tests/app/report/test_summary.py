@@ -12,7 +12,6 @@ from scipy import stats
 from fedkd.app.report.page import client_tables, compare_with_controls
 from fedkd.app.report.summary import summarize, summary_to_dict
 from fedkd.app.report.summary_text import headline
-from fedkd.app.report.topics import topic_summary as topics
 from fedkd.errors import DataError, Notice
 from fedkd.metrics.scores import METRIC_NAMES
 from fedkd.results.seed_result import load_results, mean_bytes_sent
@@ -124,15 +123,6 @@ def test_table_of_a_client_shows_its_own_teacher(tmp_path: Path) -> None:
     tables = client_tables(summarize(load_results(tmp_path)))
     names = {table.title: [row.name for row in table.rows] for table in tables}
     assert names == {"a": ["knot", "teacher/a"], "b": ["knot", "teacher/b"]}
-
-
-def test_topic_headline_names_only_significant_effects_of_the_teachers(tmp_path: Path) -> None:
-    for seed in range(3):
-        student = {"npmi": 0.1 * seed, "perplexity": 100 + seed, "diversity": 0.5 + seed / 100}
-        control = {"npmi": 0.09, "perplexity": 150, "diversity": 0.9}
-        write_seed(tmp_path, seed, {"topics/size": student, "student-alone": control})
-    sentences = topics.headline(topics.summarize_topics(load_results(tmp_path)))
-    assert sentences[1].details == {"gains": ["Perplexity"], "losses": ["Diversity"]}
 
 
 def test_load_results_rejects_corrupt_or_incomplete_run(tmp_path: Path) -> None:

@@ -39,14 +39,16 @@ def read_cells() -> Iterator[tuple[str, str, str]]:
 
 def check(method: str, origin: str, privacy: dict, **tables) -> None:
     source = "generated:moods"
+    transfer = {"from": origin, "max_samples": 200}
     if method == "topics":
+        transfer = {} if origin == "synthetic" else transfer
         source = "generated:topics"
         tables["topics"] = {}
     elif "epsilon" in privacy:
         privacy = privacy | {"statistics_only": False}  # Without teachers, any method would pass.
     tables |= {
         "name": "cell",
-        "data": {"source": source, "transfer": {"from": origin, "max_samples": 200}},
+        "data": {"source": source, "transfer": transfer},
         "clients": {"count": 5},
         "algorithm" if method in LOSSES_OF_ALGORITHMS else "method": [{"name": method}],
         "privacy": privacy,

@@ -60,7 +60,7 @@ def write(changes=None):
     ],
 )
 def test_input_paths_are_relative_to_scenario_file_not_working_directory(key, value):
-    topics = {"teacher": None, "student": None} if key.startswith("topics.") else {}
+    topics = {"teacher": None, "student": None, "method": None} if key.startswith("topics.") else {}
     write({key: value, **topics})
     Path("x.py").touch()
     with raises(ScenarioError, code="path_in_working_dir", value="x.py", suggestion="../x.py"):

@@ -41,14 +41,18 @@ def test_removed_classification_key_points_to_the_changelog(key, value):
         ("privacy.vocabulary_epsilon", 1.0),
         ("topics.preprocessing.min_doc_length", 2),
         ("topics.student.patience", 3),
-        ("topics.upload.encoding", "dense"),
+        ("topics.upload", {"top_k": 8}),
+        ("topics.queries", "words"),
+        ("topics.baselines", ["lda"]),
+        ("topics.student.model", "lda"),
+        ("topics.preprocessing.min_df", 2),
+        ("method.0.align", "soft"),
         ("topics.vocabulary.epsilon", 1.0),
-        ("topics.vocabulary.max_df", 0.9),
     ],
 )
 def test_removed_topic_key_points_to_the_changelog(key, value):
     with raises(ScenarioError, key=key, code="unknown_key", mentions="CHANGELOG.md"):
-        fedkd.plan("topics-quickstart", {key: value})
+        fedkd.plan("topics-synthetic", {key: value})
 
 
 @pytest.mark.parametrize(

@@ -58,9 +58,9 @@ def test_schema_shows_the_transfer_set_that_a_scenario_gets_by_default():
 def test_valid_keys_at_resolves_list_indices_and_aliases():
     assert valid_keys_at(Scenario, ["data", "transfer"]) == [
         "from",
+        "source",
         "max_samples",
         "generator",
-        "source",
         "num_augmented",
     ]
     assert valid_keys_at(Shape, ["color", "0"]) == ["name"]

@@ -13,13 +13,11 @@ from fedkd.models.bow.model import BagOfWords
 from fedkd.models.hf.transformer import Transformer
 from fedkd.models.training import checkpoints
 from fedkd.models.training.checkpoints import checkpointing, copy_weights
-from fedkd.topics.model.network import build_network
-from fedkd.topics.model.settings import TrainingSettings
 from fedkd.topics.model.training import train_network
 from tests.end_to_end.small import run, same_result, small
 from tests.models.conftest import make
 from tests.models.training.interruptions import LABEL, TEXTS, Killed, classifier, count_epochs
-from tests.topics.synthetic import make_architecture, make_documents
+from tests.topics.synthetic import make_documents, make_settings
 
 TINY = {"num_layers": 1, "hidden_size": 8, "vocab_size": 300, "max_length": 16}
 
@@ -31,8 +29,7 @@ class WarmedUp(Transformer):
 
 
 def topic_model():
-    network, settings = build_network(make_architecture(), 0), TrainingSettings(4, 32)
-    return train_network(network, make_documents(), settings, seed=0), network.state_dict()
+    return train_network(make_settings(epochs=4), make_documents(), 0, "topics").state_dict()
 
 
 def dp_sgd(noise=1.0):

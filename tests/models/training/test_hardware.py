@@ -19,17 +19,14 @@ from fedkd.models.hf.transformer import Transformer
 from fedkd.models.saved_classifier import load_classifier
 from fedkd.models.teachers.frozen import FrozenTeacher
 from fedkd.models.training import minibatches, trainer
-from fedkd.topics.loss import StudentObjective, TopicTargets
+from fedkd.topics.loss import StudentObjective
 from fedkd.topics.method import TopicMethod
-from fedkd.topics.model.inference import evaluate_likelihood
-from fedkd.topics.model.network import build_network
-from fedkd.topics.model.settings import TrainingSettings
 from fedkd.topics.model.training import train_network
 from tests.end_to_end.small import run, small
 from tests.errors import raises
 from tests.gpu.device import CUDA, as_default_device, comparable_devices
 from tests.models.conftest import LABELS, make, sentences
-from tests.topics.synthetic import NUM_TOPICS, VOCAB_SIZE, make_architecture, make_documents
+from tests.topics.synthetic import NUM_TOPICS, VOCAB_SIZE, make_documents, make_settings
 
 TEXTS, LABEL = sentences(41)  # 33 for training: the last batch leaves a second worker idle
 LOSS = trainer.hard_label_loss(LABEL)
@@ -141,18 +138,19 @@ def test_lora_keeps_frozen_weights_in_half_precision(dtype, tiny_bert, tmp_path)
 @comparable_devices()
 def test_topic_distillation_matches_across_devices():
     documents, devices = make_documents().select(np.arange(20)), set()
-    latent, covered = torch.ones(20, NUM_TOPICS), torch.ones(NUM_TOPICS, dtype=torch.bool)
-    targets = TopicTargets(torch.ones(20, VOCAB_SIZE) / VOCAB_SIZE, latent, latent, covered)
-    loss = StudentObjective(targets, TopicMethod(latent_weight=1))
+    labels = torch.ones(20, VOCAB_SIZE) / VOCAB_SIZE
+    loss = StudentObjective(TopicMethod(), labels, 1, torch.ones(2, 20, NUM_TOPICS))
 
-    def perplexity():
-        network = build_network(make_architecture(), 0)
-        network.to_mean.register_forward_hook(lambda _, __, output: devices.add(output.device))
-        train_network(network, documents, TrainingSettings(2), seed=0, objective=loss)
-        return evaluate_likelihood(network, documents).perplexity()
+    def objective(network, output, *batch):
+        devices.add(output.mean.device)
+        return loss(network, output, *batch)
 
-    expected = perplexity()
+    def soft_labels():
+        network = train_network(make_settings(epochs=2), documents, 0, "", objective=objective)
+        return network.word_probs(documents, temperature=1)
+
+    expected = soft_labels()
     devices.clear()
     with as_default_device():
-        assert perplexity() == pytest.approx(expected, rel=1e-3)
+        np.testing.assert_allclose(soft_labels(), expected, rtol=1e-3)
     assert devices == {CUDA}

@@ -151,7 +151,7 @@ def _read(
         # This imports the topic models, which other clients do not need.
         from fedkd.app.prepare.deployed.topic_setup import read_documents  # noqa: PLC0415
 
-        documents, _, notices = read_documents(file, settings.data)
+        documents, notices = read_documents(file, settings.data)
         return len(documents), notices
     data = drop_bad_rows(settings).data if uses_dp else settings.data
     table, warnings = read_labeled_file(file, data)

@@ -45,7 +45,7 @@ from fedkd.federation.schedule import Admission, Schedule, Step
 from fedkd.models import parse_model
 from fedkd.models.hf.transformer import Transformer
 from fedkd.models.vision.backbone import EVAL_BATCH_SIZE, BackboneModel
-from fedkd.topics.config import NUM_POSTERIOR_SAMPLES, TopicModelConfig
+from fedkd.topics.clusters import MIN_GROUP_SIZE
 
 _TYPICAL_BACKBONE_IMAGE_SIZE = 224
 _BATCH_PIXEL_BYTES = 100  # three float copies of an RGB pixel, and the first layer's activations
@@ -293,24 +293,22 @@ def _topic_demands(
 ) -> Iterator[CostItem]:
     """The server sends the vocabulary later, so it counts as the largest that a client accepts."""
     topics = scenario.topics
-    num_words = topics.max_vocab_size
-    num_topics = topics.with_defaults(settings.topics or TopicModelConfig()).num_topics
-    documents = (*public.transfer.as_text(), *public.test.as_text())
+    documents = public.transfer.as_text()
     cause = f"{len(documents):,} documents"
     yield CostItem(cause, "data.transfer.max_samples", CHARACTER_BYTES * sum(map(len, documents)))
 
-    model = dense([num_words, num_topics or TYPICAL_HIDDEN_SIZE])
-    num_passes = TYPICAL_EPOCHS * num_private + NUM_POSTERIOR_SAMPLES * len(documents)
-    seconds = model.seconds(scenario.plan.teacher_rounds.count * num_passes)
-    yield CostItem("the topic model and its rounds", "topics", model.num_bytes, seconds)
+    num_words = topics.vocabulary.max_size
+    num_topics = (settings.topics and settings.topics.num_topics) or topics.num_topics
+    model = dense([num_words, TYPICAL_HIDDEN_SIZE, num_topics, num_words])
+    num_passes = TYPICAL_EPOCHS * num_private + len(scenario.method) * len(documents)
+    yield CostItem("the topic model", "topics", model.num_bytes, model.seconds(num_passes))
 
-    # Inputs are decoded one at a time. The vocabulary consists of bytes, and has a fixed limit.
-    slots = scenario.plan.schedule(public.class_names, public.transfer).inputs.values()
-    shapes = [s for slot in slots if slot.dtype != "uint8" for s in (slot.shapes or {}).values()]
-    largest = max(map(math.prod, shapes), default=0)
-    yield CostItem("the student's topics", "topics.student.num_topics", OUTPUT_BYTES * largest)
-
-    kind, _, dim = topics.encoder.partition(":")
-    if kind == "lsa" and dim.isdigit():
-        num_values = int(dim) * (len(documents) + num_private + num_words)
-        yield CostItem("the documents' embeddings", "topics.encoder", FEATURE_BYTES * num_values)
+    # A step holds one release, and the vector of each group of private documents.
+    releases = [
+        step.release for step in scenario.plan.schedule(public.class_names, public.transfer)
+    ]
+    sizes = [release.num_values for release in releases if isinstance(release, Sums)]
+    largest = max(*sizes, num_words * len(documents), num_words * num_private // MIN_GROUP_SIZE)
+    yield CostItem(
+        "the vectors over the words", "topics.vocabulary.max_size", OUTPUT_BYTES * largest
+    )

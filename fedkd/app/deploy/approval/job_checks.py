@@ -39,7 +39,7 @@ def parse_job(job: Job, folder: Path) -> AnyScenario:
     # Validate before resolving paths, so that the outcome cannot depend on which files exist.
     scenario = parse_scenario(deepcopy(values), "job")
     check_deployable(scenario, job.clients)
-    formats = {repr((p.class_names, p.pretokenized)) for p in job.public.values()}
+    formats = {p.class_names for p in job.public.values()}
     sets = [x for p in job.public.values() for x in (p.transfer, p.test, p.labeled) if x]
     sampling = scenario.plan.sampling
     has_wrong_samples = False

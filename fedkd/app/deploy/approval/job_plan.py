@@ -7,7 +7,6 @@ coordinator sees whether a job is approved.
 from __future__ import annotations
 
 import json
-import re
 from collections.abc import Iterator, Sequence
 from contextlib import chdir
 from dataclasses import dataclass, replace
@@ -108,7 +107,7 @@ class SeedPlan:
     @property
     def is_trained(self) -> bool:
         """Whether an earlier job trained the teacher, or paid for its interrupted DP training."""
-        patterns = ("teacher.json", "topics/*/metrics.json", TRAINING_FILE, STATISTICS_DIR)
+        patterns = ("teacher.json", TRAINING_FILE, STATISTICS_DIR)
         return any(any(self.teacher_dir.glob(pattern)) for pattern in patterns)
 
 
@@ -241,8 +240,7 @@ class JobPlan:
     def models(self) -> list[str]:
         """Hub IDs, paths and custom sizes of the models that the job makes this client load."""
         if isinstance(self.scenario, TopicScenario):
-            encoder = self.scenario.topics.encoder
-            return [] if re.fullmatch(r"lsa:\d+", encoder) else [encoder]
+            return list(filter(None, [self.scenario.topics.encoder]))
         return student_models(self.scenario) if self.gets_students else []
 
     @property
@@ -372,10 +370,7 @@ class JobPlan:
             raise DataError(message, value=count, code="missing_peer_keys", hint=hint)
         if secure:
             plan_tolerance(self.requested, count).check(self.policy, count)
-        sends_words = topics and (
-            self.requested.statistics or topics.vocabulary.strategy != "public"
-        )
-        words = topics.vocabulary if topics and sends_words else None
+        words = topics and topics.vocabulary
         if words and words.min_client_df < rules.min_client_df:
             message = f"$key is $value, but the client's policy requires {rules.min_client_df}."
             key = "topics.vocabulary.min_client_df"
@@ -415,6 +410,7 @@ class JobPlan:
             total_samples=self._agreed_total(),
             num_augmented=public.num_augmented,
             deployed=True,
+            topic_teacher=settings.topics,
         )
         config = replace(config, declared_samples=getattr(settings.data, size_key(self.policy)))
         if config.has_transport_loss:

@@ -6,11 +6,12 @@ The samples are read without any job, since one that an earlier version stored m
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
+from unicodedata import east_asian_width
 
 from fedkd._utils.files import read_json_or_none, write_text
 from fedkd.app.deploy.approval.client_check import public_size
@@ -24,7 +25,7 @@ from fedkd.federation.deployment_settings import STATE_DIR
 from fedkd.federation.privacy import budget
 from fedkd.federation.privacy.cohorts import Cohort, compare_cohort, other_group_columns
 from fedkd.federation.protocol.job import JOB_FILE
-from fedkd.topics.config import PreprocessingConfig
+from fedkd.text import find_words
 
 _MAX_SHOWN = 50
 _CARRIES_OVER = "If you go on, the spending of all earlier budgets counts toward the current one."
@@ -143,7 +144,7 @@ def read_samples(folder: Path, settings: ClientSettings) -> SampleKeys:
             continue
         may_serve_topics = "teacher" not in settings.model_fields_set
         num_before = len(documents)
-        if may_serve_topics and any(_stored_preprocessing(folder)):
+        if may_serve_topics and list(_stored_topic_tables(folder)):
             with suppress(DataError):
                 documents += _document_keys(folder, file, settings)
         try:
@@ -164,27 +165,44 @@ def read_samples(folder: Path, settings: ClientSettings) -> SampleKeys:
 
 
 def _document_keys(folder: Path, file: PrivateFile, settings: ClientSettings) -> list[str]:
-    """Return the documents as they are, and as each job that the client knows tokenizes them."""
+    """Return the documents as they are, and as each topic job that the client knows stored them."""
     # These import the topic models, which other clients do not need.
     from fedkd.app.prepare.deployed.topic_setup import read_documents  # noqa: PLC0415
-    from fedkd.topics.data.corpus import build_vectorizer  # noqa: PLC0415
 
-    documents, _, _ = read_documents(file, settings.data)
-    keys = list(documents)
-    for config in {PreprocessingConfig(), *_stored_preprocessing(folder)}:
-        tokenize = build_vectorizer(config).build_analyzer()
-        for words in map(tokenize, documents):
-            keys.append(" ".join(words))
-            # Budgets that were spent with fedkd 0.4 know a document without these words.
-            keys.append(" ".join(word for word in words if not re.search(r"[\d_]", word)))
+    inputs = read_documents(file, settings.data)[0].inputs
+    texts = [item if isinstance(item, str) else item[0] for item in inputs]
+    keys = [*inputs.content_keys(), *texts]
+    for table in [{}, *_stored_topic_tables(folder)]:
+        with suppress(AttributeError, DataError, TypeError):  # The job may never have been valid.
+            if column := table.get("words_column"):
+                keys += read_documents(file, settings.data, column)[0].inputs.content_keys()
+            keys += _tokenized_keys(texts, table.get("preprocessing", {}))
     return [key for key in keys if key]
 
 
-def _stored_preprocessing(folder: Path) -> Iterator[PreprocessingConfig]:
-    """Yield the tokenization of each stored topic job, as far as this version understands it."""
+def _tokenized_keys(texts: Sequence[str], settings: Mapping[str, Any]) -> Iterator[str]:
+    """Yield the words of each text, which is how budgets up to fedkd 0.6.0 know a document."""
+    from sklearn.feature_extraction.text import ENGLISH_STOP_WORDS  # noqa: PLC0415  # slow import
+
+    listed = settings.get("stop_words", True)
+    stop_words = set(find_words(" ".join(ENGLISH_STOP_WORDS if listed is True else listed or ())))
+    min_length = settings.get("min_word_length", 3)
+
+    def is_kept(word: str) -> bool:
+        width = 2 if east_asian_width(word[0]) == "W" else 1
+        is_word = width * len(word) >= min_length and any(map(str.isalpha, word))
+        return is_word and word not in stop_words
+
+    for text in texts:
+        words = list(filter(is_kept, find_words(text)))
+        yield " ".join(words)
+        # Budgets that were spent with fedkd 0.4 know a document without these words.
+        yield " ".join(word for word in words if not re.search(r"[\d_]", word))
+
+
+def _stored_topic_tables(folder: Path) -> Iterator[Any]:
+    """Yield the unvalidated ``[topics]`` table of each stored topic job."""
     for file in (folder / STATE_DIR).glob(f"*/{JOB_FILE}"):
         job: Any = read_json_or_none(file)
-        with suppress(AttributeError, KeyError, TypeError, ValueError):
-            values = job["scenario"]["topics"].get("preprocessing", {})
-            known = values.keys() & PreprocessingConfig.model_fields.keys()
-            yield PreprocessingConfig(**{key: values[key] for key in known})
+        with suppress(KeyError, TypeError):
+            yield job["scenario"]["topics"]

@@ -97,6 +97,8 @@ class JobData:
         samples = self._current_cohort(samples, file)
         # Privacy budgets recognize samples by these keys, so a job's schema must not affect them.
         self._keys[name] = samples.inputs.content_keys()
+        if not isinstance(setup.scenario, Scenario):  # Raw and preprocessed documents can mix.
+            return samples
         inputs = samples.inputs
         public = setup.public.transfer
         if isinstance(inputs, TableRows) and self._schema:

@@ -12,10 +12,12 @@ from collections.abc import Mapping
 from dataclasses import asdict
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import Any
+from typing import Any, cast
 
 import numpy as np
 
+from fedkd.algorithms import TopicAlgorithm
+from fedkd.app.scenario.config import TopicScenario
 from fedkd.data.types.base import Inputs
 from fedkd.errors import ReleaseError
 from fedkd.federation.releases.drawn_queries import Template
@@ -28,9 +30,9 @@ from fedkd.models.saved_classifier import find_tokenizer, load_classifier
 from fedkd.models.serialization import checkpoint_dir, read_metadata
 from fedkd.models.tabular.estimator import ESTIMATORS, EstimatorStudent, SklearnStudent
 from fedkd.models.vision.backbone import BackboneModel
-from fedkd.topics.model.files import load_topic_model
-from fedkd.topics.model.lda import LDA
-from fedkd.topics.model.settings import TopicModelSettings
+from fedkd.topics.model.network import TopicNetwork
+from fedkd.topics.model.settings import student_settings
+from fedkd.topics.topic_model import TopicModel
 
 # These say where a checkpoint is stored. A student may bring its own copy.
 _LOCATION_KEYS = ("encoder", "encoder_fingerprint", "name")
@@ -79,16 +81,22 @@ def check_classifier(
                 require_approved(key, saved[key], value)
 
 
-def check_topic_model(folder: Path, settings: TopicModelSettings) -> None:
-    """Raise :class:`ReleaseError` unless a saved topic model has a job's type and sizes."""
-    student, words = load_topic_model(folder)
-    kind = "lda" if isinstance(student, LDA) else "neural"
-    require_approved("model", kind, "lda" if settings.is_lda else "neural")
-    if isinstance(student, LDA):
-        require_approved("num_topics", len(student.topics), settings.num_topics)
-    else:
-        approved = settings.architecture(len(words), student.config.embedding_dim)
-        _require_all(asdict(student.config), asdict(approved))
+def topic_encoder(scenario: TopicScenario) -> str | None:
+    """Return the sentence encoder of a topic job's student, if it has one."""
+    has_network = cast(TopicAlgorithm, scenario.plan.algorithm).trains_networks
+    return student_settings(scenario.topics).encoder if has_network else scenario.topics.encoder
+
+
+def check_topic_model(student: TopicModel, scenario: TopicScenario) -> None:
+    """Raise :class:`ReleaseError` unless a topic model has a job's encoder, type and sizes."""
+    topics = scenario.topics
+    require_approved("encoder", student.encoder, topic_encoder(scenario))
+    # Clusters without any documents are left out, so there can be fewer than the job asks for.
+    require_approved("num_topics", student.num_topics, min(student.num_topics, topics.num_topics))
+    if isinstance(student.assigner, TopicNetwork):
+        config = student.assigner.config
+        approved = student_settings(topics).architecture(config.vocab_size, config.embedding_dim)
+        _require_all(asdict(config), asdict(approved))
 
 
 def _compare_with_rebuilt(

@@ -21,6 +21,7 @@ from fedkd.app.deploy.students.architecture import (
     check_classifier,
     check_topic_model,
     require_approved,
+    topic_encoder,
     unapproved_error,
 )
 from fedkd.app.run.task_type import task_from_student
@@ -42,7 +43,7 @@ from fedkd.models.serialization import METADATA_FILE, README_FILE
 from fedkd.models.subclass_head import MarginalizedClassifier
 from fedkd.models.tabular.preprocessing import TableEncoder
 from fedkd.students.label_spaces import declared_positive
-from fedkd.topics.model.settings import resolve_student
+from fedkd.topics.topic_model import load_topic_model
 
 
 @dataclass(frozen=True)
@@ -71,7 +72,7 @@ def check_student(folder: Path, job: ApprovedJob | None) -> None:
                 _check_task(student, job)
                 _check_model(folder, student, job)
         elif job and not isinstance(job.scenario, Scenario):
-            check_topic_model(folder, resolve_student(job.scenario.plan.topics))
+            check_topic_model(load_topic_model(folder), job.scenario)
     except Exception as error:  # Crafted files can make a loader raise anything.
         if isinstance(error, ReleaseError) or is_disk_error(error):
             raise
@@ -105,7 +106,7 @@ def _adopt_approved_model(folder: Path, scenario: AnyScenario) -> None:
             require_approved("factory", short_name(metadata["factory"]), short_name(model.factory))
     else:
         kind = "topics"
-        name = resolve_student(scenario.plan.topics).encoder
+        name = topic_encoder(scenario)
     require_approved("kind", metadata["kind"], kind)
     has_own_copy = kind == "encoder" and metadata.get("encoder") == MODULES_DIR
     if "encoder" in metadata and not has_own_copy and isinstance(name, str):

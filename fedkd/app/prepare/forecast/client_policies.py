@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import os
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
@@ -52,7 +52,7 @@ from fedkd.federation.privacy.secure_aggregation.terms import max_noise_shares
 from fedkd.federation.releases import EVALUATION
 from fedkd.federation.releases.drawn_queries import Template, no_statistics_error
 from fedkd.federation.releases.steps import NORM_SLACK, ClippedSums, Sums, TeacherProbabilities
-from fedkd.federation.schedule import Schedule
+from fedkd.federation.schedule import Schedule, Step
 from fedkd.federation.trust import ships_with_fedkd
 
 
@@ -158,10 +158,15 @@ def _check_masked_range(scenario: Scenario, schedule: Schedule, sizes: Sequence[
     num_terms = len(sizes) if privacy.protected_unit == "client" else sum(sizes)
     # A plugin may use the slack on its norm. The built-in steps never do in a single value.
     slack = 1 if ships_with_fedkd(type(scenario.plan.algorithm)) else NORM_SLACK
-    for step in schedule:
+    # The default algorithms go on without a sum that is too large.
+    check_masked_sums((step for step in schedule if step.has_own_entry), num_terms, slack)
+
+
+def check_masked_sums(steps: Iterable[Step], num_terms: int, slack: float = 1) -> None:
+    """Raise ``PolicyError`` unless each step's masked sum of ``num_terms`` samples fits 32 bits."""
+    for step in steps:
         sums = step.release
-        # The default algorithms go on without a sum that is too large.
-        if not (step.has_own_entry and isinstance(sums, Sums)):
+        if not isinstance(sums, Sums) or sums.is_modular:
             continue
         if sums.masked_precision(num_terms, step.name):
             continue

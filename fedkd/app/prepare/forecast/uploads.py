@@ -25,7 +25,7 @@ from fedkd.federation.releases.predictions import (
     Probabilities,
 )
 from fedkd.federation.releases.statistic import Shapes
-from fedkd.federation.releases.steps import EncodedSums, Outputs, StatisticSums, Sums
+from fedkd.federation.releases.steps import EncodedSums, Outputs, Predictions, StatisticSums, Sums
 from fedkd.federation.schedule import Step
 from fedkd.metrics.additive import sum_shapes
 
@@ -63,7 +63,8 @@ class Uploads:
             return 0
         plan = self.plan
         masked = plan.privacy.secure_aggregation
-        shape = step.num_queries, self.num_classes, plan.requests.chunk_size
+        width = release.width if isinstance(release, Predictions) else None
+        shape = step.num_queries, width or self.num_classes, plan.requests.chunk_size
         total = prediction_bytes(plan.release, *shape, masked=masked)
         has_weights = plan.instance_weights and self.policy.permits_instance_weights
         if step.on_teacher and has_weights and not masked:

@@ -11,7 +11,7 @@ from fedkd.errors import PolicyError, ScenarioError
 from fedkd.federation.privacy.allow_list import NOISY_STATISTICS
 from fedkd.federation.privacy.config import MechanismSpec, sends_only_statistics
 from fedkd.federation.privacy.mechanisms.base import SharesBudget
-from fedkd.federation.releases import CLASS_SUMS, TOPIC_STATISTICS, WORD_ANSWERS, WORDS
+from fedkd.federation.releases import CLASS_SUMS, WORDS
 from fedkd.generators import GENERATORS
 
 
@@ -192,18 +192,38 @@ def choose_cell_repair(draft: Draft[ClassificationTables]) -> None:
         draft.choose("data.on_bad_cells", "repair", reason, "privacy.epsilon")
 
 
-def choose_documents(draft: Draft[TopicTables]) -> None:
-    """Declare the statistics of word queries, and treat no document as public by default."""
+def choose_documents(draft: Draft[TopicTables]) -> bool:
+    """Return whether a topic scenario has public documents. None is public unless it says so.
+
+    Raises:
+        ScenarioError: If the keys that declare them are incomplete, or contradict each other.
+    """
     topics = draft.tables.topics
-    data = draft.tables.data
-    if topics.queries_words:
-        masks_words = draft.privacy.secure_aggregation and topics.vocabulary.strategy != "public"
-        draft.release(*(TOPIC_STATISTICS if masks_words else (WORD_ANSWERS,)))
-    if data.transfer.from_ is not None:
-        return
-    # Only a deployment can lack a test set. Its source then serves no other purpose.
-    takes_documents = (topics.public_fraction or not data.has_test_set) and data.has_source
-    if takes_documents or not topics.queries_words:
-        draft.choose("data.transfer.from_", "train", "these settings need public documents")
-    else:
-        draft.choose("data.transfer.from_", "synthetic", "word queries need no public document")
+    transfer = draft.tables.data.transfer
+    declared = {
+        "data.transfer.source": transfer.source,
+        "topics.public_fraction": topics.public_fraction,
+        "topics.centralized": topics.centralized,
+        "data.transfer.max_samples": None if transfer.source else transfer.max_samples,
+    }
+    keys = [key for key, value in declared.items() if value]
+    if len(keys) > 1:
+        message = f"$key and `{keys[0]}` both say which documents are public."
+        hint = "Remove one of the two."
+        raise ScenarioError(
+            message, key=keys[1], value=declared[keys[1]], code="conflict", hint=hint
+        )
+    # On its own, `max_samples` was once the number of pseudo-documents, which disclosed nothing.
+    is_open = transfer.from_ is None and declared["data.transfer.max_samples"]
+    if is_open or (transfer.from_ and not keys):
+        raise ScenarioError(
+            "$key = $value does not say which documents are public.",
+            key="data.transfer.max_samples" if is_open else "data.transfer.from",
+            value=transfer.max_samples if is_open else transfer.from_,
+            code="conflict",
+            hint="Remove [data.transfer] to keep all of them private. Otherwise, name a public "
+            "corpus in `data.transfer.source`, or set `topics.public_fraction`.",
+        )
+    if keys and not transfer.source and transfer.from_ is None:
+        draft.set("data.transfer.from_", "train")
+    return bool(keys)

@@ -8,7 +8,7 @@ from typing import Any
 
 from fedkd.aggregation.config import AggregationConfig
 from fedkd.algorithms.one_shot import OneShot
-from fedkd.app.scenario.algorithm import parse_algorithm, parse_topic_rounds
+from fedkd.app.scenario.algorithm import parse_algorithm
 from fedkd.app.scenario.sections import BaseScenario, ClassificationTables
 from fedkd.errors import FedkdError
 from fedkd.federation.algorithm import Algorithm
@@ -173,7 +173,7 @@ class Settings:
 def _algorithm_so_far(scenario: BaseScenario) -> Algorithm:
     """Return the algorithm of an experiment. Until it asks for anything, that is a single round."""
     if not isinstance(scenario, ClassificationTables):
-        return parse_topic_rounds(scenario.algorithm)
+        return OneShot()  # No rule depends on the rounds of a topic algorithm.
     asked = (parse_algorithm(table) for table in scenario.algorithm if table.name or table.settings)
     return next(asked, OneShot())
 

@@ -8,18 +8,16 @@ from typing import get_args
 from fedkd.app.scenario.compatibility import finders
 from fedkd.app.scenario.compatibility.base import Feature, Settings, Use
 from fedkd.app.scenario.compatibility.finders import aggregation, keys, mechanisms, methods, tables
-from fedkd.app.scenario.sections import TopicTables
 from fedkd.data.config import DEFAULT_TEST_SIZE, SAMPLED_ORIGINS
 from fedkd.federation.multi_round import count_sampled
 from fedkd.federation.privacy.allow_list import is_allowed
 from fedkd.federation.privacy.config import sends_only_statistics
-from fedkd.federation.releases import ARRAY_RELEASES, CLASS_SUMS, TOPIC_STATISTICS
+from fedkd.federation.releases import ARRAY_RELEASES, CLASS_SUMS
 from fedkd.federation.releases.base import Protection
 from fedkd.federation.releases.predictions import Bias, MaskedPredictions, Probabilities
 from fedkd.federation.releases.replies import CodistillationMetrics, TrainingMetrics
 from fedkd.methods.subclass_query import FollowUpKind
 from fedkd.models import MODELS, TrainableModel, is_pretrained, is_trainable
-from fedkd.topics.config import TopicUploadConfig
 
 _TEACHER_MODELS = ("teacher.model", "teacher.override.*.model")
 _OTHER_METHOD = "Use a method that only needs the mean: 'kd', or 'knot' with its default objective."
@@ -35,10 +33,6 @@ def _has_one_teacher_model(settings: Settings) -> bool:
 
 def _has_rounds(settings: Settings) -> bool:
     return settings.algorithm.teacher_rounds.count > 1
-
-
-def _queries_words(settings: Settings) -> bool:
-    return isinstance(settings.scenario, TopicTables) and settings.scenario.topics.queries_words
 
 
 def _has_synthetic_features(settings: Settings) -> bool:
@@ -328,10 +322,7 @@ WEIGHT_AVERAGING = Feature(
 )
 NO_TEST_SET = Feature("a simulation without a test set", finders.missing_test_set)
 CROSS_VALIDATION = Feature("cross-validation", keys("data.cv"))
-UNLABELED = Feature(  # Topic models never need labels.
-    "unlabeled data",
-    keys("data.labeled", where=lambda labeled: not labeled, given=lambda s: bool(s.methods)),
-)
+UNLABELED = Feature("unlabeled data", keys("data.labeled", where=lambda labeled: not labeled))
 LABELED_DATA_OPTIONS = Feature(
     "options that split or relabel a dataset",
     lambda settings: (
@@ -396,57 +387,14 @@ NO_SOURCE = Feature(
 )
 
 # Tasks
-CLASSIFICATION = Feature("classification", lambda s: [Use("", None)] if s.methods else ())
 TOPICS = Feature("topic models", tables("topics"))
-WORD_QUERIES = Feature(
-    "word queries", lambda s: [Use("topics.queries", "words")] if _queries_words(s) else ()
-)
-DOCUMENT_QUERIES = Feature(
-    "document queries",
-    lambda s: (
-        [Use("topics.queries", "documents")] if s.get("topics") and not _queries_words(s) else ()
-    ),
-)
-WORD_STATISTICS = Feature(
-    "the statistics of word queries",
-    keys("privacy.statistics.*.name", where=lambda name: name in TOPIC_STATISTICS),
-)
-LDA_MODEL = Feature(
-    "LDA",
-    keys(
-        *(f"topics.{table}.model" for table in ("student", "teacher", "teacher.override.*")),
-        where=lambda model: model == "lda",
-    ),
-)
-DOCUMENT_OPTIONS = Feature(
-    "options for document queries",
-    lambda settings: (
-        *keys("topics.upload", where=lambda v: v != TopicUploadConfig().model_dump())(settings),
-        *keys("topics.centralized")(settings),
-        *keys("aggregation.max_client_weight", where=lambda weight: weight < 1)(settings),
-        *keys("algorithm.rounds", given=_has_rounds)(settings),
-        *keys(
-            "topics.baselines.*", where=lambda name: name in ("centralized", "centralized-teacher")
-        )(settings),
-    ),
-    remedy="Remove it, or set `topics.queries = 'documents'`.",
-)
-PUBLIC_DOCUMENTS = Feature(
-    "public documents",
-    lambda settings: (
-        *keys("topics.public_fraction")(settings),
-        *keys("topics.vocabulary.strategy", where=lambda name: name == "public")(settings),
-    ),
-    remedy="Remove it, or set `data.transfer.from = 'train'`.",
-)
 CENTRALIZED_TOPICS = Feature("centralized topic distillation", keys("topics.centralized"))
 DOMAIN_PARTITION = Feature(
     "a partition by domain", keys("clients.partition.by", where=lambda by: by == "domain")
 )
 OTHER_ORIGINS = Feature(
-    "a transfer set from another split or a schema",
-    keys(_FROM, where=lambda origin: origin not in ("train", "synthetic")),
-    remedy="Use 'train' or 'synthetic'.",
+    "a transfer set from another split or a generator",
+    keys(_FROM, where=lambda origin: origin != "train"),
 )
 
 # Deployment

@@ -170,7 +170,7 @@ def disclosing_seeds(settings: Settings) -> Iterator[Use]:
     """Find several seeds, if each makes its own selection of training samples public."""
     scenario = settings.scenario
     transfer = scenario.data.transfer
-    is_split = scenario.data.labeled or settings.get("topics.public_fraction")
+    is_split = settings.get("data.labeled") is not False
     is_from_train = transfer.from_ == "train" and not settings.get("data.transfer.source")
     if is_split and is_from_train and len(scenario.seeds) > 1:
         yield Use("seeds", list(scenario.seeds))
@@ -179,8 +179,9 @@ def disclosing_seeds(settings: Settings) -> Iterator[Use]:
 def missing_test_set(settings: Settings) -> Iterator[Use]:
     """Find the key that leaves a simulation without a test set."""
     data = settings.scenario.data
+    is_labeled = settings.get("data.labeled")
     if data.has_source and not (data.has_test_scores or settings.deployed):
-        yield Use("data.test_size", data.test_size) if data.labeled else Use("data.labeled", False)
+        yield Use("data.test_size", data.test_size) if is_labeled else Use("data.labeled", False)
 
 
 def missing_generator(settings: Settings) -> Iterator[Use]:

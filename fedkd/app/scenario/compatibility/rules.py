@@ -177,22 +177,8 @@ _SAMPLED = (
     Rule(f.SERVER_SPLIT, f.NO_SOURCE, "the server needs labels", "Set it to a labeled file."),
 )
 
-_QUERY_WORDS = "Remove it, or set `topics.queries = 'words'`."
 _TOPICS = (
     Rule(f.OTHER_ORIGINS, f.TOPICS, "their public documents come from the training split"),
-    Rule(f.EARLY_STOPPING, f.CENTRALIZED_TOPICS, "it would see the test documents"),
-    Rule(f.DOCUMENT_OPTIONS, f.WORD_QUERIES, "clients reply once, and only the sum is kept"),
-    Rule(f.WORD_STATISTICS, f.CLASSIFICATION, "no topic model would be queried"),
-    Rule(f.LDA_MODEL, f.DOCUMENT_QUERIES, "their loss needs neural models", _QUERY_WORDS),
-    Rule(f.SYNTHETIC, f.DOCUMENT_QUERIES, "they need public documents", _QUERY_WORDS),
-    Rule(
-        f.SECURE_AGGREGATION,
-        f.DOCUMENT_QUERIES,
-        "each teacher's outputs are compressed and aligned separately",
-        _QUERY_WORDS,
-    ),
-    Rule(f.PUBLIC_DOCUMENTS, f.SYNTHETIC, "no document is public then"),
-    Rule(f.NO_TEST_SET, f.TOPICS, "they are evaluated on test documents"),
     Rule(
         f.DOMAIN_PARTITION,
         f.TOPICS,

@@ -1,0 +1,131 @@
+"""Split documents into the words that describe their topics."""
+
+from __future__ import annotations
+
+import html
+import re
+from collections import Counter
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from itertools import chain
+from typing import Any, Self
+
+from fedkd.data.samples import format_truncated
+from fedkd.errors import Notice
+from fedkd.models.training.rare_features import common_terms
+from fedkd.text import find_words
+from fedkd.topics.config import PreprocessingConfig
+
+# Splitting "won't" at its apostrophe would leave "won", which is also a real word. Contractions are
+# therefore removed before a text is split. The stop list covers those typed without an apostrophe.
+_CONTRACTION = re.compile(r"\b\w+n['’´` ]t\b|(?<=\w)['’´`](?:s|d|m|ll|re|ve)\b", re.IGNORECASE)
+_WEB_MARKUP = re.compile(r"https?://\S+|</?[A-Za-z][^<>]{0,200}>")
+_STUMPS = "aren couldn didn doesn hadn hasn isn shouldn wasn weren wouldn"
+_BARE_CONTRACTIONS = "didnt doesnt dont im isnt ive ll thats ve wasnt wont youre"
+MIN_ENGLISH_WORD_LENGTH = 3
+MIN_ENGLISH_SHARE = 0.05  # of such words; in English prose, about a third are stop words
+MIN_CHECKED_WORDS = 500
+MAX_CHECKED_TEXTS = 1000  # per source
+
+
+@dataclass(frozen=True)
+class Documents:
+    """Documents in the two forms that topic models read.
+
+    Attributes:
+        texts: The raw texts, for a sentence encoder.
+        words: The words of each text in order, without stop words.
+        people: The ID of each document's person. If empty, each document is another person's.
+
+    Example:
+        >>> Documents.read(["The EU didn't vote."], PreprocessingConfig()).words
+        [['eu', 'vote']]
+    """
+
+    texts: Sequence[str]
+    words: Sequence[Sequence[str]]
+    people: Sequence[str] = ()
+
+    @classmethod
+    def read(
+        cls, inputs: Sequence[Any], settings: PreprocessingConfig, people: Sequence[str] = ()
+    ) -> Self:
+        """Split raw texts into words. A preprocessed document is a pair of its text and words."""
+        stop_words = _stop_words(settings)
+
+        def split(text: str) -> list[str]:
+            words = (word for word in split_text(text) if word not in stop_words)
+            return [word for word in words if _is_word(word, settings.min_word_length)]
+
+        texts = [item if isinstance(item, str) else item[0] for item in inputs]
+        words = [split(item) if isinstance(item, str) else item[1].split() for item in inputs]
+        return cls(texts, words, people)
+
+    def __len__(self) -> int:
+        return len(self.texts)
+
+    def frequencies(self, min_people: int = 1) -> dict[str, int]:
+        """Return the number of documents with each word that at least ``min_people`` have used."""
+        common = common_terms(self.words, min_people, self.people)
+        counts = Counter(chain.from_iterable(map(set, self.words)))
+        return {word: counts[word] for word in sorted(common)}
+
+    def without_rare_words(self, min_people: int) -> Self:
+        """Return the documents without the words that fewer than ``min_people`` have used."""
+        common = common_terms(self.words, min_people, self.people)
+        words = [[word for word in row if word in common] for row in self.words]
+        return type(self)(self.texts, words, self.people)
+
+
+def split_text(text: str) -> list[str]:
+    """Return the lowercase words of a text, without English contractions, HTML tags or links.
+
+    Example:
+        >>> split_text("They won't say who won, but it's Ada's")
+        ['they', 'say', 'who', 'won', 'but', 'it', 'ada']
+    """
+    return find_words(_CONTRACTION.sub(" ", _WEB_MARKUP.sub(" ", html.unescape(text))))
+
+
+def check_stop_words(
+    settings: PreprocessingConfig, sources: Mapping[str, Sequence[Any]]
+) -> Iterator[Notice]:
+    """Warn about the sources whose raw texts have almost none of the stop words.
+
+    Args:
+        settings: The stop words and the minimum word length.
+        sources: Documents by the name of their source. Preprocessed ones are not checked.
+    """
+    stop_words = _stop_words(settings)
+    is_english = settings.stop_words is True
+    # Short English stop words such as "in" and "de" are common in other languages too. A user's own
+    # list may rightly be narrow, so it only has to match at all.
+    min_length = MIN_ENGLISH_WORD_LENGTH if is_english else 1
+    min_share = MIN_ENGLISH_SHARE if is_english else 0.0
+    unmatched = []
+    for name, texts in sources.items():
+        sampled = [t for t in texts[:: len(texts) // MAX_CHECKED_TEXTS + 1] if isinstance(t, str)]
+        words = [w for text in sampled for w in find_words(text) if _is_word(w, min_length)]
+        num_matches = sum(word in stop_words for word in words)
+        if len(words) >= MIN_CHECKED_WORDS and num_matches <= min_share * len(words):
+            unmatched.append(name)
+    if stop_words and unmatched:
+        text = (
+            f"The {'English' if is_english else 'listed'} stop words match almost no word of "
+            f"{format_truncated(unmatched)}, so function words may fill the topics. List those of "
+            "the texts' language in `topics.preprocessing.stop_words`, or set it to false."
+        )
+        yield Notice(text, code="stop_words_mismatch", sources=unmatched)
+
+
+def _stop_words(settings: PreprocessingConfig) -> set[str]:
+    from sklearn.feature_extraction.text import ENGLISH_STOP_WORDS  # noqa: PLC0415  # slow import
+
+    english = (*ENGLISH_STOP_WORDS, _STUMPS, _BARE_CONTRACTIONS)
+    listed = english if settings.stop_words is True else settings.stop_words or ()
+    return set(find_words(" ".join(listed)))
+
+
+def _is_word(word: str, min_length: int) -> bool:
+    """Return whether a token has a letter and is long enough."""
+    return len(word) >= min_length and any(map(str.isalpha, word))
