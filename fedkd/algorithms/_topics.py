@@ -28,7 +28,12 @@ from fedkd.generators.word_sketch import MAX_CLIENT_WORDS, WordSketch
 from fedkd.models.determinism import single_thread
 from fedkd.topics.clusters import Groups
 from fedkd.topics.config import TopicModelConfig, TopicsConfig
-from fedkd.topics.data.vocabulary import MAX_WORD_BYTES, Vocabulary, select_vocabulary
+from fedkd.topics.data.vocabulary import (
+    MAX_WORD_BYTES,
+    Vocabulary,
+    check_overlap,
+    select_vocabulary,
+)
 from fedkd.topics.data.words import Documents
 from fedkd.topics.encoder import MAX_EMBEDDING_DIM, group_documents
 from fedkd.topics.model.network import TopicNetwork
@@ -156,6 +161,8 @@ class TopicAlgorithm(Algorithm):
                 )
                 federation.report(Notice(text, code="incomplete_vocabulary", count=len(counts)))
         public = self.read(federation.queries)
+        for notice in check_overlap(counts if self.needs_queries else {}, public):
+            federation.report(notice)
         select = partial(select_vocabulary, counts, num_private, public, self.topics.vocabulary)
         arrays = federation.once(VOCABULARY, lambda: select().to_arrays())
         federation.send(VOCABULARY, 0, arrays)

@@ -124,6 +124,7 @@ class TopicModel:
 
         A sentence encoder reads the raw text, whatever its words or language. A model without one
         only sees the words of its vocabulary, and gives equal proportions to a text that has none.
+        So does any model to an empty text.
 
         Args:
             texts: Strings, or a DataFrame or Dataset with the text column.
@@ -141,7 +142,9 @@ class TopicModel:
             )
         known = frozenset(self.vocabulary)
         words = [_known_words(text, known) for text in texts]
-        return self.proportions(Documents(list(texts), words))
+        proportions = self.proportions(Documents(list(texts), words))
+        proportions[[not text.strip() for text in texts]] = 1 / self.num_topics
+        return proportions
 
     def predict_proba(self, texts: Iterable[Any]) -> Float64Array:
         """Return the result of :meth:`transform`, under the name that classifiers use."""

@@ -111,6 +111,17 @@ def test_sites_with_ten_three_or_only_wordless_documents_do_not_stop_the_others(
     assert "small_topic_clients" in read_result(result.seeds[0]).warning_codes.values()
 
 
+@pytest.mark.parametrize("themes", [("ice", "elk", "sun", "dune"), ("ice", "tax", "law")])
+def test_public_documents_unlike_the_private_ones_give_a_warning(tmp_path, themes):
+    public = tmp_path / "public.csv"
+    themed_texts(dict.fromkeys(themes, 20), seed=5)[["text"]].to_csv(public, index=False)
+    scenario = of_sites(tmp_path, DISTILLED, PRIVATE | {"data.transfer.source": str(public)})
+    checked = {warning.code for warning in make_plan(scenario).warnings}
+    ran = read_result(run(scenario)).warning_codes.values()
+    for codes in (checked, ran):
+        assert ("unlike_public_documents" in codes) == ("tax" in themes)
+
+
 def test_empty_texts_are_refused_or_dropped(tmp_path):
     sites = themed_sites()
     sites["north"].loc[:2, "text"] = ["", " ", None]

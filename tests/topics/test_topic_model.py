@@ -124,6 +124,12 @@ def test_known_word_with_punctuation_is_not_split():
     assert list(model.predict(["C++", "C!"])) == ["C++", "c"]
 
 
+def test_sentence_encoder_gives_a_topic_to_any_text_but_an_empty_one(tmp_path):
+    bert = write_tiny_bert(tmp_path / "bert", ["a word3 here", "word7"])
+    model = replace(TopicModel(("a", "b"), np.ones(2), np.eye(2), np.eye(2, 32)), encoder=bert)
+    assert [bool(topic) for topic in model.predict(["word7", " ", ""])] == [True, False, False]
+
+
 def test_mismatched_sentence_encoder_is_rejected(tmp_path):
     bert = write_tiny_bert(tmp_path / "bert", ["a word3 here", "word7"])
     student = tmp_path / "student"

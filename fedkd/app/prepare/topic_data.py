@@ -37,7 +37,7 @@ from fedkd.topics.clusters import MIN_GROUP_SIZE
 from fedkd.topics.config import TopicModelConfig, TopicsConfig
 from fedkd.topics.data.corpus import corpus_files, load_corpus
 from fedkd.topics.data.documents import TopicCorpus
-from fedkd.topics.data.vocabulary import Vocabulary, select_vocabulary
+from fedkd.topics.data.vocabulary import Vocabulary, check_overlap, select_vocabulary
 from fedkd.topics.data.words import Documents
 from fedkd.topics.method import parse_topic_methods
 from fedkd.topics.model.settings import teacher_settings
@@ -258,7 +258,8 @@ def check_documents(
     small = [name for name, size in capacity.items() if not size]
     text = f"These clients have {reason}, and add nothing: {format_truncated(small)}."
     notice = Notice(text, code="small_topic_clients", shareable=True, clients=small)
-    return vocabulary, [notice] if small else []
+    unlike = check_overlap(counts if algorithm.needs_queries else {}, public)
+    return vocabulary, [*([notice] if small else []), *unlike]
 
 
 def check_teacher(scenario: TopicScenario, model: TopicModelConfig) -> int:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Self
 
@@ -12,11 +12,12 @@ import regex
 from scipy.sparse import csr_array
 
 from fedkd._utils.arrays import Float32Array, FloatArray, GenericArray
-from fedkd.errors import DataError, ReleaseError
+from fedkd.errors import DataError, Notice, ReleaseError
 from fedkd.topics.config import TOP_WORDS, VocabularyConfig
 from fedkd.topics.data.words import Documents
 
 MAX_WORD_BYTES = 60  # in UTF-8, which takes three bytes per letter in some scripts
+MIN_OVERLAP = 0.5  # Two samples of one corpus share more, even if one has only 100 short texts.
 # Reports and terminals show the topics' words. fedkd's tokenizer never returns these characters,
 # which HTML or Markdown would interpret, or which reorder or separate the text.
 _MARKUP = regex.compile(r"[<>\[\]`|*$\\\s\p{Cc}\p{Bidi_Control}]|://")
@@ -121,3 +122,25 @@ def select_vocabulary(
             hint=f"Raise its `max_df`, or lower its `min_df` and {remedy}.",
         )
     return Vocabulary.of({word: total[word] for word in words[: config.max_size]}, num_documents)
+
+
+def check_overlap(private: Mapping[str, int], public: Documents) -> Iterator[Notice]:
+    """Warn if the public documents use the clients' words too differently to distill on them.
+
+    The overlap is the mass that the two distributions over the clients' common words share, which
+    is 1 minus their total variation distance.
+
+    Args:
+        private: The number of private documents with each word. If it is empty, nothing is known.
+        public: The public documents.
+    """
+    frequencies = public.frequencies()
+    counts = np.array([(count, frequencies.get(word, 0)) for word, count in private.items()])
+    overlap = (counts / np.maximum(counts.sum(axis=0), 1)).min(axis=1).sum() if private else 1
+    if overlap < MIN_OVERLAP:
+        text = (
+            f"The public documents share only {overlap:.0%} of the clients' word distribution, so "
+            "the student will miss their themes. Use more or more similar public documents, or set "
+            "`algorithm.name = 'topic-clusters'`, which needs none."
+        )
+        yield Notice(text, code="unlike_public_documents")
