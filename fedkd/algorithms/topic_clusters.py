@@ -23,15 +23,19 @@ import numpy as np
 from numpy.typing import NDArray
 
 from fedkd.algorithms import Facts, Federation, Site, Step, Sums, TopicAlgorithm, Values
-from fedkd.errors import DataError, Notice
+from fedkd.errors import DataError, Notice, ReleaseError
 from fedkd.topics.clusters import ROUNDS, fit_centers, num_centers, rank_words
 from fedkd.topics.config import TopicModelConfig
 from fedkd.topics.data.vocabulary import Vocabulary
 from fedkd.topics.data.words import Documents
-from fedkd.topics.encoder import group_documents
+from fedkd.topics.encoder import check_summable, group_documents
 from fedkd.topics.topic_model import TopicModel
 
 Array = NDArray[np.float64]
+_EMBEDDINGS = (
+    "sentence embeddings of whole private texts, with their rare words. The server can test "
+    "whether a text that it guesses is among them"
+)
 _GROUPS = (
     "The client joins its documents into fixed groups of at least five people, and only adds whole "
     "groups. By its choice of centers, the server can isolate one group, but no smaller set. "
@@ -52,7 +56,7 @@ class TopicClusters(TopicAlgorithm):
     def schedule(self, facts: Facts) -> Iterator[Step]:
         """List the common words, sum the vectors in each round, and finally count the words."""
         yield from self.vocabulary_steps(facts)
-        vectors = "sentence embeddings" if self.topics.encoder else "TF-IDF vectors"
+        vectors = _EMBEDDINGS if self.topics.encoder else "TF-IDF vectors of private documents"
         for index in range(1, ROUNDS + 1):
             count = num_centers(index, self.topics.num_topics)
             yield Step(
@@ -60,7 +64,7 @@ class TopicClusters(TopicAlgorithm):
                 index,
                 self.sum_vectors,
                 Sums({"sums": (count, self.width)}, max_norm=1, content="embeddings"),
-                reveals=f"sums of the {vectors} of private documents. {_GROUPS}",
+                reveals=f"sums of the {vectors}. {_GROUPS}",
                 inputs={
                     "vocabulary": self.vocabulary_input(),
                     "centers": self.centers_input(index, count),
@@ -72,7 +76,7 @@ class TopicClusters(TopicAlgorithm):
             "topic_word_counts",
             ROUNDS + 1,
             self.count_words,
-            Sums({"counts": shape}, max_norm=shape[1] ** 0.5, precision=1),
+            Sums({"counts": shape}, max_norm=shape[1] ** 0.5, precision=1, check=_check_counts),
             reveals=f"how many private documents of each topic contain each common word. {_GROUPS}",
             inputs={
                 "vocabulary": self.vocabulary_input(),
@@ -83,6 +87,7 @@ class TopicClusters(TopicAlgorithm):
 
     def sum_vectors(self, site: Site, vocabulary: Values, centers: Values) -> dict[str, Array]:
         """Client step: sum the vectors nearest to each center, shape (num_centers, width)."""
+        check_summable(self.topics.encoder)
         sums = self.groups(site, vocabulary).sum_vectors(centers["centers"])
         return {"sums": _pad(sums, self.width)}
 
@@ -106,7 +111,7 @@ class TopicClusters(TopicAlgorithm):
         centers = fit_centers(summed, num_topics, self.width, federation.seed)
         self.send_centers(federation, ROUNDS + 1, centers)
         counts = federation.sum("topic_word_counts", ROUNDS + 1)["counts"]
-        model = self.describe(vocabulary, centers, counts[:, : len(vocabulary)].clip(min=0))
+        model = self.describe(vocabulary, centers, counts[:, : len(vocabulary)])
         if model is None:
             raise DataError(
                 "No topic has any words, since no client has five documents with common words.",
@@ -154,6 +159,11 @@ class TopicClusters(TopicAlgorithm):
         centers = fit_centers(lambda _, c: groups.sum_vectors(c), self.topics.num_topics, dim, seed)
         counts = groups.members(centers) @ vocabulary.count(documents.words).sign()
         return self.describe(vocabulary, centers, counts.toarray())
+
+
+def _check_counts(values: Values, num_samples: int, num_clients: int) -> None:
+    if (values["counts"] < 0).any():
+        raise ReleaseError("$key has negative values.", key="counts")
 
 
 def _pad(values: Array, width: int) -> Array:

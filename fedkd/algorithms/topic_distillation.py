@@ -117,7 +117,8 @@ class TopicDistillation(TopicAlgorithm):
                 partial(self.predict_words, temperature),
                 Predictions(range(facts.num_queries), width=self.topics.vocabulary.max_size),
                 reveals="the teacher's word distribution for each public document, which shows the "
-                "top words of its topics, and which of the server's words the client has",
+                "top words of its topics, and which of the server's words the client has. With a "
+                "tiny vocabulary, the server can work out which of its words share a document",
                 individual=True,
             )
         if any(method.wasserstein_weight(facts.num_clients) for method in self.methods):

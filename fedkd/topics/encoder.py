@@ -9,6 +9,7 @@ import numpy as np
 from scipy.sparse import csr_array
 
 from fedkd._utils.arrays import Float64Array
+from fedkd.errors import ModelError
 from fedkd.topics.clusters import Groups, Vectors, form_groups, membership, unit
 from fedkd.topics.data.vocabulary import Vocabulary
 from fedkd.topics.data.words import Documents
@@ -41,6 +42,26 @@ def embed_texts(encoder: str, texts: Sequence[str], cache_dir: Path | None = Non
     if width > MAX_EMBEDDING_DIM:
         vectors = vectors @ np.eye(MAX_EMBEDDING_DIM)[np.arange(width) % MAX_EMBEDDING_DIM]
     return unit(vectors)
+
+
+def check_summable(encoder: str | None) -> None:
+    """Raise ``ModelError`` for a static encoder, whose summed embeddings can be taken apart.
+
+    Such an embedding is a sum of known token vectors, times a factor that depends on the text.
+    Least squares recovers a group's tokens, rare ones included, and the factors sort them by text.
+    """
+    from fedkd.models.hf.sentence_encoder import (  # noqa: PLC0415  # imports PyTorch
+        open_sentence_encoder,
+    )
+
+    if encoder and open_sentence_encoder(encoder).is_static:
+        raise ModelError(
+            "$key is the static encoder $value, whose sums would reveal each document's words.",
+            key="topics.encoder",
+            value=encoder,
+            hint="Remove it to use TF-IDF, or name a transformer such as "
+            "'sentence-transformers/all-MiniLM-L6-v2'.",
+        )
 
 
 def vectorize(

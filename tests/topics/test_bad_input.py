@@ -2,15 +2,20 @@
 
 from __future__ import annotations
 
+import numpy as np
 import pandas as pd
 import pytest
 
+from fedkd.algorithms import Facts
+from fedkd.algorithms.topic_clusters import TopicClusters
 from fedkd.app.run.runner import run_scenario
 from fedkd.app.run.task_type import make_plan
-from fedkd.errors import DataError, FedkdError
+from fedkd.errors import DataError, FedkdError, ReleaseError
 from fedkd.results.seed_result import read_result
+from fedkd.topics.data.words import split_text
 from tests.end_to_end.small import run
 from tests.errors import raises
+from tests.models.tiny_model2vec import save_model2vec
 from tests.scripts import random_texts
 from tests.topics.small_run import ALGORITHMS, DISTILLED, of_sites, themed_sites, themes_of, trained
 from tests.topics.synthetic import themed_texts
@@ -120,6 +125,27 @@ def test_public_documents_unlike_the_private_ones_give_a_warning(tmp_path, theme
     ran = read_result(run(scenario)).warning_codes.values()
     for codes in (checked, ran):
         assert ("unlike_public_documents" in codes) == ("tax" in themes)
+
+
+def test_static_encoder_is_refused_where_its_sums_would_leave_a_client(tmp_path, monkeypatch):
+    encoder = {"topics.encoder": save_model2vec(tmp_path / "static")}
+    make_plan(of_sites(tmp_path, DISTILLED, encoder))
+    with raises(FedkdError, key="topics.encoder"):
+        make_plan(of_sites(tmp_path, encoder))
+    monkeypatch.setattr("fedkd.app.prepare.topic_data.check_summable", lambda _: None)
+    with pytest.raises(FedkdError, match="static encoder"):  # The clients refuse it themselves.
+        run(of_sites(tmp_path, encoder))
+
+
+def test_overlong_character_reference_is_no_word():
+    assert split_text(f"caf&#233; &#{'1' * 5000}; open") == ["café", "open"]
+
+
+def test_negative_word_counts_are_refused():
+    *_, step = TopicClusters().schedule(Facts(1, 0))
+    step.release.check({"counts": np.zeros((2, 2))}, 9, 1)
+    with raises(ReleaseError, key="counts"):
+        step.release.check({"counts": -np.eye(2)}, 9, 1)
 
 
 def test_empty_texts_are_refused_or_dropped(tmp_path):

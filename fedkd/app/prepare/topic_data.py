@@ -39,6 +39,7 @@ from fedkd.topics.data.corpus import corpus_files, load_corpus
 from fedkd.topics.data.documents import TopicCorpus
 from fedkd.topics.data.vocabulary import Vocabulary, check_overlap, select_vocabulary
 from fedkd.topics.data.words import Documents
+from fedkd.topics.encoder import check_summable
 from fedkd.topics.method import parse_topic_methods
 from fedkd.topics.model.settings import teacher_settings
 
@@ -220,6 +221,7 @@ def check_documents(
     """
     topics = scenario.topics
     algorithm = topic_algorithm(scenario)
+    check_summable(None if algorithm.trains_networks else topics.encoder)
     counts: Counter[str] = Counter()
     capacity = {}  # the number of groups, or of a teacher's topics, that a client has enough for
     for index, client in enumerate(federation.clients):

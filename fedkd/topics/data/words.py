@@ -20,6 +20,7 @@ from fedkd.topics.config import PreprocessingConfig
 # therefore removed before a text is split. The stop list covers those typed without an apostrophe.
 _CONTRACTION = re.compile(r"\b\w+n['’´` ]t\b|(?<=\w)['’´`](?:s|d|m|ll|re|ve)\b", re.IGNORECASE)
 _WEB_MARKUP = re.compile(r"https?://\S+|</?[A-Za-z][^<>]{0,200}>")
+_LONG_ENTITY = re.compile(r"&#\d{8,};?")  # no character, and `html.unescape` can fail on it
 _STUMPS = "aren couldn didn doesn hadn hasn isn shouldn wasn weren wouldn"
 _BARE_CONTRACTIONS = "didnt doesnt dont im isnt ive ll thats ve wasnt wont youre"
 MIN_ENGLISH_WORD_LENGTH = 3
@@ -84,7 +85,8 @@ def split_text(text: str) -> list[str]:
         >>> split_text("They won't say who won, but it's Ada's")
         ['they', 'say', 'who', 'won', 'but', 'it', 'ada']
     """
-    return find_words(_CONTRACTION.sub(" ", _WEB_MARKUP.sub(" ", html.unescape(text))))
+    text = html.unescape(_LONG_ENTITY.sub(" ", text))
+    return find_words(_CONTRACTION.sub(" ", _WEB_MARKUP.sub(" ", text)))
 
 
 def check_stop_words(

@@ -31,6 +31,7 @@ from fedkd.app.deploy.approval.sizes import (
     network_size,
     text_length,
 )
+from fedkd.app.prepare.topic_data import encoder_names
 from fedkd.app.scenario.config import AnyScenario, Scenario, TopicScenario
 from fedkd.data.types.image import Images
 from fedkd.data.types.table import TableRows, to_data_schema
@@ -45,7 +46,8 @@ from fedkd.federation.schedule import Admission, Schedule, Step
 from fedkd.models import parse_model
 from fedkd.models.hf.transformer import Transformer
 from fedkd.models.vision.backbone import EVAL_BATCH_SIZE, BackboneModel
-from fedkd.topics.clusters import MIN_GROUP_SIZE
+from fedkd.topics.clusters import MAX_BLOCK_SIZE, MIN_GROUP_SIZE
+from fedkd.topics.encoder import MAX_EMBEDDING_DIM
 
 _TYPICAL_BACKBONE_IMAGE_SIZE = 224
 _BATCH_PIXEL_BYTES = 100  # three float copies of an RGB pixel, and the first layer's activations
@@ -308,7 +310,10 @@ def _topic_demands(
         step.release for step in scenario.plan.schedule(public.class_names, public.transfer)
     ]
     sizes = [release.num_values for release in releases if isinstance(release, Sums)]
-    largest = max(*sizes, num_words * len(documents), num_words * num_private // MIN_GROUP_SIZE)
+    width = max(num_words, MAX_EMBEDDING_DIM if encoder_names(topics) else 0)
+    # Forming the groups compares all pairs of documents in a block, at half the bytes of an output.
+    pairs = min(num_private, MAX_BLOCK_SIZE) ** 2 // 2
+    largest = max(*sizes, width * len(documents), width * num_private // MIN_GROUP_SIZE, pairs)
     yield CostItem(
         "the vectors over the words", "topics.vocabulary.max_size", OUTPUT_BYTES * largest
     )
