@@ -127,7 +127,6 @@ CASES = {
         for setting, changes in TEXT_SETTINGS.items()
         for task, title in TEXT_TASKS.items()
     },
-    "lelp/clinc150": Case("`lelp-clinc150`", "lelp-clinc150"),
     "lelp/sst2": Case("`lelp-sst2`", "lelp-sst2"),
 }
 # The cases in each table of a page, by the table's marker. A page plots its first table.
@@ -138,7 +137,7 @@ PAGES = {
     },
     "lelp": {
         **{name: tuple(f"lelp/{name}/{task}" for task in TEXT_TASKS) for name in TEXT_SETTINGS},
-        "one-shot": ("lelp/clinc150", "lelp/sst2"),
+        "one-shot": ("lelp/sst2",),
     },
 }
 
