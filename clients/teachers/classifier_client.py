@@ -175,8 +175,7 @@ class ClassifierClient:
         dtype = value_dtype(client.config.encoding)
         pretrained = get_pretrained_teacher(client)
         if pretrained is not None:
-            is_allowed = client.policy.allows(PRETRAINED_EMBEDDINGS, deployed=True)
-            if client.config.deployed and not is_allowed:
+            if not client.policy.allows(PRETRAINED_EMBEDDINGS, deployed=client.config.deployed):
                 raise hidden_layers_error(client)
             # Simulated clients share such a teacher's outputs, but each seeds its own subclasses.
             key = f"{key}-{digest(client.config.name)}"

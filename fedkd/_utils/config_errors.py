@@ -205,6 +205,7 @@ def _invalid_value(group: Sequence[ErrorDetails], key: str, annotation: Any) -> 
             hint = f"Set its keys, such as `{example}`. Valid keys are: {', '.join(keys)}."
     else:
         suggestion = suggest(str(value), _literal_values(annotation))
+        hint = UPGRADE_HINT if _literal_values(annotation) and not suggestion else None
     message = f"$key must be {requirement}, but it is $value."
     return ScenarioError(
         message, key=key, value=value, code="invalid_value", suggestion=suggestion, hint=hint

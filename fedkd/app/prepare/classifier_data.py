@@ -47,7 +47,8 @@ from fedkd.data.types.base import Inputs
 from fedkd.data.types.spec import InputSpec
 from fedkd.errors import ModelError, Notice, ScenarioError, rescope_error_key
 from fedkd.federation.client_config import LABELED_FILE
-from fedkd.federation.privacy.config import get_mechanism
+from fedkd.federation.privacy.allow_list import PRETRAINED_EMBEDDINGS
+from fedkd.federation.privacy.config import PrivacyConfig, get_mechanism
 from fedkd.federation.privacy.policy import write_policy
 from fedkd.federation.run_directory import RunDirectory
 from fedkd.losses.subclass.assignment import SubclassConfig
@@ -186,6 +187,7 @@ def build_federation(
             table,
             names,
             student,
+            privacy=scenario.plan.privacy,
             num_classes=num_classes,
             quorum=quorum,
             samples=longest_samples(inputs),
@@ -358,6 +360,7 @@ def _check_last_layers(
     names: Sequence[str],
     student: TrainableModel,
     *,
+    privacy: PrivacyConfig,
     num_classes: int,
     quorum: int,
     samples: Inputs,
@@ -369,6 +372,12 @@ def _check_last_layers(
             errors: dict[int, ModelError] = {}
             for index, teacher in enumerate(teachers):
                 error = follow_up_error(teacher, method, split, num_classes, samples)
+                policy = privacy.for_client(index, names[index])
+                is_allowed = policy.allows(PRETRAINED_EMBEDDINGS, deployed=False)
+                if isinstance(teacher, PretrainedTeacher) and not (error or is_allowed):
+                    message = f"$key is pretrained, so {method.key!r} needs a further consent."
+                    hint = f"Allow {PRETRAINED_EMBEDDINGS!r} in `privacy.allow`, or use `kd`."
+                    error = ModelError(message, key="model", value=teacher.model, hint=hint)
                 if error:
                     errors[index] = error
             if len(teachers) - len(errors) < quorum:

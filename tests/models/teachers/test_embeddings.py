@@ -18,7 +18,7 @@ from transformers import (
 )
 
 import fedkd
-from fedkd.errors import ModelError
+from fedkd.errors import FedkdError, ModelError
 from fedkd.models.teachers.frozen import FrozenTeacher
 from fedkd.models.teachers.text_classifier import TextClassifier
 from tests.errors import raises
@@ -115,6 +115,20 @@ def test_fit_teaches_with_a_pretrained_classifier(model):
     options = {"teachers": "model", "student": STUDENT, "method": LELP, "overrides": overrides}
     result = fedkd.fit([FRAME[:30], FRAME[30:]], "label", text="text", **options)
     assert len(released(result, "subclasses")) == 2
+
+
+@pytest.mark.parametrize(
+    "allow", [["defaults", "-pretrained_embeddings"], ["predictions", "embeddings"]]
+)
+def test_simulated_policy_must_allow_a_pretrained_teachers_embeddings(model, allow, monkeypatch):
+    with raises(ModelError, key="teacher.model"):
+        fedkd.plan(scenario(), {"privacy.allow": allow}, teachers="model")
+    advised = [allow[0], "embeddings", "pretrained_embeddings"]
+    fedkd.plan(scenario(), {"privacy.allow": advised}, teachers="model")
+    monkeypatch.setattr("fedkd.app.prepare.classifier_data._check_last_layers", lambda *_, **k: 0)
+    with pytest.raises(FedkdError):  # The clients refuse it themselves.
+        fedkd.run(scenario(), {"privacy.allow": allow}, teachers="model")
+    assert not list(Path().rglob("subclasses-*.npy"))
 
 
 def test_check_refuses_a_teacher_without_embeddings(model):
