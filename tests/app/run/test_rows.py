@@ -204,8 +204,9 @@ def test_setting_that_one_row_reads_is_accepted(tmp_path):
 def test_offline_paper_example_beats_its_control(tmp_path, name, metric, sign):
     scenario = fedkd.load_scenario(f"{name}-synthetic", [f"run.output_dir={tmp_path}"])
     scenario = scenario.model_copy(update={"method": scenario.method[:2]})
-    gains = []
-    for folder in fedkd.run(scenario).seeds:  # In a single seed, LELP may fall back to its control.
-        paper, control, *_ = read_result(folder).methods.values()
-        gains.append(sign * (paper[metric] - control[metric]))
-    assert min(gains) >= 0 and max(gains) > 0
+    results = [read_result(folder) for folder in fedkd.run(scenario).seeds]
+    assert not all(result.fallbacks for result in results)
+    for result in results:
+        paper, control, *_ = result.methods.values()
+        gain = sign * (paper[metric] - control[metric])
+        assert gain == 0 if result.fallbacks else gain > 0  # LELP may deliver the control itself.
