@@ -22,7 +22,8 @@ def student(brief_run):
 
 def test_copy_keeps_predictions_and_records_but_no_test_predictions(brief_run, tmp_path):
     source = shutil.copytree(brief_run.root / "student", tmp_path / "source")
-    (source / "README.md").write_text("Trained without DP.")
+    card = (source / "README.md").read_text()
+    (source / "README.md").write_text(card.replace("\n## ", "\nTrained without DP.\n\n## ", 1))
     assert (source / "predictions.npz").exists()
     student = fedkd.load_student(source)
     source = source.rename(tmp_path / "gone")

@@ -36,7 +36,9 @@ CLIENTS = {"count": 3, "partition": {"by": "iid"}}
 # A client plugin that keeps the teacher training for as long as the file `hold` exists.
 HOLD_TRAINING = """
 import pathlib, time
-from clients.teachers.classifier_client import ClassifierClient
+from fedkd.app.engines.apps import import_app_module
+
+ClassifierClient = import_app_module("clients.teachers.classifier_client").ClassifierClient
 
 def train(self, original=ClassifierClient.train):
     while pathlib.Path("hold").exists():

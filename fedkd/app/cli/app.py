@@ -19,7 +19,6 @@ import typer.core
 import typer.main
 
 from fedkd import __version__
-from fedkd._utils.files import display_path
 from fedkd._utils.garbage_collection import tune_gc
 from fedkd._utils.logs import configure_logging
 from fedkd._utils.progress import LogFunction, disable_progress, spinner
@@ -120,6 +119,7 @@ def run(
             submitted = run_remote(scenario, server, ca, token, log=log)
         typer.echo("\n".join(f"result   {path} (in the server directory)" for path in submitted))
         return
+    from fedkd._utils.files import display_path
     from fedkd.app.run.integrity import report_corruption
     from fedkd.app.run.reuse import describe_reuse
     from fedkd.app.run.run_result import run_warnings
@@ -149,6 +149,7 @@ def redistill(
 ) -> None:
     """Distill new students from a finished run's stored releases, contacting no client."""
     typer.echo(f"distilling from {run_folder}")
+    from fedkd._utils.files import display_path
     from fedkd.app.run.integrity import report_corruption
     from fedkd.app.run.redistill import redistill_run
     from fedkd.app.run.task_type import get_task

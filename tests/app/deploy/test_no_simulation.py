@@ -57,5 +57,5 @@ def test_deployed_client_serves_requests_without_loading_simulation_code(tmp_pat
 
     _, training, predictions = result["replies"]
     assert "metrics" in training and ARRAYS in predictions
-    assert "clients.app" in result["modules"]
+    assert "fedkd._apps.clients.app" in result["modules"]
     assert not [name for name in result["modules"] if "clients.simulation" in name]

@@ -78,7 +78,7 @@ def test_results_are_reused_only_for_equal_data(capsys):
     capsys.readouterr()
     again = fedkd.run(BASE, {"data.source": FRAME.copy(), "seeds": [1]})
     assert (first.reused_seeds, again.reused_seeds) == ((), (1,))
-    assert str(first.folder) in capsys.readouterr().err
+    assert str(first.folder.relative_to(Path.cwd())) in capsys.readouterr().err
     nll = [read_json(seed.result)["methods"]["cross-entropy"]["nll"] for seed in first.seeds]
     assert first.metrics.nll["cross-entropy"] == pytest.approx(np.mean(nll))
     assert again.metrics.nll["cross-entropy"] == nll[1]
