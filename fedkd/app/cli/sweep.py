@@ -7,7 +7,6 @@ from typing import Annotated
 
 import typer
 
-from fedkd._utils.files import display_path
 from fedkd._utils.progress import LogFunction, disable_progress
 from fedkd.app.cli.arguments import Overrides, Quiet, ScenarioFile
 
@@ -26,6 +25,7 @@ def sweep(
     """Compare a grid of settings, or plot each method against the privacy budget."""
     log: LogFunction = (lambda line: None) if quiet else typer.echo
     log(f"sweeping {file}")  # Give feedback before the slow imports.
+    from fedkd._utils.files import display_path
     from fedkd.app.run.run_result import run_warnings
     from fedkd.app.sweep.page import print_sweep_table
     from fedkd.app.sweep.privacy import print_curves
