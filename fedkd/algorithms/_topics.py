@@ -141,7 +141,7 @@ class TopicAlgorithm(Algorithm):
 
     def list_words(self, site: Site) -> dict[str, Int64Array]:
         """Client step: put the most frequent words and their document frequencies in a sketch."""
-        counts = self.common_documents(site).frequencies()
+        counts = self.read(site.data.inputs, site.data.groups).frequencies(self.min_people(site))
         words = sorted(counts, key=lambda word: (-counts[word], word))
         return {"sketch": _plan_sketch(site.facts).encode(words, counts)}
 

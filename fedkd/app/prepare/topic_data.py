@@ -38,7 +38,7 @@ from fedkd.topics.config import TopicModelConfig, TopicsConfig
 from fedkd.topics.data.corpus import corpus_files, load_corpus
 from fedkd.topics.data.documents import TopicCorpus
 from fedkd.topics.data.vocabulary import Vocabulary, check_overlap, select_vocabulary
-from fedkd.topics.data.words import Documents
+from fedkd.topics.data.words import Documents, raw_texts
 from fedkd.topics.encoder import check_summable
 from fedkd.topics.method import parse_topic_methods
 from fedkd.topics.model.settings import teacher_settings
@@ -200,7 +200,7 @@ def build_topic_federation(scenario: TopicScenario, split: CorpusSplit, seed: in
     federation = FederatedData(
         split.class_names, None, None, tuple(datasets), split.public, warnings=tuple(warnings)
     )
-    texts = Documents.read(private.inputs, scenario.topics.preprocessing).texts
+    texts = raw_texts(private.inputs)
     return federation.with_coverage(list(check_encoders(encoder_names(scenario.topics), texts)))
 
 

@@ -58,9 +58,8 @@ class Documents:
             words = (word for word in split_text(text) if word not in stop_words)
             return [word for word in words if _is_word(word, settings.min_word_length)]
 
-        texts = [item if isinstance(item, str) else item[0] for item in inputs]
         words = [split(item) if isinstance(item, str) else item[1].split() for item in inputs]
-        return cls(texts, words, people)
+        return cls(raw_texts(inputs), words, people)
 
     def __len__(self) -> int:
         return len(self.texts)
@@ -76,6 +75,16 @@ class Documents:
         common = common_terms(self.words, min_people, self.people)
         words = [[word for word in row if word in common] for row in self.words]
         return type(self)(self.texts, words, self.people)
+
+
+def raw_texts(inputs: Sequence[Any]) -> list[str]:
+    """Return each document's text. A preprocessed document is a pair of its text and words.
+
+    Example:
+        >>> raw_texts(["It rains.", ("Dogs barked.", "dog bark")])
+        ['It rains.', 'Dogs barked.']
+    """
+    return [item if isinstance(item, str) else item[0] for item in inputs]
 
 
 def split_text(text: str) -> list[str]:

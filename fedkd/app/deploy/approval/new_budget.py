@@ -168,9 +168,10 @@ def _document_keys(folder: Path, file: PrivateFile, settings: ClientSettings) ->
     """Return the documents as they are, and as each topic job that the client knows stored them."""
     # These import the topic models, which other clients do not need.
     from fedkd.app.prepare.deployed.topic_setup import read_documents  # noqa: PLC0415
+    from fedkd.topics.data.words import raw_texts  # noqa: PLC0415
 
     inputs = read_documents(file, settings.data)[0].inputs
-    texts = [item if isinstance(item, str) else item[0] for item in inputs]
+    texts = raw_texts(inputs)
     keys = [*inputs.content_keys(), *texts]
     for table in [{}, *_stored_topic_tables(folder)]:
         with suppress(AttributeError, DataError, TypeError):  # The job may never have been valid.

@@ -275,10 +275,6 @@ ESTIMATOR_TEACHERS = Feature(
     "scikit-learn teachers",
     keys("teacher.model", where=_is_estimator, given=_has_one_teacher_model),
 )
-TRANSPORT_TEACHER = Feature(
-    "the transport loss for teachers",
-    keys("teacher.loss", "teacher.override.*.loss", where=lambda loss: loss == "transport"),
-)
 LABEL_SHIFTS = Feature("simulated label shifts", keys("clients.label_shifts"))
 ADVERSARIES = Feature("simulated adversaries", tables("adversary"), MaskedPredictions)
 BACKDOOR = Feature("a backdoor attack", keys("adversary.*.trigger"))
