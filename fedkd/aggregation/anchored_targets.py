@@ -11,7 +11,8 @@ All probabilities here are at the temperature :data:`ANCHOR_TEMPERATURE`.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
+from statistics import median_low
 
 import numpy as np
 
@@ -25,6 +26,10 @@ MIN_RATIO = 0.2  # of a target to the student's probability, since a sum can be 
 # The strict bound on one change, per unit of the client's share of the data.
 MAX_RATIO_PER_SHARE = 5.0
 MAX_NORM_PER_SHARE = 0.5
+# Clipping, which applies by default.
+MIN_CLIENTS_TO_CLIP = 3  # Of two clients that disagree, either could be the dishonest one.
+CLIP_FACTOR = 1.5  # times the median norm
+MIN_CLIP_NORM = 0.05
 _TINY = 1e-300
 
 
@@ -77,6 +82,11 @@ def aggregate_steps(
     longest = np.abs(steps).sum(axis=2).max(axis=1, keepdims=True)
     length = np.abs(step).sum(axis=1, keepdims=True)
     return np.asarray(step * np.minimum(1, longest / length.clip(_TINY)))
+
+
+def clipping_norm(norms: Iterable[float]) -> float:
+    """Return the norm to which the clients' changes are clipped."""
+    return max(CLIP_FACTOR * median_low(norms), MIN_CLIP_NORM)
 
 
 def bound_change(anchor: FloatArray, change: FloatArray, share: float) -> Float64Array:

@@ -46,9 +46,11 @@ from numpy.typing import NDArray
 
 from fedkd.aggregation.anchored_targets import (
     ANCHOR_TEMPERATURE,
+    MIN_CLIENTS_TO_CLIP,
     STEP_SIZE,
     anchored_targets,
     bound_change,
+    clipping_norm,
     query_range,
 )
 from fedkd.aggregation.chunks import iter_chunks, read_teacher
@@ -71,6 +73,7 @@ from fedkd.algorithms import (
     Site,
     Step,
     Sums,
+    Total,
     Values,
     softmax,
     teacher_steps,
@@ -87,7 +90,7 @@ from fedkd.calibration.validation import (
 from fedkd.callbacks import UNANSWERED, RoundMetrics
 from fedkd.errors import ModelError, Notice
 from fedkd.generators.perturbation import COUNT_NOISE
-from fedkd.methods.anchored_rule import AggregationRule, Change, Validation, check_veto
+from fedkd.methods.anchored_rule import AggregationRule, Change, Validation
 from fedkd.models import can_anchor
 from fedkd.models.base import EstimatorModel, TrainableModel
 from fedkd.models.training.divergence import check_divergence
@@ -108,6 +111,11 @@ _TEACHING_REVEALS = (
     "class probabilities of a teacher that is trained from the round's student, which can reveal "
     "as much as a model update, including exact class sizes"
 )
+_DISCARDED = (
+    "The clients' validation discarded the rounds, so the final student is little more than that "
+    "of round 0. Either the rounds did not help, or a client reported false losses."
+)
+MIN_BLEND_WEIGHT = 0.1  # With less of the final blend, the last student counts as discarded.
 _TINY = 1e-300
 
 
@@ -357,6 +365,8 @@ class _Rounds:
     # Student 0's validation sums as reported. Bounded rounds clip all losses around these.
     first_sums: Validation = field(default_factory=dict)
     best: int = 0
+    norms: dict[str, float] = field(default_factory=dict)  # of each client's latest change
+    clipped: dict[str, float] = field(default_factory=dict)  # the factors of the latest round
 
     @property
     def index(self) -> int:
@@ -409,14 +419,22 @@ class _Rounds:
 
         If none of them replies, this reports the end of the rounds and returns None.
         """
-        changes = self._changes(teachers)
-        first = next(changes, None)
-        if first is None:
+        total = self.federation.sum(TEACHING, self.index, teachers)
+        # The replies are read twice, first for their norms, so that only one is in memory at a time.
+        norms = {change.client: change.norm for change in self._changes(total, teachers)}
+        if not norms:
             self.federation.report(RoundMetrics(self.index, self.last, kept=False, note=UNANSWERED))
             self._interrupt(self.best)
             return None
-        pulls = self._pulls(self.roster.fixed_teachers, self._rows)
-        return self._rule.combine(self._anchor(self._rows), chain([first], changes, pulls))
+        pulls = partial(self._pulls, self.roster.fixed_teachers, self._rows)
+        norms |= {pull.client: pull.norm for pull in pulls()}
+        is_masked = len(total.parts) < len(total.clients)
+        self.clipped = {} if is_masked else self._clipping_factors(norms)
+        changes = (
+            change._replace(probs=self.clipped.get(change.client, 1.0) * change.probs)
+            for change in chain(self._changes(total, teachers), pulls())
+        )
+        return self._rule.combine(self._anchor(self._rows), changes)
 
     def distill(self, change: Float64Array) -> RoundStudent:
         """Train the student toward its own predictions plus the result of :meth:`aggregate`."""
@@ -473,9 +491,8 @@ class _Rounds:
         probs = softmax(best)
         if scales := self.history[self.best].scales:
             total = self._rule.total(self.validations[self.best])
-            if self._takes_every_round:
-                for notice in check_veto(self.validations[0], self.validations[self.best]):
-                    self.federation.report(notice)
+            if self._takes_every_round and scales[0] < MIN_BLEND_WEIGHT * sum(scales):
+                self.federation.report(Notice(_DISCARDED, code="rounds_discarded"))
             logits = blend(best, first, scales)
             # Skip the intercepts if the run guards against single clients. They are fitted to the
             # reported class sizes, which a dishonest or biased client would distort.
@@ -552,7 +569,7 @@ class _Rounds:
             }
         self.validations.append(sums)
         loss, scales = self._score(sums) if sums else (None, None)
-        self.history.append(Round(student, loss, teachers, scales))
+        self.history.append(Round(student, loss, teachers, scales, self.clipped))
         return sums
 
     def _score(self, sums: Validation) -> tuple[float | None, Sequence[float]]:
@@ -575,12 +592,23 @@ class _Rounds:
         """Return the student's softened probabilities, from which all changes are measured."""
         return softmax(self._student.logits[rows], ANCHOR_TEMPERATURE)
 
-    def _changes(self, teachers: Collection[str]) -> Iterator[Change]:
-        """Ask for anchored teachers, and yield how each one's probabilities differ from the anchor.
+    def _clipping_factors(self, norms: Mapping[str, float]) -> dict[str, float]:
+        """Return a factor below 1 for each client whose change has too large a norm in this round.
+
+        Clients that were not sampled or did not reply count with their latest norms. Otherwise, a
+        dishonest client could be the median of a round with few replies.
+        """
+        if len(self._rule.trusted(self.federation.members)) < MIN_CLIENTS_TO_CLIP:
+            return {}
+        self.norms |= norms
+        limit = clipping_norm(self.norms.values())
+        return {client: limit / norm for client, norm in norms.items() if norm > limit}
+
+    def _changes(self, total: Total, teachers: Collection[str]) -> Iterator[Change]:
+        """Yield how the probabilities of each anchored teacher differ from the anchor.
 
         Under secure aggregation, the server sees only a sum, so all clients yield a single change.
         """
-        total = self.federation.sum(TEACHING, self.index, teachers)
         anchor = self._anchor(self._rows)
         # Clients round their probabilities to send them. Round the anchor in the same way, or the
         # rounding error would count as a change, and add up over the clients.
@@ -750,6 +778,6 @@ class _Unvalidated(_Rounds):
     ) -> bool:
         """Keep every student, and go on."""
         self.best = self.index
-        self.history.append(Round(student, None, teachers))
+        self.history.append(Round(student, None, teachers, clipped=self.clipped))
         self._report("")
         return True

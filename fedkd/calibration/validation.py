@@ -184,11 +184,6 @@ class ValidationSums:
         posterior = scipy.special.softmax(_LOG_PRIOR - self.losses)
         return float((posterior * _CURRENT).sum()), float((posterior * _FIRST).sum())
 
-    def loss_at(self, scales: Sequence[float]) -> float:
-        """Return the summed held-out loss of the blend with the weights a and b, in nats."""
-        a, b = scales
-        return float(np.interp(a, SCALES, [np.interp(b, SCALES, row) for row in self.losses]))
-
     def negligible_gain(self, client_sizes: Collection[int]) -> float:
         """Return the decrease of :attr:`loss` below which another round is not worth its cost.
 

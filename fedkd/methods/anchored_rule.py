@@ -24,10 +24,6 @@ from fedkd.errors import Notice
 from fedkd.methods.base import Method
 from fedkd.transport.ground_cost import LabelSpace
 
-# A client is named if it costs the others more than both of these, on their held-out samples.
-VETO_FRACTION = 0.5  # of what they would gain from the rounds
-VETO_MIN_LOSS = 1.0  # in nats over all samples; a smaller likelihood ratio is no evidence
-
 Validation = Mapping[tuple[str, ...], ValidationSums]
 """The sums of each client, or of all clients in a secure sum."""
 
@@ -45,6 +41,11 @@ class Change(NamedTuple):
     client: str
     share: float
     probs: Float64Array
+
+    @property
+    def norm(self) -> float:
+        """The root mean square of the queries' L2 norms, divided by the client's share."""
+        return float(np.linalg.norm(self.probs) / (self.share * len(self.probs) ** 0.5))
 
 
 @dataclass(frozen=True)
@@ -149,41 +150,3 @@ class AggregationRule:
         return softmax(
             np.stack([logits.get(name, uniform) for name in clients]), ANCHOR_TEMPERATURE
         )
-
-
-def check_veto(first: Validation, last: Validation) -> Iterator[Notice]:
-    """Name a client whose validation alone has undone rounds that helped the other clients.
-
-    The final soft labels blend the last student with student 0, by the clients' summed losses. One
-    client can therefore take the last student's weight away, or spoil the blend's temperature. It
-    is named rather than overruled, because an honest client with unusual classes reports the same
-    when the rounds have harmed it.
-
-    Args:
-        first: Each client's sums for student 0.
-        last: Each client's sums for the last student.
-    """
-    if len(last) < 2:
-        return
-
-    def others(sums: Validation, group: tuple[str, ...]) -> ValidationSums:
-        return ValidationSums.total(sums[other] for other in last if other != group)
-
-    selected = ValidationSums.total(last.values()).scales
-    costs = {}
-    for group in last:
-        before = others(first, group)
-        after = others(last, group)
-        preferred_loss = after.loss_at(after.scales)
-        gain = before.loss_at(before.scales) - preferred_loss
-        cost = after.loss_at(selected) - preferred_loss
-        if after.loss < before.loss and cost > max(VETO_FRACTION * gain, VETO_MIN_LOSS):
-            costs[group] = cost
-    if costs:
-        group = max(costs, key=costs.__getitem__)
-        text = (
-            f"The validation of {group[0]} alone undid most of what the other clients gained from "
-            "the rounds. Either the rounds harmed this client, or it reported false losses. If you "
-            "do not trust it, run again without it."
-        )
-        yield Notice(text, code="rounds_vetoed", clients=list(group))

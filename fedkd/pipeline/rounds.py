@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from dataclasses import dataclass
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Literal
 
@@ -38,12 +38,14 @@ class Round:
             None if no client validated it.
         teachers: The kind of teachers that predicted, or "none" for the statistics alone.
         scales: The weights of its blend with student 0, or None if no client validated it.
+        clipped: The factor below 1 by which each clipped client's change was multiplied.
     """
 
     student: RoundStudent
     loss: float | None
     teachers: TeacherKind
     scales: Sequence[float] | None = None
+    clipped: Mapping[str, float] = field(default_factory=dict)
 
 
 @dataclass(frozen=True)

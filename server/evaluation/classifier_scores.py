@@ -273,6 +273,7 @@ def describe_student_rounds(
                 "teachers": entry.teachers,
                 "held_out_loss": entry.loss,
                 "scales": entry.scales,
+                "clipped": dict(entry.clipped),
                 "kept": index == outcome.rounds.best,
             }
         )
