@@ -258,18 +258,31 @@ class Client:
         return Perturbation(hashlib.sha256(material).digest())
 
     def release_once(
-        self, request: str, mechanism: str, draw: Callable[[NoiseStream], dict[str, GenericArray]]
+        self,
+        request: str,
+        mechanism: str,
+        draw: Callable[[NoiseStream], dict[str, GenericArray]],
+        *,
+        step: str,
     ) -> tuple[dict[str, GenericArray], str]:
         """Draw a request's noisy arrays once, and return them with the ID of their noise.
 
         Fresh noise on the same values could be averaged away. A deployed client therefore stores
-        the arrays with the teacher, and replays them for the same ``request``. That key must
-        consist of public values, or a replay would show whether the data has changed. A simulation
-        stores nothing, because its seed gives the same noise again.
+        the arrays with the teacher, and replays them for the same ``request``. A simulation stores
+        nothing, because its seed gives the same noise again.
+
+        Args:
+            request: All that the server has chosen. It must consist of public values, or a replay
+                would show whether the data has changed.
+            mechanism: The name of the mechanism.
+            draw: Computes the noisy arrays.
+            step: Names the release within its run. A simulation derives its noise from this, since
+                ``request`` can have hashes of floats, whose last bits depend on the CPU.
         """
-        stream = self.noise_key.stream(request, mechanism)
         if not self.config.deployed:
+            stream = self.noise_key.stream(step, mechanism)
             return draw(stream), stream.name if self.round else ""
+        stream = self.noise_key.stream(request, mechanism)
         file = self.round_dir / RELEASES_DIR / f"{fingerprint([request, mechanism])}.npz"
         if not file.is_file():
             write_arrays(file, draw(stream) | {"origin": np.array(stream.name)})

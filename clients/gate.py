@@ -71,6 +71,7 @@ from fedkd.federation.schedule import Step
 from .accounting import ClientAccountant, teacher_origin
 from .client import Client
 from .declarations import check_arrays, check_release_kind, check_scalars, find_declaration
+from .public_sets import public_fingerprint
 from .student_evaluation import bind_test_set
 
 
@@ -232,7 +233,8 @@ class Gate:
         arrays = dict(release.arrays)
         origin = release.origin
         for name in pending:
-            noisy, noise = self.draw_once(release, name, partial(draw, name))
+            step = repr((release.kind, name, self._set_name(release), release.row_range))
+            noisy, noise = self.draw_once(release, name, partial(draw, name), step=step)
             arrays[name] = noisy[name].astype(arrays[name].dtype)
             origin += noise
         processing = "; ".join([*_steps(release), mechanism.name])
@@ -243,6 +245,8 @@ class Gate:
         release: Release,
         subject: object,
         draw: Callable[[NoiseStream], dict[str, GenericArray]],
+        *,
+        step: str,
     ) -> tuple[dict[str, GenericArray], str]:
         """Draw noisy values if the budget allows it, or replay the earlier ones.
 
@@ -250,6 +254,7 @@ class Gate:
             release: The release that the values are for.
             subject: Public values that identify them within the release, such as an array's name.
             draw: Computes the noisy arrays.
+            step: Names them within the run, as in ``Client.release_once``.
 
         Returns:
             The arrays and the ID of their noise.
@@ -268,7 +273,15 @@ class Gate:
                 self.accountant.reserve(purpose, stop - start)
             return draw(stream)
 
-        return self.client.release_once(purpose, mechanism.name, draw_within_budget)
+        return self.client.release_once(purpose, mechanism.name, draw_within_budget, step=step)
+
+    def _set_name(self, release: Release) -> str:
+        """Name a release's samples. The fingerprint of synthetic ones depends on the CPU."""
+        config = self.client.config
+        is_synthetic = config.sampling is not None and release.transfer_id == public_fingerprint(
+            self.client.folder, config, "transfer"
+        )
+        return "synthetic" if is_synthetic else release.transfer_id
 
     def _declaration(self, release: Release) -> type[Declaration]:
         return find_declaration(release.kind, self.client.full_schedule)

@@ -111,7 +111,7 @@ class StatisticRequest:
         subject: tuple[object, ...] = (self.statistic.model_dump(), key, job)
         if self.budget_share < 1:
             subject += (self.budget_share,)
-        return get_gate(client).draw_once(header, subject, draw)
+        return get_gate(client).draw_once(header, subject, draw, step=header.kind)
 
     def _admit(self) -> None:
         """Raise a ``FedkdError`` for a query that the job does not allow, before computing it."""

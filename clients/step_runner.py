@@ -228,7 +228,8 @@ def _release_sums(site: LocalSite, sums: Sums, session: SecureAggregationClient 
             return draw(stream)
 
         purpose = repr((client.run_name, site.digest, term.noise))
-        return client.release_once(purpose, get_mechanism(client.policy).name, draw_within_budget)
+        mechanism = get_mechanism(client.policy).name
+        return client.release_once(purpose, mechanism, draw_within_budget, step=term.step)
 
     if session is None:
         return term.plain(draw_once)

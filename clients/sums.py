@@ -61,6 +61,11 @@ class Term:
         multiplier = share_noise(mechanism.scale, self.budget_share) if mechanism.unit else 0.0
         return NoiseShare(multiplier, self.declared.sent_sensitivity(self.query))
 
+    @property
+    def step(self) -> str:
+        """The name of the statistic, or of the step and its round."""
+        return f"{self.header.kind}: {self.header.mechanism}"
+
     def plain(self, draw_once: Callable[[Release, Draw], Drawn]) -> Release:
         """Release the term without masks, and with all the noise that the policy requires.
 
@@ -79,7 +84,8 @@ class Term:
         client = self.client.at_round(0)
         terms = session.terms
         purpose = repr((subject, client.run_name, terms.members, terms.tolerance, share))
-        arrays, origin = client.release_once(purpose, "noise share", partial(self._draw, share))
+        draw = partial(self._draw, share)
+        arrays, origin = client.release_once(purpose, "noise share", draw, step=self.step)
         # If two uploads had the same masks but different noise, the server could subtract them to
         # cancel the masks, and learn the difference.
         session.pin("noise", origin)

@@ -28,8 +28,8 @@ MAX_RATIO_PER_SHARE = 5.0
 MAX_NORM_PER_SHARE = 0.5
 # Clipping, which applies by default.
 MIN_CLIENTS_TO_CLIP = 3  # Of two clients that disagree, either could be the dishonest one.
-CLIP_FACTOR = 1.5  # times the median norm
-MIN_CLIP_NORM = 0.05
+CLIP_FACTOR = 1.5  # times the median norm; see benchmarks/reports/clipping.md
+MIN_CLIP_NORM = 0.05  # If most clients have nothing left to teach, the others must not be silenced.
 _TINY = 1e-300
 
 
@@ -85,7 +85,19 @@ def aggregate_steps(
 
 
 def clipping_norm(norms: Iterable[float]) -> float:
-    """Return the norm to which the clients' changes are clipped."""
+    """Return the largest norm that a client's change may have, given those of all clients.
+
+    This is norm clipping (Sun et al., 2019) with a limit that follows the median. Every client has
+    one vote, so a client gains none by overstating its size. Of two middle values the lower one
+    counts, since the higher could be a dishonest client's.
+
+    Args:
+        norms: The norm of each client's change, divided by its share of the data.
+
+    Example:
+        >>> clipping_norm([0.25, 0.5, 0.75, 40.0])
+        0.75
+    """
     return max(CLIP_FACTOR * median_low(norms), MIN_CLIP_NORM)
 
 

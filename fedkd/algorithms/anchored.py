@@ -23,6 +23,10 @@ To validate a student, each client reports its loss on held-out samples for a gr
 weighted sums of the logits of that student and of student 0. The best student's blend gives the
 soft labels from which the final student is distilled.
 
+Before it combines the changes, the server clips any that is much larger than the median, so that
+one dishonest client cannot ruin the student. Under secure aggregation, the server sees only their
+sum, and so cannot clip.
+
 Normally, the rounds stop once the held-out loss no longer falls. There are three exceptions:
 
 - With ``bounded``, which limits each client's influence, all rounds run. Otherwise, one client
@@ -39,6 +43,7 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass, field
 from functools import cached_property, partial
 from itertools import chain
+from operator import itemgetter
 from typing import Any, Literal
 
 import numpy as np
@@ -94,6 +99,7 @@ from fedkd.methods.anchored_rule import AggregationRule, Change, Validation
 from fedkd.models import can_anchor
 from fedkd.models.base import EstimatorModel, TrainableModel
 from fedkd.models.training.divergence import check_divergence
+from fedkd.pipeline.rounds import describe_clipping
 
 Float64Array = NDArray[np.float64]
 FloatArray = NDArray[np.floating[Any]]
@@ -115,6 +121,7 @@ _DISCARDED = (
     "The clients' validation discarded the rounds, so the final student is little more than that "
     "of round 0. Either the rounds did not help, or a client reported false losses."
 )
+STRONG_CLIPPING = 1 / 3  # A smaller factor gets a warning. Mild clipping is common in honest runs.
 MIN_BLEND_WEIGHT = 0.1  # With less of the final blend, the last student counts as discarded.
 _TINY = 1e-300
 
@@ -417,10 +424,12 @@ class _Rounds:
     def aggregate(self, teachers: Collection[str]) -> Float64Array | None:
         """Combine the teachers' departures from the student, shape (num_queries, num_classes).
 
-        If none of them replies, this reports the end of the rounds and returns None.
+        Changes are clipped first. That includes the pulls toward independent teachers, or a client
+        could escape by declining the rounds. If no teacher replies, this reports the end of the
+        rounds and returns None.
         """
         total = self.federation.sum(TEACHING, self.index, teachers)
-        # The replies are read twice, first for their norms, so that only one is in memory at a time.
+        # Read the replies twice, first for their norms, to have only one in memory at a time.
         norms = {change.client: change.norm for change in self._changes(total, teachers)}
         if not norms:
             self.federation.report(RoundMetrics(self.index, self.last, kept=False, note=UNANSWERED))
@@ -486,6 +495,7 @@ class _Rounds:
         The held-out losses give the weights of that student's blend with student 0. Intercepts then
         shift the blend, so that it predicts the class sizes that the clients reported.
         """
+        self._warn_of_clipping()
         best = self.history[self.best].student.logits
         first = self.history[0].student.logits
         probs = softmax(best)
@@ -696,9 +706,23 @@ class _Rounds:
     def _report(self, note: str) -> None:
         index = self.index - 1
         loss = self.history[index].loss
+        if self.clipped:
+            note = f"{note}; clipped {describe_clipping(self.clipped)}".removeprefix("; ")
         self.federation.report(
             RoundMetrics(index, self.last, loss, kept=index == self.best, note=note)
         )
+
+    def _warn_of_clipping(self) -> None:
+        """Name the clients that were clipped strongly, each with its smallest factor."""
+        factors = chain.from_iterable(entry.clipped.items() for entry in self.history)
+        smallest = dict(sorted(factors, key=itemgetter(1), reverse=True))  # The last one stays.
+        if strong := {client: f for client, f in smallest.items() if f < STRONG_CLIPPING}:
+            text = (
+                "Some clients changed the student far more than the others, for their size, so "
+                f"their changes were clipped: {describe_clipping(strong)}. Such a client has "
+                "unusual data or another kind of teacher, or is dishonest."
+            )
+            self.federation.report(Notice(text, code="clipped_clients", clients=sorted(strong)))
 
     def _end_unanswered(self, teachers: TeacherKind) -> None:
         """End the rounds at a student that too few clients validated."""

@@ -55,6 +55,7 @@ class SeedResult:
         warning_codes: The code of each of the ``warnings``, by its text.
         rounds: Metrics of each round. Empty for a single round. Anchored rounds start with student
             0, and name their "teachers", the "held_out_loss" and whether the student was "kept".
+            "clipped" has the factor by which each clipped client's change was multiplied.
         per_class: Per-class precision, recall, F1 and support of each classifier.
         client_evaluation: The student that clients evaluated, its metrics over their test sets,
             and the clients that reported nothing.

@@ -8,6 +8,8 @@ from statistics import fmean
 
 import numpy as np
 
+from fedkd.aggregation.anchored_targets import MIN_CLIENTS_TO_CLIP
+from fedkd.algorithms.anchored import AnchoredRounds
 from fedkd.app.engines.placement import plan_placement
 from fedkd.app.prepare.classifier_data import build_federation
 from fedkd.app.prepare.forecast.client_policies import (
@@ -36,6 +38,7 @@ from fedkd.data.server_data import ServerDataset
 from fedkd.data.transfer import held_out_start
 from fedkd.errors import Notice, add_seed_to_errors
 from fedkd.federation.adversaries import attacks_by_client
+from fedkd.federation.privacy.allow_list import skips_validation
 from fedkd.federation.privacy.config import PrivacyConfig, PrivacyPolicy
 from fedkd.federation.privacy.description import (
     describe_guarantee,
@@ -166,6 +169,7 @@ def dry_run(scenario: Scenario) -> DryRun:
                 for name, error in resolved.refusals.items()
             ),
             *forecast.warnings,
+            *_unprotected_rounds_advice(scenario),
             *describe_deviations(scenario.plan),
             *_bag_of_words_advice(scenario, num_original),
             *(_frozen_student_advice(scenario, federation) if has_teachers else ()),
@@ -215,6 +219,22 @@ def _describe_server(server: ServerConfig | None, data: ServerDataset | None) ->
     )
     if server.pretrain_teachers:
         yield "", f"{num_train} samples are sent to the clients to pretrain their teachers"
+
+
+def _unprotected_rounds_advice(scenario: Scenario) -> Iterator[Notice]:
+    """Warn if neither validation nor clipping limits what one client can do in anchored rounds."""
+    algorithm = scenario.plan.algorithm
+    privacy = scenario.plan.privacy
+    if not (isinstance(algorithm, AnchoredRounds) and skips_validation(privacy.allow)):
+        return
+    has_few_replies = algorithm.num_sampled(scenario.clients.count) < MIN_CLIENTS_TO_CLIP
+    if algorithm.rounds > 1 and (has_few_replies or privacy.secure_aggregation):
+        yield Notice(
+            "One dishonest client can ruin the student. These rounds have no validation, and "
+            f"clipping protects only with at least {MIN_CLIENTS_TO_CLIP} clients per round and "
+            "without secure aggregation. Test the student on labeled data before you use it.",
+            code="unprotected_rounds",
+        )
 
 
 def _bag_of_words_advice(scenario: Scenario, num_transfer: int) -> Iterator[Notice]:

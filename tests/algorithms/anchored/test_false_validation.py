@@ -1,4 +1,4 @@
-"""One client's validation cannot stop bounded rounds, nor undo them without being named."""
+"""One client's validation cannot stop bounded rounds, nor undo them without a warning."""
 
 from __future__ import annotations
 
@@ -7,8 +7,7 @@ import pytest
 
 from clients.site import LocalSite
 from fedkd.algorithms.anchored import VALIDATION
-from fedkd.calibration.validation import SCALES, ValidationSums, held_out_losses
-from fedkd.methods.anchored_rule import check_veto
+from fedkd.calibration.validation import SCALES
 from fedkd.results.seed_result import read_result
 from tests.algorithms.anchored.skewed_federation import (
     accuracy,
@@ -37,7 +36,7 @@ def shared_models(tmp_path_factory, monkeypatch):
 
 @pytest.mark.usefixtures("shared_models")
 @pytest.mark.parametrize("lie", LIES)
-def test_bounded_rounds_survive_a_false_loss_or_name_the_client(tmp_path, monkeypatch, lie):
+def test_bounded_rounds_survive_a_false_loss_or_warn_without_a_name(tmp_path, monkeypatch, lie):
     honest = LocalSite.values
 
     def falsify(site):
@@ -50,27 +49,13 @@ def test_bounded_rounds_survive_a_false_loss_or_name_the_client(tmp_path, monkey
     monkeypatch.setattr(LocalSite, "values", falsify)
     folder = run(skewed(tmp_path, clients={"count": 4}, algorithm={"rounds": 3, "bounded": True}))
     assert kept_round(folder) == 3
-    named = [event["clients"] for event in events(folder, code="rounds_vetoed")]
+    warnings = events(folder, code="rounds_discarded")
     if lie == "only student 0 is good":
-        assert named == [["client-2"]]
+        (warning,) = warnings
+        assert "client-" not in str(warning), "a liar could make any name that of an honest client"
     else:
-        assert not named
+        assert not warnings
         assert accuracy(folder) > round_accuracies(folder)[0] + 0.03
         result = read_result(folder)
         first, *_, last = (record["students"]["cross-entropy"]["nll"] for record in result.rounds)
         assert result.methods["cross-entropy"]["nll"] < (first + last) / 2
-
-
-@pytest.mark.parametrize("lies", [False, True])
-def test_client_that_spoils_the_temperature_is_named(lies):
-    labels = (np.arange(100) < 80).astype(int)
-
-    def sums(probability):
-        logits = (np.log([[1 - p, p]] * 100) for p in (probability, 0.55))
-        losses = held_out_losses(*logits, labels)
-        return ValidationSums(np.array([100.0]), losses, np.zeros(2), np.zeros((2, 2)))
-
-    first, last = ({(name,): sums(p) for name in "abc"} for p in (0.55, 0.8))
-    if lies:
-        last["c",].losses[:] = 100 * LIES["only overconfidence is good"]
-    assert [notice.details["clients"] for notice in check_veto(first, last)] == [["c"]] * lies

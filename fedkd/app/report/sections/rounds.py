@@ -14,6 +14,7 @@ from fedkd.app.report.charts.svg import PANEL_SIZE, TEXT_COLOR, draw_svg
 from fedkd.app.report.layout import SvgFigure
 from fedkd.app.report.parts import render_template
 from fedkd.metrics.intervals import paired_difference
+from fedkd.pipeline.rounds import describe_clipping
 from fedkd.results.formatting import DASH, format_bytes, format_interval
 from fedkd.results.seed_result import SeedResult, kept_round
 
@@ -148,16 +149,17 @@ def _anchored_section(results: Sequence[SeedResult], metric: str) -> str:
             _verdict(record, records),
             *(_format_score(value(record)) for value in columns.values()),
             format_bytes(record.get("bytes", 0)),
+            describe_clipping(record.get("clipped", {})) or DASH,
         )
         for seed, records in runs.items()
         for record in records
     ]
-    scores = map(str.capitalize, columns)
+    header = ["Seed", "Round", "Learned from", "Student", *map(str.capitalize, columns)]
     return render_template(
         "sections/anchored_rounds.html",
         is_validated=is_validated,
         is_refit=results[0].is_refit,
-        header=["Seed", "Round", "Learned from", "Student", *scores, "Sent and received"],
+        header=[*header, "Sent and received", "Clipped"],
         rows=rows,
     )
 
