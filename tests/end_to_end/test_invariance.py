@@ -89,6 +89,7 @@ def student_with(reference, root, **tables):
 
 @pytest.mark.slow
 def test_secure_aggregation_leaves_the_student_nearly_unchanged(reference, tmp_path):
+    """Masks prevent clipping, which changes little with these honest clients."""
     student = student_with(reference, tmp_path, privacy={"secure_aggregation": True})
     assert reference.distance(student) <= TOLERANCE
 

@@ -18,8 +18,10 @@ TRIGGER = "zebra"
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("bounded", "declines"), [(False, False), (True, False), (True, True)])
-def test_backdoor_succeeds_only_without_the_bound(tmp_path, bounded, declines):
+def test_backdoor_succeeds_only_without_the_bound(tmp_path, monkeypatch, bounded, declines):
     """The attacker's texts get the trigger into the queries. It may force an independent round."""
+    # Clipping weakens a trigger that is as frequent as this one, and could hide a broken bound.
+    monkeypatch.setattr("fedkd.aggregation.anchored_targets.CLIP_FACTOR", np.inf)
     table = generate_moods(ColumnNames("text", "label", None))[0]["train"]
     rows = [
         (f"{text} {TRIGGER}" if index % 10 == 0 else text, label, f"site-{index % 10}")

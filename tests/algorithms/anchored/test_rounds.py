@@ -127,7 +127,13 @@ def test_method_without_a_loss_gains_nothing_from_the_first_methods_student(
 
 
 @pytest.mark.slow
-def test_secure_aggregation_gives_the_rounds_of_a_plain_run(plain, secure):
+def test_secure_aggregation_gives_the_rounds_of_a_plain_run_without_clipping(
+    secure, tmp_path, monkeypatch
+):
+    """Clipping needs each client's own change, so it is the one thing that masks take away."""
+    monkeypatch.setattr("fedkd.aggregation.anchored_targets.CLIP_FACTOR", np.inf)
+    plain = run(skewed(tmp_path))
+    assert not any(record["clipped"] for record in read_result(secure).rounds)
     assert held_out_losses(secure) == pytest.approx(held_out_losses(plain), abs=0.005)
     assert round_accuracies(secure) == pytest.approx(round_accuracies(plain), abs=0.01)
     assert accuracy(secure) == pytest.approx(accuracy(plain), abs=0.01)
