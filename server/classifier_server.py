@@ -95,9 +95,9 @@ class ClassificationServer:
         self._trained: set[str] = set()  # the clients whose teachers earlier rounds have distilled
         self._collector: RoundCollector | None = None  # that of the latest round
         self._aggregate: RoundAggregate | None = None  # likewise
-        has_budget = BudgetSplit.read(context.folder.budget_split).num_rounds > 0
+        self._has_budget = BudgetSplit.read(context.folder.budget_split).num_rounds > 0
         is_redistilled = context.folder.origin.is_file()
-        self._skips_steps = is_redistilled or (plan.shares_budget and not has_budget)
+        self._skips_steps = is_redistilled or (plan.shares_budget and not self._has_budget)
         if is_redistilled and context.folder.soft_labels.is_file():
             # `fedkd redistill` has copied the result of the rounds.
             self.pipeline = replace(self.pipeline, soft_labels=np.load(context.folder.soft_labels))
@@ -132,7 +132,18 @@ class ClassificationServer:
         if not self.history:
             raise distill_once_error(self.context)
         self.context.dispatcher.title_prefix = ""
-        return self._with_lineage(self.evaluate(self.history))
+        result = replace(self.evaluate(self.history), algorithm=self._algorithm_that_ran())
+        return self._with_lineage(result)
+
+    def _algorithm_that_ran(self) -> str:
+        """Return the planned algorithm's name, or what the run did if its rounds never started."""
+        plan = self.context.plan
+        if not (plan.has_teachers or plan.trains_in_steps or self._has_budget):
+            return "statistics"
+        has_rounds = self.history[-1].rounds is not None or self.pipeline.soft_labels is not None
+        if plan.has_teachers and plan.algorithm.validates_student and not has_rounds:
+            return "one-shot"
+        return plan.algorithm.name
 
     def _with_lineage(self, result: SeedResult) -> SeedResult:
         """Add the private sample count, which weights this student as a later job's parent.

@@ -107,7 +107,7 @@ SCENARIOS: dict[str, dict[str, Any]] = {
     },
     "published": {
         "teacher": BOW | {"override": [{"clients": [1], "hidden_size": 8}]},
-        "algorithm": [{"name": "feddf"}, {"name": "ds-fl"}],
+        "algorithm": [{"name": "fedmd"}, {"name": "ds-fl"}],
         "method": {},
     },
     "embeddings": {

@@ -108,7 +108,6 @@ ALGORITHMS = Registry(
         "votes": "fedkd.algorithms.votes:PrivateVotes",
         "consensus": "fedkd.algorithms.consensus:ConsensusRounds",
         "fedmd": "fedkd.algorithms.fedmd:FedMD",
-        "feddf": "fedkd.algorithms.feddf:FedDF",
         "ds-fl": "fedkd.algorithms.ds_fl:DSFL",
         "topic-clusters": "fedkd.algorithms.topic_clusters:TopicClusters",
         "topic-distillation": "fedkd.algorithms.topic_distillation:TopicDistillation",

@@ -39,9 +39,20 @@ METHODS = Registry(
 )
 LOSSES_OF_ALGORITHMS = {
     "fedmd": "logit-matching",
-    "feddf": "logit-average",
     "ds-fl": "sharpened-average",
 }
+
+
+def feddf_error(key: str) -> ScenarioError:
+    """Return the error for the name "feddf" in the setting ``key``, with its replacement."""
+    return ScenarioError(
+        "$key is $value, but FedDF averages the clients' weights, which never leave a client here.",
+        key=key,
+        value="feddf",
+        code="removed_name",
+        hint="Its loss is the [[method]] 'logit-average'. For rounds with that loss, name the "
+        "[[algorithm]] 'consensus'.",
+    )
 
 
 def parse_methods(specs: Sequence[MethodSpec]) -> tuple[Method, ...]:
@@ -64,6 +75,8 @@ def parse_methods(specs: Sequence[MethodSpec]) -> tuple[Method, ...]:
         if spec.name.lower() in get_args(BaselineName):
             message = "$key is $value, which does not distill. Put it in a [[baseline]] table."
             raise ScenarioError(message, key=f"{path}.name", value=spec.name)
+        if spec.name == "feddf":
+            raise feddf_error(f"{path}.name")
         if loss := LOSSES_OF_ALGORITHMS.get(spec.name):
             raise ScenarioError(
                 "$key is $value, which is an algorithm.",

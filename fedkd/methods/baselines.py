@@ -1,7 +1,8 @@
 """Baseline distillation methods, which ignore the distances between classes that KNOT uses.
 
-They include the losses of FedMD, FedDF and DS-FL, whose rounds are in :mod:`fedkd.algorithms`. In
-the formulas, p_k is the prediction of teacher k, w_k is its weight, and c is a class.
+They include the losses of FedDF, FedMD and DS-FL. The rounds of the last two are in
+:mod:`fedkd.algorithms`. In the formulas, p_k is the prediction of teacher k, w_k is its weight, and
+c is a class.
 """
 
 from __future__ import annotations

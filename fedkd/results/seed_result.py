@@ -69,7 +69,8 @@ class SeedResult:
         num_augmented: Number of the ``num_transfer`` samples that augmentation derived from others.
         calibration: The temperature of each student, and the sources of it and of the class prior.
         has_teachers: False if students learned from a classifier fitted to the clients' statistics.
-        algorithm_name: The name of the planned algorithm. ``algorithm`` is the one that ran.
+        algorithm: The name of the algorithm that ran. That is "one-shot" if the planned rounds
+            could not start, and "statistics" if the clients sent nothing else.
         trains_in_steps: Whether its own steps did all the learning, without the runtime's teachers.
         is_plugin: Whether it does not ship with fedkd.
         statistics_share: Under DP, the fraction of the budget that a generator's statistics kept.
@@ -111,7 +112,7 @@ class SeedResult:
     num_augmented: int = 0
     calibration: Mapping[str, Mapping[str, Any]] = field(default_factory=dict)
     has_teachers: bool = True
-    algorithm_name: str = ""
+    algorithm: str = ""
     trains_in_steps: bool = False
     is_plugin: bool = False
     statistics_share: float = 1.0
@@ -181,19 +182,6 @@ class SeedResult:
         return models
 
     @property
-    def algorithm(self) -> str:
-        """The name of the algorithm that ran, which the clients' policies can have changed."""
-        if self.is_plugin or self.trains_in_steps:
-            return self.algorithm_name
-        if self.has_private_rounds:
-            return "votes"
-        if not self.has_teachers:
-            return "statistics"
-        if self.has_anchored_rounds:
-            return "anchored"
-        return "consensus" if self.rounds else "one-shot"
-
-    @property
     def num_rounds(self) -> int:
         """The number of rounds in which teachers predicted or records voted, but at least 1."""
         if self.has_private_rounds:
@@ -232,7 +220,7 @@ class SeedResult:
     def stand_in(self) -> str:
         """The students' training signal in place of teachers, if any, as a noun phrase."""
         if self.trains_in_steps:
-            return f"the soft labels of {self.algorithm_name!r}"
+            return f"the soft labels of {self.algorithm!r}"
         return "" if self.has_teachers else "the classifier fitted to the clients’ statistics"
 
     @property
@@ -391,6 +379,7 @@ def read_result(folder: RunDirectory) -> SeedResult:
         )
     if name := values.get("custom_algorithm"):  # fedkd 0.5.0 had one field for all three.
         values |= {"algorithm_name": name, "trains_in_steps": True, "is_plugin": True}
+    values.setdefault("algorithm", values.get("algorithm_name", ""))  # its key in fedkd 0.6.0
     return SeedResult(folder, **{name: values[name] for name in _STORED_FIELDS if name in values})
 
 

@@ -67,7 +67,7 @@ def write_result(result: SeedResult, context: AnyContext) -> None:
         has_teachers=context.plan.has_teachers
         or bool(split.num_rounds)
         or context.plan.trains_in_steps,
-        algorithm_name=algorithm.name,
+        algorithm=result.algorithm or algorithm.name,
         trains_in_steps=context.plan.trains_in_steps,
         is_plugin=not ships_with_fedkd(type(algorithm)),
         statistics_share=split.statistics_share,

@@ -51,7 +51,6 @@ BUILT_IN = [
     (small_topics, set()),
     (clustered_topics, {"masked"}),
     (partial(published, "fedmd"), set()),
-    (partial(published, "feddf"), set()),
     (partial(published, "ds-fl"), {"masked"}),
     (partial(without_student, "fd"), {"masked"}),
     (partial(without_student, "fedproto"), {"masked"}),

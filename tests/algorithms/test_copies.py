@@ -60,8 +60,7 @@ CASES = {
     | {"privacy.epsilon": 8, "data.source": "generated:moods"}
     | BOW,
     "consensus dp-sgd": CONSENSUS | DP_SGD,
-    "fedmd": CONSENSUS,
-    "feddf": CONSENSUS | THREE_CLIENTS | {"algorithm.clients_per_round": 2},
+    "fedmd": CONSENSUS | THREE_CLIENTS | {"algorithm.clients_per_round": 2},
     "ds-fl": CONSENSUS | {"algorithm.samples_per_round": 40},
     "fd": LOCAL,
     "fedproto": LOCAL | {"algorithm.dim": 8},

@@ -84,7 +84,7 @@ def test_student_learns_the_algorithms_labels_and_not_the_generators(tmp_path, m
     def accuracy(name):
         scenario = with_student(tmp_path / name, epochs=30)
         result = fedkd.run(scenario, {"data.source": "generated:digits", "data.max_samples": 400})
-        return result.metrics["accuracy"]["cross-entropy"]
+        return result.metrics["accuracy"]["sharpen"]
 
     assert accuracy("honest") > 0.6
     distill = ClassificationServer.distill

@@ -115,7 +115,7 @@ def test_check_refuses_a_method_that_needs_more_than_those_predictions(method, k
 
 def test_own_soft_labels_replace_those_of_the_teachers(tmp_path):
     result = run(tmp_path, Constant, PUBLIC | {"student.max_steps": 100, "method": "cross-entropy"})
-    probs = np.load(result.seeds[0].student("cross-entropy") / "predictions.npz")["test"]
+    probs = np.load(result.seeds[0].student("Constant") / "predictions.npz")["test"]
     assert (probs.argmax(axis=1) == 1).mean() > 0.95
 
 
@@ -152,7 +152,8 @@ def test_reading_the_teacher_before_it_learns_trains_no_second_one(tmp_path):
     copy = write_copy(tmp_path, "consensus", ("teacher.learn(", f"{reads}; teacher.learn("))
     original = fedkd.run(settings(tmp_path / "original"), changes).seeds[0]
     reading = fedkd.run(settings(tmp_path / "copy"), changes | copy).seeds[0]
-    assert read_result(reading).hashes == read_result(original).hashes
+    hashes = [list(read_result(run).fingerprints.values()) for run in (reading, original)]
+    assert hashes[0] == hashes[1]
     assert ledger_totals(reading) == ledger_totals(original)
 
 

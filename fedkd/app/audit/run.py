@@ -140,7 +140,7 @@ def audit_run(
         stored = read_result(folder)
         if stored.is_plugin or stored.trains_in_steps:
             message = "The audit has no attack on the steps of the algorithm $value."
-            raise DataError(message, value=stored.algorithm_name, code="no_attack")
+            raise DataError(message, value=stored.algorithm, code="no_attack")
         log(str(folder.root))
         result = audit_seed(folder, max_samples, num_seeds=len(folders))
         write_json(folder.root / AUDIT_FILE, result.to_dict())

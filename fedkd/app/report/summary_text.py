@@ -281,7 +281,8 @@ def overview_rows(results: Sequence[SeedResult], summary: Summary) -> list[list[
             for name in overview_metrics(summary)
         )
         traffic = [DASH] * 3 if cost is None else [f"{cost[0]:g}", *map(format_bytes, cost[1:])]
-        if row.is_method and len(set(algorithms.values())) > 1:
+        differs = len(set(algorithms.values())) > 1
+        if row.is_method and differs and algorithms[row.name] != row.name:
             traffic[0] = f"{algorithms[row.name]} {traffic[0]}"
         rows.append([row.label, *scores, *traffic, format_epsilon(row.epsilon)])
     return rows

@@ -71,7 +71,10 @@ def redistill_run(
         message = "Only classifiers can be distilled again, but this run has a $key table."
         hint = "Use `fedkd run`. To compare several students in one run, list them as [[method]]."
         raise ScenarioError(message, key="topics", code="topic_model", hint=hint)
-    if isinstance(original, Scenario) and original.plan.listed_methods != original.method:
+    if len(original.algorithm) == 1 and isinstance(scenario, Scenario):
+        scenario = _keep_row_names(scenario, original)
+        original = _keep_row_names(original, original)
+    if original.plan.listed_methods != original.method:
         message = "The students of this run are named after its $key tables, so none can be reused."
         hint = "Use `fedkd run`, which takes the teachers from the cache."
         raise ScenarioError(message, key="algorithm", hint=hint)
@@ -124,6 +127,22 @@ def redistill_run(
                 _keep_only_checkpoints(folder.root)
                 raise
         return RunResults(base, tuple(folders), task.write_report(base))
+
+
+def _keep_row_names(scenario: Scenario, original: Scenario) -> Scenario:
+    """Give each method the name of its student in the original run, if a plugin has renamed those.
+
+    A new method keeps its own name, since the plugin does not run again.
+    """
+    if original.plan.listed_methods == original.method:
+        return scenario
+    methods = []
+    for spec, method in zip(scenario.method, parse_methods(scenario.method), strict=True):
+        if spec in original.method:
+            methods.append(original.plan.listed_methods[original.method.index(spec)])
+        else:
+            methods.append(spec.model_copy(update={"display_name": method.key}))
+    return scenario.model_copy(update={"method": tuple(methods)})
 
 
 def _match_experiments(

@@ -16,7 +16,7 @@ from fedkd.algorithms.consensus import ConsensusRounds
 from fedkd.errors import ScenarioError
 from fedkd.federation.algorithm import Algorithm, AlgorithmSpec
 from fedkd.federation.multi_round import BoundedRounds
-from fedkd.methods import LOSSES_OF_ALGORITHMS
+from fedkd.methods import LOSSES_OF_ALGORITHMS, feddf_error
 from fedkd.methods.spec import MethodSpec
 
 DEFAULT_METHOD = {"name": "knot"}
@@ -144,6 +144,8 @@ def _find(name: str, *, has_topics: bool = False) -> type[Algorithm]:
         if has_topics:
             hint = "Use 'topic-clusters' or 'topic-distillation', or remove the [topics] table."
         raise ScenarioError(message, key="algorithm.name", value=name, code="conflict", hint=hint)
+    if kind is None and name == "feddf":
+        raise feddf_error("algorithm.name")
     if kind is None:
         known = ALGORITHMS.names()
         raise ScenarioError(

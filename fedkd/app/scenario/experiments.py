@@ -14,6 +14,7 @@ from dataclasses import replace
 from typing import TypeVar
 
 from fedkd._utils.files import slugify
+from fedkd.algorithms import ALGORITHMS
 from fedkd.app.scenario.algorithm import own_methods, parse_algorithm, takes_methods
 from fedkd.app.scenario.resolve_plan import resolve_plan
 from fedkd.app.scenario.sections import BaseScenario, ClassificationTables
@@ -56,7 +57,7 @@ def listed_methods(scenario: ClassificationTables) -> tuple[MethodSpec, ...]:
 def _split_algorithms(scenario: TablesT) -> list[TablesT]:
     """Return one scenario per algorithm, in which each method has the name of its result."""
     specs = scenario.algorithm
-    if len(specs) < 2 and not any("display_name" in spec.settings for spec in specs):
+    if not _needs_row_names(scenario):
         return [scenario]
     algorithms = []
     for spec in specs:
@@ -77,6 +78,20 @@ def _split_algorithms(scenario: TablesT) -> list[TablesT]:
             tables["clients"] = scenario.clients.model_copy(update={"evaluate_student": False})
         scenarios.append(scenario.model_copy(update=tables))
     return scenarios
+
+
+def _needs_row_names(scenario: ClassificationTables) -> bool:
+    """Return whether a scenario's students have yet to be named after their algorithms.
+
+    The exception is a built-in algorithm on its own, such as the default. What varies in such a run
+    is the method, so its students keep the names of their methods.
+    """
+    if len(scenario.algorithm) != 1:
+        return bool(scenario.algorithm)
+    (spec,) = scenario.algorithm
+    is_plugin = spec.name is not None and spec.name not in ALGORITHMS.builtin_paths
+    has_names = all("display_name" in method.model_fields_set for method in scenario.method)
+    return "display_name" in spec.settings or (is_plugin and not has_names)
 
 
 def _check_unique(names: Sequence[str]) -> None:

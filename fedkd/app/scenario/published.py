@@ -11,7 +11,6 @@ from fedkd.methods.spec import PLAIN_AVERAGE
 
 PAPERS = {
     "fedmd": "Li and Wang (2019)",
-    "feddf": "Lin et al. (2020)",
     "ds-fl": "Itahara et al. (2021)",
 }
 
@@ -35,13 +34,9 @@ def _deviations(name: str, plan: Plan) -> Iterator[tuple[str, str]]:
         return
     if plan.teacher_rounds.count == 1:
         yield "protocol", "there is one round, so the clients never learn from each other"
-    elif name == "feddf":
-        yield "broadcast", "clients learn the ensemble's soft labels instead of loading the student"
     elif name == "fedmd":
         yield "digest", "clients learn the consensus by cross-entropy, not by matching its logits"
-    if name == "feddf":
-        yield "start", "weights stay private, so the student does not start from their average"
-    elif plan.teacher_rounds.count > 1 and plan.teacher_rounds.samples_per_round is None:
+    if plan.teacher_rounds.count > 1 and plan.teacher_rounds.samples_per_round is None:
         yield "subsets", "every round uses all queries (see `algorithm.samples_per_round`)"
     if name == "fedmd":
         yield "student", "the server also trains a student, which the paper does not have"

@@ -58,7 +58,7 @@ _LABELS = {
     "fedavg": "FedAvg (no DP)",
     CENTRALIZED_BASELINE: "Centralized (no DP)",
     **{"knot": "KNOT", "kd": "KD", "lelp": "LELP"},
-    **{"feddf": "FedDF", "fedmd": "FedMD", "ds-fl": "DS-FL", "cross-entropy": "Cross-entropy"},
+    **{"fedmd": "FedMD", "ds-fl": "DS-FL", "cross-entropy": "Cross-entropy"},
 }
 
 

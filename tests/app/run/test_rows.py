@@ -7,6 +7,8 @@ import torch
 from safetensors.torch import load_file
 
 import fedkd
+from fedkd._utils.files import read_json
+from fedkd._utils.registry import load_plugins
 from fedkd.app.deploy.approval.job_checks import check_one_experiment
 from fedkd.app.deploy.status import JobStatus
 from fedkd.app.deploy.submit import JobClient
@@ -94,8 +96,7 @@ def test_interrupted_rows_resume_and_each_is_redistilled_from_its_own_rounds(tmp
     [
         ({"name": "ds-fl"}, {}, ["subsets", "queries"]),
         ({"name": "ds-fl", "samples_per_round": 30}, {"public": True}, []),
-        ({"name": "feddf"}, {}, ["broadcast", "start", "queries"]),
-        ({"name": "feddf", "rounds": 1}, {"public": True}, ["protocol", "start"]),
+        ({"name": "ds-fl", "rounds": 1}, {"public": True}, ["protocol"]),
         ({"name": "fedmd"}, {}, ["digest", "subsets", "student", "pretraining", "queries"]),
         ({"name": "fedmd", "rounds": 1}, {"privacy": {"epsilon": 8}}, ["teachers"]),
         (
@@ -116,6 +117,49 @@ def test_published_algorithm_names_its_deviations(tmp_path, algorithm, changes, 
 def test_total_upload_names_its_row_unless_all_rows_share_the_run(tmp_path, changes, is_named):
     result = read_result(run(tiny(tmp_path, [KNOT, PLAIN], **changes)))
     assert ("knot" in describe_leakage([result])[0]) == is_named
+
+
+@pytest.mark.parametrize("table", ["algorithm", "method"])
+def test_feddf_is_refused_in_favor_of_its_loss(tmp_path, table):
+    key = {"algorithm": "algorithm.name", "method": "method.0.name"}[table]
+    with raises(ScenarioError, key=key, code="removed_name"):
+        make_plan(tiny(tmp_path, [KNOT], **{table: [{"name": "feddf"}]}))
+    assert make_plan(tiny(tmp_path, [LOGITS], algorithm={"name": "consensus"})).clients
+
+
+@pytest.mark.parametrize(
+    ("methods", "rows"),
+    [
+        ([PLAIN], ["my-shot"]),
+        ([PLAIN, LOGITS], ["my-shot/cross-entropy", "my-shot/logit-average"]),
+        ([PLAIN | {"display_name": "mine"}], ["mine"]),
+    ],
+)
+def test_lone_plugin_names_its_students(tmp_path, methods, rows):
+    plugin = tmp_path / "my_shot.py"
+    plugin.write_text(
+        "from fedkd.algorithms.one_shot import OneShot\n"
+        "class MyShot(OneShot):\n    name: str = 'my-shot'\n"
+    )
+    tables = {"algorithm": {"name": "my-shot"}, "plugins": load_plugins([plugin]), "public": True}
+    result = read_result(run(tiny(tmp_path, methods, **tables)))
+    assert result.row_names == rows
+    assert {result.experiment(row).algorithm for row in rows} == {"my-shot"}
+    (again,) = fedkd.redistill(result.folder.root, {"method": [methods[-1], "kd"]}).seeds
+    assert read_result(again).row_names == [rows[-1], "kd"]
+
+
+@pytest.mark.parametrize(
+    ("changes", "name"),
+    [
+        ({"algorithm": {"name": "ds-fl", "rounds": 2}, "public": True}, "ds-fl"),
+        ({"privacy": {"epsilon": 8, "statistics_only": True}}, "statistics"),
+        ({"privacy": {"allow": ["defaults", "-validation"]}, "public": True}, "one-shot"),
+    ],
+)
+def test_result_file_stores_the_algorithm_that_ran(tmp_path, changes, name):
+    methods = [] if "algorithm" in changes else [PLAIN]
+    assert read_json(run(tiny(tmp_path, methods, **changes)).result)["algorithm"] == name
 
 
 def test_error_names_the_method_by_its_position_in_the_scenario(tmp_path):
@@ -184,8 +228,8 @@ def test_sinkhorn_accepts_its_settings_on_any_ground_cost(tmp_path):
 
 
 def test_job_must_state_the_bound_if_a_later_row_has_anchored_rounds(tmp_path):
-    scenario = tiny(tmp_path, [PLAIN], algorithm=[{"name": "feddf"}, {}])
-    assert [e.plan.algorithm.name for e in scenario.experiments] == ["feddf", "anchored"]
+    scenario = tiny(tmp_path, [PLAIN], algorithm=[{"name": "fedmd"}, {}])
+    assert [e.plan.algorithm.name for e in scenario.experiments] == ["fedmd", "anchored"]
     with raises(ScenarioError, key="algorithm.bounded", code="missing_key"):
         check_bound_choice(scenario)
 

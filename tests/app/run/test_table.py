@@ -165,11 +165,12 @@ def test_server_takes_the_same_rows_from_every_algorithm(mixed, tmp_path):
 
 @pytest.mark.slow
 def test_bundled_sweep_gives_one_table_and_one_plot(tmp_path, capsys):
-    reduced = {f"algorithm.{index}.rounds": 2 for index in range(5)}
+    reduced = {f"algorithm.{index}.rounds": 2 for index in (0, *range(2, 7))}  # 1 has one round
     reduced |= {"teacher.max_steps": 5, "student.max_steps": 5, "run.output_dir": str(tmp_path)}
     reduced |= {"clients.count": 2, "teacher.override": [], "data.transfer.max_samples": 60}
     results = fedkd.sweep("compare-algorithms", {"clients.partition.alpha": [1.0]}, reduced)
-    names = {"knot", "fedmd", "fd", "fedproto", "co-training", "local-only"}
+    names = {"anchored", "knot-paper", "fedmd", "ds-fl", "fd", "fedproto", "co-training"}
+    names.add("local-only")
     assert set(results.table.name) == names | {"centralized"}
     panels = results.plot().axes
     assert {line.get_label() for panel in panels for line in panel.lines} == names
