@@ -59,12 +59,11 @@ from .pretrained import (
     prepare_pretrained,
 )
 from .retraining import (
-    get_personalized_round,
+    link_personalized_model,
     load_with_extended_vocab,
     must_change_teacher,
     pretrain,
     record_history,
-    select_personalized_model,
     train_on_soft_labels,
 )
 
@@ -157,7 +156,7 @@ class ClassifierClient:
 
         must_change = must_change_teacher(client)
         metrics = cached_teacher(client, fit, previous / "teacher", inputs, targets, must_change)
-        select_personalized_model(client)
+        link_personalized_model(client)
         write_json(file, metrics)
 
     def probabilities(self, set_name: str = "transfer") -> GenericArray:
@@ -247,24 +246,13 @@ class ClassifierClient:
         smoothed = smooth_probs(probs[prediction_mask(probs)])
         return prior_correction_factors(smoothed.mean(axis=0), strength, len(smoothed))
 
-    def evaluate(self) -> Metrics:
-        """Release test metrics of the teacher and, after round 0, of the personalized model."""
-        metrics = self._noisy_metrics()
-        if self.client.round and metrics["num_samples"]:
-            personal = replace(self.client, round=get_personalized_round(self.client))
-            scores = metrics
-            if personal != self.client:
-                scores = ClassifierClient(personal)._noisy_metrics()
-            metrics |= {f"personal_{key}": scores[key] for key in scores if key != "num_samples"}
-        return metrics
-
     def evaluate_round_teacher(self) -> Metrics:
         """Evaluate this round's teacher on the local test set, exactly and only for local use."""
         test = self.client.load_private_data("test")
         probs = self._predict_test(test["inputs"])
         return score_predictions(probs, test["label"])
 
-    def _noisy_metrics(self) -> Metrics:
+    def evaluate(self) -> Metrics:
         """Evaluate this round's teacher, with the same noise as in the student's evaluation.
 
         If a teacher always predicts one class, its exact accuracy would reveal how many test

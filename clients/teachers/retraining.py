@@ -2,8 +2,7 @@
 
 *Pretraining* uses the server's labeled data before the first round. In *co-distillation*, each
 later round trains the teacher on the server's soft labels (FedMD's *digest* phase), and then on the
-private data again (*revisit*). The client keeps the best of these teachers as its *personalized
-model*.
+private data again (*revisit*). The last of these teachers is the client's *personalized model*.
 
 The data is public and has no privacy cost. However, a server that chooses the texts and labels can
 make the teacher leak more about its private data, so the client's policy must allow this.
@@ -21,7 +20,7 @@ from typing import Any
 
 import numpy as np
 
-from fedkd._utils.arrays import Float32Array, Int64Array
+from fedkd._utils.arrays import Float32Array
 from fedkd._utils.files import read_json_or_none, write_json
 from fedkd._utils.seeds import derive_seed
 from fedkd.data.samples import Samples
@@ -43,7 +42,6 @@ from ..client import Client
 from ..gate import charge_training
 
 HISTORY_FILE = "history.json"
-PERSONALIZED_FILE = "personal.json"
 PRETRAINED_DIR = "pretrained"
 
 
@@ -125,48 +123,12 @@ def train_on_soft_labels(
     return teacher
 
 
-def select_personalized_model(client: Client) -> None:
-    """Choose the client's personalized model: the new teacher, unless it validates clearly worse.
-
-    As in McNemar's test, only validation samples that exactly one model gets right are counted. The
-    previous model is kept if it leads by more than one standard deviation. The ``personal`` symlink
-    in the client's directory points to the selected model.
-    """
-    last = client.at_round(client.round - 1)
-    chosen = client.round
-    data = client.load_private_data("private")
-    mechanism = get_mechanism(client.policy)
-    setup = replace(client.teacher_setup, groups=data.get("group", ()))
-    validation = mechanism.validation_indices(setup, data["inputs"])
-    if len(validation):
-        inputs = data["inputs"][validation]
-        label = np.array(data["label"])[validation]
-        with single_thread():
-            new, old = (
-                _predict_classes(replace(client, round=index), inputs) == label
-                for index in (client.round, get_personalized_round(last))
-            )
-        lost = int((old & ~new).sum())
-        gained = int((new & ~old).sum())
-        if lost - gained > (lost + gained) ** 0.5:
-            chosen = get_personalized_round(last)
-    write_json(client.round_dir / PERSONALIZED_FILE, {"round": chosen})
+def link_personalized_model(client: Client) -> None:
+    """Point the ``personal`` symlink in the client's directory to this round's teacher."""
     link = client.folder / PERSONALIZED_LINK
     link.unlink(missing_ok=True)
-    teacher_dir = replace(client, round=chosen).round_dir / "teacher"
+    teacher_dir = client.round_dir / "teacher"
     link.symlink_to(os.path.relpath(teacher_dir, client.folder), target_is_directory=True)
-
-
-def _predict_classes(client: Client, inputs: Sequence[Any]) -> Int64Array:
-    teacher = saved_classifier.load_classifier(client.round_dir / "teacher", client.cache_dir)
-    probs = trainer.predict_proba(teacher, inputs)
-    return np.asarray(probs.argmax(axis=1), np.int64)
-
-
-def get_personalized_round(client: Client) -> int:
-    """Return the round whose teacher is currently the client's personalized model."""
-    chosen = read_json_or_none(client.round_dir / PERSONALIZED_FILE) or {"round": client.round}
-    return int(chosen["round"])
 
 
 def _phase_settings(model: TrainableModel, epochs: int | None) -> TrainableModel:

@@ -43,7 +43,7 @@ GROWING_CLIENT_DIRS = (ROUNDS_DIR, STEPS_DIR, INPUTS_DIR, SECURE_DIR)
 FOLDS_DIR = "folds"
 EXPERIMENTS_DIR = "experiments"
 MODEL_DIR = "model"  # a client's own model, after the last step that used it
-PERSONALIZED_LINK = "personal"  # the best teacher of a client that has trained several
+PERSONALIZED_LINK = "personal"  # the last teacher of a client that has trained several
 FIRST_TEACHER_DIR = "teacher"
 KEPT_MODEL_DIRS = (MODEL_DIR, PERSONALIZED_LINK, FIRST_TEACHER_DIR)  # by precedence
 _FOLD = rf"/{FOLDS_DIR}/fold-\d+"
@@ -356,7 +356,7 @@ class RunDirectory:
         """Return the directory of each model that an algorithm left at a simulated client.
 
         That is the model that the algorithm's steps trained as ``site.model``. If the rounds
-        trained the teachers further instead, it is the client's best teacher.
+        trained the teachers further instead, it is the client's last teacher.
         """
         clients = map(self.client, range(len(self.read_manifest().clients)))
         has_new_teachers = any((client / PERSONALIZED_LINK).is_dir() for client in clients)

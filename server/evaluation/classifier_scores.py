@@ -205,8 +205,8 @@ def client_metrics(
     for outcome in history:
         for client, metrics in outcome.replies.teacher_metrics.items():
             clients[client]["local_test"] = metrics
-            if len(history) > 1 and "personal_accuracy" not in metrics:
-                clients[client].setdefault("local_only", metrics)
+            if len(history) > 1 and outcome is history[0]:  # before any co-distillation
+                clients[client]["local_only"] = metrics
     if client_evaluation:
         for client, scores in client_evaluation.reported.items():
             clients[client]["student"] = scores

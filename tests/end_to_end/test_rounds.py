@@ -82,9 +82,25 @@ def test_personalized_model_outperforms_local_only_model(three_rounds):
     for index, metrics in enumerate(result["clients"].values()):
         personal = (three_rounds.client(index) / "personal").resolve()
         assert saved_classifier.load_classifier(personal).num_classes == 7
-        assert metrics["local_test"]["personal_accuracy"] > metrics["local_only"]["accuracy"]
-        newest = personal == three_rounds.client(index) / "rounds/2/teacher"
-        assert newest == (metrics["local_test"]["personal_nll"] == metrics["local_test"]["nll"])
+        assert metrics["local_test"]["accuracy"] > metrics["local_only"]["accuracy"]
+
+
+def test_client_keeps_its_last_teacher_even_if_it_is_worse(tmp_path, monkeypatch):
+    def learn_wrong_labels(client, samples, targets):
+        teacher = train_on_soft_labels(client, samples, targets)
+        for parameter in list(teacher.module.parameters())[-2:]:
+            parameter.data.neg_()
+        return teacher
+
+    name = "clients.teachers.classifier_client.train_on_soft_labels"
+    monkeypatch.setattr(name, learn_wrong_labels)
+    folder = run(rounds_scenario(tmp_path, {"name": "consensus", "rounds": 2}))
+    first, last = (
+        accuracies(folder, left_models(folder, name)) for name in ("teacher", "rounds/1/teacher")
+    )
+    assert (last[:, 0] < first[:, 0] - 0.2).all()
+    scores = read_result(folder).client_scores["final"].values()
+    assert [client["own_accuracy"] for client in scores] == pytest.approx(last[:, 0])
 
 
 def test_report_includes_gain_per_client(three_rounds):

@@ -59,13 +59,11 @@ def test_client_with_invalid_metadata_is_excluded(change, key, tmp_path):
         ({"num_samples": 1e300}, "num_samples"),
         ({"size": 3}, "metrics"),
         ({"accuracy": None}, "metrics"),
-        ({"personal_accuracy": 1.0}, "metrics"),
     ],
 )
 def test_local_metrics_with_invalid_names_or_values_are_rejected(change, key):
     metrics = {"num_samples": 3, "accuracy": 1.0, "nll": 10.0}
-    personal = {f"personal_{name}": 0.5 for name in metrics if name != "num_samples"}
-    for valid in ({"num_samples": 0}, metrics, metrics | personal):
+    for valid in ({"num_samples": 0}, metrics):
         check_scores(valid)
     invalid = {name: value for name, value in (metrics | change).items() if value is not None}
     with raises(ReleaseError, key=key):

@@ -92,13 +92,7 @@ class Evaluation(ScalarReply):
     kind = "evaluate"
     reveals = "metrics on the client's local test set (a classifier's are noisy, but not DP)"
     protected_by = WITHOUT_DP
-    private_fields = frozenset(
-        {
-            "num_samples",
-            *SCORES,
-            *(f"personal_{name}" for name in SCORES),
-        }
-    )
+    private_fields = frozenset({"num_samples", *SCORES})
 
 
 def check_scores(metrics: Mapping[str, float]) -> None:
@@ -106,9 +100,6 @@ def check_scores(metrics: Mapping[str, float]) -> None:
     if metrics == {"num_samples": 0}:
         return
     limits = {"num_samples": MAX_SAMPLES, **_SCORE_LIMITS}
-    personal = {f"personal_{name}": limit for name, limit in _SCORE_LIMITS.items()}
-    if metrics.keys() & personal.keys():
-        limits |= personal
     if metrics.keys() != limits.keys():
         message = f"$key must contain exactly {', '.join(limits)}, got $value."
         raise ReleaseError(message, key="metrics", value=sorted(metrics)[:20])

@@ -57,7 +57,7 @@ def _histories(rounds: Sequence[Sequence[Record]], metric: str) -> dict[str, dic
         for seed in seeds:
             clients = ((CLIENT_MODELS_LABEL, scores) for scores in seed["clients"].values())
             for name, scores in (*islice(seed["students"].items(), MAX_STUDENTS), *clients):
-                value = scores.get(f"personal_{metric}", scores.get(metric))
+                value = scores.get(metric)
                 if value is not None and scores.get("num_samples") != 0:
                     values.setdefault(name, {}).setdefault(number, []).append(value)
     return {name: {n: fmean(v) for n, v in line.items()} for name, line in values.items()}
@@ -125,7 +125,7 @@ def _own_accuracies(result: SeedResult, client: str) -> tuple[float | None, floa
         return first.get("own_accuracy"), last.get("own_accuracy")
     reported = result.clients.get(client, {})
     first, last = (reported.get(stage, {}) for stage in ("local_only", "local_test"))
-    return first.get("accuracy"), last.get("personal_accuracy", last.get("accuracy"))
+    return first.get("accuracy"), last.get("accuracy")
 
 
 def _anchored_section(results: Sequence[SeedResult], metric: str) -> str:
