@@ -9,7 +9,7 @@ from contextlib import ExitStack, suppress
 from dataclasses import replace
 from itertools import takewhile
 from pathlib import Path
-from typing import NamedTuple
+from typing import NamedTuple, TypeVar
 
 from fedkd._utils.compute_settings import use_runtime
 from fedkd._utils.files import read_json_or_none, truncate_name, write_json
@@ -20,6 +20,7 @@ from fedkd.app.run.run_result import RunResults
 from fedkd.app.run.runner import start_workers
 from fedkd.app.run.task_type import check_execution, get_task
 from fedkd.app.scenario.config import AnyScenario, Scenario
+from fedkd.app.scenario.experiments import has_lone_plugin
 from fedkd.app.scenario.load import load_scenario
 from fedkd.cache.keys import digest
 from fedkd.config import unknown_client_error
@@ -33,6 +34,7 @@ from fedkd.models.architecture import has_same_architecture
 from fedkd.results.seed_result import kept_round, read_result
 from fedkd.results.stored_settings import flatten_keys
 
+ScenarioT = TypeVar("ScenarioT", bound=AnyScenario)
 _SERVER_SIDE = re.compile(
     r"(name|seeds|metrics|plugins|student|method|aggregation"
     r"|labels\.pos_label"
@@ -71,13 +73,8 @@ def redistill_run(
         message = "Only classifiers can be distilled again, but this run has a $key table."
         hint = "Use `fedkd run`. To compare several students in one run, list them as [[method]]."
         raise ScenarioError(message, key="topics", code="topic_model", hint=hint)
-    if len(original.algorithm) == 1 and isinstance(scenario, Scenario):
-        scenario = _keep_row_names(scenario, original)
-        original = _keep_row_names(original, original)
-    if original.plan.listed_methods != original.method:
-        message = "The students of this run are named after its $key tables, so none can be reused."
-        hint = "Use `fedkd run`, which takes the teachers from the cache."
-        raise ScenarioError(message, key="algorithm", hint=hint)
+    scenario = _keep_row_names(scenario, original)
+    original = _keep_row_names(original, original)
     excluded = sorted(set(exclude))
     parts = _match_experiments(original, scenario, has_soft_labels=sources[0].soft_labels.is_file())
     for part in parts:
@@ -129,13 +126,17 @@ def redistill_run(
         return RunResults(base, tuple(folders), task.write_report(base))
 
 
-def _keep_row_names(scenario: Scenario, original: Scenario) -> Scenario:
-    """Give each method the name of its student in the original run, if a plugin has renamed those.
+def _keep_row_names(scenario: ScenarioT, original: Scenario) -> ScenarioT:
+    """Give each method the name of its student in the original run, if that ran a lone plugin.
 
     A new method keeps its own name, since the plugin does not run again.
     """
-    if original.plan.listed_methods == original.method:
-        return scenario
+    if not has_lone_plugin(original):
+        if original.plan.listed_methods == original.method:
+            return scenario
+        message = "The students of this run are named after its $key tables, so none can be reused."
+        hint = "Use `fedkd run`, which takes the teachers from the cache."
+        raise ScenarioError(message, key="algorithm", hint=hint)
     methods = []
     for spec, method in zip(scenario.method, parse_methods(scenario.method), strict=True):
         if spec in original.method:

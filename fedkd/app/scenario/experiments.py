@@ -86,12 +86,19 @@ def _needs_row_names(scenario: ClassificationTables) -> bool:
     The exception is a built-in algorithm on its own, such as the default. What varies in such a run
     is the method, so its students keep the names of their methods.
     """
+    if has_lone_plugin(scenario):
+        return not all("display_name" in method.model_dump() for method in scenario.method)
+    specs = scenario.algorithm
+    return len(specs) > 1 or any("display_name" in spec.settings for spec in specs)
+
+
+def has_lone_plugin(scenario: ClassificationTables) -> bool:
+    """Return whether a scenario's only algorithm is not built in, and has no ``display_name``."""
     if len(scenario.algorithm) != 1:
-        return bool(scenario.algorithm)
+        return False
     (spec,) = scenario.algorithm
     is_plugin = spec.name is not None and spec.name not in ALGORITHMS.builtin_paths
-    has_names = all("display_name" in method.model_fields_set for method in scenario.method)
-    return "display_name" in spec.settings or (is_plugin and not has_names)
+    return is_plugin and "display_name" not in spec.settings
 
 
 def _check_unique(names: Sequence[str]) -> None:
