@@ -22,6 +22,7 @@ from fedkd.app.run.task_type import check_execution, get_task
 from fedkd.app.scenario.config import AnyScenario, Scenario
 from fedkd.app.scenario.experiments import has_lone_plugin
 from fedkd.app.scenario.load import load_scenario
+from fedkd.app.scenario.sections import BaseScenario
 from fedkd.cache.keys import digest
 from fedkd.config import unknown_client_error
 from fedkd.errors import Notice, ScenarioError
@@ -34,7 +35,7 @@ from fedkd.models.architecture import has_same_architecture
 from fedkd.results.seed_result import kept_round, read_result
 from fedkd.results.stored_settings import flatten_keys
 
-ScenarioT = TypeVar("ScenarioT", bound=AnyScenario)
+ScenarioT = TypeVar("ScenarioT", bound=BaseScenario)
 _SERVER_SIDE = re.compile(
     r"(name|seeds|metrics|plugins|student|method|aggregation"
     r"|labels\.pos_label"
