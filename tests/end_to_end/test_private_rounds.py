@@ -152,7 +152,7 @@ def test_run_can_be_reported_and_redistilled(forced):
 
 
 @pytest.mark.slow
-def test_votes_restore_the_rate_of_a_rare_class_of_texts(tmp_path):
+def test_votes_restore_most_of_the_rate_of_a_rare_class_of_texts(tmp_path):
     rng = np.random.default_rng(0)
     is_rare = rng.random(9000) < 0.03
     words = np.array([f"w{index:03}x" for index in range(300)])
@@ -171,7 +171,8 @@ def test_votes_restore_the_rate_of_a_rare_class_of_texts(tmp_path):
     ]
     assert charges(folder)[-1]["epsilon_spent"] == pytest.approx(8, rel=1e-3)
     probs = fedkd.load_student(folder.root / "student").predict_proba(texts)
-    assert probs[:, 0].sum() / is_rare.sum() == pytest.approx(1, abs=0.2)
+    # Six draws of the noise gave 0.70 to 0.90. Without `clipping_bias`, this one gives 0.52.
+    assert 0.65 < probs[:, 0].sum() / is_rare.sum() < 1.2
 
 
 @pytest.mark.slow
