@@ -397,6 +397,7 @@ class Client:
         labels = np.array(data["label"], np.int64)
         groups = data.get("group", ())
         earlier = self.folder / EARLIER_SPLIT_FILE
+        job = self.config.algorithm
         local = LocalData(
             data["inputs"],
             labels,
@@ -405,6 +406,7 @@ class Client:
             self.min_document_frequency,
             holds_out=self.schedule.holds_out,
             earlier=read_arrays(earlier) if earlier.is_file() else None,
+            may_replace_teacher=job is not None and job.may_replace_teacher,
         )
         if self.config.deployed:
             _, held_out = local.split

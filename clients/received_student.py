@@ -30,7 +30,12 @@ from fedkd.models import Classifier, TrainableModel, parse_model, saved_classifi
 from fedkd.models.determinism import flush_denormals, single_thread
 from fedkd.models.modules.adapter import IsolatedClassifier, ModuleClassifier
 from fedkd.models.rowwise import RowwiseLinear
-from fedkd.models.safe_load import MAX_STUDENT_BYTES, check_architecture, load_untrusted_weights
+from fedkd.models.safe_load import (
+    MAX_STUDENT_BYTES,
+    check_architecture,
+    load_untrusted_weights,
+    merge_adapter,
+)
 from fedkd.models.serialization import README_FILE
 from fedkd.models.training import trainer
 
@@ -122,6 +127,7 @@ def _build_student(
                 shutil.copytree(template, staging, dirs_exist_ok=True)
             check_architecture(staging, structure)
             load_untrusted_weights(staging, data, model.vocab_weight_names, client.cache_dir)
+            merge_adapter(staging, model)
         shutil.rmtree(folder / STUDENT_DIR, ignore_errors=True)
         staging.rename(folder / STUDENT_DIR)
     finally:

@@ -78,10 +78,10 @@ class ReceivedStudent:
         """Return a new copy, which the step may train. It is on its device until the step ends."""
         from fedkd.models.hardware import keep_on_device  # noqa: PLC0415
         from fedkd.models.saved_classifier import (  # noqa: PLC0415  # imports PyTorch
-            load_classifier,
+            load_for_training,
         )
 
-        classifier = load_classifier(self._folder, self._cache_dir)
+        classifier = load_for_training(self._folder, self.settings, self._cache_dir)
         if self._scope is not None:
             self._scope.enter_context(keep_on_device(classifier))
         return classifier

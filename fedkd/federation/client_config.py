@@ -151,12 +151,16 @@ class AlgorithmJob:
         student: Model settings of any student that the server sends.
         teachers_only: Whether the client takes only the steps that train and query its teacher,
             because all clients together have too few samples to validate a student.
+        may_replace_teacher: Whether anchored rounds may train the student in place of a fine-tuned
+            teacher of another architecture or precision. Approvals by fedkd 0.6.0 lack this, since
+            the predictions of a trained student can reveal more than their review said.
     """
 
     settings: dict[str, Any]
     facts: Facts
     student: ModelSpec
     teachers_only: bool = False
+    may_replace_teacher: bool = False
 
 
 @dataclass(frozen=True)

@@ -349,6 +349,10 @@ class TrainableModel(ModelConfig):
         """Return this teacher's open-set model, or None for the input type's default model."""
         return self
 
+    def load_adapter(self, folder: Path) -> Classifier | None:
+        """Load a saved classifier with its LoRA adapters unmerged, or return None without LoRA."""
+        return None
+
     @abstractmethod
     def build(
         self,

@@ -2,6 +2,9 @@
 
 Only tensor values are accepted. The receiver builds the classifier from its local settings and
 class names, and every received tensor must match a local one in name, dtype and shape.
+
+Of a LoRA classifier, only the adapters and the head are sent. The receiver merges them into its own
+copy of the checkpoint, whose fingerprint is part of the architecture.
 """
 
 from __future__ import annotations
@@ -18,9 +21,13 @@ from torch import Tensor
 from fedkd._utils.files import read_json_or_none
 from fedkd.errors import ModelError, ReleaseError
 from fedkd.models import saved_classifier
+from fedkd.models.base import TrainableModel
 from fedkd.models.hf.pooled import HEAD_DIRS
 from fedkd.models.serialization import (
+    ADAPTER_DIR,
     CHECKPOINT_DIR,
+    METADATA_FILE,
+    README_FILE,
     WEIGHTS_FILE,
     checkpoint_dir,
     read_metadata,
@@ -31,7 +38,7 @@ from fedkd.models.serialization import (
 MAX_STUDENT_BYTES = 2**29  # besides those of a pretrained model
 _LOAD_ERRORS = (SafetensorError, ValueError, TypeError, KeyError, RuntimeError, OverflowError)
 _PATH_KEY = "encoder"  # differs between machines; the fingerprint identifies the encoder
-WEIGHT_DIRS = (*HEAD_DIRS, CHECKPOINT_DIR)
+WEIGHT_DIRS = (*HEAD_DIRS, CHECKPOINT_DIR, ADAPTER_DIR)
 
 
 def architecture_hash(folder: Path) -> str:
@@ -53,7 +60,8 @@ def check_architecture(folder: Path, structure: object) -> None:
     """Raise ``ReleaseError`` unless a peer's :func:`architecture_hash` is that of ``folder``."""
     if architecture_hash(folder) != structure:
         message = "The student's architecture was not approved by the client."
-        raise ReleaseError(message, key="structure")
+        hint = "With LoRA or a frozen model, both sides need the same revision of the checkpoint."
+        raise ReleaseError(message, key="structure", hint=hint)
 
 
 def read_untrusted_weights(
@@ -81,7 +89,7 @@ def read_untrusted_weights(
 
 
 def pack_weights(folder: Path) -> bytes:
-    """Return all weights of a saved classifier as the contents of one safetensors file."""
+    """Return a saved classifier's weights, or only its adapters, as one safetensors file."""
     if _weight_prefixes(folder) == [""]:
         return (folder / WEIGHTS_FILE).read_bytes()
     return safetensors.torch.save(_flatten(_read_weights_by_prefix(folder)))
@@ -119,8 +127,27 @@ def load_untrusted_weights(
         ) from error
 
 
+def merge_adapter(folder: Path, settings: TrainableModel) -> None:
+    """Write the checkpoint of a LoRA classifier from its adapters and the local base model.
+
+    This does nothing if ``settings`` have no LoRA.
+
+    Raises:
+        ModelError: If the adapters are for another checkpoint, revision or rank.
+    """
+    if classifier := settings.load_adapter(folder):
+        # Saving would replace these with the local ones, and so hide them from later checks.
+        files = (folder / README_FILE, folder / METADATA_FILE)
+        contents = {file: file.read_bytes() for file in files if file.is_file()}
+        classifier.save(folder, read_metadata(folder).class_names)
+        for file, content in contents.items():
+            file.write_bytes(content)
+
+
 def _weight_prefixes(folder: Path) -> list[str]:
-    """List the directories with weights, of which "" is ``folder`` itself."""
+    """List the directories with the weights to send, of which "" is ``folder`` itself."""
+    if (folder / ADAPTER_DIR / WEIGHTS_FILE).is_file():
+        return [f"{ADAPTER_DIR}/"]
     nested = [f"{name}/" for name in WEIGHT_DIRS if (folder / name / WEIGHTS_FILE).is_file()]
     return nested if nested and not (folder / WEIGHTS_FILE).is_file() else ["", *nested]
 

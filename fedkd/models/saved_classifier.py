@@ -48,6 +48,17 @@ def load_classifier(folder: Path, cache_dir: Path | None = None) -> Classifier:
     return MarginalizedClassifier(len(names), classifier, layout)
 
 
+def load_for_training(
+    folder: Path, settings: TrainableModel, cache_dir: Path | None = None
+) -> Classifier:
+    """Load a classifier to continue its training. With LoRA, only its adapters and head then train.
+
+    Raises:
+        ModelError: If it cannot be loaded, or lacks the adapters that ``settings`` describe.
+    """
+    return settings.load_adapter(folder) or load_classifier(folder, cache_dir)
+
+
 def load_class_names(folder: Path) -> tuple[str, ...]:
     """Return the class names of a saved classifier, in output order."""
     metadata = read_metadata(folder)

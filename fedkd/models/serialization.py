@@ -27,6 +27,7 @@ METADATA_FILE = "fedkd.json"
 WEIGHTS_FILE = "model.safetensors"
 CONFIG_FILE = "config.json"
 CHECKPOINT_DIR = "backbone"  # for a Transformers checkpoint that is not the whole classifier
+ADAPTER_DIR = "adapter"  # for LoRA adapters, which the checkpoint also has in merged form
 ESTIMATOR_FILE = "estimator.skops"
 # Training artifacts, which are summarized in the model card and not needed for inference.
 HISTORY_FILE = "history.json"

@@ -106,7 +106,7 @@ class StudentSetup:
     def build(self, layout: OutputLayout = DEFAULT_LAYOUT) -> Classifier:
         """Initialize a student with the output heads in ``layout``, or load a warm start."""
         if self.init_from is not None and layout == DEFAULT_LAYOUT:
-            student = saved_classifier.load_classifier(self.init_from, self.cache_dir)
+            student = saved_classifier.load_for_training(self.init_from, self.model, self.cache_dir)
             # Undo calibration: a sharpened student would barely learn, and the targets lack it.
             return fold_calibration(student, Calibration.load(self.init_from).inverse())
         inputs = self.transfer if self.fit_inputs is None else self.fit_inputs

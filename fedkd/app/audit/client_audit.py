@@ -40,8 +40,8 @@ from fedkd.federation.releases import EVALUATION, WORDS
 from fedkd.federation.releases.drawn_queries import Template
 from fedkd.generators import GENERATORS
 from fedkd.losses.subclass.assignment import SubclassConfig
-from fedkd.models import is_trainable, parse_model, parse_teacher
-from fedkd.models.architecture import has_same_architecture
+from fedkd.models import ModelSpec, TrainableModel, is_trainable, parse_model, parse_teacher
+from fedkd.models.architecture import has_same_architecture, round_model
 from fedkd.models.open_set_model import MIN_BACKGROUND, open_set_config
 from fedkd.text import tokenize
 
@@ -278,39 +278,64 @@ class _Attacker:
         clients = [target, *self.job.peers]
         candidates = self._candidates
         teacher = parse_teacher(self.job.config.teacher, "teacher")
-        if has_same_architecture(teacher, parse_model(rounds.student, "student")):
+        student = parse_model(rounds.student, "student")
+        trained = round_model(teacher, student)
+        if isinstance(trained, TrainableModel) and has_same_architecture(trained, student):
+            if trained != teacher:  # Attack the student, which the rounds train in its place.
+                reference = self._write_client(
+                    "reference-student",
+                    self.trial.reference,
+                    queries,
+                    self._plain_policy,
+                    rounds.student,
+                )
             count = min(self.job.num_anchored, MAX_ATTACKED_ROUNDS)
             anchor = queries[:MAX_ANCHOR_QUERIES]
-            after = probe_anchored(reference, clients, anchor, candidates.inputs, count)
+            after = probe_anchored(
+                reference, clients, anchor, candidates.inputs, count, settings=trained
+            )
         else:
             after = probe_correction(reference, clients, candidates.inputs)
         before = self._query(reference, candidates.inputs).probs
         own, expected = (confidence_scores(probs, candidates.label) for probs in (after, before))
         return {"anchored-update": own - expected}
 
-    def _write_replicas(self, transfer: Inputs) -> tuple[Path, Path]:
-        """Return the directories of the attacked client and of the reference model."""
+    @property
+    def _plain_policy(self) -> PrivacyPolicy:
+        """The policy of the attacker's own models, to which it adds no noise."""
         job = self.job
         has_odds = job.config.instance_weights and job.policy.permits_instance_weights
-        plain = PrivacyPolicy(  # The attacker adds no noise to its own model.
+        return PrivacyPolicy(
             min_document_frequency=job.policy.min_document_frequency,
             allow=("defaults",) if has_odds else ("defaults", "-instance_weights"),
         )
-        reference = self._write_client("reference", self.trial.reference, transfer, plain)
+
+    def _write_replicas(self, transfer: Inputs) -> tuple[Path, Path]:
+        """Return the directories of the attacked client and of the reference model."""
+        job = self.job
+        has_odds = self._plain_policy.permits_instance_weights
+        reference = self._write_client(
+            "reference", self.trial.reference, transfer, self._plain_policy
+        )
         # With anchored rounds, the simulated teacher has not seen the held-out members.
         if not (has_odds or job.config.sampling or job.anchors):
             return job.trained, reference  # Only the open-set model learns from the queries.
         return self._write_client("target", self.trial.train, transfer, job.policy), reference
 
     def _write_client(
-        self, name: str, train: Samples, transfer: Inputs, policy: PrivacyPolicy
+        self,
+        name: str,
+        train: Samples,
+        transfer: Inputs,
+        policy: PrivacyPolicy,
+        teacher: ModelSpec | None = None,
     ) -> Path:
         folder = self.folder / name
         write_dataset(folder / "public" / "transfer.jsonl", transfer)
         train.write(folder / "private.jsonl")
         write_policy(folder, policy)
         config = replace(self.job.config, public_dir="public", teacher_dir=".", deployed=False)
-        config = replace(config, sampling=None, num_augmented=0)
+        config = replace(config, sampling=None, num_augmented=0, teacher=teacher or config.teacher)
         replace(config, rounds=None, algorithm=None, pretrain_teacher=False).write(folder)
         (folder / "cache").symlink_to(self.job.cache_dir.resolve())
         return folder

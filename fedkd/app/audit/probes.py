@@ -23,9 +23,10 @@ from fedkd.data.types.storage import load_dataset
 from fedkd.federation.privacy.secure_aggregation.masking import AGGREGATE_NAME
 from fedkd.federation.protocol.encoding import decode
 from fedkd.federation.run_directory import RunDirectory
-from fedkd.models import TrainableModel, parse_model, parse_teacher
+from fedkd.models import TrainableModel, parse_teacher
 from fedkd.models.base import EstimatorModel
 from fedkd.models.determinism import single_thread
+from fedkd.models.saved_classifier import load_for_training
 from fedkd.models.training.anchored_teacher import AnchoredTask
 from fedkd.models.training.trainer import predict_proba
 from fedkd.pipeline.local_data import finite_logits
@@ -151,7 +152,13 @@ def _write_probes(
 
 @single_thread()
 def probe_anchored(
-    start: Path, folders: Sequence[Path], queries: Inputs, inputs: Inputs, num_rounds: int
+    start: Path,
+    folders: Sequence[Path],
+    queries: Inputs,
+    inputs: Inputs,
+    num_rounds: int,
+    *,
+    settings: TrainableModel,
 ) -> Float64Array:
     """Train anchored teachers with the largest share that a server can ask for.
 
@@ -163,15 +170,16 @@ def probe_anchored(
         queries: The round's queries.
         inputs: The samples to predict.
         num_rounds: The number of rounds.
+        settings: The model that the rounds train.
 
     Returns:
         The last teacher's probabilities, shape (num_samples, num_classes).
     """
     probe = import_app_module(PROBE_MODULE)
     client = probe.load_latest_client(start)
-    settings = parse_model(client.config.teacher, "teacher")
     private, labels = probe.pooled_data(folders, settings)
-    model = probe.ClassifierClient(client).teacher()
+    probe.ClassifierClient(client).train()
+    model = load_for_training(client.round_dir / "teacher", settings, client.public_cache_dir)
     for index in range(num_rounds):
         task = AnchoredTask(queries, private, labels, share=1.0, seed=client.config.seed + index)
         task.teach_from_student(model, settings)
@@ -180,7 +188,7 @@ def probe_anchored(
 
 @single_thread()
 def probe_correction(start: Path, folders: Sequence[Path], queries: Inputs) -> Float64Array:
-    """Like :func:`probe_anchored`, for a teacher with another architecture than the student.
+    """Like :func:`probe_anchored`, for a teacher that learns a correction to the student.
 
     Such a teacher starts anew in every round, and only predicts on the round's ``queries``.
 

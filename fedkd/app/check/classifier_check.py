@@ -133,7 +133,9 @@ def dry_run(scenario: Scenario) -> DryRun:
                 asks_teachers=is_independent,
             ),
             *_describe_uploads(scenario, byte_counts, policies, forecast.schedule),
+            *usage.describe_downloads(),
             *forecast.describe(scenario),
+            *usage.describe_round_models(),
             (
                 "limits",
                 describe_limits(

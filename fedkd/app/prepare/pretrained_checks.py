@@ -186,6 +186,8 @@ def check_server_model(
             code="model_type_mismatch",
             hint="Set `server.warm_start = false`.",
         )
+    with rescope_error_key("folder", "server.model_path"):
+        student.load_adapter(Path(server.model_path))
     if not client_evaluation:
         return
     settings = student.model_dump(mode="json")

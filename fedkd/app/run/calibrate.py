@@ -23,6 +23,7 @@ from fedkd.models.determinism import single_thread
 from fedkd.models.hf.pooled import HEAD_DIRS, MODULES_FILE
 from fedkd.models.output_calibration import apply_calibration
 from fedkd.models.serialization import (
+    ADAPTER_DIR,
     CONFIG_FILE,
     HISTORY_FILE,
     METADATA_FILE,
@@ -121,7 +122,8 @@ def calibrate_student(
             calibrated = apply_calibration(model, fitted, inputs, probs)
         shutil.copytree(student, staging, ignore=shutil.ignore_patterns(*RUN_ARTIFACTS))
         # The weights can be in several files, and in other ones than an older fedkd wrote.
-        with staged_model(staging, (CONFIG_FILE, WEIGHTS_FILE, MODULES_FILE, *HEAD_DIRS)) as saved:
+        earlier = (CONFIG_FILE, WEIGHTS_FILE, MODULES_FILE, ADAPTER_DIR, *HEAD_DIRS)
+        with staged_model(staging, earlier) as saved:
             calibrated.save(saved, names)
             for name in (METADATA_FILE, README_FILE):  # Keep the encoder's location and the scores.
                 if (staging / name).is_file():

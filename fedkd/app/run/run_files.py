@@ -317,7 +317,7 @@ def _algorithm_job(scenario: Scenario, facts: Facts, total_samples: int | None) 
     )
     settings = algorithm.model_dump(mode="json")
     teachers_only = is_small and algorithm.validates_student and not facts.skips_validation
-    return AlgorithmJob(settings, facts, scenario.student, teachers_only)
+    return AlgorithmJob(settings, facts, scenario.student, teachers_only, may_replace_teacher=True)
 
 
 def _ground_cost(labels: LabelsConfig, federation: FederatedData) -> tuple[tuple[float, ...], ...]:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import copy
 import math
-import warnings
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -15,7 +14,7 @@ from pydantic import Field, PrivateAttr, model_validator
 from torch import Tensor, nn
 
 from fedkd._utils.arrays import Int64Array
-from fedkd._utils.imports import import_optional, require
+from fedkd._utils.imports import require
 from fedkd._utils.seeds import derive_seed
 from fedkd.config import PositiveInt
 from fedkd.data.types.text import TextPairs
@@ -44,14 +43,19 @@ from fedkd.models.hf.loading import (
     token_limit,
     wrap_load_errors,
 )
+from fedkd.models.hf.lora import adapter_weights, add_lora_adapters, base_fingerprint
 from fedkd.models.hf.pooled import POOLING_DIR, PooledNetwork, load_modules, load_stock_form
 from fedkd.models.hf.tokenization import TokenInputs, token_export_spec, tokenize, train_tokenizer
 from fedkd.models.prefetch import to_device
 from fedkd.models.serialization import (
+    ADAPTER_DIR,
     CHECKPOINT_DIR,
+    WEIGHTS_FILE,
     checkpoint_dir,
     read_metadata,
+    read_weights,
     save_classifier,
+    write_weights,
 )
 from fedkd.models.subclass_head import LAYOUT_FILE
 
@@ -83,7 +87,7 @@ class Transformer(TrainableModel):
 
     input_types = ("text", "pair")
     relative_cost = 2
-    is_portable = True  # if all weights of a checkpoint are fine-tuned
+    is_portable = True  # if it starts from a checkpoint
     default_epochs = 30  # from scratch
     default_min_steps = 100  # in fine-tuning
 
@@ -120,7 +124,9 @@ class Transformer(TrainableModel):
     vocab_size: PositiveInt = Field(4096, description="Vocabulary size when training from scratch.")
     max_length: MaxLength = None
     lora_rank: PositiveInt | None = Field(
-        None, description="Train LoRA adapters of this rank instead of all weights."
+        None,
+        description="Train LoRA adapters of this rank instead of all weights. Clients then "
+        "download only a student's adapters and head.",
     )
     num_microbatches: PositiveInt = Field(
         1, description="Split each batch into this many gradient accumulation steps to save memory."
@@ -314,7 +320,39 @@ class Transformer(TrainableModel):
             precision=self.dtype,
             eval_batch_size=self.eval_batch_size or microbatch,
             pairs=pairs,
+            lora_rank=self.lora_rank if self.is_fine_tuned else None,
         )
+
+    def load_adapter(self, folder: Path) -> TransformerClassifier | None:
+        """Put a saved classifier's LoRA adapters on this checkpoint, if these settings have any.
+
+        Raises:
+            ModelError: If it has no adapters, or those of another checkpoint, revision or rank.
+        """
+        if not (self.is_fine_tuned and self.lora_rank):
+            return None
+        metadata = read_metadata(folder)
+        inputs = TextPairs() if metadata.values.get("pairs") else ()
+        built = self.build(len(metadata.class_names), seed=0, public_inputs=(), fit_inputs=inputs)
+        own = adapter_weights(built.module)
+        has_file = (folder / ADAPTER_DIR / WEIGHTS_FILE).is_file()
+        saved = read_weights(folder / ADAPTER_DIR) if has_file else {}
+        own_shapes, saved_shapes = ({k: w.shape for k, w in x.items()} for x in (own, saved))
+        has_same_base = metadata.values.get("base_fingerprint") == base_fingerprint(built.module)
+        if own_shapes != saved_shapes or not has_same_base:
+            raise ModelError(
+                f"The model $value has no LoRA adapters of rank {self.lora_rank} for this "
+                f"machine's revision of {self.name!r}.",
+                key="folder",
+                value=str(folder),
+                code="adapter_mismatch",
+                hint="Use the checkpoint and `lora_rank` that it was trained with. To train new "
+                "adapters on it instead, give its directory as the student's `name`.",
+            )
+        for name, weight in own.items():
+            weight.detach().copy_(saved[name])
+        vars(output_layer(built.module))["needs_probe"] = False  # The head is already fitted.
+        return built
 
     @classmethod
     def load(cls, folder: Path, cache_dir: Path | None = None) -> TransformerClassifier:
@@ -380,19 +418,6 @@ def _head_dropouts(module: Any) -> list[nn.Dropout]:
     return [x for x in module.modules() if isinstance(x, nn.Dropout) and x not in body]
 
 
-def add_lora_adapters(module: Any, rank: int, seed: int) -> Any:
-    """Train only the output layer and LoRA adapters (Hu et al., 2022) on other linear layers."""
-    peft = import_optional("peft")
-    head = output_layer(module)
-    name = next(name for name, layer in module.named_modules() if layer is head)
-    layers = {"target_modules": "all-linear", "exclude_modules": name}
-    # PEFT warns when it detects the transposed weights of GPT-2.
-    with quiet_transformers(), fork_rng(seed), warnings.catch_warnings(action="ignore"):
-        model = peft.get_peft_model(module, peft.LoraConfig(r=rank, lora_alpha=2 * rank, **layers))
-    module.get_submodule(name).requires_grad_()
-    return model.eval()
-
-
 def load_with_new_head(folder: Path, name: str, config: Any, dtype: torch.dtype) -> Any:
     """Load a checkpoint with a randomly initialized classification head.
 
@@ -416,7 +441,11 @@ def load_with_new_head(folder: Path, name: str, config: Any, dtype: torch.dtype)
 
 @dataclass(frozen=True)
 class TransformerClassifier:
-    """A Transformers sequence classifier and its tokenizer, run on the GPU if available."""
+    """A Transformers sequence classifier and its tokenizer, run on the GPU if available.
+
+    Attributes:
+        lora_rank: The rank of its adapters on a checkpoint, unless they have been merged.
+    """
 
     uses_device = True
 
@@ -427,6 +456,7 @@ class TransformerClassifier:
     precision: Precision | None = None
     eval_batch_size: int = 32
     pairs: bool = False
+    lora_rank: int | None = None
 
     def __post_init__(self) -> None:
         """Give the tokenizer the settings that our batches assume, since it is saved with them."""
@@ -493,14 +523,20 @@ class TransformerClassifier:
         Transformers would give a sentence encoder without a stock form a random head, and would
         present LELP's subclasses as classes. Such a network goes into the subdirectory
         ``backbone``, so that Transformers refuses to load ``folder``.
+
+        LoRA adapters are merged into the checkpoint, and also saved by themselves.
         """
         module: Any = self.module
+        values: dict[str, Any] = {"max_length": self.max_tokens, "pairs": self.pairs}
+        if self.lora_rank:
+            values |= {"lora_rank": self.lora_rank, "base_fingerprint": base_fingerprint(module)}
+            (folder / ADAPTER_DIR).mkdir(parents=True, exist_ok=True)
+            write_weights(folder / ADAPTER_DIR, adapter_weights(module))
         if hasattr(module, "merge_and_unload"):  # merge LoRA adapters into the weights
             on_cpu = {id(p): nn.Parameter(p.to("cpu", copy=True)) for p in module.parameters()}
             module = copy.deepcopy(module, on_cpu).merge_and_unload()  # no second copy on the GPU
         config = module.config
         backbone = getattr(module, "backbone", module)
-        values: dict[str, Any] = {"max_length": self.max_tokens, "pairs": self.pairs}
         values["eval_batch_size"] = self.eval_batch_size
         values["gradient_checkpointing"] = backbone.is_activation_checkpointing
         values["head_dropout"] = any(layer.p for layer in _head_dropouts(module))

@@ -240,7 +240,7 @@ EXPECTED = {
     "patience": [PATIENCE],
     "evaluate transformer": ["student.model"],
     "evaluate transformer checkpoint": [],
-    "evaluate transformer checkpoint lora": ["student.model"],
+    "evaluate transformer checkpoint lora": [],
     "sklearn evaluate": ["student.model"],
     "sklearn knot": [],
     "sklearn rounds": [],

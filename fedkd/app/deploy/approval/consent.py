@@ -26,7 +26,15 @@ CONSENT_FILE = "consent.json"
 def record_consent(folder: Path, job: Job, by: str) -> None:
     """Store what the operator named ``by`` has been shown and has agreed to."""
     consent = {"job": _hash_job(job), "client": _hash_client(folder), "by": by, "any_parent": True}
-    write_json(folder / STATE_DIR / CONSENT_FILE, consent)
+    write_json(folder / STATE_DIR / CONSENT_FILE, consent | {"may_replace_teacher": True})
+
+
+def covers_replacement(folder: Path) -> bool:
+    """Return whether the operator was told if the rounds train the student in the teacher's place.
+
+    fedkd 0.6.0 did not do that, so the consent that it has stored does not cover it.
+    """
+    return "may_replace_teacher" in read_json(folder / STATE_DIR / CONSENT_FILE)
 
 
 def find_consent(folder: Path, job: Job) -> str | None:

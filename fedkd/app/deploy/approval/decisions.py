@@ -21,7 +21,11 @@ from fedkd._utils.files import (
 from fedkd.app.deploy.approval.classes import check_routine_classes
 from fedkd.app.deploy.approval.client_check import check_setup
 from fedkd.app.deploy.approval.combination import describe_combinations, job_scope
-from fedkd.app.deploy.approval.consent import find_consent, missing_consent_reason
+from fedkd.app.deploy.approval.consent import (
+    covers_replacement,
+    find_consent,
+    missing_consent_reason,
+)
 from fedkd.app.deploy.approval.data_version import current_version, load_settings
 from fedkd.app.deploy.approval.job_checks import parse_job, student_models
 from fedkd.app.deploy.approval.job_plan import JobPlan
@@ -197,14 +201,17 @@ def approve_job(
             if in_advance and find_consent(folder, job) is None:  # The operator has just decided.
                 return []
             with coarse_approval_time(folder) if in_advance else nullcontext():
-                plan, decision["scope"] = _prepare_job(folder, job, automatic=automatic)
+                plan, decision["scope"] = _prepare_job(
+                    folder, job, automatic=automatic, in_advance=in_advance
+                )
             policy = plan.policy_text
             _record_policy_change(folder, policy)
             decision["policy_sha256"] = hashlib.sha256((policy or "").encode()).hexdigest()
             record_decision(folder, decision)
             role = BY_POLICY if automatic else BY_OPERATOR
+            models = [*plan.models, *plan.replacements]
             _log_decision(
-                folder, job_id, approved=True, by=role, models=plan.models, seeds=len(job.public)
+                folder, job_id, approved=True, by=role, models=models, seeds=len(job.public)
             )
             runs = {*approved_runs(state, policy), *(f"{job_id}/{seed}" for seed in job.public)}
             write_agreement(state, policy, sorted(runs))
@@ -255,7 +262,9 @@ def check_client(folder: Path) -> list[str]:
     ]
 
 
-def _prepare_job(folder: Path, job: Job, *, automatic: bool) -> tuple[JobPlan, JobScope]:
+def _prepare_job(
+    folder: Path, job: Job, *, automatic: bool, in_advance: bool
+) -> tuple[JobPlan, JobScope]:
     """Check a job and write its directories, which are not served yet. Hold the client's lock."""
     # Waiting any later would not help: the server can poll the job, or time the lock.
     with coarse_approval_time(folder) if automatic else nullcontext():
@@ -269,6 +278,8 @@ def _prepare_job(folder: Path, job: Job, *, automatic: bool) -> tuple[JobPlan, J
         if automatic:
             _check_routine(plan)
             check_routine_classes(plan.unknown_classes)
+        if in_advance and not covers_replacement(folder):
+            _check_known_models(folder, plan.replacements)
         plan.write()
     return plan, scope
 
@@ -309,14 +320,14 @@ def _check_known_models(folder: Path, models: list[str]) -> None:
     log = read_jsonl(folder / STATE_DIR / DECISIONS_FILE)
     latest = {entry["job"]: entry.get("models", ()) for entry in log}
     for model in set(models).difference(*latest.values()):
-        message = "The job loads the model $value, which needs explicit approval once."
+        message = "The job uses a model that needs explicit approval once: $value."
         hint = "Run `fedkd deploy review DIR JOB`, and then `approve`."
         raise PolicyError(message, value=model, code="new_model", hint=hint)
 
 
 def _check_routine(plan: JobPlan) -> None:
     """Raise :class:`PolicyError` for a job whose risk only the operator can judge."""
-    _check_known_models(plan.folder, plan.models)
+    _check_known_models(plan.folder, [*plan.models, *plan.replacements])
     rounds = plan.scenario.plan.teacher_rounds
     seeds = len(plan.seeds)
     epochs = seeds * sum(step.epochs for step in plan.schedule)

@@ -16,6 +16,7 @@ import numpy as np
 
 from fedkd._utils.files import read_json, read_text_or_none, write_arrays, write_json
 from fedkd.algorithms import client_admission, client_schedule, full_job_schedule, job_schedule
+from fedkd.algorithms.anchored import is_teaching
 from fedkd.app.deploy.approval.classes import accept_classes, check_pinned_classes, unknown_classes
 from fedkd.app.deploy.approval.client_check import size_key
 from fedkd.app.deploy.approval.cost import estimate_cost
@@ -80,6 +81,8 @@ from fedkd.federation.run_directory import run_name
 from fedkd.federation.schedule import Schedule
 from fedkd.federation.splits import EARLIER_SPLIT_FILE, Splits
 from fedkd.federation.teacher_rounds import TeacherRounds
+from fedkd.models import ModelConfig, TrainableModel, parse_model, parse_teacher
+from fedkd.models.architecture import describe_round_model, round_model
 
 TEXTS_DIR = "texts"
 MECHANISM_FILE = "mechanism.json"
@@ -242,6 +245,24 @@ class JobPlan:
         if isinstance(self.scenario, TopicScenario):
             return list(filter(None, [self.scenario.topics.encoder]))
         return student_models(self.scenario) if self.gets_students else []
+
+    @property
+    def round_models(self) -> tuple[ModelConfig, TrainableModel] | None:
+        """The client's teacher and the job's student, if the client teaches in anchored rounds."""
+        if not (isinstance(self.scenario, Scenario) and any(map(is_teaching, self.schedule))):
+            return None
+        teacher = parse_teacher(self.settings.teacher, "teacher")
+        return teacher, parse_model(self.scenario.student, "student")
+
+    @property
+    def replacements(self) -> list[str]:
+        """A description of any student that the rounds train in place of the client's teacher.
+
+        Like a new model, that needs an operator's approval once.
+        """
+        models = self.round_models
+        is_replaced = models and round_model(*models) != models[0]
+        return [describe_round_model(*models)] if models and is_replaced else []
 
     @property
     def unknown_classes(self) -> list[str]:

@@ -37,6 +37,7 @@ from fedkd.federation.releases.drawn_queries import Template
 from fedkd.federation.releases.replies import Description
 from fedkd.federation.run_directory import MODEL_DIR
 from fedkd.models import parse_teacher
+from fedkd.models.architecture import describe_round_model
 from fedkd.models.coverage import TextUse, check_coverage
 from fedkd.results.stored_settings import flatten_keys
 
@@ -66,6 +67,8 @@ def describe_plan(plan: JobPlan) -> Iterator[str]:
         yield Notice(f"  pretraining: {state}", code="allow.pretraining", allowed=allowed)
     yield from _describe_sampling(plan)
     yield from (f"This client loads the model {name}" for name in plan.models)
+    if models := plan.round_models:
+        yield Notice(f"On this client, {describe_round_model(*models)}.", code="round_model")
     yield from _describe_demands(plan)
     yield f"Secure aggregation: {'on' if config.secure_aggregation else 'off'}"
     if config.secure_aggregation:

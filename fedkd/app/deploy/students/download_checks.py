@@ -39,7 +39,8 @@ from fedkd.models import parse_model
 from fedkd.models.base import Classifier
 from fedkd.models.hf.encoder import MODULES_DIR
 from fedkd.models.modules.model import ModuleModel
-from fedkd.models.serialization import METADATA_FILE, README_FILE
+from fedkd.models.safe_load import merge_adapter
+from fedkd.models.serialization import ADAPTER_DIR, METADATA_FILE, README_FILE
 from fedkd.models.subclass_head import MarginalizedClassifier
 from fedkd.models.tabular.preprocessing import TableEncoder
 from fedkd.students.label_spaces import declared_positive
@@ -62,9 +63,9 @@ def check_student(folder: Path, job: ApprovedJob | None) -> None:
         job: What the student must match, or None if the client was not part of its job.
     """
     try:
-        _check_files(folder)
         if job:
             _adopt_approved_model(folder, job.scenario)
+        _check_files(folder)
         student = task_from_student(folder).load_student(folder)
         if isinstance(student, TrainedClassifier):
             _check_records(folder, student)
@@ -95,7 +96,7 @@ def _check_files(folder: Path) -> None:
 
 
 def _adopt_approved_model(folder: Path, scenario: AnyScenario) -> None:
-    """Check the model type, and point any frozen base model at the client's approved copy."""
+    """Check the model type, and base the student on the client's copy of any frozen model."""
     file = folder / METADATA_FILE
     metadata = read_json(file)
     if isinstance(scenario, Scenario):
@@ -115,6 +116,8 @@ def _adopt_approved_model(folder: Path, scenario: AnyScenario) -> None:
         metadata["settings"]["name"] = name
     if metadata != read_json(file):
         write_json(file, metadata)
+    if isinstance(scenario, Scenario) and (folder / ADAPTER_DIR).is_dir():
+        merge_adapter(folder, model)
 
 
 def _check_records(folder: Path, student: TrainedClassifier) -> None:

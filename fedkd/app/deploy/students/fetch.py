@@ -31,6 +31,7 @@ from fedkd.federation.deployment_settings import (
 )
 from fedkd.models import parse_model
 from fedkd.models.safe_load import MAX_STUDENT_BYTES, weights_hash
+from fedkd.models.serialization import ADAPTER_DIR, WEIGHTS_FILE
 
 STUDENTS_DIR = "students"
 
@@ -148,7 +149,11 @@ def _store(
     shutil.rmtree(staging, ignore_errors=True)
     try:
         url = f"{MEMBER_PATH}/{listing.job}/students/{run}"
-        _download(http, url, listing.students[run], staging)
+        files = listing.students[run]
+        adapter = f"{ADAPTER_DIR}/{WEIGHTS_FILE}"
+        if job and adapter in files:  # The check merges it into this client's own checkpoint.
+            files = {n: f for n, f in files.items() if n == adapter or ".safetensors" not in n}
+        _download(http, url, files, staging)
         check_student(staging, job)
         evaluated = read_json_or_none(folder / STATE_DIR / listing.job / run / "student.json")
         if evaluated and evaluated["sha256"] != weights_hash(staging):

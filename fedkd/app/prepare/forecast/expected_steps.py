@@ -6,21 +6,27 @@ from collections import Counter
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from functools import cached_property
+from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import Self
 
+from fedkd.algorithms.anchored import is_teaching
 from fedkd.app.prepare.forecast.limits import Limits
 from fedkd.app.prepare.forecast.synthetic_queries import forecast_split, statistic_bytes
 from fedkd.app.prepare.forecast.uploads import Uploads
 from fedkd.app.report.terminal.dry_run import PlanItem, describe_client_sampling
 from fedkd.app.scenario.config import Scenario
 from fedkd.data.federated_data import FederatedData
+from fedkd.data.samples import format_truncated
 from fedkd.errors import Notice
 from fedkd.federation.algorithm import Member, common_steps, declined_steps
 from fedkd.federation.multi_round import count_rounds
 from fedkd.federation.schedule import Admission, Schedule
 from fedkd.federation.statistic_steps import full_schedule
 from fedkd.models import parse_model, parse_teacher
-from fedkd.models.architecture import has_same_architecture
+from fedkd.models.architecture import describe_round_model, has_same_architecture
+from fedkd.models.safe_load import pack_weights
+from fedkd.results.formatting import format_bytes
 
 
 @dataclass(frozen=True)
@@ -161,6 +167,59 @@ class Usage:
         for step in self.forecast.expected(schedule):
             counts[step.name] += uploads.step_bytes(step)
         return +counts
+
+    def describe_round_models(self) -> Iterator[PlanItem]:
+        """Say which model the anchored rounds train, for each group of clients that agree in it."""
+        student = parse_model(self.scenario.student, "student")
+        groups: dict[str, list[str]] = {}
+        for index, client in enumerate(self.federation.clients):
+            schedule, _ = self._clients[index]
+            if any(map(is_teaching, schedule)):
+                teacher = parse_teacher(
+                    self.scenario.teacher.for_client(index, client.name), "teacher"
+                )
+                groups.setdefault(describe_round_model(teacher, student), []).append(client.name)
+        for text, clients in groups.items():
+            yield (
+                "trains",
+                Notice(f"{format_truncated(clients)}: {text}", code="round_model", clients=clients),
+            )
+
+    def describe_downloads(self) -> Iterator[PlanItem]:
+        """List the most that a client receives, besides the public samples."""
+        slots = max(
+            (self.forecast.expected(schedule).inputs.values() for schedule, _ in self._clients),
+            key=len,
+        )
+        counts: Counter[str] = Counter()
+        for slot in slots:
+            counts[slot.name] += slot.num_bytes
+        parts = [f"{format_bytes(count)} for {name}" for name, count in (+counts).items()]
+        num_students = sum(slot.is_student for slot in slots)
+        size = self._student_bytes() if num_students else 0
+        if num_students:
+            amount = format_bytes(size) if size else "a size that depends on the drawn vocabulary"
+            parts.append(f"the student up to {num_students} times, with {amount} each")
+        if parts:
+            text = f"{', '.join(parts)}; plus the queries or their generator"
+            yield (
+                "receives",
+                Notice(text, code="downloads", num_students=num_students, student_bytes=size),
+            )
+
+    def _student_bytes(self) -> int:
+        """Return the size of the weights that travel, or 0 if only the run can tell."""
+        model = parse_model(self.scenario.student, "student")
+        data = self.federation
+        if data.is_sampled and model.vocab_weight_names:
+            return 0
+        inputs = data.transfer.inputs
+        student = model.build(
+            len(data.class_names), seed=0, public_inputs=inputs, fit_inputs=inputs
+        )
+        with TemporaryDirectory() as folder:
+            student.save(Path(folder), data.class_names)
+            return len(pack_weights(Path(folder)))
 
     @cached_property
     def _clients(self) -> list[tuple[Schedule, Uploads]]:

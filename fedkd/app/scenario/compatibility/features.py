@@ -52,10 +52,8 @@ def _is_local_only(model: str) -> bool:
 
 
 def _has_local_transformer(settings: Settings) -> bool:
-    """A new transformer has the server's tokenizer, and LoRA is merged into the saved weights."""
-    is_new = not settings.get("student.name")
-    is_transformer = settings.get("student.model") == "transformer"
-    return is_transformer and (is_new or bool(settings.get("student.lora_rank")))
+    """A transformer that is trained from scratch has a tokenizer that only the server has."""
+    return settings.get("student.model") == "transformer" and not settings.get("student.name")
 
 
 def _is_estimator(model: str) -> bool:

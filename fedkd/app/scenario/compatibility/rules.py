@@ -103,7 +103,7 @@ _TRAINING = (
         f.LOCAL_STUDENT,
         f.CLIENT_EVALUATION,
         "clients cannot rebuild it from its weights",
-        "Use a model such as 'bow', 'mlp' or a 'transformer' with a `name` and no `lora_rank`, or "
+        "Use a model such as 'bow', 'mlp' or a 'transformer' with a `name`, or "
         "set `clients.evaluate_student = false`.",
     ),
 )

@@ -1,0 +1,131 @@
+"""Deployed rounds with fine-tuned networks: LoRA students, and teachers unlike the student."""
+
+from __future__ import annotations
+
+import tomllib
+
+import numpy as np
+import pytest
+
+import fedkd
+from fedkd.app.deploy.approval import decisions
+from fedkd.app.deploy.approval.consent import record_consent
+from fedkd.app.deploy.students import fetch
+from fedkd.models.safe_load import pack_weights
+from fedkd.models.serialization import read_weights, write_weights
+from fedkd.models.training.anchored_teacher import AnchoredTask
+from fedkd.results.seed_result import read_result
+from tests.app.deploy import jobs
+from tests.app.deploy.reviews import configure, deploy_reviews, reviews
+from tests.app.deploy.students import download, edit_json
+from tests.errors import codes
+from tests.tiny_bert import write_tiny_bert
+
+pytestmark = pytest.mark.slow
+
+POLICY = "allow = ['predictions', 'unvalidated_rounds']\n"
+TEXTS = [text for text, _ in reviews(100, "public")]
+SCENARIO = """
+name = "reviews"
+data = { source = "public.csv", labeled = false, transfer.max_samples = 60 }
+labels.keep = ["bad", "good"]
+privacy.allow = ["predictions", "unvalidated_rounds"]
+algorithm = [{ rounds = 2 }]
+method = [{ name = "cross-entropy" }]
+"""
+
+
+def deploy(tmp_path, names=("a",), policy=POLICY):
+    """Create a deployment whose clients fine-tune another checkpoint than the student's."""
+    root = tmp_path / "deployment"
+    deploy_reviews(root, policy, names)
+    (root / "server/scenario.toml").write_text(f"clients.count = {len(names)}\n{SCENARIO}")
+    (root / "server/public.csv").write_text("\n".join(["text", *TEXTS]))
+    teacher = {"model": "transformer", "name": write_tiny_bert(tmp_path / "large", TEXTS[:9])}
+    for name in names:
+        configure(root / "clients" / name, teacher=teacher | {"max_steps": 2})
+    write_tiny_bert(tmp_path / "small", TEXTS)
+    return root
+
+
+def submit(root, extra=""):
+    name = root.parent / "small"
+    return jobs.submit(root, f"student={{model='transformer', name='{name}', max_steps=3{extra}}}")
+
+
+@pytest.fixture
+def trained(monkeypatch):
+    """The names of the ways in which clients have trained anchored teachers."""
+    calls = []
+    for name in ("teach_from_student", "teach_correction"):
+
+        def record(*arguments, name=name, method=getattr(AnchoredTask, name)):  # noqa: B008
+            calls.append(name)
+            return method(*arguments)
+
+        monkeypatch.setattr(AnchoredTask, name, record)
+    return calls
+
+
+def test_lora_student_reaches_all_sites_without_its_base_model(tmp_path, trained, monkeypatch):
+    root = deploy(tmp_path, ("a", "b"))
+    run = jobs.run_job(root, submit(root, ", lora_rank=2"))
+    assert trained == ["teach_from_student"] * 2
+    assert len(read_result(run).rounds) == 2
+    student = run.root / "student"
+    assert len(pack_weights(student)) < (student / "model.safetensors").stat().st_size / 3
+
+    expected = fedkd.load_student(student).predict_proba(TEXTS)
+    # A server could offer a checkpoint that differs from the adapters that the clients evaluated.
+    write_weights(student, {name: -weight for name, weight in read_weights(student).items()})
+    fetched = []
+    real = fetch._download
+    monkeypatch.setattr(fetch, "_download", lambda *args: (fetched.extend(args[2]), real(*args)))
+    for name in "ab":
+        (folder,) = download(root / "clients" / name, run)
+        np.testing.assert_array_equal(fedkd.load_student(folder).predict_proba(TEXTS), expected)
+    assert {name for name in fetched if "safetensors" in name} == {"adapter/model.safetensors"}
+
+
+@pytest.mark.parametrize("is_earlier", [False, True])
+def test_client_trains_the_model_that_its_approval_described(
+    tmp_path, trained, monkeypatch, is_earlier
+):
+    root = deploy(tmp_path)
+    approve = jobs.approve
+
+    def approve_in_either_version(client, job):
+        assert "round_model" in codes(approve(client, job))
+        if is_earlier:
+            file = client / "state" / job.id / "0/client.json"
+            edit_json(file, lambda config: config["algorithm"].pop("may_replace_teacher"))
+
+    monkeypatch.setattr(jobs, "approve", approve_in_either_version)
+    jobs.run_job(root, submit(root))
+    assert trained == ["teach_correction" if is_earlier else "teach_from_student"]
+
+
+def test_standing_policy_replaces_the_teacher_only_after_an_operator_has_agreed(tmp_path):
+    root = deploy(tmp_path, policy=f"{POLICY}approval.automatic = true\n")
+    client = root / "clients/a"
+    own = tomllib.loads((client / "client.toml").read_text())["teacher"]
+    configure(client, teacher={"model": "bow"})  # It learns a correction, as in fedkd 0.6.0.
+    jobs.approve(client, submit(root))
+    assert decisions.receive_job(client, submit(root).to_bytes())
+
+    configure(client, teacher=own)
+    job = submit(root)
+    assert not decisions.receive_job(client, job.to_bytes())
+    decisions.approve_job(client, job.id)
+    assert decisions.receive_job(client, submit(root).to_bytes())
+
+
+@pytest.mark.parametrize("is_earlier", [False, True])
+def test_consent_from_an_earlier_version_does_not_replace_the_teacher(tmp_path, is_earlier):
+    root = deploy(tmp_path)
+    client = root / "clients/a"
+    job = submit(root)
+    record_consent(client, job, "Ada")
+    if is_earlier:
+        edit_json(client / "state/consent.json", lambda consent: consent.pop("may_replace_teacher"))
+    assert decisions.receive_job(client, job.to_bytes()) != is_earlier
