@@ -1,4 +1,4 @@
-"""Fine-tuned MiniLM teachers and students on three skewed clients. See reports/fine_tuning.md.
+"""Fine-tuned teachers and MiniLM students on three skewed clients. See reports/fine_tuning.md.
 
 ``python -m benchmarks.quality.fine_tuning`` measures the missing cells, stores each at once, and
 updates that page. Seed 0 is for choosing defaults, so it is scored on the validation split. Other
@@ -10,6 +10,7 @@ from __future__ import annotations
 import argparse
 import os
 import re
+from functools import cache
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from time import process_time
@@ -29,16 +30,20 @@ from benchmarks.evidence import (
     measure_or_exit,
 )
 from benchmarks.quality.settings import MINILM, method
+from fedkd._utils.arrays import Float64Array
 from fedkd._utils.files import write_text
+from fedkd.app.baselines.fedavg import FedAvgTrainer
 from fedkd.app.baselines.supervised import read_private_data
 from fedkd.app.run.run_files import prepare_run
 from fedkd.app.run.runner import run_scenario
+from fedkd.app.scenario.baselines import BaselineConfig
 from fedkd.app.scenario.load import parse_scenario
 from fedkd.data.catalog.download import fetch_dataset
 from fedkd.federation.run_directory import RunDirectory
 from fedkd.models import Classifier
 from fedkd.models.hf.transformer import Transformer
 from fedkd.models.personalization.own_model import OwnModel
+from fedkd.models.safe_load import pack_weights
 from fedkd.models.saved_classifier import load_classifier
 from fedkd.models.training.trainer import predict_proba
 from fedkd.results.seed_result import read_result
@@ -54,13 +59,22 @@ SIZES = {"train": 600, "public": 1000, "test": 40}
 FINE_TUNED = MINILM | {"model": "transformer"}
 FROZEN = {"teacher": MINILM, "student": MINILM}
 ONLY_PROBABILITIES = {"privacy": {"allow": ["predictions", "unvalidated_rounds"]}}
+DISTILBERT = {"model": "transformer", "name": "distilbert/distilbert-base-uncased"}
+FEDAVG_ROUNDS = 5  # as many as fedkd takes
 CASES: dict[str, tuple[str, dict[str, Any]]] = {
     "pooled": ("Pooled fine-tuning", {}),
     "pooled-fixed": ("Pooled, without early stopping", {}),
     "alone": ("Mean site alone", {}),
+    "fedavg": ("FedAvg, which sends weights", {}),
     "one-shot": ("One-shot", {"algorithm": [{"name": "one-shot"}]}),
     "rounds": ("Rounds (default)", {}),
     "probabilities": ("Rounds, only probabilities", ONLY_PROBABILITIES),
+    "larger": ("The same, DistilBERT teachers", ONLY_PROBABILITIES | {"teacher": DISTILBERT}),
+    "lora": (
+        "The same, LoRA student",
+        ONLY_PROBABILITIES | {"student": FINE_TUNED | {"lora_rank": 8}},
+    ),
+    "unrelated": ("The same, unrelated public texts", ONLY_PROBABILITIES),
     "frozen": ("Frozen encoder", FROZEN),
     "frozen-synthetic": ("Frozen encoder, no public texts", FROZEN),
     "synthetic": ("Fine-tuning, no public texts", {}),
@@ -76,6 +90,10 @@ def write_scenario(dataset: str, seed: int, case: str, folder: Path) -> dict[str
         columns = ["text"] if name == "public" else ["text", "label"]
         rows[:size].to_csv(files[name], columns=columns, index=False)
         rows = rows[size:]
+    if case == "unrelated":
+        (other,) = DATASETS.keys() - {dataset}
+        texts = pd.read_csv(fetch_dataset(other) / "train.csv")[["text"]].drop_duplicates()
+        texts.sample(SIZES["public"], random_state=seed).to_csv(files["public"], index=False)
     public = {"source": files.pop("public")}
     _, changes = CASES[case]
     return {
@@ -91,11 +109,10 @@ def write_scenario(dataset: str, seed: int, case: str, folder: Path) -> dict[str
     }
 
 
-def score(model: Classifier, test: pd.DataFrame, run: RunDirectory) -> Record:
-    """Score a model on all test texts, and on those texts reweighted to each site's classes."""
+def score(probs: Float64Array, test: pd.DataFrame, run: RunDirectory) -> Record:
+    """Score predictions for all test texts, also reweighted to each site's classes."""
     class_names = list(run.read_manifest().class_names)
     labels = np.array([class_names.index(str(label)) for label in test["label"]])
-    probs = predict_proba(model, list(test["text"]))
     is_correct = probs.argmax(axis=1) == labels
     recalls = np.bincount(labels, is_correct) / np.bincount(labels)
     private = read_private_data(run, NUM_CLIENTS)
@@ -118,6 +135,29 @@ def train_on_labels(run: RunDirectory, seed: int, case: str) -> list[Classifier]
     return [recipe.fit(private.select(np.flatnonzero(owners == i))) for i in np.unique(owners)]
 
 
+def train_fedavg(run: RunDirectory, seed: int, texts: list[str]) -> tuple[Float64Array, int]:
+    """Predict with FedAvg, and count its trials. Held-out texts select its rate and round."""
+    private = read_private_data(run, NUM_CLIENTS)
+    settings = Transformer(name=MINILM["name"], validation_fraction=0.1)
+    num_classes = len(run.read_manifest().class_names)
+    model = settings.build(num_classes, seed=seed, public_inputs=(), fit_inputs=private.inputs)
+    config = BaselineConfig(name="fedavg", num_rounds=FEDAVG_ROUNDS)
+    trainer = FedAvgTrainer(model, settings, private, seed)
+    probs, history = trainer.fit(config, texts, np.zeros(len(texts)))
+    return probs, len(history["trials"])
+
+
+@cache
+def pooled_seconds(dataset: str, seed: int) -> float:
+    """Time pooled fine-tuning on this machine, as the unit of all times that it measures."""
+    with TemporaryDirectory() as folder:
+        scenario = parse_scenario(write_scenario(dataset, seed, "pooled", Path(folder)))
+        run = prepare_run(scenario, seed)
+        start = process_time()
+        train_on_labels(run, seed, "pooled")
+        return round(process_time() - start, 1)
+
+
 # fedkd refuses the case "synthetic" because of these results, which must stay reproducible.
 @patch("fedkd.app.scenario.compatibility.find_conflicts", lambda *_, **__: [])
 def measure(dataset: str, seed: int, case: str) -> Record:
@@ -129,15 +169,23 @@ def measure(dataset: str, seed: int, case: str) -> Record:
         run = prepare_run(scenario, seed)
         _, sizes = np.unique(read_private_data(run, NUM_CLIENTS).domain, return_counts=True)
         record: Record = {"sizes": sizes.tolist()}
+        record["pooled_seconds"] = pooled_seconds(dataset, seed)
+        texts = list(test["text"])
         start = process_time()
+        if case == "fedavg":  # Its time is that of one trial, and includes scoring.
+            probs, num_trials = train_fedavg(run, seed, texts)
+            record["training_seconds"] = round((process_time() - start) / num_trials, 1)
+            return record | {"models": [score(probs, test, run)]}
         if case in ("pooled", "pooled-fixed", "alone"):
             models = train_on_labels(run, seed, case)
         else:
             run_scenario(scenario)
             models = [load_classifier(run.student("knot"))]
-            record["held_out_losses"] = [r.get("held_out_loss") for r in read_result(run).rounds]
+            result = read_result(run)
+            record["held_out_losses"] = [r.get("held_out_loss") for r in result.rounds]
+            record["student_bytes"] = len(pack_weights(run.student("knot")))
         record["training_seconds"] = round(process_time() - start, 1)
-        return record | {"models": [score(model, test, run) for model in models]}
+        return record | {"models": [score(predict_proba(m, texts), test, run) for m in models]}
 
 
 def _table(dataset: str, seed: int) -> list[str]:
@@ -155,7 +203,9 @@ def _table(dataset: str, seed: int) -> list[str]:
         means = format_accuracy_and_loss(models, " | ")
         used = models if case == "alone" else models * NUM_CLIENTS
         sites = ", ".join(f"{model['by_site'][i]:.3f}" for i, model in enumerate(used))
-        ratio = record["training_seconds"] / pooled["training_seconds"]
+        ratio = record["training_seconds"] / record.get(
+            "pooled_seconds", pooled["training_seconds"]
+        )
         lines.append(f"| {CASES[case][0]} | {means} | {sites} | {ratio:.1f}× |")
     return [*lines, ""]
 

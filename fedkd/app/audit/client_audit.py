@@ -40,9 +40,10 @@ from fedkd.federation.releases import EVALUATION, WORDS
 from fedkd.federation.releases.drawn_queries import Template
 from fedkd.generators import GENERATORS
 from fedkd.losses.subclass.assignment import SubclassConfig
-from fedkd.models import ModelSpec, TrainableModel, is_trainable, parse_model, parse_teacher
+from fedkd.models import TrainableModel, is_trainable, parse_model, parse_teacher
 from fedkd.models.architecture import has_same_architecture, round_model
 from fedkd.models.open_set_model import MIN_BACKGROUND, open_set_config
+from fedkd.models.spec import ModelSpec
 from fedkd.text import tokenize
 
 MAX_ATTACKED_ROUNDS = 10

@@ -86,7 +86,7 @@ def test_check_and_audit_describe_the_rounds_that_run(tmp_path, monkeypatch, lor
     assert large in notices["round_model"] and small in notices["round_model"]
     details = notices["downloads"].details
     assert details["student_bytes"] == len(pack_weights(run.student("cross-entropy")))
-    sent = {r["request"] for r in run.records("wire") if "student" in r["request"]}
+    sent = {r["request"] for r in run.records("wire") if "send/student" in r.get("request", "")}
     assert details["num_students"] == len(sent)
 
     attacked = []

@@ -16,7 +16,6 @@ import numpy as np
 
 from fedkd._utils.files import read_json, read_text_or_none, write_arrays, write_json
 from fedkd.algorithms import client_admission, client_schedule, full_job_schedule, job_schedule
-from fedkd.algorithms.anchored import is_teaching
 from fedkd.app.deploy.approval.classes import accept_classes, check_pinned_classes, unknown_classes
 from fedkd.app.deploy.approval.client_check import size_key
 from fedkd.app.deploy.approval.cost import estimate_cost
@@ -248,8 +247,8 @@ class JobPlan:
 
     @property
     def round_models(self) -> tuple[ModelConfig, TrainableModel] | None:
-        """The client's teacher and the job's student, if the client teaches in anchored rounds."""
-        if not (isinstance(self.scenario, Scenario) and any(map(is_teaching, self.schedule))):
+        """The client's teacher and the job's student, if a step trains on that student."""
+        if not (isinstance(self.scenario, Scenario) and self.schedule.trains_on_student):
             return None
         teacher = parse_teacher(self.settings.teacher, "teacher")
         return teacher, parse_model(self.scenario.student, "student")

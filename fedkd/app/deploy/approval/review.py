@@ -67,7 +67,9 @@ def describe_plan(plan: JobPlan) -> Iterator[str]:
         yield Notice(f"  pretraining: {state}", code="allow.pretraining", allowed=allowed)
     yield from _describe_sampling(plan)
     yield from (f"This client loads the model {name}" for name in plan.models)
-    if models := plan.round_models:
+    # A plugin's step may train anything, and describes that itself.
+    is_custom = any(step.trains and step.has_own_entry for step in plan.schedule)
+    if (models := plan.round_models) and (plan.replacements or not is_custom):
         yield Notice(f"On this client, {describe_round_model(*models)}.", code="round_model")
     yield from _describe_demands(plan)
     yield f"Secure aggregation: {'on' if config.secure_aggregation else 'off'}"
