@@ -11,7 +11,7 @@ All probabilities here are at the temperature :data:`ANCHOR_TEMPERATURE`.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from statistics import median_low
 
 import numpy as np
@@ -30,6 +30,7 @@ MAX_NORM_PER_SHARE = 0.5
 MIN_CLIENTS_TO_CLIP = 3  # Of two clients that disagree, either could be the dishonest one.
 CLIP_FACTOR = 1.5  # times the median norm; see benchmarks/reports/clipping.md
 MIN_CLIP_NORM = 0.05  # If most clients have nothing left to teach, the others must not be silenced.
+_MAX_NAMES = 3
 _TINY = 1e-300
 
 
@@ -99,6 +100,17 @@ def clipping_norm(norms: Iterable[float]) -> float:
         0.75
     """
     return max(CLIP_FACTOR * median_low(norms), MIN_CLIP_NORM)
+
+
+def describe_clipping(factors: Mapping[str, float]) -> str:
+    """Say how much was left of each clipped client's change, beginning with the least.
+
+    >>> describe_clipping({"a": 0.8, "b": 0.071})
+    'b to 7%, a to 80%'
+    """
+    clients = sorted(factors, key=factors.__getitem__)
+    text = ", ".join(f"{client} to {factors[client]:.0%}" for client in clients[:_MAX_NAMES])
+    return f"{text} and {len(clients) - _MAX_NAMES} more" if len(clients) > _MAX_NAMES else text
 
 
 def bound_change(anchor: FloatArray, change: FloatArray, share: float) -> Float64Array:

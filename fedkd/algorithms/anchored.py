@@ -56,6 +56,7 @@ from fedkd.aggregation.anchored_targets import (
     anchored_targets,
     bound_change,
     clipping_norm,
+    describe_clipping,
     query_range,
 )
 from fedkd.aggregation.chunks import iter_chunks, read_teacher
@@ -99,7 +100,6 @@ from fedkd.methods.anchored_rule import AggregationRule, Change, Validation
 from fedkd.models import can_anchor
 from fedkd.models.base import EstimatorModel, TrainableModel
 from fedkd.models.training.divergence import check_divergence
-from fedkd.pipeline.rounds import describe_clipping
 
 Float64Array = NDArray[np.float64]
 FloatArray = NDArray[np.floating[Any]]

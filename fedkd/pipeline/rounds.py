@@ -12,7 +12,6 @@ import numpy as np
 from fedkd._utils.arrays import Float32Array, Float64Array
 
 TeacherKind = Literal["none", "independent", "anchored"]
-_MAX_NAMES = 3
 LOGIT_TOLERANCE = 1e-3  # far above the rounding of float32 soft labels
 
 
@@ -93,17 +92,6 @@ class RoundsResult:
         wanted = _centered(np.log(self.soft_labels, dtype=np.float64))
         scale = np.linalg.norm(wanted) / (np.linalg.norm(own) or 1.0)
         return bool(np.allclose(scale * own, wanted, atol=LOGIT_TOLERANCE))
-
-
-def describe_clipping(factors: Mapping[str, float]) -> str:
-    """Say how much was left of each clipped client's change, beginning with the least.
-
-    >>> describe_clipping({"a": 0.8, "b": 0.071})
-    'b to 7%, a to 80%'
-    """
-    clients = sorted(factors, key=factors.__getitem__)
-    text = ", ".join(f"{client} to {factors[client]:.0%}" for client in clients[:_MAX_NAMES])
-    return f"{text} and {len(clients) - _MAX_NAMES} more" if len(clients) > _MAX_NAMES else text
 
 
 def _centered(logits: Float64Array) -> Float64Array:

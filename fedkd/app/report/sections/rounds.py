@@ -10,11 +10,11 @@ from typing import Any
 from matplotlib.figure import Figure
 from matplotlib.ticker import MaxNLocator
 
+from fedkd.aggregation.anchored_targets import describe_clipping
 from fedkd.app.report.charts.svg import PANEL_SIZE, TEXT_COLOR, draw_svg
 from fedkd.app.report.layout import SvgFigure
 from fedkd.app.report.parts import render_template
 from fedkd.metrics.intervals import paired_difference
-from fedkd.pipeline.rounds import describe_clipping
 from fedkd.results.formatting import DASH, format_bytes, format_interval
 from fedkd.results.seed_result import SeedResult, kept_round
 
