@@ -66,7 +66,7 @@ def test_job_cannot_choose_the_length_or_the_batches_of_a_clients_training(names
 @pytest.mark.slow
 @pytest.mark.parametrize("lora_rank", [None, 2])
 def test_check_and_audit_describe_the_rounds_that_run(tmp_path, monkeypatch, lora_rank):
-    text = Path(write_data(tmp_path / "data.csv")).read_text()
+    text = Path(write_data(tmp_path / "data.csv", size=300)).read_text()
     large, small = (write_tiny_bert(tmp_path / name, [text]) for name in ("large", "small"))
     model = {"model": "transformer", "max_steps": 2}
     changes = {
