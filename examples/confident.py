@@ -8,8 +8,7 @@ from fedkd.algorithms import Algorithm, Facts, Federation, Teacher, teacher_step
 class Confident(Algorithm):
     """Teachers answer only the queries on which they are confident."""
 
-    has_student = True
-    uses_teachers = True
+    student_source = "teachers"
 
     name: str = "confident"
     threshold: float = Field(0.5, ge=0, lt=1, description="Smallest probability of the top class.")

@@ -11,7 +11,7 @@ from fedkd.algorithms import Algorithm, Facts, Federation, Input, Predictions, S
 class Sharpen(Algorithm):
     """Clients teach a student, learn from it, and teach it again."""
 
-    has_student = True
+    student_source = "soft_labels"
 
     name: Literal["sharpen"] = "sharpen"
     epochs: int = Field(10, ge=1, le=100, description="Local epochs per round.")

@@ -183,13 +183,15 @@ class ClassificationServer:
         collector = self._collect()
         if predictions is None and collector.outputs is None:
             collector.use_classifier()
-        elif predictions is not None and self.context.plan.algorithm.aggregates_predictions:
+        elif (
+            predictions is not None and self.context.plan.algorithm.student_source == "predictions"
+        ):
             replies = store_predictions(collector.settings, self.federation, predictions)
             collector.accept(replies, has_teachers=True)
             write_checkpoint(collector.folder, replies)
         elif predictions is not collector.outputs:
-            hint = "To pass the releases of your own steps, set `aggregates_predictions = True`."
-            if self.context.plan.algorithm.uses_teachers:
+            hint = "To pass the releases of your own steps, set `student_source = 'predictions'`."
+            if self.context.plan.algorithm.student_source == "teachers":
                 hint = (
                     "To change the teachers' probabilities, pass `predict` to `teacher_steps`. To "
                     "change the targets, pass your own array to `students.distill`."
@@ -228,7 +230,7 @@ class ClassificationServer:
     def _from_soft_labels(self, labels: object) -> RoundAggregate:
         """Let an algorithm's own soft labels stand in for the teachers."""
         plan = self.context.plan
-        if plan.algorithm.aggregates_predictions or not plan.trains_in_steps:
+        if plan.algorithm.student_source == "predictions" or not plan.trains_in_steps:
             # The scenario's weights and aggregation settings were accepted because this algorithm
             # aggregates teachers. Skipping that call would silently ignore them.
             message = "The algorithm $value must call $key before it distills."

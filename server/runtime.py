@@ -141,9 +141,9 @@ class GridFederation:
     @property
     def teachers(self) -> Teachers:
         """Takes the steps of the clients' teachers."""
-        if self._teachers is None or not self.algorithm.uses_teachers:
-            message = "To query the runtime's teachers, the algorithm must set $key to True."
-            raise ReleaseError(message, key="uses_teachers")
+        if self._teachers is None or self.algorithm.student_source != "teachers":
+            message = "To query the runtime's teachers, the algorithm must set $key to 'teachers'."
+            raise ReleaseError(message, key="student_source")
         return self._teachers()
 
     @cached_property

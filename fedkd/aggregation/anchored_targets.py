@@ -5,7 +5,7 @@ about its client's share of a Newton step on the pooled loss. The changes p_k �
 exactly where the pooled gradient is zero, whatever the partition. Compare DANE (Shamir et al.,
 2014) and federated functional gradient boosting (Shen et al., 2022).
 
-All probabilities here are at the temperature :data:`ANCHOR_TEMPERATURE`.
+All probabilities here are softened by the rounds' temperature.
 """
 
 from __future__ import annotations
@@ -19,8 +19,7 @@ import numpy as np
 from fedkd._utils.arrays import Float64Array, FloatArray
 from fedkd.aggregation.ensemble import PROB_FLOOR
 
-ANCHOR_TEMPERATURE = 2.0
-STEP_SIZE = 0.5
+DEFAULT_TEMPERATURE = 2.0  # of the setting `algorithm.temperature`
 MAX_ROUND_QUERIES = 4000
 MIN_RATIO = 0.2  # of a target to the student's probability, since a sum can be negative
 # The strict bound on one change, per unit of the client's share of the data.
@@ -34,21 +33,22 @@ _MAX_NAMES = 3
 _TINY = 1e-300
 
 
-def anchored_targets(anchor: FloatArray, change: FloatArray) -> Float64Array:
+def anchored_targets(anchor: FloatArray, change: FloatArray, step_size: float) -> Float64Array:
     """Move the student's probabilities along the sum of the teachers' changes.
 
     Args:
         anchor: The student's probabilities f, shape (num_samples, num_classes).
         change: Σ_k (p_k − f), of the same shape.
+        step_size: The factor by which the change is multiplied.
 
     Returns:
         Probabilities of the same shape.
 
     Example:
-        >>> anchored_targets(np.array([[0.5, 0.5]]), np.array([[0.2, -0.2]]))
+        >>> anchored_targets(np.array([[0.5, 0.5]]), np.array([[0.2, -0.2]]), step_size=0.5)
         array([[0.6, 0.4]])
     """
-    targets = np.maximum(anchor + STEP_SIZE * change, MIN_RATIO * anchor, dtype=np.float64)
+    targets = np.maximum(anchor + step_size * change, MIN_RATIO * anchor, dtype=np.float64)
     return np.asarray(targets / targets.sum(axis=1, keepdims=True))
 
 

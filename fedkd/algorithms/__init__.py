@@ -54,6 +54,7 @@ if TYPE_CHECKING:
     from fedkd.models.prediction_head import nearest_prototype
     from fedkd.pipeline.batches import Batch, InputBatch
     from fedkd.pipeline.client_model import ClientModel
+    from fedkd.pipeline.local_data import LocalData
 
 __all__ = [
     "Aggregate",
@@ -66,6 +67,7 @@ __all__ = [
     "Federation",
     "Input",
     "InputBatch",
+    "LocalData",
     "Member",
     "MultiRound",
     "Opening",
@@ -96,6 +98,7 @@ _NEEDS_TORCH = {
     "Batch": "fedkd.pipeline.batches",
     "ClientModel": "fedkd.pipeline.client_model",
     "InputBatch": "fedkd.pipeline.batches",
+    "LocalData": "fedkd.pipeline.local_data",
     "TopicAlgorithm": "fedkd.algorithms._topics",
     "nearest_prototype": "fedkd.models.prediction_head",
 }

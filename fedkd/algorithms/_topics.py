@@ -55,7 +55,6 @@ class TopicAlgorithm(Algorithm):
             set their keys. A field named ``methods`` gets the scenario's ``[[method]]`` tables.
     """
 
-    has_student: ClassVar[bool] = True
     trains_topics: ClassVar[bool] = True
     trains_networks: ClassVar[bool] = False
 

@@ -12,7 +12,8 @@ probabilities, and trains the student on the result. The part in brackets repeat
                  (clients)       (clients)                                        (clients)
 
 Start reading at :meth:`AnchoredRounds.improve`, which is this loop.
-:mod:`fedkd.aggregation.anchored_targets` explains why it approaches training on pooled data.
+:mod:`fedkd.aggregation.anchored_targets` explains why it approaches training on pooled data. To
+change the algorithm, copy ``examples/short_anchored.py``, which has that loop alone.
 
 *Student 0* is the starting point. It learns from the *generator's classifier*, a simple model that
 the server fits to the clients' summed statistics, or else from independent teachers. If a run has
@@ -48,11 +49,11 @@ from typing import Any, Literal
 
 import numpy as np
 from numpy.typing import NDArray
+from pydantic import Field
 
 from fedkd.aggregation.anchored_targets import (
-    ANCHOR_TEMPERATURE,
+    DEFAULT_TEMPERATURE,
     MIN_CLIENTS_TO_CLIP,
-    STEP_SIZE,
     anchored_targets,
     bound_change,
     clipping_norm,
@@ -121,6 +122,7 @@ _DISCARDED = (
     "The clients' validation discarded the rounds, so the final student is little more than that "
     "of round 0. Either the rounds did not help, or a client reported false losses."
 )
+PULL_WEIGHT = 2.0  # At the default step size, an independent teacher then has its usual weight.
 STRONG_CLIPPING = 1 / 3  # A smaller factor gets a warning. Mild clipping is common in honest runs.
 MIN_BLEND_WEIGHT = 0.1  # With less of the final blend, the last student counts as discarded.
 _TINY = 1e-300
@@ -146,16 +148,17 @@ def validate(site: Site, student: ReceivedStudent, first: ReceivedStudent) -> Va
     return asdict(site.data.validate(logits, first_logits))
 
 
-def teach(share: float | None, site: Site, student: ReceivedStudent) -> Values:
+def teach(share: float | None, temperature: float, site: Site, student: ReceivedStudent) -> Values:
     """Client step: train a teacher on what the student gets wrong, and predict the queries.
 
     Args:
         share: The teacher's weight, or None to use the client's share of the samples.
+        temperature: The algorithm's setting, which the client reads from the job that it approved.
         site: The client.
         student: The student that the teacher is anchored to.
 
     Returns:
-        "probs" on this round's queries at ``ANCHOR_TEMPERATURE``, shape (num_queries, num_classes).
+        "probs" on this round's queries at ``temperature``, shape (num_queries, num_classes).
     """
     teacher = site.teacher
     assert isinstance(teacher, TrainableModel | EstimatorModel), "others decline the step"
@@ -165,6 +168,7 @@ def teach(share: float | None, site: Site, student: ReceivedStudent) -> Values:
         teacher,
         site.queries,
         share=share or site.share,
+        temperature=temperature,
         seed=site.seed("anchored teacher"),
         cache_dir=site.cache_dir,
     )
@@ -177,7 +181,7 @@ def teach(share: float | None, site: Site, student: ReceivedStudent) -> Values:
             ModelError("An anchored teacher diverged. Lower $key.", key="teacher.learning_rate")
         )
         logits = np.nan_to_num(student.logits(site.queries), posinf=0, neginf=0)
-        probs = softmax(logits, ANCHOR_TEMPERATURE)
+        probs = softmax(logits, temperature)
     return {"probs": probs}
 
 
@@ -203,12 +207,27 @@ class AnchoredRounds(BoundedRounds):
         (5, 103)
     """
 
-    has_student = True
-    uses_teachers = True
+    student_source = "teachers"
     validates_student = True
     explains_declined_steps = True
 
     name: str = "anchored"
+    step_size: float = Field(
+        0.5,
+        gt=0,
+        le=2,
+        description="Factor by which the sum of the teachers' changes moves the student's "
+        "probabilities in each anchored round.",
+    )
+    # The coordinator chooses this, so it is limited. Below 1, it would loosen the anchor, and let a
+    # teacher fit its private samples more closely than any share of the data could.
+    temperature: float = Field(
+        DEFAULT_TEMPERATURE,
+        ge=1,
+        le=8,
+        description="Temperature at which anchored teachers stay close to the student, and at "
+        "which they send and the server combines their probabilities.",
+    )
 
     def equal_share(self, facts: Facts) -> float | None:
         """Return each teacher's weight, or None if that is its client's share of the samples."""
@@ -249,7 +268,7 @@ class AnchoredRounds(BoundedRounds):
                 yield Step(
                     TEACHING,
                     index,
-                    partial(teach, self.equal_share(facts)),
+                    partial(teach, self.equal_share(facts), self.temperature),
                     Predictions(query_range(index, facts.num_queries)),
                     reveals=_TEACHING_REVEALS,
                     inputs={"student": student},
@@ -540,7 +559,9 @@ class _Rounds:
     @cached_property
     def _rule(self) -> AggregationRule:
         sizes = {name: max(m.num_samples, 1) for name, m in self.federation.members.items()}
-        return AggregationRule(self.first.method, self.first.space, self._view, sizes)
+        return AggregationRule(
+            self.first.method, self.first.space, self._view, sizes, self.settings.temperature
+        )
 
     @property
     def _student(self) -> RoundStudent:
@@ -590,17 +611,17 @@ class _Rounds:
     def _move(self, rows: range, change: Float64Array) -> Ensemble:
         """Return the next targets: the student's soft labels, moved along ``change`` on ``rows``.
 
-        The change, shape (len(rows), num_classes), applies at ``ANCHOR_TEMPERATURE``. The result is
-        converted back to temperature 1.
+        The change, shape (len(rows), num_classes), applies at the rounds' temperature. The result
+        is converted back to temperature 1.
         """
         logits = self._student.logits.copy()
-        targets = anchored_targets(softmax(logits[rows], ANCHOR_TEMPERATURE), change)
-        logits[rows] = ANCHOR_TEMPERATURE * np.log(targets.clip(_TINY))
+        targets = anchored_targets(self._anchor(rows), change, self.settings.step_size)
+        logits[rows] = self.settings.temperature * np.log(targets.clip(_TINY))
         return self._view.with_soft_labels(softmax(logits).astype(np.float32))
 
     def _anchor(self, rows: range) -> Float64Array:
         """Return the student's softened probabilities, from which all changes are measured."""
-        return softmax(self._student.logits[rows], ANCHOR_TEMPERATURE)
+        return softmax(self._student.logits[rows], self.settings.temperature)
 
     def _clipping_factors(self, norms: Mapping[str, float]) -> dict[str, float]:
         """Return a factor below 1 for each client whose change has too large a norm in this round.
@@ -638,8 +659,8 @@ class _Rounds:
         again in each round, or the student would gradually unlearn them.
         """
         anchor = self._anchor(rows)
-        for client, share, change in self._toward(clients, anchor, rows, ANCHOR_TEMPERATURE):
-            yield Change(client, share, self._bounded(anchor, change / STEP_SIZE, share))
+        for client, share, change in self._toward(clients, anchor, rows, self.settings.temperature):
+            yield Change(client, share, self._bounded(anchor, PULL_WEIGHT * change, share))
 
     def _with_unheard_clients(self, probs: Float64Array) -> Float64Array:
         """Mix the teachers of the clients that do not validate into the final soft labels.
@@ -652,7 +673,7 @@ class _Rounds:
         unheard = set(self.roster.others) - set(validators)
         # Under a bound, allow this one change as much as the client could have moved the targets by
         # teaching in every round.
-        num_steps = STEP_SIZE * max(self._num_anchored, 1)
+        num_steps = self.settings.step_size * max(self._num_anchored, 1)
         changes = [
             Change(client, share, self._bounded(probs, change, num_steps * share))
             for client, share, change in self._toward(unheard, probs, range(len(probs)), 1.0)

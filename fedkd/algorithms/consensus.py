@@ -63,8 +63,7 @@ class ConsensusRounds(RepeatedDistillation):
         30
     """
 
-    has_student = True
-    uses_teachers = True
+    student_source = "teachers"
 
     name: str = "consensus"
     samples_per_round: int | None = Field(

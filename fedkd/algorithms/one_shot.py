@@ -30,8 +30,7 @@ class OneShot(Algorithm):
         50
     """
 
-    has_student = True
-    uses_teachers = True
+    student_source = "teachers"
     depends_on_method = False  # The same replies serve all methods.
 
     name: str = "one-shot"

@@ -152,8 +152,7 @@ class PrivateVotes(BoundedRounds):
         (4, 0.2)
     """
 
-    has_student = True
-    shares_budget = True
+    student_source = "statistics"
     depends_on_method = False  # The same soft labels serve all methods.
     explains_declined_steps = True
 

@@ -27,7 +27,7 @@ from dataclasses import dataclass, field, replace
 from functools import cached_property
 from pathlib import Path
 from types import MappingProxyType
-from typing import TYPE_CHECKING, Any, ClassVar, Protocol, final
+from typing import TYPE_CHECKING, Any, ClassVar, Literal, Never, Protocol, final, get_args
 
 import numpy as np
 from pydantic import Field
@@ -54,6 +54,8 @@ from fedkd.pipeline.rounds import RoundStudent
 if TYPE_CHECKING:
     from fedkd.pipeline.client_model import ClientModel
     from fedkd.pipeline.local_data import LocalData
+
+StudentSource = Literal["teachers", "predictions", "soft_labels", "statistics"]
 
 
 @dataclass(frozen=True)
@@ -326,7 +328,7 @@ class Federation(Protocol):
 
     @property
     def teachers(self) -> Teachers:
-        """Trains and queries the clients' teachers, if the algorithm ``uses_teachers``."""
+        """Trains and queries the clients' teachers, if ``student_source`` is "teachers"."""
 
     def begin_round(self, index: int, among: Collection[str]) -> None:
         """Start round ``index``, with the sampled clients ``among`` and its own students."""
@@ -457,7 +459,7 @@ class AlgorithmSpec(ExtensibleConfig):
         None,
         description="A built-in algorithm, or one from `plugins` or an installed package. It "
         "determines the other valid keys. Without a name, fedkd chooses the default algorithm, and "
-        "the table only counts, samples or bounds its rounds.",
+        "the table only configures its rounds.",
     )
 
     @property
@@ -478,18 +480,20 @@ class Algorithm(BaseConfig):
     anything, which only that client's policy can do.
 
     Attributes:
-        has_student: Whether the algorithm trains a global student, with ``federation.students``.
+        student_source: What its global student learns from, or None if it trains none. With
+            "teachers", it schedules ``teacher_steps``, so that the runtime trains each client's
+            teacher. It then works with every method, with DP-SGD and with PATE. With "predictions",
+            it gathers ``Predictions`` in steps of its own, and passes them to
+            ``students.aggregate``, so that methods can weight the clients. With "soft_labels", it
+            combines the clients itself. With "statistics", it improves on the generator's
+            classifier with noisy steps, which declare a ``statistics_share``, and are skipped if
+            the budget is too small to divide.
+        has_student: Whether it trains a global model. This is derived, so do not set it.
         needs_queries: Whether it needs the public or synthetic transfer set even without a student.
-        uses_teachers: Whether it schedules ``teacher_steps``, so that the runtime trains each
-            client's teacher. It then works with every method, with DP-SGD and with PATE.
-        aggregates_predictions: Whether it gathers ``Predictions`` with steps of its own, and passes
-            them to ``students.aggregate``, so that methods can weight the clients.
         depends_on_method: Whether a method can affect its releases or soft labels, so that each
             method needs its own run.
         validates_student: Whether clients validate and correct the student on their samples. That
             needs enough samples, and rules out DP and labeled data on the server.
-        shares_budget: Whether it improves on the generator's classifier with noisy steps, which
-            declare a ``statistics_share``. They are skipped if the budget is too small to divide.
         replaces_head: Whether a step calls ``site.model.predict_with``, for which each client's
             own module must end in a linear layer.
         explains_declined_steps: Whether it warns about clients that decline a step, so that the
@@ -497,21 +501,37 @@ class Algorithm(BaseConfig):
         trains_topics: Whether it is a ``TopicAlgorithm``, for scenarios with a ``[topics]`` table.
     """
 
+    student_source: ClassVar[StudentSource | None] = None
     has_student: ClassVar[bool] = False
     needs_queries: ClassVar[bool] = False
-    uses_teachers: ClassVar[bool] = False
-    aggregates_predictions: ClassVar[bool] = False
     depends_on_method: ClassVar[bool] = True
     validates_student: ClassVar[bool] = False
-    shares_budget: ClassVar[bool] = False
     replaces_head: ClassVar[bool] = False
     explains_declined_steps: ClassVar[bool] = False
     trains_topics: ClassVar[bool] = False
+    # Flags of version 0.6. Were they not declared, Pydantic would advise a plugin to declare them.
+    uses_teachers: ClassVar[Never]
+    aggregates_predictions: ClassVar[Never]
+    shares_budget: ClassVar[Never]
 
     name: str
     display_name: str | None = Field(
         None, description="Name of this algorithm in results. By default, its `name`."
     )
+
+    def __init_subclass__(cls, **kwargs: Any) -> None:
+        """Derive ``has_student``, and refuse class attributes that would have no effect."""
+        super().__init_subclass__(**kwargs)
+        sources = get_args(StudentSource)
+        hint = f"Set only `student_source`, to one of {', '.join(map(repr, sources))}."
+        for flag in ("uses_teachers", "aggregates_predictions", "shares_budget", "has_student"):
+            if flag in vars(cls):
+                message = f"The algorithm {cls.__name__} sets $key, which was replaced."
+                raise ScenarioError(message, key=flag, code="replaced_flag", hint=hint)
+        if cls.student_source not in (None, *sources):
+            message = f"The algorithm {cls.__name__} has the unknown $key $value."
+            raise ScenarioError(message, key="student_source", value=cls.student_source, hint=hint)
+        cls.has_student = cls.student_source is not None or cls.trains_topics
 
     def __setattr__(self, name: str, value: object) -> None:
         """Refuse all state, including the private attributes that a frozen model would accept.
@@ -578,7 +598,8 @@ class Algorithm(BaseConfig):
             aggregation: How independent teachers are combined.
             has_generator: Whether the clients' statistics give a classifier.
         """
-        return Opening(asks_teachers=self.uses_teachers and facts.teachers is not None)
+        uses_teachers = self.student_source == "teachers"
+        return Opening(asks_teachers=uses_teachers and facts.teachers is not None)
 
     @final
     def checked_schedule(self, facts: Facts) -> Schedule:
@@ -606,22 +627,17 @@ class Algorithm(BaseConfig):
 
     def _declaration_problems(self, schedule: Schedule, facts: Facts) -> Iterator[str]:
         """Yield how the steps contradict the class attributes, to complete "The algorithm ..."."""
-        if not (schedule or self.uses_teachers):
+        source = self.student_source
+        if not schedule and source != "teachers":
             yield "has no steps"
         if schedule.sends_students and not self.has_student:
-            yield "has an input without `shapes`, which is the student, so it needs `has_student`"
-        sources = (self.uses_teachers, self.aggregates_predictions, self.shares_budget)
-        if sum(sources) > self.has_student:
-            yield (
-                "can set only one of `uses_teachers`, `aggregates_predictions` and "
-                "`shares_budget`, and then needs `has_student`"
-            )
+            yield "has an input without `shapes`, which is the student, but no `student_source`"
         noisy = [step for step in schedule if isinstance(step.release, ClippedSums)]
-        if self.shares_budget != (schedule.statistics_share < 1):
-            yield "must set `shares_budget` if, and only if, its steps have a `statistics_share`"
-        if self.uses_teachers:
+        if (source == "statistics") != (schedule.statistics_share < 1):
+            yield "must have a `statistics_share` exactly if its `student_source` is 'statistics'"
+        if source == "teachers":
             yield from teacher_problems(schedule, facts, self.teacher_rounds)
             if noisy and facts.teachers is None:
                 yield "has no budget for `ClippedSums`, since statistics replace its teachers"
         elif any(step.on_teacher for step in schedule):
-            yield "has steps on the teachers, so it needs `uses_teachers`"
+            yield "has steps on the teachers, so it needs `student_source = 'teachers'`"

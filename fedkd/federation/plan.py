@@ -240,7 +240,7 @@ class Plan(BasePlan):
     @property
     def trains_in_steps(self) -> bool:
         """Whether the algorithm needs neither the runtime's teachers nor a generator's labels."""
-        return not (self.algorithm.uses_teachers or self.algorithm.shares_budget)
+        return self.algorithm.student_source not in ("teachers", "statistics")
 
     def facts(self, class_names: Sequence[str], transfer: Sized, **sizes: Any) -> Facts:
         """Return the public facts that a schedule may depend on.
@@ -281,7 +281,7 @@ class Plan(BasePlan):
         Whether it does is decided once the clients' sizes are known, because the noise could drown
         the rounds of a small federation. See :func:`fedkd.federation.public_facts.choose_split`.
         """
-        return self.algorithm.shares_budget
+        return self.algorithm.student_source == "statistics"
 
     @property
     def num_budget_parts(self) -> int:

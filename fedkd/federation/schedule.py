@@ -166,7 +166,7 @@ class Step:
         num_query_weights: The size of ``record.query_weights``, if it reads them.
         statistics_share: Set this below 1 to share one DP budget with the statistics behind the
             synthetic transfer set. The statistics keep this fraction, and the noisy steps divide
-            the rest. See ``Algorithm.shares_budget``.
+            the rest. See ``Algorithm.student_source``.
         consent: Entries that it needs in a policy's ``allow`` list. A plugin's step always needs
             "ALGORITHM.STEP" as well, such as "fd.class_means".
         supports: Takes the settings of a client's model, and returns whether that model can take

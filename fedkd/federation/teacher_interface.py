@@ -205,8 +205,8 @@ class Students(Protocol):
         """Weight the teachers as each method says, such as by KNOT's confidence scores.
 
         Args:
-            predictions: The result of ``federation.teachers.predict``. An algorithm that
-                ``aggregates_predictions`` passes each client's "probs" on all queries instead, as
+            predictions: The result of ``federation.teachers.predict``. If ``student_source`` is
+                "predictions", pass each client's "probs" on all queries instead, as
                 ``federation.gather`` returns them. None stands for the generator's classifier.
 
         Raises:

@@ -16,7 +16,7 @@ from typing import NamedTuple
 import numpy as np
 
 from fedkd._utils.arrays import Float64Array, FloatArray, softmax
-from fedkd.aggregation.anchored_targets import ANCHOR_TEMPERATURE, aggregate_steps
+from fedkd.aggregation.anchored_targets import aggregate_steps
 from fedkd.aggregation.ensemble import PROB_FLOOR, ArrayEnsemble, Ensemble
 from fedkd.aggregation.weights import CONSTANT_SCHEMES
 from fedkd.calibration.validation import ValidationSums
@@ -57,12 +57,14 @@ class AggregationRule:
         space: Its classes and ground cost.
         first: The teachers of the first round, with their biases and any robust rule.
         sizes: The number of samples of each client.
+        temperature: The temperature of the anchor and of the changes.
     """
 
     method: Method
     space: LabelSpace
     first: Ensemble
     sizes: Mapping[str, int]
+    temperature: float
 
     @property
     def follows_majority(self) -> bool:
@@ -147,6 +149,4 @@ class AggregationRule:
             zip(self.first.teacher_names, np.log(self.first.bias + PROB_FLOOR), strict=True)
         )
         uniform = np.zeros(self.first.num_classes)
-        return softmax(
-            np.stack([logits.get(name, uniform) for name in clients]), ANCHOR_TEMPERATURE
-        )
+        return softmax(np.stack([logits.get(name, uniform) for name in clients]), self.temperature)

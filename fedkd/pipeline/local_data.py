@@ -104,6 +104,7 @@ class LocalData:
         queries: Any,
         *,
         share: float,
+        temperature: float,
         seed: int,
         cache_dir: Path | None = None,
     ) -> Float64Array:
@@ -118,11 +119,12 @@ class LocalData:
             teacher: The teacher's settings.
             queries: The round's queries.
             share: The client's fraction of the samples of all clients in the round.
+            temperature: Softens the probabilities that the teacher stays close to and returns.
             seed: Seed for batches, dropout and any new weights.
             cache_dir: Directory for the features of frozen encoders.
 
         Returns:
-            Probabilities at ``ANCHOR_TEMPERATURE``, shape (num_queries, num_classes).
+            Probabilities at ``temperature``, shape (num_queries, num_classes).
         """
         trained = round_model(teacher, model)
         is_agreed = self.may_replace_teacher or trained == teacher
@@ -132,7 +134,7 @@ class LocalData:
         if size < len(rows):  # Its few steps would see even fewer, so the rest needs no features.
             rows = np.sort(make_rng(seed, "", 0, "epoch").choice(rows, size, replace=False))
         private = self._common_features(teacher)[rows]
-        task = AnchoredTask(queries, private, self.labels[rows], share, seed)
+        task = AnchoredTask(queries, private, self.labels[rows], share, seed, temperature)
         continues_student = is_agreed and has_same_architecture(teacher, model)
         if continues_student and isinstance(teacher, TrainableModel):
             return task.teach_from_student(student, teacher)

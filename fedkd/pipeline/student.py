@@ -11,7 +11,7 @@ import torch
 
 from fedkd._utils.arrays import Float64Array, Int64Array
 from fedkd._utils.seeds import derive_seed, make_rng
-from fedkd.aggregation.anchored_targets import ANCHOR_TEMPERATURE
+from fedkd.aggregation.anchored_targets import DEFAULT_TEMPERATURE
 from fedkd.aggregation.ensemble import Ensemble
 from fedkd.calibration.decisions import DecisionRule
 from fedkd.calibration.scaling import Calibration, fit_to_labels
@@ -149,9 +149,9 @@ def round_method(method: Method) -> Method:
     ('kd/2', 'kd/2')
     """
     if not continues_rounds(method):
-        return KD(temperature=ANCHOR_TEMPERATURE)
+        return KD(temperature=DEFAULT_TEMPERATURE)
     candidates = method.tuning_candidates if isinstance(method, TunableMixin) else (method,)
-    matching = (c for c in candidates if dict(c).get("temperature") == ANCHOR_TEMPERATURE)
+    matching = (c for c in candidates if dict(c).get("temperature") == DEFAULT_TEMPERATURE)
     return next(matching, candidates[0])
 
 

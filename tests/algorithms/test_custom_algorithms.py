@@ -13,6 +13,9 @@ import fedkd
 from fedkd._utils.files import read_arrays
 from fedkd.algorithms import Algorithm, ClippedSums, Facts, Input, Predictions, Step, Sums
 from fedkd.errors import ModelError, PolicyError, QuorumError, ReleaseError, ScenarioError
+from fedkd.federation.privacy.config import RESERVED_NAMES
+from fedkd.federation.releases import STATISTICS
+from fedkd.federation.schedule import _RUNTIME_NAMES
 from tests.errors import codes, events, raises, run_cli
 from tests.federation.toy import EXAMPLES, ONE, Add, gaussian_epsilon, toy, write_my_fd
 
@@ -261,3 +264,20 @@ def test_algorithm_refuses_state_that_simulated_clients_would_share(name):
 def test_plan_names_an_experiment_without_a_student(tmp_path):
     algorithms = [{"name": "add"}, {"name": "add", "display_name": "second-sum"}]
     assert "second-sum" in str(fedkd.plan(toy(tmp_path), {"algorithm": algorithms}))
+
+
+@pytest.mark.parametrize(
+    ("attribute", "value"),
+    [("has_student", True), ("uses_teachers", True), ("student_source", "teacher")],
+)
+def test_class_attribute_that_would_be_ignored_is_refused(attribute, value):
+    with raises(ScenarioError, key=attribute):
+        type("Old", (Add,), {"__module__": __name__, attribute: value})
+    assert type("New", (Add,), {"__module__": __name__, "student_source": "teachers"}).has_student
+
+
+def test_reference_lists_the_reserved_names():
+    page = (EXAMPLES.parent / "docs/reference/plugins.md").read_text(encoding="utf-8")
+    table = page.partition("| For | Reserved names |")[2].partition("\n\n")[0]
+    reserved = {*_RUNTIME_NAMES, *RESERVED_NAMES, *STATISTICS.built_in()}
+    assert set(re.findall("`(.*?)`", table)) == reserved

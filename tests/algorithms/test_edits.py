@@ -44,8 +44,7 @@ def first_class(num_queries, num_classes):
 class EditTeachers(Algorithm):
     """Swaps the two classes, at the place that ``where`` names."""
 
-    has_student = True
-    uses_teachers = True
+    student_source = "teachers"
     name: Literal["edit-teachers"] = "edit-teachers"
     where: str = "copy"
     _calls: list = PrivateAttr(default_factory=list)
@@ -72,8 +71,7 @@ class EditTeachers(Algorithm):
 class EditOwnReplies(Algorithm):
     """Prescribes its loss, and replaces the replies to its own step by the first class."""
 
-    has_student = True
-    aggregates_predictions = True
+    student_source = "predictions"
     name: Literal["edit-own-replies"] = "edit-own-replies"
 
     @property
@@ -100,7 +98,7 @@ class EditOwnReplies(Algorithm):
 class EditOwnLabels(EditOwnReplies):
     """The same with its own soft labels, so that no method weights any teacher."""
 
-    aggregates_predictions = False
+    student_source = "soft_labels"
     name: Literal["edit-own-labels"] = "edit-own-labels"
 
     def teach(self, students, replies):

@@ -45,8 +45,7 @@ def own_class(site, own):
 
 
 class Gathered(Algorithm):
-    has_student = True
-    aggregates_predictions = True
+    student_source = "predictions"
 
     def schedule(self, facts):
         rows = Predictions(range(facts.num_queries))

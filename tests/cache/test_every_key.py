@@ -34,6 +34,7 @@ from tests.tiny_bert import write_tiny_bert
 
 pytestmark = pytest.mark.usefixtures("hard_labels")
 
+ANCHORED = {"algorithm": {"rounds": 2}, "privacy.allow": ["predictions", "unvalidated_rounds"]}
 DP_SGD = {"privacy": {"epsilon": 8.0, "mechanism": {"name": "dp-sgd", "steps": 2}}}
 KNOT = {"method": [{"name": "knot"}], "labels": {"geometry": "ordinal", "keep": list("abc")}}
 KNOT["labels.values"] = [0, 1, 3]
@@ -68,6 +69,8 @@ CONTEXTS: dict[str, dict[str, Any]] = {
     "*.statistics_cost": {"data.transfer.from": "synthetic"},
     "privacy.override.*": {"privacy.override": [{"clients": [0], "max_queries": 999}]},
     "faults.*": {"faults": {"rate": 0.1, "kinds": ["crash-after"]}, "run.max_retries": 9},
+    "algorithm.step_size": ANCHORED,
+    "algorithm.temperature": ANCHORED,
     "algorithm.patience": {"server": {"max_samples": 24, "use_as_teacher": False}},
     "topics.centralized": {
         "clients.count": 1,
@@ -97,6 +100,7 @@ VALUES: dict[str, Any] = {
     "metrics": ["nll"],
     "labels.min_frequency": 0.1,
     "algorithm.rounds": 3,
+    "algorithm.temperature": 4.0,
     "algorithm.revisit_epochs": 0,
     "faults.clients": ["client-0"],
     "*.max_df": 0.3,

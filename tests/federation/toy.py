@@ -219,7 +219,7 @@ class ReadStatistic(Add):
 class Teach(Count):
     """After its sums, the server teaches the labels that a test puts in ``lesson``."""
 
-    has_student = True
+    student_source = "soft_labels"
     name: Literal["teach"] = "teach"
 
     def run(self, federation):

@@ -31,7 +31,7 @@ from clients.public_sets import accept_generator, public_fingerprint
 from clients.statistic_requests import StatisticRequest
 from clients.teachers.classifier_client import ClassifierClient
 from fedkd._utils.files import read_arrays, read_json
-from fedkd.aggregation.anchored_targets import ANCHOR_TEMPERATURE, query_range
+from fedkd.aggregation.anchored_targets import DEFAULT_TEMPERATURE, query_range
 from fedkd.algorithms.anchored import TEACHING
 from fedkd.calibration.validation import UNITS
 from fedkd.data.samples import Samples
@@ -230,7 +230,7 @@ def _teacher_changes(game: Game, features: Array) -> Iterator[Array]:
         queries = transfer[query_range(index, len(transfer))] if is_anchored else transfer
         queries = queries[:MAX_KERNEL_QUERIES] if game.is_table else queries
         logits = predict_logits(game.student(max(index - 1, 0)), queries)
-        anchor = log_softmax(logits / (ANCHOR_TEMPERATURE if is_anchored else 1), axis=1)
+        anchor = log_softmax(logits / (DEFAULT_TEMPERATURE if is_anchored else 1), axis=1)
         sources = ["sum" if (folder / "sum").is_dir() else name for name in game.names]
         replies = [np.load(folder / name / "probs.npy")[: len(queries)] for name in sources]
         targets = [np.log(probs.astype(np.float64).clip(1e-6)) - anchor for probs in replies]

@@ -234,7 +234,7 @@ def _suit_algorithm(settings: dict[str, Any], changes: dict[str, Any]) -> None:
     kinds = [name if isinstance(name, type) else ALGORITHMS.find(str(name)) for name in names]
     # Validation reports any other value, with a suggestion.
     algorithms = [kind for kind in kinds if kind and issubclass(kind, Algorithm)]
-    if not all(kind.uses_teachers or kind.shares_budget for kind in algorithms):
+    if not all(kind.student_source in ("teachers", "statistics") for kind in algorithms):
         settings.pop("teacher", None)  # It can be an estimator, which `site.model` cannot train.
     if not any(kind.has_student for kind in algorithms):
         settings.pop("student", None)

@@ -15,6 +15,7 @@ from tempfile import TemporaryDirectory
 import numpy as np
 
 from fedkd._utils.arrays import Float64Array
+from fedkd.aggregation.anchored_targets import DEFAULT_TEMPERATURE
 from fedkd.aggregation.instance_weights import MAX_WEIGHT
 from fedkd.algorithms import client_schedule
 from fedkd.algorithms.anchored import is_teaching, validate
@@ -281,6 +282,7 @@ class _Attacker:
         teacher = parse_teacher(self.job.config.teacher, "teacher")
         student = parse_model(rounds.student, "student")
         trained = round_model(teacher, student)
+        temperature = rounds.settings.get("temperature", DEFAULT_TEMPERATURE)
         if isinstance(trained, TrainableModel) and has_same_architecture(trained, student):
             if trained != teacher:  # Attack the student, which the rounds train in its place.
                 reference = self._write_client(
@@ -293,10 +295,16 @@ class _Attacker:
             count = min(self.job.num_anchored, MAX_ATTACKED_ROUNDS)
             anchor = queries[:MAX_ANCHOR_QUERIES]
             after = probe_anchored(
-                reference, clients, anchor, candidates.inputs, count, settings=trained
+                reference,
+                clients,
+                anchor,
+                candidates.inputs,
+                count,
+                settings=trained,
+                temperature=temperature,
             )
         else:
-            after = probe_correction(reference, clients, candidates.inputs)
+            after = probe_correction(reference, clients, candidates.inputs, temperature)
         before = self._query(reference, candidates.inputs).probs
         own, expected = (confidence_scores(probs, candidates.label) for probs in (after, before))
         return {"anchored-update": own - expected}

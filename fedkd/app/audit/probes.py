@@ -11,7 +11,6 @@ import numpy as np
 from fedkd._utils.arrays import AnyArray, Float64Array, Int64Array
 from fedkd._utils.files import write_arrays, write_text
 from fedkd._utils.progress import Progress
-from fedkd.aggregation.anchored_targets import ANCHOR_TEMPERATURE
 from fedkd.app.audit.challenge import ChallengeSet, sample_challenge_set
 from fedkd.app.audit.membership import AttackInputs
 from fedkd.app.audit.shadow_models import shadow_predictions
@@ -159,6 +158,7 @@ def probe_anchored(
     num_rounds: int,
     *,
     settings: TrainableModel,
+    temperature: float,
 ) -> Float64Array:
     """Train anchored teachers with the largest share that a server can ask for.
 
@@ -171,6 +171,7 @@ def probe_anchored(
         inputs: The samples to predict.
         num_rounds: The number of rounds.
         settings: The model that the rounds train.
+        temperature: The temperature of the rounds.
 
     Returns:
         The last teacher's probabilities, shape (num_samples, num_classes).
@@ -181,13 +182,15 @@ def probe_anchored(
     probe.ClassifierClient(client).train()
     model = load_for_training(client.round_dir / "teacher", settings, client.public_cache_dir)
     for index in range(num_rounds):
-        task = AnchoredTask(queries, private, labels, share=1.0, seed=client.config.seed + index)
+        task = AnchoredTask(queries, private, labels, 1.0, client.config.seed + index, temperature)
         task.teach_from_student(model, settings)
     return predict_proba(model, inputs)
 
 
 @single_thread()
-def probe_correction(start: Path, folders: Sequence[Path], queries: Inputs) -> Float64Array:
+def probe_correction(
+    start: Path, folders: Sequence[Path], queries: Inputs, temperature: float
+) -> Float64Array:
     """Like :func:`probe_anchored`, for a teacher that learns a correction to the student.
 
     Such a teacher starts anew in every round, and only predicts on the round's ``queries``.
@@ -202,6 +205,6 @@ def probe_correction(start: Path, folders: Sequence[Path], queries: Inputs) -> F
     private, labels = probe.pooled_data(folders, settings)
     student = probe.ClassifierClient(client).teacher()
     offsets = np.concatenate([finite_logits(student, part) for part in (queries, private)])
-    task = AnchoredTask(queries, private, labels, share=1.0, seed=client.config.seed)
-    probs = task.teach_correction(offsets, settings, client.cache_dir) ** ANCHOR_TEMPERATURE
+    task = AnchoredTask(queries, private, labels, 1.0, client.config.seed, temperature)
+    probs = task.teach_correction(offsets, settings, client.cache_dir) ** temperature
     return np.asarray(probs / probs.sum(axis=1, keepdims=True))

@@ -102,7 +102,8 @@ def redistill_run(
         changes |= {"clients": clients, "baseline": ()}
         if scenario.data.cv:  # The folds' releases are gone, so nothing can test the new students.
             changes["data"] = scenario.data.model_copy(update={"cv": None, "test_size": 0.0})
-        if scenario.plan.algorithm.uses_teachers:  # Methods can then share the stored replies.
+        # With the runtime's teachers, methods can share the stored replies.
+        if scenario.plan.algorithm.student_source == "teachers":
             changes["algorithm"] = (AlgorithmSpec(name="one-shot"),)
     task = get_task(scenario)
     scenario = scenario.model_copy(update=changes)

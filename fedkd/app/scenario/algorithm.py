@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from typing import Any
+from typing import Any, cast
 
 import tomli_w
 from pydantic import ValidationError
@@ -12,6 +12,7 @@ from pydantic import ValidationError
 from fedkd._utils.config_errors import suggest
 from fedkd._utils.registry import parse_config
 from fedkd.algorithms import ALGORITHMS
+from fedkd.algorithms.anchored import AnchoredRounds
 from fedkd.algorithms.consensus import ConsensusRounds
 from fedkd.errors import ScenarioError
 from fedkd.federation.algorithm import Algorithm, AlgorithmSpec
@@ -29,6 +30,8 @@ class UnnamedRounds(ConsensusRounds, BoundedRounds):
     """The keys of a table without a name. The plan passes them to the algorithm that it chooses."""
 
     name: str = "default"
+    step_size: float = cast(float, AnchoredRounds.model_fields["step_size"])
+    temperature: float = cast(float, AnchoredRounds.model_fields["temperature"])
 
 
 def parse_algorithm(spec: AlgorithmSpec) -> Algorithm:

@@ -22,7 +22,7 @@ def check_algorithm_fits(scenario: ClassificationTables, algorithm: Algorithm) -
     """Raise ``ScenarioError`` if one experiment asks for something that its algorithm cannot do."""
     if errors := list(_unsupported_settings(scenario, algorithm)):
         raise ScenarioError.from_errors(errors)
-    if not (algorithm.uses_teachers or algorithm.shares_budget):
+    if algorithm.student_source not in ("teachers", "statistics"):
         _check_methods(scenario, algorithm)
 
 
@@ -37,7 +37,7 @@ def check_sent_student(scenario: ClassificationTables, schedule: Schedule) -> No
 
 def _check_methods(scenario: ClassificationTables, algorithm: Algorithm) -> None:
     """Require methods that can do without the runtime's teachers."""
-    has_each_client = algorithm.aggregates_predictions
+    has_each_client = algorithm.student_source == "predictions"
     provided = "predictions" if has_each_client else "soft labels"
     for index, method in enumerate(parse_methods(scenario.method)):
         needs = method.requirements
@@ -54,7 +54,7 @@ def _check_methods(scenario: ClassificationTables, algorithm: Algorithm) -> None
                 key=f"method.{index}.{key}",
                 value=method.model_dump()[key],
                 code="conflict",
-                hint=f"Use {choice}, or an algorithm that sets `uses_teachers`.",
+                hint=f"Use {choice}, or an algorithm with `student_source = 'teachers'`.",
             )
 
 
@@ -62,7 +62,7 @@ def _unsupported_settings(
     scenario: ClassificationTables, algorithm: Algorithm
 ) -> Iterator[ScenarioError]:
     reasons: dict[str, str] = {}
-    if not (algorithm.uses_teachers or algorithm.shares_budget):
+    if algorithm.student_source not in ("teachers", "statistics"):
         reasons |= dict.fromkeys(_TEACHER_KEYS, "does not use the runtime's teachers")
         if not scenario.data.labeled:
             reasons["data.labeled"] = "needs labeled clients"

@@ -45,7 +45,7 @@ def resolve_plan(scenario: ClassificationTables) -> Plan:
         draft.set("data.test_size", 0.0)
     algorithm = draft.algorithm
     check_algorithm_fits(scenario, algorithm)
-    if algorithm.uses_teachers or algorithm.shares_budget:
+    if algorithm.student_source in ("teachers", "statistics"):
         for step in _CLASSIFICATION_STEPS:
             step(draft)
         algorithm = draft.algorithm  # The steps have chosen one if the scenario names none.
@@ -64,8 +64,8 @@ def resolve_plan(scenario: ClassificationTables) -> Plan:
         sampling=_sampling(draft) if algorithm.has_queries else Sampling(0),
         algorithm=algorithm,
         teacher_requests=_teacher_requests(draft),
-        queries_are_words=algorithm.shares_budget and _queries_are_words(draft),
-        requires_rounds=algorithm.shares_budget
+        queries_are_words=algorithm.student_source == "statistics" and _queries_are_words(draft),
+        requires_rounds=algorithm.student_source == "statistics"
         and bool(default_algorithm.key_asking_for_rounds(scenario)),
         compares_sites=draft.compares_sites,
         code_version=scenario.run.code_version,
@@ -104,7 +104,7 @@ def resolve_topic_plan(scenario: TopicTables) -> TopicPlan:
 def _choose_for_own_steps(draft: Draft[ClassificationTables], algorithm: Algorithm) -> None:
     """Plan an algorithm whose clients serve only its own steps and any generator's statistic."""
     draft.set("student", draft.tables.main_model)
-    if algorithm.has_student and not algorithm.aggregates_predictions:
+    if algorithm.has_student and algorithm.student_source != "predictions":
         # The algorithms of a comparison share these tables. This one has no teachers to combine,
         # and must train the same student on its own soft labels as it does alone.
         draft.set("aggregation", AggregationConfig())
@@ -203,7 +203,7 @@ def _unread_steps(methods: Sequence[Method]) -> dict[str, list[str]]:
 
 def _teacher_requests(draft: Draft[ClassificationTables]) -> TeacherRequests | None:
     """Ask the runtime's teachers, if there are any, for all that the methods and baselines need."""
-    if not draft.algorithm.uses_teachers or sends_only_statistics(draft.privacy):
+    if draft.algorithm.student_source != "teachers" or sends_only_statistics(draft.privacy):
         return None
     tables = draft.tables
     methods = parse_methods(tables.method)

@@ -30,6 +30,7 @@ _UNREAD_BY_TOPICS = {
 _SEVERAL_ROUNDS_KEYS = (
     *("algorithm.clients_per_round", "algorithm.client_fraction", "algorithm.samples_per_round"),
     *("algorithm.digest_epochs", "algorithm.revisit_epochs", "algorithm.patience"),
+    *("algorithm.step_size", "algorithm.temperature"),
 )
 # In every protocol, the sites' own models read the other keys of `[teacher]`, such as `epochs`.
 _TEACHER_KEYS = ("teacher.loss", "release.encoding", "release.top_k")
@@ -155,7 +156,7 @@ def _missing_parts(scenario: Scenario, plan: Plan) -> dict[str, str]:
     if any(baseline.name == "local-only" for baseline in scenario.baseline):  # It has a schedule.
         reasons = {k: text for k, text in reasons.items() if k.endswith("loss")}
     teacher_keys = ["aggregation.instance_weights", "method.*.aggregation.instance_weights"]
-    if not algorithm.aggregates_predictions:
+    if algorithm.student_source != "predictions":
         method_keys = (f"method.*.{key}" for key in (*WEIGHTING_KEYS, "aggregation"))
         teacher_keys = ["aggregation", *method_keys]
     reasons |= dict.fromkeys([*teacher_keys, *_BIAS_KEYS], "does not use the runtime's teachers")
@@ -199,7 +200,7 @@ def _unread_weights(scenario: Scenario) -> Iterator[str]:
     weighted = [
         spec
         for experiment in scenario.experiments
-        if experiment.plan.has_teachers or experiment.plan.algorithm.aggregates_predictions
+        if experiment.plan.has_teachers or experiment.plan.algorithm.student_source == "predictions"
         for spec in experiment.method
     ]
     for index, method in enumerate(parse_methods(scenario.method)):

@@ -24,7 +24,7 @@ from torch.nn import functional
 from fedkd._utils.arrays import Float64Array, Int64Array, softmax
 from fedkd._utils.progress import track
 from fedkd._utils.seeds import derive_seed, make_rng
-from fedkd.aggregation.anchored_targets import ANCHOR_TEMPERATURE
+from fedkd.aggregation.anchored_targets import DEFAULT_TEMPERATURE
 from fedkd.data.types.base import Inputs
 from fedkd.data.types.embedded import Embedded
 from fedkd.models.base import Classifier, EstimatorModel, TrainableModel
@@ -57,6 +57,7 @@ class AnchoredTask:
         labels: Their class indices, shape (num_samples,).
         share: The client's fraction of the training samples of all clients in the round.
         seed: Seed for batches, dropout and any new weights.
+        temperature: T, which softens both the anchor and the returned probabilities.
     """
 
     queries: Inputs
@@ -64,6 +65,7 @@ class AnchoredTask:
     labels: Int64Array
     share: float
     seed: int
+    temperature: float = DEFAULT_TEMPERATURE
 
     def teach_from_student(self, student: Classifier, settings: TrainableModel) -> Float64Array:
         """Continue training the student in place, and return its new probabilities.
@@ -73,7 +75,7 @@ class AnchoredTask:
             settings: The teacher's hyperparameters.
 
         Returns:
-            Probabilities at ``ANCHOR_TEMPERATURE``, shape (num_queries, num_classes).
+            Probabilities at ``temperature``, shape (num_queries, num_classes).
         """
         inputs = self._featurize(student)
         settings = settings.for_refinement()
@@ -85,7 +87,7 @@ class AnchoredTask:
         else:
             anchor = predict_logits(student, self._queries(inputs))
         self._fit(student, inputs, settings, anchor, offsets=None)
-        return softmax(predict_logits(student, self._queries(inputs)), ANCHOR_TEMPERATURE)
+        return softmax(predict_logits(student, self._queries(inputs)), self.temperature)
 
     def teach_correction(
         self,
@@ -129,7 +131,7 @@ class AnchoredTask:
             offsets = offsets - predict_logits(correction, inputs)
         self._fit(correction, inputs, settings, anchor, offsets)
         change = predict_logits(correction, self._queries(inputs))
-        return softmax(offsets[: len(self.queries)] + change, ANCHOR_TEMPERATURE)
+        return softmax(offsets[: len(self.queries)] + change, self.temperature)
 
     def _newton_step(self, offsets: Float64Array, settings: EstimatorModel) -> Float64Array:
         """Regress each class's working response, as in LogitBoost (Friedman et al., 2000).
@@ -137,7 +139,7 @@ class AnchoredTask:
         The queries have no gradient yet, so they only add the anchor's curvature.
         """
         num_queries = len(self.queries)
-        anchor = softmax(offsets[:num_queries], ANCHOR_TEMPERATURE)
+        anchor = softmax(offsets[:num_queries], self.temperature)
         own = softmax(offsets[num_queries:])
         one_hot = np.equal.outer(self.labels, np.arange(own.shape[1]))
         residuals = np.concatenate([np.zeros_like(anchor), one_hot - own])
@@ -156,7 +158,7 @@ class AnchoredTask:
             step = np.hstack([step, -step])
         # Added to the logits, the step would overshoot where the student is confidently wrong.
         # Its first-order effect needs no line search, and opposite errors of clients cancel.
-        corrected = np.maximum(anchor + curvature[:num_queries] * step / ANCHOR_TEMPERATURE, 0)
+        corrected = np.maximum(anchor + curvature[:num_queries] * step / self.temperature, 0)
         return np.asarray(corrected / corrected.sum(axis=1, keepdims=True))
 
     def _featurize(self, model: Classifier) -> ModelInputs:
@@ -194,11 +196,11 @@ class AnchoredTask:
         """Return the objective for batches in which this fraction of the samples is private."""
         counts = len(self.queries), len(self.labels)
         one_hot = np.equal.outer(self.labels, np.arange(anchor.shape[1]))
-        targets = np.concatenate([softmax(anchor, ANCHOR_TEMPERATURE), one_hot])
-        anchor_weight = ANCHOR_TEMPERATURE**2 / (1 - private_fraction)
+        targets = np.concatenate([softmax(anchor, self.temperature), one_hot])
+        anchor_weight = self.temperature**2 / (1 - private_fraction)
         private_weight = PRIVATE_WEIGHT * self.share / private_fraction
         targets *= np.repeat([anchor_weight, private_weight], counts)[:, None]
-        temperatures = np.repeat([ANCHOR_TEMPERATURE, 1.0], counts)[:, None]
+        temperatures = np.repeat([self.temperature, 1.0], counts)[:, None]
         weighted, divisors = (torch.from_numpy(array).float() for array in (targets, temperatures))
         base = None if offsets is None else torch.from_numpy(offsets).float()
 

@@ -38,7 +38,7 @@ def teach(teacher, settings) -> bool:
     student = settings.build(3, seed=0, public_inputs=texts, fit_inputs=texts)
     before = predict_logits(student, texts)
     data = LocalData(texts, LABELS, Perturbation(), (), 1, holds_out=False)
-    data.teach(student, settings, teacher, texts, share=1, seed=0)
+    data.teach(student, settings, teacher, texts, share=1, temperature=2, seed=0)
     return not np.array_equal(predict_logits(student, texts), before)
 
 
@@ -92,9 +92,9 @@ def test_check_and_audit_describe_the_rounds_that_run(tmp_path, monkeypatch, lor
     attacked = []
     probe = client_audit.probe_anchored
 
-    def record(start, *arguments, settings):
+    def record(start, *arguments, settings, **options):
         attacked.append(settings.name)
-        return probe(start, *arguments, settings=settings)
+        return probe(start, *arguments, settings=settings, **options)
 
     monkeypatch.setattr(client_audit, "probe_anchored", record)
     ((_, result),) = audit_run(run.root)

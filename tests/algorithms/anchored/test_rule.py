@@ -37,7 +37,7 @@ def rule(method, geometry="ordinal", **fields):
     space = build_label_space(LabelsConfig(geometry=geometry), "1234")
     probs = REPLIES.swapaxes(0, 1)
     first = ArrayEnsemble(50, 4, SHARES, probs=probs, names=tuple(SIZES), **fields)
-    return AggregationRule(method, space, first, SIZES)
+    return AggregationRule(method, space, first, SIZES, temperature=2)
 
 
 def combine(rule, steps=STEPS):

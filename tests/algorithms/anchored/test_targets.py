@@ -23,19 +23,19 @@ def distributions(seed: int, concentration: float = 0.3) -> np.ndarray:
 def test_target_of_one_teacher_is_halfway_between_it_and_the_student():
     student, teacher = distributions(0), distributions(1)
     np.testing.assert_allclose(
-        anchored_targets(student, teacher - student), (student + teacher) / 2
+        anchored_targets(student, teacher - student, 0.5), (student + teacher) / 2
     )
 
 
 def test_target_keeps_a_fifth_of_a_probability_that_the_sum_would_make_negative():
-    targets = anchored_targets(np.array([[0.5, 0.5]]), np.array([[2.0, -2.0]]))
+    targets = anchored_targets(np.array([[0.5, 0.5]]), np.array([[2.0, -2.0]]), 0.5)
     np.testing.assert_allclose(targets, [[1.5 / 1.6, 0.1 / 1.6]])
 
 
 def test_targets_of_many_extreme_teachers_are_positive_distributions():
     student = distributions(0, 1.0)
     change = sum(distributions(seed, 0.01) - student for seed in range(1, 100))
-    targets = anchored_targets(student, change)
+    targets = anchored_targets(student, change, 0.5)
     assert (targets > 0).all()
     np.testing.assert_allclose(targets.sum(axis=1), 1)
 

@@ -67,7 +67,7 @@ def test_rounds_of_skewed_clients_converge_to_pooled_logistic_regression_once_ca
     """Full steps of four clients are not small, which biases the temperature and intercepts."""
     student = distill(-POOLED)
     for _ in range(8):
-        targets = anchored_targets(anchor(student), changes(student).sum(axis=0))
+        targets = anchored_targets(anchor(student), changes(student).sum(axis=0), 0.5)
         student = distill(2 * np.log(targets))
     calibration = fit_to_labels(predict_proba(student, to_inputs(X)), Y)
     probs = calibration.apply(predict_proba(student, QUERIES))

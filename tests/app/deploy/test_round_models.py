@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 import fedkd
-from fedkd.app.deploy.approval import decisions
+from fedkd.app.deploy.approval import decisions, review
 from fedkd.app.deploy.approval.consent import record_consent
 from fedkd.app.deploy.students import fetch
 from fedkd.models.safe_load import pack_weights
@@ -129,3 +129,20 @@ def test_consent_from_an_earlier_version_does_not_replace_the_teacher(tmp_path, 
     if is_earlier:
         edit_json(client / "state/consent.json", lambda consent: consent.pop("may_replace_teacher"))
     assert decisions.receive_job(client, job.to_bytes()) != is_earlier
+
+
+def test_clients_teach_at_the_temperature_that_they_have_reviewed(tmp_path, monkeypatch):
+    root = deploy(tmp_path)
+    scenario = root / "server/scenario.toml"
+    scenario.write_text(scenario.read_text().replace("rounds = 2", "rounds = 2, temperature = 3"))
+    temperatures = []
+    teach = AnchoredTask.teach_from_student
+    monkeypatch.setattr(
+        AnchoredTask,
+        "teach_from_student",
+        lambda task, *rest: temperatures.append(task.temperature) or teach(task, *rest),
+    )
+    job = submit(root)
+    assert "algorithm.0.temperature" in review._terms(job)
+    jobs.run_job(root, job)
+    assert temperatures == [3]

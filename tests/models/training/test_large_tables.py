@@ -38,7 +38,7 @@ def test_anchored_teacher_learns_from_a_sample_of_the_rows(monkeypatch):
     monkeypatch.setattr(MLP, "max_epoch_samples", 100)
     student = MLP().build(2, seed=0, public_inputs=ROWS)
     data = LocalData(ROWS, LABELS, Perturbation(), (), 1)
-    probs = data.teach(student, MLP(), MLP(), ROWS, share=1, seed=0)
+    probs = data.teach(student, MLP(), MLP(), ROWS, share=1, temperature=2, seed=0)
     assert (probs.argmax(axis=1) == LABELS).mean() > 0.9
 
 

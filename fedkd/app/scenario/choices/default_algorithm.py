@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from fedkd.algorithms.anchored import AnchoredRounds
 from fedkd.app.scenario.algorithm import UnnamedRounds
 from fedkd.app.scenario.choices.draft import Draft
 from fedkd.app.scenario.compatibility import features, keys_ruling_out
@@ -90,7 +91,7 @@ def choose_rounds(draft: Draft[ClassificationTables]) -> None:
 def _obstacle_to_anchoring(draft: Draft[ClassificationTables]) -> str:
     """Return the reason that clients cannot or should not receive students, or ""."""
     ruling_out = keys_ruling_out(features.ANCHORED, draft.tables)
-    consensus_keys = UnnamedRounds.model_fields.keys() - BoundedRounds.model_fields.keys()
+    consensus_keys = UnnamedRounds.model_fields.keys() - AnchoredRounds.model_fields.keys()
     ruling_out += [f"algorithm.{k}" for k in draft.algorithm_table.settings if k in consensus_keys]
     return f"`{ruling_out[0]}` rules out anchored rounds" if ruling_out else ""
 

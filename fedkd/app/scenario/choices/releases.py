@@ -154,7 +154,7 @@ def choose_teachers(draft: Draft[ClassificationTables]) -> None:
     if (draft.privacy.statistics_only or lacks_statistic) and transfer.from_ not in SAMPLED_ORIGINS:
         draft.release(CLASS_SUMS)
     kind = draft.privacy.generator
-    has_votes = draft.algorithm.shares_budget
+    has_votes = draft.algorithm.student_source == "statistics"
     if kind is not None and sends_only_statistics(draft.privacy) and not has_votes:
         reason = f"students learn from the classifier of the {kind.statistic!r} alone"
         draft.explain("teachers", "are not trained", reason)

@@ -70,7 +70,9 @@ def _method_needing(kind: str) -> Feature:
     return Feature(
         f"a method that needs each teacher's {kind}",
         # A first student of the votes' soft labels stands in for the teachers.
-        lambda settings: () if settings.algorithm.shares_budget else find(settings),
+        lambda settings: (
+            () if settings.algorithm.student_source == "statistics" else find(settings)
+        ),
         release=ARRAY_RELEASES[kind],
         remedy=_OTHER_METHOD,
         is_purpose=True,
@@ -200,7 +202,9 @@ ANCHORED = Feature(
 )
 PRIVATE_ROUNDS = Feature(
     "private votes",
-    keys("algorithm.name", given=lambda settings: settings.algorithm.shares_budget),
+    keys(
+        "algorithm.name", given=lambda settings: settings.algorithm.student_source == "statistics"
+    ),
     remedy="Change one of the two. Without votes, students learn from the statistics alone.",
 )
 NO_SHARED_BUDGET = Feature(
@@ -216,7 +220,7 @@ UNMET_TEACHERS = Feature(
     keys(
         "privacy.statistics_only",
         where=lambda value: value is False,
-        given=lambda settings: not settings.algorithm.shares_budget,
+        given=lambda settings: settings.algorithm.student_source != "statistics",
     ),
     remedy="Remove it. Under 'gaussian', rounds need a synthetic transfer set and the algorithm "
     "'votes'. With public data, use 'dp-sgd'.",
