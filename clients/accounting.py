@@ -13,10 +13,16 @@ from __future__ import annotations
 import math
 import secrets
 from dataclasses import dataclass, replace
+from pathlib import Path
 
 from fedkd._utils.files import read_json, read_json_or_none, write_json, write_text
 from fedkd.errors import BudgetError
-from fedkd.federation.client_config import FORECAST_FILE, TRAINING_FILE
+from fedkd.federation.client_config import (
+    CLIENT_CONFIG_FILE,
+    FORECAST_FILE,
+    TRAINING_FILE,
+    is_teacher_paid,
+)
 from fedkd.federation.privacy.accountant import (
     PrivacyEvent,
     as_gaussian,
@@ -43,6 +49,7 @@ from fedkd.federation.privacy.policy import (
 from fedkd.federation.privacy.secure_aggregation.terms import plan_tolerance
 from fedkd.federation.protocol.job import JOB_FILE
 from fedkd.federation.protocol.release import PrivacyCost, Release
+from fedkd.federation.run_directory import run_name
 
 from .client import RELEASES_DIR, Client
 
@@ -60,27 +67,34 @@ class ClientAccountant:
     policy: PrivacyPolicy
     budget: Budget
 
-    def check_planned_sums(self) -> None:
-        """Refuse to start a deployed run whose noisy sums no longer fit into the budget.
+    def check_planned_spending(self) -> None:
+        """Refuse to start a deployed run if its job no longer fits into the budget.
 
         Approval sets a job's noise but reserves no budget, so another job may have spent it since.
-        If the client only refused the first sum that exceeds the budget, its peers would already
-        have paid for a sum that may never be unmasked.
+        If the client only refused the first step that exceeds the budget, it would already have
+        paid for a part of a job, and its peers for a sum that may never be unmasked.
 
         Raises:
-            BudgetError: If the run has released nothing yet, and could not finish.
+            BudgetError: If this run has spent nothing yet, and the budget does not cover all of the
+                job's seeds that have not started.
         """
         client = self.client
         mechanism = get_mechanism(self.policy)
         forecast = read_json_or_none(client.teacher_dir / FORECAST_FILE)
-        if mechanism.protection != "noisy-sums" or not (forecast and forecast["approved"]):
+        is_planned = mechanism.unit and forecast and forecast["approved"]
+        if not is_planned or self._has_started(client.folder):
             return
-        can_replay = (client.teacher_dir / "teacher.json").is_file()
-        has_started = any(run == self.budget.run for run, _, _ in self.budget.ledger.chunks)
         event = mechanism.event(forecast["approved"], len(client.config.class_names))
-        if can_replay or has_started or event is None:
+        if training := mechanism.training_event(client.teacher_setup):
+            event = replace(training, count=training.count * client.teacher_setup.num_trainings)
+        if event is None:
             return
-        if client.config.secure_aggregation:
+        shared = self.policy.shared_mechanism
+        count_per_seed = event.count + (shared.statistics_cost if shared else 0)
+        configs = client.folder.parent.glob(f"*/{CLIENT_CONFIG_FILE}")
+        num_seeds = sum(not self._has_started(file.parent) for file in configs)
+        event = replace(event, count=num_seeds * count_per_seed)
+        if client.config.secure_aggregation and mechanism.protection == "noisy-sums":
             # Clients that enrolled after the job was submitted add no share of its noise.
             num_members = len(read_json(client.folder.parent / JOB_FILE)["clients"])
             num_enrolled = len(list(client.peers_dir.glob("*.pub")))
@@ -91,6 +105,12 @@ class ClientAccountant:
         except BudgetError as error:
             error.hint = f"The operator of {client.config.name} must approve this job again."
             raise
+
+    def _has_started(self, run_dir: Path) -> bool:
+        """Return whether a seed has released anything, or has a teacher that is paid for."""
+        teacher_dir = run_dir / read_json(run_dir / CLIENT_CONFIG_FILE)["teacher_dir"]
+        answered = {run for run, _, _ in self.budget.ledger.chunks}
+        return is_teacher_paid(teacher_dir) or run_name(run_dir) in answered
 
     def charge_training(self) -> None:
         """Charge a DP training that is about to start, unless it resumes one that is paid for."""

@@ -104,7 +104,7 @@ class Gate:
             if own.approval.automatic:
                 claim_data(self.client, self.budget.ledger.history)
             if asked == "describe":  # Every run starts with this request.
-                self.accountant.check_planned_sums()
+                self.accountant.check_planned_spending()
         if isinstance(asked, Step):
             client_admission(self.client.config, self.policy).check(asked)
         # A client without a policy file has no budget or query limit to check.

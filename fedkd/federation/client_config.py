@@ -260,6 +260,12 @@ def read_client_config(folder: Path) -> ClientConfig:
     return _ADAPTER.validate_python(values)
 
 
+def is_teacher_paid(teacher_dir: Path) -> bool:
+    """Return whether a job has trained a teacher, or spent budget on its training or statistics."""
+    names = ("teacher.json", TRAINING_FILE, STATISTICS_DIR)
+    return any((teacher_dir / name).exists() for name in names)
+
+
 def check_transfer_size(num_samples: int) -> None:
     """Raise :class:`DataError` if the transfer set is small enough to probe individual texts."""
     if num_samples < MIN_TRANSFER_SAMPLES:

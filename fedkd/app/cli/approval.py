@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import shlex
 import textwrap
 from collections.abc import Iterable
@@ -25,6 +26,7 @@ def review(
     job: Annotated[str, typer.Argument(help="Job ID. Defaults to all waiting jobs.")] = "",
 ) -> None:
     """Show what a job asks of this client and what changed since the last approval."""
+    os.environ.setdefault("HF_HUB_OFFLINE", "1")  # A job must not trigger downloads.
     from fedkd.app.deploy.approval.decisions import pending_jobs, review_job
 
     jobs = [job] if job else pending_jobs(folder)
@@ -43,6 +45,7 @@ def review(
 @app.command()
 def approve(folder: Folder, job: JobId, by: By = "", reason: Reason = "") -> None:
     """Let this client serve a job until its policy or data version changes."""
+    os.environ.setdefault("HF_HUB_OFFLINE", "1")  # A job must not trigger downloads.
     from fedkd.app.deploy.approval.decisions import approve_job
 
     print_review([*approve_job(folder, job, by=by, reason=reason), f"Approved job {job}."])

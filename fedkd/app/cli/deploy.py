@@ -56,6 +56,7 @@ def demo(
 
 def check_directory(folder: Path) -> None:
     """Validate a server's settings, or a client's with its policy and data. Show the roster."""
+    os.environ.setdefault("HF_HUB_OFFLINE", "1")  # A job must not trigger downloads.
     from fedkd.federation import deployment_settings
     from fedkd.federation.protocol.roster import ROSTER_FILE, read_roster
 

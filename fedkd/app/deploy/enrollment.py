@@ -243,7 +243,7 @@ def join(
 
 def _point_to_options(error: FedkdError) -> None:
     """Complete a remedy that names a setting, since a failed ``join`` leaves no file to edit."""
-    if isinstance(error, DeployError) or (error.key or "").startswith("--"):
+    if isinstance(error, DeployError) or (error.key or "").startswith(("--", "student.")):
         return
     options = (
         "Nothing was created. To change a setting, join again with `--set KEY=VALUE` for "

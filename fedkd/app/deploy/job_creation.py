@@ -14,7 +14,7 @@ from typing import Any
 import numpy as np
 
 from fedkd._utils.files import write_json, write_text
-from fedkd.app.deploy.approval.job_checks import check_deployable
+from fedkd.app.deploy.approval.job_checks import check_deployable, relative_checkpoints
 from fedkd.app.deploy.status import JobStatus, describe_disclosure
 from fedkd.app.deploy.students.parent import ParentJob
 from fedkd.app.prepare.deployed.job_setup import ServerSetup
@@ -78,6 +78,7 @@ def invitation_terms(
     """Return the fields with which invitations carry a job, and a description of what they hold."""
     folder = folder.resolve() if folder.is_dir() else Path.cwd()
     check_settings_are_used(scenario)
+    relative_checkpoints(scenario)  # Refuse a path now, since no site could correct it.
     job, _ = draft_job(folder, scenario, clients)
     terms = {"job": job.model_dump(mode="json")}
     data = scenario.plan.data

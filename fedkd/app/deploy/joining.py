@@ -11,6 +11,7 @@ import json
 import math
 import re
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import chdir
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -23,7 +24,11 @@ from fedkd.app.deploy.approval.client_check import check_setup, public_size
 from fedkd.app.deploy.approval.consent import record_consent
 from fedkd.app.deploy.approval.data_version import load_settings
 from fedkd.app.deploy.approval.decisions import review_plan
-from fedkd.app.deploy.approval.job_checks import parse_job
+from fedkd.app.deploy.approval.job_checks import (
+    check_student_loads,
+    parse_job,
+    relative_checkpoints,
+)
 from fedkd.app.deploy.approval.job_plan import JobPlan
 from fedkd.app.deploy.approval.review import describe_changes
 from fedkd.app.deploy.approval.schema import check_categories, job_schema
@@ -38,7 +43,6 @@ from fedkd.data.types.table import TableRows
 from fedkd.errors import BudgetError, DeployError, Notice, PolicyError
 from fedkd.federation.client_settings import ClientSettings, PrivateFile
 from fedkd.federation.deployment_settings import CLIENT_FILE
-from fedkd.federation.privacy.allow_list import DEFAULT_ENTRIES, DEFAULTS
 from fedkd.federation.privacy.policy import POLICY_FILE, read_client_policy
 from fedkd.federation.protocol.job import Job
 from fedkd.models import filter_settings
@@ -55,6 +59,8 @@ _PROPOSABLE_TEACHERS = (
     "transformer",
     "module",
 )
+# The service runs in the client's directory, so `join` makes these paths in client.toml absolute.
+_MODEL_PATHS = (("teacher", "name"), ("teacher", "function"), ("topics", "encoder"))
 _SCHEMA_FILE = "schema.json"
 
 
@@ -118,7 +124,8 @@ def set_up_client(
         The size to tell the coordinator, or None if the client has no training data.
 
     Raises:
-        FedkdError: If the client could not approve the job, or the operator does not consent.
+        FedkdError: If the client could not approve the job or load its models, or the operator
+            does not consent.
     """
     choices.check()
     job = Job.from_bytes(json.dumps(invitation.job).encode())
@@ -126,10 +133,12 @@ def set_up_client(
         message = "The invitation's job lacks $value, or starts from an earlier job."
         hint = "Ask the coordinator for a new invitation."
         raise DeployError(message, value=invitation.name, code="malformed_job", hint=hint)
-    scenario = parse_job(job, folder)
+    # The client's directory is new, so its operator can only have put models into the current one.
+    scenario = parse_job(job, Path.cwd())
     if choices.epsilon is not None:
         _check_job_has_dp(scenario, invitation.name, choices.epsilon)
     values = _client_settings(invitation, job, scenario, choices)
+    check_student_loads(scenario, Path.cwd())
     is_pinned = _pin_label_format(folder, values, invitation)
     _write_settings(folder, values)
     load_settings(folder)  # Imports the plugins that the policy may name.
@@ -138,6 +147,10 @@ def set_up_client(
     if isinstance(scenario, Scenario) and values["data"].get("path"):
         _measure_data(folder, values, job, scenario, checks_categories=is_pinned)
         _write_settings(folder, values)
+    for path in relative_checkpoints(scenario):
+        if not (folder / path).exists():
+            (folder / path).parent.mkdir(parents=True, exist_ok=True)
+            (folder / path).symlink_to(path.absolute())
     check_setup(folder, load_settings(folder), read_client_policy(folder))
     try:
         plan = JobPlan(folder, job, peers=job.clients)
@@ -145,6 +158,8 @@ def set_up_client(
         if error.key in ("epsilon", "max_unmasked_epsilon") and not choices.policy:
             error.key = f"--{error.key.replace('_', '-')}"
         raise
+    with chdir(folder):
+        plan.notes += plan.seeds[0].setup.check_teacher()
     review = [*describe_changes(job, None), *review_plan(plan)]
     size = plan.seeds[0].config.declared_samples or len(plan.private)
     if not confirm([*review, *_describe_client(plan, values, size)]):
@@ -206,6 +221,11 @@ def _client_settings(
         raise DeployError(message, key="--data", value=settings.data.path)
     for key in {"path", "test", "schema"} & set(values["data"]):
         values["data"][key] = str(Path(values["data"][key]).expanduser().resolve())
+    for table, key in _MODEL_PATHS:
+        name = values.get(table, {}).get(key)
+        # A function is given as "file.py:name". What does not exist is a Hub ID or a module.
+        if name and Path(name.partition(":")[0]).expanduser().exists():
+            values[table][key] = str(Path(name).expanduser().absolute())
     return values
 
 
@@ -261,21 +281,22 @@ def _write_settings(folder: Path, values: Table) -> None:
 def _write_policy(
     folder: Path, job: Job, scenario: AnyScenario, choices: ClientChoices, name: str
 ) -> None:
-    """Copy the operator's policy, or fill in the template with the opt-ins that the job needs."""
+    """Copy the operator's policy, or fill in the template with only what the job releases."""
     text = read_text_or_none(choices.policy or folder / POLICY_FILE) or ""
     if not choices.policy:
         requested = scenario.plan.privacy.for_client(-1, name)
         public = job.public[scenario.seeds[0]]
         schedule = scenario.plan.full_schedule(requested, public.class_names, public.transfer)
-        entries = schedule.allow_entries - set(DEFAULT_ENTRIES)
+        entries = schedule.allow_entries
         if public.labeled:
             entries.add("pretraining")
-        opt_ins = sorted(entry for entry in entries if requested.allows(entry, deployed=False))
+        if isinstance(scenario, Scenario) and scenario.plan.instance_weights:
+            entries.add("instance_weights")  # They travel with the predictions, and have no step.
         values = {
             "epsilon": choices.epsilon,
             "max_unmasked_epsilon": choices.max_unmasked_epsilon,
             "allow_without_dp": choices.without_dp or None,
-            "allow": [DEFAULTS, *opt_ins],
+            "allow": sorted(entry for entry in entries if requested.allows(entry, deployed=False)),
         }
         for key, value in values.items():
             if value is not None:

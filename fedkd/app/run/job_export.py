@@ -17,13 +17,14 @@ from fedkd.app.run.task_type import get_task
 from fedkd.app.scenario.bound import TRADE_OFF, needs_bound_choice
 from fedkd.app.scenario.config import AnyScenario, Scenario
 from fedkd.app.scenario.load import apply_override, load_scenario, parse_scenario, set_value
-from fedkd.app.scenario.paths import Table, resolve_paths, strip_directories
+from fedkd.app.scenario.paths import Table, model_names, resolve_paths, strip_directories
 from fedkd.app.scenario.unused import check_settings_are_used
 from fedkd.data.schema import DataSchema
 from fedkd.errors import ArgumentError, Notice, ScenarioError
 from fedkd.federation.multi_round import BoundedRounds, count_rounds
 from fedkd.federation.releases.drawn_queries import Template
 from fedkd.federation.run_directory import RunDirectory
+from fedkd.models.hf.hub import download_advice
 
 SETTINGS_FILE = "job.toml"
 SCHEMA_FILE = "schema.json"
@@ -82,12 +83,19 @@ def export_job(
         check_settings_are_used(job)
         get_task(job).server_setup(job, job.seeds[0])
         values["run"].pop("input_dir", None)
+        checkpoints = model_names(values)
         files = [file for file in strip_directories(values) if not file.startswith(temporary)]
         write_text(Path(temporary, SETTINGS_FILE), _HEADER + tomli_w.dumps(_without_empty(values)))
         shutil.copytree(temporary, folder)
     for file in files:
         text = f"The job needs {file}, which is not exported. Copy it into {folder}."
         notices.append(Notice(text, code="needed_file", file=file))
+    for name in checkpoints:
+        advice = download_advice(name)
+        if name.startswith(("/", "~")):
+            advice = f"Copy it to ./{Path(name).name} in the directory where the site runs `join`."
+        text = f"A site needs the checkpoint {Path(name)} before it joins. {advice}"
+        notices.append(Notice(text, code="needed_checkpoint", name=name))
     return [*_describe_derived(values, schema), *notices]
 
 

@@ -99,6 +99,11 @@ def strip_directories(values: Table) -> list[str]:
     return list(dict.fromkeys(paths))
 
 
+def model_names(values: Table) -> list[str]:
+    """Return the distinct Hub IDs and directories of the models that a scenario's tables name."""
+    return sorted({parent[key] for kind, _, parent, key in _find_paths(values) if kind == "model"})
+
+
 def relative_path(path: str | Path, folder: Path) -> str:
     """Make ``path`` relative to the scenario directory. Absolute paths are unchanged."""
     file = Path(path)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 from collections.abc import Iterable
 from contextlib import suppress
 from functools import lru_cache
@@ -16,6 +17,7 @@ TOKENIZER_FILES = ("tokenizer.json", "vocab.txt", "vocab.json", "*.model")
 SAFETENSORS_FILES = ("model.safetensors", "model.safetensors.index.json")
 WEIGHTS = (*SAFETENSORS_FILES, "pytorch_model.bin", "pytorch_model.bin.index.json")
 _SMALL_FILES = ["*.json", "*.txt", "*.model", "*.jinja", "*.codes"]
+_NOT_CACHED = "the Hub cache lacks some of its files, and the Hub is unreachable or turned off"
 
 
 def resolve_model_dir(name: str) -> Path:
@@ -73,7 +75,7 @@ def find_base_model(folder: Path) -> Path | None:
         is_beside = beside.is_dir() and not fetch_input(name).is_dir()
         return beside if is_beside else locate(name, revision)
     except ModelError as error:
-        error.hint = f"Correct `base_model_name_or_path` in {folder / 'adapter_config.json'}."
+        error.add_hint(f"It is the `base_model_name_or_path` in {folder / 'adapter_config.json'}.")
         raise
 
 
@@ -111,16 +113,43 @@ def download_model(name: str, revision: str | None = None) -> Path:
         response = getattr(error.__cause__ or error, "response", None)
         refused = response is not None and response.status_code in (401, 403, 404)
         unknown = refused or isinstance(error, HFValidationError)
-        reason = "it does not exist or is private" if unknown else "the Hub is unreachable"
-        detail = " ".join(str(error).split())[:160]
+        reason = "it does not exist or is private" if unknown else _NOT_CACHED
+        reason += f" ({' '.join(str(error).split())[:160]})"
         code = "model_not_found" if unknown else "hub_unreachable"
-        raise model_load_error(name, f"{reason} ({detail})", code=code) from error
+        raise model_load_error(name, reason, code=code, revision=revision) from error
 
 
-def model_load_error(name: str, reason: str, *, code: str) -> ModelError:
-    """Return an error for a model that cannot be loaded, with instructions for a local copy."""
+def download_advice(name: str, *options: str) -> str:
+    """Say how to put a model into the Hub cache, also on a machine without access to the Hub.
+
+    A copy in any other directory would not do: a job names its student's checkpoint for all sites.
+
+    Args:
+        name: The model's Hub ID.
+        *options: Further arguments of ``hf download``.
+    """
+    command = shlex.join(["hf", "download", name, *options])
+    return (
+        f"Run `{command}`. Without Hub access, run `{command} --cache-dir hub` on another machine, "
+        "and copy the contents of `hub` into this machine's Hub cache, which is $HF_HOME/hub or "
+        "~/.cache/huggingface/hub."
+    )
+
+
+def model_load_error(
+    name: str, reason: str, *, code: str, revision: str | None = None
+) -> ModelError:
+    """Return an error for a model that cannot be loaded, with advice on how to get its files."""
     hint = f"A model needs {CONFIG_FILES[0]}, {TOKENIZER_FILES[0]} and {SAFETENSORS_FILES[0]}."
-    if code in ("model_not_found", "hub_unreachable"):
-        hint = f"To use a copy, run `hf download {name} --local-dir model` and name './model'."
+    if code == "model_not_found":
+        hint = "Check the name. For a private model, run `hf auth login`."
+    elif code == "hub_unreachable":
+        hint = download_advice(name, *(["--revision", revision] if revision else []))
+        if "/" not in name:
+            hint += f" If the name is that of a directory, copy it to {Path(name).absolute()}."
+    elif code == "missing_directory":
+        hint = f"Correct the path, or copy the model's directory to {Path(name).absolute()}."
+    elif code in ("missing_file", "unreadable_file") and not fetch_input(name).exists():
+        hint += f" The cached copy may be damaged. {download_advice(name, '--force-download')}"
     message = f"Cannot load the model $value given by $key: {reason}."
     return ModelError(message, key="model.name", value=name, hint=hint, code=code)

@@ -74,6 +74,10 @@ class FrozenTeacher(PretrainedTeacher):
         path = _locate(self.name)
         return (path, *auxiliary_files(path))
 
+    def check_files(self) -> None:
+        """Raise :class:`~fedkd.errors.ModelError` if the classifier cannot be loaded."""
+        self._functions()
+
     def predict_raw(self, inputs: Sequence[Any]) -> NamedProbs:
         """Return the model's class names and its probabilities for each text."""
         with rescope_error_key("model.eval_batch_size", "teacher.batch_size"):

@@ -6,11 +6,12 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from contextlib import chdir
 from pathlib import Path
 
 from fedkd.app.deploy.approval.privacy_unit import client_unit
 from fedkd.app.deploy.approval.schema import drop_bad_rows, validate_rows
-from fedkd.app.prepare.deployed.classifier_setup import read_labeled_file
+from fedkd.app.prepare.deployed.classifier_setup import check_model_loads, read_labeled_file
 from fedkd.app.scenario.consent import check_policy_entries
 from fedkd.data.schema import DataSchema
 from fedkd.data.types import get_input_type
@@ -83,7 +84,8 @@ def check_setup(folder: Path, settings: ClientSettings, own: ClientPolicy) -> li
     """
     check_policy_entries(own)
     teacher = parse_teacher(settings.teacher, "teacher")
-    teacher.check_files()
+    with chdir(folder):  # The service looks for a relative path there.
+        check_model_loads(teacher, "teacher.name")
     if settings.data.input_type:
         teacher.check_inputs(get_input_type(settings.data.input_type), "teacher.model")
     if settings.data.schema_:

@@ -23,13 +23,13 @@ from fedkd.app.deploy.approval.client_check import check_setup
 from fedkd.app.deploy.approval.combination import describe_combinations, job_scope
 from fedkd.app.deploy.approval.consent import find_consent, missing_consent_reason
 from fedkd.app.deploy.approval.data_version import current_version, load_settings
-from fedkd.app.deploy.approval.job_checks import parse_job, student_models
+from fedkd.app.deploy.approval.job_checks import check_student_loads, parse_job, student_models
 from fedkd.app.deploy.approval.job_plan import JobPlan
 from fedkd.app.deploy.approval.review import describe_changes, describe_exposure, describe_plan
 from fedkd.app.deploy.approval.schema import check_routine_schema, job_schema
 from fedkd.app.deploy.reply_times import coarse_approval_time
 from fedkd.app.scenario.config import Scenario
-from fedkd.errors import DeployError, Notice, PolicyError, closest
+from fedkd.errors import DeployError, ModelError, Notice, PolicyError, closest
 from fedkd.federation.client_config import (
     AGREEMENT_FILE,
     REFUSALS_FILE,
@@ -47,6 +47,7 @@ from fedkd.federation.decision_entries import (
 )
 from fedkd.federation.deployment_settings import (
     DECISIONS_FILE,
+    DELIVERED_FILE,
     OPEN_JOBS_FILE,
     STATE_DIR,
     read_client_settings,
@@ -150,7 +151,9 @@ def review_job(folder: Path, job_id: str) -> list[str]:
         lines += [f"  It starts from the student of job {job.ancestors[0]}."]
     lines += describe_changes(job, _read_job(folder, earlier[-1]) if earlier else None)
     try:
-        lines.extend(review_plan(JobPlan(folder, job)))
+        plan = JobPlan(folder, job)
+        lines.extend(review_plan(plan))
+        check_student_loads(plan.scenario, folder)
     except Exception as error:  # A crafted job must not hide the others.
         key = getattr(error, "key", None)
         return [*lines, Notice(f"Cannot be approved: {error}", code="refused", key=key)]
@@ -250,9 +253,26 @@ def check_client(folder: Path) -> list[str]:
     return [
         f"client {settings.name}, data version {current_version(folder, settings)[0]}",
         *lines,
+        *_describe_missing_checkpoints(folder),
         budget.describe_budget(folder / STATE_DIR, policy),
         f"jobs to review: {', '.join(pending_jobs(folder)) or 'none'}",
     ]
+
+
+def _describe_missing_checkpoints(folder: Path) -> Iterator[Notice]:
+    """Warn of each waiting or approved job whose student this client could not receive.
+
+    These are no errors, or any job that the server sends could keep a client paused.
+    """
+    for job_id in (*pending_jobs(folder), *approved_jobs(folder)):
+        if (folder / STATE_DIR / job_id / DELIVERED_FILE).is_file():
+            continue
+        try:
+            check_student_loads(parse_job(_read_job(folder, job_id), folder), folder)
+        except ModelError as error:
+            yield Notice(f"Job {job_id}: {error}", code="missing_checkpoint", key=error.key)
+        except Exception:  # The review of a crafted or outdated job says what is wrong with it.
+            logger.debug("Job %s cannot be read.", job_id, exc_info=True)
 
 
 def _prepare_job(folder: Path, job: Job, *, automatic: bool) -> tuple[JobPlan, JobScope]:
@@ -269,6 +289,11 @@ def _prepare_job(folder: Path, job: Job, *, automatic: bool) -> tuple[JobPlan, J
         if automatic:
             _check_routine(plan)
             check_routine_classes(plan.unknown_classes)
+        # A standing policy looks for no model that an operator has not seen, or the coordinator
+        # could probe the disk. `_check_routine` has vouched for a classifier that the run sends.
+        is_known = isinstance(plan.scenario, Scenario) and plan.gets_students
+        if is_known or not automatic:
+            check_student_loads(plan.scenario, folder)
         plan.write()
     return plan, scope
 

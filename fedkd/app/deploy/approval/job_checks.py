@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextlib import chdir
 from copy import deepcopy
 from pathlib import Path
+from typing import Any
 
 from fedkd._utils.files import read_json
+from fedkd.app.prepare.deployed.classifier_setup import check_model_loads
 from fedkd.app.prepare.transfer_set import draw_augmented
 from fedkd.app.run.task_type import get_task
 from fedkd.app.scenario.config import AnyScenario, Scenario, TopicScenario
@@ -23,7 +26,12 @@ from fedkd.federation.privacy.config import (
     QuerySource,
 )
 from fedkd.federation.protocol.job import MAX_SAMPLED, MAX_SEEDS, Job
+from fedkd.models import parse_model
 from fedkd.models.base import TrainableModel
+from fedkd.models.spec import ModelSpec
+
+# What a client keeps in its directory: its ledger, and the links to its received models.
+_OWN_DIRECTORIES = ("state", "student", "model")
 
 
 def student_models(scenario: Scenario) -> list[str]:
@@ -31,6 +39,61 @@ def student_models(scenario: Scenario) -> list[str]:
     values = scenario.student.settings
     keys = sorted(values.keys() - TrainableModel.model_fields.keys())
     return [", ".join(f"{key} = {values.get(key)}" for key in ("model", *keys))] if keys else []
+
+
+def _student_checkpoints(scenario: AnyScenario) -> dict[str, str]:
+    """Return the Hub IDs or paths of the checkpoints that a job's student is built on, by key."""
+    if isinstance(scenario, TopicScenario):
+        topics = scenario.topics
+        names = {"topics.encoder": topics.encoder, "topics.student.encoder": topics.student.encoder}
+    else:
+        names = {"student.name": scenario.student.settings.get("name")}
+    return {key: name for key, name in names.items() if name}
+
+
+def check_student_loads(scenario: AnyScenario, folder: Path) -> None:
+    """Raise :class:`ModelError` unless this machine can load the checkpoint of a job's student.
+
+    Even a client that sees no student during the run needs it, to verify the delivered one.
+
+    Args:
+        scenario: The job's settings. The outcome reveals whether a model is on this machine, so
+            the coordinator must not learn it for a model that no operator has accepted.
+        folder: The directory that relative paths start from.
+    """
+    for key, name in _student_checkpoints(scenario).items():
+        settings: dict[str, Any] = {"model": "encoder", "name": name}
+        if isinstance(scenario, Scenario):
+            settings = scenario.student.settings
+            settings.pop("lora_rank", None)  # The checkpoint itself loads without PEFT.
+        with chdir(folder):
+            check_model_loads(parse_model(ModelSpec(**settings), "student"), key)
+
+
+def relative_checkpoints(scenario: AnyScenario) -> list[Path]:
+    """Return the student's checkpoints that are directories relative to the job's own.
+
+    A client looks for them under the same names in its directory.
+
+    Raises:
+        DeployError: If such a path would leave that directory, or replace a file of fedkd there.
+    """
+    prefix = f"{scenario.run.input_dir}/./"
+    paths = []
+    for key, name in _student_checkpoints(scenario).items():
+        if not name.startswith(prefix):
+            continue
+        path = Path(name.removeprefix(prefix))
+        if ".." in path.parts or any(map(path.is_relative_to, _OWN_DIRECTORIES)):
+            raise DeployError(
+                "$key is $value, but a client cannot keep a checkpoint at that path.",
+                key=key,
+                value=str(path),
+                hint="The coordinator must move it to a directory such as `checkpoint` next to the "
+                "job's file, set the key to that name, and invite the sites again.",
+            )
+        paths.append(path)
+    return paths
 
 
 def parse_job(job: Job, folder: Path) -> AnyScenario:

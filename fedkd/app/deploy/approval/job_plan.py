@@ -52,9 +52,9 @@ from fedkd.errors import DataError, PolicyError
 from fedkd.federation.client_config import (
     CLIENT_CONFIG_FILE,
     FORECAST_FILE,
-    STATISTICS_DIR,
-    TRAINING_FILE,
+    LABELED_FILE,
     ClientConfig,
+    is_teacher_paid,
 )
 from fedkd.federation.deployment_settings import STATE_DIR, check_model_section
 from fedkd.federation.privacy import policy as policies
@@ -107,8 +107,7 @@ class SeedPlan:
     @property
     def is_trained(self) -> bool:
         """Whether an earlier job trained the teacher, or paid for its interrupted DP training."""
-        patterns = ("teacher.json", TRAINING_FILE, STATISTICS_DIR)
-        return any(any(self.teacher_dir.glob(pattern)) for pattern in patterns)
+        return is_teacher_paid(self.teacher_dir)
 
 
 class JobPlan:
@@ -256,8 +255,11 @@ class JobPlan:
             run_dir = seed.run_dir
             config = seed.config
             with chdir(self.folder):
-                self.notes += seed.setup.write(run_dir, config, self.private, self.test)
+                self.notes += seed.setup.check_teacher()
             public = self.job.public[config.seed]
+            if public.labeled:
+                labeled_file = run_dir / TEXTS_DIR / LABELED_FILE
+                write_dataset(labeled_file, public.labeled, label=public.labels)
             if config.sampling:
                 Template.of(public.transfer).write(run_dir / TEXTS_DIR)
             else:

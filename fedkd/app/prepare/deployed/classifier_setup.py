@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
-from pathlib import Path
 from typing import Any
 
 import numpy as np
@@ -45,10 +44,8 @@ from fedkd.data.samples import Samples
 from fedkd.data.server_data import ServerDataset, split_server_data
 from fedkd.data.transfer import split_transfer_set
 from fedkd.data.types.base import Inputs
-from fedkd.data.types.storage import write_dataset
 from fedkd.data.types.text import Texts
-from fedkd.errors import DataError, Notice, PolicyError, ScenarioError
-from fedkd.federation.client_config import LABELED_FILE, ClientConfig
+from fedkd.errors import DataError, Notice, PolicyError, ScenarioError, rescope_error_key
 from fedkd.federation.client_settings import ClientDataConfig, PrivateFile
 from fedkd.federation.privacy.allow_list import PRETRAINED_EMBEDDINGS
 from fedkd.federation.privacy.config import PrivacyPolicy, get_mechanism
@@ -58,7 +55,7 @@ from fedkd.federation.run_directory import RunDirectory
 from fedkd.federation.schedule import Admission, Step
 from fedkd.methods import parse_methods
 from fedkd.models import check_keys, is_pretrained, parse_model, parse_teacher
-from fedkd.models.base import ModelConfig
+from fedkd.models.base import ModelConfig, TrainableModel
 from fedkd.models.coverage import TextUse, check_coverage
 from fedkd.models.modules.model import ModuleModel
 from fedkd.models.spec import ModelSpec
@@ -85,6 +82,22 @@ def read_labeled_file(
         columns = replace(lenient_columns(columns), infer_labels=False)
     declared = bin_names(data.bins or ()) or data.class_names or job_classes
     return read_table(file.path, file.raw_path, columns, declared)
+
+
+def check_model_loads(model: ModelConfig, key: str) -> None:
+    """Load a model's weights and tokenizer, since files that exist can still be incomplete.
+
+    Args:
+        model: The model's settings.
+        key: The setting that names its checkpoint, for the error.
+
+    Raises:
+        ModelError: If the checkpoint is missing or damaged.
+    """
+    with rescope_error_key("model.name", key):
+        model.check_files()
+        if isinstance(model, TrainableModel) and model.is_fine_tuned:
+            model.build(2, seed=0, public_inputs=Texts(), fit_inputs=Texts())
 
 
 def _parse_own_teacher(table: ModelSpec) -> ModelConfig:
@@ -236,18 +249,13 @@ class ClassifierClientSetup(ClientSetup[Scenario]):
         sizes = job_statistic_bytes(self.scenario, self.transfer, num_classes, total_samples, dim)
         return Uploads(self.scenario.plan, policy, num_classes, dim, sizes).step_bytes
 
-    def write(
-        self, folder: Path, config: ClientConfig, private: Samples, test: Samples
-    ) -> Sequence[str]:
-        """Validate the teacher and write any labeled data for pretraining."""
-        teacher = _parse_own_teacher(config.teacher)
+    def check_teacher(self) -> Sequence[str]:
+        """Load the teacher, and let one that is already trained predict some of the queries."""
+        teacher = _parse_own_teacher(self.settings.teacher)
         teacher.check_inputs(self.transfer, "teacher.model")
-        teacher.check_files()
+        check_model_loads(teacher, "teacher.name")
         if isinstance(teacher, PretrainedTeacher):
             check_pretrained_teacher(teacher, self.transfer, self.public.class_names)
-        if self.public.labeled:
-            file = folder / config.public_dir / LABELED_FILE
-            write_dataset(file, self.public.labeled, label=self.public.labels)
         return ()
 
 

@@ -5,13 +5,11 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
-from pathlib import Path
 from typing import Any, Generic, TypeVar
 
 from fedkd.app.scenario.sections import BaseScenario
 from fedkd.data.federated_data import PublicSets
 from fedkd.data.samples import Samples
-from fedkd.federation.client_config import ClientConfig
 from fedkd.federation.client_settings import ClientSettings, PrivateFile
 from fedkd.federation.privacy.config import PrivacyPolicy
 from fedkd.federation.protocol.job import PublicData
@@ -104,17 +102,11 @@ class ClientSetup(ABC, Generic[ScenarioT]):
         """Return a function from a step to its arrays' bytes, given all clients' agreed size."""
 
     @abstractmethod
-    def write(
-        self, folder: Path, config: ClientConfig, private: Samples, test: Samples
-    ) -> Sequence[str]:
-        """Validate the teacher, write its inputs, and return any warnings.
+    def check_teacher(self) -> Sequence[str]:
+        """Load the models that the client runs on its data, and return any warnings.
 
-        Args:
-            folder: The client's run directory for one seed.
-            config: The client's configuration for that seed.
-            private: Its training samples.
-            test: Its own test samples, which may be empty.
+        Relative paths are read from the working directory, which must be the client's.
 
         Raises:
-            FedkdError: If the teacher is invalid or cannot predict the transfer set.
+            FedkdError: If the teacher is invalid, cannot be loaded or cannot predict the queries.
         """

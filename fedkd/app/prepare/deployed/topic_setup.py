@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
-from pathlib import Path
 from typing import Any
 
 import numpy as np
@@ -26,7 +25,6 @@ from fedkd.data.readers.sources import read_table
 from fedkd.data.readers.tables import SUFFIXES
 from fedkd.data.samples import Samples
 from fedkd.errors import PolicyError
-from fedkd.federation.client_config import ClientConfig
 from fedkd.federation.client_settings import ClientDataConfig, PrivateFile
 from fedkd.federation.privacy.config import PrivacyPolicy
 from fedkd.federation.privacy.policy import check_topic_policy
@@ -105,9 +103,7 @@ class TopicClientSetup(ClientSetup[TopicScenario]):
         """The sizes follow from the schedule, so the client's words cannot affect an approval."""
         return partial(step_bytes, self.scenario)
 
-    def write(
-        self, folder: Path, config: ClientConfig, private: Samples, test: Samples
-    ) -> Sequence[str]:
+    def check_teacher(self) -> Sequence[str]:
         """Check that the encoders load. Private documents are only embedded in the job's steps."""
         return [notice for notice in check_encoders(self._encoders, _PROBE) if notice.code]
 

@@ -1,0 +1,293 @@
+"""A site learns when it joins, or approves a later job, whether it can take part."""
+
+from __future__ import annotations
+
+import os
+import re
+import shlex
+import shutil
+from pathlib import Path
+
+import huggingface_hub
+import pytest
+import tomli_w
+from typer.testing import CliRunner
+
+import fedkd
+from fedkd._utils.files import write_json
+from fedkd.app.cli.app import app
+from fedkd.app.deploy import enrollment
+from fedkd.app.deploy.approval.decisions import approve_job, check_client, receive_job, review_job
+from fedkd.app.deploy.approval.job_plan import JobPlan
+from fedkd.app.deploy.job_creation import create_job
+from fedkd.app.run.job_export import export_job
+from fedkd.app.scenario.load import read_scenario
+from fedkd.errors import DeployError, ModelError
+from fedkd.federation.privacy.policy import read_client_policy
+from fedkd.federation.protocol.roster import read_roster
+from fedkd.models.hf import hub
+from fedkd.models.hf.transformer import Transformer
+from tests.app.deploy.jobs import details, run_job
+from tests.app.deploy.reviews import configure, reviews, write_csv
+from tests.app.deploy.students import download
+from tests.errors import codes, raises
+from tests.fake_hub import serve_hub
+from tests.tiny_bert import write_tiny_bert
+
+NAME = "owner/bert"
+NORTH = Path("clients/north")
+TEXTS = [text for text, _ in reviews(60, "public")]
+TRANSFORMER = {"model": "transformer", "name": NAME, "max_steps": 2}
+ENCODER = {"model": "encoder", "name": NAME, "max_steps": 2}
+JOB = {
+    "name": "reviews",
+    "clients": {"count": 1, "evaluate_student": False},
+    "labels": {"keep": ["bad", "good"]},
+    "data": {"source": "public.csv", "labeled": False, "transfer": {"num_augmented": 0}},
+    "algorithm": {"name": "one-shot"},
+}
+
+
+@pytest.fixture(scope="module")
+def checkpoint(tmp_path_factory) -> Path:
+    return Path(write_tiny_bert(tmp_path_factory.mktemp("bert"), TEXTS))
+
+
+@pytest.fixture(autouse=True)
+def cache(tmp_path, monkeypatch):
+    """Work on a machine without Hub access, and return its empty Hub cache."""
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(huggingface_hub.constants, "HF_HUB_CACHE", str(tmp_path / "cache"))
+    monkeypatch.setattr(huggingface_hub.constants, "HF_HUB_OFFLINE", True)
+    write_csv(Path("north.csv"), reviews(40, "north"))
+    Path("public.csv").write_text("\n".join(["text", *TEXTS]))
+    hub.download_model.cache_clear()
+    yield tmp_path / "cache"
+    hub.download_model.cache_clear()
+
+
+def cli(command: str) -> None:
+    umask = os.umask(0o022)
+    try:
+        result = CliRunner().invoke(app, command, catch_exceptions=False)
+    finally:
+        os.umask(umask)
+    assert result.exit_code == 0, result.output
+
+
+def invite(**tables) -> None:
+    job = {key: table for key, table in (JOB | tables).items() if table is not None}
+    Path("job.toml").write_text(tomli_w.dumps(job))
+    cli("deploy invite server north --server localhost --job job.toml")
+
+
+def join(options: str = "", privacy: str = "--without-dp") -> None:
+    file = Path("server/invitations/north.json").absolute()
+    options += f" --fingerprint {enrollment.Invitation.read(file).fingerprint} {privacy} --yes"
+    cli(f"deploy join {NORTH} {file} --data north.csv --set min_reply_seconds=0 {options}")
+
+
+def submit(*overrides: str):
+    """Admit the site if that is still to do, and return a new job."""
+    if not (NORTH / "roster.json").is_file():
+        cli(f"deploy admit server {NORTH}/application.json")
+        fingerprint = read_roster(Path("server")).fingerprint
+        cli(f"deploy trust {NORTH} server/roster.json --fingerprint {fingerprint}")
+    return create_job(Path("server"), read_scenario("job.toml", overrides))
+
+
+def follow(advice: str, checkpoint: Path) -> None:
+    """Run the advice's download on a connected machine, and copy the result into the Hub cache."""
+    command = shlex.split(re.findall(r"`hf download (.*?)`", advice)[-1])
+    name = command[0]
+    target = command[command.index("--cache-dir") + 1]
+    with serve_hub(name, checkpoint) as (address, _), pytest.MonkeyPatch.context() as patch:
+        patch.setattr(huggingface_hub.constants, "HF_HUB_OFFLINE", False)
+        huggingface_hub.snapshot_download(name, cache_dir=target, endpoint=address)
+    shutil.copytree(target, huggingface_hub.constants.HF_HUB_CACHE, dirs_exist_ok=True)
+    hub.download_model.cache_clear()  # The next command is a new process.
+
+
+@pytest.mark.parametrize(
+    ("tables", "key"),
+    [
+        ({"student": TRANSFORMER}, "student.name"),
+        pytest.param({"student": ENCODER}, "student.name", marks=pytest.mark.slow),
+        ({"teacher": TRANSFORMER}, "teacher.name"),
+    ],
+)
+def test_site_without_a_checkpoint_is_refused_and_the_advice_gets_it_the_student(
+    tables, key, checkpoint
+):
+    invite(**tables)
+    with raises(ModelError, key=key, value=NAME, code="hub_unreachable") as caught:
+        join()
+    assert not list(Path("clients").iterdir())
+    follow(caught.value.hint, checkpoint)
+    join()
+    job = submit()
+    assert receive_job(NORTH, job.to_bytes())
+    (student,) = download(NORTH, run_job(Path.cwd(), job))
+    assert fedkd.load_student(student).predict_proba(TEXTS).shape == (60, 2)
+
+
+@pytest.mark.parametrize("role", ["teacher", "student"])
+@pytest.mark.parametrize("file", ["model.safetensors", "tokenizer.json"])
+@pytest.mark.parametrize("damage", [Path.unlink, lambda file: os.truncate(file, 100)])
+def test_partly_copied_cache_is_refused_until_it_is_copied_again(
+    role, file, damage, checkpoint, cache
+):
+    invite(**{role: TRANSFORMER})
+    follow(hub.download_advice(NAME), checkpoint)
+    damage(next(cache.glob(f"*/snapshots/*/{file}")))
+    with raises(ModelError, key=f"{role}.name", value=NAME) as caught:
+        join()
+    follow(caught.value.hint, checkpoint)
+    join()
+
+
+def test_topic_job_needs_its_encoder(checkpoint):
+    topics = {"student": {"num_topics": 2}, "encoder": NAME}
+    invite(topics=topics, labels=None, data=None, algorithm=None, clients={"count": 1})
+    with raises(ModelError, key="topics.encoder", value=NAME) as caught:
+        join()
+    follow(caught.value.hint, checkpoint)
+    join()
+
+
+def test_advice_for_an_adapter_names_the_pinned_revision_of_its_base_model():
+    config = {"base_model_name_or_path": NAME, "revision": "v2"}
+    write_json(Path("adapter/adapter_config.json"), config)
+    invite()
+    mentions = f"hf download {NAME} --revision v2"
+    with raises(ModelError, key="teacher.name", value=NAME) as caught:
+        join("--set teacher.model=frozen --set teacher.name=adapter")
+    assert mentions in caught.value.hint
+
+
+@pytest.mark.parametrize("name", ["model", "./model"])
+def test_own_classifier_is_loaded_from_a_path_relative_to_the_working_directory(name, checkpoint):
+    model = Transformer(name=str(checkpoint)).build(2, seed=0, public_inputs=[], fit_inputs=[])
+    model.save(Path("model"), ["bad", "good"])
+    weights = Path("model/model.safetensors").read_bytes()
+    Path("model/model.safetensors").write_bytes(weights[:-10])
+    invite()
+    options = f"--set teacher.model=frozen --set teacher.name={name}"
+    with raises(ModelError):
+        join(options)
+    Path("model/model.safetensors").write_bytes(weights)
+    join(options)
+    job = submit()
+    assert receive_job(NORTH, job.to_bytes())
+    assert download(NORTH, run_job(Path.cwd(), job))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("model", [TRANSFORMER, ENCODER])
+def test_checkpoint_next_to_the_job_is_taken_from_the_working_directory(model, checkpoint):
+    shutil.copytree(checkpoint, "bert")
+    model = model | {"name": "bert"}
+    invite(teacher=model, student=model, algorithm={"rounds": 2, "bounded": False})
+    Path("bert").rename("elsewhere")
+    with raises(ModelError, key="student.name", value="bert") as caught:
+        join()
+    assert str(Path("bert").absolute()) in caught.value.hint
+    Path("elsewhere").rename("bert")
+    join()
+    job = submit()
+    assert receive_job(NORTH, job.to_bytes())
+    assert download(NORTH, run_job(Path.cwd(), job))
+
+
+def test_checkpoint_cannot_take_the_place_of_the_sites_own_model(checkpoint):
+    shutil.copytree(checkpoint, "model")
+    with raises(DeployError, key="student.name", value="model"):
+        invite(student=TRANSFORMER | {"name": "model"})
+    Path("model").rename("checkpoint")
+    invite(student=TRANSFORMER | {"name": "checkpoint"})
+    join()
+
+
+def test_later_job_is_not_approved_until_its_checkpoint_loads(checkpoint, cache):
+    invite()
+    join()
+    follow(hub.download_advice(NAME), checkpoint)
+    job = submit("student.model=transformer", f"student.name={NAME}")
+    shutil.rmtree(cache)
+    hub.download_model.cache_clear()
+    assert not receive_job(NORTH, job.to_bytes())
+    review = review_job(NORTH, job.id)
+    assert "release" in codes(review) and details(review, "refused", "key") == {"student.name"}
+    assert details(check_client(NORTH), "missing_checkpoint", "key") == {"student.name"}
+    with raises(ModelError, key="student.name") as caught:
+        approve_job(NORTH, job.id)
+    follow(caught.value.hint, checkpoint)
+    approve_job(NORTH, job.id)
+    assert "missing_checkpoint" not in codes(check_client(NORTH))
+
+
+def test_standing_policy_does_not_reveal_whether_the_site_has_a_checkpoint(checkpoint, cache):
+    Path("own.toml").write_text("allow_without_dp = true\napproval.automatic = true")
+    invite()
+    join(privacy="--policy own.toml")
+    follow(hub.download_advice(NAME), checkpoint)
+    job = submit("student.model=transformer", f"student.name={NAME}")
+    shutil.rmtree(cache)
+    hub.download_model.cache_clear()
+    assert receive_job(NORTH, job.to_bytes())
+    assert "missing_checkpoint" in codes(check_client(NORTH))
+
+
+def test_check_looks_for_the_teacher_where_the_service_does(checkpoint):
+    invite()
+    join()
+    shutil.copytree(checkpoint, "bert")
+    configure(NORTH, teacher=TRANSFORMER | {"name": "./bert"})
+    with raises(ModelError, key="teacher.name", code="missing_directory"):
+        check_client(NORTH)
+    shutil.move("bert", NORTH)
+    check_client(NORTH)
+
+
+def test_export_names_the_checkpoints_that_sites_need(checkpoint, cache):
+    follow(hub.download_advice(NAME), checkpoint)
+    write_csv(Path("south.csv"), reviews(40, "south"))
+    settings = {"student": ENCODER, "run.baselines": False, "algorithm.name": "one-shot"}
+    settings |= {"data.transfer.source": "public.csv"}
+    result = fedkd.fit(["north.csv", "south.csv"], "label", overrides=settings)
+    notices = export_job(result.seeds[0], Path("job"))
+    (notice,) = (notice for notice in notices if notice.code == "needed_checkpoint")
+    shutil.rmtree(cache)
+    follow(notice, checkpoint)
+    assert hub.resolve_model_dir(NAME).is_relative_to(cache)
+
+
+ROUNDS = {"algorithm": {"rounds": 2, "bounded": False}}
+
+
+@pytest.mark.parametrize(
+    ("tables", "expected"),
+    [
+        ({}, {"predictions", "instance_weights"}),
+        ({"aggregation": {"instance_weights": "none"}}, {"predictions"}),
+        (
+            ROUNDS | {"privacy": {"allow": ["predictions", "unvalidated_rounds"]}},
+            {"predictions", "unvalidated_rounds"},
+        ),
+        (ROUNDS, {"predictions", "instance_weights", "anchored_rounds", "validation"}),
+        (
+            {"clients": {"count": 1, "evaluate_student": True}},
+            {"predictions", "instance_weights", "student_evaluation", "test_metrics"},
+        ),
+        ({"method": [{"name": "lelp"}]}, {"predictions", "instance_weights", "embeddings"}),
+    ],
+)
+def test_policy_allows_all_that_the_job_uses_and_nothing_else(tables, expected):
+    invite(**tables)
+    join()
+    assert set(read_client_policy(NORTH).allow) == expected
+    job = submit()
+    narrow = JobPlan(NORTH, job)
+    wide = ["defaults", "anchored_rounds", "validation", "student_evaluation"]
+    (NORTH / "policy.toml").write_text(f"allow_without_dp = true\nallow = {wide}")
+    assert JobPlan(NORTH, job).schedule.positions == narrow.schedule.positions
