@@ -29,10 +29,9 @@ def run_seed(grid: Grid, plan: Plan | TopicPlan, seed: int, folder: RunDirectory
         folder: Run directory of this seed.
 
     Raises:
-        DataError: If an earlier version began the run with another protocol.
+        DataError: If fedkd 0.5 or earlier began the run.
         QuorumError: If too few clients reply.
     """
-    folder.check_resumable()
     context: Context[Any] = Context(grid, plan, seed, folder)
     if isinstance(plan, Plan):
         from .classifier_server import ClassificationServer, run_algorithm  # noqa: PLC0415

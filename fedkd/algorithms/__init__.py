@@ -26,7 +26,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from fedkd._utils.arrays import softmax
 from fedkd._utils.registry import Registry, parse_config
-from fedkd.errors import PolicyError, ScenarioError
+from fedkd.errors import ScenarioError
 from fedkd.federation.algorithm import (
     Algorithm,
     Federation,
@@ -132,18 +132,11 @@ def job_schedule(config: ClientConfig) -> Schedule:
     therefore cannot define a step, or misstate what a step releases.
 
     Raises:
-        PolicyError: If an earlier version of fedkd has approved the job.
         ScenarioError: If there is no such algorithm, or its settings or steps are invalid.
     """
     job = config.algorithm
     if job is None:
         return Schedule()
-    if isinstance(job.settings.get("rounds"), dict) or job.settings.keys() == {"name", "teachers"}:
-        raise PolicyError(
-            "This job was approved with fedkd 0.5.0, whose algorithms had other settings.",
-            code="outdated_job",
-            hint="Submit it again. What it has spent stays in the ledger.",
-        )
     schedule = _installed(job).schedule
     return schedule.on_teacher if job.teachers_only else schedule
 

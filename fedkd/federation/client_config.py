@@ -237,20 +237,33 @@ class ClientConfig:
 _ADAPTER = TypeAdapter(ClientConfig)
 
 
+def outdated_job_error() -> DeployError:
+    """Return the refusal of a job or run of fedkd 0.5 or earlier, whose settings are not read."""
+    return DeployError(
+        "This job or run is from fedkd 0.5 or earlier, and its settings now mean something else.",
+        code="outdated_job",
+        hint="Submit or run its scenario again. What it has spent stays in the ledger.",
+    )
+
+
+def read_client_values(folder: Path) -> dict[str, Any]:
+    """Read ``client.json`` without validating it, or raise :func:`outdated_job_error`."""
+    values: dict[str, Any] = read_json(folder / CLIENT_CONFIG_FILE)
+    if "label_set" in values:  # Every version up to 0.5 wrote this field, if only as null.
+        raise outdated_job_error()
+    return values
+
+
 def read_client_config(folder: Path) -> ClientConfig:
     """Read ``client.json`` from a client's directory and import its plugins.
 
-    Fields that only earlier versions had are ignored. Requests for subclasses or embeddings that
-    fedkd 0.6.0 or earlier approved are dropped, so the client declines them until a new approval.
+    Requests for subclasses or embeddings that fedkd 0.6.0 approved are dropped, so the client
+    declines them until a new approval.
 
     Raises:
-        DeployError: If the run would release something other than what was approved for it.
+        DeployError: If fedkd 0.5 or earlier wrote the file.
     """
-    values = read_json(folder / CLIENT_CONFIG_FILE)
-    has_pool = (folder / values["public_dir"] / "pool.jsonl").is_file()
-    if has_pool or values.get("label_set"):
-        message = "This run needs a feature that was removed after fedkd 0.5.0."
-        raise DeployError(message, code="outdated_job", hint="See CHANGELOG.md, and run it again.")
+    values = read_client_values(folder)
     # Such a request has a `rotation`, and could now release more than its review showed: embeddings
     # without the null-space projection, or those of a pretrained teacher, which used to have none.
     if teachers := (values.get("algorithm") or {}).get("facts", {}).get("teachers"):

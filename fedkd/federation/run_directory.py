@@ -308,9 +308,8 @@ class RunDirectory:
 
     def read_manifest(self) -> Manifest:
         """Read the manifest of a prepared run."""
-        values = read_json(self.manifest)
-        values.pop("common_values", None)  # Runs of 0.5.0 have it, and must stay readable.
-        return Manifest(**values)
+        self.check_not_outdated()
+        return Manifest(**read_json(self.manifest))
 
     def public_inputs(self, name: str) -> Inputs:
         """Read the samples of the "transfer" or "test" set."""
@@ -332,19 +331,19 @@ class RunDirectory:
             hint = "Move it elsewhere and rerun the scenario, or use the version that wrote it."
             check_version(read_marker(self.root), self.root, DataError, hint)
 
-    def check_resumable(self) -> None:
-        """Raise :class:`DataError` if fedkd 0.4 began this run's rounds, or set up its clients.
+    def check_not_outdated(self) -> None:
+        """Raise :class:`DataError` if fedkd 0.5 or earlier prepared this run.
 
-        The clients would take no step, and the result would silently be another algorithm's.
+        Those versions had the same format version, so that their ledgers and students still load.
+        Their runs are told by the manifest's fields instead.
         """
-        simulated = read_json_or_none(self.client(0) / "client.json") or {}
-        has_no_schedule = simulated and not simulated.get("algorithm")
-        if has_no_schedule or (self.root / ROUNDS_DIR / "roster.json").is_file():
+        values = read_json_or_none(self.manifest)
+        if values and ("common_values" in values or "warning_codes" not in values):
             raise DataError(
-                "This run was started by fedkd 0.4, whose rounds cannot be resumed.",
+                "This run is from fedkd 0.5 or earlier. Only its ledger and students can be read.",
                 code="outdated_run",
-                hint="Finish it with that version, or move it elsewhere and rerun the scenario. "
-                "In a deployment, submit the job again.",
+                hint="Open it with the version that wrote it, or move it elsewhere and run the "
+                "scenario again. In a deployment, submit the job again.",
                 file=str(self.root),
             )
 

@@ -369,6 +369,7 @@ def seed_guarantee(folder: RunDirectory) -> Guarantee:
 
 def read_result(folder: RunDirectory) -> SeedResult:
     """Read the result of one seed; raise :class:`DataError` if it is missing or corrupt."""
+    folder.check_not_outdated()
     values = read_json_or_none(folder.result)
     if not isinstance(values, dict) or not {"seed", "methods"} <= set(values):
         raise DataError(
@@ -377,9 +378,6 @@ def read_result(folder: RunDirectory) -> SeedResult:
             value=str(folder.result),
             hint="Run that seed again.",
         )
-    if name := values.get("custom_algorithm"):  # fedkd 0.5.0 had one field for all three.
-        values |= {"algorithm_name": name, "trains_in_steps": True, "is_plugin": True}
-    values.setdefault("algorithm", values.get("algorithm_name", ""))  # its key in fedkd 0.6.0
     return SeedResult(folder, **{name: values[name] for name in _STORED_FIELDS if name in values})
 
 

@@ -24,7 +24,7 @@ from fedkd._utils.files import atomic_open, read_arrays, read_json_or_none, writ
 from fedkd.data.types import to_inputs
 from fedkd.data.types.base import Inputs
 from fedkd.data.types.storage import write_dataset
-from fedkd.errors import DataError, Notice
+from fedkd.errors import Notice
 from fedkd.federation.privacy.budget_split import BudgetSplit, share_noise
 from fedkd.federation.protocol.fields import Fields
 from fedkd.federation.public_facts import (
@@ -193,12 +193,7 @@ class StatisticStore:
         if not file.is_file():
             with self.context.folder.stage("statistics"):
                 write_arrays(file, self._collect(name, parameters))
-        total = read_arrays(file)
-        if "_census" not in total:
-            message = "$value was written by an earlier version of fedkd."
-            hint = "Run the server with that version until the job completes, or repeat the run."
-            raise DataError(message, value=str(file), hint=hint)
-        return total
+        return read_arrays(file)
 
     def _collect(self, name: str, parameters: Fields) -> dict[str, GenericArray]:
         context = self.context

@@ -12,7 +12,7 @@ import fedkd
 from fedkd import load_scenario
 from fedkd.app.run.task_type import make_plan
 from fedkd.app.scenario.bound import lacks_bound_choice
-from fedkd.app.scenario.load import dump_scenario, parse_scenario, upgrade_stored_values
+from fedkd.app.scenario.load import dump_scenario, parse_scenario
 from fedkd.errors import ModelError, ScenarioError
 from tests.algorithms.copies import PUBLIC, scenario, settings
 from tests.end_to_end.small import write_scenario
@@ -99,20 +99,6 @@ def test_privacy_plot_has_a_curve_for_each_algorithm(tmp_path):
     result = fedkd.sweep(file, {"privacy.epsilon": [2, 8]})
     points = {(p.model, p.epsilon) for p in result.curves.points if p.kind == "method"}
     assert points == {(name, epsilon) for name in ("one-shot", "fedmd") for epsilon in (2, 8)}
-
-
-@pytest.mark.parametrize(
-    ("method", "rounds", "algorithm"),
-    [
-        ("kd", {"bounded": True}, "anchored"),
-        ("fedmd", {"count": 2}, "fedmd"),
-        ("fedmd", {"protocol": "one-shot"}, "one-shot"),
-    ],
-)
-def test_job_that_an_earlier_version_stored_keeps_its_student(method, rounds, algorithm, tmp_path):
-    stored = settings(tmp_path) | {"name": "old", "method": [{"name": method}], "rounds": rounds}
-    plan = parse_scenario(upgrade_stored_values(stored)).plan
-    assert (plan.algorithm.name, plan.methods[0].key) == (algorithm, method)
 
 
 @pytest.mark.parametrize("ending", ["no bias", "activation"])

@@ -3,12 +3,10 @@
 from __future__ import annotations
 
 import os
-from dataclasses import asdict
 
-from fedkd._utils.files import write_json
 from fedkd.app.run.runner import run_scenario
 from fedkd.errors import EngineError
-from fedkd.federation.run_directory import Manifest, RunDirectory, lock_run_directory
+from fedkd.federation.run_directory import lock_run_directory
 from tests.end_to_end.small import small
 from tests.errors import raises
 
@@ -21,10 +19,3 @@ def test_locked_run_directory_rejects_a_second_run(tmp_path):
         assert not scenario.folder().exists()
     with lock_run_directory(scenario.folder()):
         pass
-
-
-def test_manifest_of_an_earlier_version_is_read(tmp_path):
-    folder = RunDirectory(tmp_path)
-    manifest = Manifest(["a", "b"], None, None, {}, 9, [], None)
-    write_json(folder.manifest, asdict(manifest) | {"common_values": {"ward": ["north"]}})
-    assert folder.read_manifest() == manifest

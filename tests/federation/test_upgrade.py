@@ -1,4 +1,4 @@
-"""Upgrading the client and server state of fedkd 0.4, whose rounds had requests of their own."""
+"""Runs and jobs of fedkd 0.3 to 0.5 are refused, but what they have spent still counts."""
 
 from __future__ import annotations
 
@@ -8,14 +8,17 @@ import pytest
 from fedkd._utils.files import read_json, write_json
 from fedkd.app.deploy.approval.decisions import check_client
 from fedkd.app.run.run_files import prepare_run
-from fedkd.errors import DataError, DeployError, PolicyError
+from fedkd.errors import DataError, DeployError
 from fedkd.federation.privacy.budget import open_budget
 from fedkd.federation.privacy.ledger import metrics_entry, release_entry
 from fedkd.federation.protocol.release import Release
+from fedkd.results.seed_result import read_result
 from tests.algorithms.anchored.skewed_federation import anchoring_clients, skewed
 from tests.app.deploy import hospitals
+from tests.app.deploy.coordinator import forge
 from tests.app.deploy.federation import allow
 from tests.app.deploy.jobs import approve, run_job, submit
+from tests.app.deploy.reviews import deploy_reviews
 from tests.app.deploy.sequences import ask_statistic
 from tests.end_to_end.small import run
 from tests.errors import assert_refused, raises
@@ -23,8 +26,7 @@ from tests.errors import assert_refused, raises
 
 def downgrade_config(folder) -> None:
     config = read_json(folder / "client.json")
-    config["anchored"] = {"count": 2, "student": config.pop("algorithm")["student"]}
-    write_json(folder / "client.json", config)
+    write_json(folder / "client.json", config | {"label_set": None})
 
 
 @pytest.mark.slow
@@ -48,7 +50,7 @@ def test_old_job_keeps_counting_and_blocks_no_new_one(tmp_path):
         budget.record(budget.tag_entry(entry), None)
 
     # It would no longer hold out samples, and the difference of two replies would expose them.
-    assert_refused(ask_statistic(root, old, "a"), PolicyError)
+    assert_refused(ask_statistic(root, old, "a"), DeployError, code="outdated_job")
     check_client(client)
     new = submit(root, "algorithm.rounds=2")
     assert anchoring_clients(run_job(root, new)) == set(hospitals.NAMES)
@@ -57,17 +59,31 @@ def test_old_job_keeps_counting_and_blocks_no_new_one(tmp_path):
     assert upgraded.history.answered == {old.id, new.id}
 
 
-@pytest.mark.parametrize("has_begun", [False, True])
-def test_unfinished_run_is_refused_before_any_request(tmp_path, has_begun):
+@pytest.mark.parametrize("version", ["0.3", "0.5"])
+def test_unfinished_run_is_refused_before_any_request(tmp_path, version):
     scenario = skewed(tmp_path)
     folder = prepare_run(scenario, 0)
-    if has_begun:
-        write_json(folder.root / "rounds/roster.json", {})
+    manifest = read_json(folder.manifest)
+    if version == "0.3":
+        del manifest["warning_codes"]
     else:
-        downgrade_config(folder.client(0))
+        manifest["common_values"] = {}
+    write_json(folder.manifest, manifest)
     with raises(DataError, code="outdated_run"):
         run(scenario)
     assert not list(folder.records("wire"))
+    with raises(DataError, code="outdated_run"):
+        read_result(folder)
+    folder.root.rename(tmp_path / "elsewhere")
+    assert prepare_run(scenario, 0).read_manifest().clients
+
+
+def test_old_job_is_refused_until_its_scenario_is_submitted_again(tmp_path):
+    client = deploy_reviews(root := tmp_path / "d")
+    job = submit(root)
+    with raises(DeployError, code="outdated_job"):
+        approve(client, forge(job, run=job.scenario["run"] | {"num_workers": 1}))
+    approve(client, job)
 
 
 def test_old_job_cannot_be_approved_again(tmp_path):
@@ -76,6 +92,6 @@ def test_old_job_cannot_be_approved_again(tmp_path):
     client = root / "clients/a"
     job = submit(root, "privacy.epsilon=4", "algorithm.rounds=2")
     approve(client, job)
-    (client / "state" / job.id / "0/policy.toml").write_text("allow_instance_weights = true")
+    downgrade_config(client / "state" / job.id / "0")
     with raises(DeployError, code="outdated_job"):
         approve(client, job)

@@ -16,7 +16,7 @@ from fedkd.algorithms.consensus import ConsensusRounds
 from fedkd.errors import ScenarioError
 from fedkd.federation.algorithm import Algorithm, AlgorithmSpec
 from fedkd.federation.multi_round import BoundedRounds
-from fedkd.methods import LOSSES_OF_ALGORITHMS, feddf_error
+from fedkd.methods import feddf_error
 from fedkd.methods.spec import MethodSpec
 
 DEFAULT_METHOD = {"name": "knot"}
@@ -101,31 +101,15 @@ def default_methods(tables: Sequence[object]) -> list[dict[str, Any]]:
     return [dict(DEFAULT_METHOD)]
 
 
-def translate_rounds(rounds: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the ``[[algorithm]]`` table that means the same as a ``[rounds]`` table did."""
-    renamed = {"protocol": "name", "count": "rounds"}
-    return {renamed.get(key, str(key)): value for key, value in rounds.items()}
-
-
-def upgrade_algorithm(values: dict[str, Any]) -> None:
-    """Translate the ``[rounds]``, and a method such as "fedmd", that fedkd 0.5 stored, in place."""
-    table = translate_rounds(values.pop("rounds")) if isinstance(values.get("rounds"), dict) else {}
-    match values.get("method"):
-        case [{"name": str(name)} as method] if name in LOSSES_OF_ALGORITHMS:
-            if table.get("name", "consensus") == "consensus":
-                table |= method
-                del values["method"]
-            else:  # Another protocol only used its loss.
-                loss = {"display_name": name, **method, "name": LOSSES_OF_ALGORITHMS[name]}
-                values["method"] = [loss]
-    if table:
-        values["algorithm"] = [table]
-
-
 def rounds_table_error(rounds: object) -> ScenarioError:
     """Return the error for the ``[rounds]`` table of fedkd 0.5, with its translation."""
-    table = translate_rounds(rounds if isinstance(rounds, Mapping) else {"count": rounds})
-    new = {key: value for key, value in table.items() if isinstance(value, str | float | int)}
+    table = rounds if isinstance(rounds, Mapping) else {"count": rounds}
+    renamed = {"protocol": "name", "count": "rounds"}
+    new = {
+        renamed.get(key, str(key)): value
+        for key, value in table.items()
+        if isinstance(value, str | float | int)
+    }
     lines = " and ".join(f"`{line}`" for line in tomli_w.dumps(new or {"rounds": 5}).splitlines())
     return ScenarioError(
         "$key was replaced by the list [[algorithm]].",

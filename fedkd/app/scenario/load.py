@@ -8,7 +8,6 @@ import os
 import tomllib
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from copy import deepcopy
 from pathlib import Path
 from typing import Any
 
@@ -17,7 +16,6 @@ import tomli_w
 from fedkd._utils.files import bundled_path, suggest_path
 from fedkd._utils.registry import load_plugins, plugin_hash
 from fedkd._utils.toml_files import _locate, find_line, is_overridden, validate_file
-from fedkd.app.scenario.algorithm import upgrade_algorithm
 from fedkd.app.scenario.config import AnyScenario, Scenario, TopicScenario
 from fedkd.app.scenario.paths import resolve_paths, unresolve_paths
 from fedkd.errors import ScenarioError, closest, rescope_error_key
@@ -119,27 +117,9 @@ def read_values(path: str | Path) -> tuple[dict[str, Any], str]:
             hint = f"If this is a data file, run `fedkd init {file}` to create a scenario for it."
         message = f"Invalid TOML: {error}."
         raise ScenarioError(message, file=str(file), code="invalid_toml", hint=hint) from error
-    if file.with_name("federation.json").is_file():  # the copy in a run's directory
-        values = upgrade_stored_values(values)
     if file != Path(path) and "plugins" in values:  # A bundled example brings its own.
         values["plugins"] = [str(file.with_name(name)) for name in values["plugins"]]
     return values, text
-
-
-def upgrade_stored_values(values: Mapping[str, Any]) -> dict[str, Any]:
-    """Return a copy of the settings in a job or a run's directory, as this version writes them.
-
-    fedkd 0.5.0 itself added ``run.num_workers = 1`` to every job, and most jobs needed a
-    ``[rounds]`` table. Refusing these here would keep users from fetching or redistilling a student
-    on which clients have spent their privacy budget.
-    """
-    upgraded = deepcopy(dict(values))
-    run = upgraded.get("run")
-    if isinstance(run, dict) and run.get("num_workers") == 1:
-        del run["num_workers"]
-    if "algorithm" not in upgraded:
-        upgrade_algorithm(upgraded)
-    return upgraded
 
 
 def scenario_path(path: str | Path) -> Path:

@@ -49,10 +49,7 @@ class BudgetSplit:
     @classmethod
     def read(cls, file: Path) -> Self:
         """Load a run's choice. A run that has not stored one has no rounds under this budget."""
-        values = read_json_or_none(file) or {}
-        if values.pop("validates", False):  # Version 0.4.0 had other rounds, and fixed shares.
-            return cls(values["num_rounds"], statistics_share=0.4 if values["num_rounds"] else 0.91)
-        return cls(**values)
+        return cls(**read_json_or_none(file) or {})
 
     def write(self, file: Path) -> None:
         """Store the choice, which must not change when the run resumes."""

@@ -184,8 +184,6 @@ class PrivacyPolicy(BasePolicy, _PerClientBudget):
     @field_validator("allowed_mechanisms")
     @classmethod
     def _check_names(cls, names: tuple[str, ...]) -> tuple[str, ...]:
-        # fedkd 0.3 wrote its default list, with 'argmax', into the policy of every approved run.
-        names = tuple(name for name in names if name != "argmax" or MECHANISMS.find(name))
         for name in names:
             MECHANISMS.require(name, "allowed_mechanisms")
         return names

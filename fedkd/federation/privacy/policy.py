@@ -62,30 +62,15 @@ def read_policy(folder: Path) -> PrivacyPolicy | None:
 @lru_cache(maxsize=256)
 def _parse_file(text: str, _definitions: tuple[str, ...]) -> PrivacyPolicy:
     """Parse a policy again only if its text changes, or what defines the names in it."""
-    return parse_policy(_upgrade_client_gaussian(tomllib.loads(text)), text)
-
-
-def _upgrade_client_gaussian(values: dict[str, Any]) -> dict[str, Any]:
-    """Translate a policy file of fedkd 0.3, whose approved runs must stay readable.
-
-    The old name becomes 'gaussian' only together with the client as the unit. Otherwise it would
-    allow record-level releases, so it is dropped from the allowed mechanisms.
-    """
-    # Looking for a plugin of that name scans all installed packages, too slow for every request.
-    if _CLIENT_GAUSSIAN not in repr(values) or MECHANISMS.find(_CLIENT_GAUSSIAN):
-        return values
-    mechanism = values.get("mechanism")
-    is_required = isinstance(mechanism, dict) and mechanism.get("name") == _CLIENT_GAUSSIAN
-    if is_required and values.get("unit", "client") == "client":
-        renamed = values["mechanism"] | {"name": "gaussian"}
-        values = values | {"unit": "client", "mechanism": renamed}
-    allowed = values.get("allowed_mechanisms")
-    if isinstance(allowed, list) and _CLIENT_GAUSSIAN in allowed:
-        names = [name for name in allowed if name != _CLIENT_GAUSSIAN]
-        if values.get("unit") == "client" and "gaussian" not in names:
-            names.append("gaussian")
-        values = values | {"allowed_mechanisms": names}
-    return values
+    try:
+        return parse_policy(tomllib.loads(text), text)
+    except PolicyError as error:
+        for leaf in error.flatten():
+            if leaf.value == _CLIENT_GAUSSIAN:
+                # The nearest name, 'gaussian', would on its own only protect single records.
+                leaf.suggestion = None
+                leaf.hint = "Replace it with 'gaussian', and also set `unit = 'client'`."
+        raise
 
 
 def read_client_policy(folder: Path) -> ClientPolicy:

@@ -26,7 +26,6 @@ from tests.errors import raises
 
 GAUSSIAN = {"name": "gaussian", "noise_multiplier": 5.0}
 OLD_MECHANISM = "mechanism = { name = 'client-gaussian' }\n"
-OLD_DEFAULTS = "['none', 'dp-sgd', 'pate', 'argmax', 'gaussian', 'client-gaussian']"
 
 
 class ClientGaussian(Gaussian):
@@ -107,26 +106,28 @@ def test_scenario_cannot_use_the_old_name(tmp_path, setting, key):
         submit(root, setting)
 
 
-@pytest.mark.parametrize("unit", ["", "unit = 'client'\n"])
-def test_old_policy_keeps_its_unit_and_noise(tmp_path, unit):
-    text = f"{unit}mechanism = {{ name = 'client-gaussian', noise_multiplier = 5 }}\n"
-    own = read(tmp_path, f"{text}allowed_mechanisms = {OLD_DEFAULTS}")
-    merged = merge_policies(own, PrivacyPolicy())
-    assert (merged.protected_unit, merged.mechanism.model_dump()) == ("client", GAUSSIAN)
-
-
-def test_old_policy_with_a_contradicting_unit_is_not_read_as_record_level(tmp_path):
-    with raises(PolicyError, code="unknown_name"):
-        read(tmp_path, f"unit = 'record'\n{OLD_MECHANISM}")
-
-
-def test_old_allowlist_does_not_admit_record_level_sums(tmp_path):
-    allowed = "allowed_mechanisms = ['dp-sgd', 'client-gaussian']\n"
-    with raises(PolicyError, key="privacy.mechanism"):
-        merge_policies(read(tmp_path, allowed), PrivacyPolicy(mechanism=GAUSSIAN))
-    own = read(tmp_path, f"{allowed}unit = 'client'")
+@pytest.mark.parametrize(
+    "text",
+    [
+        "mechanism = { name = 'client-gaussian', noise_multiplier = 5 }",
+        "allowed_mechanisms = ['dp-sgd', 'client-gaussian']",
+    ],
+)
+def test_old_policy_is_refused_and_its_remedy_keeps_the_unit(tmp_path, text):
+    with raises(PolicyError, value="client-gaussian", suggestion=None) as caught:
+        read(tmp_path, text)
+    unit = caught.value.hint.split("`")[1]
+    own = read(tmp_path, f"{unit}\n{text.replace('client-gaussian', 'gaussian')}")
     job = PrivacyPolicy(unit="client", mechanism=GAUSSIAN)
     assert merge_policies(own, job).protected_unit == "client"
+    with raises(PolicyError, key="privacy.unit"):
+        merge_policies(own, PrivacyPolicy(mechanism=GAUSSIAN))
+
+
+def test_old_allowlist_with_a_removed_mechanism_is_refused(tmp_path):
+    with raises(PolicyError, key="allowed_mechanisms", value="argmax"):
+        read(tmp_path, "allowed_mechanisms = ['pate', 'argmax']")
+    assert read(tmp_path, "allowed_mechanisms = ['pate']").allowed_mechanisms == ("pate",)
 
 
 def test_client_with_an_old_job_keeps_its_unit_and_spent_budget(tmp_path, monkeypatch):
@@ -137,7 +138,10 @@ def test_client_with_an_old_job_keeps_its_unit_and_spent_budget(tmp_path, monkey
         privacy = "privacy={epsilon=3, mechanism.name='client-gaussian'}"
         old_job = submit(root, "teacher.num_features=64", privacy)
         run_job(root, old_job)
-    assert read_policy(client / "state" / old_job.id / "0").protected_unit == "client"
+    with raises(PolicyError, value="client-gaussian"):
+        approve(client, submit_job(root, unit="client"))
+    policy = policy.replace(OLD_MECHANISM, "unit = 'client'\nmechanism.name = 'gaussian'\n")
+    set_policy(client, f"{policy}epsilon = 3")
     with raises(PolicyError, key="privacy.unit"):
         approve(client, submit_job(root, unit="record"))
     with raises(BudgetError, key="epsilon"):

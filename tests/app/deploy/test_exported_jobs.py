@@ -281,13 +281,10 @@ def test_sites_with_any_budget_complete_a_job_that_is_exported_again_with_dp(sec
         assert download(client, run)
 
 
-def test_consent_covers_a_start_from_an_earlier_student_unless_it_predates_that_rule():
+def test_consent_covers_a_start_from_an_earlier_student():
     enroll()
     job = Job(**dict(submit()) | {"ancestors": ("0" * 16,)}).to_bytes()
     assert receive_job(EAST, job)
-    north = Path("clients/north")
-    edit_json(north / "state/consent.json", lambda consent: consent.pop("any_parent"))
-    assert not receive_job(north, job)
 
 
 def test_log_says_why_the_consent_does_not_cover_a_job():

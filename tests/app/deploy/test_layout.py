@@ -367,18 +367,6 @@ def test_adversary_table_was_removed_from_client_settings(deployment: Path) -> N
         approve(client)
 
 
-def test_client_config_with_removed_fields_loads_and_keeps_its_teacher(deployment: Path) -> None:
-    client = deployment / "clients" / CLIENTS[0]
-    job = submit(deployment)
-    approve(client, job)
-    expected = read_client_config(seed_dir(client))
-    file = seed_dir(client) / "client.json"
-    write_json(file, read_json(file) | {"faults": {}, "adversary": None})  # as in 0.3.0
-    assert read_client_config(seed_dir(client)) == expected
-    approve(client, job)
-    assert read_client_config(seed_dir(client)).teacher_dir == expected.teacher_dir
-
-
 @pytest.mark.parametrize(
     "grid", ["privacy.epsilon = [1, 3]", "privacy = [{ mechanism.name = 'dp-sgd', epsilon = 3 }]"]
 )

@@ -9,40 +9,15 @@ from queue import SimpleQueue
 
 from fedkd._utils.heartbeat import ACTIVITY, heartbeats
 from fedkd._utils.progress import Progress
-from fedkd.app.deploy.approval.job_checks import parse_job
-from fedkd.app.deploy.job_creation import draft_job
-from fedkd.app.scenario.load import load_scenario
-from fedkd.errors import ScenarioError
 from fedkd.federation.tasks import coordinate
 from fedkd.models.training import trainer
-from tests.end_to_end.small import run, small, write_scenario
-from tests.errors import raises
+from tests.end_to_end.small import run, small
 
 
 def test_calls_run_in_order_in_this_process():
     calls = [(number, 3) for number in range(20)]
     assert list(coordinate(floordiv, calls)) == [number // 3 for number in range(20)]
     assert set(coordinate(os.getpid, [()])) == {os.getpid()}
-
-
-def test_num_workers_is_refused_unless_fedkd_stored_it_in_a_run(tmp_path):
-    file = write_scenario(tmp_path / "scenario.toml", small(tmp_path))
-    expected = load_scenario(file)
-    file.write_text(file.read_text().replace("[run]", "[run]\nnum_workers = 1"))
-    with raises(ScenarioError, key="run.num_workers", code="unknown_key"):
-        load_scenario(file)
-    (tmp_path / "federation.json").touch()
-    assert load_scenario(file) == expected
-
-
-def test_job_with_the_num_workers_that_fedkd_added_is_still_read(tmp_path):
-    job, _ = draft_job(tmp_path, small(tmp_path, public=True), ["a", "b", "c", "d"])
-    expected = parse_job(job, tmp_path)
-    job.scenario["run"]["num_workers"] = 1
-    assert parse_job(job, tmp_path) == expected
-    job.scenario["run"]["num_workers"] = 2
-    with raises(ScenarioError, key="run.num_workers", code="unknown_key"):
-        parse_job(job, tmp_path)
 
 
 def test_teacher_that_trains_for_five_times_the_timeout_finishes(tmp_path, monkeypatch):

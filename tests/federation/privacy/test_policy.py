@@ -75,11 +75,6 @@ def test_post_processing_cannot_satisfy_a_budget():
         check_policy(PrivacyPolicy(epsilon=3, mechanism={"name": "hard-labels"}), 100)
 
 
-def test_policy_of_a_run_that_an_earlier_version_approved_stays_readable(tmp_path):
-    (tmp_path / "policy.toml").write_text("allowed_mechanisms = ['none', 'pate', 'argmax']")
-    assert read_policy(tmp_path).allowed_mechanisms == ("none", "pate")
-
-
 def test_scenario_can_only_tighten_a_clients_policy():
     local = PrivacyPolicy(
         epsilon=3, delta=1e-6, max_queries=100, mechanism={"name": "pate", "noise_scale": 2}

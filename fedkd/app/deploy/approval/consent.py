@@ -25,7 +25,7 @@ CONSENT_FILE = "consent.json"
 
 def record_consent(folder: Path, job: Job, by: str) -> None:
     """Store what the operator named ``by`` has been shown and has agreed to."""
-    consent = {"job": _hash_job(job), "client": _hash_client(folder), "by": by, "any_parent": True}
+    consent = {"job": _hash_job(job), "client": _hash_client(folder), "by": by}
     write_json(folder / STATE_DIR / CONSENT_FILE, consent)
 
 
@@ -47,9 +47,8 @@ def missing_consent_reason(folder: Path, job: Job) -> Notice | None:
     if not consent or any(read_jsonl(state / DECISIONS_FILE)):
         return Notice("Only an invitation's job is approved in advance, once.", code="no_consent")
     # Starting from an earlier student asks nothing more of a new client, since the coordinator
-    # chooses the weights that it sends in any case. fedkd 0.5.0 did not ask for consent to that.
-    if consent.get("any_parent"):
-        job = job.model_copy(update={"ancestors": ()})
+    # chooses the weights that it sends in any case.
+    job = job.model_copy(update={"ancestors": ()})
     if consent["job"] != _hash_job(job):
         return Notice("It differs from the job in the invitation.", code="other_job")
     has_roster = (folder / ROSTER_FILE).is_file()
