@@ -27,6 +27,7 @@ from tests.app.deploy.reviews import configure, deploy_reviews
 from tests.clients.secagg import make_terms
 from tests.errors import assert_refused, codes, raises
 from tests.hard_labels import HardLabels
+from tests.tiny_bert import write_tiny_bert
 
 AUTOMATIC = "approval.automatic = true\n"
 UNIFORM = np.full((99, 2), 0.5, np.float16)
@@ -51,10 +52,11 @@ def test_automatic_approval_does_not_reveal_whether_a_file_exists(tmp_path, fold
     assert [receive_job(client, job.to_bytes()) for job in jobs] == [False, False]
 
 
-@pytest.mark.parametrize(
-    "student", [{"model": "encoder", "name": "stranger/huge"}, {"hidden_size": 100}]
-)
-def test_model_is_only_loaded_after_the_operator_approved_it_once(tmp_path, student):
+@pytest.mark.parametrize("is_pretrained", [True, False])
+def test_model_is_only_loaded_after_the_operator_approved_it_once(tmp_path, is_pretrained):
+    student = {"hidden_size": 100}
+    if is_pretrained:
+        student = {"model": "transformer", "name": write_tiny_bert(tmp_path / "bert", ["a text"])}
     client = deploy_reviews(
         tmp_path / "d", f"{AUTOMATIC}allow = ['defaults', 'student_evaluation']"
     )
