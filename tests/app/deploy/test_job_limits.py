@@ -205,9 +205,10 @@ def test_estimate_counts_the_layers_of_every_student(client, small, large):
 
 
 @pytest.mark.parametrize("key", ["batch_size", "eval_batch_size", "max_length"])
-def test_batches_of_an_approved_transformer_count_toward_the_memory_limit(client, key):
+def test_batches_of_an_approved_transformer_count_toward_the_memory_limit(client, key, monkeypatch):
     job = submit(client.parents[1], "algorithm.name='anchored'", "algorithm.rounds=2")
     student = {"model": "transformer", "name": "some/checkpoint"}
+    monkeypatch.setattr("fedkd.app.deploy.approval.decisions.check_student_loads", lambda *_: None)
     usual = forge(job, student=student)
     receive_job(client, usual.to_bytes())
     approve_job(client, usual.id)
