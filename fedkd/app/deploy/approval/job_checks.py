@@ -68,7 +68,6 @@ def check_student_loads(scenario: AnyScenario, folder: Path) -> None:
         settings: dict[str, Any] = {"model": "encoder", "name": name}
         if isinstance(scenario, Scenario):
             settings = scenario.student.settings
-            settings.pop("lora_rank", None)  # The checkpoint itself loads without PEFT.
         with chdir(folder):
             check_model_loads(parse_model(ModelSpec(**settings), "student"), key)
 
