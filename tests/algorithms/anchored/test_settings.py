@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import ast
 from pathlib import Path
+from unittest.mock import patch
 
 import numpy as np
 import pytest
-from fedkd.models.mlp import MLP
 from scipy.optimize import minimize_scalar
 from scipy.special import expit, log_expit
 
@@ -18,8 +18,10 @@ from fedkd.algorithms.anchored import TEACHING, AnchoredRounds
 from fedkd.app.run.task_type import make_plan
 from fedkd.data.types import to_inputs
 from fedkd.errors import ScenarioError
+from fedkd.models.tabular.mlp import MLP
 from fedkd.models.training.anchored_teacher import AnchoredTask
 from fedkd.models.training.trainer import predict_logits
+from server.round_aggregate import RoundAggregate
 from tests.algorithms.anchored.skewed_federation import DATA, skewed, step_dir
 from tests.end_to_end.small import run
 from tests.memory_federation import MemoryClient, MemoryFederation, as_sent
@@ -32,7 +34,7 @@ FIRST = np.tile([0.8, 0.2], (20, 1))
 @pytest.mark.parametrize(("step_size", "temperature"), [(0.5, 2), (1, 2), (0.5, 4), (0.1, 1)])
 def test_server_moves_the_softened_student_by_the_step_size(tmp_path, step_size, temperature):
     def teach(_, student):
-        return {"probs": as_sent(softmax(student.logits, temperature)) + [-0.1, 0.1]}
+        return {"probs": as_sent(softmax(student.logits, temperature)) + np.array([-0.1, 0.1])}
 
     clients = {name: MemoryClient(100, probs=FIRST, replies={TEACHING: teach}) for name in "ab"}
     algorithm = AnchoredRounds(rounds=2, step_size=step_size, temperature=temperature)
@@ -63,13 +65,22 @@ def test_teacher_minimizes_the_objective_at_the_temperature(temperature):
     )
 
 
-def two_clients(folder, name, **settings):
+def one_round(folder, name, **settings):
+    """Run one anchored round of two clients, and return its directory and its targets."""
     load_plugins([SHORT])
     algorithm = {"name": name, "rounds": 1 if name == "short-anchored" else 2, **settings}
     privacy = {"allow": ["predictions", "unvalidated_rounds", "short-anchored.correct"]}
     if name is None:
         privacy["allow"].pop()
-    return skewed(folder, data=PUBLIC, clients={"count": 2}, algorithm=algorithm, privacy=privacy)
+    tables = {"data": PUBLIC, "clients": {"count": 2}, "algorithm": algorithm, "privacy": privacy}
+    with patch.object(
+        RoundAggregate, "refit", autospec=True, side_effect=RoundAggregate.refit
+    ) as spy:
+        directory = run(skewed(folder, **tables))
+    if name == "short-anchored":
+        return directory, np.load(directory.soft_labels)
+    teachers, _, targets, *_ = spy.call_args.args
+    return directory, teachers.method.ensemble(targets, teachers.space)
 
 
 @pytest.mark.slow
@@ -78,14 +89,14 @@ def two_clients(folder, name, **settings):
 def test_both_sides_use_the_temperature(tmp_path, monkeypatch, name, step):
     """Teachers that learn nothing leave the student alone, unless the sides disagree."""
     monkeypatch.setattr(AnchoredTask, "_fit", lambda *arguments, **options: None)
-    cool, warm = (run(two_clients(tmp_path, name, temperature=value)) for value in (1, 4))
+    cool, warm = (one_round(tmp_path, name, temperature=value) for value in (1, 4))
     sharp, soft = (
         np.load(step_dir(folder, 1, step) / "predictions/client-0/probs.npy").astype(float)
-        for folder in (cool, warm)
+        for folder, _ in (cool, warm)
     )
     np.testing.assert_allclose(soft**4 / (soft**4).sum(axis=1, keepdims=True), sharp, atol=0.005)
-    for folder in (cool, warm):
-        np.testing.assert_allclose(np.load(folder.soft_labels), sharp, atol=0.01)
+    for _, targets in (cool, warm):
+        np.testing.assert_allclose(targets, sharp, atol=0.01)
 
 
 @pytest.mark.slow
@@ -101,10 +112,10 @@ def test_short_version_has_the_targets_of_the_built_in_one(tmp_path, monkeypatch
     monkeypatch.setattr(AnchoredTask, "teach_from_student", teach)
     for name in (None, "short-anchored"):
         anchors = []
-        folder = run(two_clients(tmp_path, name, step_size=0.8, temperature=3))
+        _, targets = one_round(tmp_path, name, step_size=0.8, temperature=3)
         expected = (0.6 * anchors[0] + 0.4 * np.array([1, 0])) ** 3
         expected /= expected.sum(axis=1, keepdims=True)
-        np.testing.assert_allclose(np.load(folder.soft_labels), expected, atol=0.005)
+        np.testing.assert_allclose(targets, expected, atol=0.005)
 
 
 def test_short_version_imports_only_documented_names():

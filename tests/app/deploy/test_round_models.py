@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 import fedkd
-from fedkd.app.deploy.approval import decisions, review
+from fedkd.app.deploy.approval import decisions
 from fedkd.app.deploy.approval.consent import record_consent
 from fedkd.app.deploy.students import fetch
 from fedkd.models.safe_load import pack_weights
@@ -143,6 +143,7 @@ def test_clients_teach_at_the_temperature_that_they_have_reviewed(tmp_path, monk
         lambda task, *rest: temperatures.append(task.temperature) or teach(task, *rest),
     )
     job = submit(root)
-    assert "algorithm.0.temperature" in review._terms(job)
+    review = jobs.approve(root / "clients" / "a", job)
+    assert "algorithm.0.temperature" in jobs.details(review, "change", "key")
     jobs.run_job(root, job)
     assert temperatures == [3]
