@@ -25,6 +25,7 @@ import numpy as np
 from fedkd._utils.arrays import Float64Array, Int64Array
 from fedkd._utils.disk import is_disk_error
 from fedkd._utils.files import read_json, write_array, write_json
+from fedkd._utils.gradient_steps import UNKNOWN, count_steps, step_counter
 from fedkd._utils.remote_files import fetch
 from fedkd._utils.seeds import derive_seed
 from fedkd.algorithms import check_stateless
@@ -238,6 +239,7 @@ class LocalSite:
                 with self._scope:
                     check_divergence(self.model.classifier.module)
                     self.model.save(self._folder / MODEL_DIR)
+            self._save_step_count()
             write_array(file, values)
 
         if not file.is_file():
@@ -249,6 +251,15 @@ class LocalSite:
                 compute()
         publish_model(self.client, self._folder)
         return np.asarray(np.load(file, allow_pickle=False), np.float64)
+
+    def _save_step_count(self) -> None:
+        """Log the gradient steps, as unknown if the step seems to train without an optimizer."""
+        counter = step_counter()
+        has_own_loop = "model" in vars(self) and self.model.is_module_used
+        may_update_by_hand = has_own_loop and not counter.has_torch_optimizer
+        if may_update_by_hand or (self.step.trains and not counter.total):
+            count_steps(UNKNOWN)
+        counter.save()
 
     @single_thread()
     def clipped_sum(self, data: PrivateData) -> Int64Array:

@@ -18,7 +18,7 @@ UNANSWERED = "discarded: too few replies"  # the note of such a round
 class RoundMetrics:
     """The outcome of one round. Watching it asks nothing of the clients.
 
-    Only a simulation has the three accuracies. It computes them from the raw test data, outside the
+    Only a simulation has the four accuracies. It computes them from the raw test data, outside the
     protocol, so they are exact and no ε covers them. Each is None if the round has no such model,
     or if ``run.eval_every`` skips it.
 
@@ -35,6 +35,8 @@ class RoundMetrics:
         client_own_accuracy: The mean accuracy of the models that the algorithm has left at the
             clients so far, each on its client's test data.
         client_all_accuracy: Their mean accuracy on the test data of all clients.
+        client_pooled_accuracy: Like ``client_own_accuracy``, but each test sample counts the same,
+            and not each client.
 
     Example:
         >>> print(RoundMetrics(2, 5, 0.41237, kept=True, note="best so far"))
@@ -51,6 +53,7 @@ class RoundMetrics:
     student_accuracy: float | None = None
     client_own_accuracy: float | None = None
     client_all_accuracy: float | None = None
+    client_pooled_accuracy: float | None = None
 
     def __str__(self) -> str:
         position = f"{self.round}/{self.max_rounds}" if self.max_rounds else self.round

@@ -11,6 +11,7 @@ from typing import Any
 from flwr.serverapp import Grid
 
 from fedkd._utils.files import write_text
+from fedkd._utils.gradient_steps import log_steps
 from fedkd.federation.plan import Plan, TopicPlan
 from fedkd.federation.progress import observer_of
 from fedkd.federation.run_directory import RunDirectory
@@ -37,7 +38,11 @@ def run_seed(grid: Grid, plan: Plan | TopicPlan, seed: int, folder: RunDirectory
     if isinstance(plan, Plan):
         from .classifier_server import ClassificationServer, run_algorithm  # noqa: PLC0415
 
-        result = ClassificationServer(context).run() if plan.has_student else run_algorithm(context)
+        with log_steps(folder.root, "server", "server function"):
+            if plan.has_student:
+                result = ClassificationServer(context).run()
+            else:
+                result = run_algorithm(context)
     else:
         from .topic_server import run_topics  # noqa: PLC0415
 

@@ -21,6 +21,7 @@ from typing import Any
 import numpy as np
 
 from fedkd._utils.files import read_arrays, write_arrays
+from fedkd._utils.gradient_steps import log_steps
 from fedkd._utils.spool import LazyMapping
 from fedkd.callbacks import RoundMetrics
 from fedkd.data.samples import format_truncated
@@ -252,7 +253,9 @@ class GridFederation:
         """Compute arrays unless the journal has them, and return them from there."""
         file = self._journal / "once" / f"{fingerprint([key])}.npz"
         if not file.is_file():
-            write_arrays(file, compute())
+            with log_steps(self.folder.root, "server", f"once {key}"):
+                arrays = compute()
+            write_arrays(file, arrays)
         return read_arrays(file)
 
     def report(self, event: RoundMetrics | Notice) -> None:

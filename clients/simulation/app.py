@@ -1,13 +1,19 @@
-"""The ClientApp of a simulation: the honest one, plus the scenario's adversaries and faults."""
+"""The ClientApp of a simulation: the honest one, plus the scenario's adversaries and faults.
+
+It also logs the gradient steps of each request, which a deployed client keeps to itself.
+"""
 
 from __future__ import annotations
+
+from pathlib import Path
 
 from flwr.app import Context, Message
 from flwr.clientapp import ClientApp
 
+from fedkd._utils.gradient_steps import log_steps
 from fedkd.errors import FedkdError
 from fedkd.federation.misbehavior import read_misbehavior
-from fedkd.federation.protocol.messages import read_refusal
+from fedkd.federation.protocol.messages import ROUND, parse_request, read_refusal
 from fedkd.federation.requests import STEP
 
 from ..app import app as honest_app
@@ -29,6 +35,14 @@ class SimulatedClientApp(ClientApp):
             folder = client_folder(context)
         except FedkdError:  # The honest app meets the same error and turns it into a refusal.
             return honest_app(message, context)
+        if message.metadata.message_type != STEP:
+            return self._reply(message, context, folder)
+        fields = parse_request(message.content)
+        work = f"{fields.get('step')}/{fields.get(ROUND, 0)}/{folder.name}"
+        with log_steps(folder.parents[1], "clients", work):
+            return self._reply(message, context, folder)
+
+    def _reply(self, message: Message, context: Context, folder: Path) -> Message:
         misbehavior = read_misbehavior(folder)
         if misbehavior is None:
             return honest_app(message, context)

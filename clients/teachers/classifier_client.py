@@ -20,6 +20,7 @@ import numpy as np
 
 from fedkd._utils.arrays import Float32Array, Float64Array, GenericArray
 from fedkd._utils.files import read_json, write_json
+from fedkd._utils.gradient_steps import UNKNOWN, count_steps
 from fedkd._utils.remote_files import fetch
 from fedkd._utils.seeds import make_rng
 from fedkd.aggregation.ensemble import smooth_probs
@@ -312,6 +313,7 @@ class ClassifierClient:
             return {"num_samples": len(label)}
         num_classes = len(config.class_names)
         if isinstance(model, EstimatorModel):
+            count_steps(UNKNOWN)
             fitted = model.fit(
                 data["inputs"],
                 label,

@@ -114,6 +114,7 @@ ALGORITHMS = Registry(
         "topic-distillation": "fedkd.algorithms.topic_distillation:TopicDistillation",
         "fd": "fedkd.algorithms.fd:FD",
         "fedproto": "fedkd.algorithms.fedproto:FedProto",
+        "no-exchange": "fedkd.algorithms.no_exchange:NoExchange",
         "one-shot": "fedkd.algorithms.one_shot:OneShot",
     },
 )

@@ -19,6 +19,7 @@ from typing import Any, TypeVar, cast
 from zipfile import ZipFile
 
 from fedkd._utils.files import atomic_open, file_lock, list_files, read_json_or_none, slugify
+from fedkd._utils.gradient_steps import count_steps, step_counter, use_counter
 from fedkd._utils.remote_files import fetch, publish
 from fedkd.cache.keys import code_hash, digest, environment_key
 
@@ -66,6 +67,7 @@ class StageCache:
         paths = [fetch(folder / name) for name in outputs]
         found = read_json_or_none(stamp) or {}
         if found.get("key") == key and all((folder / name).is_file() for name in found["files"]):
+            _count_again(found)
             return cast("T", found["value"])
         stamp.unlink(missing_ok=True)
         entry = fetch(self.root / stage / f"{key}.zip") if self.shares_stages else None
@@ -75,7 +77,11 @@ class StageCache:
             if found is None:
                 devices: set[str] = set()
                 USED_DEVICES.set(devices)
-                found = {"stage": stage, "key": key, "code": code_hash(), "value": compute()}
+                counter = step_counter()
+                earlier_steps = counter.total
+                with use_counter(counter):
+                    found = {"stage": stage, "key": key, "code": code_hash(), "value": compute()}
+                found["gradient_steps"] = counter.total - earlier_steps
                 found["devices"] = sorted(devices)
                 found["files"] = [str(f.relative_to(folder)) for f in list_files(paths).values()]
                 if entry:
@@ -99,12 +105,20 @@ def read_stamps(folder: Path, within: str = "**") -> list[dict[str, Any]]:
     return list(filter(None, map(read_json_or_none, folder.glob(f"{within}/{STAMPS_DIR}/*.json"))))
 
 
+def _count_again(metadata: dict[str, Any]) -> None:
+    """Count the gradient steps of a reused stage, so that a row's cost is the same as if it ran."""
+    if metadata["gradient_steps"]:
+        count_steps(metadata["gradient_steps"])
+        step_counter().save()
+
+
 def _restore(entry: Path, folder: Path) -> dict[str, Any] | None:
     try:
         with ZipFile(entry) as archive:
             found: dict[str, Any] = json.loads(archive.read(_METADATA))
             if found["key"] != entry.stem or archive.testzip():
                 raise ValueError("checksum mismatch")
+            _count_again(found)
             archive.extractall(folder, found["files"])
     except FileNotFoundError:
         return None

@@ -1,4 +1,4 @@
-"""Confidence intervals and paired significance tests across seeds."""
+"""Standard deviations, confidence intervals and paired significance tests across seeds."""
 
 from __future__ import annotations
 
@@ -24,12 +24,24 @@ class Interval:
         num_seeds: Number of seeds, n.
         bootstrap_error: Half-width of the test-set confidence interval, if known. More seeds do
             not reduce it, because they share most test samples.
+        std: The sample standard deviation s, or None if n is 1. It is also None if ``half_width``
+            comes from resampling the test set instead, as for the gain of a site.
     """
 
     mean: float
     half_width: float | None
     num_seeds: int
     bootstrap_error: float | None = None
+    std: float | None = None
+
+    @property
+    def error_bar(self) -> float | None:
+        """What tables and charts show as ±: any standard deviation, or else the half-width.
+
+        A t interval over two or three seeds is too wide to read, as in "0.59 ± 1.12". It still
+        decides whether a difference is significant.
+        """
+        return self.half_width if self.std is None else self.std
 
     @property
     def bounds(self) -> tuple[float, float] | None:
@@ -64,44 +76,16 @@ class PairedDifference:
             half_width, self.interval.bootstrap_error or 0.0
         )
 
-    @property
-    def p_value(self) -> float:
-        """The larger of the t-test and bootstrap p-values, or 1 without a variance estimate."""
-        mean = abs(self.interval.mean)
-        seeds = self.interval.num_seeds
-        if not self.interval.half_width:
-            return 1.0
-        quantile = scipy.special.stdtrit(seeds - 1, (1 + CONFIDENCE_LEVEL) / 2)
-        p = 2 * scipy.special.stdtr(seeds - 1, -quantile * mean / self.interval.half_width)
-        if self.interval.bootstrap_error:
-            p = max(
-                p, 2 * scipy.special.ndtr(-NORMAL_QUANTILE * mean / self.interval.bootstrap_error)
-            )
-        return float(p)
-
 
 def confidence_interval(values: Sequence[float]) -> Interval:
-    """Compute the mean and 95% confidence interval of one value per seed."""
+    """Compute the mean, standard deviation and 95% confidence interval of one value per seed."""
     count = len(values)
     mean = math.fsum(values) / count
     if count == 1:
         return Interval(mean, None, 1)
-    error = float(np.std(np.asarray(values, np.float64), ddof=1)) / math.sqrt(count)
-    return Interval(
-        mean, float(scipy.special.stdtrit(count - 1, (1 + CONFIDENCE_LEVEL) / 2)) * error, count
-    )
-
-
-def holm_correction(p_values: Sequence[float]) -> list[float]:
-    """Adjust p-values for multiple comparisons (Holm, Scand. J. Stat. 6(2), 1979).
-
-    Without it, twelve equally good methods on five seeds show a spurious gain one time in eight.
-    """
-    p = np.asarray(p_values, np.float64)
-    order = np.argsort(p, kind="stable")
-    adjusted = np.empty_like(p)
-    adjusted[order] = np.maximum.accumulate(p[order] * np.arange(len(p), 0, -1))
-    return [min(1.0, float(p)) for p in adjusted]
+    std = float(np.std(np.asarray(values, np.float64), ddof=1))
+    quantile = float(scipy.special.stdtrit(count - 1, (1 + CONFIDENCE_LEVEL) / 2))
+    return Interval(mean, quantile * (std / math.sqrt(count)), count, std=std)
 
 
 def paired_difference(values: Sequence[float], baseline: Sequence[float]) -> PairedDifference:
@@ -113,7 +97,7 @@ def paired_difference(values: Sequence[float], baseline: Sequence[float]) -> Pai
     interval = confidence_interval(differences)
     rounding = ROUNDING_TOLERANCE * max(map(abs, (*values, *baseline)))
     if interval.half_width and max(differences) - min(differences) < rounding:
-        interval = replace(interval, half_width=0.0)
+        interval = replace(interval, half_width=0.0, std=0.0)
     return PairedDifference(
         interval,
         num_lower=sum(d < 0 for d in differences),

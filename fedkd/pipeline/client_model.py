@@ -64,6 +64,7 @@ class ClientModel:
         scope: Stays open until the step ends. Until then, the model is on ``run.device``, and the
             run's other hardware settings apply to your loop.
         simulation_id: Identifies a simulated run, whose steps pass on your own module more cheaply.
+        is_module_used: Whether the step has had :attr:`module`, and so may have trained it itself.
 
     Example:
         >>> def step(site):
@@ -85,6 +86,7 @@ class ClientModel:
     cache_dir: Path | None = None
     scope: ExitStack | None = None
     simulation_id: Hashable = None
+    is_module_used: bool = field(default=False, init=False)
     _has_own_loop: bool = field(default=False, init=False, repr=False)
     _prediction_head: HeadWeights | None = field(default=None, init=False, repr=False)
     _calls: Iterator[int] = field(default_factory=count, init=False, repr=False)
@@ -105,6 +107,7 @@ class ClientModel:
     @property
     def module(self) -> nn.Module:
         """The PyTorch module, to be changed in place. In each step, it starts in training mode."""
+        self.is_module_used = True
         self._prepare_own_loop()
         return self.classifier.module
 

@@ -32,10 +32,10 @@ def format_interval(
     signed: bool = False,
     with_bootstrap: bool = False,
 ) -> str:
-    """Format an interval as ``mean ± half-width``, only the mean for one seed, or a dash if None.
+    """Format an interval as ``mean ± error_bar``, only the mean for one seed, or a dash if None.
 
     Args:
-        interval: The mean over seeds and its confidence interval.
+        interval: A mean over seeds with its standard deviation, or a site's bootstrap interval.
         decimals: Number of decimal places.
         signed: Whether to show the sign of a positive mean.
         with_bootstrap: Whether to append the test-set bootstrap half-width in parentheses, if it is
@@ -45,8 +45,8 @@ def format_interval(
         return DASH
     text = format_number(interval.mean, decimals, signed=signed)
     # Tied seeds do not imply certainty.
-    if interval.half_width is not None and interval.half_width > ROUNDING_TOLERANCE:
-        text += f" ± {format_number(interval.half_width, decimals)}"
+    if interval.error_bar is not None and interval.error_bar > ROUNDING_TOLERANCE:
+        text += f" ± {format_number(interval.error_bar, decimals)}"
     if with_bootstrap and interval.bootstrap_error is not None:
         text += f" (± {format_number(interval.bootstrap_error, decimals)})"
     return text

@@ -17,6 +17,7 @@ import numpy as np
 from fedkd._utils.arrays import Float64Array, Int64Array
 from fedkd._utils.files import read_json, read_json_or_none, read_jsonl, write_json
 from fedkd._utils.format_version import FORMAT_VERSION
+from fedkd._utils.gradient_steps import ALL_ROWS, UNKNOWN, read_steps
 from fedkd.data.types.storage import serialized_size
 from fedkd.errors import DataError, Notice
 from fedkd.federation.ancestors import inherited_guarantees
@@ -164,8 +165,8 @@ class SeedResult:
     def client_scores(self) -> Mapping[str, Mapping[str, Mapping[str, float]]]:
         """The exact accuracies of the models that the algorithm left at simulated clients.
 
-        "final" maps each client to its ``own_accuracy`` and ``accuracy``. If the rounds trained
-        teachers further, "alone" has the same for the first teachers.
+        "final" maps each client to its ``own_accuracy``, ``accuracy`` and ``num_test``. If the
+        rounds trained teachers further, "alone" has the same for the first teachers.
         """
         file = self.folder.client_scores
         return read_json(file) if file.is_file() else {"final": {}, "alone": {}}
@@ -195,12 +196,19 @@ class SeedResult:
 
     @property
     def num_rounds(self) -> int:
-        """The number of rounds in which teachers predicted or records voted, but at least 1."""
+        """The number of rounds in which the clients contributed, but at least 1.
+
+        A round of independent teachers counts, also if other rounds follow it. A generator's
+        statistics do not, and neither does the last validation of anchored rounds.
+        """
         if self.has_private_rounds:
             return BudgetSplit.read(self.folder.budget_split).num_rounds or 1
-        if self.trains_in_steps:
-            return len(list(self.folder.root.glob(f"{ROUNDS_DIR}/*/steps"))) or 1
-        return len([record for record in self.rounds if record.get("teachers") != "none"]) or 1
+        if self.has_anchored_rounds:
+            return len([record for record in self.rounds if record["teachers"] != "none"]) or 1
+        rounds = {int(path.parent.name) for path in self.folder.root.glob(f"{ROUNDS_DIR}/*/steps")}
+        if self.has_teachers and not self.trains_in_steps:  # Their steps have no such directory.
+            rounds.update(range(len(self.rounds) or 1))
+        return len(rounds) or 1
 
     @property
     def has_anchored_rounds(self) -> bool:
@@ -273,6 +281,20 @@ class SeedResult:
                     totals[record["direction"]] -= record["bytes"]
         return run.num_rounds, totals["up"], totals["down"]
 
+    def gradient_steps(self, name: str) -> tuple[float, float]:
+        """Return the gradient steps of all clients and of the server behind a row, or NaN.
+
+        NaN means unknown, as for an estimator or for the clients of a deployment.
+        """
+        if name in self.row_names:
+            run = self.experiment(name)
+            steps = read_steps(run.folder.root, [ALL_ROWS, name], run.unread_steps.get(name, ()))
+            default = UNKNOWN
+        else:
+            steps = read_steps(self.folder.root, [name])
+            default = 0 if steps else UNKNOWN  # Only one party trains a baseline.
+        return steps.get("clients", default), steps.get("server", default)
+
     @property
     def fingerprints(self) -> dict[str, str]:
         """This seed's reproducibility hashes, including one per student, flattened for display."""
@@ -319,6 +341,13 @@ def load_results(run: Path) -> tuple[SeedResult, ...]:
         DataError: If no seed has completed or a result is unreadable.
     """
     return tuple(read_result(folder) for folder in completed_seeds(run))
+
+
+def describe_fallback(results: Sequence[SeedResult], name: str) -> str:
+    """Say in how many seeds a row's student is that of ``kd``, or return "" if in none."""
+    count = sum(name in result.experiment(name).fallbacks for result in results)
+    extent = f" in {count} of {len(results)} seeds" if count < len(results) else ""
+    return f"subclasses did not help{extent}" if count else ""
 
 
 def check_positive_class(positives: Iterable[int]) -> list[Notice]:

@@ -10,6 +10,7 @@ import numpy as np
 
 from fedkd._utils.arrays import Float64Array
 from fedkd._utils.files import read_arrays, write_arrays
+from fedkd._utils.gradient_steps import ALL_ROWS, StepCounter, log_steps, use_counter
 from fedkd._utils.seeds import derive_seed, make_rng
 from fedkd.aggregation.ensemble import AddedTeacher
 from fedkd.aggregation.weights import bias_vector
@@ -77,13 +78,17 @@ class ServerTeacher:
         return -negative_log_likelihood(probs, self.validation.label)
 
     def _prepare(self, data: ServerDataset, file: Path) -> None:
-        self.trainer.folder.cache.run(
-            "baselines",
-            [self.trainer.cache_inputs, data, self.settings.model_path and self.model_dir],
-            file.parent,
-            ["model", file.name],
-            lambda: write_arrays(file, self._train_and_predict(data)),
-        )
+        folder = self.trainer.folder
+        helps_students = self.settings.use_as_teacher or self.settings.warm_start
+        rows = [SERVER_MODEL, ALL_ROWS] if helps_students else [SERVER_MODEL]
+        with log_steps(folder.root, "server", SERVER_MODEL, rows):
+            folder.cache.run(
+                "baselines",
+                [self.trainer.cache_inputs, data, self.settings.model_path and self.model_dir],
+                file.parent,
+                ["model", file.name],
+                lambda: write_arrays(file, self._train_and_predict(data)),
+            )
 
     @single_thread()
     def _train_and_predict(self, data: ServerDataset) -> dict[str, Float64Array]:
@@ -93,7 +98,8 @@ class ServerTeacher:
             self._train(data.train, SERVER_MODEL).save(self.model_dir, trainer.class_names)
         model = saved_classifier.load_classifier(self.model_dir, trainer.folder.cache.root)
         pooled = concat_datasets([data.validation, data.train])
-        baseline = self._train(pooled, SERVER_LABELS_BASELINE)
+        with use_counter(StepCounter()):  # The server's model does not depend on this baseline.
+            baseline = self._train(pooled, SERVER_LABELS_BASELINE)
         return {
             "transfer_probs": predict_proba(model, trainer.transfer),
             "test_probs": predict_proba(model, trainer.test),

@@ -21,6 +21,7 @@ import numpy as np
 
 from fedkd._utils.arrays import Float64Array, Int64Array
 from fedkd._utils.files import read_arrays, write_arrays, write_json
+from fedkd._utils.gradient_steps import log_steps
 from fedkd.aggregation.ensemble import Ensemble
 from fedkd.cache.keys import digest, fields_except
 from fedkd.data.bins import Bins
@@ -300,7 +301,8 @@ def _refit_student(
     key = [trainer.cache_inputs, method, space, rows]
     key += [fields_except(predictions, "folder", "headers"), *predictions.files(follow_ups=False)]
     outputs = [str(path.relative_to(folder.root)) for path in (student_dir, file)]
-    folder.cache.run("students", key, folder.root, outputs, refit)
+    with log_steps(folder.root, "server", f"fit {outputs[0]}"):
+        folder.cache.run("students", key, folder.root, outputs, refit)
 
 
 def distill_student(
@@ -339,5 +341,6 @@ def distill_student(
     key += [fields_except(predictions, "folder", "headers")]
     key += predictions.files(follow_ups=bool(method.requirements.follow_ups))
     outputs = [str(student.relative_to(folder.root))]
-    records = folder.cache.run("students", key, folder.root, outputs, distill)
+    with log_steps(folder.root, "server", f"distill {outputs[0]}", [method.key]):
+        records = folder.cache.run("students", key, folder.root, outputs, distill)
     return records, time.perf_counter() - start

@@ -21,6 +21,8 @@ import numpy as np
 
 from fedkd._utils.arrays import AnyArray, GenericArray
 from fedkd._utils.files import atomic_open, read_arrays, read_json_or_none, write_arrays, write_json
+from fedkd._utils.gradient_steps import ALL_ROWS, log_steps
+from fedkd.data.server_config import GENERATOR_BASELINE
 from fedkd.data.types import to_inputs
 from fedkd.data.types.base import Inputs
 from fedkd.data.types.storage import write_dataset
@@ -75,7 +77,9 @@ class StatisticStore:
 
         kind = plan.generator.from_facts(self._public_facts(plan.generator))
         total = self._sum_statistics(kind)
-        generator = self._fit_generator(kind, total)
+        rows = [ALL_ROWS, GENERATOR_BASELINE]
+        with log_steps(self.context.folder.root, "server", "fit generator", rows):
+            generator = self._fit_generator(kind, total)
         notices = generator.warnings()
         if kind.has_sampler and not total["_stddev"]:
             num_clients = len(total["_clients"])

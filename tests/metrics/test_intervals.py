@@ -4,13 +4,12 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-import numpy as np
 import pytest
 from hypothesis import assume, given
 from hypothesis import strategies as st
 from scipy import stats
 
-from fedkd.metrics.intervals import confidence_interval, holm_correction, paired_difference
+from fedkd.metrics.intervals import confidence_interval, paired_difference
 
 numbers = st.floats(-10, 10).map(lambda x: round(x, 3))
 
@@ -34,32 +33,13 @@ def test_paired_difference_matches_paired_t_test(
     p = stats.ttest_rel(a, b).pvalue
     assume(abs(p - 0.05) > 1e-9)
     assert paired_difference(a, b).excludes_zero == (p < 0.05)
-    assert paired_difference(a, b).p_value == pytest.approx(p, abs=1e-9)
 
 
 def test_difference_within_bootstrap_error_is_not_significant() -> None:
     significant = paired_difference([0.3, 0.32, 0.31], [0.1, 0.1, 0.1])
-    assert significant.excludes_zero and significant.p_value < 0.01
+    assert significant.excludes_zero
     noisy = replace(significant, interval=replace(significant.interval, bootstrap_error=0.3))
-    assert not noisy.excludes_zero and noisy.p_value > 0.05
-
-
-def test_holm_correction_matches_known_values() -> None:
-    assert holm_correction([0.01, 0.04, 0.03]) == pytest.approx([0.03, 0.06, 0.06])
-    assert holm_correction([0.9, 0.8]) == [1.0, 1.0]
-    assert holm_correction([]) == []
-
-
-def test_holm_correction_controls_family_wise_error_rate() -> None:
-    rng, trials = np.random.default_rng(0), 400
-    false_positives = {"plain": 0, "holm": 0}
-    for gains in rng.normal(size=(trials, 12, 5)):
-        p = stats.ttest_1samp(gains, 0, axis=1).pvalue
-        best = gains.mean(axis=1).argmax()
-        false_positives["plain"] += p[best] < 0.05
-        false_positives["holm"] += holm_correction(p)[best] < 0.05
-    assert false_positives["plain"] > 0.1 * trials
-    assert false_positives["holm"] <= 0.05 * trials
+    assert not noisy.excludes_zero
 
 
 @given(st.lists(st.tuples(numbers, numbers), min_size=1, max_size=10))

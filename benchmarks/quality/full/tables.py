@@ -8,6 +8,7 @@ from __future__ import annotations
 import math
 import re
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from statistics import fmean
@@ -101,7 +102,7 @@ def format_difference(values: Mapping[int, float], baseline: Mapping[int, float]
     if not seeds:
         return DASH
     difference = paired_difference([values[s] for s in seeds], [baseline[s] for s in seeds])
-    text = format_interval(difference.interval, 3, signed=True)
+    text = format_interval(replace(difference.interval, std=None), 3, signed=True)
     return _with_seeds(f"**{text}**" if difference.excludes_zero else text, len(seeds))
 
 

@@ -14,6 +14,7 @@ from typing import Any
 import numpy as np
 
 from fedkd._utils.files import read_arrays, read_json_or_none, write_arrays, write_json
+from fedkd._utils.gradient_steps import log_steps
 from fedkd.app.baselines.baseline_scores import Scorer
 from fedkd.app.baselines.dp_fedavg import DP_FEDAVG, AveragingPrivacy, DPFedAvgTrainer
 from fedkd.app.baselines.fedavg import FedAvgTrainer
@@ -240,4 +241,7 @@ def train_baseline(  # noqa: PLR0917 (called as a task)
 
     settings = (model, seed, num_classes, averaging, privacy, is_selected, site_effect)
     inputs = [*settings, data, folder.public, folder.test_labels]
-    folder.cache.run("baselines", inputs, folder.root, [output, f"baselines/{key}.json"], train)
+    # With DP, the clients only send gradients, and the server takes the steps.
+    is_local = averaging is not None and privacy is None
+    with log_steps(folder.root, "clients" if is_local else "server", output, [key]):
+        folder.cache.run("baselines", inputs, folder.root, [output, f"baselines/{key}.json"], train)

@@ -8,6 +8,7 @@ from pathlib import Path
 import numpy as np
 
 from fedkd._utils.files import read_arrays, write_arrays
+from fedkd._utils.gradient_steps import log_steps
 from fedkd.app.baselines.supervised import read_private_data
 from fedkd.app.report.summary import LOCAL_BASELINE
 from fedkd.app.scenario.config import Scenario
@@ -91,4 +92,5 @@ def _train_alone(
         write_arrays(folder.root / output, {"test": predict_proba(model, test)})
 
     inputs = [config, seed, names, data, test]
-    folder.cache.run("baselines", inputs, folder.root, [output], train)
+    with log_steps(folder.root, "clients", output, [LOCAL_BASELINE]):
+        folder.cache.run("baselines", inputs, folder.root, [output], train)

@@ -216,6 +216,7 @@ def score_client_models(folder: RunDirectory) -> dict[str, dict[str, float]]:
             hits = np.concatenate([fold[name] for fold in folds])
             if len(hits):
                 scores.setdefault(client, {})[metric] = float(hits.mean())
+        scores.setdefault(client, {})["num_test"] = sum(len(fold["test_hits"]) for fold in folds)
     return scores
 
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-import sys
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from itertools import islice
@@ -12,33 +11,33 @@ from typing import Any
 import numpy as np
 
 from fedkd.app.report.epsilon import PrivacyCosts
-from fedkd.app.report.history import SCORES
+from fedkd.app.report.history import CLIENT_SCORES, SCORES
 from fedkd.app.report.metrics import MetricStats, aggregate_seeds
 from fedkd.app.report.summary import (
     CLIENT_MODELS,
     LOCAL_BASELINE,
-    OWN_ACCURACY,
     SHARED_BASELINES,
     metrics_to_dict,
 )
-from fedkd.app.report.terminal.table import WIDTH, format_table, print_notes
+from fedkd.app.report.terminal.table import format_table, print_notes
 from fedkd.results.formatting import DASH, format_bytes, format_epsilon, format_interval
-from fedkd.results.seed_result import CLIENTS_PREFIX, SeedResult
+from fedkd.results.seed_result import CLIENTS_PREFIX, SeedResult, describe_fallback
 
 LEGEND = (
     "Test accuracy of the shared model (student), and mean accuracy of the clients’ models on "
-    "their own and on all test data. A dash means that there is no such model. Upload and "
-    "download leave out the messages that only evaluate models."
+    "their own and on all test data. “Pooled” weights the clients by their own test samples. A "
+    "dash means that there is no such model, and ± is the standard deviation over seeds. Gradient "
+    "steps and bytes are summed over the clients, and “?” is unknown. Bytes leave out evaluation."
 )
+_COSTS = ("rounds", "client_steps", "server_steps", "upload", "download")
+_COST_TITLES = [name.replace("_", " ") for name in _COSTS]
 HEADER = (
     "Name",
     *(metric.title for metric in SCORES.values()),
-    "Rounds",
-    "Upload",
-    "Download",
+    *map(str.capitalize, _COST_TITLES),
     "ε",
 )
-_COSTS = ("rounds", "upload", "download")
+_NO_COMMUNICATION = (math.nan,) * 3
 
 
 @dataclass(frozen=True)
@@ -48,28 +47,44 @@ class TableRow:
     Attributes:
         name: The name of the row.
         scores: Each of ``SCORES`` over the seeds. It has no values if there is no such model.
-        cost: The mean number of rounds, and of bytes that all clients sent and received, if known.
+        cost: The mean of each of the costs over the seeds, or NaN if it is unknown or undefined:
+            the rounds, the gradient steps of the clients and the server, and the bytes that all
+            clients sent and received.
         epsilon: The privacy cost of what the clients sent, which is infinite without DP.
+        note: What a reader must know about the model behind the name, if anything.
     """
 
     name: str
     scores: Mapping[str, MetricStats]
     cost: Sequence[float]
     epsilon: float
+    note: str = ""
 
     def cells(self) -> list[str]:
         """Format the row for the columns of ``HEADER``."""
-        cost = [DASH] * len(_COSTS)
-        if self.cost:
-            cost = [f"{round(self.cost[0], 1):g}", *map(format_bytes, self.cost[1:])]
+        label = f"{self.name} ({self.note})" if self.note else self.name
         scores = (format_interval(stats.interval) for stats in self.scores.values())
-        return [self.name, *scores, *cost, format_epsilon(self.epsilon)]
+        rounds, *steps, upload, download = self.cost
+        costs = (
+            DASH if math.isnan(rounds) else f"{round(rounds, 1):g}",
+            *("?" if math.isnan(count) else f"{count:,.0f}" for count in steps),
+            *(DASH if math.isnan(size) else format_bytes(size) for size in (upload, download)),
+        )
+        return [label, *scores, *costs, format_epsilon(self.epsilon)]
 
     def means(self) -> dict[str, float]:
-        """Return the row of a DataFrame, which has NaN in place of a dash."""
+        """Return the mean scores and costs, with NaN in place of a dash or a question mark."""
         scores = {n: s.interval.mean if s.interval else math.nan for n, s in self.scores.items()}
-        cost = zip(_COSTS, self.cost or [math.nan] * len(_COSTS), strict=True)
-        return {**scores, **dict(cost), "epsilon": self.epsilon}
+        return {**scores, **dict(zip(_COSTS, self.cost, strict=True)), "epsilon": self.epsilon}
+
+    def to_record(self) -> dict[str, float | str]:
+        """Return the row of a DataFrame: the means, any standard deviations and any note."""
+        record: dict[str, float | str] = {**self.means()}
+        for name, stats in self.scores.items():
+            if len(stats.values) > 1:
+                std = stats.interval.std if stats.interval else None
+                record[f"{name}_std"] = math.nan if std is None else std
+        return record | {"note": self.note} if self.note else record
 
 
 def compares_algorithms(results: Sequence[SeedResult]) -> bool:
@@ -91,9 +106,9 @@ def build_table(results: Sequence[SeedResult]) -> list[TableRow]:
             continue
         columns = zip(*(_scores(result, name) for result in results), strict=True)
         scores = dict(zip(SCORES, map(aggregate_seeds, columns), strict=True))
-        costs = [_cost(result, name) for result in results]
-        cost = np.mean(costs, axis=0).tolist() if all(costs) else []
-        rows.append(TableRow(name, scores, cost, privacy.epsilon(name)))
+        cost = np.mean([_cost(result, name) for result in results], axis=0).tolist()
+        note = describe_fallback(results, name)
+        rows.append(TableRow(name, scores, cost, privacy.epsilon(name), note))
     return rows
 
 
@@ -103,16 +118,22 @@ def _scores(result: SeedResult, name: str) -> tuple[float | None, ...]:
     is_per_client = name in (LOCAL_BASELINE, CLIENT_MODELS)
     shared = {} if is_per_client else models.get(name, {})
     clients = models.get(name if is_per_client else CLIENTS_PREFIX + name, {})
-    return shared.get("accuracy"), clients.get(OWN_ACCURACY), clients.get("accuracy")
+    return shared.get("accuracy"), *map(clients.get, CLIENT_SCORES.values())
 
 
-def _cost(result: SeedResult, name: str) -> tuple[int, ...]:
+def _cost(result: SeedResult, name: str) -> tuple[float, ...]:
+    """Return one seed's values of ``_COSTS``."""
+    rounds, upload, download = _communication(result, name)
+    return rounds, *result.gradient_steps(name), upload, download
+
+
+def _communication(result: SeedResult, name: str) -> tuple[float, ...]:
     if name in result.row_names:
         return result.student_cost(name)
     if name == LOCAL_BASELINE:
         return 0, 0, 0
     rounds = result.baselines.get(name, {}).get("rounds")  # of weight averaging
-    return (len(rounds), rounds[-1]["up"], rounds[-1]["down"]) if rounds else ()
+    return (len(rounds), rounds[-1]["up"], rounds[-1]["down"]) if rounds else _NO_COMMUNICATION
 
 
 def table_to_dict(rows: Sequence[TableRow]) -> dict[str, Any]:
@@ -120,21 +141,21 @@ def table_to_dict(rows: Sequence[TableRow]) -> dict[str, Any]:
     content = {}
     for row in rows:
         finite = {key: x if math.isfinite(x) else None for key, x in row.means().items()}
-        content[row.name] = finite | metrics_to_dict(row.scores)
+        content[row.name] = finite | metrics_to_dict(row.scores) | {"note": row.note}
     return content
 
 
 def print_comparison(groups: Mapping[str, Sequence[TableRow]]) -> None:
-    """Print one table, with as many costs as fit in 80 columns, and any title above each group."""
-    header = ["", *(metric.short_name for metric in SCORES.values()), *_COSTS, "ε"]
+    """Print the scores and then the costs, in 80 columns, with any title above each group."""
     cells = [row.cells() for rows in groups.values() for row in rows]
-    for cost in ("download", "rounds", "upload"):
-        if max(map(len, format_table(header, cells, sys.maxsize).splitlines())) > WIDTH:
-            position = header.index(cost)
-            for line in (header, *cells):
-                del line[position]
-    # With very long names, the last columns continue in a second block.
-    for block in format_table(header, cells).split("\n\n"):
+    first_cost = 1 + len(SCORES)
+    score_titles = (metric.short_name for metric in SCORES.values())
+    scores = format_table(["", *score_titles], [line[:first_cost] for line in cells])
+    costs = format_table(
+        ["", *_COST_TITLES, "ε"], [[line[0], *line[first_cost:]] for line in cells]
+    )
+    # With long names, the last columns of either table continue in another block.
+    for block in f"{scores}\n\n{costs}".split("\n\n"):
         lines = iter(block.splitlines())
         print(next(lines))
         for title, rows in groups.items():

@@ -19,7 +19,14 @@ HISTORY_LOG = "history"
 SCORES = {
     "student_accuracy": Metric("Student", short_name="student"),
     "client_own_accuracy": Metric("Clients, own test data", short_name="clients own"),
+    "client_pooled_accuracy": Metric("Clients, own data pooled", short_name="own pooled"),
     "client_all_accuracy": Metric("Clients, all test data", short_name="clients all"),
+}
+# The key of each of the clients' scores in the result of `mean_over_clients`.
+CLIENT_SCORES = {
+    "client_own_accuracy": "own_accuracy",
+    "client_pooled_accuracy": "pooled_accuracy",
+    "client_all_accuracy": "accuracy",
 }
 
 

@@ -58,7 +58,7 @@ class ScoreCell:
     """A table cell with a metric value and its ``difference`` from the baseline.
 
     ``verdict`` ("good", "bad" or "") colors the difference, and ``detail`` is its tooltip.
-    ``numbers`` is (mean, half-width, difference, half-width of the difference) for CSV export.
+    ``numbers`` is (mean, its ±, difference, its ±) for CSV export.
     """
 
     value: str = ""
@@ -166,4 +166,4 @@ def max_bootstrap_error(items: Iterable[MetricStats | PairedDifference]) -> floa
 
 
 def _numbers(interval: Interval | None) -> tuple[float | None, float | None]:
-    return (None, None) if interval is None else (interval.mean, interval.half_width)
+    return (None, None) if interval is None else (interval.mean, interval.error_bar)

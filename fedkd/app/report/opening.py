@@ -173,17 +173,18 @@ def _model_scores(results: Sequence[SeedResult], summary: Summary) -> ForestPlot
         "FedProx, no DP": summary.row("fedprox"),
         "Pooled training": summary.row(CENTRALIZED_BASELINE),
     }
+    has_seeds = len(results) > 1
     rows = []
     for name, model in models.items():
         score = model.metrics[metric].interval if model else None
         if score:
-            half_width = max(score.half_width or 0.0, score.bootstrap_error or 0.0)
-            score = replace(score, half_width=half_width or None)
+            score = replace(score, half_width=score.std if has_seeds else score.bootstrap_error)
             text = format_interval(score, summary.titles[metric].decimals)
             rows.append(Estimate(name, score, text, "federated main" if model is student else ""))
     if len(rows) < 2:
         return None
-    notes = [_describe_metric(summary, metric), "Lines are 95% intervals."]
+    lines = "standard deviations over seeds" if has_seeds else "95% intervals"
+    notes = [_describe_metric(summary, metric), f"Lines are {lines}."]
     if learning_curve(results, summary) is None:  # Otherwise, its caption says this.
         notes += _describe_pooled(results, summary)
     return ForestPlot("How the model compares", rows, " ".join(notes))

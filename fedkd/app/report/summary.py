@@ -20,7 +20,7 @@ from fedkd.metrics.intervals import Interval, PairedDifference
 from fedkd.metrics.scores import get_baseline_method
 from fedkd.metrics.sharpness import CONTROL_PREFIX
 from fedkd.metrics.site_scores import STUDENT
-from fedkd.results.seed_result import SeedResult
+from fedkd.results.seed_result import SeedResult, describe_fallback
 
 TEACHER_PREFIX = "teacher/"
 MAX_TEACHERS = 8
@@ -227,8 +227,6 @@ def summarize_metrics(
         metrics = _aggregate(seeds, titles)
         errors = {metric: _mean_error(seeds, PAIRED_BOOTSTRAP_ERROR, metric) for metric in titles}
         clients = _group_by_name([scores.get("clients") or {} for scores in seeds])
-        count = sum(name in result.experiment(name).fallbacks for result in results)
-        extent = f" in {count} of {len(results)} seeds" if count < len(results) else ""
         return SummaryRow(
             name=name,
             is_method=name in methods and not name.startswith(CONTROL_PREFIX),
@@ -236,7 +234,7 @@ def summarize_metrics(
             clients={client: _aggregate(scores, titles) for client, scores in clients.items()},
             paired={} if name == baseline else compare_rows(metrics, baseline_metrics, errors),
             epsilon=costs.epsilon(name),
-            note=f"subclasses did not help{extent}" if count else "",
+            note=describe_fallback(results, name),
         )
 
     return Summary(
@@ -304,9 +302,10 @@ def write_summary(config_folder: Path, summary: Summary, **sections: object) -> 
 def summary_to_dict(summary: Summary) -> dict[str, Any]:
     """Convert a summary to the JSON-serializable contents of ``summary.json``.
 
-    ``methods`` and ``baselines`` map each model to {metric: {mean, interval, values}}, with the
-    same per client under ``clients``. ``paired`` has the differences from the baseline method as
-    {mean, interval, seeds, lower, higher}. Missing metrics and single-seed intervals are None.
+    ``methods`` and ``baselines`` map each model to {metric: {mean, std, interval, values}}, with
+    the same per client under ``clients``. ``paired`` has the differences from the baseline method
+    as {mean, std, interval, seeds, lower, higher}. Missing metrics and single-seed intervals are
+    None.
     With a natural partition, ``sites`` has each site's scores and gains by model and metric.
     """
     stats: dict[str, Any] = {}
@@ -389,8 +388,8 @@ def _difference_to_dict(difference: PairedDifference) -> dict[str, Any]:
 
 
 def interval_to_dict(interval: Interval) -> dict[str, Any]:
-    """Serialize the mean and bounds of an interval. The bounds are None for a single seed."""
+    """Serialize a mean with its 95% bounds, which are None for a single seed, and any spread."""
     bounds = interval.bounds
-    return {"mean": interval.mean, "interval": None if bounds is None else list(bounds)} | (
-        {} if interval.bootstrap_error is None else {"bootstrap_error": interval.bootstrap_error}
-    )
+    content = {"mean": interval.mean, "interval": None if bounds is None else list(bounds)}
+    optional = {"std": interval.std, "bootstrap_error": interval.bootstrap_error}
+    return content | {name: value for name, value in optional.items() if value is not None}

@@ -29,7 +29,7 @@ from fedkd.app.report.summary import (
     SummaryRow,
     summarize,
 )
-from fedkd.app.report.terminal.table import print_notes, print_table
+from fedkd.app.report.terminal.table import print_notes, print_spread_note, print_table
 from fedkd.errors import Notice
 from fedkd.metrics.sharpness import CONTROL_PREFIX
 from fedkd.results.formatting import (
@@ -331,6 +331,7 @@ def describe_client_means(names: Iterable[str]) -> str:
 
 def _print_scores(header: Sequence[str], rows: Sequence[Sequence[str]]) -> None:
     print_table(header, rows)
+    print_spread_note(rows)
     if note := describe_client_means(name for name, *_ in rows):
         print_notes("", note)
 
@@ -354,7 +355,7 @@ def _describe_own_accuracy(summary: Summary) -> Iterator[Notice]:
 
 
 def print_metrics(summary: Summary) -> None:
-    """Print every metric of every model, with 95% confidence intervals over seeds."""
+    """Print every metric of every model, with its standard deviation over seeds."""
     rows = (*summary.methods_in_order, *summary.select_baselines(MAX_TEACHERS))
     shown = [(n, m) for n, m in summary.titles.items() if any(r.metrics[n].interval for r in rows)]
     lines = []

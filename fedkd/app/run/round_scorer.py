@@ -13,11 +13,12 @@ from contextlib import AbstractContextManager
 from dataclasses import asdict, replace
 from functools import cached_property
 from pathlib import Path
+from typing import Any
 
 from fedkd._utils.arrays import FloatArray, GenericArray
 from fedkd._utils.files import read_arrays, write_json
 from fedkd._utils.progress import log_stage
-from fedkd.app.report.history import HISTORY_LOG, read_history
+from fedkd.app.report.history import CLIENT_SCORES, HISTORY_LOG, read_history
 from fedkd.app.run.run_files import row_names
 from fedkd.app.scenario.config import AnyScenario, Scenario
 from fedkd.callbacks import Callback, RoundMetrics
@@ -139,14 +140,13 @@ class RoundScorer(RoundObserver):
 
     def _end_round(self, metrics: RoundMetrics, seconds: float, *, is_last: bool) -> None:
         is_due = is_last or metrics.round % self._eval_every == 0
-        own, pooled = self._client_means(metrics.round) if is_due else (None, None)
+        clients = self._client_means(metrics.round) if is_due else dict.fromkeys(CLIENT_SCORES)
         for name in self._names:
             scored = replace(
                 metrics,
                 name=name,
                 student_accuracy=self._students.get(name) if is_due else None,
-                client_own_accuracy=own,
-                client_all_accuracy=pooled,
+                **clients,
             )
             if self._recorded.get((name, metrics.round)) != scored:
                 self._recorded[name, metrics.round] = scored
@@ -159,14 +159,14 @@ class RoundScorer(RoundObserver):
         self._current = None
         self._started = time.perf_counter()
 
-    def _client_means(self, index: int) -> tuple[float | None, float | None]:
-        """Return the clients' mean accuracy on their own and on all test data after a round."""
+    def _client_means(self, index: int) -> dict[str, Any]:
+        """Return each of the ``CLIENT_SCORES`` after a round, or None if no client has a model."""
         # A resumed run replays its earlier rounds, whose models the clients have since replaced.
         recorded = self._recorded.get((self._names[0], index))
         if recorded is not None:
-            return recorded.client_own_accuracy, recorded.client_all_accuracy
+            return {name: getattr(recorded, name) for name in CLIENT_SCORES}
         means = mean_over_clients(self._test.score_clients(self._model_dirs))
-        return means.get("own_accuracy"), means.get("accuracy")
+        return {name: means.get(key) for name, key in CLIENT_SCORES.items()}
 
 
 def _trains(step: Step) -> bool:

@@ -110,7 +110,8 @@ class RunResults:
     def client_metrics(self) -> pd.DataFrame:
         """A DataFrame with one row for each of ``client_models``.
 
-        ``own_accuracy`` is on that client's test data, and ``accuracy`` on that of all clients.
+        ``own_accuracy`` is on that client's ``num_test`` test samples, and ``accuracy`` on those of
+        all clients.
         """
         import pandas as pd  # noqa: PLC0415  # slow to import
 
@@ -135,9 +136,14 @@ class RunResults:
 
         ``student_accuracy`` is that of the shared model on all test data. ``client_own_accuracy``
         and ``client_all_accuracy`` average the models that a row leaves at the clients, on each
-        one's own and on all test data. NaN means that there is no such model. The other columns are
-        ``rounds``, the ``upload`` and ``download`` of all clients in bytes, and ``epsilon``.
-        The bytes leave out the messages that only evaluate models.
+        one's own and on all test data. ``client_pooled_accuracy`` pools the clients' own test
+        samples instead, so larger clients count more. NaN means that there is no such model. With
+        several seeds, columns such as ``student_accuracy_std`` have the standard deviations.
+
+        The costs are ``rounds``, the gradient steps of all clients (``client_steps``) and of the
+        server (``server_steps``), the ``upload`` and ``download`` of all clients in bytes, and
+        ``epsilon``. Steps are NaN if they are unknown. The bytes leave out the messages that only
+        evaluate models. A column ``note`` marks any LELP row whose student is that of ``kd``.
 
         For topic models, this is ``metrics``: the students and their controls.
         """
@@ -145,14 +151,16 @@ class RunResults:
 
         if self._has_topics:
             return self.metrics
-        rows = {row.name: row.means() for row in build_table(list(map(read_result, self.seeds)))}
+        rows = {
+            row.name: row.to_record() for row in build_table(list(map(read_result, self.seeds)))
+        }
         return self._labeled(pd.DataFrame.from_dict(rows, orient="index").rename_axis("name"))
 
     @property
     def history(self) -> pd.DataFrame:
         """A DataFrame with one row per ``name`` in the table, ``seed`` and ``round``.
 
-        It has the table's three accuracies, ``val_loss`` and ``kept``, as in ``RoundMetrics``.
+        It has the table's four accuracies, ``val_loss`` and ``kept``, as in ``RoundMetrics``.
         """
         return history_frame(load_history(self.seeds))
 

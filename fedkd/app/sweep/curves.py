@@ -75,6 +75,12 @@ class CurvePoint:
         assert interval is not None, "points without a score are left out"
         return interval.half_width if interval.num_seeds > 1 else interval.bootstrap_error
 
+    @property
+    def error_bar(self) -> float | None:
+        """The standard deviation over seeds or, with one seed, the ``half_width``."""
+        std = self.stats.interval.std if self.stats.interval else None
+        return self.half_width if std is None else std
+
 
 @dataclass(frozen=True)
 class PrivacyCurves:

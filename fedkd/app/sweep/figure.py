@@ -153,7 +153,7 @@ def draw_curves(figure: Figure, curves: PrivacyCurves) -> None:
 
 def _describe_bars(curves: PrivacyCurves) -> str:
     if len(curves.seeds) > 1:
-        return f"Bars: 95% intervals over {len(curves.seeds)} seeds"
+        return f"Bars: standard deviations over {len(curves.seeds)} seeds"
     if any(point.half_width for point in curves.points):
         return "One seed. Bars: 95% intervals over test samples"
     return "One seed"
@@ -246,7 +246,7 @@ def _draw_curve(
     for x, point in zip(xs, curve, strict=True):
         if point not in merged:
             marker = style | {"ls": "none", "elinewidth": 0.7, "capsize": 1.5, "zorder": 3}
-            ax.errorbar(x, _mean(point), point.half_width, **marker)
+            ax.errorbar(x, _mean(point), point.error_bar, **marker)
 
 
 def _mark_statistics_only(ax: Axes, axis: _EpsilonAxis, budgets: set[float]) -> None:

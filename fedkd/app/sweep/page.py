@@ -11,7 +11,7 @@ from fedkd.app.report.charts.html import StripChart, StripRow, interval_marks
 from fedkd.app.report.layout import render_page, write_page
 from fedkd.app.report.parts import render_template
 from fedkd.app.report.sections.algorithms import curves_svg
-from fedkd.app.report.terminal.table import print_notes, print_table
+from fedkd.app.report.terminal.table import print_notes, print_spread_note, print_table
 from fedkd.app.sweep.points import short_keys, to_toml
 from fedkd.app.sweep.results import ACCURACY, StudentScores, SweepResults
 from fedkd.results.formatting import format_interval, shorten
@@ -31,6 +31,7 @@ def print_sweep_table(results: SweepResults) -> None:
         header = _header(results)
         rows = [[str(row.number), *_cells(results, row)] for row in results.student_scores()]
         print_table(header, rows, left=len(header) - 1)
+        print_spread_note(rows)
     print_notes(_SELECTION_CAVEAT)
 
 
@@ -102,5 +103,5 @@ def _compare_trials(results: SweepResults) -> StripChart:
         name = f"{shorten(scores.trial.name, _MAX_NAME_LENGTH)}: {scores.student}"
         marks = interval_marks(scores.metrics[results.objective], "blue")
         rows.append(StripRow(name, (marks,)))
-    caption = "Means over seeds with 95 % Student-t intervals. Faint dots are single seeds."
+    caption = "Means ± standard deviations over seeds. Faint dots are single seeds."
     return StripChart((results.metrics[results.objective].heading,), tuple(rows), caption)

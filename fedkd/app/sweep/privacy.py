@@ -75,7 +75,7 @@ def tabulate_curves(curves: PrivacyCurves, setting: str) -> tuple[list[str], lis
 def describe_scores(curves: PrivacyCurves) -> str:
     """Say what the numbers are."""
     count = len(curves.seeds)
-    spread = f"means of {count} seeds with 95 % Student-t intervals" if count > 1 else "of one seed"
+    spread = f"means ± standard deviations of {count} seeds" if count > 1 else "of one seed"
     guarantees = join_words(dict.fromkeys(curves.guarantees.values()))
     noun = curves.metric.noun or curves.metric.title
     return f"Test {noun} against each client’s budget ε ({guarantees}). Scores are {spread}."
@@ -102,7 +102,7 @@ def describe_curves(curves: PrivacyCurves) -> list[str]:
         )
         notes.append(Notice(text, code="no_teachers", epsilons=epsilons))
     if len(curves.seeds) < _MIN_SEEDS:
-        text = f"With fewer than {_MIN_SEEDS} `seeds`, intervals are very wide."
+        text = f"With fewer than {_MIN_SEEDS} `seeds`, standard deviations are unreliable."
         if len(curves.seeds) == 1:
             text = "With one seed, intervals leave out the randomness of DP. Add more `seeds`."
         notes.append(Notice(text, code="few_seeds"))

@@ -88,7 +88,7 @@ class SweepResults:
             return self.curves.to_frame()
         if self.comparisons:
             return pd.DataFrame(
-                {"trial": number, **self.trial(number).params, "name": row.name, **row.means()}
+                {"trial": number, **self.trial(number).params, "name": row.name, **row.to_record()}
                 for number, comparison in self.comparisons.items()
                 for row in comparison.rows
             )

@@ -18,6 +18,7 @@ from torch import Tensor, nn
 from torch.nn import functional as F
 
 from fedkd._utils.arrays import Float64Array, Int64Array
+from fedkd._utils.gradient_steps import count_steps
 from fedkd._utils.progress import Progress
 from fedkd.calibration import Calibration, match_prior
 from fedkd.federation.privacy.accountant import PrivacyEvent
@@ -178,6 +179,7 @@ def _train(
     # Resuming adds no step, and the steps lost since the checkpoint were never released.
     checkpoint = Checkpoint(event, layers, optimizer)
     steps = range(checkpoint.restore(0), event.count)
+    count_steps(steps.start)  # The optimizer reports only the steps after the checkpoint.
     with Progress("DP-SGD teacher", len(steps)) as bar, flush_denormals():
         for step in steps:
             clipped = (_clipped_sum(layers.train(), max_grad_norm, *batch) for batch in batches)

@@ -9,6 +9,7 @@ from typing import Any
 import numpy as np
 
 from fedkd._utils.arrays import Float64Array, FloatArray, Int64Array
+from fedkd._utils.gradient_steps import UNKNOWN, count_steps
 from fedkd.data.samples import Samples
 from fedkd.data.types.base import Inputs
 from fedkd.data.types.embedded import Embedded
@@ -100,6 +101,7 @@ class OwnModel:
         """Train on labeled samples, which also determine the preprocessing."""
         config = self.config
         if isinstance(config, EstimatorModel):
+            count_steps(UNKNOWN)
             return config.fit(
                 data.inputs,
                 data.label,

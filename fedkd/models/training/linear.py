@@ -22,6 +22,7 @@ from torch import Tensor, nn
 from torch.nn import functional
 
 from fedkd._utils.arrays import Int64Array
+from fedkd._utils.gradient_steps import count_steps
 from fedkd.errors import Notice
 from fedkd.models.base import Classifier
 from fedkd.models.bow.sparse_layer import BIAS_FEATURE
@@ -230,7 +231,10 @@ class _Solver:
         max_eval = num_iterations + MAX_LINE_SEARCH_EVALUATIONS
         group = self._optimizer.param_groups[0]
         group.update(max_iter=num_iterations, max_eval=max_eval, lr=learning_rate)
+        state = self._optimizer.state[self._update]
+        earlier = state.get("n_iter", 0)
         self._optimizer.step(self._closure)  # type: ignore[no-untyped-call]
+        count_steps(state["n_iter"] - earlier - 1)  # The call itself has counted as one step.
 
     def _first_learning_rate(self) -> float:
         """Return the learning rate at which the first step changes the logits noticeably.

@@ -12,6 +12,7 @@ import torch
 from torch import Tensor, nn
 
 from fedkd._utils.arrays import Int64Array
+from fedkd._utils.gradient_steps import count_steps
 from fedkd._utils.progress import Progress
 from fedkd._utils.seeds import make_rng
 from fedkd.errors import ModelError
@@ -101,6 +102,7 @@ class MinibatchLoop:
         step, losses, best, weights, rng.bit_generator.state = checkpoint.restore(
             (0, losses, 0, copy_weights(module), rng.bit_generator.state)
         )
+        count_steps(step)  # those before the checkpoint
         with Progress(title, self.steps) as bar:
             bar.advance(step)
             while step < self.steps:
@@ -209,4 +211,5 @@ def training_step(
             value = value * (len(micro) / len(indices))
         torch.autograd.backward(optimizer.scaler.scale(value))
     optimizer.step()
+    count_steps(1)
     torch.clear_autocast_cache()  # or a caller's autocast keeps using copies of the old weights

@@ -15,6 +15,7 @@ from torch import Tensor
 from torch.nn import functional
 
 from fedkd._utils.arrays import AnyArray, Float32Array, Float64Array, Int64Array
+from fedkd._utils.gradient_steps import UNKNOWN, count_steps
 from fedkd._utils.progress import track
 from fedkd._utils.seeds import derive_seed, make_rng
 from fedkd.errors import ModelError, Notice
@@ -133,6 +134,7 @@ def fit(
             indices = np.arange(len(inputs))
             probs = np.eye(classifier.num_classes)[probs]
         initial_loss = val_loss_fn()
+        count_steps(UNKNOWN)
         classifier.fit_soft_labels(inputs, indices, probs[indices], seed=seed)
         return History((initial_loss, val_loss_fn()), 1, len(indices), len(val_indices))
     warnings: tuple[str, ...] = ()

@@ -65,7 +65,8 @@ def test_columns_are_the_scores_of_the_saved_models(mixed, history, name, has_st
         expected[0] = accuracies(run, [run.root / "student"])[0, 1]
     if model_dir:
         expected[1:] = accuracies(run, left_models(run, model_dir)).mean(axis=0)
-        np.testing.assert_allclose(mixed.experiment(name).client_metrics.mean(), expected[1:])
+        clients = mixed.experiment(name).client_metrics[["own_accuracy", "accuracy"]]
+        np.testing.assert_allclose(clients.mean(), expected[1:])
     np.testing.assert_allclose(mixed.table.loc[name, COLUMNS], expected)
     np.testing.assert_allclose(mixed.metrics.accuracy.get(name, np.nan), expected[0])
     curve = mixed.history[mixed.history.name == name]
@@ -77,6 +78,31 @@ def test_columns_are_the_scores_of_the_saved_models(mixed, history, name, has_st
     np.testing.assert_allclose(
         [stored[c]["mean"] if stored[c] else np.nan for c in COLUMNS], expected
     )
+
+
+@pytest.mark.parametrize(("name", "model_dir"), [("fedmd", "personal"), ("fd", "model")])
+def test_pooled_accuracy_counts_each_own_test_sample_once(mixed, name, model_dir):
+    (run,) = mixed.experiment(name).seeds
+    sizes = [len(load_dataset(file)["label"]) for file in sorted(run.clients.glob("*/test.jsonl"))]
+    own = accuracies(run, left_models(run, model_dir))[:, 0]
+    expected = own @ sizes / sum(sizes)
+    assert expected != pytest.approx(own.mean())
+    assert mixed.table.client_pooled_accuracy[name] == pytest.approx(expected)
+    curve = mixed.history[mixed.history.name == name]
+    assert curve.client_pooled_accuracy.iloc[-1] == pytest.approx(expected)
+
+
+def test_spread_over_seeds_is_the_standard_deviation(tmp_path, capsys):
+    result = fedkd.run(skewed_digits(tmp_path, [FD, PLUGIN], seeds=[0, 1]))
+    first, second = result.history.query("name == 'fd' and round == 2").client_all_accuracy
+    std = abs(first - second) / np.sqrt(2)
+    assert result.table.client_all_accuracy_std["fd"] == pytest.approx(std) != 0
+    run_cli("report", result.folder)
+    printed = capsys.readouterr().out
+    cell = f"{(first + second) / 2:.3f} ± {std:.3f}"
+    assert cell in printed and cell in result.report.read_text("utf-8").replace("<wbr>", "")
+    table = [line for line in printed.splitlines() if line.startswith(("fd ", "mine "))]
+    assert len(table) == 4 and max(map(len, table)) <= 80
 
 
 def test_metrics_name_each_mean_over_clients_as_such(mixed):
@@ -108,9 +134,10 @@ def test_terminal_and_report_show_the_table(mixed, capsys):
         "centralized",
     ]
     run_cli("report", mixed.folder)
-    (line,) = re.findall(r"^fd .*", capsys.readouterr().out, re.MULTILINE)
-    scores = [f"{value:.3f}" for value in mixed.table.loc["fd", CLIENT_COLUMNS]]
-    assert line.split()[1:4] == ["–", *scores]
+    scores, costs = re.findall(r"^fd .*", capsys.readouterr().out, re.MULTILINE)
+    row = mixed.table.loc["fd"]
+    assert scores.split()[1:] == ["–", *(f"{x:.3f}" for x in row.filter(regex="client.*accuracy"))]
+    assert costs.split()[1:4] == ["2", f"{row.client_steps:.0f}", "0"]
     assert 'download="algorithms.csv"' in mixed.report.read_text("utf-8")
     with raises(ArgumentError, key="name"):
         mixed.experiment("fedavg")

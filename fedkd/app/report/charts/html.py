@@ -150,4 +150,6 @@ def interval_marks(stats: MetricStats, css_class: str) -> tuple[Mark, ...]:
         return ()
     seeds = tuple(value for value in stats.values if value is not None)
     text = format_interval(interval, with_bootstrap=True)
-    return (Mark(interval.mean, css_class, text, interval.bounds, seeds if len(seeds) > 1 else ()),)
+    error = interval.error_bar
+    bar = None if error is None else (interval.mean - error, interval.mean + error)
+    return (Mark(interval.mean, css_class, text, bar, seeds if len(seeds) > 1 else ()),)

@@ -24,14 +24,14 @@ _PLOTTED_METRICS = (
 
 
 def compare_methods(summary: Summary) -> StripChart:
-    """Chart the main metrics of each model, with confidence intervals and per-seed values."""
+    """Chart the main metrics of each model, with standard deviations and per-seed values."""
     rows = (*summary.methods_in_order, *summary.select_baselines(MAX_TEACHERS))
     known = [m for m in _PLOTTED_METRICS if m in summary.titles]
     metrics = [m for m in known if any(row.metrics[m].interval for row in rows)]
     baseline = summary.row(summary.baseline)
-    spread = "A single seed gives no confidence intervals"
+    spread = "A single seed gives no standard deviations"
     if len(summary.seeds) > 1:
-        spread = "Bars are 95 % confidence intervals over seeds; faint dots are individual seeds"
+        spread = "Bars are standard deviations over seeds; faint dots are individual seeds"
     legend = [LegendEntry("blue", "method"), LegendEntry("grey", "baseline")]
     if any(row.is_control for row in rows):
         legend.insert(1, LegendEntry("orange hollow", "entropy-matched control"))

@@ -38,6 +38,12 @@ def print_table(header: Sequence[str], rows: Sequence[Sequence[str]], *, left: i
     print(format_table(header, rows, _width(), left=left))
 
 
+def print_spread_note(rows: Sequence[Sequence[str]]) -> None:
+    """Explain the ± in a table of means over seeds, if it has any."""
+    if any("±" in cell for row in rows for cell in row):
+        print_notes("In this table, ± is the standard deviation over seeds.")
+
+
 def format_table(
     header: Sequence[str], rows: Sequence[Sequence[str]], width: int = WIDTH, *, left: int = 1
 ) -> str:

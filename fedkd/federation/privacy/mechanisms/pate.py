@@ -27,6 +27,7 @@ from pydantic import Field
 
 from fedkd._utils.arrays import Float64Array, Int64Array
 from fedkd._utils.files import write_text
+from fedkd._utils.gradient_steps import UNKNOWN, count_steps
 from fedkd.data.samples import Samples
 from fedkd.data.types import to_inputs
 from fedkd.errors import ModelError, PolicyError
@@ -166,6 +167,7 @@ def _fit_shard(setup: TeacherSetup, shard: Samples, public: Sequence[Any]) -> Cl
     model = parse_teacher(setup.model, "teacher")
     if isinstance(model, EstimatorModel):
         num_classes = len(setup.class_names)
+        count_steps(UNKNOWN)
         return model.fit(
             shard.inputs,
             shard.label,
