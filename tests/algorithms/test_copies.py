@@ -63,6 +63,7 @@ CASES = {
     "fedmd": CONSENSUS | THREE_CLIENTS | {"algorithm.clients_per_round": 2},
     "ds-fl": CONSENSUS | {"algorithm.samples_per_round": 40},
     "fd": LOCAL,
+    "no-exchange": LOCAL,
     "fedproto": LOCAL | {"algorithm.dim": 8},
 }
 

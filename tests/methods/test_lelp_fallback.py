@@ -9,6 +9,7 @@ from torch import nn
 import fedkd
 from fedkd._utils.files import read_arrays
 from fedkd.app.prepare.classifier_data import build_federation
+from fedkd.app.report.algorithm_table import build_table
 from fedkd.app.report.model_cards import write_model_cards
 from fedkd.app.report.summary import summarize
 from fedkd.errors import ScenarioError
@@ -75,6 +76,9 @@ def test_row_and_model_card_say_which_student_the_rounds_deliver(winner, tmp_pat
     write_model_cards([result], summary)
     fell_back = winner == "kd"
     assert (bool(summary.row("lelp").note), summary.row("kd").note) == (fell_back, "")
+    table = {row.name: row for row in build_table([result])}
+    assert ("note" in table["lelp"].to_record(), table["kd"].note) == (fell_back, "")
+    assert (table["lelp"].cells()[0] != "lelp") == fell_back
     assert ("fell_back" in result.warning_codes.values()) == fell_back
     assert ("did not help" in (folder.student("lelp") / "README.md").read_text()) == fell_back
     lelp, kd = (

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 import re
+import sys
 from unittest.mock import Mock
 
 import numpy as np
@@ -11,7 +12,8 @@ import pandas as pd
 import pytest
 
 import fedkd
-from fedkd.models.training import checkpoints, minibatches
+from fedkd.models.training import checkpoints
+from fedkd.models.training.optimizer import Optimizer
 from tests.app.run import counted
 from tests.app.run.counted import count_backward_passes
 from tests.app.run.scores import CNN, skewed_digits
@@ -87,15 +89,15 @@ def test_steps_are_the_same_after_an_interruption(algorithm, share, tmp_path, mo
     monkeypatch.setattr(checkpoints, "MAX_OVERHEAD", math.inf)
     expected = steps_of(fedkd.run(scenario(tmp_path / "whole", algorithm)))
     remaining = iter(range(int(share * sum(expected))))
-    training_step = minibatches.training_step
+    step = Optimizer.step
 
-    def interrupt(*args, **kwargs):
+    def interrupt(optimizer):
         if next(remaining, None) is None:
             raise KeyboardInterrupt
-        training_step(*args, **kwargs)
+        step(optimizer)
 
     with monkeypatch.context() as patch, pytest.raises(KeyboardInterrupt):
-        patch.setattr(minibatches, "training_step", interrupt)
+        patch.setattr(Optimizer, "step", interrupt)
         fedkd.run(scenario(tmp_path, algorithm))
     assert steps_of(fedkd.run(scenario(tmp_path, algorithm))) == expected
 
@@ -142,6 +144,17 @@ def test_each_iteration_of_lbfgs_is_a_step(tmp_path):
     linear = {"model": "mlp", "hidden_sizes": [], "max_steps": 7}
     settings = table_scenario(tmp_path, linear, baseline=[{"name": "local-only"}])
     assert fedkd.run(settings).table.client_steps["local-only"] == 2 * 7
+
+
+def test_steps_of_dp_sgd_are_those_of_its_optimizer(tmp_path, monkeypatch):
+    calls = []
+    sgd = sys.modules["torch.optim.sgd"]
+    update = sgd.sgd
+    monkeypatch.setattr(sgd, "sgd", lambda *a, **k: calls.append(update(*a, **k)))
+    settings = table_scenario(tmp_path, {"model": "mlp", "hidden_sizes": []})
+    changes = {"data.transfer": {"from": "train", "max_samples": 60}, "run.baselines": False}
+    changes |= {"privacy.epsilon": 8, "privacy.mechanism": "dp-sgd"}
+    assert steps_of(fedkd.run(settings, changes))[0] == len(calls) > 0
 
 
 def test_rounds_include_a_plugins_own_steps_after_its_teachers(tmp_path):
