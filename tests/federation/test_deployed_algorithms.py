@@ -434,6 +434,9 @@ def test_clients_keep_their_models_and_there_is_no_student_to_fetch(root):
     model = fedkd.load_student(root / "clients/a/state" / job.id / "0/model")
     assert model.predict_proba(patients(5, 0)).shape == (5, 2)
     assert not (run.client_scores.exists() or list(run.records("history"))), "nothing scores them"
+    result = read_result(run)
+    np.testing.assert_equal(result.gradient_steps(result.row_names[0]), (np.nan, 0))
+    assert not list((root / "clients").rglob("gradient_steps*")), "the counts stay private"
     with raises(DeployError, code="no_student"):
         download(root / "clients/a", run)
 

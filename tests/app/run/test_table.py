@@ -192,16 +192,16 @@ def test_server_takes_the_same_rows_from_every_algorithm(mixed, tmp_path):
 
 @pytest.mark.slow
 def test_bundled_sweep_gives_one_table_and_one_plot(tmp_path, capsys):
-    reduced = {f"algorithm.{index}.rounds": 2 for index in (0, *range(2, 7))}  # 1 has one round
+    reduced = {f"algorithm.{index}.rounds": 2 for index in (0, *range(2, 8))}  # 1 has one round
     reduced |= {"teacher.max_steps": 5, "student.max_steps": 5, "run.output_dir": str(tmp_path)}
     reduced |= {"clients.count": 2, "teacher.override": [], "data.transfer.max_samples": 60}
     results = fedkd.sweep("compare-algorithms", {"clients.partition.alpha": [1.0]}, reduced)
     names = {"anchored", "knot-paper", "fedmd", "ds-fl", "fd", "fedproto", "co-training"}
-    names.add("local-only")
+    names |= {"local-only", "no-exchange"}
     assert set(results.table.name) == names | {"centralized"}
     panels = results.plot().axes
     assert {line.get_label() for panel in panels for line in panel.lines} == names
-    (line,) = (line for line in panels[2].lines if line.get_label() == "fd")
+    (line,) = (line for line in panels[3].lines if line.get_label() == "fd")
     means = results.history.query("name == 'fd'").groupby("round").client_all_accuracy.mean()
     np.testing.assert_allclose(line.get_ydata(), means)
     capsys.readouterr()

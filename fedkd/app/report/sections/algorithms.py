@@ -22,8 +22,8 @@ from fedkd.app.report.summary import LOCAL_BASELINE
 from fedkd.callbacks import RoundMetrics
 from fedkd.results.seed_result import SeedResult
 
-_COLORS = (BLUE, ORANGE, "#2a9d6f", "#cc5599", "#8a6fd1", "#3fb0cf", "#a0793d")
-_MARKERS = "os^Dv"  # Their number is coprime to that of the colors, which gives 35 styles.
+_COLORS = (BLUE, ORANGE, "#2a9d6f", "#cc5599", "#8a6fd1", "#3fb0cf", "#a0793d", "#d04040")
+_MARKERS = "os^Dv"  # Their number is coprime to that of the colors, which gives 40 styles.
 _MAX_MARKERS = 12
 _PANEL_SIZE = 2.6  # inches
 _CAPTION = (
@@ -59,7 +59,7 @@ def algorithms_section(results: Sequence[SeedResult]) -> str:
     comparison = Comparison.of(results)
     return render_template(
         "sections/algorithms.html",
-        header=HEADER,
+        header=list(HEADER),
         rows=[row.cells() for row in comparison.rows],
         text_columns=1,
         legend=LEGEND,
