@@ -69,7 +69,7 @@ def test_students_of_a_plugin_are_scored_in_their_rounds(tmp_path):
     scenario = skewed_digits(tmp_path, {"name": "sharpen", "epochs": 3}, method="cross-entropy")
     result = fedkd.run(scenario, {"run.baselines": False})
     (run,) = result.seeds
-    students = [run.at_round(1).student("cross-entropy"), run.root / "student"]
+    students = [run.at_round(1).student("sharpen"), run.root / "student"]
     assert result.history["round"].tolist() == [1, 2]
     np.testing.assert_allclose(result.history.student_accuracy, accuracies(run, students)[:, 1])
 
