@@ -7,13 +7,13 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from flwr.app import Context, Message
+from flwr.app import ConfigRecord, Context, Message
 from flwr.clientapp import ClientApp
 
 from fedkd._utils.gradient_steps import log_steps
 from fedkd.errors import FedkdError
 from fedkd.federation.misbehavior import read_misbehavior
-from fedkd.federation.protocol.messages import ROUND, parse_request, read_refusal
+from fedkd.federation.protocol.messages import REQUEST, ROUND, read_refusal
 from fedkd.federation.requests import STEP
 
 from ..app import app as honest_app
@@ -37,8 +37,8 @@ class SimulatedClientApp(ClientApp):
             return honest_app(message, context)
         if message.metadata.message_type != STEP:
             return self._reply(message, context, folder)
-        fields = parse_request(message.content)
-        work = f"{fields.get('step')}/{fields.get(ROUND, 0)}/{folder.name}"
+        fields = message.content.config_records.get(REQUEST, ConfigRecord())  # not yet validated
+        work = f"{fields.get('step')!s}/{fields.get(ROUND, 0)!s}/{folder.name}"
         with log_steps(folder.parents[1], "clients", work):
             return self._reply(message, context, folder)
 

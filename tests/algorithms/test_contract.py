@@ -54,6 +54,7 @@ BUILT_IN = [
     (partial(published, "ds-fl"), {"masked"}),
     (partial(without_student, "fd"), {"masked"}),
     (partial(without_student, "fedproto"), {"masked"}),
+    (partial(without_student, "no-exchange"), {"masked"}),
 ]
 
 

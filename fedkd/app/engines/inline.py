@@ -12,6 +12,7 @@ from flwr.app import Context, Error, Message, RecordDict
 from flwr.clientapp import ClientApp
 from flwr.serverapp import Grid
 
+from fedkd._utils.gradient_steps import StepCounter, use_counter
 from fedkd._utils.heartbeat import ACTIVITY
 from fedkd.app.engines.apps import simulated_client_app
 from fedkd.federation._flower.process_state import Run, set_identity, set_message_id
@@ -180,7 +181,8 @@ def handle_message(
         app = app or simulated_client_app()
     set_identity(context.node_id, _RUN_ID)
     try:
-        reply = app(message, context)
+        with use_counter(StepCounter()):  # The server in this process must not count these steps.
+            reply = app(message, context)
     except Exception as error:
         reply = Message(Error(_CLIENT_EXCEPTION, type(error).__name__), reply_to=message)
     finally:

@@ -110,13 +110,12 @@ class RunResults:
     def client_metrics(self) -> pd.DataFrame:
         """A DataFrame with one row for each of ``client_models``.
 
-        ``own_accuracy`` is on that client's ``num_test`` test samples, and ``accuracy`` on those of
-        all clients.
+        ``own_accuracy`` is on that client's test data, and ``accuracy`` on that of all clients.
         """
         import pandas as pd  # noqa: PLC0415  # slow to import
 
-        scores = self.client_models.score()
-        return self._labeled(pd.DataFrame.from_dict(scores, orient="index").rename_axis("client"))
+        scores = pd.DataFrame.from_dict(self.client_models.score(), orient="index")
+        return self._labeled(scores.filter(like="accuracy").rename_axis("client"))
 
     def load_models(self) -> None:
         """Load the models now, before a variable that a module factory reads can change."""

@@ -54,12 +54,12 @@ def descend(num_steps):
     return {f"after_{num_steps}": weight.detach().numpy()}
 
 
-class TeachersThenSteps(Algorithm):
+class LateSteps(Algorithm):
     """A round of independent teachers, and then two in which the clients echo the student."""
 
     has_student = True
     uses_teachers = True
-    name: Literal["teachers-then-steps"] = "teachers-then-steps"
+    name: Literal["late-steps"] = "late-steps"
 
     def schedule(self, facts):
         yield from teacher_steps(facts)

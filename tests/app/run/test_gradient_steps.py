@@ -153,12 +153,12 @@ def test_steps_of_dp_sgd_are_those_of_its_optimizer(tmp_path, monkeypatch):
     monkeypatch.setattr(sgd, "sgd", lambda *a, **k: calls.append(update(*a, **k)))
     settings = table_scenario(tmp_path, {"model": "mlp", "hidden_sizes": []})
     changes = {"data.transfer": {"from": "train", "max_samples": 60}, "run.baselines": False}
-    changes |= {"privacy.epsilon": 8, "privacy.mechanism": "dp-sgd"}
+    changes |= {"privacy.epsilon": 8, "privacy.mechanism.name": "dp-sgd"}
     assert steps_of(fedkd.run(settings, changes))[0] == len(calls) > 0
 
 
 def test_rounds_include_a_plugins_own_steps_after_its_teachers(tmp_path):
-    result = fedkd.run(scenario(tmp_path, {"name": "teachers-then-steps"}, teacher=SHORT))
+    result = fedkd.run(scenario(tmp_path, {"name": "late-steps"}, teacher=SHORT))
     assert result.table.rounds.iloc[0] == 1 + 2
 
 

@@ -65,8 +65,7 @@ def test_columns_are_the_scores_of_the_saved_models(mixed, history, name, has_st
         expected[0] = accuracies(run, [run.root / "student"])[0, 1]
     if model_dir:
         expected[1:] = accuracies(run, left_models(run, model_dir)).mean(axis=0)
-        clients = mixed.experiment(name).client_metrics[["own_accuracy", "accuracy"]]
-        np.testing.assert_allclose(clients.mean(), expected[1:])
+        np.testing.assert_allclose(mixed.experiment(name).client_metrics.mean(), expected[1:])
     np.testing.assert_allclose(mixed.table.loc[name, COLUMNS], expected)
     np.testing.assert_allclose(mixed.metrics.accuracy.get(name, np.nan), expected[0])
     curve = mixed.history[mixed.history.name == name]
