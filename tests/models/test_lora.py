@@ -24,8 +24,8 @@ from fedkd.models.serialization import read_weights, write_weights
 from fedkd.models.training.trainer import predict_proba
 from tests.errors import raises
 
+from .checkpoints import TEXTS, write_base
 from .conftest import LABELS
-from .test_shipping import TEXTS, write_base
 
 
 def save_trained(settings: Transformer, folder, seed: int):

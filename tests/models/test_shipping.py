@@ -13,7 +13,7 @@ import torch
 import transformers as hf
 
 import fedkd
-from fedkd._utils.files import read_json, write_json
+from fedkd._utils.files import write_json
 from fedkd.app.run.calibrate import calibrate_student
 from fedkd.app.run.task_type import task_from_student
 from fedkd.calibration import Calibration
@@ -21,7 +21,6 @@ from fedkd.distillation.classifier import TrainedClassifier
 from fedkd.errors import ModelError
 from fedkd.models.bow.model import BagOfWords
 from fedkd.models.determinism import fork_rng
-from fedkd.models.hf.tokenization import train_tokenizer
 from fedkd.models.hf.transformer import Transformer
 from fedkd.models.output_layout import OutputLayout
 from fedkd.models.personalization.blend import Blend
@@ -32,7 +31,8 @@ from fedkd.models.subclass_head import MarginalizedClassifier
 from fedkd.models.training.trainer import predict_proba
 from tests.errors import raises
 from tests.hub import DISTILBERT, MINILM, from_hub
-from tests.models.families import BASE_CONFIG, FAMILIES
+from tests.models.checkpoints import write_base
+from tests.models.families import FAMILIES
 
 from .conftest import LABELS, sentences
 
@@ -40,15 +40,6 @@ TEXTS, Y_TRUE = sentences(60)
 PROBES = [*TEXTS[:6], " ".join(TEXTS * 2), "a [SEP] box </s> 漢字"]
 TOLERANCE = 1e-3
 pytestmark = pytest.mark.filterwarnings("ignore:.*texts truncated")
-CONFIGS = FAMILIES | {
-    "mpnet": BASE_CONFIG,
-    "bart": {
-        "d_model": 32,
-        "encoder_layers": 1,
-        "decoder_layers": 1,
-        "max_position_embeddings": 40,
-    },
-}
 WITHOUT_FEDKD = """
 import json, sys
 sys.modules["fedkd"] = None  # makes every import of fedkd fail
@@ -59,25 +50,6 @@ exec(code, scope := {})
 onnx = [dict(zip(scope["labels"], row)) for row in scope["probabilities"].tolist()]
 print(json.dumps([[{x["label"]: x["score"] for x in row} for row in answers], onnx]))
 """
-
-
-def write_base(folder: Path, family: str, pooling: str | None = None) -> str:
-    """Save a tiny checkpoint, whose tokenizer has none of the settings that training assumes."""
-    tokenizer = train_tokenizer(TEXTS, 300, 10**6)
-    tokens = {"pad_token_id": tokenizer.pad_token_id, "eos_token_id": tokenizer.sep_token_id}
-    config = hf.AutoConfig.for_model(family, vocab_size=len(tokenizer), **tokens, **CONFIGS[family])
-    with fork_rng(3):
-        hf.AutoModel.from_config(config).save_pretrained(folder)
-    tokenizer.save_pretrained(folder)
-    settings = read_json(folder / "tokenizer_config.json")
-    settings["padding_side"] = "right" if family == "xlnet" else "left"
-    settings["truncation_side"] = "left"
-    settings["model_input_names"] = ["input_ids", "token_type_ids", "attention_mask"]
-    write_json(folder / "tokenizer_config.json", settings)
-    if pooling:
-        settings = {"embedding_dimension": 32, "pooling_mode": pooling}
-        write_json(folder / "1_Pooling/config.json", settings)
-    return str(folder)
 
 
 def random_student(folder: Path, family: str, pooling: str | None = None, size=3, **settings):
