@@ -57,8 +57,7 @@ def descend(num_steps):
 class LateSteps(Algorithm):
     """A round of independent teachers, and then two in which the clients echo the student."""
 
-    has_student = True
-    uses_teachers = True
+    student_source = "teachers"
     name: Literal["late-steps"] = "late-steps"
 
     def schedule(self, facts):
