@@ -33,7 +33,7 @@ def main(grid: Grid, context: Context) -> None:
     """Run the scenario and seed given in the Flower run config.
 
     ``run-folder`` points to a prepared run directory. If it is unset, as with a plain ``flwr run``,
-    the directory is prepared here.
+    the directory is prepared here. A simulation that caches the run sets ``finish`` to false.
     """
     config = context.run_config
     seed = int(str(config["seed"]))
@@ -61,7 +61,7 @@ def main(grid: Grid, context: Context) -> None:
             return
         num_old_events = sum(1 for _ in folder.records("events"))
         try:
-            run_seed(grid, scenario.plan, seed, folder)
+            run_seed(grid, scenario.plan, seed, folder, finish=bool(config.get("finish", True)))
         except QuorumError as error:
             for reason in failure_reasons(folder, num_old_events):
                 error.add_hint(reason)

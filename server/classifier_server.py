@@ -56,7 +56,6 @@ from .context import RunContext
 from .evaluation.agreement import evaluate_agreement
 from .evaluation.classifier_scores import evaluate_classifiers
 from .evaluation.client_evaluation import evaluate_on_clients
-from .evaluation.result_file import add_rows, link_students
 from .round_aggregate import RoundAggregate, RoundOutcome, require_one_method
 from .round_collector import RoundCollector
 from .runtime import GridFederation
@@ -287,9 +286,8 @@ class ClassificationServer:
         if plan.sampling and self.queries.generator is not None:
             inputs = (context.test if has_test_set else context.transfer).inputs
             baselines |= {GENERATOR_BASELINE: self.queries.classify(inputs)}
-        others = link_students(history[-1].folder)
         evaluate = evaluate_classifiers if has_test_set else evaluate_agreement
-        return add_rows(evaluate(context, history, self.space, baselines, evaluation), others, plan)
+        return evaluate(context, history, self.space, baselines, evaluation)
 
 
 def _agreement_samples(context: RunContext) -> range:

@@ -14,12 +14,16 @@ from fedkd._utils.files import write_text
 from fedkd.federation.plan import Plan, TopicPlan
 from fedkd.federation.progress import observer_of
 from fedkd.federation.run_directory import RunDirectory
+from fedkd.results.seed_result import read_result
 
 from .context import Context
 from .evaluation.result_file import link_main_student, write_result
+from .evaluation.scenario_result import complete_result
 
 
-def run_seed(grid: Grid, plan: Plan | TopicPlan, seed: int, folder: RunDirectory) -> None:
+def run_seed(
+    grid: Grid, plan: Plan | TopicPlan, seed: int, folder: RunDirectory, *, finish: bool = True
+) -> None:
     """Run one seed in a prepared run directory, resuming if it was interrupted.
 
     Args:
@@ -27,6 +31,7 @@ def run_seed(grid: Grid, plan: Plan | TopicPlan, seed: int, folder: RunDirectory
         plan: The settings of the run.
         seed: Seed of the run.
         folder: Run directory of this seed.
+        finish: If false, the caller calls :func:`finish_seed`, after it has cached the experiment.
 
     Raises:
         DataError: If an earlier version began the run with another protocol.
@@ -44,7 +49,15 @@ def run_seed(grid: Grid, plan: Plan | TopicPlan, seed: int, folder: RunDirectory
         result = run_topics(context)
     observer_of(folder).on_run_end()
     write_result(result, context)
+    result.folder.link_round()
+    if finish:
+        finish_seed(plan, folder)
+
+
+def finish_seed(plan: Plan | TopicPlan, folder: RunDirectory) -> None:
+    """Add the rest of the scenario to an experiment's own result, and mark its run as done."""
+    result = complete_result(read_result(folder), plan)
+    result.write()
     if plan.has_student:
         link_main_student(folder, next(iter(result.methods)))
-        result.folder.link_round()
     write_text(folder.root / "DONE", "")

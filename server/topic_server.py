@@ -15,12 +15,12 @@ from fedkd.topics.topic_model import TopicModel
 
 from .algorithm_outputs import call_server_function
 from .context import TopicContext
-from .evaluation.result_file import link_students, student_hash
+from .evaluation.result_file import student_hash
 from .runtime import GridFederation
 
 
 def run_topics(context: TopicContext) -> SeedResult:
-    """Call a topic algorithm, and return the scores of its models and of other experiments'.
+    """Call a topic algorithm, and return the scores of its models.
 
     Raises:
         ScenarioError: If its server function does not return the models that it has announced.
@@ -42,10 +42,6 @@ def run_topics(context: TopicContext) -> SeedResult:
     for name in names:
         models[name].save(folder.student(name))
         scores[name] = scorer.score(models[name])
-    others = link_students(folder)
-    for name in context.plan.listed_rows:
-        if name in others:
-            scores[name] = dict(others[name].methods[name])
     return SeedResult(
         folder,
         context.seed,

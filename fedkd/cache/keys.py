@@ -11,6 +11,7 @@ import re
 import sys
 import sysconfig
 from abc import ABC, abstractmethod
+from collections.abc import Iterable, Iterator
 from dataclasses import is_dataclass
 from functools import cache
 from pathlib import Path
@@ -31,6 +32,7 @@ _LIBRARIES = ("torch", "numpy", "scipy", "scikit_learn", "numba", "opacus")
 _HF_LIBRARIES = ("transformers", "tokenizers", "sentence_transformers", "peft")
 _IMAGE_LIBRARIES = ("pillow", "timm", "torchvision")
 _PACKAGE = BUNDLED_DIR.parent
+_IMPORT = re.compile(r"^\s*(?:from|import) (\.*)([\w.]*)", re.MULTILINE)
 
 
 class Digestible(ABC):
@@ -96,8 +98,7 @@ def _describe(value: Any) -> object:  # noqa: PLR0911  # one return per type
     if isinstance(value, Path):
         return hash_directory(fetch(value), "")
     if isinstance(value, ModuleType):
-        # After an edit, this process may be running either version.
-        return [(_first_hash(file), hash_file(file)) for file in source_files(value)]
+        return source_hashes(source_files(value))
     if isinstance(value, BaseModel):
         kind = type(value)
         files = list(getattr(value, "files", tuple)())
@@ -123,6 +124,11 @@ def _describe(value: Any) -> object:  # noqa: PLR0911  # one return per type
 _first_hash = cache(hash_file)
 
 
+def source_hashes(files: Iterable[Path]) -> list[tuple[str, str]]:
+    """Hash each file as this process first saw it, and as it is now, since it may run either."""
+    return [(_first_hash(file), hash_file(file)) for file in files]
+
+
 def source_files(root: ModuleType) -> list[Path]:
     """List a module's file and those it imports, except from fedkd and other installed packages."""
     modules = [root]
@@ -130,7 +136,7 @@ def source_files(root: ModuleType) -> list[Path]:
     for module in modules:
         file = Path(vars(module).get("__file__") or "")
         package = module.__name__.partition(".")[0]
-        installed = "-packages/" in str(file) or file.is_relative_to(sysconfig.get_path("stdlib"))
+        installed = _is_installed(file)
         is_library = package == "fedkd" or (installed and not root.__name__.startswith(package))
         if not is_library and file.is_file():
             files.append(file)
@@ -139,7 +145,26 @@ def source_files(root: ModuleType) -> list[Path]:
             names = [f"{module.__package__}{n}" if n[0] == "." else n for n in names]
             used = [*map(inspect.getmodule, vars(module).values()), *map(sys.modules.get, names)]
             modules += [other for other in dict.fromkeys(used) if other and other not in modules]
-    return files
+    for file in files:  # A function may import a module that has not been loaded yet.
+        files += [other for other in dict.fromkeys(_imported_files(file)) if other not in files]
+    return files[:1] + sorted(files[1:])
+
+
+def _imported_files(file: Path) -> Iterator[Path]:
+    """Yield the user's modules that a file's import statements name, and all of such a package."""
+    folders = [
+        folder for folder in map(Path.absolute, map(Path, sys.path)) if not _is_installed(folder)
+    ]
+    for dots, name in _IMPORT.findall(file.read_text(errors="ignore")):
+        if name.partition(".")[0] == "fedkd":
+            continue
+        for folder in [file.parents[len(dots) - 1]] if dots else folders:
+            path = folder.joinpath(*name.split("."))
+            yield from filter(Path.is_file, [Path(f"{path}.py"), *path.glob("*.py")])
+
+
+def _is_installed(path: Path) -> bool:
+    return "-packages/" in f"{path}/" or path.is_relative_to(sysconfig.get_path("stdlib"))
 
 
 def function_files(name: str, key: str) -> list[Path]:

@@ -71,7 +71,7 @@ class StageCache:
         entry = fetch(self.root / stage / f"{key}.zip") if self.shares_stages else None
         with file_lock(entry.with_suffix(".lock")) if entry else nullcontext():
             shutil.rmtree(paths[0], ignore_errors=True)
-            found = _restore(entry, folder) if entry else None
+            found = restore_entry(entry, folder) if entry else None
             if found is None:
                 devices: set[str] = set()
                 USED_DEVICES.set(devices)
@@ -79,7 +79,7 @@ class StageCache:
                 found["devices"] = sorted(devices)
                 found["files"] = [str(f.relative_to(folder)) for f in list_files(paths).values()]
                 if entry:
-                    _store(entry, folder, found)
+                    store_entry(entry, folder, found)
         with atomic_open(stamp) as file:
             file.write(json.dumps(found).encode())
         for path in (*paths, stamp):
@@ -99,13 +99,15 @@ def read_stamps(folder: Path, within: str = "**") -> list[dict[str, Any]]:
     return list(filter(None, map(read_json_or_none, folder.glob(f"{within}/{STAMPS_DIR}/*.json"))))
 
 
-def _restore(entry: Path, folder: Path) -> dict[str, Any] | None:
+def restore_entry(entry: Path, folder: Path) -> dict[str, Any] | None:
+    """Copy an entry's files to ``folder`` and return its metadata, or None if it is unusable."""
     try:
         with ZipFile(entry) as archive:
             found: dict[str, Any] = json.loads(archive.read(_METADATA))
             if found["key"] != entry.stem or archive.testzip():
                 raise ValueError("checksum mismatch")
-            archive.extractall(folder, found["files"])
+            for member in archive.infolist()[1:]:  # after the metadata
+                Path(archive.extract(member, folder)).chmod(member.external_attr >> 16 & 0o777)
     except FileNotFoundError:
         return None
     except Exception as error:  # corrupt archives raise many different exception types
@@ -114,7 +116,8 @@ def _restore(entry: Path, folder: Path) -> dict[str, Any] | None:
     return found | {"reused": True}
 
 
-def _store(entry: Path, folder: Path, metadata: dict[str, Any]) -> None:
+def store_entry(entry: Path, folder: Path, metadata: dict[str, Any]) -> None:
+    """Archive ``metadata``, which has the entry's "key", and the "files" that it lists."""
     # Teachers are derived from private data, so only the owner may read them.
     with atomic_open(entry, 0o600) as file, ZipFile(file, "w") as archive:
         archive.writestr(_METADATA, json.dumps(metadata))

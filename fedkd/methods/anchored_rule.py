@@ -76,7 +76,7 @@ class AggregationRule:
                 f"{largest} has over half of the weight, so {self.method.key!r} follows it alone. "
                 "To give each client one vote, set the method's `weights = 'uniform'`."
             )
-            yield Notice(text, code="dominant_client", clients=[largest])
+            yield Notice(text, code="dominant_client", clients=[largest], method=self.method.key)
 
     def trusted(self, clients: Iterable[str]) -> list[str]:
         """Return the clients that ``robust = "agreement"`` has kept, or all without that setting.

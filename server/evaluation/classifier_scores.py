@@ -29,20 +29,26 @@ from fedkd.errors import Notice
 from fedkd.federation.privacy.secure_aggregation.masking import AGGREGATE_NAME
 from fedkd.federation.protocol.prediction_reader import TeacherPredictions
 from fedkd.federation.run_directory import RunDirectory
-from fedkd.methods import parse_methods
-from fedkd.metrics.bootstrap import compute_bootstrap_errors, make_bootstrap
+from fedkd.methods import Method
+from fedkd.metrics.bootstrap import (
+    PAIRED_BOOTSTRAP_ERROR,
+    BayesianBootstrap,
+    compute_bootstrap_errors,
+    make_bootstrap,
+)
 from fedkd.metrics.chance import check_against_constant
 from fedkd.metrics.scores import (
     compute_scores,
     decision_scores,
     distillation_gap,
+    get_baseline_method,
     per_class_scores,
     regression_scores,
     score_by_client,
 )
 from fedkd.metrics.sharpness import CONTROL_PREFIX, match_entropy, mean_entropy
 from fedkd.metrics.site_scores import CountError, count_errors_by_site
-from fedkd.results.seed_result import SeedResult
+from fedkd.results.seed_result import SeedResult, load_labels
 from fedkd.students.student_trainer import ROUND_OUTPUTS_FILE, read_test_probabilities
 from fedkd.transport.ground_cost import LabelSpace
 
@@ -75,9 +81,7 @@ def evaluate_classifiers(
     outcome = history[-1]
     folder = outcome.folder
     replies = outcome.replies
-    listed = parse_methods(context.plan.listed_methods)  # with those of the other experiments
-    trained = {method.key: read_test_probabilities(folder, method.key) for method in listed}
-    students = trained | sharpness_controls(replace(outcome, methods=listed, students=trained))
+    students = {m.key: read_test_probabilities(folder, m.key) for m in outcome.methods}
     teachers = teacher_prediction_loaders(replies.test)
     baselines: dict[str, FloatArray] = {**ensemble_predictions(replies.test, teachers)}
     mean = baselines.get("teachers-mean")
@@ -90,11 +94,8 @@ def evaluate_classifiers(
         baselines["ensemble"] = ensemble
     truth = read_arrays(folder.test_labels)
     y_true = truth["test"].astype(np.int64)
-    owner = truth["client"].astype(np.int64)
-    annotations = folder.test_annotations()
-    names = list(context.clients)
-    rules = {key: DecisionRule.load(folder.student(key)) for key in trained}
-    positive = rules[outcome.methods[0].key].positive
+    main = outcome.methods[0].key
+    positive = DecisionRule.load(folder.student(main)).positive
     predictions = LazyMapping[FloatArray](  # Only one teacher is in memory at a time.
         {
             **{key: probs.view for key, probs in students.items()},
@@ -102,57 +103,115 @@ def evaluate_classifiers(
             **{key: probs.view for key, probs in baselines.items()},
         }
     )
-    metrics = {
-        key: score_by_client(
-            probs.astype(np.float64),
-            y_true,
-            owner,
-            _scored_clients(key, names),
-            cost=space.cost,
-            coordinates=space.coordinates,
-            target=annotations.get("target"),
-            positive=positive,
-        )
-        for key, probs in predictions.items()
-    }
+    metrics, per_class, bootstrap = _score_models(folder, predictions, main, space, positive)
     for key, probs in outcome.ensembles.items():
         metrics[key] |= distillation_gap(probs, students[key], y_true)
-    for key, probs in {**students, **baselines}.items():
-        metrics[key] |= decision_scores(probs, y_true, space.cost, rules.get(key))
-    bootstrap = make_bootstrap(
-        y_true, space.cost, space.coordinates, positive=positive, **annotations
-    )
-    for key, errors in compute_bootstrap_errors(predictions, list(students), bootstrap).items():
-        metrics[key] |= errors
     notices = check_against_constant(outcome.students, baselines, metrics, bootstrap)
     write_labels(folder, space)
-    plotted = predictions if len(names) <= MAX_PAIRWISE_CLIENTS else {**students, **baselines}
-    saved = {
-        f"probs/{key}": probs.astype(folder.predictions_dtype) for key, probs in plotted.items()
-    }
-    write_arrays(
-        folder.predictions_file, {"y_true": y_true, "client": owner, **annotations, **saved}
-    )
+    has_few_clients = len(context.clients) <= MAX_PAIRWISE_CLIENTS
+    saved = _as_stored(folder, predictions if has_few_clients else {**students, **baselines})
+    labels = {"y_true": y_true, "client": truth["client"].astype(np.int64)}
+    write_arrays(folder.predictions_file, {**labels, **folder.test_annotations(), **saved})
     return SeedResult(
         folder=folder,
         seed=context.seed,
         methods={key: metrics[key] for key in students},
         baselines={key: metrics[key] for key in (*teachers, *baselines)},
-        per_class={
-            key: per_class_scores(y_true, probs.argmax(axis=1), context.manifest.class_names)
-            for key, probs in predictions.items()
-        },
+        per_class=per_class,
         clients=client_metrics(history, client_evaluation),
         hashes=result_hashes(outcome),
         calibration=describe_calibration(outcome),
-        count_errors=_count_errors(context, students[outcome.methods[0].key], truth, positive),
+        count_errors=_count_errors(context, students[main], truth, positive),
         warnings=(*space.warnings, *notices),
         positive=positive,
         rounds=describe_rounds(history, folder, space),
-        client_evaluation=(
-            client_evaluation.describe(outcome.methods[0].key) if client_evaluation else {}
-        ),
+        client_evaluation=client_evaluation.describe(main) if client_evaluation else {},
     )
+
+
+def compare_students(result: SeedResult, methods: Sequence[Method]) -> SeedResult:
+    """Add the controls of several students, and pair all intervals with those of one student.
+
+    This reads only files, so the students can come from any experiment or from the cache.
+
+    Args:
+        result: The result of :func:`evaluate_classifiers`, with the rows of all ``methods``.
+        methods: The methods whose students are in the result's directory, or linked into it.
+    """
+    folder = result.folder
+    space = load_labels([result])
+    assert space is not None
+    students = {method.key: read_test_probabilities(folder, method.key) for method in methods}
+    students |= sharpness_controls(methods, students, folder)
+    arrays = read_arrays(folder.predictions_file) | _as_stored(folder, students)
+    reference = get_baseline_method(list(students))
+    # So far, the baselines' intervals are paired with those of the first student.
+    unpaired = () if reference == methods[0].key else tuple(result.baselines)
+    stored = {key: arrays[f"probs/{key}"] for key in unpaired if f"probs/{key}" in arrays}
+    models = {**students, **{key: probs.astype(np.float64) for key, probs in stored.items()}}
+    metrics, per_class, _ = _score_models(folder, models, reference, space, result.positive)
+    baselines = dict(result.baselines)
+    for key in unpaired:
+        paired = metrics[key][PAIRED_BOOTSTRAP_ERROR] if key in stored else {}
+        baselines[key] = {**baselines[key], PAIRED_BOOTSTRAP_ERROR: paired}
+    write_arrays(folder.predictions_file, arrays)
+    return replace(
+        result,
+        methods={key: {**result.methods.get(key, {}), **metrics[key]} for key in students},
+        baselines=baselines,
+        per_class={**{key: per_class[key] for key in students}, **result.per_class},
+    )
+
+
+def _score_models(
+    folder: RunDirectory,
+    predictions: Mapping[str, FloatArray],
+    reference: str,
+    space: LabelSpace,
+    positive: int,
+) -> tuple[dict[str, dict[str, Any]], dict[str, Any], BayesianBootstrap]:
+    """Return each model's test metrics, its scores per class, and the bootstrap of the test set.
+
+    Args:
+        folder: The directory with the test labels and the students.
+        predictions: Test probabilities by name, each of shape (num_samples, num_classes).
+        reference: The model with whose intervals those of the others are paired.
+        space: The classes and the ground cost for the metrics.
+        positive: Index of the positive class, if there are two classes.
+    """
+    truth = read_arrays(folder.test_labels)
+    y_true = truth["test"].astype(np.int64)
+    annotations = folder.test_annotations()
+    manifest = folder.read_manifest()
+    bootstrap = make_bootstrap(
+        y_true, space.cost, space.coordinates, positive=positive, **annotations
+    )
+    errors = compute_bootstrap_errors(predictions, [reference], bootstrap)
+    metrics = {}
+    per_class = {}
+    for key, probs in predictions.items():
+        metrics[key] = score_by_client(
+            probs.astype(np.float64),
+            y_true,
+            truth["client"].astype(np.int64),
+            _scored_clients(key, list(manifest.clients)),
+            cost=space.cost,
+            coordinates=space.coordinates,
+            target=annotations.get("target"),
+            positive=positive,
+        )
+        if not key.startswith("teacher/"):
+            student = folder.student(key)
+            rule = DecisionRule.load(student) if student.is_dir() else None
+            metrics[key] |= decision_scores(probs, y_true, space.cost, rule)
+        metrics[key] |= errors[key]
+        per_class[key] = per_class_scores(y_true, probs.argmax(axis=1), manifest.class_names)
+    return metrics, per_class, bootstrap
+
+
+def _as_stored(folder: RunDirectory, models: Mapping[str, FloatArray]) -> dict[str, Any]:
+    """Convert test probabilities by name to the arrays of ``predictions.npz``."""
+    return {f"probs/{key}": probs.astype(folder.predictions_dtype) for key, probs in models.items()}
 
 
 def _count_errors(
@@ -343,15 +402,15 @@ def ensemble_predictions(
     }
 
 
-def sharpness_controls(outcome: RoundOutcome) -> dict[str, Float64Array]:
+def sharpness_controls(
+    methods: Sequence[Method], students: Mapping[str, Float64Array], folder: RunDirectory
+) -> dict[str, Float64Array]:
     """Return baselines that rescale the cross-entropy student to each KNOT student's entropy.
 
     The exponent γ matches the KNOT student's mean entropy on the test inputs, without using labels,
     so confidence cannot explain any remaining difference. Both students must use the same
     aggregation, and preferably the same weighting.
     """
-    methods = outcome.methods
-    students = outcome.students
     ce_methods = [m for m in methods if m.name == "cross-entropy"]
     controls = {}
     for method in methods:
@@ -361,7 +420,7 @@ def sharpness_controls(outcome: RoundOutcome) -> dict[str, Float64Array]:
             matched, converged = match_entropy(students[key], mean_entropy(students[method.key]))
             if not converged:
                 message = f"The entropy of {key} could not be matched to that of {method.key}."
-                outcome.folder.warn(Notice(message, code="entropy_match_failed"))
+                folder.warn(Notice(message, code="entropy_match_failed"))
             controls[f"{CONTROL_PREFIX}{method.key}"] = matched
     return controls
 

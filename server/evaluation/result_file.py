@@ -1,14 +1,12 @@
 """Task-independent parts of a result: communication, timings and student hashes.
 
-:func:`write_result` ends every run, and writes the ``result.json`` that reports read. A scenario
-whose methods need separate runs has several *experiments*. :func:`link_students` and
-:func:`add_rows` merge the other experiments into the first one's result.
+:func:`write_result` writes the ``result.json`` of one experiment. :mod:`.scenario_result` then adds
+what depends on the rest of the scenario.
 """
 
 from __future__ import annotations
 
 import hashlib
-import os
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
@@ -28,9 +26,8 @@ from fedkd.federation.releases.replies import SCALAR_REPLIES
 from fedkd.federation.releases.steps import Sums
 from fedkd.federation.run_directory import RunDirectory
 from fedkd.federation.trust import ships_with_fedkd
-from fedkd.methods import parse_methods
-from fedkd.results.seed_result import SeedResult, read_result
-from fedkd.results.seed_warnings import revise_choices, warning_code
+from fedkd.results.seed_result import SeedResult
+from fedkd.results.seed_warnings import warning_code
 
 from ..context import AnyContext
 from ..requests import parse_round_index
@@ -51,14 +48,9 @@ def write_result(result: SeedResult, context: AnyContext) -> None:
     split = BudgetSplit.read(folder.budget_split)
     if context.is_deployed and not folder.origin.is_file():
         _warn_of_missing_clients(folder, context.clients)
-    warnings = [*result.warnings, *_warnings_of_other_experiments(result), *folder.warnings()]
-    planned = revise_choices(context.plan.choices, warnings)
-    choices = [*planned, *([split.describe()] if split.reason else [])]
     inputs = InputSpec.of(to_inputs(context.transfer.inputs))
     replace(
         result,
-        scenario=context.plan.name,
-        choices=[str(choice) for choice in choices],
         fallbacks=[e["method"] for e in folder.records("events") if e.get("code") == "fell_back"],
         class_names=manifest.class_names,
         num_transfer=manifest.num_transfer,
@@ -82,8 +74,7 @@ def write_result(result: SeedResult, context: AnyContext) -> None:
         has_drafted_schema=inputs.schema_origin == "drafted",
         seconds=stage_seconds(folder),
         devices={stage: ", ".join(d for s, d in used if s == stage) for stage, _ in used},
-        warnings=[*manifest.warnings, *warnings],
-        warning_codes={**manifest.warning_codes, **{w: warning_code(w) for w in warnings}},
+        warning_codes={text: warning_code(text) for text in result.warnings},
     ).write()
 
 
@@ -98,19 +89,6 @@ def _released_contents(context: AnyContext) -> Sequence[str]:
         is_weighted = has_odds or plan.teacher_requests.masks_bias
     entries = context.folder.records("ledger")
     return released_contents(entries, sums, has_client_weights=is_weighted)
-
-
-def _warnings_of_other_experiments(result: SeedResult) -> list[Notice]:
-    """Return the further warnings of the scenario's other experiments, each naming its rows."""
-    folder = result.folder
-    known = {*folder.read_manifest().warnings, *folder.warnings(), *result.warnings}
-    warnings = []
-    for other in map(read_result, folder.other_experiments()):
-        names = other.row_names
-        for text in (text for text in other.warnings if text not in known):
-            prefix = "" if any(name in text for name in names) else f"{', '.join(names)}: "
-            warnings.append(Notice(prefix + text, other.warning_codes.get(text, "")))
-    return list(dict.fromkeys(warnings))
 
 
 def _warn_of_missing_clients(folder: RunDirectory, clients: tuple[str, ...]) -> None:
@@ -171,40 +149,6 @@ def link_main_student(folder: RunDirectory, key: str) -> None:
     link = folder.root / "student"
     if not link.is_symlink():
         link.symlink_to(Path("students") / slugify(key), target_is_directory=True)
-
-
-def link_students(folder: RunDirectory) -> dict[str, SeedResult]:
-    """Link the other experiments' students into ``folder``; return each one's result by its key."""
-    results = map(read_result, folder.other_experiments())
-    by_key = {key: result for result in results for key in result.hashes.get("student", ())}
-    for key, result in by_key.items():
-        link = folder.student(key)
-        if not link.exists():
-            link.symlink_to(os.path.relpath(result.folder.student(key), link.parent))
-    return by_key
-
-
-def add_rows(result: SeedResult, others: dict[str, SeedResult], plan: Plan) -> SeedResult:
-    """Add the other experiments' methods to a result, in the scenario's order.
-
-    ``others`` comes from :func:`link_students`. If both have a score for a student, that of
-    ``result`` is kept, because it comes from a paired comparison of all students.
-    """
-    methods = dict(result.methods)
-    hashes = dict(result.hashes["student"])
-    calibration = dict(result.calibration)
-    for key, other in others.items():
-        methods[key] = {**other.methods[key], **methods.get(key, {})}
-        hashes[key] = other.hashes["student"][key]
-        calibration[key] = other.calibration[key]
-    keys = [method.key for method in parse_methods(plan.listed_methods)]
-    return replace(
-        result,
-        methods={key: methods[key] for key in keys} | methods,
-        hashes={**result.hashes, "student": {key: hashes[key] for key in keys}},
-        calibration=calibration,
-        unread_steps=plan.unread_steps,
-    )
 
 
 def released_contents(

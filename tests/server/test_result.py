@@ -15,7 +15,6 @@ from server.evaluation.result_file import (
     student_hash,
     traffic_totals,
 )
-from server.round_aggregate import RoundOutcome
 
 
 def test_network_traffic_totals_map_flower_nodes_to_client_names(tmp_path):
@@ -54,8 +53,8 @@ def test_entropy_matched_baseline_uses_cross_entropy_student_with_same_aggregati
     uncorrected = {"aggregation": AggregationConfig(prior_correction="none")}
     methods = (CrossEntropy(), CrossEntropy(**uncorrected), KNOT(), KNOT(**uncorrected))
     students = {m.key: np.eye(4)[[k]] * 0.6 + 0.1 for k, m in enumerate(methods)}
-    outcome = RoundOutcome(RunDirectory(tmp_path), methods, None, None, None, students, {})
-    predicted = {key: int(p.argmax()) for key, p in sharpness_controls(outcome).items()}
+    controls = sharpness_controls(methods, students, RunDirectory(tmp_path))
+    predicted = {key: int(p.argmax()) for key, p in controls.items()}
     assert predicted == {
         "entropy-matched/knot/mixture/size": 0,
         "entropy-matched/knot/mixture/size/prior_correction-none": 1,

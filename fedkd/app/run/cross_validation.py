@@ -25,11 +25,9 @@ from fedkd.app.baselines.site_comparison import compare_sites, predictions_file
 from fedkd.app.prepare.classifier_data import prepare
 from fedkd.app.prepare.folds import split_fold
 from fedkd.app.report.summary import MEAN_BASELINE
-from fedkd.app.run.round_scorer import score_rounds
 from fedkd.app.run.run_files import experiment_folders, write_federation, write_scenario
 from fedkd.app.scenario.config import Scenario
 from fedkd.calibration.decisions import DecisionRule
-from fedkd.callbacks import Callback
 from fedkd.data.clients_config import NATURAL_PARTITIONS
 from fedkd.data.federated_data import split_federation
 from fedkd.errors import FedkdError, Notice
@@ -41,7 +39,7 @@ from fedkd.metrics.site_scores import count_errors_by_site
 from fedkd.pipeline.rounds import Selection
 from fedkd.results.seed_result import SeedResult, read_result
 
-Simulate = Callable[[RunDirectory, int], None]  # runs a prepared directory with a seed
+Simulate = Callable[[Scenario, RunDirectory, int], None]  # runs a prepared experiment with a seed
 
 
 def run_folds(scenario: Scenario, seed: int, simulate: Simulate) -> list[SeedResult]:
@@ -67,8 +65,7 @@ def run_folds(scenario: Scenario, seed: int, simulate: Simulate) -> list[SeedRes
                         write_scenario(directory, tested if directory == folder else experiment)
                         prepared = prepare(experiment, fold_seed, directory, split)
                         write_federation(experiment, fold_seed, prepared, directory)
-                    with score_rounds(experiment, directory, fold_seed, Callback()):
-                        simulate(directory, fold_seed)
+                    simulate(experiment, directory, fold_seed)
                 if tested.run.has_baselines and not has_baselines(tested, folder):
                     add_baselines(tested, fold_seed, folder)
         except FedkdError as error:

@@ -8,7 +8,7 @@ from collections.abc import Iterable
 from fedkd.cache.stages import read_stamps
 from fedkd.federation.run_directory import RunDirectory
 
-_STAGES = ("teachers", "predictions", "students", "baselines")
+_STAGES = ("rows", "teachers", "predictions", "students", "baselines")
 
 
 def describe_reuse(folders: Iterable[RunDirectory]) -> str:

@@ -3,17 +3,19 @@
 from __future__ import annotations
 
 import shutil
+import time
 from collections.abc import Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from functools import partial
 from pathlib import Path
+from typing import Literal
 
 from flwr.app import Context, RecordDict
 from flwr.clientapp import ClientApp
 
 from fedkd._utils.compute_settings import use_runtime
 from fedkd._utils.files import list_files, read_text_or_none, write_text
-from fedkd._utils.progress import LogFunction, label_stages
+from fedkd._utils.progress import LogFunction, label_stages, log_stage
 from fedkd._utils.registry import load_plugins
 from fedkd.app.engines import apps
 from fedkd.app.engines.inline import GridFactory, InlineGrid, MessageHook, UserConfig
@@ -21,19 +23,24 @@ from fedkd.app.engines.placement import client_task_options, plan_placement
 from fedkd.app.report.history import read_history
 from fedkd.app.run.cross_validation import run_folds, score_out_of_fold, write_selections
 from fedkd.app.run.round_scorer import score_rounds
-from fedkd.app.run.run_files import experiment_folders, prepare_run
+from fedkd.app.run.row_cache import train_or_restore
+from fedkd.app.run.run_files import experiment_folders, prepare_run, row_names
 from fedkd.app.run.run_result import RunResults
 from fedkd.app.run.task_type import TaskType, check_execution, check_resumable, get_task
 from fedkd.app.scenario.config import AnyScenario, Scenario
+from fedkd.app.scenario.load import read_scenario
 from fedkd.app.scenario.unused import check_settings_are_used
 from fedkd.cache.keys import code_hash, digest
 from fedkd.callbacks import Callback, CallbackList
+from fedkd.errors import DataError
 from fedkd.federation.run_directory import MODEL_DIR, RunDirectory, lock_run_directory
 from fedkd.federation.tasks import coordinate
 from fedkd.results.seed_result import read_result
 from fedkd.results.stored_settings import read_scenario_values
 
 _NO_CALLBACK = Callback()
+# With "replace", experiments are trained again, and then stored in the cache.
+RowCaching = Literal["off", "reuse", "replace"]
 
 
 def run_scenario(
@@ -50,6 +57,7 @@ def run_scenario(
     Args:
         scenario: Scenario to run.
         fresh: Whether to delete existing results of this configuration instead of resuming.
+            Its rows are then trained again, unless the cause is a changed input that they ignore.
         callbacks: Follow the rounds of each seed, including those that are already complete.
         log: Called with a progress line for each seed.
         on_message: Test hook that observes all messages.
@@ -66,6 +74,8 @@ def run_scenario(
     plan_placement(scenario)
     base = scenario.folder()
     with use_runtime(scenario.run), _remove_if_unused(base), lock_run_directory(base):
+        # `fresh` is also the remedy for a changed input, which only some rows may depend on.
+        cache: RowCaching = "replace" if fresh and not _has_stale_results(scenario) else "reuse"
         if fresh and base.is_dir():
             shutil.rmtree(base)
         check_resumable(scenario)
@@ -78,10 +88,19 @@ def run_scenario(
             _replay(scenario, seed, callback)
         if pending:
             with open_engine(scenario, on_message, client_app) as grid_for:
-                calls = [(scenario, seed, grid_for, log, callback) for seed in pending]
-                list(coordinate(_finish_seed, calls))
+                finish = partial(_finish_seed, log=log, callback=callback, cache=cache)
+                list(coordinate(finish, [(scenario, seed, grid_for) for seed in pending]))
         report = _update_report(task, base)
         return RunResults(base, tuple(folders), report, reused)
+
+
+def _has_stale_results(scenario: AnyScenario) -> bool:
+    """Return whether a scenario's inputs have changed since its existing results were made."""
+    try:
+        check_resumable(scenario)
+    except Exception as error:  # The results may be corrupt in any way.
+        return isinstance(error, DataError) and error.code == "inputs_changed"
+    return False
 
 
 @contextmanager
@@ -131,23 +150,33 @@ def _replay(scenario: AnyScenario, seed: int, callback: Callback) -> None:
     callback.on_train_begin(seed)
     first, *others = experiment_folders(scenario, RunDirectory(scenario.folder(seed)))
     for _, folder in (*others, first):
-        for metrics in read_history(folder):
-            callback.on_round_end(metrics)
+        _replay_rounds(folder, callback)
     callback.on_train_end(seed)
 
 
+def _replay_rounds(folder: RunDirectory, callback: Callback) -> None:
+    for metrics in read_history(folder):
+        callback.on_round_end(metrics)
+
+
 def _finish_seed(
-    scenario: AnyScenario, seed: int, grid_for: GridFactory, log: LogFunction, callback: Callback
+    scenario: AnyScenario,
+    seed: int,
+    grid_for: GridFactory,
+    *,
+    log: LogFunction,
+    callback: Callback,
+    cache: RowCaching,
 ) -> None:
     folder = RunDirectory(scenario.folder(seed))
     log(f"seed {seed}: {folder.root}")
     if isinstance(scenario, Scenario) and scenario.data.cv:
         # The folds come first, so that a completed seed never waits for its scores.
         prepare_run(scenario, seed)
-        folds = run_folds(scenario, seed, partial(_simulate, grid_for))
+        folds = run_folds(scenario, seed, partial(_run_experiment, grid_for, cache=cache))
         if scenario.plan.num_folds:
             write_selections(scenario, folder, folds)
-        _train_students(scenario, seed, grid_for, callback)
+        _train_students(scenario, seed, grid_for, callback, cache)
         score_out_of_fold(scenario, folder, folds)
         return
     if (
@@ -155,14 +184,14 @@ def _finish_seed(
         and read_scenario_values(folder.scenario).get("run", {}).get("baselines") is False
     ):
         log("         ran without run.baselines; use --fresh to evaluate the teachers too")
-    _train_students(scenario, seed, grid_for, callback)
+    _train_students(scenario, seed, grid_for, callback, cache)
     if scenario.run.has_baselines:
         with folder.stage("baselines"):
             get_task(scenario).add_baselines(scenario, seed, folder)
 
 
 def _train_students(
-    scenario: AnyScenario, seed: int, grid_for: GridFactory, callback: Callback
+    scenario: AnyScenario, seed: int, grid_for: GridFactory, callback: Callback, cache: RowCaching
 ) -> None:
     folder = RunDirectory(scenario.folder(seed))
     if folder.done:
@@ -170,12 +199,17 @@ def _train_students(
     seeds_overlap = scenario.run.backend == "ray" and len(scenario.seeds) > 1
     callback.on_train_begin(seed)
     with label_stages(f"seed {seed}" if seeds_overlap else ""):
-        run_seed(scenario, seed, grid_for, callback)
+        run_seed(scenario, seed, grid_for, callback, cache=cache)
     callback.on_train_end(seed)
 
 
 def run_seed(
-    scenario: AnyScenario, seed: int, grid_factory: GridFactory, callback: Callback = _NO_CALLBACK
+    scenario: AnyScenario,
+    seed: int,
+    grid_factory: GridFactory,
+    callback: Callback = _NO_CALLBACK,
+    *,
+    cache: RowCaching = "off",
 ) -> RunDirectory:
     """Run the Flower ServerApp for each experiment of one seed, in this thread.
 
@@ -184,16 +218,21 @@ def run_seed(
         seed: Seed of the run.
         grid_factory: Returns the ``Grid`` through which an experiment reaches its clients.
         callback: Receives the rounds.
+        cache: Whether finished experiments go to the cache, and come from it.
     """
     folder = prepare_run(scenario, seed)
-    run_other_experiments(scenario, seed, grid_factory, callback)
-    with score_rounds(scenario.experiments[0], folder, seed, callback):
-        _simulate(grid_factory, folder, seed)
+    run_other_experiments(scenario, seed, grid_factory, callback, cache=cache)
+    _run_experiment(grid_factory, scenario.experiments[0], folder, seed, callback, cache=cache)
     return folder
 
 
 def run_other_experiments(
-    scenario: AnyScenario, seed: int, grid_factory: GridFactory, callback: Callback = _NO_CALLBACK
+    scenario: AnyScenario,
+    seed: int,
+    grid_factory: GridFactory,
+    callback: Callback = _NO_CALLBACK,
+    *,
+    cache: RowCaching = "off",
 ) -> None:
     """Run all experiments of a prepared seed but the first, whose result will include theirs.
 
@@ -202,21 +241,48 @@ def run_other_experiments(
         seed: Seed of the run.
         grid_factory: Returns the ``Grid`` through which an experiment reaches its clients.
         callback: Receives the rounds, including those of completed experiments.
+        cache: Whether finished experiments go to the cache, and come from it.
     """
     for experiment, folder in experiment_folders(scenario, RunDirectory(scenario.folder(seed)))[1:]:
         if folder.done:
-            for metrics in read_history(folder):
-                callback.on_round_end(metrics)
+            _replay_rounds(folder, callback)
             continue
-        with (
-            label_stages(folder.root.parent.name),
-            score_rounds(experiment, folder, seed, callback),
-        ):
-            _simulate(grid_factory, folder, seed)
+        with label_stages(folder.root.parent.name):
+            _run_experiment(grid_factory, experiment, folder, seed, callback, cache=cache)
 
 
-def _simulate(grid_factory: GridFactory, folder: RunDirectory, seed: int) -> None:
-    config: UserConfig = {"seed": seed, "run-folder": str(folder.root.resolve())}
+def _run_experiment(
+    grid_factory: GridFactory,
+    experiment: AnyScenario,
+    folder: RunDirectory,
+    seed: int,
+    callback: Callback = _NO_CALLBACK,
+    *,
+    cache: RowCaching,
+) -> None:
+    """Complete the prepared directory of one experiment, by training or from the cache."""
+
+    def train(**options: bool) -> None:
+        with score_rounds(experiment, folder, seed, callback):
+            _simulate(grid_factory, folder, seed, **options)
+
+    if cache == "off" or folder.done or not folder.cache.shares_stages:
+        train()
+        return
+    start = time.perf_counter()
+    train_alone = partial(train, finish=False)
+    if train_or_restore(experiment, folder, seed, train_alone, fresh=cache == "replace"):
+        names = ", ".join(row_names(experiment))
+        log_stage(f"reused {names} from the cache", time.perf_counter() - start)
+        _replay_rounds(folder, callback)
+    # Like the server, read the stored scenario. That of the first experiment lists all rows.
+    apps.import_app_module("server.run").finish_seed(read_scenario(folder.scenario).plan, folder)
+
+
+def _simulate(
+    grid_factory: GridFactory, folder: RunDirectory, seed: int, *, finish: bool = True
+) -> None:
+    config: UserConfig = {"seed": seed, "run-folder": str(folder.root.resolve()), "finish": finish}
     apps.server_app()(grid_factory(folder, config), Context(1, 1, {}, RecordDict(), dict(config)))
     for model in folder.find_client_models([MODEL_DIR]).values():
         from fedkd.models.module_snapshots import finish_snapshot  # noqa: PLC0415  # slow import

@@ -70,7 +70,7 @@ def check_settings_are_used(scenario: AnyScenario, trials: Sequence[AnyScenario]
     if scenario.sweep and scenario.sweep.varies_algorithm and not trials:
         return
     experiments += tuple(e for t in trials if isinstance(t, Scenario) for e in t.experiments)
-    missing = [_missing_parts(scenario, experiment.plan) for experiment in experiments]
+    missing = [missing_parts(scenario, experiment.plan) for experiment in experiments]
     _refuse(scenario, _common(missing), with_defaults=True)
     unread = [_unread_keys(e.plan) | own for e, own in zip(experiments, missing, strict=True)]
     reasons = _common(unread)
@@ -146,7 +146,7 @@ def _refuse(
         raise ScenarioError.from_errors(errors)
 
 
-def _missing_parts(scenario: Scenario, plan: Plan) -> dict[str, str]:
+def missing_parts(scenario: Scenario, plan: Plan) -> dict[str, str]:
     """Return the keys for the teachers, student or queries that an algorithm does not have."""
     algorithm = plan.algorithm
     if not plan.trains_in_steps:
