@@ -9,7 +9,6 @@ which experiments are the same. Only simulations use this module.
 from __future__ import annotations
 
 import json
-import os
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import replace
@@ -80,10 +79,11 @@ def train_or_restore(
     stamp = {"stage": STAGE, "key": key, "code": code_hash(), "prepared": prepared}
     entry = folder.cache.root / STAGE / f"{key}.zip"
     with file_lock(entry.with_suffix(".lock")):
-        if not (fresh or has_started):
+        if entry.exists() and not (fresh or has_started):
             write_json(root / _STAMP, stamp | {"reused": True})
             if _restore(entry, folder, row_names(experiment)):
                 return True
+            _keep_only(root, prepared)
         write_json(root / _STAMP, stamp)
         train()
         # A run can go on without a client that crashed, which might not happen again.
@@ -119,7 +119,7 @@ def _store(entry: Path, root: Path, prepared: Mapping[str, str], names: list[str
     links = {}
     for name, path in _list_paths(root).items():
         if path.is_symlink():
-            links[name] = os.readlink(path)
+            links[name] = str(path.readlink())
         elif name not in prepared or hash_file(path) != prepared[name]:
             files.append(name)
     # A run that died just before it was done has already linked the other rows' students.

@@ -1,0 +1,274 @@
+"""A finished row is trained once, and never reused after a change that could affect it."""
+
+from __future__ import annotations
+
+import re
+import sys
+from pathlib import Path
+
+import numpy as np
+import pytest
+
+import fedkd
+from fedkd._utils import registry
+from fedkd._utils.files import read_arrays, read_json, read_jsonl
+from fedkd.algorithms import ClientModel
+from fedkd.algorithms.fd import FD as FDAlgorithm  # noqa: N811
+from fedkd.app.audit.run import audit_run
+from fedkd.app.run import row_cache, runner
+from fedkd.cache import keys
+from fedkd.federation.privacy.ledger_comparison import check_ledgers_match, compare_ledgers
+from fedkd.results.seed_result import read_result
+from tests.algorithms.copies import source
+from tests.cache.tiny import TOPICS, VALIDATED_SIZE, tiny, write_data
+
+FD = {"name": "fd", "rounds": 2, "epochs": 1}
+PROTO = {"name": "fedproto", "rounds": 1, "epochs": 1, "dim": 4}
+ANCHORED = {"name": "anchored", "rounds": 2}
+FEDMD = {"name": "fedmd", "rounds": 2, "digest_epochs": 1, "revisit_epochs": 1}
+ONE_SHOT = {"name": "one-shot"}
+BRIEF = {"model": "bow", "num_features": 256, "max_steps": 5}
+STUDENTS = {
+    "teacher": BRIEF,
+    "student": BRIEF,
+    "data.transfer": {"from": "train", "max_samples": 30},
+    "method": "cross-entropy",
+}
+
+
+@pytest.fixture
+def compare(tmp_path, monkeypatch):
+    """Return a function that runs algorithms, and returns the results and the trained rows."""
+    data = write_data(tmp_path / "data.csv", size=VALIDATED_SIZE)
+    simulate = runner._simulate
+
+    def run(algorithms, changes=(), **options):
+        trained = []
+
+        def record(grid_for, folder, seed, **flags):
+            simulate(grid_for, folder, seed, **flags)
+            trained.extend(read_result(folder).methods)
+
+        monkeypatch.setattr(runner, "_simulate", record)
+        scenario = {
+            "data": {"source": data},
+            "clients": {"count": 2},
+            "teacher": {"model": "bow", "num_features": 256, "hidden_size": 4},
+            "algorithm": algorithms,
+            "run": {"output_dir": str(tmp_path / "runs")},
+        }
+        return fedkd.run(scenario, dict(changes), **options), sorted(trained)
+
+    return run
+
+
+def contents(results):
+    """Describe each file of the first seed, without times, stamps and the paths of its scenario."""
+    root = results.seeds[0].root
+    found = {}
+    for file in root.rglob("*"):
+        name = file.relative_to(root).as_posix()
+        if file.is_symlink():
+            found[name] = file.resolve(strict=True).relative_to(root.resolve())
+        elif ".stages" in name or file.name == "scenario.toml":
+            continue
+        elif file.is_dir():
+            found[name] = None
+        elif file.suffix == ".npz":
+            found[name] = {key: array.tobytes() for key, array in read_arrays(file).items()}
+        elif file.suffix == ".jsonl":
+            volatile = ("seconds", "time", "previous", "work")
+            records = read_jsonl(file)
+            found[name] = [{k: v for k, v in r.items() if k not in volatile} for r in records]
+        elif file.name == "result.json":
+            result = read_json(file)
+            found[name] = result | {"seconds": list(result["seconds"])}
+        else:
+            found[name] = file.read_bytes()
+    return found
+
+
+def assert_same_as_trained(compare, monkeypatch, results, algorithms, changes):
+    monkeypatch.setenv("FEDKD_CACHE", str(results.folder.parents[2] / "empty"))
+    reused = contents(results)
+    summary = read_json(results.folder / "summary.json")
+    for experiment in (results.seeds[0], *results.seeds[0].other_experiments()):
+        check_ledgers_match(compare_ledgers(experiment.root))
+    again, _ = compare(algorithms, changes, fresh=True)
+    trained = contents(again)
+    assert reused.keys() == trained.keys()
+    for name, content in trained.items():
+        assert reused[name] == content, name
+    assert summary == read_json(again.folder / "summary.json")
+
+
+def test_only_new_rows_are_trained(compare):
+    first, _ = compare([FD])
+    assert compare([FD, PROTO])[1] == ["fedproto"]
+    assert compare([FD, PROTO | {"weight": 2.0}])[1] == ["fedproto"]
+    assert compare([PROTO])[1] == []
+    assert compare([FD | {"rounds": 3}])[1] == ["fd"]
+    assert compare([PROTO, FD], {"seeds": [0, 1]})[1] == ["fd", "fedproto"]  # of seed 1
+    changes = {"name": "other", "baseline": [{"name": "local-only"}]}
+    last, trained = compare([FD | {"display_name": "mine"}], changes)
+    assert trained == []
+    assert read_result(last.seeds[0]).seconds == read_result(first.seeds[0]).seconds
+    assert read_result(last.seeds[0]).scenario == "other"
+
+
+def test_shared_setting_trains_only_the_rows_that_read_it(compare):
+    compare([FD])
+    assert compare([ONE_SHOT, FD], STUDENTS | {"data.transfer": {}})[1] == ["one-shot"]
+    assert compare([ONE_SHOT, FD], STUDENTS)[1] == ["fd", "one-shot"]  # The clients lose samples.
+    changes = STUDENTS | {"student.max_steps": 6, "teacher.max_steps": 6, "method": "kd"}
+    assert compare([ONE_SHOT, FD], changes)[1] == ["one-shot"]
+    assert compare([ONE_SHOT, FD], STUDENTS | {"teacher.batch_size": 7})[1] == ["fd", "one-shot"]
+
+
+@pytest.mark.slow
+def test_reordered_and_renamed_rows_equal_trained_ones(compare, monkeypatch, capsys):
+    compare([ANCHORED], STUDENTS)  # Its row is "cross-entropy".
+    assert compare([FEDMD, FD, ANCHORED], STUDENTS)[1] == ["fd", "fedmd"]
+    rounds = []
+    callback = type("Rounds", (fedkd.Callback,), {"on_round_end": lambda _, m: rounds.append(m)})
+    algorithms = [FD, ANCHORED, FEDMD | {"display_name": "paper"}]
+    changes = STUDENTS | {"method": ["cross-entropy", "knot"]}
+    capsys.readouterr()
+    results, trained = compare(algorithms, changes, callbacks=[callback()])
+    assert trained == ["anchored/knot/mixture/size"]
+    assert "3/4 rows" in capsys.readouterr().err
+    history = results.history
+    assert sorted((m.name, m.round) for m in rounds) == sorted(
+        zip(history.name, history["round"], strict=True)
+    )
+    assert_same_as_trained(compare, monkeypatch, results, algorithms, changes)
+
+
+@pytest.mark.slow
+def test_reused_run_of_two_methods_can_be_audited_and_redistilled(compare, monkeypatch):
+    changes = STUDENTS | {"method": ["knot", "cross-entropy"]}
+    compare([ONE_SHOT, FD], changes)
+    results, trained = compare([ONE_SHOT], changes)
+    assert trained == []
+    again = fedkd.redistill(results.folder)
+    assert read_result(again.seeds[0]).hashes == read_result(results.seeds[0]).hashes
+    assert_same_as_trained(compare, monkeypatch, results, [ONE_SHOT], changes)
+    results, trained = compare([ONE_SHOT], changes | {"name": "audited"})
+    assert trained == [] and audit_run(results.seeds[0].root)
+
+
+def test_changed_data_file_trains_again(compare, tmp_path):
+    compare([FD])
+    write_data(tmp_path / "data.csv", seed=1, size=VALIDATED_SIZE)
+    assert compare([FD, PROTO])[1] == ["fd", "fedproto"]
+
+
+def test_fresh_trains_again(compare):
+    compare([FD])
+    assert compare([FD, PROTO], fresh=True)[1] == ["fd", "fedproto"]
+
+
+@pytest.mark.parametrize("edited", ["mine.py", "row_helper.py", "row_lazy_helper.py"])
+def test_edited_plugin_trains_only_its_own_row(edited, compare, tmp_path, monkeypatch):
+    text = re.sub(r"(?m)^    name: .*$", '    name: str = "mine"', source("fd"))
+    text += "\nfrom row_helper import A\ndef later():\n    import row_lazy_helper\n"
+    for name, code in (("mine", text), ("row_helper", "A = 1\n"), ("row_lazy_helper", "")):
+        (tmp_path / f"{name}.py").write_text(code, "utf-8")
+    monkeypatch.syspath_prepend(tmp_path)
+
+    def run_in_new_process(**options):
+        monkeypatch.setattr(registry, "_plugins", {})
+        monkeypatch.delitem(sys.modules, "row_helper", raising=False)
+        keys._first_hash.cache_clear()
+        plugins = {"plugins": [str(tmp_path / "mine.py")]}
+        return compare([FD | {"name": "mine"}, PROTO], plugins, **options)[1]
+
+    assert run_in_new_process() == ["fedproto", "mine"]
+    with (tmp_path / edited).open("a") as file:
+        file.write("B = 2\n")
+    # An edited module leaves the name of the run directory as it is, so that needs `fresh`.
+    assert run_in_new_process(fresh=edited != "mine.py") == ["mine"]
+
+
+def test_class_in_memory_is_trained_each_time_but_not_the_rows_beside_it(compare):
+    class Mine(FDAlgorithm):
+        """Its code has no file to hash."""
+
+    compare([PROTO])
+    for _ in range(2):
+        assert compare([PROTO, Mine(rounds=1, epochs=1)])[1] == ["Mine"]
+
+
+def test_interrupted_row_is_cached_only_once_it_has_finished(compare, monkeypatch):
+    def interrupt(*args, **kwargs):
+        raise KeyboardInterrupt
+
+    with monkeypatch.context() as patch, pytest.raises(KeyboardInterrupt):
+        patch.setattr(ClientModel, "train", interrupt)
+        compare([FD])
+    assert compare([FD], {"name": "other"})[1] == ["fd"]
+    assert compare([FD])[1] == ["fd"]  # It resumes.
+    assert compare([FD], {"name": "third"})[1] == []
+
+
+def test_row_that_lost_a_client_to_a_crash_is_not_cached(compare, monkeypatch):
+    train = ClientModel.train
+    crashes = [MemoryError(), MemoryError()]
+
+    def crash_at_first(*args, **kwargs):
+        if crashes:
+            raise crashes.pop()
+        return train(*args, **kwargs)
+
+    monkeypatch.setattr(ClientModel, "train", crash_at_first)
+    changes = {"clients.count": 3, "clients.quorum": 1}
+    compare([FD], changes)
+    assert compare([FD], changes | {"name": "other"})[1] == ["fd"]
+
+
+def test_damaged_entry_is_replaced(compare, tmp_path):
+    first, _ = compare([FD])
+    (entry,) = tmp_path.glob("runs/.cache/rows/*.zip")
+    data = bytearray(entry.read_bytes())
+    data[len(data) // 2] ^= 1
+    entry.write_bytes(data)
+    second, trained = compare([FD], {"name": "second"})
+    assert trained == ["fd"] and compare([FD], {"name": "third"})[1] == []
+    np.testing.assert_equal(dict(first.arrays), dict(second.arrays))
+
+
+@pytest.mark.parametrize("keeps_entry", [True, False])
+def test_run_that_died_while_it_restored_starts_the_row_anew(keeps_entry, compare, monkeypatch):
+    def die(folder, names):
+        next(folder.root.glob("clients/*/model/*.safetensors")).write_bytes(b"partial")
+        raise KeyboardInterrupt
+
+    first, _ = compare([FD])
+    renamed = FD | {"display_name": "mine"}
+    with monkeypatch.context() as patch, pytest.raises(KeyboardInterrupt):
+        patch.setattr(row_cache, "_rename_rows", die)
+        compare([renamed])
+    if not keeps_entry:
+        next(first.folder.parents[1].glob(".cache/rows/*.zip")).unlink()
+    second, trained = compare([renamed])
+    assert trained == ([] if keeps_entry else ["mine"])
+    models = [sorted(r.folder.glob("0/clients/*/model/*.safetensors")) for r in (first, second)]
+    assert list(map(Path.read_bytes, models[0])) == list(map(Path.read_bytes, models[1]))
+
+
+@pytest.mark.slow
+def test_folds_are_reused_too(compare):
+    changes = STUDENTS | {"data.cv": 2, "run.baselines": False}
+    first, _ = compare([ONE_SHOT], changes)
+    second, trained = compare([ONE_SHOT], changes | {"name": "other"})
+    assert trained == []
+    assert read_result(first.seeds[0]).methods == read_result(second.seeds[0]).methods
+
+
+@pytest.mark.slow
+def test_topic_models_are_reused(tmp_path, monkeypatch):
+    algorithms = [{"name": "topic-distillation"}, {"name": "topic-clusters"}]
+    first = runner.run_scenario(tiny(tmp_path, TOPICS, {"algorithm": algorithms}))
+    monkeypatch.delattr(runner, "_simulate")
+    second = runner.run_scenario(tiny(tmp_path, TOPICS, {"algorithm": algorithms[::-1]}))
+    assert read_result(first.seeds[0]).methods == read_result(second.seeds[0]).methods
