@@ -67,8 +67,9 @@ def run(
 ) -> RunResults:
     """Simulate a scenario on this machine, once per seed.
 
-    Earlier results for the same settings and data are reused, with a message on standard error. A
-    scenario with a teacher function, method class or partitioner is recomputed on every call.
+    Earlier results for the same settings and data are reused, with a message on standard error. So
+    is each row that an earlier comparison has finished. Rows with a teacher function, or with a
+    method or algorithm that is passed as a class, are recomputed on every call.
 
     Args:
         scenario: The name of a bundled example, a TOML file, a dict or a ``Scenario``. In a dict,
@@ -83,8 +84,9 @@ def run(
             Hub ID or model directory, a Transformers pipeline, or a PEFT or SetFit model.
         training_step: A function ``(module, inputs, loss_fn) -> loss`` that trains your modules in
             place of ``loss_fn(module(inputs))``.
-        fresh: Whether to first delete earlier results of the same configuration. Stages
-            with unchanged inputs still come from the cache, unless ``FEDKD_CACHE`` is ``off``.
+        fresh: Whether to first delete earlier results of the same configuration, and run its rows
+            again. Stages with unchanged inputs, such as teachers, still come from the cache, unless
+            ``FEDKD_CACHE`` is ``off``.
         callbacks: :class:`Callback` objects, which receive each round's validation loss live.
 
     Returns:
