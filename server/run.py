@@ -34,10 +34,9 @@ def run_seed(
         finish: If false, the caller calls :func:`finish_seed`, after it has cached the experiment.
 
     Raises:
-        DataError: If an earlier version began the run with another protocol.
+        DataError: If fedkd 0.5 or earlier began the run.
         QuorumError: If too few clients reply.
     """
-    folder.check_resumable()
     context: Context[Any] = Context(grid, plan, seed, folder)
     if isinstance(plan, Plan):
         from .classifier_server import ClassificationServer, run_algorithm  # noqa: PLC0415
