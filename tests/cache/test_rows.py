@@ -272,3 +272,11 @@ def test_topic_models_are_reused(tmp_path, monkeypatch):
     monkeypatch.delattr(runner, "_simulate")
     second = runner.run_scenario(tiny(tmp_path, TOPICS, {"algorithm": algorithms[::-1]}))
     assert read_result(first.seeds[0]).methods == read_result(second.seeds[0]).methods
+
+
+@pytest.mark.slow
+def test_row_that_ran_on_ray_is_reused_with_its_clients_models(compare):
+    first, _ = compare([FD], {"run.backend": "ray"})
+    second, trained = compare([FD], {"name": "inline"})
+    assert trained == [] and len(second.client_models) == 2
+    assert read_result(second.seeds[0]).client_scores == read_result(first.seeds[0]).client_scores

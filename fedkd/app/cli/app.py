@@ -83,7 +83,8 @@ def run(
     *,
     overrides: Overrides = None,
     fresh: Annotated[
-        bool, typer.Option(help="Delete existing results instead of resuming. Keeps the cache.")
+        bool,
+        typer.Option(help="Run all rows again instead of resuming. Keeps other cached stages."),
     ] = False,
     quiet: Quiet = False,
     backend: Annotated[
