@@ -61,7 +61,7 @@ def test_student_name_is_html_escaped(write_run: WriteRun) -> None:
 
 def test_headline_compares_the_student_with_its_control(write_run: WriteRun) -> None:
     headline, leakage = re.findall(r'<p class="lead\b[^>]*>(.*?)</p>', render(write_run()))
-    assert "distilled" in headline and "0.060 ± 0.015" in headline and "−0.050" in headline
+    assert "distilled" in headline and "0.060 ± 0.006" in headline and "−0.050" in headline
     assert "2.0 kB" in leakage
 
 

@@ -79,6 +79,31 @@ def test_columns_are_the_scores_of_the_saved_models(mixed, history, name, has_st
     )
 
 
+@pytest.mark.parametrize(("name", "model_dir"), [("fedmd", "personal"), ("fd", "model")])
+def test_pooled_accuracy_counts_each_own_test_sample_once(mixed, name, model_dir):
+    (run,) = mixed.experiment(name).seeds
+    sizes = [len(load_dataset(file)["label"]) for file in sorted(run.clients.glob("*/test.jsonl"))]
+    own = accuracies(run, left_models(run, model_dir))[:, 0]
+    expected = own @ sizes / sum(sizes)
+    assert expected != pytest.approx(own.mean())
+    assert mixed.table.client_pooled_accuracy[name] == pytest.approx(expected)
+    curve = mixed.history[mixed.history.name == name]
+    assert curve.client_pooled_accuracy.iloc[-1] == pytest.approx(expected)
+
+
+def test_spread_over_seeds_is_the_standard_deviation(tmp_path, capsys):
+    result = fedkd.run(skewed_digits(tmp_path, [FD, PLUGIN], seeds=[0, 1]))
+    first, second = result.history.query("name == 'fd' and round == 2").client_all_accuracy
+    std = abs(first - second) / np.sqrt(2)
+    assert result.table.client_all_accuracy_std["fd"] == pytest.approx(std) != 0
+    run_cli("report", result.folder)
+    printed = capsys.readouterr().out
+    cell = f"{(first + second) / 2:.3f} ± {std:.3f}"
+    assert cell in printed and cell in result.report.read_text("utf-8").replace("<wbr>", "")
+    table = [line for line in printed.splitlines() if line.startswith(("fd ", "mine "))]
+    assert len(table) == 4 and max(map(len, table)) <= 80
+
+
 def test_metrics_name_each_mean_over_clients_as_such(mixed):
     accuracy = mixed.metrics.accuracy
     table = mixed.table
@@ -108,9 +133,10 @@ def test_terminal_and_report_show_the_table(mixed, capsys):
         "centralized",
     ]
     run_cli("report", mixed.folder)
-    (line,) = re.findall(r"^fd .*", capsys.readouterr().out, re.MULTILINE)
-    scores = [f"{value:.3f}" for value in mixed.table.loc["fd", CLIENT_COLUMNS]]
-    assert line.split()[1:4] == ["–", *scores]
+    scores, costs = re.findall(r"^fd .*", capsys.readouterr().out, re.MULTILINE)
+    row = mixed.table.loc["fd"]
+    assert scores.split()[1:] == ["–", *(f"{x:.3f}" for x in row.filter(regex="client.*accuracy"))]
+    assert costs.split()[1:4] == ["2", f"{row.client_steps:.0f}", "0"]
     assert 'download="algorithms.csv"' in mixed.report.read_text("utf-8")
     with raises(ArgumentError, key="name"):
         mixed.experiment("fedavg")
@@ -165,16 +191,16 @@ def test_server_takes_the_same_rows_from_every_algorithm(mixed, tmp_path):
 
 @pytest.mark.slow
 def test_bundled_sweep_gives_one_table_and_one_plot(tmp_path, capsys):
-    reduced = {f"algorithm.{index}.rounds": 2 for index in (0, *range(2, 7))}  # 1 has one round
+    reduced = {f"algorithm.{index}.rounds": 2 for index in (0, *range(2, 8))}  # 1 has one round
     reduced |= {"teacher.max_steps": 5, "student.max_steps": 5, "run.output_dir": str(tmp_path)}
     reduced |= {"clients.count": 2, "teacher.override": [], "data.transfer.max_samples": 60}
     results = fedkd.sweep("compare-algorithms", {"clients.partition.alpha": [1.0]}, reduced)
     names = {"anchored", "knot-paper", "fedmd", "ds-fl", "fd", "fedproto", "co-training"}
-    names.add("local-only")
+    names |= {"local-only", "no-exchange"}
     assert set(results.table.name) == names | {"centralized"}
     panels = results.plot().axes
     assert {line.get_label() for panel in panels for line in panel.lines} == names
-    (line,) = (line for line in panels[2].lines if line.get_label() == "fd")
+    (line,) = (line for line in panels[3].lines if line.get_label() == "fd")
     means = results.history.query("name == 'fd'").groupby("round").client_all_accuracy.mean()
     np.testing.assert_allclose(line.get_ydata(), means)
     capsys.readouterr()
