@@ -65,24 +65,26 @@ def compare(tmp_path, monkeypatch):
 def contents(results):
     """Describe each file of the first seed, without times, stamps and the paths of its scenario."""
     root = results.seeds[0].root
-    found = {}
+    result = read_result(results.seeds[0])
+    # A cached stage logs its steps in other portions, so compare their totals.
+    found = {"steps": [result.gradient_steps(name) for name in result.row_names]}
     for file in root.rglob("*"):
         name = file.relative_to(root).as_posix()
         if file.is_symlink():
             found[name] = file.resolve(strict=True).relative_to(root.resolve())
-        elif ".stages" in name or file.name == "scenario.toml":
+        elif ".stages" in name or file.name in ("scenario.toml", "gradient_steps.jsonl"):
             continue
         elif file.is_dir():
             found[name] = None
         elif file.suffix == ".npz":
             found[name] = {key: array.tobytes() for key, array in read_arrays(file).items()}
         elif file.suffix == ".jsonl":
-            volatile = ("seconds", "time", "previous", "work")
+            volatile = ("seconds", "time", "previous")
             records = read_jsonl(file)
             found[name] = [{k: v for k, v in r.items() if k not in volatile} for r in records]
         elif file.name == "result.json":
-            result = read_json(file)
-            found[name] = result | {"seconds": list(result["seconds"])}
+            values = read_json(file)
+            found[name] = values | {"seconds": list(values["seconds"])}
         else:
             found[name] = file.read_bytes()
     return found
