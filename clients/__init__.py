@@ -19,7 +19,8 @@ Where differential privacy (DP) noise is added:
 Without DP, ``fedkd/generators/perturbation.py`` adds a little noise to hide small counts.
 
 ``teachers/`` trains and queries the client's own model, ``secure_aggregation.py`` masks releases,
-and ``simulation/`` adds attacks and faults. These terms recur:
+``pruning.py`` deletes what past rounds have left, and ``simulation/`` adds attacks and faults.
+These terms recur:
 
 - The *operator* runs a deployed client. Their *policy* lists the allowed releases and the budget.
 - A *job* is a scenario that the client has approved. It has one *run* per seed.

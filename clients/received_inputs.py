@@ -29,6 +29,7 @@ from fedkd.models import TrainableModel, parse_model
 from .client import Client
 from .downloads import Download
 from .received_student import STUDENT_DIR, receive_student, store_student_chunk
+from .state import out_of_order_error
 
 _ARRAYS_FILE = "arrays.bin"
 _FIRST_STUDENT_FILE = "first_student.json"
@@ -83,14 +84,25 @@ def load_input(
     """Return a received input as a step gets it. Arrays are read-only.
 
     A student that the step uses stays on its device until ``scope`` closes.
+
+    Raises:
+        PolicyError: If a later round has deleted the input.
     """
     folder = _download(client, slot).folder
+    if not (folder / (STUDENT_DIR if slot.is_student else _ARRAYS_FILE)).exists():
+        raise out_of_order_error("input", slot.name)
     if slot.shapes is not None:
         return slot.decode((folder / _ARRAYS_FILE).read_bytes())
     sha256 = input_hash(client, slot)
     return ReceivedStudent(
         _student_settings(client), sha256, folder / STUDENT_DIR, client.cache_dir, scope
     )
+
+
+def first_student_dir(client: Client) -> str | None:
+    """Return the directory of the first student that has arrived, relative to the client's."""
+    name: str | None = read_json_or_none(fetch(client.folder / INPUTS_DIR / _FIRST_STUDENT_FILE))
+    return name
 
 
 def _download(client: Client, slot: Input) -> Download:
@@ -100,12 +112,12 @@ def _download(client: Client, slot: Input) -> Download:
 
 def _receive_student(client: Client, fields: Fields, folder: Path) -> Metrics:
     """Store a chunk of a round's student. The first one is the template of all later ones."""
-    record = fetch(client.folder / INPUTS_DIR / _FIRST_STUDENT_FILE)
-    first = read_json_or_none(record)
+    first = first_student_dir(client)
     template = fetch(client.folder / first) / STUDENT_DIR if first else None
     model = _student_settings(client)
     reply = receive_student(client, fields, folder, model, dict, template=template)
     if not first and (folder / STUDENT_DIR).is_dir():
+        record = client.folder / INPUTS_DIR / _FIRST_STUDENT_FILE
         write_json(record, str(folder.relative_to(client.folder)))
     return reply
 

@@ -55,7 +55,7 @@ from .client import Client
 from .public_sets import public_fingerprint, read_template
 from .received_inputs import input_hash, load_input
 from .refusals import ERROR_LOG_FILE, log_error
-from .state import STATE_DIR, VALUES_FILE, StepState, publish_model, step_dir
+from .state import STATE_DIR, VALUES_FILE, StepState, out_of_order_error, publish_model, step_dir
 from .teachers.cached_stages import cached_step
 
 _REQUEST_FILE = "request.json"
@@ -206,7 +206,8 @@ class LocalSite:
         if step.after and not fetch(self._folder.with_name(step.after) / VALUES_FILE).is_file():
             message = "This client must first take the step $value."
             raise ReleaseError(message, key="step", value=step.after, code="out_of_order")
-        if step.check:
+        # A pinned request has passed the check, and its inputs may have been deleted since.
+        if step.check and not (self._folder / _REQUEST_FILE).is_file():
             with self._scope:
                 step.check(**self._load_inputs())
 
@@ -223,7 +224,8 @@ class LocalSite:
         """Take the step unless it is finished, and return its arrays, shape (num_values,).
 
         Raises:
-            PolicyError: If it keeps state, and a later such step has begun.
+            PolicyError: If it keeps state, and a later such step has begun, or if a later round has
+                deleted its inputs or its result.
             DataError: If its function returns other arrays than it declares.
         """
         step = self.step
@@ -243,10 +245,12 @@ class LocalSite:
         if not file.is_file():
             if step.keeps_state:
                 StepState(self.client, step).advance(self.digest, compute)
-            elif step.trains:
+            elif step.trains and not isinstance(step.release, Sums):  # Sums may be whole models.
                 cached_step(self.client, file, compute, self.digest)
             else:
                 compute()
+        if not file.stat().st_size:
+            raise out_of_order_error("step", step.name)
         publish_model(self.client, self._folder)
         return np.asarray(np.load(file, allow_pickle=False), np.float64)
 
@@ -311,9 +315,10 @@ class LocalSite:
         # The server knows the run's seed, so it could subtract any noise that a step draws from it.
         is_deployed = self.client.config.deployed
         seed = secrets.randbelow(2**63) if is_deployed else self.seed(f"torch in {self.step.name}")
+        compute = self._bind_inputs()
         try:
             with fork_rng(seed), self._scope:
-                arrays = self._bind_inputs()(self)
+                arrays = compute(self)
             check_stateless(self.client.config)
             if isinstance(release, Sums):
                 return self._bounded(flatten_arrays(arrays, release.shapes), release)

@@ -27,7 +27,7 @@ from fedkd.federation.schedule import Step
 from .client import Client
 
 STATE_DIR = "state"
-VALUES_FILE = "values.npy"  # It is written last, and so marks a finished step.
+VALUES_FILE = "values.npy"  # It is written last, and so marks a finished step. Pruning empties it.
 _LATEST_FILE = "latest.json"
 _HISTORY_FILE = "history.json"
 
@@ -35,6 +35,17 @@ _HISTORY_FILE = "history.json"
 def step_dir(client: Client, step: Step) -> Path:
     """Return the directory with a step's request, result and state."""
     return fetch(client.folder.joinpath(STEPS_DIR, str(step.round), step.name))
+
+
+def out_of_order_error(key: str, value: object) -> PolicyError:
+    """Return the refusal of a request that needs what later steps have replaced or deleted."""
+    return PolicyError(
+        "This client has gone on to later steps, so it no longer serves the $key $value.",
+        key=key,
+        value=value,
+        code="out_of_order",
+        hint="Ask for the steps in the order in which the algorithm's `schedule` lists them.",
+    )
 
 
 @dataclass(frozen=True)
@@ -84,8 +95,7 @@ class StepState:
         latest = self._read_latest()
         position = self.client.full_schedule.positions[step.name, step.round]
         if position < latest.position:
-            message = "This client has gone on to a later step than $value."
-            raise PolicyError(message, key="step", value=step.name, code="out_of_order")
+            raise out_of_order_error("step", step.name)
         parent, history = self._last_finished(latest)
         folder = step_dir(self.client, step)
         begun = _Latest(position, str(folder.relative_to(self._root)), digest, parent, history)

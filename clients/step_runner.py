@@ -48,6 +48,7 @@ from fedkd.federation.schedule import Step
 
 from .client import Client
 from .gate import get_gate
+from .pruning import prune_before
 from .release_parts import is_masked, requested_rows
 from .secure_aggregation import SecureAggregationClient
 from .site import LocalSite
@@ -91,6 +92,7 @@ def serve_step(
         session = _join_session(client, step, fields)
         return StatisticRequest.parse(client, step.release.statistic, fields).release(session)
     if step.on_teacher:
+        prune_before(client, step)
         return serve_teacher_step(teacher_type(client), step, fields)
     total = int(fields["total_samples"]) if step.weighted else 0
     if step.weighted and total < 1:
@@ -102,6 +104,7 @@ def serve_step(
         raise ReleaseError("This client received other $key for the step.", key="inputs")
     site.check_ready()
     site.pin()
+    prune_before(client, step)
     if isinstance(step.release, Predictions):
         return _release_predictions(site, step.release.rows, fields, session)
     if isinstance(step.release, Sums):
@@ -232,7 +235,8 @@ def _release_sums(site: LocalSite, sums: Sums, session: SecureAggregationClient 
 
     if session is None:
         return term.plain(draw_once)
-    return term.masked(session, term.agreed_noise(session), site.digest)
+    is_stored = not isinstance(sums, ClippedSums)
+    return term.masked(session, term.agreed_noise(session), site.digest, is_stored=is_stored)
 
 
 def exact_integers(site: LocalSite, integers: EncodedSums, query: Query) -> Int64Array:

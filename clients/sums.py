@@ -74,12 +74,31 @@ class Term:
         arrays, origin = draw_once(header, partial(self._draw, noise))
         return replace(header, arrays=arrays, origin=origin or header.origin)
 
-    def masked(self, session: SecureAggregationClient, share: NoiseShare, subject: str) -> Release:
-        """Release the term with masks and a noise share, drawn once per ``subject`` and run."""
+    def masked(
+        self,
+        session: SecureAggregationClient,
+        share: NoiseShare,
+        subject: str,
+        *,
+        is_stored: bool = False,
+    ) -> Release:
+        """Release the term with masks and a noise share, drawn once per ``subject`` and run.
+
+        Args:
+            session: The secure sum.
+            share: This client's share of the noise, which may be none.
+            subject: Public values that identify the term within the run.
+            is_stored: Whether ``compute`` reads values that are already stored. Without noise,
+                they need no second copy, which would outlast their round.
+        """
         client = self.client.at_round(0)
         terms = session.terms
         purpose = repr((subject, client.run_name, terms.members, terms.tolerance, share))
-        arrays, origin = client.release_once(purpose, "noise share", partial(self._draw, share))
+        if is_stored and not share.noise_multiplier:
+            arrays = self.declared.unflatten(self.compute(), self.query)
+            _, origin = client.release_once(purpose, "noise share", lambda _: {})
+        else:
+            arrays, origin = client.release_once(purpose, "noise share", partial(self._draw, share))
         # If two uploads had the same masks but different noise, the server could subtract them to
         # cancel the masks, and learn the difference.
         session.pin("noise", origin)

@@ -15,6 +15,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
+from functools import partial
 
 import numpy as np
 
@@ -41,6 +42,7 @@ from fedkd.pipeline.rounds import RoundsResult, RoundStudent
 from fedkd.results.seed_result import SeedResult
 from fedkd.students.label_spaces import build_label_spaces, declared_positive
 from fedkd.students.parent_student import Parent, count_private
+from fedkd.students.pruning import RoundStudents, prune_student
 from fedkd.students.server_teacher import ServerTeacher
 from fedkd.students.student_trainer import StudentTrainer
 from fedkd.transport.ground_cost import LabelSpace
@@ -61,6 +63,7 @@ from .round_aggregate import RoundAggregate, RoundOutcome, require_one_method
 from .round_collector import RoundCollector
 from .runtime import GridFederation
 from .steps.prediction_sums import summed_teachers
+from .steps.secure_protocol import checkpoint
 from .steps.statistic_store import StatisticStore
 from .steps.teacher_replies import ProtocolSettings, write_checkpoint
 
@@ -92,6 +95,7 @@ class ClassificationServer:
         self.has_generator = self.queries.generator is not None
         self.history: list[RoundOutcome] = []
         self._fitted: dict[int, RoundStudent] = {}  # the last student of `fit`, by its round
+        self._round_students = RoundStudents()
         self._trained: set[str] = set()  # the clients whose teachers earlier rounds have distilled
         self._collector: RoundCollector | None = None  # that of the latest round
         self._aggregate: RoundAggregate | None = None  # likewise
@@ -131,6 +135,7 @@ class ClassificationServer:
             call_algorithm(self.context, self.federation)
         if not self.history:
             raise distill_once_error(self.context)
+        self._round_students.prune(self.history[-1].kept, is_final=True)
         self.context.dispatcher.title_prefix = ""
         return self._with_lineage(self.evaluate(self.history))
 
@@ -162,8 +167,9 @@ class ClassificationServer:
         main = self.methods[0]
         space = self.pipeline.spaces[main.key]
         start = self._fitted.get(last)
+        self._round_students.prune(folder.student(main.key))
         student = self.trainer.refit(main, space, index, view.transfer, None, start)
-        self._fitted = {index: student}
+        self._fitted = {index: self._round_students.add(student)}
         self.pipeline = replace(self.pipeline, kept_student=student.folder)
         return student
 
@@ -204,6 +210,10 @@ class ClassificationServer:
         elif rounds is None and targets is not aggregate:
             rounds = RoundsResult((), 0, complete_soft_labels(collector.settings, targets))
         outcome = aggregate.distill(rounds, self.pipeline.kept_student)
+        # The new students replace those of the last round, unless those are the first.
+        if len(self.history) > 1:
+            for method in self.methods:
+                prune_student(self.history[-1].folder.student(method.key))
         self.history.append(outcome)
         self._trained.update(summed_teachers(self.context) or outcome.replies.client_sizes)
 
@@ -212,7 +222,10 @@ class ClassificationServer:
         if self.teacher is None or not self.history:
             message = "$key needs a distilled student and a [server] table."
             raise ReleaseError(message, key="students.score")
-        return self.teacher.score_student(self.history[-1].folder.student(self.methods[0].key))
+        folder = self.history[-1].folder
+        score = partial(self.teacher.score_student, folder.student(self.methods[0].key))
+        # Store the score for a resumed run, since the next round deletes the student.
+        return float(checkpoint(folder.round_dir, "score", score))
 
     def _from_soft_labels(self, labels: object) -> RoundAggregate:
         """Let an algorithm's own soft labels stand in for the teachers."""
@@ -256,7 +269,7 @@ class ClassificationServer:
             trainer = replace(trainer, transfer=samples, fit_inputs=trainer.transfer)
             if self.held_out:
                 trainer = replace(trainer, test=to_inputs(samples)[self.held_out])
-        return RoundAggregate(collector, self.pipeline, trainer, self.parent)
+        return RoundAggregate(collector, self.pipeline, trainer, self.parent, self._round_students)
 
     def evaluate(self, history: Sequence[RoundOutcome]) -> SeedResult:
         """Evaluate all models on the test set and, if configured, the main student on clients."""

@@ -32,6 +32,7 @@ from fedkd.pipeline.student import (
 )
 from fedkd.pipeline.targets import add_server_teacher, aggregate, check_views, shrink_small_teachers
 from fedkd.students.parent_student import Parent
+from fedkd.students.pruning import RoundStudents
 from fedkd.students.student_trainer import StudentTrainer
 from fedkd.transport.ground_cost import LabelSpace
 
@@ -53,6 +54,7 @@ class RoundOutcome:
         ensembles: Test probabilities of each method's teacher ensemble, if available.
         rounds: The rounds that followed these replies, if any.
         has_teachers: Whether the replies are those of teachers, and not of the generator alone.
+        kept: Directory of the intermediate student that the final one continues from, if any.
     """
 
     folder: RunDirectory
@@ -64,6 +66,7 @@ class RoundOutcome:
     ensembles: Mapping[str, Float32Array]
     rounds: RoundsResult | None = None
     has_teachers: bool = True
+    kept: Path | None = None
 
 
 class RoundAggregate:
@@ -77,6 +80,7 @@ class RoundAggregate:
         settings: The methods and their aggregation settings.
         trainer: Trains and saves the students.
         parent: The earlier student to start from, if any.
+        students: The run's intermediate students.
     """
 
     def __init__(
@@ -85,11 +89,13 @@ class RoundAggregate:
         settings: PipelineSettings,
         trainer: StudentTrainer,
         parent: Parent | None,
+        students: RoundStudents,
     ) -> None:
         self._collector = collector
         self._settings = replace(settings, has_teachers=collector.has_teachers)
         self._trainer = trainer
         self._parent = parent
+        self._students = students
         self.method = settings.methods[0]
         self.space = settings.spaces[self.method.key]
         self._replies = collector.replies()
@@ -141,7 +147,9 @@ class RoundAggregate:
     ) -> RoundStudent:
         """Train and save the student of one round, with the arguments of ``Aggregate.refit``."""
         require_one_method(self._settings)
-        return self._trainer.refit(self.method, self.space, index, targets, rows, start)
+        self._students.prune(self._trainer.folder.at_round(index).student(self.method.key))
+        student = self._trainer.refit(self.method, self.space, index, targets, rows, start)
+        return self._students.add(student)
 
     def distill(self, rounds: RoundsResult | None, kept: Path | None) -> RoundOutcome:
         """Train, calibrate and save the student of each method.
@@ -207,6 +215,7 @@ class RoundAggregate:
             method_ensembles(methods, test, self._views, spaces),
             rounds,
             settings.has_teachers,
+            kept,
         )
 
     def _positive(self) -> int:

@@ -7,6 +7,9 @@ module of :mod:`server.steps` collects it.
 The *journal* stores each finished additive step in ``rounds/ROUND/steps/NAME``, with the clients
 that completed it. A resumed run calls ``run`` again from the start, and reads those steps from the
 journal. Other steps, such as the teachers', are asked again for whatever is not stored.
+
+The first step of a round prunes what neither later steps nor a resumed run will read: the inputs of
+past rounds, and the single parts of sums. :mod:`fedkd.students.pruning` does so for the students.
 """
 
 from __future__ import annotations
@@ -20,7 +23,7 @@ from typing import Any
 
 import numpy as np
 
-from fedkd._utils.files import read_arrays, write_arrays
+from fedkd._utils.files import read_arrays, read_json, write_arrays, write_json
 from fedkd._utils.spool import LazyMapping
 from fedkd.callbacks import RoundMetrics
 from fedkd.data.samples import format_truncated
@@ -45,20 +48,20 @@ from fedkd.federation.releases.steps import (
     Values,
 )
 from fedkd.federation.run_directory import ROUNDS_DIR
-from fedkd.federation.schedule import Step
+from fedkd.federation.schedule import Input, Step
 from fedkd.federation.teacher_interface import Students, Teachers
 from fedkd.pipeline.rounds import RoundStudent
 
 from .context import Context, RunContext
 from .protocol import discover_clients
 from .requests import require_quorum
-from .steps.additive import AdditiveStep
+from .steps.additive import AdditiveStep, UnreadParts
 from .steps.input_delivery import Outbox
 from .steps.prediction_sums import eligible_teachers
 from .steps.secure_protocol import checkpoint
 from .steps.secure_sums import unmasked_sums
 from .steps.statistic_collector import discover_contributors, sum_statistic
-from .steps.teacher_requests import TeacherStep
+from .steps.teacher_requests import TeacherStep, scalars_total
 
 
 class GridFederation:
@@ -115,6 +118,8 @@ class GridFederation:
         self._history: dict[str, str] = {}
         self._teacher_histories: list[str] = []  # by round
         self._asked: dict[tuple[str, int], list[str]] = {}  # the clients, by step and round
+        self._unread = UnreadParts()
+        self._latest_round = 0  # of any step so far
 
     @property
     def has_own_steps(self) -> bool:
@@ -229,7 +234,9 @@ class GridFederation:
         clients = tuple(checkpoint(self._folder(step), "clients", take))
         if clients and step.keeps_state and digest not in self._history:
             self._history[digest] = extend_history(self._last_history, digest)
-        return self._additive(self._context, step).read(clients)
+        additive = self._additive(self._context, step)
+        additive.delete_secure_sum()
+        return additive.read(clients, self._unread)
 
     def gather(
         self,
@@ -263,9 +270,15 @@ class GridFederation:
             self._context.progress.end_round(event)
 
     def _begin_step(self, name: str, index: int, among: Collection[str] | None) -> Step:
-        """Return a scheduled step, and tell the run's observer that it is about to be taken."""
+        """Return a scheduled step, after telling the run's observer and pruning earlier rounds."""
         step = self._schedule.step(name, index)
         observer_of(self.folder).on_step_begin(step, self.clients if among is None else among)
+        for past in range(self._latest_round, index):
+            for item in self._schedule.expiring.get(past, ()):
+                if isinstance(item, Input):
+                    self._outbox.prune(item)
+            self._unread.merge()
+        self._latest_round = max(self._latest_round, index)
         return step
 
     def _select_members(self, step: Step, among: Collection[str] | None) -> dict[str, int]:
@@ -363,13 +376,20 @@ class GridFederation:
             history = self._teacher_history(step.round) if self._is_secure else ""
             return asked.probabilities(step.release, history)
         self._outbox.check_sent(step, clients)
+        # A resumed run must not repeat a step of a finished round, whose inputs may be deleted.
+        record = self.folder.round_dir / f"{step.name}_replies.json"
+        if step.changes_teacher and self.folder.checkpoint.is_file() and record.is_file():
+            return scalars_total(read_json(record))
         for slot in step.inputs.values():
             clients = self._outbox.deliver(slot.name, slot.round, clients, {})
         if isinstance(step.release, Outputs):
             return asked.outputs(step.release, clients, save_as)
         assert isinstance(step.release, Scalars), "the schedule allows no other release"
         is_first = step.trains and not step.changes_teacher
-        return asked.scalars(step.release, clients, self._outbox.generator if is_first else {})
+        replies = asked.scalars(step.release, clients, self._outbox.generator if is_first else {})
+        if step.changes_teacher:
+            write_json(record, replies)
+        return scalars_total(replies)
 
     def _teacher_history(self, last_round: int) -> str:
         """Return the chained hash of the steps that change the teachers, up to ``last_round``.

@@ -52,7 +52,9 @@ def cached_teacher(client: Client, fit: Callable[[], Metrics], *inputs: object) 
         key.append(public_fingerprint(client.folder, client.config, "transfer"))
     else:
         files += sorted(client.public_folder.glob("transfer.*"))
-    return client.cache.run("teachers", [key, inputs], client.round_dir, ["teacher"], fit)
+    # Only the first teacher is shared with other runs, or the cache would grow with every round.
+    cache = replace(client.cache, shares_stages=False) if client.round else client.cache
+    return cache.run("teachers", [key, inputs], client.round_dir, ["teacher"], fit)
 
 
 def cached_step(client: Client, file: Path, compute: Callable[[], None], digest: str) -> None:

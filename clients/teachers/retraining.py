@@ -42,6 +42,7 @@ from ..client import Client
 from ..gate import charge_training
 
 HISTORY_FILE = "history.json"
+DIGESTED_DIR = "digested"  # a teacher between the two phases, for a mechanism to continue
 PRETRAINED_DIR = "pretrained"
 
 
@@ -104,7 +105,7 @@ def train_on_soft_labels(
     label = np.asarray(data["label"], np.int64)
     setup = replace(client.teacher_setup, groups=data.get("group", ()))
     if mechanism.trains_teacher:
-        init_dir = client.round_dir / "digested"
+        init_dir = client.round_dir / DIGESTED_DIR
         teacher.save(init_dir, config.class_names)
         public = client.public_inputs("transfer")
         setup = replace(setup, init_from=init_dir, on_start=partial(charge_training, client))

@@ -12,6 +12,7 @@ import hashlib
 import json
 import os
 import re
+import shutil
 import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
@@ -67,6 +68,16 @@ def list_files(paths: Iterable[str | Path]) -> dict[str, Path]:
         files = [path] if path.is_file() else path.rglob("*")
         found |= {str(file): file for file in files if file.is_file()}
     return found
+
+
+def clear_directory(folder: Path, *, keep: Sequence[str]) -> None:
+    """Delete all entries of a directory, if it exists, except those that match a glob pattern."""
+    kept = {path for pattern in keep for path in folder.glob(pattern)}
+    for path in set(folder.glob("*")) - kept:
+        if path.is_dir() and not path.is_symlink():
+            shutil.rmtree(path)
+        else:
+            path.unlink()
 
 
 def suggest_path(path: Path) -> str | None:

@@ -36,7 +36,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Collection, Iterator, Mapping, Sequence
-from dataclasses import asdict, dataclass, field
+from dataclasses import asdict, dataclass, field, replace
 from functools import cached_property, partial
 from itertools import chain
 from typing import Any, Literal
@@ -420,6 +420,11 @@ class _Rounds:
 
     def distill(self, change: Float64Array) -> RoundStudent:
         """Train the student toward its own predictions plus the result of :meth:`aggregate`."""
+        # The runtime deletes a student once nothing refers to it. The history keeps a mere copy of
+        # each one that can neither be continued nor be the result.
+        for index, entry in enumerate(self.history[:-1]):
+            if index != self.best:
+                self.history[index] = replace(entry, student=replace(entry.student))
         targets = self._move(self._rows, change)
         refit = self.first.refit
         return refit(self.index, targets, np.array(self._rows), self._student)

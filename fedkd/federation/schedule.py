@@ -134,7 +134,8 @@ class Input:
 class Step:
     """The declaration of one computation on a client in one round, and of what it sends back.
 
-    A client runs a step once, and answers a repeated request with the stored result.
+    A client runs a step once, and answers a repeated request with the stored result. Once it has
+    gone on to a later round, it deletes that result and refuses the request.
 
     Attributes:
         name: A lowercase identifier. Steps of one name may differ only in their round, inputs and
@@ -422,6 +423,24 @@ class Schedule:
     def inputs(self) -> dict[tuple[str, int], Input]:
         """All that the server may send, by name and round."""
         return {(slot.name, slot.round): slot for step in self for slot in step.inputs.values()}
+
+    @cached_property
+    def expiring(self) -> dict[int, list[Step | Input]]:
+        """The steps and inputs by the last round that needs them. A later round may delete them.
+
+        An input lasts as long as the last step that reads it. A step that is listed after one of a
+        later round counts as part of that round, because it may be taken that late.
+        """
+        expiring: dict[int, list[Step | Input]] = {}
+        last_read: dict[tuple[str, int], int] = {}
+        latest = 0
+        for step in self:
+            latest = max(latest, step.round)
+            expiring.setdefault(latest, []).append(step)
+            last_read |= {(slot.name, slot.round): latest for slot in step.inputs.values()}
+        for key, index in last_read.items():
+            expiring[index].append(self.inputs[key])
+        return expiring
 
     @property
     def num_queries(self) -> int:

@@ -23,6 +23,7 @@ from fedkd._utils.arrays import Float64Array, Int64Array
 from fedkd._utils.files import read_arrays, write_arrays, write_json
 from fedkd.aggregation.ensemble import Ensemble
 from fedkd.cache.keys import digest, fields_except
+from fedkd.cache.stages import StageCache
 from fedkd.data.bins import Bins
 from fedkd.data.labels import LabelSpec
 from fedkd.data.samples import Samples
@@ -48,6 +49,7 @@ from fedkd.models.training.trainer import (
 from fedkd.pipeline.fitting import StudentSetup
 from fedkd.pipeline.rounds import RoundStudent
 from fedkd.pipeline.student import refit_student, student_seed, train_student
+from fedkd.students.pruning import PREDICTIONS_FILE, is_pruned, require_weights
 from fedkd.transport.ground_cost import LabelSpace
 
 ROUND_OUTPUTS_FILE = "outputs.npz"  # a round's logits on the queries and test probabilities
@@ -163,10 +165,14 @@ class StudentTrainer:
         """
         trainer = replace(self, positive=positive)
         if isinstance(start, Path):
+            require_weights(start)
             trainer = replace(trainer, init_from=start, is_continued=True)
         elif start is not None:
             trainer = replace(trainer, init_from=self.folder.root / "warm_start")
             start.save(self.folder.root / "warm_start", self.class_names)
+        # A student whose predecessor has been deleted is finished, and cannot be trained again.
+        rounds = [self.folder, self.previous_round or self.folder]
+        pending = [m for m in methods if not any(is_pruned(r.student(m.key)) for r in rounds)]
         results = run_tasks(
             Task(
                 distill_student,
@@ -175,9 +181,9 @@ class StudentTrainer:
                 model=dict(self.model),
                 reads=[views[method.key].folder],
             )
-            for method in methods
+            for method in pending
         )
-        for method, (records, seconds) in zip(methods, results, strict=True):
+        for method, (records, seconds) in zip(pending, results, strict=True):
             if any(dict(record) not in self.folder.records(name) for name, record in records):
                 for name, record in records:  # unless an interrupted run has logged them
                     self.folder.log(name, record)
@@ -209,7 +215,11 @@ class StudentTrainer:
         assert isinstance(view, TeacherPredictions)
         folder = self.folder.at_round(index)
         trainer = replace(self, folder=folder, init_from=start.folder if start else self.init_from)
-        with folder.stage("round students", shown=False):
+        file = folder.round_dir / ROUND_OUTPUTS_FILE
+        # A resumed run takes a finished student as it is, once it or its start has been deleted.
+        is_past = is_pruned(folder.student(method.key)) or is_pruned(trainer.init_from)
+        if not (is_past and file.is_file()):
+            require_weights(trainer.init_from)
             task = Task(
                 _refit_student,
                 (trainer, method, view, space, rows),
@@ -217,8 +227,9 @@ class StudentTrainer:
                 model=dict(self.model),
                 reads=[view.folder],
             )
-            list(run_tasks([task]))
-        outputs = read_arrays(folder.round_dir / ROUND_OUTPUTS_FILE)
+            with folder.stage("round students", shown=False):
+                list(run_tasks([task]))
+        outputs = read_arrays(file)
         observer_of(folder).on_student(method.key, outputs["test"].astype(np.float64), index)
         return RoundStudent(folder.student(method.key), outputs["transfer"].astype(np.float64))
 
@@ -273,7 +284,7 @@ class StudentTrainer:
 
 def read_test_probabilities(folder: RunDirectory, key: str) -> Float64Array:
     """Return a saved student's predictions for the test set, shape (num_samples, num_classes)."""
-    return read_arrays(folder.student(key) / "predictions.npz")["test"].astype(np.float64)
+    return read_arrays(folder.student(key) / PREDICTIONS_FILE)["test"].astype(np.float64)
 
 
 def _refit_student(
@@ -300,7 +311,7 @@ def _refit_student(
     key = [trainer.cache_inputs, method, space, rows]
     key += [fields_except(predictions, "folder", "headers"), *predictions.files(follow_ups=False)]
     outputs = [str(path.relative_to(folder.root)) for path in (student_dir, file)]
-    folder.cache.run("students", key, folder.root, outputs, refit)
+    _student_cache(folder).run("students", key, folder.root, outputs, refit)
 
 
 def distill_student(
@@ -328,7 +339,7 @@ def distill_student(
         buffered = replace(trainer, folder=folder, init_from=init_from)
         buffered._inputs.update(trainer._inputs)
         probs = buffered.distill(method, predictions, space)
-        write_arrays(student / "predictions.npz", {"test": probs})
+        write_arrays(student / PREDICTIONS_FILE, {"test": probs})
         # Share the computed features with the next method's student. Students that continue from a
         # previous round cannot share them, because each has its own saved featurizer.
         if previous is None:
@@ -339,5 +350,10 @@ def distill_student(
     key += [fields_except(predictions, "folder", "headers")]
     key += predictions.files(follow_ups=bool(method.requirements.follow_ups))
     outputs = [str(student.relative_to(folder.root))]
-    records = folder.cache.run("students", key, folder.root, outputs, distill)
+    records = _student_cache(folder).run("students", key, folder.root, outputs, distill)
     return records, time.perf_counter() - start
+
+
+def _student_cache(folder: RunDirectory) -> StageCache:
+    """Return the cache for a round's students. Only the first are shared, or it would grow."""
+    return replace(folder.cache, shares_stages=False) if (folder.round or 0) > 1 else folder.cache

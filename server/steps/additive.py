@@ -4,22 +4,29 @@ A step is *additive* if its releases can be summed over clients, which lets secu
 them. ``federation.sum`` collects such a step once, into its directory in the run's journal, and
 always reads the result from there. The returned ``Total`` has one ``Part`` per client, or a single
 part for all clients under secure aggregation.
+
+A resumed run reads every finished step again, so the journal must keep them all. Sums can be as
+large as a model, however, so :class:`UnreadParts` keeps only their total wherever that suffices.
 """
 
 from __future__ import annotations
 
-from dataclasses import dataclass, replace
+import weakref
+from collections.abc import Callable
+from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
 
 import numpy as np
 
-from fedkd._utils.arrays import Float64Array, FloatArray
+from fedkd._utils.arrays import Float64Array, FloatArray, GenericArray
 from fedkd._utils.files import read_arrays, write_arrays
 from fedkd._utils.spool import LazySequence
+from fedkd.errors import ReleaseError
 from fedkd.federation.algorithm import Part, Total
 from fedkd.federation.privacy.secure_aggregation.fixed_point import fixed_point_scale
 from fedkd.federation.privacy.secure_aggregation.masking import AGGREGATE_NAME
+from fedkd.federation.privacy.secure_aggregation.terms import session_name
 from fedkd.federation.protocol.encoding import probability_dtype, round_trip
 from fedkd.federation.protocol.fields import Fields
 from fedkd.federation.releases.statistic import Query
@@ -29,16 +36,57 @@ from fedkd.federation.releases.steps import (
     Sums,
 )
 from fedkd.federation.requests import STEP
+from fedkd.federation.run_directory import SECURE_DIR
 from fedkd.federation.schedule import Step
 
 from ..context import RunContext
 from ..protocol import accept_metrics, collect_chunks
 from ..requests import Request
 from .prediction_store import PredictionStore, store_aggregate
-from .secure_sums import SecureAggregationServer
+from .secure_sums import SUM_FILE, SecureAggregationServer
 from .statistic_collector import collect
 
 _SUMS_FILE = "sums.npz"
+_STDDEV = "_stddev"
+
+
+@dataclass
+class UnreadParts:
+    """The stored sums whose single parts the algorithm has not read.
+
+    Once the algorithm has dropped such a ``Total``, it is known to use only the sum. A resumed run
+    makes the same calls, so the journal can replace the clients' parts by that sum.
+    """
+
+    # By file, a weak reference to the function that reads the parts
+    _readers: dict[Path, weakref.ref[Callable[[int], Part]]] = field(default_factory=dict)
+    _seen: set[Path] = field(default_factory=set)
+
+    def add(self, file: Path, read: Callable[[int], Part]) -> None:
+        """Watch a step's parts. Those of a step that the algorithm asks for again are kept."""
+        if file in self._seen:
+            self.keep(file)
+        else:
+            self._seen.add(file)
+            self._readers[file] = weakref.ref(read)
+
+    def keep(self, file: Path) -> None:
+        """Note that the algorithm needs a step's parts."""
+        self._readers.pop(file, None)
+
+    def merge(self) -> None:
+        """Replace the parts that can no longer be read by one row with their sum."""
+        for file in [file for file, reader in self._readers.items() if reader() is None]:
+            del self._readers[file]
+            stored = read_arrays(file)
+            stddev = stored.pop(_STDDEV)
+            merged = {name: _add_rows(rows)[None] for name, rows in stored.items()}
+            write_arrays(file, {**merged, _STDDEV: stddev})
+
+
+def _add_rows(rows: GenericArray) -> Float64Array:
+    """Add along the first axis in order, as ``Total`` does. ``np.sum`` can round differently."""
+    return np.asarray(sum(rows, 0.0))
 
 
 @dataclass(frozen=True)
@@ -95,19 +143,19 @@ class AdditiveStep:
         store_aggregate(store, (total / (unit * len(survivors))).astype(np.float32))
         return survivors
 
-    def read(self, clients: tuple[str, ...]) -> Total:
+    def delete_secure_sum(self) -> None:
+        """Delete the raw result of a finished step's secure sum, which the journal has decoded."""
+        session = session_name(self.step.name, self.context.transfer.id, self.step.round)
+        (self.context.folder.root / SECURE_DIR / session / SUM_FILE).unlink(missing_ok=True)
+
+    def read(self, clients: tuple[str, ...], unread: UnreadParts) -> Total:
         """Return the stored total of the clients that completed the step."""
         step = self.step
         if not (clients and step.release):
             return Total(clients)
         groups = {AGGREGATE_NAME: clients} if self.is_secure else {c: (c,) for c in clients}
         if isinstance(step.release, Sums):
-            stored = read_arrays(self.folder / _SUMS_FILE)
-            parts = [
-                Part(group, {name: stored[name][row] for name in step.release.shapes})
-                for row, group in enumerate(groups.values())
-            ]
-            return Total(clients, parts, float(stored["_stddev"]))
+            return self._read_sums(clients, list(groups.values()), unread)
         predictions = self._prediction_store().load_predictions(dict.fromkeys(groups, 1))
 
         def read(position: int) -> Part:
@@ -119,6 +167,30 @@ class AdditiveStep:
 
         encode = partial(_as_received, self.context)
         return Total(clients, LazySequence(read, range(len(groups))), encode=encode)
+
+    def _read_sums(
+        self, clients: tuple[str, ...], groups: list[tuple[str, ...]], unread: UnreadParts
+    ) -> Total:
+        """Return the total of ``Sums``, whose parts tell ``unread`` when they are accessed."""
+        file = self.folder / _SUMS_FILE
+        stored = read_arrays(file)
+        stddev = float(stored.pop(_STDDEV))
+        num_rows = len(next(iter(stored.values())))
+
+        def read(row: int) -> Part:
+            if num_rows < len(groups):
+                message = "A later round has merged the parts of the step $value into their sum."
+                hint = "Keep the step's first `Total`, or declare the step with `individual=True`."
+                raise ReleaseError(message, value=self.step.name, code="pruned", hint=hint)
+            unread.keep(file)
+            return Part(groups[row], {name: rows[row] for name, rows in stored.items()})
+
+        if num_rows > 1 and not self.step.individual:
+            unread.add(file, read)
+        total = Total(clients, LazySequence(read, range(len(groups))), stddev)
+        # Fill the cached property, which would otherwise read the parts.
+        vars(total)["arrays"] = {name: _add_rows(rows) for name, rows in stored.items()}
+        return total
 
     def _collect_sums(self, sizes: dict[str, int], fields: Fields, terms: Fields) -> list[str]:
         step = self.step
@@ -144,7 +216,7 @@ class AdditiveStep:
             sums.check(parts[0], total.num_samples, len(total.clients))
         stacked = {name: np.stack([part[name] for part in parts]) for name in sums.shapes}
         stddev = np.array(total.stddev / encoded.scale)
-        write_arrays(self.folder / _SUMS_FILE, {**stacked, "_stddev": stddev})
+        write_arrays(self.folder / _SUMS_FILE, {**stacked, _STDDEV: stddev})
         return total.clients
 
     def _prediction_store(self) -> PredictionStore:

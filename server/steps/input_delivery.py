@@ -3,7 +3,8 @@
 An *input* is a value that the algorithm chooses for a step, such as soft labels or a student.
 ``federation.send`` only puts it in the :class:`Outbox`, so that it later goes to just the clients
 that take the step. Clients accept one value per input and round (:mod:`clients.received_inputs`),
-so a resumed run must send the same bytes.
+so a resumed run must send the same bytes. Once no step of the schedule can read an input any more,
+only its hash is kept.
 """
 
 from __future__ import annotations
@@ -14,15 +15,16 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from fedkd._utils.files import atomic_open
+from fedkd._utils.files import atomic_open, hash_file, read_text_or_none
 from fedkd.errors import ReleaseError
 from fedkd.federation.privacy.secure_aggregation.terms import session_name
 from fedkd.federation.protocol.fields import GENERATOR_FIELD, Fields, Scalar
 from fedkd.federation.requests import SEND
 from fedkd.federation.run_directory import ROUNDS_DIR
 from fedkd.federation.schedule import Input, Schedule, Step
-from fedkd.models.safe_load import architecture_hash, pack_weights, weights_hash
+from fedkd.models.safe_load import architecture_hash, pack_weights
 from fedkd.pipeline.rounds import RoundStudent
+from fedkd.students.pruning import require_weights, student_hash
 
 from ..context import RunContext
 from ..protocol import accept_metrics, send_value, send_values
@@ -46,6 +48,8 @@ class Outbox:
     # The file and hash of each value, by name, round and any single recipient
     _sent: dict[tuple[str, int, str | None], tuple[Path, str]] = field(default_factory=dict)
     _recipients: dict[tuple[str, int], set[str]] = field(default_factory=dict)
+    # The files that a step may still need, and the students, which last while they are referenced
+    _held: dict[tuple[str, int], list[Path | RoundStudent]] = field(default_factory=dict)
 
     def store(
         self, name: str, index: int, value: Mapping[str, Any] | RoundStudent, to: str | None
@@ -57,22 +61,34 @@ class Outbox:
             if not isinstance(value, RoundStudent):
                 message = "The input $value declares no $key, so it must be a student."
                 raise ReleaseError(message, key="shapes", value=name)
-            self._sent[name, index, to] = (value.folder, weights_hash(value.folder))
+            self._sent[name, index, to] = (value.folder, student_hash(value.folder))
+            self._held.setdefault((name, index), []).append(value)
             return
         data = slot.encode(value)
         stem = name if to is None else f"{name}-{self.context.clients.index(to):04d}"
         file = self.context.folder.root / ROUNDS_DIR / str(index) / "inputs" / f"{stem}.bin"
-        if not file.is_file():
-            with atomic_open(file) as stream:
-                stream.write(data)
-        if file.read_bytes() != data:
+        sha256 = hashlib.sha256(data).hexdigest()
+        earlier = hash_file(file) if file.is_file() else read_text_or_none(_hash_record(file))
+        if earlier not in (None, sha256):
             message = f"The input $value of round {index} was already sent with other values."
             hint = (
                 "Compute what is not reproducible in `federation.once`. To give each client its "
                 "own values, declare the input with `per_client=True`."
             )
             raise ReleaseError(message, value=name, code="second_input", hint=hint)
-        self._sent[name, index, to] = (file, hashlib.sha256(data).hexdigest())
+        if not file.is_file():
+            with atomic_open(file) as stream:
+                stream.write(data)
+        self._sent[name, index, to] = (file, sha256)
+        self._held.setdefault((name, index), []).append(file)
+
+    def prune(self, slot: Input) -> None:
+        """Replace an input's files by their hashes, or let go of its student."""
+        for value in self._held.pop((slot.name, slot.round), ()):
+            if isinstance(value, Path) and value.is_file():
+                with atomic_open(_hash_record(value)) as stream:
+                    stream.write(hash_file(value).encode())
+                value.unlink()
 
     def digest(self, step: Step, total_samples: int = 0) -> str:
         """Hash a step with its inputs, or raise ``ReleaseError`` if one of them is not stored."""
@@ -115,7 +131,14 @@ class Outbox:
     def _read(self, slot: Input, client: str | None = None) -> tuple[bytes, dict[str, Scalar]]:
         """Return the bytes that a client gets, and the request fields that describe them."""
         path, _ = self._find(slot, client)
+        if (slot.name, slot.round) not in self._held:
+            message = (
+                f"The input $value of round {slot.round} was deleted when a later round began."
+            )
+            hint = "Ask for the steps in the order in which the algorithm's `schedule` lists them."
+            raise ReleaseError(message, value=slot.name, code="out_of_order", hint=hint)
         if slot.is_student:
+            require_weights(path)
             return pack_weights(path), {"structure": architecture_hash(path)}
         return path.read_bytes(), {}
 
@@ -176,3 +199,7 @@ class Outbox:
         if self.context.plan.privacy.secure_aggregation:
             return eligible_members(self.context.dispatcher.folder, sizes)
         return dict(sizes)
+
+
+def _hash_record(file: Path) -> Path:
+    return file.with_suffix(".sha256")

@@ -47,6 +47,7 @@ from .secure_protocol import SecureProtocol, checkpoint, require_survivors
 
 # Teachers' predictions on one of the public sets, or another sum without or with DP noise
 SumKind = Literal["transfer", "test", "exact", "noisy"]
+SUM_FILE = "sum.npy"
 _OPENED_FILE = "opened.json"
 _INDEX_FILE = "secure/first_sums.json"
 
@@ -126,7 +127,7 @@ class SecureAggregationServer:
             record_unmasked(self._folder, self._aggregate(store))
         survivors = read_json(self._folder / _OPENED_FILE)["clients"]
         shutil.rmtree(store.folder, ignore_errors=True)
-        return np.load(self._folder / "sum.npy"), survivors
+        return np.load(self._folder / SUM_FILE), survivors
 
     @property
     def _folder(self) -> Path:
@@ -183,7 +184,7 @@ class SecureAggregationServer:
             # In a noisy sum, a client that missed the upload may still confirm the survivors, in
             # place of a survivor that has gone silent.
             masks = protocol.unmask(survivors, ready if self.is_noisy else survivors)
-        write_array(self._folder / "sum.npy", store.read_sum(survivors, masks))
+        write_array(self._folder / SUM_FILE, store.read_sum(survivors, masks))
         dropped = sorted(set(invited) - set(survivors))
         summary = {"clients": survivors, "left_out": dropped, "masked": terms.masked}
         summary |= {"noisy": self.is_noisy, **asdict(terms.tolerance)}

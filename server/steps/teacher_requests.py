@@ -20,8 +20,8 @@ from fedkd._utils.spool import LazySequence
 from fedkd.errors import Notice, QuorumError
 from fedkd.federation.algorithm import Part, Total
 from fedkd.federation.protocol.fields import Fields
-from fedkd.federation.protocol.messages import parse_metrics
-from fedkd.federation.releases.steps import Outputs, Scalars, TeacherProbabilities, Values
+from fedkd.federation.protocol.messages import Metrics, parse_metrics
+from fedkd.federation.releases.steps import Outputs, Scalars, TeacherProbabilities
 from fedkd.federation.requests import STEP
 from fedkd.federation.schedule import Step
 
@@ -48,7 +48,7 @@ class TeacherStep:
     sizes: Mapping[str, int]
     quorum: int
 
-    def scalars(self, release: Scalars, ready: Sequence[str], fields: Fields) -> Total:
+    def scalars(self, release: Scalars, ready: Sequence[str], fields: Fields) -> dict[str, Metrics]:
         """Collect numbers, such as training metrics, from the ``ready`` clients.
 
         No quorum applies here. It is checked when the probabilities are collected.
@@ -56,14 +56,13 @@ class TeacherStep:
         name = self.step.name
         requests = [r for r in self._requests(name, fields) if r.client in ready]
 
-        def parse(content: RecordDict) -> Values:
+        def parse(content: RecordDict) -> Metrics:
             metrics = parse_metrics(content)
             if release.check:
                 release.check(metrics)
-            return {key: np.array(value) for key, value in metrics.items()}
+            return metrics
 
-        replies = collect_replies(self.context.dispatcher, requests, parse, f"teachers: {name}")
-        return Total(tuple(replies), [Part((c,), values) for c, values in replies.items()])
+        return collect_replies(self.context.dispatcher, requests, parse, f"teachers: {name}")
 
     def probabilities(self, release: TeacherProbabilities, history: str) -> Total:
         """Store each teacher's probabilities or, under secure aggregation, their weighted mean.
@@ -153,6 +152,15 @@ class TeacherStep:
                 text = f"{client} has no prediction for {count} of {total} transfer samples."
                 notice = Notice(text, code="missing_predictions", client=client, count=count)
                 self.context.dispatcher.folder.warn(notice)
+
+
+def scalars_total(replies: Mapping[str, Metrics]) -> Total:
+    """Return the total of a step with ``Scalars``, given each client's numbers."""
+    parts = [
+        Part((client,), {key: np.array(value) for key, value in metrics.items()})
+        for client, metrics in replies.items()
+    ]
+    return Total(tuple(replies), parts)
 
 
 def prediction_store(context: RunContext, name: str, rows: range) -> PredictionStore:
