@@ -97,7 +97,10 @@ def check_algorithm(
         TemporaryDirectory() as folder,
     ):
         get_task(resolved).check(resolved)
-        contract = _Contract(resolved, Path(folder), _simulate(resolved, Path(folder)), atol)
+        # The check "bound" repeats past steps, so these clients must keep all their inputs.
+        with patch.object(import_app_module("clients.step_runner"), "prune_before"):
+            reference = _simulate(resolved, Path(folder))
+        contract = _Contract(resolved, Path(folder), reference, atol)
         outcomes = {}
         for name in checks:
             try:

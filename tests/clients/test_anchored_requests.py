@@ -117,6 +117,21 @@ def test_round_has_one_student_and_one_teacher_and_retries_get_the_same_reply(se
     np.testing.assert_array_equal(*predictions)
 
 
+def test_past_round_is_deleted_but_can_be_neither_repeated_nor_given_another_student(server):
+    first = server.start(1)
+    second = server.start(2)
+    assert read_refusal(server.train(2)) is None
+    assert read_refusal(server.validate(3, server.start(3), first)) is None
+    inputs = server.client.folder / "inputs"
+    assert {file.parts[-4] for file in inputs.rglob(WEIGHTS_FILE)} == {"1", "3"}
+
+    assert_refused(server.send(server.student(9), 2), PolicyError, key="student")
+    assert server.start(2) == second
+    assert_refused(server.train(2, total=801), PolicyError, key="total_samples")
+    assert_refused(server.train(2), PolicyError, key="step", code="out_of_order")
+    assert_refused(server.validate(2, second, first), PolicyError, key="input", code="out_of_order")
+
+
 @pytest.mark.parametrize("index", [-1, 0, 4, 10**9])
 def test_rounds_beyond_the_count_are_refused(server, index):
     assert_refused(server.send(server.student(), index), ReleaseError, key="round")

@@ -72,6 +72,20 @@ def test_resending_codistillation_targets_does_not_retrain_teacher(send_consensu
     assert (predict(send_request, round_number=1) == distilled).all()
 
 
+def test_replaced_teacher_is_deleted_and_never_trained_again(send_consensus, send_request, run_dir):
+    initial = predict(send_request)
+    send_consensus()
+    send_consensus(UNIFORM, index=2)
+    predict(send_request, round_number=2)
+    assert not list(run_dir.client(0).glob("rounds/1/teacher/*"))
+    assert (predict(send_request) == initial).all()
+
+    assert_refused(send_consensus(UNIFORM), PolicyError, key="consensus")
+    assert_refused(send_consensus(), PolicyError, code="out_of_order")
+    reply = send_request("predict_transfer", round_number=1)
+    assert_refused(reply, PolicyError, key="round", code="out_of_order")
+
+
 def test_overlapping_soft_label_chunks_cannot_fill_the_disk(send_consensus, send_request, run_dir):
     first, _ = label_chunks("consensus", 1, LABELS, 1400)
     for start in range(0, 700, 100):

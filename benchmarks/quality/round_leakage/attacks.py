@@ -46,6 +46,7 @@ from fedkd.generators.tables.kind import MAX_BINS
 from fedkd.models import parse_model
 from fedkd.models.saved_classifier import load_classifier
 from fedkd.models.training.trainer import predict_logits
+from fedkd.students.student_trainer import ROUND_OUTPUTS_FILE
 
 Array = np.ndarray[Any, Any]
 MAX_KERNEL_QUERIES = 1500
@@ -100,9 +101,9 @@ class Game:
         """The index of the client that each candidate may belong to, shape (num_candidates,)."""
         return self._candidates[1]
 
-    def student(self, index: int = 0) -> Any:
-        """Load a round's student, or the final one if the run has no rounds."""
-        folder = self.run.at_round(index).students
+    def student(self) -> Any:
+        """Load student 0, or the final one if the run has no rounds."""
+        folder = self.run.at_round(0).students
         (saved,) = (folder if folder.is_dir() else self.run.students).iterdir()
         return load_classifier(saved, self.run.cache.root)
 
@@ -227,9 +228,12 @@ def _teacher_changes(game: Game, features: Array) -> Iterator[Array]:
         is_anchored = record["teachers"] == "anchored"
         step = run.at_round(index).round_dir / "steps" / TEACHING
         folder = step / "predictions" if is_anchored else run.transfer_predictions
-        queries = transfer[query_range(index, len(transfer))] if is_anchored else transfer
-        queries = queries[:MAX_KERNEL_QUERIES] if game.is_table else queries
-        logits = predict_logits(game.student(max(index - 1, 0)), queries)
+        rows = query_range(index, len(transfer)) if is_anchored else range(len(transfer))
+        rows = rows[:MAX_KERNEL_QUERIES] if game.is_table else rows
+        queries = transfer[rows]
+        # The students of past rounds are deleted, but their logits on the queries are kept.
+        outputs = read_arrays(run.at_round(max(index - 1, 0)).round_dir / ROUND_OUTPUTS_FILE)
+        logits = outputs["transfer"][rows].astype(np.float64)
         anchor = log_softmax(logits / (ANCHOR_TEMPERATURE if is_anchored else 1), axis=1)
         sources = ["sum" if (folder / "sum").is_dir() else name for name in game.names]
         replies = [np.load(folder / name / "probs.npy")[: len(queries)] for name in sources]
