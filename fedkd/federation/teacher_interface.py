@@ -198,7 +198,8 @@ class Students(Protocol):
             soft_labels: The targets for the main method's loss, shape (num_queries, num_classes).
 
         Returns:
-            The student, which has its ``logits`` on the queries.
+            The student, which has its ``logits`` on the queries. Its weights are deleted once it is
+            neither the latest student nor a step's input, and you no longer refer to this object.
         """
 
     def aggregate(self, predictions: Mapping[str, Values] | None = None) -> Aggregate:

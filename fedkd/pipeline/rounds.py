@@ -19,6 +19,8 @@ LOGIT_TOLERANCE = 1e-3  # far above the rounding of float32 soft labels
 class RoundStudent:
     """The student after a round.
 
+    Its weights stay on disk for as long as the algorithm refers to this very object.
+
     Attributes:
         folder: Where it is saved.
         logits: Its logits on all queries, shape (num_samples, num_classes).

@@ -217,8 +217,9 @@ class StudentTrainer:
         trainer = replace(self, folder=folder, init_from=start.folder if start else self.init_from)
         file = folder.round_dir / ROUND_OUTPUTS_FILE
         # A resumed run takes a finished student as it is, once it or its start has been deleted.
-        is_past = is_pruned(folder.student(method.key)) or is_pruned(trainer.init_from)
-        if not (is_past and file.is_file()):
+        saved = folder.student(method.key)
+        is_past = is_pruned(saved) or is_pruned(trainer.init_from)
+        if not (is_past and saved.is_dir() and file.is_file()):
             require_weights(trainer.init_from)
             task = Task(
                 _refit_student,
@@ -231,7 +232,7 @@ class StudentTrainer:
                 list(run_tasks([task]))
         outputs = read_arrays(file)
         observer_of(folder).on_student(method.key, outputs["test"].astype(np.float64), index)
-        return RoundStudent(folder.student(method.key), outputs["transfer"].astype(np.float64))
+        return RoundStudent(saved, outputs["transfer"].astype(np.float64))
 
     def distill(
         self, method: Method, predictions: TeacherPredictions, space: LabelSpace

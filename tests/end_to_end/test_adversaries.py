@@ -21,7 +21,7 @@ def test_adversaries_poison_a_secure_sum(tmp_path):
         privacy={"secure_aggregation": True},
         method=[{"name": "cross-entropy"}],
     )
-    sums = np.load(next(run(scenario).root.glob("secure/anchored_teacher-*/sum.npy")))
+    sums = np.load(next(run(scenario).root.rglob("anchored_teacher/predictions/sum/probs.npy")))
     assert (sums[:, 1:4] < sums[:, :1] / 1000).all()  # Only smoothing is left of other classes.
 
 

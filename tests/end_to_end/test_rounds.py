@@ -293,7 +293,8 @@ def test_patience_counts_rounds_since_the_best_score(scores, patience, stops):
 
 
 @pytest.mark.slow
-def test_early_stopping_follows_the_likelihood_of_the_server_validation_set(tmp_path):
+def test_early_stopping_follows_the_likelihood_of_the_server_validation_set(tmp_path, monkeypatch):
+    monkeypatch.setattr("server.classifier_server.prune_student", lambda _: None)
     rounds = {"rounds": 9, "patience": 1, "clients_per_round": 1}
     folder = run(rounds_scenario(tmp_path, rounds, server={"max_samples": 100}))
     validation = ServerDataset.read(folder.server).validation

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-import numpy as np
 import pytest
 
+from fedkd._utils.files import read_arrays
 from fedkd.algorithms.votes import STATISTICS_SHARE
 from fedkd.app.deploy.approval.job_plan import JobPlan
 from fedkd.app.report.leakage import describe_leakage
+from fedkd.data.types.storage import fingerprint
 from fedkd.errors import PolicyError, ReleaseError
 from fedkd.federation.privacy.accountant import compute_epsilon
 from fedkd.federation.privacy.budget import open_budget
@@ -62,7 +63,8 @@ def test_no_further_request_gets_new_noise_or_another_charge(finished):
     root, job, run, forecast = finished
     client = root / "clients/a"
     (transfer_id,) = {e["set"] for e in run.records("ledger") if e["kind"] == "votes"}
-    scores = np.fromfile(run.root / "rounds/1/inputs/model.bin")
+    scores = read_arrays(run.root / "rounds/once" / f"{fingerprint(['model 1'])}.npz")["scores"]
+    assert not list(client.glob("state/*/*/inputs/1/model/*.bin")), "the second round deletes it"
     hashes = [array_fields("model", 1, scores)["sha256"]]
 
     def request(index, **fields):
