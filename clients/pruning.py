@@ -15,7 +15,6 @@ from __future__ import annotations
 
 import os
 import shutil
-from collections.abc import Sequence
 from pathlib import Path
 
 from fedkd._utils.files import clear_directory, read_json_or_none, write_json
@@ -41,17 +40,16 @@ def prune_before(client: Client, step: Step) -> None:
         return
     expiring = client.full_schedule.expiring
     expired = [item for index in range(start, step.round) for item in expiring.get(index, ())]
-    inputs = [f"{INPUTS_DIR}/{i.round}/{i.name}" for i in expired if isinstance(i, Input)]
-    steps = [f"{STEPS_DIR}/{s.round}/{s.name}" for s in expired if isinstance(s, Step)]
-    template = first_student_dir(client)
-    inputs = [name for name in inputs if name != template]
+    inputs = {f"{INPUTS_DIR}/{i.round}/{i.name}" for i in expired if isinstance(i, Input)}
+    inputs -= {first_student_dir(client)}
+    steps = {f"{STEPS_DIR}/{s.round}/{s.name}" for s in expired if isinstance(s, Step)}
     # On another Ray node, this deletes the originals without fetching them, and then any copies.
     call_on_driver(_delete, client.folder, inputs, steps)
     _delete(client.folder, inputs, steps)
     write_json(record, step.round)
 
 
-def _delete(root: Path, inputs: Sequence[str], steps: Sequence[str]) -> None:
+def _delete(root: Path, inputs: set[str], steps: set[str]) -> None:
     """Delete all but the hashes of inputs, and empty the results that mark steps as finished."""
     for name in inputs:
         clear_directory(root / name, keep=["*.json"])

@@ -54,7 +54,6 @@ class RoundOutcome:
         ensembles: Test probabilities of each method's teacher ensemble, if available.
         rounds: The rounds that followed these replies, if any.
         has_teachers: Whether the replies are those of teachers, and not of the generator alone.
-        kept: Directory of the intermediate student that the final one continues from, if any.
     """
 
     folder: RunDirectory
@@ -66,7 +65,6 @@ class RoundOutcome:
     ensembles: Mapping[str, Float32Array]
     rounds: RoundsResult | None = None
     has_teachers: bool = True
-    kept: Path | None = None
 
 
 class RoundAggregate:
@@ -215,7 +213,6 @@ class RoundAggregate:
             method_ensembles(methods, test, self._views, spaces),
             rounds,
             settings.has_teachers,
-            kept,
         )
 
     def _positive(self) -> int:

@@ -42,7 +42,7 @@ from fedkd.metrics.scores import compute_scores
 from fedkd.models import Classifier, parse_teacher, saved_classifier
 from fedkd.models.base import EstimatorModel, TrainableModel
 from fedkd.models.determinism import single_thread
-from fedkd.models.serialization import METADATA_FILE, README_FILE
+from fedkd.models.serialization import README_FILE
 from fedkd.models.training import trainer
 from fedkd.models.training.label_loss import teacher_loss
 from fedkd.models.training.linear import fit_single_class
@@ -50,7 +50,6 @@ from fedkd.models.training.linear import fit_single_class
 from ..client import RELEASES_DIR, Client
 from ..gate import charge_training
 from ..public_sets import public_fingerprint
-from ..state import out_of_order_error
 from .cached_stages import cached_outputs, cached_teacher
 from .instance_odds import class_prior, has_open_set, open_set_odds, train_open_set
 from .pretrained import (
@@ -99,7 +98,6 @@ class ClassifierClient:
             # Teachers are never published, so they need no model card.
             (client.round_dir / "teacher" / README_FILE).unlink(missing_ok=True)
             write_json(file, metrics)
-        _require_weights(client)
         return dict(read_json(file))
 
     def teacher(self, *, private_inputs: bool = False) -> Classifier:
@@ -140,13 +138,11 @@ class ClassifierClient:
         """
         client = self.client
         file = client.round_dir / "teacher.json"
-        last = client.at_round(client.round - 1)
-        previous = last.round_dir
+        previous = client.at_round(client.round - 1).round_dir
         if not (previous / "teacher.json").is_file():
             raise ReleaseError("The teacher must be trained before co-distillation.", key="teacher")
         if file.is_file():
             return
-        _require_weights(last)
         record_history(client, digest)
         targets = soft_labels / soft_labels.sum(axis=1, keepdims=True)
 
@@ -376,12 +372,6 @@ class ClassifierClient:
     def _cached(self, name: str, compute: Callable[[], GenericArray]) -> GenericArray:
         self.train()
         return cached_outputs(self.client, name, compute)
-
-
-def _require_weights(client: Client) -> None:
-    """Raise ``PolicyError`` if a later round's teacher has replaced this round's."""
-    if client.round and not (client.round_dir / "teacher" / METADATA_FILE).is_file():
-        raise out_of_order_error("round", client.round)
 
 
 def score_predictions(probs: Float64Array, label: Sequence[int]) -> Metrics:

@@ -68,21 +68,15 @@ class RoundStudents:
         self._referenced[id(student)] = student
         return student
 
-    def prune(self, keep: Path | None, *, is_final: bool = False) -> None:
-        """Delete the students that are no longer needed, apart from the first.
-
-        Args:
-            keep: The student that is about to be trained or, in the end, the selected one.
-            is_final: Whether the algorithm has returned, so that it needs no other student.
+    def prune(self, keep: Path | None = None) -> None:
+        """Delete the unreferenced students, except the first and ``keep``, which is trained next.
 
         Raises:
             ReleaseError: If ``keep`` has been deleted, as when an algorithm reuses a round's index.
         """
         if keep in self._pruned:
             require_weights(keep)
-        needed = {*self._folders[:1], keep}
-        if not is_final:
-            needed |= {student.folder for student in self._referenced.values()}
+        needed = {*self._folders[:1], keep, *(s.folder for s in self._referenced.values())}
         for folder in set(self._folders) - needed:
             prune_student(folder)
             self._pruned.add(folder)

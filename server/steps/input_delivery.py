@@ -11,11 +11,12 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Iterable, Mapping
+from contextlib import nullcontext
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from fedkd._utils.files import atomic_open, hash_file, read_text_or_none
+from fedkd._utils.files import atomic_open, unsynced_writes
 from fedkd.errors import ReleaseError
 from fedkd.federation.privacy.secure_aggregation.terms import session_name
 from fedkd.federation.protocol.fields import GENERATOR_FIELD, Fields, Scalar
@@ -30,6 +31,7 @@ from ..context import RunContext
 from ..protocol import accept_metrics, send_value, send_values
 from ..requests import Request, require_quorum
 from .prediction_sums import eligible_members
+from .secure_protocol import checkpoint
 
 
 @dataclass(frozen=True)
@@ -68,27 +70,25 @@ class Outbox:
         stem = name if to is None else f"{name}-{self.context.clients.index(to):04d}"
         file = self.context.folder.root / ROUNDS_DIR / str(index) / "inputs" / f"{stem}.bin"
         sha256 = hashlib.sha256(data).hexdigest()
-        earlier = hash_file(file) if file.is_file() else read_text_or_none(_hash_record(file))
-        if earlier not in (None, sha256):
+        with nullcontext() if self.context.is_deployed else unsynced_writes():
+            pinned = checkpoint(file.parent, stem, lambda: sha256)
+        if pinned != sha256:
             message = f"The input $value of round {index} was already sent with other values."
             hint = (
                 "Compute what is not reproducible in `federation.once`. To give each client its "
                 "own values, declare the input with `per_client=True`."
             )
             raise ReleaseError(message, value=name, code="second_input", hint=hint)
-        if not file.is_file():
-            with atomic_open(file) as stream:
-                stream.write(data)
+        with atomic_open(file) as stream:
+            stream.write(data)
         self._sent[name, index, to] = (file, sha256)
         self._held.setdefault((name, index), []).append(file)
 
     def prune(self, slot: Input) -> None:
-        """Replace an input's files by their hashes, or let go of its student."""
+        """Delete an input's files, or let go of its student."""
         for value in self._held.pop((slot.name, slot.round), ()):
-            if isinstance(value, Path) and value.is_file():
-                with atomic_open(_hash_record(value)) as stream:
-                    stream.write(hash_file(value).encode())
-                value.unlink()
+            if isinstance(value, Path):
+                value.unlink(missing_ok=True)
 
     def digest(self, step: Step, total_samples: int = 0) -> str:
         """Hash a step with its inputs, or raise ``ReleaseError`` if one of them is not stored."""
@@ -199,7 +199,3 @@ class Outbox:
         if self.context.plan.privacy.secure_aggregation:
             return eligible_members(self.context.dispatcher.folder, sizes)
         return dict(sizes)
-
-
-def _hash_record(file: Path) -> Path:
-    return file.with_suffix(".sha256")
