@@ -61,6 +61,11 @@ class Term:
         multiplier = share_noise(mechanism.scale, self.budget_share) if mechanism.unit else 0.0
         return NoiseShare(multiplier, self.declared.sent_sensitivity(self.query))
 
+    @property
+    def step(self) -> str:
+        """The name of the statistic, or of the step and its round."""
+        return f"{self.header.kind}: {self.header.mechanism}"
+
     def plain(self, draw_once: Callable[[Release, Draw], Drawn]) -> Release:
         """Release the term without masks, and with all the noise that the policy requires.
 
@@ -94,11 +99,12 @@ class Term:
         client = self.client.at_round(0)
         terms = session.terms
         purpose = repr((subject, client.run_name, terms.members, terms.tolerance, share))
-        if is_stored and not share.noise_multiplier:
+        # Of exact values that are stored elsewhere, keep only the ID that is pinned below.
+        is_repeatable = is_stored and not share.noise_multiplier
+        draw: Draw = (lambda _: {}) if is_repeatable else partial(self._draw, share)
+        arrays, origin = client.release_once(purpose, "noise share", draw, step=self.step)
+        if is_repeatable:
             arrays = self.declared.unflatten(self.compute(), self.query)
-            _, origin = client.release_once(purpose, "noise share", lambda _: {})
-        else:
-            arrays, origin = client.release_once(purpose, "noise share", partial(self._draw, share))
         # If two uploads had the same masks but different noise, the server could subtract them to
         # cancel the masks, and learn the difference.
         session.pin("noise", origin)
