@@ -3,27 +3,38 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextlib import chdir
 from copy import deepcopy
 from pathlib import Path
+from typing import Any
 
-from fedkd._utils.files import read_json
+from fedkd.app.prepare.deployed.classifier_setup import check_model_loads
 from fedkd.app.prepare.transfer_set import draw_augmented
 from fedkd.app.run.task_type import get_task
 from fedkd.app.scenario.config import AnyScenario, Scenario, TopicScenario
 from fedkd.app.scenario.experiments import position
-from fedkd.app.scenario.load import parse_scenario, upgrade_stored_values
+from fedkd.app.scenario.load import parse_scenario
 from fedkd.app.scenario.paths import resolve_paths
 from fedkd.data.types.spec import InputSpec
 from fedkd.errors import DataError, DeployError, PolicyError
-from fedkd.federation.client_config import CLIENT_CONFIG_FILE, check_transfer_size
+from fedkd.federation.client_config import (
+    CLIENT_CONFIG_FILE,
+    check_transfer_size,
+    outdated_job_error,
+    read_client_values,
+)
 from fedkd.federation.multi_round import count_rounds
-from fedkd.federation.privacy import policy as policies
 from fedkd.federation.privacy.budget import open_budget
 from fedkd.federation.privacy.config import (
     QuerySource,
 )
 from fedkd.federation.protocol.job import MAX_SAMPLED, MAX_SEEDS, Job
+from fedkd.models import parse_model
 from fedkd.models.base import TrainableModel
+from fedkd.models.spec import ModelSpec
+
+# What a client keeps in its directory: its ledger, and the links to its received models.
+_OWN_DIRECTORIES = ("state", "student", "model")
 
 
 def student_models(scenario: Scenario) -> list[str]:
@@ -33,9 +44,66 @@ def student_models(scenario: Scenario) -> list[str]:
     return [", ".join(f"{key} = {values.get(key)}" for key in ("model", *keys))] if keys else []
 
 
+def _student_checkpoints(scenario: AnyScenario) -> dict[str, str]:
+    """Return the Hub IDs or paths of the checkpoints that a job's student is built on, by key."""
+    if isinstance(scenario, TopicScenario):
+        topics = scenario.topics
+        names = {"topics.encoder": topics.encoder, "topics.student.encoder": topics.student.encoder}
+    else:
+        names = {"student.name": scenario.student.settings.get("name")}
+    return {key: name for key, name in names.items() if name}
+
+
+def check_student_loads(scenario: AnyScenario, folder: Path) -> None:
+    """Raise :class:`ModelError` unless this machine can load the checkpoint of a job's student.
+
+    Even a client that sees no student during the run needs it, to verify the delivered one.
+
+    Args:
+        scenario: The job's settings. The outcome reveals whether a model is on this machine, so
+            the coordinator must not learn it for a model that no operator has accepted.
+        folder: The directory that relative paths start from.
+    """
+    for key, name in _student_checkpoints(scenario).items():
+        settings: dict[str, Any] = {"model": "encoder", "name": name}
+        if isinstance(scenario, Scenario):
+            settings = scenario.student.settings
+        with chdir(folder):
+            check_model_loads(parse_model(ModelSpec(**settings), "student"), key)
+
+
+def relative_checkpoints(scenario: AnyScenario) -> list[Path]:
+    """Return the student's checkpoints that are directories relative to the job's own.
+
+    A client looks for them under the same names in its directory.
+
+    Raises:
+        DeployError: If such a path would leave that directory, or replace a file of fedkd there.
+    """
+    prefix = f"{scenario.run.input_dir}/./"
+    paths = []
+    for key, name in _student_checkpoints(scenario).items():
+        if not name.startswith(prefix):
+            continue
+        path = Path(name.removeprefix(prefix))
+        if ".." in path.parts or any(map(path.is_relative_to, _OWN_DIRECTORIES)):
+            raise DeployError(
+                "$key is $value, but a client cannot keep a checkpoint at that path.",
+                key=key,
+                value=str(path),
+                hint="The coordinator must move it to a directory such as `checkpoint` next to the "
+                "job's file, set the key to that name, and invite the sites again.",
+            )
+        paths.append(path)
+    return paths
+
+
 def parse_job(job: Job, folder: Path) -> AnyScenario:
     """Validate an untrusted job's scenario. Its model paths are relative to ``folder``."""
-    values = upgrade_stored_values(job.scenario)
+    values = deepcopy(job.scenario)
+    run = values.get("run")
+    if isinstance(run, dict) and "num_workers" in run:  # fedkd 0.4 and 0.5 added it to every job.
+        raise outdated_job_error()
     # Validate before resolving paths, so that the outcome cannot depend on which files exist.
     scenario = parse_scenario(deepcopy(values), "job")
     check_deployable(scenario, job.clients)
@@ -115,13 +183,8 @@ def check_earlier_approval(run_dir: Path, teacher_dir: str) -> None:
     """
     job = run_dir.parent.name
     hint = "Ask the coordinator to submit the scenario again."
-    try:
-        policies.read_policy(run_dir)  # Runs of fedkd 0.4 have removed keys.
-    except PolicyError as error:
-        message = "Job $value was approved under a policy that this version of fedkd cannot read."
-        raise DeployError(message, value=job, code="outdated_job", hint=hint) from error
     earlier = run_dir / CLIENT_CONFIG_FILE
-    if earlier.is_file() and read_json(earlier)["teacher_dir"] != teacher_dir:
+    if earlier.is_file() and read_client_values(run_dir)["teacher_dir"] != teacher_dir:
         message = "Job $value was approved for another data version or teacher."
         raise DeployError(message, value=job, code="outdated_job", hint=hint)
     history = open_budget(run_dir.parents[1], "").ledger.history
