@@ -79,13 +79,32 @@ class Term:
         arrays, origin = draw_once(header, partial(self._draw, noise))
         return replace(header, arrays=arrays, origin=origin or header.origin)
 
-    def masked(self, session: SecureAggregationClient, share: NoiseShare, subject: str) -> Release:
-        """Release the term with masks and a noise share, drawn once per ``subject`` and run."""
+    def masked(
+        self,
+        session: SecureAggregationClient,
+        share: NoiseShare,
+        subject: str,
+        *,
+        is_stored: bool = False,
+    ) -> Release:
+        """Release the term with masks and a noise share, drawn once per ``subject`` and run.
+
+        Args:
+            session: The secure sum.
+            share: This client's share of the noise, which may be none.
+            subject: Public values that identify the term within the run.
+            is_stored: Whether ``compute`` reads values that are already stored. Without noise,
+                they need no second copy, which would outlast their round.
+        """
         client = self.client.at_round(0)
         terms = session.terms
         purpose = repr((subject, client.run_name, terms.members, terms.tolerance, share))
-        draw = partial(self._draw, share)
+        # Of exact values that are stored elsewhere, keep only the ID that is pinned below.
+        is_repeatable = is_stored and not share.noise_multiplier
+        draw: Draw = (lambda _: {}) if is_repeatable else partial(self._draw, share)
         arrays, origin = client.release_once(purpose, "noise share", draw, step=self.step)
+        if is_repeatable:
+            arrays = self.declared.unflatten(self.compute(), self.query)
         # If two uploads had the same masks but different noise, the server could subtract them to
         # cancel the masks, and learn the difference.
         session.pin("noise", origin)

@@ -40,7 +40,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Collection, Iterator, Mapping, Sequence
-from dataclasses import asdict, dataclass, field
+from dataclasses import asdict, dataclass, field, replace
 from functools import cached_property, partial
 from itertools import chain
 from operator import itemgetter
@@ -447,6 +447,11 @@ class _Rounds:
 
     def distill(self, change: Float64Array) -> RoundStudent:
         """Train the student toward its own predictions plus the result of :meth:`aggregate`."""
+        # The runtime deletes a student once nothing refers to it. The history keeps a mere copy of
+        # each one that can neither be continued nor be the result.
+        for index, entry in enumerate(self.history[:-1]):
+            if index != self.best:
+                self.history[index] = replace(entry, student=replace(entry.student))
         targets = self._move(self._rows, change)
         refit = self.first.refit
         return refit(self.index, targets, np.array(self._rows), self._student)
