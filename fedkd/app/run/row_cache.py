@@ -79,16 +79,19 @@ def train_or_restore(
     stamp = {"stage": STAGE, "key": key, "code": code_hash(), "prepared": prepared}
     entry = folder.cache.root / STAGE / f"{key}.zip"
     with file_lock(entry.with_suffix(".lock")):
-        if entry.exists() and not (fresh or has_started):
+        if fresh:
+            entry.unlink(missing_ok=True)
+        if entry.exists() and not has_started:
             write_json(root / _STAMP, stamp | {"reused": True})
             if _restore(entry, folder, row_names(experiment)):
                 return True
             _keep_only(root, prepared)
+            entry.unlink(missing_ok=True)
         write_json(root / _STAMP, stamp)
         train()
         # A run can go on without a client that crashed, which might not happen again.
         errors = (e["error"] for e in folder.records("events") if e["event"] == "unusable reply")
-        if all(error in _REFUSALS for error in errors):
+        if not entry.exists() and all(error in _REFUSALS for error in errors):
             _store(entry, root, prepared, row_names(experiment))
     return False
 
