@@ -355,24 +355,3 @@ class TableKind(TableLayout):
     def build(self, parameters: Totals) -> TableGenerator:
         """Return the generator with parameters of the declared :attr:`parameter_shapes`."""
         return TableGenerator(self, parameters)
-
-
-def schema_generator(schema: DataSchema, num_classes: int) -> TableGenerator:
-    """Return a generator that needs no statistics: independent columns, uniform over their cells.
-
-    Its rows suffice for nearly linear tasks. It has no classifier, and no value is missing.
-
-    Raises:
-        DataError: If the schema lacks a column's range or categories.
-    """
-    kind = TableKind(num_classes, schema, MAX_BINS, moments=0)
-    parameters = {name: np.zeros(shape) for name, shape in kind.parameter_shapes.items()}
-    for cells, span in zip(kind.columns, kind.spans, strict=True):
-        probs = np.append(np.full(cells.size - 1, 1 / (cells.size - 1)), 0)
-        if isinstance(cells, NumericBins):
-            is_even = not (cells.column.skewed or cells.column.typical_range)
-            positions = np.interp(cells.edges, cells.grid, range(len(cells.grid)))
-            masses = (cells.widths if is_even else np.diff(positions)) + 1e-100
-            probs[:-1] = masses / masses.sum()
-        parameters["probs"][:, span] = (0.05, 0.95) if isinstance(cells, Word) else probs
-    return kind.build(parameters)
