@@ -91,7 +91,7 @@ def _regenerate(
     template_key: tuple[Path, int], data: bytes | None, num_classes: int, size: int, seed: int
 ) -> tuple[Inputs, str]:
     template = Template.read(template_key[0].parent)
-    generator = template.uniform_generator(num_classes) if data is None else load_generator(data)
+    generator = template.schema_generator(num_classes) if data is None else load_generator(data)
     return template.draw(generator, size, seed)
 
 

@@ -133,7 +133,9 @@ class RoundCollector:
             names = replies.transfer.clients
         else:
             names = ()
-        for notice in check_variation(replies.transfer, names):
+        sampling = self.context.plan.sampling
+        from_schema = sampling is not None and not sampling.statistic
+        for notice in check_variation(replies.transfer, names, from_schema=from_schema):
             self.folder.warn(notice)
 
     def replies(self) -> Replies[TeacherPredictions]:

@@ -125,16 +125,33 @@ def compute_agreement_scores(predictions: Ensemble, means: Float64Array) -> Agre
     )
 
 
-def check_variation(predictions: Ensemble, names: Sequence[str]) -> list[Notice]:
-    """Return a warning that names the teachers whose predictions barely depend on the input."""
+def check_variation(
+    predictions: Ensemble, names: Sequence[str], *, from_schema: bool = False
+) -> list[Notice]:
+    """Return a warning that names the teachers whose predictions barely depend on the input.
+
+    Args:
+        predictions: The teachers' predictions on the queries.
+        names: The teachers' names, in the same order.
+        from_schema: Whether the queries were drawn from a table's schema alone. They are then the
+            likely cause, since even a good teacher gives one answer far from its own data.
+    """
     constant = [name for k, name in enumerate(names) if _is_constant(predictions, k)]
     if not constant:
         return []
     text = (
         f"The predictions of {len(constant)} of {len(names)} teachers, such as {constant[0]}, "
-        f"barely vary: no probability changes by {MIN_RANGE} between samples. Check that they "
-        "are trained, and that their tokenizer and language fit the data."
+        f"barely vary: no probability changes by {MIN_RANGE} between samples. "
     )
+    if from_schema:
+        text += (
+            "Unless these clients have only one class, the likely cause is the queries: rows that "
+            "are drawn from the schema can be far from all real ones. Provide unlabeled real rows "
+            "in `data.transfer.source` instead. If a column's values fill only a small part of its "
+            "range, it can suffice to declare its `typicalRange` in `data.schema`."
+        )
+        return [Notice(text, code="uninformative_queries", teachers=constant)]
+    text += "Check that they are trained, and that their tokenizer and language fit the data."
     return [Notice(text, code="constant_predictions", teachers=constant)]
 
 

@@ -70,8 +70,8 @@ class StatisticStore:
             if plan.sampling is None:
                 return Queries(public)
             # Rows from a schema alone have no classifier, so the queries omit their generator.
-            uniform = Template.of(public).uniform_generator(self._num_classes)
-            return Queries(self._draw(uniform, plan.sampling.num_samples))
+            generator = Template.of(public).schema_generator(self._num_classes)
+            return Queries(self._draw(generator, plan.sampling.num_samples))
 
         kind = plan.generator.from_facts(self._public_facts(plan.generator))
         total = self._sum_statistics(kind)

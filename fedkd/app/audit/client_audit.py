@@ -245,7 +245,7 @@ class _Attacker:
                 total = statistic.compute(self.trial.reference)
             generator = statistic.kind.fit(total)
         else:
-            generator = template.uniform_generator(self._num_classes)
+            generator = template.schema_generator(self._num_classes)
         transfer, _ = template.draw(generator, config.sampling.num_samples, config.seed)
         return transfer
 

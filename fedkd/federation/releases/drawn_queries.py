@@ -75,7 +75,7 @@ class Template:
         """Return the public inputs of a statistic."""
         return Query(num_classes, self.inputs, parameters or {}, self.schema)
 
-    def uniform_generator(self, num_classes: int) -> Generator:
+    def schema_generator(self, num_classes: int) -> Generator:
         """Return the generator of table rows that needs no statistics.
 
         Raises:
@@ -89,7 +89,7 @@ class Template:
         if not num_samples:
             return self.inputs
         if self.schema is not None:
-            return self.draw(self.uniform_generator(1), num_samples, 0)[0]
+            return self.draw(self.schema_generator(1), num_samples, 0)[0]
         sample: Inputs = Texts(["synthetic text"])
         if self.inputs.name == "image":
             sample = get_input_type("image").from_python(np.zeros((1, 32, 32), np.uint8), "image")

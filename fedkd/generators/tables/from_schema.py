@@ -33,7 +33,7 @@ MAX_SHARED_CATEGORIES = 32  # bounds the memory, and leaves some rows for each g
 
 
 class SchemaGenerator(TableGenerator):
-    """Independent columns, with a random share of each sparse row reset to common values.
+    """Draws each cell independently, and then resets most cells of some rows to common values.
 
     Each party builds it with :func:`schema_generator`, so it is never sent or loaded.
     """
