@@ -90,7 +90,9 @@ def test_student_learns_a_sparse_table_from_probabilities(tmp_path):
     labels = rng.integers(2, size=1200)
     flags = rng.random((1200, WIDTH)) < np.where(labels, 0.15, 0.03)[:, None]
     rows = pd.DataFrame(flags.astype(int)).add_prefix("x").assign(label=labels)
-    student = fit(tmp_path, {"a": rows[:400], "b": rows[400:800]})
+    student = fit(
+        tmp_path, {"a": rows[:400], "b": rows[400:800]}, **{"data.transfer.max_samples": 1000}
+    )
     assert accuracy(student, rows[800:]) > 0.8  # The best possible is about 0.95.
 
 
