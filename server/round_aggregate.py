@@ -32,6 +32,7 @@ from fedkd.pipeline.student import (
 )
 from fedkd.pipeline.targets import add_server_teacher, aggregate, check_views, shrink_small_teachers
 from fedkd.students.parent_student import Parent
+from fedkd.students.pruning import RoundStudents
 from fedkd.students.student_trainer import StudentTrainer
 from fedkd.transport.ground_cost import LabelSpace
 
@@ -77,6 +78,7 @@ class RoundAggregate:
         settings: The methods and their aggregation settings.
         trainer: Trains and saves the students.
         parent: The earlier student to start from, if any.
+        students: The run's intermediate students.
     """
 
     def __init__(
@@ -85,11 +87,13 @@ class RoundAggregate:
         settings: PipelineSettings,
         trainer: StudentTrainer,
         parent: Parent | None,
+        students: RoundStudents,
     ) -> None:
         self._collector = collector
         self._settings = replace(settings, has_teachers=collector.has_teachers)
         self._trainer = trainer
         self._parent = parent
+        self._students = students
         self.method = settings.methods[0]
         self.space = settings.spaces[self.method.key]
         self._replies = collector.replies()
@@ -141,7 +145,9 @@ class RoundAggregate:
     ) -> RoundStudent:
         """Train and save the student of one round, with the arguments of ``Aggregate.refit``."""
         require_one_method(self._settings)
-        return self._trainer.refit(self.method, self.space, index, targets, rows, start)
+        self._students.prune(self._trainer.folder.at_round(index).student(self.method.key))
+        student = self._trainer.refit(self.method, self.space, index, targets, rows, start)
+        return self._students.add(student)
 
     def distill(self, rounds: RoundsResult | None, kept: Path | None) -> RoundOutcome:
         """Train, calibrate and save the student of each method.

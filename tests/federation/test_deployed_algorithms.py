@@ -217,7 +217,8 @@ def test_interrupted_step_reveals_nothing_and_starts_from_the_same_state(root, m
     monkeypatch.setenv("TOY_FAILS", "1")
     assert_refused(server.step(2), DataError, code="withheld", detail=None)
     monkeypatch.delenv("TOY_FAILS")
-    assert [value(server.step(index)) for index in (2, 1)] == [3, 1]
+    assert [value(server.step(2)) for _ in range(2)] == [3, 3]
+    assert_refused(server.step(1), PolicyError, code="out_of_order")
 
 
 def test_retries_of_a_failing_step_pause_only_that_step(root, monkeypatch):
@@ -434,6 +435,9 @@ def test_clients_keep_their_models_and_there_is_no_student_to_fetch(root):
     model = fedkd.load_student(root / "clients/a/state" / job.id / "0/model")
     assert model.predict_proba(patients(5, 0)).shape == (5, 2)
     assert not (run.client_scores.exists() or list(run.records("history"))), "nothing scores them"
+    result = read_result(run)
+    np.testing.assert_equal(result.gradient_steps(result.row_names[0]), (np.nan, 0))
+    assert not list((root / "clients").rglob("gradient_steps*")), "the counts stay private"
     with raises(DeployError, code="no_student"):
         download(root / "clients/a", run)
 
