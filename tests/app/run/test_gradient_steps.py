@@ -61,10 +61,10 @@ def test_steps_are_the_backward_passes_and_survive_the_cache(algorithm, tmp_path
     steps = steps_of(fedkd.run(scenario(tmp_path / "first", algorithm)))
     assert steps == [counts["clients"], counts["server"]] and counts["clients"]
     counts.clear()
-    # Another `eval_every` makes this a new row, whose teachers and students are still cached.
+    # Another `eval_every` makes this a new row, whose first models are still cached.
     again = fedkd.run(scenario(tmp_path / "second", algorithm), {"run.eval_every": 2})
     assert steps_of(again) == steps
-    assert not counts or algorithm not in (ANCHORED, FEDMD)
+    assert counts.total() < sum(steps) or algorithm not in (ANCHORED, FEDMD)
 
 
 def test_baselines_and_methods_have_their_own_steps(tmp_path, monkeypatch):
