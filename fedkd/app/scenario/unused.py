@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, cast
 
+from fedkd.algorithms.anchored import AnchoredRounds
 from fedkd.app.scenario.algorithm import own_methods
 from fedkd.app.scenario.compatibility.base import match_keys
 from fedkd.app.scenario.config import AnyScenario, Scenario, TopicScenario
@@ -30,8 +31,8 @@ _UNREAD_BY_TOPICS = {
 _SEVERAL_ROUNDS_KEYS = (
     *("algorithm.clients_per_round", "algorithm.client_fraction", "algorithm.samples_per_round"),
     *("algorithm.digest_epochs", "algorithm.revisit_epochs", "algorithm.patience"),
-    *("algorithm.step_size", "algorithm.temperature"),
 )
+_ANCHORED_KEYS = ("algorithm.step_size", "algorithm.temperature")  # Others use these names too.
 # In every protocol, the sites' own models read the other keys of `[teacher]`, such as `epochs`.
 _TEACHER_KEYS = ("teacher.loss", "release.encoding", "release.top_k")
 _BIAS_KEYS = ("release.bias_estimator", "release.num_bias_inputs")
@@ -66,7 +67,9 @@ def check_settings_are_used(scenario: AnyScenario, trials: Sequence[AnyScenario]
         _check_optional_releases(experiment)
         if count_rounds(plan.algorithm) == 1 and not plan.trains_in_steps:
             with renumber_tables(scenario, experiment):
-                reasons = dict.fromkeys(_SEVERAL_ROUNDS_KEYS, "the clients predict only once")
+                own = _ANCHORED_KEYS if isinstance(plan.algorithm, AnchoredRounds) else ()
+                keys = (*_SEVERAL_ROUNDS_KEYS, *own)
+                reasons = dict.fromkeys(keys, "the clients predict only once")
                 _refuse(experiment, reasons)
     if scenario.sweep and scenario.sweep.varies_algorithm and not trials:
         return
