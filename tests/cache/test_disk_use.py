@@ -198,9 +198,22 @@ def test_parts_of_a_past_sum_are_read_from_its_first_total_or_refused(tmp_path, 
     assert run(late).done
 
 
-def test_redistilling_continues_from_the_kept_student(tmp_path):
-    anchored = scenario(tmp_path, "anchored", 4)
+def test_early_kept_student_outlasts_later_rounds_for_resuming_and_redistilling(
+    tmp_path, monkeypatch
+):
+    def lowest_in_round_two(rounds, sums, among):
+        return abs([past is sums for past in rounds.validations].index(True) - 2)
+
+    monkeypatch.setattr("fedkd.algorithms.anchored._Rounds._loss", lowest_in_round_two)
+    sampled = {"algorithm.bounded": None, "algorithm.clients_per_round": 2}
+    anchored = scenario(tmp_path, "anchored", 5, sampled)
     folder = run(anchored)
+    stored = {file.parts[-4] for file in folder.root.glob(f"rounds/*/students/*/{WEIGHTS_FILE}")}
+    assert stored == {"0", "2", "5"}
+    expected = result(folder)
+    (folder.root / "DONE").unlink()
+    assert result(run(anchored)) == expected
+
     redistill_run([folder], anchored, [])
     (again,) = (tmp_path / "runs").glob("*-distill-*/*/0")
     assert read_json(again / "result.json")["methods"] == read_json(folder.result)["methods"]
