@@ -13,11 +13,9 @@ received. Deleting is idempotent, so the next request completes what a crash has
 
 from __future__ import annotations
 
-import os
 import shutil
-from pathlib import Path
 
-from fedkd._utils.files import clear_directory, read_json_or_none, write_json
+from fedkd._utils.files import clear_directory, discard_contents, read_json_or_none, write_json
 from fedkd._utils.remote_files import call_on_driver, fetch
 from fedkd.federation.privacy.mechanisms.dp_sgd import PRIVACY_COST_FILE
 from fedkd.federation.run_directory import INPUTS_DIR, STEPS_DIR
@@ -42,20 +40,13 @@ def prune_before(client: Client, step: Step) -> None:
     expired = [item for index in range(start, step.round) for item in expiring.get(index, ())]
     inputs = {f"{INPUTS_DIR}/{i.round}/{i.name}" for i in expired if isinstance(i, Input)}
     inputs -= {first_student_dir(client)}
-    steps = {f"{STEPS_DIR}/{s.round}/{s.name}" for s in expired if isinstance(s, Step)}
+    results = {
+        f"{STEPS_DIR}/{s.round}/{s.name}/{VALUES_FILE}" for s in expired if isinstance(s, Step)
+    }
     # On another Ray node, this deletes the originals without fetching them, and then any copies.
-    call_on_driver(_delete, client.folder, inputs, steps)
-    _delete(client.folder, inputs, steps)
+    call_on_driver(discard_contents, client.folder, inputs | results)
+    discard_contents(client.folder, inputs | results)
     write_json(record, step.round)
-
-
-def _delete(root: Path, inputs: set[str], steps: set[str]) -> None:
-    """Delete all but the hashes of inputs, and empty the results that mark steps as finished."""
-    for name in inputs:
-        clear_directory(root / name, keep=["*.json"])
-    for name in steps:
-        if (root / name / VALUES_FILE).is_file():
-            os.truncate(root / name / VALUES_FILE, 0)
 
 
 def _prune_teachers(latest: Client) -> None:

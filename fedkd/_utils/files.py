@@ -80,6 +80,18 @@ def clear_directory(folder: Path, *, keep: Sequence[str]) -> None:
             path.unlink()
 
 
+def discard_contents(root: Path, names: Iterable[str]) -> None:
+    """Free the space of paths below ``root``, but leave the evidence that they have existed.
+
+    A file is emptied, and a directory keeps only its JSON records. Missing paths are skipped.
+    """
+    for path in map(root.joinpath, names):
+        if path.is_file():
+            os.truncate(path, 0)
+        else:
+            clear_directory(path, keep=["*.json"])
+
+
 def suggest_path(path: Path) -> str | None:
     """Suggest a correction for a missing path: its name in a subdirectory, or a similar name."""
     if not path.name:

@@ -32,7 +32,7 @@ from tests.data.types.pictures import write_folder
 from tests.end_to_end.film_reviews import generate_reviews
 from tests.end_to_end.pretrained_teachers import FiveClients
 from tests.end_to_end.ray_nodes import HAS_JOB_SERVER, ROOT, RUN, SUBMIT, Cluster, wait_until
-from tests.end_to_end.small import MIXED_TEACHERS, run, same_result, small, write_scenario
+from tests.end_to_end.small import MIXED_TEACHERS, brief, run, same_result, small, write_scenario
 from tests.errors import raises
 from tests.federation.step_requests import request_stage
 from tests.tiny_bert import write_tiny_bert
@@ -174,6 +174,11 @@ def rounds(out: Path, run):
     )
 
 
+def anchored_rounds(out: Path, run):
+    """The clients delete the inputs of past rounds, which are on another node."""
+    return brief(out, algorithm={"rounds": 3, "bounded": True}, run=run)
+
+
 def topic_distillation(out: Path, run):
     return small_topics(out, run=run)
 
@@ -213,13 +218,24 @@ def images(out: Path, run):
 
 @pytest.mark.parametrize(
     "make",
-    [rounds, topic_distillation, topic_clusters, secure_aggregation, local_model, tables, images],
+    [
+        rounds,
+        anchored_rounds,
+        topic_distillation,
+        topic_clusters,
+        secure_aggregation,
+        local_model,
+        tables,
+        images,
+    ],
 )
 def test_cluster_matches_inline_backend(make, out):
     inline, remote = (make(out, options(out, backend)) for backend in ("inline", "ray"))
     expected = run_scenario(inline).seeds[0]
     with no_training_in_driver():
-        assert same_result(expected, run_scenario(remote).seeds[0])
+        assert same_result(expected, folder := run_scenario(remote).seeds[0])
+    if make is anchored_rounds:
+        assert not list(folder.clients.glob("*/inputs/2/student/student/*"))
 
 
 def test_mixed_teachers_encoder_student_and_fedavg_match_inline_backend(out):
