@@ -34,7 +34,11 @@ from tests.tiny_bert import write_tiny_bert
 
 pytestmark = pytest.mark.usefixtures("hard_labels")
 
-ANCHORED = {"algorithm": {"rounds": 2}, "privacy.allow": ["predictions", "unvalidated_rounds"]}
+ANCHORED = {
+    "algorithm.digest_epochs": None,
+    "algorithm.revisit_epochs": None,
+    "privacy.allow": ["predictions", "unvalidated_rounds"],
+}
 DP_SGD = {"privacy": {"epsilon": 8.0, "mechanism": {"name": "dp-sgd", "steps": 2}}}
 KNOT = {"method": [{"name": "knot"}], "labels": {"geometry": "ordinal", "keep": list("abc")}}
 KNOT["labels.values"] = [0, 1, 3]
