@@ -17,7 +17,7 @@ Example:
 
 from fedkd.data.schema.draft import draft_schema
 from fedkd.data.schema.model import Column, Constraints, DataSchema, ImageSchema, RelativeTo
-from fedkd.data.schema.sampling import sample_column
+from fedkd.data.schema.sampling import sample_column, sparsify_rows
 from fedkd.data.schema.validation import InvalidCells, apply_schema, report_findings
 
 __all__ = [
@@ -31,4 +31,5 @@ __all__ = [
     "draft_schema",
     "report_findings",
     "sample_column",
+    "sparsify_rows",
 ]

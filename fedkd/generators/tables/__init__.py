@@ -4,8 +4,7 @@ Start at :mod:`.kind`, which computes a client's statistics and fits their sum. 
 samples the rows.
 """
 
-from fedkd.generators.tables.from_schema import schema_generator
 from fedkd.generators.tables.generator import TableGenerator
-from fedkd.generators.tables.kind import TableKind
+from fedkd.generators.tables.kind import TableKind, schema_generator
 
 __all__ = ["TableGenerator", "TableKind", "schema_generator"]

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import hashlib
 from collections import defaultdict
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cached_property
 from typing import Any
 
@@ -13,8 +14,8 @@ import scipy
 from fedkd._utils.arrays import AnyArray, Float64Array, Int64Array
 from fedkd.columns.cells import Coded
 from fedkd.data.samples import format_truncated
+from fedkd.data.schema import DataSchema, sparsify_rows
 from fedkd.data.schema.differences import from_differences, to_differences
-from fedkd.data.schema.model import DataSchema
 from fedkd.data.types.table import TableRows
 from fedkd.errors import Notice
 from fedkd.generators.base import (
@@ -176,3 +177,24 @@ class TableGenerator(Generator):
         for cells, span, values in zip(kind.columns, kind.spans, kind.read(inputs), strict=True):
             logits += cells.look_up(self.parameters["logits"][:, span].T, values)
         return logits
+
+
+class SchemaGenerator(TableGenerator):
+    """Draws each cell independently, and then resets most cells of some rows to common values.
+
+    Each party builds it with ``schema_generator``, so it is never sent or loaded.
+    """
+
+    def transfer_id(self, num_samples: int, seed: int) -> str:
+        """Identify the rows, which differ from a plain generator's with the same parameters.
+
+        A party with fedkd 0.6.0 draws no sparse rows. It must notice that its queries are others.
+        """
+        plain_id = super().transfer_id(num_samples, seed)
+        return hashlib.sha256(f"sparse rows {plain_id}".encode()).hexdigest()
+
+    def _sample(self, labels: Int64Array, rng: np.random.Generator) -> TableRows:
+        rows = replace(super()._sample(labels, rng), data_schema=self.kind.schema)
+        arrays = rows.feature_arrays()
+        sparsify_rows(arrays, self.kind.schema.model_columns, len(rows), rng)
+        return rows.with_feature_arrays(arrays)

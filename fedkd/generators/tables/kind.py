@@ -28,7 +28,7 @@ from fedkd.generators.moments import GramCode
 from fedkd.generators.perturbation import COUNT_NOISE, Perturbation, SampleWeights
 from fedkd.generators.tables.classifier import fit_classifier
 from fedkd.generators.tables.copula import fit_copula
-from fedkd.generators.tables.generator import TableGenerator, TableLayout
+from fedkd.generators.tables.generator import SchemaGenerator, TableGenerator, TableLayout
 from fedkd.generators.tables.moments import FeatureSums, TableMoments
 
 MAX_BINS = 48
@@ -355,3 +355,24 @@ class TableKind(TableLayout):
     def build(self, parameters: Totals) -> TableGenerator:
         """Return the generator with parameters of the declared :attr:`parameter_shapes`."""
         return TableGenerator(self, parameters)
+
+
+def schema_generator(schema: DataSchema, num_classes: int) -> SchemaGenerator:
+    """Return a generator of dense and sparse rows that needs no statistics.
+
+    Its rows suffice for nearly linear tasks. It has no classifier, and no value is missing.
+
+    Raises:
+        DataError: If the schema lacks a column's range or categories.
+    """
+    kind = TableKind(num_classes, schema, MAX_BINS, moments=0)
+    parameters = {name: np.zeros(shape) for name, shape in kind.parameter_shapes.items()}
+    for cells, span in zip(kind.columns, kind.spans, strict=True):
+        probs = np.append(np.full(cells.size - 1, 1 / (cells.size - 1)), 0)
+        if isinstance(cells, NumericBins):
+            is_even = not (cells.column.skewed or cells.column.typical_range)
+            positions = np.interp(cells.edges, cells.grid, range(len(cells.grid)))
+            masses = (cells.widths if is_even else np.diff(positions)) + 1e-100
+            probs[:-1] = masses / masses.sum()
+        parameters["probs"][:, span] = (0.05, 0.95) if isinstance(cells, Word) else probs
+    return SchemaGenerator(kind, parameters)
