@@ -58,7 +58,6 @@ from .context import RunContext
 from .evaluation.agreement import evaluate_agreement
 from .evaluation.classifier_scores import evaluate_classifiers
 from .evaluation.client_evaluation import evaluate_on_clients
-from .evaluation.result_file import add_rows, link_students
 from .round_aggregate import RoundAggregate, RoundOutcome, require_one_method
 from .round_collector import RoundCollector
 from .runtime import GridFederation
@@ -189,13 +188,15 @@ class ClassificationServer:
         collector = self._collect()
         if predictions is None and collector.outputs is None:
             collector.use_classifier()
-        elif predictions is not None and self.context.plan.algorithm.aggregates_predictions:
+        elif (
+            predictions is not None and self.context.plan.algorithm.student_source == "predictions"
+        ):
             replies = store_predictions(collector.settings, self.federation, predictions)
             collector.accept(replies, has_teachers=True)
             write_checkpoint(collector.folder, replies)
         elif predictions is not collector.outputs:
-            hint = "To pass the releases of your own steps, set `aggregates_predictions = True`."
-            if self.context.plan.algorithm.uses_teachers:
+            hint = "To pass the releases of your own steps, set `student_source = 'predictions'`."
+            if self.context.plan.algorithm.student_source == "teachers":
                 hint = (
                     "To change the teachers' probabilities, pass `predict` to `teacher_steps`. To "
                     "change the targets, pass your own array to `students.distill`."
@@ -241,7 +242,7 @@ class ClassificationServer:
     def _from_soft_labels(self, labels: object) -> RoundAggregate:
         """Let an algorithm's own soft labels stand in for the teachers."""
         plan = self.context.plan
-        if plan.algorithm.aggregates_predictions or not plan.trains_in_steps:
+        if plan.algorithm.student_source == "predictions" or not plan.trains_in_steps:
             # The scenario's weights and aggregation settings were accepted because this algorithm
             # aggregates teachers. Skipping that call would silently ignore them.
             message = "The algorithm $value must call $key before it distills."
@@ -300,9 +301,8 @@ class ClassificationServer:
         if plan.sampling and self.queries.generator is not None:
             inputs = (context.test if has_test_set else context.transfer).inputs
             baselines |= {GENERATOR_BASELINE: self.queries.classify(inputs)}
-        others = link_students(history[-1].folder)
         evaluate = evaluate_classifiers if has_test_set else evaluate_agreement
-        return add_rows(evaluate(context, history, self.space, baselines, evaluation), others, plan)
+        return evaluate(context, history, self.space, baselines, evaluation)
 
 
 def _agreement_samples(context: RunContext) -> range:

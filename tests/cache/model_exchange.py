@@ -24,7 +24,7 @@ SHAPES = {"weights": (NUM_WEIGHTS,)}
 class SendStudent(MultiRound):
     """Clients sharpen each round's student. With ``best``, an earlier one is selected last."""
 
-    has_student = True
+    student_source = "soft_labels"
 
     name: Literal["send-student"] = "send-student"
     best: int | None = None

@@ -31,7 +31,7 @@ from clients.public_sets import accept_generator, public_fingerprint
 from clients.statistic_requests import StatisticRequest
 from clients.teachers.classifier_client import ClassifierClient
 from fedkd._utils.files import read_arrays, read_json
-from fedkd.aggregation.anchored_targets import ANCHOR_TEMPERATURE, query_range
+from fedkd.aggregation.anchored_targets import DEFAULT_TEMPERATURE, query_range
 from fedkd.algorithms.anchored import TEACHING
 from fedkd.calibration.validation import UNITS
 from fedkd.data.samples import Samples
@@ -234,7 +234,7 @@ def _teacher_changes(game: Game, features: Array) -> Iterator[Array]:
         # The students of past rounds are deleted, but their logits on the queries are kept.
         outputs = read_arrays(run.at_round(max(index - 1, 0)).round_dir / ROUND_OUTPUTS_FILE)
         logits = outputs["transfer"][rows].astype(np.float64)
-        anchor = log_softmax(logits / (ANCHOR_TEMPERATURE if is_anchored else 1), axis=1)
+        anchor = log_softmax(logits / (DEFAULT_TEMPERATURE if is_anchored else 1), axis=1)
         sources = ["sum" if (folder / "sum").is_dir() else name for name in game.names]
         replies = [np.load(folder / name / "probs.npy")[: len(queries)] for name in sources]
         targets = [np.log(probs.astype(np.float64).clip(1e-6)) - anchor for probs in replies]

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, cast
 
+from fedkd.algorithms.anchored import AnchoredRounds
 from fedkd.app.scenario.algorithm import own_methods
 from fedkd.app.scenario.compatibility.base import match_keys
 from fedkd.app.scenario.config import AnyScenario, Scenario, TopicScenario
@@ -31,6 +32,7 @@ _SEVERAL_ROUNDS_KEYS = (
     *("algorithm.clients_per_round", "algorithm.client_fraction", "algorithm.samples_per_round"),
     *("algorithm.digest_epochs", "algorithm.revisit_epochs", "algorithm.patience"),
 )
+_ANCHORED_KEYS = ("algorithm.step_size", "algorithm.temperature")  # Others use these names too.
 # In every protocol, the sites' own models read the other keys of `[teacher]`, such as `epochs`.
 _TEACHER_KEYS = ("teacher.loss", "release.encoding", "release.top_k")
 _BIAS_KEYS = ("release.bias_estimator", "release.num_bias_inputs")
@@ -65,12 +67,14 @@ def check_settings_are_used(scenario: AnyScenario, trials: Sequence[AnyScenario]
         _check_optional_releases(experiment)
         if count_rounds(plan.algorithm) == 1 and not plan.trains_in_steps:
             with renumber_tables(scenario, experiment):
-                reasons = dict.fromkeys(_SEVERAL_ROUNDS_KEYS, "the clients predict only once")
+                own = _ANCHORED_KEYS if isinstance(plan.algorithm, AnchoredRounds) else ()
+                keys = (*_SEVERAL_ROUNDS_KEYS, *own)
+                reasons = dict.fromkeys(keys, "the clients predict only once")
                 _refuse(experiment, reasons)
     if scenario.sweep and scenario.sweep.varies_algorithm and not trials:
         return
     experiments += tuple(e for t in trials if isinstance(t, Scenario) for e in t.experiments)
-    missing = [_missing_parts(scenario, experiment.plan) for experiment in experiments]
+    missing = [missing_parts(scenario, experiment.plan) for experiment in experiments]
     _refuse(scenario, _common(missing), with_defaults=True)
     unread = [_unread_keys(e.plan) | own for e, own in zip(experiments, missing, strict=True)]
     reasons = _common(unread)
@@ -146,7 +150,7 @@ def _refuse(
         raise ScenarioError.from_errors(errors)
 
 
-def _missing_parts(scenario: Scenario, plan: Plan) -> dict[str, str]:
+def missing_parts(scenario: Scenario, plan: Plan) -> dict[str, str]:
     """Return the keys for the teachers, student or queries that an algorithm does not have."""
     algorithm = plan.algorithm
     if not plan.trains_in_steps:
@@ -155,7 +159,7 @@ def _missing_parts(scenario: Scenario, plan: Plan) -> dict[str, str]:
     if any(baseline.name == "local-only" for baseline in scenario.baseline):  # It has a schedule.
         reasons = {k: text for k, text in reasons.items() if k.endswith("loss")}
     teacher_keys = ["aggregation.instance_weights", "method.*.aggregation.instance_weights"]
-    if not algorithm.aggregates_predictions:
+    if algorithm.student_source != "predictions":
         method_keys = (f"method.*.{key}" for key in (*WEIGHTING_KEYS, "aggregation"))
         teacher_keys = ["aggregation", *method_keys]
     reasons |= dict.fromkeys([*teacher_keys, *_BIAS_KEYS], "does not use the runtime's teachers")
@@ -199,7 +203,7 @@ def _unread_weights(scenario: Scenario) -> Iterator[str]:
     weighted = [
         spec
         for experiment in scenario.experiments
-        if experiment.plan.has_teachers or experiment.plan.algorithm.aggregates_predictions
+        if experiment.plan.has_teachers or experiment.plan.algorithm.student_source == "predictions"
         for spec in experiment.method
     ]
     for index, method in enumerate(parse_methods(scenario.method)):
