@@ -79,5 +79,6 @@ def describe_round_model(teacher: ModelConfig, student: TrainableModel) -> str:
 
 
 def _name(model: ModelConfig) -> str:
-    checkpoint = dict(model).get("name")
-    return f"{model.model!r} ({checkpoint})" if checkpoint else repr(model.model)
+    settings = dict(model)
+    name = f"{model.model!r} ({settings['name']})" if settings.get("name") else repr(model.model)
+    return f"{name} with LoRA of rank {rank}" if (rank := settings.get("lora_rank")) else name

@@ -77,7 +77,7 @@ def check_constant_columns(inputs: Any) -> Iterator[Notice]:
     if names:
         text = (
             f"The synthetic samples do not vary in {format_truncated(names)}, so the student "
-            "cannot learn from these columns. Any other values are too rare to stand out from the "
-            "noise in the statistics. If they matter, provide public data."
+            "cannot learn from these columns. Either they are constant, or their other values are "
+            "too rare for the schema or the noisy statistics. If they matter, provide public data."
         )
         yield Notice(text, code="constant_synthetic_columns", columns=names)

@@ -8,6 +8,7 @@ import torch
 import fedkd
 from fedkd.models.saved_classifier import load_classifier
 from tests.app.run.scores import left_models, skewed_digits
+from tests.patients import patients
 
 SAMPLED = {"rounds": 3, "epochs": 2, "clients_per_round": 2}
 TEXTS = {"data": {"source": "generated:moods", "max_samples": 200}, "teacher": {"model": "bow"}}
@@ -43,3 +44,21 @@ def test_control_sends_and_receives_nothing(result):
     replies = [entry for entry in entries if entry["kind"] != "describe"]
     assert [entry["metric_names"] for entry in replies] == [["round"]] * 3 * 2
     assert not list(run.clients.glob("*/inputs/*"))
+
+
+@pytest.mark.slow
+def test_control_joins_a_comparison_that_asks_for_synthetic_queries(tmp_path):
+    def score(name, transfer):
+        algorithms = [{"name": "one-shot"}, {"name": "no-exchange", "rounds": 1, "epochs": 1}]
+        rows = patients(300).rename(columns={"outcome": "label"})
+        scenario = {
+            "data": {"source": rows, "input_type": "table", "transfer": transfer},
+            "algorithm": algorithms,
+            "method": [{"name": "cross-entropy"}],
+            "clients": {"count": 2},
+            "run": {"output_dir": str(tmp_path / name), "baselines": False},
+        }
+        return fedkd.run(scenario).table.loc["no-exchange", "client_own_accuracy"]
+
+    size = {"max_samples": 100}
+    assert score("explicit", size | {"from": "synthetic"}) == score("default", size)

@@ -192,7 +192,8 @@ def missing_generator(settings: Settings) -> Iterator[Use]:
     is_possible = bool(settings.privacy.generator_statistic)
     if data.transfer.from_ == "schema":
         is_possible = input_type(data, settings.scenario.main_model) == "table"
-    if not is_possible:
+    # In a comparison, an algorithm without queries shares the others' `data.transfer`.
+    if not is_possible and settings.algorithm.has_queries:
         yield Use("data.input_type" if data.input_type else "", data.input_type)
 
 
