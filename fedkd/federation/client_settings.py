@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Collection
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Annotated
+from typing import Annotated, Any
 
-from pydantic import Field
+from pydantic import Field, SerializerFunctionWrapHandler, model_serializer
 
 from fedkd.config import BaseConfig, PositiveInt
 from fedkd.data.config import BinEdges, LabelName, ReaderConfig
@@ -41,6 +41,15 @@ class ClientDataConfig(ReaderConfig):
         None, description="The job's `labels.bins`, if the label column is a continuous target."
     )
     test: str | None = Field(None, description="File with the client's local test set.")
+
+    @model_serializer(mode="wrap")
+    def _keep_order(self, serialize: SerializerFunctionWrapHandler) -> dict[str, Any]:
+        """Keep the keys in the order of fedkd 0.6.0. Data versions and consent hash this text."""
+        values = serialize(self)
+        order = [name for name in type(self).model_fields if name != "group_column"]
+        order.insert(order.index("on_bad_cells"), "group_column")
+        order.insert(order.index("schema_"), "schema")
+        return {name: values[name] for name in order if name in values}
 
 
 class ServiceSettings(BaseConfig):

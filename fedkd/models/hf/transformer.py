@@ -182,9 +182,7 @@ class Transformer(TrainableModel):
             return self.learning_rate
         if self.name is None or self.lora_rank:
             return MAX_LEARNING_RATE
-        config = load_config(resolve_model_dir(self.name), self.name).get_text_config()
-        hidden_size: int = getattr(config, "hidden_size", BASE_HIDDEN_SIZE)
-        return min(MAX_LEARNING_RATE, BASE_LEARNING_RATE * BASE_HIDDEN_SIZE / hidden_size)
+        return min(MAX_LEARNING_RATE, BASE_LEARNING_RATE * BASE_HIDDEN_SIZE / _width(self.name))
 
     @property
     def max_epochs(self) -> int:
@@ -329,26 +327,31 @@ class Transformer(TrainableModel):
         Raises:
             ModelError: If it has no adapters, or those of another checkpoint, revision or rank.
         """
-        if not (self.is_fine_tuned and self.lora_rank):
+        if not (self.name and self.lora_rank):
             return None
+        mismatch = ModelError(
+            f"The model $value has no LoRA adapters of rank {self.lora_rank} for this machine's "
+            f"revision of {self.name!r}.",
+            key="folder",
+            value=str(folder),
+            code="adapter_mismatch",
+            hint="Use the checkpoint and `lora_rank` that it was trained with. To train new "
+            "adapters on it instead, give its directory as the student's `name`.",
+        )
         metadata = read_metadata(folder)
-        inputs = TextPairs() if metadata.values.get("pairs") else ()
-        built = self.build(len(metadata.class_names), seed=0, public_inputs=(), fit_inputs=inputs)
-        own = adapter_weights(built.module)
+        num_outputs = len(metadata.class_names)
         has_file = (folder / ADAPTER_DIR / WEIGHTS_FILE).is_file()
         saved = read_weights(folder / ADAPTER_DIR) if has_file else {}
+        # An untrusted list of class names must not make us build a head that the file cannot fill.
+        if num_outputs * _width(self.name) > sum(weight.numel() for weight in saved.values()):
+            raise mismatch
+        inputs = TextPairs() if metadata.values.get("pairs") else ()
+        built = self.build(num_outputs, seed=0, public_inputs=(), fit_inputs=inputs)
+        own = adapter_weights(built.module)
         own_shapes, saved_shapes = ({k: w.shape for k, w in x.items()} for x in (own, saved))
         has_same_base = metadata.values.get("base_fingerprint") == base_fingerprint(built.module)
         if own_shapes != saved_shapes or not has_same_base:
-            raise ModelError(
-                f"The model $value has no LoRA adapters of rank {self.lora_rank} for this "
-                f"machine's revision of {self.name!r}.",
-                key="folder",
-                value=str(folder),
-                code="adapter_mismatch",
-                hint="Use the checkpoint and `lora_rank` that it was trained with. To train new "
-                "adapters on it instead, give its directory as the student's `name`.",
-            )
+            raise mismatch
         for name, weight in own.items():
             weight.detach().copy_(saved[name])
         vars(output_layer(built.module))["needs_probe"] = False  # The head is already fitted.
@@ -407,6 +410,11 @@ def disable_head_dropout(module: Any) -> None:
         layer.p = 0.0
     # The configuration is saved, and applies when a user continues training in Transformers.
     module.config.update({key: 0.0 for key in _HEAD_DROPOUT_KEYS if hasattr(module.config, key)})
+
+
+def _width(name: str) -> int:
+    config = load_config(resolve_model_dir(name), name).get_text_config()
+    return int(getattr(config, "hidden_size", BASE_HIDDEN_SIZE))
 
 
 def _has_head(config: Any) -> bool:

@@ -8,6 +8,7 @@ import json
 import pytest
 
 from fedkd._utils.files import read_json
+from fedkd.federation.client_settings import ClientDataConfig
 from fedkd.federation.protocol.job import Job
 from tests.app.deploy.jobs import approve, submit
 from tests.app.deploy.reviews import deploy_reviews
@@ -29,3 +30,9 @@ def test_stored_job_keeps_its_id(approved_run, label_sets):
     job["public"]["0"]["label_sets"] = label_sets
     stored = json.dumps(job, indent=1).encode()
     assert Job.from_bytes(stored).id == hashlib.sha256(stored).hexdigest()[:16]
+
+
+def test_settings_that_data_versions_and_consent_hash_keep_the_text_of_0_6():
+    data = ClientDataConfig(input_type="table", group_column="patient", on_bad_rows="drop")
+    expected = '{"on_bad_rows":"drop","input_type":"table","group_column":"patient"}'
+    assert data.model_dump_json(exclude_defaults=True) == expected

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shutil
 import tomllib
 
 import numpy as np
@@ -11,6 +12,7 @@ import fedkd
 from fedkd.app.deploy.approval import decisions
 from fedkd.app.deploy.approval.consent import record_consent
 from fedkd.app.deploy.students import fetch
+from fedkd.errors import ReleaseError
 from fedkd.models.safe_load import pack_weights
 from fedkd.models.serialization import read_weights, write_weights
 from fedkd.models.training.anchored_teacher import AnchoredTask
@@ -18,7 +20,7 @@ from fedkd.results.seed_result import read_result
 from tests.app.deploy import jobs
 from tests.app.deploy.reviews import configure, deploy_reviews, reviews
 from tests.app.deploy.students import download, edit_json
-from tests.errors import codes
+from tests.errors import codes, raises
 from tests.tiny_bert import write_tiny_bert
 
 pytestmark = pytest.mark.slow
@@ -86,6 +88,12 @@ def test_lora_student_reaches_all_sites_without_its_base_model(tmp_path, trained
         np.testing.assert_array_equal(fedkd.load_student(folder).predict_proba(TEXTS), expected)
     assert {name for name in fetched if "safetensors" in name} == {"adapter/model.safetensors"}
 
+    # Without adapters, nothing shows that the checkpoint is based on the approved one.
+    shutil.rmtree(student / "adapter")
+    shutil.rmtree(root / "clients/a/students")
+    with raises(ReleaseError, code="invalid_student"):
+        download(root / "clients/a", run)
+
 
 @pytest.mark.parametrize("is_earlier", [False, True])
 def test_client_trains_the_model_that_its_approval_described(
@@ -120,11 +128,14 @@ def test_standing_policy_replaces_the_teacher_only_after_an_operator_has_agreed(
     assert decisions.receive_job(client, submit(root).to_bytes())
 
 
+@pytest.mark.parametrize("is_lora", [False, True])
 @pytest.mark.parametrize("is_earlier", [False, True])
-def test_consent_from_an_earlier_version_does_not_replace_the_teacher(tmp_path, is_earlier):
+def test_consent_from_an_earlier_version_covers_no_new_training(tmp_path, is_earlier, is_lora):
     root = deploy(tmp_path)
     client = root / "clients/a"
-    job = submit(root)
+    if is_lora:  # This teacher is not replaced, but a LoRA student used to have no rounds.
+        configure(client, teacher={"model": "bow"})
+    job = submit(root, ", lora_rank=2" * is_lora)
     record_consent(client, job, "Ada")
     if is_earlier:
         edit_json(client / "state/consent.json", lambda consent: consent.pop("may_replace_teacher"))
@@ -143,7 +154,8 @@ def test_clients_teach_at_the_temperature_that_they_have_reviewed(tmp_path, monk
         lambda task, *rest: temperatures.append(task.temperature) or teach(task, *rest),
     )
     job = submit(root)
-    review = jobs.approve(root / "clients" / "a", job)
+    decisions.receive_job(root / "clients/a", job.to_bytes())
+    review = decisions.review_job(root / "clients/a", job.id)
     assert "algorithm.0.temperature" in jobs.details(review, "change", "key")
     jobs.run_job(root, job)
     assert temperatures == [3]

@@ -299,7 +299,9 @@ def _prepare_job(
             _check_routine(plan)
             check_routine_classes(plan.unknown_classes)
         if in_advance and not covers_replacement(folder):
-            _check_known_models(folder, plan.replacements)
+            # In fedkd 0.6.0, clients never received a LoRA student either.
+            is_lora = plan.round_models and dict(plan.round_models[1]).get("lora_rank")
+            _check_known_models(folder, [*plan.replacements, *(plan.models if is_lora else ())])
         # A standing policy looks for no model that an operator has not seen, or the coordinator
         # could probe the disk. `_check_routine` has vouched for a classifier that the run sends.
         is_known = isinstance(plan.scenario, Scenario) and plan.gets_students

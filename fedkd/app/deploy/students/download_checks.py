@@ -40,7 +40,7 @@ from fedkd.models.base import Classifier
 from fedkd.models.hf.encoder import MODULES_DIR
 from fedkd.models.modules.model import ModuleModel
 from fedkd.models.safe_load import merge_adapter
-from fedkd.models.serialization import ADAPTER_DIR, METADATA_FILE, README_FILE
+from fedkd.models.serialization import METADATA_FILE, README_FILE
 from fedkd.models.subclass_head import MarginalizedClassifier
 from fedkd.models.tabular.preprocessing import TableEncoder
 from fedkd.students.label_spaces import declared_positive
@@ -116,7 +116,7 @@ def _adopt_approved_model(folder: Path, scenario: AnyScenario) -> None:
         metadata["settings"]["name"] = name
     if metadata != read_json(file):
         write_json(file, metadata)
-    if isinstance(scenario, Scenario) and (folder / ADAPTER_DIR).is_dir():
+    if isinstance(scenario, Scenario):
         merge_adapter(folder, model)
 
 
