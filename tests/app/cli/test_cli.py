@@ -63,7 +63,8 @@ def test_run_writes_the_documented_result_keys_and_files(workspace):
         "clients",
         "hashes",
     } <= set(result)
-    assert set(result["baselines"].pop("client-models")) == {"own_accuracy", "accuracy"}
+    client_metrics = {"own_accuracy", "pooled_accuracy", "accuracy"}
+    assert set(result["baselines"].pop("client-models")) == client_metrics
     metrics = {"accuracy", "macro_f1", "semantic_distance", "w1", "nll", "ece"}
     for row in (*result["methods"].values(), *result["baselines"].values()):
         assert metrics <= set(row)

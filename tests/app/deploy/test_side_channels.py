@@ -153,11 +153,14 @@ def rounds_transcript(client: Path, job: Job) -> list[Any]:
     fields = {"transfer_id": fingerprint(job.public[0].transfer)}
     labels = np.tile([0, 1], (100, 1))
     observed = observe(ask(client, run, "train"), seen)
-    for index in (0, 1, 2, 1):
+    for index in (0, 1, 1, 2, 1):
         observed += observe(send_labels(client, run, "consensus", index, labels), seen)
         for message_type in ("codistill", "predict_transfer", "evaluate"):
             observed += observe(ask(client, run, message_type, **fields, **{ROUND: index}), seen)
-    assert [seen.index(data) for data in seen] == [0, 1, 2, 1]
+    # Round 1 is replayed until round 2 has deleted its teacher, and is then refused.
+    assert [seen.index(data) for data in seen] == [0, 1, 1, 3]
+    late = ask(client, run, "predict_transfer", **fields, **{ROUND: 1})
+    assert read_refusal(late).code == "out_of_order"
     return observed
 
 
