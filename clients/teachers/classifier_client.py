@@ -43,7 +43,7 @@ from fedkd.metrics.scores import compute_scores
 from fedkd.models import Classifier, parse_teacher, saved_classifier
 from fedkd.models.base import EstimatorModel, TrainableModel
 from fedkd.models.determinism import single_thread
-from fedkd.models.serialization import README_FILE
+from fedkd.models.serialization import METADATA_FILE, README_FILE
 from fedkd.models.training import trainer
 from fedkd.models.training.label_loss import teacher_loss
 from fedkd.models.training.linear import fit_single_class
@@ -51,6 +51,7 @@ from fedkd.models.training.linear import fit_single_class
 from ..client import RELEASES_DIR, Client
 from ..gate import charge_training
 from ..public_sets import public_fingerprint
+from ..state import out_of_order_error
 from .cached_stages import cached_outputs, cached_teacher
 from .instance_odds import class_prior, has_open_set, open_set_odds, train_open_set
 from .pretrained import (
@@ -99,6 +100,8 @@ class ClassifierClient:
             # Teachers are never published, so they need no model card.
             (client.round_dir / "teacher" / README_FILE).unlink(missing_ok=True)
             write_json(file, metrics)
+        if client.round and not (client.round_dir / "teacher" / METADATA_FILE).is_file():
+            raise out_of_order_error("round", client.round)  # A later teacher has replaced it.
         return dict(read_json(file))
 
     def teacher(self, *, private_inputs: bool = False) -> Classifier:
