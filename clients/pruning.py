@@ -1,4 +1,4 @@
-"""Delete the inputs, results and teachers of past rounds, so that disk use does not grow with them.
+"""Delete the inputs, large sums and teachers of past rounds, so that disk use does not grow.
 
 A client prunes when it is asked for a step. What it deletes follows from the schedule and from the
 requests so far, and never from its data. It keeps all that its guarantees rest on:
@@ -8,7 +8,9 @@ requests so far, and never from its data. It keeps all that its guarantees rest 
 - Its ledger, the cost of each teacher's training, and its stored noisy releases.
 
 It also keeps its first teacher, with which results are compared, and the first student that it has
-received. Deleting is idempotent, so the next request completes what a crash has interrupted.
+received. Its steps' predictions and small sums stay too, so that a server that has lost its own
+directory can ask for them again. Deleting is idempotent, so the next request completes what a
+crash has interrupted.
 """
 
 from __future__ import annotations
@@ -18,6 +20,7 @@ import shutil
 from fedkd._utils.files import clear_directory, discard_contents, read_json_or_none, write_json
 from fedkd._utils.remote_files import call_on_driver, fetch
 from fedkd.federation.privacy.mechanisms.dp_sgd import PRIVACY_COST_FILE
+from fedkd.federation.releases.steps import Sums
 from fedkd.federation.run_directory import INPUTS_DIR, STEPS_DIR
 from fedkd.federation.schedule import Input, Step
 
@@ -26,6 +29,7 @@ from .received_inputs import first_student_dir
 from .state import VALUES_FILE
 from .teachers.retraining import DIGESTED_DIR
 
+MAX_KEPT_VALUES = 10_000  # A step with more sums than this may be sending a model.
 _PRUNED_FILE = "pruned.json"  # the first round whose inputs and results are still stored
 
 
@@ -41,7 +45,10 @@ def prune_before(client: Client, step: Step) -> None:
     inputs = {f"{INPUTS_DIR}/{i.round}/{i.name}" for i in expired if isinstance(i, Input)}
     inputs -= {first_student_dir(client)}
     results = {
-        f"{STEPS_DIR}/{s.round}/{s.name}/{VALUES_FILE}" for s in expired if isinstance(s, Step)
+        f"{STEPS_DIR}/{s.round}/{s.name}/{VALUES_FILE}"
+        for s in expired
+        if isinstance(s, Step) and isinstance(s.release, Sums)
+        if s.release.num_values > MAX_KEPT_VALUES
     }
     # On another Ray node, this deletes the originals without fetching them, and then any copies.
     call_on_driver(discard_contents, client.folder, inputs | results)

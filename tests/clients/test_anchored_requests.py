@@ -117,10 +117,10 @@ def test_round_has_one_student_and_one_teacher_and_retries_get_the_same_reply(se
     np.testing.assert_array_equal(*predictions)
 
 
-def test_past_round_is_deleted_but_can_be_neither_repeated_nor_given_another_student(server):
+def test_past_round_replays_its_result_without_its_student_and_accepts_no_other(server):
     first = server.start(1)
     second = server.start(2)
-    assert read_refusal(server.train(2)) is None
+    probs = server.train(2)[ARRAYS]["probs"].numpy()
     assert read_refusal(server.validate(3, server.start(3), first)) is None
     inputs = server.client.folder / "inputs"
     assert {file.parts[-4] for file in inputs.rglob(WEIGHTS_FILE)} == {"1", "3"}
@@ -128,7 +128,7 @@ def test_past_round_is_deleted_but_can_be_neither_repeated_nor_given_another_stu
     assert_refused(server.send(server.student(9), 2), PolicyError, key="student")
     assert server.start(2) == second
     assert_refused(server.train(2, total=801), PolicyError, key="total_samples")
-    assert_refused(server.train(2), PolicyError, key="step", code="out_of_order")
+    np.testing.assert_array_equal(server.train(2)[ARRAYS]["probs"].numpy(), probs)
     assert_refused(server.validate(2, second, first), PolicyError, key="input", code="out_of_order")
 
 

@@ -19,6 +19,7 @@ ROOT = Path(clients.__file__).parent
 # Keys that are not literals, with the fields that they can stand for.
 COMPUTED_KEYS = {
     ("app.py", "ROUND"): ["round_number"],
+    ("simulation/app.py", "ROUND"): ["round_number"],
     ("step_runner.py", "ROUND"): ["round_number"],
     ("step_runner.py", "key"): ["inputs", "history"],
     ("app.py", "GENERATOR_FIELD"): ["generator"],
