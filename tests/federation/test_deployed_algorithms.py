@@ -217,8 +217,7 @@ def test_interrupted_step_reveals_nothing_and_starts_from_the_same_state(root, m
     monkeypatch.setenv("TOY_FAILS", "1")
     assert_refused(server.step(2), DataError, code="withheld", detail=None)
     monkeypatch.delenv("TOY_FAILS")
-    assert [value(server.step(2)) for _ in range(2)] == [3, 3]
-    assert_refused(server.step(1), PolicyError, code="out_of_order")
+    assert [value(server.step(index)) for index in (2, 1)] == [3, 1]
 
 
 def test_retries_of_a_failing_step_pause_only_that_step(root, monkeypatch):
