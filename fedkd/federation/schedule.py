@@ -134,8 +134,8 @@ class Input:
 class Step:
     """The declaration of one computation on a client in one round, and of what it sends back.
 
-    A client runs a step once, and answers a repeated request with the stored result. Once it has
-    gone on to a later round, it deletes that result and refuses the request.
+    A client runs a step once, and answers a repeated request with the stored result. A later round
+    deletes large ``Sums`` and replaced teachers, and the client then refuses requests for those.
 
     Attributes:
         name: A lowercase identifier. Steps of one name may differ only in their round, inputs and

@@ -39,9 +39,9 @@ def round_model(teacher: TeacherT, student: TrainableModel) -> TeacherT | Traina
     is anything else, e.g. a frozen encoder   a new teacher, as a correction to the student
     ========================================  ==================================================
 
-    A correction starts from nothing in each round. A head on frozen features converges within a
-    round, but a fine-tuned network's few steps do not, and cost several times those of a smaller
-    student. Such a teacher therefore only predicts once, before the rounds.
+    A correction starts from nothing in each round. That is cheap for a head on frozen features. For
+    a fine-tuned network, it took several times as long as training a smaller student, and was no
+    more accurate (see ``benchmarks/reports/fine_tuning.md``). Such a teacher only predicts once.
 
     Args:
         teacher: The client's settings.

@@ -322,12 +322,10 @@ class _Attacker:
     def _write_replicas(self, transfer: Inputs) -> tuple[Path, Path]:
         """Return the directories of the attacked client and of the reference model."""
         job = self.job
-        has_odds = self._plain_policy.permits_instance_weights
-        reference = self._write_client(
-            "reference", self.trial.reference, transfer, self._plain_policy
-        )
+        plain = self._plain_policy
+        reference = self._write_client("reference", self.trial.reference, transfer, plain)
         # With anchored rounds, the simulated teacher has not seen the held-out members.
-        if not (has_odds or job.config.sampling or job.anchors):
+        if not (plain.permits_instance_weights or job.config.sampling or job.anchors):
             return job.trained, reference  # Only the open-set model learns from the queries.
         return self._write_client("target", self.trial.train, transfer, job.policy), reference
 

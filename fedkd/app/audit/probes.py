@@ -195,6 +195,12 @@ def probe_correction(
 
     Such a teacher starts anew in every round, and only predicts on the round's ``queries``.
 
+    Args:
+        start: The directory of a client whose teacher stands in for the student.
+        folders: The clients to train on.
+        queries: The round's queries.
+        temperature: The temperature of the rounds.
+
     Returns:
         Its probabilities without the anchor's temperature, shape (num_queries, num_classes).
     """
