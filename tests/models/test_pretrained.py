@@ -235,6 +235,8 @@ def test_hub_download_fetches_only_required_files_and_caches_them(
         assert "owner/bert" in capfd.readouterr().err
         with raises(ModelError, code="model_not_found", value="owner/else"):
             resolve_model_dir("owner/else")
+        with raises(ModelError, code="model_not_found", mentions="sentence-transformers/"):
+            resolve_model_dir("all-MiniLM-L6-v2")
     assert (first / "1_Pooling" / "config.json").is_file()
     hub.download_model.cache_clear()
     assert resolve_model_dir("owner/bert") == first  # The server has stopped.

@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 import fedkd
-from fedkd.errors import ArgumentError, ScenarioError
+from fedkd.errors import ArgumentError, ArgumentTypeError, ScenarioError
 from tests.errors import raises, run_cli
 from tests.topics.small_run import DISTILLED, themed_sites, themes_of
 
@@ -85,6 +85,25 @@ def test_fit_refuses_the_arguments_of_classifiers(arguments):
         fedkd.fit(themed_sites(), topics=4, **arguments)
 
 
+@pytest.mark.parametrize(
+    ("texts", "error_type", "code"),
+    [
+        ([], ArgumentError, "empty_site"),
+        ([None, np.nan], ArgumentError, "empty_site"),
+        ([["late", "goal"], ["bank"], []], ArgumentTypeError, "tokenized_texts"),
+    ],
+)
+def test_fit_explains_a_list_without_strings(texts, error_type, code):
+    with raises(error_type, key="sites['odd']", code=code):
+        fedkd.fit(themed_sites() | {"odd": texts}, topics=4)
+
+
+def test_model_card_claims_no_test_set_without_labels():
+    sites = [list(frame["text"]) for frame in themed_sites().values()]
+    card = fedkd.fit(sites, topics=4, overrides=BRIEF).student.card
+    assert "NPMI" in card and "test set" not in card
+
+
 def test_declaring_the_documents_unlabeled_is_refused_by_name():
     data = {"source": list(themed_sites().values())}
     topics = {"student": {"num_topics": 4}}
@@ -99,6 +118,15 @@ def test_init_writes_a_scenario_that_runs(capsys):
     run_cli("check", "themes.toml")
     assert "topic-clusters" in capsys.readouterr().out
     assert len(themes_of(fedkd.run("themes.toml", BRIEF).student)) == 4
+
+
+def test_init_takes_public_documents(capsys):
+    frames = list(themed_sites().values())
+    public, *files = map(as_file, frames)
+    run_cli("init", *files, "jobs/themes.toml", "--topics", "4", "--public", public)
+    run_cli("check", "jobs/themes.toml")
+    output = capsys.readouterr().out
+    assert "topic-distillation" in output and f"{len(frames[0])} public" in output
 
 
 def test_init_reads_an_octis_directory(tmp_path):

@@ -99,12 +99,16 @@ def init(
     name = slugify(target.stem).lstrip("._-") or truncate_name("", target.stem)
     transfer = TransferChoice(public, public_samples, backbone)
     if topics:
-        if any((order, bins, given.domain, transfer != TransferChoice())):
-            message = "$key only takes the options --text, --label, --group and --clients."
+        if any((order, bins, given.domain, public_samples, backbone)):
+            message = (
+                "$key only takes the options --text, --label, --group, --clients and --public."
+            )
             raise ScenarioError(message, key="--topics")
         text = None if has_octis else interview.choose_text(tables, given, can_ask=can_ask)
+        columns = (text, label, given.group)
+        public = transfer.relative_to(target.parent).source
         _init_topics(
-            scaffold_topics(name, sources, (text, label, given.group), topics, clients), target
+            scaffold_topics(name, sources, columns, topics, clients, public=public), target
         )
         return
     roles, left_out, role_guesses = interview.choose_roles(

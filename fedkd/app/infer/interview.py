@@ -32,7 +32,6 @@ from fedkd.app.infer.data_profile import (
 )
 from fedkd.app.infer.questions import NO_COLUMN, Question
 from fedkd.app.infer.scaffold import TransferChoice, default_num_bins, suggest_num_public
-from fedkd.app.scenario.paths import relative_path
 from fedkd.columns.cells import Categorical
 from fedkd.data.bins import Bins, quantile_bins
 from fedkd.data.catalog.recipes import unknown_name_error
@@ -331,11 +330,7 @@ def choose_transfer(
         answer = str(typer.prompt("Path of public data, or the number to treat as public"))
         is_count = answer.isdecimal() and int(answer) > 0
         given = TransferChoice(num_disclosed=int(answer)) if is_count else TransferChoice(answer)
-
-    def locate(name: str | None) -> str | None:
-        return relative_path(name, folder) if name and Path(name).exists() else name
-
-    return replace(given, source=locate(given.source), backbone=locate(given.backbone))
+    return given.relative_to(folder)
 
 
 def _ask(

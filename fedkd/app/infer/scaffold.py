@@ -5,11 +5,13 @@ from __future__ import annotations
 import json
 import math
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from decimal import Decimal
+from pathlib import Path
 
 from fedkd.app.infer.data_profile import Columns, DataProfile
 from fedkd.app.report.parts import render_template
+from fedkd.app.scenario.paths import relative_path
 from fedkd.data.bins import bin_names
 from fedkd.data.readers.cleaning import sort_class_names
 from fedkd.data.schema import DataSchema, apply_schema, draft_schema
@@ -45,6 +47,14 @@ class TransferChoice:
         """Return whether there is neither public data nor a generator for these inputs."""
         has_generator = profile.inputs.name in ("text", "table") or self.backbone
         return not (self.source or self.num_disclosed or has_generator)
+
+    def relative_to(self, folder: Path) -> TransferChoice:
+        """Make local paths relative to the scenario's ``folder``. Names stay as they are."""
+
+        def locate(name: str | None) -> str | None:
+            return relative_path(name, folder) if name and Path(name).exists() else name
+
+        return replace(self, source=locate(self.source), backbone=locate(self.backbone))
 
 
 def draft_data_schema(
@@ -124,8 +134,10 @@ def scaffold_topics(
     columns: tuple[str | None, str | None, str | None],
     num_topics: int,
     num_clients: int | None,
+    *,
+    public: str | None,
 ) -> str:
-    """Return a TOML scenario that finds topics by clustering, without any public document.
+    """Return a TOML scenario that finds topics.
 
     Args:
         name: Name of the scenario.
@@ -133,6 +145,7 @@ def scaffold_topics(
         columns: Names of their text, label and group columns. An OCTIS corpus has none.
         num_topics: Number of topics.
         num_clients: Number of clients. Defaults to one per source, or four for a single one.
+        public: The source of public documents, which select distillation instead of clustering.
     """
     return render_template(
         "topics.toml.jinja",
@@ -142,6 +155,7 @@ def scaffold_topics(
         text_column=columns[0],
         label_column=columns[1],
         group_column=columns[2],
+        public=public,
         num_topics=num_topics,
         num_clients=num_clients or (len(sources) if len(sources) > 1 else 4),
         quote=_quote,

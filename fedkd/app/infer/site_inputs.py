@@ -113,7 +113,7 @@ def read_sites(
         sites, notices = split_groups(sites)
     entries = _list_entries(sites)
     if not needs_labels:
-        entries = {index: _texts_as_frame(data) for index, data in entries.items()}
+        entries = {i: _texts_as_frame(data, f"sites[{i!r}]") for i, data in entries.items()}
     pairs = [data for data in entries.values() if _is_pair(data)]
     if pairs and label is None:
         name = getattr(pairs[0][1], "name", None)
@@ -206,12 +206,18 @@ def _existing_path(name: str | os.PathLike[str], key: str) -> Path:
     return path.absolute()
 
 
-def _texts_as_frame(data: Any) -> Any:
+def _texts_as_frame(data: Any, key: str) -> Any:
     """Give a plain sequence of texts a column. Other data is returned unchanged."""
-    if isinstance(data, list | tuple | pd.Series | np.ndarray) and any(
-        isinstance(t, str) for t in data
-    ):
+    if not isinstance(data, list | tuple | pd.Series | np.ndarray):
+        return data
+    if any(isinstance(item, str) for item in data):
         return pd.DataFrame({"text": list(data)})
+    if all(pd.isna(item) is True for item in data):
+        raise ArgumentError("$key has no texts.", key=key, code="empty_site", hint="Leave it out.")
+    if not _is_pair(data) and all(isinstance(item, list | np.ndarray) for item in data):
+        message = "$key must have one string per document, rather than a list of tokens."
+        hint = "Pass the raw texts, or `[' '.join(tokens) for tokens in documents]`."
+        raise ArgumentTypeError(message, key=key, code="tokenized_texts", hint=hint)
     return data
 
 

@@ -172,10 +172,22 @@ def _read_arguments(student: Path, arguments: Sequence[str], text: str | None) -
             message = "$key must be a data file, or one value for each of the columns $value."
             raise DataError(message, key="INPUTS", value=list(names))
         else:
+            if kind is Texts:
+                _refuse_file_names(group)
             cells = {name: group[i :: len(names)] for i, name in enumerate(names)}
             samples = replace(spec, columns=names).read(cells, "INPUTS")
             parts.append(InputPart(_ARGUMENTS, samples, names))
     return parts
+
+
+def _refuse_file_names(texts: Sequence[str]) -> None:
+    """Refuse a file of an unsupported format, whose name would otherwise be read as a text."""
+    for text in texts:
+        # `Path.is_file` raises for a long text.
+        if Path(text).suffix and os.path.isfile(text):  # noqa: PTH113
+            message = f"The file $value in $key must end in {', '.join(SUFFIXES)}."
+            hint = "Save it as CSV, with a header row."
+            raise DataError(message, key="INPUTS", value=text, hint=hint)
 
 
 def _by_origin(parts: Sequence[InputPart]) -> dict[str, Inputs]:

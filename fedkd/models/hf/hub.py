@@ -143,6 +143,8 @@ def model_load_error(
     hint = f"A model needs {CONFIG_FILES[0]}, {TOKENIZER_FILES[0]} and {SAFETENSORS_FILES[0]}."
     if code == "model_not_found":
         hint = "Check the name. For a private model, run `hf auth login`."
+        if "/" not in name:
+            hint += " A Hub ID includes the owner, as in 'sentence-transformers/all-MiniLM-L6-v2'."
     elif code == "hub_unreachable":
         hint = download_advice(name, *(["--revision", revision] if revision else []))
         if "/" not in name:

@@ -163,6 +163,14 @@ def test_predict_reads_a_data_file_instead_of_classifying_its_name(student, tmp_
         run_cli("predict", student, "absent.csv")
 
 
+def test_predict_refuses_a_file_of_an_unsupported_format(student, tmp_path):
+    for name in ("new.txt", "good"):
+        (tmp_path / name).write_text(TEXTS[0])
+    with raises(DataError, key="INPUTS", value="new.txt"):
+        run_cli("predict", student, "new.txt", cwd=tmp_path)
+    run_cli("predict", student, "good", "example.com", "So long. " * 100, cwd=tmp_path)
+
+
 @pytest.mark.parametrize(("is_output", "status"), [(True, "2"), (False, "1")])
 def test_os_error_on_a_path_is_printed_without_traceback(
     student, monkeypatch, capsys, is_output, status
