@@ -332,7 +332,9 @@ class ClassifierClient:
             teacher = (
                 setup.build(public, fit_inputs=data["inputs"])
                 if setup.init_from is None
-                else load_with_extended_vocab(setup.init_from, data["inputs"], client.cache_dir)
+                else load_with_extended_vocab(
+                    setup.init_from, model, data["inputs"], client.cache_dir
+                )
             )
             if setup.init_from is None and fit_single_class(teacher, label):
                 teacher.save(client.round_dir / "teacher", config.class_names)

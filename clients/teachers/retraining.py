@@ -85,7 +85,7 @@ def train_on_soft_labels(
     mechanism = get_mechanism(client.policy)
     last = client.at_round(client.round - 1)
     cache_dir = client.public_cache_dir if mechanism.trains_teacher else client.cache_dir
-    teacher = load_with_extended_vocab(last.round_dir / "teacher", samples, cache_dir)
+    teacher = load_with_extended_vocab(last.round_dir / "teacher", model, samples, cache_dir)
     seed = derive_seed(config.seed, config.name, client.round, "digest")
     settings = _phase_settings(model, rounds.digest_epochs)
     digest = partial(trainer.fit, teacher, samples, trainer.soft_label_loss(targets), seed=seed)
@@ -172,7 +172,9 @@ def pretrain(client: Client) -> Path | None:
     return folder
 
 
-def load_with_extended_vocab(folder: Path, inputs: Sequence[Any], cache_dir: Path) -> Classifier:
-    """Load a teacher and, for bag-of-words models, extend its vocabulary with ``inputs``."""
-    teacher = saved_classifier.load_classifier(folder, cache_dir)
+def load_with_extended_vocab(
+    folder: Path, model: TrainableModel, inputs: Sequence[Any], cache_dir: Path
+) -> Classifier:
+    """Load a teacher for further training. A bag of words also gets the words of ``inputs``."""
+    teacher = saved_classifier.load_for_training(folder, model, cache_dir)
     return teacher.extend_vocab(inputs) if isinstance(teacher, BowClassifier) else teacher

@@ -33,7 +33,7 @@ from fedkd.models.head import capture_inputs, output_layer, pool_features
 from fedkd.models.module_snapshots import load_snapshot
 from fedkd.models.modules.model import FactoryClassifier, LinearHeadClassifier, ModuleModel
 from fedkd.models.prediction_head import HeadWeights, swap_head
-from fedkd.models.saved_classifier import load_classifier
+from fedkd.models.saved_classifier import load_for_training
 from fedkd.models.serialization import README_FILE
 from fedkd.models.training import embeddings, trainer
 from fedkd.models.training.divergence import check_divergence
@@ -337,7 +337,7 @@ class ClientModel:
         if self._uses_snapshots:
             classifier: Classifier = load_snapshot(self.folder, self.simulation_id)
         else:
-            classifier = load_classifier(self.folder, self.cache_dir)
+            classifier = load_for_training(self.folder, self.settings, self.cache_dir)
         file = self.folder / TRAINING_HEAD_FILE
         if file.is_file():
             arrays: dict[str, Any] = read_arrays(file)

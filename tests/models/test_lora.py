@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import shutil
+from pathlib import Path
 
 import numpy as np
 import pytest
@@ -22,6 +23,7 @@ from fedkd.models.safe_load import (
 from fedkd.models.saved_classifier import load_classifier, load_for_training
 from fedkd.models.serialization import read_weights, write_weights
 from fedkd.models.training.trainer import predict_proba
+from tests.cache.tiny import complete, tiny, write_data
 from tests.errors import raises
 
 from .checkpoints import TEXTS, write_base
@@ -95,3 +97,36 @@ def test_adapter_for_another_model_is_refused(difference, tmp_path):
         load_for_training(tmp_path / "server", settings)
     # The advice: train new adapters on the saved model.
     save_trained(Transformer(name=str(tmp_path / "server"), lora_rank=2), tmp_path / "new", seed=0)
+
+
+@pytest.mark.parametrize(
+    ("changes", "saved_as"),
+    [
+        ({"algorithm": {"name": "consensus", "rounds": 2}}, "teacher"),
+        ({"algorithm.name": "one-shot", "server.pretrain_teachers": True}, "teacher"),
+        (
+            {
+                "algorithm": {"name": "fd", "rounds": 2},
+                "student": None,
+                "method": None,
+                "data.transfer": None,
+            },
+            "model",
+        ),
+    ],
+    ids=["co-distillation", "pretraining", "steps"],
+)
+def test_reloaded_teacher_keeps_its_base_weights_frozen(changes, saved_as, tiny_bert, tmp_path):
+    teacher = {"model": "transformer", "name": tiny_bert, "lora_rank": 2, "max_steps": 2}
+    settings = {"teacher": teacher, "clients.count": 2, "run.baselines": False}
+    if "server.pretrain_teachers" in changes:
+        settings["server.source"] = write_data(tmp_path / "server.csv", seed=1, size=60)
+    run = complete(tiny(tmp_path, {"teacher": None}, settings, changes, public=True))
+
+    name = "embeddings.word_embeddings.weight"
+    folders = list(run.clients.rglob(saved_as))
+    assert folders
+    for folder in folders:
+        assert torch.equal(
+            read_weights(folder)[f"bert.{name}"], read_weights(Path(tiny_bert))[name]
+        )
