@@ -164,6 +164,8 @@ def forecast_generator(
     """
     plan = scenario.plan
     assert plan.generator is not None
+    if plan.data.input_type is None:
+        _check_assumed_input_type(plan.generator, data)
     num_classes = len(data.class_names)
     sizes, noise = _forecast_clients(scenario, data)
     share = forecast_split(scenario, data).statistics_share
@@ -180,6 +182,23 @@ def forecast_generator(
     )
     kind = plan.generator.from_facts(facts) if is_built_in else _try_plugin(plan, data, facts)
     return kind, queries | _generator_query(plan, kind, base)
+
+
+def _check_assumed_input_type(kind: type[GeneratorKind], data: FederatedData) -> None:
+    """Refuse a generator that was chosen for another type of input than the clients have.
+
+    It is chosen before any data are read, from the type of input that the student needs. A user's
+    own module accepts every type, so texts are then assumed.
+    """
+    for client in data.clients:
+        inputs = client.train.inputs
+        if len(inputs) and kind.input_types and inputs.name not in kind.input_types:
+            raise ScenarioError(
+                "The student does not determine which samples to generate, so $key is required.",
+                key="data.input_type",
+                code="missing_key",
+                hint=f"Set it to {inputs.name!r}.",
+            )
 
 
 def _word_query(
