@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import shutil
+from unittest import mock
 
 import numpy as np
 import pytest
 import safetensors.torch
 import torch
 
+from fedkd._utils.files import read_json, write_json
 from fedkd.errors import ModelError, ReleaseError
 from fedkd.models.determinism import fork_rng
 from fedkd.models.hf.transformer import Transformer
@@ -75,6 +77,19 @@ def test_receiver_rebuilds_the_senders_student_from_a_part_of_its_weights(
         predict_proba(load_classifier(tmp_path / side), TEXTS) for side in ("client", "server")
     ]
     np.testing.assert_array_equal(*merged)
+
+
+def test_no_head_is_built_for_more_classes_than_the_adapter_file_can_fill(tmp_path):
+    settings = Transformer(name=write_base(tmp_path / "base", "bert"), lora_rank=2)
+    save_trained(settings, tmp_path / "server", seed=0)
+    file = tmp_path / "server/fedkd.json"
+    write_json(file, read_json(file) | {"labels": list(range(10_000))})
+    with (
+        mock.patch.object(Transformer, "build") as build,
+        raises(ModelError, code="adapter_mismatch"),
+    ):
+        merge_adapter(tmp_path / "server", settings)
+    build.assert_not_called()
 
 
 @pytest.mark.parametrize("difference", ["rank", "revision", "family", "no adapter"])

@@ -18,6 +18,7 @@ from fedkd.calibration import DecisionRule
 from fedkd.data.types.spec import InputSpec
 from fedkd.errors import ModelError, ReleaseError
 from fedkd.models import parse_model
+from fedkd.models.hf.transformer import Transformer
 from fedkd.models.output_layout import OutputLayout
 from fedkd.models.serialization import read_weights, write_weights
 from fedkd.models.spec import ModelSpec
@@ -37,6 +38,7 @@ from tests.tiny_bert import write_tiny_bert
 pytestmark = pytest.mark.slow
 
 SCRATCH = {"model": "transformer", "num_layers": 1, "hidden_size": 16, "num_heads": 2}
+LORA = {"model": "transformer", "name": "./bert", "lora_rank": 2}
 
 
 @pytest.fixture(scope="module")
@@ -113,7 +115,7 @@ def test_student_needs_the_settings_of_its_job(root, tmp_path, *, student, chang
 
 
 @pytest.mark.parametrize(
-    "student", [{"model": "bow"}, SCRATCH, {"model": "transformer", "name": "./mean"}]
+    "student", [{"model": "bow"}, SCRATCH, LORA, {"model": "transformer", "name": "./mean"}]
 )
 def test_subclass_outputs_need_a_method_that_trains_them(root, tmp_path, student, monkeypatch):
     job = submit(root)
@@ -123,6 +125,32 @@ def test_subclass_outputs_need_a_method_that_trains_them(root, tmp_path, student
     for method in ({"name": "lelp", "num_subclasses": 2}, {"name": "cross-entropy"}):
         with raises(ReleaseError, key="num_subclasses"):
             check_student(folder, terms(root, job, student=student, method=[method]))
+
+
+@pytest.mark.parametrize("key", ["num_outputs", "num_subclasses"])
+def test_padded_adapter_file_does_not_get_a_large_head_built(root, tmp_path, monkeypatch, key):
+    job = submit(root)
+    monkeypatch.chdir(root)
+    folder = save_student(tmp_path, job, LORA)
+    edit_json(folder / "fedkd.json", lambda values: values.update(labels=list(range(1000))))
+    write_weights(folder / "adapter", {"padding": torch.zeros(1000, 32, dtype=torch.uint8)})
+    if key == "num_subclasses":
+        layout = {"num_heads": 1, "num_subclasses": 500, "temperature": 1}
+        write_json(folder / "subclasses.json", {"labels": job.public[0].class_names} | layout)
+    with mock.patch.object(Transformer, "build") as build, raises(ReleaseError, key=key):
+        check_student(folder, terms(root, job, student=LORA))
+    build.assert_not_called()
+
+
+@pytest.mark.parametrize("student", [LORA, LORA | {"name": "./max", "dtype": "bfloat16"}])
+def test_lora_student_cannot_declare_another_rank(root, tmp_path, monkeypatch, student):
+    job = submit(root)
+    monkeypatch.chdir(root)
+    folder = save_student(tmp_path, job, student)
+    check_student(folder, terms(root, job, student=student))
+    edit_json(folder / "fedkd.json", lambda values: values.update(lora_rank=3))
+    with raises(ReleaseError, key="lora_rank"):
+        check_student(folder, terms(root, job, student=student))
 
 
 def test_server_refuses_a_warm_start_that_clients_would_refuse(root, tmp_path):

@@ -103,8 +103,6 @@ def _compare_with_rebuilt(
     folder: Path, student: Classifier, model: TrainableModel, transfer: Inputs
 ) -> None:
     """Compare a student with an untrained one, since a checkpoint decides many of its settings."""
-    if isinstance(model, Transformer):  # Loading gives a merged checkpoint, with or without LoRA.
-        model = model.model_copy(update={"lora_rank": None})
     samples = transfer[:2] if len(transfer) else Template.of(transfer).placeholders(2)
     outputs = read_metadata(folder).class_names
     with TemporaryDirectory() as name:

@@ -36,12 +36,12 @@ from fedkd.federation.protocol.job import PublicData
 from fedkd.methods import METHODS, parse_methods
 from fedkd.methods.lelp import LELP
 from fedkd.models import parse_model
-from fedkd.models.base import Classifier
 from fedkd.models.hf.encoder import MODULES_DIR
 from fedkd.models.modules.model import ModuleModel
+from fedkd.models.output_layout import OutputLayout
 from fedkd.models.safe_load import merge_adapter
-from fedkd.models.serialization import METADATA_FILE, README_FILE
-from fedkd.models.subclass_head import MarginalizedClassifier
+from fedkd.models.serialization import METADATA_FILE, README_FILE, read_metadata
+from fedkd.models.subclass_head import MarginalizedClassifier, read_layout
 from fedkd.models.tabular.preprocessing import TableEncoder
 from fedkd.students.label_spaces import declared_positive
 from fedkd.topics.topic_model import load_topic_model
@@ -65,6 +65,7 @@ def check_student(folder: Path, job: ApprovedJob | None) -> None:
     try:
         if job:
             _adopt_approved_model(folder, job.scenario)
+            _merge_approved_adapter(folder, job)
         _check_files(folder)
         student = task_from_student(folder).load_student(folder)
         if isinstance(student, TrainedClassifier):
@@ -116,8 +117,31 @@ def _adopt_approved_model(folder: Path, scenario: AnyScenario) -> None:
         metadata["settings"]["name"] = name
     if metadata != read_json(file):
         write_json(file, metadata)
-    if isinstance(scenario, Scenario):
-        merge_adapter(folder, model)
+
+
+def _merge_approved_adapter(folder: Path, job: ApprovedJob) -> None:
+    """Merge a LoRA student into the client's checkpoint, if it has the job's number of outputs.
+
+    Merging builds a head with one output for each name in the metadata, so a long list of names
+    could exhaust the client's memory before the classes are compared.
+    """
+    scenario = job.scenario
+    if not (isinstance(scenario, Scenario) and scenario.student.settings.get("lora_rank")):
+        return
+    num_outputs = len(job.public.class_names)
+    if subclasses := read_layout(folder):
+        _, layout = subclasses
+        if not _starts_from_saved_model(scenario):
+            _check_subclasses(layout, scenario)
+        num_outputs = layout.num_outputs(num_outputs)
+    require_approved("num_outputs", len(read_metadata(folder).class_names), num_outputs)
+    merge_adapter(folder, parse_model(scenario.student, "student"))
+
+
+def _starts_from_saved_model(scenario: Scenario) -> bool:
+    """Return whether the student keeps the preprocessing and outputs of the server's own model."""
+    server = scenario.server
+    return bool(server and server.warm_start and server.model_path)
 
 
 def _check_records(folder: Path, student: TrainedClassifier) -> None:
@@ -161,10 +185,9 @@ def _check_model(folder: Path, student: TrainedClassifier, job: ApprovedJob) -> 
     scenario = job.scenario
     assert isinstance(scenario, Scenario), "the model type was checked"
     transfer = job.public.transfer
-    server = scenario.server
-    # A model that the server trained elsewhere keeps its own preprocessing and output layer.
-    if not (server and server.warm_start and server.model_path):
-        _check_subclasses(student.model, scenario)
+    if not _starts_from_saved_model(scenario):
+        if isinstance(student.model, MarginalizedClassifier):
+            _check_subclasses(student.model.layout, scenario)
         saved = read_json(folder / METADATA_FILE)
         if isinstance(transfer, TableRows) and "data_schema" in saved:
             _check_schema(TableEncoder.load(saved).spec, student.spec)
@@ -181,15 +204,13 @@ def _check_schema(received: InputSpec, approved: InputSpec) -> None:
         raise ReleaseError(message, key="schema", code="unapproved_student")
 
 
-def _check_subclasses(student: Classifier, scenario: Scenario) -> None:
+def _check_subclasses(layout: OutputLayout, scenario: Scenario) -> None:
     """Refuse more outputs for pseudo-subclasses than the job's methods train."""
-    if not isinstance(student, MarginalizedClassifier):
-        return
     methods = parse_methods(scenario.method)
     if any(method.name not in METHODS.builtin_paths for method in methods):
         return  # A plugin's method may train any outputs.
     counts = [m.split.subclasses for m in methods if isinstance(m, LELP)]
-    if student.layout.num_subclasses > max(counts, default=0):
-        raise unapproved_error("num_subclasses", student.layout.num_subclasses)
-    if student.layout.num_heads > scenario.clients.count + 1:  # The server can be a teacher too.
-        raise unapproved_error("num_heads", student.layout.num_heads)
+    if layout.num_subclasses > max(counts, default=0):
+        raise unapproved_error("num_subclasses", layout.num_subclasses)
+    if layout.num_heads > scenario.clients.count + 1:  # The server can be a teacher too.
+        raise unapproved_error("num_heads", layout.num_heads)
