@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import json
 import os
 import tomllib
 from collections.abc import Mapping
@@ -14,7 +15,11 @@ from typing import Any
 import numpy as np
 
 from fedkd._utils.files import write_json, write_text
-from fedkd.app.deploy.approval.job_checks import check_deployable, relative_checkpoints
+from fedkd.app.deploy.approval.job_checks import (
+    check_deployable,
+    hash_frozen_checkpoints,
+    relative_checkpoints,
+)
 from fedkd.app.deploy.status import JobStatus, describe_disclosure
 from fedkd.app.deploy.students.parent import ParentJob
 from fedkd.app.prepare.deployed.job_setup import ServerSetup
@@ -68,7 +73,14 @@ def draft_job(
     with contextlib.chdir(folder):
         setups = load_setups(scenario)
         public = {seed: setup.public_data() for seed, setup in setups.items()}
-    job = Job(submitted=submitted, scenario=job_settings(scenario), clients=clients, public=public)
+        checkpoints = hash_frozen_checkpoints(scenario)
+    job = Job(
+        submitted=submitted,
+        scenario=job_settings(scenario),
+        clients=clients,
+        public=public,
+        checkpoints=checkpoints,
+    )
     return job, setups
 
 
@@ -80,7 +92,7 @@ def invitation_terms(
     check_settings_are_used(scenario)
     relative_checkpoints(scenario)  # Refuse a path now, since no site could correct it.
     job, _ = draft_job(folder, scenario, clients)
-    terms = {"job": job.model_dump(mode="json")}
+    terms = {"job": json.loads(job.to_bytes())}
     data = scenario.plan.data
     with contextlib.chdir(folder):
         schema = DataSchema.read(data.schema_) if data.schema_ else DataSchema()

@@ -138,7 +138,7 @@ def set_up_client(
     if choices.epsilon is not None:
         _check_job_has_dp(scenario, invitation.name, choices.epsilon)
     values = _client_settings(invitation, job, scenario, choices)
-    check_student_loads(scenario, Path.cwd())
+    check_student_loads(job, scenario, Path.cwd())
     is_pinned = _pin_label_format(folder, values, invitation)
     _write_settings(folder, values)
     load_settings(folder)  # Imports the plugins that the policy may name.

@@ -72,7 +72,9 @@ class PublicData(BaseConfig):
 class Job(BaseConfig):
     """One submission of a scenario, with its participants and the public data of each seed.
 
-    Its ``ancestors`` are the job whose student it starts from, and then that job's own.
+    Its ``ancestors`` are the job whose student it starts from, and then that job's own. Its
+    ``checkpoints`` are hashes of the server's copies of the student's frozen models, by the key
+    that names each, so that a client with another revision finds out before it releases anything.
     """
 
     submitted: str = Field(max_length=40)
@@ -80,6 +82,7 @@ class Job(BaseConfig):
     clients: tuple[ClientName, ...]
     public: Annotated[dict[NonNegativeInt, PublicData], Field(min_length=1, max_length=MAX_SEEDS)]
     ancestors: tuple[JobId, ...] = Field((), max_length=1000)
+    checkpoints: dict[str, str] = Field(default_factory=dict, max_length=10)
 
     @cached_property
     def id(self) -> str:
@@ -93,7 +96,8 @@ class Job(BaseConfig):
 
     def to_bytes(self) -> bytes:
         """Serialize the job as JSON."""
-        omitted = None if self.ancestors else {"ancestors"}  # Stored jobs must keep their IDs.
+        # Jobs that were stored before these fields existed must keep their IDs.
+        omitted = {name for name in ("ancestors", "checkpoints") if not getattr(self, name)}
         return self.model_dump_json(indent=1, exclude=omitted).encode()
 
     @classmethod

@@ -8,7 +8,7 @@ from contextlib import suppress
 from functools import lru_cache
 from pathlib import Path
 
-from fedkd._utils.files import list_files, read_json_or_none
+from fedkd._utils.files import hash_directory, list_files, read_json_or_none
 from fedkd._utils.remote_files import fetch_input
 from fedkd.errors import ModelError
 
@@ -38,6 +38,21 @@ def model_files(name: str) -> tuple[Path, ...]:
     """Return the directories that determine a model's output, including an adapter's base model."""
     folder = resolve_model_dir(name)
     return (folder, *auxiliary_files(folder))
+
+
+def hash_weights(name: str) -> str:
+    """Return a hash of a model's weight files, which is the same wherever they are stored.
+
+    It ignores other formats of the same weights, since ``hf download`` fetches them and
+    :func:`download_model` does not. Unlike a Hub commit, it survives an edit of the model card.
+
+    Raises:
+        ModelError: If the model is missing.
+    """
+    folder = locate(name)
+    folder = find_dir_with(folder, WEIGHTS) or folder
+    files = list(folder.glob("*.safetensors")) or folder.glob("pytorch_model*.bin")
+    return hash_directory(folder, *(file.name for file in files))
 
 
 def auxiliary_files(path: Path) -> list[Path]:

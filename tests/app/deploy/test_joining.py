@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import re
 import shlex
@@ -27,6 +28,7 @@ from fedkd.federation.privacy.policy import read_client_policy
 from fedkd.federation.protocol.roster import read_roster
 from fedkd.models.hf import hub
 from fedkd.models.hf.transformer import Transformer
+from fedkd.models.serialization import read_weights, write_weights
 from tests.app.deploy.jobs import details, run_job
 from tests.app.deploy.reviews import configure, reviews, write_csv
 from tests.app.deploy.students import download
@@ -144,6 +146,43 @@ def test_partly_copied_cache_is_refused_until_it_is_copied_again(
         join()
     follow(caught.value.hint, checkpoint)
     join()
+
+
+def revise(cache: Path) -> None:
+    """Change the weights in the Hub cache, as if it had been filled at another time."""
+    (folder,) = cache.glob("*/snapshots/*")
+    write_weights(folder, {name: 1.5 * weight for name, weight in read_weights(folder).items()})
+
+
+@pytest.mark.parametrize("student", [TRANSFORMER | {"lora_rank": 2}, ENCODER])
+def test_site_with_another_revision_neither_joins_nor_approves(student, checkpoint, cache):
+    follow(hub.download_advice(NAME), checkpoint)
+    coordinators = shutil.copytree(cache, "coordinator")
+    invite(student=student)
+    revise(cache)
+    with raises(ModelError, key="student.name", code="other_revision"):
+        join()
+    shutil.copytree(coordinators, cache, dirs_exist_ok=True)
+    for name in ("README.md", "pytorch_model.bin"):  # `hf download` also fetches these.
+        (next(cache.glob("*/snapshots/*")) / name).write_text("unused")
+    join()
+
+    job = submit()
+    revise(cache)
+    assert not receive_job(NORTH, job.to_bytes())
+    with raises(ModelError, key="student.name", code="other_revision"):
+        approve_job(NORTH, job.id)
+    shutil.copytree(coordinators, cache, dirs_exist_ok=True)
+    approve_job(NORTH, job.id)
+    assert download(NORTH, run_job(Path.cwd(), job))
+
+
+def test_fully_fine_tuned_student_needs_no_particular_weights(checkpoint, cache):
+    follow(hub.download_advice(NAME), checkpoint)
+    invite(student=TRANSFORMER)
+    revise(cache)
+    join()
+    assert "checkpoints" not in json.loads(submit().to_bytes())  # Stored jobs keep their IDs.
 
 
 def test_topic_job_needs_its_encoder(checkpoint):

@@ -69,7 +69,8 @@ def missing_consent_reason(folder: Path, job: Job) -> Notice | None:
 
 
 def _hash_job(job: Job) -> str:
-    terms = job.model_dump(mode="json", exclude={"submitted"})
+    # A client only ever loads its own checkpoints, so their hashes can only make it refuse a job.
+    terms = job.model_dump(mode="json", exclude={"submitted", "checkpoints"})
     return fingerprint([json.dumps(terms, sort_keys=True)])
 
 

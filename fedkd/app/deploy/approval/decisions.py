@@ -157,7 +157,7 @@ def review_job(folder: Path, job_id: str) -> list[str]:
     try:
         plan = JobPlan(folder, job)
         lines.extend(review_plan(plan))
-        check_student_loads(plan.scenario, folder)
+        check_student_loads(job, plan.scenario, folder)
     except Exception as error:  # A crafted job must not hide the others.
         key = getattr(error, "key", None)
         return [*lines, Notice(f"Cannot be approved: {error}", code="refused", key=key)]
@@ -275,7 +275,8 @@ def _describe_missing_checkpoints(folder: Path) -> Iterator[Notice]:
         if (folder / STATE_DIR / job_id / DELIVERED_FILE).is_file():
             continue
         try:
-            check_student_loads(parse_job(_read_job(folder, job_id), folder), folder)
+            job = _read_job(folder, job_id)
+            check_student_loads(job, parse_job(job, folder), folder)
         except ModelError as error:
             yield Notice(f"Job {job_id}: {error}", code="missing_checkpoint", key=error.key)
         except Exception:  # The review of a crafted or outdated job says what is wrong with it.
@@ -306,7 +307,7 @@ def _prepare_job(
         # could probe the disk. `_check_routine` has vouched for a classifier that the run sends.
         is_known = isinstance(plan.scenario, Scenario) and plan.gets_students
         if is_known or not automatic:
-            check_student_loads(plan.scenario, folder)
+            check_student_loads(job, plan.scenario, folder)
         plan.write()
     return plan, scope
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from contextlib import chdir
+from contextlib import chdir, suppress
 from copy import deepcopy
 from pathlib import Path
 from typing import Any
@@ -16,7 +16,7 @@ from fedkd.app.scenario.experiments import position
 from fedkd.app.scenario.load import parse_scenario
 from fedkd.app.scenario.paths import resolve_paths
 from fedkd.data.types.spec import InputSpec
-from fedkd.errors import DataError, DeployError, PolicyError
+from fedkd.errors import DataError, DeployError, ModelError, PolicyError
 from fedkd.federation.client_config import (
     CLIENT_CONFIG_FILE,
     check_transfer_size,
@@ -31,6 +31,7 @@ from fedkd.federation.privacy.config import (
 from fedkd.federation.protocol.job import MAX_SAMPLED, MAX_SEEDS, Job
 from fedkd.models import parse_model
 from fedkd.models.base import TrainableModel
+from fedkd.models.hf.hub import hash_weights
 from fedkd.models.spec import ModelSpec
 
 # What a client keeps in its directory: its ledger, and the links to its received models.
@@ -54,12 +55,27 @@ def _student_checkpoints(scenario: AnyScenario) -> dict[str, str]:
     return {key: name for key, name in names.items() if name}
 
 
-def check_student_loads(scenario: AnyScenario, folder: Path) -> None:
+def hash_frozen_checkpoints(scenario: AnyScenario) -> dict[str, str]:
+    """Hash the student's checkpoints of which all machines need the same revision, by key."""
+    if isinstance(scenario, Scenario):
+        student = scenario.student
+        # Full fine-tuning replaces all weights, so a client's own do not matter.
+        if not (student.model in ("encoder", "backbone") or student.settings.get("lora_rank")):
+            return {}
+    hashes = {}
+    for key, name in _student_checkpoints(scenario).items():
+        with suppress(ModelError):  # A coordinator may invite sites before it has the checkpoint.
+            hashes[key] = hash_weights(name)
+    return hashes
+
+
+def check_student_loads(job: Job, scenario: AnyScenario, folder: Path) -> None:
     """Raise :class:`ModelError` unless this machine can load the checkpoint of a job's student.
 
     Even a client that sees no student during the run needs it, to verify the delivered one.
 
     Args:
+        job: The job, with the hashes of any checkpoints that must be the server's revision.
         scenario: The job's settings. The outcome reveals whether a model is on this machine, so
             the coordinator must not learn it for a model that no operator has accepted.
         folder: The directory that relative paths start from.
@@ -70,6 +86,17 @@ def check_student_loads(scenario: AnyScenario, folder: Path) -> None:
             settings = scenario.student.settings
         with chdir(folder):
             check_model_loads(parse_model(ModelSpec(**settings), "student"), key)
+            if key in job.checkpoints and hash_weights(name) != job.checkpoints[key]:
+                raise ModelError(
+                    "This machine has another revision of $value ($key) than the coordinator, so "
+                    "it could not use the job's student.",
+                    key=key,
+                    value=name,
+                    code="other_revision",
+                    hint="Replace the model's directory with the coordinator's, and restart the "
+                    "client if it is running. For a Hub ID, that is `models--OWNER--NAME` in "
+                    "$HF_HOME/hub or ~/.cache/huggingface/hub.",
+                )
 
 
 def relative_checkpoints(scenario: AnyScenario) -> list[Path]:
