@@ -41,6 +41,7 @@ def main(grid: Grid, context: Context) -> None:
     if root:
         folder = RunDirectory(Path(root))
         folder.check_format()
+        folder.check_not_outdated()
         scenario = read_scenario(folder.scenario)
     else:
         scenario = scenario_from_run_config(config)

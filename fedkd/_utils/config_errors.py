@@ -131,14 +131,15 @@ def _translate(
     key = ".".join([path, *location] if path else location)
     detail = next((detail for detail in group if detail["type"] not in _REQUIREMENTS), None)
     if detail is None:
-        return _invalid_value(group, key, _annotation_at(model, location))
+        invalid = _invalid_value(group, key, _annotation_at(model, location))
+        return _with_replacement(invalid, model, location)
     if detail["type"] == "missing":
         table = nested_config_type(_annotation_at(model, location[:-1]))
         return _missing_key(key, detail["input"], table)
     if detail["type"] == "extra_forbidden":
         unknown = _unknown_key(key, detail["input"], valid_keys_at(model, location[:-1]))
         unknown.suggestion = _find_in_tables(model, key, detail["input"]) or unknown.suggestion
-        return unknown
+        return _with_replacement(unknown, model, location)
     cause = detail.get("ctx", {}).get("error")
     if isinstance(cause, StructuredError):
         for error in cause.flatten():
@@ -147,6 +148,34 @@ def _translate(
     reason = str(cause or detail["msg"]).rstrip(".")
     message = f"$key is invalid: {reason}." if key else f"{reason}."
     return ScenarioError(message, key=key or None, value=detail["input"], code="invalid_value")
+
+
+def _with_replacement(
+    error: ScenarioError, model: type[BaseModel], location: Sequence[str]
+) -> ScenarioError:
+    """If an error is about a removed key or value, make its hint say what to write instead."""
+    table = nested_config_type(_annotation_at(model, location[:-1]))
+    if table is None or not location:
+        return error
+    setting = location[-1] if error.code == "unknown_key" else f"{location[-1]}={error.value}"
+    if hint := replacement_hint(table, setting):
+        error.suggestion = None  # A similar spelling would be another setting.
+        error.hint = hint
+    return error
+
+
+def replacement_hint(table: type, setting: str) -> str | None:
+    """Say what replaces a key or "KEY=VALUE" of a config class, or None unless it was removed."""
+    for base in table.__mro__:
+        if replacement := _removed_settings().get(base.__name__, {}).get(setting):
+            return f'{replacement} See "Upgrading from 0.6.0" in CHANGELOG.md.'
+    return None
+
+
+@cache
+def _removed_settings() -> dict[str, dict[str, str]]:
+    file = Path(__file__).with_name("removed_settings.toml")
+    return tomllib.loads(file.read_text(encoding="utf-8"))
 
 
 def _missing_key(key: str, values: Any, table: type[BaseModel] | None) -> ScenarioError:

@@ -23,7 +23,7 @@ from typing import Any, Generic, TypeVar, get_args
 
 from pydantic import BaseModel, ValidationError
 
-from fedkd._utils.config_errors import UPGRADE_HINT, suggest, translate_errors
+from fedkd._utils.config_errors import UPGRADE_HINT, replacement_hint, suggest, translate_errors
 from fedkd._utils.remote_files import fetch_input
 from fedkd._utils.session import current_session
 from fedkd.errors import ScenarioError
@@ -98,13 +98,14 @@ class Registry(Generic[T]):
             if not suggestion:
                 hint += f" For your own, list its file in `plugins` and set its `{self.key}` field."
                 hint += f" {UPGRADE_HINT}"
+            replacement = replacement_hint(self.base, f"{self.key}={name}")
             raise ScenarioError(
                 f"Unknown {noun} $value in $key.",
                 key=key,
                 value=name,
                 code="unknown_name",
-                suggestion=suggestion,
-                hint=hint,
+                suggestion=None if replacement else suggestion,
+                hint=replacement or hint,
             )
         return kind
 

@@ -56,6 +56,13 @@ if TYPE_CHECKING:
     from fedkd.pipeline.local_data import LocalData
 
 StudentSource = Literal["teachers", "predictions", "soft_labels", "statistics"]
+# The flags of version 0.6. `has_student` is last, since it accompanied each of the others.
+_SOURCES_OF_FLAGS = {
+    "uses_teachers": "teachers",
+    "aggregates_predictions": "predictions",
+    "shares_budget": "statistics",
+    "has_student": "soft_labels",
+}
 
 
 @dataclass(frozen=True)
@@ -524,10 +531,13 @@ class Algorithm(BaseConfig):
         super().__init_subclass__(**kwargs)
         sources = get_args(StudentSource)
         hint = f"Set only `student_source`, to one of {', '.join(map(repr, sources))}."
-        for flag in ("uses_teachers", "aggregates_predictions", "shares_budget", "has_student"):
-            if flag in vars(cls):
-                message = f"The algorithm {cls.__name__} sets $key, which was replaced."
-                raise ScenarioError(message, key=flag, code="replaced_flag", hint=hint)
+        flags = [flag for flag in _SOURCES_OF_FLAGS if flag in vars(cls)]
+        if flags:
+            if enabled := [flag for flag in flags if vars(cls)[flag]]:
+                source = _SOURCES_OF_FLAGS[enabled[0]]
+                hint = f"Write `student_source = {source!r}` in place of {' and '.join(flags)}."
+            message = f"The algorithm {cls.__name__} sets $key, which was replaced."
+            raise ScenarioError(message, key=flags[0], code="replaced_flag", hint=hint)
         if cls.student_source not in (None, *sources):
             message = f"The algorithm {cls.__name__} has the unknown $key $value."
             raise ScenarioError(message, key="student_source", value=cls.student_source, hint=hint)

@@ -51,7 +51,8 @@ def feddf_error(key: str) -> ScenarioError:
         value="feddf",
         code="removed_name",
         hint="Its loss is the [[method]] 'logit-average'. For rounds with that loss, name the "
-        "[[algorithm]] 'consensus'.",
+        "[[algorithm]] 'consensus'. For a plain average, also set `aggregation.instance_weights` "
+        "and `aggregation.prior_correction` to 'none'.",
     )
 
 

@@ -6,7 +6,7 @@ import re
 import zipfile
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, field, fields
+from dataclasses import dataclass, field, fields, replace
 from functools import cached_property
 from pathlib import Path
 from statistics import fmean
@@ -408,7 +408,19 @@ def read_result(folder: RunDirectory) -> SeedResult:
             value=str(folder.result),
             hint="Run that seed again.",
         )
-    return SeedResult(folder, **{name: values[name] for name in _STORED_FIELDS if name in values})
+    result = SeedResult(folder, **{name: values[name] for name in _STORED_FIELDS if name in values})
+    if "algorithm_name" in values:
+        return replace(result, algorithm=_algorithm_that_ran(result, values["algorithm_name"]))
+    return result
+
+
+def _algorithm_that_ran(result: SeedResult, planned: str) -> str:
+    """Derive ``algorithm`` for a result of fedkd 0.6.0, which only stored the planned one."""
+    if not result.has_teachers:
+        return "statistics"
+    if planned == "anchored" and not result.has_anchored_rounds:
+        return "one-shot"
+    return planned
 
 
 def kept_round(records: Sequence[Mapping[str, Any]]) -> int:

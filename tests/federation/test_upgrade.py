@@ -1,17 +1,22 @@
-"""Runs and jobs of fedkd 0.3 to 0.5 are refused, but what they have spent still counts."""
+"""Results of fedkd 0.6.0 load. Older runs and jobs are refused, but their spent budget counts."""
 
 from __future__ import annotations
 
 import numpy as np
 import pytest
+from flwr.app import Context, RecordDict
 
+import fedkd
 from fedkd._utils.files import read_json, write_json
 from fedkd.app.deploy.approval.decisions import check_client
+from fedkd.app.engines.apps import server_app
 from fedkd.app.run.run_files import prepare_run
-from fedkd.errors import DataError, DeployError
+from fedkd.errors import DataError, DeployError, ScenarioError
 from fedkd.federation.privacy.budget import open_budget
 from fedkd.federation.privacy.ledger import metrics_entry, release_entry
 from fedkd.federation.protocol.release import Release
+from fedkd.federation.run_directory import RunDirectory
+from fedkd.methods import METHODS
 from fedkd.results.seed_result import read_result
 from tests.algorithms.anchored.skewed_federation import anchoring_clients, skewed
 from tests.app.deploy import hospitals
@@ -20,6 +25,7 @@ from tests.app.deploy.federation import allow
 from tests.app.deploy.jobs import approve, run_job, submit
 from tests.app.deploy.reviews import deploy_reviews
 from tests.app.deploy.sequences import ask_statistic
+from tests.app.deploy.students import download
 from tests.end_to_end.small import run
 from tests.errors import assert_refused, raises
 
@@ -95,3 +101,42 @@ def test_old_job_cannot_be_approved_again(tmp_path):
     downgrade_config(client / "state" / job.id / "0")
     with raises(DeployError, code="outdated_job"):
         approve(client, job)
+
+
+@pytest.mark.parametrize(
+    ("planned", "stored", "expected"),
+    [
+        ("anchored", {"rounds": [{"round": 0, "held_out_loss": 0.5}]}, "anchored"),
+        ("anchored", {}, "one-shot"),
+        ("votes", {"statistics_share": 0.2}, "votes"),
+        ("votes", {"has_teachers": False}, "statistics"),
+        ("sharpen", {"is_plugin": True, "trains_in_steps": True}, "sharpen"),
+    ],
+)
+def test_result_of_0_6_names_the_algorithm_that_ran(tmp_path, planned, stored, expected):
+    folder = RunDirectory(tmp_path)
+    write_json(folder.result, {"seed": 0, "methods": {}, "algorithm_name": planned, **stored})
+    result = read_result(folder)
+    assert result.algorithm == expected
+    result.write()
+    assert read_result(folder).algorithm == expected
+
+
+def test_old_run_is_refused_before_its_scenario_is_read(tmp_path):
+    deploy_reviews(root := tmp_path / "d")
+    folder = run_job(root, submit(root))
+    write_json(folder.manifest, read_json(folder.manifest) | {"common_values": {}})
+    folder.scenario.write_text(f"rounds.count = 1\n{folder.scenario.read_text()}")
+    with raises(DataError, code="outdated_run"):
+        fedkd.redistill(folder.root)
+    config = {"seed": 0, "run-folder": str(folder.root)}
+    with raises(DataError, code="outdated_run"):
+        server_app()(None, Context(1, 1, {}, RecordDict(), config))
+
+
+def test_fetching_a_job_with_a_removed_setting_names_a_remedy_for_the_client(tmp_path, monkeypatch):
+    client = deploy_reviews(root := tmp_path / "d")
+    folder = run_job(root, submit(root))
+    monkeypatch.delitem(METHODS.builtin_paths, "cross-entropy")
+    with raises(ScenarioError, key="method.0.name", mentions="ask the coordinator"):
+        download(client, folder)

@@ -149,6 +149,7 @@ def redistill(
         FedkdError: If there is no finished run, or its releases are corrupt.
     """
     sources = completed_seeds(Path(folder))
+    sources[0].check_not_outdated()
     sources[0].require_student()
     names = [exclude] if isinstance(exclude, str) else exclude
     with open_scenario(sources[0].scenario, overrides) as scenario:

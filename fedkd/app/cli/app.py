@@ -158,6 +158,7 @@ def redistill(
     from fedkd.federation.run_directory import completed_seeds
 
     sources = completed_seeds(run_folder)
+    sources[0].check_not_outdated()
     sources[0].require_student()
     typer.echo(f"releases {sources[0].root.parent}")  # the newest, if there are several
     scenario = load_scenario(sources[0].scenario, overrides or [])

@@ -36,7 +36,6 @@ from fedkd.models import is_pretrained, is_trainable
 from fedkd.models.spec import ModelSpec
 
 POLICY_FILE = "policy.toml"
-_CLIENT_GAUSSIAN = "client-gaussian"  # fedkd 0.3's name for 'gaussian' with `unit = 'client'`
 _STRICTER_LIMIT: Mapping[str, Callable[..., Any]] = {
     **dict.fromkeys(("epsilon", "delta"), min),
     **dict.fromkeys(("max_queries", "max_bytes", "max_dropout", "max_unmasked_epsilon"), min),
@@ -62,15 +61,7 @@ def read_policy(folder: Path) -> PrivacyPolicy | None:
 @lru_cache(maxsize=256)
 def _parse_file(text: str, _definitions: tuple[str, ...]) -> PrivacyPolicy:
     """Parse a policy again only if its text changes, or what defines the names in it."""
-    try:
-        return parse_policy(tomllib.loads(text), text)
-    except PolicyError as error:
-        for leaf in error.flatten():
-            if leaf.value == _CLIENT_GAUSSIAN:
-                # The nearest name, 'gaussian', would on its own only protect single records.
-                leaf.suggestion = None
-                leaf.hint = "Replace it with 'gaussian', and also set `unit = 'client'`."
-        raise
+    return parse_policy(tomllib.loads(text), text)
 
 
 def read_client_policy(folder: Path) -> ClientPolicy:

@@ -102,8 +102,10 @@ def test_job_cannot_change_a_unit_to_or_from_the_client(own, job):
 )
 def test_scenario_cannot_use_the_old_name(tmp_path, setting, key):
     deploy(root := tmp_path / "d")
-    with raises(ScenarioError, key=key, value="client-gaussian", code="unknown_name"):
+    with raises(ScenarioError, key=key, value="client-gaussian", code="unknown_name") as caught:
         submit(root, setting)
+    assert caught.value.suggestion is None
+    assert "unit = 'client'" in caught.value.hint
 
 
 @pytest.mark.parametrize(

@@ -82,3 +82,21 @@ def test_error_names_the_changelog_section_that_lists_a_removed_setting(key, val
     titles = tuple(re.findall('"(.*?)"', caught.value.hint))
     sections = bundled_path("CHANGELOG.md").read_text("utf-8").split("\n### ")
     assert any(f"`{name}`" in section for section in sections if section.startswith(titles))
+
+
+@pytest.mark.parametrize(
+    ("scenario", "key", "value", "replacement"),
+    [
+        ("lelp-synthetic", "method.0.split_at", "server", "embedding-distillation"),
+        ("lelp-synthetic", "teacher.num_subclasses", 3, "'lelp'"),
+        ("topics-synthetic", "topics.queries", "words", "topic-clusters"),
+        ("topics-synthetic", "topics.teacher.model", "lda", "topic-clusters"),
+        ("topics-synthetic", "topics.preprocessing.max_features", 99, "vocabulary.max_size"),
+        ("topics-synthetic", "topics.vocabulary.strategy", "union", "min_df = 1"),
+        ("topics-synthetic", "method.0.soft_label", "bn", "loss = 'paper'"),
+        ("topics-synthetic", "method.0.alpha", 0, "control = 'undistilled'"),
+    ],
+)
+def test_setting_of_0_6_is_refused_with_its_replacement(scenario, key, value, replacement):
+    with raises(ScenarioError, key=key, suggestion=None, mentions=replacement):
+        fedkd.plan(scenario, {key: value})

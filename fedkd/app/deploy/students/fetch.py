@@ -22,7 +22,7 @@ from fedkd.app.deploy.students.architecture import unapproved_error
 from fedkd.app.deploy.students.download_checks import ApprovedJob, check_student
 from fedkd.app.deploy.students.listing import LATEST, ListedFile, Listing
 from fedkd.app.scenario.config import Scenario
-from fedkd.errors import DeployError, ReleaseError
+from fedkd.errors import DeployError, ReleaseError, ScenarioError
 from fedkd.federation.deployment_settings import (
     DELIVERED_FILE,
     MEMBER_PATH,
@@ -94,10 +94,18 @@ def _request_listing(http: httpx.Client, job: str) -> Listing:
 
 def _approved_job(folder: Path, job_id: str) -> ApprovedJob | None:
     """Return the terms that the client approved, or None if it has not decided on the job."""
-    job = approved_job(folder, job_id)
-    if job is None:
-        return None
-    return ApprovedJob(parse_job(job, folder), next(iter(job.public.values())))
+    try:
+        job = approved_job(folder, job_id)
+        if job is None:
+            return None
+        return ApprovedJob(parse_job(job, folder), next(iter(job.public.values())))
+    except ScenarioError as error:
+        for leaf in error.flatten():  # Their hints are for a scenario's author. A job is immutable.
+            leaf.hint = (
+                "Fetch the student with the fedkd version and plugins that approved this job, or "
+                "ask the coordinator for a copy."
+            )
+        raise
 
 
 def _undecided_error(job_id: str) -> DeployError:
