@@ -1,6 +1,7 @@
 """Set up a virtual environment and run a development task. Requires only Python and git.
 
 python3 dev.py quickstart    Install fedkd and run the example scenario.
+python3 dev.py test --quick  Lint, and test only the core. Use this while you edit.
 python3 dev.py test          Lint, type-check and run the fast, offline tests.
 python3 dev.py test --slow   Also run the slow tests and those that download models.
 python3 dev.py test --lowest Run the tests on the minimum versions instead, in .venv-lowest.
@@ -30,7 +31,8 @@ SCRIPTS = ENVIRONMENT / ("Scripts" if os.name == "nt" else "bin")
 PYTHON = SCRIPTS / ("python.exe" if os.name == "nt" else "python")
 STAMP_FILE = "fedkd-installed"
 CPU_WHEELS = "https://download.pytorch.org/whl/cpu"
-CHECKS = [["ruff", "check", "."], ["ruff", "format", "--check", "."], ["lint-imports"], ["mypy"]]
+RUFF = [["ruff", "check", "."], ["ruff", "format", "--check", "."]]
+CHECKS = [*RUFF, ["lint-imports"], ["mypy"]]
 PYTEST = ["pytest", "-n", "3", "--dist", "loadfile", "--no-loadscope-reorder"]
 NEEDS_PINNED_VERSIONS = (
     "tests/end_to_end/test_wheel.py::test_container_commands_start_a_healthy_server"
@@ -58,14 +60,22 @@ def main(arguments: list[str]) -> int:
     if is_lowest and (task != "test" or sys.version_info >= (3, 12)):
         print("The minimum versions need the oldest Python: run `python3.11 dev.py test --lowest`.")
         return 2
+    if "--quick" in options and {"--slow", "--lowest"} & set(options):
+        print("--quick cannot be combined with --slow or --lowest.")
+        return 2
     extras = "[test]" if task == "test" else ""
     is_installed = install_lowest() if is_lowest else ensure_environment(extras)
     if not is_installed:
         print("The installation failed. See pip's message above and docs/installation.md.")
         return 1
-    is_cold = task == "test" and not is_lowest and not (ROOT / ".mypy_cache").exists()
+    return run_steps(steps(task, options))
+
+
+def run_steps(commands: list[list[str]]) -> int:
+    """Run commands in the environment until one fails, and return the last exit code."""
+    is_cold = ["mypy"] in commands and not (ROOT / ".mypy_cache").exists()
     with warm_up() if is_cold else nullcontext():
-        for step in steps(task, options):
+        for step in commands:
             print("+", " ".join(step), flush=True)
             code = subprocess.call([SCRIPTS / step[0], *step[1:]], cwd=ROOT)
             if code:
@@ -92,6 +102,8 @@ def steps(task: str, options: list[str]) -> list[list[str]]:
     """Return the commands of a task."""
     if task == "quickstart":
         return [["fedkd", "run", "quickstart", *options]]
+    if "--quick" in options:  # One process, since each worker would import everything again.
+        return [*RUFF, ["pytest", *options]]
     selection = "not soak" if "--slow" in options else "not slow and not soak"
     others = [option for option in options if option not in ("--slow", "--lowest")]
     if "--lowest" in options:  # Types are only checked against the pinned versions.

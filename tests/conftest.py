@@ -22,6 +22,7 @@ from fedkd._utils.arrays import Float64Array
 from fedkd._utils.garbage_collection import tune_gc
 from fedkd.federation.protocol.prediction_reader import TeacherPredictions
 from fedkd.generators.base import DEFAULT_PERTURBATION
+from tests import quick
 from tests.gpu import isolation
 from tests.subprocess_site import seeded_secrets
 
@@ -90,8 +91,22 @@ LONGEST_FILES = (
 )
 
 
-def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Schedule the longest files first, so that parallel workers finish at about the same time."""
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption("--quick", action="store_true", help="run only what tests/quick.py selects")
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    """Collect only the files with quick tests, since importing all others takes long."""
+    if config.getoption("quick") and config.args_source != config.ArgsSource.ARGS:
+        config.args = [str(config.rootpath / path) for path in (*quick.CORE, *quick.OTHER_FILES)]
+
+
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    """Select the quick tests, or put the longest files first so that workers finish together."""
+    if config.getoption("quick"):
+        config.hook.pytest_deselected(items=[item for item in items if not quick.is_quick(item)])
+        items[:] = filter(quick.is_quick, items)
+        return
     items.sort(key=lambda item: [not item.nodeid.startswith(path) for path in LONGEST_FILES])
 
 
@@ -121,6 +136,12 @@ def pytest_fixture_setup(fixturedef):
     """Seed each fixture by itself, so that it does not matter which test requests it first."""
     seed_global_generators()
     with seeded_secrets.seeded(fixturedef.argname):
+        return (yield)
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_protocol(item):
+    with quick.refuse_unmarked_runs(item):
         return (yield)
 
 

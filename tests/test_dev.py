@@ -79,6 +79,18 @@ def test_each_tier_excludes_the_slower_ones(options: list[str], excluded: set[st
     assert {term.removeprefix("not ") for term in selection.split(" and ")} == excluded
 
 
+def test_quick_tier_only_lints_and_runs_one_process() -> None:
+    *checks, command = dev.steps("test", ["--quick", "-x"])
+    assert {check[0] for check in checks} == {"ruff"}
+    assert command == ["pytest", "--quick", "-x"]
+
+
+@pytest.mark.parametrize("other", ["--slow", "--lowest"])
+def test_quick_tier_refuses_another_before_installing(pip: Pip, other: str) -> None:
+    assert dev.main(["test", "--quick", other]) == 2
+    assert not pip.arguments
+
+
 def test_lowest_versions_are_constrained_to_each_declared_minimum() -> None:
     pyproject = 'requires-python = ">=3.11"\ndependencies = ["a-b>=1.6", "c[d]>=2.0.1,<3", "e[f]"]'
     assert dev.minimum_versions(pyproject) == ["a-b==1.6.*", "c==2.0.1.*"]

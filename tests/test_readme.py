@@ -11,9 +11,12 @@ import pandas as pd
 import pytest
 
 import fedkd
+from tests.hub import DISTILBERT, MINILM
 from tests.shell import assert_ends_with_table
+from tests.tiny_bert import write_tiny_bert
 
 README = (Path(__file__).parents[1] / "README.md").read_text("utf-8")
+TABLE_EXAMPLE, TRANSFORMER_EXAMPLE = re.findall(r"^```python\n(.*?)^```", README, re.S | re.M)
 CHEAP = {"data.transfer.max_samples": 500, "run.baselines": False}
 
 pytestmark = pytest.mark.slow
@@ -30,14 +33,34 @@ NEW = patients(3)
 
 def test_example_runs_as_pasted_and_prints_its_output(tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
-    (code,) = re.findall(r"^```python\n(.*?)^```", README, re.S | re.M)
     output = re.search(r"^```text\n(.*?)^```", README, re.S | re.M)[1]
     names = {}
-    exec(code, names)
+    exec(TABLE_EXAMPLE, names)
     assert_ends_with_table(capsys.readouterr().out, output, tolerance=0.035)
     rows = names["patients"]
     assert names["result"].student.score(rows, rows.target) > 0.9
     assert names["result"].client_models["site-0"].score(rows, rows.target) > 0.9
+
+
+def test_transformer_example_serves_the_students_probabilities(tmp_path, monkeypatch):
+    """Tiny local checkpoints under the Hub IDs stand in for the real ones, which take minutes."""
+    monkeypatch.chdir(tmp_path)
+    commands = {"weather": "will it rain in", "music": "play a song by"}
+    for name in ("north", "south", "west", "public"):
+        rows = [
+            (f"{text} {name} {n}", label) for label, text in commands.items() for n in range(30)
+        ]
+        frame = pd.DataFrame(rows, columns=["text", "label"])
+        (frame[["text"]] if name == "public" else frame).to_csv(f"{name}.csv", index=False)
+    texts = list(frame.text)
+    for checkpoint in (DISTILBERT, MINILM):
+        write_tiny_bert(Path(checkpoint), texts)
+    names = {}
+    exec(TRANSFORMER_EXAMPLE, names)
+    served = pd.DataFrame(names["classify"](texts))
+    assert (served.label == frame.label).mean() > 0.9
+    expected = names["result"].student.predict_proba(texts).max(axis=1)
+    np.testing.assert_allclose(served.score, expected, atol=1e-3)
 
 
 def test_one_file_algorithm_trains_a_student(tmp_path, monkeypatch):

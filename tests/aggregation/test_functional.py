@@ -146,6 +146,7 @@ def test_semantic_distance_is_macro_averaged_error_of_the_expected_label(case):
     assert semantic_distance(probs, torch.tensor(labels), stars) == pytest.approx(expected)
 
 
+@pytest.mark.whole_run
 def test_soft_labels_equal_distillation_targets_of_a_federated_run(tmp_path, monkeypatch):
     calls, build = [], KNOT.build_targets
 

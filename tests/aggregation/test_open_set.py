@@ -178,6 +178,7 @@ def test_clients_with_five_samples_of_one_class_teach_a_student():
 
 
 @pytest.mark.usefixtures("unlimited_mean_weights")
+@pytest.mark.whole_run
 def test_secure_aggregation_matches_plain_instance_weights(tmp_path):
     tables = {"clients": SHARDS, "method": [{"name": "cross-entropy"}], "algorithm": {"rounds": 1}}
     plain = run(small(tmp_path, **tables))
@@ -195,6 +196,7 @@ def test_secure_aggregation_matches_plain_instance_weights(tmp_path):
 
 
 @pytest.mark.usefixtures("hard_labels")
+@pytest.mark.whole_run
 def test_refusing_and_private_clients_send_only_probabilities(tmp_path):
     override = [
         {"clients": [0], "allow": ["defaults", "-instance_weights"]},
@@ -209,6 +211,7 @@ def test_refusing_and_private_clients_send_only_probabilities(tmp_path):
     assert not merge_policies(refusal, PrivacyPolicy()).permits_instance_weights
 
 
+@pytest.mark.whole_run
 def test_class_of_an_absent_client_is_reported(tmp_path):
     privacy = {"override": [{"clients": [0, 1], "min_train_samples": 10**6}]}
     clients = SHARDS | {"quorum": 2}

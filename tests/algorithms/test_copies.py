@@ -87,12 +87,14 @@ def test_every_built_in_algorithm_has_a_case():
 
 
 @pytest.mark.parametrize("case", CASES)
+@pytest.mark.whole_run
 def test_renamed_copy_gives_the_same_models_and_ledger(case, tmp_path):
     name = case.split()[0]
     original = outcome(tmp_path / "original", CASES[case] | {"algorithm.name": name})
     assert outcome(tmp_path / "copy", CASES[case] | write_copy(tmp_path, name)) == original
 
 
+@pytest.mark.whole_run
 def test_edited_copy_gives_another_student_and_ledger(tmp_path):
     edit = ("teachers.predict()", "teachers.predict(federation.clients[:2])")
     changes = PUBLIC | THREE_CLIENTS | {"clients.quorum": 2}

@@ -29,6 +29,7 @@ def kinds(result):
     return {entry["kind"] for entry in result.seeds[0].records("ledger")}
 
 
+@pytest.mark.whole_run
 def test_state_and_inputs_add_up_and_nothing_else_is_released(tmp_path):
     result = fedkd.run(toy(tmp_path))
     assert result.arrays["totals"].tolist() == [4 * 1, 4 * (1 + 2)]
@@ -42,11 +43,13 @@ def test_state_and_inputs_add_up_and_nothing_else_is_released(tmp_path):
     assert "a toy sum" in str(plan)
 
 
+@pytest.mark.whole_run
 def test_gather_returns_each_clients_release(tmp_path):
     arrays = fedkd.run(toy(tmp_path, individual=True)).arrays
     assert arrays == {f"client-{index}": 3 for index in range(4)}
 
 
+@pytest.mark.whole_run
 def test_dropout_stops_a_required_step_unless_the_quorum_allows_it(tmp_path):
     faults = {
         "rate": 0.999,
@@ -62,6 +65,7 @@ def test_dropout_stops_a_required_step_unless_the_quorum_allows_it(tmp_path):
         assert "missing_replies" in codes(result.warnings)
 
 
+@pytest.mark.whole_run
 def test_author_sees_a_steps_exception_and_can_resume(tmp_path, monkeypatch):
     monkeypatch.setenv("TOY_FAILS", "1")
     with raises(QuorumError, mentions=["ZeroDivisionError", "secret-cell", "toy.py:"]):
@@ -86,6 +90,7 @@ def test_author_sees_a_steps_exception_and_can_resume(tmp_path, monkeypatch):
         ("result", ScenarioError, {"code": "invalid_result"}),
     ],
 )
+@pytest.mark.whole_run
 def test_mistakes_in_an_algorithm_are_named(tmp_path, mistake, error, fields):
     with raises(error, **fields):
         fedkd.run(toy(tmp_path, mistake=mistake))
@@ -162,6 +167,7 @@ def test_declined_steps_are_refused_before_any_work(tmp_path, command, changes, 
 
 
 @pytest.mark.parametrize("privacy", [{}, SECURE])
+@pytest.mark.whole_run
 def test_steps_share_the_budget_and_have_the_noise_that_they_are_charged_for(tmp_path, privacy):
     result = fedkd.run(toy(tmp_path, "count"), {"privacy.epsilon": 2} | privacy)
     charged = [e for e in result.seeds[0].records("ledger") if e["event"]]
@@ -176,12 +182,14 @@ def test_steps_share_the_budget_and_have_the_noise_that_they_are_charged_for(tmp
     assert np.corrcoef(values) == pytest.approx(np.eye(3), abs=0.1)
 
 
+@pytest.mark.whole_run
 def test_each_record_is_clipped_to_the_bound(tmp_path):
     assert fedkd.run(toy(tmp_path, "count")).arrays["x"][:, 0].tolist() == [2 * 80] * 3
 
 
 @pytest.mark.parametrize("privacy", [{}, SECURE])
 @pytest.mark.parametrize("origin", ["synthetic", "transfer"])
+@pytest.mark.whole_run
 def test_algorithm_that_needs_queries_gets_the_transfer_set(tmp_path, origin, privacy):
     changes = {"data.transfer": {"from": origin, "max_samples": 60}} | privacy
     assert fedkd.plan(toy(tmp_path, "codistill-once"), changes).num_transfer == 60
@@ -197,6 +205,7 @@ def fd_run(tmp_path_factory):
     return fedkd.run(toy(tmp_path_factory.mktemp("fd"), "fd", rounds=2), data)
 
 
+@pytest.mark.whole_run
 def test_scores_are_those_of_the_saved_models(fd_run):
     (run,) = fd_run.seeds
     truth = read_arrays(run.test_labels)
@@ -218,6 +227,7 @@ def test_scores_are_those_of_the_saved_models(fd_run):
     "line",
     ["predict text", "export --onnx", "redistill", "audit", "personalize", "calibrate a.csv"],
 )
+@pytest.mark.whole_run
 def test_commands_that_need_a_student_are_refused(fd_run, line):
     command, *arguments = line.split()
     with raises(ModelError, code="no_student"):
@@ -248,6 +258,7 @@ def test_plan_describes_only_what_the_algorithm_sends(tmp_path, name, encoding):
     assert not re.search("knot|metrics", str(plan.data + plan.releases), re.IGNORECASE)
 
 
+@pytest.mark.whole_run
 def test_run_names_the_clients_that_decline_a_step(tmp_path):
     changes = {"privacy.override": [{"clients": [1], "allow": []}], "clients.quorum": 3}
     result = fedkd.run(toy(tmp_path), changes)

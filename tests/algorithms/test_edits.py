@@ -110,6 +110,7 @@ def assert_learned_first_class(result):
     assert not probs.argmax(axis=1).any()
 
 
+@pytest.mark.whole_run
 def test_edited_teachers_are_refused_and_both_remedies_take_effect(tmp_path):
     with raises(ReleaseError, key="predictions", mentions=["teacher_steps", "students.distill"]):
         run_with_student(tmp_path, EditTeachers())
@@ -121,6 +122,7 @@ def test_edited_teachers_are_refused_and_both_remedies_take_effect(tmp_path):
 
 
 @pytest.mark.parametrize("algorithm", [EditOwnReplies(), EditOwnLabels()])
+@pytest.mark.whole_run
 def test_lone_plugin_with_a_fixed_method_learns_from_its_edited_replies(tmp_path, algorithm):
     result = run_with_student(tmp_path, algorithm)
     assert result.table.index[0] == algorithm.name
@@ -172,15 +174,18 @@ def count(tmp_path, **settings):
     ("where", "clipped"),
     [("field", False), ("_private", False), ("_array", False), ("cached", False), ("field", True)],
 )
+@pytest.mark.whole_run
 def test_step_that_changes_its_algorithm_is_refused(tmp_path, where, clipped):
     with raises(QuorumError, mentions=f"self.{where}"):
         count(tmp_path, where=where, clipped=clipped)
 
 
+@pytest.mark.whole_run
 def test_step_on_the_teacher_that_changes_its_algorithm_is_refused(tmp_path):
     with raises(QuorumError, mentions="self._calls"):
         run_with_student(tmp_path, EditTeachers(where="instance"))
 
 
+@pytest.mark.whole_run
 def test_each_client_counts_its_own_steps_in_its_state_directory(tmp_path):
     assert count(tmp_path, where="state_dir") == [4 * 1, 4 * 2]

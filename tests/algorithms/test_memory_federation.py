@@ -32,12 +32,14 @@ CASES = {
 
 
 @pytest.mark.parametrize("name", CASES)
+@pytest.mark.whole_run
 def test_algorithm_without_a_student_returns_the_same_arrays(tmp_path, name):
     real = fedkd.run(toy(tmp_path, name) | CASES[name])
     arrays = in_memory(real.seeds[0], tmp_path / "memory").run()
     np.testing.assert_equal(arrays, dict(real.arrays))
 
 
+@pytest.mark.whole_run
 def test_anchored_rounds_have_the_same_clients_losses_and_student(tmp_path):
     algorithm = {"rounds": 2, "clients_per_round": 2}
     model = FAST | {"max_steps": 15}

@@ -43,6 +43,7 @@ def run(out, algorithm):
     return fedkd.run(scenario | {"algorithm": algorithm}, teachers=teacher)
 
 
+@pytest.mark.whole_run
 def test_each_client_gets_its_own_input_of_any_length(tmp_path, monkeypatch):
     monkeypatch.setattr("server.protocol.chunk_bytes", lambda _: 16)
     assert fedkd.run(toy(tmp_path, "echo")).arrays["x"].tolist() == [1, 4, 9, 16]
@@ -57,6 +58,7 @@ def test_each_client_gets_its_own_input_of_any_length(tmp_path, monkeypatch):
         ("resent", {"code": "second_input"}),
     ],
 )
+@pytest.mark.whole_run
 def test_input_that_contradicts_its_declaration_is_refused(tmp_path, mistake, fields):
     with raises(ReleaseError, **fields):
         fedkd.run(toy(tmp_path, "echo", mistake=mistake))
@@ -91,6 +93,7 @@ def test_ktpfl_learns_which_clients_agree(tmp_path):
         {"name": "fedproto", "dim": 5},
     ],
 )
+@pytest.mark.whole_run
 def test_final_models_predict_the_nearest_global_prototype(tmp_path, monkeypatch, algorithm):
     result = run(tmp_path, algorithm | {"rounds": 2})
     for folder in result.seeds[0].client_models().values():

@@ -17,6 +17,7 @@ from benchmarks.quality import (
     fine_tuning,
     leakage,
     methods,
+    papers,
     statistic_attacks,
 )
 from benchmarks.quality.full import plots, runs, tables
@@ -66,6 +67,11 @@ def test_speed_report_matches_the_committed_results():
 def test_method_pages_and_plots_match_the_committed_results(page):
     assert methods.page_file(page).read_text("utf-8") == methods.render(page)
     assert methods.plotted_hash(page) in (REPORTS / f"{page}.svg").read_text("utf-8")
+
+
+def test_readme_and_its_plot_match_the_committed_results_of_the_papers():
+    assert papers.PAGE.read_text("utf-8") == papers.render()
+    assert papers.plotted_hash() in papers.PLOT.read_text("utf-8")
 
 
 def test_leakage_page_matches_the_committed_results():

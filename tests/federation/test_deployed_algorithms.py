@@ -123,6 +123,7 @@ def value(reply):
 
 
 @pytest.mark.parametrize("overrides", [(), COUNT, (*COUNT, SECURE)])
+@pytest.mark.whole_run
 def test_requests_outside_the_schedule_are_refused_and_charge_nothing(root, overrides):
     server = Server(root, *overrides)
     name = "count" if overrides else "add"
@@ -137,6 +138,7 @@ def test_requests_outside_the_schedule_are_refused_and_charge_nothing(root, over
     assert (server.spent, server.ledger.samples_released) == (0, 0)
 
 
+@pytest.mark.whole_run
 def test_only_the_first_valid_input_is_accepted(root):
     server = Server(root)
     assert_refused(server.step(1), ReleaseError, key="term")
@@ -148,6 +150,7 @@ def test_only_the_first_valid_input_is_accepted(root):
     assert server.ledger.samples_released == 1
 
 
+@pytest.mark.whole_run
 def test_exact_clipped_sums_are_computed_once(root):
     server = Server(root, "algorithm.name=count", "algorithm.remembers=true")  # never the same
     first, second = (server.step(1, "count")[ARRAYS]["x"].numpy() for _ in range(2))
@@ -162,6 +165,7 @@ def test_total_size_that_no_peer_signs_cannot_reach_a_secure_sum(root):
 
 
 @pytest.mark.parametrize("is_secure", [False, True])
+@pytest.mark.whole_run
 def test_client_with_masks_takes_no_input_of_its_own(root, is_secure):
     set_policy(root / "clients/a", "allow = ['echo.echo', 'echo.greet']")
     server = Server(root, "algorithm.name=echo")
@@ -180,6 +184,7 @@ def test_client_with_masks_takes_no_input_of_its_own(root, is_secure):
         assert value(server.step(2, "echo")) == 3
 
 
+@pytest.mark.whole_run
 def test_server_cannot_predict_the_random_numbers_of_a_deployed_step(root, monkeypatch):
     monkeypatch.setattr(
         ALGORITHMS.find("add"), "add", lambda *_, term: {"x": 40 * torch.rand(1).numpy()}
@@ -192,6 +197,7 @@ def test_server_cannot_predict_the_random_numbers_of_a_deployed_step(root, monke
     assert len(draws) == 2
 
 
+@pytest.mark.whole_run
 def test_state_of_an_earlier_version_is_not_started_over(root):
     server = Server(root)
     server.send(1, 1)
@@ -201,6 +207,7 @@ def test_state_of_an_earlier_version_is_not_started_over(root):
     assert_refused(server.step(1), PolicyError, code="outdated_job")
 
 
+@pytest.mark.whole_run
 def test_skipped_stateful_step_cannot_be_taken_later(root):
     server = Server(root)
     server.send(1, 1)
@@ -209,6 +216,7 @@ def test_skipped_stateful_step_cannot_be_taken_later(root):
     assert_refused(server.step(1), PolicyError, code="out_of_order")
 
 
+@pytest.mark.whole_run
 def test_interrupted_step_reveals_nothing_and_starts_from_the_same_state(root, monkeypatch):
     server = Server(root)
     server.send(1, 1)
@@ -220,6 +228,7 @@ def test_interrupted_step_reveals_nothing_and_starts_from_the_same_state(root, m
     assert [value(server.step(index)) for index in (2, 1)] == [3, 1]
 
 
+@pytest.mark.whole_run
 def test_retries_of_a_failing_step_pause_only_that_step(root, monkeypatch):
     server = Server(root)
     server.send(1, 1)
@@ -232,6 +241,7 @@ def test_retries_of_a_failing_step_pause_only_that_step(root, monkeypatch):
     assert value(server.step(1)) == 1
 
 
+@pytest.mark.whole_run
 def test_each_failing_step_counts_once_toward_a_pause(root, monkeypatch):
     monkeypatch.setattr("clients.refusals.MAX_REDACTED_REFUSALS", 2)
     monkeypatch.setenv("TOY_FAILS", "1")
@@ -259,6 +269,7 @@ def client_without_steps(monkeypatch):
 
 
 @pytest.mark.usefixtures("client_without_steps")
+@pytest.mark.whole_run
 def test_client_that_describes_no_steps_is_left_out_of_secure_sums(root):
     run = run_job(root, submit(root, SECURE))
     assert read_arrays(run.arrays)["totals"].tolist() == [3, 9]
@@ -266,6 +277,7 @@ def test_client_that_describes_no_steps_is_left_out_of_secure_sums(root):
 
 
 @pytest.mark.usefixtures("client_without_steps")
+@pytest.mark.whole_run
 def test_client_in_an_earlier_exact_sum_is_named_but_never_left_out(root):
     job = submit(root, SECURE, "algorithm.name=codistill-once", "data.transfer.max_samples=60")
     with raises(QuorumError):
@@ -274,12 +286,14 @@ def test_client_in_an_earlier_exact_sum_is_named_but_never_left_out(root):
 
 
 @pytest.mark.usefixtures("client_without_steps")
+@pytest.mark.whole_run
 def test_client_that_describes_no_steps_cannot_prevent_a_student(tmp_path):
     root = deploy(tmp_path, CONSENT)
     run = run_job(root, submit(root, *SMALL, SECURE, "algorithm.rounds=2"))
     assert run.done and events(run, code="declined_steps", clients=["d"])
 
 
+@pytest.mark.whole_run
 def test_client_with_another_history_than_the_signed_one_does_not_mask(root, monkeypatch):
     honest = GridFederation.sum
 
@@ -314,6 +328,7 @@ def upload(root, job, index, noise):
 
 
 @pytest.mark.parametrize("with_dp", ["", "abcd"])
+@pytest.mark.whole_run
 def test_job_whose_directory_was_deleted_cannot_start_over(root, with_dp):
     """Its sums could be unmasked for other survivors, and the stored noise would cancel."""
     job = approved_job(root, with_dp)
@@ -327,6 +342,7 @@ def test_job_whose_directory_was_deleted_cannot_start_over(root, with_dp):
     assert not upload(root, job, 1, noise).active
 
 
+@pytest.mark.whole_run
 def test_client_with_dp_cannot_help_to_unmask_a_second_group_of_exact_clients(root):
     job = approved_job(root, "d")
     first = upload(root, job, 1, 0.0)
@@ -339,12 +355,14 @@ def test_client_with_dp_cannot_help_to_unmask_a_second_group_of_exact_clients(ro
         assert [second.refusals[name].key for name in "ab"] == ["members"] * 2
 
 
+@pytest.mark.whole_run
 def test_exact_clients_add_their_share_of_the_noise_that_a_peer_relies_on(root):
     arrays = read_arrays(run_job(root, approved_job(root, "d")).arrays)
     assert arrays["stddev"] > 1
     assert arrays["x"][:, 1:].std() == pytest.approx(arrays["stddev"], rel=0.05)
 
 
+@pytest.mark.whole_run
 def test_statistics_are_steps_of_the_same_schedule_on_both_sides(root):
     overrides = ["algorithm.name=read-statistic", "data.transfer.max_samples=60"]
     job = submit(root, *overrides)
@@ -398,6 +416,7 @@ def test_server_refuses_a_job_whose_own_settings_rule_out_a_step(root):
         submit(root, "privacy.epsilon=1")
 
 
+@pytest.mark.whole_run
 def test_forecast_holds_for_new_approvals_and_second_jobs(root):
     set_policy(root / "clients/a", NOISY + "epsilon = 2.5")
     server = Server(root, *COUNT)
@@ -418,6 +437,7 @@ def test_forecast_holds_for_new_approvals_and_second_jobs(root):
 
 
 @pytest.mark.parametrize("overrides", [COUNT[:1], (*COUNT, SECURE, "seeds=[0, 1]")])
+@pytest.mark.whole_run
 def test_job_spends_its_forecast_even_if_only_the_client_asks_for_dp(root, overrides):
     set_policy(root / "clients/a", NOISY + "epsilon = 4\nmax_unmasked_epsilon = 20")
     server = Server(root, *overrides)
@@ -428,6 +448,7 @@ def test_job_spends_its_forecast_even_if_only_the_client_asks_for_dp(root, overr
     assert forecast == pytest.approx(2, rel=1e-3)
 
 
+@pytest.mark.whole_run
 def test_clients_keep_their_models_and_there_is_no_student_to_fetch(root):
     job = submit(root, "algorithm.name=codistill-once", "data.transfer.max_samples=60")
     run = run_job(root, job)
@@ -442,6 +463,7 @@ def test_clients_keep_their_models_and_there_is_no_student_to_fetch(root):
 
 
 @pytest.mark.parametrize("overrides", [(), (SECURE,)])
+@pytest.mark.whole_run
 def test_job_sends_its_student_and_has_the_clients_evaluate_the_final_one(root, overrides):
     policy = "allow = ['defaults', 'exact_statistics', 'sharpen.label', 'student_evaluation']"
     for name in NAMES:
@@ -479,6 +501,7 @@ def test_installed_fd_runs_on_loopback_with_masks_as_in_a_simulation(tmp_path, m
     assert len(list(tmp_path.glob("demo/clients/*/state/*/0/model/fedkd.json"))) == 3
 
 
+@pytest.mark.whole_run
 def test_job_names_only_a_module_factory_that_is_registered(root, monkeypatch):
     monkeypatch.setattr(user_code, "_functions", {})
     scenario = SCENARIO.replace('algorithm.name = "add"', 'method = [{ name = "cross-entropy" }]')
@@ -492,6 +515,7 @@ def test_job_names_only_a_module_factory_that_is_registered(root, monkeypatch):
     assert type(fedkd.load_student(run.root).module_) is nn.Linear
 
 
+@pytest.mark.whole_run
 def test_deployed_client_syncs_a_pinned_input_to_disk(root, monkeypatch):
     server = Server(root)
     synced = []

@@ -22,6 +22,7 @@ SECURE = {"clients.count": 3, "privacy.secure_aggregation": True}
 
 
 @pytest.mark.parametrize("options", [{"clients.count": 2}, SECURE])
+@pytest.mark.whole_run
 def test_function_calls_of_a_round_do_not_grow(tmp_path, options):
     short, long = (
         fedkd.run(toy(tmp_path, "idle", rounds=rounds), options).arrays["calls"]
@@ -31,6 +32,7 @@ def test_function_calls_of_a_round_do_not_grow(tmp_path, options):
 
 
 @pytest.mark.parametrize("crash_in", ["write_array", "publish_model"])
+@pytest.mark.whole_run
 def test_model_is_saved_once_per_step_and_survives_a_crash(tmp_path, monkeypatch, crash_in):
     def run(name):
         scenario = toy(tmp_path / name, "fd", rounds=3, epochs=1)

@@ -66,6 +66,7 @@ def test_old_job_keeps_counting_and_blocks_no_new_one(tmp_path):
 
 
 @pytest.mark.parametrize("version", ["0.3", "0.5"])
+@pytest.mark.whole_run
 def test_unfinished_run_is_refused_before_any_request(tmp_path, version):
     scenario = skewed(tmp_path)
     folder = prepare_run(scenario, 0)

@@ -125,12 +125,14 @@ def subtract_rounds(folder, monkeypatch):
     return [later - earlier for earlier, later in pairwise(sums)]
 
 
+@pytest.mark.whole_run
 def test_subtracting_rounds_isolates_no_document(tmp_path, monkeypatch):
     # A document adds a vector of length 1, so a length is a lower bound on their number.
     lengths = np.linalg.norm(subtract_rounds(tmp_path, monkeypatch), axis=1)
     assert all(length < 0.01 or length > 4.99 for length in lengths) and lengths.max() > 1
 
 
+@pytest.mark.whole_run
 def test_subtracting_rounds_would_defeat_a_threshold_on_each_sum(tmp_path, monkeypatch):
     """The control: a client that sums single documents, and withholds sums of fewer than five."""
 

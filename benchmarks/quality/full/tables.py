@@ -31,7 +31,7 @@ from benchmarks.quality.full.runs import (
 from benchmarks.quality.round_leakage import __main__ as round_leakage
 from benchmarks.suite.cases import TABLES as TABLE_NAMES
 from fedkd.app.report.summary_text import rounds_to_match
-from fedkd.metrics.intervals import paired_difference
+from fedkd.metrics.intervals import confidence_interval, paired_difference
 from fedkd.results.formatting import DASH, format_interval, format_number
 
 PAGE = Path(__file__).parents[3] / "docs" / "benchmark.md"
@@ -153,6 +153,19 @@ def _scores(rows: Iterable[Row], columns: Sequence[Column], results: Results) ->
     return _table(["", *(column.title for column in columns)], lines)
 
 
+def _privacy(results: Results) -> str:
+    """Tabulate the means with their 95% intervals, since each seed draws other noise."""
+
+    def cell(values: Mapping[int, float]) -> str:
+        if not values:
+            return DASH
+        interval = replace(confidence_interval(list(values.values())), std=None)
+        return _with_seeds(format_interval(interval), len(values))
+
+    lines = [[r.title, *(cell(c.values(results, r)) for c in PRIVACY)] for r in _rows(PRIVATE)]
+    return _table(["", *(column.title for column in PRIVACY)], lines)
+
+
 def _losses(results: Results) -> str:
     lines = [
         [
@@ -268,7 +281,7 @@ _NATURAL_LOSSES = [
     *(Row(f"`{name}`", (name,), "nll") for name in NATURAL),
     Row("Mean", NATURAL, "nll"),
 ]
-_DETAILS = (Column("0.5.0", "0.5.0"), *MAIN, LOGISTIC, BOOSTING)
+_DETAILS = (Column("0.6.0", "0.6.0"), *MAIN, LOGISTIC, BOOSTING)
 _OTHER_MODELS = (ROUNDS, ALONE, XGBOOST, LOGISTIC, BOOSTING)
 TABLES: dict[str, Callable[[Results], str]] = {
     "readme": partial(_scores, _HEADLINES, (STATISTICS, ROUNDS, FEDAVG, POOLED)),
@@ -283,7 +296,7 @@ TABLES: dict[str, Callable[[Results], str]] = {
     "mixed-teachers": lambda _: mixed_teachers.format_table(
         read_results(RESULTS.with_name("mixed_teachers.json"))
     ),
-    "privacy": partial(_scores, _rows(PRIVATE), PRIVACY),
+    "privacy": _privacy,
     "only-probabilities": _only_probabilities,
     "fine-tuning": _fine_tuning,
     "losses": _losses,

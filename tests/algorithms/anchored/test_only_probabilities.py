@@ -67,6 +67,7 @@ def other_content(recorder, folder):
 
 
 @pytest.mark.parametrize("data", [DATA, PUBLIC], ids=["schema", "public"])
+@pytest.mark.whole_run
 def test_rounds_send_only_probabilities(tmp_path, data):
     recorder = Recorder()
     folder = run(skewed(tmp_path, data=data, privacy=ONLY, algorithm={"rounds": 4}), tap=recorder)
@@ -84,6 +85,7 @@ def test_rounds_send_only_probabilities(tmp_path, data):
 
 
 @pytest.mark.usefixtures("small_clusters")
+@pytest.mark.whole_run
 def test_check_forecasts_the_anchored_teachers_that_the_ledger_counts(tmp_path):
     scenario = skewed(tmp_path, data=PUBLIC, privacy=ONLY, algorithm={"rounds": 3}, **BRIEF)
     plan = make_plan(scenario)
@@ -95,6 +97,7 @@ def test_check_forecasts_the_anchored_teachers_that_the_ledger_counts(tmp_path):
 
 
 @pytest.mark.usefixtures("small_clusters")
+@pytest.mark.whole_run
 def test_default_run_sends_more(tmp_path):
     recorder = Recorder()
     folder = run(skewed(tmp_path, **BRIEF), tap=recorder)
@@ -105,6 +108,7 @@ def test_default_run_sends_more(tmp_path):
 @pytest.mark.parametrize("secure", [False, True])
 @pytest.mark.parametrize("extra", [[], ["instance_weights"]])
 @pytest.mark.usefixtures("small_clusters")
+@pytest.mark.whole_run
 def test_summary_counts_instance_weights_as_statistics(tmp_path, secure, extra):
     privacy = {"allow": [*ROUNDS, *extra], "secure_aggregation": secure}
     privacy["override"] = [{"clients": [0], "min_train_samples": 2}]
@@ -114,6 +118,7 @@ def test_summary_counts_instance_weights_as_statistics(tmp_path, secure, extra):
 
 
 @pytest.mark.usefixtures("small_clusters")
+@pytest.mark.whole_run
 def test_summary_names_embeddings(tmp_path):
     folder = run(
         skewed(
@@ -132,6 +137,7 @@ def test_sums_cannot_pass_for_probabilities():
         Sums({"weights": (3,)}, max_norm=1, content="probabilities")
 
 
+@pytest.mark.whole_run
 def test_deployed_clients_send_only_probabilities_and_keep_their_consent(tmp_path, monkeypatch):
     recorder = Recorder()
     monkeypatch.setattr(jobs, "InlineGrid", partial(InlineGrid, on_message=recorder))

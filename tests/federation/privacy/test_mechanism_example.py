@@ -17,6 +17,7 @@ from tests.end_to_end.small import small, write_scenario
 from tests.snippets import code_blocks
 
 
+@pytest.mark.whole_run
 def test_documented_custom_mechanism_is_applied_and_accounted(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -78,6 +78,7 @@ def test_client_level_budget_never_falls_back_to_record_level():
         check_policy(merge_policies(PrivacyPolicy(epsilon=1, unit="client"), PrivacyPolicy()), 9)
 
 
+@pytest.mark.whole_run
 def test_check_and_run_explain_the_selection_and_warn_of_noise(tmp_path):
     scenario = tiny(tmp_path, BUDGET, {"privacy.epsilon": 0.1, "run.baselines": False}, public=True)
     (result,) = load_results(complete(scenario).root)
@@ -90,6 +91,7 @@ def test_check_and_run_explain_the_selection_and_warn_of_noise(tmp_path):
 @pytest.mark.parametrize(
     ("job", "name", "epsilon"), [((), "dp-sgd", 1), (("privacy.epsilon=8",), "gaussian", 2)]
 )
+@pytest.mark.whole_run
 def test_deployed_policy_needs_only_a_budget(tmp_path, job, name, epsilon):
     deploy_reviews(root := tmp_path / "d", "epsilon = 2\n")
     run = run_job(root, submit(root, *job))

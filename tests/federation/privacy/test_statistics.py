@@ -56,6 +56,7 @@ def true_counts(run, skip=()):
 
 
 @pytest.mark.parametrize("secure", [False, True])
+@pytest.mark.whole_run
 def test_exact_total_is_the_pooled_statistic(tmp_path, declared, secure):
     run = simulate(tmp_path, secure_aggregation=secure)
     assert total(run)["classes"].tolist() == true_counts(run).tolist()
@@ -69,6 +70,7 @@ def test_exact_total_is_the_pooled_statistic(tmp_path, declared, secure):
 
 
 @pytest.mark.parametrize(("secure", "num_honest"), [(False, 1), (True, 2)])
+@pytest.mark.whole_run
 def test_two_statistics_share_the_budget_and_get_its_noise(tmp_path, secure, num_honest):
     run = simulate(tmp_path, epsilon=4, secure_aggregation=secure)
     multiplier = get_sigma_gaussian(4, 1e-5) * 2**0.5  # for each of two releases
@@ -100,6 +102,7 @@ def test_client_level_encoding_bounds_any_dataset(declared):
 
 @pytest.mark.parametrize("secure", [False, True])
 @pytest.mark.parametrize("change", [{"secret": np.ones(1, int)}, {"classes": np.ones(3)}])
+@pytest.mark.whole_run
 def test_undeclared_array_is_neither_sent_nor_charged(
     tmp_path, monkeypatch, declared, secure, change
 ):
@@ -114,6 +117,7 @@ def test_undeclared_array_is_neither_sent_nor_charged(
     assert sent == {"class_sums"}  # The generator's statistic comes first.
 
 
+@pytest.mark.whole_run
 def test_server_rejects_a_malformed_statistic(tmp_path, monkeypatch):
     honest = app.serve_step
 
@@ -142,6 +146,7 @@ def inflate_first_client(monkeypatch):
     monkeypatch.setattr(app, "serve_step", release)
 
 
+@pytest.mark.whole_run
 def test_claiming_noise_does_not_lift_the_norm_limit(tmp_path, monkeypatch):
     honest, claim = ClientAccountant.release_cost, PrivacyCost(parameters={"noise_multiplier": 1e9})
 
@@ -155,6 +160,7 @@ def test_claiming_noise_does_not_lift_the_norm_limit(tmp_path, monkeypatch):
     assert "noisy_statistic" in codes(run.warnings())
 
 
+@pytest.mark.whole_run
 def test_client_level_norm_limit_does_not_grow_with_the_size(tmp_path, monkeypatch):
     inflate_first_client(monkeypatch)
     arrays = total(simulate(tmp_path, epsilon=500, unit="client"))
