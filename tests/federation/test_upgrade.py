@@ -123,6 +123,7 @@ def test_result_of_0_6_names_the_algorithm_that_ran(tmp_path, planned, stored, e
     assert read_result(folder).algorithm == expected
 
 
+@pytest.mark.whole_run
 def test_old_run_is_refused_before_its_scenario_is_read(tmp_path):
     deploy_reviews(root := tmp_path / "d")
     folder = run_job(root, submit(root))
@@ -135,6 +136,7 @@ def test_old_run_is_refused_before_its_scenario_is_read(tmp_path):
         server_app()(None, Context(1, 1, {}, RecordDict(), config))
 
 
+@pytest.mark.whole_run
 def test_fetching_a_job_with_a_removed_setting_names_a_remedy_for_the_client(tmp_path, monkeypatch):
     client = deploy_reviews(root := tmp_path / "d")
     folder = run_job(root, submit(root))
