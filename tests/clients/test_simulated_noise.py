@@ -2,14 +2,21 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
+from dataclasses import make_dataclass, replace
+from functools import partial
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
 
 from clients.client import Client, load_client
+from clients.secure_aggregation import SecureAggregationClient
+from clients.sums import Term
+from fedkd.errors import ReleaseError
+from fedkd.federation.privacy.discrete_gaussian import NoiseShare
 from tests.app.prepare.scenarios import hospitals
 from tests.end_to_end.small import run
+from tests.errors import raises
 from tests.patients import patients
 
 VOTES = {"privacy.statistics_only": False, "algorithm.rounds": 2}
@@ -58,3 +65,22 @@ def test_deployed_client_draws_secret_noise_for_each_request_of_a_step(deployed)
     np.testing.assert_array_equal(noise(client, "a"), noise(client, "a"))
     draws = [noise(client, "a"), noise(client, "b"), noise(simulated, "a")]
     assert np.unique(draws).size == 12
+
+
+def test_same_masks_never_hide_two_draws_of_noise(deployed):
+    """Subtracting two such uploads would cancel the masks."""
+    pinned = {}
+    session = Mock(stored=lambda name, create, **_: pinned.setdefault(name, create()))
+    session.pin = partial(SecureAggregationClient.pin, session)
+    session.terms.tolerance = make_dataclass("Tolerance", [])()
+    declared = Mock(unflatten=lambda values, _: {"x": values}, flatten=lambda each, _: each["x"])
+    header = make_dataclass("Header", ["kind", "mechanism", "origin", "privacy_cost"])
+    client = load_client(deployed.directory("aaaaaaaaaaaa/0"))
+    term = Term(client, header("sums", "", "", None), declared, Mock(), 1, lambda: np.arange(4))
+    share = NoiseShare(1.0, 1000.0, 2)
+    for _ in range(2):
+        term.masked(session, share, "inputs")
+    with raises(ReleaseError, key="noise"):
+        term.masked(session, share, "other inputs")
+    first, retry = (call.args[1] for call in session.mask.call_args_list)
+    np.testing.assert_array_equal(first, retry)
