@@ -175,6 +175,13 @@ def pretrain(client: Client) -> Path | None:
 def load_with_extended_vocab(
     folder: Path, model: TrainableModel, inputs: Sequence[Any], cache_dir: Path
 ) -> Classifier:
-    """Load a teacher for further training. A bag of words also gets the words of ``inputs``."""
+    """Load a teacher for further training.
+
+    Args:
+        folder: The saved teacher.
+        model: Its settings, which say whether only LoRA adapters are trained.
+        inputs: The samples whose words a bag of words adds to its vocabulary.
+        cache_dir: The directory of cached embeddings.
+    """
     teacher = saved_classifier.load_for_training(folder, model, cache_dir)
     return teacher.extend_vocab(inputs) if isinstance(teacher, BowClassifier) else teacher

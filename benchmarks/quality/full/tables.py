@@ -96,6 +96,14 @@ def format_mean(values: Mapping[int, float]) -> str:
     return _with_seeds(format_number(fmean(values.values())), len(values)) if values else DASH
 
 
+def format_mean_and_interval(values: Mapping[int, float]) -> str:
+    """Format the mean of values by seed, with its 95% interval."""
+    if not values:
+        return DASH
+    interval = replace(confidence_interval(list(values.values())), std=None)
+    return _with_seeds(format_interval(interval), len(values))
+
+
 def format_difference(values: Mapping[int, float], baseline: Mapping[int, float]) -> str:
     """Format the paired difference on the common seeds, in bold if its interval excludes zero."""
     seeds = sorted(values.keys() & baseline.keys())
@@ -148,22 +156,14 @@ def _rows(names: Iterable[str]) -> list[Row]:
     return [ROWS.get(name, Row(f"`{name}`", (name,))) for name in names]
 
 
-def _scores(rows: Iterable[Row], columns: Sequence[Column], results: Results) -> str:
-    lines = [[row.title, *(format_mean(c.values(results, row)) for c in columns)] for row in rows]
+def _scores(
+    rows: Iterable[Row],
+    columns: Sequence[Column],
+    results: Results,
+    format_cell: Callable[[Mapping[int, float]], str] = format_mean,
+) -> str:
+    lines = [[row.title, *(format_cell(c.values(results, row)) for c in columns)] for row in rows]
     return _table(["", *(column.title for column in columns)], lines)
-
-
-def _privacy(results: Results) -> str:
-    """Tabulate the means with their 95% intervals, since each seed draws other noise."""
-
-    def cell(values: Mapping[int, float]) -> str:
-        if not values:
-            return DASH
-        interval = replace(confidence_interval(list(values.values())), std=None)
-        return _with_seeds(format_interval(interval), len(values))
-
-    lines = [[r.title, *(cell(c.values(results, r)) for c in PRIVACY)] for r in _rows(PRIVATE)]
-    return _table(["", *(column.title for column in PRIVACY)], lines)
 
 
 def _losses(results: Results) -> str:
@@ -296,7 +296,7 @@ TABLES: dict[str, Callable[[Results], str]] = {
     "mixed-teachers": lambda _: mixed_teachers.format_table(
         read_results(RESULTS.with_name("mixed_teachers.json"))
     ),
-    "privacy": _privacy,
+    "privacy": partial(_scores, _rows(PRIVATE), PRIVACY, format_cell=format_mean_and_interval),
     "only-probabilities": _only_probabilities,
     "fine-tuning": _fine_tuning,
     "losses": _losses,

@@ -67,7 +67,16 @@ def create_job(folder: Path, scenario: AnyScenario, parent: JobStatus | None = N
 def draft_job(
     folder: Path, scenario: AnyScenario, clients: tuple[str, ...], submitted: str = ""
 ) -> tuple[Job, dict[int, ServerSetup[Any]]]:
-    """Return a server's job for these clients, and its data by seed, without writing anything."""
+    """Return a server's job and its data by seed, without storing the job.
+
+    Hashing the student's frozen checkpoints can download them to the Hub cache.
+
+    Args:
+        folder: The server's directory, from which relative paths are read.
+        scenario: The job's settings.
+        clients: The names of the participants.
+        submitted: The time of submission, or "" for an invitation's job.
+    """
     scenario = as_remote(scenario)
     check_deployable(scenario, clients)
     with contextlib.chdir(folder):
