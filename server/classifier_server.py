@@ -43,6 +43,7 @@ from fedkd.results.seed_result import SeedResult
 from fedkd.students.label_spaces import build_label_spaces, declared_positive
 from fedkd.students.parent_student import Parent, count_private
 from fedkd.students.pruning import RoundStudents, prune_student
+from fedkd.students.server_site import LocalServerSite, load_server_rows
 from fedkd.students.server_teacher import ServerTeacher
 from fedkd.students.student_trainer import StudentTrainer
 from fedkd.transport.ground_cost import LabelSpace
@@ -120,6 +121,10 @@ class ClassificationServer:
             with context.folder.stage("server model"):
                 self.teacher = ServerTeacher(plan.server, plan.release, evaluated)
             self.trainer = self.teacher.configure_trainer(trainer)
+        self.server_site: LocalServerSite | None = None
+        if plan.has_server_site:
+            rows = load_server_rows(plan, context.folder)
+            self.server_site = LocalServerSite(rows, trainer, self.federation)
         if context.folder.kept_student.is_dir():
             self.pipeline = replace(self.pipeline, kept_student=context.folder.kept_student)
 

@@ -145,6 +145,10 @@ class RoundAggregate:
     ) -> RoundStudent:
         """Train and save the student of one round, with the arguments of ``Aggregate.refit``."""
         require_one_method(self._settings)
+        if self._collector.context.plan.has_server_site:
+            # The rounds have begun, and replace the server's warm start and calibration. Clients
+            # could not rebuild that model's preprocessing, and the rounds train on those samples.
+            self._trainer = replace(self._trainer, init_from=None, calibration_set=None)
         self._students.prune(self._trainer.folder.at_round(index).student(self.method.key))
         student = self._trainer.refit(self.method, self.space, index, targets, rows, start)
         return self._students.add(student)

@@ -199,7 +199,8 @@ class RoundCollector:
             scheme = weighting.weights if is_transfer else "uniform"
             secure_sum = read_secure_sum(predictions, scheme, weighting.prior_strength)
         with_bias = is_transfer and needs_bias(parse_methods(plan.method))
-        server = self.server_teacher
+        is_in_statistics = plan.has_server_site and not self.has_teachers
+        server = None if is_in_statistics else self.server_teacher
         teacher = server.predict(name, with_bias=with_bias) if server else None
         excluded = (read_json_or_none(self.folder.origin) or {}).get("excluded")
         return Replies(predictions, secure_sum, teacher, has_excluded=bool(excluded))

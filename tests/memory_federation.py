@@ -261,6 +261,7 @@ class MemoryStudents:
 
     def __post_init__(self) -> None:
         self.methods = [self.method]
+        self.server_site = None
         self.aggregation = AggregationConfig()
         self.has_generator = self.classifier is not None
         self.space = build_label_space(LabelsConfig(), self.federation.class_names)

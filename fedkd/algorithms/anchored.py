@@ -28,6 +28,9 @@ Before it combines the changes, the server clips any that is much larger than th
 one dishonest client cannot ruin the student. Under secure aggregation, the server sees only their
 sum, and so cannot clip.
 
+If the server has labeled data, it teaches and validates like one more client. Its results are added
+once the clients' sum is complete, so it cannot stand in for a missing client.
+
 Normally, the rounds stop once the held-out loss no longer falls. There are three exceptions:
 
 - With ``bounded``, which limits each client's influence, all rounds run. Otherwise, one client
@@ -88,6 +91,7 @@ from fedkd.algorithms import (
 from fedkd.calibration.participants import Participants, explain_roster
 from fedkd.calibration.validation import (
     MAX_LOSS,
+    NEGLIGIBLE_GAIN,
     SCALES,
     UNITS,
     ValidationSums,
@@ -95,6 +99,7 @@ from fedkd.calibration.validation import (
     can_validate,
 )
 from fedkd.callbacks import UNANSWERED, RoundMetrics
+from fedkd.data.server_config import SERVER
 from fedkd.errors import ModelError, Notice
 from fedkd.generators.perturbation import COUNT_NOISE
 from fedkd.methods.anchored_rule import AggregationRule, Change, Validation
@@ -125,6 +130,8 @@ _DISCARDED = (
 PULL_WEIGHT = 2.0  # At the default step size, an independent teacher then has its usual weight.
 STRONG_CLIPPING = 1 / 3  # A smaller factor gets a warning. Mild clipping is common in honest runs.
 MIN_BLEND_WEIGHT = 0.1  # With less of the final blend, the last student counts as discarded.
+# If the last round lowers the held-out loss by both this fraction and NEGLIGIBLE_GAIN, more may pay.
+LARGE_GAIN = 0.05
 _TINY = 1e-300
 
 
@@ -462,7 +469,7 @@ class _Rounds:
             change._replace(probs=self.clipped.get(change.client, 1.0) * change.probs)
             for change in chain(self._changes(total, teachers), pulls())
         )
-        return self._rule.combine(self._anchor(self._rows), changes)
+        return self._rule.combine(self._anchor(self._rows), chain(changes, self._server_change()))
 
     def distill(self, change: Float64Array) -> RoundStudent:
         """Train the student toward its own predictions plus the result of :meth:`aggregate`."""
@@ -496,6 +503,8 @@ class _Rounds:
         if now is None or before is None:
             self._end_unanswered(teachers)
             return False
+        if index == self.last and teachers == "anchored":
+            self._suggest_more_rounds(before, now)
         if self._takes_every_round:
             self.best = index
             self._report("kept, as every bounded round")
@@ -504,7 +513,7 @@ class _Rounds:
         others_could_help = len(asked) < num_teachers and index < self.last
         if now < before:
             self.best = index
-            tolerance = self._rule.total(sums).negligible_gain(self.roster.validators.values())
+            tolerance = self._rule.total(sums).negligible_gain(self._validators.values())
             goes_on = others_could_help or before - now >= tolerance
             self._report("best so far" if goes_on else "best, by a negligible gain")
             return goes_on
@@ -531,7 +540,7 @@ class _Rounds:
             # Skip the intercepts if the run guards against single clients. They are fitted to the
             # reported class sizes, which a dishonest or biased client would distort.
             if not (self.settings.bounded or self._rule.follows_majority):
-                noise = COUNT_NOISE * len(self.roster.validators) ** 0.5
+                noise = COUNT_NOISE * len(self._validators) ** 0.5
                 logits = logits + total.intercepts(best, first, scales, noise)
             probs = self._with_unheard_clients(softmax(logits))
         return RoundsResult(tuple(self.history), self.best, probs.astype(np.float32))
@@ -564,9 +573,27 @@ class _Rounds:
     @cached_property
     def _rule(self) -> AggregationRule:
         sizes = {name: max(m.num_samples, 1) for name, m in self.federation.members.items()}
+        sizes |= self._server
         return AggregationRule(
             self.first.method, self.first.space, self._view, sizes, self.settings.temperature
         )
+
+    @property
+    def _server(self) -> dict[str, int]:
+        """The number of the server's labeled samples by its name, or nothing if it has none."""
+        site = self.federation.students.server_site
+        return {SERVER: site.num_samples} if site else {}
+
+    @cached_property
+    def _server_share(self) -> float:
+        """The server's fraction of the teachers' weight. Sampled clients stand for all of them."""
+        teachers = [*self._rule.trusted(self.roster.sizes), *self._server]
+        return self._rule.weight(self._server) / self._rule.weight(teachers)
+
+    @property
+    def _validators(self) -> dict[str, int]:
+        """The number of samples of each party that validates students."""
+        return self.roster.validators | self._server
 
     @property
     def _student(self) -> RoundStudent:
@@ -588,10 +615,14 @@ class _Rounds:
             validators = self._rule.trusted(self.roster.validators)
             total = self.federation.sum(VALIDATION, self.index + 1, validators)
             sums = {part.clients: ValidationSums(**part.arrays) for part in total.parts}
+        site = self.federation.students.server_site
+        if site and sums:
+            first = self.history[0].student if self.history else student
+            sums = {**sums, (SERVER,): site.validate(self.index, student, first)}
         if not self.history:
             self.first_sums = sums
         if self.settings.bounded:
-            sizes = self.roster.validators
+            sizes = self._validators
             sums = {
                 group: part.bounded(self.first_sums[group], sum(sizes[name] for name in group))
                 for group, part in sums.items()
@@ -655,7 +686,23 @@ class _Rounds:
                 continue
             change = part.arrays["probs"] - len(part.clients) * rounded
             share = self._equal_share or self._rule.weight(part.clients) / total_weight
+            # The clients' shares add up to 1, since they do not know the size of any server data.
+            share *= 1 - self._server_share
+            change *= 1 - self._server_share
             yield Change(part.clients[0], share, self._bounded(anchor, change, share))
+
+    def _server_change(self) -> Iterator[Change]:
+        """Yield the change of the server's own anchored teacher, if it has labeled data.
+
+        The server trusts itself, so this is not clipped. It is bounded with the clients' changes,
+        since it would otherwise outweigh them.
+        """
+        if site := self.federation.students.server_site:
+            share = self._server_share
+            temperature = self.settings.temperature
+            probs = site.teach(self.index, self._student, self._rows, share, temperature)
+            anchor = self._anchor(self._rows)
+            yield Change(SERVER, share, self._bounded(anchor, probs - anchor, share))
 
     def _pulls(self, clients: Collection[str], rows: range) -> Iterator[Change]:
         """Yield changes that pull the student toward these clients' independent teachers.
@@ -674,7 +721,7 @@ class _Rounds:
         alone, which may lack some of the other clients' classes. So ``probs`` counts as the teacher
         of the validating clients, and is combined with the others' independent teachers.
         """
-        validators = self.roster.validators
+        validators = self._validators
         unheard = set(self.roster.others) - set(validators)
         # Under a bound, allow this one change as much as the client could have moved the targets by
         # teaching in every round.
@@ -727,7 +774,8 @@ class _Rounds:
     def _loss(self, sums: Validation, *, among: Validation) -> float | None:
         """Return the held-out loss over the clients that are also in ``among``, if any are."""
         shared = {group: part for group, part in sums.items() if group in among}
-        return self._rule.total(shared).loss if shared else None
+        has_clients = len(shared) > len(self._server)
+        return self._rule.total(shared).loss if has_clients else None
 
     def _report(self, note: str) -> None:
         index = self.index - 1
@@ -737,6 +785,16 @@ class _Rounds:
         self.federation.report(
             RoundMetrics(index, self.last, loss, kept=index == self.best, note=note)
         )
+
+    def _suggest_more_rounds(self, before: float, now: float) -> None:
+        """Say if the last allowed round has lowered the held-out loss by much."""
+        if before - now > max(LARGE_GAIN * before, NEGLIGIBLE_GAIN):
+            rounds = self.settings.rounds
+            text = (
+                f"The last round still lowered the validation loss by {1 - now / before:.0%}, so "
+                f"more may give a better student. Try `algorithm.rounds = {3 * rounds}`."
+            )
+            self.federation.report(Notice(text, code="still_improving", rounds=rounds))
 
     def _warn_of_clipping(self) -> None:
         """Name the clients that were clipped strongly, each with its smallest factor."""

@@ -23,6 +23,7 @@ BinEdges = Annotated[tuple[FiniteFloat, ...], AfterValidator(_check_edges)]
 LabelName = Annotated[str, Field(coerce_numbers_to_str=True, min_length=1)]
 SAMPLED_ORIGINS = ("synthetic", "schema")
 DEFAULT_NUM_SAMPLED = 8000
+TOP_UP_SIZE = 4000  # as many queries as one anchored round asks for
 DEFAULT_TEST_SIZE = 0.2
 
 
@@ -65,10 +66,12 @@ class TransferConfig(BaseTransferConfig):
         description="The generator of a synthetic transfer set: 'table', 'embeddings', 'text', "
         "'hashed_text' or one from a plugin. By default, the first of these four that is suitable.",
     )
-    num_augmented: Annotated[int, Field(ge=0, strict=True)] = Field(
-        0,
+    num_augmented: Annotated[int, Field(ge=0, strict=True)] | None = Field(
+        None,
         description="Maximum number of samples to derive from the public ones and add to them. "
-        "Teachers predict these too, so they count toward uploads, quotas and PATE's budget.",
+        "Teachers predict these too, so they count toward uploads, quotas and PATE's budget. By "
+        "default, anchored rounds top up a small public set to 4,000 queries, except with images, "
+        "fine-tuning or pretrained teachers. 0 turns that off.",
     )
 
     @property

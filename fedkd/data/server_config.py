@@ -15,7 +15,8 @@ SERVER_LABELS_BASELINE = "student-server-labels"
 class ServerConfig(BaseConfig):
     """Settings for the server's own labeled data and the classifier that it trains on them.
 
-    In the KNOT paper, this model initializes the student and acts as an additional teacher.
+    In anchored rounds, the data count as one more site. Otherwise, as in the KNOT paper, this model
+    initializes the student and acts as an additional teacher.
     """
 
     from_: str = Field("train", alias="from", description="Dataset split for the server's data.")
@@ -33,7 +34,9 @@ class ServerConfig(BaseConfig):
     )
     use_as_teacher: bool = Field(True, description="Add the server-trained model as a teacher.")
     warm_start: bool = Field(
-        True, description="Initialize students from the model trained on server data."
+        True,
+        description="Initialize students from the model trained on server data. The default only "
+        "applies without anchored rounds, and writing `true` rules those out.",
     )
     pretrain_teachers: bool = Field(
         False,
@@ -42,5 +45,6 @@ class ServerConfig(BaseConfig):
     )
     calibrate: bool = Field(
         True,
-        description="Fit the students' temperature and intercepts on the server's validation set.",
+        description="Fit the students' temperature and intercepts on the server's validation set. "
+        "The default only applies without anchored rounds, and writing `true` rules those out.",
     )

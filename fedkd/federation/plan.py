@@ -19,6 +19,7 @@ from fedkd.aggregation.config import AggregationConfig
 from fedkd.data.clients_config import ClientsConfig
 from fedkd.data.config import DataConfig, LabelsConfig
 from fedkd.data.server_config import ServerConfig
+from fedkd.errors import DeployError
 from fedkd.federation.algorithm import Algorithm, AlgorithmSpec
 from fedkd.federation.client_config import Facts, Sampling, TeacherRequests
 from fedkd.federation.privacy.allow_list import skips_validation
@@ -108,6 +109,27 @@ class BasePlan:
     def tables(self) -> dict[str, object]:
         """The tables that can differ from the scenario's, by name."""
         return {name: getattr(self, name) for name in ("data", "clients", "aggregation", "privacy")}
+
+    @property
+    def revision(self) -> int:
+        """0 if fedkd 0.7.0 gave these settings the same steps, and else the number of the change.
+
+        A job holds settings, from which each party derives the steps. If an upgrade changes those,
+        the job means something that nobody has approved. So a job also records this number, and is
+        refused wherever the plan has another. The number of augmented queries needs no revision,
+        since a job holds the queries themselves.
+        """
+        return 0
+
+    def check_revision(self, revision: int) -> None:
+        """Raise ``DeployError`` unless a job was created with this plan's :attr:`revision`."""
+        if revision != self.revision:
+            raise DeployError(
+                "This job is from another version of fedkd, in which its settings had other steps.",
+                code="outdated_job",
+                hint="Finish it with the version that created it, or submit its scenario again "
+                "for a new approval. What it has spent stays in the ledgers.",
+            )
 
     @cached_property
     def generator(self) -> type[GeneratorKind] | None:
@@ -258,6 +280,21 @@ class Plan(BasePlan):
             queries_are_words=self.queries_are_words,
             skips_validation=self.skips_validation,
         )
+
+    @property
+    def revision(self) -> int:
+        """1 if the server's data take part in the rounds, which fedkd 0.7.0 ruled out."""
+        return int(self.has_server_site)
+
+    @property
+    def has_server_site(self) -> bool:
+        """Whether the server's labeled data act as one more site in anchored rounds."""
+        return self.server is not None and self.algorithm.validates_student
+
+    @property
+    def tops_up(self) -> bool:
+        """Whether a small public set is augmented, although the scenario gives no number."""
+        return self.data.transfer.num_augmented is None
 
     @property
     def skips_validation(self) -> bool:

@@ -21,6 +21,7 @@ from typing import Any, Literal, Protocol
 from fedkd._utils.arrays import Float32Array, Float64Array, FloatArray, GenericArray, Int64Array
 from fedkd.aggregation.config import AggregationConfig
 from fedkd.aggregation.ensemble import Ensemble
+from fedkd.calibration.validation import ValidationSums
 from fedkd.data.types.base import Inputs
 from fedkd.federation.releases.steps import Values
 from fedkd.methods.base import Method
@@ -171,6 +172,33 @@ class Aggregate(Protocol):
         """
 
 
+class ServerSite(Protocol):
+    """The server's labeled data, as a participant of anchored rounds that needs no messages."""
+
+    @property
+    def num_samples(self) -> int:
+        """The number of labeled samples, including those that are held out."""
+
+    def validate(self, index: int, student: RoundStudent, first: RoundStudent) -> ValidationSums:
+        """Return the validation statistics of student ``index``, blended with student 0."""
+
+    def teach(
+        self, index: int, student: RoundStudent, rows: range, share: float, temperature: float
+    ) -> Float64Array:
+        """Train an anchored teacher with the student's architecture and settings.
+
+        Args:
+            index: The round. A resumed run gets its stored result.
+            student: The student that the teacher is anchored to.
+            rows: The queries of the round.
+            share: The server's fraction of the weight of all teachers.
+            temperature: Softens the anchor and the result.
+
+        Returns:
+            Probabilities at ``temperature``, shape (len(rows), num_classes).
+        """
+
+
 class Students(Protocol):
     """The server's trainer of global students, available as ``federation.students``.
 
@@ -189,6 +217,10 @@ class Students(Protocol):
     @property
     def has_generator(self) -> bool:
         """Whether the clients' statistics give a classifier."""
+
+    @property
+    def server_site(self) -> ServerSite | None:
+        """The data in ``[server]``, if they take part in anchored rounds."""
 
     def fit(self, index: int, soft_labels: FloatArray) -> RoundStudent:
         """Train an intermediate student to ``send`` to the clients, starting from the previous one.

@@ -101,7 +101,13 @@ class JobDraft:
         ((seed, setup),) = load_setups(scenario).items()
         check_module(scenario, setup.public)
         public = {seed: setup.public_data()}
-        job = Job(submitted="", scenario=_shared_settings(scenario), clients=(), public=public)
+        job = Job(
+            submitted="",
+            scenario=_shared_settings(scenario),
+            clients=(),
+            public=public,
+            revision=scenario.plan.revision,
+        )
         return cls(scenario, setup, plugins, job)
 
     @property
@@ -117,8 +123,7 @@ class JobDraft:
         """Return the job of these clients, or raise ``FedkdError`` if they do not fit it."""
         clients = tuple(roster.active)
         check_deployable(self.scenario, clients)
-        job = self.job
-        return Job(submitted="", scenario=job.scenario, clients=clients, public=job.public)
+        return Job(**dict(self.job) | {"clients": clients})
 
 
 def _shared_settings(scenario: AnyScenario) -> Table:

@@ -28,6 +28,7 @@ __all__ = [
     "check_model_specs",
     "filter_settings",
     "is_deep",
+    "is_fine_tuned",
     "is_pretrained",
     "is_trainable",
     "parse_model",
@@ -103,10 +104,21 @@ def is_trainable(kind: str) -> bool:
 
 def is_deep(spec: ModelSpec) -> bool:
     """Return :attr:`TrainableModel.is_deep` for a table, which may be incomplete or invalid."""
+    model = _unvalidated(spec)
+    return model is not None and model.is_deep
+
+
+def is_fine_tuned(spec: ModelSpec) -> bool:
+    """Return :attr:`TrainableModel.is_fine_tuned` for a table, which may be invalid."""
+    model = _unvalidated(spec)
+    return model is not None and model.is_fine_tuned
+
+
+def _unvalidated(spec: ModelSpec) -> TrainableModel | None:
     kind = MODELS.find(spec.model)
     if kind is None or not issubclass(kind, TrainableModel):
-        return False
-    return kind.model_construct(**spec.settings).is_deep
+        return None
+    return kind.model_construct(**spec.settings)
 
 
 def can_anchor(teacher: ModelSpec, path: str = "teacher") -> bool:

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import inspect
 import json
+from collections import Counter
 from collections.abc import Mapping
 from dataclasses import replace
 from functools import cached_property, partial
@@ -39,8 +40,10 @@ from fedkd.federation.public_facts import (
 from fedkd.federation.releases import EVALUATION, WORDS
 from fedkd.federation.releases.drawn_queries import Template, no_statistics_error
 from fedkd.federation.releases.generators import GeneratorStatistic, Words
+from fedkd.federation.releases.statistic import PrivateData, Query
 from fedkd.generators import Generator, GeneratorKind, PublicFacts, WordSketch, load_generator
 from fedkd.pipeline.queries import Queries, check_constant_columns, check_scattered_classes
+from fedkd.students.server_site import load_server_rows
 
 from ..context import RunContext
 from .prediction_sums import eligible_members
@@ -109,7 +112,32 @@ class StatisticStore:
         assert isinstance(statistic, GeneratorStatistic)
         total = self._total(kind.statistic, statistic.parameters(kind))
         self.collect_remaining()
-        return total
+        own = self._server_data
+        if own is None or not kind.has_sampler:
+            return total
+        # The stored total remains the clients' own.
+        arrays = kind.compute(own.inputs, own.labels, own.perturbation, own.groups)
+        sums = {name: np.add(total[name], array) for name, array in arrays.items()}
+        return {**total, **sums, "_noise": np.hypot(total["_noise"], kind.perturbation_stddev)}
+
+    @cached_property
+    def _server_data(self) -> PrivateData | None:
+        """The server's training samples, if they count as a site's.
+
+        Without their statistics, no query would resemble a class that only the server has.
+        """
+        plan = self.context.plan
+        if not plan.has_server_site:
+            return None
+        data = load_server_rows(plan, self.context.folder)
+        train, _ = data.split
+        return PrivateData(
+            data.inputs[train],
+            data.training_labels,
+            plan.student,
+            groups=[data.groups[row] for row in train] if data.groups else (),
+            perturbation=data.perturbation,
+        )
 
     def collect_remaining(self) -> None:
         """Collect the statistics that no generator needs, such as those of plugins."""
@@ -179,7 +207,7 @@ class StatisticStore:
         return divide_budget(self.context, self._sizes).statistics_share
 
     def _vocabulary(self) -> list[str]:
-        """Return the clients' words, the most widespread first."""
+        """Return the words of the clients and of any server data, the most widespread first."""
         census = self._census(WORDS)
         sketch = WordSketch.plan(census.num_samples, census.num_clients)
         found, is_complete = sketch.decode(self._total(WORDS, Words().parameters(sketch))["sketch"])
@@ -189,6 +217,11 @@ class StatisticStore:
                 "many or a client sent invalid ones. Try an 'encoder', or provide public texts."
             )
             self.context.folder.warn(Notice(text, code="incomplete_vocabulary", count=len(found)))
+        if own := self._server_data:
+            sketch = WordSketch.plan(len(own.labels), num_clients=1)
+            query = Query(self._num_classes, to_inputs(own.inputs)[:0], Words().parameters(sketch))
+            words, _ = sketch.decode(Words().compute(own, query)["sketch"])
+            found = dict((Counter(found) + Counter(words)).most_common())
         return list(found)
 
     def _total(self, name: str, parameters: Fields) -> Mapping[str, GenericArray]:

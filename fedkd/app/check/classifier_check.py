@@ -9,7 +9,7 @@ from statistics import fmean
 import numpy as np
 
 from fedkd.aggregation.anchored_targets import MIN_CLIENTS_TO_CLIP
-from fedkd.algorithms.anchored import AnchoredRounds
+from fedkd.algorithms.anchored import TEACHING, AnchoredRounds
 from fedkd.app.engines.placement import plan_placement
 from fedkd.app.prepare.classifier_data import build_federation
 from fedkd.app.prepare.forecast.client_policies import (
@@ -23,6 +23,7 @@ from fedkd.app.prepare.forecast.expected_steps import Usage
 from fedkd.app.prepare.forecast.limits import describe_limits
 from fedkd.app.prepare.forecast.privacy_units import seeds_per_budget
 from fedkd.app.prepare.forecast.synthetic_queries import describe_samples, describe_sampling
+from fedkd.app.prepare.transfer_set import SMALL_TRANSFER_SIZE
 from fedkd.app.report.terminal.dry_run import (
     DryRun,
     PlanItem,
@@ -58,7 +59,6 @@ from fedkd.models.teachers.frozen import FrozenTeacher
 from fedkd.results.formatting import format_bytes
 from fedkd.students.label_spaces import build_label_spaces
 
-SMALL_TRANSFER_SIZE = 1000
 SMALL_CLIENT_SIZE = 100  # a smaller client may get no training samples with another seed
 
 
@@ -85,6 +85,9 @@ def dry_run(scenario: Scenario) -> DryRun:
     usage = Usage(scenario, federation)
     forecast = usage.forecast
     is_independent = forecast.has_independent_teachers
+    has_server_site = scenario.plan.has_server_site and (
+        bool(forecast.schedule) or run.backend == "remote"
+    )
     weighted = [
         client.name
         for client in (federation.clients if scenario.plan.instance_weights else ())
@@ -118,9 +121,13 @@ def dry_run(scenario: Scenario) -> DryRun:
             ("engine", f"{run.backend}: {plan_placement(scenario)}"),
             ("classes", describe_labels(spaces[scenario.labels.geometry], with_cost=bool(methods))),
             ("transfer", f"{num_original} {describe_samples(scenario)}; {evaluation}"),
-            *(_describe_queries(federation, byte_counts[PREDICT]) if is_independent else ()),
+            *(
+                _describe_queries(federation, byte_counts[PREDICT] + byte_counts[TEACHING])
+                if is_independent
+                else ()
+            ),
             *(("text", note) for note in federation.text_loss),
-            *_describe_server(scenario.server, federation.server),
+            *_describe_server(scenario.server, federation.server, is_site=has_server_site),
         ),
         releases=(
             *(
@@ -203,14 +210,20 @@ def _describe_queries(data: FederatedData, num_bytes: int) -> Iterator[PlanItem]
     count = data.num_augmented
     if count:
         cost = f"{count} more queries and {format_bytes(num_bytes * count // total)} per client"
-        yield "augmented", cost
+        yield "augmented", f"{cost}, so there are {total} queries in all"
 
 
-def _describe_server(server: ServerConfig | None, data: ServerDataset | None) -> Iterator[PlanItem]:
+def _describe_server(
+    server: ServerConfig | None, data: ServerDataset | None, *, is_site: bool
+) -> Iterator[PlanItem]:
     if server is None or data is None:
         return
     num_train = len(data.train)
     num_val = len(data.validation)
+    if is_site:
+        text = "they are never sent, but clients receive models that are fitted to them"
+        yield "server", f"{num_train + num_val} labeled samples act as one more site; {text}"
+        return
     origin = f"loaded from {server.model_path}" if server.model_path else f"trained on {num_train}"
     roles = {"a teacher": server.use_as_teacher, "a warm start for students": server.warm_start}
     role = " and ".join(name for name, enabled in roles.items() if enabled) or "a baseline"

@@ -89,6 +89,7 @@ def draft_job(
         clients=clients,
         public=public,
         checkpoints=checkpoints,
+        revision=scenario.plan.revision,
     )
     return job, setups
 
@@ -187,7 +188,7 @@ def write_job(
             truth={"client": np.full(len(sets.test), -1, np.int64)},
             clients={name: {"teacher": "chosen by the client"} for name in job.clients},
         )
-        _write_client_list(folder, run_dir, roster)
+        _write_client_list(folder, run_dir, roster, job.revision)
     write_text(job_dir / JOB_FILE, job.to_bytes().decode())
 
 
@@ -214,9 +215,9 @@ def find_indirect_disclosures(job: Job, scenario: AnyScenario) -> list[str]:
     return keys
 
 
-def _write_client_list(folder: Path, run_dir: RunDirectory, roster: Roster) -> None:
+def _write_client_list(folder: Path, run_dir: RunDirectory, roster: Roster, revision: int) -> None:
     """Record the clients, their public keys and sample limits, marking the run as deployed."""
     roster.write_keys(run_dir.root / "nodes")
     clients = {name: {"num_samples": member.num_samples} for name, member in roster.active.items()}
     receipts = os.path.relpath(folder / STATE_DIR / "receipts", run_dir.root.resolve())
-    write_json(run_dir.deployment, {"clients": clients, "memory": receipts})
+    write_json(run_dir.deployment, {"clients": clients, "memory": receipts, "revision": revision})

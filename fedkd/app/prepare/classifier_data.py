@@ -173,7 +173,6 @@ def build_federation(
             scenario.server,
             student,
             federation.class_names,
-            names,
             client_evaluation=scenario.plan.clients.evaluate_student,
         )
     num_classes = len(federation.class_names)

@@ -14,8 +14,8 @@ from fedkd.app.scenario.config import Scenario
 from fedkd.data.federated_data import ClientDataset, FederatedData
 from fedkd.data.readers.sources import resolve_sources
 from fedkd.data.samples import format_truncated
-from fedkd.data.server_config import SERVER, ServerConfig
-from fedkd.errors import ModelError, Notice, ScenarioError, rescope_error_key
+from fedkd.data.server_config import ServerConfig
+from fedkd.errors import ModelError, Notice, rescope_error_key
 from fedkd.federation.releases import EVALUATION
 from fedkd.models import ModelConfig, TrainableModel, saved_classifier
 from fedkd.models.serialization import read_metadata
@@ -144,7 +144,6 @@ def check_server_model(
     server: ServerConfig,
     student: TrainableModel,
     class_names: Sequence[str],
-    clients: Sequence[str],
     *,
     client_evaluation: bool,
 ) -> None:
@@ -154,18 +153,13 @@ def check_server_model(
         server: The scenario's ``[server]`` table.
         student: The student's configuration.
         class_names: Names of the federation's classes, in order.
-        clients: Names of the clients.
         client_evaluation: Whether the clients rebuild the student from its configuration to
             evaluate it.
 
     Raises:
-        ScenarioError: If a client has the name reserved for the server teacher.
         ModelError: If the model at ``server.model_path`` does not match the student's classes,
             model type or, with ``client_evaluation``, architecture settings.
     """
-    if server.use_as_teacher and SERVER in clients:
-        message = f"$key reserves the name {SERVER!r}, which a client uses. Rename that client."
-        raise ScenarioError(message, key="server.use_as_teacher", value=True)
     if server.model_path is None:
         return
     with rescope_error_key("folder", "server.model_path"):

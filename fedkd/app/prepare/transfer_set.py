@@ -1,20 +1,29 @@
-"""Augment a scenario's transfer set on request, and decide which of its samples to hold out."""
+"""Augment a scenario's transfer set, and warn if it is too small or off-domain."""
 
 from __future__ import annotations
 
+from bisect import bisect_right
 from collections.abc import Iterator
 from dataclasses import replace
+from itertools import product
 from typing import TypeVar
 
+from fedkd.app.prepare.forecast.expected_steps import Usage
+from fedkd.app.prepare.forecast.privacy_units import seeds_per_budget
+from fedkd.app.scenario.choices.top_up import obstacle_to_top_up
 from fedkd.app.scenario.config import Scenario
+from fedkd.app.scenario.generators import choose_generator
+from fedkd.data.config import TOP_UP_SIZE
 from fedkd.data.federated_data import FederatedData, PublicSets
 from fedkd.data.samples import Samples, concat_datasets
 from fedkd.data.types.base import Inputs
-from fedkd.errors import DataError, Notice, ScenarioError
+from fedkd.errors import DataError, Notice, PolicyError, ScenarioError
+from fedkd.federation.multi_round import count_rounds
 from fedkd.federation.teacher_rounds import TeacherRounds
 from fedkd.methods.transfer import augmented_samples, student_samples
 
 OFF_DOMAIN_AUC = 0.9
+SMALL_TRANSFER_SIZE = 1000  # From here on, public samples did about as well as synthetic ones.
 
 _Data = TypeVar("_Data", FederatedData, PublicSets)
 
@@ -25,7 +34,7 @@ def augment_transfer_set(data: _Data, test: Inputs, scenario: Scenario, seed: in
     Args:
         data: The datasets of one seed, with the original transfer set.
         test: Inputs of the test set.
-        scenario: The scenario, whose ``data.transfer.num_augmented`` limits the new samples.
+        scenario: The scenario, whose plan limits the new samples.
         seed: Seed of the run.
 
     Returns:
@@ -39,14 +48,49 @@ def augment_transfer_set(data: _Data, test: Inputs, scenario: Scenario, seed: in
     if scenario.plan.secure_sum is not None:
         data = _omit_test_inputs(data, test)
     inputs: Inputs = data.transfer.inputs
-    data = replace(data, warnings=(*data.warnings, *_check_domain(scenario, inputs, test)))
+    notices = [*_check_domain(scenario, inputs, test)]
+    notices += _suggest_synthetic(scenario, len(inputs), is_off_domain=bool(notices))
+    data = replace(data, warnings=(*data.warnings, *notices))
     if scenario.run.backend == "remote":  # Clients repeat the draw, and lack the test set.
         test = test[:0]
     augmented = draw_augmented(inputs, test, scenario, seed)
     if augmented is None:
         return data
+    if scenario.plan.tops_up and isinstance(data, FederatedData):
+        augmented = augmented[: _num_affordable(scenario, data, augmented)]
+    return _append(data, augmented)
+
+
+def _append(data: _Data, augmented: Inputs) -> _Data:
+    if not augmented:
+        return data
     new = Samples.of(augmented)
     return replace(data, transfer=concat_datasets([data.transfer, new]), num_augmented=len(new))
+
+
+def _num_affordable(scenario: Scenario, data: FederatedData, augmented: Inputs) -> int:
+    """Return how many samples of a top-up fit the simulated clients' quotas.
+
+    A default must not make a client refuse a run that it would otherwise serve. A job is not
+    shortened, since its sites have their own quotas, and must be able to repeat the draw.
+    """
+    policies = [scenario.plan.privacy.for_client(i, c.name) for i, c in enumerate(data.clients)]
+    limited = {i: p for i, p in enumerate(policies) if p.max_queries or p.max_bytes}
+    if not limited or scenario.run.backend == "remote":
+        return len(augmented)
+
+    def count_refusals(count: int) -> int:
+        usage = Usage(scenario, _append(data, augmented[:count]))
+        num_refusals = 0
+        for (index, policy), with_baselines in product(limited.items(), (False, True)):
+            limits = usage.limits(index, with_baselines=with_baselines)
+            try:
+                limits.check(policy, seeds_per_budget(scenario))
+            except PolicyError:
+                num_refusals += 1
+        return num_refusals
+
+    return bisect_right(range(1, len(augmented) + 1), count_refusals(0), key=count_refusals)
 
 
 def draw_augmented(inputs: Inputs, test: Inputs, scenario: Scenario, seed: int) -> Inputs | None:
@@ -62,11 +106,14 @@ def draw_augmented(inputs: Inputs, test: Inputs, scenario: Scenario, seed: int) 
         ScenarioError: If the scenario asks to augment inputs that cannot be augmented.
     """
     count = scenario.plan.data.transfer.num_augmented
+    # The plan cannot tell that a user's module reads images, which it would not top up.
+    if scenario.plan.tops_up and inputs.name != "image":
+        count = max(TOP_UP_SIZE - len(inputs), 0)
     if not count:
         return None
     held_out = student_samples(scenario.data, len(inputs), 0).held_out
     augmented = augmented_samples(inputs, count, seed, num_held_out=len(held_out), exclude=test)
-    if augmented is None:
+    if augmented is None and not scenario.plan.tops_up:
         message = f"$key is $value, but {inputs.name!r} inputs cannot be augmented. Remove it."
         raise ScenarioError(message, key="data.transfer.num_augmented", value=count)
     return augmented
@@ -112,6 +159,25 @@ def _check_domain(scenario: Scenario, transfer: Inputs, test: Inputs) -> Iterato
             f"{auc:.2f}. This matters if the student trails the teacher ensemble. {advice}."
         )
         yield Notice(text, code="off_domain_transfer_set", shareable=True, auc=auc)
+
+
+def _suggest_synthetic(scenario: Scenario, size: int, *, is_off_domain: bool) -> Iterator[Notice]:
+    """Warn of few or unrelated public samples, if the same rounds could use synthetic ones."""
+    plan = scenario.plan
+    is_weak = is_off_domain or size < SMALL_TRANSFER_SIZE
+    has_rounds = plan.algorithm.validates_student and count_rounds(plan.algorithm) > 1
+    is_allowed = plan.privacy.allows("exact_statistics", deployed=False)
+    # Models that are too expensive to top up also need real samples.
+    if not (is_weak and has_rounds and is_allowed) or obstacle_to_top_up(scenario):
+        return
+    kind = choose_generator(plan.data, plan.teacher, plan.student, plan.privacy)
+    if kind is not None and plan.data.labeled and not (kind.reads_features and plan.server):
+        text = (
+            f"{'Unrelated' if is_off_domain else f'Only {size}'} public samples probably give a "
+            "worse student than none. Remove `data.transfer` to draw synthetic queries, for which "
+            "the clients also send statistics."
+        )
+        yield Notice(text, code="weak_public_set", shareable=True, count=size)
 
 
 def check_samples_per_round(rounds: TeacherRounds, num_transfer: int) -> None:

@@ -102,6 +102,10 @@ def redistill_run(
         changes |= {"clients": clients, "baseline": ()}
         if scenario.data.cv:  # The folds' releases are gone, so nothing can test the new students.
             changes["data"] = scenario.data.model_copy(update={"cv": None, "test_size": 0.0})
+        if scenario.server and original.plan.has_server_site and sources[0].soft_labels.is_file():
+            # The rounds have used the server's samples, which the soft labels thus reflect.
+            unused = {"warm_start": False, "calibrate": False}
+            changes["server"] = scenario.server.model_copy(update=unused)
         # With the runtime's teachers, methods can share the stored replies.
         if scenario.plan.algorithm.student_source == "teachers":
             changes["algorithm"] = (AlgorithmSpec(name="one-shot"),)

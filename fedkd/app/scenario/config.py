@@ -2,14 +2,18 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import replace
 from functools import cached_property
 from typing import Any, Self
 
+from fedkd.app.scenario.choices.top_up import SAME_QUERIES
 from fedkd.app.scenario.config_hash import with_defaults
 from fedkd.app.scenario.experiments import listed_methods, renumber_tables, split_experiments
 from fedkd.app.scenario.resolve_plan import resolve_plan, resolve_topic_plan
 from fedkd.app.scenario.sections import ClassificationTables, TopicTables
+from fedkd.data.server_config import SERVER
+from fedkd.errors import ScenarioError
 from fedkd.federation.plan import Plan, TopicPlan
 from fedkd.federation.privacy.mechanisms import MECHANISMS
 from fedkd.methods import METHODS, parse_methods
@@ -32,7 +36,10 @@ class Scenario(ClassificationTables):
         """
         methods = listed_methods(self)
         with renumber_tables(self, self.experiments[0]):
-            return replace(resolve_plan(self.experiments[0]), listed_methods=methods)
+            plan = replace(resolve_plan(self.experiments[0]), listed_methods=methods)
+        if any(other.data.transfer != self.data.transfer for other in self.experiments):
+            return replace(plan, choices=(*plan.choices, SAME_QUERIES))
+        return plan
 
     @property
     def experiments(self) -> tuple[Self, ...]:
@@ -42,6 +49,13 @@ class Scenario(ClassificationTables):
     @cached_property
     def _split(self) -> tuple[Self, ...]:
         return split_experiments(self)
+
+    def check_clients(self, names: Sequence[str]) -> None:
+        """Also raise :class:`ScenarioError` if a client has the name of the server's teacher."""
+        super().check_clients(names)
+        if self.server is not None and self.server.use_as_teacher and SERVER in names:
+            message = f"$key reserves the name {SERVER!r}, which a client uses. Rename that client."
+            raise ScenarioError(message, key="server.use_as_teacher", value=True)
 
     def resolved_config(self) -> dict[str, Any]:
         """Return every setting that can change a result, with the defaults of the named classes."""

@@ -3,6 +3,9 @@
 An experiment is a scenario with at most one algorithm, and has its own run. Each method gets the
 plan of the scenario that lists it alone. Methods share a run only if these plans agree, and the
 clients' replies cannot depend on any method.
+
+There is one exception. A small public set is topped up for all experiments or for none, since a
+comparison would otherwise credit an algorithm with what its additional queries have gained.
 """
 
 from __future__ import annotations
@@ -46,7 +49,18 @@ def split_experiments(scenario: TablesT) -> tuple[TablesT, ...]:
                 resolve_plan(experiments[-1])
     if len(experiments) == 1 and experiments[0] is scenario:
         return ()
+    if not all(resolve_plan(experiment).tops_up for experiment in experiments):
+        experiments = list(map(_without_top_up, experiments))
     return tuple(sorted(experiments, key=lambda experiment: not experiment.method))
+
+
+def _without_top_up(experiment: TablesT) -> TablesT:
+    """Turn any top-up off in writing, since an experiment is stored and submitted on its own."""
+    if not resolve_plan(experiment).tops_up:
+        return experiment
+    transfer = experiment.data.transfer.model_copy(update={"num_augmented": 0})
+    data = experiment.data.model_copy(update={"transfer": transfer})
+    return experiment.model_copy(update={"data": data})
 
 
 def listed_methods(scenario: ClassificationTables) -> tuple[MethodSpec, ...]:

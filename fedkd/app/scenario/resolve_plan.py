@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, cast
 
 from fedkd.aggregation.config import AggregationConfig
 from fedkd.app.scenario.algorithm import parse_topic_algorithm, takes_methods
-from fedkd.app.scenario.choices import default_algorithm, releases
+from fedkd.app.scenario.choices import default_algorithm, releases, top_up
 from fedkd.app.scenario.choices.draft import Draft
 from fedkd.app.scenario.compatibility import features, keys_ruling_out
 from fedkd.app.scenario.generators import frozen_encoder, input_type
@@ -51,6 +51,7 @@ def resolve_plan(scenario: ClassificationTables) -> Plan:
         algorithm = draft.algorithm  # The steps have chosen one if the scenario names none.
     else:
         _choose_for_own_steps(draft, algorithm)
+    top_up.choose_top_up(draft)
     return Plan(
         **draft.shared_settings(),
         listed_methods=scenario.method,

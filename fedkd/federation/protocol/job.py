@@ -75,6 +75,7 @@ class Job(BaseConfig):
     Its ``ancestors`` are the job whose student it starts from, and then that job's own. Its
     ``checkpoints`` are hashes of the server's copies of the student's frozen models, by the key
     that names each, so that a client with another revision finds out before it releases anything.
+    Its ``revision`` is that of its plan, so that an upgrade cannot change what was approved.
     """
 
     submitted: str = Field(max_length=40)
@@ -83,6 +84,7 @@ class Job(BaseConfig):
     public: Annotated[dict[NonNegativeInt, PublicData], Field(min_length=1, max_length=MAX_SEEDS)]
     ancestors: tuple[JobId, ...] = Field((), max_length=1000)
     checkpoints: dict[str, str] = Field(default_factory=dict, max_length=10)
+    revision: NonNegativeInt = 0
 
     @cached_property
     def id(self) -> str:
@@ -97,7 +99,9 @@ class Job(BaseConfig):
     def to_bytes(self) -> bytes:
         """Serialize the job as JSON."""
         # Jobs that were stored before these fields existed must keep their IDs.
-        omitted = {name for name in ("ancestors", "checkpoints") if not getattr(self, name)}
+        omitted = {
+            name for name in ("ancestors", "checkpoints", "revision") if not getattr(self, name)
+        }
         return self.model_dump_json(indent=1, exclude=omitted).encode()
 
     @classmethod

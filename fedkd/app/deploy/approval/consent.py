@@ -71,6 +71,8 @@ def missing_consent_reason(folder: Path, job: Job) -> Notice | None:
 def _hash_job(job: Job) -> str:
     # A client only ever loads its own checkpoints, so their hashes can only make it refuse a job.
     terms = job.model_dump(mode="json", exclude={"submitted", "checkpoints"})
+    if not job.revision:  # Consent from before this field existed still covers an unchanged job.
+        del terms["revision"]
     return fingerprint([json.dumps(terms, sort_keys=True)])
 
 

@@ -198,7 +198,7 @@ def check_augmented(scenario: AnyScenario, job: Job) -> None:
                 value=public.num_augmented,
                 code="forged_augmentation",
                 hint="Check that the server runs the same version of fedkd, or ask for a job "
-                "without `data.transfer.num_augmented`.",
+                "with `data.transfer.num_augmented = 0`.",
             )
 
 
@@ -228,7 +228,11 @@ def check_deployable(scenario: AnyScenario, clients: Sequence[str]) -> None:
         ("seeds", len(scenario.seeds), MAX_SEEDS),
         ("algorithm.rounds", count_rounds(scenario.plan.algorithm), 1000),
         ("data.transfer.max_samples", sampling.num_samples if sampling else 0, MAX_SAMPLED),
-        ("data.transfer.num_augmented", scenario.plan.data.transfer.num_augmented, MAX_SAMPLED),
+        (
+            "data.transfer.num_augmented",
+            scenario.plan.data.transfer.num_augmented or 0,
+            MAX_SAMPLED,
+        ),
         ("release.num_bias_inputs", num_bias_inputs, 100_000),
     ):
         if value > limit:

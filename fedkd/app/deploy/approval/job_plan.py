@@ -41,7 +41,7 @@ from fedkd.app.deploy.approval.schema import (
     job_schema,
 )
 from fedkd.app.prepare.deployed.job_setup import ClientSetup
-from fedkd.app.prepare.forecast.limits import Limits
+from fedkd.app.prepare.forecast.limits import FEWER_QUERIES, Limits
 from fedkd.app.prepare.forecast.synthetic_queries import ASSUMED_CLIENT_SIZE
 from fedkd.app.run.run_files import build_client_config
 from fedkd.app.run.task_type import get_task
@@ -142,6 +142,7 @@ class JobPlan:
         self.settings = settings = load_settings(folder)
         self.policy_text = read_text_or_none(folder / policies.POLICY_FILE)
         self.scenario = scenario = parse_job(job, folder)
+        scenario.plan.check_revision(job.revision)
         task = get_task(scenario)
         privacy = scenario.plan.privacy
         check_model_section(settings, task.client_config_key)
@@ -341,7 +342,7 @@ class JobPlan:
                     key=key,
                     value=limit,
                     hint=f"Raise the limit in {policies.POLICY_FILE} or the job, or ask the "
-                    "coordinator for fewer rounds or a lower `data.transfer.max_samples`.",
+                    f"coordinator for {FEWER_QUERIES}.",
                 )
 
     def _pending_usage(self, seed: SeedPlan) -> Limits:

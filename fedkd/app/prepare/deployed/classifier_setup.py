@@ -301,7 +301,7 @@ class ClassifierServerSetup(ServerSetup[Scenario]):
         public = self.public
         if server is not None and self.labeled is not None:
             evaluate = self.scenario.plan.clients.evaluate_student
-            check_server_model(server, student, public.class_names, (), client_evaluation=evaluate)
+            check_server_model(server, student, public.class_names, client_evaluation=evaluate)
             self.labeled.write(folder.server)
         if public.is_sampled:
             return list(check_synthetic_texts(self.scenario, public.transfer.inputs))

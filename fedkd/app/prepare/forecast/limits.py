@@ -13,6 +13,10 @@ from fedkd.federation.privacy.config import PrivacyPolicy
 from fedkd.federation.releases.steps import Scalars
 from fedkd.federation.schedule import Schedule, Step
 
+FEWER_QUERIES = (
+    "fewer rounds, a lower `data.transfer.max_samples` or, with public samples, "
+    "`data.transfer.num_augmented = 0`"
+)
 # Upper bounds on what accompanies the arrays, which `tests/federation/test_limits.py` checks.
 _RECEIPT_BYTES = 1024  # per reply: its privacy cost, and the receipts before it
 _SCALARS_BYTES = 512
@@ -57,7 +61,7 @@ class Limits:
                     f"$key is $value, but the run requires {required}.",
                     key=key,
                     value=limit,
-                    hint="Raise the limit, or lower `data.transfer.max_samples` or the rounds.",
+                    hint=f"Raise the limit, or use {FEWER_QUERIES}.",
                 )
 
 

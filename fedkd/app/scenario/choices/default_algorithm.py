@@ -8,7 +8,7 @@ from fedkd.app.scenario.choices.draft import Draft
 from fedkd.app.scenario.compatibility import features, keys_ruling_out
 from fedkd.app.scenario.sections import ClassificationTables
 from fedkd.federation.multi_round import BoundedRounds, count_rounds
-from fedkd.federation.privacy.allow_list import skips_validation
+from fedkd.federation.privacy.allow_list import UNVALIDATED_ROUNDS, skips_validation
 from fedkd.federation.privacy.config import sends_only_statistics
 from fedkd.methods import parse_methods
 from fedkd.models import can_anchor
@@ -65,6 +65,8 @@ def choose_rounds(draft: Draft[ClassificationTables]) -> None:
         draft.set("algorithm.name", "one-shot")
         return
     obstacle = _obstacle_to_anchoring(draft)
+    if tables.server and not (obstacle or _clients_can_teach(draft)):
+        obstacle = "no client would teach in rounds, so `server` starts and calibrates the student"
     if asks_for_several and obstacle:
         draft.choose("algorithm.name", "consensus", obstacle, "algorithm.rounds")
         return
@@ -86,6 +88,15 @@ def choose_rounds(draft: Draft[ClassificationTables]) -> None:
     if num_rounds > 1 and (key := key_for_independent_teachers(tables)):
         reason = f"`{key}` needs them"
         draft.explain("independent teachers", "predict in the first round", reason)
+
+
+def _clients_can_teach(draft: Draft[ClassificationTables]) -> bool:
+    """Return whether the settings would let any client train an anchored teacher."""
+    return (
+        count_rounds(draft.algorithm) > 1
+        and draft.privacy.any_client_allows(UNVALIDATED_ROUNDS)
+        and any(_anchoring_by_table(draft.tables.teacher).values())
+    )
 
 
 def _obstacle_to_anchoring(draft: Draft[ClassificationTables]) -> str:

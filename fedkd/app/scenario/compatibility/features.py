@@ -304,6 +304,9 @@ SERVER_TEACHER = Feature("a server teacher", keys("server.use_as_teacher"))
 WARM_START = Feature("a warm start", keys("server.warm_start"), remedy="Set it to false.")
 PRETRAINING = Feature("teacher pretraining", keys("server.pretrain_teachers"), TrainingMetrics)
 SAVED_SERVER_MODEL = Feature("a saved server model", keys("server.model_path"))
+SERVER_OUTSIDE_ROUNDS = Feature(
+    "a use of the server's data outside the rounds", finders.server_data_outside_rounds
+)
 SERVER_SPLIT = Feature("server data from the main dataset", finders.missing_server_source)
 NO_SERVER_DATA = Feature(
     "a server without labeled data",

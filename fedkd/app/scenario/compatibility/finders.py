@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterator
 from typing import Any
 
 from fedkd.aggregation.weights import CONSTANT_SCHEMES
+from fedkd.algorithms.anchored import AnchoredRounds
 from fedkd.app.scenario.compatibility.base import Finder, Settings, Use
 from fedkd.app.scenario.generators import input_type
 from fedkd.app.scenario.sections import ClassificationTables
@@ -215,6 +216,22 @@ def fine_tuning_from_labels(settings: Settings) -> Iterator[Use]:
         if spec.model == "transformer" and spec.settings.get("name"):
             yield Use(f"{key}.model", spec.model)
             return
+
+
+def server_data_outside_rounds(settings: Settings) -> Iterator[Use]:
+    """Find the settings with which the server's data cannot act as one more site in the rounds.
+
+    ``warm_start`` and ``calibrate`` count only if they are written. By default, they apply to a run
+    without those rounds.
+    """
+    written = settings.scenario.model_dump(include={"server"}, exclude_unset=True).get("server")
+    for key in ("model_path", "pretrain_teachers", "warm_start", "calibrate"):
+        if written and written.get(key):
+            yield Use(f"server.{key}", written[key])
+    yield from keys("server.use_as_teacher", where=lambda teaches: not teaches)(settings)
+    algorithm = settings.algorithm
+    if algorithm.validates_student and not isinstance(algorithm, AnchoredRounds):
+        yield from tables("server")(settings)  # A plugin's own loop does not ask the server.
 
 
 def missing_server_source(settings: Settings) -> Iterator[Use]:

@@ -112,7 +112,12 @@ _ANCHORED = (
     Rule(f.ANCHORED, f.ANY_MECHANISM, "nothing bounds a record's effect on their teachers"),
     Rule(f.ANCHORED, f.NO_TEACHERS, "the clients then train no teachers"),
     Rule(f.ANCHORED, f.LOCAL_STUDENT, "clients cannot rebuild it from its weights"),
-    Rule(f.ANCHORED, f.SERVER_DATA, "the rounds would unlearn it"),
+    Rule(
+        f.ANCHORED,
+        f.SERVER_OUTSIDE_ROUNDS,
+        "the rounds would unlearn it",
+        "Remove either setting, or set the algorithm to 'one-shot'.",
+    ),
     Rule(
         f.MASKED_CONFIDENCE_WEIGHTS,
         f.ANCHORED,

@@ -1,0 +1,54 @@
+"""Decide whether a small public set is topped up with augmented samples.
+
+A student learns only what the teachers say about the queries, and a few hundred are too few to
+carry what they know. The plan does not know how many public samples there are, so it only decides
+whether to top them up. :mod:`fedkd.app.prepare.transfer_set` turns that into a number.
+"""
+
+from __future__ import annotations
+
+from fedkd.app.scenario.choices.draft import Draft
+from fedkd.app.scenario.generators import input_type
+from fedkd.app.scenario.sections import ClassificationTables
+from fedkd.data.config import TOP_UP_SIZE
+from fedkd.federation.plan import Choice
+from fedkd.federation.privacy.allow_list import UNVALIDATED_ROUNDS
+from fedkd.models import is_fine_tuned, is_pretrained
+from fedkd.models.spec import teacher_tables
+
+NUM_AUGMENTED = "data.transfer.num_augmented"
+SAME_QUERIES = Choice(
+    NUM_AUGMENTED,
+    0,
+    "all rows of a comparison get the same queries, and not all have anchored rounds; on their "
+    "own, those rounds would top up a small public set",
+)
+
+
+def choose_top_up(draft: Draft[ClassificationTables]) -> None:
+    """Leave ``num_augmented`` unset if the public samples are topped up, and else set it to 0."""
+    transfer = draft.tables.data.transfer
+    if transfer.num_augmented is not None:
+        return
+    if transfer.is_sampled or not draft.has_anchored_rounds:  # These rounds rule out DP.
+        draft.set(NUM_AUGMENTED, 0)
+    elif obstacle := obstacle_to_top_up(draft.tables):
+        draft.choose(NUM_AUGMENTED, 0, obstacle)
+    else:
+        effect = f"is topped up to {TOP_UP_SIZE:,} queries, where possible"
+        reason = f"a student learns little from few; `{NUM_AUGMENTED} = 0` turns this off"
+        draft.explain("a small public set", effect, reason)
+
+
+def obstacle_to_top_up(tables: ClassificationTables) -> str:
+    """Return why further queries would not be worth their cost in anchored rounds, or ""."""
+    models = [tables.student, *teacher_tables(tables.teacher).values()]
+    if not tables.privacy.any_client_allows(UNVALIDATED_ROUNDS):
+        return "`privacy.allow` lacks anchored rounds"
+    if any(is_pretrained(model.model) for model in models):
+        return "a pretrained teacher may charge for each query"
+    if any(map(is_fine_tuned, models)):
+        return "each query is expensive with fine-tuning"
+    if input_type(tables.data, tables.student) == "image":
+        return "blended images are large, and teach little"
+    return ""

@@ -1,0 +1,123 @@
+"""Let the server's labeled data take part in anchored rounds, like those of one more site.
+
+The server computes what a client would: statistics for the generator, and in each round an anchored
+teacher and a validation. It does so locally, after the clients' sum is complete. So it never counts
+toward a quorum or a secure sum, and a client's steps are the same as without it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass, replace
+from typing import Any
+
+import numpy as np
+
+from fedkd._utils.arrays import Float64Array
+from fedkd._utils.gradient_steps import log_steps
+from fedkd._utils.seeds import derive_seed
+from fedkd.calibration.validation import VALIDATION_FRACTION, ValidationSums
+from fedkd.data.samples import concat_datasets
+from fedkd.data.server_config import SERVER
+from fedkd.data.server_data import ServerDataset
+from fedkd.data.transfer import whole_groups
+from fedkd.data.types.storage import fingerprint
+from fedkd.errors import rescope_error_key
+from fedkd.federation.algorithm import Federation
+from fedkd.federation.plan import Plan
+from fedkd.federation.run_directory import RunDirectory
+from fedkd.federation.tasks import Task, run_tasks
+from fedkd.generators.perturbation import Perturbation
+from fedkd.models.training.divergence import check_divergence
+from fedkd.pipeline.local_data import LocalData
+from fedkd.pipeline.rounds import RoundStudent
+from fedkd.students.student_trainer import StudentTrainer
+
+
+def load_server_rows(plan: Plan, folder: RunDirectory) -> LocalData:
+    """Read all of the server's labeled samples, and hold out a tenth if the clients do."""
+    data = ServerDataset.read(folder.server)
+    rows = concat_datasets([data.validation, data.train])
+    # The samples are shuffled, and the first are unseen by the server's independent teacher.
+    num_held_out = whole_groups(rows, range(len(rows)), round(VALIDATION_FRACTION * len(rows)))
+    return LocalData(
+        rows.inputs,
+        rows.label,
+        # Clients receive the generator, so these statistics get the same noise as theirs. Only
+        # someone who has all of the samples can derive its key.
+        Perturbation(fingerprint(sorted(rows.inputs.content_keys())).encode()),
+        rows.group,
+        min_frequency=1,  # Nobody else chooses the queries, and so could probe for a rare word.
+        holds_out=not (plan.skips_validation or plan.num_folds),
+        earlier={"used": np.ones(len(rows), bool), "trained": np.arange(len(rows)) >= num_held_out},
+    )
+
+
+@dataclass(frozen=True)
+class LocalServerSite:
+    """Implements :class:`fedkd.federation.teacher_interface.ServerSite`.
+
+    Attributes:
+        data: The result of :func:`load_server_rows`.
+        trainer: Has the student's settings and the queries.
+        federation: Journals each result, since a resumed run no longer has the earlier students.
+    """
+
+    data: LocalData
+    trainer: StudentTrainer
+    federation: Federation
+
+    @property
+    def num_samples(self) -> int:
+        """The number of labeled samples, including those that are held out."""
+        return len(self.data.labels)
+
+    def validate(self, index: int, student: RoundStudent, first: RoundStudent) -> ValidationSums:
+        """Return the validation statistics of student ``index``, blended with student 0."""
+        return self.data.validate(
+            self._once(f"server validation {index}", _predict, student),
+            self._once("server validation 0", _predict, first),
+        )
+
+    def teach(
+        self, index: int, student: RoundStudent, rows: range, share: float, temperature: float
+    ) -> Float64Array:
+        """Train the teacher of a round, with the arguments of ``ServerSite.teach``."""
+        seed = derive_seed(self.trainer.seed, SERVER, index, "anchored teacher")
+        options = {"share": share, "temperature": temperature, "seed": seed}
+        return self._once(f"server teacher {index}", _teach, student, index, rows, options)
+
+    def _once(
+        self, key: str, function: Callable[..., Float64Array], student: RoundStudent, *more: Any
+    ) -> Float64Array:
+        """Run a function of the student as a task, unless the journal has its result."""
+        task = Task(
+            function,
+            (self.data, replace(self.trainer, init_from=student.folder), *more),
+            name=f"seed {self.trainer.seed}, {key}",
+            model=dict(self.trainer.model),
+            reads=[student.folder],
+        )
+
+        def compute() -> dict[str, Any]:
+            (outputs,) = run_tasks([task])
+            return {"outputs": outputs.astype(np.float32)}
+
+        return np.asarray(self.federation.once(key, compute)["outputs"], np.float64)
+
+
+def _predict(data: LocalData, trainer: StudentTrainer) -> Float64Array:
+    return data.predict(trainer.setup.build(), trainer.model)
+
+
+def _teach(
+    data: LocalData, trainer: StudentTrainer, index: int, rows: range, options: dict[str, Any]
+) -> Float64Array:
+    queries = trainer.transfer[rows.start : rows.stop]
+    with (
+        log_steps(trainer.folder.root, "server", f"anchored teacher {index}"),
+        rescope_error_key("model", "student"),
+    ):
+        probs = data.teach(trainer.setup.build(), trainer.model, trainer.model, queries, **options)
+        check_divergence(has_finite_outputs=bool(np.isfinite(probs).all()))
+    return probs
