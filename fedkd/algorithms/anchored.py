@@ -130,8 +130,7 @@ _DISCARDED = (
 PULL_WEIGHT = 2.0  # At the default step size, an independent teacher then has its usual weight.
 STRONG_CLIPPING = 1 / 3  # A smaller factor gets a warning. Mild clipping is common in honest runs.
 MIN_BLEND_WEIGHT = 0.1  # With less of the final blend, the last student counts as discarded.
-# If the last round lowers the held-out loss by both this fraction and NEGLIGIBLE_GAIN, more may pay.
-LARGE_GAIN = 0.05
+LARGE_GAIN = 0.05  # If the last round lowers the held-out loss by this fraction, more may pay.
 _TINY = 1e-300
 
 

@@ -73,7 +73,7 @@ def test_each_algorithm_has_its_own_experiments_which_can_be_saved(tmp_path):
         ({"algorithm": "knot"}, "algorithm.name"),
         ({"algorithm": "word-queries"}, "algorithm.name"),
         ({"method": "fedmd"}, "method.0.name"),
-        ({"algorithm": ["one-shot", "anchored"], "server.max_samples": 50}, "algorithm.1.name"),
+        ({"algorithm": ["one-shot", "anchored"], "server.warm_start": True}, "algorithm.1.name"),
         (
             {"algorithm": ["one-shot", "fd"], "privacy.statistics_only": False},
             "privacy.statistics_only",

@@ -54,7 +54,7 @@ def tiny(folder: Path, *changes: dict[str, Any], public: bool = False) -> Scenar
 
     The transfer set is the default, a synthetic one, unless ``public`` asks for real samples.
     """
-    origin = {"from": "train"} if public else {}
+    origin = {"from": "train", "num_augmented": 0} if public else {}
     if not (data := folder / "data.csv").exists():
         write_data(data)
     values = {

@@ -48,7 +48,7 @@ def small(out: Path, *, public: bool = False, chunk_size: int = 500, **changes: 
     The transfer set is the default, a synthetic one, unless ``public`` asks for the papers'
     setting: real samples, and independent teachers without validation.
     """
-    origin = {"from": "train"} if public else {}
+    origin = {"from": "train", "num_augmented": 0} if public else {}
     values: dict[str, Any] = {
         "name": "small",
         "seeds": [0],

@@ -8,10 +8,12 @@ from flwr.app import Context, RecordDict
 
 import fedkd
 from fedkd._utils.files import read_json, write_json
+from fedkd.app.deploy.approval.consent import find_consent, record_consent
 from fedkd.app.deploy.approval.decisions import check_client
 from fedkd.app.engines.apps import server_app
 from fedkd.app.run.run_files import prepare_run
 from fedkd.errors import DataError, DeployError, ScenarioError
+from fedkd.federation.plan import Plan
 from fedkd.federation.privacy.budget import open_budget
 from fedkd.federation.privacy.ledger import metrics_entry, release_entry
 from fedkd.federation.protocol.release import Release
@@ -22,8 +24,8 @@ from tests.algorithms.anchored.skewed_federation import anchoring_clients, skewe
 from tests.app.deploy import hospitals
 from tests.app.deploy.coordinator import forge
 from tests.app.deploy.federation import allow
-from tests.app.deploy.jobs import approve, run_job, submit
-from tests.app.deploy.reviews import deploy_reviews
+from tests.app.deploy.jobs import approve, run_job, server_run, submit
+from tests.app.deploy.reviews import deploy_reviews, reviews, write_csv
 from tests.app.deploy.sequences import ask_statistic
 from tests.app.deploy.students import download
 from tests.end_to_end.small import run
@@ -143,3 +145,23 @@ def test_fetching_a_job_with_a_removed_setting_names_a_remedy_for_the_client(tmp
     monkeypatch.delitem(METHODS.builtin_paths, "cross-entropy")
     with raises(ScenarioError, key="method.0.name", mentions="ask the coordinator"):
         download(client, folder)
+
+
+@pytest.mark.whole_run
+def test_job_whose_steps_have_changed_is_refused_by_both_sides(tmp_path, monkeypatch):
+    client = deploy_reviews(root := tmp_path / "d")
+    write_csv(root / "server/own.csv", reviews(40, "server"))
+    settings = "server.source='own.csv'", "algorithm.rounds=2"
+    with monkeypatch.context() as earlier:
+        earlier.setattr(Plan, "revision", 0)
+        old = submit(root, *settings)
+    assert b"revision" not in old.to_bytes()  # or the jobs of fedkd 0.7.0 would get other IDs
+    record_consent(client, old, "operator")
+    new = submit(root, *settings)
+    assert find_consent(client, old) and not find_consent(client, new)
+    with raises(DeployError, code="outdated_job"):
+        approve(client, old)
+    config = {"seed": 0, "run-folder": str(server_run(root, old).root)}
+    with raises(DeployError, code="outdated_job"):
+        server_app()(None, Context(1, 1, {}, RecordDict(), config))
+    approve(client, new)

@@ -16,6 +16,7 @@ from fedkd.app.scenario.generators import choose_generator
 from fedkd.data.config import TOP_UP_SIZE
 from fedkd.data.federated_data import FederatedData, PublicSets
 from fedkd.data.samples import Samples, concat_datasets
+from fedkd.data.types import concat_inputs
 from fedkd.data.types.base import Inputs
 from fedkd.errors import DataError, Notice, PolicyError, ScenarioError
 from fedkd.federation.multi_round import count_rounds
@@ -48,7 +49,10 @@ def augment_transfer_set(data: _Data, test: Inputs, scenario: Scenario, seed: in
     if scenario.plan.secure_sum is not None:
         data = _omit_test_inputs(data, test)
     inputs: Inputs = data.transfer.inputs
-    notices = [*_check_domain(scenario, inputs, test)]
+    labeled = test
+    if not test and isinstance(data, FederatedData):
+        labeled = concat_inputs(client.train.inputs for client in data.clients)
+    notices = [*_check_domain(scenario, inputs, labeled)]
     notices += _suggest_synthetic(scenario, len(inputs), is_off_domain=bool(notices))
     data = replace(data, warnings=(*data.warnings, *notices))
     if scenario.run.backend == "remote":  # Clients repeat the draw, and lack the test set.
@@ -142,21 +146,21 @@ def _omit_test_inputs(data: _Data, test: Inputs) -> _Data:
     return replace(data, transfer=data.transfer.select(kept), warnings=(*data.warnings, notice))
 
 
-def _check_domain(scenario: Scenario, transfer: Inputs, test: Inputs) -> Iterator[str]:
-    """Warn if a separate transfer set is unlike the test texts."""
+def _check_domain(scenario: Scenario, transfer: Inputs, labeled: Inputs) -> Iterator[str]:
+    """Warn if a separate transfer set is unlike the test texts, or else the clients' own."""
     if not scenario.plan.data.transfer.source:
         return
     from fedkd.data.domain_shift import domain_auc  # noqa: PLC0415  # imports scikit-learn
 
-    auc = domain_auc(transfer.as_text(), test.as_text())
+    auc = domain_auc(transfer.as_text(), labeled.as_text())
     if auc > OFF_DOMAIN_AUC:
         advice = "Add in-domain or more varied texts to `data.transfer.source`"
         tables = scenario.student, scenario.teacher, *scenario.teacher.override
         if any(table.model == "bow" for table in tables):
             advice += ", or give teachers and student `model = 'encoder'` with the same `name`"
         text = (
-            f"The transfer set is off-domain: a classifier tells it from the test texts with AUC "
-            f"{auc:.2f}. This matters if the student trails the teacher ensemble. {advice}."
+            f"The transfer set is off-domain: a classifier tells it from the labeled texts with "
+            f"AUC {auc:.2f}. This matters if the student trails the teacher ensemble. {advice}."
         )
         yield Notice(text, code="off_domain_transfer_set", shareable=True, auc=auc)
 

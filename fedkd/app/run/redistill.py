@@ -41,6 +41,7 @@ _SERVER_SIDE = re.compile(
     r"|labels\.pos_label"
     r"|run(?!\.chunk_size)|labels\.(geometry|values|coordinates|matrix|encoder|power|normalize))\b"
 )
+_WITHOUT_SERVER_MODEL = {"warm_start": False, "calibrate": False}
 # What the server had before it trained students, and the simulated clients' ledgers.
 _COPIED = (
     "federation.json deployment.json round*.json ledger.jsonl wire.jsonl *.npz "
@@ -104,8 +105,7 @@ def redistill_run(
             changes["data"] = scenario.data.model_copy(update={"cv": None, "test_size": 0.0})
         if scenario.server and original.plan.has_server_site and sources[0].soft_labels.is_file():
             # The rounds have used the server's samples, which the soft labels thus reflect.
-            unused = {"warm_start": False, "calibrate": False}
-            changes["server"] = scenario.server.model_copy(update=unused)
+            changes["server"] = scenario.server.model_copy(update=_WITHOUT_SERVER_MODEL)
         # With the runtime's teachers, methods can share the stored replies.
         if scenario.plan.algorithm.student_source == "teachers":
             changes["algorithm"] = (AlgorithmSpec(name="one-shot"),)

@@ -58,9 +58,11 @@ def test_only_training_samples_are_augmented(test_size, stop):
 
 @pytest.mark.parametrize("model", ["bow", "encoder"])
 @pytest.mark.parametrize(("transfer", "expected"), [({}, 0), ({"num_augmented": 7}, 7)])
-def test_transfer_set_is_augmented_only_on_request(model, transfer, expected):
+def test_one_shot_transfer_set_is_augmented_only_on_request(model, transfer, expected):
     data = {"source": "generated:moods", "transfer": {"from": "train", **transfer}}
-    config = small(Path("unused"), data=data, clients={"count": 2}, teacher={"model": model})
+    config = small(
+        Path("unused"), public=True, data=data, clients={"count": 2}, teacher={"model": model}
+    )
     assert augment(config, 10).num_augmented == expected
 
 

@@ -228,7 +228,8 @@ EXPECTED = {
     # Anchored rounds
     **{f"anchored {name}": [] for name in ("secure", "fraction", "median", "lelp", "deployed")},
     "anchored top-k": [],
-    **{f"anchored {name}": ["algorithm.name"] for name in ("dp-sgd", "server", "sklearn")},
+    **{f"anchored {name}": ["algorithm.name"] for name in ("dp-sgd", "saved-model", "sklearn")},
+    "anchored server": [],
     "anchored synthetic statistics-only": ["algorithm.name"],
     "anchored bounded secure": ["algorithm.bounded"],
     # Rounds and the server's data

@@ -13,6 +13,7 @@ from fedkd.app.scenario.sections import ClassificationTables
 from fedkd.data.config import TOP_UP_SIZE
 from fedkd.federation.plan import Choice
 from fedkd.federation.privacy.allow_list import UNVALIDATED_ROUNDS
+from fedkd.federation.privacy.config import PrivacyConfig
 from fedkd.models import is_fine_tuned, is_pretrained
 from fedkd.models.spec import teacher_tables
 
@@ -43,7 +44,7 @@ def choose_top_up(draft: Draft[ClassificationTables]) -> None:
 def obstacle_to_top_up(tables: ClassificationTables) -> str:
     """Return why further queries would not be worth their cost in anchored rounds, or ""."""
     models = [tables.student, *teacher_tables(tables.teacher).values()]
-    if not tables.privacy.any_client_allows(UNVALIDATED_ROUNDS):
+    if not PrivacyConfig.from_base(tables.privacy).any_client_allows(UNVALIDATED_ROUNDS):
         return "`privacy.allow` lacks anchored rounds"
     if any(is_pretrained(model.model) for model in models):
         return "a pretrained teacher may charge for each query"
