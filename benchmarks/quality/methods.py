@@ -89,7 +89,10 @@ class Case:
 
 def _temperature_scenario(source: str, model: dict[str, Any], **clients: Any) -> dict[str, Any]:
     return {
-        "data": {"source": source, "transfer": {"from": "train", "max_samples": 1500}},
+        "data": {
+            "source": source,
+            "transfer": {"from": "train", "max_samples": 1500, "num_augmented": 0},
+        },
         "clients": clients,
         "teacher": model,
         "student": model,
@@ -99,7 +102,7 @@ def _temperature_scenario(source: str, model: dict[str, Any], **clients: Any) ->
 
 _ONE_TEACHER = _temperature_scenario("clinc150", MINILM, count=1)
 _LELP_IN_ROUNDS = {
-    "data": {"transfer": {"from": "train", "max_samples": 3000}},
+    "data": {"transfer": {"from": "train", "max_samples": 3000, "num_augmented": 0}},
     "clients": {"count": 4},
     "teacher": MINILM | {"max_length": 48, "hidden_size": 256},
     "student": {"model": "bow", "hidden_size": 64},

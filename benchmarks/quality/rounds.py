@@ -63,7 +63,7 @@ class Row:
         """Return the scenario of one run and seed, and write its files to ``folder``."""
         values = self.case.tables(seed, folder) | self.tables
         if self.num_public:
-            transfer = {"from": "train", "max_samples": self.num_public}
+            transfer = {"from": "train", "max_samples": self.num_public, "num_augmented": 0}
             values["data"] = values["data"] | {"transfer": transfer}
         return parse_scenario(values | {"rounds": ROUNDS.get(run, {"count": 1})})
 

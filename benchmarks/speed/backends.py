@@ -35,14 +35,17 @@ COMMON = {
 }
 JOBS: dict[str, dict[str, Any]] = {
     "light": {
-        "data": {"source": "generated:moods", "transfer": {"from": "train", "max_samples": 500}},
+        "data": {
+            "source": "generated:moods",
+            "transfer": {"from": "train", "max_samples": 500, "num_augmented": 0},
+        },
         "algorithm": {"name": "anchored", "rounds": 4},
     },
     "fine-tuning": {
         "data": {
             "source": "generated:moods",
             "max_samples": 600,
-            "transfer": {"from": "train", "max_samples": 150},
+            "transfer": {"from": "train", "max_samples": 150, "num_augmented": 0},
         },
         "algorithm": {"name": "one-shot"},
         "teacher": FINE_TUNED,

@@ -178,7 +178,7 @@ def scenario(
             "data": {
                 "source": "generated:moods",
                 "max_samples": 4 * num_samples,
-                "transfer": {"from": "train", "max_samples": num_samples},
+                "transfer": {"from": "train", "max_samples": num_samples, "num_augmented": 0},
             },
             "labels": {"geometry": "coordinates"},
             "clients": {"count": CLIENTS, "partition": {"by": "iid"}},

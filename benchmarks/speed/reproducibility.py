@@ -33,7 +33,7 @@ MOODS = {
         "source": "generated:moods",
         "domain_column": "domain",
         "max_samples": 800,
-        "transfer": {"from": "train", "max_samples": 150},
+        "transfer": {"from": "train", "max_samples": 150, "num_augmented": 0},
     },
     "labels": {"geometry": "coordinates"},
     "clients": {"count": 4, "partition": {"by": "domain"}},

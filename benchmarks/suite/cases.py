@@ -50,6 +50,16 @@ SMALL_FEDERATIONS = {
     "wine": (load_wine, 105),
     "digits": (load_digits, 180),
 }
+# What a user may add to the sites' data, as further tables. Each takes a route of its own.
+_FEW_PUBLIC = {"transfer": {"from": "train", "max_samples": 200}}
+ADDED_DATA: dict[str, Tables] = {
+    "added/public": {"data": _FEW_PUBLIC},
+    "added/only-probs": {
+        "data": _FEW_PUBLIC,
+        "privacy": {"allow": ["predictions", "unvalidated_rounds"]},
+    },
+    "added/server": {"server": {"max_samples": 200}},
+}
 NUM_CLIENTS = 10
 NUM_SMALL_FEDERATION_CLIENTS = 3
 SMALL_SITE_SIZE = 200
@@ -64,7 +74,7 @@ class Case:
         group: The heading under which it is printed and averaged.
         model: The teachers and the student.
         write_data: Takes a directory and a seed, and returns the ``[data]`` and ``[clients]``
-            tables of a scenario.
+            tables of a scenario, and any others that the case needs.
     """
 
     group: str
@@ -161,6 +171,14 @@ def _small_federation(name: str, folder: Path, seed: int) -> Tables:
     return {"data": {"source": str(dataset), "input_type": "table"}, "clients": clients}
 
 
+def _with_added_data(name: str, folder: Path, seed: int) -> Tables:
+    """Give five small, skewed sites with news texts some public or server data."""
+    added = ADDED_DATA[name]
+    data = {"source": "ag_news", "max_samples": 2500, **added.get("data", {})}
+    clients = {"count": 5, "partition": {"by": "dirichlet", "alpha": 0.3}}
+    return added | {"data": data, "clients": clients}
+
+
 CASES = {
     "heart": Case("Sites", MLP, partial(_benchmark_dataset, "heart_disease")),
     "gusto": Case("Sites", MLP, partial(_benchmark_dataset, "gusto")),
@@ -183,6 +201,7 @@ CASES = {
     "banking77/bow": Case("Texts", BOW, partial(_benchmark_dataset, "banking77")),
     "ag_news/bow": Case("Texts", BOW, partial(_benchmark_dataset, "ag_news")),
     "amazon/bow": Case("Texts", BOW, partial(_benchmark_dataset, "amazon_domains")),
+    **{name: Case("Added data", BOW, partial(_with_added_data, name)) for name in ADDED_DATA},
 }
 # The IID tables say little that the skewed ones do not, so they only run on request.
 DEFAULT_CASES = tuple(name for name in CASES if not name.endswith("/iid"))

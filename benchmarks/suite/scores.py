@@ -130,7 +130,7 @@ def score_fedkd(scenario: Scenario) -> Record:
     with use_runtime(scenario.run), open_engine(scenario) as grid_for:
         result = read_result(run_seed(scenario, scenario.seeds[0], grid_for))
     student = task.load_student(find_student_dir(result.folder.root, None))
-    statistics = result.baselines[GENERATOR_BASELINE]
+    statistics = result.baselines.get(GENERATOR_BASELINE, {})  # Public samples need no generator.
     key, metrics = next(iter(result.methods.items()))
     ece = {"ece": round(metrics["ece"], 4)}
     record = {

@@ -215,6 +215,7 @@ class AnchoredRounds(BoundedRounds):
 
     student_source = "teachers"
     validates_student = True
+    uses_server_site = True
     explains_declined_steps = True
 
     name: str = "anchored"

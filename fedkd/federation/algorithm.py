@@ -503,6 +503,8 @@ class Algorithm(BaseConfig):
             needs enough samples, and rules out DP and labeled data on the server.
         replaces_head: Whether a step calls ``site.model.predict_with``, for which each client's
             own module must end in a linear layer.
+        uses_server_site: Whether its rounds also ask ``students.server_site``. If not, an
+            algorithm that validates students cannot be combined with ``[server]``.
         explains_declined_steps: Whether it warns about clients that decline a step, so that the
             runtime need not.
         trains_topics: Whether it is a ``TopicAlgorithm``, for scenarios with a ``[topics]`` table.
@@ -513,6 +515,7 @@ class Algorithm(BaseConfig):
     needs_queries: ClassVar[bool] = False
     depends_on_method: ClassVar[bool] = True
     validates_student: ClassVar[bool] = False
+    uses_server_site: ClassVar[bool] = False
     replaces_head: ClassVar[bool] = False
     explains_declined_steps: ClassVar[bool] = False
     trains_topics: ClassVar[bool] = False

@@ -289,7 +289,7 @@ class Plan(BasePlan):
     @property
     def has_server_site(self) -> bool:
         """Whether the server's labeled data act as one more site in anchored rounds."""
-        return self.server is not None and self.algorithm.validates_student
+        return self.server is not None and self.algorithm.uses_server_site
 
     @property
     def tops_up(self) -> bool:

@@ -16,7 +16,7 @@ from fedkd.app.scenario.load import parse_scenario
 BUILT_IN = sorted(name for name, kind in ALGORITHMS.built_in().items() if not kind.trains_topics)
 MLP = {"model": "mlp", "hidden_sizes": [8], "learning_rate": 0.02}
 BRIEF = {"teacher.max_steps": 20, "student": MLP | {"max_steps": 20}, "run.baselines": False}
-PUBLIC = BRIEF | {"data.transfer": {"from": "train", "max_samples": 80}}
+PUBLIC = BRIEF | {"data.transfer": {"from": "train", "max_samples": 80, "num_augmented": 0}}
 SYNTHETIC = BRIEF | {"data.transfer.max_samples": 100}
 
 

@@ -8,7 +8,7 @@ import pytest
 
 from benchmarks.evidence import grid, read_results, write_results
 from benchmarks.suite import __main__ as command
-from benchmarks.suite.cases import CASES, DEFAULT_CASES, OWN_MODEL_CASES
+from benchmarks.suite.cases import ADDED_DATA, CASES, DEFAULT_CASES, OWN_MODEL_CASES
 from benchmarks.suite.report import by_case, format_report, regressions
 from benchmarks.suite.scores import PooledData, owners, score, score_alone
 
@@ -85,11 +85,11 @@ def test_site_alone_gives_an_unseen_class_its_add_one_rate(tmp_path, monkeypatch
 @pytest.mark.parametrize(
     ("name", "cases"),
     [
-        ("0.3.0", CASES.keys() - OWN_MODEL_CASES),
-        ("0.4.0", DEFAULT_CASES),
-        ("0.5.0", DEFAULT_CASES),
-        ("0.6.0", DEFAULT_CASES),
-        ("0.7.0", DEFAULT_CASES),
+        ("0.3.0", CASES.keys() - OWN_MODEL_CASES - ADDED_DATA.keys()),
+        ("0.4.0", DEFAULT_CASES - ADDED_DATA.keys()),
+        ("0.5.0", DEFAULT_CASES - ADDED_DATA.keys()),
+        ("0.6.0", DEFAULT_CASES - ADDED_DATA.keys()),
+        ("0.7.0", DEFAULT_CASES - ADDED_DATA.keys()),
         ("previous", DEFAULT_CASES),
         ("pooled", CASES),
         ("alone", OWN_MODEL_CASES),

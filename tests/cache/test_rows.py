@@ -31,7 +31,7 @@ BRIEF = {"model": "bow", "num_features": 256, "max_steps": 5}
 STUDENTS = {
     "teacher": BRIEF,
     "student": BRIEF,
-    "data.transfer": {"from": "train", "max_samples": 30},
+    "data.transfer": {"from": "train", "max_samples": 30, "num_augmented": 0},
     "method": "cross-entropy",
 }
 

@@ -135,6 +135,7 @@ def test_sweep_over_students_trains_and_queries_each_teacher_once(tmp_path, monk
 def test_new_client_and_refreshed_data_train_one_teacher_each(tmp_path):
     public, *files = (write_data(tmp_path / f"{i}.csv", i, 45) for i in range(4))
     common = {"clients": None, "data.transfer.source": public, "run.baselines": False}
+    common["data.transfer.num_augmented"] = 0
     complete(tiny(tmp_path, common, {"data.source": files[:2]}))
     joined = tiny(tmp_path, common, {"data.source": files})
     assert computed(complete(joined).root)["teachers"] == 1

@@ -72,7 +72,10 @@ def test_invalid_bins_are_refused(labels, key):
 def test_run_scores_the_expected_value_against_the_unbinned_target(tmp_path):
     test = stays(100, 2)
     data = {"source": {"train": stays(300), "test": test}, "input_type": "table"}
-    data |= {"label_column": "target", "transfer": {"from": "train", "max_samples": 100}}
+    data |= {
+        "label_column": "target",
+        "transfer": {"from": "train", "max_samples": 100, "num_augmented": 0},
+    }
     model = {"model": "mlp", "epochs": 5}
     settings = {"data": data, "clients": {"count": 2}, "teacher": model, "student": model}
     settings["labels"] = {"bins": [-2, 4, 7, 13], "values": [3, 5.5, 8]}

@@ -128,7 +128,10 @@ def test_run_validates_on_other_people_and_keeps_their_ids_on_the_clients(tmp_pa
 
     monkeypatch.setattr(trainer, "train_val_split", record)
     data = {"source": visits(), "input_type": "table", "label_column": "outcome"}
-    data |= {"group_column": "patient_id", "transfer": {"from": "train", "max_samples": 96}}
+    data |= {
+        "group_column": "patient_id",
+        "transfer": {"from": "train", "max_samples": 96, "num_augmented": 0},
+    }
     model = {"model": "mlp", "epochs": 1}
     settings = {"data": data, "clients": {"count": 2}, "teacher": model, "student": model}
     settings["algorithm"] = {"name": "one-shot"}
@@ -148,7 +151,7 @@ def test_deployed_client_stores_its_own_groups_and_bins_its_own_target(tmp_path)
     data = {"input_type": "table", "label_column": "outcome", "group_column": "patient_id"}
     public = {
         "source": str(tmp_path / "public.csv"),
-        "transfer": {"from": "train", "max_samples": 200},
+        "transfer": {"from": "train", "max_samples": 200, "num_augmented": 0},
     }
     values = {"name": "a", "data": data | public}
     values |= {"labels": {"bins": [-9, 0, 9]}, "clients": {"count": 2}, "privacy": {"epsilon": 3}}
@@ -185,7 +188,7 @@ def test_copies_of_measurements_are_one_record_unless_their_ids_differ():
     once = visits().iloc[::8]
     twice = pd.concat([once, once.assign(patient_id=once.patient_id + "b")])
     settings = {
-        "transfer": {"from": "train", "max_samples": 40},
+        "transfer": {"from": "train", "max_samples": 40, "num_augmented": 0},
         "input_columns": ["m0", "m1", "m2", "m3"],
     }
     copies = parts(split(scenario(twice, group_column=None, **settings)))

@@ -94,7 +94,7 @@ def test_simulation_leads_with_sites_and_the_command_reproduces_them(tmp_path):
     values = {
         "name": "sites",
         "seeds": [0],
-        "data": data | {"transfer": {"from": "train", "max_samples": 100}},
+        "data": data | {"transfer": {"from": "train", "max_samples": 100, "num_augmented": 0}},
         "teacher": MLP,
         "student": MLP,
         "method": [{"name": "cross-entropy"}],
@@ -154,7 +154,7 @@ def test_regression_is_compared_with_the_mean_and_with_each_sites_own_error(tmp_
     values = {
         "name": "stays",
         "seeds": [0],
-        "data": data | {"transfer": {"from": "train", "max_samples": 60}},
+        "data": data | {"transfer": {"from": "train", "max_samples": 60, "num_augmented": 0}},
         "labels": {"bins": [-2, 4, 7, 13]},
         "teacher": MLP,
         "student": MLP,

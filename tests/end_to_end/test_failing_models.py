@@ -135,7 +135,7 @@ def test_using_a_tokenizer_that_ships_with_padding_keeps_the_architecture(
 @pytest.mark.slow
 def test_real_checkpoint_takes_its_rounds(tmp_path):
     model = {"model": "transformer", "name": from_hub(MINILM), "max_steps": 1, "max_length": 4}
-    transfer = {"from": "transfer", "max_samples": 40}
+    transfer = {"from": "transfer", "max_samples": 40, "num_augmented": 0}
     data = {"source": "generated:moods", "max_samples": 260, "transfer": transfer}
     folder = run(skewed(tmp_path, data=data, clients={"count": 2}, teacher=model, student=model))
     assert teachers(folder, 1) == validators(folder, 1) == ["client-0", "client-1"]
@@ -146,7 +146,7 @@ def test_diverged_sub_teacher_stops_a_simulation_instead_of_abstaining(tmp_path)
     data = {
         "source": "generated:moods",
         "max_samples": 200,
-        "transfer": {"from": "train", "max_samples": 20},
+        "transfer": {"from": "train", "max_samples": 20, "num_augmented": 0},
     }
     privacy = {"epsilon": 8, "mechanism": {"name": "pate", "num_teachers": 2}}
     student = {"model": "bow", "hidden_size": 4, "max_steps": 5}

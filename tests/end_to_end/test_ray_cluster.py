@@ -202,7 +202,7 @@ def tables(out: Path, run):
     data = {
         "source": str(source),
         "input_type": "table",
-        "transfer": {"from": "train", "max_samples": 40},
+        "transfer": {"from": "train", "max_samples": 40, "num_augmented": 0},
     }
     mlp = {"model": "mlp", "max_steps": 10}
     values = {"name": "table", "data": data, "clients": {"count": 2}, "method": METHOD}

@@ -130,7 +130,7 @@ def test_single_class_and_tiny_clients_participate_with_warnings(tmp_path):
         data={
             "source": str(file),
             "domain_column": "domain",
-            "transfer": {"from": "train", "max_samples": 60},
+            "transfer": {"from": "train", "max_samples": 60, "num_augmented": 0},
         },
         labels={},
         clients={"count": 3, "partition": {"by": "domain"}},
@@ -209,7 +209,7 @@ def test_bundled_pretrained_scenarios_accept_local_encoder(bert, name):
         changes = ["data={ source = 'generated:topics' }", f"topics.encoder={bert}"]
     else:
         changes = ["data={source='generated:moods', domain_column='domain'}"]
-        changes += ["data.transfer={from='train', max_samples=60}"]
+        changes += ["data.transfer={from='train', max_samples=60, num_augmented=0}"]
         changes += ["labels.geometry=coordinates", f"teacher.name={bert}", f"student.name={bert}"]
     plan = make_plan(load_scenario(name, changes))
     assert len(plan.clients) == 4

@@ -42,7 +42,10 @@ def bert(tmp_path_factory):
 def scenario(folder, classes, separator, **tables):
     rows = [f"{t},{y}" for y, c in enumerate(classes) for t in random_texts(c, 90, 8, separator)]
     (folder / "a.csv").write_text("\n".join(["text,label", *rows]), encoding="utf-8")
-    data = {"source": str(folder / "a.csv"), "transfer": {"from": "train", "max_samples": 40}}
+    data = {
+        "source": str(folder / "a.csv"),
+        "transfer": {"from": "train", "max_samples": 40, "num_augmented": 0},
+    }
     tables |= {"run": {"output_dir": str(folder)}, "method": [{"name": "cross-entropy"}]}
     return parse_scenario({"name": "a", "data": data, "clients": {"count": 2}, **tables})
 

@@ -60,7 +60,9 @@ def test_every_round_is_scored_on_samples_that_the_consensus_omits(
     tmp_path, rounds, held_out, num_sent
 ):
     server = {"max_samples": 100, "use_as_teacher": "samples_per_round" not in rounds}
-    folder = run(scenario(tmp_path, algorithm={"rounds": 2} | rounds, server=server))
+    folder = run(
+        scenario(tmp_path, algorithm={"name": "consensus", "rounds": 2} | rounds, server=server)
+    )
     result, transfer = read_result(folder), folder.public_inputs("transfer")
     (key,) = result.methods
     for index, rows in enumerate(held_out):

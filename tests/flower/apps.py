@@ -43,6 +43,7 @@ MODELS = {"student": MODEL, "teacher": MODEL}
 SYNTHETIC = COMMON | MODELS | {"algorithm.rounds": 2, "algorithm.bounded": True}
 SYNTHETIC["data"] = {"schema": SCHEMA, "transfer": {"from": "synthetic", "max_samples": 200}}
 PUBLIC = COMMON | MODELS | {"data": {"source": ROWS, "labeled": False, "input_type": "table"}}
+PUBLIC["data"]["transfer"] = {"num_augmented": 0}
 ONE_SHOT = PUBLIC | {"algorithm.name": "one-shot"}
 
 

@@ -135,7 +135,7 @@ def test_replies_are_not_kept_in_memory_together(tmp_path, monkeypatch):
 @pytest.mark.slow
 def test_liar_ruins_only_masked_rounds_and_is_named_in_the_others(tmp_path):
     tables = {
-        "data": DATA | {"transfer": {"from": "train", "max_samples": 300}},
+        "data": DATA | {"transfer": {"from": "train", "max_samples": 300, "num_augmented": 0}},
         "clients": {"count": 5, "partition": {"by": "iid"}},
         "algorithm": {"rounds": 4},
         "adversary": [{"kind": "least-likely", "clients": [1]}],

@@ -93,7 +93,7 @@ def test_cnn_improves_on_public_images_without_statistics(tmp_path):
     data = {
         "source": str(tmp_path / "digits.npz"),
         "input_type": "image",
-        "transfer": {"from": "train", "max_samples": 400},
+        "transfer": {"from": "train", "max_samples": 400, "num_augmented": 0},
     }
     cnn = {"model": "cnn", "channels": [8], "hidden_size": 32, "max_steps": 60}
     rounds = {"name": "anchored", "rounds": 3}

@@ -37,7 +37,7 @@ from tests.wire import expand
 
 ROUNDS = ["predictions", "unvalidated_rounds"]
 ONLY = {"allow": ROUNDS}
-PUBLIC = DATA | {"transfer": {"from": "train", "max_samples": 300}}
+PUBLIC = DATA | {"transfer": {"from": "train", "max_samples": 300, "num_augmented": 0}}
 # What clients send does not depend on how well their models learn.
 BRIEF = {role: FAST | {"max_steps": 5} for role in ("teacher", "student")}
 # A client's name, size and teacher type, the steps that it accepts, and receipts.

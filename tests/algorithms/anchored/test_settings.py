@@ -27,7 +27,7 @@ from tests.end_to_end.small import run
 from tests.memory_federation import MemoryClient, MemoryFederation, as_sent
 
 SHORT = Path(fedkd.__file__).parents[1] / "examples" / "short_anchored.py"
-PUBLIC = DATA | {"transfer": {"from": "train", "max_samples": 300}}
+PUBLIC = DATA | {"transfer": {"from": "train", "max_samples": 300, "num_augmented": 0}}
 FIRST = np.tile([0.8, 0.2], (20, 1))
 
 

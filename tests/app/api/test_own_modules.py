@@ -78,6 +78,7 @@ def swapping_step(module, inputs, loss_fn):
 ROOT = Path(__file__).resolve().parents[3]
 X, Y = signals(100, 9)
 QUICK = {"method": "cross-entropy", "run.baselines": False, "algorithm.rounds": 2}
+QUICK["data.transfer.num_augmented"] = 0
 for role in ("teacher", "student"):
     QUICK |= {f"{role}.max_steps": 25, f"{role}.learning_rate": 0.05}
 ONE_SHOT = QUICK | {"algorithm": {"name": "one-shot", "rounds": None}}
@@ -326,7 +327,7 @@ def test_scenario_file_names_a_factory_of_its_plugin():
         "run.baselines = false\n"
         'clients.count = 2\nalgorithm.rounds = 2\nmethod = [{ name = "cross-entropy" }]\n'
         '[data]\nsource = "data.npz"\ninput_type = "array"\n'
-        'transfer = { from = "train", max_samples = 80 }'
+        'transfer = { from = "train", max_samples = 80, num_augmented = 0 }'
     )
     assert run_scenario(fedkd.load_scenario("own.toml")).student.score(X, Y) > 0.9
 

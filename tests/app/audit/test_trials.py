@@ -101,7 +101,10 @@ def audit_random_labels(run, folder, hidden_size=0, **tables):
     words = [f"w{index}" for index in range(400)]
     rows = [(" ".join(rng.choice(words, 12)), [*WORDS][index % 2]) for index in range(500)]
     write_csv(folder / "random.csv", rows)
-    data = {"source": str(folder / "random.csv"), "transfer": {"from": "train", "max_samples": 100}}
+    data = {
+        "source": str(folder / "random.csv"),
+        "transfer": {"from": "train", "max_samples": 100, "num_augmented": 0},
+    }
     model = {"model": "bow", "num_features": 4096, "max_steps": 20, "hidden_size": hidden_size}
     tables |= {"teacher": model, "student": model, "algorithm": {"name": "one-shot"}}
     return audit_seed(run(data=data, clients=ONE_CLIENT, labels={}, **tables))

@@ -104,7 +104,7 @@ def scenario(**tables: object) -> Scenario:
         "data": {
             "source": "generated:moods",
             "max_samples": 900,
-            "transfer": {"from": "train", "max_samples": 60},
+            "transfer": {"from": "train", "max_samples": 60, "num_augmented": 0},
         },
         "clients": {"count": 3, "partition": {"by": "shards"}},
         "method": [{"name": "knot"}],

@@ -20,7 +20,7 @@ BRIEF = {"algorithm.rounds": 2, "teacher.epochs": None, "teacher.max_steps": 30}
 def make_scenario(**tables: Any) -> Scenario:
     data = {
         "source": "generated:moods",
-        "transfer": {"from": "train", "max_samples": 9},
+        "transfer": {"from": "train", "max_samples": 9, "num_augmented": 0},
         "max_samples": 99,
     }
     common = {"name": "a", "data": data, "clients": {"count": 2}, "method": [{"name": "knot"}]}

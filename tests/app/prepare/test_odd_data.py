@@ -32,9 +32,10 @@ def make_csv(
 def plan(data_dir: Path, files: Files, tables: Mapping[str, Any]) -> DryRun:
     for name, content in files.items():
         (data_dir / name).write_text(content, encoding="utf-8")
-    data = {"source": str(data_dir), "transfer": {"from": "train", "max_samples": 9}} | dict(
-        tables.get("data", {})
-    )
+    data = {
+        "source": str(data_dir),
+        "transfer": {"from": "train", "max_samples": 9, "num_augmented": 0},
+    } | dict(tables.get("data", {}))
     common = {"name": "a", "clients": {"count": 2}, "method": [{"name": "knot"}]}
     return make_plan(parse_scenario(common | dict(tables) | {"data": data}))
 
@@ -212,7 +213,10 @@ def test_plan_warns_about_knot_sum_objective_under_strong_label_skew(
     files = {"train.csv": "text,label,site\n" + "".join(lines)}
     clients = {"count": 4, "partition": {"by": "domain"}}
     tables = {
-        "data": {"domain_column": "site", "transfer": {"from": "train", "max_samples": 20}},
+        "data": {
+            "domain_column": "site",
+            "transfer": {"from": "train", "max_samples": 20, "num_augmented": 0},
+        },
         "clients": clients,
         "aggregation": {"instance_weights": "none"},
     }

@@ -59,7 +59,7 @@ def test_plan_checks_min_train_samples_for_every_seed(tmp_path: Path) -> None:
     tables = {
         "data": {
             "source": str(tmp_path / "a.csv"),
-            "transfer": {"from": "train", "max_samples": 12},
+            "transfer": {"from": "train", "max_samples": 12, "num_augmented": 0},
             "domain_column": "site",
         },
         "clients": {"count": 2, "partition": {"by": "domain"}},

@@ -134,7 +134,7 @@ def table_scenario(out, teacher, **tables):
 def test_steps_of_an_estimator_are_unknown(tmp_path):
     teacher = {"model": "sklearn", "estimator": "LogisticRegression"}
     settings = table_scenario(tmp_path, teacher, baseline=[{"name": "local-only"}])
-    public = {"data.transfer": {"from": "train", "max_samples": 60}}
+    public = {"data.transfer": {"from": "train", "max_samples": 60, "num_augmented": 0}}
     table = fedkd.run(settings, public).table
     assert table.client_steps.iloc[:2].isna().all()
     assert table.server_steps.iloc[:2].tolist() == [0, 5]
@@ -152,7 +152,10 @@ def test_steps_of_dp_sgd_are_those_of_its_optimizer(tmp_path, monkeypatch):
     update = sgd.sgd
     monkeypatch.setattr(sgd, "sgd", lambda *a, **k: calls.append(update(*a, **k)))
     settings = table_scenario(tmp_path, {"model": "mlp", "hidden_sizes": []})
-    changes = {"data.transfer": {"from": "train", "max_samples": 60}, "run.baselines": False}
+    changes = {
+        "data.transfer": {"from": "train", "max_samples": 60, "num_augmented": 0},
+        "run.baselines": False,
+    }
     changes |= {"privacy.epsilon": 8, "privacy.mechanism.name": "dp-sgd"}
     assert steps_of(fedkd.run(settings, changes))[0] == len(calls) > 0
 

@@ -31,7 +31,10 @@ def write(changes=None):
     model = {"epochs": 1, "num_features": 256}
     values = {
         "name": "s",
-        "data": {"source": "data.csv", "transfer": {"from": "train", "max_samples": 40}},
+        "data": {
+            "source": "data.csv",
+            "transfer": {"from": "train", "max_samples": 40, "num_augmented": 0},
+        },
     }
     values |= {"clients": {"count": 2}, "method": [{"name": "cross-entropy"}]}
     values |= {"teacher": dict(model), "student": dict(model), "run": {"baselines": False}}

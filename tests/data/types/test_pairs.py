@@ -43,7 +43,10 @@ def test_keys_depend_on_order_and_boundary():
 
 def test_deployed_clients_read_their_own_columns(tmp_path):
     pairs(200).to_csv(source := tmp_path / "public.csv")
-    data = DATA | {"source": str(source), "transfer": {"from": "train", "max_samples": 100}}
+    data = DATA | {
+        "source": str(source),
+        "transfer": {"from": "train", "max_samples": 100, "num_augmented": 0},
+    }
     scenario = {"name": "pairs", "data": data, "clients": {"count": 2}, "method": [{"name": "kd"}]}
     (tmp_path / "pairs.toml").write_text(tomli_w.dumps(scenario | {"run": {"backend": "remote"}}))
     init_deployment(tmp_path, ["a", "b"], "localhost", 8443, tmp_path / "pairs.toml")
@@ -76,7 +79,7 @@ def test_deployed_clients_read_their_own_columns(tmp_path):
 def test_wrong_columns_are_refused(tmp_path, columns):
     pairs(200).to_csv(source := tmp_path / "pairs.csv")
     data = DATA | {"source": str(source), "input_columns": columns}
-    data["transfer"] = {"from": "train", "max_samples": 50}
+    data["transfer"] = {"from": "train", "max_samples": 50, "num_augmented": 0}
     with raises(DataError, key="data.input_columns"):
         fedkd.plan({"name": "pairs", "data": data, "clients": {"count": 2}})
 

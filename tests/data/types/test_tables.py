@@ -59,7 +59,7 @@ def scenario(tmp_path):
         "data": {
             "source": customers(400),
             "input_type": "table",
-            "transfer": {"from": "train", "max_samples": 80},
+            "transfer": {"from": "train", "max_samples": 80, "num_augmented": 0},
         },
         "clients": {"count": 2},
         "teacher": {"model": "sklearn", "estimator": "DecisionTreeClassifier"},

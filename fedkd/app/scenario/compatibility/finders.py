@@ -6,7 +6,6 @@ from collections.abc import Callable, Iterator
 from typing import Any
 
 from fedkd.aggregation.weights import CONSTANT_SCHEMES
-from fedkd.algorithms.anchored import AnchoredRounds
 from fedkd.app.scenario.compatibility.base import Finder, Settings, Use
 from fedkd.app.scenario.generators import input_type
 from fedkd.app.scenario.sections import ClassificationTables
@@ -230,8 +229,8 @@ def server_data_outside_rounds(settings: Settings) -> Iterator[Use]:
             yield Use(f"server.{key}", written[key])
     yield from keys("server.use_as_teacher", where=lambda teaches: not teaches)(settings)
     algorithm = settings.algorithm
-    if algorithm.validates_student and not isinstance(algorithm, AnchoredRounds):
-        yield from tables("server")(settings)  # A plugin's own loop does not ask the server.
+    if algorithm.validates_student and not algorithm.uses_server_site:
+        yield from tables("server")(settings)
 
 
 def missing_server_source(settings: Settings) -> Iterator[Use]:
