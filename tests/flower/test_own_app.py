@@ -154,7 +154,7 @@ class WordCounts(nn.Linear):
 
 
 def test_module_reads_texts(tmp_path):
-    data = {"source": reviews(9)[["text"]], "labeled": False}
+    data = {"source": reviews(9)[["text"]], "labeled": False, "transfer": {"num_augmented": 0}}
     student = {"model": WordCounts(2, 2), "max_steps": 40, "learning_rate": 0.2}
     scenario = COMMON | {
         "data": data,

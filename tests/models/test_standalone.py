@@ -109,7 +109,7 @@ def test_only_the_last_rounds_student_is_saved_with_its_sentence_encoder(tiny_be
         "data": {
             "source": "generated:moods",
             "max_samples": 120,
-            "transfer": {"from": "train", "max_samples": 40},
+            "transfer": {"from": "train", "max_samples": 40, "num_augmented": 0},
         },
         "clients": {"count": 2, "evaluate_student": True},
         "method": [{"name": "cross-entropy"}],

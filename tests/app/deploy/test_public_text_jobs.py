@@ -20,7 +20,9 @@ POLICY = "allow = ['defaults', 'exact_statistics', 'anchored_rounds', 'validatio
 TEXTS = [text for text, _ in reviews(100, "public")]
 SCENARIO = """
 name = "reviews"
-data = { source = "public.csv", labeled = false, transfer = { max_samples = 60, num_augmented = 0 } }
+data.source = "public.csv"
+data.labeled = false
+data.transfer = { max_samples = 60, num_augmented = 0 }
 labels.keep = ["bad", "good"]
 clients = { count = 1, evaluate_student = false }
 method = [{ name = "cross-entropy" }]

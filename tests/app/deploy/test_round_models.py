@@ -29,7 +29,9 @@ POLICY = "allow = ['predictions', 'unvalidated_rounds']\n"
 TEXTS = [text for text, _ in reviews(100, "public")]
 SCENARIO = """
 name = "reviews"
-data = { source = "public.csv", labeled = false, transfer = { max_samples = 60, num_augmented = 0 } }
+data.source = "public.csv"
+data.labeled = false
+data.transfer = { max_samples = 60, num_augmented = 0 }
 labels.keep = ["bad", "good"]
 privacy.allow = ["predictions", "unvalidated_rounds"]
 algorithm = [{ rounds = 2 }]

@@ -53,7 +53,8 @@ def submit(file: Path, *overrides: str) -> tuple[dict[str, int], int]:
     content = (server / status.runs[0]).with_name("job.json").read_bytes()
     public = Job.from_bytes(content).public[0]
     assert not public.test
-    assert len({*public.transfer.content_keys()}) == sum(status.shared.values())
+    original = public.transfer[: len(public.transfer) - public.num_augmented]
+    assert len({*original.content_keys()}) == sum(status.shared.values())
     fields = json.loads(content)["public"]["0"].values()
     content += b"".join(base64.b64decode(field) for field in fields if isinstance(field, str))
     return status.shared, len(set(re.findall(rb"canary[a-j]{3}", content)))

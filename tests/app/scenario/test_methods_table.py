@@ -39,7 +39,7 @@ def read_cells() -> Iterator[tuple[str, str, str]]:
 
 def check(method: str, origin: str, privacy: dict, **tables) -> None:
     source = "generated:moods"
-    transfer = {"from": origin, "max_samples": 200, "num_augmented": 0}
+    transfer = {"from": origin, "max_samples": 200}
     if method == "topics":
         transfer = {} if origin == "synthetic" else transfer
         source = "generated:topics"

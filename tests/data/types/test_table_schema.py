@@ -79,7 +79,11 @@ def messy(frame):
 
 
 def scenario(tmp_path, private, public, schema=None):
-    data = {"source": private, "transfer": public, "input_type": "table"}
+    data = {
+        "source": private,
+        "transfer": {"source": public, "num_augmented": 0},
+        "input_type": "table",
+    }
     if schema is not None:
         schema.write(tmp_path / "schema.json")
         data["schema"] = str(tmp_path / "schema.json")
