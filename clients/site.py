@@ -22,7 +22,7 @@ from typing import Any
 
 import numpy as np
 
-from fedkd._utils.arrays import Float64Array, Int64Array
+from fedkd._utils.arrays import Float32Array, Float64Array, Int64Array
 from fedkd._utils.disk import is_disk_error
 from fedkd._utils.files import read_json, write_array, write_json
 from fedkd._utils.gradient_steps import UNKNOWN, count_steps, step_counter
@@ -31,6 +31,7 @@ from fedkd._utils.seeds import derive_seed
 from fedkd.algorithms import check_stateless
 from fedkd.data.types import to_inputs
 from fedkd.data.types.base import Inputs
+from fedkd.data.types.embedded import Embedded
 from fedkd.data.types.storage import fingerprint
 from fedkd.errors import DataError, FedkdError, PolicyError, ReleaseError, ScenarioError
 from fedkd.federation.algorithm import Record
@@ -274,6 +275,9 @@ class LocalSite:
         inputs = to_inputs(data.inputs)
         total = np.zeros(release.num_values, np.int64)
         weigh = self._weigh(inputs)
+        embeddings = (
+            self._embed(inputs) if self.step.reads_embeddings else np.empty((len(inputs), 0))
+        )
         empty = inputs[:0]  # Slicing a table takes longer than all else that a record needs.
         failure = None
         # Crafted inputs could cause slow denormal arithmetic for one record, whose presence the
@@ -282,7 +286,8 @@ class LocalSite:
             for row, label in enumerate(data.labels.tolist()):
                 try:
                     own = empty if self.step.num_query_weights else inputs[row : row + 1]
-                    terms = compute(Record(own, label, self.facts, weigh(row)))
+                    embedding = embeddings[row].astype(np.float64)  # a copy, without other rows
+                    terms = compute(Record(own, label, self.facts, weigh(row), embedding))
                     total += release.clip(flatten_arrays(terms, release.shapes))
                 except Exception as error:
                     failure = error
@@ -306,11 +311,17 @@ class LocalSite:
         """Return a function from a record's index to its weights on the queries, if it has any."""
         if not self.step.num_query_weights:
             return lambda _: np.empty(0)
-        sampling = self.client.config.sampling
-        if sampling is None or sampling.encoder is None:
-            return self._query_weights.of(inputs)
-        features = frozen_features(sampling.encoder, inputs[:0], inputs, self.cache_dir)
-        return self._query_weights.of(features)
+        has_embeddings = isinstance(self.queries, Embedded)
+        return self._query_weights.of(self._embed(inputs) if has_embeddings else inputs)
+
+    def _embed(self, inputs: Inputs) -> Float32Array:
+        """Return frozen features, shape (num_samples, dim), of which no row depends on another.
+
+        A deployed client always uses its own teacher's encoder, since a job cannot name one.
+        """
+        config = self.client.config
+        encoder = (config.sampling and config.sampling.encoder) or config.teacher
+        return frozen_features(encoder, inputs[:0], inputs, self.cache_dir)
 
     def _load_inputs(self) -> dict[str, object]:
         slots = self.step.inputs.items()

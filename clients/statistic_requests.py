@@ -202,7 +202,8 @@ def claim_share(client: Client, statistic: str, requested: float) -> float:
     Raises:
         PolicyError: If the request names another share than the job and the run's choice allow.
     """
-    is_for_generator = statistic == client.policy.generator_statistic
+    kind = client.policy.generator
+    is_for_generator = kind is not None and statistic == kind.statistic
     allowed = {1.0, client.schedule.statistics_share} if is_for_generator else {1.0}
     if requested not in allowed:
         message = f"This client gives {statistic!r} a $key of {sorted(allowed)}, not $value."

@@ -216,7 +216,7 @@ def _release_sums(site: LocalSite, sums: Sums, session: SecureAggregationClient 
     encoded = _encoding(site, sums, session)
     query = Query(site.facts.num_classes, ())
     compute = partial(exact_integers, site, encoded, query)
-    budget_share = job_schedule(client.config).budget_share
+    budget_share = job_schedule(client.config).budget_share(site.step)
     term = Term(client, _header(site), encoded, query, budget_share, compute)
     # Plain, unclipped sums get no DP noise, and the site already stores them for retries.
     if not (session or isinstance(sums, ClippedSums)):

@@ -303,7 +303,7 @@ class ClassificationServer:
                 evaluation = evaluate_on_clients(context, student, generator)
         baselines = self.teacher.baselines if self.teacher else {}
         has_test_set = plan.data.has_test_set
-        if plan.sampling and self.queries.generator is not None:
+        if plan.sampling and self.queries.generator is not None and not context.casts_linear_votes:
             inputs = (context.test if has_test_set else context.transfer).inputs
             baselines |= {GENERATOR_BASELINE: self.queries.classify(inputs)}
         evaluate = evaluate_classifiers if has_test_set else evaluate_agreement

@@ -16,6 +16,7 @@ from flwr.serverapp import Grid
 from fedkd._utils.files import read_json
 from fedkd.data.types.storage import fingerprint
 from fedkd.federation.plan import BasePlan, Plan, TopicPlan
+from fedkd.federation.privacy.budget_split import BudgetSplit
 from fedkd.federation.progress import RoundReporter
 from fedkd.federation.releases.drawn_queries import Template
 from fedkd.federation.run_directory import RunDirectory
@@ -63,6 +64,16 @@ class Context(Generic[PlanT_co]):
         test = folder.public_inputs("test") if plan.data.has_test_set else self.transfer.inputs[:0]
         self.test = PublicSet("test", test, run.chunk_size)
         self.dispatcher = RequestDispatcher(grid, folder, run.max_retries, run.timeout)
+
+    @property
+    def casts_linear_votes(self) -> bool:
+        """Whether nearly all of a DP budget has been set aside for votes on text embeddings.
+
+        The generator's classifier then says nothing about the student's quality, nor about what
+        the statistics could achieve alone. It gets neither warnings nor a row in the results.
+        """
+        is_planned = isinstance(self.plan, Plan) and self.plan.has_linear_votes
+        return is_planned and BudgetSplit.read(self.folder.budget_split).num_rounds > 0
 
     @contextmanager
     def in_round(self, index: int, stage: str, *, reveals: str = "") -> Iterator[None]:

@@ -12,11 +12,12 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
 from pathlib import Path
+from typing import Any
 
 import numpy as np
 
 from fedkd._utils.arrays import Float32Array, Float64Array, Int64Array
-from fedkd._utils.files import read_json_or_none, write_array
+from fedkd._utils.files import read_arrays, read_json_or_none, write_array, write_arrays
 from fedkd.aggregation.ensemble import Ensemble, smooth_probs
 from fedkd.aggregation.instance_weights import apply_class_scales
 from fedkd.aggregation.robust import AgreementScores
@@ -28,7 +29,7 @@ from fedkd.pipeline.rounds import RoundsResult, RoundStudent, Selection, Teacher
 from fedkd.pipeline.settings import PipelineSettings
 from fedkd.pipeline.student import (
     default_positive,
-    start_from_prototypes,
+    start_from_head,
 )
 from fedkd.pipeline.targets import add_server_teacher, aggregate, check_views, shrink_small_teachers
 from fedkd.students.parent_student import Parent
@@ -38,6 +39,8 @@ from fedkd.transport.ground_cost import LabelSpace
 
 from .round_collector import RoundCollector
 from .steps.teacher_replies import ClientReplies
+
+HEAD_FILE = "head.npz"  # the linear result of the rounds, which `fedkd redistill` also starts from
 
 
 @dataclass(frozen=True)
@@ -140,6 +143,10 @@ class RoundAggregate:
             raise ReleaseError(message, key="ensemble", value=self.method.key)
         return probs
 
+    def embed(self, samples: Sequence[Any]) -> Float32Array:
+        """Return the frozen features that the generator reads, shape (num_samples, dim)."""
+        return self._collector.queries.embed(samples)
+
     def refit(
         self, index: int, targets: Ensemble, rows: Int64Array | None, start: RoundStudent | None
     ) -> RoundStudent:
@@ -197,7 +204,11 @@ class RoundAggregate:
             asked = []
         collector.follow_up(asked)
 
-        start = kept or inherited or start_from_prototypes(setup, queries)
+        head_file = collector.folder.root / HEAD_FILE
+        if rounds is not None and rounds.head:
+            write_arrays(head_file, rounds.head)
+        head = read_arrays(head_file) if head_file.is_file() else None
+        start = kept or inherited or start_from_head(setup, queries, head)
         positive = self._positive()
         students = trainer.train(methods, targets, spaces, positive=positive, start=start)
         if rounds is not None:

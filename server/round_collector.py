@@ -265,6 +265,7 @@ class RoundCollector:
         transfer, test = self.settings.stores(self.folder)
         plan = self.context.plan
         is_baseline = plan.requests.baselines and plan.data.has_test_set and not plan.has_teachers
+        is_baseline &= not self.context.casts_linear_votes
         for store in [transfer, test] if is_baseline else [transfer]:
             store_aggregate(store, queries.classify(store.public.inputs).astype(np.float32))
         return self.settings.read(self.folder, {AGGREGATE_NAME: queries.num_private or 0}, {})

@@ -413,7 +413,7 @@ class GridFederation:
         return next(reversed(self._history.values()), NO_HISTORY)
 
     def _additive(self, context: RunContext, step: Step) -> AdditiveStep:
-        share = self._schedule.budget_share
+        share = self._schedule.budget_share(step)
         size = sum(max(m.num_samples, m.uncapped_samples) for m in self.members.values())
         return AdditiveStep(
             context, step, self._folder(step), self.facts.num_classes, share, self._is_secure, size

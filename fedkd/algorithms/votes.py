@@ -21,13 +21,18 @@ the sum of the votes does not depend on which client has which record.
 Every round's privacy budget is set aside in advance, and no samples are held out for early
 stopping. The optimizer, :class:`Descent`, shrinks its own steps instead. Start reading at
 :meth:`PrivateVotes.improve`.
+
+Texts with a frozen encoder cast *linear votes* instead, with or without public texts. A record's
+weights are then its centered embedding, so the scores are a linear head on that encoder. See
+:meth:`PrivateVotes.fit_head`.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -47,6 +52,7 @@ from fedkd.algorithms import (
     Values,
     softmax,
 )
+from fedkd.algorithms import _linear_votes as linear
 from fedkd.callbacks import UNANSWERED, RoundMetrics
 from fedkd.errors import Notice
 
@@ -54,6 +60,8 @@ Float64Array = NDArray[np.float64]
 FloatArray = NDArray[np.floating[Any]]
 
 VOTES = "votes"
+DESCRIPTION = "mean_embedding"
+CALIBRATION = "overconfidence"
 NUM_QUERIES = 500
 MAX_WORDS = 2048
 MAX_WORD_VOTES = 2**16  # words × classes, which each record has to clip
@@ -62,10 +70,6 @@ STATISTICS_SHARE = 0.2
 # The L2 norm to which residuals are clipped. Most are far below their maximum of √2, and would
 # drown in noise that is calibrated to that maximum.
 RESIDUAL_NORM = 0.7
-MAX_STEP = 4.0
-NOISE_DAMPING = 1.5
-SIZE_DAMPING = 0.02
-MOMENTUM = 0.9
 FULL_RATE_ROUNDS = 5  # More rounds take smaller steps.
 # Statistics of words also select the vocabulary, to which votes cannot add. This share was chosen
 # on the validation splits of AG News and SNIPS.
@@ -82,12 +86,46 @@ LOG_SCALE_STDDEV = 0.3
 MAX_DEVIATIONS = 4.0
 QUERY_ERROR = 0.3  # relative error of the votes, if queries stand in for the records
 MAX_CALIBRATION_QUERIES = 2000
+# The shares of the budget with linear votes. The statistics only provide a rough start and any
+# synthetic queries, and verify the clients' encoders before most of the budget is spent.
+LINEAR_STATISTICS_SHARE = 0.05
+DESCRIPTION_SHARE = 0.04
+CALIBRATION_SHARE = 0.02
+LINEAR_VOTES_SHARE = 1 - LINEAR_STATISTICS_SHARE - DESCRIPTION_SHARE - CALIBRATION_SHARE
+LINEAR_RESIDUAL_NORM = 0.3
 _START_RIDGE = 0.1
 _MIN_PROBABILITY = 1e-6
 _REVEALS = (
     "the sum of each record's clipped residual on the queries, which is a noisy gradient and not a "
     "teacher's probabilities"
 )
+
+
+class StepSizes(NamedTuple):
+    """The hyperparameters of :class:`Descent`. The defaults are for votes on queries.
+
+    Attributes:
+        max_step: The largest spectral norm of a step, before momentum.
+        noise_damping: The damping per unit of the noise that all rounds add up to.
+        size_damping: The damping per record of a class.
+        momentum: The factor of Nesterov momentum.
+    """
+
+    max_step: float = 4.0
+    noise_damping: float = 1.5
+    size_damping: float = 0.02
+    momentum: float = 0.9
+
+
+LINEAR_STEP_SIZES = StepSizes(max_step=16.0, noise_damping=1.1, size_damping=0.015, momentum=0.5)
+
+
+class _NoisySum(NamedTuple):
+    """A step's summed arrays, the standard deviation of their noise, and its clients' size."""
+
+    arrays: Values
+    stddev: float
+    num_samples: int
 
 
 def vote(record: Record, model: Values) -> Values:
@@ -99,10 +137,27 @@ def vote(record: Record, model: Values) -> Values:
         record: One private sample, with its label and its weights on the queries.
         model: The server's current "scores", shape (num_queries, num_classes).
     """
-    weights = record.query_weights
+    return _spread_residual(record.query_weights, record.label, model, RESIDUAL_NORM)
+
+
+def linear_vote(record: Record, model: Values, projection: Values) -> Values:
+    """Client step: return a text's votes on its embedding, shape (513, num_classes), of norm ≤ 1.
+
+    Args:
+        record: One private sample, with its label and its embedding.
+        model: The server's current "scores", shape (513, num_classes).
+        projection: The server's "center" and "matrix" for the embeddings.
+    """
+    features = linear.vote_features(linear.rescale(record.embedding), projection)
+    weights = np.append(features, np.zeros(1 + linear.DIM - len(features)))
+    return _spread_residual(weights, record.label, model, LINEAR_RESIDUAL_NORM)
+
+
+def _spread_residual(weights: Float64Array, label: int, model: Values, norm: float) -> Values:
+    """Multiply a record's weights by its residual, clipped to ``norm`` and in units of that."""
     residual = -softmax(weights @ model["scores"])
-    residual[record.label] += 1
-    residual /= max(math.sqrt(residual @ residual), RESIDUAL_NORM)
+    residual[label] += 1
+    residual /= max(math.sqrt(residual @ residual), norm)
     return {VOTES: weights[:, None] * residual}
 
 
@@ -130,25 +185,25 @@ def bounded_sum(votes: Float64Array, sizes: Sequence[int]) -> Float64Array:
     outweighing the others with arbitrarily large votes.
 
     Args:
-        votes: Each client's votes, shape (num_clients, rank, num_classes).
+        votes: Each client's votes, shape (num_clients, ...).
         sizes: Each client's number of samples.
 
     Example:
         >>> bounded_sum(np.array([[[1.0]], [[2.0]], [[-50.0]]]), [10, 20, 10])
         array([[2.]])
     """
-    norms = np.linalg.norm(votes, axis=(1, 2)) / np.maximum(sizes, 1)
+    norms = np.linalg.norm(votes.reshape(len(votes), -1), axis=1) / np.maximum(sizes, 1)
     limit = np.quantile(norms, 0.5, method="lower")
     factors = np.divide(limit, norms, out=np.ones_like(norms), where=norms > limit)
     return np.tensordot(factors, votes, axes=1)
 
 
 class PrivateVotes(BoundedRounds):
-    """Each record votes a noisy gradient on the queries. The default under DP without public data.
+    """Records vote noisy gradients. The DP default for text encoders, and without public data.
 
     Example:
         >>> schedule = PrivateVotes(rounds=4).checked_schedule(Facts(3, 8000))
-        >>> len(schedule), schedule.budget_share
+        >>> len(schedule), schedule.budget_share(schedule.step("votes", 1))
         (4, 0.2)
     """
 
@@ -160,6 +215,9 @@ class PrivateVotes(BoundedRounds):
 
     def schedule(self, facts: Facts) -> Iterator[Step]:
         """Ask for the votes on the current scores, once per round."""
+        if facts.has_linear_votes:
+            yield from self._linear_schedule(facts.num_classes)
+            return
         size = self._size(facts)
         shape = (size, facts.num_classes)
         for index in range(1, self.rounds + 1):
@@ -176,10 +234,57 @@ class PrivateVotes(BoundedRounds):
                 consent=(VOTES,),
             )
 
+    def _linear_schedule(self, num_classes: int) -> Iterator[Step]:
+        """Ask for the embeddings' mean, for the votes on them, and for the model's confidence."""
+        dim = linear.DIM
+        step = partial(
+            Step,
+            required=False,
+            reads_embeddings=True,
+            statistics_share=LINEAR_STATISTICS_SHARE,
+            consent=(VOTES, "noisy_statistics"),
+        )
+        description = {"embedding": (dim,), "classes": (num_classes,), "count": (1,)}
+        yield step(
+            DESCRIPTION,
+            1,
+            linear.describe,
+            ClippedSums(description, max_norm=linear.DESCRIPTION_NORM),
+            reveals="the noisy mean of the texts' embeddings, and the noisy class sizes",
+            budget_weight=DESCRIPTION_SHARE,
+        )
+        projection = Input("projection", 1, {"center": (dim,), "matrix": (dim, dim)}, at_most=True)
+        shape = (1 + dim, num_classes)
+        for index in range(1, self.rounds + 1):
+            yield step(
+                VOTES,
+                index,
+                linear_vote,
+                ClippedSums({VOTES: shape}, max_norm=1, content="gradients"),
+                reveals=_REVEALS.replace("on the queries", "times its embedding"),
+                inputs={
+                    "model": Input("model", index, {"scores": shape}),
+                    "projection": projection,
+                },
+                budget_weight=LINEAR_VOTES_SHARE / self.rounds,
+            )
+        head = {"weight": (num_classes, dim), "bias": (num_classes,)}
+        yield step(
+            CALIBRATION,
+            self.rounds,
+            linear.overconfidence,
+            ClippedSums({"gaps": linear.SCALES.shape}, max_norm=math.sqrt(len(linear.SCALES))),
+            reveals="the noisy gap between the model's confidence and its accuracy on the training "
+            "samples, which sets its temperature",
+            inputs={"head": Input("head", self.rounds, head, at_most=True)},
+            budget_weight=CALIBRATION_SHARE,
+        )
+
     def run(self, federation: Federation) -> None:
         """Distill once, from the soft labels that the votes lead to."""
         students = federation.students
-        students.distill(self.improve(federation, students.aggregate()))
+        improve = self.fit_head if federation.facts.has_linear_votes else self.improve
+        students.distill(improve(federation, students.aggregate()))
 
     def improve(self, federation: Federation, first: Aggregate) -> RoundsResult:
         """Start from the generator's classifier, follow the votes, and label the transfer set.
@@ -203,35 +308,138 @@ class PrivateVotes(BoundedRounds):
         probs = classifier.read(0, slice(0, len(features)))
         weight = math.sqrt(_statistics_share(federation.facts))
         start = _fit_classifier(features, probs, log_prior, weight)
-        num_rounds = self.rounds
-        descent = Descent(start, features[:MAX_CALIBRATION_QUERIES], log_prior, num_rounds)
-        for index in range(1, num_rounds + 1):
+        descent = Descent(start, features[:MAX_CALIBRATION_QUERIES], log_prior, self.rounds)
+        for votes in self._vote_rounds(federation, descent, basis):
+            descent.step(votes.arrays[VOTES], votes.stddev, votes.num_samples)
+        logits = features @ descent.coefficients
+        return RoundsResult((), 0, softmax(logits + clipping_bias(logits)).astype(np.float32))
+
+    def fit_head(self, federation: Federation, first: Aggregate) -> RoundsResult:
+        """Fit a linear head on a frozen text encoder to the votes, and label the transfer set.
+
+        :mod:`fedkd.algorithms._linear_votes` explains the stages. A student that is such a head
+        starts from this one, and any other student learns from its soft labels.
+
+        Args:
+            federation: The server's access to the clients.
+            first: The aggregate that holds the generator's classifier.
+        """
+        embeddings = first.embed(federation.queries)
+        queries = linear.rescale(embeddings)
+        probs = first.starts["none"].read(0, slice(0, len(queries)))
+        description = self._sum(federation, DESCRIPTION, 1)
+        if description is None:
+            self._interrupt(federation, 1)
+            return RoundsResult((), 0, probs.astype(np.float32))
+        space = linear.EmbeddingSpace.estimate(
+            description.arrays,
+            queries[_public_rows(federation)],
+            stddev=description.stddev,
+            share=DESCRIPTION_SHARE,
+            num_samples=description.num_samples,
+        )
+        federation.send("projection", 1, federation.once("projection", space.projection.copy))
+        features = linear.vote_features(queries, space.projection)
+        descent = self._start_linear(features, probs, space.prior, description)
+        basis = np.eye(1 + linear.DIM, features.shape[1])
+        names = linear.rescale(first.embed([name.replace("_", " ") for name in first.space.names]))
+        for index, votes in enumerate(self._vote_rounds(federation, descent, basis)):
+            descent.step(votes.arrays[VOTES], votes.stddev, votes.num_samples)
+            if index == 0:
+                mean_votes = votes.arrays[VOTES][1:] / votes.num_samples
+                descent.coefficients[1:] += space.from_names(names, mean_votes)
+        if len(space.public):
+            descent.coefficients[1:] += space.from_public(descent.coefficients)
+
+        head = space.head(descent.coefficients)
+        federation.send("head", self.rounds, federation.once("head", head.copy))
+        gaps = self._sum(federation, CALIBRATION, self.rounds)
+        scale = linear.calibrated_scale(gaps.arrays["gaps"]) if gaps else 1.0
+        weight = scale * head["weight"] @ linear.rescale(np.eye(embeddings.shape[1])).T
+        bias = scale * head["bias"]
+        soft_labels = softmax(embeddings @ weight.T + bias).astype(np.float32)
+        return RoundsResult((), 0, soft_labels, head={"weight": weight, "bias": bias})
+
+    def _start_linear(
+        self, features: Float64Array, probs: FloatArray, prior: Float64Array, description: _NoisySum
+    ) -> Descent:
+        """Take a free first step, in which the queries vote with the generator's soft labels.
+
+        Args:
+            features: The queries' features, shape (num_queries, rank).
+            probs: Their soft labels, shape (num_queries, num_classes).
+            prior: The class frequencies, shape (num_classes,).
+            description: The clients' first sum, from whose noise that of their votes follows.
+        """
+        start = np.zeros((features.shape[1], len(prior)))
+        start[0] = np.log(prior) / linear.BIAS
+        descent = Descent(start, features[:0], np.log(prior), self.rounds + 1, LINEAR_STEP_SIZES)
+        size = description.num_samples
+        # A handful of queries must not vote with the weight of all records.
+        votes = size * features.T @ (probs - probs.mean(axis=0)) / max(len(probs), NUM_QUERIES)
+        factor = math.sqrt(self.rounds * DESCRIPTION_SHARE / LINEAR_VOTES_SHARE)
+        descent.step(votes, factor * description.stddev / linear.DESCRIPTION_NORM, size)
+        return descent
+
+    def _vote_rounds(
+        self, federation: Federation, descent: Descent, basis: Float64Array
+    ) -> Iterator[_NoisySum]:
+        """Yield each round's votes on the descent's current model, shape (rank, num_classes)."""
+        for index in range(1, self.rounds + 1):
             # Store the scores with `once`, because a client refuses a second value for a round. A
             # run that resumes on another machine could compute slightly different numbers.
             model = {"scores": basis @ descent.coefficients}
             federation.send("model", index, federation.once(f"model {index}", model.copy))
-            total = federation.sum(VOTES, index)
-            if not total:
-                federation.report(RoundMetrics(index, num_rounds, kept=False, note=UNANSWERED))
-                text = f"Too few clients voted, so only {index - 1} of {num_rounds} rounds count."
-                federation.report(Notice(text, code="rounds_interrupted", num_rounds=index - 1))
-                break
-            sizes = {name: federation.members[name].num_samples for name in total.clients}
-            if self.bounded:
-                own = {part.clients[0]: basis.T @ part.arrays[VOTES] for part in total.parts}
-                votes = bounded_sum(np.stack(list(own.values())), [sizes[name] for name in own])
-            else:
-                votes = basis.T @ total[VOTES]
-            descent.step(votes, total.stddev, sum(sizes.values()))
-            federation.report(RoundMetrics(index, num_rounds, note="noisy votes"))
-        logits = features @ descent.coefficients
-        return RoundsResult((), 0, softmax(logits + clipping_bias(logits)).astype(np.float32))
+            votes = self._sum(federation, VOTES, index, partial(np.matmul, basis.T))
+            if votes is None:
+                self._interrupt(federation, index)
+                return
+            yield votes
+            federation.report(RoundMetrics(index, self.rounds, note="noisy votes"))
+
+    def _sum(
+        self,
+        federation: Federation,
+        name: str,
+        index: int,
+        project: Callable[[Float64Array], Float64Array] = np.asarray,
+    ) -> _NoisySum | None:
+        """Take a step, and return its sum, or None if too few clients reply.
+
+        Args:
+            federation: The server's access to the clients.
+            name: The step.
+            index: Its round.
+            project: A linear map for each array, which precedes any bound on a client's influence.
+        """
+        total = federation.sum(name, index)
+        if not total:
+            return None
+        sizes = [federation.members[client].num_samples for client in total.clients]
+        arrays = {key: project(array) for key, array in total.arrays.items()}
+        if self.bounded:
+            for key in arrays:
+                own = np.stack([project(part.arrays[key]) for part in total.parts])
+                arrays[key] = bounded_sum(own, sizes)
+        return _NoisySum(arrays, total.stddev, sum(sizes))
+
+    def _interrupt(self, federation: Federation, index: int) -> None:
+        federation.report(RoundMetrics(index, self.rounds, kept=False, note=UNANSWERED))
+        text = f"Too few clients voted, so only {index - 1} of {self.rounds} rounds count."
+        federation.report(Notice(text, code="rounds_interrupted", num_rounds=index - 1))
 
     def _size(self, facts: Facts) -> int:
         """Return the number of queries, or of words, that records vote on."""
         if facts.queries_are_words:
             return max(NUM_QUERIES, min(MAX_WORDS, MAX_WORD_VOTES // facts.num_classes))
         return min(NUM_QUERIES, facts.num_queries)
+
+
+def _public_rows(federation: Federation) -> slice:
+    """Select evenly spaced real texts among the queries, and none if those are synthetic."""
+    queries = federation.queries
+    count = len(queries) - federation.facts.num_augmented if queries.name == "text" else 0
+    return slice(0, count, math.ceil(count / linear.MAX_PUBLIC) or 1)
 
 
 def _statistics_share(facts: Facts) -> float:
@@ -269,22 +477,25 @@ class _Votes(NamedTuple):
 class Descent:
     """Full-matrix AdaGrad over the features (Duchi et al., 2011), with Nesterov momentum.
 
-    A step is (λ² + Σ G Gᵀ / ``MAX_STEP``²)^(−1/2) G, summed over all rounds' votes G so far, so
+    A step is (λ² + Σ G Gᵀ / ``max_step``²)^(−1/2) G, summed over all rounds' votes G so far, so
     directions that oscillate or are noisy damp themselves. A few such steps rank samples well, but
     miss their confidence and the rates of rare classes, so later ones are calibrated.
 
     Attributes:
         coefficients: The current model, shape (rank, num_classes).
         features: The queries' features, shape (num_queries, rank). The first column is nearly
-            constant, so the first row of ``coefficients`` acts as the intercepts.
+            constant, so the first row of ``coefficients`` acts as the intercepts. Without
+            any queries, the steps are not calibrated.
         log_prior: The logarithms of the class frequencies, shape (num_classes,).
         num_rounds: The planned number of steps.
+        sizes: The hyperparameters.
     """
 
     coefficients: Float64Array
     features: Float64Array
     log_prior: Float64Array
     num_rounds: int
+    sizes: StepSizes = field(default_factory=StepSizes)
     _velocity: Float64Array = field(default_factory=lambda: np.zeros(1))
     _history: list[_Votes] = field(default_factory=list)
 
@@ -298,18 +509,21 @@ class Descent:
         """
         gradient = votes - votes.mean(axis=1, keepdims=True)  # A residual sums to zero.
         self._history.append(_Votes(self.coefficients, gradient, stddev, num_samples))
-        damping = NOISE_DAMPING * stddev * math.sqrt(self.num_rounds)
-        damping += SIZE_DAMPING * num_samples / max(votes.shape[1] - 1, 1)
+        damping = self.sizes.noise_damping * stddev * math.sqrt(self.num_rounds)
+        damping += self.sizes.size_damping * num_samples / max(votes.shape[1] - 1, 1)
         gradients = np.hstack([earlier.gradient for earlier in self._history])
         directions, values, _ = np.linalg.svd(gradients, full_matrices=False)
-        step = directions / np.hypot(damping, values / MAX_STEP) @ (directions.T @ gradient)
-        self._velocity = MOMENTUM * self._velocity + step
+        step = (
+            directions / np.hypot(damping, values / self.sizes.max_step) @ (directions.T @ gradient)
+        )
+        self._velocity = self.sizes.momentum * self._velocity + step
         # The intercepts get no momentum, with which they would overshoot.
         self._velocity[0] = 0
         # A long run takes smaller steps, because many full steps would overfit.
         rate = min(1.0, math.sqrt(FULL_RATE_ROUNDS / self.num_rounds))
-        self.coefficients = self.coefficients + rate * (step + MOMENTUM * self._velocity)
-        if len(self._history) >= min(FIRST_CALIBRATED_ROUND, self.num_rounds):
+        self.coefficients = self.coefficients + rate * (step + self.sizes.momentum * self._velocity)
+        is_late = len(self._history) >= min(FIRST_CALIBRATED_ROUND, self.num_rounds)
+        if is_late and len(self.features):
             self.coefficients = self._calibrated()
 
     def _calibrated(self) -> Float64Array:

@@ -119,12 +119,15 @@ class Record:
         facts: The job's public sizes and schema.
         query_weights: Its similarities to the queries, of norm at most 1 and shape
             (``num_query_weights``,). See :mod:`fedkd.generators.query_weights`.
+        embedding: If the step ``reads_embeddings``, the layer-normalized output of the job's frozen
+            encoder for this sample, shape (dim,).
     """
 
     inputs: Inputs
     label: int
     facts: Facts
     query_weights: Float64Array = field(default_factory=lambda: np.empty(0))
+    embedding: Float64Array = field(default_factory=lambda: np.empty(0))
 
 
 class Site(Protocol):

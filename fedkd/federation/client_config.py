@@ -111,6 +111,7 @@ class Facts:
         queries_are_words: Whether a record's ``query_weights`` are on the words of a vocabulary.
         secure_aggregation: Whether releases are masked, so that the server only sees their sum.
         skips_validation: Whether the job allows rounds, but not the release of held-out losses.
+        has_linear_votes: Whether private votes are cast on a frozen text encoder's embeddings.
     """
 
     num_classes: int
@@ -125,6 +126,7 @@ class Facts:
     queries_are_words: bool = False
     secure_aggregation: bool = False
     skips_validation: bool = False
+    has_linear_votes: bool = False
 
     @classmethod
     def of(cls, class_names: Sequence[str], inputs: object, num_queries: int) -> Self:

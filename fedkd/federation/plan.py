@@ -227,6 +227,7 @@ class Plan(BasePlan):
         unread_steps: For each method's key, the steps that only other methods ask for.
         teacher_requests: What the methods need of the runtime's teachers, if there are any.
         queries_are_words: Whether private samples vote on single words instead of whole queries.
+        has_linear_votes: Whether they vote on the embeddings of a frozen text encoder instead.
         requires_rounds: Whether the scenario asks for rounds under DP, whatever their noise.
         compares_sites: Whether a simulation trains each site's own model, to show what it gains.
         num_folds: The number of folds, if their validation replaces that of the run.
@@ -248,6 +249,7 @@ class Plan(BasePlan):
     release: ReleaseConfig
     teacher_requests: TeacherRequests | None
     queries_are_words: bool
+    has_linear_votes: bool
     requires_rounds: bool
     compares_sites: bool
     num_folds: int | None
@@ -278,13 +280,15 @@ class Plan(BasePlan):
             num_folds=self.num_folds,
             has_test_set=self.data.has_test_scores,
             queries_are_words=self.queries_are_words,
+            has_linear_votes=self.has_linear_votes,
             skips_validation=self.skips_validation,
         )
 
     @property
     def revision(self) -> int:
-        """1 if the server's data take part in the rounds, which fedkd 0.7.0 ruled out."""
-        return int(self.has_server_site)
+        """1 for what fedkd 0.7.0 lacked: server data in rounds, linear votes, a chosen encoder."""
+        has_chosen_teacher = any(choice.key == "teacher.model" for choice in self.choices)
+        return int(self.has_server_site or self.has_linear_votes or has_chosen_teacher)
 
     @property
     def has_server_site(self) -> bool:

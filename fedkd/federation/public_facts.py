@@ -82,6 +82,7 @@ def choose_split(
 
     Sharing the budget makes the statistics noisier. Unless the scenario asks for rounds, they
     therefore run only if the mean class size is at least ``MIN_SNR`` times the noise in the sum.
+    Linear votes always run, since they need no good queries and gain most under heavy noise.
 
     Args:
         plan: A plan that ``shares_budget``.
@@ -102,6 +103,11 @@ def choose_split(
         )
     if declining:
         return BudgetSplit(reason=f"{format_truncated(sorted(declining))} decline the rounds")
+    schedule = plan.schedule([str(label) for label in range(num_classes)], ())
+    num_rounds = len({step.round for step in schedule})
+    if plan.has_linear_votes:
+        reason = "votes on a text encoder's embeddings do not depend on precise statistics"
+        return BudgetSplit(num_rounds, reason, None, schedule.statistics_share)
     # The clients report the noise multiplier, so guard against dividing by a false 0.
     noise = max(noise_multiplier, _MIN_NOISE)
     snr = sum(sizes) / num_classes / take_census(plan.privacy, sizes, noise).noise_multiplier
@@ -110,8 +116,6 @@ def choose_split(
         reason = "the scenario asks for rounds"
     elif snr < MIN_SNR:
         return BudgetSplit(0, f"{reason}. `privacy.statistics_only = false` runs them anyway", snr)
-    schedule = plan.schedule([str(label) for label in range(num_classes)], ())
-    num_rounds = len({step.round for step in schedule})
     return BudgetSplit(num_rounds, reason, snr, schedule.statistics_share)
 
 

@@ -165,8 +165,10 @@ class Step:
         trains: Whether it trains a model, for estimates of cost and for Ray's resources.
         epochs: The number of epochs that the step trains for, if the job's settings choose it.
         num_query_weights: The size of ``record.query_weights``, if it reads them.
+        reads_embeddings: Whether it reads ``record.embedding``.
+        budget_weight: The steps with ``ClippedSums`` divide their DP budget in proportion to this.
         statistics_share: Set this below 1 to share one DP budget with the statistics behind the
-            synthetic transfer set. The statistics keep this fraction, and the noisy steps divide
+            generator's classifier. The statistics keep this fraction, and the noisy steps divide
             the rest. See ``Algorithm.student_source``.
         consent: Entries that it needs in a policy's ``allow`` list. A plugin's step always needs
             "ALGORITHM.STEP" as well, such as "fd.class_means".
@@ -201,6 +203,8 @@ class Step:
     trains: bool = False
     epochs: int = 0
     num_query_weights: int = 0
+    reads_embeddings: bool = False
+    budget_weight: float = 1.0
     statistics_share: float = 1.0
     consent: tuple[str, ...] = ()
     supports: Callable[[ModelSpec], bool] | None = None
@@ -487,15 +491,18 @@ class Schedule:
         """The fraction of their DP budget that a generator's statistics keep if the steps run."""
         return min((step.statistics_share for step in self), default=1.0)
 
-    @cached_property
-    def budget_share(self) -> float:
-        """The fraction of the DP budget that each step with ``ClippedSums`` spends.
+    def budget_share(self, step: Step) -> float:
+        """Return the fraction of the DP budget that a step with ``ClippedSums`` spends.
 
-        These steps divide equally what the statistics leave. Gaussian releases compose by adding 1
-        / σ², so a step with the share s has the noise σ / √s.
+        These steps divide what the statistics leave, in proportion to their ``budget_weight``.
+        Gaussian releases compose by adding 1 / σ², so a step with the share s has the noise σ / √s.
         """
         available = 1 - self.statistics_share if self.statistics_share < 1 else 1
-        return available / max(1, sum(isinstance(step.release, ClippedSums) for step in self))
+        return available * step.budget_weight / max(step.budget_weight, self._total_weight)
+
+    @cached_property
+    def _total_weight(self) -> float:
+        return sum(step.budget_weight for step in self if isinstance(step.release, ClippedSums))
 
     def step(self, name: str, index: int) -> Step:
         """Return the step of a round, or raise ``ReleaseError`` if it is not scheduled."""
@@ -583,6 +590,8 @@ class Schedule:
         is_ledger_kind = step is first and not isinstance(release, _DECLARED_KINDS)
         if is_ledger_kind and (step.name in RESERVED_NAMES or STATISTICS.find(step.name)):
             yield "needs another name, since ledgers use this one for a release of the runtime"
+        if not 0 < step.budget_weight < math.inf:
+            yield "needs a positive, finite `budget_weight`"
         if step.compute is None:
             yield "has no function"
         if not all(0 <= index < MAX_STEPS for index in (step.round, *(s.round for s in slots))):

@@ -159,6 +159,12 @@ class Aggregate(Protocol):
     def soft_labels(self) -> Float32Array:
         """Combine the teachers as the method does, shape (num_queries, num_classes)."""
 
+    def embed(self, samples: Sequence[Any]) -> Float32Array:
+        """Return the frozen features of ``samples``, shape (num_samples, dim).
+
+        They come from the model whose features the clients' statistics describe, if there is one.
+        """
+
     def refit(
         self, index: int, targets: Ensemble, rows: Int64Array | None, start: RoundStudent | None
     ) -> RoundStudent:

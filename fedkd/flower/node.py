@@ -170,7 +170,7 @@ class NodeDirectory:
             if scenario.topics.words_column:
                 data["input_columns"] = [scenario.topics.words_column]
         else:
-            default = scenario.teacher.for_client(index, node.name)
+            default = scenario.plan.teacher.for_client(index, node.name)
             teacher = teacher or filter_settings(default.model_dump(exclude_none=True))
             if is_pretrained(teacher.setdefault("model", default.model)):
                 teacher.setdefault("num_train_samples", node.num_samples)

@@ -6,6 +6,8 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
+import numpy as np
+
 from fedkd._utils.arrays import AnyArray, Float64Array
 from fedkd.data.samples import format_truncated
 from fedkd.data.types.table import TableRows
@@ -35,9 +37,13 @@ class Queries:
     def classify(self, samples: Any) -> Float64Array:
         """Return the generator's probabilities for any samples, (num_samples, num_classes)."""
         assert self.generator is not None, "there are no statistics"
-        if self.generator.kind.reads_features and self.featurize is not None:
-            samples = self.featurize(samples)
+        if self.generator.kind.reads_features:
+            samples = self.embed(samples)
         return self.generator.predict_proba(samples)
+
+    def embed(self, samples: Any) -> AnyArray:
+        """Return the frozen features that the generator reads, shape (num_samples, dim)."""
+        return np.asarray(self.featurize(samples) if self.featurize else samples)
 
 
 def check_scattered_classes(

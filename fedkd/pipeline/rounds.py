@@ -76,11 +76,14 @@ class RoundsResult:
         best: Index of the kept student.
         soft_labels: The targets of the final student, which continues from the kept one, shape
             (num_queries, num_classes).
+        head: If the soft labels are those of a linear layer on ``Aggregate.embed``, its "weight",
+            shape (num_classes, dim), and its "bias". A student of that form starts from them.
     """
 
     history: tuple[Round, ...]
     best: int
     soft_labels: Float32Array
+    head: Mapping[str, Float64Array] | None = None
 
     @property
     def only_calibrates(self) -> bool:

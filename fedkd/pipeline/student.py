@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from contextlib import suppress
 from copy import deepcopy
 from dataclasses import dataclass, replace
@@ -9,7 +10,7 @@ from dataclasses import dataclass, replace
 import numpy as np
 import torch
 
-from fedkd._utils.arrays import Float64Array, Int64Array
+from fedkd._utils.arrays import AnyArray, Float64Array, Int64Array, softmax
 from fedkd._utils.seeds import derive_seed, make_rng
 from fedkd.aggregation.anchored_targets import DEFAULT_TEMPERATURE
 from fedkd.aggregation.ensemble import Ensemble
@@ -116,20 +117,29 @@ def default_positive(predictions: Ensemble, samples: StudentSamples) -> int:
     return positive_class(population.prior.frequencies)
 
 
-def start_from_prototypes(setup: StudentSetup, queries: Queries) -> Classifier | None:
-    """Return a student that equals the class prototypes, if it is linear on the same features."""
-    generator = queries.generator
-    if not isinstance(generator, ClassPrototypes) or setup.init_from is not None:
+def start_from_head(
+    setup: StudentSetup, queries: Queries, head: Mapping[str, AnyArray] | None = None
+) -> Classifier | None:
+    """Return a student that equals a linear classifier, if it is linear on the same features.
+
+    Args:
+        setup: The student's model and data.
+        queries: The samples, and the generator whose frozen features the classifier reads.
+        head: The classifier's "weight", shape (num_classes, dim), and "bias", (num_classes,). By
+            default, they are those of any class prototypes.
+    """
+    if head is None and isinstance(queries.generator, ClassPrototypes):
+        head = queries.generator.parameters
+    if head is None or setup.init_from is not None:
         return None
-    head = {name: torch.from_numpy(generator.parameters[name]) for name in ("weight", "bias")}
     student = setup.build()
     layer = output_layer(student.module)
     if layer is None or layer.bias is None or layer.in_features != head["weight"].shape[1]:
         return None
-    layer.load_state_dict(head)
+    layer.load_state_dict({name: torch.tensor(head[name]) for name in ("weight", "bias")})
     samples = queries.samples[:NUM_COMPARED_SAMPLES]
-    is_same = np.allclose(predict_proba(student, samples), queries.classify(samples), atol=1e-3)
-    return student if is_same else None
+    expected = softmax(queries.embed(samples) @ head["weight"].T + head["bias"])
+    return student if np.allclose(predict_proba(student, samples), expected, atol=1e-3) else None
 
 
 def continues_rounds(method: Method) -> bool:

@@ -83,7 +83,7 @@ class StatisticStore:
         rows = [ALL_ROWS, GENERATOR_BASELINE]
         with log_steps(self.context.folder.root, "server", "fit generator", rows):
             generator = self._fit_generator(kind, total)
-        notices = generator.warnings()
+        notices = [] if context.casts_linear_votes else generator.warnings()
         if kind.has_sampler and not total["_stddev"]:
             num_clients = len(total["_clients"])
             notices += check_scattered_classes(generator, context.manifest.class_names, num_clients)
@@ -202,7 +202,8 @@ class StatisticStore:
 
     def _budget_share(self, name: str) -> float:
         """Return the budget fraction that a statistic keeps. Rounds may share the generator's."""
-        if name != self.context.plan.privacy.generator_statistic:
+        kind = self.context.plan.generator
+        if kind is None or name != kind.statistic:
             return 1.0
         return divide_budget(self.context, self._sizes).statistics_share
 

@@ -160,7 +160,9 @@ def fit(
         # The inferred models' settings do not apply to the user's.
         if student is not None:
             inferred.settings.pop("student", None)
-        if "factory" in subtable(changes, "student") or teachers is not None:
+        # The plan may replace the default teacher, but not one that seems to be the user's choice.
+        is_default = inferred.settings.get("teacher") == {"model": "bow"}
+        if "factory" in subtable(changes, "student") or teachers is not None or is_default:
             inferred.settings.pop("teacher", None)
         _suit_algorithm(inferred.settings, changes)
         writer.columns = [*inferred.columns, *(v for k, v in data.items() if k.endswith("_column"))]

@@ -82,7 +82,7 @@ def imitate_client(folder: Path, scenario: AnyScenario, run: RunDirectory, index
         data.pop("test", None)  # No step of a topic job reads it.
     else:
         data["class_names"] = read_json(run.manifest)["class_names"]
-        model = scenario.teacher.for_client(index, settings.name)
+        model = scenario.plan.teacher.for_client(index, settings.name)
         if is_pretrained(model.model):
             data.pop("num_samples", None)  # The teacher was not trained on these samples.
         values["teacher"] = filter_settings(model.model_dump(exclude_none=True))

@@ -232,7 +232,7 @@ def _client_settings(
 def _proposed_teacher(scenario: Scenario, name: str, overrides: Sequence[str]) -> Table:
     if {"teacher", "teacher.model"} & _keys(overrides):
         return {}
-    teacher = scenario.teacher.for_client(-1, name)
+    teacher = scenario.plan.teacher.for_client(-1, name)
     if teacher.model not in _PROPOSABLE_TEACHERS:
         raise PolicyError(
             "The job proposes $value as $key, which names code, files or a server.",

@@ -264,7 +264,12 @@ def _check_request(
         if values[0] != values[1] and not (_SERVER_SIDE.match(key) or isinstance(values[0], dict)):
             message = "$key cannot be changed, because the stored releases depend on it."
             raise ScenarioError(message, key=key, value=values[0], hint=hint)
-    if (new.plan.privacy, new.plan.sampling) != (old.plan.privacy, old.plan.sampling):
+    teachers = [s.plan.teacher.settings for s in (old, new) if isinstance(s, Scenario)]
+    has_other_teacher = teachers[:1] != teachers[1:]  # The plan can derive it from the student.
+    if has_other_teacher or (new.plan.privacy, new.plan.sampling) != (
+        old.plan.privacy,
+        old.plan.sampling,
+    ):
         message = "These changes would need other statistics or another privacy mechanism."
         raise ScenarioError(message, key="student", hint=hint)
     for name in excluded:

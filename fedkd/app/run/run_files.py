@@ -109,7 +109,7 @@ def write_federation(
     """
     names = [client.name for client in federation.clients]
     # A topic scenario leaves these settings at their defaults.
-    teachers = scenario.teacher if isinstance(scenario, Scenario) else TeacherSpec()
+    teachers = scenario.plan.teacher if isinstance(scenario, Scenario) else TeacherSpec()
     labels = scenario.labels if isinstance(scenario, Scenario) else LabelsConfig()
     attacks = attacks_by_client(scenario.adversary, names) if isinstance(scenario, Scenario) else {}
     people = count_people(scenario, federation) if isinstance(scenario, Scenario) else {}

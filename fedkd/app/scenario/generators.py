@@ -6,11 +6,12 @@ from dataclasses import fields
 from pathlib import PurePath
 from typing import Any
 
+from fedkd.app.scenario.sections import BaseScenario, ClassificationTables
 from fedkd.data.config import DataConfig
 from fedkd.errors import ScenarioError
 from fedkd.federation.privacy.config import PrivacyConfig, get_mechanism
 from fedkd.federation.privacy.mechanisms.base import SharesBudget
-from fedkd.generators import GENERATORS, GeneratorKind
+from fedkd.generators import GENERATORS, EmbeddingKind, GeneratorKind
 from fedkd.models.spec import ModelSpec, TeacherSpec
 
 _ENCODER_KEYS = ("model", "name", "max_length", "image_size", "dtype")
@@ -39,6 +40,22 @@ def shares_encoder(teacher: ModelSpec, student: ModelSpec) -> bool:
         return None if encoder is None else encoder.settings | {"name": name, "dtype": None}
 
     return identity(student) is not None and identity(teacher) == identity(student)
+
+
+def sums_text_embeddings(tables: BaseScenario) -> bool:
+    """Return whether clients release noisy sums of a frozen text encoder's embeddings.
+
+    Records can then cast linear votes on those. The encoder is the teacher's if there are public
+    texts, and otherwise the student's. Client-level DP rescales the sums, which rules votes out.
+    """
+    if not isinstance(tables, ClassificationTables):
+        return False
+    privacy = tables.privacy
+    is_noisy = get_mechanism(privacy).protection == "noisy-sums" and privacy.unit != "client"
+    has_encoder = tables.teacher.model == "encoder"
+    if tables.data.transfer.is_sampled:
+        has_encoder = privacy.generator is EmbeddingKind
+    return is_noisy and has_encoder and input_type(tables.data, tables.student) == "text"
 
 
 def choose_generator(

@@ -10,11 +10,12 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, cast
 
 from fedkd.aggregation.config import AggregationConfig
+from fedkd.algorithms.votes import PrivateVotes
 from fedkd.app.scenario.algorithm import parse_topic_algorithm, takes_methods
 from fedkd.app.scenario.choices import default_algorithm, releases, top_up
 from fedkd.app.scenario.choices.draft import Draft
 from fedkd.app.scenario.compatibility import features, keys_ruling_out
-from fedkd.app.scenario.generators import frozen_encoder, input_type
+from fedkd.app.scenario.generators import frozen_encoder, input_type, sums_text_embeddings
 from fedkd.app.scenario.requirements import check_algorithm_fits, check_topic_algorithm
 from fedkd.app.scenario.sections import ClassificationTables, TopicTables
 from fedkd.data.clients_config import NATURAL_PARTITIONS
@@ -58,7 +59,7 @@ def resolve_plan(scenario: ClassificationTables) -> Plan:
         unread_steps=_unread_steps(parse_methods(scenario.method)),
         num_folds=_num_selecting_folds(draft),
         labels=scenario.labels,
-        teacher=scenario.teacher,
+        teacher=draft.tables.teacher,
         student=scenario.main_model,
         server=scenario.server,
         release=scenario.release,
@@ -66,6 +67,7 @@ def resolve_plan(scenario: ClassificationTables) -> Plan:
         algorithm=algorithm,
         teacher_requests=_teacher_requests(draft),
         queries_are_words=algorithm.student_source == "statistics" and _queries_are_words(draft),
+        has_linear_votes=isinstance(algorithm, PrivateVotes) and sums_text_embeddings(draft.tables),
         requires_rounds=algorithm.student_source == "statistics"
         and bool(default_algorithm.key_asking_for_rounds(scenario)),
         compares_sites=draft.compares_sites,
@@ -251,6 +253,7 @@ _CLASSIFICATION_STEPS: tuple[Callable[[Draft[ClassificationTables]], None], ...]
     releases.choose_transfer_set,
     releases.check_listed_statistics,
     releases.choose_mechanism,
+    releases.choose_encoder,
     releases.choose_statistics_cost,
     default_algorithm.choose_private_rounds,
     default_algorithm.choose_rounds,

@@ -234,6 +234,8 @@ class BaseScenario(BaseConfig):
         config |= self.run.numerics.model_dump(exclude_defaults=True)
         if self.run.code_version is not None:
             config["code_version"] = self.run.code_version
+        if self.plan.revision:  # An earlier version's run of these settings had other steps.
+            config["revision"] = self.plan.revision
         if self.run.eval_every != 1:  # A finished run no longer has the models of its rounds.
             config["eval_every"] = self.run.eval_every
         config["plugins"] = [plugin_hash(file) for file in self.plugins]

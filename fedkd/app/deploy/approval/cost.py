@@ -179,7 +179,10 @@ class _ClassifierJob:
         seconds = teacher.seconds(sum(map(self._num_passes, own)))
         for step in steps:  # Each record is compared with the queries, and clipped on its own.
             if isinstance(step.release, ClippedSums):
-                products = step.num_query_weights**2 + CLIPPING_PRODUCTS * step.release.num_values
+                # An embedding is multiplied by the step's inputs, such as a projection.
+                sent = sum(slot.num_bytes for slot in step.inputs.values()) // 8
+                products = step.num_query_weights**2 + step.reads_embeddings * sent
+                products += CLIPPING_PRODUCTS * step.release.num_values
                 seconds += SECONDS_PER_PRODUCT * self.num_private * products
         return CostItem(f"{len(steps):,} steps", "algorithm", OUTPUT_BYTES * num_values, seconds)
 

@@ -31,7 +31,7 @@ from fedkd.app.prepare.unlabeled import (
 )
 from fedkd.app.scenario.config import Scenario
 from fedkd.app.scenario.consent import check_scenario_entries
-from fedkd.app.scenario.generators import shares_encoder
+from fedkd.app.scenario.generators import frozen_encoder, shares_encoder
 from fedkd.app.scenario.requirements import check_sent_student
 from fedkd.data.bins import bin_names
 from fedkd.data.corpus import load_corpus
@@ -191,6 +191,8 @@ class ClassifierClientSetup(ClientSetup[Scenario]):
         num_queries = sampling.num_samples if sampling else len(self.public.transfer)
         check_samples_per_round(self.scenario.plan.teacher_rounds, num_queries)
         encoder = sampling and sampling.encoder
+        if self.scenario.plan.has_linear_votes and not sampling:
+            encoder = frozen_encoder(self.scenario.plan.teacher)
         if encoder and not shares_encoder(self.settings.teacher, encoder):
             raise PolicyError(
                 "The job's embeddings need a $key on the frozen model $value.",
@@ -290,7 +292,7 @@ class ClassifierServerSetup(ServerSetup[Scenario]):
         student.check_files()
         plan = self.scenario.plan
         if plan.generator and not plan.sampling:
-            teacher = parse_teacher(self.scenario.teacher.for_client(-1, ""), "teacher")
+            teacher = parse_teacher(self.scenario.plan.teacher.for_client(-1, ""), "teacher")
             teacher.check_inputs(self.public.transfer.inputs, "teacher.model")
             generator_features(plan, self.public.transfer.inputs, self.public.transfer.inputs[:1])
         methods = parse_methods(self.scenario.method)

@@ -6,6 +6,7 @@ from fedkd.algorithms.anchored import AnchoredRounds
 from fedkd.app.scenario.algorithm import UnnamedRounds
 from fedkd.app.scenario.choices.draft import Draft
 from fedkd.app.scenario.compatibility import features, keys_ruling_out
+from fedkd.app.scenario.generators import sums_text_embeddings
 from fedkd.app.scenario.sections import ClassificationTables
 from fedkd.federation.multi_round import BoundedRounds, count_rounds
 from fedkd.federation.privacy.allow_list import UNVALIDATED_ROUNDS, skips_validation
@@ -33,9 +34,10 @@ def key_asking_for_rounds(tables: ClassificationTables) -> str:
 
 
 def choose_private_rounds(draft: Draft[ClassificationTables]) -> None:
-    """Under DP and without public data, let private votes share the budget of the statistics."""
+    """Let private votes share a DP budget, given synthetic queries or a frozen text encoder."""
     tables = draft.tables
-    if not draft.privacy.has_noisy_generator or draft.privacy.statistics_only:
+    is_linear = sums_text_embeddings(tables)
+    if not (is_linear or draft.privacy.has_noisy_generator) or draft.privacy.statistics_only:
         return
     cause = key_asking_for_rounds(tables)
     is_one_round = count_rounds(draft.algorithm) == 1 and not cause
@@ -47,6 +49,8 @@ def choose_private_rounds(draft: Draft[ClassificationTables]) -> None:
         draft.explain("the whole budget", "goes to the statistics", reason)
         return
     reason = "votes can share the budget, if it is large enough for the clients' declared sizes"
+    if is_linear:
+        reason = "records can vote on the embeddings of the frozen text encoder"
     if cause:
         reason = f"`{cause}` asks for rounds under DP"
     draft.choose("algorithm.name", "votes", reason, cause)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from fedkd.app.scenario.choices.draft import Draft
 from fedkd.app.scenario.compatibility import features, keys_ruling_out
-from fedkd.app.scenario.generators import choose_generator, input_type
+from fedkd.app.scenario.generators import choose_generator, frozen_encoder, input_type
 from fedkd.app.scenario.sections import ClassificationTables, TopicTables
 from fedkd.data.config import SAMPLED_ORIGINS
 from fedkd.errors import PolicyError, ScenarioError
@@ -13,6 +13,9 @@ from fedkd.federation.privacy.config import MechanismSpec, sends_only_statistics
 from fedkd.federation.privacy.mechanisms.base import SharesBudget
 from fedkd.federation.releases import CLASS_SUMS, WORDS
 from fedkd.generators import GENERATORS
+from fedkd.models.spec import TeacherSpec
+
+_KEYS_FOR_ROUNDS = ("algorithm.rounds", "privacy.statistics_only")
 
 
 def choose_transfer_set(draft: Draft[ClassificationTables]) -> None:
@@ -102,6 +105,8 @@ def choose_mechanism(draft: Draft[ClassificationTables]) -> None:
         "privacy.statistics_only": privacy.statistics_only is False,
     }
     ruling_out = [*keys_ruling_out(features.NO_TEACHERS, draft.tables), *filter(own.get, own)]
+    if _can_vote(draft):  # Asking for rounds must not lead away from the default's own rounds.
+        ruling_out = [key for key in ruling_out if key not in _KEYS_FOR_ROUNDS]
     name = "gaussian"
     if privacy.unit == "client":
         reason = "no other mechanism gives client-level DP"
@@ -109,6 +114,8 @@ def choose_mechanism(draft: Draft[ClassificationTables]) -> None:
         reason = "there is no public data, so the queries come from noisy statistics"
     elif privacy.statistics or privacy.statistics_only:
         reason = "no other mechanism protects statistics"
+    elif draft.algorithm_table.name == "votes" or privacy.allow == ("votes",):
+        reason = "no other mechanism protects votes"
     elif ruling_out:
         name = "dp-sgd"
         reason = f"`{ruling_out[0]}` rules out class prototypes"
@@ -123,6 +130,38 @@ def choose_mechanism(draft: Draft[ClassificationTables]) -> None:
         reason = "the teacher is not a linear model on frozen features"
     draft.set("privacy.mechanism", MechanismSpec(name=name))
     draft.explain("privacy.mechanism", name, reason, "privacy.epsilon")
+
+
+def _can_vote(draft: Draft[ClassificationTables]) -> bool:
+    """Return whether the 'gaussian' mechanism would lead to linear votes beside public texts."""
+    tables = draft.tables
+    table = draft.algorithm_table
+    return (
+        (tables.teacher.model == "encoder" or _lends_encoder(tables))
+        and input_type(tables.data, tables.student) == "text"
+        and not (table.name or table.settings.keys() - {"rounds", "bounded"} or tables.server)
+        and draft.privacy.allows("votes", deployed=False)
+    )
+
+
+def _lends_encoder(tables: ClassificationTables) -> bool:
+    """Return whether only the student is configured, as a head on a frozen text encoder."""
+    is_text = input_type(tables.data, tables.student) == "text"
+    return is_text and tables.student.model == "encoder" and not tables.teacher.model_fields_set
+
+
+def choose_encoder(draft: Draft[ClassificationTables]) -> None:
+    """Let noisy sums use the student's encoder, unless the scenario describes a teacher.
+
+    They do so without public texts, so adding some must not switch them to a bag of words.
+    """
+    tables = draft.tables
+    encoder = frozen_encoder(tables.student)
+    is_noisy = draft.privacy.mechanism.resolve().protection == "noisy-sums"
+    if encoder and is_noisy and _lends_encoder(tables) and not tables.data.transfer.is_sampled:
+        draft.set("teacher", TeacherSpec(**encoder.settings))
+        reason = "the student's embeddings tolerate more noise than a bag of words"
+        draft.explain("teacher.model", "encoder", reason, "student.model")
 
 
 def choose_statistics_cost(draft: Draft[ClassificationTables]) -> None:

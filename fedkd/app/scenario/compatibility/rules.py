@@ -125,7 +125,11 @@ _ANCHORED = (
         steers_defaults=False,  # A choice of weights does not ask for another protocol.
     ),
     Rule(f.UNMET_TEACHERS, f.NO_TEACHERS, "the clients then train no teachers"),
-    Rule(f.PRIVATE_ROUNDS, f.NO_SHARED_BUDGET, "they need 'gaussian' noise and synthetic queries"),
+    Rule(
+        f.PRIVATE_ROUNDS,
+        f.NO_SHARED_BUDGET,
+        "they need 'gaussian' noise, and synthetic queries or frozen text encoders as teachers",
+    ),
     Rule(f.PRIVATE_ROUNDS, f.SERVER_DATA, "the rounds would unlearn it"),
     Rule(f.PRIVATE_ROUNDS, f.CLIENT_SAMPLING, "each client sets its budget aside for all rounds"),
     Rule(f.BOUNDED_ROUNDS, f.SECURE_AGGREGATION, "no bound can be enforced inside a sum"),
