@@ -26,8 +26,8 @@ from benchmarks.evidence import (
     measure_or_exit,
     read_results,
 )
-from benchmarks.suite.cases import data_dir
 from fedkd.cache.stages import shared_cache_dir
+from fedkd.data.catalog.download import fetch_dataset
 from fedkd.data.types.embedded import Embedded
 from fedkd.data.types.text import Texts
 from fedkd.federation.releases.public_features import frozen_features
@@ -62,7 +62,7 @@ CENTRAL_STEPS = 20
 @cache
 def split(dataset: str) -> tuple[pd.DataFrame, pd.DataFrame, pd.DataFrame]:
     """Return the private, the public and the test texts. Their labels are the class names."""
-    folder = data_dir() / dataset
+    folder = fetch_dataset(dataset)
     names = np.array(json.loads((folder / "labels.json").read_text("utf-8")))
     files = (folder / "train.csv", folder / "test.csv")
     frames = (pd.read_csv(file, keep_default_na=False) for file in files)

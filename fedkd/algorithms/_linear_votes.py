@@ -55,6 +55,7 @@ NUM_NEIGHBORS = 5
 LABEL_SHARPNESS = 8.0
 SINKHORN_STEPS = 3
 SCALES = np.array([0.25, 0.5, 1, 2, 4])  # inverse temperatures
+GAP_TOLERANCE = 0.3  # With this noise in the mean overconfidence, half of the correction applies.
 _TINY = 1e-9
 
 
@@ -111,17 +112,20 @@ def overconfidence(record: Record, head: Values) -> Values:
     return {"gaps": confidence - (logits.argmax() == record.label)}
 
 
-def calibrated_scale(gaps: Float64Array) -> float:
+def calibrated_scale(gaps: Float64Array, error: float) -> float:
     """Return the factor for the logits at which the mean confidence equals the accuracy.
 
     Args:
         gaps: The noisy sum of :func:`overconfidence`, shape (5,). The exact sum is increasing.
+        error: The standard deviation of its noise, per record. The larger it is, the closer the
+            result stays to 1.
 
     Example:
-        >>> calibrated_scale(np.array([-30.0, -20, -10, 0, 10]))
+        >>> calibrated_scale(np.array([-30.0, -20, -10, 0, 10]), error=0)
         2.0
     """
-    return float(np.exp2(np.interp(0, np.sort(gaps), np.log2(SCALES))))
+    reliability = 1 / (1 + (error / GAP_TOLERANCE) ** 2)
+    return float(np.exp2(reliability * np.interp(0, np.sort(gaps), np.log2(SCALES))))
 
 
 @dataclass(frozen=True)
@@ -200,7 +204,7 @@ class EmbeddingSpace:
         return NAME_WEIGHT * max(float(agreement), 0.0) * guess
 
     def from_public(self, coefficients: Float64Array) -> Float64Array:
-        """Return coefficients that point each class at its public texts, shape (dim, num_classes).
+        """Pull each class toward its public texts; return the new weights, (dim, num_classes).
 
         This is one step of self-training. The model's labels are smoothed by label propagation
         (Zhu and Ghahramani, 2002), and balanced to the class frequencies. The public embeddings
@@ -222,11 +226,11 @@ class EmbeddingSpace:
             labels *= self.prior / labels.sum(axis=0)
             labels /= labels.sum(axis=1, keepdims=True)
         trust = len(points) / (len(points) + HALF_WEIGHT_TEXTS * len(self.prior))
-        # Under extreme noise, the pull must not exceed what a temperature can take back.
-        weight = min(
-            PUBLIC_WEIGHT / self.snr, float(np.linalg.norm(coefficients[1:], axis=0).mean())
-        )
-        return trust * weight * normalize(labels.T @ features[:, 1:]).T
+        voted = coefficients[1:]
+        pulled = voted + trust * PUBLIC_WEIGHT / self.snr * normalize(labels.T @ features[:, 1:]).T
+        # The model's own labels are no evidence, so they must not raise its confidence.
+        before, after = ((features[:, 1:] @ model).std(axis=1).mean() for model in (voted, pulled))
+        return np.asarray(pulled * before / max(after, _TINY))
 
     def head(self, coefficients: Float64Array) -> dict[str, Float64Array]:
         """Convert the model, shape (1 + dim, num_classes), to a linear layer on rescaled inputs.

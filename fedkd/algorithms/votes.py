@@ -349,12 +349,14 @@ class PrivateVotes(BoundedRounds):
                 mean_votes = votes.arrays[VOTES][1:] / votes.num_samples
                 descent.coefficients[1:] += space.from_names(names, mean_votes)
         if len(space.public):
-            descent.coefficients[1:] += space.from_public(descent.coefficients)
+            descent.coefficients[1:] = space.from_public(descent.coefficients)
 
         head = space.head(descent.coefficients)
         federation.send("head", self.rounds, federation.once("head", head.copy))
         gaps = self._sum(federation, CALIBRATION, self.rounds)
-        scale = linear.calibrated_scale(gaps.arrays["gaps"]) if gaps else 1.0
+        scale = 1.0
+        if gaps is not None:
+            scale = linear.calibrated_scale(gaps.arrays["gaps"], gaps.stddev / gaps.num_samples)
         weight = scale * head["weight"] @ linear.rescale(np.eye(embeddings.shape[1])).T
         bias = scale * head["bias"]
         soft_labels = softmax(embeddings @ weight.T + bias).astype(np.float32)
