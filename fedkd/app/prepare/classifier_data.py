@@ -35,6 +35,7 @@ from fedkd.app.prepare.run_schema import (
 from fedkd.app.prepare.transfer_set import augment_transfer_set, check_samples_per_round
 from fedkd.app.prepare.unlabeled import build_unlabeled_federation, check_held_out
 from fedkd.app.scenario.config import Scenario
+from fedkd.app.scenario.generators import ENCODER_ADVICE
 from fedkd.app.scenario.requirements import check_sent_student
 from fedkd.cache.keys import digest, function_files, source_files
 from fedkd.cache.stages import shared_cache_dir
@@ -336,6 +337,8 @@ def _needs_frozen_features(model: TrainableModel, mechanism: str) -> ModelError:
         hint = f"Set it to false, {other}."
         return ModelError(message, key="teacher.fine_tune", value=True, hint=hint)
     hint = f"Use 'bow', 'encoder', 'cnn' or 'mlp', {other}."
+    if "text" in model.input_types:
+        hint = f"{ENCODER_ADVICE} Use those, {other}, with far more noise."
     return ModelError(message, key="teacher.model", value=model.model, hint=hint)
 
 

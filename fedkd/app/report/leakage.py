@@ -20,7 +20,7 @@ from fedkd.results.formatting import format_bytes, join_words
 from fedkd.results.seed_result import SeedResult, mean_bytes_sent, seed_guarantee
 
 NOISY_VOTES = Notice(
-    "The rounds released clipped, noisy gradients on the queries, not teachers’ probabilities. All "
+    "The rounds released clipped, noisy gradients, not teachers’ probabilities. All "
     "methods learn from the same soft labels, so this run is no comparison of teachers.",
     code="noisy_votes",
 )

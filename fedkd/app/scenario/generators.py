@@ -14,6 +14,13 @@ from fedkd.federation.privacy.mechanisms.base import SharesBudget
 from fedkd.generators import GENERATORS, EmbeddingKind, GeneratorKind
 from fedkd.models.spec import ModelSpec, TeacherSpec
 
+SUGGESTED_ENCODER = {"model": "encoder", "name": "sentence-transformers/all-MiniLM-L6-v2"}
+# The end of every refusal of a model under DP, so that none is a dead end.
+ENCODER_ADVICE = (
+    "For texts under DP, use frozen encoder teachers: `teacher = { model = 'encoder', name = "
+    f"'{SUGGESTED_ENCODER['name']}' }}`. Given public texts in `data.transfer.source`, any student "
+    "can stay, also a fine-tuned one. Without them, give the student that encoder too."
+)
 _ENCODER_KEYS = ("model", "name", "max_length", "image_size", "dtype")
 _INPUT_TYPE_OF_MODEL = {"mlp": "table", "sklearn": "table", "cnn": "image", "backbone": "image"}
 

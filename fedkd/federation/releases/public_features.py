@@ -86,5 +86,6 @@ def frozen_features(
         f"Class prototypes need at most {MAX_EMBEDDING_DIM} frozen features, unlike $key = $value.",
         key="teacher.model",
         value=model.model,
-        hint="Use a frozen pretrained model such as 'encoder', or 'mlp' for tables.",
+        hint="Use a frozen pretrained model such as 'encoder' as the teacher, or 'mlp' for tables. "
+        "With public samples, the student can stay as it is, also a fine-tuned one.",
     )

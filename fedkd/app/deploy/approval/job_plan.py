@@ -236,7 +236,9 @@ class JobPlan:
     @property
     def gets_students(self) -> bool:
         """Whether the client loads the job's student during the run."""
-        return self.schedule.sends_students or self.shares_budget
+        # Votes beside public texts use the client's own encoder, whatever the student is.
+        has_student_features = self.shares_budget and self.scenario.plan.sampling is not None
+        return self.schedule.sends_students or has_student_features
 
     @property
     def models(self) -> list[str]:

@@ -17,9 +17,6 @@ from fedkd.cache.keys import digest
 from fedkd.data.samples import format_truncated
 from fedkd.errors import FedkdError, Notice
 from fedkd.federation.privacy.budget import describe_budget, open_budget
-from fedkd.federation.privacy.budget_split import (
-    share_noise,
-)
 from fedkd.federation.privacy.config import (
     get_mechanism,
 )
@@ -267,13 +264,13 @@ def _forecast_utility(plan: JobPlan) -> Iterator[str]:
     sizes = [config.declared_samples] * len(plan.job.clients)
     schema = Template.of(plan.job.public[config.seed].transfer).schema
     try:
-        noise = share_noise(noise, _statistics_share(plan, scenario, sizes, noise))
         notice = forecast_utility(
             scenario.plan,
             sizes,
             noise,
             len(config.class_names),
             schema,
+            statistics_share=_statistics_share(plan, scenario, sizes, noise),
             counts_people=plan.policy.protected_unit == "person",
         )
     except FedkdError as error:  # The job is untrusted, and its generator not yet planned.

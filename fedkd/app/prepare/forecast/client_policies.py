@@ -28,7 +28,6 @@ from fedkd.federation.privacy.accountant import (
     compute_unmasked_epsilon,
 )
 from fedkd.federation.privacy.budget import check_unmasked_epsilon
-from fedkd.federation.privacy.budget_split import share_noise
 from fedkd.federation.privacy.config import (
     PrivacyConfig,
     PrivacyPolicy,
@@ -316,12 +315,22 @@ def forecast_signal(
     if len(noises) < len(sizes) or not any(sizes) or scenario.plan.trains_in_steps:
         return []
     share = forecast_split(scenario, data).statistics_share
-    noise = share_noise(math.hypot(*noises) / math.sqrt(len(noises)), share)
+    noise = math.hypot(*noises) / math.sqrt(len(noises))
     schema = Template.of(data.transfer.inputs).schema
     plan = scenario.plan
     counts_people = bool(count_people(scenario, data))
     num_classes = len(data.class_names)
-    return [forecast_utility(plan, sizes, noise, num_classes, schema, counts_people=counts_people)]
+    return [
+        forecast_utility(
+            plan,
+            sizes,
+            noise,
+            num_classes,
+            schema,
+            statistics_share=share,
+            counts_people=counts_people,
+        )
+    ]
 
 
 def event_for_first_rounds(

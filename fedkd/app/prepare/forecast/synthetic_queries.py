@@ -336,21 +336,21 @@ def describe_sampling(
         asks_teachers: Whether independent teachers would predict.
     """
     sampling = scenario.plan.sampling
+    split = forecast_split(scenario, data)
+    if split.reason:
+        yield "rounds", split.describe()
     if sampling is None:
         return
     size = 0
     text = "no samples"
     if sampling.statistic:
         kind, _ = forecast_generator(scenario, data)
-        split = forecast_split(scenario, data)
         if scenario.plan.has_teachers or split.num_rounds or scenario.plan.trains_in_steps:
             blank = kind.build({name: np.zeros(s) for name, s in kind.parameter_shapes.items()})
             size = sum(len(str(field)) for field in encode_generator(blank.to_bytes()).values())
             text = f"a generator of at most {format_bytes(size)} per client, and no samples"
         if split.num_rounds:
-            text += "; the queries' scores in each round"
-        if split.reason:
-            yield "rounds", split.describe()
+            text += "; the scores to vote on in each round"
         if get_mechanism(scenario.plan.privacy).unit:
             explanation = kind.explain_budget()
             if split.num_rounds:

@@ -4,7 +4,12 @@ from __future__ import annotations
 
 from fedkd.app.scenario.choices.draft import Draft
 from fedkd.app.scenario.compatibility import features, keys_ruling_out
-from fedkd.app.scenario.generators import choose_generator, frozen_encoder, input_type
+from fedkd.app.scenario.generators import (
+    ENCODER_ADVICE,
+    choose_generator,
+    frozen_encoder,
+    input_type,
+)
 from fedkd.app.scenario.sections import ClassificationTables, TopicTables
 from fedkd.data.config import SAMPLED_ORIGINS
 from fedkd.errors import PolicyError, ScenarioError
@@ -50,7 +55,8 @@ def choose_transfer_set(draft: Draft[ClassificationTables]) -> None:
             code="missing_key",
             hint="Provide public samples in `data.transfer.source`, or set it to 'train' to treat "
             "`data.transfer.max_samples` training samples as public. Text pairs need real samples, "
-            "as do images without a frozen backbone and fine-tuning under DP.",
+            "as do images without a frozen backbone and fine-tuning under DP."
+            + (f" {ENCODER_ADVICE}" if draft.privacy.uses_dp else ""),
         )
 
 

@@ -8,7 +8,7 @@ from typing import get_args
 from fedkd.app.scenario.compatibility import finders
 from fedkd.app.scenario.compatibility.base import Feature, Settings, Use
 from fedkd.app.scenario.compatibility.finders import aggregation, keys, mechanisms, methods, tables
-from fedkd.app.scenario.generators import sums_text_embeddings
+from fedkd.app.scenario.generators import ENCODER_ADVICE, sums_text_embeddings
 from fedkd.data.config import DEFAULT_TEST_SIZE, SAMPLED_ORIGINS
 from fedkd.federation.multi_round import count_sampled
 from fedkd.federation.privacy.allow_list import is_allowed
@@ -105,7 +105,7 @@ PROTECTIONS: Mapping[Protection, Feature] = {
 TRAINING_MECHANISM = Feature(
     "a mechanism that trains the teacher",
     mechanisms(lambda mechanism: mechanism.trains_teacher, if_needed=True),
-    remedy="Use a trainable teacher, or remove the mechanism.",
+    remedy=f"Use a trainable teacher, or remove the mechanism. {ENCODER_ADVICE}",
 )
 GRADIENT_MECHANISM = Feature(
     "a mechanism that needs the teacher's gradients",

@@ -6,6 +6,7 @@ from collections.abc import Iterator
 
 from fedkd.app.scenario.compatibility import features as f
 from fedkd.app.scenario.compatibility.base import Feature, Rule
+from fedkd.app.scenario.generators import ENCODER_ADVICE
 from fedkd.federation.releases.base import ArrayRelease
 
 
@@ -156,6 +157,7 @@ _SAMPLED = (
         "a schema only describes tables, text pairs have no generator, images need a frozen "
         "backbone that teachers and student share, and texts under DP a student that is a frozen "
         "encoder or a bag of words with the default `num_features`",
+        f"{f.SAMPLED.remedy} {ENCODER_ADVICE}",
     ),
     Rule(
         f.FINE_TUNING,
