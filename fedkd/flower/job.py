@@ -123,7 +123,14 @@ class JobDraft:
         """Return the job of these clients, or raise ``FedkdError`` if they do not fit it."""
         clients = tuple(roster.active)
         check_deployable(self.scenario, clients)
-        return Job(**dict(self.job) | {"clients": clients})
+        job = self.job
+        return Job(
+            submitted="",
+            scenario=job.scenario,
+            clients=clients,
+            public=job.public,
+            revision=job.revision,
+        )
 
 
 def _shared_settings(scenario: AnyScenario) -> Table:

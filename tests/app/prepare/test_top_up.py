@@ -103,6 +103,8 @@ def test_many_public_samples_are_flagged_only_if_unrelated(tmp_path):
     other = tmp_path / "other.csv"
     other.write_text("text\n" + "".join(f"the invoice {i} is due\n" for i in range(1000)))
     for file in (write_data(tmp_path / "related.csv", seed=1, size=1000), str(other)):
-        config = scenario(tmp_path, {"data.transfer": {"source": file}, "data.test_size": 0})
+        config = scenario(
+            tmp_path, {"data.transfer": {"source": file, "max_samples": 1000}, "data.test_size": 0}
+        )
         warnings = build_federation(config, 0).warnings
         assert ("weak_public_set" in codes(warnings)) == (file == str(other))
