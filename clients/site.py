@@ -149,9 +149,17 @@ class LocalSite:
         """The directory for the features of the queries."""
         return self.client.public_cache_dir
 
-    def seed(self, purpose: str) -> int:
-        """Derive a seed for this run, client and round."""
+    def seed(self, purpose: str, *, secret: bool = False) -> int:
+        """Derive a seed for this run, client and round. A deployed client stores a secret one."""
         config = self.client.config
+        if secret and config.deployed:
+            # A float64 holds 53 bits exactly.
+            return int(
+                self.cached(
+                    f"seed of {purpose} in round {self.step.round}",
+                    lambda: np.array(float(secrets.randbelow(2**53))),
+                )
+            )
         return derive_seed(config.seed, config.name, self.step.round, purpose)
 
     def cached(self, key: str, compute: Callable[[], Float64Array]) -> Float64Array:

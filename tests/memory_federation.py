@@ -208,7 +208,7 @@ class MemorySite:
             self._federation.queries,
         )
 
-    def seed(self, purpose):
+    def seed(self, purpose, *, secret=False):
         return derive_seed(self._federation.seed, self._name, self._step.round, purpose)
 
     def cached(self, key, compute):

@@ -7,6 +7,7 @@ import unicodedata
 import numpy as np
 import pytest
 from onnxruntime import InferenceSession
+from sklearn.feature_extraction.text import ENGLISH_STOP_WORDS
 
 from fedkd.data.domain_shift import domain_auc
 from fedkd.data.schema import DataSchema
@@ -176,4 +177,14 @@ ENGLISH = "the coach was in the stadium and his team had the ball"
 def test_sources_that_the_stop_words_do_not_fit_are_named(stop_words, expected):
     sources = {"german": [GERMAN] * 100, "english": [ENGLISH] * 100}
     notices = check_stop_words(PreprocessingConfig(stop_words=stop_words), sources)
-    assert [notice.details["sources"] for notice in notices] == expected
+    assert [
+        notice.details["sources"] for notice in notices if notice.code == "stop_words_mismatch"
+    ] == expected
+
+
+def test_list_that_lets_english_stop_words_through_warns():
+    sources = {"german": [f"coach {GERMAN}"] * 100, "english": [ENGLISH] * 100}
+    (notice,) = check_stop_words(PreprocessingConfig(stop_words=["coach"]), sources)
+    assert (notice.code, notice.details["sources"]) == ("english_stop_words", ["english"])
+    advised = PreprocessingConfig(stop_words=["coach", *ENGLISH_STOP_WORDS])
+    assert not list(check_stop_words(advised, sources))

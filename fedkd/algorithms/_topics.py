@@ -81,7 +81,7 @@ class TopicAlgorithm(Algorithm):
 
         Args:
             documents: One site's documents, or those of all sites.
-            vocabulary: The student's vocabulary.
+            vocabulary: The student's vocabulary, or the pooled documents' own.
             teacher: The settings of that site's own model, or None for the pooled documents.
             seed: Random seed.
             cache_dir: The directory in which embeddings are kept.

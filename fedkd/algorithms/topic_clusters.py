@@ -149,7 +149,7 @@ class TopicClusters(TopicAlgorithm):
 
         Args:
             documents: One site's documents, or those of all sites.
-            vocabulary: The student's vocabulary.
+            vocabulary: The student's vocabulary, or the pooled documents' own.
             teacher: Unused, since clusters have no teachers.
             seed: Seed of the initial centers.
             cache_dir: The directory in which embeddings are kept.

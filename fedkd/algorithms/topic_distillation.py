@@ -144,7 +144,8 @@ class TopicDistillation(TopicAlgorithm):
         documents = self.read(site.data.inputs, site.data.groups)
         documents = documents.without_rare_words(site.data.min_frequency)
         words = Vocabulary.from_arrays(vocabulary)
-        seed = site.seed("topic teacher")
+        # With the seed, the server could replay the training on documents that it guesses.
+        seed = site.seed("topic teacher", secret=True)
         teacher = self.fit_alone(documents, words, self.topics.teacher, seed, site.cache_dir)
         if teacher is not None:
             teacher.save(site.state_dir / "teacher")
@@ -244,7 +245,7 @@ class TopicDistillation(TopicAlgorithm):
 
         Args:
             documents: One site's documents, or those of all sites.
-            vocabulary: The shared vocabulary.
+            vocabulary: The shared vocabulary, or the pooled documents' own.
             teacher: The settings of that site's teacher, or None for the pooled documents.
             seed: Random seed for initialization and training.
             cache_dir: The directory in which embeddings are kept.

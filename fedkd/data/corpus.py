@@ -335,7 +335,10 @@ def _check_test_labels(sources: Sequence[Source]) -> None:
                 f"not one of the training classes ({', '.join(sorted(train_classes))}).",
                 value=label[unseen[0]],
                 code="unseen_test_label",
-                hint="Fix it with `labels.rename`, or list the classes to use in `labels.keep`.",
+                hint="Fix it with `labels.rename`, or list the classes to use in `labels.keep`."
+                if len(unseen) < len(label)  # Otherwise, `labels.keep` would leave no test rows.
+                else "Fix it with `labels.rename`. If it is a placeholder, test on labeled rows "
+                "such as a validation split: `data.source = { train = …, test = … }`.",
             )
 
 

@@ -177,8 +177,12 @@ class Site(Protocol):
         whether one of its queries is among those.
         """
 
-    def seed(self, purpose: str) -> int:
-        """Derive a seed for this run, client, round and ``purpose``. It is not secret."""
+    def seed(self, purpose: str, *, secret: bool = False) -> int:
+        """Derive a seed for this run, client, round and ``purpose``, which the server can too.
+
+        With ``secret``, a deployed client instead draws it at random, and keeps it for a resumed
+        run. A simulation stays reproducible.
+        """
 
     def cached(self, key: str, compute: Callable[[], Float64Array]) -> Float64Array:
         """Return the array that the client has stored under ``key``, or ``compute`` and store it.

@@ -12,7 +12,7 @@ from typing import Any
 
 import tomli_w
 
-from fedkd._utils.files import file_lock, write_text
+from fedkd._utils.files import check_file_system, file_lock, write_text
 from fedkd._utils.format_version import write_marker
 from fedkd._utils.session import SESSION_MODULE, current_session
 from fedkd.app.deploy.approval.data_version import current_version, load_settings, refresh_data
@@ -98,6 +98,7 @@ class NodeDirectory:
         """Return the node's entry in the roster. The first call creates its key."""
         node = self.node
         key = self.root / NODE_KEY_FILE
+        check_file_system(self.root, "folder")
         self.root.mkdir(mode=0o700, parents=True, exist_ok=True)
         with file_lock(self.root / _LOCK_FILE):
             if (self.root / CLIENT_FILE).is_file():

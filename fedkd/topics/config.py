@@ -149,3 +149,10 @@ class TopicsConfig(BaseConfig):
     def num_topics(self) -> int:
         """The student's number of topics."""
         return self.student.num_topics or DEFAULT_NUM_TOPICS
+
+
+def encoder_names(topics: TopicsConfig) -> list[str]:
+    """Return the distinct sentence encoders that a ``[topics]`` table names."""
+    models = (topics.student, topics.teacher, *topics.teacher.override)
+    names = (topics.encoder, *(model.encoder for model in models))
+    return list(dict.fromkeys(name for name in names if name))

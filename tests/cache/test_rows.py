@@ -178,18 +178,17 @@ def test_edited_plugin_trains_only_its_own_row(edited, compare, tmp_path, monkey
         (tmp_path / f"{name}.py").write_text(code, "utf-8")
     monkeypatch.syspath_prepend(tmp_path)
 
-    def run_in_new_process(**options):
+    def run_in_new_process():
         monkeypatch.setattr(registry, "_plugins", {})
         monkeypatch.delitem(sys.modules, "row_helper", raising=False)
         keys._first_hash.cache_clear()
         plugins = {"plugins": [str(tmp_path / "mine.py")]}
-        return compare([FD | {"name": "mine"}, PROTO], plugins, **options)[1]
+        return compare([FD | {"name": "mine"}, PROTO], plugins)[1]
 
     assert run_in_new_process() == ["fedproto", "mine"]
     with (tmp_path / edited).open("a") as file:
         file.write("B = 2\n")
-    # An edited module leaves the name of the run directory as it is, so that needs `fresh`.
-    assert run_in_new_process(fresh=edited != "mine.py") == ["mine"]
+    assert run_in_new_process() == ["mine"]
 
 
 def test_class_in_memory_is_trained_each_time_but_not_the_rows_beside_it(compare):

@@ -14,11 +14,9 @@ import pytest
 import fedkd
 from fedkd._utils import registry
 from fedkd.app.run import run_result
-from fedkd.app.run.task_type import check_resumable
 from fedkd.cache import keys
 from fedkd.cache.stages import StageCache
 from fedkd.cache.text_embeddings import cached_results
-from fedkd.errors import DataError
 from fedkd.models.training import trainer
 from tests.cache.tiny import (
     PATE,
@@ -30,7 +28,7 @@ from tests.cache.tiny import (
     write_data,
 )
 from tests.end_to_end.small import write_scenario
-from tests.errors import codes, raises, run_cli
+from tests.errors import codes, run_cli
 
 PLUGIN = """
 from typing import Literal
@@ -139,7 +137,7 @@ def test_new_client_and_refreshed_data_train_one_teacher_each(tmp_path):
     joined = tiny(tmp_path, common, {"data.source": files})
     assert computed(complete(joined).root)["teachers"] == 1
     write_data(Path(files[0]), 9, 45)
-    assert computed(fedkd.run(joined, fresh=True).folder)["teachers"] == 1
+    assert computed(fedkd.run(joined).folder)["teachers"] == 1
 
 
 @pytest.mark.slow
@@ -183,7 +181,7 @@ def test_editing_a_module_imported_by_a_plugin_retrains_only_its_student(tmp_pat
         (tmp_path / "cache_test_helper.py").write_text(f"SCALE = {scale}")
         sys.modules.pop("cache_test_helper", None)
         monkeypatch.setattr(registry, "_plugins", {})  # as in a new process
+        keys._first_hash.cache_clear()
         folders.append(complete(tiny(tmp_path, changes, {"name": scale})))
     assert computed(folders[1].root) == {"students": 3}  # students 0 and 1, and the final one
-    with raises(DataError, code="inputs_changed"):
-        check_resumable(tiny(tmp_path, changes, {"name": "1"}))
+    assert tiny(tmp_path, changes, {"name": "1"}).folder(0) != folders[0].root

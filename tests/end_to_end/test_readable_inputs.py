@@ -69,8 +69,11 @@ def reviews(labels):
 
 
 @pytest.mark.parametrize("on_bad_rows", ["error", "drop"])
-def test_test_split_with_hidden_labels_is_replaced_by_another(on_bad_rows):
+@pytest.mark.parametrize("has_class_names", [True, False])
+def test_test_split_with_hidden_labels_is_replaced_by_another(on_bad_rows, has_class_names):
     splits = DatasetDict(train=reviews([0, 1]), validation=reviews([0, 1]), test=reviews([-1, -1]))
+    if not has_class_names:
+        splits = {name: split.to_pandas() for name, split in splits.items()}
     settings = {"data.on_bad_rows": on_bad_rows, "clients.count": 2}
     with raises(ValueError, code="unlabeled_test_split"):
         fedkd.plan({"data.source": splits, **settings})

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import shutil
+
 import numpy as np
 import pytest
 from transformers import BertConfig, BertForSequenceClassification, BertTokenizer, pipeline
@@ -103,3 +105,13 @@ def test_check_warns_about_a_script_that_the_encoder_lacks(bert, tmp_path):
     assert codes(server_setup(config, 0).prepare(RunDirectory(config.folder() / "0"))) == [
         "text_loss"
     ]
+
+
+def test_advice_on_truncation_names_only_settings_that_help(bert, tmp_path):
+    assert "max_length" not in next(check_encoders([bert], TEXTS))  # Topics have no such key.
+    folder = shutil.copytree(bert, tmp_path / "copy")
+    model = Transformer(name=str(folder), max_length=8)
+    for side in ("left", "right"):
+        BertTokenizer.from_pretrained(bert, truncation_side=side).save_pretrained(folder)
+        (note,) = measure_text_loss("", model, ["a [SEP] " + "b " * 9], ())
+        assert ("truncation_side" in note) == (side == "left")

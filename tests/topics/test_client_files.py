@@ -9,10 +9,11 @@ from typing import Any
 import pandas as pd
 import pytest
 
-from fedkd.app.prepare.topic_data import build_topic_federation, input_hashes, split_corpus
+from fedkd.app.prepare.topic_data import build_topic_federation, split_corpus
 from fedkd.app.run.runner import run_scenario
 from fedkd.app.run.task_type import make_plan
 from fedkd.app.scenario.config import TopicScenario
+from fedkd.app.scenario.inputs import input_hashes
 from fedkd.errors import DataError
 from fedkd.results.seed_result import read_result
 from tests.errors import raises

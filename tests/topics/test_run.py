@@ -17,7 +17,7 @@ from fedkd.models.hf.sentence_encoder import open_sentence_encoder
 from fedkd.results.seed_result import read_result
 from tests.algorithms.copies import ledger_totals, write_copy
 from tests.end_to_end.small import run
-from tests.errors import raises
+from tests.errors import codes, raises
 from tests.topics.small_run import ALGORITHMS, of_sites, themed_sites, themes_of, trained
 from tests.topics.synthetic import themed_texts
 from tests.wire import expand_bytes
@@ -177,3 +177,15 @@ def test_completed_run_is_not_recomputed(recorded):
     scenario = fedkd.load_scenario(folder.scenario)
     again = run_scenario(scenario, on_message=lambda *message: messages.append(message))
     assert again.seeds[0].root == folder.root and not messages
+
+
+def test_withheld_words_warn_and_are_left_to_the_pooled_control(tmp_path):
+    # Only the ten words of the first theme are in 15 documents of a site.
+    counts = {"ice": 60, "elk": 14, "sun": 14, "dune": 14}
+    sites = {name: themed_texts(counts, seed) for seed, name in enumerate("abc")}
+    key = "topics.vocabulary.min_client_df"
+    scenario = of_sites(tmp_path, {key: 15}, sites=sites)
+    result = read_result(run_scenario(scenario).seeds[0])
+    assert {topic[0][:-1] for topic in result.baselines["pooled"]["topics"]} > {"ice"}
+    assert "withheld_words" in codes(fedkd.plan(scenario, {"run.baselines": False}).warnings)
+    assert "withheld_words" not in codes(fedkd.plan(scenario, {key: 3}).warnings)

@@ -21,6 +21,8 @@ def sweep(
     scenario: ScenarioLike,
     grid: Mapping[str, Iterable[Any]] | None = None,
     overrides: Mapping[str, Any] | None = None,
+    *,
+    fresh: bool = False,
 ) -> SweepResults:
     """Run a scenario for each combination of values, like ``fedkd sweep``.
 
@@ -31,6 +33,7 @@ def sweep(
         scenario: The scenario, as in :func:`run`.
         grid: The values to try, by dotted key. They replace the scenario's ``sweep.grid``.
         overrides: Settings to change in all trials, as in :func:`run`.
+        fresh: Whether to run completed trials again, as in :func:`run`.
 
     Returns:
         The numbers as a DataFrame (``table``), the path of the ``report`` and, for a sweep over
@@ -54,7 +57,7 @@ def sweep(
         file = folder / "base.toml"
         table = to_toml(settings.model_dump(mode="json", exclude_none=True))
         write_text(file, f"sweep = {table}\n{dump_scenario(resolved, folder)}")
-        results = run_sweep(plan_sweep(file, allow_large=True))
+        results = run_sweep(plan_sweep(file, allow_large=True), fresh=fresh)
     for entry in results.trials:
         if entry.result.error:
             message = f"The trial with {entry.trial.name} failed: {entry.result.error}"

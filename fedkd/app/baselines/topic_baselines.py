@@ -19,7 +19,7 @@ from fedkd.models.determinism import single_thread
 from fedkd.results.seed_result import read_result
 from fedkd.students.topic_scores import REFERENCE_FILE, TopicScorer
 from fedkd.topics.config import TopicModelConfig
-from fedkd.topics.data.vocabulary import Vocabulary
+from fedkd.topics.data.vocabulary import Vocabulary, pooled_vocabulary
 from fedkd.topics.topic_model import load_topic_model
 
 BEST_SITE = "best site alone"
@@ -91,5 +91,7 @@ def _score_control(
     seed = derive_seed(seed, "" if site is None else names[site], 0, "topic teacher")
     documents = algorithm.read(inputs)
     vocabulary = Vocabulary(saved.vocabulary, saved.idf)
+    if site is None:  # The student's vocabulary would hide what withholding rare words costs.
+        vocabulary = pooled_vocabulary(documents, scenario.topics.vocabulary, vocabulary)
     model = algorithm.fit_alone(documents, vocabulary, teacher, seed, folder.cache.root)
     return TopicScorer(folder, scenario.topics.preprocessing).score(model) if model else {}

@@ -21,6 +21,7 @@ def sweep(
     ] = None,
     yes: Annotated[bool, typer.Option("--yes", help="Allow more than 500 runs.")] = False,
     quiet: Quiet = False,
+    fresh: Annotated[bool, typer.Option("--fresh", help="Run completed trials again.")] = False,
 ) -> None:
     """Compare a grid of settings, or plot each method against the privacy budget."""
     log: LogFunction = (lambda line: None) if quiet else typer.echo
@@ -34,7 +35,7 @@ def sweep(
 
     plan = plan_sweep(file, overrides or [], grid=grid or [], allow_large=yes)
     with disable_progress() if quiet else nullcontext():
-        results = run_sweep(plan, log=log)
+        results = run_sweep(plan, fresh=fresh, log=log)
     if results.curves:
         print_curves(results.curves, display_path(results.folder))
     else:

@@ -21,7 +21,14 @@ import tomli_w
 from jinja2 import Environment, PackageLoader, StrictUndefined
 from pydantic import AwareDatetime
 
-from fedkd._utils.files import bundled_path, file_lock, slugify, write_secret, write_text
+from fedkd._utils.files import (
+    bundled_path,
+    check_file_system,
+    file_lock,
+    slugify,
+    write_secret,
+    write_text,
+)
 from fedkd._utils.format_version import write_marker
 from fedkd.app.deploy import certificates
 from fedkd.config import PositiveInt
@@ -399,6 +406,7 @@ def _new_directory(folder: Path, templates: list[str], **context: object) -> Ite
     if folder.exists():
         hint = "Choose a new directory. Existing keys are never overwritten."
         raise DeployError("$value already exists.", key="DIR", value=str(folder), hint=hint)
+    check_file_system(folder, "DIR")
     new = folder.with_name(f".{folder.name}.{os.getpid()}.new")
     new.mkdir(parents=True, mode=0o700)
     context |= {"unit": slugify(str(context["name"])).lower(), "folder": folder.resolve()}

@@ -129,6 +129,7 @@ def merge_settings(source: ScenarioLike, overrides: Mapping[str, Any] | None) ->
         values = read_values(source)[0]
         source = {}
     elif isinstance(source, AnyScenario):
+        source.forget_inputs()  # Its `folder()` should be that of the run that follows.
         source = unresolve_paths(_copy(source), source.run.input_dir)
     overrides = _copy(overrides)
     for key, value in (*_copy(source).items(), *_copy(overrides).items()):

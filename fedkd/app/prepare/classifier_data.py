@@ -3,12 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 
-from fedkd._utils.files import hash_files, list_files
-from fedkd._utils.registry import plugin_modules
 from fedkd._utils.user_code import short_name
 from fedkd.app.prepare.coverage_check import check_federation
 from fedkd.app.prepare.folds import assign_client_folds
@@ -36,12 +33,10 @@ from fedkd.app.prepare.transfer_set import augment_transfer_set, check_samples_p
 from fedkd.app.prepare.unlabeled import build_unlabeled_federation, check_held_out
 from fedkd.app.scenario.config import Scenario
 from fedkd.app.scenario.requirements import check_sent_student
-from fedkd.cache.keys import digest, function_files, source_files
+from fedkd.cache.keys import digest
 from fedkd.cache.stages import shared_cache_dir
 from fedkd.config import client_key_path
-from fedkd.data.catalog.recipes import bundled_schema
 from fedkd.data.federated_data import FederatedData, split_federation
-from fedkd.data.readers.sources import resolve_sources
 from fedkd.data.types import concat_inputs
 from fedkd.data.types.base import Inputs
 from fedkd.data.types.spec import InputSpec
@@ -54,9 +49,8 @@ from fedkd.federation.run_directory import RunDirectory
 from fedkd.losses.subclass.assignment import SubclassConfig
 from fedkd.methods import Method, parse_methods
 from fedkd.methods.feature_distillation import FeatureMethod
-from fedkd.models import MODELS, ModelConfig, TrainableModel, parse_model, parse_teachers
+from fedkd.models import ModelConfig, TrainableModel, parse_model, parse_teachers
 from fedkd.models.base import EstimatorModel
-from fedkd.models.hf.hub import local_model_files
 from fedkd.models.modules.model import LinearHeadClassifier, ModuleModel
 from fedkd.models.shallow import DenseClassifier
 from fedkd.models.spec import TeacherSpec
@@ -65,7 +59,6 @@ from fedkd.models.teachers.base import (
     longest_samples,
     model_errors,
 )
-from fedkd.models.teachers.callable import CallableTeacher
 from fedkd.models.training import trainer
 from fedkd.pipeline.student import check_student_loss
 from fedkd.students.label_spaces import build_label_spaces
@@ -98,52 +91,6 @@ def prepare(
             federation.server.train.write(folder.public / LABELED_FILE)
     notes = [n for n in forecast_signal(scenario, federation, resolved) if n.code == "low_signal"]
     return replace(federation, warnings=(*federation.warnings, *notes))
-
-
-def input_hashes(scenario: Scenario) -> dict[str, str]:
-    """Hash every input of a run: datasets, cost matrix, models and encoders."""
-    data = scenario.data
-    labels = scenario.labels
-    files: dict[str, Path] = {}
-    commits: dict[str, str] = {}
-    splits = {"train", "test", data.transfer.split}
-    others = [data.transfer.source]
-    saved = None
-    if scenario.server is not None:
-        splits.add(scenario.server.from_)
-        others.append(scenario.server.source)
-        saved = scenario.server.model_path
-    for source in resolve_sources(data.source):
-        files |= source.input_files(splits)
-        commits |= source.commit()
-    for other in others:
-        if other is not None:
-            (source,) = resolve_sources(other)
-            files |= source.input_files(("train",))
-            commits |= source.commit()
-    models = (scenario.student, scenario.teacher, *scenario.teacher.override)
-    locations = [model.settings.get("name") for model in models]
-    names = [labels.matrix, labels.encoder, *locations, saved]
-    if schema := bundled_schema(data.schema_ or ""):
-        files[f"schemas/{schema.name}"] = schema
-    else:
-        names.append(data.schema_)
-    for function in filter(None, (model.settings.get("function") for model in models)):
-        with suppress(ModelError):  # reported when the teacher is checked
-            files |= list_files(CallableTeacher(function=function).files())
-    functions = (
-        model.settings.get(key) for model in models for key in ("factory", "training_step")
-    )
-    for function in filter(None, functions):
-        with suppress(ScenarioError):  # reported when the model is checked
-            files |= list_files(function_files(function, "model"))
-    for estimator in filter(None, (model.settings.get("estimator") for model in models)):
-        table = {"model": "sklearn", "estimator": str(estimator)}
-        files |= list_files(MODELS.parse(table, "teacher").files())
-    for module in plugin_modules(scenario.plugins):  # the plugin itself is in the config hash
-        files |= list_files(source_files(module)[1:])
-    files |= local_model_files(names)
-    return hash_files(files, scenario.run.input_dir) | commits
 
 
 def build_federation(
@@ -203,7 +150,7 @@ def build_federation(
         mechanism = get_mechanism(scenario.plan.privacy.for_client(index, names[index]))
         if mechanism.needs_linear_layers:
             private[model] = mechanism.name
-    cache_dir = shared_cache_dir(scenario.folder().parents[1])
+    cache_dir = shared_cache_dir(scenario.run.output_dir)
     notes += _check_models(models, inputs, num_classes, private, cache_dir)
     if scenario.plan.algorithm.replaces_head:
         _check_heads(dict.fromkeys(trainable.values()), longest_samples(inputs), num_classes)

@@ -10,7 +10,7 @@ from typing import cast
 import numpy as np
 
 from fedkd._utils.arrays import Int64Array
-from fedkd._utils.files import hash_files, write_rows
+from fedkd._utils.files import write_rows
 from fedkd._utils.seeds import make_rng
 from fedkd.algorithms import TopicAlgorithm
 from fedkd.app.prepare.forecast.client_policies import check_masked_sums
@@ -30,14 +30,18 @@ from fedkd.federation.run_directory import RunDirectory
 from fedkd.federation.schedule import Admission, Schedule, Step
 from fedkd.models.coverage.text_loss import measure_text_loss
 from fedkd.models.hf.encoder import EncoderModel
-from fedkd.models.hf.hub import local_model_files
 from fedkd.models.spec import ModelSpec
 from fedkd.students.topic_scores import REFERENCE_FILE
 from fedkd.topics.clusters import MIN_GROUP_SIZE
-from fedkd.topics.config import TopicModelConfig, TopicsConfig
-from fedkd.topics.data.corpus import corpus_files, load_corpus
+from fedkd.topics.config import TopicModelConfig, TopicsConfig, encoder_names
+from fedkd.topics.data.corpus import load_corpus
 from fedkd.topics.data.documents import TopicCorpus
-from fedkd.topics.data.vocabulary import Vocabulary, check_overlap, select_vocabulary
+from fedkd.topics.data.vocabulary import (
+    Vocabulary,
+    check_overlap,
+    check_withheld_words,
+    select_vocabulary,
+)
 from fedkd.topics.data.words import Documents, raw_texts
 from fedkd.topics.encoder import check_summable
 from fedkd.topics.method import parse_topic_methods
@@ -51,21 +55,6 @@ _TOO_MANY_TOPICS = "Use fewer topics or more documents."
 def topic_algorithm(scenario: TopicScenario) -> TopicAlgorithm:
     """Return the algorithm of an experiment. The plan's layer cannot name that class."""
     return cast(TopicAlgorithm, scenario.plan.algorithm)
-
-
-def input_hashes(scenario: TopicScenario) -> dict[str, str]:
-    """Return the SHA-256 hash of every corpus and text encoder file."""
-    files = corpus_files(scenario.data.source) | local_model_files(encoder_names(scenario.topics))
-    if source := scenario.plan.data.transfer.source:
-        files |= corpus_files(source)
-    return hash_files(files, scenario.run.input_dir)
-
-
-def encoder_names(topics: TopicsConfig) -> list[str]:
-    """Return the distinct sentence encoders that a ``[topics]`` table names."""
-    models = (topics.student, topics.teacher, *topics.teacher.override)
-    names = (topics.encoder, *(model.encoder for model in models))
-    return list(dict.fromkeys(name for name in names if name))
 
 
 @dataclass(frozen=True)
@@ -261,7 +250,12 @@ def check_documents(
     text = f"These clients have {reason}, and add nothing: {format_truncated(small)}."
     notice = Notice(text, code="small_topic_clients", shareable=True, clients=small)
     unlike = check_overlap(counts if algorithm.needs_queries else {}, public)
-    return vocabulary, [*([notice] if small else []), *unlike]
+    private = (item for client in federation.clients for item in client.train.inputs)
+    pooled = (
+        public if topics.centralized else algorithm.read([*private, *federation.transfer.inputs])
+    )
+    withheld = check_withheld_words(pooled, topics.vocabulary, vocabulary)
+    return vocabulary, [*withheld, *([notice] if small else []), *unlike]
 
 
 def check_teacher(scenario: TopicScenario, model: TopicModelConfig) -> int:

@@ -13,7 +13,7 @@ from fedkd._utils.files import write_text
 from fedkd.algorithms import ALGORITHMS
 from fedkd.app.baselines.classifier_baselines import add_baselines, check_baselines, has_baselines
 from fedkd.app.check.classifier_check import dry_run
-from fedkd.app.prepare.classifier_data import input_hashes, prepare
+from fedkd.app.prepare.classifier_data import prepare
 from fedkd.app.prepare.deployed.classifier_setup import ClassifierClientSetup, server_setup
 from fedkd.app.prepare.unlabeled import check_classes
 from fedkd.app.report.metrics import Metric
@@ -57,7 +57,6 @@ class ClassificationTask:
     client_config_key = "teacher"
 
     dry_run = staticmethod(dry_run)
-    input_hashes = staticmethod(input_hashes)
     prepare = staticmethod(prepare)
     has_baselines = staticmethod(has_baselines)
     add_baselines = staticmethod(add_baselines)
@@ -103,12 +102,24 @@ class ClassificationTask:
         return TrainedClassifier.load(folder)
 
     def format_predictions(
-        self, student: Path, inputs: Inputs, parts: Mapping[str, Inputs], *, header: bool
+        self,
+        student: Path,
+        inputs: Inputs,
+        parts: Mapping[str, Inputs],
+        *,
+        names: Sequence[str],
+        header: bool,
     ) -> list[str]:
         """Return ``label  probability  text or name`` for each sample, and then any warnings.
 
-        For a continuous target, each line starts with the expected value. With ``header``, the
-        column titles come first.
+        For a continuous target, each line starts with the expected value.
+
+        Args:
+            student: Directory of the saved student.
+            inputs: The samples.
+            parts: The same samples by file. Warnings about them come last, as ``Notice``.
+            names: What identifies each sample to the user.
+            header: Whether column titles come first.
         """
         model = self.load_student(student)
         probs = replace(model, reference=None).output_probabilities(inputs)
@@ -119,7 +130,7 @@ class ClassificationTask:
             expected = [f"{value:.6g}" for value in probs @ model.bins.values]
             columns = {"expected value": expected, "bin": labels}
         columns["probability"] = [f"{row[k]:.3f}" for row, k in zip(probs, chosen, strict=True)]
-        lines = list(map(sanitize, inputs.display_names()))
+        lines = list(map(sanitize, names))
         if header:
             lines.insert(0, "input")
         for title, values in reversed(columns.items()):

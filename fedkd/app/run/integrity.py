@@ -14,7 +14,7 @@ import numpy as np
 
 from fedkd._utils.files import read_arrays, read_json
 from fedkd.data.samples import format_truncated
-from fedkd.errors import DataError, FedkdError
+from fedkd.errors import ArgumentError, DataError, FedkdError
 
 _READERS: Mapping[str, Callable[[Path], object]] = {
     ".json": read_json,
@@ -29,13 +29,13 @@ _READERS: Mapping[str, Callable[[Path], object]] = {
 def report_corruption(*folders: Path) -> Iterator[None]:
     """Convert unexpected exceptions to a :class:`DataError` that lists corrupt result files.
 
-    A :class:`FedkdError`, a full disk, a broken pipe and an inaccessible path propagate unchanged,
-    as does any exception if none of the directories existed beforehand.
+    A :class:`FedkdError`, an invalid argument, a full disk, a broken pipe and an inaccessible path
+    propagate unchanged, as does any exception if none of the directories existed beforehand.
     """
     existed = any(folder.exists() for folder in folders)
     try:
         yield
-    except FedkdError:
+    except (FedkdError, ArgumentError):
         raise
     except Exception as error:
         unrelated = (errno.ENOSPC, errno.EPIPE, errno.ENAMETOOLONG, errno.EACCES, errno.ELOOP)

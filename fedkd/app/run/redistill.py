@@ -84,7 +84,7 @@ def redistill_run(
             _check_rounds(part.source(source), needs_teachers=part.needs_teachers(excluded))
     origin = sources[0].root.resolve().parent
     output_dir = scenario.run.output_dir
-    is_elsewhere = original.folder().parents[1].resolve() != origin.parents[1]
+    is_elsewhere = Path(original.run.output_dir).resolve() != origin.parents[1]
     if output_dir == original.run.output_dir and is_elsewhere:  # moved, or a relative path
         output_dir = str(origin.parents[1])
     if scenario.seeds != original.seeds:
@@ -109,8 +109,9 @@ def redistill_run(
     scenario = scenario.model_copy(update=changes)
     task.check(scenario, deployed=original.run.backend == "remote")
     check_execution(scenario)
-    base = scenario.folder()
-    folders = [RunDirectory(scenario.folder(s)) for s in scenario.seeds]
+    # Unlike `scenario.folder()`, this does not read the datasets, which may be gone by now.
+    base = Path(output_dir) / scenario.name / scenario.config_hash
+    folders = [RunDirectory(base / str(s)) for s in scenario.seeds]
     with ExitStack() as stack, lock_run_directory(base), use_runtime(scenario.run):
         stack.callback(_remove_if_empty, base, base.parent)
         stack.enter_context(start_workers(scenario))

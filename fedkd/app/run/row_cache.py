@@ -28,7 +28,7 @@ from fedkd._utils.files import (
     write_text,
 )
 from fedkd.app.run.row_key import row_key
-from fedkd.app.run.run_files import row_names
+from fedkd.app.run.run_files import LOCATIONS_FILE, SETTINGS_FILES, row_names
 from fedkd.app.scenario.config import AnyScenario
 from fedkd.cache.keys import code_hash
 from fedkd.cache.stages import STAMPS_DIR, restore_entry, store_entry
@@ -42,7 +42,7 @@ _STAMP = f"{STAMPS_DIR}/row.json"
 # Prepared files that also describe other rows, or where the run is. The rest are its datasets.
 _DESCRIPTIONS = (
     *("scenario.toml", "plan.json", "environment.json", "federation.json", CLIENT_CONFIG_FILE),
-    *("events.jsonl", f"{PRIVATE_LOG}.jsonl"),
+    *("events.jsonl", f"{PRIVATE_LOG}.jsonl", LOCATIONS_FILE),
 )
 _REFUSALS = (BudgetError.__name__, PolicyError.__name__)  # They follow from the settings.
 
@@ -123,6 +123,8 @@ def _store(entry: Path, root: Path, prepared: Mapping[str, str], names: list[str
     for name, path in _list_paths(root).items():
         if path.is_symlink():
             links[name] = str(path.readlink())
+        elif path.name in (*SETTINGS_FILES, LOCATIONS_FILE):
+            continue  # They change if the project moves, but never belong in another run.
         elif name not in prepared or hash_file(path) != prepared[name]:
             files.append(name)
     # A run that died just before it was done has already linked the other rows' students.

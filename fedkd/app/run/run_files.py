@@ -8,19 +8,21 @@ from collections.abc import Container, Mapping, Sequence
 from dataclasses import asdict, replace
 from functools import cache
 from importlib import metadata
+from pathlib import Path
 from typing import Any
 
 import numpy as np
 
 from fedkd._utils.arrays import AnyArray
 from fedkd._utils.compute_settings import RuntimeConfig, default_device
-from fedkd._utils.files import write_arrays, write_json, write_text
+from fedkd._utils.files import read_json_or_none, write_arrays, write_json, write_text
 from fedkd._utils.format_version import write_marker
 from fedkd.app.prepare.folds import reason_to_cross_validate
 from fedkd.app.prepare.forecast.privacy_units import count_people
 from fedkd.app.run.task_type import get_task
 from fedkd.app.scenario.config import AnyScenario, Scenario, TopicScenario
 from fedkd.app.scenario.experiments import renumber_tables
+from fedkd.app.scenario.inputs import input_hashes
 from fedkd.app.scenario.load import dump_scenario
 from fedkd.app.scenario.published import describe_deviations
 from fedkd.calibration.validation import can_validate
@@ -31,9 +33,9 @@ from fedkd.data.samples import Samples, encode_groups
 from fedkd.data.types import concat_inputs
 from fedkd.data.types.base import Inputs
 from fedkd.data.types.storage import write_dataset
-from fedkd.errors import FedkdError, Notice, shareable_text
+from fedkd.errors import DataError, FedkdError, Notice, shareable_text
 from fedkd.federation.adversaries import attacks_by_client
-from fedkd.federation.client_config import AlgorithmJob, ClientConfig, Facts
+from fedkd.federation.client_config import CLIENT_CONFIG_FILE, AlgorithmJob, ClientConfig, Facts
 from fedkd.federation.misbehavior import Misbehavior
 from fedkd.federation.privacy.secure_aggregation.fixed_point import SumWeighting
 from fedkd.federation.protocol.config import ReleaseConfig
@@ -49,6 +51,8 @@ from fedkd.topics.config import TopicModelConfig
 
 _PACKAGES = ("fedkd", "flwr", "torch", "numpy", "scipy", "scikit-learn", "transformers", "pandas")
 _package_version = cache(metadata.version)  # It parses a file on every call.
+LOCATIONS_FILE = ".locations"  # where the project was when a seed last ran
+SETTINGS_FILES = ("scenario.toml", CLIENT_CONFIG_FILE)
 SHARED_TEXTS_DIR = "../../public"
 
 
@@ -60,8 +64,10 @@ def prepare_run(scenario: AnyScenario, seed: int) -> RunDirectory:
     try:
         for experiment, directory in experiment_folders(scenario, folder):
             if not directory.scenario.is_file():
+                write_json(folder.root / LOCATIONS_FILE, _locations(scenario))
                 write_scenario(directory, scenario if directory == folder else experiment)
             if not directory.manifest.is_file():
+                _check_inputs_are_unchanged(scenario)
                 with renumber_tables(scenario, experiment):
                     _prepare_experiment(experiment, seed, directory)
                 release_memory()
@@ -70,6 +76,47 @@ def prepare_run(scenario: AnyScenario, seed: int) -> RunDirectory:
             shutil.rmtree(folder.root, ignore_errors=True)
         raise
     return folder
+
+
+def _check_inputs_are_unchanged(scenario: AnyScenario) -> None:
+    """Refuse to prepare a seed from other data than those that its directory is named after."""
+    before = scenario.input_hashes
+    now = input_hashes(scenario) if before else {}
+    # Editing a module does not change the code that this process has imported.
+    changed = [
+        name for name in before if before[name] != now.get(name) and not name.endswith(".py")
+    ]
+    if changed:
+        raise DataError(
+            "The inputs $value were edited during the run, so its parts would not be comparable.",
+            value=changed,
+            code="inputs_changed",
+            hint="Run it again to use the edited files, or restore them to resume.",
+        )
+
+
+def follow_move(scenario: AnyScenario) -> None:
+    """Update the absolute paths in the stored settings of a run whose project has moved.
+
+    Simulated clients would otherwise look for their plugins and local models in the old place.
+    The new files have the same contents, or the run would have another directory.
+    """
+    now = _locations(scenario)
+    for record in scenario.folder().glob(f"*/{LOCATIONS_FILE}"):
+        before = read_json_or_none(record) or now
+        if before != now:
+            for file in (file for name in SETTINGS_FILES for file in record.parent.rglob(name)):
+                text = file.read_text("utf-8")
+                for old, new in zip(before, now, strict=True):
+                    text = text.replace(f'"{old}', f'"{new}')
+                write_text(file, text)
+            write_json(record, now)
+
+
+def _locations(scenario: AnyScenario) -> list[str]:
+    """Return the beginnings of the absolute paths that fedkd has made from relative ones."""
+    snapshots = Path(scenario.run.output_dir).resolve() / ".data"
+    return [f"{scenario.run.input_dir}/./", f"{snapshots}/", *scenario.plugins]
 
 
 def experiment_folders(
@@ -154,7 +201,7 @@ def write_federation(
         tests,
         truth={"client": owner, **_target_mean(federation)},
         clients=_client_statistics(federation, teachers, attacks),
-        inputs=get_task(scenario).input_hashes(scenario),
+        inputs=input_hashes(scenario),
         cv_reason=reason_to_cross_validate(scenario, federation)
         if isinstance(scenario, Scenario)
         else "",

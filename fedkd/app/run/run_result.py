@@ -338,7 +338,10 @@ def run_warnings(seeds: Sequence[RunDirectory]) -> tuple[str, ...]:
     inputs = merge_warnings(by_seed)
     inputs += check_positive_class(result["positive"] for result in results if "positive" in result)
     if any(stamp["code"] != code_hash() for s in seeds for stamp in read_stamps(s.root, ".")):
-        text = "Another version of fedkd computed these results. Update them with --fresh."
+        text = (
+            "Another version of fedkd computed these results. Update them with --fresh "
+            "(in Python, `fresh=True`)."
+        )
         inputs.insert(0, Notice(text, code="code_changed"))
     distinct = tuple(dict.fromkeys(inputs))
     more = len(distinct) - MAX_WARNINGS

@@ -24,7 +24,7 @@ from fedkd.app.report.history import read_history
 from fedkd.app.run.cross_validation import run_folds, score_out_of_fold, write_selections
 from fedkd.app.run.round_scorer import score_rounds
 from fedkd.app.run.row_cache import train_or_restore
-from fedkd.app.run.run_files import experiment_folders, prepare_run, row_names
+from fedkd.app.run.run_files import experiment_folders, follow_move, prepare_run, row_names
 from fedkd.app.run.run_result import RunResults
 from fedkd.app.run.task_type import TaskType, check_execution, check_resumable, get_task
 from fedkd.app.scenario.config import AnyScenario, Scenario
@@ -32,7 +32,6 @@ from fedkd.app.scenario.load import read_scenario
 from fedkd.app.scenario.unused import check_settings_are_used
 from fedkd.cache.keys import code_hash, digest
 from fedkd.callbacks import Callback, CallbackList
-from fedkd.errors import DataError
 from fedkd.federation.run_directory import MODEL_DIR, RunDirectory, lock_run_directory
 from fedkd.federation.tasks import coordinate
 from fedkd.results.seed_result import read_result
@@ -56,8 +55,8 @@ def run_scenario(
 
     Args:
         scenario: Scenario to run.
-        fresh: Whether to delete existing results of this configuration instead of resuming.
-            Its rows are then trained again, unless the cause is a changed input that they ignore.
+        fresh: Whether to delete existing results of these settings and inputs, and train their rows
+            again instead of resuming.
         callbacks: Follow the rounds of each seed, including those that are already complete.
         log: Called with a progress line for each seed.
         on_message: Test hook that observes all messages.
@@ -72,13 +71,14 @@ def run_scenario(
     check_settings_are_used(scenario)
     check_execution(scenario)
     plan_placement(scenario)
+    scenario.forget_inputs()
     base = scenario.folder()
     with use_runtime(scenario.run), _remove_if_unused(base), lock_run_directory(base):
-        # `fresh` is also the remedy for a changed input, which only some rows may depend on.
-        cache: RowCaching = "replace" if fresh and not _has_stale_results(scenario) else "reuse"
+        cache: RowCaching = "replace" if fresh else "reuse"
         if fresh and base.is_dir():
             shutil.rmtree(base)
         check_resumable(scenario)
+        follow_move(scenario)
         folders = [RunDirectory(scenario.folder(seed)) for seed in scenario.seeds]
         reused = tuple(int(folder.root.name) for folder in folders if folder.done)
         pending = pending_seeds(scenario)
@@ -92,15 +92,6 @@ def run_scenario(
                 list(coordinate(finish, [(scenario, seed, grid_for) for seed in pending]))
         report = _update_report(task, base)
         return RunResults(base, tuple(folders), report, reused)
-
-
-def _has_stale_results(scenario: AnyScenario) -> bool:
-    """Return whether a scenario's inputs have changed since its existing results were made."""
-    try:
-        check_resumable(scenario)
-    except Exception as error:  # The results may be corrupt in any way.
-        return isinstance(error, DataError) and error.code == "inputs_changed"
-    return False
 
 
 @contextmanager

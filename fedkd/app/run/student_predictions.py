@@ -15,13 +15,14 @@ from fedkd._utils.files import check_writable
 from fedkd.app.run.run_result import find_student_dir
 from fedkd.app.run.task_type import task_from_student
 from fedkd.data.readers.conforming import lenient_columns
+from fedkd.data.readers.images import find_images
 from fedkd.data.readers.sources import read_table
 from fedkd.data.readers.tables import SUFFIXES, AllColumns, ColumnNames
 from fedkd.data.types import concat_inputs, get_input_type
 from fedkd.data.types.base import Inputs
 from fedkd.data.types.spec import InputSpec
 from fedkd.data.types.text import Texts
-from fedkd.errors import DataError, rescope_error_key
+from fedkd.errors import DataError, Notice, rescope_error_key
 
 OUTPUT_SUFFIXES = (".csv", ".parquet")
 _ARGUMENTS = "the arguments"
@@ -33,13 +34,17 @@ class InputPart:
 
     Attributes:
         origin: The file as the user named it, or a description of the literal values.
-        inputs: The samples.
+        inputs: The valid samples.
         columns: The columns that they were read from.
+        is_valid: Whether each row has a valid sample, shape (num_rows,).
+        skipped: Warnings about the other rows, such as blank ones, which get no prediction.
     """
 
     origin: str
     inputs: Inputs
     columns: Sequence[str]
+    is_valid: Sequence[bool]
+    skipped: Sequence[Notice] = ()
 
 
 def predict_arguments(
@@ -69,7 +74,14 @@ def predict_arguments(
     parts = _read_arguments(student, arguments, text)
     inputs = concat_inputs(part.inputs for part in parts)
     task = task_from_student(student)
-    return task.format_predictions(student, inputs, _by_origin(parts), header=header)
+    lines = task.format_predictions(
+        student,
+        inputs,
+        _by_origin(parts),
+        names=_display_names(inputs, _valid_rows(parts)),
+        header=header,
+    )
+    return [*lines, *(notice for part in parts for notice in part.skipped)]
 
 
 def write_predictions(
@@ -84,6 +96,7 @@ def write_predictions(
 
     Every column of a file that the student does not read is copied, so that IDs are kept without
     naming them. ``row`` numbers the samples from 1, within each ``file`` if there are several.
+    A blank or invalid row keeps its place, with empty predictions and a warning.
 
     Args:
         run: A run directory or a saved student.
@@ -109,12 +122,14 @@ def write_predictions(
     frames = []
     for part in parts:
         position: dict[str, Any] = {"file": part.origin} if len(parts) > 1 else {}
-        position["row"] = np.arange(1, len(part.inputs) + 1)
+        position["row"] = np.arange(1, len(part.is_valid) + 1)
         frames.append(pd.DataFrame(position | _other_columns(part)))
     table = pd.concat(frames, ignore_index=True)
     for name in predicted.keys() & set(table.columns):  # as when the input is an earlier output
         table = table.rename(columns={name: f"input_{name}"})
-    table = pd.concat([table, pd.DataFrame(predicted)], axis=1)
+    # As objects, integer labels do not become floats beside a missing one.
+    answers = pd.DataFrame(predicted, index=_valid_rows(parts)).astype({"prediction": object})
+    table = table.join(answers)
     output.parent.mkdir(parents=True, exist_ok=True)
     if output.suffix.lower() == ".csv":
         table.to_csv(output, index=False)
@@ -123,7 +138,24 @@ def write_predictions(
         kinds = {name: pd.api.types.infer_dtype(table[name]) for name in table.columns}
         mixed = {name: "string" for name, kind in kinds.items() if kind.startswith("mixed")}
         table.astype(mixed).to_parquet(output, index=False)
-    return [f"Wrote {len(table):,} predictions to {output}.", *notices]
+    return [
+        f"Wrote {len(inputs):,} predictions to {output}.",
+        *notices,
+        *(notice for part in parts for notice in part.skipped),
+    ]
+
+
+def _valid_rows(parts: Sequence[InputPart]) -> list[int]:
+    """Return the index of each sample among all rows, of which some may be blank or invalid."""
+    return [int(row) for row in np.flatnonzero(np.concatenate([p.is_valid for p in parts]))]
+
+
+def _display_names(inputs: Inputs, rows: Sequence[int]) -> list[str]:
+    """Name the samples. One that is only known by its number gets that of its row."""
+    return [
+        f"sample {rows[index] + 1}" if name == f"sample {index + 1}" else name
+        for index, name in enumerate(inputs.display_names())
+    ]
 
 
 def _check_output(output: Path, arguments: Sequence[str]) -> None:
@@ -144,10 +176,11 @@ def _other_columns(part: InputPart) -> dict[str, Any]:
         return {"input": list(part.inputs.display_names())}
     if part.origin.lower().endswith(".npz"):
         return {}
-    values = read_files([Path(part.origin)], part.origin, AllColumns()).values
+    values = read_files([Path(part.origin)], part.origin, AllColumns(counts_blank_rows=True)).values
     others = {name: cells for name, cells in values.items() if name not in part.columns}
     if not others and part.inputs.name != "table":
-        return {"input": list(part.inputs.display_names())}
+        names = iter(_display_names(part.inputs, _valid_rows([part])))
+        return {"input": [next(names) if is_valid else None for is_valid in part.is_valid]}
     return others
 
 
@@ -157,16 +190,33 @@ def _read_arguments(student: Path, arguments: Sequence[str], text: str | None) -
     names = spec.columns or kind.default_columns(["x"])
     inputs = () if kind is Texts else spec.columns
     columns = ColumnNames(text or names[0], input_type=kind.name, inputs=inputs)
-    columns = lenient_columns(replace(columns, infer_types=not spec.has_declared_types))
+    columns = lenient_columns(
+        replace(
+            columns,
+            infer_types=not spec.has_declared_types,
+            on_bad_rows="drop",
+            counts_blank_rows=True,
+        )
+    )
+    if kind.name == "image":
+        arguments = [file for argument in arguments for file in _list_images(argument)]
     parts = []
     for is_file, consecutive in groupby(arguments, _is_data_file):
         group = list(consecutive)
         if is_file:
             for file in group:
                 with rescope_error_key("data.text_column", "--text"):
-                    table, _ = read_table(Path(file), file, columns)
+                    table, warnings = read_table(Path(file), file, columns)
+                skipped = [w for w in warnings if isinstance(w, Notice) and w.code == "bad_rows"]
+                num_rows = len(table.inputs) + sum(w.details["count"] for w in skipped)
                 parts.append(
-                    InputPart(file, spec.conform(table.inputs, file), inputs or [columns.text])
+                    InputPart(
+                        file,
+                        spec.conform(table.inputs, file),
+                        inputs or [columns.text],
+                        np.isin(np.arange(num_rows) + 1, table.row_numbers).tolist(),
+                        skipped,
+                    )
                 )
         elif len(group) % len(names):
             message = "$key must be a data file, or one value for each of the columns $value."
@@ -176,8 +226,13 @@ def _read_arguments(student: Path, arguments: Sequence[str], text: str | None) -
                 _refuse_file_names(group)
             cells = {name: group[i :: len(names)] for i, name in enumerate(names)}
             samples = replace(spec, columns=names).read(cells, "INPUTS")
-            parts.append(InputPart(_ARGUMENTS, samples, names))
+            parts.append(InputPart(_ARGUMENTS, samples, names, [True] * len(samples)))
     return parts
+
+
+def _list_images(argument: str) -> list[str]:
+    """Return the images below a directory, or else the argument itself."""
+    return [str(Path(argument, name)) for name in find_images(Path(argument))] or [argument]
 
 
 def _refuse_file_names(texts: Sequence[str]) -> None:

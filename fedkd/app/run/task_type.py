@@ -14,7 +14,7 @@ from typing import Any, Protocol
 
 from fedkd._utils.arrays import AnyArray
 from fedkd._utils.compute_settings import default_device, use_runtime
-from fedkd._utils.files import check_writable, read_json
+from fedkd._utils.files import check_file_system, check_writable, read_json
 from fedkd.app.prepare.deployed.job_setup import ClientSetup, ScenarioT, ServerSetup
 from fedkd.app.report.metrics import Metric
 from fedkd.app.report.summary import Summary
@@ -24,6 +24,7 @@ from fedkd.app.scenario.config import AnyScenario, Scenario, TopicScenario
 from fedkd.app.scenario.execution import check_output_dir
 from fedkd.app.scenario.experiments import renumber_tables
 from fedkd.app.scenario.unused import check_settings_are_used
+from fedkd.cache.stages import CACHE_VARIABLE, shared_cache_dir
 from fedkd.data.federated_data import FederatedData
 from fedkd.data.types.base import Inputs
 from fedkd.errors import DataError, ScenarioError
@@ -52,9 +53,6 @@ class TaskType(Protocol[ScenarioT]):
 
     def dry_run(self, scenario: ScenarioT) -> DryRun:
         """Load the first seed's data and describe the run. Called by :func:`make_plan`."""
-
-    def input_hashes(self, scenario: ScenarioT) -> dict[str, str]:
-        """Return the SHA-256 hash of each input file, or a Hub dataset's commit, by name."""
 
     def prepare(self, scenario: ScenarioT, seed: int, folder: RunDirectory) -> FederatedData:
         """Partition the data across simulated clients and write the task-specific run files.
@@ -99,12 +97,23 @@ class TaskType(Protocol[ScenarioT]):
         """Load a saved student for inference."""
 
     def format_predictions(
-        self, student: Path, inputs: Inputs, parts: Mapping[str, Inputs], /, *, header: bool
+        self,
+        student: Path,
+        inputs: Inputs,
+        parts: Mapping[str, Inputs],
+        /,
+        *,
+        names: Sequence[str],
+        header: bool,
     ) -> list[str]:
         """Format a saved student's predictions for ``inputs`` as lines of terminal output.
 
-        ``parts`` holds the same inputs by file. Warnings about them come last, as ``Notice``.
-        With ``header``, column titles come first, unless the lines name their own fields.
+        Args:
+            student: Directory of the saved student.
+            inputs: The samples.
+            parts: The same samples by file. Warnings about them come last, as ``Notice``.
+            names: What identifies each sample to the user.
+            header: Whether column titles come first, unless the lines name their own fields.
         """
 
     def tabulate_predictions(
@@ -155,35 +164,19 @@ def check_execution(scenario: AnyScenario) -> None:
             hint="Remove it.",
         )
     check_output_dir(scenario.run.output_dir)
-    for folder in (scenario.folder().parent, scenario.folder()):  # They may be someone else's.
-        check_writable(folder, is_dir=True)
+    # It may be someone else's.
+    check_writable(Path(scenario.run.output_dir) / scenario.name, is_dir=True)
+    if cache_dir := shared_cache_dir(scenario.run.output_dir):
+        check_file_system(cache_dir, CACHE_VARIABLE, needs_links=False)
     with use_runtime(scenario.run):
         default_device()
 
 
 def check_resumable(scenario: AnyScenario) -> None:
-    """Raise :class:`DataError` if the input files have changed since existing results were made.
-
-    Otherwise a resumed run could skip or average seeds that used different data.
-    """
+    """Raise :class:`FedkdError` if existing results are read-only or in an incompatible format."""
+    check_writable(scenario.folder(), is_dir=True)
     for file in scenario.folder().glob("*/scenario.toml"):
         RunDirectory(file.parent).check_format()
-    for file in sorted(scenario.folder().glob("*/federation.json")):
-        before = read_json(file).get("inputs")
-        if before is None:
-            continue  # deployments record no input hashes
-        try:
-            now = get_task(scenario).input_hashes(scenario)
-        except DataError:
-            return  # the data are gone, so nothing new can be added to the results
-        changed = sorted(n for n in before.keys() | now.keys() if before.get(n) != now.get(n))
-        if changed:
-            raise DataError(
-                f"The inputs $value have changed since the run in {file.parent} was started.",
-                value=changed,
-                code="inputs_changed",
-                hint="Use `fedkd run --fresh` (in Python, `fresh=True`) to discard those results.",
-            )
 
 
 def task_from_results(folder: Path) -> TaskType[Any]:

@@ -10,7 +10,7 @@ from fedkd._utils.arrays import AnyArray
 from fedkd.app.baselines import topic_baselines
 from fedkd.app.check.topic_check import dry_run
 from fedkd.app.prepare.deployed import topic_setup
-from fedkd.app.prepare.topic_data import input_hashes, prepare, topic_algorithm
+from fedkd.app.prepare.topic_data import prepare, topic_algorithm
 from fedkd.app.report.metrics import Metric
 from fedkd.app.report.summary import (
     Summary,
@@ -38,7 +38,6 @@ class TopicTask:
     client_config_key = "topics"
 
     dry_run = staticmethod(dry_run)
-    input_hashes = staticmethod(input_hashes)
     prepare = staticmethod(prepare)
     has_baselines = staticmethod(topic_baselines.has_baselines)
     add_baselines = staticmethod(topic_baselines.add_baselines)
@@ -89,7 +88,7 @@ class TopicTask:
         return summarize_topics(load_results(folder))
 
     def format_predictions(
-        self, student: Path, texts: Sequence[str], _: object, **_options: bool
+        self, student: Path, texts: Sequence[str], _: object, **_options: object
     ) -> list[str]:
         """Format the largest topics of each text for the terminal."""
         return format_predictions(load_topic_model(student), texts)

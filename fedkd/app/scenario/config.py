@@ -34,6 +34,9 @@ class Scenario(ClassificationTables):
         with renumber_tables(self, self.experiments[0]):
             return replace(resolve_plan(self.experiments[0]), listed_methods=methods)
 
+    def _hash_inputs(self) -> dict[str, str]:
+        return _hash_inputs(self)
+
     @property
     def experiments(self) -> tuple[Self, ...]:
         """The scenarios that run in this one's place, each with one algorithm and one run."""
@@ -91,6 +94,9 @@ class TopicScenario(TopicTables):
         check_student_names(rows)
         return replace(plans[0], listed_rows=rows)
 
+    def _hash_inputs(self) -> dict[str, str]:
+        return _hash_inputs(self)
+
     @property
     def experiments(self) -> tuple[Self, ...]:
         """The scenarios that run in this one's place, each with one algorithm."""
@@ -100,3 +106,9 @@ class TopicScenario(TopicTables):
 
 
 AnyScenario = Scenario | TopicScenario
+
+
+def _hash_inputs(scenario: AnyScenario) -> dict[str, str]:
+    from fedkd.app.scenario.inputs import input_hashes  # noqa: PLC0415  # slow import
+
+    return input_hashes(scenario)

@@ -1,4 +1,4 @@
-"""The configuration hash, which names the directory of a scenario's results."""
+"""The hashes of settings and inputs, which name the directory of a scenario's results."""
 
 from __future__ import annotations
 
@@ -11,12 +11,26 @@ from pydantic import ValidationError
 
 from fedkd._utils.format_version import FORMAT_VERSION
 from fedkd._utils.registry import Registry
+from fedkd.app.scenario.paths import SNAPSHOT_DIR
 
 
 def config_hash(config: Mapping[str, Any]) -> str:
     """Hash a resolved configuration and the format version to twelve hex digits."""
     text = json.dumps([FORMAT_VERSION, config], sort_keys=True)
     return hashlib.sha256(text.encode()).hexdigest()[:12]
+
+
+def run_hash(settings: str, inputs: Mapping[str, str]) -> str:
+    """Combine a configuration hash with the hash of each input file, to twelve hex digits.
+
+    A file's path counts too, since an image's directory is its label. Modules and snapshots of
+    in-memory data have absolute paths, which change when a project moves, so only their names do.
+    """
+    named = sorted(
+        (path.rpartition("/")[2] if path.endswith(".py") or SNAPSHOT_DIR.match(path) else path, sha)
+        for path, sha in inputs.items()
+    )
+    return config_hash({"settings": settings, "inputs": named}) if named else settings
 
 
 def with_defaults(table: dict[str, Any], registry: Registry[Any]) -> dict[str, Any]:

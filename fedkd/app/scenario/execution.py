@@ -9,7 +9,7 @@ from typing import Annotated, Literal, Self
 from pydantic import Field, model_validator
 
 from fedkd._utils.compute_settings import RuntimeConfig
-from fedkd._utils.files import can_write
+from fedkd._utils.files import can_write, check_file_system
 from fedkd.config import BaseConfig, PositiveFloat, PositiveInt
 from fedkd.errors import ScenarioError
 
@@ -105,7 +105,7 @@ class ExecutionConfig(RuntimeConfig):
 
 
 def check_output_dir(output_dir: str) -> None:
-    """Raise :class:`ScenarioError` unless ``run.output_dir`` is a writable local directory.
+    """Raise :class:`FedkdError` unless ``run.output_dir`` is writable, with links and locks.
 
     This is not part of validation, because the stored scenario of any finished run must load.
     """
@@ -122,3 +122,4 @@ def check_output_dir(output_dir: str) -> None:
         message = "$key is $value, which is not a writable directory."
         hint = "Set it to a directory in which you can create files."
         raise ScenarioError(message, key="run.output_dir", value=output_dir, hint=hint)
+    check_file_system(Path(output_dir), "run.output_dir")

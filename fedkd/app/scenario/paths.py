@@ -7,6 +7,7 @@ directory, and the ``/./`` marks the machine-specific part, which is neither has
 from __future__ import annotations
 
 import os
+import re
 from collections.abc import Callable, Iterator, Sequence
 from fnmatch import fnmatchcase
 from pathlib import Path
@@ -16,6 +17,8 @@ from fedkd.errors import ScenarioError
 
 Table = dict[str, Any]
 PathKind = Literal["file", "dataset", "schema", "model"]  # all but files can be given by name
+# In-memory data are saved below `<run.output_dir>/.data/<hash of their content>/`.
+SNAPSHOT_DIR = re.compile(r"^(.*/)?\.data/(?=[0-9a-f]{16}/)")
 _MODELS = ("student", "teacher", "teacher.override.*")
 _PATH_KEYS: dict[PathKind, list[str]] = {
     "file": ["plugins.*", "labels.matrix", "server.model_path"],
@@ -87,6 +90,12 @@ def unresolve_paths(values: Table, input_dir: str | None) -> Table:
         for _, _, parent, key in _find_paths(values):
             parent[key] = parent[key].removeprefix(f"{input_dir}/./")
     return values
+
+
+def strip_snapshot_dir(values: Table) -> None:
+    """Reduce the paths of saved in-memory data to their content's hash and their name, in place."""
+    for _, _, parent, key in _find_paths(values):
+        parent[key] = SNAPSHOT_DIR.sub("", parent[key])
 
 
 def strip_directories(values: Table) -> list[str]:

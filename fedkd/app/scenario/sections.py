@@ -7,6 +7,8 @@ from __future__ import annotations
 
 from abc import abstractmethod
 from collections.abc import Collection, Iterator, Mapping, Sequence
+from contextlib import suppress
+from functools import cached_property
 from pathlib import Path
 from typing import Annotated, Any, Self
 
@@ -17,9 +19,9 @@ from fedkd._utils.registry import plugin_hash
 from fedkd.aggregation.config import AggregationConfig, BaseAggregationConfig
 from fedkd.app.scenario.algorithm import default_methods, rounds_table_error
 from fedkd.app.scenario.baselines import BaselineConfig
-from fedkd.app.scenario.config_hash import config_hash
+from fedkd.app.scenario.config_hash import config_hash, run_hash
 from fedkd.app.scenario.execution import ExecutionConfig
-from fedkd.app.scenario.paths import unresolve_paths
+from fedkd.app.scenario.paths import strip_snapshot_dir, unresolve_paths
 from fedkd.app.scenario.sweep_config import SweepConfig
 from fedkd.config import (
     BaseConfig,
@@ -31,7 +33,7 @@ from fedkd.data.config import BaseDataConfig, DataConfig, LabelsConfig
 from fedkd.data.readers.vectors import GENERATED_INPUT_TYPES
 from fedkd.data.server_config import ServerConfig
 from fedkd.data.types import INPUT_TYPES
-from fedkd.errors import ScenarioError, closest
+from fedkd.errors import FedkdError, ScenarioError, closest
 from fedkd.federation.adversaries import AdversaryConfig
 from fedkd.federation.algorithm import AlgorithmSpec
 from fedkd.federation.faults import FaultsConfig
@@ -186,6 +188,7 @@ class BaseScenario(BaseConfig):
         copy = super().model_copy(update=update, deep=deep)
         vars(copy).pop("plan", None)
         vars(copy).pop("_split", None)
+        copy.forget_inputs()
         return copy
 
     def check_clients(self, names: Sequence[str]) -> None:
@@ -229,7 +232,7 @@ class BaseScenario(BaseConfig):
         """Return every setting that can change a result, defaults included, as JSON values."""
         resolved = self.model_copy(update=self.plan.tables)
         config = resolved.model_dump(mode="json", by_alias=True, exclude={"seeds", "run", "sweep"})
-        unresolve_paths(config, self.run.input_dir)
+        strip_snapshot_dir(unresolve_paths(config, self.run.input_dir))
         config["chunk_size"] = self.run.chunk_size  # DP noise is drawn per chunk
         config |= self.run.numerics.model_dump(exclude_defaults=True)
         if self.run.code_version is not None:
@@ -239,9 +242,28 @@ class BaseScenario(BaseConfig):
         config["plugins"] = [plugin_hash(file) for file in self.plugins]
         return config
 
+    @abstractmethod
+    def _hash_inputs(self) -> dict[str, str]:
+        """Hash the input files as they are now."""
+
+    @cached_property
+    def input_hashes(self) -> dict[str, str]:
+        """The hash of each file that a simulation reads, as it was when this was first accessed.
+
+        It is remembered, so that an edit cannot change the directory of a run in progress.
+        """
+        # The checks before a run explain a missing file or an invalid model, with its key.
+        with suppress(FedkdError, OSError, TypeError, ValueError):
+            return {} if self.run.backend == "remote" else self._hash_inputs()
+        return {}
+
+    def forget_inputs(self) -> None:
+        """Make :meth:`folder` look at the input files again. Starting a run does this."""
+        vars(self).pop("input_hashes", None)
+
     def folder(self, seed: int | None = None) -> Path:
-        """Return the results directory of this configuration, or of one of its seeds."""
-        base = Path(self.run.output_dir) / self.name / self.config_hash
+        """Return the results directory of these settings and input files, or of one seed."""
+        base = Path(self.run.output_dir) / self.name / run_hash(self.config_hash, self.input_hashes)
         return base if seed is None else base / str(seed)
 
 

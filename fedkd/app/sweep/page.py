@@ -93,7 +93,7 @@ def _cells(results: SweepResults, scores: StudentScores) -> list[str]:
 def _link(results: SweepResults, number: int) -> str:
     """Link a trial's number to its own report."""
     link = Markup('<a href="../{}/report.html">{}</a>')
-    return link.format(results.trial(number).scenario.config_hash, number)
+    return link.format(results.trial(number).scenario.folder().name, number)
 
 
 def _compare_trials(results: SweepResults) -> StripChart:

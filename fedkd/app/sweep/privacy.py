@@ -171,7 +171,7 @@ def _row(trial: Trial, privacy: TrialPrivacy) -> list[str]:
     scenario = trial.scenario
     guarantee = privacy.guarantee
     return [
-        Markup('<a href="../{}/report.html">{}</a>').format(scenario.config_hash, trial.name),
+        Markup('<a href="../{}/report.html">{}</a>').format(scenario.folder().name, trial.name),
         "yes" if read_result(trial.folders[0]).has_teachers else "no",
         guarantee.unit or "none",
         format_epsilon(math.inf if guarantee.epsilon is None else guarantee.epsilon),

@@ -187,7 +187,7 @@ class SweepResults:
         result = entry.result
         return {
             "params": dict(entry.trial.params),
-            "config_hash": scenario.config_hash,
+            "config_hash": scenario.folder().name,
             "seeds": {str(seed): students for seed, students in result.seeds.items()},
             "error": result.error,
         }

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import replace
+from functools import partial
 
 from fedkd._utils.files import check_writable, write_json
 from fedkd._utils.progress import LogFunction, announce
@@ -25,12 +26,16 @@ from fedkd.federation.tasks import coordinate
 from fedkd.results.seed_result import read_result
 
 
-def _run_trials(plan: SweepPlan, trials: Sequence[Trial], noun: str) -> list[EvaluatedTrial]:
+def _run_trials(
+    plan: SweepPlan, trials: Sequence[Trial], noun: str, *, fresh: bool
+) -> list[EvaluatedTrial]:
     """Run the trials, concurrently on Ray, and return their results in grid order."""
     jobs = [(trial, plan.metrics, f"{noun} {i}/{len(trials)}") for i, trial in enumerate(trials, 1)]
     evaluated = []
     with start_workers(plan.scenario):
-        for (trial, _, label), result in zip(jobs, coordinate(run_trial, jobs), strict=True):
+        for (trial, _, label), result in zip(
+            jobs, coordinate(partial(run_trial, fresh=fresh), jobs), strict=True
+        ):
             announce(f"[{label}] {'failed' if result.error else 'done'}: {trial.name}")
             evaluated.append(EvaluatedTrial(trial, result))
     return evaluated
@@ -74,10 +79,13 @@ def _measured_metrics(plan: SweepPlan, evaluated: Sequence[EvaluatedTrial]) -> d
     return {name: metric for name, metric in plan.metrics.items() if name in measured}
 
 
-def run_sweep(plan: SweepPlan, *, log: LogFunction = lambda line: None) -> SweepResults:
+def run_sweep(
+    plan: SweepPlan, *, fresh: bool = False, log: LogFunction = lambda line: None
+) -> SweepResults:
     """Run a sweep and write ``sweep.json``, ``report.html`` and any privacy-utility plot.
 
     Each trial is an ordinary run, so completed runs are reused, including those of ``fedkd run``.
+    With ``fresh``, they are deleted and run again.
 
     Raises:
         FedkdError: If no trial succeeds, or none has the metric to plot.
@@ -87,11 +95,11 @@ def run_sweep(plan: SweepPlan, *, log: LogFunction = lambda line: None) -> Sweep
     with lock_run_directory(plan.folder):
         log(f"sweep    {plan.size}")
         done = sum(all(folder.done for folder in trial.folders) for trial in plan.trials)
-        if done:
+        if done and not fresh:
             log(f"         {done} of {len(plan.trials)} trials already completed")
-        evaluated = _run_trials(plan, plan.trials, "trial")
+        evaluated = _run_trials(plan, plan.trials, "trial", fresh=fresh)
         if plan.budgets and (statistics := list_statistics(plan.budgets, _completed(evaluated))):
-            evaluated += _run_trials(plan, statistics, "control")
+            evaluated += _run_trials(plan, statistics, "control", fresh=fresh)
         if reused := describe_reuse({f for item in evaluated for f in item.trial.folders}):
             log(f"reused   {reused}")
         metrics = _measured_metrics(plan, evaluated)

@@ -33,15 +33,22 @@ class TrialResult:
     error_kind: str = ""
 
 
-def run_trial(trial: Trial, metric_names: Collection[str], label: str = "trial") -> TrialResult:
+def run_trial(
+    trial: Trial, metric_names: Collection[str], label: str = "trial", *, fresh: bool = False
+) -> TrialResult:
     """Run a trial as ``fedkd run`` would, unless it is already complete, and read its scores.
 
     Errors other than a full disk are returned in the result, so that the sweep can continue.
-    Occasional lines of progress start with ``label``.
+
+    Args:
+        trial: The trial to run.
+        metric_names: The scores to read.
+        label: The beginning of occasional lines of progress.
+        fresh: Whether to delete the trial's results and train its rows again.
     """
     try:
         with report_corruption(trial.scenario.folder()), label_stages(label, throttle=True):
-            _run_if_incomplete(trial)
+            _run_if_incomplete(trial, fresh=fresh)
             seeds = trial.scenario.seeds
             return TrialResult({s: _read_scores(trial.scenario, s, metric_names) for s in seeds})
     except FedkdError as error:
@@ -52,12 +59,12 @@ def run_trial(trial: Trial, metric_names: Collection[str], label: str = "trial")
         return TrialResult({}, describe_crash(error), shareable_error(error))
 
 
-def _run_if_incomplete(trial: Trial) -> None:
+def _run_if_incomplete(trial: Trial, *, fresh: bool) -> None:
     scenario = trial.scenario
     load_plugins(scenario.plugins)
     check_resumable(scenario)
-    if pending_seeds(scenario):
-        run_scenario(scenario)
+    if fresh or pending_seeds(scenario):
+        run_scenario(scenario, fresh=fresh)
 
 
 def _read_scores(scenario: AnyScenario, seed: int, metric_names: Collection[str]) -> StudentMetrics:

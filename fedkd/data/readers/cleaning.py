@@ -81,7 +81,10 @@ def clean_tables(
             declared or (),
             target=targets.get(split),
         )
-        if split == "test" and not tables[split].inputs and "no label" in invalid:
+        is_unlabeled = not tables[split].inputs and "no label" in invalid
+        if split == "test" and (
+            is_unlabeled or (columns.label_required and _hides_test_labels(labels, declared))
+        ):
             raise DataError(  # Benchmarks such as GLUE hide their test labels.
                 f"The test split, {origins[split]}, has no labels.",
                 code="unlabeled_test_split",
@@ -121,6 +124,12 @@ def clean_tables(
     tables, inferred = apply_image_schema(tables, columns)
     skipped = (text for table in raw.values() for text in table.warnings)
     return tables, (*warnings, *doubts, *skipped, *inferred)
+
+
+def _hides_test_labels(labels: Mapping[str, Coded], declared: Sequence[str] | None) -> bool:
+    """Return whether every test label is the usual placeholder, -1, and that is no class."""
+    found = {split: set(cells.values) for split, cells in labels.items()}
+    return found.get("test") == {"-1"} and "-1" not in (declared or found.get("train", ()))
 
 
 def to_target(cells: Sequence[object], schema: DataSchema | None = None) -> Float64Array:

@@ -235,7 +235,7 @@ def _read_csv(path: Path, lines: Iterator[str], origin: str, columns: ColumnName
         ):
             return RawTable(tuple(names), {key: cells[index] for key, index in positions.items()})
     row_errors: dict[int, str] = {}
-    padded = _pad_rows(rows, heading, row_errors)
+    padded = _pad_rows(rows, heading, row_errors, keeps_blank=columns.counts_blank_rows)
     parts: dict[str, list[Sequence[Any]]] = {key: [] for key in positions}
     while block := list(zip(*islice(padded, _BLOCK_ROWS), strict=False)):
         for key, index in positions.items():
@@ -244,15 +244,22 @@ def _read_csv(path: Path, lines: Iterator[str], origin: str, columns: ColumnName
 
 
 def _pad_rows(
-    rows: Iterator[list[str]], heading: Sequence[str], row_errors: dict[int, str]
+    rows: Iterator[list[str]],
+    heading: Sequence[str],
+    row_errors: dict[int, str],
+    *,
+    keeps_blank: bool,
 ) -> Iterator[list[str | None]]:
-    """Yield the rows that are not blank, with None for absent fields, and fill ``row_errors``."""
+    """Yield the rows, blank ones only on request, padded with None, and fill ``row_errors``."""
     index = 0
     try:
         for row in rows:
             if not any(map(str.strip, row)):
-                continue
-            if any(row[len(heading) :]):
+                # An empty line is only a row if the file has a single column.
+                if not keeps_blank or len(row) <= 1 < len(heading):
+                    continue
+                row_errors[index] = "no values"
+            elif any(row[len(heading) :]):
                 row_errors[index] = f"{len(row)} fields instead of {len(heading)}"
             elif _is_repeated_header(heading, row):
                 row_errors[index] = "a repeated header"

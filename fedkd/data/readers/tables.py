@@ -46,6 +46,8 @@ class ColumnNames:
         label_required: Whether every row must have a label.
         delimiter: CSV delimiter, or None to detect it from the header.
         on_bad_rows: Whether invalid rows raise an error or are dropped with a warning.
+        counts_blank_rows: Whether a CSV row of empty cells is an invalid row, instead of being
+            skipped. The later rows then keep their numbers.
         context: Number of previous dialogue turns to append to each text.
         dialogue: Name of the dialogue ID column, read only if ``context`` is positive.
         turn: Name of the turn number column, read only if ``context`` is positive.
@@ -71,6 +73,7 @@ class ColumnNames:
     label_required: bool = True
     delimiter: str | None = None
     on_bad_rows: Literal["error", "drop"] = "error"
+    counts_blank_rows: bool = field(default=False, kw_only=True)
     context: int = 0
     dialogue: str = "dialogue_id"
     turn: str = "utterance_id"

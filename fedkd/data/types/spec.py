@@ -75,7 +75,10 @@ class InputSpec:
         data = select_samples(data, names, key, columnar=kind is TableRows and len(names) > 1)
         # Unlike the cells of a file, a caller's texts are neither stripped nor converted.
         if kind in (Texts, TextPairs) or not isinstance(data, dict):
-            inputs = kind.from_python(as_rows(data), key)
+            inputs = kind.from_python(
+                _fill_missing_texts(as_rows(data)) if kind in (Texts, TextPairs) else as_rows(data),
+                key,
+            )
             if len(inputs.schema.get("columns", ())) != len(names) or not names:
                 return self.conform(inputs, key)
             data = dict(zip(names, np.asarray(data, object).T, strict=True))  # by position
@@ -84,6 +87,13 @@ class InputSpec:
         for index, reason in inputs.invalid_samples().items():
             raise ArgumentError(f"Sample $value of $key has {reason}.", key=key, value=index)
         return self.conform(inputs, key)
+
+
+def _fill_missing_texts(rows: Any) -> list[Any]:
+    """Replace None, NaN and ``pd.NA`` among texts with "", since pandas reads a blank cell so."""
+    rows = [_fill_missing_texts(row) if isinstance(row, tuple | list) else row for row in rows]
+    missing = ("None", "nan", "<NA>") if any(isinstance(row, str) for row in rows) else ()
+    return ["" if not isinstance(row, str) and str(row) in missing else row for row in rows]
 
 
 def dataset_inputs(data: Any, columns: Sequence[str], key: str) -> Any:

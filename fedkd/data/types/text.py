@@ -74,7 +74,12 @@ class Texts(_TextInputs):
         for index, text in enumerate(data):
             if not isinstance(text, str):
                 message = "$key must be a string, got $value."
-                raise ArgumentTypeError(message, key=f"{origin}[{index}]", value=text)
+                raise ArgumentTypeError(
+                    message,
+                    key=f"{origin}[{index}]",
+                    value=text,
+                    hint="Replace missing texts with empty ones, as with `fillna('')`.",
+                )
         return cls(map(str, data))
 
     def as_text(self) -> Sequence[str]:

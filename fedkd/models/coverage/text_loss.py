@@ -8,6 +8,7 @@ from typing import Any
 
 from tokenizers import Tokenizer
 
+from fedkd.data.readers.cleaning import SEPARATOR
 from fedkd.errors import Notice
 from fedkd.models.base import Classifier, ModelConfig
 from fedkd.models.hf.loading import load_config, load_tokenizer, token_limit
@@ -28,7 +29,7 @@ def measure_text_loss(
     """Measure how much text a model loses, on a sample of up to 500 texts.
 
     Args:
-        role: The model's name in the notice, such as "teacher" or "student".
+        role: The model's name in the notice, such as "teacher", or a topic model's "encoder".
         model: The model's settings, or a trained classifier, which needs a tokenizer.
         train: Texts that it trains on, which define the vocabulary of a bag of words.
         other: Texts that it predicts on.
@@ -58,7 +59,7 @@ def measure_text_loss(
     unknown = fmean(fmean(row) if row else 1.0 for row in rows)
     hint = ""
     if max(truncated, dropped) > MAX_LOSS:
-        hint = f" Only {limit} text tokens fit. Raise any `max_length`, or use another model."
+        hint = f" Only {limit} text tokens fit. {_truncation_remedy(role, model, texts)}"
     if unknown > (MAX_BOW_LOSS if is_bow else MAX_LOSS):
         hint += f" Try an encoder that knows this language, such as {MULTILINGUAL!r}."
     loss = (
@@ -68,6 +69,21 @@ def measure_text_loss(
     text = f"{role} ({getattr(model, 'name', None) or kind}): {loss}"
     details = {"role": role, "truncated": truncated, "dropped": dropped, "unknown": unknown}
     yield Notice(text, "text_loss" if hint else "", shareable=f"{role}: {loss}", **details)
+
+
+def _truncation_remedy(role: str, model: ModelConfig | Classifier, texts: list[str]) -> str:
+    if role == "encoder":  # Topic models have no setting for the length.
+        return "Split the documents into shorter ones, or use an encoder that reads more."
+    if not isinstance(model, ModelConfig):
+        return "Shorten the texts, or train a student with a higher `max_length`."
+    # `data.context_turns` puts the utterance first, and its context after it.
+    loaded = any(SEPARATOR in text for text in texts) and _load_tokenizer(model, texts)
+    if loaded and loaded[0].truncation_side == "left":
+        return (
+            "This tokenizer cuts off the beginning, which is the utterance to classify. Save it "
+            "with `truncation_side='right'`, or lower `data.context_turns`."
+        )
+    return "Raise any `max_length`, or use another model."
 
 
 def _find_unknown_tokens(model: Any, texts: list[str]) -> tuple[list[list[bool]], int] | None:

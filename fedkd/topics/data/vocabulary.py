@@ -18,6 +18,7 @@ from fedkd.topics.data.words import Documents
 
 MAX_WORD_BYTES = 60  # in UTF-8, which takes three bytes per letter in some scripts
 MIN_OVERLAP = 0.5  # Two samples of one corpus share more, even if one has only 100 short texts.
+MIN_SHARED_WORDS = 1 / 3  # of the vocabulary that the pooled documents would have
 # Reports and terminals show the topics' words. fedkd's tokenizer never returns these characters,
 # which HTML or Markdown would interpret, or which reorder or separate the text.
 _MARKUP = regex.compile(r"[<>\[\]`|*$\\\s\p{Cc}\p{Bidi_Control}]|://")
@@ -122,6 +123,47 @@ def select_vocabulary(
             hint=f"Raise its `max_df`, or lower its `min_df` and {remedy}.",
         )
     return Vocabulary.of({word: total[word] for word in words[: config.max_size]}, num_documents)
+
+
+def pooled_vocabulary(
+    documents: Documents, config: VocabularyConfig, shared: Vocabulary
+) -> Vocabulary:
+    """Select the vocabulary that all documents would have in one place, with no word withheld.
+
+    The full counts can exceed ``max_df`` where the clients' partial ones do not. If that leaves too
+    few words, the federation's ``shared`` vocabulary is returned.
+    """
+    try:
+        return select_vocabulary({}, 0, documents, config)
+    except DataError:
+        return shared
+
+
+def check_withheld_words(
+    documents: Documents, config: VocabularyConfig, shared: Vocabulary
+) -> Iterator[Notice]:
+    """Warn if the ``shared`` vocabulary has under a third of the pooled ``documents``' own.
+
+    Only a simulation can know this, since no client releases its rare words.
+    """
+    pooled = pooled_vocabulary(documents, config, shared)
+    count = len(set(shared.words) & set(pooled.words))
+    if count < MIN_SHARED_WORDS * len(pooled):
+        remedy = (
+            "Add public documents, or remove `topics.vocabulary.strategy`, so that the clients add "
+            "their words that reach `min_client_df`."
+            if config.strategy == "public"
+            else "Each client withholds its rare words. If the sites accept that rarer ones leave "
+            f"them, lower `topics.vocabulary.min_client_df` (now {config.min_client_df}), and "
+            "`privacy.min_document_frequency` if that is higher."
+        )
+        yield Notice(
+            f"Only {count:,} of the {len(pooled):,} words that the pooled documents would use are "
+            f"shared, so the topics may be poor. {remedy}",
+            code="withheld_words",
+            shareable=f"Most words are missing from the vocabulary. {remedy}",
+            count=count,
+        )
 
 
 def check_overlap(private: Mapping[str, int], public: Documents) -> Iterator[Notice]:

@@ -101,7 +101,7 @@ def split_text(text: str) -> list[str]:
 def check_stop_words(
     settings: PreprocessingConfig, sources: Mapping[str, Sequence[Any]]
 ) -> Iterator[Notice]:
-    """Warn about the sources whose raw texts have almost none of the stop words.
+    """Warn about the sources whose raw texts the stop words miss, or leave English ones in.
 
     Args:
         settings: The stop words and the minimum word length.
@@ -113,13 +113,27 @@ def check_stop_words(
     # list may rightly be narrow, so it only has to match at all.
     min_length = MIN_ENGLISH_WORD_LENGTH if is_english else 1
     min_share = MIN_ENGLISH_SHARE if is_english else 0.0
+    english = _stop_words(PreprocessingConfig(stop_words=True))
     unmatched = []
+    unfiltered = []
     for name, texts in sources.items():
         sampled = [t for t in texts[:: len(texts) // MAX_CHECKED_TEXTS + 1] if isinstance(t, str)]
         words = [w for text in sampled for w in find_words(text) if _is_word(w, min_length)]
         num_matches = sum(word in stop_words for word in words)
         if len(words) >= MIN_CHECKED_WORDS and num_matches <= min_share * len(words):
             unmatched.append(name)
+        found = [w for w in words if w in english and len(w) >= MIN_ENGLISH_WORD_LENGTH]
+        num_kept = sum(word not in stop_words for word in found)
+        # Another English list, such as NLTK's, differs from ours but removes most of the same text.
+        if num_kept > max(MIN_ENGLISH_SHARE * len(words), len(found) / 2):
+            unfiltered.append(name)
+    if stop_words and unfiltered:
+        text = (
+            "`topics.preprocessing.stop_words` replaces the English list, so the function words of "
+            f"{format_truncated(unfiltered)} may fill the topics. Add scikit-learn's "
+            "`ENGLISH_STOP_WORDS` to your list, or remove the key."
+        )
+        yield Notice(text, code="english_stop_words", sources=unfiltered)
     if stop_words and unmatched:
         text = (
             f"The {'English' if is_english else 'listed'} stop words match almost no word of "

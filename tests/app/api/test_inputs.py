@@ -1,16 +1,16 @@
-"""A run can be resumed only if its input files are unchanged."""
+"""A run is identified by the contents of its input files."""
 
 from __future__ import annotations
 
 import json
+from contextlib import nullcontext
 from pathlib import Path
 
 import datasets
 import pytest
 
 from fedkd.app.run.run_files import prepare_run
-from fedkd.app.run.runner import run_scenario
-from fedkd.app.run.task_type import check_resumable, make_plan
+from fedkd.app.run.task_type import make_plan
 from fedkd.app.scenario.config import Scenario
 from fedkd.app.scenario.load import parse_scenario
 from fedkd.errors import DataError
@@ -47,17 +47,18 @@ def scenario(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Scenario:
 def test_manifest_records_every_input_file(scenario: Scenario) -> None:
     recorded = json.loads((scenario.folder(0) / "federation.json").read_text())["inputs"]
     assert set(recorded) == set(FILES)
-    check_resumable(scenario)
 
 
 @pytest.mark.parametrize("file", [*FILES, "d/labels.json"])
-def test_changed_input_file_prevents_resuming(scenario: Scenario, file: str) -> None:
+def test_changed_input_file_gives_another_run(scenario: Scenario, file: str) -> None:
     exists = Path(file).exists()
     Path(file).write_text(Path(file).read_text() + "\n" if exists else '["a", "b"]')
-    other_seed = scenario.model_copy(update={"seeds": (1,)})
-    for resume in (run_scenario, make_plan):
-        with raises(DataError, code="inputs_changed", value=[file]):
-            resume(other_seed)
+    first = scenario.folder()
+    with raises(DataError, code="inputs_changed", value=[file]) if exists else nullcontext():
+        prepare_run(scenario, 1)  # as if the file was edited between two seeds
+    again = scenario.model_copy()
+    make_plan(again)
+    assert prepare_run(again, 1).root.parent != first and first.is_dir()
 
 
 def cached_hub_dataset(folder: Path) -> datasets.DatasetDict:
@@ -76,10 +77,9 @@ def test_hub_datasets_are_identified_by_commit(tmp_path: Path, monkeypatch) -> N
     scenario = parse_scenario(common | data | run)
     monkeypatch.setattr(datasets, "load_dataset", lambda *_, **__: commits["a"])
     prepare_run(scenario, 0)
-    check_resumable(scenario)
+    assert scenario.model_copy().folder() == scenario.folder()
     monkeypatch.setattr(datasets, "load_dataset", lambda *_, **__: commits["b"])
-    with raises(DataError, code="inputs_changed", value=["hub:owner/name"]):
-        check_resumable(scenario)
+    assert scenario.model_copy().folder() != scenario.folder()
     # When offline, `datasets` returns the cached revision regardless of the requested one.
     pinned = {
         "source": f"hub:owner/name@{40 * 'a'}",
@@ -92,4 +92,4 @@ def test_hub_datasets_are_identified_by_commit(tmp_path: Path, monkeypatch) -> N
 def test_unrelated_files_do_not_prevent_resuming(scenario: Scenario) -> None:
     for name in ("validation.csv", "notes.txt"):
         (Path("d") / name).write_text("text,label\n")
-    check_resumable(scenario)
+    assert scenario.model_copy().folder() == scenario.folder()

@@ -6,12 +6,15 @@ import shutil
 import tomllib
 from dataclasses import replace
 from pathlib import Path
+from unittest import mock
 
 import numpy as np
 import pytest
 
 import fedkd
+from clients.site import LocalSite
 from fedkd._utils.files import read_rows
+from fedkd.algorithms.topic_distillation import TopicDistillation
 from fedkd.app.deploy.approval.decisions import (
     approved_jobs,
     check_client,
@@ -22,6 +25,7 @@ from fedkd.app.deploy.approval.job_checks import parse_job
 from fedkd.app.deploy.approval.new_budget import read_samples, start_new_budget
 from fedkd.app.deploy.demo import imitate_client
 from fedkd.app.deploy.students.download_checks import ApprovedJob, check_student
+from fedkd.app.deploy.students.personalize import save_client_model
 from fedkd.app.report.topics.topic_page import write_topic_report
 from fedkd.app.run.run_files import prepare_run
 from fedkd.data.types.storage import load_dataset
@@ -45,7 +49,7 @@ from tests.app.deploy.topic_deployment import (
 )
 from tests.end_to_end.small import run as simulate
 from tests.errors import codes, raises
-from tests.topics.requests import take
+from tests.topics.requests import send_words, take
 from tests.topics.small_run import ALGORITHMS, of_sites, themed_sites, themes_of
 
 
@@ -64,7 +68,11 @@ def test_client_settings_include_per_client_topic_model_overrides(topic_deployme
     ("name", "secure"),
     [("topic-clusters", False), ("topic-clusters", True), ("topic-distillation", False)],
 )
-def test_deployment_matches_simulation_and_delivers_the_student(tmp_path, name, secure) -> None:
+def test_deployment_matches_simulation_and_delivers_the_student(
+    tmp_path, name, secure, monkeypatch
+) -> None:
+    seed = LocalSite.seed  # A deployed teacher's is secret, so it would differ.
+    monkeypatch.setattr(LocalSite, "seed", lambda site, purpose, **_: seed(site, purpose))
     sites = dict(zip(NAMES, themed_sites().values(), strict=True))
     changes = {"privacy.secure_aggregation": secure}
     if ALGORITHMS[name]:
@@ -85,7 +93,7 @@ def test_deployment_matches_simulation_and_delivers_the_student(tmp_path, name, 
     assert fedkd.load_student(folder).top_words() == fedkd.load_student(inline.root).top_words()
 
 
-def test_server_needs_no_documents_and_clients_refuse_a_crafted_student(tmp_path) -> None:
+def test_server_needs_no_documents_and_clients_refuse_a_crafted_student(tmp_path, caplog) -> None:
     root = make_topic_deployment(tmp_path, of_sites(tmp_path), None)
     for name, frame in zip(NAMES, themed_sites().values(), strict=True):
         frame.assign(who=frame.index).to_csv(root / "clients" / name / "own.csv")
@@ -97,7 +105,11 @@ def test_server_needs_no_documents_and_clients_refuse_a_crafted_student(tmp_path
     assert read_result(run).methods["topic-clusters"]["npmi"] is None
     assert write_topic_report(run.root.parent).is_file()
     client = root / "clients" / NAMES[0]
-    model = fedkd.load_student(*download(client, run))
+    (saved,) = download(client, run)
+    caplog.clear()
+    save_client_model(client, saved)
+    assert not caplog.records
+    model = fedkd.load_student(saved)
     assert len(themes_of(model)) == 4
     assert start_new_budget(client, "the same documents", print).code == "budget_carried_over"
 
@@ -243,3 +255,16 @@ def test_demo_client_has_the_simulated_documents(tmp_path: Path, words_column) -
     folders = seed_dir(client), simulated.client(0)
     deployed, expected = (list(load_dataset(f / "private.jsonl")["inputs"]) for f in folders)
     assert deployed == expected
+
+
+def test_teachers_seed_is_secret_and_survives_an_interruption(topic_deployment) -> None:
+    folder = topic_deployment / "clients" / NAMES[0]
+    approve(folder)
+    send_words(seed_dir(folder), b"a\nzeta")
+    twin = shutil.copytree(folder, folder.with_name("twin"), symlinks=True)
+    with mock.patch.object(TopicDistillation, "fit_alone", side_effect=KeyboardInterrupt) as fit:
+        for client in (folder, folder, twin):
+            with pytest.raises(KeyboardInterrupt):
+                take(seed_dir(client), "topic_teacher")
+    first, resumed, other = (call.args[3] for call in fit.call_args_list)
+    assert first == resumed != other

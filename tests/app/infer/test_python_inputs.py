@@ -18,7 +18,9 @@ from sklearn.pipeline import make_pipeline
 import fedkd
 from fedkd._utils.files import read_json
 from fedkd.app.infer.python_inputs import open_scenario
-from fedkd.app.prepare.classifier_data import build_federation, input_hashes
+from fedkd.app.prepare.classifier_data import build_federation
+from fedkd.app.scenario.inputs import input_hashes
+from fedkd.cache import keys
 from fedkd.methods import METHODS
 from fedkd.methods.base import Method, Targets, concat_chunks
 from fedkd.methods.baselines import CrossEntropy
@@ -150,6 +152,18 @@ def test_plugin_edited_after_import_is_refused(monkeypatch):
     Path("plugin.py").write_text("edited = True")
     with raises(ValueError, key="plugins"):
         resolve(BASE, {"plugins": ["plugin.py"]})
+
+
+def test_results_of_a_modules_earlier_code_are_not_reused_after_a_restart(monkeypatch):
+    monkeypatch.syspath_prepend(Path.cwd())
+    teacher = {"teacher": {"model": "callable", "function": "edited_teacher:predict"}}
+    Path("edited_teacher.py").write_text("def predict(texts): ...")
+    folders = {resolve(BASE, teacher).folder()}
+    Path("edited_teacher.py").write_text("def predict(texts): return []")
+    with pytest.warns(RuntimeWarning):
+        folders.add(resolve(BASE, teacher).folder())
+    keys._first_hash.cache_clear()
+    assert len({*folders, resolve(BASE, teacher).folder()}) == 3
 
 
 def test_setting_code_version_lets_runs_with_custom_code_reuse_cached_results():

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import errno
 from pathlib import Path
+from unittest import mock
 
 import pytest
 from typer.testing import CliRunner
@@ -11,6 +13,7 @@ import fedkd
 from fedkd.app.cli.app import app
 from fedkd.errors import FedkdError
 from tests.cache.tiny import complete, tiny
+from tests.errors import raises
 
 
 @pytest.fixture(scope="module")
@@ -59,3 +62,24 @@ def test_commands_refuse_a_read_only_run(command, run, monkeypatch):
     monkeypatch.setattr("fedkd._utils.files.can_write", lambda *_, **__: False)
     error = CliRunner().invoke(app, [command, str(run)]).exception
     assert error.code == "not_writable" and run.is_relative_to(error.value)
+
+
+@pytest.mark.parametrize("operation", ["os.symlink", "fcntl.flock", "mmap.mmap"])
+def test_file_system_that_lacks_an_operation_is_refused_first(operation, tmp_path):
+    scenario = tiny(tmp_path)
+    invite = ["deploy", "invite", str(tmp_path / "server"), "a", "b", "--server", "localhost"]
+    with mock.patch(operation, side_effect=OSError(errno.EOPNOTSUPP, "not supported")):
+        for start in (fedkd.plan, fedkd.run):
+            with raises(FedkdError, key="run.output_dir", code="unsupported_file_system"):
+                start(scenario)
+        assert CliRunner().invoke(app, invite).exception.key == "DIR"
+    assert [path.name for path in tmp_path.iterdir()] == ["data.csv"]
+    fedkd.plan(scenario, {"run.output_dir": tmp_path / "local"})
+
+
+def test_unusable_cache_directory_is_named(blocked, tmp_path, monkeypatch):
+    monkeypatch.setenv("FEDKD_CACHE", "blocked/cache")
+    with raises(FedkdError, key="FEDKD_CACHE"):
+        fedkd.plan(tiny(tmp_path))
+    monkeypatch.setenv("FEDKD_CACHE", "cache")
+    fedkd.plan(tiny(tmp_path))

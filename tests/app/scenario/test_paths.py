@@ -5,6 +5,7 @@ import tomllib
 from contextlib import chdir
 from pathlib import Path
 
+import pandas as pd
 import pytest
 import tomli_w
 
@@ -12,7 +13,7 @@ import fedkd
 from fedkd.app.infer.python_inputs import open_scenario
 from fedkd.app.scenario.load import load_scenario, set_value
 from fedkd.app.sweep.sweep_plan import plan_sweep
-from fedkd.errors import DataError, ScenarioError
+from fedkd.errors import ScenarioError
 from fedkd.results.stored_settings import flatten_keys
 from tests.errors import raises, run_cli
 
@@ -104,11 +105,48 @@ def test_moved_project_reuses_its_results_until_the_data_change():
     folder = fedkd.run(write(), {"run.output_dir": "project/runs"}).folder
     with chdir(Path("project").rename("moved")):
         saved = load_scenario(f"runs/s/{folder.name}/0/scenario.toml")
-        assert saved.config_hash == folder.name and Path(saved.data.source).samefile("data.csv")
+        assert saved.folder().name == folder.name and Path(saved.data.source).samefile("data.csv")
         assert fedkd.run("s.toml").reused_seeds == (0,)
         Path("data.csv").write_text(Path("data.csv").read_text() + "awful,bad\n")
-        with raises(DataError, code="inputs_changed", value=["data.csv"]):
-            fedkd.run("s.toml")
+        assert fedkd.run("s.toml").reused_seeds == ()
+        assert len(list(Path("runs/s").glob("*/0/DONE"))) == 2
+
+
+def test_sweep_runs_again_after_an_edit_or_on_request():
+    def finish_times(**options):
+        results = fedkd.sweep(write(), {"student.epochs": [1]}, **options)
+        folder = results.trials[0].trial.scenario.folder()
+        assert f"../{folder.name}/report.html" in results.report.read_text()
+        return {file.stat().st_mtime_ns for file in Path("runs/s").glob("*/0/DONE")}
+
+    first = finish_times()
+    data = Path("project/data.csv")
+    data.write_text(data.read_text() + "awful,bad\n")
+    both = finish_times()
+    assert first < both == finish_times()
+    assert finish_times(fresh=True) & both == first
+
+
+def test_interrupted_fit_with_a_plugin_resumes_in_a_moved_project(monkeypatch):
+    class Interrupt(fedkd.Callback):
+        def on_round_end(self, metrics):
+            raise KeyboardInterrupt
+
+    def fit(**options):
+        monkeypatch.setattr("fedkd._utils.registry._plugins", {})  # as in a new process
+        overrides = {"plugins": ["plugin.py"], "run.baselines": False}
+        algorithm = {"name": "fd", "rounds": 2, "epochs": 1}
+        return fedkd.fit(
+            [rows[:100], rows[100:]], algorithm=algorithm, overrides=overrides, **options
+        )
+
+    rows = pd.read_csv("project/data.csv")
+    Path("project/plugin.py").touch()
+    with chdir("project"), pytest.raises(KeyboardInterrupt):
+        fit(callbacks=[Interrupt()])
+    with chdir(Path("project").rename("moved")):
+        (started,) = Path("runs/fit").glob("*/0")
+        assert fit().seeds[0].root.samefile(started)
 
 
 def test_init_writes_paths_relative_to_the_new_file():

@@ -31,7 +31,6 @@ from fedkd.app.deploy.approval.sizes import (
     network_size,
     text_length,
 )
-from fedkd.app.prepare.topic_data import encoder_names
 from fedkd.app.scenario.config import AnyScenario, Scenario, TopicScenario
 from fedkd.data.types.image import Images
 from fedkd.data.types.table import TableRows, to_data_schema
@@ -47,6 +46,7 @@ from fedkd.models import parse_model
 from fedkd.models.hf.transformer import Transformer
 from fedkd.models.vision.backbone import EVAL_BATCH_SIZE, BackboneModel
 from fedkd.topics.clusters import MAX_BLOCK_SIZE, MIN_GROUP_SIZE
+from fedkd.topics.config import encoder_names
 from fedkd.topics.encoder import MAX_EMBEDDING_DIM
 
 _TYPICAL_BACKBONE_IMAGE_SIZE = 224

@@ -11,10 +11,11 @@ from tempfile import TemporaryDirectory
 from typing import Any
 
 from fedkd._utils.arrays import Float64Array
-from fedkd._utils.files import check_writable, file_lock, read_json
+from fedkd._utils.files import check_writable, file_lock
 from fedkd._utils.registry import load_plugins
 from fedkd.app.baselines.site_comparison import PersonalizationInputs, read_test_targets, score_site
 from fedkd.app.deploy.students.fetch import relink
+from fedkd.app.run.task_type import task_from_student
 from fedkd.distillation.classifier import TrainedClassifier
 from fedkd.distillation.personalize import PersonalizedStudent, fit_personalized
 from fedkd.errors import DataError, FedkdError, ModelError, rescope_error_key
@@ -174,7 +175,7 @@ def save_client_model(folder: Path, student: Path) -> None:
     """
     folder = folder.resolve()
     config_file = job_dir(folder, student) / CLIENT_CONFIG_FILE
-    if not config_file.is_file() or not read_json(config_file).get("class_names"):
+    if not config_file.is_file() or task_from_student(student).name == "topics":
         return
     target = folder / MODELS_DIR / student.name
     with file_lock(folder / STATE_DIR / "models.lock"):
