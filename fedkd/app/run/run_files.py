@@ -53,6 +53,7 @@ _PACKAGES = ("fedkd", "flwr", "torch", "numpy", "scipy", "scikit-learn", "transf
 _package_version = cache(metadata.version)  # It parses a file on every call.
 LOCATIONS_FILE = ".locations"  # where the project was when a seed last ran
 SETTINGS_FILES = ("scenario.toml", CLIENT_CONFIG_FILE)
+_FILES_WITH_PATHS = (*SETTINGS_FILES, "fedkd.json", "adapter_config.json")
 SHARED_TEXTS_DIR = "../../public"
 
 
@@ -96,7 +97,7 @@ def _check_inputs_are_unchanged(scenario: AnyScenario) -> None:
 
 
 def follow_move(scenario: AnyScenario) -> None:
-    """Update the absolute paths in the stored settings of a run whose project has moved.
+    """Update the absolute paths in the settings and models of a run whose project has moved.
 
     Simulated clients would otherwise look for their plugins and local models in the old place.
     The new files have the same contents, or the run would have another directory.
@@ -105,7 +106,7 @@ def follow_move(scenario: AnyScenario) -> None:
     for record in scenario.folder().glob(f"*/{LOCATIONS_FILE}"):
         before = read_json_or_none(record) or now
         if before != now:
-            for file in (file for name in SETTINGS_FILES for file in record.parent.rglob(name)):
+            for file in (file for name in _FILES_WITH_PATHS for file in record.parent.rglob(name)):
                 text = file.read_text("utf-8")
                 for old, new in zip(before, now, strict=True):
                     text = text.replace(f'"{old}', f'"{new}')

@@ -48,7 +48,10 @@ def run_trial(
     """
     try:
         with report_corruption(trial.scenario.folder()), label_stages(label, throttle=True):
-            _run_if_incomplete(trial, fresh=fresh)
+            load_plugins(trial.scenario.plugins)
+            check_resumable(trial.scenario)
+            if fresh or pending_seeds(trial.scenario):
+                run_scenario(trial.scenario, fresh=fresh)
             seeds = trial.scenario.seeds
             return TrialResult({s: _read_scores(trial.scenario, s, metric_names) for s in seeds})
     except FedkdError as error:
@@ -57,14 +60,6 @@ def run_trial(
         if isinstance(error, OSError) and error.errno == errno.ENOSPC:
             raise
         return TrialResult({}, describe_crash(error), shareable_error(error))
-
-
-def _run_if_incomplete(trial: Trial, *, fresh: bool) -> None:
-    scenario = trial.scenario
-    load_plugins(scenario.plugins)
-    check_resumable(scenario)
-    if fresh or pending_seeds(scenario):
-        run_scenario(scenario, fresh=fresh)
 
 
 def _read_scores(scenario: AnyScenario, seed: int, metric_names: Collection[str]) -> StudentMetrics:

@@ -99,7 +99,7 @@ def clean_tables(
             shareable = f"Unlabeled or invalid rows were dropped. {SEE_CHECK}"
             warnings.append(
                 Notice(
-                    f"Dropped {problem}.",
+                    f"{'Skipped' if columns.counts_blank_rows else 'Dropped'} {problem}.",
                     code="bad_rows",
                     shareable=shareable,
                     rows=rows[:MAX_LISTED],

@@ -127,14 +127,16 @@ def test_sweep_runs_again_after_an_edit_or_on_request():
     assert finish_times(fresh=True) & both == first
 
 
-def test_interrupted_fit_with_a_plugin_resumes_in_a_moved_project(monkeypatch):
+def test_interrupted_fit_with_a_plugin_and_a_local_model_resumes_after_a_move(
+    monkeypatch, tiny_bert
+):
     class Interrupt(fedkd.Callback):
         def on_round_end(self, metrics):
             raise KeyboardInterrupt
 
     def fit(**options):
         monkeypatch.setattr("fedkd._utils.registry._plugins", {})  # as in a new process
-        overrides = {"plugins": ["plugin.py"], "run.baselines": False}
+        overrides = {"plugins": ["plugin.py"], "teacher": {"model": "encoder", "name": "./bert"}}
         algorithm = {"name": "fd", "rounds": 2, "epochs": 1}
         return fedkd.fit(
             [rows[:100], rows[100:]], algorithm=algorithm, overrides=overrides, **options
@@ -142,6 +144,7 @@ def test_interrupted_fit_with_a_plugin_resumes_in_a_moved_project(monkeypatch):
 
     rows = pd.read_csv("project/data.csv")
     Path("project/plugin.py").touch()
+    shutil.copytree(tiny_bert, "project/bert")
     with chdir("project"), pytest.raises(KeyboardInterrupt):
         fit(callbacks=[Interrupt()])
     with chdir(Path("project").rename("moved")):
