@@ -129,7 +129,7 @@ def clean_tables(
 def _hides_test_labels(labels: Mapping[str, Coded], declared: Sequence[str] | None) -> bool:
     """Return whether every test label is the usual placeholder, -1, and that is no class."""
     found = {split: set(cells.values) for split, cells in labels.items()}
-    return found.get("test") == {"-1"} and "-1" not in (declared or found.get("train", ()))
+    return found.get("test") == {"-1"} and "-1" not in {*(declared or ()), *found.get("train", ())}
 
 
 def to_target(cells: Sequence[object], schema: DataSchema | None = None) -> Float64Array:

@@ -16,6 +16,7 @@ from fedkd.app.sweep.sweep_plan import plan_sweep
 from fedkd.errors import ScenarioError
 from fedkd.results.stored_settings import flatten_keys
 from tests.errors import raises, run_cli
+from tests.tiny_bert import write_tiny_bert
 
 FILE = Path("project/s.toml")
 
@@ -127,9 +128,7 @@ def test_sweep_runs_again_after_an_edit_or_on_request():
     assert finish_times(fresh=True) & both == first
 
 
-def test_interrupted_fit_with_a_plugin_and_a_local_model_resumes_after_a_move(
-    monkeypatch, tiny_bert
-):
+def test_interrupted_fit_with_a_plugin_and_a_local_model_resumes_after_a_move(monkeypatch):
     class Interrupt(fedkd.Callback):
         def on_round_end(self, metrics):
             raise KeyboardInterrupt
@@ -144,7 +143,8 @@ def test_interrupted_fit_with_a_plugin_and_a_local_model_resumes_after_a_move(
 
     rows = pd.read_csv("project/data.csv")
     Path("project/plugin.py").touch()
-    shutil.copytree(tiny_bert, "project/bert")
+    Path("project/bert").mkdir()
+    write_tiny_bert(Path("project/bert"), ["it was good", "it was bad"])
     with chdir("project"), pytest.raises(KeyboardInterrupt):
         fit(callbacks=[Interrupt()])
     with chdir(Path("project").rename("moved")):
