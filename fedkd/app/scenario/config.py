@@ -41,6 +41,9 @@ class Scenario(ClassificationTables):
             return replace(plan, choices=(*plan.choices, SAME_QUERIES))
         return plan
 
+    def _hash_inputs(self) -> dict[str, str]:
+        return _hash_inputs(self)
+
     @property
     def experiments(self) -> tuple[Self, ...]:
         """The scenarios that run in this one's place, each with one algorithm and one run."""
@@ -105,6 +108,9 @@ class TopicScenario(TopicTables):
         check_student_names(rows)
         return replace(plans[0], listed_rows=rows)
 
+    def _hash_inputs(self) -> dict[str, str]:
+        return _hash_inputs(self)
+
     @property
     def experiments(self) -> tuple[Self, ...]:
         """The scenarios that run in this one's place, each with one algorithm."""
@@ -114,3 +120,9 @@ class TopicScenario(TopicTables):
 
 
 AnyScenario = Scenario | TopicScenario
+
+
+def _hash_inputs(scenario: AnyScenario) -> dict[str, str]:
+    from fedkd.app.scenario.inputs import input_hashes  # noqa: PLC0415  # slow import
+
+    return input_hashes(scenario)

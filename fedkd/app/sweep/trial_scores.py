@@ -33,15 +33,25 @@ class TrialResult:
     error_kind: str = ""
 
 
-def run_trial(trial: Trial, metric_names: Collection[str], label: str = "trial") -> TrialResult:
+def run_trial(
+    trial: Trial, metric_names: Collection[str], label: str = "trial", *, fresh: bool = False
+) -> TrialResult:
     """Run a trial as ``fedkd run`` would, unless it is already complete, and read its scores.
 
     Errors other than a full disk are returned in the result, so that the sweep can continue.
-    Occasional lines of progress start with ``label``.
+
+    Args:
+        trial: The trial to run.
+        metric_names: The scores to read.
+        label: The beginning of occasional lines of progress.
+        fresh: Whether to delete the trial's results and train its rows again.
     """
     try:
         with report_corruption(trial.scenario.folder()), label_stages(label, throttle=True):
-            _run_if_incomplete(trial)
+            load_plugins(trial.scenario.plugins)
+            check_resumable(trial.scenario)
+            if fresh or pending_seeds(trial.scenario):
+                run_scenario(trial.scenario, fresh=fresh)
             seeds = trial.scenario.seeds
             return TrialResult({s: _read_scores(trial.scenario, s, metric_names) for s in seeds})
     except FedkdError as error:
@@ -50,14 +60,6 @@ def run_trial(trial: Trial, metric_names: Collection[str], label: str = "trial")
         if isinstance(error, OSError) and error.errno == errno.ENOSPC:
             raise
         return TrialResult({}, describe_crash(error), shareable_error(error))
-
-
-def _run_if_incomplete(trial: Trial) -> None:
-    scenario = trial.scenario
-    load_plugins(scenario.plugins)
-    check_resumable(scenario)
-    if pending_seeds(scenario):
-        run_scenario(scenario)
 
 
 def _read_scores(scenario: AnyScenario, seed: int, metric_names: Collection[str]) -> StudentMetrics:
