@@ -259,7 +259,7 @@ class Plan(BasePlan):
     def tables(self) -> dict[str, object]:
         """The tables that can differ from the scenario's, by name."""
         algorithm = AlgorithmSpec.model_validate(self.algorithm.model_dump(mode="json"))
-        return super().tables | {"algorithm": (algorithm,)}
+        return super().tables | {"algorithm": (algorithm,), "teacher": self.teacher}
 
     @property
     def trains_in_steps(self) -> bool:
