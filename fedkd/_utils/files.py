@@ -204,6 +204,17 @@ def check_writable(path: Path, *, is_dir: bool = False) -> None:
         raise FedkdError(message, value=str(path), code="not_writable", hint="Choose another path.")
 
 
+def is_foreign(file: Path, signature: str) -> bool:
+    """Return whether a path exists without the text that fedkd puts into its file of that name."""
+    return file.exists() and not (file.is_file() and signature.encode() in file.read_bytes())
+
+
+def foreign_file_error(path: Path, hint: str) -> FedkdError:
+    """Return the error for a user's file or directory that is in the way of an output."""
+    message = "Cannot replace $value, which fedkd did not write."
+    return FedkdError(message, value=str(path), code="foreign_files", hint=hint)
+
+
 def write_text(path: Path, text: str) -> None:
     """Write a UTF-8 file atomically."""
     with atomic_open(path) as file:

@@ -147,7 +147,7 @@ class TopicDistillation(TopicAlgorithm):
         seed = site.seed("topic teacher")
         teacher = self.fit_alone(documents, words, self.topics.teacher, seed, site.cache_dir)
         if teacher is not None:
-            teacher.save(site.state_dir / "teacher")
+            teacher.save(site.state_dir / "teacher", copy_encoder=False)
 
     def predict_words(self, temperature: float, site: Site, vocabulary: Values) -> dict[str, Array]:
         """Client step: each public document's word distribution, or zeros without a teacher."""

@@ -32,6 +32,7 @@ from fedkd.data.samples import (
     largest_remainder,
 )
 from fedkd.data.types.base import Inputs
+from fedkd.data.types.image_paths import refuse_image_paths
 from fedkd.data.types.spec import InputSpec
 from fedkd.errors import DataError, Notice, ScenarioError
 
@@ -103,6 +104,7 @@ def load_corpus(
     parts = []
     spec = _input_spec(sources[0].tables["train"].inputs, data)
     for source in renamed:
+        refuse_image_paths(source.tables["train"].inputs, "data.source")
         datasets, dropped = _to_datasets(source, names, spec, data)
         warnings += dropped
         if not data.test_size:  # Generated sources return all splits, even unrequested ones.
@@ -157,6 +159,7 @@ def load_unlabeled(
         contents.append(read_source(resolved, lenient_columns(columns, spec), ("train",)))
     for content in conform_sources(contents, data, spec):
         table = content.tables["train"]
+        refuse_image_paths(table.inputs, table.origin)
         spec = spec or _input_spec(table.inputs, data)
         samples = Samples.of(spec.conform(table.inputs, table.origin), group=table.group)
         parts.append(samples.with_record_keys())

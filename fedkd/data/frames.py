@@ -18,7 +18,7 @@ import pyarrow.parquet as pq
 from fedkd._utils.files import hash_file, write_secret
 from fedkd._utils.imports import import_optional
 from fedkd.columns.dataframes import INDEX_COLUMNS, is_dataframe, to_pandas, with_index_columns
-from fedkd.data.datasets.conversion import ClassColumn, class_column
+from fedkd.data.datasets.conversion import ClassColumn, class_column, is_image_list, to_storage
 from fedkd.data.partition import numbered_clients
 from fedkd.data.schema import DataSchema
 from fedkd.data.types.dataset_items import is_arrow_dataset
@@ -152,6 +152,8 @@ def _to_arrow(column: Any, name: str, key: str, *, is_table: bool) -> Any:
     """Convert a column. Intervals, periods and a table's mixed types become text, as in CSV."""
     if not isinstance(column, pd.Series):
         return column
+    if column.dtype == object and is_image_list(column.dropna()):
+        return pa.array(list(map(to_storage, column)), from_pandas=True)
     if isinstance(column.dtype, pd.SparseDtype):
         column = column.sparse.to_dense()
     dtype = getattr(getattr(column.dtype, "categories", column), "dtype", None)

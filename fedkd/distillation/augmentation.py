@@ -13,6 +13,7 @@ import torch
 
 from fedkd.data.types import to_inputs
 from fedkd.data.types.base import Inputs
+from fedkd.data.types.image_paths import refuse_image_paths
 from fedkd.distillation.inputs import default_columns, read_inputs, read_transfer
 from fedkd.errors import ArgumentError
 from fedkd.methods.transfer import augmented_samples
@@ -106,6 +107,7 @@ def _try_augment(
     if count is None:
         count = min(DEFAULT_RATIO * len(samples), MAX_DEFAULT_SAMPLES)
     inputs = to_inputs(samples)
+    refuse_image_paths(inputs, "transfer")
     is_frame = isinstance(transfer, pd.DataFrame)
     result: Any
     if inputs.name == "table" and inputs is not transfer:

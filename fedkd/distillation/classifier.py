@@ -16,12 +16,11 @@ import numpy as np
 import pandas as pd
 
 from fedkd._utils.arrays import AnyArray, BoolArray, Float64Array, Int64Array
-from fedkd._utils.files import read_json_or_none
 from fedkd.calibration import Calibration
 from fedkd.calibration.decisions import RULE_FILE, DecisionRule, RuleName
 from fedkd.calibration.scaling import CALIBRATION_FILE
 from fedkd.columns.alignment import align_cost, find_labels
-from fedkd.data.bins import BINS_FILE, Bins
+from fedkd.data.bins import Bins
 from fedkd.data.coverage.findings import Summary
 from fedkd.data.labels import LabelSpec, pos_label_index
 from fedkd.data.types.base import Inputs, single_sample_error
@@ -33,7 +32,6 @@ from fedkd.metrics.scores import expected_values
 from fedkd.models import Classifier
 from fedkd.models.base import SoftLabelClassifier
 from fedkd.models.coverage import (
-    COVERAGE_FILE,
     TextUse,
     check_coverage,
     load_reference,
@@ -41,26 +39,18 @@ from fedkd.models.coverage import (
 )
 from fedkd.models.determinism import single_thread
 from fedkd.models.hardware import unwrap
+from fedkd.models.model_directory import staged_model
 from fedkd.models.modules.adapter import ModuleClassifier
 from fedkd.models.personalization.classifier import (
-    BLEND_DIRS,
-    BLEND_FILE,
-    KIND,
     PersonalizedClassifier,
 )
-from fedkd.models.safe_load import WEIGHT_DIRS
 from fedkd.models.saved_classifier import find_tokenizer, load_class_names, load_classifier
 from fedkd.models.serialization import (
-    CONFIG_FILE,
-    ESTIMATOR_FILE,
-    METADATA_FILE,
     README_FILE,
-    WEIGHTS_FILE,
     save_calibration,
-    staged_model,
 )
-from fedkd.models.standalone import STANDALONE_PARTS, make_standalone
-from fedkd.models.subclass_head import LAYOUT_FILE, class_module
+from fedkd.models.standalone import make_standalone
+from fedkd.models.subclass_head import class_module
 from fedkd.models.training.trainer import predict_proba
 
 _INSPECTION_MODULES = ("sklearn.inspection.", "shap.")
@@ -131,13 +121,13 @@ class TrainedClassifier:
         your own module to ``fedkd.distill``, its weights are saved as safetensors instead.
 
         Args:
-            folder: The output directory. A student that is already there is replaced.
+            folder: A new or empty directory, or that of an earlier model. Only that model's files
+                are replaced.
 
         Raises:
-            FedkdError: If the directory cannot be written.
+            FedkdError: If the directory cannot be written, or other files are in the way.
         """
-        folder = Path(folder)
-        with staged_model(folder, _earlier_parts(folder)) as staging:
+        with staged_model(Path(folder)) as staging:
             self._write(staging)
 
     def _write(self, folder: Path) -> None:
@@ -486,20 +476,3 @@ class TableMasker:
         cells = np.where(mask, np.asarray(row, object), self.background.to_numpy(object))
         names = list(map(str, self.background.columns))
         return (cells[:, [names.index(name) for name in self.columns]],)
-
-
-def _earlier_parts(folder: Path) -> list[str]:
-    """Name what an earlier model in ``folder`` must not leave behind when it is replaced.
-
-    Such a part would change the new model's predictions. The parts of a client model are also
-    private, and would be shared with the student that replaces it.
-    """
-    parts = [BINS_FILE, COVERAGE_FILE, LAYOUT_FILE, CALIBRATION_FILE, BLEND_FILE]
-    metadata = read_json_or_none(folder / METADATA_FILE)
-    if isinstance(metadata, dict):  # Otherwise, files with the following names are the user's.
-        parts += [METADATA_FILE, WEIGHTS_FILE, ESTIMATOR_FILE, *WEIGHT_DIRS, *STANDALONE_PARTS]
-        if metadata.get("kind") == KIND:
-            parts += BLEND_DIRS
-        if metadata.get("kind") == "transformer":  # Transformers would fill it with random weights.
-            parts.append(CONFIG_FILE)
-    return parts

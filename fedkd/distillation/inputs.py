@@ -27,6 +27,7 @@ from fedkd.data.types.dataset_items import (
     is_arrow_dataset,
     read_dataset,
 )
+from fedkd.data.types.image_paths import refuse_image_paths
 from fedkd.data.types.spec import InputSpec, as_rows, column_names, select_samples
 from fedkd.data.types.table import TableRows, infer_schema
 from fedkd.data.types.text import Texts, is_pair
@@ -112,6 +113,7 @@ def read_typed(data: Any, columns: list[str], key: str) -> tuple[Inputs, InputSp
         return data, InputSpec.of(data, columns)
     samples = read_inputs(data, columns, key)
     inputs = to_inputs(samples, key)
+    refuse_image_paths(inputs, key)
     has_names = "columns" in inputs.schema and columns != ["text"]
     if has_names:
         inputs = InputSpec(inputs.name, columns).read(

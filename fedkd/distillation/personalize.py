@@ -27,7 +27,7 @@ from fedkd.models.personalization.classifier import BLEND_FILE, PersonalizedClas
 from fedkd.models.personalization.own_model import OwnModel, blend_with_own_model
 from fedkd.models.serialization import README_FILE, update_readme
 from fedkd.models.spec import ModelSpec
-from fedkd.models.standalone import make_standalone
+from fedkd.models.standalone import copy_local_checkpoints, make_standalone
 from fedkd.models.training.trainer import predict_proba
 
 _WARNING = "It was fitted on one site's private data without any protection. Do not share it."
@@ -57,6 +57,7 @@ class PersonalizedStudent(TrainedClassifier):
         self._save_parts(folder)
         if isinstance(self.model, TransformerClassifier):
             make_standalone(folder)
+        copy_local_checkpoints(folder)
         write_json(folder / BLEND_FILE, asdict(self.blend))
         if (folder / README_FILE).is_file():
             update_readme(folder, {"Personalization": f"{self.describe()} {_WARNING}"}, {})

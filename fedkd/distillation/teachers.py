@@ -80,9 +80,9 @@ def predict_teacher(teacher: Any, inputs: Any, transfer: Any, key: str) -> Named
     is_text = isinstance(inputs, list)
     names: Any = None
     if isinstance(teacher, str | PathLike):
-        if not is_text and not Path(teacher, METADATA_FILE).is_file():
+        if not is_text and inputs.ndim < 3 and not Path(teacher, METADATA_FILE).is_file():
             hint = "For numeric inputs, pass the loaded model."
-            raise ArgumentTypeError("A model name in $key needs text inputs.", key=key, hint=hint)
+            raise ArgumentTypeError("A model in $key needs texts or images.", key=key, hint=hint)
         with rescope_error_key("teacher.name", key), rescope_error_key("model.name", key):
             spec = InputSpec.load(Path(teacher))
             by_name = isinstance(transfer, pd.DataFrame) and len(spec.columns) > 1

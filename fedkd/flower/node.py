@@ -12,8 +12,8 @@ from typing import Any
 
 import tomli_w
 
-from fedkd._utils.files import file_lock, write_text
-from fedkd._utils.format_version import write_marker
+from fedkd._utils.files import file_lock, foreign_file_error, write_text
+from fedkd._utils.format_version import MARKER_FILE, write_marker
 from fedkd._utils.session import SESSION_MODULE, current_session
 from fedkd.app.deploy.approval.data_version import current_version, load_settings, refresh_data
 from fedkd.app.deploy.approval.decisions import approve_job, approved_jobs, pending_jobs
@@ -98,6 +98,9 @@ class NodeDirectory:
         """Return the node's entry in the roster. The first call creates its key."""
         node = self.node
         key = self.root / NODE_KEY_FILE
+        for path in map(self.root.joinpath, (POLICY_FILE, PEERS_DIR, _PRIVATE_DIR)):
+            if path.exists() and not (key.is_file() or (self.root / MARKER_FILE).is_file()):
+                raise foreign_file_error(path, "Give the node a new `folder`.")
         self.root.mkdir(mode=0o700, parents=True, exist_ok=True)
         with file_lock(self.root / _LOCK_FILE):
             if (self.root / CLIENT_FILE).is_file():

@@ -2,20 +2,17 @@
 
 from __future__ import annotations
 
-import shutil
 import tomllib
-from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from tempfile import TemporaryDirectory
 from typing import Any
 
 from safetensors import SafetensorError, safe_open
 from safetensors.torch import load_file, save_file
 from torch import Tensor
 
-from fedkd._utils.files import check_writable, read_json, read_json_or_none, write_json, write_text
+from fedkd._utils.files import read_json, read_json_or_none, write_json, write_text
 from fedkd._utils.format_version import FORMAT_VERSION, VERSION_KEY, check_version
 from fedkd._utils.user_code import short_name
 from fedkd.calibration import Calibration, DecisionRule
@@ -28,10 +25,9 @@ WEIGHTS_FILE = "model.safetensors"
 CONFIG_FILE = "config.json"
 CHECKPOINT_DIR = "backbone"  # for a Transformers checkpoint that is not the whole classifier
 ADAPTER_DIR = "adapter"  # for LoRA adapters, which the checkpoint also has in merged form
+COPY_DIR = "pretrained_copy"  # for a frozen backbone or topic encoder from a local directory
 ESTIMATOR_FILE = "estimator.skops"
-# Training artifacts, which are summarized in the model card and not needed for inference.
-HISTORY_FILE = "history.json"
-RUN_ARTIFACTS = (HISTORY_FILE, "predictions.npz")
+HISTORY_FILE = "history.json"  # summarized in the model card, and not needed for inference
 README_FILE = "README.md"
 CARD = tomllib.loads(Path(__file__).with_name("model_card.toml").read_text("utf-8"))
 ONNX_USAGE: str = CARD["onnx_usage"]
@@ -47,8 +43,11 @@ def checkpoint_dir(folder: Path) -> Path:
     """Return the directory of a saved model's Transformers checkpoint, or else ``folder``.
 
     Raises:
-        ModelError: If there are two, since Transformers would load another model than fedkd.
+        ModelError: If there are two, or a PEFT adapter, since Transformers would then load another
+            model than the saved one.
     """
+    if (folder / "adapter_config.json").exists():
+        raise corrupt_model_error("adapter_config.json", folder, "it belongs to another model")
     if not (folder / CHECKPOINT_DIR / CONFIG_FILE).is_file():
         return folder
     if (folder / CONFIG_FILE).is_file():
@@ -203,32 +202,6 @@ def save_calibration(
             positive = markdown_code(class_names[rule.positive])
             text += "\n\n" + CARD["positive_class"].format(positive)
         update_readme(folder, {"Calibration": text}, {})
-
-
-@contextmanager
-def staged_model(folder: Path, optional: Sequence[str] = ()) -> Iterator[Path]:
-    """Yield an empty directory, and move what is saved there to ``folder`` if the block succeeds.
-
-    A loaded model may still read files from ``folder``, such as its encoder, so saving it in place
-    could destroy them.
-
-    Args:
-        folder: The model's final directory.
-        optional: Files and directories of an earlier model, which are deleted even if the new
-            model has none of that name.
-    """
-    check_writable(folder, is_dir=True)
-    folder.mkdir(parents=True, exist_ok=True)
-    with TemporaryDirectory(dir=folder, prefix=".saving-") as staging:
-        yield Path(staging)
-        written = [part.name for part in Path(staging).iterdir()]
-        for name in (*optional, *written):
-            if (folder / name).is_dir():
-                shutil.rmtree(folder / name)
-            elif name not in written:
-                (folder / name).unlink(missing_ok=True)
-        for name in written:
-            Path(staging, name).replace(folder / name)
 
 
 def check_model_format(folder: Path) -> None:

@@ -14,20 +14,25 @@ from torch import nn
 
 from fedkd._utils.files import read_json, write_json
 from fedkd._utils.imports import import_optional
+from fedkd._utils.remote_files import fetch_input
 from fedkd.cache.stages import StageCache
 from fedkd.models.determinism import fork_rng
 from fedkd.models.frozen_features import Head
+from fedkd.models.hardware import unwrap
 from fedkd.models.hf.allow_list import check_model_dir
 from fedkd.models.hf.encoder import MODULES_DIR, EncoderModel
 from fedkd.models.hf.loading import quiet_transformers
 from fedkd.models.hf.pooled import MODULES_FILE, POOLING_DIR
-from fedkd.models.hf.sentence_encoder import SentenceEncoder
+from fedkd.models.hf.sentence_encoder import SentenceEncoder, load_sentence_encoder
 from fedkd.models.output_layout import DEFAULT_LAYOUT
+from fedkd.models.saved_classifier import load_classifier
 from fedkd.models.serialization import (
     CARD,
     CHECKPOINT_DIR,
+    COPY_DIR,
     METADATA_FILE,
     ONNX_USAGE,
+    corrupt_model_error,
     read_metadata,
     update_readme,
     write_weights,
@@ -42,7 +47,7 @@ _PROBE_TEXTS = ["DÉJÀ VU: the café is closed!", "a very long text " * 200]
 def make_standalone(folder: Path, cache: StageCache | None = None) -> None:
     """Make a saved classifier loadable without fedkd, and show how in its model card.
 
-    This copies the sentence encoder, if any, so it is only meant for final students.
+    This copies any sentence encoder or local backbone, so it is only meant for final students.
 
     Args:
         folder: The classifier's directory.
@@ -63,6 +68,7 @@ def make_standalone(folder: Path, cache: StageCache | None = None) -> None:
     elif is_text and metadata.kind == "encoder" and _add_modules(folder, has_copy, cache):
         library = "sentence-transformers"
     else:
+        copy_local_checkpoints(folder)
         if metadata.kind in ("bow", "mlp", "encoder", "cnn", "backbone", "transformer"):
             update_readme(folder, {title: ONNX_USAGE}, {"library_name": "fedkd"})
         return
@@ -79,6 +85,68 @@ def make_standalone(folder: Path, cache: StageCache | None = None) -> None:
         ]
     lines += ["probabilities = logits.softmax(dim=1)", "print(labels[probabilities[0].argmax()])"]
     update_readme(folder, {title: "\n".join([*lines, "```"])}, {"library_name": library})
+
+
+def copy_local_checkpoints(folder: Path) -> None:
+    """Give a saved model its own copy of any frozen model that it names by a local path.
+
+    The model then loads wherever it is moved, and does not disclose the path. A Hub ID is kept.
+
+    Raises:
+        ModelError: If the frozen model is missing, or has changed since training.
+    """
+    metadata = read_json(folder / METADATA_FILE)
+    kind = metadata["kind"]
+    settings = metadata["settings"] if kind == "backbone" else {}
+    if kind == "personalized":
+        for file in folder.glob(f"*/{METADATA_FILE}"):
+            copy_local_checkpoints(file.parent)
+    elif _is_local(settings.get("name")) and not settings.get("fine_tune"):
+        classifier: Any = unwrap(load_classifier(folder))
+        classifier.backbone.copy_to(folder / COPY_DIR)
+        write_json(folder / METADATA_FILE, metadata | {"settings": settings | {"name": COPY_DIR}})
+    elif kind == "encoder" and _is_local(metadata["encoder"]):
+        _save_encoder(EncoderModel.load(folder).encoder, folder / MODULES_DIR)
+        write_json(folder / METADATA_FILE, metadata | {"encoder": MODULES_DIR})
+    elif kind == "topics" and _is_local(metadata.get("encoder")):
+        encoder = load_sentence_encoder(metadata["encoder"])
+        if encoder.fingerprint != metadata["encoder_fingerprint"]:
+            raise corrupt_model_error("encoder", folder, f"{encoder.name} has changed")
+        _save_encoder(encoder, folder / COPY_DIR)
+        write_json(folder / METADATA_FILE, metadata | {"encoder": COPY_DIR})
+
+
+def _is_local(name: str | None) -> bool:
+    """Return whether a frozen model's name is a path, rather than a Hub ID or a bundled copy."""
+    if name is None or name in (COPY_DIR, MODULES_DIR):
+        return False
+    return Path(name).is_absolute() or fetch_input(name).is_dir()
+
+
+def _save_encoder(encoder: SentenceEncoder, root: Path) -> None:
+    """Save a sentence encoder as a sentence-transformers model."""
+    write_json(root / MODULES_FILE, _save_modules(list(encoder.network), root))
+    # The modules do not save the default prompt and the lowercasing themselves.
+    if encoder.prompt:
+        prompts = {"prompts": {"text": encoder.prompt}, "default_prompt_name": "text"}
+        write_json(root / _PROMPTS_FILE, prompts)
+    if getattr(encoder.network[0], "do_lower_case", False):
+        file = root / "sentence_bert_config.json"
+        write_json(file, read_json(file) | {"do_lower_case": True})
+
+
+def _save_modules(modules: list[Any], root: Path, start: int = 0) -> list[dict[str, Any]]:
+    """Save modules, numbered from ``start``, and return their entries for ``modules.json``."""
+    entries = []
+    for index, module in enumerate(modules, start):
+        name = type(module).__name__
+        kind = f"{module.__module__}.{name}"
+        path = "" if name == "Transformer" else f"{index}_{name}"
+        (root / path).mkdir(parents=True, exist_ok=True)
+        with quiet_transformers():
+            module.save(str(root / path))
+        entries.append({"idx": index, "name": str(index), "path": path, "type": kind})
+    return entries
 
 
 def _add_modules(folder: Path, has_copy: bool, cache: StageCache | None) -> bool:
@@ -125,24 +193,17 @@ def _write_head_weights(root: Path, head: Head) -> None:
 @torch.no_grad()
 def _save_sentence_transformer(folder: Path, has_copy: bool) -> bool:
     """Save sentence-transformers modules, and return whether they reproduce the student."""
-    entries = []
     root = folder / MODULES_DIR
     metadata = read_json(folder / METADATA_FILE)
     with quiet_transformers(), fork_rng(0):
         student = EncoderModel.load(folder)
-        encoder = list(student.encoder.network)
-        head = _to_modules(student.module)
         # SentenceTransformer.save would overwrite the student's own model.safetensors.
-        for index, module in enumerate(encoder + head):
-            name = type(module).__name__
-            kind = f"{module.__module__}.{type(module).__name__}"
-            path = "" if name == "Transformer" else f"{index}_{name}"
-            (root / path).mkdir(parents=True, exist_ok=True)
-            if not has_copy or module in head:  # an interrupted write would lose the only copy
-                module.save(str(root / path))
-            entries.append({"idx": index, "name": str(index), "path": path, "type": kind})
-        _save_preprocessing(student.encoder, root)
-        write_json(root / MODULES_FILE, entries[: len(encoder)])
+        if not has_copy:  # An interrupted write would lose the only copy.
+            _save_encoder(student.encoder, root)
+        if student.encoder.prompt:
+            shutil.copy(root / _PROMPTS_FILE, folder)
+        entries = read_json(root / MODULES_FILE)
+        entries += _save_modules(_to_modules(student.module), root, len(entries))
         _write_head_weights(root, student.module)  # verify the way that later students are saved
         write_json(folder / METADATA_FILE, metadata | {"encoder": MODULES_DIR})  # fedkd uses it too
         student = replace(student, encoder=replace(student.encoder, precision=None))
@@ -159,16 +220,6 @@ def _save_sentence_transformer(folder: Path, has_copy: bool) -> bool:
         return True
     (folder / MODULES_FILE).unlink()
     return False
-
-
-def _save_preprocessing(encoder: SentenceEncoder, root: Path) -> None:
-    """Save the default prompt and lowercasing, which the modules do not save themselves."""
-    if encoder.prompt:
-        for file in (root / _PROMPTS_FILE, root.with_name(_PROMPTS_FILE)):
-            write_json(file, {"prompts": {"text": encoder.prompt}, "default_prompt_name": "text"})
-    if getattr(encoder.network[0], "do_lower_case", False):
-        file = root / "sentence_bert_config.json"
-        write_json(file, read_json(file) | {"do_lower_case": True})
 
 
 def _to_modules(head: Head) -> list[Any]:

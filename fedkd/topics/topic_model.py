@@ -20,15 +20,17 @@ from fedkd.errors import ArgumentError, ModelError
 from fedkd.models.allocation import restore_module
 from fedkd.models.determinism import single_thread
 from fedkd.models.hf.sentence_encoder import open_sentence_encoder
+from fedkd.models.model_directory import staged_model
 from fedkd.models.serialization import (
+    COPY_DIR,
     METADATA_FILE,
     README_FILE,
     check_model_format,
     read_weights,
-    staged_model,
     write_readme,
     write_weights,
 )
+from fedkd.models.standalone import copy_local_checkpoints
 from fedkd.models.student import find_text_column
 from fedkd.text import sanitize
 from fedkd.topics.config import TOP_WORDS
@@ -175,10 +177,17 @@ class TopicModel:
             total[inputs.bags.sum(axis=1) == 0] = 1
         return np.asarray(total / total.sum(axis=1, keepdims=True))
 
-    def save(self, folder: str | Path) -> None:
+    def save(self, folder: str | Path, *, copy_encoder: bool = True) -> None:
         """Save the model and its model card in ``folder``, for ``fedkd.load_student``.
 
-        The files name the sentence encoder, but do not contain it.
+        Args:
+            folder: A new or empty directory, or that of an earlier model. Only that model's files
+                are replaced.
+            copy_encoder: Whether to include a sentence encoder from a local directory, so that the
+                model can be moved. One from the Hub is only named.
+
+        Raises:
+            FedkdError: If the directory cannot be written, or other files are in the way.
         """
         metadata: dict[str, Any] = {VERSION_KEY: FORMAT_VERSION, "kind": KIND, "architecture": None}
         weights = {"idf": torch.tensor(self.idf), "components": torch.tensor(self.components_)}
@@ -200,13 +209,15 @@ class TopicModel:
             if self.card:
                 write_text(staging / README_FILE, self.card)
             write_text(staging / METADATA_FILE, json.dumps(metadata, indent=2) + "\n")
+            if copy_encoder:
+                copy_local_checkpoints(staging)
 
     def __repr__(self) -> str:
         return f"Topic model ({self.num_topics} topics, {len(self.vocabulary)} words)"
 
 
 def load_topic_model(folder: Path) -> TopicModel:
-    """Load a saved topic model, preferring a copy of its encoder in ``encoder/``.
+    """Load a saved topic model, preferring its own copy of its encoder, or one in ``encoder/``.
 
     Raises:
         ModelError: If the directory does not contain a valid topic model of this version.
@@ -236,14 +247,20 @@ def load_topic_model(folder: Path) -> TopicModel:
     except Exception as error:  # Damaged files can make the readers raise anything.
         message = f"Cannot load a topic model from $value ({error})."
         raise ModelError(message, key="folder", value=str(folder)) from error
-    copy = folder.resolve() / "encoder"
+    encoder = metadata.get("encoder")
+    fingerprint = metadata.get("encoder_fingerprint")
+    if encoder == COPY_DIR:
+        encoder = str(folder.resolve() / COPY_DIR)
+        fingerprint = _fingerprint(encoder)  # Saving an encoder can change its configuration.
+    elif encoder and (folder / "encoder").is_dir():
+        encoder = str(folder.resolve() / "encoder")
     return TopicModel(
         words,
         idf,
         components,
         assigner,
-        str(copy) if copy.is_dir() else metadata.get("encoder"),
-        metadata.get("encoder_fingerprint"),
+        encoder,
+        fingerprint,
         find_text_column(folder),
         read_text_or_none(folder / README_FILE),
     )

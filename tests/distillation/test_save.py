@@ -9,8 +9,12 @@ import numpy as np
 import pytest
 
 import fedkd
+from fedkd._utils.files import read_json, write_json, write_text
 from fedkd.data.bins import Bins
+from fedkd.errors import ModelError
+from fedkd.models.model_directory import MANIFEST_FILE
 from fedkd.models.personalization.classifier import PersonalizedClassifier
+from tests.errors import raises
 
 TEXTS = ["The soup was burnt and everyone was furious.", "What a lovely day."]
 
@@ -42,7 +46,7 @@ def test_copy_keeps_a_changed_decision_rule(student, tmp_path):
 
 
 def test_saving_replaces_an_earlier_student_and_keeps_other_files(student, tmp_path):
-    Bins((0.0, 1.0, 2.0), (0.5, 1.5)).save(tmp_path)
+    replace(student, bins=Bins((0.0, 1.0, 2.0), (0.5, 1.5))).save(tmp_path)
     (tmp_path / "notes.txt").touch()
     student.save(tmp_path)
     assert fedkd.load_student(tmp_path).bins is None
@@ -63,7 +67,10 @@ def models(student):
     }
 
 
-def test_every_kind_of_model_leaves_nothing_of_the_client_model_that_it_replaces(models, tmp_path):
+@pytest.mark.parametrize("has_manifest", [True, False])
+def test_every_kind_of_model_leaves_nothing_of_the_client_model_that_it_replaces(
+    models, tmp_path, has_manifest
+):
     def files(folder):
         return {file.relative_to(folder) for file in folder.rglob("*")}
 
@@ -71,12 +78,35 @@ def test_every_kind_of_model_leaves_nothing_of_the_client_model_that_it_replaces
     for name, model in models.items():
         model.save(tmp_path / name / "fresh")
         earlier.save(tmp_path / name / "used")
+        if not has_manifest:  # as in 0.7.0
+            (tmp_path / name / "used" / MANIFEST_FILE).unlink()
         model.save(tmp_path / name / "used")
         assert files(tmp_path / name / "used") == files(tmp_path / name / "fresh")
 
 
 def test_saving_keeps_the_users_directory_with_the_name_of_a_client_models_part(student, tmp_path):
-    (tmp_path / "own").mkdir()
     student.save(tmp_path)
+    (tmp_path / "own").mkdir()
+    (tmp_path / MANIFEST_FILE).unlink()
     student.save(tmp_path)
     assert (tmp_path / "own").exists()
+
+
+@pytest.mark.parametrize("name", ["README.md", "bins.json", "own/notes.txt"])
+def test_file_that_the_new_model_would_replace_or_read_is_refused(models, tmp_path, name):
+    models["run"].save(tmp_path)
+    write_text(tmp_path / name, "mine")
+    with raises(ModelError, code="foreign_files"):
+        models["client"].save(tmp_path)
+    assert (tmp_path / name).read_text() == "mine"
+    models["client"].save(tmp_path / "new")
+
+
+def test_crafted_manifest_deletes_nothing_outside_the_directory(student, tmp_path):
+    student.save(folder := tmp_path / "student")
+    write_text(tmp_path / "notes", "mine")
+    (folder / "link").symlink_to(tmp_path)
+    outside = ["../notes", "link/notes", str(tmp_path / "notes")]
+    write_json(folder / MANIFEST_FILE, read_json(folder / MANIFEST_FILE) + outside)
+    student.save(folder)
+    assert (tmp_path / "notes").exists()

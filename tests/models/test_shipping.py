@@ -220,6 +220,16 @@ def test_student_that_transformers_would_mistake_for_another_is_refused(tmp_path
     load_classifier(folder)
 
 
+def test_student_is_neither_saved_nor_loaded_beside_an_adapter(tmp_path):
+    student = random_student(tmp_path, "bert")
+    write_json(save(student, tmp_path / "student") / "adapter_config.json", {})
+    with raises(ModelError, code="foreign_files"):
+        save(student, tmp_path / "student")
+    with raises(ModelError, key="adapter_config.json"):
+        load_classifier(tmp_path / "student")
+    load_classifier(save(student, tmp_path / "new"))
+
+
 def test_other_kind_of_student_leaves_no_checkpoint_of_the_one_it_replaces(tmp_path):
     folder = save(random_student(tmp_path, "bert"), tmp_path / "student")
     bag = BagOfWords().build(3, seed=0, public_inputs=TEXTS, fit_inputs=TEXTS)

@@ -134,7 +134,7 @@ def test_mismatched_sentence_encoder_is_rejected(tmp_path):
     bert = write_tiny_bert(tmp_path / "bert", ["a word3 here", "word7"])
     student = tmp_path / "student"
     model = TopicModel(("a", "b"), np.ones(2), np.eye(2), np.eye(2, 32))
-    replace(model, encoder=bert).save(student)
+    replace(model, encoder=bert).save(student, copy_encoder=False)
     proportions = fedkd.load_student(student).transform(TEXTS)
     assert bert not in (student / "README.md").read_text()
     shutil.move(bert, student / "encoder")
@@ -143,3 +143,16 @@ def test_mismatched_sentence_encoder_is_rejected(tmp_path):
     write_tiny_bert(student / "encoder", ["other texts", "than before"])
     with raises(ModelError, key="encoder"):
         fedkd.load_student(student).transform(TEXTS)
+
+
+def test_model_on_a_local_encoder_can_be_moved(tmp_path):
+    bert = write_tiny_bert(tmp_path / "bert", ["a word3 here", "word7"])
+    model = TopicModel(("a", "b"), np.ones(2), np.eye(2), np.eye(2, 32), bert)
+    expected = model.transform(TEXTS)
+    model.save(tmp_path / "student")
+    shutil.rmtree(bert)
+    loaded = fedkd.load_student(moved := (tmp_path / "student").rename(tmp_path / "moved"))
+    loaded.save(moved)
+    for copy in (loaded, fedkd.load_student(moved)):
+        np.testing.assert_allclose(copy.transform(TEXTS), expected, atol=1e-6)
+    assert not any(str(tmp_path) in file.read_text() for file in moved.rglob("*.json"))

@@ -41,6 +41,7 @@ from fedkd.data.readers.sources import ResolvedSource
 from fedkd.data.samples import format_truncated
 from fedkd.data.schema.cells import is_missing
 from fedkd.data.schema.draft import infer_type
+from fedkd.data.types.image_paths import are_image_paths, image_paths_error
 from fedkd.errors import DataError, Notice, closest
 from fedkd.results.formatting import join_words
 
@@ -104,6 +105,8 @@ def choose_roles(
         if given.label is None and (question := questions.label_question(shared, roles)):
             label = _ask(question, shared, notices, can_ask=can_ask)
             roles = infer_column_roles(shared, replace(given, label=label))
+    if roles.text and are_image_paths(columns.get(roles.text, ())):
+        raise image_paths_error(roles.text)
     if roles.text is None or roles.label is None:
         return roles, {}, notices  # `profile_sources` asks for them.
     labels = columns.get(roles.label, ())
@@ -147,6 +150,8 @@ def _choose_features(
                 left_out[name] += f"; rename it if it is {twins[0]!r}"
         elif matches(name, TABLE_NAMES["weight"]):
             left_out[name] = "sample weights are not supported, so all rows count equally"
+        elif are_image_paths(columns[name]):
+            left_out[name] = "paths of images; to classify those, pass one folder per class"
         elif _identifies_files(name, tables):
             left_out[name] = NAMES_THE_SITE
         elif _is_constant(name, tables):

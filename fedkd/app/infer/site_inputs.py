@@ -28,6 +28,7 @@ from fedkd.data.frames import FrameWriter, is_frame
 from fedkd.data.readers.sources import ResolvedSource, find_client_files, resolve_sources
 from fedkd.data.samples import format_truncated
 from fedkd.data.types.dataset_items import Items, is_dataset, read_dataset
+from fedkd.data.types.image_paths import are_image_paths, image_paths_error
 from fedkd.data.types.spec import column_names
 from fedkd.errors import ArgumentError, ArgumentTypeError, Notice, rescope_error_key
 
@@ -266,7 +267,7 @@ def _read_pair(X: Any, y: Any, label: str, key: str) -> tuple[Any, tuple[int, ..
         if column is not None:
             return Items({"x": X.columns[column], "y": y}, key, dataset=X.dataset), None
         X = to_frame(X, {})
-    elif is_batch(X) and (X.ndim > 2 or not isinstance(X, np.ndarray)):
+    elif is_batch(X) and not (isinstance(X, np.ndarray) and X.ndim == 2):
         return read_items((X, y), key), None
     inputs, shape = _read_inputs(X, key)
     return _add_labels(inputs, y, label, key), shape
@@ -340,6 +341,8 @@ def _read_inputs(X: Any, key: str) -> tuple[pd.DataFrame, tuple[int, ...] | None
         hint = "Convert it with `.toarray()`, or pass the texts themselves."
         raise ArgumentTypeError("X of $key is sparse, but must be dense.", key=key, hint=hint)
     array = np.asarray(X, None if hasattr(X, "shape") else object)
+    if array.ndim == 1 and are_image_paths(array):
+        raise image_paths_error(key)
     if array.ndim == 1 and all(isinstance(cell, str) for cell in array[~pd.isna(array)]):
         return pd.DataFrame({"text": array}), ()
     if array.ndim != 2 or not array.shape[1]:

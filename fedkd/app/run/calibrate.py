@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import shutil
-import tempfile
 from dataclasses import dataclass, replace
 from pathlib import Path
 
@@ -20,18 +19,12 @@ from fedkd.data.types.spec import InputSpec
 from fedkd.errors import DataError, rescope_error_key
 from fedkd.models import saved_classifier
 from fedkd.models.determinism import single_thread
-from fedkd.models.hf.pooled import HEAD_DIRS, MODULES_FILE
+from fedkd.models.model_directory import RECORD_FILES, staged_model
 from fedkd.models.output_calibration import apply_calibration
 from fedkd.models.serialization import (
-    ADAPTER_DIR,
-    CONFIG_FILE,
     HISTORY_FILE,
     METADATA_FILE,
-    README_FILE,
-    RUN_ARTIFACTS,
-    WEIGHTS_FILE,
     save_calibration,
-    staged_model,
     update_readme,
 )
 from fedkd.models.standalone import make_standalone
@@ -71,7 +64,7 @@ def calibrate_student(
     Args:
         student: Directory of the student. It is not modified.
         source: Labeled data not used in training, in the format of ``data.source``.
-        target: Output directory.
+        target: A new or empty directory, or that of an earlier calibrated copy, which is replaced.
         text: Name of the text column, or None for the student's.
         label: Name of the label column, or None for the student's. Samples with a missing or
             unknown label are dropped.
@@ -112,33 +105,26 @@ def calibrate_student(
             f"classes, but $key has $value from {num_classes}."
         )
         raise DataError(message, key="DATA", value=len(dataset), hint=" ".join(warnings))
-    with tempfile.TemporaryDirectory() as folder:
-        staging = Path(folder) / "draft"
-        with single_thread():
-            model = saved_classifier.load_classifier(student)
-            inputs = trainer.as_inputs(model, dataset.inputs)
-            probs = trainer.predict_proba(model, inputs)
-            fitted = fit_to_labels(probs, dataset.label)
-            calibrated = apply_calibration(model, fitted, inputs, probs)
-        shutil.copytree(student, staging, ignore=shutil.ignore_patterns(*RUN_ARTIFACTS))
-        # The weights can be in several files, and in other ones than an older fedkd wrote.
-        earlier = (CONFIG_FILE, WEIGHTS_FILE, MODULES_FILE, ADAPTER_DIR, *HEAD_DIRS)
-        with staged_model(staging, earlier) as saved:
-            calibrated.save(saved, names)
-            for name in (METADATA_FILE, README_FILE):  # Keep the encoder's location and the scores.
-                if (staging / name).is_file():
-                    shutil.copyfile(staging / name, saved / name)
-        result = _evaluate(probs, dataset.label, fitted.temperature)
-        note = _NOTE.format(source=f"`{Path(source).name}`", **vars(result))
-        weights = tuple(fit_class_weights(fitted.apply(probs)).tolist())
-        rule = replace(DecisionRule.load(student), class_weights=weights)
-        save_calibration(staging, names, Calibration.load(student).then(fitted), rule, note)
+    with single_thread():
+        model = saved_classifier.load_classifier(student)
+        inputs = trainer.as_inputs(model, dataset.inputs)
+        probs = trainer.predict_proba(model, inputs)
+        fitted = fit_to_labels(probs, dataset.label)
+        calibrated = apply_calibration(model, fitted, inputs, probs)
+    result = _evaluate(probs, dataset.label, fitted.temperature)
+    note = _NOTE.format(source=f"`{Path(source).name}`", **vars(result))
+    weights = tuple(fit_class_weights(fitted.apply(probs)).tolist())
+    rule = replace(DecisionRule.load(student), class_weights=weights)
+    calibration = Calibration.load(student).then(fitted)
+    with staged_model(target) as staging:
+        calibrated.save(staging, names)
+        for name in RECORD_FILES:
+            if (student / name).is_file():
+                shutil.copyfile(student / name, staging / name)
+        save_calibration(staging, names, calibration, rule, note)
         if isinstance(calibrated, MarginalizedClassifier):
             update_readme(staging, {"Subclasses": describe_layout(calibrated.layout)}, {})
         make_standalone(staging)
-        if overwrite:
-            shutil.rmtree(target)
-        shutil.copytree(staging, target, dirs_exist_ok=True)
     return result, warnings
 
 

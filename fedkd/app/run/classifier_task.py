@@ -9,7 +9,7 @@ from pathlib import Path
 from rich.cells import cell_len
 
 from fedkd._utils.arrays import AnyArray
-from fedkd._utils.files import write_text
+from fedkd._utils.files import foreign_file_error, is_foreign, write_text
 from fedkd.algorithms import ALGORITHMS
 from fedkd.app.baselines.classifier_baselines import add_baselines, check_baselines, has_baselines
 from fedkd.app.check.classifier_check import dry_run
@@ -144,6 +144,9 @@ class ClassificationTask:
         """Export a classifier as an ONNX graph that outputs class probabilities."""
         from fedkd.models.onnx_export import export_onnx  # noqa: PLC0415  # only needed for exports
 
+        readme = file.parent / f"{file.stem}.md"
+        if file.suffix == ".onnx" and is_foreign(readme, ") exported by fedkd. It takes"):
+            raise foreign_file_error(readme, "Export to another name or directory.")
         export = export_onnx(student, file)
         write_onnx_readme(export)
         return str(export)

@@ -53,12 +53,18 @@ class ClassColumn:
 
 
 def is_batch(value: Any) -> bool:
-    """Return whether a value is a numeric array or tensor of shape (num_samples, ...)."""
-    return is_array(value) and value.ndim > 1
+    """Return whether a value is PIL images, or a numeric array of shape (num_samples, ...)."""
+    return is_image_list(value) or (is_array(value) and value.ndim > 1)
+
+
+def is_image_list(value: Any) -> bool:
+    """Return whether a value is a list, tuple, Series or object array of PIL images."""
+    is_flat = isinstance(value, list | tuple) or getattr(value, "ndim", None) == 1
+    return is_flat and len(value) > 0 and all(map(is_image, value))
 
 
 def is_labeled_batch(value: Any) -> bool:
-    """Return whether a value is an ``(X, y)`` tuple with a numeric array."""
+    """Return whether a value is an ``(X, y)`` tuple with a numeric array or PIL images."""
     return isinstance(value, tuple) and len(value) == 2 and is_batch(value[0])
 
 
@@ -149,7 +155,9 @@ def to_frame(items: Any, settings: Mapping[str, Any]) -> Any:
     wanted = wanted_columns(settings)
     column = items.sample_column(wanted)
     if column is None:
-        frame = pd.DataFrame({n: list(map(_encode, cells)) for n, cells in items.columns.items()})
+        frame = pd.DataFrame(
+            {n: list(map(to_storage, cells)) for n, cells in items.columns.items()}
+        )
         if any(is_array(items.columns[name][0]) for name in wanted if name in frame):
             frame.attrs[INPUT_TYPE] = "array"
         return frame
@@ -216,7 +224,7 @@ def _with_classes(frame: Any, names: Sequence[str | None], classes: ClassColumn)
 
 def _samples_to_frame(samples: Any, settings: Mapping[str, Any]) -> pd.DataFrame:
     """Convert whole samples. Vectors become table rows, but integer tensors are token IDs."""
-    first = samples[0]
+    first = next(iter(samples))  # A Series may have any index.
     has_ids = is_tensor(first) and not first.is_floating_point()
     if isinstance(first, str):
         kind = "text"
@@ -245,7 +253,7 @@ def _stack_labels(labels: Any, count: int, key: str) -> Any:
     return y.ravel()
 
 
-def _encode(cell: Any) -> Any:
+def to_storage(cell: Any) -> Any:
     """Convert a cell of a dict to a value that Parquet can store."""
     if is_image(cell):
         return {"bytes": encode_cell(_to_numpy(cell))}  # like the storage of `datasets.Image`

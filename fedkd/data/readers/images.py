@@ -15,11 +15,9 @@ from fedkd.data.pixels import FULL_RANGES
 from fedkd.data.readers.tables import ColumnNames, RawTable, Table
 from fedkd.data.samples import format_truncated
 from fedkd.data.types.image import Images
+from fedkd.data.types.image_paths import IMAGE_SUFFIXES
 from fedkd.errors import Notice
 
-_JPEG = (".jpg", ".jpeg", ".jpe", ".jfif")
-_BITMAP = (".bmp", ".pbm", ".pgm", ".ppm", ".pnm")
-IMAGE_SUFFIXES = (".png", ".gif", ".webp", ".avif", ".tif", ".tiff", *_JPEG, *_BITMAP)
 METADATA_FILES = ("metadata.csv", "metadata.jsonl", "metadata.parquet")
 _NOT_DATA = re.compile(
     r"(readme|licen[cs]e|metadata|labels)\b.*|thumbs\.db|desktop\.ini", re.IGNORECASE

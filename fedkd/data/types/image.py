@@ -31,6 +31,7 @@ from fedkd.data.pixels import (
 from fedkd.data.schema.model import ImageSchema
 from fedkd.data.types.array import decode_cell
 from fedkd.data.types.base import Inputs, Schema, single_sample_error
+from fedkd.data.types.image_paths import image_paths_error
 from fedkd.errors import DataError
 
 _HEADER = struct.Struct("<3I")
@@ -315,8 +316,7 @@ def _parse_cell(cell: Any, origin: str, root: Path | None) -> str | AnyArray:
     cell = decode_cell(cell)
     if isinstance(cell, str | Path):
         if root is not None:  # Only the data file is hashed, so edited images would go unnoticed.
-            hint = "Name it metadata.csv, with a column `file_name`, and pass its directory."
-            raise DataError(f"{origin} lists image paths.", code="image_paths", hint=hint)
+            raise image_paths_error(origin)
         return str(cell)
     if isinstance(cell, Image.Image):
         cell = np.asarray(standardize(cell))

@@ -13,7 +13,8 @@ from typing import Any
 import torch
 from safetensors import safe_open
 
-from fedkd._utils.imports import import_optional
+from fedkd._utils.files import read_json_or_none
+from fedkd._utils.imports import import_optional, require
 from fedkd._utils.memory_limit import memory_limit
 from fedkd.errors import ModelError
 from fedkd.models.allocation import AllocationLimit
@@ -66,6 +67,16 @@ def load_config(folder: Path, name: str, **values: Any) -> Any:
     path = _path_kwargs(folder, CONFIG_FILES[:1])
     with quiet_transformers(), wrap_load_errors(name, CONFIG_FILES[0]):
         return import_transformers().AutoConfig.from_pretrained(**path, **sizes | values)
+
+
+def load_vision_config(folder: Path, name: str) -> tuple[Any, Any]:
+    """Return a vision model's configuration and image processor, or raise :class:`ModelError`."""
+    if "pretrained_cfg" in (read_json_or_none(folder / "config.json") or {}):
+        require("timm")
+    config = load_config(folder, name)
+    with quiet_transformers(), wrap_load_errors(name, "image processor"):
+        auto = import_transformers().AutoImageProcessor
+        return config, auto.from_pretrained(folder, trust_remote_code=False)
 
 
 def load_model(

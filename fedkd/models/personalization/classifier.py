@@ -30,7 +30,6 @@ KIND = "personalized"
 _STUDENT_DIR = "student"
 _OWN_DIR = "own"
 BLEND_FILE = "personalization.json"
-BLEND_DIRS = (_STUDENT_DIR, _OWN_DIR)
 
 
 class BlendedModule(torch.nn.Module):

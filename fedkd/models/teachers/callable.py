@@ -23,6 +23,7 @@ from fedkd.models.teachers import text_classifier
 from fedkd.models.teachers.base import NamedProbs, PretrainedTeacher, parse_predictions
 from fedkd.models.teachers.class_names import as_names
 from fedkd.models.teachers.fitted_columns import model_behind, select_columns
+from fedkd.models.teachers.image_classifier import PretrainedImageClassifier, call_image_pipeline
 
 
 class CallableTeacher(PretrainedTeacher):
@@ -120,6 +121,11 @@ def as_function(model: Any) -> Any:
         if _is_stock(model) and not text_classifier.is_regressor(model.model.config):
             return text_classifier.from_pipeline(model, model._preprocess_params)
         return partial(_call_pipeline, model)
+    if task == "image-classification":
+        stock = PretrainedImageClassifier(
+            model.model, model.image_processor, model._batch_size or 1
+        )
+        return stock if _is_stock(model) else partial(call_image_pipeline, model)
     if text_classifier.is_text_adapter(model):
         return text_classifier.from_adapter(model)
     return getattr(model, "predict_proba", model)

@@ -21,12 +21,13 @@ from fedkd.errors import ModelError, rescope_error_key
 from fedkd.models import saved_classifier
 from fedkd.models.base import MaxLength, Precision
 from fedkd.models.hardware import num_threads
-from fedkd.models.hf.hub import auxiliary_files, resolve_model_dir
+from fedkd.models.hf.hub import auxiliary_files, locate, resolve_model_dir
 from fedkd.models.hf.loading import (
     import_transformers,
     load_config,
     load_model,
     load_tokenizer,
+    load_vision_config,
 )
 from fedkd.models.hf.transformer import AUTO_CLASS
 from fedkd.models.serialization import METADATA_FILE
@@ -36,6 +37,7 @@ from fedkd.models.teachers.base import (
     no_embeddings_error,
     parse_predictions,
 )
+from fedkd.models.teachers.image_classifier import PretrainedImageClassifier, is_image_classifier
 from fedkd.models.teachers.text_classifier import TextClassifier, is_regressor
 from fedkd.models.training import embeddings, trainer
 
@@ -59,7 +61,7 @@ class FrozenTeacher(PretrainedTeacher):
         description="Hugging Face Hub ID or directory of a Transformers classifier or PEFT "
         "adapter, or directory of a fedkd student."
     )
-    batch_size: PositiveInt = Field(16, description="Number of texts per forward pass.")
+    batch_size: PositiveInt = Field(16, description="Number of samples per forward pass.")
     max_length: MaxLength = None
     dtype: Precision = Field("float32", description="Precision of a Transformers model's weights.")
     quantization: Literal["8bit", "4bit"] | None = Field(
@@ -104,7 +106,9 @@ def _locate(name: str) -> Path:
             hint="Load it in a function of your own, and set `model = 'callable'`.",
             code="unsupported_format",
         )
-    return path if (path / METADATA_FILE).is_file() else resolve_model_dir(name)
+    path = locate(name)
+    needs_no_tokenizer = (path / METADATA_FILE).is_file() or is_image_classifier(path)
+    return path if needs_no_tokenizer else resolve_model_dir(name)
 
 
 @lru_cache(maxsize=2)
@@ -133,6 +137,11 @@ def _open(path: Path, version: object, settings: str) -> _Functions:
 
 def _open_transformer(folder: Path, teacher: FrozenTeacher) -> TextClassifier:
     name = teacher.name
+    device = default_device() if _is_movable(teacher) else None
+    if is_image_classifier(folder):
+        config, processor = load_vision_config(folder, name)
+        module = _load(folder, teacher, config, "AutoModelForImageClassification")
+        return PretrainedImageClassifier(module, processor, teacher.batch_size, device=device)
     config = load_config(folder, name)
     tokenizer = load_tokenizer(folder, name)
     kinds = config.architectures or ["no architecture"]
@@ -147,7 +156,6 @@ def _open_transformer(folder: Path, teacher: FrozenTeacher) -> TextClassifier:
             code="not_a_classifier",
         )
     module = _load(folder, teacher, config)
-    device = default_device() if _is_movable(teacher) else None
     text_config = module.config.get_text_config()
     if getattr(text_config, "pad_token_id", None) is None:
         text_config.pad_token_id = -1  # Decoders refuse batches without one, even unpadded ones.
@@ -160,7 +168,7 @@ def _is_movable(teacher: FrozenTeacher) -> bool:
     return not (teacher.quantization or teacher.device_map)
 
 
-def _load(folder: Path, teacher: FrozenTeacher, config: Any) -> Any:
+def _load(folder: Path, teacher: FrozenTeacher, config: Any, auto_class: str = AUTO_CLASS) -> Any:
     """Load a Transformers classifier in the teacher's precision."""
     device = default_device().type
     dtype = getattr(torch, teacher.dtype)
@@ -172,4 +180,4 @@ def _load(folder: Path, teacher: FrozenTeacher, config: Any) -> Any:
         require("bitsandbytes")
         bits = {f"load_in_{teacher.quantization}": True, "bnb_4bit_compute_dtype": dtype}
         options["quantization_config"] = import_transformers().BitsAndBytesConfig(**bits)
-    return load_model(AUTO_CLASS, folder, teacher.name, config, dtype, **options)
+    return load_model(auto_class, folder, teacher.name, config, dtype, **options)

@@ -6,7 +6,7 @@ probabilities, with dropout off and long texts truncated, however the user passe
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -75,16 +75,20 @@ class TextClassifier:
     def _run(self, texts: Sequence[Any], dim: int, read: Callable[[Tensor], Tensor]) -> Tensor:
         """Return what ``read`` makes of each batch's logits, with shape (num_samples, dim)."""
         module = self.module
-        limit = token_limit(self.tokenizer, module.config, self.options.get("max_length"))
-        options = {**self.options, "max_length": limit, "padding": False}
-        options.pop("truncation", None)  # `unpadded_batches` always truncates.
         results = torch.empty(len(texts), dim, dtype=torch.float64)
         hardware = use_hardware(module, "teacher.batch_size", self.device)
         with hardware, evaluation_mode(module), torch.no_grad():
-            for rows, batch in unpadded_batches(self.tokenizer, texts, self.batch_size, **options):
-                inputs = {key: torch.from_numpy(v).to(module.device) for key, v in batch.items()}
+            for rows, batch in self._batches(texts):
+                inputs = {key: torch.as_tensor(v).to(module.device) for key, v in batch.items()}
                 results[rows] = read(module(**inputs).logits).cpu().double()
         return results
+
+    def _batches(self, samples: Sequence[Any]) -> Iterator[tuple[Any, dict[str, Any]]]:
+        """Yield the positions of each batch's samples, and the model's arguments for them."""
+        limit = token_limit(self.tokenizer, self.module.config, self.options.get("max_length"))
+        options = {**self.options, "max_length": limit, "padding": False}
+        options.pop("truncation", None)  # `unpadded_batches` always truncates.
+        return unpadded_batches(self.tokenizer, samples, self.batch_size, **options)
 
     def __call__(self, texts: Sequence[Any]) -> pd.DataFrame:
         """Return probabilities, shape (num_samples, num_outputs), with ``id2label`` as columns."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import inspect
+import shutil
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from functools import lru_cache, partial
@@ -17,10 +18,10 @@ from torch import Tensor, nn
 
 from fedkd._utils.arrays import Float32Array, Int64Array
 from fedkd._utils.compute_settings import default_device
-from fedkd._utils.files import hash_directory, read_json_or_none
-from fedkd._utils.imports import require
+from fedkd._utils.files import hash_directory, read_json_or_none, write_json
 from fedkd._utils.offload import OFFLOAD, embedding_device_type, run_embedding
 from fedkd._utils.progress import track
+from fedkd._utils.remote_files import call_on_driver
 from fedkd._utils.seeds import derive_seed
 from fedkd.cache.text_embeddings import cached_embeddings
 from fedkd.config import PositiveInt
@@ -44,6 +45,7 @@ from fedkd.models.vision.classifier import MAX_IMAGE_SIZE, ImageClassifier, load
 
 EVAL_BATCH_SIZE = 16
 FROZEN_CUDA_BATCH_SIZE = 64
+_ORIGIN_FILE = "origin.json"  # in a converted copy, the fingerprint of the original files
 _SOURCES = (
     "models/vision/backbone.py",
     "models/hf/loading.py",
@@ -139,7 +141,10 @@ class BackboneModel(TrainableModel):
         """Load a saved head and its backbone, which must not have changed since training."""
         saved = files.read_metadata(folder)
         config = cls(**{"name": str(folder.resolve() / "backbone")} | saved.values["settings"])
-        if not config.fine_tune and _fingerprint(config.name) != saved.values["fingerprint"]:
+        if config.name == files.COPY_DIR:  # An embedding task may load it on another node.
+            name = call_on_driver(str, folder.resolve() / files.COPY_DIR)
+            config = config.model_copy(update={"name": name})
+        if not config.fine_tune and _origin(config.name) != saved.values["fingerprint"]:
             raise files.corrupt_model_error("backbone", folder, f"{config.name} has changed")
         weights = files.read_weights(folder)
         widths = (config.hidden_size, len(saved.class_names))
@@ -151,7 +156,7 @@ class BackboneModel(TrainableModel):
         vars(head.out)["needs_probe"] = False
         if isinstance(model, FineTunedClassifier):
             # Clients compare the checkpoint that it started from with their own.
-            vars(model.module[0])["fingerprint"] = saved.values["fingerprint"]
+            vars(model.module[0])["origin"] = saved.values["fingerprint"]
         return model
 
 
@@ -162,14 +167,11 @@ class Backbone(nn.Module):
         super().__init__()
         self.name = name
         self.fingerprint = fingerprint
+        self.origin = _origin(name)
         self.arguments = name, size, fingerprint  # with which another process loads it
         folder = hub.locate(name)
-        if "pretrained_cfg" in (read_json_or_none(folder / "config.json") or {}):
-            require("timm")
-        config = loading.load_config(folder, name)
+        config, self.processor = loading.load_vision_config(folder, name)
         with loading.quiet_transformers(), loading.wrap_load_errors(name, "image processor"):
-            auto = loading.import_transformers().AutoImageProcessor
-            self.processor = auto.from_pretrained(folder, trust_remote_code=False)
             # Four plain colors determine the processor's affine map, which ONNX can then include.
             colors = [Image.new("RGB", (64, 64), c) for c in ("#000", "#f00", "#0f0", "#00f")]
             probe = self.processor(colors, return_tensors="pt")["pixel_values"].float()
@@ -205,7 +207,26 @@ class Backbone(nn.Module):
     def metadata(self, head: Head, **settings: Any) -> dict[str, Any]:
         """Return the saved values that rebuild a classifier with this backbone and ``head``."""
         settings |= {"image_size": self.shape[0], "hidden_size": head.hidden_sizes[0]}
-        return {"settings": settings, "fingerprint": self.fingerprint}
+        return {"settings": settings, "fingerprint": self.origin}
+
+    def save_pretrained(self, folder: Path) -> None:
+        """Save the model and its image processor as a Transformers checkpoint."""
+        with loading.quiet_transformers():
+            self.model.save_pretrained(folder)
+            self.processor.save_pretrained(folder)
+
+    def copy_to(self, folder: Path) -> None:
+        """Copy a frozen backbone, without the other files of its directory."""
+        source = hub.locate(self.name)
+        folder.mkdir(exist_ok=True)
+        if (source / files.WEIGHTS_FILE).is_file():  # The same bytes keep cached embeddings valid.
+            for name in (files.WEIGHTS_FILE, files.CONFIG_FILE, "*processor_config.json"):
+                for file in source.glob(name):
+                    shutil.copyfile(file, folder / file.name)
+        else:  # A student may contain neither a pickle nor an adapter that names its base model.
+            self.save_pretrained(folder)
+        if _fingerprint(str(folder.resolve())) != self.origin:
+            write_json(folder / _ORIGIN_FILE, self.origin)
 
 
 _shared_backbone = lru_cache(maxsize=2)(Backbone)
@@ -215,6 +236,11 @@ def _fingerprint(name: str) -> str:
     folder = hub.locate(name)
     weights = list(folder.glob("*.safetensors")) or folder.glob("*.bin")
     return hash_directory(folder, *(file.name for file in (*weights, *folder.glob("*config.json"))))
+
+
+def _origin(name: str) -> str:
+    """Return the fingerprint of the original checkpoint, which clients compare with their own."""
+    return read_json_or_none(hub.locate(name) / _ORIGIN_FILE) or _fingerprint(name)
 
 
 @dataclass(frozen=True)
@@ -315,6 +341,4 @@ class FineTunedClassifier(ImageClassifier):
             head, fine_tune=True, dtype=self.precision, eval_batch_size=self.eval_batch_size
         )
         files.save_classifier(self, folder, class_names, "backbone", head.state_dict(), **values)
-        with loading.quiet_transformers():
-            backbone.model.save_pretrained(folder / "backbone")
-            backbone.processor.save_pretrained(folder / "backbone")
+        backbone.save_pretrained(folder / files.CHECKPOINT_DIR)

@@ -17,6 +17,7 @@ from fedkd.data.readers.sources import ResolvedSource, read_source, resolve_sour
 from fedkd.data.readers.tables import ColumnNames
 from fedkd.data.samples import Samples
 from fedkd.data.types import concat_inputs
+from fedkd.data.types.image_paths import refuse_image_paths
 from fedkd.errors import DataError, closest
 from fedkd.topics.config import TopicsConfig
 from fedkd.topics.data.documents import (
@@ -140,6 +141,7 @@ def _read(resolved: ResolvedSource, columns: ColumnNames) -> TopicCorpus:
     """Read all splits of one source of raw texts."""
     content = read_source(resolved, columns, _SPLITS)
     tables = {split: content.tables[split] for split in _SPLITS if split in content.tables}
+    refuse_image_paths(tables["train"].inputs, "data.source")
     if columns.label != DEFAULT_LABEL_COLUMN and tables["train"].label is None:
         raise DataError(
             f"$key is $value, but {resolved.name} has no such column.",

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import base64
 import hashlib
+import shutil
 
 import numpy as np
 import pytest
@@ -127,3 +128,9 @@ def test_fetch_loads_no_model_that_no_operator_approved(client, student, tmp_pat
     (folder,) = download(client, run)
     assert weights_hash(folder) == weights_hash(sent)
     assert read_json(folder / "fedkd.json")["settings"]["name"] == student["name"]
+
+    # The client bundles its own checkpoint in place of the server's copy.
+    shutil.rmtree(folder)
+    save_checkpoint(sent / "pretrained_copy", "vit")
+    (folder,) = download(client, run)
+    assert weights_hash(folder / "pretrained_copy") == weights_hash(tmp_path / "base")

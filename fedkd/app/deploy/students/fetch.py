@@ -12,13 +12,20 @@ import httpx
 from pydantic import ValidationError
 
 from fedkd._utils.disk import MIN_FREE_BYTES, disk_full_error, free_bytes
-from fedkd._utils.files import atomic_open, file_lock, list_files, read_json_or_none, write_text
+from fedkd._utils.files import (
+    atomic_open,
+    file_lock,
+    foreign_file_error,
+    list_files,
+    read_json_or_none,
+    write_text,
+)
 from fedkd.app.deploy.approval.data_version import load_settings
 from fedkd.app.deploy.approval.decisions import approved_job, approved_jobs
 from fedkd.app.deploy.approval.job_checks import parse_job
 from fedkd.app.deploy.connection import connect
 from fedkd.app.deploy.probe import diagnose, raise_for_refusal
-from fedkd.app.deploy.students.architecture import unapproved_error
+from fedkd.app.deploy.students.architecture import topic_encoder, unapproved_error
 from fedkd.app.deploy.students.download_checks import ApprovedJob, check_student
 from fedkd.app.deploy.students.listing import LATEST, ListedFile, Listing
 from fedkd.app.scenario.config import Scenario
@@ -30,8 +37,10 @@ from fedkd.federation.deployment_settings import (
     STUDENT_LINK,
 )
 from fedkd.models import parse_model
+from fedkd.models.hf.hub import local_model_files
 from fedkd.models.safe_load import MAX_STUDENT_BYTES, weights_hash
-from fedkd.models.serialization import ADAPTER_DIR, WEIGHTS_FILE
+from fedkd.models.serialization import ADAPTER_DIR, COPY_DIR, WEIGHTS_FILE
+from fedkd.models.standalone import copy_local_checkpoints
 
 STUDENTS_DIR = "students"
 
@@ -131,10 +140,12 @@ def _check_size(folder: Path, listing: Listing, job: ApprovedJob | None, limit: 
     """Refuse students that are larger than the job's model, the ``limit`` or the free space."""
     if job:
         scenario = job.scenario
-        size = MAX_STUDENT_BYTES
-        if isinstance(scenario, Scenario):  # Half-precision weights can double in size.
+        if isinstance(scenario, Scenario):
             base = list_files(parse_model(scenario.student, "student").files())
-            size += 2 * sum(file.stat().st_size for file in base.values())
+        else:
+            base = local_model_files([topic_encoder(scenario)])
+        # Half-precision weights can double in size.
+        size = MAX_STUDENT_BYTES + 2 * sum(file.stat().st_size for file in base.values())
         limit = min(limit, size * len(scenario.seeds))
     total = sum(file.size for files in listing.students.values() for file in files.values())
     if total > limit:
@@ -161,11 +172,15 @@ def _store(
         adapter = f"{ADAPTER_DIR}/{WEIGHTS_FILE}"
         if job and adapter in files:  # The check merges it into this client's own checkpoint.
             files = {n: f for n, f in files.items() if n == adapter or ".safetensors" not in n}
-        _download(http, url, files, staging)
+        # The approved frozen model is the client's own, so it copies that and not the server's.
+        copied = {name for name in files if job and name.startswith(f"{COPY_DIR}/")}
+        _download(http, url, {n: f for n, f in files.items() if n not in copied}, staging)
         check_student(staging, job)
         evaluated = read_json_or_none(folder / STATE_DIR / listing.job / run / "student.json")
         if evaluated and evaluated["sha256"] != weights_hash(staging):
             raise ReleaseError("This client has evaluated another $key in the job.", key="student")
+        if copied:
+            copy_local_checkpoints(staging)
         return staging.rename(target)
     finally:
         shutil.rmtree(staging, ignore_errors=True)
@@ -187,7 +202,13 @@ def _download(http: httpx.Client, url: str, files: Mapping[str, ListedFile], tar
 
 
 def relink(link: Path, target: Path) -> None:
-    """Replace a link atomically, since an application may be loading the student."""
+    """Replace a link atomically, since an application may be loading the student.
+
+    Raises:
+        FedkdError: If ``link`` is anything but a link to a directory beside ``target``.
+    """
+    if link.exists() and link.resolve().parent != target.parent.resolve():
+        raise foreign_file_error(link, "Rename it, and run `fedkd deploy fetch` again.")
     staging = link.with_name(f".{link.name}.new")
     staging.unlink(missing_ok=True)
     staging.symlink_to(target.relative_to(link.parent), target_is_directory=True)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import logging
-import shutil
 from contextlib import chdir
 from dataclasses import dataclass
 from pathlib import Path
@@ -119,7 +118,7 @@ def personalize_client(
         ``SeedResult.sites``.
 
     Raises:
-        DataError: If ``target`` has other files than an earlier personalized student.
+        DataError: If ``target`` has files, but no earlier personalized student.
         ModelError: If the student has other classes than the client.
     """
     target = target.absolute()
@@ -154,10 +153,10 @@ def personalize_client(
         shared, personalized = (site.predict(m.model, site.test.inputs) for m in (student, result))
         outcomes = site.outcomes(shared, own, personalized, result.blend)
         entry = score_site([outcomes], positive, student.bins)
-        saved = Path(staging) / "model"
-        saved.mkdir(mode=0o700)
+        # A new directory only appears once it is complete, since a service may be stopped.
+        saved = target if target.exists() else Path(staging) / "model"
         result.save(saved)
-        shutil.rmtree(target, ignore_errors=True)
+        saved.chmod(0o700)
         saved.rename(target)
     return result, {"positive": positive, "clients": {config.name: entry}}
 

@@ -1,0 +1,166 @@
+"""Save a model into a user's directory, replacing nothing but the files of an earlier model."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
+from fedkd._utils.files import check_writable, is_foreign, read_json_or_none, write_json
+from fedkd.errors import ModelError
+from fedkd.models.serialization import METADATA_FILE, README_FILE, WEIGHTS_FILE
+
+# The list of the files that the last save wrote. It is hidden, so no server can send one.
+MANIFEST_FILE = ".fedkd-files.json"
+# What describes a classifier of any type, besides its weights and architecture.
+RECORD_FILES = (
+    README_FILE,
+    "bins.json",
+    "calibration.json",
+    "coverage.json",
+    "decision_rule.json",
+    "inputs.json",
+    "label_spec.json",
+    "personalization.json",
+)
+_MARKERS = (METADATA_FILE, "classes.json")  # The weights of a user's module only have the second.
+_CHECKPOINT = (
+    WEIGHTS_FILE,
+    "added_tokens.json",
+    "chat_template.jinja",
+    "config.json",
+    "preprocessor_config.json",
+    "special_tokens_map.json",
+    "tokenizer.json",
+    "tokenizer_config.json",
+)
+_NESTED_CHECKPOINT = tuple(f"backbone/{name}" for name in _CHECKPOINT)
+# Glob patterns of the further files that a model of each type can consist of.
+_FILES_BY_KIND = {
+    "backbone": (*_NESTED_CHECKPOINT, "pretrained_copy/*"),
+    "encoder": ("modules.json", "config_sentence_transformers.json", "sentence_modules/**/*"),
+    "sklearn": ("estimator.skops",),
+    "topics": ("vocabulary.txt", "pretrained_copy/**/*"),
+    "transformer": (
+        *_CHECKPOINT,
+        *_NESTED_CHECKPOINT,
+        "adapter/model.safetensors",
+        "modules.json",
+        "1_Pooling/*",
+        "2_LayerNorm/*",
+        "3_Dense/*",
+    ),
+}
+
+
+@contextmanager
+def staged_model(folder: Path) -> Iterator[Path]:
+    """Yield an empty directory, and move what is saved there to ``folder`` if the block succeeds.
+
+    A loaded model may still read files from ``folder``, such as its encoder, so saving it in place
+    could destroy them. The files of an earlier model are deleted, and all others are kept.
+
+    Raises:
+        FedkdError: If ``folder`` cannot be written.
+        ModelError: If it has visible files but no model, or if the new model would overwrite or
+            read a file that is not the earlier model's. The directory is then unchanged.
+    """
+    check_writable(folder, is_dir=True)
+    folder = folder.resolve()
+    earlier = _earlier_files(folder)
+    if not earlier:
+        _refuse(folder, _find(folder, "[!.]*"))
+    folder.mkdir(parents=True, exist_ok=True)
+    with TemporaryDirectory(dir=folder, prefix=".saving-") as name:
+        staging = Path(name)
+        yield staging
+        _refuse(folder, _find_conflicts(folder, staging, earlier))
+        _replace_files(folder, staging, earlier)
+
+
+def _find(folder: Path, *patterns: str) -> set[Path]:
+    """Return the files and directories that match any glob pattern, relative to ``folder``."""
+    return {path.relative_to(folder) for pattern in patterns for path in folder.glob(pattern)}
+
+
+def _standard_files(model: Path, folder: Path) -> set[Path]:
+    """Return the paths in ``folder`` that a model of the type saved in ``model`` can consist of."""
+    metadata = read_json_or_none(model / METADATA_FILE)
+    if not (isinstance(metadata, dict) and "kind" in metadata):
+        return set()
+    kind = str(metadata["kind"])
+    common = (METADATA_FILE, WEIGHTS_FILE, "subclasses.json", *RECORD_FILES)
+    found = _find(folder, *common, *_FILES_BY_KIND.get(kind, ()))
+    if kind == "personalized":
+        for part in ("student", "own"):
+            found |= {part / file for file in _standard_files(model / part, folder / part)}
+    # These directories have common names, so they only count if the model needs them.
+    unused = {
+        "adapter": not metadata.get("lora_rank"),
+        "backbone": "name" in metadata.get("settings", ()) or (model / "config.json").is_file(),
+    }
+    return {path for path in found if not unused.get(path.parts[0])}
+
+
+def _earlier_files(folder: Path) -> set[Path]:
+    """Return the relative paths of the files of the model in a resolved directory, if any."""
+    listed = read_json_or_none(folder / MANIFEST_FILE)
+    if isinstance(listed, list) and _find(folder, *_MARKERS):  # The list alone outlasts `rm *`.
+        files = {Path(str(name)) for name in listed}
+    else:  # A run's students have no list, and neither have those that fedkd 0.7.0 saved.
+        files = _standard_files(folder, folder)
+
+    def is_inside(path: Path) -> bool:
+        # The model may come from someone else, whose list or links could lead anywhere.
+        return path.is_relative_to(folder) and path.parent.resolve() == path.parent
+
+    return {file for file in files if is_inside(folder / file) and not (folder / file).is_dir()}
+
+
+def _find_conflicts(folder: Path, staging: Path, earlier: set[Path]) -> set[Path]:
+    """Return the user's paths in ``folder`` that the model in ``staging`` would replace or read."""
+    paths = {path for path in _find(staging, "**/*") if os.path.lexists(folder / path)}
+    paths |= _standard_files(staging, folder)
+    if _find(staging, "config.json", "backbone"):
+        # Transformers applies any adapter that it finds, and fedkd cannot load two checkpoints.
+        paths |= _find(folder, "adapter_config.json", "backbone/*config.json")
+    paths -= {path for file in earlier for path in (file, *file.parents)}
+    old, new = folder / README_FILE, staging / README_FILE
+    is_user_text = Path(README_FILE) in earlier and is_foreign(old, "\npipeline_tag: ")
+    if is_user_text and not (new.is_file() and new.read_bytes() == old.read_bytes()):
+        paths.add(Path(README_FILE))  # The user has put it in place of the model card.
+    return paths
+
+
+def _refuse(folder: Path, paths: Iterable[Path]) -> None:
+    """Raise :class:`ModelError` if any ``paths`` are in the way."""
+    if names := sorted(map(str, paths)):
+        raise ModelError(
+            f"Cannot save the model in $value, since it has other files, such as {names[0]}.",
+            key="folder",
+            value=str(folder),
+            code="foreign_files",
+            hint="Save it in a new or empty directory.",
+        )
+
+
+def _replace_files(folder: Path, staging: Path, earlier: set[Path]) -> None:
+    """Delete the ``earlier`` files of ``folder``, and move those of ``staging`` there."""
+
+    def order(file: Path) -> tuple[bool, bool]:
+        # After an interruption, the directory must be known as a model's, so that saving again
+        # works, but must not load. The marker therefore arrives first, and the weights last.
+        return str(file) not in _MARKERS, file.suffix in (".safetensors", ".skops")
+
+    written = {path for path in _find(staging, "**/*") if (staging / path).is_file()}
+    for file in sorted(earlier, key=order, reverse=True):
+        (folder / file).unlink(missing_ok=True)
+        for parent in file.parents[:-1]:
+            with suppress(OSError):  # It is not empty.
+                (folder / parent).rmdir()
+    write_json(folder / MANIFEST_FILE, sorted(map(str, written)))
+    for file in sorted(written, key=order):
+        (folder / file).parent.mkdir(parents=True, exist_ok=True)
+        (staging / file).replace(folder / file)
