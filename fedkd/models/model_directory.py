@@ -97,9 +97,10 @@ def _standard_files(model: Path, folder: Path) -> set[Path]:
         for part in ("student", "own"):
             found |= {part / file for file in _standard_files(model / part, folder / part)}
     # These directories have common names, so they only count if the model needs them.
+    is_frozen = kind == "backbone" and "name" in metadata.get("settings", ())
     unused = {
         "adapter": not metadata.get("lora_rank"),
-        "backbone": "name" in metadata.get("settings", ()) or (model / "config.json").is_file(),
+        "backbone": is_frozen or (model / "config.json").is_file(),
     }
     return {path for path in found if not unused.get(path.parts[0])}
 

@@ -12,7 +12,7 @@ import torch
 import transformers as hf
 
 import fedkd
-from fedkd.errors import DataError
+from fedkd.errors import StructuredError
 from fedkd.models.safe_load import architecture_hash
 from tests.errors import raises
 from tests.models.tiny_backbone import IMAGES, PIXELS, Y_TRUE, save_checkpoint
@@ -40,7 +40,7 @@ def _in_tmp_path(tmp_path, monkeypatch):
     ],
 )
 def test_image_paths_never_become_text(call):
-    with raises(DataError, code="image_paths"):
+    with raises(StructuredError, code="image_paths"):
         call()
 
 
