@@ -13,6 +13,7 @@ from fedkd.app.prepare.forecast.privacy_units import seeds_per_budget
 from fedkd.app.scenario.choices.top_up import obstacle_to_top_up
 from fedkd.app.scenario.config import Scenario
 from fedkd.app.scenario.generators import choose_generator
+from fedkd.calibration.validation import can_validate
 from fedkd.data.config import TOP_UP_SIZE
 from fedkd.data.federated_data import FederatedData, PublicSets
 from fedkd.data.samples import Samples, concat_datasets
@@ -49,10 +50,10 @@ def augment_transfer_set(data: _Data, test: Inputs, scenario: Scenario, seed: in
     if scenario.plan.secure_sum is not None:
         data = _omit_test_inputs(data, test)
     inputs: Inputs = data.transfer.inputs
-    labeled = test
+    labeled: Inputs = test
     if not test and isinstance(data, FederatedData):
         labeled = concat_inputs(client.train.inputs for client in data.clients)
-    notices = [*_check_domain(scenario, inputs, labeled)]
+    notices: list[str] = [*_check_domain(scenario, inputs, labeled)]
     notices += _suggest_synthetic(scenario, len(inputs), is_off_domain=bool(notices))
     data = replace(data, warnings=(*data.warnings, *notices))
     if scenario.run.backend == "remote":  # Clients repeat the draw, and lack the test set.
@@ -60,8 +61,10 @@ def augment_transfer_set(data: _Data, test: Inputs, scenario: Scenario, seed: in
     augmented = draw_augmented(inputs, test, scenario, seed)
     if augmented is None:
         return data
-    if scenario.plan.tops_up and isinstance(data, FederatedData):
-        augmented = augmented[: _num_affordable(scenario, data, augmented)]
+    # A job is not shortened: it is created without the sites' sizes and quotas.
+    is_simulated = scenario.run.backend != "remote"
+    if scenario.plan.tops_up and is_simulated and isinstance(data, FederatedData):
+        augmented = augmented[: _num_usable(scenario, data, augmented)]
     return _append(data, augmented)
 
 
@@ -72,15 +75,18 @@ def _append(data: _Data, augmented: Inputs) -> _Data:
     return replace(data, transfer=concat_datasets([data.transfer, new]), num_augmented=len(new))
 
 
-def _num_affordable(scenario: Scenario, data: FederatedData, augmented: Inputs) -> int:
-    """Return how many samples of a top-up fit the simulated clients' quotas.
+def _num_usable(scenario: Scenario, data: FederatedData, augmented: Inputs) -> int:
+    """Return how many samples of a top-up the simulated clients' sizes and quotas allow.
 
-    A default must not make a client refuse a run that it would otherwise serve. A job is not
-    shortened, since its sites have their own quotas, and must be able to repeat the draw.
+    A default must not make a client refuse a run that it would otherwise serve. Clients that are
+    too small for rounds get none, since a student would only copy their teachers' overconfidence.
     """
+    size = sum(len(client.train) for client in data.clients)
+    if not (scenario.plan.skips_validation or can_validate(size, scenario.plan.num_folds)):
+        return 0
     policies = [scenario.plan.privacy.for_client(i, c.name) for i, c in enumerate(data.clients)]
     limited = {i: p for i, p in enumerate(policies) if p.max_queries or p.max_bytes}
-    if not limited or scenario.run.backend == "remote":
+    if not limited:
         return len(augmented)
 
     def count_refusals(count: int) -> int:

@@ -89,8 +89,10 @@ def test_settings_that_the_rounds_would_ignore_rule_them_out(tmp_path, setting):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("input_type", ["text", "table"])
-def test_class_that_only_the_server_has_is_learned(tmp_path, input_type):
+@pytest.mark.parametrize(
+    ("input_type", "public"), [("text", False), ("table", False), ("text", True)]
+)
+def test_class_that_only_the_server_has_is_learned(tmp_path, input_type, public):
     rng = np.random.default_rng(0)
     labels = np.repeat([0, 1, 2], [200, 200, 60])
     rows = pd.DataFrame({"label": labels, "site": np.where(labels == 2, "hub", "clinic")})
@@ -104,11 +106,11 @@ def test_class_that_only_the_server_has_is_learned(tmp_path, input_type):
     rows.to_csv(file := tmp_path / "rows.csv", index=False)
     data = {"source": str(file), "input_type": input_type, "domain_column": "site"}
     tables = {"teacher": model, "student": model, "clients": {"count": 3}, "privacy": SECURE}
-    data["transfer"] = {"max_samples": 300}
+    data["transfer"] = {"from": "train", "max_samples": 80} if public else {"max_samples": 300}
     result = read_result(run(skewed(tmp_path, data=data, server={"domain": "hub"}, **tables)))
     assert not any(client["label_counts"][2] for client in result.clients.values())
     assert result.algorithm == "anchored"
-    assert result.baselines["generator-classifier"]["accuracy"] > 0.95
+    assert public or result.baselines["generator-classifier"]["accuracy"] > 0.95
     assert result.methods["cross-entropy"]["accuracy"] > 0.95
 
 
