@@ -80,7 +80,7 @@ def test_few_or_unrelated_public_texts_are_ignored():
 def test_public_texts_denoise_the_model():
     space = estimate(embeddings(300, 1)[0])
     inputs, labels = embeddings(1000, 2)
-    noisy = np.vstack([np.zeros(4), MEANS.T + np.random.default_rng(0).normal(0, 0.3, (DIM, 4))])
+    noisy = np.vstack([np.zeros(4), MEANS.T + np.random.default_rng(0).normal(0, 0.45, (DIM, 4))])
 
     def accuracy(coefficients):
         head = space.head(coefficients)
