@@ -120,7 +120,14 @@ def test_deployed_job_lists_its_releases_and_costs_what_was_approved(encoder, tm
     if not has_public:
         file = root / "server/scenario.toml"
         lines = file.read_text().splitlines()
-        file.write_text("\n".join("data = {}" if "public" in line else line for line in lines))
+        file.write_text(
+            "\n".join(
+                "data.transfer = { from = 'synthetic', max_samples = 60 }"
+                if "public" in line
+                else line
+                for line in lines
+            )
+        )
     models = [f"{role}.{k}={v!r}" for role in ("teacher", "student") for k, v in encoder.items()]
     job = submit(root, *models, "privacy.epsilon=4", "algorithm.rounds=2", "run.backend='remote'")
     with raises(PolicyError, code="encoder_mismatch"):
