@@ -50,9 +50,8 @@ def prune_before(client: Client, step: Step) -> None:
         if isinstance(s, Step) and isinstance(s.release, Sums)
         if s.release.num_values > MAX_KEPT_VALUES
     }
-    # On another Ray node, this deletes the originals without fetching them, and then any copies.
+    # On another Ray node, this deletes the originals without fetching them.
     call_on_driver(discard_contents, client.folder, inputs | results)
-    discard_contents(client.folder, inputs | results)
     write_json(record, step.round)
 
 

@@ -73,9 +73,9 @@ class RoundMetrics:
 class Callback:
     """Base class for following a run live. Override any of its methods.
 
-    They are called in your process, one at a time. On Ray, seeds overlap and each has its own
-    thread. A resumed or reused seed reports its earlier rounds again, so every curve is complete.
-    The rows of a scenario run one after another, and ``metrics.name`` tells them apart.
+    They are called in your process, one at a time. On Ray, seeds and rows overlap, and each has its
+    own thread. A row's rounds arrive in order, and ``metrics.name`` tells the rows apart. A resumed
+    or reused seed reports its earlier rounds again, so every curve is complete.
     If a method raises an exception, it is shown on standard error and the run continues.
 
     Example:

@@ -7,12 +7,14 @@ predictions, so that distillation methods read them in the same way.
 
 from __future__ import annotations
 
+import secrets
 from collections.abc import Mapping
 
 import numpy as np
 
 from fedkd._utils.arrays import Float32Array
 from fedkd._utils.files import write_array, write_arrays
+from fedkd._utils.random_state import own_random_state
 from fedkd.errors import ReleaseError, ScenarioError
 from fedkd.federation.privacy.secure_aggregation.masking import AGGREGATE_NAME
 from fedkd.federation.releases.steps import Values
@@ -29,7 +31,13 @@ def call_server_function(federation: GridFederation) -> object:
     """Return what the algorithm's ``run`` method returns, and log why any of its steps failed."""
     folder = federation.folder
     num_old_events = sum(1 for _ in folder.records("events"))
-    result = federation.algorithm.run(federation)
+    seed = federation.seed % 2**64
+    if folder.deployment.is_file():
+        # Real clients know the run's seed, and could subtract any noise that is drawn from it.
+        secret = {"seed": np.array(secrets.randbits(63))}
+        seed = int(federation.once("seed of the global generators", secret.copy)["seed"])
+    with own_random_state(seed):
+        result = federation.algorithm.run(federation)
     # The run can survive a step's exception, but its author must still see it.
     if federation.has_own_steps:
         for reason in failure_reasons(folder, num_old_events):

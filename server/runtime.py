@@ -14,6 +14,7 @@ past rounds, and the single parts of sums. :mod:`fedkd.students.pruning` does so
 
 from __future__ import annotations
 
+import random
 from collections.abc import Callable, Collection, Mapping, Sequence
 from copy import copy
 from dataclasses import asdict
@@ -25,6 +26,8 @@ import numpy as np
 
 from fedkd._utils.files import read_arrays, read_json, write_arrays, write_json
 from fedkd._utils.gradient_steps import log_steps
+from fedkd._utils.random_state import own_random_state
+from fedkd._utils.seeds import derive_seed
 from fedkd._utils.spool import LazyMapping
 from fedkd.callbacks import RoundMetrics
 from fedkd.data.samples import format_truncated
@@ -260,7 +263,10 @@ class GridFederation:
         """Compute arrays unless the journal has them, and return them from there."""
         file = self._journal / "once" / f"{fingerprint([key])}.npz"
         if not file.is_file():
-            with log_steps(self.folder.root, "server", f"once {key}"):
+            # A resumed run skips this, which must not change the numbers that it draws later.
+            # The seed thus follows from the current random state, without advancing it.
+            seed = derive_seed(hash(random.getstate()[1]), "server", 0, key)
+            with log_steps(self.folder.root, "server", f"once {key}"), own_random_state(seed):
                 arrays = compute()
             write_arrays(file, arrays)
         return read_arrays(file)

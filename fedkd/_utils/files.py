@@ -33,6 +33,8 @@ ROW_CHUNK_SIZE = 1000  # lines parsed per json.loads call
 BUNDLED_DIR = Path(__file__).resolve().parents[1] / "_apps"  # only exists in an installed wheel
 _BLOCK_BYTES = 2**16
 _SYNCS_WRITES = ContextVar("syncs_writes", default=True)
+# Where threads take turns, as on Ray's driver, this lets the others run for a moment.
+PAUSE: ContextVar[Callable[[], object] | None] = ContextVar("pause", default=None)
 
 
 def display_path(path: Path) -> Path:
@@ -248,13 +250,20 @@ def file_lock(path: Path, *, wait: bool = True) -> Iterator[None]:
 
     The lock is released if the process dies. If it is taken and ``wait`` is false, this raises
     ``BlockingIOError`` with the owner's process ID and command line.
+
+    On Ray's driver, this pauses between attempts instead of blocking. The owner may be another seed
+    or trial, or a task that waits for the driver, and neither could finish otherwise.
     """
     _make_parent(path)
+    pause = PAUSE.get()
     while True:
         with path.open("a+", encoding="utf-8") as file:
             try:
-                fcntl.flock(file, fcntl.LOCK_EX | (0 if wait else fcntl.LOCK_NB))
+                fcntl.flock(file, fcntl.LOCK_EX | (0 if wait and not pause else fcntl.LOCK_NB))
             except BlockingIOError as error:
+                if wait and pause:
+                    pause()
+                    continue
                 file.seek(0)
                 owner = file.read().strip() or "another process"
                 raise BlockingIOError(error.errno, owner) from None

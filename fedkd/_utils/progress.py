@@ -134,6 +134,12 @@ def label_stages(label: str, *, throttle: bool = False) -> Iterator[None]:
         _STAGE_STYLE.reset(token)
 
 
+def _labeled(name: str) -> str:
+    """Put this thread's trial, seed and row before a name, which may already have some of them."""
+    label, _ = _STAGE_STYLE.get()
+    return ", ".join(dict.fromkeys(f"{label}, {name}".split(", "))) if label else name
+
+
 def log_stage(name: str, seconds: float) -> None:
     """Print the duration and name of a completed stage of a run."""
     label, is_throttled = _STAGE_STYLE.get()
@@ -147,7 +153,7 @@ def log_stage(name: str, seconds: float) -> None:
 def log_status(name: str, status: str) -> None:
     """Print the progress of work in another process, unless a line was printed recently."""
     if status and not _DISPLAY.muted:
-        _DISPLAY.write_throttled(f"[{name}] {status}")
+        _DISPLAY.write_throttled(f"[{_labeled(name)}] {status}")
 
 
 class Progress:
@@ -196,10 +202,10 @@ class Progress:
         if self._label is None or _DISPLAY.muted or seconds < BAR_DELAY_SECONDS:
             return
         if _DISPLAY.is_terminal():
-            text = f"{self._label} {postfix}".rstrip()
+            text = f"{_labeled(self._label)} {postfix}".rstrip()
             self._bar = _DISPLAY.draw_bar(self._bar, text, self._done, self._total)
         else:
-            _DISPLAY.write_throttled(f"{self._label}: {text}")
+            _DISPLAY.write_throttled(f"{_labeled(self._label)}: {text}")
 
 
 def track(items: Iterable[T], label: str | None) -> Iterator[T]:

@@ -14,10 +14,11 @@ from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
 from contextvars import ContextVar
 from dataclasses import dataclass, field
+from glob import escape
 from pathlib import Path
 from typing import Any, TypeVar, cast
 
-from fedkd._utils.files import file_lock
+from fedkd._utils.files import clear_directory, file_lock
 
 T = TypeVar("T")
 CHUNK_BYTES = 64 * 2**20
@@ -178,7 +179,8 @@ class Mirror:
         service: Handle of the :class:`DriverService`.
         working_dir: The driver's working directory.
         home: The driver's home directory.
-        on_demand: Local directories that are left out when their parent is fetched.
+        on_demand: Local directories that are left out when their parent is fetched, and of which
+            :meth:`drop_unused` keeps only the fetched parts.
     """
 
     root: Path
@@ -254,6 +256,24 @@ class Mirror:
         if changes := read_changes(local, known, skip, include):
             self.call(apply_changes, local, changes)
         self._synced |= {local / n: v for n, v in list_versions(local, skip, include).items()}
+
+    def drop_unused(self) -> None:
+        """Delete the copies that earlier tasks left in the on-demand directories of this one.
+
+        The scratch directory then holds what the latest request to each client has used, however
+        many rounds there were. This needs no record of earlier tasks, which a worker would lose
+        when it restarts. A later task fetches whatever it misses.
+        """
+        parents = {parent for path in self._fetched for parent in path.parents}
+        shared_root = self.root.with_name("shared")
+        with file_lock(shared_root.with_suffix(".lock")):
+            for folder in parents:
+                is_growing = not self.on_demand.isdisjoint((folder, *folder.parents))
+                if is_growing and not self._is_fetched(folder):
+                    keep = [escape(p.name) for p in parents | self._fetched if p.parent == folder]
+                    clear_directory(folder, keep=keep)
+                    # Running tasks have their own links to the shared files that they read.
+                    clear_directory(shared_root / folder.relative_to(self.root), keep=keep)
 
 
 def _names_below(root: Path, paths: Collection[Path]) -> list[str]:

@@ -56,9 +56,11 @@ class SizedCache(Generic[T]):
             if arguments in self._results:
                 self._results.move_to_end(arguments)
                 return self._results[arguments]
-            result = self._function(*arguments)
+        # The function may wait for another thread, which must then be able to use this cache.
+        result = self._function(*arguments)
+        with self._lock:
+            self._total += 0 if arguments in self._results else self._size(result)
             self._results[arguments] = result
-            self._total += self._size(result)
             while self._total > self._max_size and len(self._results) > 1:
                 _, oldest = self._results.popitem(last=False)
                 self._total -= self._size(oldest)

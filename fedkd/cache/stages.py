@@ -20,7 +20,7 @@ from zipfile import ZipFile
 
 from fedkd._utils.files import atomic_open, file_lock, list_files, read_json_or_none, slugify
 from fedkd._utils.gradient_steps import count_steps, step_counter, use_counter
-from fedkd._utils.remote_files import fetch, publish
+from fedkd._utils.remote_files import fetch, fetch_on_demand, publish
 from fedkd.cache.keys import code_hash, digest, environment_key
 
 logger = logging.getLogger(__name__)
@@ -70,7 +70,10 @@ class StageCache:
             _count_again(found)
             return cast("T", found["value"])
         stamp.unlink(missing_ok=True)
-        entry = fetch(self.root / stage / f"{key}.zip") if self.shares_stages else None
+        entry = None
+        if self.shares_stages:
+            fetch_on_demand(self.root / stage)  # so that a Ray worker does not collect the entries
+            entry = fetch(self.root / stage / f"{key}.zip")
         with file_lock(entry.with_suffix(".lock")) if entry else nullcontext():
             shutil.rmtree(paths[0], ignore_errors=True)
             found = restore_entry(entry, folder) if entry else None

@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Any, Generic, Literal, Protocol, TypeVar
 
 from fedkd._utils.compute_settings import RUNTIME, RuntimeConfig
+from fedkd._utils.random_state import own_random_state
 from fedkd._utils.remote_files import fetch, fetch_on_demand
 from fedkd._utils.session import current_session
 from fedkd._utils.user_code import RunFunctions
@@ -35,12 +36,15 @@ class Task(Generic[Result]):
         name: Label in progress and error messages.
         role: Selects the resources, together with ``model``. Baselines count as students.
         model: Type and settings of the model that the task runs.
+        uses_gpu: Whether the task computes with that model, and so gets any GPU that it needs.
+            Otherwise, it reserves only the model's cores and memory.
+        seed: Seeds the global random generators for the call. They are restored in any case.
         reads: Files and directories to copy to the worker's node, whose tasks share them. They must
             not be modified in place.
         writes: Files and directories to copy to the worker and back. Cached stages and
             checkpoints copy their own files.
-        on_demand: Directories within ``writes`` that grow with every round. Only the parts that the
-            function passes to ``fetch`` are copied to the worker and back.
+        on_demand: Directories that grow with every round. Only the parts that the task reads or
+            passes to ``fetch`` are copied, and the worker then deletes its copies of the others.
         timeout: Seconds without activity after which a worker is killed. The result is then None.
         key: Tasks with equal keys do not overlap on Ray, so that they can share cached stages.
         runtime: Hardware settings, by default those of the code that creates the task.
@@ -54,6 +58,8 @@ class Task(Generic[Result]):
     name: str = "task"
     role: Role = "student"
     model: Mapping[str, Any] = field(default_factory=dict)
+    uses_gpu: bool = True
+    seed: int | None = None
     reads: Sequence[Path] = ()
     writes: Sequence[Path] = ()
     on_demand: Sequence[Path] = ()
@@ -76,7 +82,8 @@ class Task(Generic[Result]):
         """Call the function in this process."""
         context = copy_context()
         context.run(RUNTIME.set, self.runtime)
-        return context.run(self.function, *self.arguments)
+        with own_random_state(self.seed):
+            return context.run(self.function, *self.arguments)
 
 
 class Engine(Protocol):
@@ -116,6 +123,6 @@ def run_tasks(tasks: Iterable[Task[Result]]) -> Iterator[Result]:
 def coordinate(
     function: Callable[..., Result], calls: Iterable[tuple[Any, ...]]
 ) -> Iterator[Result]:
-    """Yield ``function(*call)`` in order, overlapping seeds or trials if an engine is active."""
+    """Yield ``function(*call)`` in order, overlapping seeds, trials or rows on an engine."""
     engine = ENGINE.get()
     return starmap(function, calls) if engine is None else engine.coordinate(function, calls)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import lru_cache
 
@@ -25,6 +25,18 @@ def single_thread() -> Iterator[None]:
             yield
         finally:
             torch.set_num_threads(threads)
+
+
+def save_thread_limits() -> Callable[[], None]:
+    """Return a function that restores the current thread limits of PyTorch, BLAS and OpenMP."""
+    threads = torch.get_num_threads()
+    pools = _thread_pools(len(sys.modules)).limit(limits=None)
+
+    def restore() -> None:
+        torch.set_num_threads(threads)
+        pools.restore_original_limits()
+
+    return restore
 
 
 @contextmanager

@@ -24,7 +24,7 @@ from fedkd._utils.files import read_arrays, write_arrays, write_json
 from fedkd._utils.gradient_steps import log_steps
 from fedkd.aggregation.ensemble import Ensemble
 from fedkd.cache.keys import digest, fields_except
-from fedkd.cache.stages import StageCache
+from fedkd.cache.stages import STAMPS_DIR, StageCache
 from fedkd.data.bins import Bins
 from fedkd.data.labels import LabelSpec
 from fedkd.data.samples import Samples
@@ -33,7 +33,7 @@ from fedkd.data.types.spec import InputSpec
 from fedkd.errors import Notice, rescope_error_key
 from fedkd.federation.progress import observer_of
 from fedkd.federation.protocol.prediction_reader import TeacherPredictions
-from fedkd.federation.run_directory import RunDirectory
+from fedkd.federation.run_directory import ROUNDS_DIR, RunDirectory
 from fedkd.federation.tasks import Task, run_tasks
 from fedkd.methods.base import Method
 from fedkd.methods.transfer import StudentSamples
@@ -54,6 +54,7 @@ from fedkd.students.pruning import PREDICTIONS_FILE, is_pruned, require_weights
 from fedkd.transport.ground_cost import LabelSpace
 
 ROUND_OUTPUTS_FILE = "outputs.npz"  # a round's logits on the queries and test probabilities
+_GROWING_DIRS = (ROUNDS_DIR, STAMPS_DIR)
 Record = tuple[str, Mapping[str, Any]]
 
 
@@ -180,7 +181,9 @@ class StudentTrainer:
                 (trainer, method, views[method.key], spaces[method.key]),
                 name=f"seed {self.seed}, {method.key}",
                 model=dict(self.model),
+                seed=trainer.setup.seed,
                 reads=[views[method.key].folder],
+                on_demand=[self.folder.root / name for name in _GROWING_DIRS],
             )
             for method in pending
         )
@@ -227,7 +230,9 @@ class StudentTrainer:
                 (trainer, method, view, space, rows),
                 name=f"seed {self.seed}, round {index}",
                 model=dict(self.model),
+                seed=trainer.setup.seed,
                 reads=[view.folder],
+                on_demand=[folder.root / name for name in _GROWING_DIRS],
             )
             with folder.stage("round students", shown=False):
                 list(run_tasks([task]))

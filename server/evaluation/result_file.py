@@ -13,7 +13,6 @@ from pathlib import Path
 from typing import Any, get_args
 
 from fedkd._utils.files import read_json_or_none, slugify
-from fedkd.cache.stages import read_stamps
 from fedkd.data.samples import format_truncated
 from fedkd.data.types import to_inputs
 from fedkd.data.types.spec import InputSpec
@@ -43,7 +42,6 @@ def write_result(result: SeedResult, context: AnyContext) -> None:
     events = (e for e in folder.records("events") if e.get("event") == "unknown_sizes")
     pretrained = {name: {"pretrained": True} for event in events for name in event["clients"]}
     excluded = (read_json_or_none(folder.origin) or {}).get("excluded", ())
-    used = sorted({(s["stage"], d) for s in read_stamps(folder.root) for d in s.get("devices", ())})
     num_original = manifest.num_transfer - manifest.num_augmented
     split = BudgetSplit.read(folder.budget_split)
     if context.is_deployed and not folder.origin.is_file():
@@ -73,7 +71,6 @@ def write_result(result: SeedResult, context: AnyContext) -> None:
         contents=_released_contents(context),
         has_drafted_schema=inputs.schema_origin == "drafted",
         seconds=stage_seconds(folder),
-        devices={stage: ", ".join(d for s, d in used if s == stage) for stage, _ in used},
         warning_codes={text: warning_code(text) for text in result.warnings},
     ).write()
 

@@ -10,6 +10,7 @@ from __future__ import annotations
 import os
 from dataclasses import replace
 
+from fedkd.cache.stages import read_stamps
 from fedkd.errors import Notice
 from fedkd.federation.plan import Plan, TopicPlan
 from fedkd.federation.privacy.budget_split import BudgetSplit
@@ -39,8 +40,11 @@ def complete_result(result: SeedResult, plan: Plan | TopicPlan) -> SeedResult:
     split = BudgetSplit.read(folder.budget_split)
     planned = revise_choices(plan.choices, warnings)
     choices = [*planned, *([split.describe()] if split.reason else [])]
+    # This searches the other experiments' directories too, so they must have finished.
+    used = sorted({(s["stage"], d) for s in read_stamps(folder.root) for d in s.get("devices", ())})
     return replace(
         result,
+        devices={stage: ", ".join(d for s, d in used if s == stage) for stage, _ in used},
         scenario=plan.name,
         choices=[str(choice) for choice in choices],
         warnings=[*manifest.warnings, *warnings],

@@ -18,7 +18,9 @@ import psutil
 import ray
 
 ROOT = Path(__file__).resolve().parents[2]
-HEAD, WORKER, RUN, SUBMIT = re.findall(r"```sh\n(.*)\n", (ROOT / "docs/cluster.md").read_text())
+HEAD, WORKER, RUN, SUBMIT = re.findall(
+    r"```sh\n(?!ssh)(.*)\n", (ROOT / "docs/cluster.md").read_text()
+)
 HAS_JOB_SERVER = find_spec("aiohttp_cors") is not None  # part of ray[default]
 SHARED_MACHINE = (
     "--block --object-store-memory=100000000 --min-worker-port=0 --max-worker-port=0 "

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import signal
 import subprocess
 import sys
 import tempfile
@@ -12,6 +13,7 @@ from pathlib import Path
 
 import pytest
 import ray
+import tomli_w
 
 from fedkd._utils.files import read_json
 from fedkd.app.engines import ray as ray_engine
@@ -29,10 +31,19 @@ from fedkd.models.training.checkpoints import Checkpoint
 from tests.data.types.customers import customers
 from tests.data.types.pictures import scenario as image_scenario
 from tests.data.types.pictures import write_folder
+from tests.end_to_end import drawing_plugin
 from tests.end_to_end.film_reviews import generate_reviews
 from tests.end_to_end.pretrained_teachers import FiveClients
 from tests.end_to_end.ray_nodes import HAS_JOB_SERVER, ROOT, RUN, SUBMIT, Cluster, wait_until
-from tests.end_to_end.small import MIXED_TEACHERS, brief, run, same_result, small, write_scenario
+from tests.end_to_end.small import (
+    COMMAND,
+    MIXED_TEACHERS,
+    brief,
+    run,
+    same_result,
+    small,
+    write_scenario,
+)
 from tests.errors import raises
 from tests.federation.step_requests import request_stage
 from tests.tiny_bert import write_tiny_bert
@@ -270,6 +281,23 @@ def test_concurrent_sweep_trials_train_each_teacher_once(out, monkeypatch):
     stages = [read_json(file) for file in out.glob("ray/**/.stages/*.json")]
     reused = ["reused" in stage for stage in stages if stage["stage"] == "teachers"]
     assert sorted(reused) == [False] * 4 + [True] * 8
+
+
+def test_sweep_with_a_shared_row_and_random_draws_matches_inline_after_a_kill(out, monkeypatch):
+    def sweep_file(backend):
+        values = drawing_plugin.scenario(out, **options(out, backend)) | {"seeds": [0, 1]}
+        values["sweep"] = {"grid": {"algorithm.0.rounds": [2, 3]}}
+        (out / "s.toml").write_text(tomli_w.dumps(values))
+        return out / "s.toml"
+
+    monkeypatch.delenv("FEDKD_CACHE")
+    run_sweep(plan_sweep(sweep_file("inline")))
+    command = [sys.executable, "-c", COMMAND, "sweep", sweep_file("ray")]
+    environment = os.environ | {"RAY_ADDRESS": "auto", "KILL_IN_ROUND": "1"}
+    assert subprocess.call(command, env=environment, timeout=600) == -signal.SIGKILL
+    run_sweep(plan_sweep(sweep_file("ray")))
+    draws = drawing_plugin.read_draws(out / "ray")
+    assert len(draws) == 8 and draws == drawing_plugin.read_draws(out / "inline")
 
 
 def test_teacher_that_trains_for_five_times_the_timeout_finishes(out, tmp_path):

@@ -49,6 +49,7 @@ def add_baselines(scenario: TopicScenario, seed: int, folder: RunDirectory) -> N
                 (experiment, folder, student, seed, site),
                 f"seed {seed}, {POOLED if site is None else names[site]}",
                 model=TOPIC_MODEL,
+                uses_gpu=algorithm.trains_networks,
                 reads=[*reads, student],
             )
             for site in (None, *sites)

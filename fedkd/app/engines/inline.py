@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import copy
 import math
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
@@ -14,9 +14,11 @@ from flwr.serverapp import Grid
 
 from fedkd._utils.gradient_steps import StepCounter, use_counter
 from fedkd._utils.heartbeat import ACTIVITY
+from fedkd._utils.seeds import derive_seed
 from fedkd.app.engines.apps import simulated_client_app
 from fedkd.federation._flower.process_state import Run, set_identity, set_message_id
 from fedkd.federation._flower.serde import decode_content, encode_content
+from fedkd.federation.protocol.messages import REQUEST, ROUND
 from fedkd.federation.run_directory import RunDirectory
 from fedkd.federation.tasks import Task, run_tasks
 
@@ -140,7 +142,8 @@ class InlineGrid(Grid):
                 folder = Path(str(context.run_config["run-folder"])) if options else None
                 extra = options(node - _FIRST_NODE, message) if options else {}
                 arguments = message, context, self._app, timeout, folder
-                yield Task(handle_message, arguments, timeout=timeout, **extra)
+                seed = _request_seed(message, context)
+                yield Task(handle_message, arguments, seed=seed, timeout=timeout, **extra)
 
         replies = run_tasks(tasks()) if options else (task.run() for task in tasks())
         for message, reply in zip(messages, replies, strict=True):
@@ -155,6 +158,13 @@ class InlineGrid(Grid):
         if self._on_message is not None:
             self._on_message(direction, message, data)
         return decode_content(data)
+
+
+def _request_seed(message: Message, context: Context) -> int:
+    """Derive a client's seed from what it is asked, which is the same in a resumed run."""
+    fields: Mapping[str, object] = message.content.config_records.get(REQUEST, {})
+    purpose = repr([context.run_config.get("seed"), fields.get("step"), fields.get(ROUND)])
+    return derive_seed(0, str(context.node_id), 0, f"{purpose} from {fields.get('start', 0)}")
 
 
 def handle_message(

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import re
 import sys
+from base64 import b64decode
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
@@ -23,11 +24,12 @@ from fedkd.app.scenario.generators import frozen_encoder
 from fedkd.errors import EngineError, ScenarioError, closest
 from fedkd.federation.client_config import read_client_config
 from fedkd.federation.privacy.policy import POLICY_FILE
-from fedkd.federation.protocol.messages import REQUEST, parse_request
+from fedkd.federation.protocol.messages import REQUEST, ROUND, parse_request
 from fedkd.federation.releases import EVALUATION
-from fedkd.federation.requests import SEND, STEP
+from fedkd.federation.requests import STEP
 from fedkd.federation.run_directory import GROWING_CLIENT_DIRS, RunDirectory
-from fedkd.federation.statistic_steps import LOCAL_EVALUATION
+from fedkd.federation.schedule import Step
+from fedkd.federation.statistic_steps import FINAL_STUDENT, LOCAL_EVALUATION
 from fedkd.federation.tasks import TOPIC_MODEL, Role
 from fedkd.models import MODELS
 from fedkd.models.spec import ModelSpec
@@ -84,7 +86,12 @@ def reserving_model(
 
 
 def ray_request(
-    run: ExecutionConfig, role: Role, model: Mapping[str, Any], *, has_gpus: bool
+    run: ExecutionConfig,
+    role: Role,
+    model: Mapping[str, Any],
+    *,
+    has_gpus: bool,
+    uses_gpu: bool = True,
 ) -> dict[str, Demand]:
     """Return a task's demand for "CPU", "GPU" and "memory", each from the most specific table.
 
@@ -95,16 +102,22 @@ def ray_request(
         role: Whether the task runs a teacher or a student.
         model: Type and settings of the model that the task runs.
         has_gpus: Whether the cluster has GPUs, which ``run.device = "auto"`` then uses.
+        uses_gpu: Whether the task computes with the model. Otherwise, it gets no GPU either.
     """
-    uses_gpu = _wants_gpu(run, has_gpus=has_gpus) and needs_gpu(model)
-    request = _configured(run, role, model, uses_gpu=uses_gpu)
-    if frozen_encoder(ModelSpec(**model)):
+    by_default = _wants_gpu(run, has_gpus=has_gpus) and needs_gpu(model)
+    request = _configured(run, role, model, uses_gpu=by_default)
+    if not uses_gpu or frozen_encoder(ModelSpec(**model)):
         request["GPU"] = Demand(request["GPU"].key, 0, 0)
     return request
 
 
 def embedding_request(
-    run: ExecutionConfig, role: Role, model: Mapping[str, Any], *, has_gpus: bool
+    run: ExecutionConfig,
+    role: Role,
+    model: Mapping[str, Any],
+    *,
+    has_gpus: bool,
+    uses_gpu: bool = True,
 ) -> dict[str, Demand]:
     """Return the "GPU" demand of a task's embedding tasks, or {} if it embeds by itself.
 
@@ -115,8 +128,10 @@ def embedding_request(
         role: Whether the task runs a teacher or a student.
         model: Type and settings of the model that the task runs.
         has_gpus: Whether the cluster has GPUs.
+        uses_gpu: Whether the task computes with the model.
     """
-    if run.device == "cpu" or ray_request(run, role, model, has_gpus=has_gpus)["GPU"].amount:
+    own = ray_request(run, role, model, has_gpus=has_gpus, uses_gpu=uses_gpu)
+    if run.device == "cpu" or own["GPU"].amount:
         return {}
     demand = _configured(run, role, model, uses_gpu=_wants_gpu(run, has_gpus=has_gpus))["GPU"]
     return {"GPU": demand} if demand.amount else {}
@@ -160,33 +175,56 @@ def client_task_options(
     """
     name = f"seed {folder.root.name}, {names[index]}"
     state = folder.client(index)
+    fields = message.content.config_records[REQUEST]
+    step = _requested_step(state, message)
+    roles = _computing_roles(step, message)
     models: list[tuple[Role, Mapping[str, Any]]] = [("teacher", TOPIC_MODEL)]
     if not isinstance(scenario, TopicScenario):
         teacher = scenario.teacher.for_client(index, names[index])
         settings = {"teacher": teacher.settings, "student": scenario.student.settings}
-        models = [(role, settings[role]) for role in _roles(state, message)]
+        idle_role: Role = "student" if "structure" in fields else "teacher"
+        models = [(role, settings[role]) for role in roles or [idle_role]]
     role, model = reserving_model(models)
-    key = repr((name, model, hash_directory(state, "private.jsonl", POLICY_FILE)))
+    # Each row and trial has its own directory and ledger for this client, so their requests can
+    # overlap. Only the same step of the same round waits, since the first may fill the cache.
+    key: object = state
+    if step is not None and not step.keeps_state:
+        data = hash_directory(state, "private.jsonl", POLICY_FILE)
+        key = repr((name, model, data, step.name, fields.get(ROUND, 0)))
     growing = [state / directory for directory in GROWING_CLIENT_DIRS]
     files = {"reads": [folder.public], "writes": [state], "on_demand": growing}
-    return {"name": name, "role": role, "model": model, "key": key, **files}
+    return {
+        "name": name,
+        "role": role,
+        "model": model,
+        "uses_gpu": bool(roles),
+        "key": key,
+        **files,
+    }
 
 
-def _roles(client_dir: Path, message: Message) -> tuple[Role, ...]:
-    """Return the models that a request can run, starting with the one that does the main work."""
-    message_type = message.metadata.message_type
-    if message_type == SEND and "structure" in message.content.config_records[REQUEST]:
-        return ("student",)
-    if message_type != STEP:
-        return ("teacher",)
+def _requested_step(client_dir: Path, message: Message) -> Step | None:
+    """Return the kind of step that a message asks for, if any. A statistic gets a bare one."""
+    if message.metadata.message_type != STEP:
+        return None
     name = str(parse_request(message.content)["step"])
-    if name in (LOCAL_EVALUATION.name, EVALUATION):  # The runtime adds these to any schedule.
+    return job_schedule(read_client_config(client_dir)).kinds.get(name, Step(name, 0, None))
+
+
+def _computing_roles(step: Step | None, message: Message) -> tuple[Role, ...]:
+    """Return the models that a request can run, starting with the one that does the main work."""
+    if step is None:
+        # Inputs are only stored, but the final student is evaluated as soon as it is complete.
+        if message.content.config_records[REQUEST].get("input") != FINAL_STUDENT.name:
+            return ()
+        fields = parse_request(message.content)
+        end = int(fields["start"]) + len(b64decode(str(fields["block"])))
+        return ("student", "teacher") if end == fields["size"] else ()
+    if step.name in (LOCAL_EVALUATION.name, EVALUATION):  # The runtime adds these to any schedule.
         return ("teacher", "student")
-    step = job_schedule(read_client_config(client_dir)).kinds.get(name)
-    if step is None or not step.uses_student:
-        return ("teacher",)
     runs_teacher = step.trains or step.keeps_state or step.on_teacher
-    return ("teacher", "student") if runs_teacher else ("student",)
+    teacher: tuple[Role, ...] = ("teacher",) if runs_teacher else ()
+    return (*teacher, "student") if step.uses_student else teacher
 
 
 def find_shortage(

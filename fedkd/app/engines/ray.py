@@ -3,8 +3,11 @@
 Those that use a GPU run in the long-lived workers of :mod:`~fedkd.app.engines.ray_gpus`. The others
 can send their frozen encoder's inputs there, through :mod:`~fedkd.app.engines.ray_embedding`.
 
-Seeds and sweep trials only coordinate, so they are threads of the driver. These threads take turns
-whenever one waits for Ray, because PyTorch's random state and thread limits are process-wide.
+Sweep trials, seeds and rows only coordinate, so they are threads of the driver. One of them runs at
+a time, and gives up its *turn* whenever it waits for Ray or for a file lock. Random generators and
+thread limits are process-wide, so each thread gets its own back with its turn.
+
+A thread must never block on anything that another one can hold between its turns.
 """
 
 from __future__ import annotations
@@ -12,15 +15,16 @@ from __future__ import annotations
 import logging
 import os
 import pickle
+import secrets
 import threading
 import time
 import uuid
 from collections.abc import Callable, Hashable, Iterable, Iterator
 from concurrent.futures import CancelledError, ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from contextvars import copy_context
 from dataclasses import dataclass, field, replace
-from functools import cache
+from functools import cache, cached_property
 from pathlib import Path
 from typing import Any
 
@@ -28,11 +32,19 @@ import ray
 from ray import exceptions
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
+from fedkd._utils.files import PAUSE
 from fedkd._utils.heartbeat import INTERVAL_SECONDS
 from fedkd._utils.progress import log_status
+from fedkd._utils.random_state import own_random_state
 from fedkd._utils.remote_files import DriverService
 from fedkd.app.engines import ray_worker
-from fedkd.app.engines.placement import embedding_request, find_shortage, ray_request, relative_cost
+from fedkd.app.engines.placement import (
+    Demand,
+    embedding_request,
+    find_shortage,
+    ray_request,
+    relative_cost,
+)
 from fedkd.app.engines.ray_cluster import connect, live_nodes
 from fedkd.app.engines.ray_embedding import EmbeddingRelay
 from fedkd.app.engines.ray_gpus import MAX_RETRIES, Call, GpuPool, Reservation
@@ -41,11 +53,13 @@ from fedkd.cache.keys import code_hash
 from fedkd.cache.stages import CACHE_VARIABLE
 from fedkd.errors import EngineError
 from fedkd.federation.tasks import ENGINE, GRACE_SECONDS, Result, Task, use_engine
+from fedkd.models.determinism import save_thread_limits
 
 logger = logging.getLogger(__name__)
 
-MAX_IN_FLIGHT = 512  # tasks per seed
-MAX_CONCURRENT_RUNS = 16
+MAX_IN_FLIGHT = 512  # tasks per row
+MAX_CONCURRENT_RUNS = 16  # trials of a sweep, seeds of a trial, or rows of a seed
+MAX_TOTAL_RUNS = 256  # Their product is limited too, since each run holds its data in memory.
 _JOB_DIR = "working_dir_files"  # where Ray unpacks the working directory of a job
 
 
@@ -70,7 +84,8 @@ class RayEngine:
     relay: EmbeddingRelay
     turn: threading.Semaphore = field(default_factory=lambda: threading.Semaphore(0))
     stopped: threading.Event = field(default_factory=threading.Event)
-    running_keys: set[Hashable] = field(default_factory=set)
+    key_holders: dict[Hashable, _Submitted] = field(default_factory=dict)
+    max_runs: int = MAX_TOTAL_RUNS
     used_nodes: set[str] = field(default_factory=set)
 
     def run(self, tasks: Iterable[Task[Result]]) -> Iterator[Result]:
@@ -83,10 +98,14 @@ class RayEngine:
         try:
             while queue or running:
                 self._submit(queue, running)
-                for item in self._wait(running):
-                    running.remove(item)
+                # The thread that submitted a blocking task may have failed, or may wait for this
+                # one. Watch the task itself, instead of relying on that thread to release its key.
+                blocking = [self.key_holders[t.key] for _, t in queue if t.key in self.key_holders]
+                for item in self._wait([*running, *blocking]):
                     self._release(item)
-                    results[item.index] = self._result(item.call.result, item.task)
+                    if item in running:
+                        running.remove(item)
+                        results[item.index] = self._result(item.call.result, item.task)
                 if time.monotonic() - last_check > INTERVAL_SECONDS:
                     for item in list(self._find_stalled(running)):
                         running.remove(item)
@@ -103,13 +122,22 @@ class RayEngine:
     def coordinate(
         self, function: Callable[..., Result], calls: Iterable[tuple[Any, ...]]
     ) -> Iterator[Result]:
-        """Run functions that submit tasks in cooperative threads; yield the results in order."""
+        """Run functions that submit tasks in cooperative threads; yield the results in order.
+
+        If one fails, those that have started still finish, so that their work is not lost.
+        """
+        calls = list(calls)
+        width = min(len(calls) or 1, MAX_CONCURRENT_RUNS, self.max_runs)
+        engine = replace(self, max_runs=self.max_runs // width)
+        inherit_thread_limits = save_thread_limits()
 
         def call(*arguments: Any) -> Result:
-            with self.turn:
+            # The new thread must not continue the random numbers of whichever one has just paused.
+            with self.turn, use_engine(engine), own_random_state(secrets.randbits(63)):
+                inherit_thread_limits()
                 return function(*arguments)
 
-        threads = ThreadPoolExecutor(MAX_CONCURRENT_RUNS)
+        threads = ThreadPoolExecutor(width)
         try:
             for future in [threads.submit(copy_context().run, call, *args) for args in calls]:
                 with self._yield_turn():
@@ -124,24 +152,27 @@ class RayEngine:
 
     @contextmanager
     def _yield_turn(self) -> Iterator[None]:
-        self.turn.release()
-        try:
-            yield
-        finally:
-            self.turn.acquire()
+        """Let other threads run during a block that only waits."""
+        restore_thread_limits = save_thread_limits()
+        # This covers CUDA from the first turn on, since `plan_placement` has initialized it.
+        with own_random_state():
+            self.turn.release()
+            try:
+                yield
+            finally:
+                self.turn.acquire()
+                restore_thread_limits()
 
     def _wait(self, running: list[_Submitted]) -> list[_Submitted]:
         """Let other threads run until there is news, and return the tasks that have ended."""
         self.relay.update()
-        references = [item.call.result for item in running if item.call.result is not None]
-        references += self.pool.pending
-        if running:
-            references += self.relay.pending
+        references = list({item.call.result for item in running} - {None})
+        references += self.pool.pending + self.relay.pending
         with self._yield_turn():
-            if references:
+            if running and references:
                 ray.wait(references, timeout=INTERVAL_SECONDS)
-            else:  # Other threads are running tasks with the same keys.
-                time.sleep(0.05)
+            else:  # Ray cannot tell when a file lock becomes free.
+                time.sleep(0.2)
         if self.stopped.is_set():
             raise CancelledError
         self.relay.update()
@@ -152,17 +183,28 @@ class RayEngine:
         blocked = []
         while queue and len(running) < MAX_IN_FLIGHT:
             index, task = queue.pop()
-            if task.key is not None and task.key in self.running_keys:
+            if task.key in self.key_holders:
                 blocked.append((index, task))
                 continue
             running.append(self._start(index, task))
-            self.running_keys.add(task.key)
+            if task.key is not None:
+                self.key_holders[task.key] = running[-1]
         queue.extend(reversed(blocked))
 
+    def _request(
+        self, task: Task[Any], resolve: Callable[..., dict[str, Demand]] = ray_request
+    ) -> dict[str, Demand]:
+        return resolve(
+            self.config, task.role, task.model, has_gpus=self.has_gpus, uses_gpu=task.uses_gpu
+        )
+
     def _start(self, index: int, task: Task[Any]) -> _Submitted:
-        request = ray_request(self.config, task.role, task.model, has_gpus=self.has_gpus)
-        cpus, gpus, memory = (demand.amount for demand in request.values())
-        embedding = embedding_request(self.config, task.role, task.model, has_gpus=self.has_gpus)
+        cpus, gpus, memory = (demand.amount for demand in self._request(task).values())
+        reservation = Reservation(cpus, gpus, int(memory))
+        if not (task.uses_gpu or self.pool.leaves_room(reservation, live_nodes())):
+            # GPU workers hold all cores. Using one is far cheaper than restarting it in each round.
+            return self._start(index, replace(task, uses_gpu=True))
+        embedding = self._request(task, embedding_request)
         payload = ray_worker.Payload(
             replace(task, runtime=self.config),
             os.environ.get(CACHE_VARIABLE, ""),
@@ -170,7 +212,7 @@ class RayEngine:
         )
         shared = (self.driver, self.plugins)
         arguments = (*shared, ray_worker.serialize_task(payload))
-        call = Call(Reservation(cpus, gpus, int(memory)), arguments)
+        call = Call(reservation, arguments)
         if embedding:
             self.relay.register(call.id, Call(Reservation(0, embedding["GPU"].amount, 0), shared))
         is_pooled = bool(gpus) and self.config.device != "cpu"
@@ -183,7 +225,8 @@ class RayEngine:
 
     def _release(self, item: _Submitted) -> None:
         self.relay.forget(item.call.id)
-        self.running_keys.discard(item.task.key)
+        if self.key_holders.get(item.task.key) is item:
+            del self.key_holders[item.task.key]
 
     def _cancel(self, item: _Submitted) -> None:
         if item.is_pooled:
@@ -198,7 +241,7 @@ class RayEngine:
         except exceptions.RayError as error:
             missing_module = "ModuleNotFoundError" in str(error)
             if isinstance(error, ray_worker.CRASHES) and not missing_module:
-                request = ray_request(self.config, task.role, task.model, has_gpus=self.has_gpus)
+                request = self._request(task)
                 raise EngineError(
                     f"The worker for {task.name} died repeatedly, probably from a lack of memory.",
                     key=request["memory"].key,
@@ -240,8 +283,7 @@ class RayEngine:
     def _check_feasible(self, item: _Submitted, nodes: Iterable[dict[str, float]]) -> None:
         """Give the autoscaler ``run.timeout`` seconds to add a node that fits a pending task."""
         resolve = embedding_request if self.relay.awaited_by(item.call.id) else ray_request
-        request = resolve(self.config, item.task.role, item.task.model, has_gpus=self.has_gpus)
-        shortage = find_shortage(request, nodes)
+        shortage = find_shortage(self._request(item.task, resolve), nodes)
         if shortage is None:
             item.last_feasible = time.monotonic()
             return
@@ -276,16 +318,33 @@ def open_ray(config: ExecutionConfig, plugins: tuple[str, ...] = ()) -> Iterator
         has_gpus = any("GPU" in resources for resources in live_nodes().values())
         pool = GpuPool()
         engine = RayEngine(config, plugins, driver, has_gpus, pool, EmbeddingRelay(service, pool))
+        _skip_cached_property_locks()
+        token = PAUSE.set(lambda: engine._wait([]))
         try:
             with use_engine(engine):
                 yield
         finally:
+            PAUSE.reset(token)
             engine.stopped.set()
             engine.pool.close()
             ray.kill(service)
             others = engine.used_nodes.intersection(live_nodes()) - {node}
             refs = [_on_node(ray_worker.remove_scratch_dir, n).remote(session) for n in others]
             ray.wait(refs, num_returns=len(refs), timeout=GRACE_SECONDS)
+
+
+def _skip_cached_property_locks() -> None:
+    """Make ``functools.cached_property`` take no lock in the driver's threads, as in Python 3.12.
+
+    In Python 3.11, all instances of a class share one lock per property (CPython issue 87634). A
+    property that asks the clients, like those of secure aggregation, holds it between turns, and a
+    second seed would wait for it forever. Plugins can have such properties too, so this changes the
+    standard class. Code outside a run on Ray keeps the lock, and later Pythons never read it.
+    """
+    cached_property.lock = property(  # type: ignore[attr-defined]
+        lambda self: nullcontext() if ENGINE.get() else vars(self)["lock"],
+        lambda self, lock: vars(self).update(lock=lock),
+    )
 
 
 @cache

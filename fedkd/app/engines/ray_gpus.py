@@ -114,6 +114,13 @@ class GpuPool:
                 worker.pending = worker.actor.execute.remote(call.id, *call.arguments)
         self._resize()
 
+    def leaves_room(self, needed: Reservation, nodes: Mapping[str, Mapping[str, float]]) -> bool:
+        """Tell whether a task can run beside the workers. The arguments are as in ``make_room``."""
+        return not self._workers or any(
+            _fits(needed, total, [w.reservation for w in self._workers if w.node == node])
+            for node, total in nodes.items()
+        )
+
     def make_room(self, needed: Reservation, nodes: Mapping[str, Mapping[str, float]]) -> None:
         """Stop idle workers if their reservations leave no node for a waiting task.
 
@@ -121,11 +128,9 @@ class GpuPool:
             needed: The waiting task's reservation.
             nodes: The total resources of each live node, by its ID.
         """
+        if self.leaves_room(needed, nodes):
+            return
         suitable = [node for node, total in nodes.items() if _fits(needed, total, [])]
-        for node in suitable:
-            held = [worker.reservation for worker in self._workers if worker.node == node]
-            if _fits(needed, nodes[node], held):
-                return
         wanted = {needed, *(call.reservation for call in self._queue)}
         for worker in self._workers[::-1]:  # newest first, or they would take the freed slots
             is_unused = worker.call is None and worker.reservation not in wanted

@@ -7,7 +7,7 @@ import itertools
 import os
 import pickle
 import platform
-import random
+import secrets
 import shutil
 import sys
 import tempfile
@@ -32,6 +32,7 @@ from fedkd._utils.heartbeat import ACTIVITY, INTERVAL_SECONDS, heartbeats
 from fedkd._utils.mapped_files import reduce_mapped
 from fedkd._utils.offload import OFFLOAD, Embed
 from fedkd._utils.progress import disable_progress
+from fedkd._utils.random_state import own_random_state
 from fedkd._utils.registry import load_plugins
 from fedkd._utils.remote_files import MIRROR, Mirror, publish, wait_for
 from fedkd._utils.session import open_session
@@ -145,14 +146,6 @@ def _release_gpu() -> bool:
     return True
 
 
-def _reseed() -> None:
-    """Seed the global generators from the system, as in a new process."""
-    random.seed()
-    np.random.seed()  # for the code of users
-    if torch := sys.modules.get("torch"):
-        torch.seed()
-
-
 def execute(task_id: str, driver: DriverInfo, plugins: tuple[str, ...], payload: bytes) -> Outcome:
     """Run a serialized task in this process.
 
@@ -163,7 +156,6 @@ def execute(task_id: str, driver: DriverInfo, plugins: tuple[str, ...], payload:
         payload: The pickled :class:`Payload`.
     """
     tune_gc()
-    _reseed()
     node = ray.get_runtime_context().get_node_id()
     try:
         _check_code(driver.code_hash)
@@ -174,7 +166,11 @@ def execute(task_id: str, driver: DriverInfo, plugins: tuple[str, ...], payload:
             OFFLOAD.set(partial(_embed_on_gpu, driver, task_id, cache) if offloads else None)
             os.environ[CACHE_VARIABLE] = cache if cache in ("", "off") else str(_load_path(cache))
             task.fetch_files()
-            with heartbeats(partial(driver.service.beat.remote, task_id, node)):
+            # As in a new process, a task without a seed must not repeat another one's numbers.
+            with (
+                own_random_state(secrets.randbits(63)),
+                heartbeats(partial(driver.service.beat.remote, task_id, node)),
+            ):
                 result = task.run()
                 with ACTIVITY.busy():
                     for path in task.writes:
@@ -247,6 +243,7 @@ def _driver_files(driver: DriverInfo, node: str) -> Iterator[None]:
                     break
             mirror = Mirror(root, driver.service, driver.working_dir, driver.home)
             stack.callback(MIRROR.reset, MIRROR.set(mirror))
+            stack.callback(mirror.drop_unused)
         yield
 
 

@@ -50,9 +50,10 @@ def report_corruption(*folders: Path) -> Iterator[None]:
 
 
 def describe_crash(error: Exception) -> str:
-    """Summarize an unexpected exception as its type, message and source line."""
+    """Summarize an unexpected exception as its type, message, source line and notes."""
     frame = traceback.extract_tb(error.__traceback__)[-1]
-    return f"{type(error).__name__}: {error}, {Path(frame.filename).name}:{frame.lineno}"
+    summary = f"{type(error).__name__}: {error}, {Path(frame.filename).name}:{frame.lineno}"
+    return ". ".join([summary, *getattr(error, "__notes__", ())])
 
 
 def find_corrupt_files(folder: Path) -> list[str]:

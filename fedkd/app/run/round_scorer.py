@@ -31,6 +31,7 @@ from fedkd.federation.run_directory import (
     FIRST_TEACHER_DIR,
     KEPT_MODEL_DIRS,
     MODEL_DIR,
+    ROUNDS_DIR,
     RunDirectory,
 )
 from fedkd.federation.schedule import Step
@@ -225,6 +226,7 @@ class _TestSet:
             role="teacher",
             model=self._experiment.teacher.for_client(self.clients[client], client).settings,
             reads=[model_dir],
+            on_demand=[self._folder.client(self.clients[client]) / ROUNDS_DIR],
         )
 
 

@@ -32,13 +32,21 @@ from fedkd.app.scenario.load import read_scenario
 from fedkd.app.scenario.unused import check_settings_are_used
 from fedkd.cache.keys import code_hash, digest
 from fedkd.callbacks import Callback, CallbackList
-from fedkd.errors import DataError
-from fedkd.federation.run_directory import MODEL_DIR, RunDirectory, lock_run_directory
+from fedkd.errors import DataError, FedkdError
+from fedkd.federation.run_directory import (
+    EXPERIMENTS_DIR,
+    MODEL_DIR,
+    RunDirectory,
+    lock_run_directory,
+)
 from fedkd.federation.tasks import coordinate
 from fedkd.results.seed_result import read_result
 from fedkd.results.stored_settings import read_scenario_values
 
 _NO_CALLBACK = Callback()
+# A seed's first experiment is only done once its result includes the others. Until then, this file
+# says that it has finished its own work, which it need not repeat if another one fails.
+_AWAITS_OTHERS = ".awaits-other-rows"
 # With "replace", experiments are trained again, and then stored in the cache.
 RowCaching = Literal["off", "reuse", "replace"]
 
@@ -211,7 +219,7 @@ def run_seed(
     *,
     cache: RowCaching = "off",
 ) -> RunDirectory:
-    """Run the Flower ServerApp for each experiment of one seed, in this thread.
+    """Run the Flower ServerApp for each experiment of one seed. On Ray, they overlap.
 
     Args:
         scenario: The scenario to simulate.
@@ -221,34 +229,49 @@ def run_seed(
         cache: Whether finished experiments go to the cache, and come from it.
     """
     folder = prepare_run(scenario, seed)
-    run_other_experiments(scenario, seed, grid_factory, callback, cache=cache)
-    _run_experiment(grid_factory, scenario.experiments[0], folder, seed, callback, cache=cache)
+    first, *others = experiment_folders(scenario, folder)
+    if not others or folder.done:
+        _run_experiment(grid_factory, *first, seed, callback, cache=cache)
+        return folder
+    run_row = partial(_run_row, grid_factory, seed, callback, cache=cache)
+    list(coordinate(run_row, [*others, first]))
+    (folder.root / _AWAITS_OTHERS).unlink()
+    _finish_experiment(folder)
     return folder
 
 
-def run_other_experiments(
-    scenario: AnyScenario,
-    seed: int,
-    grid_factory: GridFactory,
-    callback: Callback = _NO_CALLBACK,
-    *,
-    cache: RowCaching = "off",
-) -> None:
-    """Run all experiments of a prepared seed but the first, whose result will include theirs.
+def run_other_experiments(scenario: AnyScenario, seed: int, grid_factory: GridFactory) -> None:
+    """Run all experiments of a prepared seed but the first, whose result will include theirs."""
+    _, *others = experiment_folders(scenario, RunDirectory(scenario.folder(seed)))
+    list(coordinate(partial(_run_row, grid_factory, seed, _NO_CALLBACK, cache="off"), others))
 
-    Args:
-        scenario: The scenario to simulate.
-        seed: Seed of the run.
-        grid_factory: Returns the ``Grid`` through which an experiment reaches its clients.
-        callback: Receives the rounds, including those of completed experiments.
-        cache: Whether finished experiments go to the cache, and come from it.
-    """
-    for experiment, folder in experiment_folders(scenario, RunDirectory(scenario.folder(seed)))[1:]:
-        if folder.done:
-            _replay_rounds(folder, callback)
-            continue
-        with label_stages(folder.root.parent.name):
-            _run_experiment(grid_factory, experiment, folder, seed, callback, cache=cache)
+
+def _run_row(
+    grid_factory: GridFactory,
+    seed: int,
+    callback: Callback,
+    experiment: AnyScenario,
+    folder: RunDirectory,
+    *,
+    cache: RowCaching,
+) -> None:
+    """Run one of a seed's several experiments, and name it in its progress lines and errors."""
+    if folder.done or (folder.root / _AWAITS_OTHERS).exists():
+        _replay_rounds(folder, callback)
+        return
+    name = row_names(experiment)[0]
+    is_first = (folder.root / EXPERIMENTS_DIR).is_dir()
+    try:
+        with label_stages(name):
+            _run_experiment(
+                grid_factory, experiment, folder, seed, callback, cache=cache, finish=not is_first
+            )
+    except Exception as error:
+        add_sentence = error.add_hint if isinstance(error, FedkdError) else error.add_note
+        add_sentence(f"This happened in the row {name!r} of seed {seed}.")
+        raise
+    if is_first:
+        write_text(folder.root / _AWAITS_OTHERS, "")
 
 
 def _run_experiment(
@@ -259,15 +282,16 @@ def _run_experiment(
     callback: Callback = _NO_CALLBACK,
     *,
     cache: RowCaching,
+    finish: bool = True,
 ) -> None:
-    """Complete the prepared directory of one experiment, by training or from the cache."""
+    """Give a prepared experiment its result, trained or cached. ``finish`` also marks it done."""
 
     def train(**options: bool) -> None:
         with score_rounds(experiment, folder, seed, callback):
             _simulate(grid_factory, folder, seed, **options)
 
     if cache == "off" or folder.done or not folder.cache.shares_stages:
-        train()
+        train(finish=finish)
         return
     start = time.perf_counter()
     train_alone = partial(train, finish=False)
@@ -275,6 +299,11 @@ def _run_experiment(
         names = ", ".join(row_names(experiment))
         log_stage(f"reused {names} from the cache", time.perf_counter() - start)
         _replay_rounds(folder, callback)
+    if finish:
+        _finish_experiment(folder)
+
+
+def _finish_experiment(folder: RunDirectory) -> None:
     # Like the server, read the stored scenario. That of the first experiment lists all rows.
     apps.import_app_module("server.run").finish_seed(read_scenario(folder.scenario).plan, folder)
 

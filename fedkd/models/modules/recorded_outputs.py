@@ -7,7 +7,6 @@ this reads and on its other attributes, any of which can differ when it is loade
 from __future__ import annotations
 
 import logging
-import random
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
@@ -19,6 +18,7 @@ from pydantic import BaseModel
 from torch import nn
 
 from fedkd._utils.arrays import Float64Array
+from fedkd._utils.random_state import own_random_state
 from fedkd.errors import ModelError
 from fedkd.models.determinism import fork_rng
 from fedkd.models.device import module_device
@@ -121,24 +121,9 @@ def _logits(module: nn.Module, batches: Sequence[Any], *, seed: int) -> Float64A
     device = module_device(module)
     module.eval()
     no_autocast = torch.autocast(device.type, enabled=False)
-    with _seeded(seed, device), no_autocast, torch.no_grad():
+    with own_random_state(seed), fork_rng(seed, device), no_autocast, torch.no_grad():
         logits = torch.cat([forward(module, batch, "forward").cpu() for batch in batches])
     return logits.double().numpy()
-
-
-@contextmanager
-def _seeded(seed: int, device: torch.device) -> Iterator[None]:
-    """Seed the global generators of PyTorch, NumPy and Python, and restore them on exit."""
-    python_state = random.getstate()
-    numpy_state = np.random.get_state()
-    random.seed(seed)
-    np.random.seed(seed)
-    try:
-        with fork_rng(seed, device):
-            yield
-    finally:
-        random.setstate(python_state)
-        np.random.set_state(numpy_state)
 
 
 def _relative_errors(logits: Float64Array, expected: Float64Array) -> Float64Array:

@@ -37,6 +37,7 @@ def worker(tmp_path, monkeypatch):
         token = MIRROR.set(remote_files.Mirror(tmp_path / name, service, tmp_path, tmp_path))
         try:
             yield
+            MIRROR.get().drop_unused()
         finally:
             MIRROR.reset(token)
 
@@ -119,6 +120,23 @@ def test_read_only_files_reach_a_node_once_and_follow_the_driver(worker, tmp_pat
     (public / "deleted").unlink()
     assert read("b") == read("a") == {"kept": "kept", "changed": "new"}
     assert sorted(sent) == ["changed", "changed", "deleted", "kept"]
+
+
+@pytest.mark.parametrize("read_only", [False, True])
+def test_worker_keeps_only_the_rounds_that_it_has_last_used(read_only, worker, tmp_path):
+    rounds = tmp_path / "client" / "rounds"
+    for name in "0123":
+        (rounds / name).mkdir(parents=True)
+        (rounds / name / "weights").write_text(name)
+    for name in "1231":
+        with worker("node/slot"):
+            remote_files.fetch_on_demand(rounds)
+            fetch(rounds.parent)
+            for part in ("0", name):
+                fetch(rounds / part, read_only=read_only)
+            publish(rounds.parent)
+        assert {file.read_text() for file in tmp_path.glob("node/**/weights")} == {"0", name}
+    assert len(list(rounds.glob("*/weights"))) == 4
 
 
 def test_writing_to_a_file_that_was_shared_does_not_affect_other_tasks(worker, tmp_path):

@@ -23,6 +23,7 @@ from fedkd.federation.protocol.messages import request_content
 from tests.end_to_end.small import small
 from tests.errors import raises
 from tests.federation.step_requests import SEND, STEP, StepRequest
+from tests.topics.small_run import clustered_topics
 
 MACHINE = MachineResources(cores=16, gpus=("A100", "H100"), memory=64e9)
 TRANSFORMER = {"model": "transformer"}
@@ -128,3 +129,28 @@ def test_every_step_that_runs_a_deep_model_reserves_a_gpu(teacher, student, expe
         message = SimpleNamespace(metadata=SimpleNamespace(message_type=STEP), content=content)
         task = client_task_options(scenario, folder, ["a"], 0, message)
         assert ray_request(run, task["role"], task["model"], has_gpus=True)["GPU"].amount == share
+
+
+def task_options(scenario, folder, message_type, fields):
+    metadata = SimpleNamespace(message_type=message_type)
+    message = SimpleNamespace(metadata=metadata, content=request_content(fields))
+    return client_task_options(scenario, folder, ["a"], 0, message)
+
+
+def test_request_that_runs_no_network_reserves_no_gpu(tmp_path):
+    deep = small(tmp_path, public=True, teacher=TRANSFORMER, student=TRANSFORMER)
+    classifier = deep, prepare_run(small(tmp_path), 0)
+    clusters = clustered_topics(tmp_path), prepare_run(clustered_topics(tmp_path), 0)
+    chunk = {"structure": "hash", "block": "AAAA", "size": 6}  # three of six bytes
+    for run, message_type, fields, expected in (
+        (classifier, SEND, chunk | {"input": "student", "start": 3}, 0),
+        (classifier, SEND, chunk | {"input": "final_student", "start": 0}, 0),
+        (classifier, SEND, chunk | {"input": "final_student", "start": 3}, 1),  # is evaluated
+        (classifier, "query.secagg_shares", {}, 0),
+        (classifier, STEP, StepRequest(TEACHING, 1).fields, 1),
+        (classifier, STEP, StepRequest(VALIDATION, 1).fields, 1),
+        (clusters, STEP, StepRequest("center_sums", 1).fields, 0),
+    ):
+        task = task_options(*run, message_type, fields)
+        needs = {key: task[key] for key in ("role", "model", "uses_gpu")}
+        assert ray_request(ExecutionConfig(), **needs, has_gpus=True)["GPU"].amount == expected

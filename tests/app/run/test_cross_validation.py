@@ -120,8 +120,8 @@ def test_scores_are_those_of_the_students_that_did_not_see_the_rows(tmp_path, mo
     balanced = risks.copy()
     simulate = runner._simulate
 
-    def predict_unseen_rows(grid_for, folder, seed):
-        simulate(grid_for, folder, seed)
+    def predict_unseen_rows(grid_for, folder, seed, **options):
+        simulate(grid_for, folder, seed, **options)
         seen = [load_dataset(folder.client(index) / "private.jsonl")["group"] for index in (0, 1)]
         unseen = frame[~frame.person.astype(str).isin(np.concatenate(seen))]
         assert len(unseen) == (60 if folder.is_fold else 0)
@@ -266,10 +266,10 @@ def test_interrupted_folds_resume_and_stay_out_of_the_ledger(tmp_path, monkeypat
     simulate = runner._simulate
     seeds = []
 
-    def interrupt(grid_for, folder, seed):
+    def interrupt(grid_for, folder, seed, **options):
         if not folder.done:
             seeds.append(seed)
-            simulate(grid_for, folder, seed)
+            simulate(grid_for, folder, seed, **options)
             raise KeyboardInterrupt
 
     monkeypatch.setattr(runner, "_simulate", interrupt)
