@@ -33,7 +33,9 @@ def save_thread_limits() -> Callable[[], None]:
     pools = _thread_pools(len(sys.modules)).limit(limits=None)
 
     def restore() -> None:
-        torch.set_num_threads(threads)
+        # In a new thread, asking also makes PyTorch set up OpenMP now, and not over a later limit.
+        if torch.get_num_threads() != threads:
+            torch.set_num_threads(threads)
         pools.restore_original_limits()
 
     return restore

@@ -36,6 +36,7 @@ def stand_in(monkeypatch):
 
     monkeypatch.setattr(ray_engine, "ray", MagicMock(wait=wait))
     monkeypatch.setattr(ray_engine, "connect", nullcontext)
+    monkeypatch.setattr(ray_engine, "_on_node", MagicMock())
     monkeypatch.setattr(ray_engine, "live_nodes", dict)
     monkeypatch.setattr(RayEngine, "_start", start)
     monkeypatch.setattr(RayEngine, "_result", lambda self, reference, task: reference())
