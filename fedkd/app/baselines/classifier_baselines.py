@@ -40,7 +40,7 @@ from fedkd.data.samples import Samples
 from fedkd.data.types.table import TableRows
 from fedkd.errors import ScenarioError, rescope_error_key
 from fedkd.federation.run_directory import RunDirectory
-from fedkd.federation.tasks import Task, run_tasks
+from fedkd.federation.tasks import Task, coordinate, run_tasks
 from fedkd.metrics.client_accuracy import mean_over_clients
 from fedkd.metrics.scores import (
     decision_scores,
@@ -76,9 +76,9 @@ def add_baselines(scenario: Scenario, seed: int, folder: RunDirectory) -> None:
     """
     if not scenario.data.has_test_set:
         return
-    is_wanted = scenario.plan.trains_baselines
-    shared = _train_baselines(scenario, seed, folder) if is_wanted else []
-    local = train_local_models(scenario, seed, folder)
+    # The two kinds of baseline are independent, so their tasks overlap on Ray.
+    kinds = [(_train_baselines,), (train_local_models,)]
+    shared, local = coordinate(lambda train: train(scenario, seed, folder), kinds)
     stored = {key: read_arrays(folder.baselines / f"{key}.npz") for key in shared}
     baselines = {key: arrays["test"].astype(np.float64) for key, arrays in stored.items()}
     if "by_site" in (pooled := stored.get(CENTRALIZED_BASELINE, {})):
@@ -140,6 +140,8 @@ def has_baselines(scenario: Scenario, folder: RunDirectory) -> bool:
 
 def _train_baselines(scenario: Scenario, seed: int, folder: RunDirectory) -> list[str]:
     """Save the test predictions of the baselines with one shared model, and return their names."""
+    if not scenario.plan.trains_baselines:
+        return []
     transfer = folder.public_inputs("transfer")
     labels = read_arrays(folder.test_labels)["transfer"].astype(np.int64)
     configs = {str(config.name): config for config in scenario.baseline}
