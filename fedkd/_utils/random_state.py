@@ -29,7 +29,7 @@ def own_random_state(seed: int | None = None) -> Iterator[None]:
     """
     import torch  # noqa: PLC0415  # slow to import
 
-    num_gpus = torch.cuda.device_count() if torch.cuda.is_initialized() else 0
+    num_gpus = torch.cuda.device_count() if torch.cuda.is_initialized() else 0  # type: ignore[no-untyped-call]  # untyped in PyTorch
     with ExitStack() as undo, torch.random.fork_rng(range(num_gpus), device_type="cuda"):
         undo.callback(random.setstate, random.getstate())
         undo.callback(np.random.set_state, np.random.get_state(legacy=False))
