@@ -176,7 +176,7 @@ class EmbeddingSpace:
         error = dim * (stddev / size) ** 2
         if num_public < MIN_PUBLIC or not _is_related(public, center, error):
             center = _shrink(center, stddev / size)
-            norm = math.sqrt(max(1 - center @ center, MIN_VARIANCE))
+            norm = math.sqrt(max(1 - float(center @ center), MIN_VARIANCE))
             return cls(center, np.eye(1), norm, prior, snr, public[:0])
         public_error = public.var(axis=0).sum() / num_public
         center += error / (error + public_error) * (public.mean(axis=0) - center)

@@ -284,7 +284,7 @@ def _needs_frozen_features(model: TrainableModel, mechanism: str) -> ModelError:
         hint = f"Set it to false, {other}."
         return ModelError(message, key="teacher.fine_tune", value=True, hint=hint)
     hint = f"Use 'bow', 'encoder', 'cnn' or 'mlp', {other}."
-    if "text" in model.input_types:
+    if "text" in (model.input_types or ()):
         hint = f"{ENCODER_ADVICE} Use those, {other}, with far more noise."
     return ModelError(message, key="teacher.model", value=model.model, hint=hint)
 

@@ -57,7 +57,7 @@ def sums_text_embeddings(tables: BaseScenario) -> bool:
     """
     if not isinstance(tables, ClassificationTables):
         return False
-    privacy = tables.privacy
+    privacy = PrivacyConfig.from_base(tables.privacy)
     is_noisy = get_mechanism(privacy).protection == "noisy-sums" and privacy.unit != "client"
     has_encoder = tables.teacher.model == "encoder"
     if tables.data.transfer.is_sampled:
