@@ -31,6 +31,7 @@ from fedkd.data.samples import (
     hash_texts,
     largest_remainder,
 )
+from fedkd.data.server_config import ServerConfig
 from fedkd.data.types.base import Inputs
 from fedkd.data.types.image_paths import refuse_image_paths
 from fedkd.data.types.spec import InputSpec
@@ -62,7 +63,7 @@ def load_corpus(
     data: DataConfig,
     labels_config: LabelsConfig,
     seed: int,
-    extra_split: str = "train",
+    server: ServerConfig | None = None,
 ) -> Corpus:
     """Read the data sources of a scenario and merge them.
 
@@ -74,19 +75,30 @@ def load_corpus(
         data: The ``[data]`` settings, which name the sources and their columns.
         labels_config: The ``[labels]`` settings, which rename and filter classes.
         seed: Seed for the test split, subsampling and synthetic vector datasets.
-        extra_split: A further split to read if the sources have it, such as the server's.
+        server: The settings of any labeled data on the server. Its split is read too, and its own
+            source can add classes.
 
     Raises:
         DataError: If a source, column or class does not match the configuration.
         ScenarioError: If class positions are given as a list, but the classes have no order.
     """
     transfer_split = data.transfer.split
+    extra_split = server.from_ if server else "train"
     split_names = ("train", "test" if data.test_size else "train", transfer_split, extra_split)
     sources = _read_sources(data, labels_config, split_names, seed)
     release_memory()
     rename = resolve_rename(sources, labels_config.rename)
     renamed = [rename_classes(source, rename) for source in sources]
     all_names, is_alphabetical = merge_class_names(renamed)
+    spec = _input_spec(sources[0].tables["train"].inputs, data)
+    if server and server.source:
+        own = _read_labeled(server.source, data, labels_config, spec, domains=False)
+        own = rename_classes(own, labels_config.rename)
+        labels = set(own.tables["train"].label or ())
+        # Several classes that are all new are probably misspelled, which `load_labeled` refuses.
+        is_plausible = len(labels) == 1 or not labels.isdisjoint(all_names)
+        if is_plausible and not labels.issubset(all_names):
+            all_names, is_alphabetical = merge_class_names([*renamed, own])
     names = filter_class_names(all_names, labels_config.keep)
     if labels_config.keep is None and is_alphabetical:
         _reject_position_lists(labels_config, names)
@@ -102,7 +114,6 @@ def load_corpus(
         message = f"The transfer split {transfer_split!r} is missing from {', '.join(missing)}."
         warnings.append(Notice(message, code="missing_transfer_split", sources=missing))
     parts = []
-    spec = _input_spec(sources[0].tables["train"].inputs, data)
     for source in renamed:
         refuse_image_paths(source.tables["train"].inputs, "data.source")
         datasets, dropped = _to_datasets(source, names, spec, data)
@@ -194,15 +205,7 @@ def load_labeled(
     Raises:
         DataError: If the source has classes outside ``names`` and ``labels.keep`` is not set.
     """
-    (resolved,) = resolve_sources(source)
-    text, label = (
-        ("text", "label") if resolved.has_default_columns else (data.text_column, data.label_column)
-    )
-    domain = data.domain_column if domains and data.domain_column != "source" else None
-    columns = ColumnNames.of(
-        data, text=text, label=label, domain=domain, group_required=False, bins=labels_config.bins
-    )
-    content = read_source(resolved, lenient_columns(columns, spec), ("train",))
+    content = _read_labeled(source, data, labels_config, spec, domains=domains)
     (content,) = conform_sources([content], data, spec)
     renamed = rename_classes(content, labels_config.rename)
     unknown = set(renamed.tables["train"].label or ()) - set(names)
@@ -215,6 +218,21 @@ def load_labeled(
     seen = [*names, *sorted(unknown)] if unknown else []
     warnings += quality_checks.find_similar_names("classes", seen, "Use one spelling.")
     return splits["train"], (*content.warnings, *warnings)
+
+
+def _read_labeled(
+    source: str, data: DataConfig, labels_config: LabelsConfig, spec: InputSpec, *, domains: bool
+) -> Source:
+    """Read the training split of a separate source, for the arguments of :func:`load_labeled`."""
+    (resolved,) = resolve_sources(source)
+    text, label = (
+        ("text", "label") if resolved.has_default_columns else (data.text_column, data.label_column)
+    )
+    domain = data.domain_column if domains and data.domain_column != "source" else None
+    columns = ColumnNames.of(
+        data, text=text, label=label, domain=domain, group_required=False, bins=labels_config.bins
+    )
+    return read_source(resolved, lenient_columns(columns, spec), ("train",))
 
 
 def _read_sources(

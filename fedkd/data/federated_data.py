@@ -172,7 +172,7 @@ def _split(tables: tuple[str | None, ...], seed: int, environment: object) -> Fe
     labels = LabelsConfig.model_validate_json(str(tables[1]))
     clients = ClientsConfig.model_validate_json(str(tables[2]))
     server = None if tables[3] is None else ServerConfig.model_validate_json(tables[3])
-    corpus = load_corpus(data, labels, seed, "train" if server is None else server.from_)
+    corpus = load_corpus(data, labels, seed, server)
     transfer_split = split_transfer_set(corpus, data, seed)
     server_data = None
     private = transfer_split.private

@@ -106,7 +106,7 @@ def choose_split(
     schedule = plan.schedule([str(label) for label in range(num_classes)], ())
     num_rounds = len({step.round for step in schedule})
     if plan.has_linear_votes:
-        reason = "votes on a text encoder's embeddings do not depend on precise statistics"
+        reason = "votes on text embeddings also draw on the class names, and need few statistics"
         return BudgetSplit(num_rounds, reason, None, schedule.statistics_share)
     # The clients report the noise multiplier, so guard against dividing by a false 0.
     noise = max(noise_multiplier, _MIN_NOISE)

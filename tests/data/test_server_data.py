@@ -8,7 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from fedkd.data.config import DataConfig, LabelsConfig
-from fedkd.data.corpus import Corpus
+from fedkd.data.corpus import Corpus, load_corpus
 from fedkd.data.samples import concat_datasets
 from fedkd.data.server_config import ServerConfig
 from fedkd.data.server_data import (
@@ -102,6 +102,17 @@ def test_server_classes_must_occur_in_dataset_or_be_excluded(write) -> None:
     details = {warning.code: warning.details for warning in split.warnings}
     assert details["excluded_classes"] == {"count": 4}
     assert details["server_missing_classes"] == {"classes": ["z"]}
+
+
+@pytest.mark.parametrize(("own", "expected"), [("xw", "wxyz"), ("ww", "wxyz"), ("01", "xyz")])
+def test_server_source_adds_classes_unless_all_are_spelled_differently(
+    write, own, expected
+) -> None:
+    sites = write("sites.csv", [(f"row {n}", NAMES[n % 3]) for n in range(30)])
+    file = write("own.csv", [(f"new {n}", own[n % 2]) for n in range(12)])
+    server = ServerConfig(source=str(file))
+    corpus = load_corpus(DataConfig(source=str(sites)), LabelsConfig(), 0, server)
+    assert corpus.class_names == tuple(expected)
 
 
 def test_warns_about_server_only_classes() -> None:

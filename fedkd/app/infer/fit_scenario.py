@@ -101,7 +101,6 @@ def infer_scenario(
     names = [site.name for site in sites]
     text = scaffold_scenario("fit", names, profile, order or {}, None, transfer=TransferChoice())
     settings = tomllib.loads(text)
-    del settings["data"]["transfer"]  # It is the default, and would conflict with public data.
     draft = None if schema else draft_data_schema(profile, list(tables.values()))[0]
     if schema or draft:
         settings["data"]["schema"] = schema or draft

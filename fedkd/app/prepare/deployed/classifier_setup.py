@@ -341,7 +341,7 @@ def server_setup(scenario: Scenario, seed: int) -> ClassifierServerSetup:
         labeled = empty.server
         warnings = empty.warnings
     elif data.labeled:
-        corpus = load_corpus(data, labels, seed, "train" if server is None else server.from_)
+        corpus = load_corpus(data, labels, seed, server)
         split = split_transfer_set(corpus, data, seed)
         transfer = split.transfer
         warnings = (*corpus.warnings, *split.warnings)

@@ -80,8 +80,8 @@ def forecast_utility(
     units = "people" if counts_people else "samples"
     reason = (
         f"At this noise, a class needs about {required:,} {units} to keep three quarters of its "
-        f"signal, if the classes differ as much as in our benchmarks. The rarest has {rarest:,.0f} "
-        f"of {total:,} ({100 * frequency:.2g}%, {source})."
+        f"signal, if the classes differ as much as in our benchmarks. We take the rarest to have "
+        f"{rarest:,.0f} of {total:,} ({100 * frequency:.2g}%, {source})."
     )
     if rarest >= required:
         text = f"The budget is likely to give a useful model. {reason}"
@@ -91,7 +91,9 @@ def forecast_utility(
         grade = "near_chance" if ratio < NEAR_CHANCE else "large_loss"
     sentences = [_VERDICTS[grade]]
     if is_linear and grade != "some_loss":
-        sentences.append("Descriptive class names can make up for much of that.")
+        sentences.append(
+            "Descriptive class names can lift it far above that, without private data."
+        )
     remedies = list(_remedies(plan, len(sizes)))
     for number, (settings, effect) in enumerate(remedies, 1):
         lines = ", ".join(f"`{key} = {json.dumps(value)}`" for key, value in settings.items())

@@ -165,7 +165,12 @@ _SAMPLED = (
         "they have no word order, so fine-tuning on them can be less accurate than a frozen "
         "encoder, and takes far longer",
     ),
-    Rule(f.TRANSFER_SOURCE, f.SAMPLED, "there is only one transfer set"),
+    Rule(
+        f.TRANSFER_SOURCE,
+        f.SAMPLED,
+        "there is only one transfer set",
+        "Remove `data.transfer.from` to use these samples.",
+    ),
     Rule(f.AUGMENTATION, f.SAMPLED, "clients download no samples", "Raise `max_samples` instead."),
     Rule(f.CLASS_SUM_STATISTIC, f.SAMPLED, _NEEDS_REAL_SAMPLES),
     Rule(
@@ -175,7 +180,12 @@ _SAMPLED = (
         "Set `data.transfer.from = 'synthetic'`.",
     ),
     Rule(f.CLIENT_LEVEL_DP, f.SYNTHETIC, "it rescales the counts", "Provide public data."),
-    Rule(f.SERVER_DATA, f.SYNTHETIC_EMBEDDINGS, "its model cannot mix them with real samples"),
+    Rule(
+        f.SERVER_DATA,
+        f.SYNTHETIC_EMBEDDINGS,
+        "its model cannot mix them with real samples",
+        "Provide public samples in `data.transfer.source`, or make these data one more client.",
+    ),
     Rule(f.BACKDOOR, f.NO_WORDS, "its trigger is a word", "Choose another kind of attack."),
     Rule(f.GENERATOR_OPTIONS, f.NOT_SYNTHETIC, "no generator is fitted"),
     Rule(
