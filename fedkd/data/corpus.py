@@ -89,16 +89,8 @@ def load_corpus(
     release_memory()
     rename = resolve_rename(sources, labels_config.rename)
     renamed = [rename_classes(source, rename) for source in sources]
-    all_names, is_alphabetical = merge_class_names(renamed)
     spec = _input_spec(sources[0].tables["train"].inputs, data)
-    if server and server.source:
-        own = _read_labeled(server.source, data, labels_config, spec, domains=False)
-        own = rename_classes(own, labels_config.rename)
-        labels = set(own.tables["train"].label or ())
-        # Several classes that are all new are probably misspelled, which `load_labeled` refuses.
-        is_plausible = len(labels) == 1 or not labels.isdisjoint(all_names)
-        if is_plausible and not labels.issubset(all_names):
-            all_names, is_alphabetical = merge_class_names([*renamed, own])
+    all_names, is_alphabetical = _all_classes(renamed, server, data, labels_config, spec)
     names = filter_class_names(all_names, labels_config.keep)
     if labels_config.keep is None and is_alphabetical:
         _reject_position_lists(labels_config, names)
@@ -218,6 +210,25 @@ def load_labeled(
     seen = [*names, *sorted(unknown)] if unknown else []
     warnings += quality_checks.find_similar_names("classes", seen, "Use one spelling.")
     return splits["train"], (*content.warnings, *warnings)
+
+
+def _all_classes(
+    sources: Sequence[Source],
+    server: ServerConfig | None,
+    data: DataConfig,
+    labels_config: LabelsConfig,
+    spec: InputSpec,
+) -> tuple[tuple[str, ...], bool]:
+    """Merge the classes of the clients' renamed sources, and any that only the server's has."""
+    known = {name for source in sources for name in source.classes}
+    if server and server.source:
+        own = _read_labeled(server.source, data, labels_config, spec, domains=False)
+        own = rename_classes(own, labels_config.rename)
+        labels = set(own.tables["train"].label or ())
+        # Several classes that are all new are probably misspelled, which `load_labeled` refuses.
+        if labels - known and (labels & known or len(labels) == 1):
+            sources = [*sources, own]
+    return merge_class_names(sources)
 
 
 def _read_labeled(

@@ -103,9 +103,8 @@ def split_server_data(
     samples = candidates.select(pool[: whole_groups(candidates, pool, server.max_samples)])
     if len(samples) < len(corpus.class_names):
         message = f"The server has only $value samples for {len(corpus.class_names)} classes."
-        hint = "Increase `server.max_samples`, or use a larger split."
-        if overlaps and server.source:
-            hint += f" It skips those in {' and '.join(overlaps)}, so remove them there."
+        hint = "Increase `server.max_samples`, or use a larger split. Samples that are also in "
+        hint += "the test set or the transfer set do not count, so remove them there."
         raise DataError(message, key="server.max_samples", value=len(samples), hint=hint)
     private = transfer_split.private.without(samples)
     if server.source is not None or server.from_ != "train":
