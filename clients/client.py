@@ -58,6 +58,7 @@ from fedkd.generators.perturbation import Perturbation
 from fedkd.models import is_pretrained, is_trainable, parse_model, parse_teacher
 from fedkd.models.architecture import has_same_architecture
 from fedkd.models.base import ModelConfig
+from fedkd.models.spec import ModelSpec
 from fedkd.models.training.rare_features import drop_rare_features
 from fedkd.pipeline.local_data import LocalData
 
@@ -122,6 +123,23 @@ class Client:
         rounds = self.config.rounds
         retrains = rounds is not None and rounds.revisits
         return self if retrains else replace(self, round=0)
+
+    @property
+    def feature_model(self) -> ModelSpec:
+        """The model whose frozen features the client's statistics and votes describe.
+
+        A deployed client always uses its own teacher, since a job cannot name a model for it.
+
+        With DP, it also embeds one sample at a time. On some processors, rounding depends on a
+        sample's position in its batch, so removing one record changes the last bits of many others.
+        A hostile server's inputs could amplify that far beyond the sensitivity of a sum.
+        """
+        config = self.config
+        model = (config.sampling and config.sampling.encoder) or config.teacher
+        key = {"encoder": "eval_batch_tokens", "backbone": "eval_batch_size"}.get(model.model)
+        if key and config.deployed and self.policy.protected_unit:
+            return ModelSpec(**model.settings | {key: 1})
+        return model
 
     @cached_property
     def root(self) -> Path:

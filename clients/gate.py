@@ -99,6 +99,7 @@ class Gate:
         # Check the operator's consent to jobs without DP on every request, because the job may have
         # been approved before that consent was required.
         if self.client.config.deployed:
+            self.client.config.check_current()
             own = read_client_policy(self.client.root.parent)
             check_dp_consent(own, policy)
             # With manual approval, the operator has already reviewed the jobs together.

@@ -323,13 +323,8 @@ class LocalSite:
         return self._query_weights.of(self._embed(inputs) if has_embeddings else inputs)
 
     def _embed(self, inputs: Inputs) -> Float32Array:
-        """Return frozen features, shape (num_samples, dim), of which no row depends on another.
-
-        A deployed client always uses its own teacher's encoder, since a job cannot name one.
-        """
-        config = self.client.config
-        encoder = (config.sampling and config.sampling.encoder) or config.teacher
-        return frozen_features(encoder, inputs[:0], inputs, self.cache_dir)
+        """Return the frozen features of private samples, shape (num_samples, dim)."""
+        return frozen_features(self.client.feature_model, inputs[:0], inputs, self.cache_dir)
 
     def _load_inputs(self) -> dict[str, object]:
         slots = self.step.inputs.items()

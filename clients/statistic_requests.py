@@ -166,7 +166,6 @@ class StatisticRequest:
         client = self.client
         if self.statistic.name == EVALUATION:
             return load_test_data(client)
-        sampling = client.config.sampling
         # The first student learns from the generator and is validated on the held-out samples, so
         # the generator must not see them. A user's own statistic covers all samples.
         is_for_generator = isinstance(self.statistic, GeneratorStatistic | Words)
@@ -174,7 +173,7 @@ class StatisticRequest:
         return PrivateData(
             inputs=columns["inputs"],
             labels=np.asarray(columns["label"], np.int64),
-            teacher=(sampling and sampling.encoder) or client.config.teacher,
+            teacher=client.feature_model,
             cache_dir=client.cache_dir,
             public_cache_dir=client.public_cache_dir,
             groups=columns.get("group", ()),

@@ -230,6 +230,16 @@ class ClientConfig:
         """Whether the teacher's loss uses ``ground_cost``."""
         return self.teacher.settings.get("loss") == "transport"
 
+    def check_current(self) -> None:
+        """Raise ``DeployError`` for an approval of the votes on text embeddings of fedkd 0.7.0."""
+        job = self.algorithm
+        has_embeddings = self.sampling and self.sampling.statistic == "embedding_statistics"
+        has_kernel = job and job.settings["name"] == "votes" and not job.facts.has_linear_votes
+        if has_kernel and has_embeddings and self.teacher.model == "encoder":
+            message = "This job was approved with fedkd 0.7.0, in which its votes had other steps."
+            hint = "Finish it with 0.7.0, or submit it again. Its spent budget stays in the ledger."
+            raise DeployError(message, code="outdated_job", hint=hint)
+
     def to_dict(self, exclude: set[str]) -> dict[str, Any]:
         """Return the non-default settings as JSON values, which stay stable as fields are added."""
         return dict(_ADAPTER.dump_python(self, mode="json", exclude=exclude, exclude_defaults=True))

@@ -127,8 +127,8 @@ class BasePlan:
             raise DeployError(
                 "This job is from another version of fedkd, in which its settings had other steps.",
                 code="outdated_job",
-                hint="Finish it with the version that created it, or submit its scenario again "
-                "for a new approval. What it has spent stays in the ledgers.",
+                hint="Finish it with the version that created it, such as 0.7.0, or submit it "
+                "again for a new approval. What it has spent stays in the ledgers.",
             )
 
     @cached_property

@@ -11,6 +11,7 @@ import pytest
 import fedkd
 from clients.client import load_client
 from clients.site import LocalSite
+from fedkd._utils.files import read_json, write_json
 from fedkd.app.deploy.approval.job_plan import JobPlan
 from fedkd.app.deploy.approval.review import describe_plan
 from fedkd.app.prepare.forecast.signal_to_noise import forecast_utility
@@ -21,12 +22,15 @@ from fedkd.federation.privacy.accountant import compute_epsilon
 from fedkd.federation.privacy.budget import open_budget
 from fedkd.federation.protocol.job import Job
 from fedkd.federation.releases.statistic import PrivateData
+from fedkd.models.hf.sentence_encoder import SentenceEncoder
 from fedkd.results.seed_result import read_result
+from tests.app.deploy.coordinator import ask
 from tests.app.deploy.jobs import details, run_job, submit
 from tests.app.deploy.reviews import configure, deploy_reviews, reviews
 from tests.app.prepare.scenarios import shops
 from tests.end_to_end.small import run
-from tests.errors import raises
+from tests.errors import assert_refused, raises
+from tests.federation.step_requests import STEP, StepRequest
 
 pytestmark = pytest.mark.slow
 
@@ -115,7 +119,18 @@ def test_fit_votes_with_the_students_encoder_under_heavy_noise(encoder, tmp_path
 
 
 @pytest.mark.parametrize("has_public", [False, True])
-def test_deployed_job_lists_its_releases_and_costs_what_was_approved(encoder, tmp_path, has_public):
+def test_deployed_job_lists_its_releases_and_costs_what_was_approved(
+    encoder, tmp_path, monkeypatch, has_public
+):
+    embed = SentenceEncoder.embed_batch_invariant
+    private = {text for text, _ in reviews(40, "a")}
+    batch_tokens = set()
+
+    def record(self, texts):
+        batch_tokens.update(self.batch_tokens for text in texts if text in private)
+        return embed(self, texts)
+
+    monkeypatch.setattr(SentenceEncoder, "embed_batch_invariant", record)
     client = deploy_reviews(root := tmp_path / "d", "epsilon = 9\nallow = ['defaults', 'votes']\n")
     if not has_public:
         file = root / "server/scenario.toml"
@@ -140,6 +155,14 @@ def test_deployed_job_lists_its_releases_and_costs_what_was_approved(encoder, tm
     assert not list(client.rglob("*errors*")), "a failed record would silently count as zero"
     spent = compute_epsilon(open_budget(client / "state", "").ledger.events, 1e-5)
     assert spent == pytest.approx(4, rel=1e-3)
+    assert batch_tokens == {1}, "in a batch, a text's rounding can depend on the other records"
+    if not has_public:  # An approval of 0.7.0 lacks this fact.
+        file = client / "state" / job.id / "0/client.json"
+        values = read_json(file)
+        del values["algorithm"]["facts"]["has_linear_votes"]
+        write_json(file, values)
+        reply = ask(client, job.runs[0], STEP, **StepRequest("votes", 1).fields)
+        assert_refused(reply, DeployError, code="outdated_job")
 
 
 def test_fine_tuned_student_can_stay_once_the_teachers_are_frozen(encoder, tmp_path):

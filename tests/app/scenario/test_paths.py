@@ -35,7 +35,7 @@ def write(changes=None):
         "name": "s",
         "data": {
             "source": "data.csv",
-            "transfer": {"from": "train", "max_samples": 40, "num_augmented": 0},
+            "transfer": {"from": "train", "max_samples": 40},
         },
     }
     values |= {"clients": {"count": 2}, "method": [{"name": "cross-entropy"}]}

@@ -191,7 +191,8 @@ class ClassifierClientSetup(ClientSetup[Scenario]):
         num_queries = sampling.num_samples if sampling else len(self.public.transfer)
         check_samples_per_round(self.scenario.plan.teacher_rounds, num_queries)
         encoder = sampling and sampling.encoder
-        if self.scenario.plan.has_linear_votes and not sampling:
+        casts_votes = self.scenario.plan.has_linear_votes and policy.allows("votes", deployed=True)
+        if casts_votes and not sampling:
             encoder = frozen_encoder(self.scenario.plan.teacher)
         if encoder and not shares_encoder(self.settings.teacher, encoder):
             raise PolicyError(
