@@ -309,6 +309,7 @@ def test_cached_result_equals_uncached_after_changing_a_file(key, tmp_path):
     scenario = tiny(tmp_path, context, {key.rpartition(":")[2]: str(tmp_path / name)}, public=True)
     before = outcome(complete(scenario))
     write(tmp_path / name, 2)
+    scenario.forget_inputs()  # as `run_scenario` does
     cached, uncached = cached_and_uncached(scenario)
     assert cached == uncached
     assert cached["hashes"] != before["hashes"]

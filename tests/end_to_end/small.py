@@ -83,6 +83,7 @@ def run(
     scenario: Scenario, *, tap: MessageHook | None = None, client_app: ClientApp | None = None
 ) -> RunDirectory:
     """Run the first seed, skipping the slower centralized baselines and the report."""
+    scenario.forget_inputs()  # as `run_scenario` does
     with open_engine(scenario, tap, client_app) as grid_for:
         return run_seed(scenario, scenario.seeds[0], grid_for)
 
