@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import select
+import shutil
 import socket
 import socketserver
 import threading
@@ -11,9 +12,11 @@ from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 
 import httpx
+import numpy as np
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
+from clients.site import LocalSite
 from clients.teachers.classifier_client import ClassifierClient
 from fedkd._utils.files import read_json, read_jsonl
 from fedkd._utils.processes import wait_for_exit
@@ -101,9 +104,29 @@ def assert_matches(deployment, remote, inline):
         assert timedelta(0) <= datetime.now(UTC) - times[-1] < timedelta(hours=1)
 
 
+def run_with_secret_seeds(deployment, scenario, job):
+    """Simulate a job again, with the seeds that its clients drew for their topic teachers."""
+    folders = dict(zip(NAMES, deployment.clients, strict=True))
+    public_seed = LocalSite.seed
+
+    def seed(site, purpose, *, secret=False):
+        if not secret:
+            return public_seed(site, purpose)
+        files = folders[site.client.config.name].glob(f"state/{job}/0/steps/cached/*.npy")
+        (value,) = (array for array in map(np.load, files) if not array.ndim)
+        return int(value)
+
+    shutil.rmtree(scenario.folder())
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(LocalSite, "seed", seed)
+        return run(scenario)
+
+
 def run_both(deployment, scenario):
     deployment.imitate(scenario, inline := run(scenario))
     remote = deployment.finish(deployment.queue.submit(scenario).id)
+    if scenario.plan.algorithm.name == "topic-distillation":
+        inline = run_with_secret_seeds(deployment, scenario, remote.root.parent.name)
     assert_matches(deployment, remote, inline)
     expected = f"{remote.root.parent.name}-{remote.root.name}"
     wait_for(lambda: all((c / "student").resolve().name == expected for c in deployment.clients))
