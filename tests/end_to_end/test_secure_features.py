@@ -112,6 +112,9 @@ def test_server_teacher_is_added_after_the_sum(weights, aggregation, soft_labels
         "method": [{"name": "cross-entropy", "weights": weights}],
         "aggregation": aggregation,
     }
+    if weights == "bias":
+        assert five_clients(tmp_path, privacy=SECURE, **changes).plan.algorithm.name == "one-shot"
+    changes["algorithm"] = {"name": "one-shot"}
     _, expected = soft_labels(five_clients(tmp_path, **changes))
     folder, actual = soft_labels(five_clients(tmp_path, privacy=SECURE, **changes))
     np.testing.assert_allclose(actual, expected, atol=1e-4)

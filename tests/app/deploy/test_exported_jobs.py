@@ -14,6 +14,7 @@ from typer.main import get_command
 from typer.testing import CliRunner
 
 import fedkd
+from clients.site import LocalSite
 from fedkd._utils.files import read_json, write_json
 from fedkd.app.cli.app import app
 from fedkd.app.deploy.approval.decisions import receive_job, reject_job
@@ -371,7 +372,9 @@ def test_public_size_does_not_count_the_rows_that_the_invitation_selects():
 
 @pytest.mark.slow
 @pytest.mark.parametrize("has_public", [False, True])
-def test_exported_topic_job_gives_the_simulated_topics(has_public):
+def test_exported_topic_job_gives_the_simulated_topics(has_public, monkeypatch):
+    seed = LocalSite.seed  # A deployed teacher's is secret, so it would differ.
+    monkeypatch.setattr(LocalSite, "seed", lambda site, purpose, **_: seed(site, purpose))
     sites = {
         name: frame.assign(lemmas=frame["text"].str.upper())
         for name, frame in zip(SITES, themed_sites().values(), strict=True)

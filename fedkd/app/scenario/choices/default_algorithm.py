@@ -6,6 +6,7 @@ from fedkd.algorithms.anchored import AnchoredRounds
 from fedkd.app.scenario.algorithm import UnnamedRounds
 from fedkd.app.scenario.choices.draft import Draft
 from fedkd.app.scenario.compatibility import features, keys_ruling_out
+from fedkd.app.scenario.compatibility.base import Settings
 from fedkd.app.scenario.generators import sums_text_embeddings
 from fedkd.app.scenario.sections import ClassificationTables
 from fedkd.federation.multi_round import BoundedRounds, count_rounds
@@ -106,6 +107,9 @@ def _clients_can_teach(draft: Draft[ClassificationTables]) -> bool:
 def _obstacle_to_anchoring(draft: Draft[ClassificationTables]) -> str:
     """Return the reason that clients cannot or should not receive students, or ""."""
     ruling_out = keys_ruling_out(features.ANCHORED, draft.tables)
+    if draft.tables.server:  # KNOT's own setting keeps its one round, and is not refused.
+        settings = Settings(draft.tables, deployed=False)
+        ruling_out += [use.key for use in settings.uses(features.MASKED_CONFIDENCE_WEIGHTS)]
     consensus_keys = UnnamedRounds.model_fields.keys() - AnchoredRounds.model_fields.keys()
     ruling_out += [f"algorithm.{k}" for k in draft.algorithm_table.settings if k in consensus_keys]
     return f"`{ruling_out[0]}` rules out anchored rounds" if ruling_out else ""
