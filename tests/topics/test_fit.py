@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from pathlib import Path
+
 import numpy as np
 import pytest
 
@@ -71,7 +73,12 @@ def test_fit_takes_words_public_documents_and_an_encoder(tiny_bert):
     student = {"model": "encoder", "name": tiny_bert}
     result = fedkd.fit(sites, topics=4, text="text", student=student, overrides=overrides)
     assert list(result.table.index) == ["topic-distillation"]
-    assert result.student.encoder == tiny_bert and result.student.vocabulary[0].isupper()
+    # A saved model has its own copy of a local encoder, so that it can be moved.
+    copy, original = (
+        Path(name, "model.safetensors") for name in (result.student.encoder, tiny_bert)
+    )
+    assert copy != original and copy.read_bytes() == original.read_bytes()
+    assert result.student.vocabulary[0].isupper()
     assert result.student.assigner.config.inputs == "zero-shot"
 
 
