@@ -52,9 +52,9 @@ from fedkd.algorithms import (
     Values,
     softmax,
 )
-from fedkd.algorithms import _linear_votes as linear
 from fedkd.callbacks import UNANSWERED, RoundMetrics
 from fedkd.errors import Notice
+from fedkd.generators import linear_votes as linear
 
 Float64Array = NDArray[np.float64]
 FloatArray = NDArray[np.floating[Any]]
@@ -153,6 +153,28 @@ def linear_vote(record: Record, model: Values, projection: Values) -> Values:
     return _spread_residual(weights, record.label, model, LINEAR_RESIDUAL_NORM)
 
 
+def describe(record: Record) -> Values:
+    """Client step: return one record's terms of the mean embedding and of the class sizes."""
+    embedding = linear.rescale(record.embedding)
+    return {
+        "embedding": np.append(embedding, np.zeros(linear.DIM - len(embedding))),
+        "classes": np.eye(1, record.facts.num_classes, record.label)[0],
+        "count": np.array([linear.COUNT_WEIGHT]),
+    }
+
+
+def overconfidence(record: Record, head: Values) -> Values:
+    """Client step: return the head's confidence minus its correctness, at each of the ``SCALES``.
+
+    Args:
+        record: One private sample, with its embedding.
+        head: The final model's "weight", shape (num_classes, dim), and "bias", (num_classes,).
+    """
+    logits = head["weight"] @ linear.rescale(record.embedding) + head["bias"]
+    confidence = softmax(np.outer(linear.SCALES, logits)).max(axis=1)
+    return {"gaps": confidence - (logits.argmax() == record.label)}
+
+
 def _spread_residual(weights: Float64Array, label: int, model: Values, norm: float) -> Values:
     """Multiply a record's weights by its residual, clipped to ``norm`` and in units of that."""
     residual = -softmax(weights @ model["scores"])
@@ -248,7 +270,7 @@ class PrivateVotes(BoundedRounds):
         yield step(
             DESCRIPTION,
             1,
-            linear.describe,
+            describe,
             ClippedSums(description, max_norm=linear.DESCRIPTION_NORM),
             reveals="the noisy mean of the texts' embeddings, and the noisy class sizes",
             budget_weight=DESCRIPTION_SHARE,
@@ -272,7 +294,7 @@ class PrivateVotes(BoundedRounds):
         yield step(
             CALIBRATION,
             self.rounds,
-            linear.overconfidence,
+            overconfidence,
             ClippedSums({"gaps": linear.SCALES.shape}, max_norm=math.sqrt(len(linear.SCALES))),
             reveals="the noisy gap between the model's confidence and its accuracy on the training "
             "samples, which sets its temperature",
@@ -317,7 +339,7 @@ class PrivateVotes(BoundedRounds):
     def fit_head(self, federation: Federation, first: Aggregate) -> RoundsResult:
         """Fit a linear head on a frozen text encoder to the votes, and label the transfer set.
 
-        :mod:`fedkd.algorithms._linear_votes` explains the stages. A student that is such a head
+        :mod:`fedkd.generators.linear_votes` explains the stages. A student that is such a head
         starts from this one, and any other student learns from its soft labels.
 
         Args:

@@ -3,7 +3,7 @@
 A sentence encoder already separates classes linearly, so records vote on the directions of its
 embeddings, and not on queries. :class:`~fedkd.algorithms.votes.PrivateVotes` runs these stages:
 
-1. Clients release the noisy mean embedding and class sizes (:func:`describe`). Texts of one domain
+1. Clients release the noisy mean embedding and class sizes (``describe``). Texts of one domain
    share a large mean, on which the votes would otherwise waste their limited norm.
 2. Records vote on their centered embeddings (:func:`vote_features`). If there are public texts of
    the same domain, the embeddings are also whitened (:class:`EmbeddingSpace`).
@@ -11,7 +11,7 @@ embeddings, and not on queries. :class:`~fedkd.algorithms.votes.PrivateVotes` ru
    agree with them (:meth:`EmbeddingSpace.from_names`).
 4. After the last votes, it pulls each class toward the public texts that the model assigns to it
    (:meth:`EmbeddingSpace.from_public`).
-5. Clients release how overconfident the model is at five temperatures (:func:`overconfidence`).
+5. Clients release how overconfident the model is at five temperatures (``overconfidence``).
 
 Stages 3 and 4 use only public data and earlier releases, so they cost no privacy budget. The
 constants were chosen with MiniLM on Banking77, M10, ATIS and Sentiment140.
@@ -20,16 +20,17 @@ constants were chosen with MiniLM on Banking77, M10, ATIS and Sentiment140.
 from __future__ import annotations
 
 import math
+from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any, Self
 
 import numpy as np
 from numpy.typing import NDArray
 
-from fedkd.algorithms import Record, Values, softmax
+from fedkd._utils.arrays import Float64Array, softmax
 from fedkd.generators.discriminant import normalize
 
-Float64Array = NDArray[np.float64]
+Values = Mapping[str, Float64Array]
 
 # A schedule has fixed shapes, since a client reviews it without loading any model. Narrower
 # embeddings are padded with zeros, and wider ones are truncated.
@@ -68,16 +69,6 @@ def rescale(embeddings: NDArray[Any]) -> Float64Array:
     return leading / math.sqrt(leading.shape[-1])
 
 
-def describe(record: Record) -> Values:
-    """Client step: return one record's terms of the mean embedding and of the class sizes."""
-    embedding = rescale(record.embedding)
-    return {
-        "embedding": np.append(embedding, np.zeros(DIM - len(embedding))),
-        "classes": np.eye(1, record.facts.num_classes, record.label)[0],
-        "count": np.array([COUNT_WEIGHT]),
-    }
-
-
 def vote_features(embeddings: Float64Array, projection: Values) -> Float64Array:
     """Return the constant feature and the projected direction, shape (..., 1 + dim), of norm < 1.
 
@@ -100,23 +91,11 @@ def _project(vectors: Float64Array, matrix: Float64Array) -> Float64Array:
     return vectors * matrix.item() if matrix.size == 1 else vectors @ matrix
 
 
-def overconfidence(record: Record, head: Values) -> Values:
-    """Client step: return the head's confidence minus its correctness, at each of the ``SCALES``.
-
-    Args:
-        record: One private sample, with its embedding.
-        head: The final model's "weight", shape (num_classes, dim), and "bias", (num_classes,).
-    """
-    logits = head["weight"] @ rescale(record.embedding) + head["bias"]
-    confidence = softmax(np.outer(SCALES, logits)).max(axis=1)
-    return {"gaps": confidence - (logits.argmax() == record.label)}
-
-
 def calibrated_scale(gaps: Float64Array, error: float) -> float:
     """Return the factor for the logits at which the mean confidence equals the accuracy.
 
     Args:
-        gaps: The noisy sum of :func:`overconfidence`, shape (5,). The exact sum is increasing.
+        gaps: The noisy sum of ``overconfidence``, shape (5,). The exact sum is increasing.
         error: The standard deviation of its noise, per record. The larger it is, the closer the
             result stays to 1.
 
@@ -155,7 +134,7 @@ class EmbeddingSpace:
         """Denoise the clients' description, and fit the projection to any related public texts.
 
         Args:
-            total: The noisy sum of :func:`describe`.
+            total: The noisy sum of ``describe``.
             public: The rescaled embeddings of any public texts, shape (num_public, dim).
             stddev: The standard deviation of the noise in each value of ``total``.
             share: The fraction of the privacy budget that ``total`` has cost.
