@@ -341,7 +341,7 @@ def _skip_cached_property_locks() -> None:
     second seed would wait for it forever. Plugins can have such properties too, so this changes the
     standard class. Code outside a run on Ray keeps the lock, and later Pythons never read it.
     """
-    cached_property.lock = property(  # type: ignore[attr-defined]
+    cached_property.lock = property(  # type: ignore[attr-defined]  # not in the stubs
         lambda self: nullcontext() if ENGINE.get() else vars(self)["lock"],
         lambda self, lock: vars(self).update(lock=lock),
     )
