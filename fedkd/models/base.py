@@ -52,6 +52,25 @@ Precision = Literal["float32", "bfloat16", "float16"]
 
 SCHEDULE_KEYS = ("epochs", "patience", "validation_fraction", "max_steps")
 MIN_OPEN_SET_EPOCHS = 8
+MIN_STEPS_PER_EPOCH = 25
+MAX_PASSES_PER_EPOCH = 2
+
+
+def min_fine_tuning_steps(epoch_steps: int, epochs: int = 1) -> int:
+    """Return the fewest steps of a default fine-tuning schedule, for teachers, students and rounds.
+
+    An epoch of a small dataset has too few steps to move a pretrained network, so each epoch is
+    extended to 25 steps. It is at most doubled, since further passes mostly memorize the samples.
+
+    Args:
+        epoch_steps: The number of steps in one pass over the data.
+        epochs: The default number of epochs of this training phase.
+
+    Example:
+        >>> [min_fine_tuning_steps(epoch_steps, 4) for epoch_steps in (4, 20, 1000)]
+        [32, 100, 100]
+    """
+    return epochs * min(MIN_STEPS_PER_EPOCH, MAX_PASSES_PER_EPOCH * epoch_steps)
 
 
 class Classifier(Protocol):
@@ -154,7 +173,7 @@ class ModelConfig(BaseConfig):
 
 @dataclass(frozen=True)
 class StepConfig:
-    """Settings for gradient accumulation, gradient clipping and learning rate warmup.
+    """Settings for gradient accumulation and learning rate warmup.
 
     Attributes:
         num_microbatches: Number of microbatches over which a batch's gradient is accumulated.
@@ -236,11 +255,13 @@ class TrainableModel(ModelConfig):
         """The value of ``epochs``, or else the default of the training phase or of the model."""
         return self.epochs or self._phase_epochs or self.default_epochs
 
-    @property
-    def required_steps(self) -> int:
-        """The number of steps before which neither ``max_epochs`` nor ``patience`` ends training.
+    def required_steps(self, epoch_steps: int) -> int:
+        """Return the steps before which neither ``max_epochs`` nor ``patience`` ends training.
 
         It is 0 if ``epochs`` is set, even to the default number: a user's limit is never exceeded.
+
+        Args:
+            epoch_steps: The number of steps in one pass over the data.
         """
         return self.default_min_steps if self.epochs is None else 0
 
@@ -271,7 +292,7 @@ class TrainableModel(ModelConfig):
 
     @property
     def step_config(self) -> StepConfig:
-        """Gradient accumulation, clipping and warmup settings."""
+        """Gradient accumulation and warmup settings."""
         return StepConfig()
 
     def as_student(self) -> TrainableModel:
@@ -324,7 +345,8 @@ class TrainableModel(ModelConfig):
 
     def fixed_steps(self, num_samples: int) -> int:
         """Return the length of a fixed schedule that fits ``num_samples`` samples."""
-        return max(self.required_steps, self.max_epochs * math.ceil(num_samples / self.batch_size))
+        epoch_steps = math.ceil(num_samples / self.batch_size)
+        return max(self.required_steps(epoch_steps), self.max_epochs * epoch_steps)
 
     def open_set_steps(self, num_samples: int) -> int:
         """Return the length of an open-set model's schedule, too short to memorize its samples."""

@@ -29,6 +29,7 @@ from fedkd.models.base import (
     Precision,
     StepConfig,
     TrainableModel,
+    min_fine_tuning_steps,
 )
 from fedkd.models.determinism import fork_rng
 from fedkd.models.head import capture_inputs, output_layer
@@ -71,7 +72,6 @@ FINE_TUNING_EPOCHS = 4
 # Adam's steps do not shrink with the gradient, so at the full rate a trained student ends a round
 # further from its targets than it began. See benchmarks/reports/fine_tuning.md.
 REFINING_LR_SCALE = 0.3
-MIN_REFINING_STEPS = 30
 # The names of a classification head's dropout rate in the configurations of Transformers.
 _HEAD_DROPOUT_KEYS = (
     *("classifier_dropout", "classifier_dropout_prob", "cls_dropout"),
@@ -89,7 +89,6 @@ class Transformer(TrainableModel):
     relative_cost = 2
     is_portable = True  # if it starts from a checkpoint
     default_epochs = 30  # from scratch
-    default_min_steps = 100  # in fine-tuning
 
     model: Literal["transformer"] = "transformer"
     epochs: Epochs = Field(None, description="Maximum epochs (default 30, or 4 if fine-tuning).")
@@ -103,7 +102,8 @@ class Transformer(TrainableModel):
     min_steps: int | None = Field(
         None,
         ge=0,
-        description="Minimum training steps (default 100 if fine-tuning without `epochs`).",
+        description="Minimum training steps. If fine-tuning without `epochs`, the default is 100, "
+        "or eight passes over the data if that is less. An anchored round has a quarter of that.",
     )
     batch_size: BatchSize = Field(32, description="Samples per step (default 16 if fine-tuning).")
     patience: Patience = Field(
@@ -191,14 +191,12 @@ class Transformer(TrainableModel):
             return self.epochs or self._phase_epochs or FINE_TUNING_EPOCHS
         return super().max_epochs
 
-    @property
-    def required_steps(self) -> int:
-        """The value of ``min_steps``. By default, only fine-tuning has a minimum."""
+    def required_steps(self, epoch_steps: int) -> int:
+        """Return ``min_steps``. By default, only fine-tuning without ``epochs`` has a minimum."""
         if self.min_steps is not None:
             return self.min_steps
-        if self.is_refining:
-            return min(super().required_steps, MIN_REFINING_STEPS)
-        return super().required_steps if self.is_fine_tuned else 0
+        has_minimum = self.is_fine_tuned and self.epochs is None
+        return min_fine_tuning_steps(epoch_steps, self.max_epochs) if has_minimum else 0
 
     def for_refinement(self) -> Self:
         """Return settings with a lower learning rate and no dropout, if ``name`` is set.

@@ -27,7 +27,7 @@ from fedkd._utils.seeds import derive_seed, make_rng
 from fedkd.aggregation.anchored_targets import DEFAULT_TEMPERATURE
 from fedkd.data.types.base import Inputs
 from fedkd.data.types.embedded import Embedded
-from fedkd.models.base import Classifier, EstimatorModel, TrainableModel
+from fedkd.models.base import Classifier, EstimatorModel, TrainableModel, min_fine_tuning_steps
 from fedkd.models.bow.model import BowClassifier
 from fedkd.models.determinism import fork_rng
 from fedkd.models.featurized import ModelInputs, Subset, take_rows
@@ -42,7 +42,6 @@ PRIVATE_WEIGHT = 3.0
 PRIVATE_BATCH_FRACTION = 0.25
 REFINING_PRIVATE_FRACTION = 0.5  # Smaller steps need fewer queries to hold the teacher in place.
 NUM_STEPS = 120
-MIN_FINE_TUNING_STEPS = 30
 WARMUP_STEPS = 5  # The first steps of Adam move every weight, and the server sums all such errors.
 DAMPING = 1e-3  # added to the curvature of a Newton step, which vanishes for a confident student
 
@@ -256,7 +255,8 @@ class AnchoredTask:
         sizes = max(1, settings.batch_size - num_private), num_private
         num_steps = settings.max_steps or NUM_STEPS
         if settings.is_fine_tuned and not settings.max_steps:  # one pass over the private samples
-            num_steps = max(MIN_FINE_TUNING_STEPS, math.ceil(len(self.labels) / num_private))
+            epoch_steps = math.ceil(len(self.labels) / num_private)
+            num_steps = max(epoch_steps, min_fine_tuning_steps(epoch_steps))
         rng = make_rng(self.seed, "", 0, "batches")
         parts = list(zip(np.split(np.arange(len(inputs)), [len(self.queries)]), sizes, strict=True))
         lengths = inputs.lengths

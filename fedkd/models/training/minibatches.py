@@ -73,7 +73,7 @@ class MinibatchLoop:
             lr_scales=lr_scales,
         )
         self.epoch_steps = math.ceil(settings.epoch_size(len(self.indices)) / settings.batch_size)
-        self.min_epochs = math.ceil(settings.required_steps / self.epoch_steps)
+        self.min_epochs = math.ceil(settings.required_steps(self.epoch_steps) / self.epoch_steps)
         num_epochs = max(settings.max_epochs, self.min_epochs)
         self.steps = settings.max_steps or num_epochs * self.epoch_steps
 
@@ -196,7 +196,7 @@ def training_step(
         loss: Maps logits and sample indices to the mean batch loss.
         indices: The batch, as indices into ``inputs``, shape (batch_size,).
         optimizer: The optimizer of the classifier's parameters.
-        step_config: Gradient accumulation and clipping.
+        step_config: Gradient accumulation, and any custom forward pass.
     """
     optimizer.zero_grad()
     num_parts = step_config.num_microbatches

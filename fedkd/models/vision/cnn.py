@@ -69,7 +69,7 @@ class CNN(TrainableModel):
     def fixed_steps(self, num_samples: int) -> int:
         """Return the length of a fixed schedule, by default at least ``MIN_FIXED_STEPS``."""
         num_steps = super().fixed_steps(num_samples)
-        return max(MIN_FIXED_STEPS, num_steps) if self.required_steps else num_steps
+        return max(MIN_FIXED_STEPS, num_steps) if self.epochs is None else num_steps
 
     def build(self, num_classes: int, *, seed: int, public_inputs: Any, **_: Any) -> CNNClassifier:
         """Build an untrained network.
