@@ -285,7 +285,7 @@ class MemoryStudents:
             logits = np.log(self.method.ensemble(targets, self.space))
         else:
             setup = self._setup(index, start)
-            student, logits = refit_student(self.method, targets, self.space, setup, rows)
+            student, logits, _ = refit_student(self.method, targets, self.space, setup, rows)
             student.save(folder, self.federation.class_names)
         return RoundStudent(folder, logits.astype(np.float64))
 

@@ -92,13 +92,15 @@ class StudentSetup:
         return model.model_copy(update={"epochs": epochs})
 
     def for_round(self) -> StudentSetup:
-        """Return a copy with the short, fixed schedule of anchored rounds, unless one is set."""
+        """Return a copy with the short, fixed schedule of anchored rounds, unless one is set.
+
+        A fine-tuned student 0 keeps its full schedule with early stopping. The later students take
+        one pass at a lower learning rate, which could not make up for an undertrained start.
+        """
         model = self.model.for_refinement() if self.init_from else self.model
-        if model.changed_keys(SCHEDULE_KEYS):
+        if model.changed_keys(SCHEDULE_KEYS) or (model.is_fine_tuned and not self.init_from):
             return replace(self, model=model)
         if model.is_fine_tuned:
-            # One pass suffices, if it makes the model's minimum number of steps. Unlike a fixed
-            # number of steps, it also keeps the model's own warmup.
             return replace(self, model=model.with_default_epochs(1))
         num_steps = ROUND_STEPS if self.init_from else 2 * ROUND_STEPS
         return replace(self, model=model.with_steps(num_steps))

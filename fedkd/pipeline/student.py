@@ -172,7 +172,7 @@ def refit_student(
     space: LabelSpace,
     setup: StudentSetup,
     rows: Int64Array | None,
-) -> tuple[Classifier, Float64Array]:
+) -> tuple[Classifier, Float64Array, History]:
     """Train the student of an anchored round, continuing from any ``setup.init_from``.
 
     Args:
@@ -183,15 +183,19 @@ def refit_student(
         rows: The queries of the round, shape (count,), or None for all.
 
     Returns:
-        The student, and its logits on the transfer set, shape (num_samples, num_classes).
+        The student, its logits on the transfer set, shape (num_samples, num_classes), and its
+        training history.
     """
     method = round_method(method)
     subset = np.sort(np.concatenate(setup.samples.split(predictions)))
     if rows is not None and np.isin(rows, subset).any():
         subset = np.intersect1d(subset, rows)
     targets = checked_targets(method, predictions, space)
-    student, _ = fit_student(method, targets, predictions, space, setup.for_round(), subset=subset)
-    return student, predict_logits(student, setup.featurize(student, "transfer", setup.transfer))
+    student, history = fit_student(
+        method, targets, predictions, space, setup.for_round(), subset=subset
+    )
+    inputs = setup.featurize(student, "transfer", setup.transfer)
+    return student, predict_logits(student, inputs), history
 
 
 def train_student(

@@ -235,7 +235,14 @@ class StudentTrainer:
                 on_demand=[folder.root / name for name in _GROWING_DIRS],
             )
             with folder.stage("round students", shown=False):
-                list(run_tasks([task]))
+                (is_undertrained,) = run_tasks([task])
+            # Other models go on training at their full rate in later rounds.
+            if is_undertrained and start is None and self.model.is_fine_tuned:
+                text = (
+                    f"{method.key}: The first student's validation loss was still falling when its "
+                    "training ended, and the rounds only refine it. Raise `student.epochs`."
+                )
+                self.folder.warn(Notice(text, code="still_improving", method=method.key))
         outputs = read_arrays(file)
         observer_of(folder).on_student(method.key, outputs["test"].astype(np.float64), index)
         return RoundStudent(saved, outputs["transfer"].astype(np.float64))
@@ -300,8 +307,12 @@ def _refit_student(
     predictions: TeacherPredictions,
     space: LabelSpace,
     rows: Int64Array | None,
-) -> None:
-    """Train or restore a round's student in a worker, with its outputs on both public sets."""
+) -> bool:
+    """Train or restore a round's student in a worker, with its outputs on both public sets.
+
+    Returns:
+        Whether its training ended while the validation loss was still falling.
+    """
     folder = trainer.folder
     student_dir = folder.student(method.key)
     file = folder.round_dir / ROUND_OUTPUTS_FILE
@@ -309,17 +320,18 @@ def _refit_student(
     @single_thread()
     @checkpointing(folder.root, lambda: digest(key))
     @rescope_error_key("model", "student")
-    def refit() -> None:
-        student, logits = refit_student(method, predictions, space, trainer.setup, rows)
+    def refit() -> bool:
+        student, logits, history = refit_student(method, predictions, space, trainer.setup, rows)
         trainer.save(student, student_dir)
         test = predict_proba(student, trainer.test)
         write_arrays(file, {"transfer": logits.astype(np.float32), "test": test})
+        return any(getattr(notice, "code", "") == "still_improving" for notice in history.warnings)
 
     key = [trainer.cache_inputs, method, space, rows]
     key += [fields_except(predictions, "folder", "headers"), *predictions.files(follow_ups=False)]
     outputs = [str(path.relative_to(folder.root)) for path in (student_dir, file)]
     with log_steps(folder.root, "server", f"fit {outputs[0]}"):
-        _student_cache(folder).run("students", key, folder.root, outputs, refit)
+        return _student_cache(folder).run("students", key, folder.root, outputs, refit)
 
 
 def distill_student(

@@ -91,7 +91,11 @@ class Transformer(TrainableModel):
     default_epochs = 30  # from scratch
 
     model: Literal["transformer"] = "transformer"
-    epochs: Epochs = Field(None, description="Maximum epochs (default 30, or 4 if fine-tuning).")
+    epochs: Epochs = Field(
+        None,
+        description="Maximum epochs (default 30, or 4 if fine-tuning, and 1 in each anchored round "
+        "that continues a fine-tuned student).",
+    )
     # Wider than in the base class, so training code reads `peak_learning_rate` instead.
     learning_rate: LearningRate | None = Field(  # type: ignore[assignment]
         None,

@@ -171,7 +171,8 @@ def fit(
     # Early stopping can return to a good epoch. The initial weights would only hide the failure.
     final_loss = losses[best_epoch] if best_epoch else losses[-1]
     check_divergence(classifier.module, has_finite_outputs=math.isfinite(final_loss))
-    is_fixed = settings.max_steps or (settings.is_fine_tuned and settings.max_epochs == 1)
+    # A round's single pass is not meant to converge. The algorithm says if more rounds would help.
+    is_fixed = settings.max_steps or (settings.is_refining and settings.max_epochs == 1)
     if not is_fixed and _is_still_improving(losses, best_epoch):
         message = "Training ended while the validation loss was still falling. Raise `epochs`."
         warnings += (Notice(message, code="still_improving"),)
