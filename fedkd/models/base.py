@@ -240,7 +240,7 @@ class TrainableModel(ModelConfig):
     validation_fraction: ValidationFraction = 0.12
     max_steps: PositiveInt | None = Field(
         None,
-        description="Train for exactly this many steps with a cosine learning rate schedule, "
+        description="Train for exactly this many steps with a decaying learning rate, "
         "instead of using `epochs` and early stopping.",
     )
     loss: Literal["cross-entropy", "transport"] = Field(

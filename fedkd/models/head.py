@@ -82,6 +82,10 @@ class LinearProbe(nn.Linear):
         """Map raw features, shape (batch_size, dim), to logits, shape (batch_size, num_classes)."""
         return super().forward((features - self.mean) / self.std)
 
+    def features(self, inputs: ModelInputs, indices: Int64Array) -> Tensor:
+        """Return the standardized features of ``indices``, shape (batch_size, dim), for L-BFGS."""
+        return (inputs.batch(indices)["vectors"].to(self.mean.device) - self.mean) / self.std
+
     def logits(self, inputs: ModelInputs, indices: Int64Array) -> Tensor:
         """Return logits, shape (batch_size, num_classes), for ``indices``, shape (batch_size,)."""
         return torch.as_tensor(self(inputs.batch(indices)["vectors"].to(self.mean.device)))

@@ -34,6 +34,7 @@ from fedkd.models.base import (
 from fedkd.models.determinism import fork_rng
 from fedkd.models.head import capture_inputs, output_layer
 from fedkd.models.hf.allow_list import check_model_dir
+from fedkd.models.hf.encoder import EncoderModel
 from fedkd.models.hf.hub import model_files, resolve_model_dir
 from fedkd.models.hf.loading import (
     import_transformers,
@@ -45,7 +46,13 @@ from fedkd.models.hf.loading import (
     wrap_load_errors,
 )
 from fedkd.models.hf.lora import adapter_weights, add_lora_adapters, base_fingerprint
-from fedkd.models.hf.pooled import POOLING_DIR, PooledNetwork, load_modules, load_stock_form
+from fedkd.models.hf.pooled import (
+    MODULES_FILE,
+    POOLING_DIR,
+    PooledNetwork,
+    load_modules,
+    load_stock_form,
+)
 from fedkd.models.hf.tokenization import TokenInputs, token_export_spec, tokenize, train_tokenizer
 from fedkd.models.prefetch import to_device
 from fedkd.models.serialization import (
@@ -89,6 +96,7 @@ class Transformer(TrainableModel):
     relative_cost = 2
     is_portable = True  # if it starts from a checkpoint
     default_epochs = 30  # from scratch
+    max_small_samples = EncoderModel.max_small_samples  # in fine-tuning
 
     model: Literal["transformer"] = "transformer"
     epochs: Epochs = Field(
@@ -255,8 +263,21 @@ class Transformer(TrainableModel):
         self.check_packages()
         self.files()
 
-    def open_set_model(self) -> None:
-        """Use a bag of words, since a transformer would memorize the background."""
+    def for_client(self, num_samples: int, num_classes: int) -> Self:
+        """Return a teacher's settings. A small client fine-tunes on all of its samples."""
+        return super().for_client(num_samples, num_classes) if self.is_fine_tuned else self
+
+    def open_set_model(self) -> EncoderModel | None:
+        """Return a head on the frozen checkpoint if that is a sentence encoder, and else None.
+
+        The open-set model decides which teacher labels a query, so it must tell the classes apart
+        about as well as the teachers do. With many similar classes, the default bag of words does
+        not. A transformer that is trained for this would memorize the background.
+        """
+        if self.name is None or not (resolve_model_dir(self.name) / MODULES_FILE).is_file():
+            return None
+        shared = {"name", "max_length", "dtype", "eval_batch_tokens"}
+        return EncoderModel(**self.model_dump(include=shared)).open_set_model()
 
     def build(
         self, num_classes: int, *, seed: int, public_inputs: Any, fit_inputs: Any, **_: Any

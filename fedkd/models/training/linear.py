@@ -27,6 +27,7 @@ from fedkd.errors import Notice
 from fedkd.models.base import Classifier
 from fedkd.models.bow.sparse_layer import BIAS_FEATURE
 from fedkd.models.featurized import ModelInputs
+from fedkd.models.head import LinearProbe
 from fedkd.models.shallow import MAX_LBFGS_ITERATIONS, DenseClassifier, DenseNetwork, ShallowModel
 from fedkd.models.training.checkpoints import copy_weights
 
@@ -139,6 +140,9 @@ def _undo_shrinkage(network: DenseNetwork, val_loss_fn: Callable[[], float], los
 
 def _linear_network(classifier: Classifier) -> DenseNetwork | None:
     """Return a classifier as one linear layer, or None if it is deeper or too large for L-BFGS."""
+    # The solver centers the features, which takes a bias. The head of a causal model has none.
+    if isinstance(classifier, LinearProbe) and classifier.bias is not None:
+        return DenseNetwork(nn.Sequential(classifier), classifier.features)
     if not isinstance(classifier, DenseClassifier):
         return None
     network = classifier.as_dense()
@@ -202,7 +206,7 @@ class _Solver:
         self._mean = torch.stack(sums).sum(dim=0) / len(indices)
         self._penalty = l2_strength / layer.out_features / len(indices)
         # The change of the weights on standardized features. The last row is that of the bias.
-        self._update = torch.zeros(len(self._mean) + 1, layer.out_features)
+        self._update = self._mean.new_zeros(len(self._mean) + 1, layer.out_features)
         self._optimizer = _LBFGS(
             [self._update],
             history_size=HISTORY_SIZE,

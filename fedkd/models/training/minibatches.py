@@ -144,7 +144,7 @@ class MinibatchLoop:
         """
         settings = self.settings
         config = settings.step_config
-        if config.warmup_ratio is not None and not settings.max_steps:
+        if config.warmup_ratio is not None:
             self.optimizer.scale_lr(config.lr_scale(index, self.steps))
         training_step(
             self.classifier,

@@ -37,7 +37,6 @@ LossFunction = Callable[["Tensor", "Tensor"], "Tensor"]
 MIN_VALIDATION_SAMPLES = 8
 EVAL_BATCH_SIZE = 256
 RETRY_LR_SCALES = (0.1, 0.01)
-PROBE_LEARNING_RATE = 0.003
 # Training has ended too early if its last epoch lowered the validation loss by more than both.
 RELATIVE_LOSS_TOLERANCE = 0.02
 ABSOLUTE_LOSS_TOLERANCE = 0.01
@@ -228,11 +227,14 @@ def fit_new_head(
 ) -> bool:
     """Fit a linear probe, since a random head distorts pretrained features (Kumar et al., 2022).
 
+    The probe is fitted as the head of a frozen encoder is, with L-BFGS where that applies, so
+    fine-tuning starts from that model's accuracy however few steps an epoch has.
+
     Args:
         classifier: The classifier. It changes only if it is a pretrained network with a new head.
         inputs: The featurized training samples.
         loss: Maps logits and sample indices to the mean batch loss.
-        settings: Training hyperparameters, of which only ``validation_fraction`` is read.
+        settings: Training hyperparameters, which only decide what is held out.
         seed: Seed for the validation split and shuffling.
         groups: The ID of each sample's person, if any.
 
@@ -249,9 +251,9 @@ def fit_new_head(
     probe.eval_batch_size = inner.eval_batch_size
     trainee = replace(classifier, inner=probe) if is_wrapped else probe
     # The same validation fraction and seed hold out the same samples as fine-tuning does.
-    config = EncoderModel(
-        name="", learning_rate=PROBE_LEARNING_RATE, validation_fraction=settings.validation_fraction
-    )
+    config = EncoderModel(name="", validation_fraction=settings.validation_fraction)
+    if settings.max_steps:
+        config = config.without_validation(len(inputs))
     history = fit(trainee, VectorInputs(features), loss, config, seed=seed, groups=groups)
     probe.copy_to(layer)
     vars(layer)["needs_probe"] = is_wrapped  # a loss on hints alone ignores the head
