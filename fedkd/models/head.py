@@ -62,6 +62,10 @@ class LinearProbe(nn.Linear):
     """A stand-in for ``layer`` that standardizes its ``features``, shape (num_samples, dim).
 
     Pretrained features differ little between texts, so a plain layer would learn very slowly.
+
+    Attributes:
+        variance: The mean variance of the standardized features. It is far below 1 if they are
+            nearly constant, because such features are not scaled up in full.
     """
 
     module = property(lambda self: self)
@@ -75,6 +79,7 @@ class LinearProbe(nn.Linear):
         floor = 0.1 * features.abs().mean() + 1e-6  # or half-precision rounding would be amplified
         self.mean = mean.to(device)
         self.std = ((std + std.mean()) / 2 + floor).to(device)
+        self.variance = float((std.to(device) / self.std).square().mean()) or 1.0
         for weight in self.to(device).parameters():
             weight.data *= 0.01  # not zero, which would keep the subclasses of a class identical
 

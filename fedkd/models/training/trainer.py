@@ -252,6 +252,9 @@ def fit_new_head(
     trainee = replace(classifier, inner=probe) if is_wrapped else probe
     # The same validation fraction and seed hold out the same samples as fine-tuning does.
     config = EncoderModel(name="", validation_fraction=settings.validation_fraction)
+    # L-BFGS scales its penalty with the features. Undo that, or features that hardly vary would get
+    # such large weights that the first step of fine-tuning ruins the logits.
+    config = config.model_copy(update={"l2_strength": config.l2_strength / probe.variance})
     if settings.max_steps:
         config = config.without_validation(len(inputs))
     history = fit(trainee, VectorInputs(features), loss, config, seed=seed, groups=groups)

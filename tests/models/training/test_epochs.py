@@ -70,7 +70,7 @@ def test_exported_job_keeps_the_minimum_of_steps(tmp_path, schedules):
     run_fedmd(tmp_path, "cnn").export_job(tmp_path / "job")
     (file,) = (tmp_path / "job").glob("*.toml")
     job = load_scenario(file)
-    assert parse_model(job.student, "student").required_steps == 100
+    assert parse_model(job.student, "student").required_steps(1) == 100
     assert job.plan.teacher_rounds.digest_epochs is job.plan.teacher_rounds.revisit_epochs is None
 
 

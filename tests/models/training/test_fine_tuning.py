@@ -8,16 +8,21 @@ import numpy as np
 import pytest
 import torch
 import transformers
+from sklearn.linear_model import LogisticRegression
 
 from fedkd._utils.files import write_json
+from fedkd.data.types.text import Texts
 from fedkd.models.head import LinearProbe
+from fedkd.models.hf.encoder import EncoderModel
 from fedkd.models.hf.transformer import Transformer
+from fedkd.models.open_set_model import fit_open_set, open_set_config, predict_odds
 from fedkd.models.saved_classifier import load_classifier
 from fedkd.models.standalone import make_standalone
 from fedkd.models.training import trainer
 from fedkd.models.training.checkpoints import checkpointing, copy_weights
 from fedkd.models.training.embeddings import last_layer
 from fedkd.models.training.feature_hooks import FeatureDistillationWrapper
+from fedkd.models.training.optimizer import Optimizer
 from tests.models.conftest import LABELS, make, sentences
 from tests.models.training.interruptions import Killed, classifier, count_epochs
 
@@ -86,6 +91,55 @@ def test_probe_folds_into_the_layer(bias):
     torch.testing.assert_close(layer(features), probe(features))
 
 
+def test_probe_of_a_small_site_is_a_converged_logistic_regression(encoder):
+    built = make(model := Transformer(name=encoder).for_client(len(TEXTS), 3), TEXTS)
+    inputs = built.featurize(TEXTS)
+    features = torch.from_numpy(trainer.layer_inputs(built, inputs, last_layer(built)))
+    probe = LinearProbe(last_layer(built), features)
+    scaled = (features - probe.mean) / probe.std / features.shape[1] ** 0.5
+    expected = LogisticRegression(C=6).fit(scaled, LABEL).predict_proba(scaled)
+    trainer.fit_new_head(built, inputs, LOSS, model, seed=0)
+    assert np.abs(trainer.predict_proba(built, TEXTS) - expected).mean() < 0.02
+
+
+def test_probe_of_nearly_constant_features_survives_fine_tuning(tiny_bert):
+    _, history = train(tiny_bert, max_steps=2)  # The first token of a random BERT hardly varies.
+    assert history.val_loss[-1] < 1.5 * np.log(3)
+
+
+def test_only_a_small_site_with_the_default_schedule_holds_nothing_out():
+    def num_held_out(size, **settings):
+        return len(trainer.validation_indices(size, Transformer(**settings).for_client(size, 3), 0))
+
+    assert num_held_out(1000, name="a") == 0
+    assert num_held_out(2000, name="a") == 100
+    assert num_held_out(1000, name="a", validation_fraction=0.2) == 200
+    assert num_held_out(1000) == 120
+
+
+def test_fixed_schedule_warms_up(encoder, monkeypatch):
+    rates = []
+    monkeypatch.setattr(Optimizer, "step", lambda self: rates.append(self.state_dict()[0]))
+    train(encoder, max_steps=10, learning_rate=18.0)
+    assert rates == pytest.approx([9, 18, 16, 14, 12, 10, 8, 6, 4, 2])
+
+
+def test_sentence_encoder_has_the_same_odds_frozen_or_fine_tuned(tiny_bert, tmp_path):
+    from sentence_transformers import SentenceTransformer
+
+    SentenceTransformer(tiny_bert).save(name := str(tmp_path), create_model_card=False)
+    private, public = Texts(TEXTS[:40]), Texts(TEXTS[40:])
+
+    def odds(teacher):
+        config = open_set_config(teacher, public)
+        model = fit_open_set(config, private, LABEL[:40], public, min_document_frequency=2, seed=0)
+        return predict_odds(model, public)
+
+    frozen = odds(EncoderModel(name=name, max_length=6))
+    np.testing.assert_allclose(odds(Transformer(name=name, max_length=6)), frozen)
+    assert open_set_config(Transformer(name=tiny_bert), public).model == "bow"
+
+
 def test_head_is_fitted_after_hints_but_not_on_a_warm_start(encoder):
     built, hints = make(model := Transformer(name=encoder, max_steps=1), TEXTS), torch.nn.Module()
     hints.forward = lambda features, _: features[:, 0].square().mean()
@@ -109,7 +163,7 @@ def test_default_learning_rate_falls_with_the_checkpoints_width(dim, rate, tiny_
     ("changes", "rate"), [({}, 5e-4), ({"learning_rate": 5e-5}, 5e-5), ({"lora_rank": 2}, 5e-4)]
 )
 def test_first_adam_step_moves_each_part_by_its_rate(changes, rate, encoder, monkeypatch):
-    settings = changes | {"max_steps": 1}
+    settings = changes | {"max_steps": 1, "weight_decay": 0.0}
     built, _ = train(encoder, **settings)
     before, model = copy_weights(built.module), Transformer(name=encoder, **settings)
     monkeypatch.setattr("fedkd.models.hf.transformer.HEAD_LEARNING_RATE", 0.1)
@@ -131,8 +185,8 @@ def test_probed_head_has_no_dropout_even_after_loading(tiny_bert, tmp_path):
 def test_min_steps_outlast_epochs_and_patience(encoder):
     _, history = train(encoder, lambda x, _: 0 * x.sum(), epochs=1, patience=1, min_steps=13)
     assert len(history.val_loss) == 1 + 3 and not history.warnings  # six steps per epoch
-    assert Transformer(name="a").required_steps == 100
-    assert Transformer(name="a", epochs=1).required_steps == 0
+    assert Transformer(name="a").required_steps(20) == 100
+    assert Transformer(name="a", epochs=1).required_steps(20) == 0
 
 
 @pytest.mark.parametrize(("last", "count"), [(0.5, 1), (0.999, 0), (1.5, 0)])

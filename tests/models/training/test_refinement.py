@@ -27,13 +27,43 @@ TEXTS, LABEL = sentences(240)
 
 @pytest.mark.parametrize(
     ("start", "epochs", "rate", "steps"),
-    [(None, None, 1e-4, 120), (Path(), None, 3e-5, 60), (Path(), 3, 3e-5, 180)],
+    [(None, None, 1e-4, 240), (Path(), None, 3e-5, 60), (Path(), 3, 3e-5, 180)],
 )
 def test_only_a_continued_student_takes_fewer_smaller_steps(tiny_bert, start, epochs, rate, steps):
     model = Transformer(name=tiny_bert, learning_rate=1e-4, epochs=epochs)
     settings = StudentSetup(model, 3, TEXTS, 0, init_from=start).for_round().settings
     assert settings.peak_learning_rate == pytest.approx(rate)
     assert MinibatchLoop(make(model, TEXTS), None, None, settings, np.arange(950)).steps == steps
+
+
+@pytest.mark.parametrize(("size", "first", "later"), [(64, 32, 8), (320, 100, 25), (640, 160, 40)])
+def test_minimum_steps_at_most_double_the_passes(tiny_bert, monkeypatch, size, first, later):
+    model = Transformer(name=tiny_bert)
+    assert model.for_client(size, 3).max_steps == first
+    refining = StudentSetup(model, 3, TEXTS, 0, init_from=Path()).for_round().settings
+    assert refining.fixed_steps(size) == later
+    steps = []
+    monkeypatch.setattr(anchored_teacher, "training_step", lambda *_, **__: steps.append(1))
+    private = Texts(["a"] * (size // 2))  # The other half of each batch are queries.
+    task = anchored_teacher.AnchoredTask(private[:8], private, np.zeros(len(private), int), 0.5, 0)
+    task.teach_from_student(make(model, TEXTS), model)
+    assert len(steps) == later
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_falling", [True, False])
+def test_run_says_if_student_0_is_undertrained(tmp_path, monkeypatch, is_falling):
+    data = Path(write_data(tmp_path / "data.csv", size=VALIDATED_SIZE))
+    name = write_tiny_bert(tmp_path / "bert", [data.read_text()])
+    monkeypatch.setattr(MinibatchLoop, "run", lambda *_: ([2.0, 1.0 if is_falling else 1.999], 1))
+    changes = {
+        "student": {"model": "transformer", "name": name, "epochs": 1},
+        "method": [{"name": "cross-entropy"}],
+        "student.num_features": None,
+        "algorithm.rounds": 1,
+    }
+    (run,) = run_scenario(tiny(tmp_path, changes, public=True)).seeds
+    assert [w.code for w in run.warnings()].count("still_improving") == is_falling
 
 
 @pytest.mark.parametrize("model", [BagOfWords(), Transformer()])
