@@ -19,7 +19,8 @@ import numpy as np
 
 from fedkd._utils.arrays import Float64Array
 from fedkd._utils.disk import is_disk_error
-from fedkd._utils.files import list_files
+from fedkd._utils.files import CHECKSUM_FILE, list_files
+from fedkd._utils.shared_weights import link_or_copy
 from fedkd.data.types.base import Inputs
 from fedkd.data.types.spec import InputSpec
 from fedkd.errors import FedkdError, ReleaseError
@@ -36,7 +37,7 @@ from fedkd.models.safe_load import (
     load_untrusted_weights,
     merge_adapter,
 )
-from fedkd.models.serialization import README_FILE
+from fedkd.models.serialization import README_FILE, WEIGHTS_FILE
 from fedkd.models.training import trainer
 
 from .client import Client
@@ -115,23 +116,45 @@ def _build_student(
 ) -> None:
     """Build the student from the local settings, and save it with these weights in ``folder``."""
     staging = folder / f".{STUDENT_DIR}.new"
+    is_final = folder == client.folder  # Only the final student is for the operator to use.
     try:
         with single_thread():
-            if template is None:
-                _build_untrained(client, model).save(staging, client.config.class_names)
-                if folder == client.folder:  # Only the final student is for the operator to use.
+            if template is not None:
+                shutil.copytree(
+                    template,
+                    staging,
+                    ignore=shutil.ignore_patterns(CHECKSUM_FILE),
+                    copy_function=link_or_copy,
+                    dirs_exist_ok=True,
+                )
+            else:
+                model.save_trained(
+                    _build_untrained(client, model), staging, client.config.class_names
+                )
+                if is_final:
                     InputSpec.of(client.public_inputs("transfer")).save(staging)
                 else:
                     (staging / README_FILE).unlink(missing_ok=True)
-            else:
-                shutil.copytree(template, staging, dirs_exist_ok=True)
             check_architecture(staging, structure)
-            load_untrusted_weights(staging, data, model.vocab_weight_names, client.cache_dir)
-            merge_adapter(staging, model)
+            load_untrusted_weights(
+                staging,
+                data,
+                model.vocab_weight_names,
+                client.cache_dir,
+                originals=_server_weights(client),
+            )
+            if is_final:
+                merge_adapter(staging, model)
         shutil.rmtree(folder / STUDENT_DIR, ignore_errors=True)
         staging.rename(folder / STUDENT_DIR)
     finally:
         shutil.rmtree(staging, ignore_errors=True)
+
+
+def _server_weights(client: Client) -> list[Path]:
+    """List the weight files of a simulated server's students, which its clients need not copy."""
+    students = () if client.config.deployed else ("students", "rounds/*/students")
+    return [f for s in students for f in client.folder.parent.parent.glob(f"{s}/**/{WEIGHTS_FILE}")]
 
 
 def _build_untrained(client: Client, model: TrainableModel) -> Classifier:

@@ -110,7 +110,8 @@ class ClassifierClient:
         if get_pretrained_teacher(self.client) is not None:
             raise hidden_layers_error(self.client)
         cache_dir = self.client.cache_dir if private_inputs else self.client.public_cache_dir
-        return saved_classifier.load_classifier(self.client.round_dir / "teacher", cache_dir)
+        model = parse_teacher(self.client.config.teacher, "teacher")
+        return saved_classifier.load_trained(self.client.round_dir / "teacher", model, cache_dir)
 
     def predict(self, inputs: Sequence[Any]) -> Float64Array:
         """Return class probabilities or PATE vote fractions, shape (num_samples, num_classes).
@@ -336,8 +337,10 @@ class ClassifierClient:
                     setup.init_from, model, data["inputs"], client.cache_dir
                 )
             )
+            # A co-distilled teacher is the client's own model, which must load without settings.
+            save = teacher.save if config.rounds else partial(model.save_trained, teacher)
             if setup.init_from is None and fit_single_class(teacher, label):
-                teacher.save(client.round_dir / "teacher", config.class_names)
+                save(client.round_dir / "teacher", config.class_names)
                 return {"num_samples": len(label)}
             loss = teacher_loss(model, label, config.ground_cost)
             title = f"teacher {config.name}"
@@ -354,7 +357,7 @@ class ClassifierClient:
         # These warnings depend on the private data, so they are logged and never sent.
         for warning in history.warnings:
             logging.getLogger(__name__).warning("Teacher %s: %s", config.name, warning)
-        teacher.save(client.round_dir / "teacher", config.class_names)
+        save(client.round_dir / "teacher", config.class_names)
         return {"num_samples": len(label)}
 
     def _probabilities(self, name: str, inputs: Sequence[Any]) -> GenericArray:

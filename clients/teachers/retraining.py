@@ -168,7 +168,7 @@ def pretrain(client: Client) -> Path | None:
             seed=derive_seed(config.seed, config.name, 0, "pretraining"),
             progress=f"pretraining teacher {config.name}",
         )
-    teacher.save(folder, config.class_names)
+    model.save_trained(teacher, folder, config.class_names)
     return folder
 
 

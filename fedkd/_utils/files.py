@@ -31,6 +31,7 @@ from fedkd.errors import FedkdError, closest
 MAX_NAME_LENGTH = 100  # below the usual limit of 255 bytes, since callers add prefixes and suffixes
 ROW_CHUNK_SIZE = 1000  # lines parsed per json.loads call
 BUNDLED_DIR = Path(__file__).resolve().parents[1] / "_apps"  # only exists in an installed wheel
+CHECKSUM_FILE = ".weights.sha256"  # beside weights that have hard links; see `shared_weights`
 _BLOCK_BYTES = 2**16
 _SYNCS_WRITES = ContextVar("syncs_writes", default=True)
 # Where threads take turns, as on Ray's driver, this lets the others run for a moment.
@@ -107,9 +108,9 @@ def suggest_path(path: Path) -> str | None:
 
 
 def hash_file(path: Path) -> str:
-    """Return the SHA-256 hash of a file, cached until its size or modification time changes."""
+    """Return the SHA-256 hash of a file, cached until its size or one of its times changes."""
     stat = path.stat()
-    return _cached_hash(path.absolute(), stat.st_mtime_ns, stat.st_size)
+    return _cached_hash(path.absolute(), (stat.st_mtime_ns, stat.st_ctime_ns, stat.st_size))
 
 
 def modification_stamp(path: Path) -> int:
@@ -120,7 +121,11 @@ def modification_stamp(path: Path) -> int:
 def hash_directory(folder: Path, *names: str) -> str:
     """Return one SHA-256 hash over the named files and subdirectories of a directory."""
     files = list_files(folder / name for name in names).values()
-    hashes = sorted((file.relative_to(folder).as_posix(), hash_file(file)) for file in files)
+    hashes = sorted(
+        (file.relative_to(folder).as_posix(), hash_file(file))
+        for file in files
+        if file.name != CHECKSUM_FILE  # A model is the same whether or not its weights are shared.
+    )
     return hashlib.sha256(json.dumps(hashes).encode()).hexdigest()
 
 
@@ -131,7 +136,7 @@ def hash_files(files: Mapping[str, Path], base: str | None = None) -> dict[str, 
 
 
 @lru_cache(maxsize=4096)
-def _cached_hash(path: Path, mtime_ns: int, size: int) -> str:
+def _cached_hash(path: Path, version: tuple[int, ...]) -> str:
     with path.open("rb") as file:
         return hashlib.file_digest(file, "sha256").hexdigest()
 

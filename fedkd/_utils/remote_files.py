@@ -204,8 +204,9 @@ class Mirror:
         return self.root / self.to_driver(path).relative_to("/")
 
     def call(self, function: Callable[..., Any], path: Path, *arguments: object) -> Any:
-        """Call a function on the driver's node, with the original of ``path``."""
-        return wait_for(self.service.call.remote(function, self.to_driver(path), *arguments))
+        """Call a function on the driver's node, with the original of each path argument."""
+        originals = (self.to_driver(x) if isinstance(x, Path) else x for x in (path, *arguments))
+        return wait_for(self.service.call.remote(function, *originals))
 
     def fetch(self, path: Path, *, read_only: bool = False) -> Path:
         """Update the copy of ``path``, once per task, and return its location."""

@@ -1,7 +1,9 @@
 """Compute each stage of a run once, and restore its files whenever its inputs recur.
 
-An entry is one immutable, checksummed archive, ``<stage>/<key>.zip``. Runs get copies of its files,
-so an entry can be deleted at any time. A stamp next to the copies lets an interrupted run resume.
+An entry is one immutable, checksummed archive, ``<stage>/<key>.zip``. Large weights stay out of it.
+They are kept once for all entries, as ``weights/<sha256>``. Runs get hard links to those (see
+:mod:`fedkd._utils.shared_weights`) and copies of the rest, so the cache or a run can be deleted at
+any time. A stamp next to the outputs lets an interrupted run resume.
 """
 
 from __future__ import annotations
@@ -18,9 +20,17 @@ from pathlib import Path
 from typing import Any, TypeVar, cast
 from zipfile import ZipFile
 
-from fedkd._utils.files import atomic_open, file_lock, list_files, read_json_or_none, slugify
+from fedkd._utils.files import (
+    atomic_open,
+    file_lock,
+    hash_file,
+    list_files,
+    read_json_or_none,
+    slugify,
+)
 from fedkd._utils.gradient_steps import count_steps, step_counter, use_counter
-from fedkd._utils.remote_files import fetch, fetch_on_demand, publish
+from fedkd._utils.remote_files import call_on_driver, fetch, fetch_on_demand, publish
+from fedkd._utils.shared_weights import is_shareable, link_or_copy, share_weights
 from fedkd.cache.keys import code_hash, digest, environment_key
 
 logger = logging.getLogger(__name__)
@@ -116,17 +126,24 @@ def _count_again(metadata: dict[str, Any]) -> None:
 
 
 def restore_entry(entry: Path, folder: Path) -> dict[str, Any] | None:
-    """Copy an entry's files to ``folder`` and return its metadata, or None if it is unusable."""
+    """Put an entry's files into ``folder`` and return its metadata, or None if it is unusable."""
     try:
         with ZipFile(entry) as archive:
             found: dict[str, Any] = json.loads(archive.read(_METADATA))
-            if found["key"] != entry.stem or archive.testzip():
+            weights = {name: fetch(_pool(entry) / sha) for name, sha in found["weights"].items()}
+            is_edited = any(hash_file(file) != file.name for file in weights.values())
+            if is_edited or found["key"] != entry.stem or archive.testzip():
                 raise ValueError("checksum mismatch")
             _count_again(found)
-            for _, member in zip(found["files"], archive.infolist()[1:], strict=True):
+            for _, member in zip(
+                found["files"] - weights.keys(), archive.infolist()[1:], strict=True
+            ):
                 # Private files stay private. No checksum covers the mode, so add the owner's bits.
                 mode = member.external_attr >> 16 & 0o777 | (0o700 if member.is_dir() else 0o600)
                 Path(archive.extract(member, folder)).chmod(mode)
+        for name, file in weights.items():
+            link_or_copy(file, folder / name)
+        _share(entry, folder, list(weights))
     except FileNotFoundError:
         return None
     except Exception as error:  # corrupt archives raise many different exception types
@@ -137,9 +154,28 @@ def restore_entry(entry: Path, folder: Path) -> dict[str, Any] | None:
 
 def store_entry(entry: Path, folder: Path, metadata: dict[str, Any]) -> None:
     """Archive ``metadata``, which has the entry's "key", and the "files" that it lists."""
+    weights = _share(entry, folder, [n for n in metadata["files"] if is_shareable(folder / n)])
     # Teachers are derived from private data, so only the owner may read them.
     with atomic_open(entry, 0o600) as file, ZipFile(file, "w") as archive:
-        archive.writestr(_METADATA, json.dumps(metadata))
+        archive.writestr(_METADATA, json.dumps(metadata | {"weights": weights}))
         for name in metadata["files"]:
-            archive.write(folder / name, name)
+            if name not in weights:
+                archive.write(folder / name, name)
     publish(entry)
+
+
+def _pool(entry: Path) -> Path:
+    """Return the directory with the weights of all entries. A Ray worker fetches them singly."""
+    pool = entry.parent.with_name("weights")
+    fetch_on_demand(pool)
+    return pool
+
+
+def _share(entry: Path, folder: Path, names: Sequence[str]) -> dict[str, str]:
+    """Link weights in ``folder`` with the cache's, and return their hashes by name.
+
+    Files arrive from another Ray node as copies, so they are sent first and linked on the driver.
+    """
+    for name in names:
+        publish(folder / name)
+    return call_on_driver(share_weights, folder, names, _pool(entry)) if names else {}

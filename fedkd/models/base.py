@@ -147,6 +147,19 @@ class ModelConfig(BaseConfig):
     def check_files(self) -> None:
         """Raise :class:`~fedkd.errors.ModelError` if a required model file is missing."""
 
+    def save_trained(
+        self, classifier: Classifier, folder: Path, class_names: Sequence[str]
+    ) -> None:
+        """Save a classifier that will only be loaded with these settings at hand.
+
+        Weights that the settings determine, such as the base model of LoRA, may be left out.
+        """
+        classifier.save(folder, class_names)
+
+    def load_adapter(self, folder: Path) -> Classifier | None:
+        """Load a saved classifier with its LoRA adapters unmerged, or return None without LoRA."""
+        return None
+
     def as_student(self) -> TrainableModel | None:
         """Return the settings to train a student with, or None if this can only be a teacher."""
         return None
@@ -348,10 +361,6 @@ class TrainableModel(ModelConfig):
     def open_set_model(self) -> TrainableModel | None:
         """Return this teacher's open-set model, or None for the input type's default model."""
         return self
-
-    def load_adapter(self, folder: Path) -> Classifier | None:
-        """Load a saved classifier with its LoRA adapters unmerged, or return None without LoRA."""
-        return None
 
     @abstractmethod
     def build(

@@ -18,7 +18,8 @@ import safetensors.torch
 from safetensors import SafetensorError
 from torch import Tensor
 
-from fedkd._utils.files import read_json_or_none
+from fedkd._utils.files import CHECKSUM_FILE, read_json_or_none
+from fedkd._utils.shared_weights import is_shareable, link_or_copy, seal
 from fedkd.errors import ModelError, ReleaseError
 from fedkd.models import saved_classifier
 from fedkd.models.base import TrainableModel
@@ -32,6 +33,7 @@ from fedkd.models.serialization import (
     checkpoint_dir,
     read_metadata,
     read_weights,
+    read_weights_header,
     write_weights,
 )
 
@@ -101,7 +103,12 @@ def weights_hash(folder: Path) -> str:
 
 
 def load_untrusted_weights(
-    folder: Path, data: bytes, vocab_weight_names: Sequence[str], cache_dir: Path | None = None
+    folder: Path,
+    data: bytes,
+    vocab_weight_names: Sequence[str],
+    cache_dir: Path | None = None,
+    *,
+    originals: Sequence[Path] = (),
 ) -> None:
     """Validate received weights and write them into a locally saved classifier.
 
@@ -110,6 +117,8 @@ def load_untrusted_weights(
         data: The peer's result of :func:`pack_weights`.
         vocab_weight_names: Tensors whose first dimension may differ from the local one.
         cache_dir: Directory for the features of frozen encoders, which then need not be loaded.
+        originals: Weight files on this machine. One that has the received values is linked, instead
+            of writing them again.
 
     Raises:
         ReleaseError: If the data are not valid weights for this classifier.
@@ -117,7 +126,9 @@ def load_untrusted_weights(
     local = _read_weights_by_prefix(folder)
     weights = read_untrusted_weights(data, _flatten(local), vocab_weight_names)
     for prefix, names in local.items():  # No path comes from the peer.
-        write_weights(folder / prefix, {name: weights[prefix + name] for name in names})
+        _store_weights(folder / prefix, {name: weights[prefix + name] for name in names}, originals)
+    if read_metadata(folder).kind == "transformer":
+        return  # It loads with any values of these shapes, unlike a model with a vocabulary.
     try:
         saved_classifier.load_classifier(folder, cache_dir)
     except (ModelError, *_LOAD_ERRORS) as error:
@@ -125,6 +136,21 @@ def load_untrusted_weights(
         raise ReleaseError(
             message, key="weights", value=type(error).__name__, code="invalid_classifier"
         ) from error
+
+
+def _store_weights(folder: Path, weights: Mapping[str, Tensor], originals: Sequence[Path]) -> None:
+    """Replace a directory's weights, by a link if one of the files ``originals`` is the same."""
+    # The peer's header is never kept. With Transformers' own, the file equals an honest peer's.
+    header = {key: text for key, text in read_weights_header(folder).items() if key == "format"}
+    for file in filter(is_shareable, originals):
+        other = read_weights(file.parent)
+        is_alike = other.keys() == weights.keys() and read_weights_header(file.parent) == header
+        if is_alike and all(other[name].equal(weight) for name, weight in weights.items()):
+            if not file.with_name(CHECKSUM_FILE).is_file():
+                seal(file)
+            link_or_copy(file, folder / WEIGHTS_FILE)
+            return
+    write_weights(folder, weights, header or None)
 
 
 def merge_adapter(folder: Path, settings: TrainableModel) -> None:

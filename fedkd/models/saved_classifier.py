@@ -6,13 +6,20 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+from fedkd._utils.shared_weights import check_shared_weights
 from fedkd.errors import FedkdError, ModelError
 from fedkd.models import MODELS, is_pretrained
-from fedkd.models.base import Classifier, EstimatorModel, TrainableModel
+from fedkd.models.base import Classifier, EstimatorModel, ModelConfig, TrainableModel
 from fedkd.models.determinism import fork_rng
 from fedkd.models.hardware import unwrap
 from fedkd.models.personalization.classifier import KIND, PersonalizedClassifier
-from fedkd.models.serialization import METADATA_FILE, corrupt_model_error, read_metadata
+from fedkd.models.serialization import (
+    CONFIG_FILE,
+    METADATA_FILE,
+    checkpoint_dir,
+    corrupt_model_error,
+    read_metadata,
+)
 from fedkd.models.subclass_head import LAYOUT_FILE, MarginalizedClassifier, read_layout
 
 _DAMAGE_ERRORS = (LookupError, TypeError, ValueError, RuntimeError, ArithmeticError, AttributeError)
@@ -31,6 +38,7 @@ def load_classifier(folder: Path, cache_dir: Path | None = None) -> Classifier:
     if read_metadata(folder).kind == KIND:
         return PersonalizedClassifier.load(folder, partial(load_classifier, cache_dir=cache_dir))
     kind = _model_class(folder)
+    check_shared_weights(folder)
     subclasses = read_layout(folder)
     try:
         with fork_rng(0):  # building the layers must not advance the caller's random state
@@ -57,6 +65,18 @@ def load_for_training(
         ModelError: If it cannot be loaded, or lacks the adapters that ``settings`` describe.
     """
     return settings.load_adapter(folder) or load_classifier(folder, cache_dir)
+
+
+def load_trained(folder: Path, settings: ModelConfig, cache_dir: Path | None = None) -> Classifier:
+    """Load a classifier for inference, even if ``settings.save_trained`` kept only its adapters.
+
+    Raises:
+        ModelError: If it cannot be loaded, or the checkpoint below its adapters has changed.
+    """
+    is_merged = (checkpoint_dir(folder) / CONFIG_FILE).is_file()
+    return (None if is_merged else settings.load_adapter(folder)) or load_classifier(
+        folder, cache_dir
+    )
 
 
 def load_class_names(folder: Path) -> tuple[str, ...]:

@@ -12,7 +12,7 @@ from safetensors import SafetensorError, safe_open
 from safetensors.torch import load_file, save_file
 from torch import Tensor
 
-from fedkd._utils.files import read_json, read_json_or_none, write_json, write_text
+from fedkd._utils.files import CHECKSUM_FILE, read_json, read_json_or_none, write_json, write_text
 from fedkd._utils.format_version import FORMAT_VERSION, VERSION_KEY, check_version
 from fedkd._utils.user_code import short_name
 from fedkd.calibration import Calibration, DecisionRule
@@ -234,6 +234,7 @@ def write_weights(
 ) -> None:
     """Write named tensors of any shapes, and any ``header`` texts, to ``model.safetensors``."""
     plain = {name: tensor.detach().cpu().contiguous() for name, tensor in tensors.items()}
+    (folder / CHECKSUM_FILE).unlink(missing_ok=True)  # of any shared file that this one replaces
     save_file(plain, folder / WEIGHTS_FILE, header)
 
 

@@ -15,6 +15,7 @@ import torch
 from fedkd._utils.arrays import AnyArray, Float64Array, softmax
 from fedkd._utils.files import read_json, read_text_or_none, write_text
 from fedkd._utils.format_version import FORMAT_VERSION, VERSION_KEY
+from fedkd._utils.shared_weights import check_shared_weights
 from fedkd.data.types.spec import InputSpec
 from fedkd.errors import ArgumentError, ModelError
 from fedkd.models.allocation import restore_module
@@ -223,6 +224,7 @@ def load_topic_model(folder: Path) -> TopicModel:
         ModelError: If the directory does not contain a valid topic model of this version.
     """
     check_model_format(folder)
+    check_shared_weights(folder)
     try:
         metadata = read_json(folder / METADATA_FILE)
         words = tuple((folder / VOCABULARY_FILE).read_text(encoding="utf-8").splitlines())

@@ -57,7 +57,9 @@ from pathlib import Path
 from typing import Literal
 from fedkd.methods.baselines import CrossEntropy
 from fedkd.models.bow.model import BagOfWords
-from fedkd.models.training.checkpoints import MIN_INTERVAL
+from fedkd.models.training import checkpoints
+
+MIN_INTERVAL = checkpoints.MIN_INTERVAL = 2.0
 
 class Observed(CrossEntropy):
     name: Literal["observed"] = "observed"

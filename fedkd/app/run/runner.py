@@ -17,6 +17,7 @@ from fedkd._utils.compute_settings import use_runtime
 from fedkd._utils.files import list_files, read_text_or_none, write_text
 from fedkd._utils.progress import LogFunction, label_stages, log_stage
 from fedkd._utils.registry import load_plugins
+from fedkd._utils.shared_weights import check_shared_weights
 from fedkd.app.engines import apps
 from fedkd.app.engines.inline import GridFactory, InlineGrid, MessageHook, UserConfig
 from fedkd.app.engines.placement import client_task_options, plan_placement
@@ -87,6 +88,7 @@ def run_scenario(
         if fresh and base.is_dir():
             shutil.rmtree(base)
         check_resumable(scenario)
+        check_shared_weights(base)
         follow_move(scenario)
         folders = [RunDirectory(scenario.folder(seed)) for seed in scenario.seeds]
         reused = tuple(int(folder.root.name) for folder in folders if folder.done)

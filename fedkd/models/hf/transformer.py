@@ -321,6 +321,11 @@ class Transformer(TrainableModel):
             lora_rank=self.lora_rank if self.is_fine_tuned else None,
         )
 
+    def save_trained(self, classifier: Any, folder: Path, class_names: Sequence[str]) -> None:
+        """Save a classifier of these settings. With LoRA, leave out the weights of ``name``."""
+        options = {"merge": False} if self.name and self.lora_rank else {}
+        classifier.save(folder, class_names, **options)
+
     def load_adapter(self, folder: Path) -> TransformerClassifier | None:
         """Put a saved classifier's LoRA adapters on this checkpoint, if these settings have any.
 
@@ -525,14 +530,15 @@ class TransformerClassifier:
             padding_side=self.tokenizer.padding_side,
         )
 
-    def save(self, folder: Path, class_names: Sequence[str]) -> None:
+    def save(self, folder: Path, class_names: Sequence[str], *, merge: bool = True) -> None:
         """Save the model and tokenizer as a checkpoint for ``pipeline``, if it can be one.
 
         Transformers would give a sentence encoder without a stock form a random head, and would
         present LELP's subclasses as classes. Such a network goes into the subdirectory
         ``backbone``, so that Transformers refuses to load ``folder``.
 
-        LoRA adapters are merged into the checkpoint, and also saved by themselves.
+        LoRA adapters are merged into the checkpoint, and also saved by themselves. If ``merge`` is
+        false, no checkpoint is written, and only :meth:`Transformer.load_adapter` reads the result.
         """
         module: Any = self.module
         values: dict[str, Any] = {"max_length": self.max_tokens, "pairs": self.pairs}
@@ -540,7 +546,9 @@ class TransformerClassifier:
             values |= {"lora_rank": self.lora_rank, "base_fingerprint": base_fingerprint(module)}
             (folder / ADAPTER_DIR).mkdir(parents=True, exist_ok=True)
             write_weights(folder / ADAPTER_DIR, adapter_weights(module))
-        if hasattr(module, "merge_and_unload"):  # merge LoRA adapters into the weights
+        if not merge:
+            module = module.get_base_model()
+        elif hasattr(module, "merge_and_unload"):  # merge LoRA adapters into the weights
             on_cpu = {id(p): nn.Parameter(p.to("cpu", copy=True)) for p in module.parameters()}
             module = copy.deepcopy(module, on_cpu).merge_and_unload()  # no second copy on the GPU
         config = module.config
@@ -554,11 +562,11 @@ class TransformerClassifier:
         config.label2id = {name: index for index, name in enumerate(class_names)}
         is_headless = isinstance(module, PooledNetwork) and not module.has_stock_form
         is_nested = is_headless or (folder / LAYOUT_FILE).is_file()
-        network = folder / CHECKPOINT_DIR if is_nested else folder
+        network = folder / CHECKPOINT_DIR if merge and is_nested else folder
         with quiet_transformers():
-            if is_headless:
+            if merge and is_headless:
                 module.save_modules(folder)
-            else:
+            elif merge:
                 module.save_pretrained(network)
             self.tokenizer.save_pretrained(network)
 

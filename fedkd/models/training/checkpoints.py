@@ -21,7 +21,8 @@ from fedkd.models.bow.sparse_layer import SparseEmbeddingBag
 
 logger = logging.getLogger(__name__)
 
-MIN_INTERVAL = 2.0  # seconds; models that train faster than this never write a checkpoint
+# A checkpoint is four times the size of the trained weights, with the best ones and Adam's moments.
+MIN_INTERVAL = 300.0  # seconds; models that train faster than this never write a checkpoint
 MAX_OVERHEAD = 0.05  # fraction of the training time spent on saving
 _STAGE: ContextVar[tuple[Path, Any, list[Path]] | None] = ContextVar("stage", default=None)
 

@@ -1,0 +1,93 @@
+"""Store equal weight files once, as hard links, and notice if one is edited in place.
+
+A hard link is a full name of its file: either name can be deleted, moved or copied without harming
+the other. Saving a model is safe too, since safetensors writes a new file and renames it. Only a
+write *into* a file reaches all its names. A shared file is therefore *sealed*: it is read-only, and
+a hidden file beside it has its SHA-256, which is compared before the model is used.
+"""
+
+from __future__ import annotations
+
+import shutil
+from collections.abc import Iterable
+from pathlib import Path
+from uuid import uuid4
+
+from fedkd._utils.files import CHECKSUM_FILE, hash_file, read_text_or_none, write_text
+from fedkd.errors import ModelError
+
+_WEIGHTS_FILE = "model.safetensors"
+MIN_SHARED_BYTES = 2**20  # Smaller files are copied, which is cheaper than keeping track of them.
+
+
+def is_shareable(file: Path) -> bool:
+    """Return whether an existing file holds weights, and is large enough to be stored once."""
+    return file.name == _WEIGHTS_FILE and file.stat().st_size >= MIN_SHARED_BYTES
+
+
+def link_or_copy(source: str | Path, target: str | Path) -> None:
+    """Atomically make ``target`` a hard link to ``source``, or a copy where that is impossible."""
+    temporary = Path(target).with_name(f".{uuid4().hex}.partial")
+    temporary.parent.mkdir(parents=True, exist_ok=True)
+    try:
+        try:
+            temporary.hardlink_to(source)
+        except OSError:  # They are on different file systems, or on one without hard links.
+            temporary.touch(0o600)  # Weights can be private.
+            shutil.copy(source, temporary)
+        temporary.replace(target)
+    finally:
+        temporary.unlink(missing_ok=True)
+
+
+def seal(file: Path) -> str:
+    """Prepare a weights file for being shared, and return its SHA-256.
+
+    Raises:
+        ModelError: If it was sealed before, and has been edited since.
+    """
+    check_shared_weights(file.parent)
+    sha256 = hash_file(file)
+    write_text(file.with_name(CHECKSUM_FILE), sha256)
+    file.chmod(0o400)
+    return sha256
+
+
+def share_weights(folder: Path, names: Iterable[str], pool: Path) -> dict[str, str]:
+    """Link weight files with those in ``pool``, and return their SHA-256 by name.
+
+    Args:
+        folder: The directory that ``names`` are relative to.
+        names: The files, which are sealed.
+        pool: A directory of files that are named by their hash. Damaged ones are replaced.
+    """
+    hashes = {name: seal(folder / name) for name in names}
+    for name, sha256 in hashes.items():
+        file = folder / name
+        kept = pool / sha256
+        if not (kept.is_file() and (kept.samefile(file) or hash_file(kept) == sha256)):
+            link_or_copy(file, kept)
+        elif kept.stat().st_dev == file.stat().st_dev:
+            link_or_copy(kept, file)
+    return hashes
+
+
+def check_shared_weights(folder: Path) -> None:
+    """Raise :class:`ModelError` if a sealed file in or below ``folder`` was edited in place.
+
+    A writable file with one name has replaced the sealed one, as when the user saves another model
+    there. That changes no other model, so it is accepted.
+    """
+    for record in folder.rglob(CHECKSUM_FILE):
+        file = record.with_name(_WEIGHTS_FILE)
+        is_sealed = file.is_file() and (file.stat().st_nlink > 1 or not file.stat().st_mode & 0o200)
+        if is_sealed and record.is_file() and hash_file(file) != read_text_or_none(record):
+            raise ModelError(
+                "The weights in $value were damaged or edited, there or through a hard link in the "
+                "cache or in another run.",
+                key="weights",
+                value=str(file),
+                code="weights_changed",
+                hint="Compute them again with --fresh (in Python, `fresh=True`). To use them as "
+                f"they are, delete the file {CHECKSUM_FILE} beside them.",
+            )
