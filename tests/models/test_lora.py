@@ -22,7 +22,7 @@ from fedkd.models.safe_load import (
     merge_adapter,
     pack_weights,
 )
-from fedkd.models.saved_classifier import load_classifier, load_for_training
+from fedkd.models.saved_classifier import load_classifier, load_for_training, load_trained
 from fedkd.models.serialization import read_weights, write_weights
 from fedkd.models.training.trainer import predict_proba
 from tests.cache.tiny import complete, tiny, write_data
@@ -67,7 +67,9 @@ def test_receiver_rebuilds_the_senders_student_from_a_part_of_its_weights(
 
     # The client has the checkpoint elsewhere, and draws other initial weights.
     own = Transformer(**dict(settings) | {"name": str(shutil.copytree(name, tmp_path / "copy"))})
-    save_trained(own, client := tmp_path / "client", seed=2)
+    untrained = own.build(3, seed=2, public_inputs=TEXTS, fit_inputs=TEXTS)
+    own.save_trained(untrained, client := tmp_path / "client", LABELS)
+    assert [file.parent.name for file in client.rglob("*.safetensors")] == ["adapter"]
     check_architecture(client, architecture_hash(tmp_path / "server"))
     load_untrusted_weights(client, data, ())
     merge_adapter(client, own)
@@ -142,6 +144,6 @@ def test_reloaded_teacher_keeps_its_base_weights_frozen(changes, saved_as, tiny_
     folders = list(run.clients.rglob(saved_as))
     assert folders
     for folder in folders:
-        assert torch.equal(
-            read_weights(folder)[f"bert.{name}"], read_weights(Path(tiny_bert))[name]
-        )
+        # Adapters alone only load if the base weights had the checkpoint's hash after training.
+        embeddings = load_trained(folder, Transformer(**teacher)).module.get_input_embeddings()
+        assert torch.equal(embeddings.weight, read_weights(Path(tiny_bert))[name])

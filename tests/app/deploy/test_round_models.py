@@ -21,6 +21,7 @@ from tests.app.deploy import jobs
 from tests.app.deploy.reviews import configure, deploy_reviews, reviews
 from tests.app.deploy.students import download, edit_json
 from tests.errors import codes, raises
+from tests.models.training.interruptions import Killed, count_epochs, kill_in_round
 from tests.tiny_bert import write_tiny_bert
 
 pytestmark = pytest.mark.slow
@@ -161,3 +162,20 @@ def test_clients_teach_at_the_temperature_that_they_have_reviewed(tmp_path, monk
     assert "algorithm.0.temperature" in jobs.details(review, "change", "key")
     jobs.run_job(root, job)
     assert temperatures == [3]
+
+
+def test_job_killed_in_a_teacher_and_in_a_round_resumes_to_the_same_student(tmp_path):
+    root = deploy(tmp_path)
+    teacher = {"model": "transformer", "name": str(tmp_path / "large"), "lora_rank": 2}
+    configure(root / "clients/a", teacher=teacher | {"max_steps": 3, "batch_size": 500})
+    job = submit(root)
+    jobs.approve(root / "clients/a", job)
+    whole = jobs.run_job(shutil.copytree(root, tmp_path / "whole", symlinks=True), job)
+
+    with pytest.raises(Killed), count_epochs(1):
+        jobs.run_job(root, job)
+    assert list(root.glob("clients/**/checkpoints/*.pt"))
+    with pytest.raises(Killed), kill_in_round():
+        jobs.run_job(root, job)
+    resumed = jobs.run_job(root, job)
+    assert pack_weights(resumed.root / "student") == pack_weights(whole.root / "student")

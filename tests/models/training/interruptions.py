@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from contextlib import contextmanager
+from unittest import mock
 
 import pytest
 
-from fedkd.models.training import checkpoints, trainer
+from fedkd.models.training import anchored_teacher, checkpoints, trainer
 from fedkd.models.training.checkpoints import Checkpoint
 from tests.models.conftest import make, sentences
 
@@ -32,6 +33,12 @@ def count_epochs(kill_after=None):
         patch.setattr(checkpoints, "MAX_OVERHEAD", float("inf"))
         patch.setattr(Checkpoint, "save", counted)
         yield epochs
+
+
+def kill_in_round():
+    """Interrupt a client at the second training step of its anchored teacher."""
+    step = mock.Mock(wraps=anchored_teacher.training_step, side_effect=[mock.DEFAULT, Killed])
+    return mock.patch.object(anchored_teacher, "training_step", step)
 
 
 def classifier(model):

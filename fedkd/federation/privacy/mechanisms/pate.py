@@ -113,7 +113,7 @@ class PATE(OutputPerturbation, SharesBudget):
             if len(shard):
                 # Whether an estimator can be saved depends on what it has learned from the shard.
                 with _abstaining_on_error(folder), single_thread():
-                    _fit_shard(setup, shard, public).save(folder, setup.class_names)
+                    model.save_trained(_fit_shard(setup, shard, public), folder, setup.class_names)
                     is_saved = True
             if not is_saved:
                 write_text(folder / ABSTAINS_FILE, "")
@@ -150,12 +150,13 @@ class PATE(OutputPerturbation, SharesBudget):
                 key="mechanism.num_teachers",
                 hint="Delete teacher/ and teacher.json to retrain. New predictions consume budget.",
             )
+        model = parse_teacher(setup.model, "teacher")
         votes = np.zeros((len(inputs), len(setup.class_names)))
         for folder in folders:
             if (folder / ABSTAINS_FILE).is_file():
                 continue
             with _abstaining_on_error(folder):
-                teacher = saved_classifier.load_classifier(folder, cache_dir=setup.cache_dir)
+                teacher = saved_classifier.load_trained(folder, model, setup.cache_dir)
                 probs = trainer.predict_proba(teacher, inputs)
                 decided = np.flatnonzero(np.ptp(probs, axis=1) > 0)  # neither uniform nor NaN
                 votes[decided, probs[decided].argmax(axis=1)] += 1
@@ -191,8 +192,10 @@ def _abstaining_on_error(folder: Path) -> Iterator[None]:
     except OSError:  # A full disk does not depend on the shard, and a retry can succeed.
         raise
     except Exception as error:  # Estimators and plugins raise any type.
-        if isinstance(error, ModelError) and error.code == DIVERGED:
-            raise  # Only a simulation checks for divergence, and there it must stop the run.
+        # Only a simulation checks for divergence, and there it must stop the run. Whether the
+        # checkpoint below LoRA adapters has been replaced does not depend on the shard.
+        if isinstance(error, ModelError) and error.code in (DIVERGED, "adapter_mismatch"):
+            raise
         logging.getLogger(__name__).warning("Sub-teacher %s abstains: %s", folder.name, error)
 
 
