@@ -66,30 +66,6 @@ def check_architecture(folder: Path, structure: object) -> None:
         raise ReleaseError(message, key="structure", hint=hint)
 
 
-def read_untrusted_weights(
-    data: bytes, local: Mapping[str, Tensor], vocab_weight_names: Sequence[str] = ()
-) -> dict[str, Tensor]:
-    """Parse received weights, which must be finite and match the local ones.
-
-    Args:
-        data: Contents of the peer's ``model.safetensors``.
-        local: The receiver's own tensors, of any shapes, by name.
-        vocab_weight_names: Tensors whose first dimension may differ from the local one.
-
-    Raises:
-        ReleaseError: If the data are malformed, or a name, dtype, shape or value is invalid.
-    """
-    try:
-        weights: dict[str, Tensor] = safetensors.torch.load(data)
-    except _LOAD_ERRORS as error:
-        message = "The received weights are not a valid safetensors file ($value)."
-        raise ReleaseError(
-            message, key="weights", value=type(error).__name__, code="invalid_safetensors"
-        ) from error
-    _check_weights(weights, local, vocab_weight_names)
-    return weights
-
-
 def pack_weights(folder: Path) -> bytes:
     """Return a saved classifier's weights, or only its adapters, as one safetensors file."""
     if _weight_prefixes(folder) == [""]:
@@ -121,10 +97,17 @@ def load_untrusted_weights(
             of writing them again.
 
     Raises:
-        ReleaseError: If the data are not valid weights for this classifier.
+        ReleaseError: If the data are malformed, or a name, dtype, shape or value is invalid.
     """
     local = _read_weights_by_prefix(folder)
-    weights = read_untrusted_weights(data, _flatten(local), vocab_weight_names)
+    try:
+        weights: dict[str, Tensor] = safetensors.torch.load(data)
+    except _LOAD_ERRORS as error:
+        message = "The received weights are not a valid safetensors file ($value)."
+        raise ReleaseError(
+            message, key="weights", value=type(error).__name__, code="invalid_safetensors"
+        ) from error
+    _check_weights(weights, _flatten(local), vocab_weight_names)
     for prefix, names in local.items():  # No path comes from the peer.
         _store_weights(folder / prefix, {name: weights[prefix + name] for name in names}, originals)
     if read_metadata(folder).kind == "transformer":
