@@ -133,8 +133,9 @@ def _reply(handler: Handler, client: Client, message: Message) -> RecordDict:
     activity = ACTIVITY.busy() if message_type.startswith("train.") else nullcontext()
     with activity, open_gate(client, fields) as gate:
         gate.authorize(asked, fields)
-        if GENERATOR_FIELD in fields:
-            accept_generator(client.folder, client.config, fields)
+        generator = fields.get(GENERATOR_FIELD)
+        if isinstance(generator, bytes):
+            accept_generator(client.folder, client.config, generator)
         return gate.release_reply(asked, _handle(handler, client, fields), fields)
 
 

@@ -6,7 +6,6 @@ the server could probe the private data with more inputs than the job allows.
 
 from __future__ import annotations
 
-import base64
 import hashlib
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
@@ -42,7 +41,7 @@ class Download:
         """Store a chunk, and return the number of bytes received.
 
         Args:
-            fields: The base64 chunk (``block``), its byte offset (``start``), and the ``size`` and
+            fields: The chunk (``block``), its byte offset (``start``), and the ``size`` and
                 ``sha256`` of the whole value.
             max_bytes: The largest size that the approved job allows.
             accept: Validates and saves the complete value. Its result is added to the record.
@@ -54,10 +53,8 @@ class Download:
         sha256 = str(fields["sha256"])
         size = int(fields["size"])
         start = int(fields["start"])
-        try:
-            chunk = base64.b64decode(str(fields["block"]), validate=True)
-        except ValueError as error:
-            raise ReleaseError(f"The {self.name} is not valid base64.", key="block") from error
+        chunk = fields["block"]
+        assert isinstance(chunk, bytes), "ensured by `CheckedFields`"
         existing = read_json_or_none(self.record)
         if existing is None:
             if not 0 < size <= max_bytes:

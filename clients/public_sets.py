@@ -16,8 +16,8 @@ from fedkd.data.types.base import Inputs
 from fedkd.data.types.storage import fingerprint, load_dataset
 from fedkd.errors import PolicyError, ReleaseError
 from fedkd.federation.client_config import ClientConfig
-from fedkd.federation.protocol.fields import GENERATOR_FIELD, Fields
-from fedkd.federation.releases.drawn_queries import Template, decode_generator
+from fedkd.federation.protocol.fields import GENERATOR_FIELD
+from fedkd.federation.releases.drawn_queries import Template
 from fedkd.federation.run_directory import GENERATOR_FILE, TEMPLATE_FILE
 from fedkd.generators import load_generator
 
@@ -39,7 +39,7 @@ def read_template(folder: Path, config: ClientConfig) -> Template:
     return _load_template(*_cache_key(folder, config, TEMPLATE_FILE))
 
 
-def accept_generator(folder: Path, config: ClientConfig, fields: Fields) -> None:
+def accept_generator(folder: Path, config: ClientConfig, data: bytes) -> None:
     """Validate and store the generator that a request carries. Each run accepts only one.
 
     A second one would get predictions for more samples than the operator approved.
@@ -51,7 +51,6 @@ def accept_generator(folder: Path, config: ClientConfig, fields: Fields) -> None
     sampling = config.sampling
     if sampling is None or not sampling.statistic:
         raise PolicyError("The approved job has no synthetic transfer set.", key=GENERATOR_FIELD)
-    data = decode_generator(fields)
     file = folder / GENERATOR_FILE
     if not file.is_file():
         template = read_template(folder, config)

@@ -51,7 +51,7 @@ STUDENT_DIR = "student"
 def store_student_chunk(client: Client, fields: Fields) -> Metrics:
     """Store a chunk of the student's weights, and evaluate the student after the last chunk.
 
-    ``fields`` has the base64 chunk (``block``), its byte offset (``start``), the ``size`` and
+    ``fields`` has the chunk (``block``), its byte offset (``start``), the ``size`` and
     ``sha256`` of all weights, and the architecture hash (``structure``). Metrics are saved locally
     in ``student.json``. The reply reports only the number of bytes received.
 

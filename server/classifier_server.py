@@ -29,8 +29,7 @@ from fedkd.data.types import to_inputs
 from fedkd.data.types.spec import InputSpec
 from fedkd.errors import Notice, ReleaseError
 from fedkd.federation.privacy.budget_split import BudgetSplit
-from fedkd.federation.protocol.fields import Fields
-from fedkd.federation.releases.drawn_queries import encode_generator
+from fedkd.federation.protocol.fields import GENERATOR_FIELD, Fields
 from fedkd.federation.releases.steps import Values
 from fedkd.federation.teacher_interface import Aggregate
 from fedkd.methods import needs_bias
@@ -366,7 +365,7 @@ def protocol_settings(context: RunContext, queries: Queries) -> ProtocolSettings
         transfer=context.transfer,
         test=context.test,
         num_bias_inputs=plan.release.num_bias_inputs if needs_bias(plan.methods) else None,
-        generator=encode_generator(generator.to_bytes()) if generator else {},
+        generator={GENERATOR_FIELD: generator.to_bytes()} if generator else {},
     )
 
 

@@ -114,26 +114,6 @@ def cap_sample_counts(folder: RunDirectory, sample_counts: Mapping[str, int]) ->
     return capped
 
 
-def send_value(
-    dispatcher: RequestDispatcher,
-    requests: Sequence[Request],
-    data: bytes,
-    title: str,
-    first_fields: Fields,
-) -> list[str]:
-    """Send bytes in chunks, and return the clients that received all of them.
-
-    Args:
-        dispatcher: Sends the requests.
-        requests: One request per client; each chunk is added to it.
-        data: The value.
-        title: Progress label.
-        first_fields: Further fields of the first request.
-    """
-    values = {request.client: data for request in requests}
-    return send_values(dispatcher, requests, values, title, first_fields)
-
-
 def send_values(
     dispatcher: RequestDispatcher,
     requests: Sequence[Request],
@@ -141,7 +121,7 @@ def send_values(
     title: str,
     first_fields: Fields,
 ) -> list[str]:
-    """Like :func:`send_value`, but each client gets its own bytes, of any length.
+    """Send each client its bytes in chunks, and return the clients that received all of them.
 
     Args:
         dispatcher: Sends the requests.
@@ -154,8 +134,7 @@ def send_values(
     streams = {data: iter_chunks(data, size) for data in values.values()}  # Equal values share one.
 
     def accept(request: Request, content: RecordDict) -> None:
-        sent = min(int(request.fields["start"]) + size, len(values[request.client]))
-        check_field("bytes", parse_metrics(content).get("bytes"), sent)
+        check_field("bytes", parse_metrics(content).get("bytes"), request.fields["stop"])
 
     failed: set[str] = set()
     for start in range(0, max(map(len, streams), default=0), size):

@@ -16,7 +16,7 @@ from fedkd.errors import DeployError
 from fedkd.federation.client_settings import ClientSettings, Port, ServiceSettings
 
 # Increase it when machines with the old and the new code can no longer work together.
-PROTOCOL_VERSION = 6
+PROTOCOL_VERSION = 7
 PROTOCOL_HEADER = "fedkd-protocol"
 JOBS_PATH = "/fedkd/jobs"  # For submitters.
 MEMBER_PATH = "/fedkd/member"  # For clients.

@@ -78,7 +78,7 @@ def _join(directory: NodeDirectory, message: Message, context: Context) -> Recor
     """Reply with the node's entry in the roster, after joining any job that the request names."""
     fields = parse_request(message.content)
     if fields.get("protocol") != PROTOCOL_VERSION:
-        text = "The server and this node run incompatible versions of fedkd."
+        text = "The server and this node run incompatible versions of fedkd. Upgrade the older one."
         raise JoinError(text, code="version_mismatch")
     if "job" in fields:
         roster = Roster.model_validate_json(str(fields["roster"]))

@@ -27,7 +27,7 @@ from fedkd.federation.statistic_steps import (
 from fedkd.models.safe_load import architecture_hash, pack_weights, weights_hash
 
 from ..context import RunContext
-from ..protocol import discover_clients, send_value
+from ..protocol import discover_clients, send_values
 from ..requests import Request, RequestDispatcher
 from ..steps.prediction_sums import eligible_members
 from ..steps.statistic_collector import StatisticTotal, sum_statistic
@@ -171,5 +171,5 @@ def _send_student(
         "structure": architecture_hash(student),
     }
     requests = [Request(client, SEND, f"send-student/{client}", fields) for client in clients]
-    title = "sending the student to clients"
-    return send_value(dispatcher, requests, pack_weights(student), title, first_fields)
+    values = dict.fromkeys(clients, pack_weights(student))
+    return send_values(dispatcher, requests, values, "sending the student to clients", first_fields)

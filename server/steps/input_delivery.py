@@ -28,7 +28,7 @@ from fedkd.pipeline.rounds import RoundStudent
 from fedkd.students.pruning import require_weights, student_hash
 
 from ..context import RunContext
-from ..protocol import accept_metrics, send_value, send_values
+from ..protocol import accept_metrics, send_values
 from ..requests import Request, require_quorum
 from .prediction_sums import eligible_members
 from .secure_protocol import checkpoint
@@ -175,21 +175,15 @@ class Outbox:
             ]
             return dispatcher.send(requests, accept_metrics)
         slot = self.schedule.input(name, index)
-        title = f"sending the {name} to clients"
-
-        def request(client: str, description: dict[str, Scalar]) -> Request:
-            return Request(client, SEND, f"send/{name}-{index}/{client}", fields | description)
-
-        if not slot.per_client:
-            data, description = self._read(slot)
-            requests = [request(client, description) for client in clients]
-            return send_value(dispatcher, requests, data, title, extra)
+        shared = None if slot.per_client else self._read(slot)
         values = {}
         requests = []
         for client in clients:
-            values[client], description = self._read(slot, client)
-            requests.append(request(client, description))
-        return send_values(dispatcher, requests, values, title, extra)
+            values[client], description = shared or self._read(slot, client)
+            requests.append(
+                Request(client, SEND, f"send/{name}-{index}/{client}", fields | description)
+            )
+        return send_values(dispatcher, requests, values, f"sending the {name} to clients", extra)
 
     def eligible(self, sizes: Mapping[str, int]) -> dict[str, int]:
         """Return the sizes of the clients that may take a step.

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import base64
 import shutil
 from dataclasses import replace
 from pathlib import Path
@@ -188,7 +187,7 @@ def test_corrupt_students_are_refused_and_do_not_use_up_the_round(server, index)
     if index > 1:
         server.start(1)
     student = server.student()
-    garbage = base64.b64encode(bytes((student / WEIGHTS_FILE).stat().st_size)).decode()
+    garbage = bytes((student / WEIGHTS_FILE).stat().st_size)
     assert_refused(server.send(student, index, block=garbage), ReleaseError, key="sha256")
     wider = server.student(7, hidden_size=8)
     assert_refused(server.send(wider, index), ReleaseError, key="structure")

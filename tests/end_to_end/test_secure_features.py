@@ -163,12 +163,12 @@ def refusals(scenario, num_opened):
 
 @pytest.mark.parametrize(("attack", "key"), [("other-labels", "history"), ("skip", "session")])
 def test_server_cannot_treat_one_teacher_differently(attack, key, tmp_path, monkeypatch):
-    honest_send, honest_sum = input_delivery.send_value, runtime.GridFederation.sum
+    honest_send, honest_sum = input_delivery.send_values, runtime.GridFederation.sum
 
-    def send_other_labels(dispatcher, requests, data, *rest):
-        crafted = np.full(len(data) // 2, 1 / 7, np.float16).tobytes()
-        victims = honest_send(dispatcher, requests[:1], crafted, *rest)
-        return [*victims, *honest_send(dispatcher, requests[1:], data, *rest)]
+    def send_other_labels(dispatcher, requests, values, *rest):
+        victim = requests[0].client
+        crafted = np.full(len(values[victim]) // 2, 1 / 7, np.float16).tobytes()
+        return honest_send(dispatcher, requests, values | {victim: crafted}, *rest)
 
     def skip(federation, name, index, among=None):
         if name != "codistill":
@@ -178,7 +178,7 @@ def test_server_cannot_treat_one_teacher_differently(attack, key, tmp_path, monk
     if attack == "skip":
         monkeypatch.setattr(runtime.GridFederation, "sum", skip)
     else:
-        monkeypatch.setattr(input_delivery, "send_value", send_other_labels)
+        monkeypatch.setattr(input_delivery, "send_values", send_other_labels)
     scenario = five_clients(tmp_path, algorithm=rounds(), privacy=SECURE)
     assert refusals(scenario, num_opened=1) == {"client-0": key}
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import base64
 import json
 import shutil
 
@@ -66,9 +65,18 @@ def spent(app):
 
 
 def with_weights(fields, change):
-    weights = safetensors.torch.load(base64.b64decode(fields["block"]))
+    weights = safetensors.torch.load(fields["block"])
     data = safetensors.torch.save({name: change(tensor) for name, tensor in weights.items()})
     return fields | next(iter_chunks(data, len(data)))
+
+
+def test_nodes_refuse_a_server_of_0_7_before_any_release(tmp_path, monkeypatch):
+    monkeypatch.setattr("fedkd.flower.server.PROTOCOL_VERSION", 6)
+    app = App(tmp_path, SYNTHETIC)
+    with raises(QuorumError, value=3):
+        app.run()
+    (request,) = app.requests
+    assert_refused(app.ask(*request), PolicyError, code="version_mismatch")
 
 
 def test_budget_persists_across_runs_and_data_versions(tmp_path, delays, caplog):

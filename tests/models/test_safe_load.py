@@ -68,7 +68,7 @@ def test_size_limit_grows_only_with_the_approved_checkpoint(
     size = Path(tiny_bert, WEIGHTS_FILE).stat().st_size
 
     def send_first_byte(model: TrainableModel, size: int) -> object:
-        fields = {"sha256": "", "size": size, "start": 0, "block": "AA=="}
+        fields = {"sha256": "", "size": size, "start": 0, "block": bytes(1)}
         return received_student.receive_student(Mock(), fields, tmp_path, model, dict)
 
     assert send_first_byte(Transformer(name=tiny_bert), 2 * size) == {"bytes": 1}

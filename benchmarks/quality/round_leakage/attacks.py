@@ -39,7 +39,7 @@ from fedkd.data.types import concat_inputs
 from fedkd.data.types.base import Inputs
 from fedkd.data.types.embedded import Embedded
 from fedkd.data.types.storage import load_dataset
-from fedkd.federation.releases.drawn_queries import Template, encode_generator
+from fedkd.federation.releases.drawn_queries import Template
 from fedkd.federation.run_directory import RunDirectory
 from fedkd.generators import EmbeddingKind, Generator, GeneratorKind, TableKind, load_generator
 from fedkd.generators.tables.kind import MAX_BINS
@@ -313,7 +313,7 @@ def _ask(game: Game, index: int, data: Samples, generator: Generator) -> tuple[I
         data.write(folder / "private.jsonl")
         copy(original.folder / "policy.toml", folder)
         (folder / "cache").symlink_to(original.cache_dir.resolve())
-        accept_generator(folder, config, encode_generator(generator.to_bytes()))
+        accept_generator(folder, config, generator.to_bytes())
         client = load_client(folder)
         public_id = public_fingerprint(folder, config, "transfer")
         reply = ClassifierClient(client).release_predictions("transfer", (0, size), public_id)

@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import re
 import sys
-from base64 import b64decode
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
@@ -24,7 +23,7 @@ from fedkd.app.scenario.generators import frozen_encoder
 from fedkd.errors import EngineError, ScenarioError, closest
 from fedkd.federation.client_config import read_client_config
 from fedkd.federation.privacy.policy import POLICY_FILE
-from fedkd.federation.protocol.messages import REQUEST, ROUND, parse_request
+from fedkd.federation.protocol.messages import REQUEST, ROUND
 from fedkd.federation.releases import EVALUATION
 from fedkd.federation.requests import STEP
 from fedkd.federation.run_directory import GROWING_CLIENT_DIRS, RunDirectory
@@ -167,7 +166,7 @@ def client_task_options(
     """Return the ``Task`` options for a request to a simulated client.
 
     Args:
-        scenario: The running scenario.
+        scenario: The scenario that is stored in ``folder``.
         folder: Run directory of one seed.
         names: Names of all clients.
         index: Position of the receiving client in ``names``.
@@ -177,11 +176,11 @@ def client_task_options(
     state = folder.client(index)
     fields = message.content.config_records[REQUEST]
     step = _requested_step(state, message)
-    roles = _computing_roles(step, message)
+    roles = _computing_roles(step, fields)
     models: list[tuple[Role, Mapping[str, Any]]] = [("teacher", TOPIC_MODEL)]
     if not isinstance(scenario, TopicScenario):
-        teacher = scenario.teacher.for_client(index, names[index])
-        settings = {"teacher": teacher.settings, "student": scenario.student.settings}
+        teacher = scenario.plan.teacher.for_client(index, names[index])
+        settings = {"teacher": teacher.settings, "student": scenario.plan.student.settings}
         idle_role: Role = "student" if "structure" in fields else "teacher"
         models = [(role, settings[role]) for role in roles or [idle_role]]
     role, model = reserving_model(models)
@@ -207,19 +206,18 @@ def _requested_step(client_dir: Path, message: Message) -> Step | None:
     """Return the kind of step that a message asks for, if any. A statistic gets a bare one."""
     if message.metadata.message_type != STEP:
         return None
-    name = str(parse_request(message.content)["step"])
+    name = str(message.content.config_records[REQUEST]["step"])
     return job_schedule(read_client_config(client_dir)).kinds.get(name, Step(name, 0, None))
 
 
-def _computing_roles(step: Step | None, message: Message) -> tuple[Role, ...]:
+def _computing_roles(step: Step | None, fields: Mapping[str, object]) -> tuple[Role, ...]:
     """Return the models that a request can run, starting with the one that does the main work."""
     if step is None:
         # Inputs are only stored, but the final student is evaluated as soon as it is complete.
-        if message.content.config_records[REQUEST].get("input") != FINAL_STUDENT.name:
-            return ()
-        fields = parse_request(message.content)
-        end = int(fields["start"]) + len(b64decode(str(fields["block"])))
-        return ("student", "teacher") if end == fields["size"] else ()
+        is_evaluated = (
+            fields.get("input") == FINAL_STUDENT.name and fields["stop"] == fields["size"]
+        )
+        return ("student", "teacher") if is_evaluated else ()
     if step.name in (LOCAL_EVALUATION.name, EVALUATION):  # The runtime adds these to any schedule.
         return ("teacher", "student")
     runs_teacher = step.trains or step.keeps_state or step.on_teacher
@@ -302,9 +300,11 @@ def _check_fits(scenario: AnyScenario, machine: MachineResources) -> None:
     node = machine.as_node()
     models: list[tuple[Role, dict[str, Any]]] = [("student", TOPIC_MODEL), ("teacher", TOPIC_MODEL)]
     if isinstance(scenario, Scenario):
-        teacher = scenario.teacher
         models = [("student", scenario.student.settings)]
-        models += [("teacher", teacher.settings | t.settings) for t in (teacher, *teacher.override)]
+        for teacher in (experiment.plan.teacher for experiment in scenario.experiments):
+            models += [
+                ("teacher", teacher.settings | t.settings) for t in (teacher, *teacher.override)
+            ]
     for role, model in models:
         request = ray_request(scenario.run, role, model, has_gpus=bool(machine.gpus))
         if frozen_encoder(ModelSpec(**model)):

@@ -325,7 +325,8 @@ def open_engine(
         if run.backend == "ray":
             names = tuple(folder.read_manifest().clients)
             folder = RunDirectory(folder.root.resolve())
-            options = partial(client_task_options, scenario, folder, names)
+            # The rows of a comparison share this engine, but their plans can have other teachers.
+            options = partial(client_task_options, read_scenario(folder.scenario), folder, names)
         return InlineGrid(client_app, scenario.clients.count, config, on_message, options)
 
     with start_workers(scenario):

@@ -3,11 +3,13 @@
 Ledgers, receipts and ``max_bytes`` refer to uncompressed replies. Otherwise, refusing a reply for
 its size would reveal something about values that were never released or charged, and a retry with
 another version of the compressor would not match its signed ledger entry.
+
+A request's compressed field travels under its name and its type, such as ``block:bytes``. The mark
+cannot be in the value, because a binary field may start with any bytes.
 """
 
 from __future__ import annotations
 
-import base64
 from contextlib import suppress
 from functools import lru_cache
 
@@ -22,12 +24,13 @@ from fedkd._utils.compression import (
 )
 from fedkd.errors import ReleaseError
 
-# The first byte of a compressed field says what the string was.
-_TEXT = b"t"
-_BASE64 = b"b"
-_BASE64_ITEMSIZE = 4  # Such fields hold float32 or float16 arrays.
+_BINARY_ITEMSIZE = 4  # Most binary fields hold float32 or float16 arrays.
 # Secure aggregation's keys and signatures are random, so compression would make equal runs differ.
 _RANDOM_FIELDS = {"terms", "keys", "shares", "participants", "survivors"}
+# The requests to all clients share one copy of a student or a generator.
+_compress_field = lru_cache(maxsize=4)(compress)
+# Simulated clients share a process, and receive the same student in turn.
+_decompress_field = lru_cache(maxsize=1)(decompress)
 
 
 def compress_reply(content: RecordDict) -> RecordDict:
@@ -57,65 +60,60 @@ def decompress_reply(content: RecordDict, max_bytes: int) -> RecordDict:
 
 
 def compress_request(content: RecordDict) -> RecordDict:
-    """Return a request whose long strings, such as arrays in base64, are compressed bytes."""
+    """Return a request whose long strings and binary fields are compressed.
+
+    Example:
+        >>> request = RecordDict({"request": ConfigRecord({"block": bytes(5000), "start": 0})})
+        >>> list(compress_request(request)["request"])
+        ['block:bytes', 'start']
+    """
     result = RecordDict(dict(content))
     for name, record in content.config_records.items():
-        fields = dict(record)
+        fields = ConfigRecord()
         for key, value in record.items():
-            if isinstance(value, str) and len(value) >= MIN_BYTES and key not in _RANDOM_FIELDS:
-                fields[key] = _compress_field(value)
-        result[name] = ConfigRecord(fields)
+            if (
+                not isinstance(value, str | bytes)
+                or len(value) < MIN_BYTES
+                or key in _RANDOM_FIELDS
+            ):
+                fields[key] = value
+            elif isinstance(value, str):
+                fields[f"{key}:str"] = _compress_field(value.encode())
+            else:
+                fields[f"{key}:bytes"] = _compress_field(value, _BINARY_ITEMSIZE)
+        result[name] = fields
     return result
 
 
 def decompress_request(content: RecordDict, max_bytes: int) -> RecordDict:
     """Invert :func:`compress_request` for an untrusted request.
 
+    No field of the result is marked as compressed. A deployed client relies on that: its service
+    applies the operator's size limit here, and the handler's second call must expand nothing more.
+
     Raises:
         ReleaseError: If a field is corrupt, or all together would expand beyond ``max_bytes``.
     """
     result = RecordDict(dict(content))
     for name, record in content.config_records.items():
-        fields = dict(record)
+        fields = ConfigRecord()
         for key, value in record.items():
-            if isinstance(value, bytes):
-                text = _decompress_field(value, max_bytes)
-                max_bytes -= len(text)
-                fields[key] = _decode_text(text)
-        result[name] = ConfigRecord(fields)
+            field, _, type_name = key.partition(":")
+            if type_name and isinstance(value, bytes):
+                data = _decompress_field(value, max_bytes, "request")
+                max_bytes -= len(data)
+                fields[field] = _decode_field(data, type_name)
+            else:
+                fields[key] = value
+        result[name] = fields
     return result
 
 
-@lru_cache(maxsize=4)  # The requests to all clients share one copy of a student or a generator.
-def _compress_field(text: str) -> bytes:
-    encoded = text.encode()
-    try:
-        data = base64.b64decode(encoded, validate=True)
-    except ValueError:
-        data = b""
-    if base64.b64encode(data) == encoded:
-        return _BASE64 + compress(data, _BASE64_ITEMSIZE)
-    return _TEXT + compress(encoded)
-
-
-def _decode_text(data: bytes) -> str:
-    """Decode a decompressed field, unless no honest sender would have compressed it."""
-    if len(data) >= MIN_BYTES:  # This makes the size limit bound the number of fields too.
+def _decode_field(data: bytes, type_name: str) -> str | bytes:
+    """Give a decompressed field its type, unless no honest sender would have compressed it."""
+    # The minimum makes the size limit bound the number of fields too.
+    if len(data) >= MIN_BYTES and type_name in ("str", "bytes"):
         with suppress(UnicodeDecodeError):  # Replacing invalid bytes would triple their size.
-            return data.decode()
-    raise _unknown_encoding()
-
-
-@lru_cache(maxsize=1)  # Simulated clients share a process, and receive the same student in turn.
-def _decompress_field(data: bytes, max_bytes: int) -> bytes:
-    """Return the UTF-8 of the original string, which has at most ``max_bytes``."""
-    if data.startswith(_BASE64):
-        return base64.b64encode(decompress(data[1:], max_bytes // 4 * 3, "request"))
-    if data.startswith(_TEXT):
-        return decompress(data[1:], max_bytes, "request")
-    raise _unknown_encoding()
-
-
-def _unknown_encoding() -> ReleaseError:
+            return data.decode() if type_name == "str" else data
     message = "The $key has a field in an unknown encoding."
-    return ReleaseError(message, key="request", code="invalid_compression")
+    raise ReleaseError(message, key="request", code="invalid_compression")

@@ -2,7 +2,7 @@
 
 from collections.abc import Mapping
 
-Scalar = int | float | str
+Scalar = int | float | str | bytes  # As in Flower. Only requests have bytes.
 Fields = Mapping[str, Scalar]
 
 GENERATOR_FIELD = "generator"

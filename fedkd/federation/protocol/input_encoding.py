@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import base64
 import hashlib
 import math
 from collections.abc import Iterator, Mapping
@@ -95,8 +94,22 @@ def chunk_bytes(num_clients: int) -> int:
 
 
 def iter_chunks(data: bytes, size: int) -> Iterator[dict[str, Scalar]]:
-    """Yield request fields that carry a value in chunks of at most ``size`` bytes."""
+    """Yield request fields that carry a value in chunks of at most ``size`` bytes.
+
+    Each ``block`` is ``data[start:stop]``, so ``stop`` tells the last chunk even while its block is
+    compressed. The fields ``size`` and ``sha256`` describe the whole value.
+
+    Example:
+        >>> [(chunk["block"], chunk["stop"]) for chunk in iter_chunks(b"abc", 2)]
+        [(b'ab', 2), (b'c', 3)]
+    """
     sha256 = hashlib.sha256(data).hexdigest()
     for start in range(0, len(data), size):
-        block = base64.b64encode(data[start : start + size]).decode("ascii")
-        yield {"size": len(data), "sha256": sha256, "start": start, "block": block}
+        stop = min(start + size, len(data))
+        yield {
+            "size": len(data),
+            "sha256": sha256,
+            "start": start,
+            "stop": stop,
+            "block": data[start:stop],
+        }

@@ -289,4 +289,4 @@ def get_metric_names(content: RecordDict) -> list[str]:
 
 
 def _scalars(record: ConfigRecord) -> dict[str, Scalar]:
-    return {key: value for key, value in record.items() if isinstance(value, int | float | str)}
+    return {key: value for key, value in record.items() if isinstance(value, Scalar)}

@@ -45,7 +45,7 @@ REQUEST_FIELDS: Mapping[str, RequestField] = {
     "transfer_id": RequestField(str, "derived", "the fingerprint of the client's copy of the set"),
     "start": RequestField(int, "selector", "within the set; noisy ranges cannot overlap"),
     "stop": RequestField(int, "selector", "as for start"),
-    "generator": RequestField(str, "pinned", "one per run; it cannot choose its own draws"),
+    "generator": RequestField(bytes, "pinned", "one per run; it cannot choose its own draws"),
     # Statistics. Their parameters are pinned too; see `Statistic.parameter_names`.
     "budget_share": RequestField(float, "pinned", "one split per run; all cost the same"),
     # Steps. Their inputs arrive in chunks, like the student for federated evaluation.
@@ -55,7 +55,7 @@ REQUEST_FIELDS: Mapping[str, RequestField] = {
     "inputs": RequestField(str, "derived", "the hash of the step, its inputs, queries and total"),
     "total_samples": RequestField(int, "pinned", "one per round; derived in a secure sum"),
     # Federated evaluation.
-    "block": RequestField(str, "pinned", "one student per run, and one value per input"),
+    "block": RequestField(bytes, "pinned", "one student per run, and one value per input"),
     "size": RequestField(int, "pinned", "as for block, and bounded"),
     "sha256": RequestField(str, "derived", "the hash of the received weights"),
     "structure": RequestField(str, "derived", "the architecture of the job's student"),
@@ -84,6 +84,9 @@ TERM_SETTINGS: Mapping[str, RequestField] = {
 }
 """The same for the ``settings`` in the terms of a secure aggregation."""
 
+# The projection is a parameter of class sums. Other statistics expect only numbers and strings.
+_BINARY_FIELDS = {"block", "generator", "projection"}
+
 
 class CheckedFields(dict[str, Scalar]):
     """The fields of an untrusted request. A wrong type or a missing field is a protocol error.
@@ -95,7 +98,8 @@ class CheckedFields(dict[str, Scalar]):
         known: The declarations to check them against.
 
     Raises:
-        ReleaseError: If a known field has the wrong type. Reading a missing field raises it too.
+        ReleaseError: If a known field has the wrong type, or any field has unexpected bytes.
+            Reading a missing field raises it too.
     """
 
     def __init__(self, fields: Fields, known: Mapping[str, RequestField] = REQUEST_FIELDS) -> None:
@@ -105,6 +109,10 @@ class CheckedFields(dict[str, Scalar]):
             if not _has_type(fields[name], expected):
                 message = f"The request's $key is not a valid {expected.__name__}."
                 raise ReleaseError(message, key=name, code="invalid_field")
+        if any(isinstance(fields[name], bytes) for name in fields.keys() - _BINARY_FIELDS):
+            raise ReleaseError(
+                "The $key has an unknown binary field.", key="request", code="invalid_field"
+            )
 
     def __missing__(self, name: str) -> NoReturn:
         raise ReleaseError("The request lacks the field $key.", key=name, code="missing_field")

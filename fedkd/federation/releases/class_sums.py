@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import base64
-from typing import Literal
+from dataclasses import replace
+from typing import Literal, cast
 
 import numpy as np
 
@@ -73,6 +74,18 @@ class ClassSums(GeneratorStatistic):
         """Ignore the projection's values, whose last bits differ between jobs on the same data."""
         return "unprojected" if _decode(query.parameters)[1] is None else ""
 
+    def parameter_digests(self, query: Query) -> dict[str, str]:
+        """Hash the projection in base64, as fedkd 0.7.0 sent it.
+
+        A masked sum keeps its signed terms, so with another hash, one that has spent its budget
+        could not resume after an upgrade. The text itself is refused as an invalid projection.
+        """
+        parameters = {
+            name: base64.b64encode(value).decode() if isinstance(value, bytes) else value
+            for name, value in query.parameters.items()
+        }
+        return super().parameter_digests(replace(query, parameters=parameters))
+
     def conform(self, arrays: Arrays, query: Query) -> Arrays:
         """Crop or pad a replay from an earlier job, with more or fewer of the same components."""
         sums = arrays.get("sums")
@@ -97,15 +110,15 @@ def projection_parameters(public: FloatArray, projection: Projection | None) -> 
     references = np.resize(public[:NUM_REFERENCES], (NUM_REFERENCES, public.shape[1]))
     parts = [] if projection is None else [projection.mean, projection.matrix.T]
     rows = np.vstack([references, *parts], dtype="<f4")
-    return {"num_features": rows.shape[1], "projection": base64.b64encode(rows.tobytes()).decode()}
+    return {"num_features": rows.shape[1], "projection": rows.tobytes()}
 
 
 def _decode(parameters: Fields) -> tuple[Float64Array, Projection | None]:
     """Return the reference features, shape (NUM_REFERENCES, num_features), and any projection."""
     try:
-        values = np.frombuffer(base64.b64decode(str(parameters["projection"])), "<f4")
+        values = np.frombuffer(cast(bytes, parameters["projection"]), "<f4")
         rows = values.reshape(-1, int(parameters["num_features"])).astype(np.float64)
-    except (KeyError, ValueError):
+    except (KeyError, TypeError, ValueError):  # missing, not bytes, or of another size
         rows = np.empty((0, 0))
     references = rows[:NUM_REFERENCES]
     components = rows[NUM_REFERENCES + 1 :]

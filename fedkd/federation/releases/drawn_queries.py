@@ -6,7 +6,6 @@ since the size and the seed are in the approved job.
 
 from __future__ import annotations
 
-import base64
 import json
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
@@ -24,12 +23,11 @@ from fedkd.data.types.storage import fingerprint, load_dataset, write_dataset
 from fedkd.data.types.table import TableRows, to_data_schema
 from fedkd.data.types.text import Texts
 from fedkd.errors import PolicyError, ReleaseError
-from fedkd.federation.protocol.fields import GENERATOR_FIELD, Fields, Scalar
+from fedkd.federation.protocol.fields import GENERATOR_FIELD, Fields
 from fedkd.federation.releases.public_features import frozen_features
 from fedkd.federation.releases.statistic import Query
 from fedkd.federation.run_directory import TEMPLATE_FILE
 from fedkd.generators import (
-    MAX_GENERATOR_BYTES,
     EmbeddingKind,
     Generator,
     schema_generator,
@@ -127,23 +125,6 @@ class Template:
         if isinstance(samples, Inputs):
             return samples
         return Embedded(samples, self.inputs.name, self.inputs.schema)
-
-
-def encode_generator(data: bytes) -> dict[str, Scalar]:
-    """Return the request fields that carry a serialized generator."""
-    return {GENERATOR_FIELD: base64.b64encode(data).decode()}
-
-
-def decode_generator(fields: Fields) -> bytes:
-    """Invert :func:`encode_generator`, or raise ``ReleaseError`` for oversized or invalid text."""
-    text = str(fields[GENERATOR_FIELD])
-    message = f"The $key must be base64 for at most {MAX_GENERATOR_BYTES:,} bytes."
-    if 3 * (len(text) // 4 - 1) > MAX_GENERATOR_BYTES:
-        raise ReleaseError(message, key=GENERATOR_FIELD, code="invalid_generator")
-    try:
-        return base64.b64decode(text, validate=True)
-    except ValueError as error:
-        raise ReleaseError(message, key=GENERATOR_FIELD, code="invalid_generator") from error
 
 
 def no_statistics_error(clients: Sequence[str]) -> PolicyError:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import base64
 import hashlib
 import shutil
 
@@ -64,8 +63,7 @@ def request_fields(folder, student):
 
 def weight_fields(weights):
     data = safetensors.torch.save(weights)
-    block = base64.b64encode(data).decode()
-    return {"block": block, "size": len(data), "sha256": hashlib.sha256(data).hexdigest()}
+    return {"block": data, "size": len(data), "sha256": hashlib.sha256(data).hexdigest()}
 
 
 @pytest.mark.parametrize("fine_tune", [False, True])

@@ -23,7 +23,7 @@ from fedkd.errors import DeployError
 from fedkd.federation.privacy.discrete_gaussian import NoiseShare
 from fedkd.federation.privacy.secure_aggregation.terms import session_name
 from fedkd.federation.protocol.messages import ARRAYS, read_refusal
-from fedkd.federation.releases.drawn_queries import Template, encode_generator
+from fedkd.federation.releases.drawn_queries import Template
 from fedkd.generators import TableKind
 from fedkd.generators.query_weights import query_weights
 from fedkd.models import parse_model
@@ -113,8 +113,7 @@ class Coordinator:
         kind = TableKind(2, self.template.schema, **STATISTICS)
         parameters = {key: np.ones(shape) for key, shape in kind.parameter_shapes.items()}
         parameters["class_counts"] *= class_size
-        fields = encode_generator(kind.build(parameters).to_bytes())
-        accept_generator(client.folder, client.config, fields)
+        accept_generator(client.folder, client.config, kind.build(parameters).to_bytes())
         return public_fingerprint(client.folder, client.config, "transfer")
 
     def send_scores(self, name, index, seed=0, class_size=1):

@@ -20,7 +20,7 @@ from fedkd.data.schema import DataSchema
 from fedkd.data.types.table import TableRows
 from fedkd.errors import DeployError, PolicyError, ReleaseError
 from fedkd.federation.protocol.messages import read_refusal
-from fedkd.federation.releases.drawn_queries import Template, encode_generator
+from fedkd.federation.releases.drawn_queries import Template
 from fedkd.generators import TableGenerator, schema_generator
 from fedkd.results.seed_result import read_result
 from tests.app.deploy.coordinator import ask
@@ -108,11 +108,12 @@ def test_client_accepts_one_generator_for_the_approved_schema(tmp_path):
     approve(client, job)
 
     def refusal(data):
-        reply = ask(client, job.runs[0], "query.describe", **encode_generator(data))
+        reply = ask(client, job.runs[0], "query.describe", generator=data)
         return (failure := read_refusal(reply)) and failure.code
 
     valid = schema_generator(INPUTS, 2)
     other = valid.kind.build(valid.parameters | {"bias": np.ones(2)})
+    assert refusal("text") == "invalid_field"
     assert refusal(b"junk") == "invalid_generator"
     assert refusal(schema_generator(INPUTS, 3).to_bytes()) == "wrong_generator"
     assert refusal(schema_generator(INPUTS.select(["age"]), 2).to_bytes()) == "wrong_generator"
@@ -135,7 +136,7 @@ def test_job_without_teachers_cannot_have_one_evaluated(tmp_path):
     root = deploy(tmp_path)
     client = root / "clients/a"
     approve(client, job := submit(root, "privacy.statistics_only=true"))
-    generator = encode_generator(schema_generator(INPUTS, 2).to_bytes())
+    generator = {"generator": schema_generator(INPUTS, 2).to_bytes()}
     assert_refused(ask(client, job.runs[0], "evaluate", **generator), ReleaseError, key="step")
     assert not list(client.rglob("teacher.json"))
 

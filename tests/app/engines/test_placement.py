@@ -17,8 +17,10 @@ from fedkd.app.engines.placement import (
     ray_request,
 )
 from fedkd.app.run.run_files import prepare_run
+from fedkd.app.scenario.config import Scenario
 from fedkd.app.scenario.execution import ExecutionConfig
 from fedkd.errors import EngineError, ScenarioError
+from fedkd.federation.protocol.input_encoding import iter_chunks
 from fedkd.federation.protocol.messages import request_content
 from tests.end_to_end.small import small
 from tests.errors import raises
@@ -137,15 +139,24 @@ def task_options(scenario, folder, message_type, fields):
     return client_task_options(scenario, folder, ["a"], 0, message)
 
 
+def test_resources_are_those_of_the_teacher_that_the_plan_chooses(tmp_path):
+    values = small(tmp_path, public=True).model_dump(
+        by_alias=True, exclude_unset=True, include={"name", "data", "clients"}
+    )
+    scenario = Scenario(**values, student={"model": "encoder"}, privacy={"epsilon": 3.0})
+    task = task_options(scenario, prepare_run(small(tmp_path), 0), SEND, {"input": "generator"})
+    assert (task["role"], task["model"]["model"]) == ("teacher", "encoder")
+
+
 def test_request_that_runs_no_network_reserves_no_gpu(tmp_path):
     deep = small(tmp_path, public=True, teacher=TRANSFORMER, student=TRANSFORMER)
     classifier = deep, prepare_run(small(tmp_path), 0)
     clusters = clustered_topics(tmp_path), prepare_run(clustered_topics(tmp_path), 0)
-    chunk = {"structure": "hash", "block": "AAAA", "size": 6}  # three of six bytes
+    first, last = (chunk | {"structure": "hash"} for chunk in iter_chunks(bytes(5), 3))
     for run, message_type, fields, expected in (
-        (classifier, SEND, chunk | {"input": "student", "start": 3}, 0),
-        (classifier, SEND, chunk | {"input": "final_student", "start": 0}, 0),
-        (classifier, SEND, chunk | {"input": "final_student", "start": 3}, 1),  # is evaluated
+        (classifier, SEND, last | {"input": "student"}, 0),
+        (classifier, SEND, first | {"input": "final_student"}, 0),
+        (classifier, SEND, last | {"input": "final_student"}, 1),  # is evaluated
         (classifier, "query.secagg_shares", {}, 0),
         (classifier, STEP, StepRequest(TEACHING, 1).fields, 1),
         (classifier, STEP, StepRequest(VALIDATION, 1).fields, 1),

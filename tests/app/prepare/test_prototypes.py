@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import base64
 from dataclasses import replace
 
 import numpy as np
@@ -20,7 +19,9 @@ from fedkd.federation.privacy.discrete_gaussian import NoiseShare
 from fedkd.federation.privacy.keystream import NoiseStream
 from fedkd.federation.privacy.ledger import read_ledger
 from fedkd.federation.protocol.messages import ARRAYS, read_refusal
+from fedkd.federation.releases.class_sums import ClassSums
 from fedkd.federation.releases.public_features import frozen_features
+from fedkd.federation.releases.statistic import Query
 from fedkd.federation.requests import REQUESTS
 from fedkd.generators import SENSITIVITY
 from fedkd.models.spec import ModelSpec
@@ -94,7 +95,7 @@ class Coordinator:
     def ask(self, scale=1.0, dim=30, message_type=STEP):
         width = self.references.shape[1]
         matrix = scale * np.random.default_rng(0).normal(size=(1 + dim, width))
-        data = base64.b64encode(np.vstack([self.references, matrix], dtype="<f4")).decode()
+        data = np.vstack([self.references, matrix], dtype="<f4").tobytes()
         fields = {"transfer_id": fingerprint(self.public), "num_features": width}
         fields["step"] = "class_sums"
         return ask(self.client, self.run, message_type, projection=data, **fields)
@@ -127,6 +128,16 @@ def test_hostile_requests_are_refused_or_replayed(tmp_path):
     server.references = references
     assert server.ask()[ARRAYS]["sums"].data == server.ask(5, 9)[ARRAYS]["sums"].data
     assert server.num_charges == 1
+
+
+def test_projection_keeps_the_digest_that_clients_of_0_7_signed():
+    text = "A" * 22 + "=="  # how that version sent 16 zero bytes
+    query = Query(2, (), {"num_features": 1, "projection": bytes(16)})
+    assert ClassSums().parameter_digests(query)["projection"] == fingerprint([f'"{text}"'])
+    ClassSums().declare(query)
+    for other in (text, 16):
+        with raises(PolicyError, key="projection"):
+            ClassSums().declare(Query(2, (), {"num_features": 1, "projection": other}))
 
 
 def test_sums_are_not_released_to_a_job_that_does_not_declare_them(tmp_path):

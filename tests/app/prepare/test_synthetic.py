@@ -21,7 +21,6 @@ from fedkd.cache.stages import read_stamps
 from fedkd.calibration.validation import VALIDATION_FRACTION
 from fedkd.data.types.table import TableRows
 from fedkd.errors import DataError, PolicyError, ReleaseError, ScenarioError
-from fedkd.federation.releases.drawn_queries import encode_generator
 from fedkd.federation.run_directory import GENERATOR_FILE, RunDirectory
 from fedkd.generators import EmbeddingKind, TableGenerator, load_generator
 from fedkd.models.tabular.preprocessing import TableEncoder
@@ -388,7 +387,7 @@ def test_heads_on_one_encoder_read_synthetic_embeddings(tmp_path, changes):
     wide = EmbeddingKind(2, 16_384)  # It would need gigabytes for the default number of samples.
     generator = wide.build({name: np.ones(shape) for name, shape in wide.parameter_shapes.items()})
     with raises(ReleaseError, code="wrong_generator"):
-        accept_generator(client.folder, client.config, encode_generator(generator.to_bytes()))
+        accept_generator(client.folder, client.config, generator.to_bytes())
 
 
 @pytest.mark.slow

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import base64
-
 import numpy as np
 import pytest
 from flwr.app import Array, ArrayRecord, ConfigRecord, MetricRecord, RecordDict
@@ -50,11 +48,10 @@ def test_integers_take_about_the_bytes_they_need_unless_they_stand_for_masked_on
     assert content_bytes(compress_reply(reply(masked=COUNTS))) > COUNTS.nbytes
 
 
-def test_request_is_restored_exactly_and_sent_without_base64():
-    block = base64.b64encode(NOISE).decode()
-    fields = {"block": block, "words": "é a " * 500, "not_canonical": "A" * 2000 + "AB==", "n": 1}
+def test_request_is_restored_exactly_even_if_a_service_has_decompressed_it():
+    fields = {"block": NOISE, "words": "é a " * 500, "packed": compress(bytes(5000)), "n": 1}
     sent = compress_request(request_content(fields))
-    assert parse_request(sent) == fields
+    assert parse_request(sent) == parse_request(decompress_request(sent, 20_000)) == fields
     assert content_bytes(sent) < 1.05 * len(NOISE)
 
 
@@ -71,7 +68,7 @@ def test_data_cannot_differ_from_their_declared_size():
 def test_limit_applies_to_all_parts_of_a_message_together():
     with raises(ReleaseError, code="message_too_large"):
         decompress_reply(compress_reply(reply(a=COUNTS, b=COUNTS)), 2 * COUNTS.nbytes)
-    request = compress_request(request_content({"text": " " * 4000, "base64": "A" * 4000}))
+    request = compress_request(request_content({"text": " " * 4000, "block": bytes(4000)}))
     decompress_request(request, 8000)
     with raises(ReleaseError, code="message_too_large"):
         decompress_request(request, 7999)
@@ -95,8 +92,17 @@ def test_header_cannot_ask_for_a_slow_shuffle():
         decompress(data[:8] + b"\xff" + data[9:], len(NOISE), "x")
 
 
-@pytest.mark.parametrize("text", [b"", b"\xff" * 2000], ids=["empty", "not-utf8"])
-def test_fields_that_would_evade_the_limit_are_refused(text):
-    request = RecordDict({"request": ConfigRecord({"field": b"t" + compress(text)})})
+@pytest.mark.parametrize(
+    ("key", "data"),
+    [
+        ("a:str", b""),
+        ("a:bytes", b""),
+        ("a:str", b"\xff" * 2000),
+        ("a:bytes:bytes", compress(NOISE[:1500] + bytes(10**6))),
+    ],
+    ids=["empty-text", "empty-bytes", "not-utf8", "nested"],
+)
+def test_fields_that_would_evade_the_limit_are_refused(key, data):
+    request = request_content({key: compress(data)})
     with raises(ReleaseError, code="invalid_compression"):
         decompress_request(request, 2000)

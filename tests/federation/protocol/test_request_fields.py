@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import ast
-import inspect
-import textwrap
 from pathlib import Path
 
 import pytest
@@ -12,7 +10,6 @@ import pytest
 import clients
 from fedkd.errors import ReleaseError
 from fedkd.federation.protocol.request_fields import REQUEST_FIELDS, TERM_SETTINGS, CheckedFields
-from fedkd.federation.releases.drawn_queries import decode_generator
 from tests.errors import raises
 
 ROOT = Path(clients.__file__).parent
@@ -24,7 +21,6 @@ COMPUTED_KEYS = {
     ("step_runner.py", "key"): ["inputs", "history"],
     ("app.py", "GENERATOR_FIELD"): ["generator"],
     ("received_student.py", "GENERATOR_FIELD"): ["generator"],
-    ("decode_generator", "GENERATOR_FIELD"): ["generator"],
     ("secure_aggregation.py", "step"): ["shares", "participants", "survivors"],
     ("teachers/masked_predictions.py", "key"): ["weights", "prior_strength"],
     ("refusals.py", "ROUND"): ["round_number"],
@@ -35,10 +31,8 @@ COMPUTED_KEYS = {
 
 
 def client_sources() -> dict[str, str]:
-    """Return the client's modules, and the functions outside of them that parse its requests."""
-    sources = {file.relative_to(ROOT).as_posix(): file.read_text() for file in ROOT.rglob("*.py")}
-    parsers = (decode_generator,)
-    return sources | {f.__name__: textwrap.dedent(inspect.getsource(f)) for f in parsers}
+    """Return the client's modules by path."""
+    return {file.relative_to(ROOT).as_posix(): file.read_text() for file in ROOT.rglob("*.py")}
 
 
 def lookups(source: str):
@@ -74,6 +68,11 @@ def test_inventory_lists_the_settings_of_secure_aggregation_terms():
     assert read_fields(client_sources(), mappings) <= set(TERM_SETTINGS)
 
 
+def test_parameters_of_other_statistics_cannot_be_bytes():
+    with raises(ReleaseError, code="invalid_field"):
+        CheckedFields({"word": b"great"})
+
+
 def test_scan_finds_a_new_field_however_it_is_read():
     source = "fields['a'], fields.get('b', 0), 'c' in fields, fields[NEW]"
     assert read_fields({"x.py": source}, ("fields",)) == {"a", "b", "c", "NEW in x.py"}
@@ -86,7 +85,10 @@ def test_requests_cannot_escape_the_scan_under_another_name():
                 assert ast.unparse(node.annotation) != "Fields" or node.arg == "fields", origin
 
 
-@pytest.mark.parametrize(("name", "value"), [("start", "x"), ("stop", 1e300), ("budget_share", "")])
+@pytest.mark.parametrize(
+    ("name", "value"),
+    [("start", "x"), ("stop", 1e300), ("budget_share", ""), ("block", "AA=="), ("step", b"a")],
+)
 def test_field_of_the_wrong_type_is_a_protocol_error(name, value):
     with raises(ReleaseError, key=name, code="invalid_field"):
         CheckedFields({name: value})

@@ -40,7 +40,7 @@ from fedkd.federation.public_facts import (
     take_census,
 )
 from fedkd.federation.releases import WORDS
-from fedkd.federation.releases.drawn_queries import Template, encode_generator
+from fedkd.federation.releases.drawn_queries import Template
 from fedkd.federation.releases.generators import GeneratorStatistic, Words
 from fedkd.federation.releases.statistic import PrivateData, Query
 from fedkd.federation.schedule import Admission
@@ -347,7 +347,7 @@ def describe_sampling(
         kind, _ = forecast_generator(scenario, data)
         if scenario.plan.has_teachers or split.num_rounds or scenario.plan.trains_in_steps:
             blank = kind.build({name: np.zeros(s) for name, s in kind.parameter_shapes.items()})
-            size = sum(len(str(field)) for field in encode_generator(blank.to_bytes()).values())
+            size = len(blank.to_bytes())
             text = f"a generator of at most {format_bytes(size)} per client, and no samples"
         if split.num_rounds:
             text += "; the scores to vote on in each round"
