@@ -179,7 +179,8 @@ def _check_weights(
             actual = f"{tensor.dtype} {tuple(tensor.shape)}"
             message = f"The received tensor $key must be {reference.dtype} {shape}, but is $value."
             raise ReleaseError(message, key=name, value=actual, code="tensor_shape")
-        if tensor.is_floating_point() and not tensor.isfinite().all():
+        # A finite sum has only finite terms, and is far cheaper to check than each of them.
+        if tensor.is_floating_point() and not (tensor.sum().isfinite() or tensor.isfinite().all()):
             raise ReleaseError(
                 "The received tensor $key contains NaN or infinity.", key=name, code="not_finite"
             )
