@@ -242,7 +242,7 @@ def _check_description(fields: dict[str, Scalar], label_id: str) -> None:
         message = f"$key must be an integer between 0 and {MAX_SAMPLES:,}, got $value."
         raise ReleaseError(message, key="num_samples", value=size)
     noise = fields.get("noise_multiplier", 0)
-    if isinstance(noise, str) or not 0 <= noise < math.inf:
+    if isinstance(noise, str | bytes) or not 0 <= noise < math.inf:
         message = "$key must be a non-negative number, got $value."
         raise ReleaseError(message, key="noise_multiplier", value=noise)
     check_field("label_id", fields["label_id"], label_id)

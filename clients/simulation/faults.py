@@ -58,7 +58,7 @@ def sample_fault(faults: FaultsConfig, folder: Path, message: Message) -> FaultK
     if faults.clients is not None and config.name not in faults.clients:
         return None
     fields = parse_request(message.content)
-    purpose = f"fault in {fields.get('request_id')}"
+    purpose = f"fault in {fields.get('request_id')!s}"
     generator = make_rng(config.seed, config.name, int(fields.get("attempt", 0)), purpose)
     if generator.random() >= faults.rate:
         return None

@@ -195,8 +195,17 @@ def leaks(traffic: Traffic) -> set[str]:
         "printed cell": [str(cell).encode()[:8] for cell in GLUCOSE],
         "weights": [w.astype(dtype).tobytes() for w in weights for dtype in (w.dtype, np.float64)],
     }
+    # Clients store the students that the server sends. Only requests may contain those weights.
+    students = traffic.folder.clients.glob("*/inputs/*/student")
+    received = {w.tobytes() for folder in students for w in weight_canaries(folder)}
+    replies = [message for message in traffic.messages if message[0] == "up"]
+    uploads = server_view(traffic._replace(messages=replies))
     view = server_view(traffic)
-    return {kind for kind, values in canaries.items() if any(value in view for value in values)}
+    return {
+        kind
+        for kind, values in canaries.items()
+        if any(value in (uploads if value in received else view) for value in values)
+    }
 
 
 def reply_fields(traffic: Traffic) -> dict[str, set[str]]:
