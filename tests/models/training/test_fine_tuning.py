@@ -103,7 +103,7 @@ def test_probe_of_a_small_site_is_a_converged_logistic_regression(encoder):
 
 
 def test_probe_of_nearly_constant_features_survives_fine_tuning(tiny_bert):
-    _, history = train(tiny_bert, max_steps=2)  # The first token of a random BERT hardly varies.
+    _, history = train(tiny_bert, max_steps=10)  # The first token of a random BERT hardly varies.
     assert history.val_loss[-1] < 1.5 * np.log(3)
 
 
