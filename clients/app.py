@@ -23,6 +23,7 @@ from flwr.clientapp import ClientApp
 from fedkd._utils.compute_settings import use_runtime
 from fedkd._utils.files import unsynced_writes
 from fedkd._utils.heartbeat import ACTIVITY
+from fedkd._utils.progress import label_stages
 from fedkd.app.scenario.load import run_dir_from_run_config
 from fedkd.cache.memory import bypass_memory_caches
 from fedkd.errors import LedgerError, rescope_error_key
@@ -131,7 +132,10 @@ def _reply(handler: Handler, client: Client, message: Message) -> RecordDict:
     if isinstance(asked, Step) and isinstance(asked.release, StatisticSums):
         client = client.for_statistics()
     activity = ACTIVITY.busy() if message_type.startswith("train.") else nullcontext()
-    with activity, open_gate(client, fields) as gate:
+    # The server's lines count the rounds of co-distillation from 1, and its requests from 0.
+    number = index if client.config.rounds is None else index + 1
+    label = f"{client.config.name}, round {number}" if number else client.config.name
+    with activity, label_stages(label), open_gate(client, fields) as gate:
         gate.authorize(asked, fields)
         if GENERATOR_FIELD in fields:
             accept_generator(client.folder, client.config, fields)

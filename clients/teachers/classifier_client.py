@@ -340,7 +340,7 @@ class ClassifierClient:
                 teacher.save(client.round_dir / "teacher", config.class_names)
                 return {"num_samples": len(label)}
             loss = teacher_loss(model, label, config.ground_cost)
-            title = f"teacher {config.name}"
+            title = f"{config.name}, teacher"
             fit = partial(
                 trainer.fit, teacher, data["inputs"], loss, seed=setup.seed, progress=title
             )

@@ -55,7 +55,7 @@ def train_open_set(client: Client) -> None:
             groups=data.get("group", ()),
             seed=client.teacher_setup.seed,
             cache_dir=client.cache_dir,
-            progress=f"open-set model {client.config.name}",
+            progress=f"{client.config.name}, open-set model",
         )
     model.save(_folder(client), [str(index) for index in range(model.num_classes)])
     (_folder(client) / README_FILE).unlink(missing_ok=True)

@@ -166,7 +166,7 @@ def pretrain(client: Client) -> Path | None:
             teacher_loss(model, labeled.label, config.ground_cost),
             model,
             seed=derive_seed(config.seed, config.name, 0, "pretraining"),
-            progress=f"pretraining teacher {config.name}",
+            progress=f"{config.name}, pretraining teacher",
         )
     teacher.save(folder, config.class_names)
     return folder

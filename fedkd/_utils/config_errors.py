@@ -168,7 +168,7 @@ def replacement_hint(table: type, setting: str) -> str | None:
     """Say what replaces a key or "KEY=VALUE" of a config class, or None unless it was removed."""
     for base in table.__mro__:
         if replacement := _removed_settings().get(base.__name__, {}).get(setting):
-            return f'{replacement} See "Upgrading from 0.6.0" in CHANGELOG.md.'
+            return f'{replacement} See "Upgrading" in CHANGELOG.md.'
     return None
 
 

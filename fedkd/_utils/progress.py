@@ -122,7 +122,7 @@ def spinner(text: str) -> Iterator[None]:
 
 @contextmanager
 def label_stages(label: str, *, throttle: bool = False) -> Iterator[None]:
-    """Name the run to which this thread's stages belong, after any enclosing label.
+    """Name the run, site or round to which this thread's stages belong, after any enclosing label.
 
     With ``throttle``, a stage is only printed if no line was for ``LOG_INTERVAL_SECONDS``.
     """
@@ -135,7 +135,7 @@ def label_stages(label: str, *, throttle: bool = False) -> Iterator[None]:
 
 
 def _labeled(name: str) -> str:
-    """Put this thread's trial, seed and row before a name, which may already have some of them."""
+    """Put this thread's labels before a name, which may already have some of them."""
     label, _ = _STAGE_STYLE.get()
     return ", ".join(dict.fromkeys(f"{label}, {name}".split(", "))) if label else name
 
@@ -153,7 +153,8 @@ def log_stage(name: str, seconds: float) -> None:
 def log_status(name: str, status: str) -> None:
     """Print the progress of work in another process, unless a line was printed recently."""
     if status and not _DISPLAY.muted:
-        _DISPLAY.write_throttled(f"[{_labeled(name)}] {status}")
+        news = (part for part in status.split(", ") if part not in name.split(", "))
+        _DISPLAY.write_throttled(f"[{_labeled(name)}] {', '.join(news)}")
 
 
 class Progress:
@@ -178,7 +179,7 @@ class Progress:
         self._start = monotonic()
         if self._label:
             for listener in STAGE_LISTENERS:
-                listener(str(self._label))
+                listener(_labeled(self._label))
         return self
 
     def __exit__(self, exc_type: object, error: BaseException | None, traceback: object) -> None:
@@ -186,8 +187,7 @@ class Progress:
             _DISPLAY.remove_bar(self._bar)
             self._bar = None
         if self._stage and self._label is not None and error is None:
-            seconds = monotonic() - self._start
-            log_stage(self._label, seconds)
+            log_stage(self._label, monotonic() - self._start)
 
     def advance(self, steps: int = 1, postfix: str = "") -> None:
         """Advance the counter by ``steps`` and show ``postfix`` next to it."""
@@ -198,7 +198,7 @@ class Progress:
         self._updated_at = seconds
         count = str(self._done) if self._total is None else f"{self._done}/{self._total}"
         text = ", ".join(part for part in (count, f"{seconds:.0f} s", postfix) if part)
-        ACTIVITY.report(f"{self._label}: {text}" if self._label else "")
+        ACTIVITY.report(f"{_labeled(self._label)}: {text}" if self._label else "")
         if self._label is None or _DISPLAY.muted or seconds < BAR_DELAY_SECONDS:
             return
         if _DISPLAY.is_terminal():

@@ -15,6 +15,9 @@ if TYPE_CHECKING:
     from torch import Tensor
 
 BATCHES_PER_BUCKET = 32
+# Tokens per batch of inference, by device type. CUDA's are as many as in 16 texts of 512 tokens.
+EVAL_BATCH_TOKENS = {"cpu": 1024, "cuda": 8192, "mps": 4096}
+MAX_PADDING = 1 / 32  # of a batch's token budget; more would cost more than another forward pass
 
 
 @runtime_checkable
@@ -154,6 +157,32 @@ def eval_batches(
     """
     ordered = indices if lengths is None else indices[np.argsort(-lengths[indices], kind="stable")]
     yield from _split(ordered, batch_size)
+
+
+def token_batches(
+    indices: Int64Array, lengths: Int64Array, max_tokens: int
+) -> Iterator[Int64Array]:
+    """Yield batches of texts within a token budget, longest first so that memory errors come early.
+
+    A batch of short texts has more of them than one of long texts, so both need similar memory. In
+    a small dataset, a full batch would span very different lengths. A batch therefore also ends
+    before its padding exceeds ``MAX_PADDING`` of the budget.
+
+    Args:
+        indices: The samples to evaluate, shape (num_selected,).
+        lengths: Sequence lengths of the full dataset, shape (num_samples,).
+        max_tokens: Most tokens per batch, including padding. A longer text is a batch by itself.
+
+    Example:
+        >>> [batch.tolist() for batch in token_batches(np.arange(4), np.array([2, 9, 2, 2]), 6)]
+        [[1], [0, 2, 3]]
+    """
+    rest = indices[np.argsort(-lengths[indices], kind="stable")]
+    while len(rest):
+        longest = max(1, int(lengths[rest[0]]))
+        padding = np.cumsum(longest - lengths[rest[: max_tokens // longest]])
+        batch, rest = np.split(rest, [max(1, np.sum(padding <= MAX_PADDING * max_tokens))])
+        yield batch
 
 
 def _split(indices: Int64Array, size: int) -> list[Int64Array]:

@@ -15,6 +15,7 @@ import numpy as np
 
 from fedkd._utils.arrays import Float64Array
 from fedkd._utils.gradient_steps import log_steps
+from fedkd._utils.progress import label_stages
 from fedkd._utils.seeds import derive_seed
 from fedkd.calibration.validation import VALIDATION_FRACTION, ValidationSums
 from fedkd.data.samples import concat_datasets
@@ -116,6 +117,7 @@ def _teach(
     queries = trainer.transfer[rows.start : rows.stop]
     with (
         log_steps(trainer.folder.root, "server", f"anchored teacher {index}"),
+        label_stages(f"server, round {index}"),
         rescope_error_key("model", "student"),
     ):
         probs = data.teach(trainer.setup.build(), trainer.model, trainer.model, queries, **options)

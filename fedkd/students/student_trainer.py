@@ -22,6 +22,7 @@ import numpy as np
 from fedkd._utils.arrays import Float64Array, Int64Array
 from fedkd._utils.files import read_arrays, write_arrays, write_json
 from fedkd._utils.gradient_steps import log_steps
+from fedkd._utils.progress import label_stages
 from fedkd.aggregation.ensemble import Ensemble
 from fedkd.cache.keys import digest, fields_except
 from fedkd.cache.stages import STAMPS_DIR, StageCache
@@ -309,6 +310,7 @@ def _refit_student(
     @single_thread()
     @checkpointing(folder.root, lambda: digest(key))
     @rescope_error_key("model", "student")
+    @label_stages(f"server, round {folder.round}")
     def refit() -> None:
         student, logits = refit_student(method, predictions, space, trainer.setup, rows)
         trainer.save(student, student_dir)
@@ -342,6 +344,7 @@ def distill_student(
 
     @checkpointing(folder.root, lambda: digest(key))
     @rescope_error_key("model", "student")
+    @label_stages("server" if folder.round is None else f"server, round {folder.round + 1}")
     def distill() -> list[Record]:
         init_from = previous.student(method.key) if previous else trainer.init_from
         buffered = replace(trainer, folder=folder, init_from=init_from)

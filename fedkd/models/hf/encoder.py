@@ -75,7 +75,8 @@ class EncoderModel(ShallowModel):
     eval_batch_tokens: PositiveInt | None = Field(
         None,
         description="Tokens per batch of the encoder, including padding. The default is 256 on the "
-        "CPU, 1024 on MPS and 4096 on CUDA. Raise it for large datasets on a large GPU.",
+        "CPU, 1024 on MPS and 4096 on CUDA, or a transformer's if embeddings are not cached. Raise "
+        "it for large datasets on a large GPU.",
     )
 
     @model_validator(mode="before")

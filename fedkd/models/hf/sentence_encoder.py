@@ -26,7 +26,7 @@ from fedkd.cache.stages import CACHE_VARIABLE
 from fedkd.cache.text_embeddings import cached_embeddings
 from fedkd.models.base import Precision
 from fedkd.models.determinism import fork_rng
-from fedkd.models.featurized import eval_batches
+from fedkd.models.featurized import EVAL_BATCH_TOKENS, eval_batches, token_batches
 from fedkd.models.hardware import autocast_to, use_hardware
 from fedkd.models.hf import loading
 from fedkd.models.hf.allow_list import check_model_dir
@@ -41,10 +41,10 @@ SOURCES = (  # all of fedkd's code that can change an embedding or a description
     "models/hf/tokenization.py",
     "models/prefetch.py",
 )
-EVAL_BATCH_SIZE = 64
+TOKENIZER_BATCH_SIZE = 64
 # Incomplete batches are filled with repeated texts, so a larger token budget slows small inputs.
 # CUDA needs a few thousand tokens before a small encoder's kernels outlast their launches.
-BATCH_TOKENS = {"cpu": 256, "cuda": 4096, "mps": 1024}
+FIXED_SHAPE_TOKENS = {"cpu": 256, "cuda": 4096, "mps": 1024}
 MAX_LABEL_TOKENS = 128
 MODEL2VEC = "model2vec"
 Collate = Callable[[Int64Array, int], dict[str, Any]]
@@ -209,10 +209,8 @@ class SentenceEncoder:
 
     def _embed_sorted(self, texts: Sequence[str]) -> Float32Array:
         lengths, collate = self._tokenize(texts)
-        size = EVAL_BATCH_SIZE
-        if self.batch_tokens:
-            size = max(1, self.batch_tokens // int(lengths.max(initial=1)))
-        batches = eval_batches(np.arange(len(texts)), lengths, size)
+        tokens = self.batch_tokens or EVAL_BATCH_TOKENS[self._device.type]
+        batches = token_batches(np.arange(len(texts)), lengths, tokens)
         return self._embed(collate, lengths, list(batches))
 
     def embed_batch_invariant(self, texts: Sequence[str]) -> Float32Array:
@@ -223,8 +221,8 @@ class SentenceEncoder:
         """
         lengths, collate = self._tokenize(texts)
         lengths = np.minimum(padded_lengths(lengths), self.max_tokens)
-        batches = fixed_shape_batches(lengths, self.batch_tokens or BATCH_TOKENS[self._device.type])
-        return self._embed(collate, lengths, list(batches))
+        tokens = self.batch_tokens or FIXED_SHAPE_TOKENS[self._device.type]
+        return self._embed(collate, lengths, list(fixed_shape_batches(lengths, tokens)))
 
     @property
     def _device(self) -> torch.device:
@@ -237,7 +235,7 @@ class SentenceEncoder:
             return lengths, lambda rows, _: self.preprocess([texts[i] for i in rows])
         fields: dict[str, list[Int32Array]] = {}
         constants = {}  # such as the length of the prompt
-        for rows in eval_batches(np.arange(len(texts)), None, EVAL_BATCH_SIZE):
+        for rows in eval_batches(np.arange(len(texts)), None, TOKENIZER_BATCH_SIZE):
             features = self.preprocess([texts[i] for i in rows])
             mask = features.pop("attention_mask").numpy().astype(bool)
             lengths[rows] = mask.sum(axis=1)

@@ -31,6 +31,7 @@ from fedkd.models.base import (
     TrainableModel,
 )
 from fedkd.models.determinism import fork_rng
+from fedkd.models.featurized import EVAL_BATCH_TOKENS
 from fedkd.models.head import capture_inputs, output_layer
 from fedkd.models.hf.allow_list import check_model_dir
 from fedkd.models.hf.hub import model_files, resolve_model_dir
@@ -137,8 +138,11 @@ class Transformer(TrainableModel):
         "weights are float32, and GPUs that support bfloat16 compute in it.",
     )
     gradient_checkpointing: bool = Field(False, description="Recompute activations to save memory.")
-    eval_batch_size: PositiveInt | None = Field(
-        None, description="Batch size of inference. Defaults to the training microbatch."
+    eval_batch_tokens: PositiveInt | None = Field(
+        None,
+        description="Tokens per batch of inference, including padding. The default is 1024 on the "
+        "CPU, 4096 on MPS and 8192 on CUDA, or fewer if that would take more memory than training "
+        "on the same texts.",
     )
     _is_refining: bool = PrivateAttr(False)
 
@@ -309,14 +313,14 @@ class Transformer(TrainableModel):
         if self.lora_rank is not None:
             module = add_lora_adapters(module, self.lora_rank, seed)
         module = prepare_module(module, recompute=self.gradient_checkpointing)
-        microbatch = math.ceil(self.batch_size / self.num_microbatches)
         return TransformerClassifier(
             num_classes,
             tokenizer,
             module,
             max_tokens=tokenizer.model_max_length,
             precision=self.dtype,
-            eval_batch_size=self.eval_batch_size or microbatch,
+            eval_batch_size=math.ceil(self.batch_size / self.num_microbatches),
+            eval_batch_tokens=self.eval_batch_tokens,
             pairs=pairs,
             lora_rank=self.lora_rank if self.is_fine_tuned else None,
         )
@@ -382,6 +386,7 @@ class Transformer(TrainableModel):
             metadata.values.get("dtype"),
             metadata.get_int("eval_batch_size"),
             bool(metadata.values.get("pairs")),
+            eval_batch_tokens=metadata.values.get("eval_batch_tokens"),
         )
 
 
@@ -452,7 +457,9 @@ class TransformerClassifier:
     """A Transformers sequence classifier and its tokenizer, run on the GPU if available.
 
     Attributes:
+        eval_batch_size: Texts per batch of a validation loss, which is the training microbatch.
         lora_rank: The rank of its adapters on a checkpoint, unless they have been merged.
+        eval_batch_tokens: Tokens per batch of inference, or None for the default.
     """
 
     uses_device = True
@@ -465,6 +472,7 @@ class TransformerClassifier:
     eval_batch_size: int = 32
     pairs: bool = False
     lora_rank: int | None = None
+    eval_batch_tokens: int | None = None
 
     def __post_init__(self) -> None:
         """Give the tokenizer the settings that our batches assume, since it is saved with them."""
@@ -485,6 +493,18 @@ class TransformerClassifier:
         """Tokenize texts."""
         tokens = tokenize(self.tokenizer, texts, self.max_tokens)
         return replace(tokens, padding_side=self.tokenizer.padding_side)
+
+    def token_budget(self, longest: int, device: torch.device) -> int:
+        """Return the tokens per batch of inference on texts of up to ``longest`` tokens.
+
+        The default stays within the memory of training on those texts. Inference holds only a part
+        of one layer's activations. Training holds those of all layers or, with gradient
+        checkpointing, those of one layer and their gradients.
+        """
+        backbone = getattr(self.module, "backbone", self.module)
+        num_microbatches = 2 if backbone.is_activation_checkpointing else 4
+        limit = num_microbatches * self.eval_batch_size * longest
+        return self.eval_batch_tokens or min(EVAL_BATCH_TOKENS.get(device.type, limit), limit)
 
     def logits(self, inputs: TokenInputs, indices: Int64Array) -> Tensor:
         """Return the logits of the samples at ``indices``, shape (batch_size, num_classes).
@@ -546,6 +566,7 @@ class TransformerClassifier:
         config = module.config
         backbone = getattr(module, "backbone", module)
         values["eval_batch_size"] = self.eval_batch_size
+        values["eval_batch_tokens"] = self.eval_batch_tokens
         values["gradient_checkpointing"] = backbone.is_activation_checkpointing
         values["head_dropout"] = any(layer.p for layer in _head_dropouts(module))
         values["pooled"] = isinstance(module, PooledNetwork)

@@ -21,8 +21,15 @@ from fedkd._utils.seeds import derive_seed, make_rng
 from fedkd.errors import ModelError, Notice
 from fedkd.models.base import Classifier, SoftLabelClassifier, TrainableModel
 from fedkd.models.determinism import fork_rng
-from fedkd.models.featurized import ModelInputs, VectorInputs, eval_batches, prefetch, take_rows
-from fedkd.models.hardware import autocast, classifier_option, computing
+from fedkd.models.featurized import (
+    ModelInputs,
+    VectorInputs,
+    eval_batches,
+    prefetch,
+    take_rows,
+    token_batches,
+)
+from fedkd.models.hardware import autocast, classifier_option, compute_device, computing
 from fedkd.models.head import LinearProbe, capture_inputs, output_layer, pool_features
 from fedkd.models.hf.encoder import EncoderModel
 from fedkd.models.prefetch import collect_rows
@@ -262,8 +269,11 @@ def layer_inputs(
 ) -> Float32Array:
     """Return the features that a classifier passes to ``layer``, shape (num_samples, dim)."""
     vectors = np.empty((len(inputs), layer.in_features), np.float32)
-    with evaluating(classifier) as size, autocast(classifier), capture_inputs(layer) as features:
-        batches = list(eval_batches(np.arange(len(inputs)), inputs.lengths, size))
+    with (
+        evaluating(classifier, inputs, np.arange(len(inputs))) as batches,
+        autocast(classifier),
+        capture_inputs(layer) as features,
+    ):
 
         def embed(batch: Int64Array) -> tuple[Int64Array, Tensor]:
             classifier.logits(inputs, batch)
@@ -288,20 +298,39 @@ def predict_logits(
     """Return float64 logits, shape (num_samples, num_classes)."""
     inputs = as_inputs(classifier, samples)
     logits = np.empty((len(inputs), classifier.num_classes))
-    with evaluating(classifier) as size, autocast(classifier):
-        batches = eval_batches(np.arange(len(inputs)), inputs.lengths, batch_size or size)
+    with (
+        evaluating(classifier, inputs, np.arange(len(inputs)), batch_size) as batches,
+        autocast(classifier),
+    ):
         collect_rows(((b, classifier.logits(inputs, b)) for b in prefetch(inputs, batches)), logits)
     return logits
 
 
 @contextmanager
-def evaluating(classifier: Classifier) -> Iterator[int]:
-    """Switch to evaluation mode without gradients, and yield the evaluation batch size."""
-    size = classifier_option(classifier, "eval_batch_size")
-    key = "model.eval_batch_size" if size else "model"
+def evaluating(
+    classifier: Classifier, inputs: ModelInputs, indices: Int64Array, batch_size: int | None = None
+) -> Iterator[list[Int64Array]]:
+    """Switch to evaluation mode without gradients, and yield ``indices`` divided into batches.
+
+    Args:
+        classifier: The classifier to evaluate.
+        inputs: The featurized dataset.
+        indices: The samples to evaluate, shape (num_selected,).
+        batch_size: Samples per batch. By default, a transformer's texts are batched by tokens, and
+            other classifiers may have an ``eval_batch_size``.
+    """
+    size = batch_size or classifier_option(classifier, "eval_batch_size")
+    budget = classifier_option(classifier, "token_budget")
+    if batch_size or budget is None or inputs.lengths is None:
+        key = "model.batch_size" if budget else "model.eval_batch_size"
+        batches = eval_batches(indices, inputs.lengths, size or EVAL_BATCH_SIZE)
+    else:
+        key = "model.eval_batch_tokens"
+        tokens = budget(int(inputs.lengths.max(initial=1)), compute_device(classifier))
+        batches = token_batches(indices, inputs.lengths, tokens)
     classifier.module.eval()
-    with computing(classifier, key), torch.no_grad():
-        yield size or EVAL_BATCH_SIZE
+    with computing(classifier, key if size else "model"), torch.no_grad():
+        yield list(batches)
 
 
 def hard_label_loss(label: Int64Array) -> LossFunction:
@@ -400,8 +429,10 @@ def mean_loss(
         indices: At least one index into ``inputs``, shape (num_selected,).
     """
     totals = []  # read once at the end, so that the host does not wait for each batch
-    with evaluating(classifier) as size:
-        for batch in prefetch(inputs, eval_batches(indices, inputs.lengths, size)):
+    # A loss that compares a batch's samples, as RKD does, would change in batches by tokens.
+    size = classifier_option(classifier, "eval_batch_size")
+    with evaluating(classifier, inputs, indices, size) as batches:
+        for batch in prefetch(inputs, batches):
             with autocast(classifier):
                 logits = classifier.logits(inputs, batch)
             totals.append(loss(logits.float(), torch.from_numpy(batch)) * len(batch))

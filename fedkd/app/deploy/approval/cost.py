@@ -266,13 +266,13 @@ class _ClassifierJob:
             yield CostItem(
                 f"the rounds of {cause}", "algorithm", seconds=student.seconds(num_passes)
             )
-            if tokens := values.get("eval_batch_tokens"):  # Even one text is padded to a batch.
-                num_bytes = OUTPUT_BYTES * TYPICAL_WIDTH * tokens
-                yield CostItem("the encoder's batches", "student.eval_batch_tokens", num_bytes)
             if isinstance(model, BackboneModel):
                 yield _image_batch_demand(model)
             elif isinstance(model, Transformer):
                 yield _text_batch_demand(model)
+            elif tokens := values.get("eval_batch_tokens"):  # Even one text is padded to a batch.
+                num_bytes = OUTPUT_BYTES * TYPICAL_WIDTH * tokens
+                yield CostItem("the encoder's batches", "student.eval_batch_tokens", num_bytes)
 
 
 def _image_batch_demand(model: BackboneModel) -> CostItem:
@@ -286,11 +286,11 @@ def _image_batch_demand(model: BackboneModel) -> CostItem:
 
 def _text_batch_demand(model: Transformer) -> CostItem:
     """Every text counts as a long one, since the server chooses queries and the rest is private."""
-    length = model.max_length or _TYPICAL_MAX_TOKENS
-    count = model.eval_batch_size or model.batch_size
-    key = "student.eval_batch_size" if model.eval_batch_size else "student.batch_size"
-    cause = f"batches of {count:,} texts of {length:,} tokens"
-    return CostItem(cause, key, _BATCH_TOKEN_BYTES * count * length)
+    tokens, key = max(
+        (model.batch_size * (model.max_length or _TYPICAL_MAX_TOKENS), "student.batch_size"),
+        (model.eval_batch_tokens or 0, "student.eval_batch_tokens"),
+    )
+    return CostItem(f"batches of {tokens:,} tokens", key, _BATCH_TOKEN_BYTES * tokens)
 
 
 def _topic_demands(
