@@ -192,7 +192,8 @@ class RequestDispatcher:
                 self._log_failure("unusable reply", request, _OFFLINE, attempt=0)
         waiting = [request for request in waiting if request.client in reachable]
         failures: dict[str, Failure] = {}
-        with Progress(title and self.title_prefix + title, len(requests)) as progress:
+        prefix = self.title_prefix or (f"round {self.folder.round}: " if self.folder.round else "")
+        with Progress(title and prefix + title, len(requests)) as progress:
 
             def accept_one(request: Request, content: RecordDict) -> Callable[[], None] | None:
                 store = accept(request, content)

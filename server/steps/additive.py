@@ -127,12 +127,11 @@ class AdditiveStep:
         requests = [
             Request(client, STEP, f"{step.name}/{client}", fields, step=step) for client in ready
         ]
-        title = f"round {step.round}: {step.name}"
         if step.release is None:
-            return context.dispatcher.send(requests, accept_metrics, title)
+            return context.dispatcher.send(requests, accept_metrics, step.name)
         store = self._prediction_store()
         if not self.is_secure:
-            collect_chunks(context.dispatcher, store, requests, title)
+            collect_chunks(context.dispatcher, store, requests, step.name)
             return [client for client in ready if not store.missing_chunks(client)]
         privacy = context.plan.privacy
         server = SecureAggregationServer(

@@ -7,11 +7,14 @@ import io
 
 import pytest
 
+from fedkd._utils.heartbeat import ACTIVITY
 from fedkd._utils.progress import (
     Progress,
     ProgressDisplay,
     disable_progress,
+    label_stages,
     log_stage,
+    log_status,
     spinner,
     track,
 )
@@ -174,3 +177,11 @@ def test_spinner_appears_only_on_a_terminal_and_is_erased(capsys, monkeypatch):
     with spinner("reading"):
         assert terminal.getvalue() == "reading …"
     assert terminal.getvalue().endswith("\r\x1b[K")
+
+
+def test_progress_of_a_worker_names_its_site_once_and_its_round():
+    use_display(stream := io.StringIO(), Clock())
+    with disable_progress(), label_stages("north, round 2"):
+        list(track([1], "teacher"))
+    log_status("seed 0, north", ACTIVITY.progress)
+    assert stream.getvalue() == "[seed 0, north] round 2, teacher: 1/1, 0 s\n"

@@ -47,7 +47,7 @@ def cnn(folder):
 
 
 def transformer(folder):
-    return models(model="transformer", name=bert(folder), eval_batch_size=256) | {
+    return models(model="transformer", name=bert(folder), eval_batch_tokens=8192) | {
         "data.transfer.from": "train",
         "method": [{"name": "knot", "solver": "sinkhorn"}],
     }

@@ -69,15 +69,13 @@ def dry_run(scenario: Scenario) -> DryRun:
         FedkdError: For any problem that can be detected before training.
     """
     methods = parse_methods(scenario.method)
-    secagg = scenario.plan.secure_sum
     federation = build_federation(scenario, scenario.seeds[0])
     _check_other_seeds(scenario, federation, scenario.seeds[1:])
     spaces = build_label_spaces(scenario.labels, methods, federation)
     resolved = build_policies(scenario, federation)
     signal = forecast_signal(scenario, federation, resolved)
     policies = list(resolved.policies.values()) or [PrivacyPolicy()]
-    num_transfer = len(federation.transfer)
-    num_original = num_transfer - federation.num_augmented
+    num_original = len(federation.transfer) - federation.num_augmented
     rounds = scenario.plan.teacher_rounds
     num_test = sum(len(client.test) for client in federation.clients)
     run = scenario.run
@@ -146,6 +144,7 @@ def dry_run(scenario: Scenario) -> DryRun:
             *usage.describe_downloads(),
             *forecast.describe(scenario),
             *usage.describe_round_models(),
+            *usage.describe_fine_tuning(),
             (
                 "limits",
                 describe_limits(
@@ -166,7 +165,12 @@ def dry_run(scenario: Scenario) -> DryRun:
             *_describe_adversaries(scenario, [client.name for client in federation.clients]),
         ),
         students=tuple(
-            (m.key, _describe_targets(m, secagg) if has_teachers else forecast.source(stand_in))
+            (
+                m.key,
+                _describe_targets(m, scenario.plan.secure_sum)
+                if has_teachers
+                else forecast.source(stand_in),
+            )
             for m in methods
         ),
         warnings=(
@@ -274,7 +278,7 @@ def _frozen_student_advice(scenario: Scenario, federation: FederatedData) -> Ite
     """Warn if a head on frozen embeddings is to learn from ready-made transformers."""
     if scenario.student.model != "encoder":
         return
-    teachers = parse_teachers(scenario.teacher, [client.name for client in federation.clients])
+    teachers = parse_teachers(scenario.plan.teacher, [client.name for client in federation.clients])
     if any(isinstance(teacher, FrozenTeacher) for teacher in teachers):
         yield Notice(
             "The student's encoder is frozen, so it can inherit little of what pretrained teachers "
@@ -334,7 +338,7 @@ def _describe_privacy(
 def _plan_clients(
     scenario: Scenario, federation: FederatedData, uploads: Sequence[Counter[str]]
 ) -> Iterator[PlannedClient]:
-    teachers = parse_teachers(scenario.teacher, [client.name for client in federation.clients])
+    teachers = parse_teachers(scenario.plan.teacher, [client.name for client in federation.clients])
     for client, teacher, sizes in zip(federation.clients, teachers, uploads, strict=True):
         yield PlannedClient.of(
             client,

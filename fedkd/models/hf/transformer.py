@@ -69,6 +69,7 @@ BASE_LEARNING_RATE = 5e-5
 HEAD_LEARNING_RATE = 5e-4  # of the new output layer on pretrained weights
 MAX_LEARNING_RATE = 5e-4
 WARMUP_RATIO = 0.1
+MAX_EVAL_MICROBATCHES = 4  # see `token_budget`
 FINE_TUNING_EPOCHS = 4
 # Adam's steps do not shrink with the gradient, so at the full rate a trained student ends a round
 # further from its targets than it began. See benchmarks/reports/fine_tuning.md.
@@ -495,13 +496,16 @@ class TransformerClassifier:
     def token_budget(self, longest: int, device: torch.device) -> int:
         """Return the tokens per batch of inference on texts of up to ``longest`` tokens.
 
-        The default stays within the memory of training on those texts. Inference holds only a part
-        of one layer's activations. Training holds those of all layers or, with gradient
-        checkpointing, those of one layer and their gradients.
+        The default stays within the memory of training on those texts. Inference holds the
+        activations of one layer at a time, and training those of all layers, unless it recomputes
+        them. A batch may therefore be as large as one microbatch per layer. Only a few layers
+        count, since the texts may be longer than those that the model was trained on.
         """
-        backbone = getattr(self.module, "backbone", self.module)
-        num_microbatches = 2 if backbone.is_activation_checkpointing else 4
-        limit = num_microbatches * self.eval_batch_size * longest
+        body: Any = getattr(self.module, "backbone", self.module)
+        depth = (
+            1 if body.is_activation_checkpointing else getattr(body.config, "num_hidden_layers", 1)
+        )
+        limit = min(depth, MAX_EVAL_MICROBATCHES) * self.eval_batch_size * longest
         return self.eval_batch_tokens or min(EVAL_BATCH_TOKENS.get(device.type, limit), limit)
 
     def logits(self, inputs: TokenInputs, indices: Int64Array) -> Tensor:

@@ -46,6 +46,22 @@ WARMUP_STEPS = 5  # The first steps of Adam move every weight, and the server su
 DAMPING = 1e-3  # added to the curvature of a Newton step, which vanishes for a confident student
 
 
+def anchored_schedule(settings: TrainableModel, num_samples: int) -> tuple[int, tuple[int, int]]:
+    """Return the number of steps in a round, and the queries and private samples in each step.
+
+    Args:
+        settings: The hyperparameters of the model that the round trains.
+        num_samples: The number of the client's training samples.
+    """
+    fraction = REFINING_PRIVATE_FRACTION if settings.is_refining else PRIVATE_BATCH_FRACTION
+    num_private = math.ceil(fraction * settings.batch_size)
+    num_steps = settings.max_steps or NUM_STEPS
+    if settings.is_fine_tuned and not settings.max_steps:  # one pass over the private samples
+        epoch_steps = math.ceil(num_samples / num_private)
+        num_steps = max(epoch_steps, min_fine_tuning_steps(epoch_steps))
+    return num_steps, (max(1, settings.batch_size - num_private), num_private)
+
+
 @dataclass(frozen=True)
 class AnchoredTask:
     """The training inputs of a client's teacher in one round.
@@ -250,13 +266,7 @@ class AnchoredTask:
 
     def _batches(self, inputs: ModelInputs, settings: TrainableModel) -> list[Int64Array]:
         """Return each step's indices into ``inputs``: some queries, then some private samples."""
-        fraction = REFINING_PRIVATE_FRACTION if settings.is_refining else PRIVATE_BATCH_FRACTION
-        num_private = math.ceil(fraction * settings.batch_size)
-        sizes = max(1, settings.batch_size - num_private), num_private
-        num_steps = settings.max_steps or NUM_STEPS
-        if settings.is_fine_tuned and not settings.max_steps:  # one pass over the private samples
-            epoch_steps = math.ceil(len(self.labels) / num_private)
-            num_steps = max(epoch_steps, min_fine_tuning_steps(epoch_steps))
+        num_steps, sizes = anchored_schedule(settings, len(self.labels))
         rng = make_rng(self.seed, "", 0, "batches")
         parts = list(zip(np.split(np.arange(len(inputs)), [len(self.queries)]), sizes, strict=True))
         lengths = inputs.lengths

@@ -87,7 +87,11 @@ def save_student(folder, job, settings, layout=None):
         ({"model": "encoder", "name": "./bert"}, {"name": "./flipped"}, "student.name"),
         ({"model": "encoder", "name": "./static"}, {"hidden_size": 4}, "hidden_size"),
         (SCRATCH, {"num_layers": 2}, "config.num_hidden_layers"),
-        ({"model": "transformer", "name": "./bert"}, {"eval_batch_size": 999}, "eval_batch_size"),
+        (
+            {"model": "transformer", "name": "./bert"},
+            {"eval_batch_tokens": 999},
+            "eval_batch_tokens",
+        ),
         (
             {"model": "transformer", "name": "./bert", "lora_rank": 2},
             {"max_length": 5},

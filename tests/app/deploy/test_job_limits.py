@@ -204,7 +204,7 @@ def test_estimate_counts_the_layers_of_every_student(client, small, large):
     assert memory_gb(small) < 0.1 and memory_gb(small | large) > 4
 
 
-@pytest.mark.parametrize("key", ["batch_size", "eval_batch_size", "max_length"])
+@pytest.mark.parametrize("key", ["batch_size", "eval_batch_tokens", "max_length"])
 def test_batches_of_an_approved_transformer_count_toward_the_memory_limit(client, key, monkeypatch):
     job = submit(client.parents[1], "algorithm.name='anchored'", "algorithm.rounds=2")
     student = {"model": "transformer", "name": "some/checkpoint"}

@@ -117,7 +117,7 @@ def test_gradient_checkpointing_recomputes_the_same_gradients(lora_rank, tiny_be
 
 @pytest.mark.parametrize("dtype", ["bfloat16", "float16"])
 def test_lora_keeps_frozen_weights_in_half_precision(dtype, tiny_bert, tmp_path):
-    built, losses = train(tiny_bert, lora_rank=2, dtype=dtype, eval_batch_size=30)
+    built, losses = train(tiny_bert, lora_rank=2, dtype=dtype, eval_batch_tokens=10**6)
     kinds = {(p.requires_grad, p.dtype) for p in built.module.parameters()}
     assert kinds == {(True, torch.float32), (False, getattr(torch, dtype))}
     assert losses[-1] != losses[0]
@@ -125,7 +125,7 @@ def test_lora_keeps_frozen_weights_in_half_precision(dtype, tiny_bert, tmp_path)
     loaded, sizes = load_classifier(tmp_path), []
     loaded.module.register_forward_hook(lambda _, __, output: sizes.append(len(output.logits)))
     probs = trainer.predict_proba(loaded, TEXTS)
-    assert (sizes, loaded.module.dtype) == ([30, 11], getattr(torch, dtype))
+    assert (sizes, loaded.module.dtype) == ([41], getattr(torch, dtype))
     np.testing.assert_allclose(probs, trainer.predict_proba(built, TEXTS), atol=0.01)
     (tmp_path / "fedkd.json").unlink()
     frozen = FrozenTeacher(name=str(tmp_path), dtype=dtype, batch_size=30)

@@ -97,7 +97,7 @@ def build_policies(scenario: Scenario, federation: FederatedData) -> ClientPolic
             calibrated = calibrate_policy(policy, seeds * queries, num_classes, seeds)
         setup = TeacherSetup(
             folder=Path(os.devnull),  # nothing is trained or saved here
-            model=scenario.teacher.for_client(index, client.name),
+            model=scenario.plan.teacher.for_client(index, client.name),
             class_names=federation.class_names,
             seed=0,
             noise_key=NoiseKey(0, client.name),

@@ -16,6 +16,7 @@ from fedkd.app.prepare.forecast.synthetic_queries import forecast_split, statist
 from fedkd.app.prepare.forecast.uploads import Uploads
 from fedkd.app.report.terminal.dry_run import PlanItem, describe_client_sampling
 from fedkd.app.scenario.config import Scenario
+from fedkd.calibration.validation import VALIDATION_FRACTION
 from fedkd.data.federated_data import FederatedData
 from fedkd.data.samples import format_truncated
 from fedkd.errors import Notice
@@ -23,10 +24,15 @@ from fedkd.federation.algorithm import Member, common_steps, declined_steps
 from fedkd.federation.multi_round import count_rounds
 from fedkd.federation.schedule import Admission, Schedule
 from fedkd.federation.statistic_steps import full_schedule
-from fedkd.models import parse_model, parse_teacher
-from fedkd.models.architecture import describe_round_model, has_same_architecture
+from fedkd.models import Classifier, TrainableModel, is_fine_tuned, parse_model, parse_teacher
+from fedkd.models.architecture import describe_round_model, has_same_architecture, round_model
 from fedkd.models.safe_load import pack_weights
+from fedkd.models.training.anchored_teacher import anchored_schedule
+from fedkd.models.training.trainer import validation_indices
+from fedkd.pipeline.fitting import StudentSetup
 from fedkd.results.formatting import format_bytes
+
+MAX_ROUND_STUDENTS = 4  # on disk: the first two, which are cached, the best and the latest
 
 
 @dataclass(frozen=True)
@@ -84,18 +90,12 @@ class RoundsForecast:
         Limits still count that round, since a deployed client approves the whole schedule.
         """
         replaced = next((step for step in schedule if step.name == self.replaced_step), None)
-        if replaced is None:
-            return schedule
         return Schedule(tuple(step for step in schedule if step is not replaced))
-
-    @property
-    def has_votes(self) -> bool:
-        """Whether private votes would share the DP budget of the statistics."""
-        return self.schedule.statistics_share < 1
 
     def source(self, stand_in: str) -> str:
         """Name what students learn from without independent teachers: votes, or ``stand_in``."""
-        return "the soft labels from the noisy votes" if self.has_votes else stand_in
+        has_votes = self.schedule.statistics_share < 1
+        return "the soft labels from the noisy votes" if has_votes else stand_in
 
     def describe(self, scenario: Scenario) -> Iterator[PlanItem]:
         """Say what these releases reveal."""
@@ -123,7 +123,7 @@ def simulated_schedule(scenario: Scenario, data: FederatedData) -> Schedule:
 def simulated_admission(scenario: Scenario, index: int, name: str) -> Admission:
     """Return the rule by which one of a scenario's clients accepts steps."""
     privacy = scenario.plan.privacy
-    teacher = scenario.teacher.for_client(index, name)
+    teacher = scenario.plan.teacher.for_client(index, name)
     policy = privacy.for_client(index, name)
     return Admission(policy, teacher, deployed=False, secure=privacy.secure_aggregation)
 
@@ -137,6 +137,12 @@ def _member(scenario: Scenario, schedule: Schedule, index: int, name: str, size:
         scenario.plan.trains_in_steps and not scenario.data.has_source
     )  # if deployed
     return Member(size, list(schedule.admitted(admission).kinds) if has_data else (), is_same)
+
+
+def _fit_steps(settings: TrainableModel, num_samples: int) -> int:
+    """Return the steps of ``trainer.fit``, except that it completes its last epoch."""
+    num_train = num_samples - len(validation_indices(num_samples, settings, seed=0))
+    return settings.max_steps or settings.fixed_steps(num_train)
 
 
 @dataclass(frozen=True)
@@ -176,7 +182,7 @@ class Usage:
             schedule, _ = self._clients[index]
             if any(map(is_teaching, schedule)):
                 teacher = parse_teacher(
-                    self.scenario.teacher.for_client(index, client.name), "teacher"
+                    self.scenario.plan.teacher.for_client(index, client.name), "teacher"
                 )
                 groups.setdefault(describe_round_model(teacher, student), []).append(client.name)
         for text, clients in groups.items():
@@ -213,13 +219,104 @@ class Usage:
         data = self.federation
         if data.is_sampled and model.vocab_weight_names:
             return 0
-        inputs = data.transfer.inputs
-        student = model.build(
-            len(data.class_names), seed=0, public_inputs=inputs, fit_inputs=inputs
-        )
         with TemporaryDirectory() as folder:
-            student.save(Path(folder), data.class_names)
+            self._build(model).save(Path(folder), data.class_names)
             return len(pack_weights(Path(folder)))
+
+    def describe_fine_tuning(self) -> Iterator[PlanItem]:
+        """Estimate the optimizer steps and stored weights of the networks that are fine-tuned.
+
+        The steps are those of full schedules, without early stopping and with every client in every
+        round. They are approximate, since only the run knows which samples are held out. Other
+        models, such as linear probes, cost too little to count.
+        """
+        client_steps, client_bytes = self._client_work()
+        server_steps, server_bytes = self._server_work()
+        num_bytes = client_bytes + server_bytes
+        if not num_bytes:
+            return
+        clients = f"{client_steps:,} on all clients together"
+        if not self.scenario.data.has_source:
+            clients = "as many on the clients as their data need"
+        # An algorithm's own training code does not say how many steps it will take.
+        unknown = {
+            s.name for steps, _ in self._clients for s in steps if s.trains and s.keeps_state
+        }
+        omitted = ", ".join([*map(repr, sorted(unknown)), "baselines", "folds or tuning"])
+        text = (
+            f"up to about {server_steps:,} steps on the server and {clients}, and "
+            f"{format_bytes(num_bytes)} of weights on disk; per seed, not counting {omitted}"
+        )
+        yield (
+            "fine-tuning",
+            Notice(
+                text,
+                code="fine_tuning",
+                client_steps=client_steps,
+                server_steps=server_steps,
+                num_bytes=num_bytes,
+            ),
+        )
+
+    def _client_work(self) -> tuple[int, int]:
+        """Return the fine-tuning steps of all clients, and the bytes of their saved teachers."""
+        plan = self.scenario.plan
+        num_steps = 0
+        saved: Counter[TrainableModel] = Counter()
+        for index, client in enumerate(self.federation.clients):
+            spec = plan.teacher.for_client(index, client.name)
+            if not is_fine_tuned(spec):  # In the rounds, it then learns only a cheap correction.
+                continue
+            teacher = parse_model(spec, "teacher")
+            schedule = self.forecast.expected(self._clients[index][0])
+            size = round(len(client.train) * (1 - VALIDATION_FRACTION * schedule.holds_out))
+            if any(step.trains and not is_teaching(step) for step in schedule):
+                saved[teacher] += 1
+                num_steps += _fit_steps(teacher, size) if schedule.on_teacher else 0
+            trained = round_model(teacher, parse_model(plan.student, "student")).for_refinement()
+            if trained.is_fine_tuned:
+                num_steps += sum(map(is_teaching, schedule)) * anchored_schedule(trained, size)[0]
+        # LoRA's frozen weights are only saved with a model that the client keeps for its own use.
+        is_whole = plan.trains_in_steps or plan.teacher_rounds.count > 1
+        return num_steps, sum(
+            count * weight.nbytes
+            for model, count in saved.items()
+            for weight in self._build(model).module.parameters()
+            if is_whole or weight.requires_grad
+        )
+
+    def _server_work(self) -> tuple[int, int]:
+        """Return the fine-tuning steps of all students, and the bytes of those that are kept."""
+        plan = self.scenario.plan
+        data = self.federation
+        model = parse_model(plan.student, "student")
+        if not (plan.has_student and model.is_fine_tuned):
+            return 0, 0
+        size = plan.teacher_rounds.num_queries(len(data.transfer))
+        num_steps = len(plan.methods) * plan.teacher_rounds.count * _fit_steps(model, size)
+        num_rounds = plan.teacher_rounds.count - 1
+        schedule = self.forecast.expected(max((steps for steps, _ in self._clients), key=len))
+        if plan.algorithm.validates_student and schedule.sends_students:
+            first, later = (
+                StudentSetup(model, len(data.class_names), (), 0, init_from=start).for_round().model
+                for start in (None, Path())
+            )
+            # A generator's classifier and independent teachers each train a new student. The others
+            # continue: one on the queries of each round, and the final one on all of them.
+            num_new = (plan.generator is not None) + self.forecast.has_independent_teachers
+            rounds = [step.num_queries for step in schedule if is_teaching(step)]
+            num_steps = num_new * _fit_steps(first, size) + sum(
+                _fit_steps(later, count) for count in [*rounds, size]
+            )
+            num_rounds = num_new + len(rounds)
+        num_kept = len(plan.methods) + min(num_rounds, MAX_ROUND_STUDENTS)
+        return num_steps, num_kept * sum(w.nbytes for w in self._build(model).module.parameters())
+
+    def _build(self, model: TrainableModel) -> Classifier:
+        inputs = self.federation.transfer.inputs
+        return model.build(
+            len(self.federation.class_names), seed=0, public_inputs=inputs, fit_inputs=inputs
+        )
 
     @cached_property
     def _clients(self) -> list[tuple[Schedule, Uploads]]:
