@@ -146,8 +146,7 @@ def log_stage(name: str, seconds: float) -> None:
     if is_throttled:
         log_status(label, name)
     elif not _DISPLAY.muted:
-        title = f"{label}, {name}" if label else name
-        _DISPLAY.write_persistent(f"{seconds:8.1f} s  {title}")
+        _DISPLAY.write_persistent(f"{seconds:8.1f} s  {_labeled(name)}")
 
 
 def log_status(name: str, status: str) -> None:

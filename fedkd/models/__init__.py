@@ -12,7 +12,7 @@ import os
 from collections.abc import Collection, Mapping, Sequence
 from typing import Any
 
-from fedkd._utils.config_errors import suggest
+from fedkd._utils.config_errors import replacement_hint, suggest
 from fedkd._utils.registry import Registry
 from fedkd.errors import ScenarioError
 from fedkd.models.base import Classifier, EstimatorModel, ModelConfig, TrainableModel
@@ -160,18 +160,21 @@ def check_model_specs(teacher: TeacherSpec, student: ModelSpec) -> None:
 
 def check_keys(table: Mapping[str, Any], path: str, kinds: Collection[str]) -> None:
     """Raise :class:`ScenarioError` if a config option belongs only to models not in ``kinds``."""
-    classes = filter(None, map(MODELS.find, sorted(kinds)))
+    classes = list(filter(None, map(MODELS.find, sorted(kinds))))
     keys = {key: None for kind in classes for key in kind.model_fields}
     for key in table.keys() - keys:
         owners = [name for name, kind in MODELS.classes().items() if key in kind.model_fields]
         if owners:
+            replacements = filter(None, (replacement_hint(kind, key) for kind in classes))
             raise ScenarioError(
                 f"Unknown key $key for model {' or '.join(map(repr, sorted(kinds)))}.",
                 key=f"{path}.{key}",
                 value=table[key],
                 code="unknown_key",
                 suggestion=suggest(key, keys),
-                hint=f"`{key}` only applies to other models, such as {min(owners)!r}.",
+                hint=next(
+                    replacements, f"`{key}` only applies to other models, such as {min(owners)!r}."
+                ),
             )
 
 

@@ -76,15 +76,13 @@ def dry_run(scenario: Scenario) -> DryRun:
     signal = forecast_signal(scenario, federation, resolved)
     policies = list(resolved.policies.values()) or [PrivacyPolicy()]
     num_original = len(federation.transfer) - federation.num_augmented
-    rounds = scenario.plan.teacher_rounds
     num_test = sum(len(client.test) for client in federation.clients)
-    run = scenario.run
     has_teachers = scenario.plan.has_teachers
     usage = Usage(scenario, federation)
     forecast = usage.forecast
     is_independent = forecast.has_independent_teachers
     has_server_site = scenario.plan.has_server_site and (
-        bool(forecast.schedule) or run.backend == "remote"
+        bool(forecast.schedule) or scenario.run.backend == "remote"
     )
     weighted = [
         client.name
@@ -105,7 +103,7 @@ def dry_run(scenario: Scenario) -> DryRun:
     if scenario.data.cv:
         evaluation = f"{scenario.data.cv} more runs cross-validate the federation, outside any ε"
     elif not num_test and scenario.plan.has_student:
-        num_queried = rounds.num_queries(num_original)
+        num_queried = scenario.plan.teacher_rounds.num_queries(num_original)
         num_held_out = num_queried - held_out_start(num_queried)
         metric = "teacher agreement" if has_teachers else f"agreement with {stand_in}"
         evaluation = f"no test set, so {num_held_out} are held out to measure {metric}"
@@ -116,7 +114,7 @@ def dry_run(scenario: Scenario) -> DryRun:
         num_test=num_test,
         clients=clients,
         data=(
-            ("engine", f"{run.backend}: {plan_placement(scenario)}"),
+            ("engine", f"{scenario.run.backend}: {plan_placement(scenario)}"),
             ("classes", describe_labels(spaces[scenario.labels.geometry], with_cost=bool(methods))),
             ("transfer", f"{num_original} {describe_samples(scenario)}; {evaluation}"),
             *(
@@ -276,10 +274,8 @@ def _bag_of_words_advice(scenario: Scenario, num_transfer: int) -> Iterator[Noti
 
 def _frozen_student_advice(scenario: Scenario, federation: FederatedData) -> Iterator[Notice]:
     """Warn if a head on frozen embeddings is to learn from ready-made transformers."""
-    if scenario.student.model != "encoder":
-        return
     teachers = parse_teachers(scenario.plan.teacher, [client.name for client in federation.clients])
-    if any(isinstance(teacher, FrozenTeacher) for teacher in teachers):
+    if scenario.student.model == "encoder" and any(isinstance(t, FrozenTeacher) for t in teachers):
         yield Notice(
             "The student's encoder is frozen, so it can inherit little of what pretrained teachers "
             "know. Set `student.model = 'transformer'` to fine-tune it.",

@@ -253,6 +253,7 @@ def fit_new_head(
     features = layer_inputs(inner, inputs, layer)
     probe: Any = LinearProbe(layer, torch.from_numpy(features))
     probe.eval_batch_size = inner.eval_batch_size
+    probe.token_budget = classifier_option(inner, "token_budget")  # for errors, see `evaluating`
     trainee = replace(classifier, inner=probe) if is_wrapped else probe
     # The same validation fraction and seed hold out the same samples as fine-tuning does.
     config = EncoderModel(
@@ -322,6 +323,7 @@ def evaluating(
     size = batch_size or classifier_option(classifier, "eval_batch_size")
     budget = classifier_option(classifier, "token_budget")
     if batch_size or budget is None or inputs.lengths is None:
+        # A model with a token budget has no key `eval_batch_size`, and validates in microbatches.
         key = "model.batch_size" if budget else "model.eval_batch_size"
         batches = eval_batches(indices, inputs.lengths, size or EVAL_BATCH_SIZE)
     else:

@@ -45,6 +45,7 @@ def test_forecast_and_progress_match_a_run_without_early_stopping(tmp_path, monk
     monkeypatch.setattr(anchored_teacher, "training_step", count)
     monkeypatch.setattr(minibatches, "last_gain", len)
     monkeypatch.setattr(trainer, "RETRY_LR_SCALES", ())
+    monkeypatch.setattr(trainer, "MIN_VALIDATION_SAMPLES", 1)  # or unimproved teachers start over
     monkeypatch.setattr(anchored._Rounds, "_takes_every_round", True)
     monkeypatch.setattr(RoundsResult, "only_calibrates", False)
     expected = forecast(scenario)

@@ -98,7 +98,7 @@ def test_out_of_memory_names_the_setting(tiny_bert, tmp_path, monkeypatch):
     def allocate(*_, **__):
         return torch.empty(2**60)
 
-    with raises(ModelError, code="out_of_memory", key="model.eval_batch_size"):
+    with raises(ModelError, code="out_of_memory", key="model.batch_size"):
         train(tiny_bert, allocate)
     with monkeypatch.context() as patch, raises(QuorumError, mentions="teacher.batch_size"):
         patch.setattr(minibatches, "training_step", allocate)

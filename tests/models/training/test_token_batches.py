@@ -7,11 +7,11 @@ import pytest
 
 from fedkd._utils.files import read_json, write_json
 from fedkd.errors import ModelError, ScenarioError
-from fedkd.models import parse_model
+from fedkd.models import check_model_specs
 from fedkd.models.featurized import token_batches
 from fedkd.models.hf.transformer import Transformer
 from fedkd.models.saved_classifier import load_classifier
-from fedkd.models.spec import ModelSpec
+from fedkd.models.spec import ModelSpec, TeacherSpec
 from fedkd.models.training import trainer
 from tests.errors import raises
 from tests.models.conftest import make
@@ -81,4 +81,4 @@ def test_student_of_0_7_0_loads_but_its_scenario_key_is_refused(tmp_path):
     write_json(tmp_path / "fedkd.json", values | {"eval_batch_size": 2})
     assert max(batch_sizes(load_classifier(tmp_path))) == 16
     with raises(ScenarioError, key="student.eval_batch_size", mentions="eval_batch_tokens = "):
-        parse_model(ModelSpec(model="transformer", eval_batch_size=2), "student")
+        check_model_specs(TeacherSpec(), ModelSpec(model="transformer", eval_batch_size=2))

@@ -24,7 +24,7 @@ from fedkd.federation.algorithm import Member, common_steps, declined_steps
 from fedkd.federation.multi_round import count_rounds
 from fedkd.federation.schedule import Admission, Schedule
 from fedkd.federation.statistic_steps import full_schedule
-from fedkd.models import Classifier, TrainableModel, is_fine_tuned, parse_model, parse_teacher
+from fedkd.models import Classifier, TrainableModel, parse_model, parse_teacher
 from fedkd.models.architecture import describe_round_model, has_same_architecture, round_model
 from fedkd.models.safe_load import pack_weights
 from fedkd.models.training.anchored_teacher import anchored_schedule
@@ -216,11 +216,10 @@ class Usage:
     def _student_bytes(self) -> int:
         """Return the size of the weights that travel, or 0 if only the run can tell."""
         model = parse_model(self.scenario.student, "student")
-        data = self.federation
-        if data.is_sampled and model.vocab_weight_names:
+        if self.federation.is_sampled and model.vocab_weight_names:
             return 0
         with TemporaryDirectory() as folder:
-            self._build(model).save(Path(folder), data.class_names)
+            self._build(model).save(Path(folder), self.federation.class_names)
             return len(pack_weights(Path(folder)))
 
     def describe_fine_tuning(self) -> Iterator[PlanItem]:
@@ -235,16 +234,14 @@ class Usage:
         num_bytes = client_bytes + server_bytes
         if not num_bytes:
             return
-        clients = f"{client_steps:,} on all clients together"
-        if not self.scenario.data.has_source:
-            clients = "as many on the clients as their data need"
+        clients = f"{client_steps:,}" if self.scenario.data.has_source else "an unknown number"
         # An algorithm's own training code does not say how many steps it will take.
         unknown = {
             s.name for steps, _ in self._clients for s in steps if s.trains and s.keeps_state
         }
         omitted = ", ".join([*map(repr, sorted(unknown)), "baselines", "folds or tuning"])
         text = (
-            f"up to about {server_steps:,} steps on the server and {clients}, and "
+            f"up to about {server_steps:,} steps on the server and {clients} on all clients, and "
             f"{format_bytes(num_bytes)} of weights on disk; per seed, not counting {omitted}"
         )
         yield (
@@ -264,10 +261,9 @@ class Usage:
         num_steps = 0
         saved: Counter[TrainableModel] = Counter()
         for index, client in enumerate(self.federation.clients):
-            spec = plan.teacher.for_client(index, client.name)
-            if not is_fine_tuned(spec):  # In the rounds, it then learns only a cheap correction.
-                continue
-            teacher = parse_model(spec, "teacher")
+            teacher = parse_teacher(plan.teacher.for_client(index, client.name), "teacher")
+            if not (isinstance(teacher, TrainableModel) and teacher.is_fine_tuned):
+                continue  # In the rounds, it learns only a cheap correction.
             schedule = self.forecast.expected(self._clients[index][0])
             size = round(len(client.train) * (1 - VALIDATION_FRACTION * schedule.holds_out))
             if any(step.trains and not is_teaching(step) for step in schedule):
@@ -288,17 +284,18 @@ class Usage:
     def _server_work(self) -> tuple[int, int]:
         """Return the fine-tuning steps of all students, and the bytes of those that are kept."""
         plan = self.scenario.plan
-        data = self.federation
         model = parse_model(plan.student, "student")
         if not (plan.has_student and model.is_fine_tuned):
             return 0, 0
-        size = plan.teacher_rounds.num_queries(len(data.transfer))
+        size = plan.teacher_rounds.num_queries(len(self.federation.transfer))
         num_steps = len(plan.methods) * plan.teacher_rounds.count * _fit_steps(model, size)
         num_rounds = plan.teacher_rounds.count - 1
         schedule = self.forecast.expected(max((steps for steps, _ in self._clients), key=len))
         if plan.algorithm.validates_student and schedule.sends_students:
             first, later = (
-                StudentSetup(model, len(data.class_names), (), 0, init_from=start).for_round().model
+                StudentSetup(model, len(self.federation.class_names), (), 0, init_from=start)
+                .for_round()
+                .model
                 for start in (None, Path())
             )
             # A generator's classifier and independent teachers each train a new student. The others
