@@ -44,7 +44,6 @@ LossFunction = Callable[["Tensor", "Tensor"], "Tensor"]
 MIN_VALIDATION_SAMPLES = 8
 EVAL_BATCH_SIZE = 256
 RETRY_LR_SCALES = (0.1, 0.01)
-PROBE_LEARNING_RATE = 0.003
 # Training has ended too early if its last epoch lowered the validation loss by more than both.
 RELATIVE_LOSS_TOLERANCE = 0.02
 ABSOLUTE_LOSS_TOLERANCE = 0.01
@@ -178,7 +177,8 @@ def fit(
     # Early stopping can return to a good epoch. The initial weights would only hide the failure.
     final_loss = losses[best_epoch] if best_epoch else losses[-1]
     check_divergence(classifier.module, has_finite_outputs=math.isfinite(final_loss))
-    is_fixed = settings.max_steps or (settings.is_fine_tuned and settings.max_epochs == 1)
+    # A round's single pass is not meant to converge. The algorithm says if more rounds would help.
+    is_fixed = settings.max_steps or (settings.is_refining and settings.max_epochs == 1)
     if not is_fixed and _is_still_improving(losses, best_epoch):
         message = "Training ended while the validation loss was still falling. Raise `epochs`."
         warnings += (Notice(message, code="still_improving"),)
@@ -234,11 +234,14 @@ def fit_new_head(
 ) -> bool:
     """Fit a linear probe, since a random head distorts pretrained features (Kumar et al., 2022).
 
+    The probe is fitted as the head of a frozen encoder is, with L-BFGS where that applies, so
+    fine-tuning starts from that model's accuracy however few steps an epoch has.
+
     Args:
         classifier: The classifier. It changes only if it is a pretrained network with a new head.
         inputs: The featurized training samples.
         loss: Maps logits and sample indices to the mean batch loss.
-        settings: Training hyperparameters, of which only ``validation_fraction`` is read.
+        settings: Training hyperparameters, which only decide what is held out.
         seed: Seed for the validation split and shuffling.
         groups: The ID of each sample's person, if any.
 
@@ -256,9 +259,9 @@ def fit_new_head(
     probe.token_budget = classifier_option(inner, "token_budget")  # for errors, see `evaluating`
     trainee = replace(classifier, inner=probe) if is_wrapped else probe
     # The same validation fraction and seed hold out the same samples as fine-tuning does.
-    config = EncoderModel(
-        name="", learning_rate=PROBE_LEARNING_RATE, validation_fraction=settings.validation_fraction
-    )
+    config = EncoderModel(name="", validation_fraction=settings.validation_fraction)
+    if settings.max_steps:
+        config = config.without_validation(len(inputs))
     history = fit(trainee, VectorInputs(features), loss, config, seed=seed, groups=groups)
     probe.copy_to(layer)
     vars(layer)["needs_probe"] = is_wrapped  # a loss on hints alone ignores the head

@@ -268,7 +268,8 @@ class Usage:
             size = round(len(client.train) * (1 - VALIDATION_FRACTION * schedule.holds_out))
             if any(step.trains and not is_teaching(step) for step in schedule):
                 saved[teacher] += 1
-                num_steps += _fit_steps(teacher, size) if schedule.on_teacher else 0
+                settings = teacher.for_client(size, len(self.federation.class_names))
+                num_steps += _fit_steps(settings, size) if schedule.on_teacher else 0
             trained = round_model(teacher, parse_model(plan.student, "student")).for_refinement()
             if trained.is_fine_tuned:
                 num_steps += sum(map(is_teaching, schedule)) * anchored_schedule(trained, size)[0]
