@@ -70,5 +70,13 @@ def test_lora_teachers_take_little_disk_space(tmp_path):
     assert lora["client_steps"] == full["client_steps"] > full["server_steps"] == 0
 
 
+@pytest.mark.parametrize("name", ["consensus", "fd"])
+def test_steps_that_cannot_be_counted_are_named(tmp_path, name):
+    scenario = fine_tuning(tmp_path, {"algorithm": [{"name": name, "rounds": 2}], "method": None})
+    steps = scenario.plan.schedule(list("abc"), range(30))
+    (own,) = {step.name for step in steps if step.trains and step.keeps_state}
+    assert repr(own) in dict(dry_run(scenario).releases)["fine-tuning"]
+
+
 def test_other_jobs_have_no_forecast(tmp_path):
     assert forecast(tiny(tmp_path)) is None
