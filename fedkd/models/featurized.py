@@ -181,7 +181,7 @@ def token_batches(
     while len(rest):
         longest = max(1, int(lengths[rest[0]]))
         padding = np.cumsum(longest - lengths[rest[: max_tokens // longest]])
-        batch, rest = np.split(rest, [max(1, np.sum(padding <= MAX_PADDING * max_tokens))])
+        batch, rest = np.split(rest, [max(1, int(np.sum(padding <= MAX_PADDING * max_tokens)))])
         yield batch
 
 

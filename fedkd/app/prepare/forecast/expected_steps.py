@@ -22,6 +22,7 @@ from fedkd.data.samples import format_truncated
 from fedkd.errors import Notice
 from fedkd.federation.algorithm import Member, common_steps, declined_steps
 from fedkd.federation.multi_round import count_rounds
+from fedkd.federation.privacy.config import get_mechanism
 from fedkd.federation.schedule import Admission, Schedule
 from fedkd.federation.statistic_steps import full_schedule
 from fedkd.models import Classifier, TrainableModel, parse_model, parse_teacher
@@ -267,9 +268,13 @@ class Usage:
             schedule = self.forecast.expected(self._clients[index][0])
             size = round(len(client.train) * (1 - VALIDATION_FRACTION * schedule.holds_out))
             if any(step.trains and not is_teaching(step) for step in schedule):
-                saved[teacher] += 1
-                settings = teacher.for_client(size, len(self.federation.class_names))
-                num_steps += _fit_steps(settings, size) if schedule.on_teacher else 0
+                # PATE divides a client's samples among several teachers.
+                count = getattr(get_mechanism(self._clients[index][1].policy), "num_teachers", 1)
+                saved[teacher] += count
+                settings = teacher.for_client(size // count, len(self.federation.class_names))
+                num_steps += (
+                    count * _fit_steps(settings, size // count) if schedule.on_teacher else 0
+                )
             trained = round_model(teacher, parse_model(plan.student, "student")).for_refinement()
             if trained.is_fine_tuned:
                 num_steps += sum(map(is_teaching, schedule)) * anchored_schedule(trained, size)[0]
