@@ -235,7 +235,8 @@ class Usage:
         num_bytes = client_bytes + server_bytes
         if not num_bytes:
             return
-        clients = f"{client_steps:,}" if self.scenario.data.has_source else "an unknown number"
+        has_sizes = not client_bytes or any(len(client.train) for client in self.federation.clients)
+        clients = f"{client_steps:,}" if has_sizes else "an unknown number"
         # An algorithm's own training code does not say how many steps it will take.
         unknown = {
             s.name for steps, _ in self._clients for s in steps if s.trains and s.keeps_state
