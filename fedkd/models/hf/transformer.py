@@ -32,6 +32,7 @@ from fedkd.models.base import (
     min_fine_tuning_steps,
 )
 from fedkd.models.determinism import fork_rng
+from fedkd.models.featurized import EVAL_BATCH_TOKENS
 from fedkd.models.head import capture_inputs, output_layer
 from fedkd.models.hf.allow_list import check_model_dir
 from fedkd.models.hf.encoder import EncoderModel
@@ -75,6 +76,7 @@ BASE_LEARNING_RATE = 5e-5
 HEAD_LEARNING_RATE = 5e-4  # of the new output layer on pretrained weights
 MAX_LEARNING_RATE = 5e-4
 WARMUP_RATIO = 0.1
+MAX_EVAL_MICROBATCHES = 4  # see `token_budget`
 FINE_TUNING_EPOCHS = 4
 # Adam's steps do not shrink with the gradient, so at the full rate a trained student ends a round
 # further from its targets than it began. See benchmarks/reports/fine_tuning.md.
@@ -149,8 +151,11 @@ class Transformer(TrainableModel):
         "weights are float32, and GPUs that support bfloat16 compute in it.",
     )
     gradient_checkpointing: bool = Field(False, description="Recompute activations to save memory.")
-    eval_batch_size: PositiveInt | None = Field(
-        None, description="Batch size of inference. Defaults to the training microbatch."
+    eval_batch_tokens: PositiveInt | None = Field(
+        None,
+        description="Tokens per batch of inference, including padding. The default is 1024 on the "
+        "CPU, 4096 on MPS and 8192 on CUDA, or fewer if that would take more memory than training "
+        "on the same texts.",
     )
     _is_refining: bool = PrivateAttr(False)
 
@@ -332,14 +337,14 @@ class Transformer(TrainableModel):
         if self.lora_rank is not None:
             module = add_lora_adapters(module, self.lora_rank, seed)
         module = prepare_module(module, recompute=self.gradient_checkpointing)
-        microbatch = math.ceil(self.batch_size / self.num_microbatches)
         return TransformerClassifier(
             num_classes,
             tokenizer,
             module,
             max_tokens=tokenizer.model_max_length,
             precision=self.dtype,
-            eval_batch_size=self.eval_batch_size or microbatch,
+            eval_batch_size=math.ceil(self.batch_size / self.num_microbatches),
+            eval_batch_tokens=self.eval_batch_tokens,
             pairs=pairs,
             lora_rank=self.lora_rank if self.is_fine_tuned else None,
         )
@@ -410,6 +415,7 @@ class Transformer(TrainableModel):
             metadata.values.get("dtype"),
             metadata.get_int("eval_batch_size"),
             bool(metadata.values.get("pairs")),
+            eval_batch_tokens=metadata.values.get("eval_batch_tokens"),
         )
 
 
@@ -480,7 +486,9 @@ class TransformerClassifier:
     """A Transformers sequence classifier and its tokenizer, run on the GPU if available.
 
     Attributes:
+        eval_batch_size: Texts per batch of a validation loss, which is the training microbatch.
         lora_rank: The rank of its adapters on a checkpoint, unless they have been merged.
+        eval_batch_tokens: Tokens per batch of inference, or None for the default.
     """
 
     uses_device = True
@@ -493,6 +501,7 @@ class TransformerClassifier:
     eval_batch_size: int = 32
     pairs: bool = False
     lora_rank: int | None = None
+    eval_batch_tokens: int | None = None
 
     def __post_init__(self) -> None:
         """Give the tokenizer the settings that our batches assume, since it is saved with them."""
@@ -513,6 +522,21 @@ class TransformerClassifier:
         """Tokenize texts."""
         tokens = tokenize(self.tokenizer, texts, self.max_tokens)
         return replace(tokens, padding_side=self.tokenizer.padding_side)
+
+    def token_budget(self, longest: int, device: torch.device) -> int:
+        """Return the tokens per batch of inference on texts of up to ``longest`` tokens.
+
+        The default stays within the memory of training on those texts. Inference holds the
+        activations of one layer at a time, and training those of all layers, unless it recomputes
+        them. A batch may therefore be as large as one microbatch per layer. Only a few layers
+        count, since the texts may be longer than those that the model was trained on.
+        """
+        body: Any = getattr(self.module, "backbone", self.module)
+        depth = (
+            1 if body.is_activation_checkpointing else getattr(body.config, "num_hidden_layers", 1)
+        )
+        limit = min(depth, MAX_EVAL_MICROBATCHES) * self.eval_batch_size * longest
+        return self.eval_batch_tokens or min(EVAL_BATCH_TOKENS.get(device.type, limit), limit)
 
     def logits(self, inputs: TokenInputs, indices: Int64Array) -> Tensor:
         """Return the logits of the samples at ``indices``, shape (batch_size, num_classes).
@@ -577,6 +601,7 @@ class TransformerClassifier:
         config = module.config
         backbone = getattr(module, "backbone", module)
         values["eval_batch_size"] = self.eval_batch_size
+        values["eval_batch_tokens"] = self.eval_batch_tokens
         values["gradient_checkpointing"] = backbone.is_activation_checkpointing
         values["head_dropout"] = any(layer.p for layer in _head_dropouts(module))
         values["pooled"] = isinstance(module, PooledNetwork)
