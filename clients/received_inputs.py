@@ -24,7 +24,7 @@ from fedkd.federation.statistic_steps import (
     FINAL_STUDENT,
     LOCAL_EVALUATION,
 )
-from fedkd.models import TrainableModel, parse_model
+from fedkd.models import TrainableModel, parse_model, parse_teacher
 
 from .client import Client
 from .downloads import Download
@@ -95,7 +95,12 @@ def load_input(
         return slot.decode((folder / _ARRAYS_FILE).read_bytes())
     sha256 = input_hash(client, slot)
     return ReceivedStudent(
-        _student_settings(client), sha256, folder / STUDENT_DIR, client.cache_dir, scope
+        _student_settings(client),
+        sha256,
+        folder / STUDENT_DIR,
+        client.cache_dir,
+        scope,
+        parse_teacher(client.config.teacher, "teacher"),
     )
 
 

@@ -82,6 +82,7 @@ class ReceivedStudent:
     _folder: Path
     _cache_dir: Path
     _scope: ExitStack | None = None
+    _teacher: ModelConfig | None = None
 
     def load(self) -> Classifier:
         """Return a new copy, which the step may train. It is on its device until the step ends."""
@@ -93,7 +94,7 @@ class ReceivedStudent:
         classifier = load_for_training(self._folder, self.settings, self._cache_dir)
         if self._scope is not None:
             self._scope.enter_context(keep_on_device(classifier))
-        return classifier
+        return self._teacher.limit_batches(classifier) if self._teacher else classifier
 
     def logits(self, inputs: Inputs) -> Float64Array:
         """Return the logits of any ``inputs``, shape (num_samples, num_classes)."""

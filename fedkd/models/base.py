@@ -166,6 +166,10 @@ class ModelConfig(BaseConfig):
     def check_files(self) -> None:
         """Raise :class:`~fedkd.errors.ModelError` if a required model file is missing."""
 
+    def limit_batches(self, student: Classifier) -> Classifier:
+        """Return a received student that predicts within the memory that this teacher may use."""
+        return student
+
     def save_trained(
         self, classifier: Classifier, folder: Path, class_names: Sequence[str]
     ) -> None:

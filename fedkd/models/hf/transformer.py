@@ -21,6 +21,7 @@ from fedkd.data.types.text import TextPairs
 from fedkd.errors import ModelError, ScenarioError
 from fedkd.models.base import (
     BatchSize,
+    Classifier,
     Epochs,
     ExportSpec,
     LearningRate,
@@ -349,6 +350,13 @@ class Transformer(TrainableModel):
             lora_rank=self.lora_rank if self.is_fine_tuned else None,
         )
 
+    def limit_batches(self, student: Classifier) -> Classifier:
+        """Apply this teacher's microbatch and ``eval_batch_tokens`` to a transformer student."""
+        if not isinstance(student, TransformerClassifier):
+            return student
+        size = min(student.eval_batch_size, math.ceil(self.batch_size / self.num_microbatches))
+        return replace(student, eval_batch_size=size, eval_batch_tokens=self.eval_batch_tokens)
+
     def save_trained(self, classifier: Any, folder: Path, class_names: Sequence[str]) -> None:
         """Save a classifier of these settings. With LoRA, leave out the weights of ``name``."""
         options = {"merge": False} if self.name and self.lora_rank else {}
@@ -601,7 +609,8 @@ class TransformerClassifier:
         config = module.config
         backbone = getattr(module, "backbone", module)
         values["eval_batch_size"] = self.eval_batch_size
-        values["eval_batch_tokens"] = self.eval_batch_tokens
+        if self.eval_batch_tokens:  # Without it, the architecture's hash is that of 0.7.0.
+            values["eval_batch_tokens"] = self.eval_batch_tokens
         values["gradient_checkpointing"] = backbone.is_activation_checkpointing
         values["head_dropout"] = any(layer.p for layer in _head_dropouts(module))
         values["pooled"] = isinstance(module, PooledNetwork)

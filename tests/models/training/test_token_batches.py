@@ -7,6 +7,7 @@ import pytest
 
 from fedkd._utils.files import read_json, write_json
 from fedkd.errors import ModelError, ScenarioError
+from fedkd.federation.algorithm import ReceivedStudent
 from fedkd.models import check_model_specs
 from fedkd.models.featurized import token_batches
 from fedkd.models.hf.transformer import Transformer
@@ -54,6 +55,15 @@ def test_short_texts_fill_the_memory_of_training(tmp_path, settings, size):
     assert batch_sizes(model)[:2] == batch_sizes(load_classifier(tmp_path))[:2] == [1, size]
 
 
+@pytest.mark.parametrize(
+    ("own", "size"), [({}, 32), ({"num_microbatches": 32}, 8), ({"eval_batch_tokens": 15}, 5)]
+)
+def test_client_predicts_with_the_student_within_its_own_memory(tmp_path, own, size):
+    build().save(tmp_path, list("abc"))
+    student = ReceivedStudent(Transformer(), "", tmp_path, None, None, Transformer(**own))
+    assert max(batch_sizes(student.load())) == size
+
+
 def test_texts_can_still_be_predicted_alone_with_the_same_result():
     model = build(eval_batch_tokens=10_000)
     assert set(batch_sizes(model, 1)) == {1}
@@ -77,7 +87,7 @@ def test_out_of_memory_in_inference_names_the_token_budget():
 def test_student_of_0_7_0_loads_but_its_scenario_key_is_refused(tmp_path):
     build().save(tmp_path, list("abc"))
     values = read_json(tmp_path / "fedkd.json")
-    del values["eval_batch_tokens"]
+    assert "eval_batch_tokens" not in values  # or clients would refuse its architecture
     write_json(tmp_path / "fedkd.json", values | {"eval_batch_size": 2})
     assert max(batch_sizes(load_classifier(tmp_path))) == 16
     with raises(ScenarioError, key="student.eval_batch_size", mentions="eval_batch_tokens = "):
