@@ -35,7 +35,8 @@ def open_set_odds(
 
     Like a scenario's client, it first removes the words and table categories that too few people
     have, since a query would find them. This is not differential privacy: numbers, images, the
-    texts of an ``encoder`` and rare combinations of common words are still learned.
+    texts of a sentence encoder (as ``encoder`` or ``transformer``) and rare combinations of common
+    words are still learned.
 
     Args:
         private: The client's training inputs, in any format that ``distill`` accepts.

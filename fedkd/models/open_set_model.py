@@ -53,6 +53,7 @@ def fit_open_set(
     """Train a classifier on the classes in ``label`` and, as its last output, the background.
 
     Rare words and categories are removed first, or their odds would show that a client has them.
+    A head on a pretrained encoder is the exception: like its teacher, it reads whole texts.
 
     Args:
         model: Settings of the classifier.

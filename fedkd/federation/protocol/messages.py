@@ -34,6 +34,7 @@ from fedkd.federation.protocol.release import (
     check_field,
     malformed,
 )
+from fedkd.federation.protocol.request_fields import CheckedFields
 
 Metrics = dict[str, float]
 MAX_ID_LENGTH = 512
@@ -67,10 +68,12 @@ def parse_request(content: RecordDict) -> dict[str, Scalar]:
     """Return the scalar fields of a request, which may be compressed.
 
     Raises:
-        ReleaseError: If a compressed field is corrupt or too large, or the ID is too long.
+        ReleaseError: If a compressed field is corrupt or too large, a field has unexpected bytes,
+            or the ID is too long.
     """
     content = decompress_request(content, MAX_REQUEST_BYTES)
-    fields = _scalars(content.config_records[REQUEST])
+    # Refuse stray bytes before anything formats them, which can take four times their size.
+    fields = dict(CheckedFields(_scalars(content.config_records[REQUEST]), known={}))
     if len(str(fields.get("request_id"))) > MAX_ID_LENGTH:  # It is copied into the ledger.
         raise ReleaseError(f"$key is longer than {MAX_ID_LENGTH} characters.", key="request_id")
     return fields

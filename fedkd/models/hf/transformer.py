@@ -49,7 +49,6 @@ from fedkd.models.hf.loading import (
 )
 from fedkd.models.hf.lora import adapter_weights, add_lora_adapters, base_fingerprint
 from fedkd.models.hf.pooled import (
-    MODULES_FILE,
     POOLING_DIR,
     PooledNetwork,
     load_modules,
@@ -280,10 +279,15 @@ class Transformer(TrainableModel):
         about as well as the teachers do. With many similar classes, the default bag of words does
         not. A transformer that is trained for this would memorize the background.
         """
-        if self.name is None or not (resolve_model_dir(self.name) / MODULES_FILE).is_file():
+        if self.name is None or not (resolve_model_dir(self.name) / POOLING_DIR).is_dir():
             return None
         shared = {"name", "max_length", "dtype", "eval_batch_tokens"}
-        return EncoderModel(**self.model_dump(include=shared)).open_set_model()
+        model = EncoderModel(**self.model_dump(include=shared)).open_set_model()
+        try:
+            model.check_files()
+        except ModelError:  # Fine-tuning ignores the further modules that an encoder would need.
+            return None
+        return model
 
     def build(
         self, num_classes: int, *, seed: int, public_inputs: Any, fit_inputs: Any, **_: Any

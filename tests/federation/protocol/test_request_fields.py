@@ -9,6 +9,7 @@ import pytest
 
 import clients
 from fedkd.errors import ReleaseError
+from fedkd.federation.protocol.messages import parse_request, request_content
 from fedkd.federation.protocol.request_fields import REQUEST_FIELDS, TERM_SETTINGS, CheckedFields
 from tests.errors import raises
 
@@ -71,6 +72,11 @@ def test_inventory_lists_the_settings_of_secure_aggregation_terms():
 def test_parameters_of_other_statistics_cannot_be_bytes():
     with raises(ReleaseError, code="invalid_field"):
         CheckedFields({"word": b"great"})
+
+
+def test_stray_bytes_are_refused_when_a_request_is_parsed():
+    with raises(ReleaseError, code="invalid_field"):
+        parse_request(request_content({"request_id": b"a"}))
 
 
 def test_scan_finds_a_new_field_however_it_is_read():

@@ -138,6 +138,8 @@ def test_sentence_encoder_has_the_same_odds_frozen_or_fine_tuned(tiny_bert, tmp_
     frozen = odds(EncoderModel(name=name, max_length=6))
     np.testing.assert_allclose(odds(Transformer(name=name, max_length=6)), frozen)
     assert open_set_config(Transformer(name=tiny_bert), public).model == "bow"
+    write_json(tmp_path / "modules.json", [{"name": "0", "path": "", "type": "other.Module"}])
+    assert open_set_config(Transformer(name=name), public).model == "bow"
 
 
 def test_head_is_fitted_after_hints_but_not_on_a_warm_start(encoder):

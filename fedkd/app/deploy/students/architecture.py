@@ -109,7 +109,7 @@ def _compare_with_rebuilt(
         local = Path(name)
         reference = model.build(len(outputs), seed=0, public_inputs=samples, fit_inputs=samples)
         reference.save(local, outputs)
-        approved = _saved_settings(local)
+        approved = {"eval_batch_tokens": None} | _saved_settings(local)  # saved only if it is set
         has_fitted_vocabulary = isinstance(model, Transformer) and model.name is None
         if has_fitted_vocabulary:
             del approved["config.vocab_size"]
