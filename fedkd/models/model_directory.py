@@ -8,7 +8,13 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from fedkd._utils.files import check_writable, is_foreign, read_json_or_none, write_json
+from fedkd._utils.files import (
+    CHECKSUM_FILE,
+    check_writable,
+    is_foreign,
+    read_json_or_none,
+    write_json,
+)
 from fedkd.errors import ModelError
 from fedkd.models.serialization import METADATA_FILE, README_FILE, WEIGHTS_FILE
 
@@ -112,6 +118,8 @@ def _earlier_files(folder: Path) -> set[Path]:
         files = {Path(str(name)) for name in listed}
     else:  # A run's students have no list, and neither have those that fedkd 0.7.0 saved.
         files = _standard_files(folder, folder)
+    # The checksum of shared weights would make their replacement look damaged.
+    files |= {file.with_name(CHECKSUM_FILE) for file in files if file.name == WEIGHTS_FILE}
 
     def is_inside(path: Path) -> bool:
         # The model may come from someone else, whose list or links could lead anywhere.

@@ -108,6 +108,7 @@ def test_runs_share_a_student_until_it_is_saved_or_damaged(tmp_path):
     assert pack_weights(other) == expected != pack_weights(one)
     for folder in (tmp_path / "calibrated", tmp_path / "saved", one):
         assert (folder / WEIGHTS_FILE).stat().st_nlink == 1
+        (folder / WEIGHTS_FILE).chmod(0o400)  # which must not be mistaken for a shared file
         assert np.isfinite(fedkd.load_student(folder).predict_proba(["zagq"])).all()
 
     edit_in_place(tmp_path / "runs/.cache/weights" / hash_file(other / WEIGHTS_FILE))
@@ -115,6 +116,10 @@ def test_runs_share_a_student_until_it_is_saved_or_damaged(tmp_path):
         fedkd.load_student(other)
     with raises(ModelError, code="weights_changed"):
         fedkd.run(second)
+    calibrated = (tmp_path / "calibrated").rename(other.with_name("student-calibrated"))
+    with raises(fedkd.FedkdError, code="foreign_files"):
+        fedkd.run(second, fresh=True)
+    calibrated.rename(tmp_path / "kept")
     fedkd.run(second, fresh=True)
     assert pack_weights(other) == expected
 

@@ -86,6 +86,11 @@ def run_scenario(
     with use_runtime(scenario.run), _remove_if_unused(base), lock_run_directory(base):
         cache: RowCaching = "replace" if fresh else "reuse"
         if fresh and base.is_dir():
+            # `fedkd calibrate` saves here by default, and no run would bring its result back.
+            if saved := next(base.rglob("*-calibrated/.fedkd-files.json"), None):
+                message = "--fresh (`fresh=True`) would delete your calibrated student $value."
+                hint = "Move it out of the run's directory, or delete it."
+                raise FedkdError(message, value=str(saved.parent), code="foreign_files", hint=hint)
             shutil.rmtree(base)
         check_resumable(scenario)
         check_shared_weights(base)

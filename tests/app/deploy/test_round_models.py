@@ -91,6 +91,12 @@ def test_lora_student_reaches_all_sites_without_its_base_model(tmp_path, trained
         np.testing.assert_array_equal(fedkd.load_student(folder).predict_proba(TEXTS), expected)
     assert {name for name in fetched if "safetensors" in name} == {"adapter/model.safetensors"}
 
+    shutil.rmtree(root / "clients/b/students")
+    edit_json(student / "fedkd.json", lambda values: values.update(eval_batch_tokens=10**12))
+    with raises(ReleaseError, mentions="eval_batch_tokens"):
+        download(root / "clients/b", run)
+    edit_json(student / "fedkd.json", lambda values: values.pop("eval_batch_tokens"))
+
     # Without adapters, nothing shows that the checkpoint is based on the approved one.
     shutil.rmtree(student / "adapter")
     shutil.rmtree(root / "clients/a/students")

@@ -49,7 +49,7 @@ def test_integers_take_about_the_bytes_they_need_unless_they_stand_for_masked_on
 
 
 def test_request_is_restored_exactly_even_if_a_service_has_decompressed_it():
-    fields = {"block": NOISE, "words": "é a " * 500, "packed": compress(bytes(5000)), "n": 1}
+    fields = {"block": NOISE, "words": "é a " * 500, "generator": compress(bytes(5000)), "n": 1}
     sent = compress_request(request_content(fields))
     assert parse_request(sent) == parse_request(decompress_request(sent, 20_000)) == fields
     assert content_bytes(sent) < 1.05 * len(NOISE)

@@ -241,7 +241,7 @@ class Usage:
         unknown = {
             s.name for steps, _ in self._clients for s in steps if s.trains and s.keeps_state
         }
-        omitted = ", ".join([*map(repr, sorted(unknown)), "baselines", "folds or tuning"])
+        omitted = ", ".join([*map(repr, sorted(unknown)), "probes", "baselines", "folds or tuning"])
         text = (
             f"up to about {server_steps:,} steps on the server and {clients} on all clients, and "
             f"{format_bytes(num_bytes)} of weights on disk; per seed, not counting {omitted}"
