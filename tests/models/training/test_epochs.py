@@ -55,7 +55,11 @@ def test_written_epochs_limit_every_training(tmp_path, schedules, model, epochs)
         "algorithm.revisit_epochs",
     )
     run_fedmd(tmp_path, model, **dict.fromkeys(keys, epochs))
-    assert {title.split()[0] for title, _, _ in schedules} == {"teacher", "phase", "student"}
+    assert {title.split(", ")[-1].split()[0] for title, _, _ in schedules} == {
+        "teacher",
+        "phase",
+        "student",
+    }
     assert {num_epochs for _, num_epochs, _ in schedules} == {epochs}
 
 
