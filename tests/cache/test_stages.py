@@ -123,7 +123,7 @@ def test_sweep_over_students_trains_and_queries_each_teacher_once(tmp_path, monk
     changes = {"clients.count": 5, "teacher.override": [function], "run.code_version": "1"}
     file = write_scenario(tmp_path / "tiny.toml", tiny(tmp_path, changes))
     run_cli("sweep", file, "--grid", "student.hidden_size=[0,4,8]")
-    fits = {key: count for key, count in titles.items() if key[0].startswith("teacher")}
+    fits = {key: count for key, count in titles.items() if key[0].endswith("teacher")}
     assert len({title for title, _ in fits}) == 4 and set(fits.values()) == {1}
     assert computed(tmp_path)["students"] == 3  # So few samples make each trial one-shot.
     assert "10/15 teachers" in "".join(capsys.readouterr())
