@@ -54,7 +54,9 @@ def test_transformer_example_serves_the_students_probabilities(tmp_path, monkeyp
         (frame[["text"]] if name == "public" else frame).to_csv(f"{name}.csv", index=False)
     texts = list(frame.text)
     for checkpoint in (DISTILBERT, MINILM):
-        write_tiny_bert(Path(checkpoint), texts)
+        # Larger weights make the features depend on the text, as pretrained ones do. Fine-tuning's
+        # eight passes are too few to learn them from nothing.
+        write_tiny_bert(Path(checkpoint), texts, initializer_range=0.1)
     names = {}
     exec(TRANSFORMER_EXAMPLE, names)
     served = pd.DataFrame(names["classify"](texts))

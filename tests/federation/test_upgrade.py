@@ -143,6 +143,8 @@ def test_fetching_a_job_with_a_removed_setting_names_a_remedy_for_the_client(tmp
     client = deploy_reviews(root := tmp_path / "d")
     folder = run_job(root, submit(root))
     monkeypatch.delitem(METHODS.builtin_paths, "cross-entropy")
+    # An earlier test's plugin would still provide the method, if it imports its class.
+    monkeypatch.setattr(type(METHODS), "_plugin_classes", lambda _: {})
     with raises(ScenarioError, key="method.0.name", mentions="ask the coordinator"):
         download(client, folder)
 
