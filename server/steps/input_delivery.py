@@ -56,7 +56,14 @@ class Outbox:
     def store(
         self, name: str, index: int, value: Mapping[str, Any] | RoundStudent, to: str | None
     ) -> None:
-        """Check and store an input, for all clients or only for the one named ``to``."""
+        """Check and store an input, for all clients or only for one.
+
+        Args:
+            name: The input's name in the schedule.
+            index: The round that it is sent in.
+            value: Its arrays by name, in the declared shapes, or a student.
+            to: The only client that gets it, or None for all.
+        """
         slot = self.schedule.input(name, index)
         self._check_recipient(slot, to)
         if slot.is_student:
@@ -165,7 +172,14 @@ class Outbox:
         return self.eligible({client: sizes[client] for client in clients})
 
     def deliver(self, name: str, index: int, clients: list[str], extra: Fields) -> list[str]:
-        """Send the input of a round with ``extra`` fields, and return the clients that have it."""
+        """Send the input of a round, and return the clients that have it.
+
+        Args:
+            name: The name of a stored input, or "generator".
+            index: The round that it is sent in.
+            clients: The recipients.
+            extra: Further fields of each client's first request, such as the generator.
+        """
         dispatcher = self.context.dispatcher
         fields: dict[str, Scalar] = {"input": name, "input_round": index}
         if name == GENERATOR_FIELD:

@@ -69,20 +69,24 @@ def dry_run(scenario: Scenario) -> DryRun:
         FedkdError: For any problem that can be detected before training.
     """
     methods = parse_methods(scenario.method)
+    secagg = scenario.plan.secure_sum
     federation = build_federation(scenario, scenario.seeds[0])
     _check_other_seeds(scenario, federation, scenario.seeds[1:])
     spaces = build_label_spaces(scenario.labels, methods, federation)
     resolved = build_policies(scenario, federation)
     signal = forecast_signal(scenario, federation, resolved)
     policies = list(resolved.policies.values()) or [PrivacyPolicy()]
-    num_original = len(federation.transfer) - federation.num_augmented
+    num_transfer = len(federation.transfer)
+    num_original = num_transfer - federation.num_augmented
+    rounds = scenario.plan.teacher_rounds
     num_test = sum(len(client.test) for client in federation.clients)
+    run = scenario.run
     has_teachers = scenario.plan.has_teachers
     usage = Usage(scenario, federation)
     forecast = usage.forecast
     is_independent = forecast.has_independent_teachers
     has_server_site = scenario.plan.has_server_site and (
-        bool(forecast.schedule) or scenario.run.backend == "remote"
+        bool(forecast.schedule) or run.backend == "remote"
     )
     weighted = [
         client.name
@@ -103,7 +107,7 @@ def dry_run(scenario: Scenario) -> DryRun:
     if scenario.data.cv:
         evaluation = f"{scenario.data.cv} more runs cross-validate the federation, outside any ε"
     elif not num_test and scenario.plan.has_student:
-        num_queried = scenario.plan.teacher_rounds.num_queries(num_original)
+        num_queried = rounds.num_queries(num_original)
         num_held_out = num_queried - held_out_start(num_queried)
         metric = "teacher agreement" if has_teachers else f"agreement with {stand_in}"
         evaluation = f"no test set, so {num_held_out} are held out to measure {metric}"
@@ -114,7 +118,7 @@ def dry_run(scenario: Scenario) -> DryRun:
         num_test=num_test,
         clients=clients,
         data=(
-            ("engine", f"{scenario.run.backend}: {plan_placement(scenario)}"),
+            ("engine", f"{run.backend}: {plan_placement(scenario)}"),
             ("classes", describe_labels(spaces[scenario.labels.geometry], with_cost=bool(methods))),
             ("transfer", f"{num_original} {describe_samples(scenario)}; {evaluation}"),
             *(
@@ -163,12 +167,7 @@ def dry_run(scenario: Scenario) -> DryRun:
             *_describe_adversaries(scenario, [client.name for client in federation.clients]),
         ),
         students=tuple(
-            (
-                m.key,
-                _describe_targets(m, scenario.plan.secure_sum)
-                if has_teachers
-                else forecast.source(stand_in),
-            )
+            (m.key, _describe_targets(m, secagg) if has_teachers else forecast.source(stand_in))
             for m in methods
         ),
         warnings=(
@@ -274,8 +273,10 @@ def _bag_of_words_advice(scenario: Scenario, num_transfer: int) -> Iterator[Noti
 
 def _frozen_student_advice(scenario: Scenario, federation: FederatedData) -> Iterator[Notice]:
     """Warn if a head on frozen embeddings is to learn from ready-made transformers."""
+    if scenario.student.model != "encoder":
+        return
     teachers = parse_teachers(scenario.plan.teacher, [client.name for client in federation.clients])
-    if scenario.student.model == "encoder" and any(isinstance(t, FrozenTeacher) for t in teachers):
+    if any(isinstance(teacher, FrozenTeacher) for teacher in teachers):
         yield Notice(
             "The student's encoder is frozen, so it can inherit little of what pretrained teachers "
             "know. Set `student.model = 'transformer'` to fine-tune it.",

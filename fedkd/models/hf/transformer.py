@@ -48,12 +48,7 @@ from fedkd.models.hf.loading import (
     wrap_load_errors,
 )
 from fedkd.models.hf.lora import adapter_weights, add_lora_adapters, base_fingerprint
-from fedkd.models.hf.pooled import (
-    POOLING_DIR,
-    PooledNetwork,
-    load_modules,
-    load_stock_form,
-)
+from fedkd.models.hf.pooled import POOLING_DIR, PooledNetwork, load_modules, load_stock_form
 from fedkd.models.hf.tokenization import TokenInputs, token_export_spec, tokenize, train_tokenizer
 from fedkd.models.prefetch import to_device
 from fedkd.models.serialization import (
