@@ -52,6 +52,7 @@ nav:
   - Concepts:
       - How a run works: rounds.md
       - The transfer set: transfer-set.md
+      - The three papers: papers.md
       - KNOT: methods/knot.md
       - LELP: methods/lelp.md
       - Topic models: methods/topics.md

@@ -1,4 +1,4 @@
-"""Run the README's Python examples."""
+"""Run the README's Python examples, and the one-file algorithm to which it links."""
 
 from __future__ import annotations
 
@@ -15,7 +15,8 @@ from tests.hub import DISTILBERT, MINILM
 from tests.shell import assert_ends_with_table
 from tests.tiny_bert import write_tiny_bert
 
-README = (Path(__file__).parents[1] / "README.md").read_text("utf-8")
+ROOT = Path(__file__).parents[1]
+README = (ROOT / "README.md").read_text("utf-8")
 TABLE_EXAMPLE, TRANSFORMER_EXAMPLE = re.findall(r"^```python\n(.*?)^```", README, re.S | re.M)
 CHEAP = {"data.transfer.max_samples": 500, "run.baselines": False}
 
@@ -67,9 +68,10 @@ def test_transformer_example_serves_the_students_probabilities(tmp_path, monkeyp
 
 def test_one_file_algorithm_trains_a_student(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    ((name, code),) = re.findall(r'^```python title="(.+?)"\n(.*?)^```', README, re.S | re.M)
+    guide = (ROOT / "docs/algorithms.md").read_text("utf-8")
+    name, code = re.search(r'^```python title="(.+?)"\n(.*?)^```', guide, re.S | re.M).groups()
     Path(name).write_text(code, "utf-8")
-    (overrides,) = re.findall(r"`overrides=(.+?)`", README)
+    (overrides,) = re.findall(r"`overrides=(.+?)`", guide)
     result = fedkd.fit(SITES, label="disease", overrides=literal_eval(overrides) | CHEAP)
     assert result.student.score(NEW, NEW.disease) > 0.8
     steps = [entry["request"].partition("/")[0] for entry in result.seeds[0].records("ledger")]

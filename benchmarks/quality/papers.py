@@ -1,6 +1,6 @@
-"""Run the README's command for each of the three papers, and update its tables and topics.
+"""Run the command for each of the three papers, and update their page's tables and topics.
 
-Run ``python -m benchmarks.quality.papers``. The bundled scenarios run unchanged, so the README
+Run ``python -m benchmarks.quality.papers``. The bundled scenarios run unchanged, so the page
 shows what a reader's own command prints. Delete ``results/papers.json`` to measure them again.
 """
 
@@ -25,15 +25,15 @@ from fedkd.results.formatting import format_interval
 
 ROOT = Path(__file__).parents[2]
 RESULTS = ROOT / "benchmarks" / "results" / "papers.json"
-PAGE = ROOT / "README.md"
-PLOT = ROOT / "benchmarks" / "reports" / "papers.svg"
+PAGE = ROOT / "docs" / "papers.md"
+PLOT = ROOT / "docs" / "assets" / "papers.svg"
 NUM_TOPICS_SHOWN = 5
 NUM_WORDS_SHOWN = 7
 
 
 @dataclass(frozen=True)
 class Paper:
-    """What the README shows of one scenario.
+    """What the page shows of one scenario.
 
     Attributes:
         title: The heading of its panel in the plot.
@@ -104,7 +104,7 @@ def format_table(record: Record) -> str:
 
 
 def render() -> str:
-    """Return the README with the stored results after each ``<!-- paper:NAME -->``."""
+    """Return the page with the stored results after each ``<!-- paper:NAME -->``."""
     blocks = {}
     for record in read_results(RESULTS):
         blocks[record["scenario"]] = format_table(record)
@@ -138,7 +138,7 @@ def _draw(ax: Axes, record: Record) -> None:
 
 
 def main() -> None:
-    """Measure what is missing, and update the README and its plot."""
+    """Measure what is missing, and update the page and the plot, which the README shows too."""
     measure_or_exit(RESULTS, grid(scenario=PAPERS), measure)
     write_text(PAGE, render())
     with mpl.rc_context(STYLE):

@@ -1,4 +1,4 @@
-"""Plot the main results for the README and the benchmark page."""
+"""Plot the main results for the benchmark page."""
 
 from __future__ import annotations
 

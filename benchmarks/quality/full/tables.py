@@ -35,7 +35,7 @@ from fedkd.metrics.intervals import confidence_interval, paired_difference
 from fedkd.results.formatting import DASH, format_interval, format_number
 
 PAGE = Path(__file__).parents[3] / "docs" / "benchmark.md"
-PAGES = (PAGE, PAGE.parents[1] / "README.md", REPORTS / "suite.md")
+PAGES = (PAGE, REPORTS / "suite.md")
 _MARKER = re.compile(r"(<!-- results:(\S+) -->\n).*?(<!-- end -->)", re.DOTALL)
 
 
@@ -276,7 +276,6 @@ def _speed(_: Results) -> str:
     return _table(["CPU time ÷ Flower's", *ratios["Flower"]], lines)
 
 
-_HEADLINES = _rows(["gusto", "amazon/bow", "tables", "banking77/minilm"])
 _NATURAL_LOSSES = [
     *(Row(f"`{name}`", (name,), "nll") for name in NATURAL),
     Row("Mean", NATURAL, "nll"),
@@ -284,7 +283,6 @@ _NATURAL_LOSSES = [
 _DETAILS = (Column("0.6.0", "0.6.0"), *MAIN, LOGISTIC, BOOSTING)
 _OTHER_MODELS = (ROUNDS, ALONE, XGBOOST, LOGISTIC, BOOSTING)
 TABLES: dict[str, Callable[[Results], str]] = {
-    "readme": partial(_scores, _HEADLINES, (STATISTICS, ROUNDS, FEDAVG, POOLED)),
     "main": partial(_scores, ROWS.values(), MAIN),
     "other-models": partial(
         _scores, _rows([*CLINICAL, "amazon/bow", "natural", "small", "tables"]), _OTHER_MODELS
