@@ -33,6 +33,7 @@ from clients.teachers.classifier_client import ClassifierClient
 from fedkd._utils.files import read_arrays, read_json
 from fedkd.aggregation.anchored_targets import DEFAULT_TEMPERATURE, query_range
 from fedkd.algorithms.anchored import TEACHING
+from fedkd.algorithms.votes import VOTES
 from fedkd.calibration.validation import UNITS
 from fedkd.data.samples import Samples
 from fedkd.data.types import concat_inputs
@@ -160,6 +161,8 @@ def attack_transcript(game: Game) -> float:
     logits = predict_logits(load_classifier(final, game.run.cache.root), candidates.inputs)
     difficulty = _margin(expected, candidates.label)
     scores = [difficulty, _margin(logits, candidates.label) - difficulty, _statistic_scores(game)]
+    if not game.is_table:
+        scores += _vote_scores(game, features)
 
     changes = list(_teacher_changes(game, features))
     if changes:
@@ -193,6 +196,28 @@ def _statistic_scores(game: Game) -> Array:
         rows = game.owners == index
         scores[rows] = (directions[rows] * excess[candidates.label[rows]]).sum(axis=1)
     return scores
+
+
+def _vote_scores(game: Game, features: Array) -> list[Array]:
+    """Correlate each embedding with its class's noisy votes, in the first round and in all.
+
+    Directions that the known samples of that class could explain are removed first. The list is
+    empty for a run without votes.
+    """
+    files = sorted(game.run.root.glob(f"rounds/*/steps/{VOTES}/sums.npz"))
+    if not files:
+        return []
+    votes = np.array([read_arrays(file)[VOTES].sum(axis=0) for file in files])
+    votes = votes[:, 1 : 1 + features.shape[1]]  # without the intercept and the padding
+    known = _join(game.known)
+    known_features = game.features(known.inputs)
+    center = known_features.mean(axis=0)
+    labels = game.candidates.label
+    directions = normalize(features - center)
+    for label in np.unique(labels):
+        basis, _ = np.linalg.qr((known_features[known.label == label] - center).T)
+        directions[labels == label] -= directions[labels == label] @ basis @ basis.T
+    return [(directions * total.T[labels]).sum(axis=1) for total in (votes[0], votes.sum(axis=0))]
 
 
 def _received_sums(game: Game, index: int) -> Array:
