@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Literal
 
 from pydantic import Field
 
+from fedkd._utils.context_variables import set_temporarily
 from fedkd.config import BaseConfig, PositiveInt
 from fedkd.errors import ScenarioError
 
@@ -52,11 +53,8 @@ def current_runtime() -> RuntimeConfig:
 @contextmanager
 def use_runtime(config: RuntimeConfig) -> Iterator[None]:
     """Activate hardware settings. An outer context wins, so a resumed run can change them."""
-    token = RUNTIME.set(RUNTIME.get() or config)
-    try:
+    with set_temporarily(RUNTIME, RUNTIME.get() or config):
         yield
-    finally:
-        RUNTIME.reset(token)
 
 
 def available_devices() -> list[str]:

@@ -15,7 +15,7 @@ import re
 import shutil
 import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager, suppress
 from contextvars import ContextVar
 from functools import lru_cache
 from itertools import islice
@@ -26,6 +26,7 @@ from typing import IO, Any
 import numpy as np
 
 from fedkd._utils.arrays import AnyArray, GenericArray
+from fedkd._utils.context_variables import set_temporarily
 from fedkd.errors import FedkdError, closest
 
 MAX_NAME_LENGTH = 100  # below the usual limit of 255 bytes, since callers add prefixes and suffixes
@@ -169,17 +170,12 @@ def _write_and_sync(file: IO[bytes], data: bytes) -> None:
         os.fsync(file.fileno())
 
 
-@contextmanager
-def unsynced_writes() -> Iterator[None]:
+def unsynced_writes() -> AbstractContextManager[None]:
     """Write text files like arrays, without waiting for the disk, which costs a millisecond each.
 
     They still survive a killed process. After a power failure, they may have to be computed again.
     """
-    token = _SYNCS_WRITES.set(False)
-    try:
-        yield
-    finally:
-        _SYNCS_WRITES.reset(token)
+    return set_temporarily(_SYNCS_WRITES, False)
 
 
 def fsync(path: Path) -> None:

@@ -24,6 +24,7 @@ from functools import cache
 from pathlib import Path
 from typing import Literal
 
+from fedkd._utils.context_variables import set_temporarily
 from fedkd._utils.files import append_jsonl, read_jsonl
 from fedkd._utils.remote_files import call_on_driver
 
@@ -66,11 +67,8 @@ def count_steps(num_steps: float) -> None:
 def use_counter(counter: StepCounter) -> Iterator[None]:
     """Add a block's gradient steps to ``counter``, and save its total if the block succeeds."""
     _watch_torch_optimizers()
-    token = _COUNTER.set(counter)
-    try:
+    with set_temporarily(_COUNTER, counter):
         yield
-    finally:
-        _COUNTER.reset(token)
     counter.save()
 
 

@@ -8,6 +8,7 @@ from contextvars import ContextVar
 from dataclasses import dataclass, field
 from typing import Any
 
+from fedkd._utils.context_variables import set_temporarily
 from fedkd._utils.user_code import RunFunctions
 
 SESSION_MODULE = "__session__"  # pseudo-module in `teacher.function`
@@ -34,8 +35,5 @@ def current_session() -> Session:
 @contextmanager
 def open_session() -> Iterator[Session]:
     """Activate a new registry of the Python objects passed to ``fedkd.run``."""
-    token = _current.set(Session())
-    try:
+    with set_temporarily(_current, Session()):
         yield current_session()
-    finally:
-        _current.reset(token)

@@ -4,23 +4,20 @@ from __future__ import annotations
 
 import threading
 from collections import OrderedDict
-from collections.abc import Callable, Hashable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable, Hashable
+from contextlib import AbstractContextManager
 from contextvars import ContextVar
 from typing import Generic, TypeVar
+
+from fedkd._utils.context_variables import set_temporarily
 
 T = TypeVar("T")
 _IS_BYPASSED = ContextVar("is_bypassed", default=False)
 
 
-@contextmanager
-def bypass_memory_caches() -> Iterator[None]:
+def bypass_memory_caches() -> AbstractContextManager[None]:
     """Compute every result anew, so that the speed of a query cannot reveal a private sample."""
-    token = _IS_BYPASSED.set(True)
-    try:
-        yield
-    finally:
-        _IS_BYPASSED.reset(token)
+    return set_temporarily(_IS_BYPASSED, True)
 
 
 class SizedCache(Generic[T]):

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import AbstractContextManager
 from contextvars import ContextVar, copy_context
 from dataclasses import dataclass, field
 from itertools import starmap
@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Any, Generic, Literal, Protocol, TypeVar
 
 from fedkd._utils.compute_settings import RUNTIME, RuntimeConfig
+from fedkd._utils.context_variables import set_temporarily
 from fedkd._utils.random_state import own_random_state
 from fedkd._utils.remote_files import fetch, fetch_on_demand
 from fedkd._utils.session import current_session
@@ -101,14 +102,9 @@ class Engine(Protocol):
 ENGINE: ContextVar[Engine | None] = ContextVar("engine", default=None)
 
 
-@contextmanager
-def use_engine(engine: Engine) -> Iterator[None]:
+def use_engine(engine: Engine) -> AbstractContextManager[None]:
     """Run the tasks of the enclosed block on ``engine``."""
-    token = ENGINE.set(engine)
-    try:
-        yield
-    finally:
-        ENGINE.reset(token)
+    return set_temporarily(ENGINE, engine)
 
 
 def run_tasks(tasks: Iterable[Task[Result]]) -> Iterator[Result]:

@@ -18,6 +18,7 @@ from typing import Any
 import torch
 
 from fedkd._utils.compute_settings import current_runtime, default_device
+from fedkd._utils.context_variables import set_temporarily
 from fedkd._utils.heartbeat import ACTIVITY
 from fedkd.cache.stages import USED_DEVICES
 from fedkd.errors import FedkdError, ModelError
@@ -47,14 +48,9 @@ def describe_device(device: torch.device) -> str:
     return f"cuda ({torch.cuda.get_device_name(device)})" if device.type == "cuda" else device.type
 
 
-@contextmanager
-def choose_device(device: str | torch.device | None) -> Iterator[None]:
+def choose_device(device: str | torch.device | None) -> AbstractContextManager[None]:
     """Make all classifiers in the block compute on ``device``. None leaves the choice to them."""
-    token = _chosen_device.set(None if device is None else torch.device(device))
-    try:
-        yield
-    finally:
-        _chosen_device.reset(token)
+    return set_temporarily(_chosen_device, None if device is None else torch.device(device))
 
 
 def compute_device(classifier: Classifier) -> torch.device:
@@ -150,14 +146,9 @@ def autocast_to(precision: str | None, device: torch.device) -> AbstractContextM
     return torch.autocast(device.type, getattr(torch, precision))
 
 
-@contextmanager
-def full_precision() -> Iterator[None]:
+def full_precision() -> AbstractContextManager[None]:
     """Make the models in the block compute without autocast, as an exported graph does."""
-    token = _full_precision.set(True)
-    try:
-        yield
-    finally:
-        _full_precision.reset(token)
+    return set_temporarily(_full_precision, True)
 
 
 def unwrap(classifier: Classifier) -> Classifier:

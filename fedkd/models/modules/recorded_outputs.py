@@ -7,8 +7,8 @@ this reads and on its other attributes, any of which can differ when it is loade
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Sequence
+from contextlib import AbstractContextManager
 from contextvars import ContextVar
 from typing import Any, Self
 
@@ -18,6 +18,7 @@ from pydantic import BaseModel
 from torch import nn
 
 from fedkd._utils.arrays import Float64Array
+from fedkd._utils.context_variables import set_temporarily
 from fedkd._utils.random_state import own_random_state
 from fedkd.errors import ModelError
 from fedkd.models.determinism import fork_rng
@@ -35,18 +36,13 @@ MAX_CHANGED_FRACTION = 0.25  # Rounding can flip a sample's hard decision, such 
 _only_logs_changes = ContextVar("only_logs_changes", default=False)
 
 
-@contextmanager
-def only_log_changed_outputs(*, enabled: bool) -> Iterator[None]:
+def only_log_changed_outputs(*, enabled: bool) -> AbstractContextManager[None]:
     """Let modules with changed outputs load, for a deployed client that answers a request.
 
     One private sample can change a value that a teacher does not save, such as a running maximum.
     The coordinator would learn of that sample if the teacher then failed to load.
     """
-    token = _only_logs_changes.set(enabled)
-    try:
-        yield
-    finally:
-        _only_logs_changes.reset(token)
+    return set_temporarily(_only_logs_changes, enabled)
 
 
 def report_changed_outputs(factory: str) -> None:

@@ -15,6 +15,7 @@ from zipfile import ZipFile
 import torch
 from torch import Tensor, nn
 
+from fedkd._utils.context_variables import set_temporarily
 from fedkd._utils.files import atomic_open
 from fedkd._utils.remote_files import fetch, publish
 from fedkd.models.bow.sparse_layer import SparseEmbeddingBag
@@ -34,11 +35,8 @@ def checkpointing(folder: Path, inputs: Callable[[], object]) -> Iterator[None]:
     The ``repr`` of ``inputs()`` must identify their data and loss: other checkpoints are ignored.
     """
     files: list[Path] = []
-    token = _STAGE.set((folder / "checkpoints", inputs, files))
-    try:
+    with set_temporarily(_STAGE, (folder / "checkpoints", inputs, files)):
         yield
-    finally:
-        _STAGE.reset(token)
     for file in filter(Path.exists, files):
         file.unlink()
         publish(file)

@@ -7,11 +7,11 @@ alone. A failed request would then reveal that the client has this record.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager
 from contextvars import ContextVar
 from typing import TYPE_CHECKING
 
+from fedkd._utils.context_variables import set_temporarily
 from fedkd.errors import ModelError
 
 if TYPE_CHECKING:
@@ -21,14 +21,9 @@ DIVERGED = "diverged"  # the code of the error
 _IS_TOLERATED = ContextVar("tolerates_divergence", default=False)
 
 
-@contextmanager
-def tolerate_divergence() -> Iterator[None]:
+def tolerate_divergence() -> AbstractContextManager[None]:
     """Turn off :func:`check_divergence` inside the block, where a failure must not be visible."""
-    token = _IS_TOLERATED.set(True)
-    try:
-        yield
-    finally:
-        _IS_TOLERATED.reset(token)
+    return set_temporarily(_IS_TOLERATED, True)
 
 
 def check_divergence(module: nn.Module | None = None, *, has_finite_outputs: bool = True) -> None:
