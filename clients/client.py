@@ -11,11 +11,10 @@ from __future__ import annotations
 import hashlib
 import os
 import secrets
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from dataclasses import dataclass, replace
 from functools import cached_property
 from pathlib import Path
-from typing import Any
 
 import numpy as np
 
@@ -62,7 +61,7 @@ from fedkd.models.spec import ModelSpec
 from fedkd.models.training.rare_features import drop_rare_features
 from fedkd.pipeline.local_data import LocalData
 
-from .public_sets import PUBLIC_SETS, public_fingerprint, public_inputs
+from .public_sets import public_fingerprint, public_inputs
 
 RELEASES_DIR = "releases"
 
@@ -447,13 +446,6 @@ class Client:
     def public_inputs(self, name: str) -> Inputs:
         """Return the samples of a public set, "transfer" or "test"."""
         return public_inputs(self.folder, self.config, name)
-
-    def inputs(self, name: str) -> Sequence[Any]:
-        """Return the client's training ("private") or test ("own-test") texts, or a public set."""
-        if name in PUBLIC_SETS:
-            return self.public_inputs(name)
-        columns = self.load_private_data("test" if name == "own-test" else name)
-        return columns["inputs"]
 
     def check_public_set(
         self, name: str, public_id: str, row_range: RowRange | None = None
