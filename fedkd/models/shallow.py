@@ -76,6 +76,11 @@ class ShallowModel(TrainableModel):
         return self
 
     @property
+    def feature_dim(self) -> int | None:
+        """Size of the hidden layer, or None for a linear model."""
+        return self.hidden_size or None
+
+    @property
     def has_hidden_layer(self) -> bool:
         """Whether ``hidden_size`` is set."""
         return self.feature_dim is not None

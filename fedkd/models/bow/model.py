@@ -92,11 +92,6 @@ class BagOfWords(ShallowModel):
     def _default_learning_rate(cls, settings: dict[str, Any]) -> dict[str, Any]:
         return {"learning_rate": 0.01} | settings if settings.get("hidden_size") else settings
 
-    @property
-    def feature_dim(self) -> int | None:
-        """Size of the hidden layer, or None for a linear model."""
-        return self.hidden_size or None
-
     def open_set_model(self) -> None:
         """Use the default settings, since a hidden layer would memorize the background."""
 

@@ -84,11 +84,6 @@ class EncoderModel(ShallowModel):
     def _default_learning_rate(cls, settings: dict[str, Any]) -> dict[str, Any]:
         return {"learning_rate": 0.005} | settings if settings.get("hidden_size") else settings
 
-    @property
-    def feature_dim(self) -> int | None:
-        """Size of the head's hidden layer, or None for a linear head."""
-        return self.hidden_size or None
-
     def files(self) -> tuple[Path, ...]:
         """Return the directory of the pretrained weights."""
         return model_files(self.name)
