@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import logging
 import re
+import warnings
+from collections.abc import Iterable
 
 # In a source checkout, the two Flower apps are top-level packages.
 _PACKAGES = ("fedkd", "clients", "server")
@@ -35,3 +37,9 @@ def printable(text: str, max_length: int = 1000) -> str:
     """
     inert = _MARKUP.sub(r"\g<0> ", text[:max_length])
     return "".join(c if c.isprintable() else " " for c in inert[:max_length])
+
+
+def warn_all(notices: Iterable[str], stacklevel: int = 2) -> None:
+    """Issue each notice as a ``RuntimeWarning``, with ``stacklevel`` as in ``warnings.warn``."""
+    for notice in notices:
+        warnings.warn(notice, RuntimeWarning, stacklevel=stacklevel + 1)

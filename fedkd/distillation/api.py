@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import warnings
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import nullcontext
 from dataclasses import dataclass, field, replace
@@ -17,6 +16,7 @@ from torch import Tensor
 
 from fedkd._utils.array_checks import as_non_negative
 from fedkd._utils.arrays import AnyArray, Float32Array
+from fedkd._utils.logs import warn_all
 from fedkd._utils.progress import disable_progress
 from fedkd.aggregation.ensemble import ArrayEnsemble
 from fedkd.aggregation.functional import as_ensemble
@@ -237,7 +237,7 @@ def distill(
     )
     _check_device(device, config)
     reference = _check_transfer(samples[: len(samples) - num_generated], config)
-    _warn(check_columns(teachers, transfer, columns))
+    warn_all(check_columns(teachers, transfer, columns))
     _check_student(method, config, has_cost=cost is not None)
     follow_up = None
     if embeddings is not None:
@@ -262,7 +262,7 @@ def distill(
             label_maps=label_maps or {},
             order_matters=cost is not None,
         )
-        _warn(
+        warn_all(
             method.limitations(
                 num_classes=len(classes),
                 num_teachers=len(teachers),
@@ -271,7 +271,7 @@ def distill(
         )
         ensemble = _build_ensemble(probs, arrays, list(teachers), classes)
         if odds is None:  # with odds, even a one-class teacher is informative
-            _warn(check_variation(ensemble, [f"teachers[{name!r}]" for name in teachers]))
+            warn_all(check_variation(ensemble, [f"teachers[{name!r}]" for name in teachers]))
         ensemble = replace(
             ensemble,
             names=tuple(map(str, teachers)),
@@ -303,7 +303,7 @@ def distill(
         calibration=trained.calibration,
     )
     with choose_device(device):
-        _warn([*notices, *trained.warnings, *_check_trained(trained, result, samples)])
+        warn_all([*notices, *trained.warnings, *_check_trained(trained, result, samples)])
     return result
 
 
@@ -438,7 +438,7 @@ def _check_student(method: Method, student: TrainableModel, *, has_cost: bool) -
         message = "$key cannot be $value for a scikit-learn student, which only fits soft labels."
         hint = "Use `method='cross-entropy'`, or `student='mlp'`."
         raise ArgumentError(message, key="method", value=method.name, hint=hint)
-    _warn(check_student_loss(method, student, has_cost=has_cost), stacklevel=4)
+    warn_all(check_student_loss(method, student, has_cost=has_cost), stacklevel=3)
 
 
 def _check_device(device: str | torch.device | None, config: TrainableModel) -> None:
@@ -483,7 +483,7 @@ def _check_transfer(samples: Any, student: TrainableModel) -> Summary | None:
         return None
     use = TextUse("student", student, train=samples.as_text())
     notices = check_coverage({}, {"transfer": samples}, texts=[use])
-    _warn((notice for notice in notices if notice.code), stacklevel=4)
+    warn_all((notice for notice in notices if notice.code), stacklevel=3)
     return samples.summarize()
 
 
@@ -499,8 +499,3 @@ def _check_trained(trained: TrainedStudent, model: TrainedClassifier, inputs: An
     text = "The student did not improve, or it always predicts the same class. "
     text += "Standardize numeric inputs, add samples or change `learning_rate`."
     return [Notice(text, code="student_untrained")]
-
-
-def _warn(notices: Iterable[str], stacklevel: int = 3) -> None:
-    for notice in notices:
-        warnings.warn(notice, RuntimeWarning, stacklevel=stacklevel)

@@ -6,7 +6,6 @@ The interface is implemented without scikit-learn's base classes, whose import t
 from __future__ import annotations
 
 import traceback
-import warnings
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from pathlib import Path
@@ -16,6 +15,7 @@ import numpy as np
 import pandas as pd
 
 from fedkd._utils.arrays import AnyArray, BoolArray, Float64Array, Int64Array
+from fedkd._utils.logs import warn_all
 from fedkd.calibration import Calibration
 from fedkd.calibration.decisions import RULE_FILE, DecisionRule, RuleName
 from fedkd.calibration.scaling import CALIBRATION_FILE
@@ -278,8 +278,8 @@ class TrainedClassifier:
             inputs = read_inputs(inputs, self.spec.columns, "inputs")
         else:
             inputs = self.spec.read(inputs, "inputs")
-            for notice in () if _is_inspecting() else self.check_coverage({"inputs": inputs}):
-                warnings.warn(notice, RuntimeWarning, stacklevel=3)
+            if not _is_inspecting():
+                warn_all(self.check_coverage({"inputs": inputs}), stacklevel=3)
         with single_thread():
             return predict_proba(self.model, inputs)
 

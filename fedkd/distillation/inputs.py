@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import warnings
 from collections.abc import Sequence
 from datetime import date
 from typing import Any
@@ -13,6 +12,7 @@ from torch import Tensor, from_numpy
 
 from fedkd._utils.array_checks import as_array
 from fedkd._utils.arrays import AnyArray
+from fedkd._utils.logs import warn_all
 from fedkd.columns.dataframes import has_categoricals, to_pandas
 from fedkd.data.datasets.classes import match_known_classes, trace_labels
 from fedkd.data.labels import LabelSpec
@@ -154,8 +154,7 @@ def _apply_schema(rows: TableRows, schema: DataSchema, key: str) -> TableRows:
         for leaf in error.flatten():
             leaf.hint = "Correct them, or declare them in `schema`."
         raise ArgumentError.from_errors([error]) from None
-    for notice in (*readings, *notices):
-        warnings.warn(notice, RuntimeWarning, stacklevel=2)
+    warn_all([*readings, *notices])
     return rows
 
 

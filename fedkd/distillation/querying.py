@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import warnings
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from typing import Any
 
 import numpy as np
 
 from fedkd._utils.arrays import Float32Array
+from fedkd._utils.logs import warn_all
 from fedkd._utils.progress import track
 from fedkd.data.samples import format_truncated
 from fedkd.distillation.teachers import check_numbering, infer_classes, predict_teacher
@@ -54,18 +54,13 @@ def query_teachers(
         for name, teacher in track(teachers.items(), "teachers")
     }
     unmapped = {keys[name]: output for name, output in outputs.items() if not maps[name]}
-    _warn(check_numbering(unmapped))
+    warn_all(check_numbering(unmapped), stacklevel=3)  # at the call of `distill`
     classes = classes or infer_classes(unmapped, order_matters=order_matters)
     aligned = {keys[name]: _align(outputs[name], classes, maps[name], name) for name in teachers}
     # The others have the order that the user gave or guessed.
     named = [key for key, (names, _) in unmapped.items() if names and not are_placeholders(names)]
-    _warn(check_class_order(aligned, named, classes))
+    warn_all(check_class_order(aligned, named, classes), stacklevel=3)
     return classes, np.stack(list(aligned.values()), axis=1)
-
-
-def _warn(notices: Iterable[str]) -> None:
-    for notice in notices:
-        warnings.warn(notice, RuntimeWarning, stacklevel=4)  # at the call of `distill`
 
 
 def _read_label_map(label_map: Any, teacher: Any) -> dict[str, str]:
