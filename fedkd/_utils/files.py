@@ -84,6 +84,13 @@ def clear_directory(folder: Path, *, keep: Sequence[str]) -> None:
             path.unlink()
 
 
+def remove_if_empty(*folders: Path) -> None:
+    """Remove those directories that exist and are empty. List children before their parents."""
+    for folder in folders:
+        with suppress(OSError):
+            folder.rmdir()
+
+
 def discard_contents(root: Path, names: Iterable[str]) -> None:
     """Free the space of paths below ``root``, but leave the evidence that they have existed.
 

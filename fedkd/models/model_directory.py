@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Iterable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
@@ -13,6 +13,7 @@ from fedkd._utils.files import (
     check_writable,
     is_foreign,
     read_json_or_none,
+    remove_if_empty,
     write_json,
 )
 from fedkd.errors import ModelError
@@ -167,8 +168,7 @@ def _replace_files(folder: Path, staging: Path, earlier: set[Path]) -> None:
     for file in sorted(earlier, key=order, reverse=True):
         (folder / file).unlink(missing_ok=True)
         for parent in file.parents[:-1]:
-            with suppress(OSError):  # It is not empty.
-                (folder / parent).rmdir()
+            remove_if_empty(folder / parent)
     write_json(folder / MANIFEST_FILE, sorted(map(str, written)))
     for file in sorted(written, key=order):
         (folder / file).parent.mkdir(parents=True, exist_ok=True)

@@ -5,14 +5,14 @@ from __future__ import annotations
 import re
 import shutil
 from collections.abc import Collection, Sequence
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack
 from dataclasses import replace
 from itertools import takewhile
 from pathlib import Path
 from typing import NamedTuple, TypeVar
 
 from fedkd._utils.compute_settings import use_runtime
-from fedkd._utils.files import read_json_or_none, truncate_name, write_json
+from fedkd._utils.files import read_json_or_none, remove_if_empty, truncate_name, write_json
 from fedkd.app.engines.apps import import_app_module
 from fedkd.app.engines.inline import InlineGrid
 from fedkd.app.run.run_files import write_scenario
@@ -117,7 +117,7 @@ def redistill_run(
     base = Path(output_dir) / scenario.name / scenario.config_hash
     folders = [RunDirectory(base / str(s)) for s in scenario.seeds]
     with ExitStack() as stack, lock_run_directory(base), use_runtime(scenario.run):
-        stack.callback(_remove_if_empty, base, base.parent)
+        stack.callback(remove_if_empty, base, base.parent)
         stack.enter_context(start_workers(scenario))
         for source, folder in zip(sources, folders, strict=True):
             _keep_only_checkpoints(folder.root)  # finished students are in the cache
@@ -198,14 +198,8 @@ def _distill(
 
 def _keep_only_checkpoints(root: Path) -> None:
     for path in sorted({*root.rglob("*")} - {*root.rglob("checkpoints/*.pt")}, reverse=True):
-        _remove_if_empty(path) if path.is_dir() and not path.is_symlink() else path.unlink()
-    _remove_if_empty(root)
-
-
-def _remove_if_empty(*folders: Path) -> None:
-    with suppress(OSError):
-        for folder in folders:
-            folder.rmdir()
+        remove_if_empty(path) if path.is_dir() and not path.is_symlink() else path.unlink()
+    remove_if_empty(root)
 
 
 def _changes_aggregation(old: AnyScenario, new: AnyScenario) -> bool:

@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable, Mapping
-from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -22,6 +21,7 @@ from fedkd._utils.files import (
     read_json,
     read_json_or_none,
     read_jsonl,
+    remove_if_empty,
     slugify,
     write_arrays,
     write_json,
@@ -111,8 +111,7 @@ def _hash_files(root: Path) -> dict[str, str]:
 def _keep_only(root: Path, prepared: Mapping[str, str]) -> None:
     for name, path in reversed(_list_paths(root).items()):
         if path.is_dir() and not path.is_symlink():
-            with suppress(OSError):  # It has prepared files.
-                path.rmdir()
+            remove_if_empty(path)
         elif name not in prepared:
             path.unlink()
 

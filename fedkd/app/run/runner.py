@@ -5,7 +5,7 @@ from __future__ import annotations
 import shutil
 import time
 from collections.abc import Iterator, Sequence
-from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import partial
 from pathlib import Path
 from typing import Literal
@@ -14,7 +14,7 @@ from flwr.app import Context, RecordDict
 from flwr.clientapp import ClientApp
 
 from fedkd._utils.compute_settings import use_runtime
-from fedkd._utils.files import list_files, read_text_or_none, write_text
+from fedkd._utils.files import list_files, read_text_or_none, remove_if_empty, write_text
 from fedkd._utils.progress import LogFunction, label_stages, log_stage
 from fedkd._utils.registry import load_plugins
 from fedkd._utils.shared_weights import check_shared_weights
@@ -117,9 +117,7 @@ def _remove_if_unused(base: Path) -> Iterator[None]:
     try:
         yield
     finally:
-        for folder in new:
-            with suppress(OSError):  # It has results.
-                folder.rmdir()
+        remove_if_empty(*new)
 
 
 def _update_report(task: TaskType[AnyScenario], base: Path) -> Path:
