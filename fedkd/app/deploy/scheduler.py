@@ -14,7 +14,7 @@ from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
-from flwr.app import Context, RecordDict
+from flwr.app import Context, RecordDict, UserConfig
 
 from fedkd._utils.disk import DISK_FULL, disk_full_error, is_disk_error
 from fedkd._utils.files import read_json, read_json_or_none, write_json, write_text
@@ -27,7 +27,6 @@ from fedkd.app.scenario.load import parse_scenario, resolve_plugins
 from fedkd.app.scenario.paths import resolve_paths
 from fedkd.errors import BudgetError, DeployError, FedkdError, PolicyError, QuorumError, closest
 from fedkd.federation._flower.executor import open_run
-from fedkd.federation._flower.node import RunConfig
 from fedkd.federation.deployment_settings import (
     MAX_OUTAGE_HOURS,
     PROTOCOL_VERSION,
@@ -383,7 +382,7 @@ def run_job(folder: Path, runs: list[str], quorum: int) -> None:
         read_roster(folder).write_keys(run.root / "nodes")
         write_json(run.deployment, read_json(run.deployment) | {"min_available": quorum})
         seed = int(run.root.name)
-        config: RunConfig = {"seed": seed, "run-folder": name, "protocol": PROTOCOL_VERSION}
+        config: UserConfig = {"seed": seed, "run-folder": name, "protocol": PROTOCOL_VERSION}
         with open_run(settings.local_address, folder, config, max_reply_bytes) as grid:
             grid.max_training_seconds = settings.max_training_hours * 3600
             local = config | {"run-folder": str(run.root)}

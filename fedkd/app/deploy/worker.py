@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Generic, TypeVar, cast
 
 import psutil
-from flwr.app import Context, Error, Message, RecordDict
+from flwr.app import Context, Error, Message, RecordDict, UserConfig
 
 from fedkd._utils.disk import disk_full_error, is_disk_error
 from fedkd._utils.logs import configure_logging
@@ -24,7 +24,6 @@ from fedkd._utils.progress import STAGE_LISTENERS
 from fedkd.app.deploy.daemon import LOG_TIME_FORMAT
 from fedkd.app.engines.apps import app_module_name, client_app
 from fedkd.errors import DeployError, FedkdError
-from fedkd.federation._flower.node import RunConfig
 from fedkd.federation.protocol.messages import PROCESS_DIED
 
 logger = logging.getLogger(__name__)
@@ -80,7 +79,7 @@ class Worker:
         self._base_memory: float | None = None
         self._start()
 
-    def handle(self, message: Message, node: int, config: RunConfig) -> Message:
+    def handle(self, message: Message, node: int, config: UserConfig) -> Message:
         """Return the reply to a request, or an error message if the process dies."""
         if self._needs_restart():
             self.stop()

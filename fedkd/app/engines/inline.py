@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
-from flwr.app import Context, Error, Message, RecordDict
+from flwr.app import Context, Error, Message, RecordDict, UserConfig
 from flwr.clientapp import ClientApp
 from flwr.serverapp import Grid
 
@@ -22,7 +22,6 @@ from fedkd.federation.protocol.messages import REQUEST, ROUND
 from fedkd.federation.run_directory import RunDirectory
 from fedkd.federation.tasks import Task, run_tasks
 
-UserConfig = dict[str, bool | float | int | str]
 MessageHook = Callable[[str, Message, bytes], None]
 GridFactory = Callable[[RunDirectory, UserConfig], Grid]
 _RUN_ID = 1

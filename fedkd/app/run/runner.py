@@ -10,7 +10,7 @@ from functools import partial
 from pathlib import Path
 from typing import Literal
 
-from flwr.app import Context, RecordDict
+from flwr.app import Context, RecordDict, UserConfig
 from flwr.clientapp import ClientApp
 
 from fedkd._utils.compute_settings import use_runtime
@@ -19,7 +19,7 @@ from fedkd._utils.progress import LogFunction, label_stages, log_stage
 from fedkd._utils.registry import load_plugins
 from fedkd._utils.shared_weights import check_shared_weights
 from fedkd.app.engines import apps
-from fedkd.app.engines.inline import GridFactory, InlineGrid, MessageHook, UserConfig
+from fedkd.app.engines.inline import GridFactory, InlineGrid, MessageHook
 from fedkd.app.engines.placement import client_task_options, plan_placement
 from fedkd.app.report.history import read_history
 from fedkd.app.run.cross_validation import run_folds, score_out_of_fold, write_selections

@@ -15,7 +15,7 @@ from pathlib import Path
 
 import httpx
 import tomli_w
-from flwr.app import Error, Message, RecordDict
+from flwr.app import Error, Message, RecordDict, UserConfig
 from flwr.cli.build import build_fab_from_files
 from flwr.common.constant import SUPERLINK_NODE_ID, ErrorCode, SubStatus
 from flwr.common.serde import run_from_proto, user_config_to_proto
@@ -53,7 +53,7 @@ from fedkd.federation._flower.chunking import (
     IncomingMessage,
     OutgoingMessage,
 )
-from fedkd.federation._flower.node import MAX_BACKOFF, LongPollInterceptor, RunConfig, backoff
+from fedkd.federation._flower.node import MAX_BACKOFF, LongPollInterceptor, backoff
 from fedkd.federation._flower.process_state import set_identity
 from fedkd.federation._flower.serde import content_bytes
 from fedkd.federation.protocol.fields import TRAINS
@@ -213,7 +213,7 @@ def _runtime_client(
     )
 
 
-def empty_bundle(config: RunConfig) -> bytes:
+def empty_bundle(config: UserConfig) -> bytes:
     """Build a Flower app bundle without code, since each machine runs its installed fedkd."""
     components = {"serverapp": "server.app:app", "clientapp": "clients.app:app"}
     app = {"publisher": "fedkd", "components": components, "config": config}
@@ -223,7 +223,7 @@ def empty_bundle(config: RunConfig) -> bytes:
 
 @contextmanager
 def open_run(
-    server: str, folder: Path, config: RunConfig, max_reply_bytes: ReplyLimit, bundle: bytes = b""
+    server: str, folder: Path, config: UserConfig, max_reply_bytes: ReplyLimit, bundle: bytes = b""
 ) -> Iterator[LongPollingGrid]:
     """Start a Flower run and yield its grid.
 

@@ -16,7 +16,7 @@ from typing import TypeVar
 
 import httpx
 from cryptography.hazmat.primitives.asymmetric.ec import EllipticCurvePrivateKey
-from flwr.app import Message
+from flwr.app import Message, UserConfig
 from flwr.common.serde import message_from_proto, run_from_proto
 from flwr.proto.fleet_pb2 import DeactivateNodeRequest, PullMessagesRequest, PushMessagesRequest
 from flwr.proto.node_pb2 import Node
@@ -33,7 +33,6 @@ from fedkd.errors import DeployError
 from fedkd.federation._flower.chunking import IncomingMessage, OutgoingMessage, check_size
 
 T = TypeVar("T")
-RunConfig = dict[str, bool | float | int | str]
 CLIENT_POLL_SECONDS = 20.0
 MIN_BACKOFF = 0.05
 MAX_BACKOFF = 1.0
@@ -128,7 +127,7 @@ class ClientConnection:
         with suppress(httpx.HTTPError, DeployError):
             self._client.DeactivateNode(DeactivateNodeRequest(node_id=self.node.node_id))
 
-    def _run_config(self, run: int) -> RunConfig:
+    def _run_config(self, run: int) -> UserConfig:
         reply = self._client.GetRun(GetRunRequest(node=self.node, run_id=run))
         return dict(run_from_proto(reply.run).override_config)
 
