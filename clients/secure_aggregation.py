@@ -34,7 +34,12 @@ from fedkd.federation.privacy.secure_aggregation import masking
 from fedkd.federation.privacy.secure_aggregation.fixed_point import SumWeighting
 from fedkd.federation.privacy.secure_aggregation.sharing import ShareCheck, deal
 from fedkd.federation.privacy.secure_aggregation.sizes import verify_sizes
-from fedkd.federation.privacy.secure_aggregation.terms import Committee, Terms, signed_keys
+from fedkd.federation.privacy.secure_aggregation.terms import (
+    SECRET_NAMES,
+    Committee,
+    Terms,
+    signed_keys,
+)
 from fedkd.federation.protocol.fields import Fields
 from fedkd.federation.protocol.release import Release
 from fedkd.federation.protocol.roster import read_roster
@@ -44,7 +49,6 @@ from fedkd.federation.run_directory import SECURE_DIR
 from .client import Client
 
 _KEY_PAIRS = ("mask", "seal")  # The first is revealed on dropout; the second encrypts messages.
-_SHARED_SECRETS = ("self", "mask")  # in the order of a holder's pair of shares
 
 
 @dataclass(frozen=True)
@@ -361,7 +365,7 @@ class SecureAggregationClient:
         holders = self._committee.members
         dealings = {}
         pairs = dict.fromkeys(holders, "")
-        for name in _SHARED_SECRETS:
+        for name in SECRET_NAMES:
             dealing, shares = deal(self._secrets[name], self._committee.threshold, len(holders))
             dealings[name] = dealing.model_dump()
             for holder, share in zip(holders, shares, strict=True):
@@ -378,7 +382,7 @@ class SecureAggregationClient:
         shares = pair[: masking.SECRET_BYTES], pair[masking.SECRET_BYTES :]
         if not all(ShareCheck(*c).accepts(s) for c, s in zip(checks, shares, strict=True)):
             return {}
-        return {name: share.hex() for name, share in zip(_SHARED_SECRETS, shares, strict=True)}
+        return {name: share.hex() for name, share in zip(SECRET_NAMES, shares, strict=True)}
 
     def _check_confirmations(self, step: str, fields: Fields, signers: Collection[str]) -> None:
         """Check that all ``signers`` confirmed the list that this client pinned in a step."""

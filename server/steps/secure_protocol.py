@@ -30,6 +30,7 @@ from fedkd.federation.privacy.secure_aggregation.masking import SECRET_BYTES, TA
 from fedkd.federation.privacy.secure_aggregation.sharing import Dealing, reconstruct_secret
 from fedkd.federation.privacy.secure_aggregation.terms import (
     KEY_NAMES,
+    SECRET_NAMES,
     Committee,
     Terms,
     signed_keys,
@@ -43,7 +44,6 @@ from ..requests import Request, RequestDispatcher
 
 _MAX_BYTES_PER_PEER = 1024
 _SETUP_STEPS = ("keys", "shares", "verify", "participants")
-_SECRETS = ("self", "mask")  # in the order of a holder's pair of shares
 Reply = dict[str, Any]
 Parser = Callable[[str, Reply], Any]
 """Validates the fields that a client sent, and returns the JSON value to keep."""
@@ -134,7 +134,7 @@ class SecureProtocol:
     @cached_property
     def _dealings(self) -> dict[str, dict[str, Dealing]]:
         return {
-            dealer: {name: Dealing(**reply["dealings"][name]) for name in _SECRETS}
+            dealer: {name: Dealing(**reply["dealings"][name]) for name in SECRET_NAMES}
             for dealer, reply in self._shares.items()
         }
 
@@ -225,7 +225,7 @@ class SecureProtocol:
         committee = self.committee
         try:
             values = json.loads(reply["dealings"])
-            dealings = {name: Dealing(**values[name]) for name in _SECRETS}
+            dealings = {name: Dealing(**values[name]) for name in SECRET_NAMES}
         except (KeyError, TypeError, ValueError) as error:
             raise malformed("dealings", error) from error
         check_field("mask", dealings["mask"].key, self._keys[client]["mask"])

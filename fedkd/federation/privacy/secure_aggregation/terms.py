@@ -32,6 +32,7 @@ FAILURE_PROBABILITY = 2.0**-80
 _MAX_THRESHOLD_FRACTION = 0.8  # The rest of the committee may drop out.
 _SAMPLED_OPENINGS = 1  # A sampled committee's threshold is raised by this much.
 KEY_NAMES = ("mask", "seal", "confirm")  # for pairwise masks, encryption and confirmations
+SECRET_NAMES = ("self", "mask")  # in the order of a holder's pair of shares
 
 
 @dataclass(frozen=True)
