@@ -331,7 +331,6 @@ def prepare(scenario: TopicScenario, seed: int, folder: RunDirectory) -> Federat
     policies = build_policies(scenario, federation)
     _, warnings = check_documents(scenario, federation)
     for index, policy in enumerate(policies):
-        folder.client(index).mkdir(parents=True, exist_ok=True)
         write_policy(folder.client(index), policy)
     split.write_reference(folder, scenario.topics)
     return replace(federation, warnings=(*federation.warnings, *warnings))

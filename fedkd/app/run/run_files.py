@@ -165,7 +165,6 @@ def write_federation(
     num_test = sum(len(client.test) for client in federation.clients)
     for index, client in enumerate(federation.clients):
         client_dir = folder.client(index)
-        client_dir.mkdir(parents=True, exist_ok=True)
         for name, split in (("private", client.train), ("test", client.test)):
             if len(split) or name == "private":  # Avoid many empty files in large federations.
                 split.write(client_dir / f"{name}.jsonl")
