@@ -5,21 +5,21 @@ from __future__ import annotations
 import shutil
 import time
 from collections.abc import Iterator, Sequence
-from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import partial
 from pathlib import Path
 from typing import Literal
 
-from flwr.app import Context, RecordDict
+from flwr.app import Context, RecordDict, UserConfig
 from flwr.clientapp import ClientApp
 
 from fedkd._utils.compute_settings import use_runtime
-from fedkd._utils.files import list_files, read_text_or_none, write_text
+from fedkd._utils.files import list_files, read_text_or_none, remove_if_empty, write_text
 from fedkd._utils.progress import LogFunction, label_stages, log_stage
 from fedkd._utils.registry import load_plugins
 from fedkd._utils.shared_weights import check_shared_weights
 from fedkd.app.engines import apps
-from fedkd.app.engines.inline import GridFactory, InlineGrid, MessageHook, UserConfig
+from fedkd.app.engines.inline import GridFactory, InlineGrid, MessageHook
 from fedkd.app.engines.placement import client_task_options, plan_placement
 from fedkd.app.report.history import read_history
 from fedkd.app.run.cross_validation import run_folds, score_out_of_fold, write_selections
@@ -117,9 +117,7 @@ def _remove_if_unused(base: Path) -> Iterator[None]:
     try:
         yield
     finally:
-        for folder in new:
-            with suppress(OSError):  # It has results.
-                folder.rmdir()
+        remove_if_empty(*new)
 
 
 def _update_report(task: TaskType[AnyScenario], base: Path) -> Path:
