@@ -82,7 +82,7 @@ def personalize(
         inputs: The site's samples, in any form that ``student.predict`` accepts.
         y: Their labels, shape (num_samples,). A Dataset's own are matched by their class names.
         teacher: The site's own model, as a name or the settings of a ``[teacher]`` table. "auto"
-            is the default model of the input type, and None fits only the intercept. On a small
+            is the default model of the input type, and None fits only the intercept. On a
             table, logistic regression or boosting replaces it if that cross-validates better.
         groups: The ID of each sample's person, shape (num_samples,). Folds keep them together.
         seed: Seed for training the site's own model.

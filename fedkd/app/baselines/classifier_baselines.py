@@ -23,7 +23,6 @@ from fedkd.app.baselines.site_comparison import compare_sites, predict_sites, sc
 from fedkd.app.baselines.supervised import (
     SupervisedTrainer,
     add_site_effect,
-    has_linear_rival,
     read_private_data,
 )
 from fedkd.app.report.summary import (
@@ -214,7 +213,7 @@ def train_baseline(  # noqa: PLR0917 (called as a task)
     init_seed = student_seed(seed)
     public = folder.public_inputs("transfer")
     model = parse_model(model_spec, "student")
-    is_selected = key == CENTRALIZED_BASELINE and has_linear_rival(model_spec, data)
+    is_selected = key == CENTRALIZED_BASELINE and isinstance(data.inputs, TableRows)
     output = f"baselines/{key}.npz"
 
     @single_thread()
@@ -224,9 +223,9 @@ def train_baseline(  # noqa: PLR0917 (called as a task)
         supervised = SupervisedTrainer(num_classes, init_seed, public, folder.cache.root, key)
         test = folder.public_inputs("test")
         if is_selected:
-            student, is_linear = supervised.fit_or_linear(model, data)
+            student, name, trees_win = supervised.fit_best(model, data)
             probs = trainer.predict_proba(student, test)
-            write_json(folder.baselines / f"{key}.json", {"is_linear": is_linear})
+            write_json(folder.baselines / f"{key}.json", {"model": name, "trees_win": trees_win})
         elif averaging is None:
             student = supervised.fit(model, data)
             probs = trainer.predict_proba(student, test)

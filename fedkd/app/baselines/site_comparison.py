@@ -191,7 +191,10 @@ def score_site(folds: Sequence[Outcomes], positive: int, bins: Bins | None) -> d
         target=pooled.get("target"),
     )
     weights = pooled["weight"]
-    return asdict(comparison) | {"weight": float(weights.mean()) if len(weights) else None}
+    return asdict(comparison) | {
+        "weight": float(weights.mean()) if len(weights) else None,
+        "own_models": [str(name) for name in pooled.get("own_model", ())],
+    }
 
 
 def compare_sites(result: SeedResult) -> dict[str, Any]:
@@ -317,7 +320,8 @@ def predict_own_model(
         selected, out_of_fold = recipe.select(site.train)
         model = selected.fit(site.train)
         arrays = {name: site.predict(model, inputs) for name, inputs in datasets.items()}
-        write_arrays(folder.root / output, arrays | {"out_of_fold": out_of_fold})
+        selection = {"out_of_fold": out_of_fold, "model": np.array([selected.name])}
+        write_arrays(folder.root / output, arrays | selection)
 
     settings = (recipe.config, recipe.num_classes, recipe.seed, site.config.code_version)
     folder.cache.run("baselines", [settings, site.train, datasets], folder.root, [output], train)
@@ -373,7 +377,8 @@ def _personalize(
     else:
         probs = {name: blend.apply(shared[name], own.get(name)) for name in tests}
     hits = {f"{name}_hits": probs[name].argmax(axis=1) == tests[name].label for name in tests}
-    return site.outcomes(shared["test"], own.get("test"), probs["test"], blend) | hits
+    selection = {"own_model": own["model"]} if "model" in own else {}
+    return site.outcomes(shared["test"], own.get("test"), probs["test"], blend) | hits | selection
 
 
 def _own_file(index: int) -> str:

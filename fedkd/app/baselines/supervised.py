@@ -1,4 +1,4 @@
-"""Train a baseline on true labels, and choose between it and logistic regression."""
+"""Train a baseline on true labels, and on a table choose its model by validation."""
 
 from __future__ import annotations
 
@@ -15,14 +15,12 @@ from fedkd.data.types.base import Inputs
 from fedkd.data.types.storage import load_dataset
 from fedkd.data.types.table import TableRows
 from fedkd.federation.run_directory import RunDirectory
+from fedkd.metrics.intervals import NORMAL_QUANTILE
 from fedkd.metrics.risk import squared_errors
-from fedkd.models import Classifier, TrainableModel, parse_model
-from fedkd.models.personalization.blend import fit_blend
-from fedkd.models.personalization.own_model import INVERSE_PENALTIES, MAX_RIVAL_SAMPLES
-from fedkd.models.spec import ModelSpec
+from fedkd.models import Classifier, TrainableModel
+from fedkd.models.personalization.blend import MIN_SAMPLES, fit_blend
+from fedkd.models.personalization.own_model import TREES, OwnModel
 from fedkd.models.training import trainer
-
-LINEAR_MODEL = ModelSpec.model_validate({"model": "sklearn", "estimator": "LogisticRegression"})
 
 
 def read_private_data(folder: RunDirectory, num_clients: int) -> Samples:
@@ -37,19 +35,6 @@ def read_private_data(folder: RunDirectory, num_clients: int) -> Samples:
     else:
         keys = Coded.of_strings(pooled.inputs.content_keys()).codes
     return pooled.select(np.lexsort((Coded.of_strings(owners).codes, pooled.label, keys)))
-
-
-def has_linear_rival(student: ModelSpec, data: Samples) -> bool:
-    """Whether ``data`` is a table, and the student is not a logistic regression already."""
-    is_linear = student.settings.get("estimator") == LINEAR_MODEL.settings["estimator"]
-    return isinstance(data.inputs, TableRows) and not is_linear
-
-
-def linear_rivals(num_samples: int) -> list[TrainableModel]:
-    """Return the logistic regressions to try. On a large table, their penalty hardly matters."""
-    values = INVERSE_PENALTIES if num_samples <= MAX_RIVAL_SAMPLES else INVERSE_PENALTIES[:1]
-    specs = (ModelSpec(**LINEAR_MODEL.settings, params={"C": value}) for value in values)
-    return [parse_model(spec, "student") for spec in specs]
 
 
 def add_site_effect(
@@ -118,26 +103,43 @@ class SupervisedTrainer:
         )
         return classifier
 
-    def fit_or_linear(self, model: TrainableModel, data: Samples) -> tuple[Classifier, bool]:
-        """Train ``model`` or logistic regression, whichever has the lower validation Brier score.
+    def fit_best(self, model: TrainableModel, data: Samples) -> tuple[Classifier, str, bool]:
+        """Train ``model`` or one of its rivals on a table, whichever validates best.
 
-        The validation set is that of early stopping, so a network is trained only once. Any other
-        winner is fitted again on all of ``data``.
+        The rivals are those of a site's own model. The validation set is that of early stopping,
+        so a network is trained only once. Any other winner is fitted again on all of ``data``.
 
         Returns:
-            The classifier, and whether it is the logistic regression.
+            The classifier, its name in reports, and whether it consists of boosted trees that
+            clearly beat the best other model, in a paired test of their validation Brier scores.
         """
         split = trainer.train_val_split(len(data), model.validation_fraction, self.seed, data.group)
         train, validation = map(data.select, split)
-
-        def error(classifier: Classifier) -> float:
-            probs = trainer.predict_proba(classifier, validation.inputs)
-            return float(squared_errors(probs, validation.label).mean())
-
+        recipe = OwnModel(model, self.num_classes, self.seed, name="student’s model")
         stops_early = model.uses_gradients and not model.max_steps
-        candidate = self.fit(model, data if stops_early else train)
-        rivals = linear_rivals(len(data))
-        errors = [error(self.fit(rival, train)) for rival in rivals]
-        if min(errors) < error(candidate):
-            return self.fit(rivals[errors.index(min(errors))], data), True
-        return (candidate if stops_early else self.fit(model, data)), False
+        network = self.fit(model, data) if stops_early else None
+
+        def fit(candidate: OwnModel, samples: Samples) -> Classifier:
+            if candidate is recipe:
+                return network or self.fit(model, samples)
+            if candidate.name == TREES:
+                return candidate.fit(samples)
+            # As a student, a logistic regression takes sparse rows, so it can fit all of them.
+            return self.fit(candidate.config.as_student() or model, samples)
+
+        def predict(candidate: OwnModel) -> Float64Array:
+            return trainer.predict_proba(fit(candidate, train), validation.inputs)
+
+        ranking = recipe.rank(data, predict, validation.label)
+        best, probs = ranking[0]
+        without_trees = next(other for candidate, other in ranking if candidate.name != TREES)
+        return fit(best, data), best.name, _is_clearly_better(probs, without_trees, validation)
+
+
+def _is_clearly_better(probs: Float64Array, other: Float64Array, data: Samples) -> bool:
+    """Whether the paired 95% interval of the gain in Brier score over ``other`` lies above zero."""
+    gains = squared_errors(other, data.label) - squared_errors(probs, data.label)
+    if data.group:  # The rows of one person are not independent.
+        gains = np.bincount(np.unique(data.group, return_inverse=True)[1], gains).astype(np.float64)
+    margin = NORMAL_QUANTILE * gains.std() / len(gains) ** 0.5
+    return len(gains) >= MIN_SAMPLES and bool(gains.mean() > margin)

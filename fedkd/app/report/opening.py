@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from statistics import fmean
@@ -18,7 +17,7 @@ from fedkd.app.report.summary_text import headline, local_baseline, overview_met
 from fedkd.data.server_config import GENERATOR_BASELINE, SERVER_MODEL
 from fedkd.metrics.intervals import Interval
 from fedkd.metrics.site_scores import STUDENT
-from fedkd.results.formatting import format_interval, format_number, join_words
+from fedkd.results.formatting import format_interval, format_number
 from fedkd.results.seed_result import SeedResult, kept_round
 
 MAX_ROUND_LABELS = 7
@@ -154,7 +153,7 @@ def learning_curve(results: Sequence[SeedResult], summary: Summary) -> LearningC
         rounds=rounds,
         final=final.mean,
         pooled=pooled.mean(metric) if pooled else None,
-        caption=" ".join((*notes, *_describe_pooled(results, summary))),
+        caption=" ".join((*notes, *_describe_pooled(summary))),
     )
 
 
@@ -186,7 +185,7 @@ def _model_scores(results: Sequence[SeedResult], summary: Summary) -> ForestPlot
     lines = "standard deviations over seeds" if has_seeds else "95% intervals"
     notes = [_describe_metric(summary, metric), f"Lines are {lines}."]
     if learning_curve(results, summary) is None:  # Otherwise, its caption says this.
-        notes += _describe_pooled(results, summary)
+        notes += _describe_pooled(summary)
     return ForestPlot("How the model compares", rows, " ".join(notes))
 
 
@@ -197,20 +196,11 @@ def _describe_metric(summary: Summary, metric: str) -> str:
     return f"{spec.title} on all {samples}{direction[spec.higher_is_better]}."
 
 
-def _describe_pooled(results: Sequence[SeedResult], summary: Summary) -> list[str]:
+def _describe_pooled(summary: Summary) -> list[str]:
     """Say what pooled training is, and which model the validation data chose for it."""
-    if summary.row(CENTRALIZED_BASELINE) is None:
+    row = summary.row(CENTRALIZED_BASELINE)
+    if row is None:
         return []
-    text = "Pooled training has all data in one place, without privacy"
-    records = (result.baselines.get(CENTRALIZED_BASELINE, {}) for result in results)
-    counts = Counter(record["is_linear"] for record in records if "is_linear" in record)
-    names = {True: "logistic regression", False: "the federated model’s architecture"}
-    if not counts:
-        return [f"{text}, and uses {names[False]}."]
-    if len(counts) == 1:
-        (is_linear,) = counts
-        choice = f"{names[is_linear]} for it, over {names[not is_linear]}"
-        folds = ", in at least half of the folds" if summary.num_folds else ""
-        return [f"{text}. Validation chose {choice}{folds}."]
-    chosen = join_words(f"{names[key]} in {count}" for key, count in counts.most_common())
-    return [f"{text}. Validation chose {chosen} of the seeds."]
+    text = "Pooled training has all data in one place, without privacy."
+    chose = "most often chose" if summary.num_folds else "chose"
+    return [f"{text} Validation {chose} the {row.note}." if row.note else text]

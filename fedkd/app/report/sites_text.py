@@ -6,6 +6,7 @@ from collections.abc import Iterator, Mapping, Sequence
 
 from fedkd._utils.files import read_json_or_none
 from fedkd.app.report.site_summary import (
+    LOWER_IS_BETTER,
     MODELS,
     SiteRow,
     SiteSummary,
@@ -92,27 +93,40 @@ def site_warnings(results: Sequence[SeedResult]) -> list[Notice]:
     class_names = results[0].class_names
     sites = summarize_sites([result.sites for result in results], class_names)
     errors = sites.miscalibrated(STUDENT) if sites else significant_errors(results[0].count_errors)
-    also_losing = sites.names(PERSONALIZED, "loses") if sites else []
-    notices = list(_describe_counts(errors, class_names, STUDENT, also_losing))
+    notices = list(_describe_counts(errors, class_names, STUDENT, sites))
     losing = sites.names(STUDENT, "loses") if sites else []
     if losing:
         text = (
             f"The student is clearly worse than the site’s own model at {join_words(losing)}. "
-            f"{_recommend_model(losing, also_losing)}"
+            f"{_recommend_model(losing, sites)}"
         )
         notices.append(Notice(text, code="sites_need_personalization", sites=losing))
     return notices
 
 
-def _recommend_model(names: Sequence[str], also_losing: Sequence[str]) -> str:
-    """Say what some sites should use instead of the student, given where personalizing loses."""
-    alone = [name for name in names if name in also_losing]
-    if not alone:
-        return "There, use the client’s personalized model."
-    text = f"At {join_words(alone)}, training alone beats even the personalized model."
-    if others := [name for name in names if name not in alone]:
-        text += f" At {join_words(others)}, use the client’s personalized model."
-    return text
+def _recommend_model(names: Sequence[str], sites: SiteSummary | None) -> str:
+    """Say whether the own or the personalized model scored better at some sites, with both scores.
+
+    The scores themselves decide. On a small test set, even a large loss is not significant.
+    """
+    untested = "Personalization may help there, but it was not compared with training alone."
+    if sites is None:
+        return untested
+    metric = sites.metric
+    sign = -1 if metric in LOWER_IS_BETTER else 1
+    winners: dict[str, list[str]] = {OWN: [], PERSONALIZED: []}
+    for row in sites.rows:
+        scores = {model: sign * s.mean for model in winners if (s := row.score(model, metric))}
+        if row.name in names and len(scores) == len(winners):
+            best, other = sorted(scores, key=lambda model: -scores[model])
+            both = f"{format_score(row, best, metric)} against {format_score(row, other, metric)}"
+            winners[best].append(f"{row.name} ({SITE_SPECS[metric].noun} {both})")
+    advice = {
+        OWN: "Prefer the site’s own model to the personalized one",
+        PERSONALIZED: "Prefer the personalized model to the site’s own",
+    }
+    sentences = [f"{advice[model]} at {_list(found)}." for model, found in winners.items() if found]
+    return " ".join(sentences) or untested
 
 
 def site_findings(sites: SiteSummary) -> tuple[str, ...]:
@@ -146,7 +160,7 @@ def _describe_counts(
     errors: Mapping[str, CountError],
     class_names: Sequence[str],
     model: str,
-    also_losing: Sequence[str] = (),
+    sites: SiteSummary | None = None,
 ) -> Iterator[Notice]:
     """Name all sites at which a model is miscalibrated, with the figures of the first."""
     if not errors:
@@ -154,7 +168,7 @@ def _describe_counts(
     site, error = next(iter(errors.items()))
     remedy = "Do not rely on its probabilities there."
     if model == STUDENT:
-        remedy = _recommend_model(list(errors), also_losing)
+        remedy = _recommend_model(list(errors), sites)
     text = (
         f"The {_NOUNS[model]} is miscalibrated at {join_words(errors)}. At {site}, it predicts "
         f"{error['expected']:.1%} for class “{class_names[error['label']]}”, where "

@@ -6,7 +6,7 @@ import json
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
-from statistics import fmean
+from statistics import fmean, mode
 from typing import Any
 
 from fedkd._utils.files import write_text
@@ -234,7 +234,7 @@ def summarize_metrics(
             clients={client: _aggregate(scores, titles) for client, scores in clients.items()},
             paired={} if name == baseline else compare_rows(metrics, baseline_metrics, errors),
             epsilon=costs.epsilon(name),
-            note=describe_fallback(results, name),
+            note=describe_fallback(results, name) or _describe_selection(results, name),
         )
 
     return Summary(
@@ -257,6 +257,16 @@ def summarize_metrics(
         table_metrics=table_metrics,
         num_folds=results[0].num_folds,
     )
+
+
+def _describe_selection(results: Sequence[SeedResult], name: str) -> str:
+    """Name the model that validation chose most often, if the row is a table's pooled baseline."""
+    chosen = [result.baselines.get(CENTRALIZED_BASELINE, {}).get("model") for result in results]
+    model: str | None = mode(chosen)
+    if model is None or name not in (CENTRALIZED_BASELINE, SITE_EFFECT_BASELINE):
+        return ""
+    count = chosen.count(model)
+    return model if count == len(chosen) else f"{model} in {count} of {len(chosen)} seeds"
 
 
 def _with_own_accuracy(rows: Mapping[str, Mapping[str, Any]]) -> dict[str, Mapping[str, Any]]:

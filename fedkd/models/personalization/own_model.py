@@ -1,7 +1,12 @@
-"""Train the model that a site would have on its own, and blend it with the student."""
+"""Train the model that a site would have on its own, and blend it with the student.
+
+A weak baseline would overstate what a federation gains. On a table, the configured model therefore
+competes with logistic regression and boosted trees. The pooled baseline uses the same competition.
+"""
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
@@ -20,22 +25,28 @@ from fedkd.models.determinism import single_thread
 from fedkd.models.hardware import classifier_option
 from fedkd.models.personalization.blend import MIN_SAMPLES, Blend, assign_folds, fit_blend
 from fedkd.models.shallow import ShallowModel
+from fedkd.models.tabular.preprocessing import TableEncoder
 from fedkd.models.training import trainer
 from fedkd.models.training.linear import fit_single_class
 
 ENOUGH_PREDICTIONS = 250  # to choose among five weights, so that large sites skip folds
-MAX_RIVAL_SAMPLES = 10_000  # A network overfits less with more, and scikit-learn needs dense rows.
+LARGE_TABLE_ROWS = 10_000  # With more, the penalty of a logistic regression hardly matters.
 # Values of `C`, from scikit-learn's default to nearly the base rate. With few events, the default
 # overfits so much that even a constant student would seem to be a gain.
 INVERSE_PENALTIES = (1.0, 0.1, 0.01, 0.001)
 # A few shallow trees find the thresholds and interactions that a small site's network misses.
-BOOSTING = {
+SHALLOW_TREES = {
     "max_iter": 15,
     "learning_rate": 0.2,
     "max_depth": 3,
     "min_samples_leaf": 5,
     "l2_regularization": 1.0,
 }
+# scikit-learn's defaults. Above 10,000 rows they would stop early, on a stratified split that fails
+# if a class has one row, and that separates the rows of a person.
+STOCK_TREES = {"early_stopping": False}
+MIN_STOCK_ROWS = 31 * 20  # to fill the 31 leaves of one such tree with their minimum of 20 rows
+TREES = "boosted trees"
 
 
 @dataclass(frozen=True)
@@ -48,6 +59,8 @@ class OwnModel:
         seed: Seed for training.
         cache_dir: Directory for the features of frozen encoders.
         class_names: The names of the classes, for an estimator's ``class_weight``.
+        name: What reports call the model.
+        max_samples: The size of the random subset that an estimator fits, if there are more rows.
     """
 
     config: TrainableModel | EstimatorModel
@@ -55,6 +68,8 @@ class OwnModel:
     seed: int = 0
     cache_dir: Path | None = None
     class_names: tuple[str, ...] = ()
+    name: str = "teacher’s model"
+    max_samples: int | None = None
 
     @property
     def num_needed_predictions(self) -> int:
@@ -63,45 +78,72 @@ class OwnModel:
         return ENOUGH_PREDICTIONS if is_cheap else MIN_SAMPLES
 
     def families(self, data: Samples) -> list[list[OwnModel]]:
-        """Return this recipe and, for a small table, the regressions and trees that often beat it.
+        """Return this recipe and, for a table, the regressions and trees that often beat it.
 
-        Each family is ordered from the weakest penalty to the strongest.
+        The regressions are ordered from the weakest penalty, and the trees from the cheapest.
         """
-        if not isinstance(data.inputs, TableRows) or len(data) > MAX_RIVAL_SAMPLES:
+        if not isinstance(data.inputs, TableRows):
             return [[self]]
-        from fedkd.models.tabular.estimator import SklearnModel  # noqa: PLC0415 (slow import)
+        from fedkd.models.tabular.estimator import MAX_DENSE_FLOATS, SklearnModel  # noqa: PLC0415
 
-        def rival(estimator: str, **params: Any) -> OwnModel:
-            return replace(self, config=SklearnModel(estimator=estimator, params=params))
+        # The estimators get dense rows, which a long table with many categories has no memory for.
+        max_samples = max(LARGE_TABLE_ROWS, MAX_DENSE_FLOATS // TableEncoder.fit(data.inputs).dim)
 
-        linear = [rival("LogisticRegression", C=c, max_iter=1000) for c in INVERSE_PENALTIES]
-        return [[self], linear, [rival("HistGradientBoostingClassifier", **BOOSTING)]]
+        def rival(name: str, estimator: str, **params: Any) -> OwnModel:
+            config = SklearnModel(estimator=estimator, params=params)
+            return replace(self, config=config, name=name, max_samples=max_samples)
 
-    def select(self, data: Samples) -> tuple[OwnModel, Float64Array]:
-        """Return the candidate with the best Brier score, and its :meth:`predict_out_of_fold`.
+        penalties = INVERSE_PENALTIES if len(data) <= LARGE_TABLE_ROWS else INVERSE_PENALTIES[:1]
+        trees = [SHALLOW_TREES, STOCK_TREES] if len(data) >= MIN_STOCK_ROWS else [SHALLOW_TREES]
+        return [
+            [self],
+            [
+                rival("logistic regression", "LogisticRegression", C=c, max_iter=1000)
+                for c in penalties
+            ],
+            [rival(TREES, "HistGradientBoostingClassifier", **params) for params in trees],
+        ]
 
-        A weak own model would overstate what the site gains by joining.
+    def rank(
+        self, data: Samples, predict: Callable[[OwnModel], Float64Array], y_true: Int64Array
+    ) -> list[tuple[OwnModel, Float64Array]]:
+        """Validate the candidates of :meth:`families`, except those that are unlikely to win.
+
+        Args:
+            data: The training samples.
+            predict: Returns a candidate's probabilities for samples that it was not fitted to,
+                shape (num_validation, num_classes), with NaN in any rows that it skips.
+            y_true: The labels of those samples, shape (num_validation,).
+
+        Returns:
+            Each candidate with its probabilities, from the best Brier score to the worst.
         """
-        folds = assign_folds(data.label, data.group)
         tried = []
         for family in self.families(data):
             last_error = np.inf
             for candidate in family:
-                probs = candidate.predict_out_of_fold(data, folds)
+                probs = predict(candidate)
                 tried.append((candidate, probs))
-                error = np.nansum(squared_errors(probs, data.label))
-                if error >= last_error:  # A stronger penalty would be worse still.
+                errors = np.array([squared_errors(values, y_true) for _, values in tried])
+                totals = errors[:, np.isfinite(errors).all(axis=0)].sum(axis=1)
+                if totals[-1] >= last_error:  # A stronger penalty would be worse still.
                     break
-                last_error = error
-        errors = np.array([squared_errors(probs, data.label) for _, probs in tried])
-        is_predicted = np.isfinite(errors).all(axis=0)
-        return tried[int(errors[:, is_predicted].sum(axis=1).argmin())]
+                last_error = totals[-1]
+        return [tried[index] for index in totals.argsort(kind="stable")]
+
+    def select(self, data: Samples) -> tuple[OwnModel, Float64Array]:
+        """Return the candidate that cross-validates best, and its :meth:`predict_out_of_fold`."""
+        folds = assign_folds(data.label, data.group)
+        return self.rank(data, lambda model: model.predict_out_of_fold(data, folds), data.label)[0]
 
     def fit(self, data: Samples) -> Classifier:
         """Train on labeled samples, which also determine the preprocessing."""
         config = self.config
         if isinstance(config, EstimatorModel):
             count_steps(UNKNOWN)
+            if self.max_samples and len(data) > self.max_samples:
+                order = np.random.default_rng(self.seed).permutation(len(data))
+                data = data.select(order[: self.max_samples])
             return config.fit(
                 data.inputs,
                 data.label,

@@ -83,7 +83,7 @@ def _details(row: SiteRow, names: list[str]) -> ScoreGroup:
             title,
             tuple(_detail_cell(row, model, name) for name in names),
             "baseline" if model == OWN else "",
-            tag if model == PERSONALIZED else "",
+            {OWN: row.own_model, PERSONALIZED: tag}.get(model, ""),
         )
         for model, title in MODELS.items()
         if model in row.scores
