@@ -28,6 +28,7 @@ from fedkd.app.run.row_cache import train_or_restore
 from fedkd.app.run.run_files import experiment_folders, follow_move, prepare_run, row_names
 from fedkd.app.run.run_result import RunResults
 from fedkd.app.run.task_type import TaskType, check_execution, check_resumable, get_task
+from fedkd.app.run.tree_advice import suggest_trees
 from fedkd.app.scenario.config import AnyScenario, Scenario
 from fedkd.app.scenario.load import read_scenario
 from fedkd.app.scenario.unused import check_settings_are_used
@@ -106,6 +107,8 @@ def run_scenario(
             with open_engine(scenario, on_message, client_app) as grid_for:
                 finish = partial(_finish_seed, log=log, callback=callback, cache=cache)
                 list(coordinate(finish, [(scenario, seed, grid_for) for seed in pending]))
+        for seed in pending:
+            suggest_trees(scenario, read_result(RunDirectory(scenario.folder(seed))))
         report = _update_report(task, base)
         return RunResults(base, tuple(folders), report, reused)
 

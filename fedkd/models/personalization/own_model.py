@@ -30,7 +30,8 @@ from fedkd.models.training import trainer
 from fedkd.models.training.linear import fit_single_class
 
 ENOUGH_PREDICTIONS = 250  # to choose among five weights, so that large sites skip folds
-LARGE_TABLE_ROWS = 10_000  # With more, the penalty of a logistic regression hardly matters.
+# With more rows, the penalty of a logistic regression hardly matters, and shallow trees underfit.
+LARGE_TABLE_ROWS = 10_000
 # Values of `C`, from scikit-learn's default to nearly the base rate. With few events, the default
 # overfits so much that even a constant student would seem to be a gain.
 INVERSE_PENALTIES = (1.0, 0.1, 0.01, 0.001)
@@ -120,15 +121,19 @@ class OwnModel:
         """
         tried = []
         for family in self.families(data):
-            last_error = np.inf
+            error_to_beat = np.inf
             for candidate in family:
                 probs = predict(candidate)
                 tried.append((candidate, probs))
                 errors = np.array([squared_errors(values, y_true) for _, values in tried])
                 totals = errors[:, np.isfinite(errors).all(axis=0)].sum(axis=1)
-                if totals[-1] >= last_error:  # A stronger penalty would be worse still.
+                # Stock trees cost ten times as much as shallow ones. On a small table, they seldom
+                # win unless those have found something that the regressions missed.
+                if candidate.name == TREES and len(data) <= LARGE_TABLE_ROWS:
+                    error_to_beat = totals[1:-1].min()
+                if totals[-1] >= error_to_beat:  # The rest of the family would be worse still.
                     break
-                last_error = totals[-1]
+                error_to_beat = totals[-1]
         return [tried[index] for index in totals.argsort(kind="stable")]
 
     def select(self, data: Samples) -> tuple[OwnModel, Float64Array]:
