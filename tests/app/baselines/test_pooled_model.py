@@ -1,19 +1,32 @@
-"""Logistic regression replaces the pooled baseline or a site's own model if it is better."""
+"""Regressions or trees replace the pooled baseline or a site's own model if they are better."""
 
 from __future__ import annotations
+
+import re
+import shlex
+from dataclasses import replace
 
 import numpy as np
 import pytest
 
+import fedkd
 from fedkd.app.baselines.supervised import SupervisedTrainer
+from fedkd.app.report.summary import summarize
+from fedkd.app.run.tree_advice import suggest_trees
 from fedkd.data.samples import Samples
 from fedkd.data.types.table import TableRows
+from fedkd.federation.run_directory import RunDirectory
 from fedkd.models import parse_model, parse_teacher
-from fedkd.models.personalization.own_model import OwnModel
+from fedkd.models.personalization import own_model
+from fedkd.models.personalization.own_model import TREES, OwnModel
 from fedkd.models.spec import ModelSpec
+from fedkd.models.tabular import estimator
 from fedkd.models.training.trainer import predict_proba
+from fedkd.results.seed_result import SeedResult, read_result
 
 X = np.random.default_rng(0).normal(size=(1000, 4))
+STRIPE = np.abs(X[:, 0]) < 0.6  # easy for trees, and impossible for a linear model
+WEAK = parse_model(ModelSpec(model="mlp", max_steps=1), "student")
 
 
 @pytest.mark.parametrize(
@@ -28,8 +41,8 @@ def test_validation_chooses_the_model_that_suits_the_data(settings, label, expec
     data = Samples.of(TableRows.from_python(X, "X"), label)
     model = parse_model(ModelSpec(**settings), "student")
     trainer = SupervisedTrainer(2, 0, data.inputs)
-    classifier, is_linear = trainer.fit_or_linear(model, data.select(range(800)))
-    assert is_linear == expected
+    classifier, name, trees_win = trainer.fit_best(model, data.select(range(800)))
+    assert (name == "logistic regression") == expected and not (expected and trees_win)
     assert np.mean(predict_proba(classifier, data.inputs[800:]).argmax(1) == label[800:]) > 0.85
     own = OwnModel(parse_teacher(ModelSpec(**settings), "teacher"), 2)
     assert (own.select(data)[0] is not own) == expected
@@ -44,3 +57,89 @@ def test_own_model_is_about_as_good_as_the_base_rate_without_signal():
     recipe, _ = OwnModel(teacher, 2).select(site)
     risk = predict_proba(recipe.fit(site), data.inputs[120:])[:, 1]
     assert np.mean((risk - label[120:]) ** 2) < 1.03 * label.var()
+
+
+def table(label, groups=()):
+    return Samples.of(TableRows.from_python(X[: len(label)], "X"), label, groups)
+
+
+def test_stock_trees_win_where_shallow_ones_underfit():
+    recipe, _ = OwnModel(WEAK, 2).select(table(STRIPE))
+    assert recipe.name == TREES and "max_depth" not in recipe.config.params
+
+
+@pytest.mark.parametrize("label", [STRIPE[:200], X.sum(axis=1) > 0], ids=["small", "linear"])
+def test_stock_trees_are_not_fitted_where_they_are_unlikely_to_win(label):
+    data = table(label)
+    folds = np.arange(len(data)) % 2
+    tried = OwnModel(WEAK, 2).rank(data, lambda m: m.predict_out_of_fold(data, folds), data.label)
+    assert [m.config.params.get("max_depth") for m, _ in tried if m.name == TREES] == [3]
+
+
+def test_large_table_keeps_the_trees_despite_a_class_with_one_row(monkeypatch):
+    monkeypatch.setitem(own_model.STOCK_TREES, "max_iter", 1)
+    label = np.r_[2, np.arange(10_000) % 2]
+    data = Samples.of(TableRows.from_python(label[:, None] + 0.5, "X"), label)
+    stock = OwnModel(WEAK, 4).families(data)[-1][-1]
+    assert stock.name == TREES
+    assert predict_proba(stock.fit(data), data.inputs[1:3]).shape == (2, 4)
+
+
+def test_trees_fit_a_subset_of_a_table_that_is_too_large_to_be_dense(monkeypatch):
+    monkeypatch.setattr(own_model, "LARGE_TABLE_ROWS", 10)
+    monkeypatch.setattr(estimator, "MAX_DENSE_FLOATS", 400)
+    trees = OwnModel(WEAK, 2).families(table(STRIPE))[-1][0].fit(table(STRIPE))
+    assert trees.estimator._predictors[0][0].nodes["count"][0] == 100
+
+
+@pytest.mark.parametrize(("num_people", "expected"), [(500, True), (10, False)])
+def test_trees_cannot_clearly_win_on_a_few_people(num_people, expected):
+    data = table(STRIPE[:500], [str(row % num_people) for row in range(500)])
+    assert SupervisedTrainer(2, 0, data.inputs).fit_best(WEAK, data)[1:] == (TREES, expected)
+
+
+@pytest.mark.usefixtures("blank_charts")
+def test_printed_arguments_for_trees_give_a_better_student(tmp_path):
+    sites = [(X[start:500:2], STRIPE[start:500:2]) for start in range(2)]
+    overrides = {"run.output_dir": str(tmp_path), "data.transfer.max_samples": 200}
+    linear = {"model": "sklearn", "estimator": "LogisticRegression"}
+    first = fedkd.fit(sites, teachers=linear, student=linear, overrides=overrides)
+    result = read_result(first.seeds[0])
+    summary = summarize([result])
+    assert all(TREES in summary.row(name).label for name in ("centralized", "centralized+site"))
+    assert [row.own_model for row in summary.sites.rows] == [TREES] * 2
+    other = replace(result, baselines={"centralized": {"model": "logistic regression"}})
+    assert "2 of 3" in summarize([result, other, result]).row("centralized").label
+
+    (advice,) = (w for w in first.warnings if getattr(w, "code", "") == "trees_fit_better")
+    python, _, shell = re.findall("`(.*?)`", advice)
+    arguments = dict(re.findall(r'(\w+)="(\w+)"', python))
+    second = fedkd.fit(sites, **arguments, overrides=overrides | {"run.baselines": False})
+    assert second.student.score(X[500:], STRIPE[500:]) > 0.9 > first.student.score(X, STRIPE)
+    edited = fedkd.load_scenario(first.seeds[0].scenario, shlex.split(shell)[1::2])
+    expected = fedkd.load_scenario(second.seeds[0].scenario)
+    assert (edited.teacher, edited.student) == (expected.teacher, expected.student)
+
+
+@pytest.mark.usefixtures("small_clusters")
+@pytest.mark.parametrize(
+    ("setting", "pooled", "is_advised"),
+    [
+        ("student.epochs = 2", {}, True),
+        ("", {"trees_win": False}, False),
+        ("", {"brier": 0.3}, False),
+        ("privacy.epsilon = 1.0", {}, False),
+        ("student.model = 'sklearn'", {}, False),
+        ("baseline = [{ name = 'fedavg' }]", {}, False),
+        ("method = [{ name = 'lelp' }]", {}, False),
+        ("algorithm = [{ name = 'fedmd' }]", {}, False),
+    ],
+)
+def test_trees_are_only_advised_where_they_help_and_can_run(tmp_path, setting, pooled, is_advised):
+    file = tmp_path / "clusters.toml"
+    file.write_text(f"data.source = 'generated:clusters'\nrun.output_dir = '{tmp_path}'\n{setting}")
+    baselines = {"centralized": {"trees_win": True, "brier": 0.1} | pooled}
+    result = SeedResult(RunDirectory(tmp_path), 0, {"knot": {"brier": 0.2}}, baselines)
+    result.write()
+    suggest_trees(fedkd.load_scenario(file), result)
+    assert bool(read_result(result.folder).warnings) == is_advised

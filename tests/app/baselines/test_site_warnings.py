@@ -86,6 +86,18 @@ def test_personalized_model_is_not_recommended_where_it_loses_too(tmp_path):
     assert [("north" in text, "south" in text) for text in advice] == [(False, True)] * 2
 
 
+def test_own_model_is_recommended_with_both_scores_however_small_its_lead(tmp_path):
+    labels = np.arange(100) % 3
+    mistakes = {"own": 10, "student": 80, "personalized": 11}
+    models = {m: np.eye(3)[(labels + (np.arange(100) < n)) % 3] for m, n in mistakes.items()}
+    sites = {"clients": {"north": vars(compare_on_site(models, labels)) | {"weight": 0.5}}}
+    result = SeedResult(RunDirectory(tmp_path), 0, {}, class_names=list("abc"), sites=sites)
+    assert summarize_sites([sites], "abc").names("personalized", "unclear") == ["north"]
+    advice = site_warnings([result])[-1].split(". ")[-1]
+    assert advice.index("own") < advice.index("personalized")
+    assert advice.index("0.900") < advice.index("0.890")
+
+
 def test_small_balanced_test_set_is_not_blamed_on_a_rare_class():
     assert "rare" not in find_limitation(np.repeat([0, 1], [4, 4]))
     assert "rare" in find_limitation(np.repeat([0, 1], [40, 4]))

@@ -74,7 +74,7 @@ def test_all_rows_stay_private_and_the_student_learns(finished):
     assert len(result.folder.public_inputs("transfer")) == SIZE
     assert releases(result) == {"table_statistics", "probabilities", "validation"}
     assert min(accuracy(result), result.baselines[GENERATOR]["accuracy"]) > 0.83
-    assert "is_linear" in result.baselines["centralized"]
+    assert "model" in result.baselines["centralized"]
     assert "student-transfer-labels" not in result.baselines
     assert len(fedkd.load_student(result.folder.root / "student").predict(patients(5, 1))) == 5
 
