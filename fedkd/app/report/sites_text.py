@@ -122,7 +122,7 @@ def _recommend_model(names: Sequence[str], sites: SiteSummary | None) -> str:
             both = f"{format_score(row, best, metric)} against {format_score(row, other, metric)}"
             winners[best].append(f"{row.name} ({SITE_SPECS[metric].noun} {both})")
     advice = {
-        OWN: "Prefer the site’s own model to the personalized one",
+        OWN: "Keep the site’s own model, which the personalized one does not beat,",
         PERSONALIZED: "Prefer the personalized model to the site’s own",
     }
     sentences = [f"{advice[model]} at {_list(found)}." for model, found in winners.items() if found]

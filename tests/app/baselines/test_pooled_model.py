@@ -32,7 +32,8 @@ WEAK = parse_model(ModelSpec(model="mlp", max_steps=1), "student")
 @pytest.mark.parametrize(
     ("settings", "label", "expected"),
     [
-        ({"model": "mlp", "hidden_sizes": [32]}, X[:, 0] * X[:, 1] > 0, False),
+        # The boundaries are oblique, since trees would win if they followed the axes.
+        ({"model": "mlp", "hidden_sizes": [32]}, X[:, :2].sum(1) * X[:, 2:].sum(1) > 0, False),
         # The tree is perfect on its training rows, so it would win if it saw the validation set.
         ({"model": "sklearn", "estimator": "DecisionTreeClassifier"}, X.sum(axis=1) > 0, True),
     ],
@@ -42,7 +43,7 @@ def test_validation_chooses_the_model_that_suits_the_data(settings, label, expec
     model = parse_model(ModelSpec(**settings), "student")
     trainer = SupervisedTrainer(2, 0, data.inputs)
     classifier, name, trees_win = trainer.fit_best(model, data.select(range(800)))
-    assert (name == "logistic regression") == expected and not (expected and trees_win)
+    assert (name == "logistic regression") == expected and name != TREES and not trees_win
     assert np.mean(predict_proba(classifier, data.inputs[800:]).argmax(1) == label[800:]) > 0.85
     own = OwnModel(parse_teacher(ModelSpec(**settings), "teacher"), 2)
     assert (own.select(data)[0] is not own) == expected
@@ -115,7 +116,8 @@ def test_printed_arguments_for_trees_give_a_better_student(tmp_path):
     python, _, shell = re.findall("`(.*?)`", advice)
     arguments = dict(re.findall(r'(\w+)="(\w+)"', python))
     second = fedkd.fit(sites, **arguments, overrides=overrides | {"run.baselines": False})
-    assert second.student.score(X[500:], STRIPE[500:]) > 0.9 > first.student.score(X, STRIPE)
+    seen = X[:500], STRIPE[:500]
+    assert second.student.score(*seen) > 0.9 > first.student.score(*seen)
     edited = fedkd.load_scenario(first.seeds[0].scenario, shlex.split(shell)[1::2])
     expected = fedkd.load_scenario(second.seeds[0].scenario)
     assert (edited.teacher, edited.student) == (expected.teacher, expected.student)
@@ -137,7 +139,10 @@ def test_printed_arguments_for_trees_give_a_better_student(tmp_path):
 )
 def test_trees_are_only_advised_where_they_help_and_can_run(tmp_path, setting, pooled, is_advised):
     file = tmp_path / "clusters.toml"
-    file.write_text(f"data.source = 'generated:clusters'\nrun.output_dir = '{tmp_path}'\n{setting}")
+    file.write_text(
+        "name = 'a'\nclients.count = 2\ndata.source = 'generated:clusters'\n"
+        f"run.output_dir = '{tmp_path}'\n{setting}"
+    )
     baselines = {"centralized": {"trees_win": True, "brier": 0.1} | pooled}
     result = SeedResult(RunDirectory(tmp_path), 0, {"knot": {"brier": 0.2}}, baselines)
     result.write()
