@@ -10,6 +10,7 @@ from fedkd.app.scenario.config import AnyScenario, Scenario
 from fedkd.errors import FedkdError
 from fedkd.models.spec import ModelSpec, TeacherSpec
 from fedkd.results.seed_result import SeedResult
+from fedkd.results.seed_warnings import warning_code
 
 
 def suggest_trees(scenario: AnyScenario, result: SeedResult) -> None:
@@ -49,7 +50,9 @@ def _can_switch_to_trees(scenario: Scenario) -> bool:
         return False
     models = {"teacher": TeacherSpec(model="sklearn"), "student": ModelSpec(model="sklearn")}
     try:
-        make_plan(scenario.model_copy(update=models))
+        plan = make_plan(scenario.model_copy(update=models))
+        known = {warning_code(text) for text in make_plan(scenario).warnings}
     except FedkdError:
         return False
-    return True
+    # A new warning means that trees would drop something, such as the method's own loss.
+    return all(warning_code(text) in known for text in plan.warnings)

@@ -36,7 +36,7 @@ LARGE_TABLE_ROWS = 10_000
 # overfits so much that even a constant student would seem to be a gain.
 INVERSE_PENALTIES = (1.0, 0.1, 0.01, 0.001)
 # A few shallow trees find the thresholds and interactions that a small site's network misses.
-SHALLOW_TREES = {
+SHALLOW_TREES: dict[str, Any] = {
     "max_iter": 15,
     "learning_rate": 0.2,
     "max_depth": 3,
@@ -45,7 +45,7 @@ SHALLOW_TREES = {
 }
 # scikit-learn's defaults. Above 10,000 rows they would stop early, on a stratified split that fails
 # if a class has one row, and that separates the rows of a person.
-STOCK_TREES = {"early_stopping": False}
+STOCK_TREES: dict[str, Any] = {"early_stopping": False}
 MIN_STOCK_ROWS = 31 * 20  # to fill the 31 leaves of one such tree with their minimum of 20 rows
 TREES = "boosted trees"
 
