@@ -32,7 +32,7 @@ class TensorBoardCallback(fedkd.Callback):
 
 
 scenario = {
-    "data": {"source": "generated:digit-images"},
+    "data": {"source": "sklearn:digit-images"},
     "clients": {"count": 3},
     "algorithm": [{"name": "fd", "rounds": 3}, {"name": "fedproto", "rounds": 3}],
 }

@@ -17,6 +17,7 @@ from pathlib import PurePath
 from typing import Any, Self
 
 SEE_CHECK = "See `fedkd check` or `result.warnings`."
+SEE_MULTI_LABEL = "Reduce multi-label targets to one class per row, as in examples/multi_label.py."
 _MAX_VALUE_LENGTH = 600
 
 

@@ -80,7 +80,7 @@ def test_config_key_synonyms_are_suggested_only_where_they_are_valid():
 )
 def test_check_suggests_synonyms_of_keys_and_values(key, value, suggestion):
     with raises(ScenarioError, key=key, value=value, suggestion=suggestion):
-        run_cli("check", "quickstart", "--set", f"{key}={value}")
+        run_cli("check", "generated-emotions", "--set", f"{key}={value}")
 
 
 @pytest.mark.parametrize("options", [(), ("--verbose",)])

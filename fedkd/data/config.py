@@ -141,7 +141,7 @@ class BaseDataConfig(BaseReaderConfig):
     """The dataset that supplies the private, transfer and test samples."""
 
     source: str | tuple[str, ...] | dict[str, str] = Field(
-        description="Dataset to load: a built-in name such as 'generated:moods', a file or "
+        description="Dataset to load: a built-in name such as 'sklearn:digit-images', a file or "
         "directory, 'hub:owner/name[:configuration][@revision]', a list of these, or a table of "
         "files by split. `fedkd datasets` lists the datasets that are downloaded by name. "
         "A deployment with a synthetic transfer set needs none."

@@ -85,7 +85,7 @@ def test_each_student_continues_from_the_last(teach, monkeypatch):
 def test_student_learns_the_algorithms_labels_and_not_the_generators(tmp_path, monkeypatch):
     def accuracy(name):
         scenario = with_student(tmp_path / name, epochs=30)
-        result = fedkd.run(scenario, {"data.source": "generated:digits", "data.max_samples": 400})
+        result = fedkd.run(scenario, {"data.source": "sklearn:digits", "data.max_samples": 400})
         return result.metrics["accuracy"]["sharpen"]
 
     assert accuracy("honest") > 0.6

@@ -164,14 +164,14 @@ def test_data_directory_supplies_datasets_without_a_recipe(tmp_path, write, monk
 
 
 @pytest.mark.parametrize("name", example_scenarios())
-def test_bundled_scenarios_use_only_recipes_and_generated_data(name) -> None:
+def test_bundled_scenarios_use_only_recipes_and_built_in_data(name) -> None:
     scenario = load_scenario(name)
     has_topics = isinstance(scenario, TopicScenario)
     data, server = scenario.plan.data, None if has_topics else scenario.server
     sources = [data.source] if isinstance(data.source, str) else data.source
     for source in {*sources, data.transfer.source, server and server.source} - {None}:
         if dataset_name(source) is None:
-            assert source.startswith("generated:")
+            assert source.startswith(("generated:", "sklearn:"))
             (corpus_files if has_topics else resolve_sources)(source)
     assert scenario.run.input_dir is None  # set by any relative path
 

@@ -6,15 +6,16 @@ import numpy as np
 import pytest
 from sklearn.datasets import load_digits
 
+from fedkd.data.readers.sources import read_source, resolve_sources
 from fedkd.data.readers.tables import ColumnNames
-from fedkd.data.readers.vectors import DATASET_NAMES, generate_vectors, read_vectors
+from fedkd.data.readers.vectors import SOURCES, generate_vectors, read_vectors
 from fedkd.errors import DataError
 from tests.errors import raises
 
 ALL = ColumnNames("text", "label", "domain")
 
 
-@pytest.mark.parametrize("name", [name for name in DATASET_NAMES if name != "digit-images"])
+@pytest.mark.parametrize("name", [name for name in SOURCES if name != "digit-images"])
 def test_synthetic_vectors_are_determined_by_name_and_seed(name):
     first, again, other = (generate_vectors(name, ALL, seed) for seed in (0, 0, 1))
     assert list(first["train"].inputs) == list(again["train"].inputs) != list(other["train"].inputs)
@@ -31,6 +32,18 @@ def test_digit_images_are_those_of_scikit_learn():
     labels = [int(label) for table in tables for label in table.label]
     actual = np.column_stack([np.rint(pixels / 255 * 16), labels])
     assert sorted(actual.tolist()) == sorted(np.column_stack(load_digits(return_X_y=True)).tolist())
+
+
+@pytest.mark.parametrize("name", ["digits", "digit-images"])
+def test_digits_still_load_under_their_former_name(name):
+    sources = resolve_sources([f"sklearn:{name}"]) + resolve_sources([f"generated:{name}"])
+    new, old = (read_source(source, ALL, ["train"]).tables["train"] for source in sources)
+    assert new.label == old.label and new.origin == old.origin == f"sklearn:{name} train"
+
+
+def test_generated_data_cannot_be_named_as_real_data():
+    with raises(DataError, key="data.source", value="sklearn:clusters"):
+        resolve_sources("sklearn:clusters")
 
 
 def test_synthetic_cluster_datasets_have_expected_centroid_norm_and_anisotropy():

@@ -53,9 +53,9 @@ def test_only_words_of_unspaced_scripts_need_icu_and_have_no_fallback(uninstall)
 @pytest.mark.parametrize(
     ("scenario", "setting", "extra"),
     [
-        ("quickstart", f"data.source='hub:{UNKNOWN}'", "datasets"),
-        ("quickstart", f"student={{model='encoder', name='{UNKNOWN}'}}", "encoders"),
-        ("quickstart", f"teacher={{model='transformer', name='{UNKNOWN}'}}", "encoders"),
+        ("generated-emotions", f"data.source='hub:{UNKNOWN}'", "datasets"),
+        ("generated-emotions", f"student={{model='encoder', name='{UNKNOWN}'}}", "encoders"),
+        ("generated-emotions", f"teacher={{model='transformer', name='{UNKNOWN}'}}", "encoders"),
         ("topics-synthetic", f"topics.encoder='{UNKNOWN}'", "encoders"),
     ],
 )

@@ -175,7 +175,7 @@ def test_rounds_match_reference_fedmd_implementation(tmp_path, monkeypatch):
     settings |= {"batch_size": 64, "learning_rate": 0.005}
     scenario = small(
         tmp_path,
-        data={"source": "generated:digits", "transfer": {"from": "transfer"}},
+        data={"source": "sklearn:digits", "transfer": {"from": "transfer"}},
         labels={},
         clients={"count": 3},
         teacher=settings,

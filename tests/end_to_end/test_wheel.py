@@ -69,7 +69,7 @@ def test_wheel_installs_only_fedkd_and_ignores_user_server_and_clients_packages(
     for package in ("server", "clients"):
         (tmp_path / "mine" / package).mkdir(parents=True)
         (tmp_path / "mine" / package / "__init__.py").write_text("raise ImportError('mine')")
-    command = [sys.executable, "-m", "fedkd", "run", "quickstart", "--quiet"]
+    command = [sys.executable, "-m", "fedkd", "run", "generated-emotions", "--quiet"]
     for override in OVERRIDES:
         command += ["--set", override]
     result = subprocess.run(
@@ -81,7 +81,7 @@ def test_wheel_installs_only_fedkd_and_ignores_user_server_and_clients_packages(
         check=False,
     )
     assert result.returncode == 0, result.stderr
-    assert list(tmp_path.glob("mine/runs/quickstart/*/0/DONE"))
+    assert list(tmp_path.glob("mine/runs/generated-emotions/*/0/DONE"))
 
 
 def docker_command(instruction: str) -> str:

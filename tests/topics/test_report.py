@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from fedkd._utils.files import read_json, write_json
-from fedkd.app.report.topics.topic_page import draw_coherence, write_topic_report
+from fedkd.app.report.topics.topic_page import write_topic_report
 from tests.app.report.html_page import HOSTILE, Page
 from tests.topics.fake_topic_run import write_topic_run
 
@@ -59,12 +59,21 @@ def test_student_name_is_html_escaped(write_run: WriteRun) -> None:
     assert page.tags.count("script") == 1 and HOSTILE in page.text
 
 
-def test_headline_compares_the_student_with_its_control(write_run: WriteRun) -> None:
-    headline, leakage = re.findall(r'<p class="lead\b[^>]*>(.*?)</p>', render(write_run()))
-    assert "distilled" in headline and "0.060 ± 0.006" in headline and "−0.050" in headline
+def test_report_without_sizes_leads_with_the_topics(write_run: WriteRun) -> None:
+    html = render(write_run())
+    headline, leakage = re.findall(r'<p class="lead\b[^>]*>(.*?)</p>', html)
+    assert headline.index("cat dog owl") < headline.index("rain snow sun") and "%" not in headline
     assert "2.0 kB" in leakage
+    assert all(score in Page(html).text for score in ("0.060", "0.006", "−0.050"))
 
 
-def test_chart_has_the_most_coherent_topic_first() -> None:
-    scores = {"topics": [["a"], ["b"], ["c"]], "npmi_by_topic": [-0.1, None, 0.3], "npmi": 0.1}
-    assert [row.name[0] for row in draw_coherence(scores, "").rows] == ["c", "a"]
+def test_largest_topic_comes_first_and_keeps_its_number(write_run: WriteRun) -> None:
+    file = write_run(seeds=1) / "0" / "result.json"
+    result = read_json(file)
+    result["methods"]["distilled"] |= {"size_by_topic": [10, 30], "topics": [[HOSTILE], ["rain"]]}
+    write_json(file, result)
+    html = render(file.parents[1])
+    assert re.search(r'<p class="lead">.*rain.*75%.*25%', html)
+    first_row = re.findall(r"<tbody>(.*?)</tr>", html, re.S)[0]
+    assert re.sub("<.*?>", " ", first_row).split() == ["2", "rain", "30", "75.0%", "0.300"]
+    assert Page(html).tags.count("script") == 1

@@ -68,6 +68,17 @@ def test_topics_come_before_their_scores(recorded, capsys):
     assert word in str(recorded.run) and word in recorded.run._repr_html_()
 
 
+def test_sizes_count_the_documents_of_each_theme_over_all_sites(tmp_path):
+    sites = themed_sites()
+    north = sites["north"]
+    north.loc[len(north)] = north.iloc[0].to_dict() | {"text": "wholly unknown vocabulary"}
+    scenario = of_sites(tmp_path, {"data.test_size": 0}, sites=sites)
+    (row,) = read_result(run_scenario(scenario).seeds[0]).methods.values()
+    themes = [words[0][:-1] for words in row["topics"]]
+    sizes = dict(zip(themes, row["size_by_topic"], strict=True))
+    assert sizes == {"ice": 50, "elk": 50, "sun": 30, "dune": 50}
+
+
 def test_topics_cannot_be_distilled_again(recorded):
     with raises(ScenarioError, key="topics", code="topic_model"):
         fedkd.redistill(recorded.run.folder, {"topics.student.num_topics": 3})

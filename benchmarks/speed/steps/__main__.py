@@ -150,7 +150,7 @@ def compare_fedproto(checkout: Path) -> dict[str, float]:
 
 def time_empty_step(rounds: int) -> float:
     """Return the median CPU seconds of one client's step, with so many ``rounds`` scheduled."""
-    scenario = COMMON | {"data.source": "generated:digits", "clients.count": 2}
+    scenario = COMMON | {"data.source": "sklearn:digits", "clients.count": 2}
     result = fedkd.run(scenario, {"algorithm": {"name": "empty", "rounds": rounds}}, fresh=True)
     return float(np.median(np.asarray(result.arrays["seconds"], float))) / 2
 

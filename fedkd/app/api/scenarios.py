@@ -45,8 +45,8 @@ def plan(
         training_step: A function ``(module, inputs, loss_fn) -> loss`` that trains your modules.
 
     Example:
-        >>> len(plan("quickstart", {"clients.count": 3}).clients)
-        3
+        >>> len(plan("quickstart", {"clients.count": 8}).clients)
+        8
     """
     overrides = with_models(
         overrides, student=student, teachers=teachers, training_step=training_step

@@ -1,6 +1,7 @@
 """The controls of a topic model: the best site alone, and the same model on the pooled documents.
 
-They need the private documents, so only simulations have them.
+They need the private documents, so only simulations have them. The same holds for the sizes of the
+students' topics, which are counted here because no client releases them.
 """
 
 from __future__ import annotations
@@ -8,6 +9,8 @@ from __future__ import annotations
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
+
+import numpy as np
 
 from fedkd._utils.seeds import derive_seed
 from fedkd.app.prepare.topic_data import topic_algorithm
@@ -20,6 +23,7 @@ from fedkd.results.seed_result import read_result
 from fedkd.students.topic_scores import REFERENCE_FILE, TopicScorer
 from fedkd.topics.config import TopicModelConfig
 from fedkd.topics.data.vocabulary import Vocabulary, pooled_vocabulary
+from fedkd.topics.data.words import Documents
 from fedkd.topics.topic_model import load_topic_model
 
 BEST_SITE = "best site alone"
@@ -30,7 +34,7 @@ _METRICS = ("npmi", "c_v", "diversity", "accuracy", "nmi")
 
 
 def add_baselines(scenario: TopicScenario, seed: int, folder: RunDirectory) -> None:
-    """Train each algorithm's controls, and add their metrics to the result of a completed seed."""
+    """Add each algorithm's controls, and the sizes of the topics, to a completed seed's result."""
     if has_baselines(scenario, folder):
         return
     result = read_result(folder)
@@ -62,13 +66,49 @@ def add_baselines(scenario: TopicScenario, seed: int, folder: RunDirectory) -> N
         prefix = f"{algorithm.key}: " if len(scenario.experiments) > 1 else ""
         rows = {"teacher" if is_teacher else BEST_SITE: best, POOLED: pooled}
         baselines |= {prefix + name: row for name, row in rows.items() if row}
-    replace(result, baselines=baselines).write()
+    students = {name: folder.student(name).resolve() for name in result.methods}
+    tasks = (
+        Task(
+            _count_documents,
+            (scenario, folder, student),
+            f"seed {seed}, sizes of {name}",
+            model=TOPIC_MODEL,
+            uses_gpu=False,
+            reads=[*reads, student],
+        )
+        for name, student in students.items()
+    )
+    methods = {
+        name: {**result.methods[name], "size_by_topic": sizes}
+        for name, sizes in zip(students, run_tasks(tasks), strict=True)
+    }
+    replace(result, methods=methods, baselines=baselines).write()
     (folder.root / _MARKER).touch()
 
 
 def has_baselines(scenario: TopicScenario, folder: RunDirectory) -> bool:
     """Return whether a seed's result includes the controls."""
     return (folder.root / _MARKER).is_file()
+
+
+def _private_inputs(folder: RunDirectory, site: int | None = None) -> list[Any]:
+    """Return the training documents of one ``site`` or, with None, of all."""
+    indices = range(len(folder.read_manifest().clients)) if site is None else [site]
+    parts = (load_dataset(folder.client(index) / "private.jsonl")["inputs"] for index in indices)
+    return [item for part in parts for item in part]
+
+
+@single_thread()
+def _count_documents(scenario: TopicScenario, folder: RunDirectory, student: Path) -> list[int]:
+    """Count the sites' documents by their largest topic.
+
+    The counts go into shareable files, so they are totals: they do not say which site has a theme.
+    """
+    documents = Documents.read(_private_inputs(folder), scenario.topics.preprocessing)
+    proportions = load_topic_model(student).proportions(documents, folder.cache.root)
+    # A document without a known word has equal proportions, and would count for the first topic.
+    largest = proportions[np.ptp(proportions, axis=1) > 0].argmax(axis=1)
+    return [int(count) for count in np.bincount(largest, minlength=proportions.shape[1])]
 
 
 @single_thread()
@@ -83,10 +123,8 @@ def _score_control(
         teacher = scenario.topics.teacher.for_client(site, names[site])
     elif scenario.topics.centralized:  # The student already has all documents.
         return {}
-    indices = range(len(names)) if site is None else [site]
-    parts = [load_dataset(folder.client(index) / "private.jsonl")["inputs"] for index in indices]
     public = folder.public_inputs("transfer") if site is None else ()
-    inputs = [item for part in (*parts, public) for item in part]
+    inputs = [*_private_inputs(folder, site), *public]
     saved = load_topic_model(student)
     # With this seed, a site's own model is the teacher that it has trained in the run.
     seed = derive_seed(seed, "" if site is None else names[site], 0, "topic teacher")

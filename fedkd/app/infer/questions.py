@@ -31,7 +31,7 @@ from fedkd.data.readers.cleaning import all_numeric, sort_class_names, to_label,
 from fedkd.data.samples import format_truncated
 from fedkd.data.schema import Column, DataSchema
 from fedkd.data.schema.draft import find_missing_codes, infer_type
-from fedkd.errors import DataError, Notice
+from fedkd.errors import SEE_MULTI_LABEL, DataError, Notice
 
 NO_COLUMN = "none"
 _MIN_GROUPS = 10  # Fewer distinct IDs are more likely a category.
@@ -240,8 +240,9 @@ def refuse_several_targets(columns: Columns, label: str) -> None:
     if pair := find_survival_columns({name: columns[name] for name in names}):
         raise _survival_error(*pair)
     message = f"$key is $value, but multi-label targets are not supported: {_ONE_LABEL}"
-    hint = "Create one scenario per target."
-    raise DataError(message, key="--label", value=label, code="multi_label_target", hint=hint)
+    raise DataError(
+        message, key="--label", value=label, code="multi_label_target", hint=SEE_MULTI_LABEL
+    )
 
 
 def check_label_lists(label: str, cells: Sequence[Any], *, is_chosen: bool) -> list[Notice]:
@@ -263,18 +264,20 @@ def check_label_lists(label: str, cells: Sequence[Any], *, is_chosen: bool) -> l
     count = sum(map(has_several, cells))
     if count <= _MIN_MULTI_LABEL_FRACTION * len(cells):
         return []
-    hint = "Make a yes/no column for each label, and create one scenario per column."
     if is_chosen and singles:
         text = (
             f"{count} of {len(cells)} rows seem to have several labels in {label!r}, such as "
-            f"{next(filter(has_several, cells))!r}. Each combination is read as one class. {hint}"
+            f"{next(filter(has_several, cells))!r}. Each combination is read as one class. "
+            f"{SEE_MULTI_LABEL}"
         )
         return [Notice(text, code="multi_label_target", column=label)]
     message = (
         f"{count} of {len(cells)} rows have several labels in the column $value, but "
         f"multi-label targets are not supported: {_ONE_LABEL}"
     )
-    raise DataError(message, key="--label", value=label, code="multi_label_target", hint=hint)
+    raise DataError(
+        message, key="--label", value=label, code="multi_label_target", hint=SEE_MULTI_LABEL
+    )
 
 
 def find_survival_columns(columns: Columns) -> tuple[str, str] | None:

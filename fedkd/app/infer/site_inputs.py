@@ -30,7 +30,13 @@ from fedkd.data.samples import format_truncated
 from fedkd.data.types.dataset_items import Items, is_dataset, read_dataset
 from fedkd.data.types.image_paths import are_image_paths, image_paths_error
 from fedkd.data.types.spec import column_names
-from fedkd.errors import ArgumentError, ArgumentTypeError, Notice, rescope_error_key
+from fedkd.errors import (
+    SEE_MULTI_LABEL,
+    ArgumentError,
+    ArgumentTypeError,
+    Notice,
+    rescope_error_key,
+)
 
 _SPLITS = {"train", "validation", "test"}
 _LABEL_NAMES = ("label", "labels", "target", "y")
@@ -357,7 +363,8 @@ def _add_labels(inputs: pd.DataFrame, y: Any, label: str, key: str) -> pd.DataFr
     labels = np.asarray(y, object)
     if labels.shape not in ((len(inputs),), (len(inputs), 1)):
         message = f"X of $key has {len(inputs)} samples, but y has shape $value."
-        raise ArgumentError(message, key=key, value=labels.shape, hint="Pass one label per sample.")
+        hint = f"Pass one label per sample. {SEE_MULTI_LABEL}"
+        raise ArgumentError(message, key=key, value=labels.shape, hint=hint)
     if label in inputs:
         message = "X of $key contains the label column $value."
         hint = "Drop it from X. If it is a feature, give y another name with `label`."

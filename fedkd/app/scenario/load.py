@@ -45,8 +45,8 @@ def load_scenario(path: str | Path, overrides: Sequence[str] = ()) -> AnyScenari
         ScenarioError: If the file is missing, or the file or an override is invalid.
 
     Example:
-        >>> load_scenario("quickstart", ["clients.count=3"]).clients.count
-        3
+        >>> load_scenario("quickstart", ["clients.count=8"]).clients.count
+        8
     """
     return _load(path, overrides, import_plugins=True)
 

@@ -139,7 +139,7 @@ def is_dataset_name(kind: PathKind, name: str) -> bool:
 
     if kind == "schema":
         return recipes.bundled_schema(name) is not None
-    return name.startswith(("generated:", "hub:")) or recipes.dataset_name(name) is not None
+    return name.startswith(("generated:", "sklearn:", "hub:")) or bool(recipes.dataset_name(name))
 
 
 def _find_paths(values: Table) -> Iterator[tuple[PathKind, list[str], Any, str | int]]:

@@ -30,7 +30,7 @@ from fedkd.config import (
 )
 from fedkd.data.clients_config import BaseClientsConfig, ClientsConfig
 from fedkd.data.config import BaseDataConfig, DataConfig, LabelsConfig
-from fedkd.data.readers.vectors import GENERATED_INPUT_TYPES
+from fedkd.data.readers.vectors import BUILT_IN_INPUT_TYPES
 from fedkd.data.server_config import ServerConfig
 from fedkd.data.types import INPUT_TYPES
 from fedkd.errors import FedkdError, ScenarioError, closest
@@ -304,7 +304,7 @@ class ClassificationTables(BaseScenario):
         data = _given_keys(values.get("data")) if isinstance(values, dict) else None
         name = (data or {}).get("input_type")
         if data and name is None:
-            name = GENERATED_INPUT_TYPES.get(str(data.get("source")))
+            name = BUILT_IN_INPUT_TYPES.get(str(data.get("source")))
         if name not in (None, "text") and (kind := INPUT_TYPES.find(str(name))):
             roles = ["teacher", "student"] if values.get("method") else ["teacher"]
             for role in roles:

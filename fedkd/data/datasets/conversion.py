@@ -30,7 +30,7 @@ from fedkd.data.types.dataset_items import (
     is_tensor,
     read_dataset,
 )
-from fedkd.errors import ArgumentError
+from fedkd.errors import SEE_MULTI_LABEL, ArgumentError
 
 # Keys in the `attrs` of a converted DataFrame
 INPUT_TYPE = "fedkd.input_type"
@@ -242,7 +242,7 @@ def _samples_to_frame(samples: Any, settings: Mapping[str, Any]) -> pd.DataFrame
 
 def _stack_labels(labels: Any, count: int, key: str) -> Any:
     """Return the labels of ``count`` samples, shape (count,)."""
-    hint = "Pass one label per sample."
+    hint = f"Pass one label per sample. {SEE_MULTI_LABEL}"
     try:
         y = _to_numpy(list(map(_to_numpy, labels)) if isinstance(labels, list) else labels)
     except ValueError as error:

@@ -273,7 +273,7 @@ def _clean(
             errors[row] = unknown if label else missing
             cell = raw.values["label"][row]
             if isinstance(cell, list) and len(cell) > 1:
-                errors[row] = "several labels"
+                errors[row] = "several labels, which need a reduction as in examples/multi_label.py"
     groups = _column(raw.values.get("group", ()), "group", origin, to_class_name)
     for row in compress(range(len(groups)), map({"", *NA_MARKERS}.__contains__, groups)):
         errors.setdefault(row, "no ID in the group column")

@@ -37,7 +37,7 @@ def generate_moods(
     Raises:
         DataError: If ``columns`` names a column other than text, label and domain.
     """
-    columns.check_generated("generated:moods")
+    columns.check_built_in("generated:moods")
     tables, coordinates = _generate(seed)
     return dict(tables), tuple(coordinates), dict(coordinates)
 

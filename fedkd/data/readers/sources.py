@@ -24,7 +24,14 @@ from fedkd.data.readers.generated import generate_moods
 from fedkd.data.readers.hub import hub_commit, read_hub
 from fedkd.data.readers.images import METADATA_FILES, find_images
 from fedkd.data.readers.tables import NPZ_SUFFIX, SUFFIXES, ColumnNames, RawTable, Table
-from fedkd.data.readers.vectors import CLASS_NAMES, DATASET_NAMES, find_npz_splits, generate_vectors
+from fedkd.data.readers.vectors import (
+    BUILT_IN_INPUT_TYPES,
+    BUILT_IN_PREFIXES,
+    CLASS_NAMES,
+    SOURCES,
+    find_npz_splits,
+    generate_vectors,
+)
 from fedkd.data.samples import format_truncated
 from fedkd.errors import DataError, closest
 
@@ -45,7 +52,7 @@ class ResolvedSource:
     Attributes:
         name: Short name, used as the domain with ``data.domain_column = "source"``.
         spec: The source as written in the scenario.
-        files: Files of each split. Empty for Hub and synthetic datasets.
+        files: Files of each split. Empty for Hub and built-in datasets.
         entry: Recipe, if this is a named dataset.
     """
 
@@ -57,7 +64,7 @@ class ResolvedSource:
     @property
     def has_default_columns(self) -> bool:
         """Whether this is a built-in dataset whose columns are "text" and "label"."""
-        return not self.entry.sites if self.entry else self.spec.startswith("generated:")
+        return not self.entry.sites if self.entry else self.spec.startswith(BUILT_IN_PREFIXES)
 
     def origin(self, split: str) -> str:
         """Return the name to show in messages for the files of a split."""
@@ -174,7 +181,7 @@ def read_source(
         resolved: The source and the location of its files.
         columns: Columns to read.
         splits: Splits to read if they exist. They must include "train".
-        seed: Seed for the synthetic vector datasets. Other sources ignore it.
+        seed: Seed for the built-in vector datasets. Other sources ignore it.
 
     Raises:
         DataError: If the source cannot be downloaded or read, or a column is missing.
@@ -182,7 +189,7 @@ def read_source(
     if resolved.spec == "generated:moods":
         tables, labels, coordinates = generate_moods(columns)
         return Source(resolved.name, tables, labels, None, coordinates, (), tuple(tables))
-    if resolved.spec.startswith("generated:"):
+    if resolved.spec.startswith(BUILT_IN_PREFIXES):
         sets = generate_vectors(resolved.name, columns, seed)
         return Source(resolved.name, sets, CLASS_NAMES[resolved.name], None, None, (), tuple(sets))
     if resolved.spec.startswith("hub:"):
@@ -258,12 +265,11 @@ def _resolve_source(spec: str) -> ResolvedSource:
         raise DataError(
             message, key="data.source", value=spec, code="control_characters", hint=hint
         )
-    if spec.startswith("generated:"):
-        name = spec.removeprefix("generated:")
-        if name not in ("moods", *DATASET_NAMES):
-            names = [f"generated:{other}" for other in ("moods", *DATASET_NAMES)]
-            raise unknown_name_error("synthetic dataset", "data.source", spec, names)
-        return ResolvedSource(name, spec)
+    if spec.startswith(BUILT_IN_PREFIXES):
+        if spec not in ("generated:moods", *BUILT_IN_INPUT_TYPES):
+            names = ["generated:moods", *SOURCES.values()]
+            raise unknown_name_error("built-in dataset", "data.source", spec, names)
+        return ResolvedSource(spec.partition(":")[2], spec)
     if spec.startswith("hub:"):
         return ResolvedSource(re.split("[/:]", spec.partition("@")[0])[-1], spec)
     if dataset_name(spec):
@@ -279,7 +285,7 @@ def _resolve_source(spec: str) -> ResolvedSource:
     if path.is_dir():
         return ResolvedSource(path.resolve().name, spec, _find_splits(path))
     similar = suggest_path(path)
-    names = ["generated:moods", *load_catalog()]
+    names = ["generated:moods", SOURCES["digit-images"], *load_catalog()]
     sites = [f"{name}:{site}" for name, entry in load_catalog().items() for site in entry.sites]
     hint = f"Use a path relative to the scenario, hub:owner/name, or one of: {', '.join(names)}."
     raise DataError(

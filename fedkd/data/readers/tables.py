@@ -126,8 +126,8 @@ class ColumnNames:
             raise DataError(message, key="data.group_column", value=data.group_column, hint=hint)
         return replace(columns, **changes)
 
-    def check_generated(self, origin: str) -> None:
-        """Raise :class:`DataError` for columns that synthetic datasets do not have."""
+    def check_built_in(self, origin: str) -> None:
+        """Raise :class:`DataError` for columns that built-in datasets do not have."""
         self.check_no_context(origin)
         if self.bins:
             message = f"$key is $value, but {origin} has no continuous target."

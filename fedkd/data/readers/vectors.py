@@ -1,4 +1,4 @@
-"""Feature vector datasets: synthetic data with known within-class clusters, and npz files."""
+"""Feature vector datasets: scikit-learn's digits, synthetic clusters and ratings, and npz files."""
 
 from __future__ import annotations
 
@@ -17,16 +17,21 @@ from fedkd.data.types import to_inputs
 from fedkd.data.types.array import Arrays
 from fedkd.data.types.base import Inputs
 from fedkd.data.types.table import TableRows
-from fedkd.errors import DataError
+from fedkd.errors import SEE_MULTI_LABEL, DataError
 
 CLASS_NAMES = {
     **dict.fromkeys(("digits", "clusters", "round-clusters"), ("even", "odd")),
     "digit-images": tuple("0123456789"),
     "ratings": ("1", "2", "3", "4", "5"),
 }
-DATASET_NAMES = tuple(CLASS_NAMES)
-GENERATED_INPUT_TYPES = {
-    f"generated:{name}": "image" if name == "digit-images" else "table" for name in DATASET_NAMES
+# What `data.source` calls each dataset. The prefix tells real data from made-up data.
+SOURCES = {name: f"{'sklearn' if 'digit' in name else 'generated'}:{name}" for name in CLASS_NAMES}
+BUILT_IN_PREFIXES = ("generated:", "sklearn:")
+# Until 0.7.0, the digits had the prefix "generated:" too, which stored scenarios still use.
+BUILT_IN_INPUT_TYPES = {
+    spec: "image" if name == "digit-images" else "table"
+    for name, source in SOURCES.items()
+    for spec in (source, f"generated:{name}")
 }
 NUM_CLUSTERS = 20
 NUM_FEATURES = 20
@@ -38,7 +43,7 @@ _NPZ_SPLITS = {"train": "train", "test": "test", "val": "validation"}
 
 
 def generate_vectors(name: str, columns: ColumnNames, seed: int) -> dict[str, Table]:
-    """Generate train, test and transfer splits, with fine-grained labels in the domain column.
+    """Return train, test and transfer splits, with fine-grained labels in the domain column.
 
     - ``digits``: scikit-learn's 1,797 handwritten digits (64 pixels in [0, 1]), split at random.
     - ``digit-images``: The same digits as 8 × 8 images, with all ten classes.
@@ -50,7 +55,7 @@ def generate_vectors(name: str, columns: ColumnNames, seed: int) -> dict[str, Ta
     The other labels are the parity of the digit or cluster, so a class has five or ten subclasses.
     Raises :class:`DataError` for columns that the dataset does not have.
     """
-    columns.check_generated(f"generated:{name}")
+    columns.check_built_in(SOURCES[name])
     rng = make_rng(seed, "vectors", 0, name)
     names = CLASS_NAMES[name]
     has_digits = name in ("digits", "digit-images")
@@ -74,7 +79,7 @@ def generate_vectors(name: str, columns: ColumnNames, seed: int) -> dict[str, Ta
         part = slice(start, start + size)
         split_subclasses = subclasses[part].tolist()
         tables[split] = Table(
-            origin=f"generated:{name} {split}",
+            origin=f"{SOURCES[name]} {split}",
             inputs=_as_inputs(rows[part], name),
             label=tuple(names[subclass % len(names)] for subclass in split_subclasses),
             domain=tuple(map(str, split_subclasses)),
@@ -86,7 +91,7 @@ def generate_vectors(name: str, columns: ColumnNames, seed: int) -> dict[str, Ta
 
 
 def _as_inputs(rows: Float64Array, name: str) -> Inputs:
-    """Wrap a generated dataset's features, shape (num_samples, num_features)."""
+    """Wrap a built-in dataset's features, shape (num_samples, num_features)."""
     if name != "digit-images":
         return TableRows.from_python(rows, name)
     from fedkd.data.types.image import Images  # noqa: PLC0415  # imports Pillow
@@ -152,7 +157,7 @@ def read_vectors(path: Path, origin: str, columns: ColumnNames, split: str = "tr
         if array.shape != (len(rows),):
             message = f"The array $value must have shape ({len(rows)},), got {array.shape}."
             fix = "`ravel()`" if array.size == len(rows) else "`argmax(axis=1)` if it is one-hot"
-            hint = f"Use {fix}. Multi-label targets are not supported."
+            hint = f"Use {fix}. {SEE_MULTI_LABEL}"
             raise DataError(message, file=origin, code="bad_array", value=name, hint=hint)
         values[key] = to_python_values(array)
     read = Arrays.from_python if columns.input_type == Arrays.name else to_inputs

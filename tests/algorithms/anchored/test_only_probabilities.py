@@ -199,5 +199,5 @@ def test_no_earlier_list_gains_rounds():
 )
 def test_check_names_the_missing_release(changes, missing):
     with pytest.raises(PolicyError) as caught:
-        fedkd.plan("quickstart", {"teacher.override": None} | changes)
+        fedkd.plan("generated-emotions", {"teacher.override": None} | changes)
     assert caught.value.value == missing or caught.value.key.endswith(f".{missing}")

@@ -37,7 +37,7 @@ def test_public_names_do_not_shadow_submodules():
 
 
 def test_plan_lists_all_clients():
-    plan = fedkd.plan(fedkd.load_scenario("quickstart"))
+    plan = fedkd.plan(fedkd.load_scenario("generated-emotions"))
     assert len(plan.clients) == 4
     assert all(client.name in str(plan) for client in plan.clients)
 

@@ -154,7 +154,7 @@ def test_example_scenarios_are_listed_and_resolved_by_name(tmp_path):
     assert max(len(line) for line in lines) <= 80
     assert "quickstart " in listed.stdout
     assert all(len(line.split()) > 3 for line in lines if line[:1].islower())
-    result = fedkd("check", "quickstart", cwd=tmp_path)
+    result = fedkd("check", "generated-emotions", cwd=tmp_path)
     assert result.returncode == 0, result.stderr
     assert "warning" not in result.stdout
     (other,) = (line for line in result.stdout.splitlines() if line.startswith("experiment"))

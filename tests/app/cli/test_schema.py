@@ -35,13 +35,13 @@ def test_json_schema_accepts_all_example_scenarios(validator):
     ],
 )
 def test_json_schema_rejects_invalid_scenarios(validator, change):
-    text = example_scenarios()["quickstart"].read_text(encoding="utf-8")
+    text = example_scenarios()["generated-emotions"].read_text(encoding="utf-8")
     assert list(validator.iter_errors(tomllib.loads(text) | change))
 
 
 @pytest.mark.parametrize("change", [{"teacher": {}}, {"privacy": {"epsilon": 1}}])
 def test_json_schema_accepts_classification_keys_only_without_topics(validator, change):
-    for name, is_valid in (("quickstart", True), ("topics-quickstart", False)):
+    for name, is_valid in (("generated-emotions", True), ("topics-quickstart", False)):
         text = example_scenarios()[name].read_text(encoding="utf-8")
         assert validator.is_valid(tomllib.loads(text) | change) == is_valid
 
@@ -53,6 +53,6 @@ def test_json_schema_requires_clients_unless_there_are_several_sources(validator
 
 
 def test_json_schema_allows_unknown_keys_of_plugin_methods(validator):
-    text = example_scenarios()["quickstart"].read_text(encoding="utf-8")
+    text = example_scenarios()["generated-emotions"].read_text(encoding="utf-8")
     plugin = {"plugins": ["mine.py"], "method": [{"name": "mine", "depth": 3}]}
     assert not list(validator.iter_errors(tomllib.loads(text) | plugin))

@@ -68,9 +68,9 @@ def federation(overrides):
 
 
 def test_dotted_and_nested_overrides_match_the_command_line():
-    expected = fedkd.load_scenario("quickstart", ["data.transfer.max_samples=9"])
-    assert resolve("quickstart", {"data.transfer.max_samples": np.int64(9)}) == expected
-    assert resolve("quickstart", {"data": {"transfer": {"max_samples": 9}}}) == expected
+    expected = fedkd.load_scenario("generated-emotions", ["data.transfer.max_samples=9"])
+    assert resolve("generated-emotions", {"data.transfer.max_samples": np.int64(9)}) == expected
+    assert resolve("generated-emotions", {"data": {"transfer": {"max_samples": 9}}}) == expected
     assert resolve(expected) == expected
     assert resolve(expected, {"data.transfer.max_samples": None}).data.transfer.max_samples is None
 

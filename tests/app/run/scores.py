@@ -39,7 +39,7 @@ def skewed_digits(out, algorithm, **tables):
     """Return two non-IID clients. A `method` adds a student and public training samples."""
     scenario = {
         "plugins": [__file__, str(Path(__file__).parents[3] / "examples" / "sharpen.py")],
-        "data": {"source": "generated:digit-images", "max_samples": 300},
+        "data": {"source": "sklearn:digit-images", "max_samples": 300},
         "clients": {"count": 2, "partition": {"by": "dirichlet", "alpha": 0.5}},
         "teacher": CNN,
         "algorithm": algorithm,

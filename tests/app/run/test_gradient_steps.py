@@ -122,7 +122,7 @@ def test_steps_without_an_optimizer_are_unknown(update, tmp_path, capsys):
 
 def table_scenario(out, teacher, **tables):
     return {
-        "data": {"source": "generated:digits", "max_samples": 300},
+        "data": {"source": "sklearn:digits", "max_samples": 300},
         "clients": {"count": 2},
         "teacher": teacher,
         "student": {"model": "mlp", "hidden_sizes": [8], "max_steps": 5},

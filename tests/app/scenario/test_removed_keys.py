@@ -31,7 +31,7 @@ from tests.errors import raises
 def test_removed_classification_key_points_to_the_changelog(key, value):
     settings = {"student.model": "transformer", "method": [{"name": "kd"}], key: value}
     with raises(ScenarioError, key=key, code="unknown_key", mentions="CHANGELOG.md"):
-        fedkd.plan("quickstart", settings)
+        fedkd.plan("generated-emotions", settings)
 
 
 @pytest.mark.parametrize(
@@ -65,7 +65,7 @@ def test_removed_topic_key_points_to_the_changelog(key, value):
 )
 def test_removed_value_is_refused(key, value):
     with raises(ScenarioError, key=key, value=value):
-        fedkd.plan("quickstart", {key: value})
+        fedkd.plan("generated-emotions", {key: value})
 
 
 @pytest.mark.parametrize(

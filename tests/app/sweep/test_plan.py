@@ -125,7 +125,7 @@ def test_sweep_can_vary_the_keys_of_several_methods(file: Path) -> None:
 
 def test_plan_sweep_rejects_trials_with_identical_configuration() -> None:
     with raises(ScenarioError, key="sweep.grid", code="duplicate_trials"):
-        plan_sweep("quickstart", grid=["release=[{}, {encoding='float16'}]"])
+        plan_sweep("generated-emotions", grid=["release=[{}, {encoding='float16'}]"])
 
 
 def test_topic_model_sweep_rejects_epsilon_as_metric() -> None:

@@ -2,18 +2,20 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from fedkd.app.report.charts.html import Mark, StripChart, StripRow
 from fedkd.app.report.layout import describe_seeds, render_page, write_page
 from fedkd.app.report.leakage import describe_leakage
 from fedkd.app.report.model_cards import write_model_cards
 from fedkd.app.report.sections.scores import scores_section
-from fedkd.app.report.summary import Summary, write_summary
+from fedkd.app.report.summary import write_summary
 from fedkd.app.report.topics.topic_summary import summarize_topics
-from fedkd.results.formatting import format_bytes, format_interval, format_number, shorten
+from fedkd.results.formatting import (
+    format_bytes,
+    join_words,
+)
 from fedkd.results.seed_result import load_results
 
 
@@ -24,11 +26,12 @@ def write_topic_report(config_folder: Path) -> Path:
     write_summary(config_folder, summary)
     write_model_cards(results, summary)
     first = results[0]
+    students = {name: _list_topics(scores) for name, scores in first.methods.items()}
     page = render_page(
         "pages/topics.html",
         results,
         title=summary.scenario,
-        lead=(_headline(summary),),
+        lead=(_headline(students[summary.baseline]),),
         leakage=describe_leakage(results),
         facts=[
             describe_seeds(results),
@@ -38,33 +41,34 @@ def write_topic_report(config_folder: Path) -> Path:
             ("Sent by clients", format_bytes(sum(sent for sent, _ in first.traffic.values()))),
         ],
         seed=first.seed,
-        students=first.methods,
+        students=students,
         scores=scores_section(summary),
-        coherence=draw_coherence(first.methods[summary.baseline], summary.baseline),
+        has_scores=first.methods[summary.baseline]["npmi"] is not None,
     )
     return write_page(config_folder, page)
 
 
-def _headline(summary: Summary) -> str:
-    """Compare the first student's coherence with that of the controls."""
-    student = summary.row(summary.baseline)
-    if student is None or student.mean("npmi") is None:
-        return "The server has no documents on which to score the topics."
-    rows = (row for row in (student, *summary.baselines) if row.mean("npmi") is not None)
-    values = [f"{format_interval(row.metrics['npmi'].interval)} ({row.name})" for row in rows]
-    return f"The topics’ coherence, as NPMI, is {', '.join(values)}."
+def _list_topics(scores: Mapping[str, Any]) -> list[dict[str, Any]]:
+    """Return the "number", "words", "npmi" and "size" of a student's topics, the largest first.
+
+    Only a simulation with baselines counts documents. Otherwise, all sizes are 0.
+    """
+    sizes = scores.get("size_by_topic") or [0] * len(scores["topics"])
+    columns = zip(scores["topics"], scores["npmi_by_topic"], sizes, strict=True)
+    topics = [
+        {"number": number, "words": words, "npmi": npmi, "size": size}
+        for number, (words, npmi, size) in enumerate(columns, 1)
+    ]
+    return sorted(topics, key=lambda topic: -topic["size"])
 
 
-def draw_coherence(scores: Mapping[str, Any], name: str) -> StripChart:
-    """Plot the NPMI of each topic of the student with this ``name``, the most coherent first."""
-    topics = enumerate(zip(scores["topics"], scores["npmi_by_topic"], strict=True), 1)
-    scored = [(npmi, number, words) for number, (words, npmi) in topics if npmi is not None]
-    rows = tuple(
-        StripRow(
-            f"{shorten(', '.join(words[:3]), 34)} · {number}",
-            ((Mark(npmi, "blue", format_number(npmi)),),),
-        )
-        for npmi, number, words in sorted(scored, reverse=True)
+def _headline(topics: Sequence[Mapping[str, Any]]) -> str:
+    """Name the first three topics by their top words, with any shares of the documents."""
+    total = sum(topic["size"] for topic in topics)
+    names = join_words(
+        f"“{' '.join(topic['words'][:3])}”" + (f" ({topic['size'] / total:.0%})" if total else "")
+        for topic in topics[:3]
     )
-    caption = f"NPMI per topic of {name}. Dotted line: mean."
-    return StripChart(("NPMI",), rows, caption, reference_lines=(scores["npmi"],))
+    if total:
+        return f"{total:,} documents fall into {len(topics)} topics. The largest are {names}."
+    return f"The {len(topics)} topics include {names}."
