@@ -24,7 +24,7 @@ def to_reference(site: pd.DataFrame, labels: list[str], name: str) -> pd.DataFra
     The copies share an ID, which begins with the site's ``name``. Pass ``group=SAMPLE`` to ``fit``,
     so that no model is validated on a copy of a sample that it was trained on.
     """
-    inputs = site.drop(columns=labels)
+    inputs = site.drop(columns=labels).copy()
     inputs[SAMPLE] = [f"{name}/{row}" for row in range(len(site))]
     copies = [inputs[site[label] == 1].assign(**{TARGET: label}) for label in labels]
     return pd.concat([*copies, inputs.assign(**{TARGET: REFERENCE})], ignore_index=True)
@@ -43,7 +43,7 @@ def from_reference(probs: pd.DataFrame, labels: list[str]) -> pd.DataFrame:
 def to_powerset(site: pd.DataFrame, labels: list[str]) -> pd.DataFrame:
     """Make each combination a class, such as "+-+" for the first and third of three labels."""
     classes = ["".join("+" if has else "-" for has in row) for row in site[labels].to_numpy() == 1]
-    return site.drop(columns=labels).assign(**{TARGET: classes})
+    return site.drop(columns=labels).copy().assign(**{TARGET: classes})
 
 
 def from_powerset(probs: pd.DataFrame, labels: list[str]) -> pd.DataFrame:
@@ -67,7 +67,7 @@ def compare(sites: dict[str, pd.DataFrame], test: pd.DataFrame, labels: list[str
     reference = from_reference(class_probabilities(result, inputs), labels)
 
     combined = {name: to_powerset(site, labels) for name, site in sites.items()}
-    # Declare the classes, since `fit` takes many rare ones for a sign of the wrong label column.
+    # Sites have different combinations. Declare them, or `fit` suspects a mistake in their coding.
     classes = sorted(pd.concat(combined)[TARGET].unique())
     result = fedkd.fit(combined, TARGET, overrides=UNSCORED | {"labels.keep": classes})
     powerset = from_powerset(class_probabilities(result, inputs), labels)

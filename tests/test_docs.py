@@ -149,17 +149,42 @@ def test_tutorials_run_and_reach_documented_accuracy(
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("blank_charts")
-def test_quickstart_reaches_its_recorded_accuracy(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+def test_quickstart_beats_the_clients_and_nears_pooled_training(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.chdir(tmp_path)
-    student = fedkd.run("quickstart").student
-    assert list(student.predict(["The soup was burnt and everyone was furious."])) == ["anger"]
-    (summary,) = map(read_json, tmp_path.glob("runs/quickstart/*/summary.json"))
+    result = fedkd.run("quickstart")
+    rows = ("clients/local-only", "student", "centralized")
+    alone, student, pooled = (result.metrics.loc[name] for name in rows)
+    assert student.accuracy > max(alone.accuracy + 0.1, pooled.accuracy - 0.02)
+    assert student.own_accuracy > alone.own_accuracy
+    assert not result.warnings
+    assert read_json(result.seeds[0].result)["contents"] == ["probabilities"]
+    table = (ROOT / "benchmarks/results/quickstart.txt").read_text("utf-8")
+    recorded = sorted(map(float, re.findall(r"^.*? (0\.\d{3})", table, re.M)))
+    assert sorted(result.metrics.accuracy[list(rows)]) == pytest.approx(recorded, abs=0.02)
+    (snippet,) = re.findall(r"^```python\n(.*?)^```", page_text("index"), re.S | re.M)
+    run_python(snippet, capsys)
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("blank_charts")
+def test_generated_emotions_reach_their_recorded_accuracy(tmp_path: Path) -> None:
+    result = fedkd.run("generated-emotions", {"run.output_dir": tmp_path})
+    text = "The soup was burnt and everyone was furious."
+    assert list(result.student.predict([text])) == ["anger"]
+    summary = read_json(result.folder / "summary.json")
     scores = summary["methods"] | summary["baselines"]
-    for line in (ROOT / "benchmarks/results/quickstart.txt").read_text("utf-8").splitlines()[1:]:
-        name, accuracy, *_ = line.split()
-        assert scores[name]["accuracy"]["mean"] == pytest.approx(float(accuracy), abs=0.02)
+    recorded = {
+        "knot": 0.745,
+        "entropy-matched/knot": 0.734,
+        "cross-entropy": 0.734,
+        "local-only": 0.366,
+        "student-transfer-labels": 0.733,
+        "centralized": 0.759,
+    }
+    for name, accuracy in recorded.items():
+        assert scores[name]["accuracy"]["mean"] == pytest.approx(accuracy, abs=0.02)
 
 
 def test_documented_quickstart_table_is_the_recorded_result() -> None:

@@ -1,7 +1,7 @@
 """The controls of a topic model: the best site alone, and the same model on the pooled documents.
 
 They need the private documents, so only simulations have them. The same holds for the sizes of the
-students' topics, which are counted here because no client releases them.
+students' topics, which are counted here so that no client has to release more.
 """
 
 from __future__ import annotations
@@ -73,7 +73,7 @@ def add_baselines(scenario: TopicScenario, seed: int, folder: RunDirectory) -> N
             (scenario, folder, student),
             f"seed {seed}, sizes of {name}",
             model=TOPIC_MODEL,
-            uses_gpu=False,
+            uses_gpu=any(topic_algorithm(part).trains_networks for part in scenario.experiments),
             reads=[*reads, student],
         )
         for name, student in students.items()
