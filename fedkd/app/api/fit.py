@@ -38,7 +38,7 @@ from fedkd.data.frames import FrameWriter
 from fedkd.data.readers.sources import resolve_sources
 from fedkd.data.schema import DataSchema
 from fedkd.data.types.dataset_items import read_dataset
-from fedkd.errors import ArgumentError, Notice
+from fedkd.errors import SEE_MULTI_LABEL, ArgumentError, Notice
 
 
 def fit(
@@ -281,7 +281,7 @@ def _column(name: Any, key: str) -> str | None:
         return None
     if name is True or not np.isscalar(name):
         message = "$key must be the name of one column, but it has the type $value."
-        hint = "To pass the labels themselves, make each site an (X, y) pair."
+        hint = f"To pass the labels themselves, make each site an (X, y) pair. {SEE_MULTI_LABEL}"
         kind = type(name).__name__
         raise ArgumentError(message, key=key, value=kind, hint=hint if key == "label" else None)
     return "" if name is False else str(name)

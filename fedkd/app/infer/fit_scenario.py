@@ -7,7 +7,7 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
-from fedkd.app.infer import interview
+from fedkd.app.infer import interview, questions
 from fedkd.app.infer.data_profile import ColumnRoles, infer_label_order, merge_columns, read_columns
 from fedkd.app.infer.interview import IS_CONSTANT, NAMES_THE_SITE
 from fedkd.app.infer.label_coding import check_classes
@@ -152,10 +152,13 @@ def _choose_roles(
         key = "text" if given.text else "group"
         hint = "Omit it, or pass DataFrames."
         raise ArgumentError("$key names a column, but X has no column names.", key=key, hint=hint)
-    if unnamed_shape == ():
-        return ColumnRoles("text", given.label, None), {}, []
-    if unnamed_shape:  # `predict` finds an array's columns by position, so all of them stay.
-        return ColumnRoles("", given.label, None, tuple(columns[:-1])), {}, []
+    if unnamed_shape is not None:
+        cells = merge_columns(list(tables.values()))[str(given.label)]
+        notices = questions.check_label_lists(str(given.label), cells, is_chosen=True)
+        if unnamed_shape == ():
+            return ColumnRoles("text", given.label, None), {}, notices
+        # `predict` finds an array's columns by position, so all of them stay.
+        return ColumnRoles("", given.label, None, tuple(columns[:-1])), {}, notices
     roles, left_out, notices = interview.choose_roles(
         tables, given, can_ask=False, confirm=False, index=index
     )
