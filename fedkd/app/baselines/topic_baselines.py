@@ -67,7 +67,7 @@ def add_baselines(scenario: TopicScenario, seed: int, folder: RunDirectory) -> N
         rows = {"teacher" if is_teacher else BEST_SITE: best, POOLED: pooled}
         baselines |= {prefix + name: row for name, row in rows.items() if row}
     students = {name: folder.student(name).resolve() for name in result.methods}
-    tasks = (
+    counts = (
         Task(
             _count_documents,
             (scenario, folder, student),
@@ -80,7 +80,7 @@ def add_baselines(scenario: TopicScenario, seed: int, folder: RunDirectory) -> N
     )
     methods = {
         name: {**result.methods[name], "size_by_topic": sizes}
-        for name, sizes in zip(students, run_tasks(tasks), strict=True)
+        for name, sizes in zip(students, run_tasks(counts), strict=True)
     }
     replace(result, methods=methods, baselines=baselines).write()
     (folder.root / _MARKER).touch()
