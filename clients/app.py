@@ -132,10 +132,7 @@ def _reply(handler: Handler, client: Client, message: Message) -> RecordDict:
     if isinstance(asked, Step) and isinstance(asked.release, StatisticSums):
         client = client.for_statistics()
     activity = ACTIVITY.busy() if message_type.startswith("train.") else nullcontext()
-    # The server's lines count the rounds of co-distillation from 1, and its requests from 0.
-    number = index if client.config.rounds is None else index + 1
-    label = f"{client.config.name}, round {number}" if number else client.config.name
-    with activity, label_stages(label), open_gate(client, fields) as gate:
+    with activity, label_stages(client.config.name), open_gate(client, fields) as gate:
         gate.authorize(asked, fields)
         generator = fields.get(GENERATOR_FIELD)
         if isinstance(generator, bytes):

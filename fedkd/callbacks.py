@@ -23,8 +23,8 @@ class RoundMetrics:
     or if ``run.eval_every`` skips it.
 
     Attributes:
-        round: Number of the round. Round 0 is the student that anchored rounds start from.
-        max_rounds: Number of the last planned round. Early stopping may end the run sooner.
+        round: Index of the round. Round 0 is the student that anchored rounds start from.
+        max_rounds: Index of the last planned round. Early stopping may end the run sooner.
         val_loss: The student's loss on the held-out samples of the clients that replied, in nats
             per sample. None if they sent no loss, as is always the case under differential privacy.
         kept: Whether this round's student replaces the one kept so far.
@@ -37,6 +37,9 @@ class RoundMetrics:
         client_all_accuracy: Their mean accuracy on the test data of all clients.
         client_pooled_accuracy: Like ``client_own_accuracy``, but each test sample counts the same,
             and not each client.
+        offset: What the terminal and the report add to ``round`` and ``max_rounds``, so that the
+            first round with teachers is displayed as round 1. It is 1 if anchored rounds start from
+            independent teachers, and otherwise 0.
 
     Example:
         >>> print(RoundMetrics(2, 5, 0.41237, kept=True, note="best so far"))
@@ -54,9 +57,12 @@ class RoundMetrics:
     client_own_accuracy: float | None = None
     client_all_accuracy: float | None = None
     client_pooled_accuracy: float | None = None
+    offset: int = 0
 
     def __str__(self) -> str:
-        position = f"{self.round}/{self.max_rounds}" if self.max_rounds else self.round
+        number = self.round + self.offset
+        last = self.max_rounds + self.offset
+        position = f"{number}/{last}" if last else number
         scores = {
             "student": self.student_accuracy,
             "clients own": self.client_own_accuracy,

@@ -139,7 +139,6 @@ class ClassificationServer:
         if not self.history:
             raise distill_once_error(self.context)
         self._round_students.prune()
-        self.context.dispatcher.title_prefix = ""
         result = replace(self.evaluate(self.history), algorithm=self._algorithm_that_ran())
         return self._with_lineage(result)
 

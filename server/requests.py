@@ -140,7 +140,6 @@ class RequestDispatcher:
             first attempt, since a retry can fail for what that attempt has left behind.
         training_steps: The steps that train or pass over each record, which may take any time.
         reveals: Describes the releases of the current step, for the ledger.
-        title_prefix: Starts every progress label, to name the round of co-distillation.
     """
 
     grid: Grid
@@ -160,7 +159,6 @@ class RequestDispatcher:
     refusals: dict[str, Failure] = field(default_factory=dict, init=False)
     training_steps: set[str] = field(default_factory=set, init=False)
     reveals: str = field(default="", init=False)
-    title_prefix: str = field(default="", init=False)
 
     def __post_init__(self) -> None:
         self.registry = read_client_registry(self.folder)
@@ -192,8 +190,7 @@ class RequestDispatcher:
                 self._log_failure("unusable reply", request, _OFFLINE, attempt=0)
         waiting = [request for request in waiting if request.client in reachable]
         failures: dict[str, Failure] = {}
-        prefix = self.title_prefix or (f"round {self.folder.round}: " if self.folder.round else "")
-        with Progress(title and prefix + title, len(requests)) as progress:
+        with Progress(title, len(requests)) as progress:
 
             def accept_one(request: Request, content: RecordDict) -> Callable[[], None] | None:
                 store = accept(request, content)

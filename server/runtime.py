@@ -26,6 +26,7 @@ import numpy as np
 
 from fedkd._utils.files import read_arrays, read_json, write_arrays, write_json
 from fedkd._utils.gradient_steps import log_steps
+from fedkd._utils.progress import label_round
 from fedkd._utils.random_state import own_random_state
 from fedkd._utils.seeds import derive_seed
 from fedkd._utils.spool import LazyMapping
@@ -174,7 +175,6 @@ class GridFederation:
         required_replies = context.plan.clients.required_replies
         self.quorum = required_replies(len(among), deployed=context.is_deployed)
         self.folder = context.dispatcher.folder = context.folder.at_round(index)
-        context.dispatcher.title_prefix = f"round {index + 1}: "
         context.progress.start()
 
     def present(self, *, sampled_only: bool = True) -> dict[str, Member]:
@@ -435,7 +435,10 @@ class GridFederation:
         if step.weighted:
             terms |= size_settings(SumWeighting(), sizes)
         try:
-            with context.in_round(step.round, step.name, reveals=step.reveals):
+            with (
+                label_round(step.round) as number,
+                context.in_round(step.round, step.name, reveals=step.reveals),
+            ):
                 ready = self._outbox.prepare(step, sizes, context.quorum)
                 clients = self._additive(context, step).collect(ready, fields, terms)
                 # A secure sum checks its own quorum. Rejecting it here could waste spent budget.
@@ -452,11 +455,11 @@ class GridFederation:
                 context.dispatcher.check_student_is_accepted(sizes)
             # The hint says to run again, but the journal will record this step as finished.
             error.hint = None
-            text = f"Round {step.round} has no {step.name}. {error}"
+            text = f"Round {number} has no {step.name}. {error}"
             self.report(Notice(text, code="round_failed", round=step.round, step=step.name))
             return []
         if absent := [client for client in sizes if client not in clients]:
-            text = f"Round {step.round} lacks the {step.name} of {format_truncated(absent)}."
+            text = f"Round {number} lacks the {step.name} of {format_truncated(absent)}."
             self.report(Notice(text, code="missing_replies", step=step.name, clients=absent))
         return clients
 

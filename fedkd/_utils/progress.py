@@ -83,6 +83,7 @@ class ProgressDisplay:
 
 
 _DISPLAY = ProgressDisplay()
+_ROUND: ContextVar[int | None] = ContextVar("round", default=None)
 _STAGE_STYLE = ContextVar("stage_style", default=("", False))  # see `label_stages`
 
 
@@ -122,7 +123,7 @@ def spinner(text: str) -> Iterator[None]:
 
 @contextmanager
 def label_stages(label: str, *, throttle: bool = False) -> Iterator[None]:
-    """Name the run, site or round to which this thread's stages belong, after any enclosing label.
+    """Name the run or site to which this thread's stages belong, after any enclosing label.
 
     With ``throttle``, a stage is only printed if no line was for ``LOG_INTERVAL_SECONDS``.
     """
@@ -134,9 +135,27 @@ def label_stages(label: str, *, throttle: bool = False) -> Iterator[None]:
         _STAGE_STYLE.reset(token)
 
 
+@contextmanager
+def label_round(number: int) -> Iterator[int]:
+    """Name the round to which this thread's stages belong, and yield its displayed number.
+
+    An enclosing call takes precedence. The runtime only knows a step's index in the schedule,
+    whereas the algorithm knows which of its rounds that step serves.
+    """
+    outer = _ROUND.get()
+    shown = number if outer is None else outer
+    token = _ROUND.set(shown)
+    try:
+        yield shown
+    finally:
+        _ROUND.reset(token)
+
+
 def _labeled(name: str) -> str:
     """Put this thread's labels before a name, which may already have some of them."""
     label, _ = _STAGE_STYLE.get()
+    if _ROUND.get() and not name.startswith("round "):
+        name = f"round {_ROUND.get()}, {name}"
     return ", ".join(dict.fromkeys(f"{label}, {name}".split(", "))) if label else name
 
 

@@ -54,6 +54,7 @@ import numpy as np
 from numpy.typing import NDArray
 from pydantic import Field
 
+from fedkd._utils.progress import label_round
 from fedkd.aggregation.anchored_targets import (
     DEFAULT_TEMPERATURE,
     MIN_CLIENTS_TO_CLIP,
@@ -124,8 +125,8 @@ _TEACHING_REVEALS = (
     "as much as a model update, including exact class sizes"
 )
 _DISCARDED = (
-    "The clients' validation discarded the rounds, so the final student is little more than that "
-    "of round 0. Either the rounds did not help, or a client reported false losses."
+    "The clients' validation discarded the rounds, so the final student is little more than the "
+    "first. Either the rounds did not help, or a client reported false losses."
 )
 PULL_WEIGHT = 2.0  # At the default step size, an independent teacher then has its usual weight.
 STRONG_CLIPPING = 1 / 3  # A smaller factor gets a warning. Mild clipping is common in honest runs.
@@ -356,16 +357,19 @@ class AnchoredRounds(BoundedRounds):
         if federation.facts.skips_validation:
             state = _Unvalidated
         rounds = state(self, federation, first, _roster(federation.facts, federation.members))
-        may_continue = rounds.begin()
+        with label_round(rounds.offset):
+            may_continue = rounds.begin()
         if len(first.starts) > 1:
-            may_continue = rounds.learn_from_independent_teachers()
+            with label_round(1):
+                may_continue = rounds.learn_from_independent_teachers()
         while may_continue and rounds.index <= rounds.last:
-            teachers = rounds.sample_teachers()
-            change = rounds.aggregate(teachers)
-            if change is None:
-                break
-            student = rounds.distill(change)
-            may_continue = rounds.judge(student, "anchored", asked=teachers)
+            with label_round(rounds.index + rounds.offset):
+                teachers = rounds.sample_teachers()
+                change = rounds.aggregate(teachers)
+                if change is None:
+                    break
+                student = rounds.distill(change)
+                may_continue = rounds.judge(student, "anchored", asked=teachers)
         return rounds.result()
 
 
@@ -405,6 +409,11 @@ class _Rounds:
     def index(self) -> int:
         """The number of the next round and of its student."""
         return len(self.history)
+
+    @property
+    def offset(self) -> int:
+        """What to add to an index to display it: 1 if student 0 already took a round of teachers."""
+        return int("none" not in self.first.starts)
 
     @property
     def last(self) -> int:
@@ -458,7 +467,9 @@ class _Rounds:
         # Read the replies twice, first for their norms, to have only one in memory at a time.
         norms = {change.client: change.norm for change in self._changes(total, teachers)}
         if not norms:
-            self.federation.report(RoundMetrics(self.index, self.last, kept=False, note=UNANSWERED))
+            self.federation.report(
+                RoundMetrics(self.index, self.last, kept=False, note=UNANSWERED, offset=self.offset)
+            )
             self._interrupt(self.best)
             return None
         pulls = partial(self._pulls, self.roster.fixed_teachers, self._rows)
@@ -518,7 +529,9 @@ class _Rounds:
             self._report("best so far" if goes_on else "best, by a negligible gain")
             return goes_on
         self._report(
-            f"no better than round {self.best}" if others_could_help else "discarded: no better"
+            f"no better than round {self.best + self.offset}"
+            if others_could_help
+            else "discarded: no better"
         )
         return others_could_help
 
@@ -780,10 +793,10 @@ class _Rounds:
     def _report(self, note: str) -> None:
         index = self.index - 1
         loss = self.history[index].loss
-        if self.clipped:
-            note = f"{note}; clipped {describe_clipping(self.clipped)}".removeprefix("; ")
         self.federation.report(
-            RoundMetrics(index, self.last, loss, kept=index == self.best, note=note)
+            RoundMetrics(
+                index, self.last, loss, kept=index == self.best, note=note, offset=self.offset
+            )
         )
 
     def _suggest_more_rounds(self, before: float, now: float) -> None:
@@ -819,8 +832,8 @@ class _Rounds:
 
     def _interrupt(self, kept: int) -> None:
         text = (
-            f"The rounds ended early because clients did not reply, so student {kept} is kept. "
-            "The log lists their failures."
+            "The rounds ended early because clients did not reply, so the student of round "
+            f"{kept + self.offset} is kept. The log lists their failures."
         )
         self.federation.report(Notice(text, code="rounds_interrupted", num_rounds=kept))
 
@@ -846,7 +859,7 @@ class _Refit(_Rounds):
             self._end_unanswered(teachers)
             return False
         self.best = min(index, self._selection.best)
-        self._report(f"the folds selected round {self._selection.best}")
+        self._report(f"the folds selected round {self._selection.best + self.offset}")
         return True
 
     @property

@@ -15,6 +15,7 @@ from typing import Annotated, Self, TypeVar
 
 from pydantic import Field, model_validator
 
+from fedkd._utils.progress import label_round
 from fedkd._utils.seeds import make_rng
 from fedkd.callbacks import RoundMetrics
 from fedkd.config import PositiveInt
@@ -137,7 +138,8 @@ class RepeatedDistillation(MultiRound):
             if self.rounds > 1:
                 federation.begin_round(index, self.sample_clients(federation, index))
             try:
-                history.append(run_round(history))
+                with label_round(index + 1):
+                    history.append(run_round(history))
             except QuorumError as error:
                 if not (history and federation.lacks_budget(error)):
                     raise

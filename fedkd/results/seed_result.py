@@ -200,6 +200,15 @@ class SeedResult:
         return len(rounds) or 1
 
     @property
+    def first_round(self) -> int:
+        """The number under which the first of ``rounds`` is displayed.
+
+        Rounds count from 1 to ``num_rounds``. A student that precedes all teachers, because it
+        comes from statistics or an earlier job, is round 0.
+        """
+        return 0 if self.rounds and self.rounds[0].get("teachers") == "none" else 1
+
+    @property
     def has_anchored_rounds(self) -> bool:
         """Whether ``rounds`` describes anchored rounds, rather than rounds on a consensus."""
         return any("held_out_loss" in record for record in self.rounds)

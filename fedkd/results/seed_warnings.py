@@ -58,7 +58,8 @@ def merge_warnings(by_seed: Mapping[str, Iterable[str]]) -> list[str]:
             notes = [_name_seeds(same)] if len(same) < len(by_seed) else []
             if similar:
                 notes.append(f"similar in {_name_seeds(similar)}")
-            lines.append(f"{text} ({'; '.join(notes)})" if notes else text)
+            annotated = Notice(f"{text} ({'; '.join(notes)})", warning_code(text))
+            lines.append(annotated if notes else text)
     return lines
 
 

@@ -117,7 +117,7 @@ def _teach(
     queries = trainer.transfer[rows.start : rows.stop]
     with (
         log_steps(trainer.folder.root, "server", f"anchored teacher {index}"),
-        label_stages(f"server, round {index}"),
+        label_stages("server"),
         rescope_error_key("model", "student"),
     ):
         probs = data.teach(trainer.setup.build(), trainer.model, trainer.model, queries, **options)

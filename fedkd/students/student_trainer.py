@@ -321,7 +321,7 @@ def _refit_student(
     @single_thread()
     @checkpointing(folder.root, lambda: digest(key))
     @rescope_error_key("model", "student")
-    @label_stages(f"server, round {folder.round}")
+    @label_stages("server")
     def refit() -> bool:
         student, logits, history = refit_student(method, predictions, space, trainer.setup, rows)
         trainer.save(student, student_dir)
@@ -356,7 +356,7 @@ def distill_student(
 
     @checkpointing(folder.root, lambda: digest(key))
     @rescope_error_key("model", "student")
-    @label_stages("server" if folder.round is None else f"server, round {folder.round + 1}")
+    @label_stages("server")
     def distill() -> list[Record]:
         init_from = previous.student(method.key) if previous else trainer.init_from
         buffered = replace(trainer, folder=folder, init_from=init_from)

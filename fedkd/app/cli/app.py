@@ -120,24 +120,16 @@ def run(
             submitted = run_remote(scenario, server, ca, token, log=log)
         typer.echo("\n".join(f"result   {path} (in the server directory)" for path in submitted))
         return
-    from fedkd._utils.files import display_path
     from fedkd.app.run.integrity import report_corruption
     from fedkd.app.run.reuse import describe_reuse
-    from fedkd.app.run.run_result import run_warnings
     from fedkd.app.run.runner import run_scenario
-    from fedkd.app.run.task_type import get_task
 
     progress = disable_progress() if quiet else nullcontext()
     with progress, add_error_locations(file, changes), report_corruption(scenario.folder()):
         results = run_scenario(scenario, fresh=fresh, log=log)
         if reused := describe_reuse(results.seeds):
             log(f"reused   {reused}")
-        get_task(scenario).print_table(results.folder)
-        for text in run_warnings(results.seeds):
-            _print_warning(text)
-    typer.echo(f"report   {display_path(results.report)}")
-    for folder in results.seeds:
-        typer.echo(f"result   {folder.result}")
+        typer.echo(results)
 
 
 @app.command()
@@ -150,10 +142,8 @@ def redistill(
 ) -> None:
     """Distill new students from a finished run's stored releases, contacting no client."""
     typer.echo(f"distilling from {run_folder}")
-    from fedkd._utils.files import display_path
     from fedkd.app.run.integrity import report_corruption
     from fedkd.app.run.redistill import redistill_run
-    from fedkd.app.run.task_type import get_task
     from fedkd.app.scenario.load import load_scenario
     from fedkd.federation.run_directory import completed_seeds
 
@@ -164,10 +154,7 @@ def redistill(
     scenario = load_scenario(sources[0].scenario, overrides or [])
     with report_corruption(run_folder):
         results = redistill_run(sources, scenario, exclude or [])
-    get_task(scenario).print_table(results.folder)
-    for text in results.warnings:
-        _print_warning(text)
-    typer.echo(f"report   {display_path(results.report)}")
+    typer.echo(results)
 
 
 @app.command()
@@ -244,18 +231,18 @@ def _print_warning(text: str) -> None:
 
 @app.command()
 def report(run_folder: RunPath) -> None:
-    """Regenerate summary.json and report.html, and print the results table."""
+    """Regenerate summary.json and report.html, and print the run's summary."""
 
     with spinner("reading the results"):
         from fedkd._utils.files import check_writable
-        from fedkd.app.run.run_result import open_results
+        from fedkd.app.run.run_result import RunResults, open_results
+        from fedkd.federation.run_directory import completed_seeds
 
     with open_results(run_folder) as (task, folder):
         check_writable(folder, is_dir=True)
         with spinner("writing the report"):
             page = task.write_report(folder)
-        task.print_table(folder)
-    typer.echo(f"report   {page}")
+        typer.echo(RunResults(folder, tuple(completed_seeds(folder)), page))
 
 
 @app.command()

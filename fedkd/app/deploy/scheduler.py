@@ -398,7 +398,8 @@ def _complete_model_cards(results: Path) -> None:
     from fedkd.results.seed_result import load_results  # noqa: PLC0415
 
     try:
-        write_model_cards(load_results(results), task_from_results(results).load_metrics(results))
+        seeds = load_results(results)
+        write_model_cards(seeds, task_from_results(results).summarize(seeds))
     except Exception as error:
         if is_disk_error(error):  # The retry only writes the cards.
             raise

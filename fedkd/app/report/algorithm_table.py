@@ -19,7 +19,7 @@ from fedkd.app.report.summary import (
     SHARED_BASELINES,
     metrics_to_dict,
 )
-from fedkd.app.report.terminal.table import format_table, print_notes
+from fedkd.app.report.terminal.table import format_field, format_table
 from fedkd.results.formatting import DASH, format_bytes, format_epsilon, format_interval
 from fedkd.results.seed_result import CLIENTS_PREFIX, SeedResult, describe_fallback
 
@@ -145,8 +145,8 @@ def table_to_dict(rows: Sequence[TableRow]) -> dict[str, Any]:
     return content
 
 
-def print_comparison(groups: Mapping[str, Sequence[TableRow]]) -> None:
-    """Print the scores and then the costs, in 80 columns, with any title above each group."""
+def format_comparison(groups: Mapping[str, Sequence[TableRow]]) -> str:
+    """Format the scores and then the costs, in 80 columns, with any title above each group."""
     cells = [row.cells() for rows in groups.values() for row in rows]
     first_cost = 1 + len(SCORES)
     score_titles = (metric.short_name for metric in SCORES.values())
@@ -154,13 +154,14 @@ def print_comparison(groups: Mapping[str, Sequence[TableRow]]) -> None:
     costs = format_table(
         ["", *_COST_TITLES, "ε"], [[line[0], *line[first_cost:]] for line in cells]
     )
+    output = []
     # With long names, the last columns of either table continue in another block.
     for block in f"{scores}\n\n{costs}".split("\n\n"):
         lines = iter(block.splitlines())
-        print(next(lines))
+        output.append(next(lines))
         for title, rows in groups.items():
             if title:
-                print_notes("", title)
-            print(*islice(lines, len(rows)), sep="\n")
-        print()
-    print_notes(LEGEND)
+                output += ["", format_field("", title)]
+            output += islice(lines, len(rows))
+        output.append("")
+    return "\n".join([*output, format_field("", LEGEND)])

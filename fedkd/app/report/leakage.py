@@ -24,6 +24,10 @@ NOISY_VOTES = Notice(
     "methods learn from the same soft labels, so this run is no comparison of teachers.",
     code="noisy_votes",
 )
+DRAFTED_SCHEMA = Notice(
+    "The schema, which all parties see, was drafted from private rows.",
+    code="schema_from_private_rows",
+)
 NO_TEACHERS = Notice(
     "No teacher was trained. The only student learned from the clients’ statistics, so this run "
     "does not compare distillation methods.",
@@ -45,49 +49,70 @@ def describe_leakage(results: Sequence[SeedResult]) -> tuple[str, ...]:
     sent = mean_bytes_sent(results)
     if not sent:
         return (*describe_disclosed(results), *describe_audit(results))
+    first = results[0]
+    subject = f"For {first.row_names[0]}, clients" if first.is_one_of_several else "Clients"
+    total = f"{format_bytes(sent)} in total"
+    upload = fmean(result.training_bytes[0] for result in results)
+    if 0 < upload < sent:  # The tables of costs show this part.
+        total += f" ({format_bytes(upload)} for training, and the rest for evaluation)"
+    return (
+        f"{subject} sent {total}, with {describe_guarantee(results)}.",
+        *_describe_contents(results),
+        *describe_caveats(results),
+        *(f"Chosen: {text}." for text in first.choices if text.startswith(_SHOWN_CHOICES)),
+        *_describe_split(results),
+    )
+
+
+def describe_guarantee(results: Sequence[SeedResult]) -> str:
+    """Name the weakest DP guarantee of any client in any seed, as a noun phrase."""
     guarantee = weakest_guarantee(seed_guarantee(result.folder) for result in results)
     if not all((result.folder.root / LEDGER_FILE).is_file() for result in results):
-        privacy = "an unknown privacy guarantee (the ledger is missing)"
-    elif guarantee.unit is None:
-        privacy = "no differential privacy guarantee"
-    else:
-        budget = f"ε = {guarantee.epsilon:.3g}, δ = {guarantee.delta:g}"
-        privacy = f"{guarantee.unit}-level differential privacy ({budget})"
-        if guarantee.unit == "record":
-            privacy += ", which does not cover a person with several records"
-        elif guarantee.unit == "person":
-            privacy += ", which covers all of a person's records at one client"
+        return "an unknown privacy guarantee (the ledger is missing)"
+    if guarantee.unit is None:
+        return "no differential privacy guarantee"
+    budget = f"ε = {guarantee.epsilon:.3g}, δ = {guarantee.delta:g}"
+    coverage = {
+        "record": ", which does not cover a person with several records",
+        "person": ", which covers all of a person's records at one client",
+    }.get(guarantee.unit, "")
+    return f"{guarantee.unit}-level differential privacy ({budget}){coverage}"
+
+
+def describe_caveats(results: Sequence[SeedResult]) -> tuple[str, ...]:
+    """Say what the guarantee assumes or leaves out, and what took the place of any teachers."""
+    first = results[0]
     worst = max_unmasked_epsilon(
         entry for result in results for entry in read_jsonl(result.folder.root / LEDGER_FILE)
     )
-    has_custom_labels = results[0].trains_in_steps and "student" in results[0].hashes
-    is_one_of_several = results[0].is_one_of_several
-    subject = f"For {results[0].row_names[0]}, clients" if is_one_of_several else "Clients"
-    students = f"The student {results[0].row_names[0]}" if is_one_of_several else "The students"
+    has_custom_labels = first.trains_in_steps and "student" in first.hashes
+    students = f"The student {first.row_names[0]}" if first.is_one_of_several else "The students"
     return (
-        f"{subject} sent {format_bytes(sent)} in total, with {privacy}.",
-        *describe_contents(results),
-        *_describe_ancestors(results[0]),
-        *([describe_collusion(worst)] if worst and guarantee.unit else []),
-        *([] if results[0].has_teachers else [NO_TEACHERS]),
-        *([NOISY_VOTES] if results[0].has_private_rounds else []),
-        *([f"{students} learned from {results[0].stand_in}."] if has_custom_labels else []),
+        *([DRAFTED_SCHEMA] if first.has_drafted_schema else []),
+        *_describe_ancestors(first),
+        *([describe_collusion(worst)] if worst and seed_guarantee(first.folder).unit else []),
+        *([] if first.has_teachers else [NO_TEACHERS]),
+        *([NOISY_VOTES] if first.has_private_rounds else []),
+        *([f"{students} learned from {first.stand_in}."] if has_custom_labels else []),
         *describe_disclosed(results),
-        *(f"Chosen: {text}." for text in results[0].choices if text.startswith(_SHOWN_CHOICES)),
-        *_describe_split(results),
         *describe_audit(results),
     )
 
 
-def describe_contents(results: Sequence[SeedResult]) -> Iterator[Notice]:
-    """Say what left the clients, with one line for each group of rows that released the same."""
+def rows_by_contents(results: Sequence[SeedResult]) -> dict[tuple[str, ...], list[str]]:
+    """Group the names of the rows by what they released, such as ``("probabilities",)``."""
     groups: dict[tuple[str, ...], list[str]] = {}
     for name in results[0].row_names:
-        sent = (content for result in results for content in result.experiment(name).contents)
-        groups.setdefault(tuple(dict.fromkeys(sent)), []).append(name)
+        sent = [content for result in results for content in result.experiment(name).contents]
+        if sent:
+            groups.setdefault(tuple(dict.fromkeys(sent)), []).append(name)
+    return groups
+
+
+def _describe_contents(results: Sequence[SeedResult]) -> Iterator[Notice]:
+    """Say what left the clients, with one line for each group of rows that released the same."""
+    groups = rows_by_contents(results)
     for contents, names in groups.items():
-        if not contents:
-            continue
         rows = f" for {join_words(names)}" if len(groups) > 1 else ""
         text = (
             f"What left the clients{rows}: {join_words(contents)}, besides each one’s name, size "
@@ -101,9 +126,6 @@ def describe_contents(results: Sequence[SeedResult]) -> Iterator[Notice]:
             "rounds, as much as a model update."
         )
         yield Notice(text, code="probabilities_leak")
-    if results[0].has_drafted_schema:
-        text = "The schema, which all parties see, was drafted from private rows."
-        yield Notice(text, code="schema_from_private_rows")
 
 
 def _describe_ancestors(result: SeedResult) -> list[str]:

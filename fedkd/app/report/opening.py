@@ -1,4 +1,4 @@
-"""The opening of a report or a notebook's result: one sentence, and charts that support it."""
+"""The opening of a report: one sentence, and charts that support it."""
 
 from __future__ import annotations
 
@@ -81,10 +81,7 @@ class LearningCurve:
 
 
 def opening_html(results: Sequence[SeedResult], summary: Summary) -> str:
-    """Render the main result of a classification run as an HTML fragment with scoped styles.
-
-    It has no scripts or IDs and inherits the text color, so a notebook can show several.
-    """
+    """Render the main result of a classification run as an HTML fragment."""
     sentence, *caveats = (
         *federated_headline(results),
         *headline(summary),
@@ -135,7 +132,7 @@ def learning_curve(results: Sequence[SeedResult], summary: Summary) -> LearningC
     length = max(map(len, histories))
     if final is None or length < 2 or any(not h or None in h for h in histories):
         return None
-    first = 0 if results[0].has_anchored_rounds else 1
+    first = results[0].first_round
     kept = [kept_round(r.rounds) if r.has_anchored_rounds else len(r.rounds) - 1 for r in results]
     rounds = {}
     for index in range(length):

@@ -13,9 +13,9 @@ from fedkd.app.report.site_summary import (
     summarize_sites,
 )
 from fedkd.app.report.summary import METRIC_SPECS, REGRESSION_SPECS, RISK_SPECS
-from fedkd.app.report.terminal.table import print_notes, print_table
+from fedkd.app.report.terminal.table import format_table, print_notes, print_table
 from fedkd.errors import Notice
-from fedkd.metrics.site_scores import OWN, PERSONALIZED, STUDENT, CountError
+from fedkd.metrics.site_scores import PERSONALIZED, STUDENT, CountError
 from fedkd.results.formatting import (
     DASH,
     NOT_ESTIMABLE,
@@ -29,10 +29,9 @@ from fedkd.results.seed_result import SeedResult, seed_guarantee
 SITE_SPECS = REGRESSION_SPECS | RISK_SPECS | {"accuracy": METRIC_SPECS["accuracy"]}
 MAX_NAMES = 5
 SLOPE_TOLERANCE = 0.25
-MAX_TERMINAL_ROWS = 24
-_NAME_WIDTH = 15  # leaves the terminal table within 80 columns
+MAX_TERMINAL_ROWS = 10
+_NAME_WIDTH = 24  # leaves the terminal table within 80 columns
 _NOUNS = {STUDENT: "student", PERSONALIZED: "personalized student"}
-_SHORT_NAMES = {OWN: "own", STUDENT: "global", PERSONALIZED: "pers."}
 
 
 def site_headline(sites: SiteSummary) -> tuple[str, ...]:
@@ -117,7 +116,7 @@ def _recommend_model(names: Sequence[str], also_losing: Sequence[str]) -> str:
 
 def site_findings(sites: SiteSummary) -> tuple[str, ...]:
     """Say what the verdict and the warnings leave out, such as what personalization would do."""
-    notices = list(_describe_slope(sites, STUDENT))
+    notices = []
     if sites.mean.gains:
         verdicts = _count_verdicts(sites, PERSONALIZED)
         text = f"The clients’ personalized models (`result.client_models`) are {verdicts}."
@@ -126,8 +125,13 @@ def site_findings(sites: SiteSummary) -> tuple[str, ...]:
     if names:
         text = f"With too few samples, the student is not personalized at {_list(names)}."
         notices.append(Notice(text, code="not_personalized", sites=names))
-    errors = sites.miscalibrated(PERSONALIZED)
-    return (*notices, *_describe_counts(errors, sites.class_names, PERSONALIZED))
+    return (*notices, *describe_miscalibration(sites))
+
+
+def describe_miscalibration(sites: SiteSummary) -> Iterator[str]:
+    """Warn of the faults in calibration that personalizing the student does not repair."""
+    yield from _describe_slope(sites, STUDENT)
+    yield from _describe_counts(sites.miscalibrated(PERSONALIZED), sites.class_names, PERSONALIZED)
 
 
 def _count_verdicts(sites: SiteSummary, model: str) -> str:
@@ -216,27 +220,31 @@ def format_gain(row: SiteRow, model: str, metric: str) -> str:
     return format_interval(gain, SITE_SPECS[metric].decimals, signed=True)
 
 
-def print_sites(sites: SiteSummary) -> None:
-    """Print one line per site, or the mean and the sites that gain least if there are many."""
+def format_sites(sites: SiteSummary) -> str:
+    """Tabulate the deciding metric by site. Of many sites, show those that gain least."""
     metric = sites.metric
     rows = list(sites.rows)
+    note = ""
     if len(rows) > MAX_TERMINAL_ROWS:
+        note = f"\nThese {MAX_TERMINAL_ROWS} of {len(rows)} sites gain least. The report has all."
         gains = {row.name: row.gain(STUDENT, metric) for row in rows}
         order = {name: gain.mean if gain else float("inf") for name, gain in gains.items()}
         rows = sorted(rows, key=lambda row: order[row.name])[:MAX_TERMINAL_ROWS]
     if sites.mean.gains:
         rows.append(sites.mean)
-    keys = [(model, name) for name in sites.columns for model in MODELS]
-    titles = [SITE_SPECS[name].short_name if model == OWN else "" for model, name in keys]
-    lines = [["site", *(_SHORT_NAMES[model] for model, _ in keys), "of global"]]
+    lines = []
     for row in rows:
-        scores = (format_score(row, model, name, DASH) for model, name in keys)
+        scores = (format_score(row, model, metric, DASH) for model in MODELS)
         gain = row.limitation or format_gain(row, STUDENT, metric)
         lines.append([shorten(row.name, _NAME_WIDTH), *scores, gain])
-    print_table(["", *titles, f"{SITE_SPECS[metric].short_name} gain"], lines)
-    if len(sites.rows) > MAX_TERMINAL_ROWS:
-        print_notes(f"These {MAX_TERMINAL_ROWS} sites gain least. The report has the others.")
-    print_notes(*site_findings(sites), "")
+    header = [
+        SITE_SPECS[metric].heading,
+        "alone",
+        "student",
+        "personalized",
+        "student’s gain (95%)",
+    ]
+    return format_table(header, lines) + note
 
 
 def print_site(sites: SiteSummary) -> None:

@@ -143,6 +143,11 @@ class Summary:
         return next((r for r in (*self.methods, *self.baselines) if r.name == name), None)
 
     @property
+    def has_topics(self) -> bool:
+        """Whether the models are topic models, and not classifiers."""
+        return "npmi" in self.titles
+
+    @property
     def models(self) -> tuple[SummaryRow, ...]:
         """Summary rows of all methods and baselines, in display order."""
         return (*self.methods_in_order, *self.baselines)

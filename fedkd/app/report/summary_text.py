@@ -1,35 +1,26 @@
-"""The headline sentences and the terminal table of a classification run."""
+"""The headline sentences and the overview table of a run's report."""
 
 from __future__ import annotations
 
 import math
 from collections.abc import Iterable, Iterator, Sequence
-from dataclasses import replace
-from pathlib import Path
 from statistics import fmean
 
 import numpy as np
 
-from fedkd.app.report.algorithm_table import build_table, compares_algorithms, print_comparison
-from fedkd.app.report.federated_scores import federated_headline
-from fedkd.app.report.leakage import describe_leakage
-from fedkd.app.report.metrics import aggregate_seeds, compare_to_baseline, max_bootstrap_error
-from fedkd.app.report.sites_text import describe_folds, print_sites, site_headline
+from fedkd.app.report.metrics import aggregate_seeds, compare_to_baseline
+from fedkd.app.report.sites_text import site_headline
 from fedkd.app.report.summary import (
     AGREEMENT_CAVEAT,
     CENTRALIZED_BASELINE,
     CLIENT_MODELS,
     LOCAL_BASELINE,
-    MAX_TEACHERS,
     MEAN_BASELINE,
-    OWN_ACCURACY,
     SHARED_BASELINES,
     SITE_EFFECT_BASELINE,
     Summary,
     SummaryRow,
-    summarize,
 )
-from fedkd.app.report.terminal.table import print_notes, print_spread_note, print_table
 from fedkd.errors import Notice
 from fedkd.metrics.sharpness import CONTROL_PREFIX
 from fedkd.results.formatting import (
@@ -44,15 +35,11 @@ from fedkd.results.seed_result import (
     CLIENTS_PREFIX,
     MAJORITY_BASELINE,
     SeedResult,
-    kept_round,
-    load_results,
 )
 
 _MAX_NAMES = 10
 _MAX_COMPARED = 2  # further methods in the headline
-ECE_WARNING_THRESHOLD = 0.1
 _MEAN_TEACHER = "single-teacher"
-_RISK_METRICS = ("auroc", "brier", "predicted_observed", "calibration_slope")
 _REFERENCES = (*SHARED_BASELINES, SITE_EFFECT_BASELINE, MEAN_BASELINE)
 
 
@@ -181,24 +168,6 @@ def describe_outliers(results: Sequence[SeedResult]) -> tuple[str, ...]:
     return (Notice(text, code="outlier_clients", clients=list(flagged)),)
 
 
-def describe_kept_rounds(results: Sequence[SeedResult]) -> tuple[str, ...]:
-    """Say in a sentence which round each seed kept. Empty without anchored rounds."""
-    runs = [r.rounds for r in results if r.has_anchored_rounds]
-    if not runs:
-        return ()
-    by_seed = ", by seed" if len(runs) > 1 else ""
-    if not any(result.has_validated_rounds for result in results):
-        return ("No client validated the rounds, so the student is that of the last one.",)
-    if results[0].is_refit:
-        kept = ", ".join(str(kept_round(records)) for records in runs)
-        text = f"Validation within the folds selected round {kept}{by_seed}."
-        if any(records[kept_round(records)]["teachers"] == "none" for records in runs):
-            text += " Round 0 learns from the statistics alone."
-        return (text,)
-    kept = ", ".join(f"{kept_round(records)} of {records[-1]['round']}" for records in runs)
-    return (f"The clients’ held-out loss selected round {kept}{by_seed}.",)
-
-
 def baseline_histories(results: Sequence[SeedResult], name: str) -> list[list[dict[str, float]]]:
     """Return a baseline's per-round accuracy and traffic, for each seed that recorded rounds."""
     histories = [result.baselines.get(name, {}).get("rounds") for result in results]
@@ -253,8 +222,9 @@ def overview_header(summary: Summary) -> tuple[str, ...]:
 
 def overview_metrics(summary: Summary) -> dict[str, str]:
     """Return the column titles of a run's main metrics, by name."""
-    if summary.table_metrics:
-        return {n: summary.titles[n].short_name or n for n in summary.table_metrics}
+    if summary.table_metrics or summary.has_topics or summary.primary_metric == "agreement":
+        specs = {name: summary.titles[name] for name in summary.table_metrics or summary.titles}
+        return {name: spec.short_name or spec.title for name, spec in specs.items()}
     if summary.primary_metric == "mae":
         return {"mae": "MAE", "rmse": "RMSE"}
     if summary.sites and "auroc" in summary.titles:
@@ -288,38 +258,6 @@ def overview_rows(results: Sequence[SeedResult], summary: Summary) -> list[list[
     return rows
 
 
-def print_results(config_folder: Path) -> None:
-    """Print a classification run's main results, its privacy guarantee and any warnings."""
-    results = load_results(config_folder)
-    summary = summarize(results)
-    notes = [*federated_headline(results), *headline(summary), *describe_folds(results)]
-    if summary.num_folds:
-        print_notes(f"Out-of-fold scores ({summary.num_folds} folds)")
-    is_comparison = compares_algorithms(results)
-    if is_comparison:
-        print_comparison({"": build_table(results)})
-    if results[0].num_held_out:
-        print_metrics(summary)
-    elif summary.table_metrics:
-        _print_requested(summary)
-        notes += _caveats(summary)
-    elif summary.sites:
-        print_sites(summary.sites)
-        _print_scores(("all sites", *overview_header(summary)[1:]), overview_rows(results, summary))
-        notes += describe_charged_rounds(results, summary)
-        notes += _caveats(summary)
-    elif is_comparison and summary.primary_metric == "accuracy":
-        notes += _caveats(summary)
-    else:
-        _print_scores(overview_header(summary), overview_rows(results, summary))
-        notes += describe_charged_rounds(results, summary)
-        notes += _caveats(summary)
-    if not is_comparison:
-        notes += _describe_own_accuracy(summary)
-    notes += describe_kept_rounds(results)
-    print_notes("", *notes, *describe_leakage(results), *describe_outliers(results))
-
-
 def describe_client_means(names: Iterable[str]) -> str:
     """Say which of a table's rows average the clients' models, or return "" if none does."""
     baselines = (LOCAL_BASELINE, CLIENT_MODELS, _MEAN_TEACHER)
@@ -328,83 +266,3 @@ def describe_client_means(names: Iterable[str]) -> str:
         return ""
     text = f"{join_words(means)}: mean over the clients’ models. Other rows score one model."
     return Notice(text, code="client_means", rows=means)
-
-
-def _print_scores(header: Sequence[str], rows: Sequence[Sequence[str]]) -> None:
-    print_table(header, rows)
-    print_spread_note(rows)
-    if note := describe_client_means(name for name, *_ in rows):
-        print_notes("", note)
-
-
-def _describe_own_accuracy(summary: Summary) -> Iterator[Notice]:
-    """State the two usual metrics of personalized federated learning."""
-    rows = {
-        "alone": local_baseline(summary),
-        "with the student": summary.students[0],
-        "with its personalized model": summary.row(CLIENT_MODELS),
-    }
-    parts = []
-    for title, row in rows.items():
-        if row and OWN_ACCURACY in row.metrics:
-            own, pooled = map(row.mean, (OWN_ACCURACY, "accuracy"))
-            if own is not None and pooled is not None:
-                parts.append(f"{format_number(own)} / {format_number(pooled)} {title}")
-    if parts:
-        text = f"A client’s mean accuracy on its own / all test data is {join_words(parts)}."
-        yield Notice(text, code="own_accuracy")
-
-
-def print_metrics(summary: Summary) -> None:
-    """Print every metric of every model, with its standard deviation over seeds."""
-    rows = (*summary.methods_in_order, *summary.select_baselines(MAX_TEACHERS))
-    shown = [(n, m) for n, m in summary.titles.items() if any(r.metrics[n].interval for r in rows)]
-    lines = []
-    for row in rows:
-        scores = (format_interval(row.metrics[n].interval, m.decimals) for n, m in shown)
-        lines.append([row.label, *scores, format_epsilon(row.epsilon)])
-    _print_scores(["", *(metric.short_name or metric.title for _, metric in shown), "ε"], lines)
-
-
-def _print_requested(summary: Summary) -> None:
-    """Print the scenario's own metrics for its methods and controls, and the first one by site."""
-    references = map(summary.row, ("teachers-mean", "student-transfer-labels", *_REFERENCES))
-    baselines = tuple(filter(None, (local_baseline(summary), *references)))
-    titles = {name: summary.titles[name] for name in summary.table_metrics}
-    print_metrics(replace(summary, titles=titles, baselines=baselines))
-    if not summary.sites:
-        return
-    name = summary.primary_metric
-    rows = [row for row in (*summary.methods_in_order, *baselines) if row.clients]
-    sites = list(summary.students[0].clients)
-    if not sites:
-        return
-    lines = []
-    for row in rows:
-        stats = (row.clients.get(site, {}).get(name) for site in sites)
-        scores = (format_interval(s.interval if s else None, titles[name].decimals) for s in stats)
-        lines.append([row.label, *scores, format_epsilon(row.epsilon)])
-    print()
-    print_table([f"{titles[name].short_name} by site", *sites, "ε"], lines)
-
-
-def _caveats(summary: Summary) -> Iterator[str]:
-    student = summary.students[0]
-    error = max_bootstrap_error([student.metrics[summary.primary_metric]])
-    if error and not summary.sites:
-        yield f"The test set’s margin of error (95%) is ± {format_number(error)}."
-    if "auroc" in summary.titles and "auroc" not in overview_metrics(summary):
-        values = [
-            f"{spec.noun} {format_number(mean, spec.decimals)}"
-            for name, spec in summary.titles.items()
-            if name in _RISK_METRICS and (mean := student.mean(name)) is not None
-        ]
-        yield Notice(f"The model’s risks have {join_words(values)}.", code="pooled_scores")
-    ece = student.metrics["ece"].interval
-    # Small test sets inflate the ECE by chance.
-    if ece and ece.mean - (ece.bootstrap_error or 0.0) >= ECE_WARNING_THRESHOLD:
-        text = (
-            f"The model is miscalibrated (ECE {ece.mean:.3f}). "
-            "Run `fedkd calibrate` on labeled data."
-        )
-        yield Notice(text, code="miscalibrated", ece=ece.mean)

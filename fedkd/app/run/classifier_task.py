@@ -17,7 +17,6 @@ from fedkd.app.prepare.classifier_data import prepare
 from fedkd.app.prepare.deployed.classifier_setup import ClassifierClientSetup, server_setup
 from fedkd.app.prepare.unlabeled import check_classes
 from fedkd.app.report.metrics import Metric
-from fedkd.app.report.opening import opening_html
 from fedkd.app.report.parts import render_template
 from fedkd.app.report.summary import (
     AGREEMENT_SPECS,
@@ -25,10 +24,8 @@ from fedkd.app.report.summary import (
     METRIC_SPECS,
     REGRESSION_SPECS,
     RISK_SPECS,
-    Summary,
     summarize,
 )
-from fedkd.app.report.summary_text import print_results
 from fedkd.app.scenario.compatibility import check_conflicts
 from fedkd.app.scenario.config import Scenario
 from fedkd.app.scenario.experiments import renumber_tables
@@ -44,7 +41,6 @@ from fedkd.models import MODELS, check_model_specs
 from fedkd.models.base import CLASS_NAMES_KEY
 from fedkd.models.onnx_export import OPSET, ExportResult
 from fedkd.results.formatting import pad
-from fedkd.results.seed_result import SeedResult, load_results
 from fedkd.text import sanitize
 
 _REGISTRIES = (ALGORITHMS, METHODS, MODELS, MECHANISMS, STATISTICS, GENERATORS)
@@ -62,7 +58,7 @@ class ClassificationTask:
     add_baselines = staticmethod(add_baselines)
     server_setup = staticmethod(server_setup)
     client_setup = staticmethod(ClassifierClientSetup)
-    print_table = staticmethod(print_results)
+    summarize = staticmethod(summarize)
 
     def check(self, scenario: Scenario, *, deployed: bool = False) -> None:
         """Validate the methods, the models and their combination without loading any data."""
@@ -82,20 +78,12 @@ class ClassificationTask:
 
         return write_report(folder)
 
-    def render_opening(self, results: Sequence[SeedResult]) -> str:
-        """Render the sentence and the charts that open the report."""
-        return opening_html(results, summarize(results))
-
     def sweep_metrics(self, scenario: Scenario) -> dict[str, Metric]:
         """Return the metrics that a sweep can plot. Without a test set, they measure agreement."""
         if not scenario.data.has_test_scores:
             return AGREEMENT_SPECS
         specs = (REGRESSION_SPECS if scenario.labels.bins else {}) | METRIC_SPECS | RISK_SPECS
         return {name: spec for name, spec in specs.items() if spec.higher_is_better is not None}
-
-    def load_metrics(self, folder: Path) -> Summary:
-        """Summarize the metrics of all methods and baselines across completed seeds."""
-        return summarize(load_results(folder))
 
     def load_student(self, folder: Path) -> TrainedClassifier:
         """Load a saved classifier and its class names."""

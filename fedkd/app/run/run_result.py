@@ -6,21 +6,19 @@ import sys
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from copy import copy
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 from functools import cached_property
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from fedkd._utils.arrays import GenericArray
 from fedkd._utils.files import display_path, read_arrays, read_json, read_json_or_none
-from fedkd.app.report.algorithm_table import build_table, compares_algorithms
+from fedkd.app.report.algorithm_table import build_table
 from fedkd.app.report.history import history_frame, load_history
-from fedkd.app.report.leakage import describe_leakage, describe_scope
-from fedkd.app.report.parts import render_template
 from fedkd.app.report.site_summary import sites_frame, summarize_sites
-from fedkd.app.report.sites_text import describe_folds, site_findings, site_headline, site_warnings
+from fedkd.app.report.sites_text import site_warnings
 from fedkd.app.report.summary import LOCAL_BASELINE
-from fedkd.app.report.topics.topic_summary import format_topics
+from fedkd.app.report.terminal.run_summary import format_summary
 from fedkd.app.run.integrity import report_corruption
 from fedkd.app.run.job_export import SETTINGS_FILE, export_job
 from fedkd.app.run.task_type import TaskType, task_from_results, task_from_student
@@ -31,7 +29,7 @@ from fedkd.federation.run_directory import RunDirectory, completed_seeds, starte
 from fedkd.models.serialization import check_model_format
 from fedkd.models.student import Student
 from fedkd.results.seed_result import CLIENTS_PREFIX, check_positive_class, read_result
-from fedkd.results.seed_warnings import merge_warnings, warning_code, with_codes
+from fedkd.results.seed_warnings import describe_shortfall, merge_warnings, warning_code, with_codes
 from fedkd.results.stored_settings import read_scenario_values
 
 if TYPE_CHECKING:
@@ -63,7 +61,7 @@ class RunResults:
     seeds: tuple[RunDirectory, ...]
     report: Path
     reused_seeds: tuple[int, ...] = ()
-    fit_warnings: tuple[str, ...] = field(default=(), repr=False)
+    fit_warnings: tuple[str, ...] = ()
 
     def __post_init__(self) -> None:
         # Most results are read on access, when the working directory may have changed.
@@ -186,13 +184,11 @@ class RunResults:
         """
         import pandas as pd  # noqa: PLC0415  # slow to import
 
-        summary = task_from_results(self.folder).load_metrics(self.folder)
-        seeds = {int(seed.root.name) for seed in self.seeds}  # the directory may contain others
+        summary = task_from_results(self.folder).summarize(list(map(read_result, self.seeds)))
         rows = {
             (row.name, seed): {name: stats.values[index] for name, stats in row.metrics.items()}
             for row in summary.models
             for index, seed in enumerate(summary.seeds)
-            if seed in seeds
         }
         frame = pd.DataFrame.from_dict(rows, orient="index", dtype=float)
         frame = frame.rename_axis(["model", "seed"]).dropna(axis="columns", how="all")
@@ -251,35 +247,11 @@ class RunResults:
             print(notice, file=sys.stderr)
         return Path(folder, SETTINGS_FILE)
 
-    def __str__(self) -> str:
+    def __repr__(self) -> str:
+        """Return the summary that ``fedkd run`` prints, for ``print`` and notebooks alike."""
         results = [read_result(seed) for seed in self.seeds]
-        sites = summarize_sites([r.sites for r in results], results[0].class_names)
-        shown = self.table if compares_algorithms(results) else self.metrics.T
-        lines = [shown.to_string(float_format="{:.3f}".format, na_rep=""), ""]
-        if self._has_topics:
-            lines[0] = f"{format_topics(results[0])}\n{self.metrics.round(3).to_string()}"
-        if sites:
-            gains = self.sites.filter(regex="metric|student_gain|note")
-            lines += [gains.to_string(float_format="{:+.4f}".format), "", *site_headline(sites)]
-            lines += site_findings(sites)
-        lines += describe_folds(results)
-        lines += describe_leakage(results)
-        lines += filter(None, [describe_scope(results)])
-        lines += (f"Warning: {warning}" for warning in self.warnings)
-        return "\n".join([*lines, f"Full report: {display_path(self.report)}"])
-
-    def _repr_html_(self) -> str:
-        results = [read_result(seed) for seed in self.seeds]
-        shown = self.table if compares_algorithms(results) else self.metrics
-        return render_template(
-            "notebook.html",
-            opening=task_from_results(self.folder).render_opening(results),
-            privacy=[*describe_leakage(results), *filter(None, [describe_scope(results)])],
-            metrics=shown.to_html(float_format="{:.3f}".format, na_rep="", max_rows=40),
-            warnings=self.warnings,
-            reused_seeds=list(self.reused_seeds),
-            report=display_path(self.report),
-        )
+        summary = task_from_results(self.folder).summarize(results)
+        return format_summary(results, summary, self.warnings, str(display_path(self.report)))
 
 
 def find_student_dir(run: Path, method: str | None) -> Path:
@@ -322,8 +294,8 @@ def open_results(run: Path) -> Iterator[tuple[TaskType[Any], Path]]:
 def run_warnings(seeds: Sequence[RunDirectory]) -> tuple[str, ...]:
     """Return the seeds' distinct data, runtime and result warnings, up to ``MAX_WARNINGS``.
 
-    They are for the terminal: unlike a report, they may quote cells and paths. Those about the
-    student's results at each site are never cut.
+    They are for the terminal: unlike a report, they may quote cells and paths. Those about missing
+    clients or rounds come first, and those about the student's results at a site are never cut.
     """
     by_seed = {}
     results = [read_json_or_none(seed.result) or {} for seed in seeds]
@@ -343,7 +315,7 @@ def run_warnings(seeds: Sequence[RunDirectory]) -> tuple[str, ...]:
             "(in Python, `fresh=True`)."
         )
         inputs.insert(0, Notice(text, code="code_changed"))
-    distinct = tuple(dict.fromkeys(inputs))
+    distinct = tuple(dict.fromkeys([*describe_shortfall(by_seed), *inputs]))
     more = len(distinct) - MAX_WARNINGS
     rest = [f"and {more} more in the report"] if more > 0 else []
     sites = site_warnings([read_result(seed) for seed in seeds if seed.result.is_file()])

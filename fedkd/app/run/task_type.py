@@ -84,14 +84,8 @@ class TaskType(Protocol[ScenarioT]):
     def write_report(self, folder: Path) -> Path:
         """Write the summary and HTML report of the completed seeds and return the report path."""
 
-    def print_table(self, folder: Path) -> None:
-        """Print the metrics of a configuration's completed seeds."""
-
-    def render_opening(self, results: Sequence[SeedResult]) -> str:
-        """Render the main result as an HTML fragment for a notebook, or return ""."""
-
-    def load_metrics(self, folder: Path) -> Summary:
-        """Summarize the metrics of completed seeds, or raise ``DataError`` if there are none."""
+    def summarize(self, results: Sequence[SeedResult]) -> Summary:
+        """Aggregate each model's metrics over the results of one or more seeds."""
 
     def load_student(self, folder: Path) -> Student:
         """Load a saved student for inference."""

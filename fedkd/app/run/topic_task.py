@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from html import escape
 from pathlib import Path
 
 from fedkd._utils.arrays import AnyArray
@@ -12,13 +11,8 @@ from fedkd.app.check.topic_check import dry_run
 from fedkd.app.prepare.deployed import topic_setup
 from fedkd.app.prepare.topic_data import prepare, topic_algorithm
 from fedkd.app.report.metrics import Metric
-from fedkd.app.report.summary import (
-    Summary,
-)
 from fedkd.app.report.topics.topic_summary import (
     TOPIC_METRIC_SPECS,
-    format_topics,
-    print_topic_table,
     summarize_topics,
 )
 from fedkd.app.scenario.compatibility import check_conflicts
@@ -26,7 +20,6 @@ from fedkd.app.scenario.config import TopicScenario
 from fedkd.app.scenario.consent import check_scenario_entries
 from fedkd.errors import ModelError, PolicyError
 from fedkd.federation.client_config import MIN_TRANSFER_SAMPLES
-from fedkd.results.seed_result import SeedResult, load_results
 from fedkd.topics.model.settings import student_settings
 from fedkd.topics.topic_model import format_predictions, load_topic_model
 
@@ -41,7 +34,7 @@ class TopicTask:
     prepare = staticmethod(prepare)
     has_baselines = staticmethod(topic_baselines.has_baselines)
     add_baselines = staticmethod(topic_baselines.add_baselines)
-    print_table = staticmethod(print_topic_table)
+    summarize = staticmethod(summarize_topics)
     load_student = staticmethod(load_topic_model)
     server_setup = staticmethod(topic_setup.server_setup)
     client_setup = staticmethod(topic_setup.TopicClientSetup)
@@ -75,17 +68,9 @@ class TopicTask:
 
         return write_topic_report(folder)
 
-    def render_opening(self, results: Sequence[SeedResult]) -> str:
-        """Render the topics for a notebook."""
-        return f"<pre>{escape(format_topics(results[0]))}</pre>"
-
     def sweep_metrics(self, scenario: TopicScenario) -> dict[str, Metric]:
         """Return the metrics that a sweep can plot."""
         return TOPIC_METRIC_SPECS
-
-    def load_metrics(self, folder: Path) -> Summary:
-        """Summarize each model's metrics across completed seeds."""
-        return summarize_topics(load_results(folder))
 
     def format_predictions(
         self, student: Path, texts: Sequence[str], _: object, **_options: object

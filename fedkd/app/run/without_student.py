@@ -9,7 +9,7 @@ from statistics import fmean
 
 from fedkd._utils.files import read_arrays
 from fedkd.app.baselines.local_only import score_local_models, train_local_models
-from fedkd.app.report.algorithm_table import build_table, print_comparison, table_to_dict
+from fedkd.app.report.algorithm_table import build_table, table_to_dict
 from fedkd.app.report.epsilon import PrivacyCosts
 from fedkd.app.report.layout import describe_seeds, render_page, write_page
 from fedkd.app.report.leakage import describe_leakage
@@ -23,7 +23,6 @@ from fedkd.app.report.summary import (
     summarize_metrics,
     write_summary,
 )
-from fedkd.app.report.terminal.table import print_notes
 from fedkd.app.run.classifier_task import ClassificationTask
 from fedkd.app.scenario.config import Scenario
 from fedkd.federation.run_directory import RunDirectory
@@ -55,30 +54,20 @@ class TaskWithoutStudent(ClassificationTask):
             replace(read_result(folder), baselines={LOCAL_BASELINE: row}).write()
 
     @staticmethod
-    def print_table(folder: Path) -> None:
-        """Print each algorithm's scores, traffic and privacy cost."""
-        results = load_results(folder)
-        print_comparison({"": build_table(results)})
-        print_notes("", HEADLINE, *describe_leakage(results))
+    def summarize(results: Sequence[SeedResult]) -> Summary:
+        """Summarize the clients' mean scores across seeds."""
+        return summarize_metrics(results, METRICS, next(iter(results[0].methods)), "accuracy")
 
     def sweep_metrics(self, scenario: Scenario) -> dict[str, Metric]:
         """Return the only metric that the clients' models have."""
         return {"accuracy": METRICS["accuracy"]}
-
-    def load_metrics(self, folder: Path) -> Summary:
-        """Summarize the clients' mean scores across completed seeds."""
-        return _summarize(load_results(folder))
-
-    def render_opening(self, results: Sequence[SeedResult]) -> str:
-        """Return nothing, so that a notebook shows the metrics."""
-        return ""
 
     def write_report(self, folder: Path) -> Path:
         """Write ``summary.json`` and ``report.html``."""
         from fedkd.app.report.sections import algorithms  # noqa: PLC0415  # imports matplotlib
 
         results = load_results(folder)
-        summary = _summarize(results)
+        summary = self.summarize(results)
         write_summary(folder, summary, table=table_to_dict(build_table(results)))
         page = render_page(
             "pages/without_student.html",
@@ -92,10 +81,6 @@ class TaskWithoutStudent(ClassificationTask):
             arrays=[(name, a.shape) for name, a in read_arrays(results[0].folder.arrays).items()],
         )
         return write_page(folder, page)
-
-
-def _summarize(results: Sequence[SeedResult]) -> Summary:
-    return summarize_metrics(results, METRICS, next(iter(results[0].methods)), "accuracy")
 
 
 def _client_table(results: Sequence[SeedResult]) -> tuple[list[str], list[list[str]]]:

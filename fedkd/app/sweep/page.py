@@ -6,12 +6,12 @@ from pathlib import Path
 
 from markupsafe import Markup
 
-from fedkd.app.report.algorithm_table import HEADER, LEGEND, print_comparison
+from fedkd.app.report.algorithm_table import HEADER, LEGEND, format_comparison
 from fedkd.app.report.charts.html import StripChart, StripRow, interval_marks
 from fedkd.app.report.layout import render_page, write_page
 from fedkd.app.report.parts import render_template
 from fedkd.app.report.sections.algorithms import curves_svg
-from fedkd.app.report.terminal.table import print_notes, print_spread_note, print_table
+from fedkd.app.report.terminal.table import print_notes, print_table
 from fedkd.app.sweep.points import short_keys, to_toml
 from fedkd.app.sweep.results import ACCURACY, StudentScores, SweepResults
 from fedkd.results.formatting import format_interval, shorten
@@ -26,12 +26,14 @@ _SELECTION_CAVEAT = (
 def print_sweep_table(results: SweepResults) -> None:
     """Print each trial's algorithms, or the plotted metric of its students, in grid order."""
     if results.comparisons:
-        print_comparison({results.trial(n).name: c.rows for n, c in results.comparisons.items()})
+        groups = {results.trial(n).name: c.rows for n, c in results.comparisons.items()}
+        print(format_comparison(groups))
     if _shows_students(results):
         header = _header(results)
         rows = [[str(row.number), *_cells(results, row)] for row in results.student_scores()]
         print_table(header, rows, left=len(header) - 1)
-        print_spread_note(rows)
+        if len(results.seeds) > 1:
+            print_notes("", "In this table, ± is the standard deviation over seeds.")
     print_notes(_SELECTION_CAVEAT)
 
 

@@ -131,7 +131,7 @@ def _own_accuracies(result: SeedResult, client: str) -> tuple[float | None, floa
 
 def _anchored_section(results: Sequence[SeedResult], metric: str) -> str:
     """Show each seed's rounds, since validation stops them at different points."""
-    runs = {result.seed: result.rounds for result in results if result.has_anchored_rounds}
+    runs = [result for result in results if result.has_anchored_rounds]
 
     def test_score(record: Record) -> float | None:
         scores: Record = next(iter(record["students"].values()), {})
@@ -139,20 +139,20 @@ def _anchored_section(results: Sequence[SeedResult], metric: str) -> str:
 
     is_validated = any(result.has_validated_rounds for result in results)
     columns: Columns = {"held-out loss": lambda r: r["held_out_loss"]} if is_validated else {}
-    if any(record["students"] for records in runs.values() for record in records):
+    if any(record["students"] for run in runs for record in run.rounds):
         columns = {**columns, f"test {metric}": test_score}
     rows = [
         (
-            str(seed),
-            str(record["round"]),
+            str(run.seed),
+            str(run.first_round + record["round"]),
             _SOURCES[record["teachers"]],
-            _verdict(record, records),
+            _verdict(record, run.rounds),
             *(_format_score(value(record)) for value in columns.values()),
             format_bytes(record.get("bytes", 0)),
             describe_clipping(record.get("clipped", {})) or DASH,
         )
-        for seed, records in runs.items()
-        for record in records
+        for run in runs
+        for record in run.rounds
     ]
     header = ["Seed", "Round", "Learned from", "Student", *map(str.capitalize, columns)]
     return render_template(

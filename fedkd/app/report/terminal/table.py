@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import shutil
 import sys
 from collections.abc import Sequence
@@ -38,10 +39,22 @@ def print_table(header: Sequence[str], rows: Sequence[Sequence[str]], *, left: i
     print(format_table(header, rows, _width(), left=left))
 
 
-def print_spread_note(rows: Sequence[Sequence[str]]) -> None:
-    """Explain the ± in a table of means over seeds, if it has any."""
-    if any("±" in cell for row in rows for cell in row):
-        print_notes("", "In this table, ± is the standard deviation over seeds.")
+def format_field(title: str, text: str) -> str:
+    """Wrap sanitized text at 80 columns, beside any title of up to eight characters.
+
+    Paths and `code` stay on one line, even if they are longer, so that they can be pasted.
+    """
+    margin = f"{title:9}" if title else ""
+    # Sanitized text has no null characters, so they can stand in for the spaces within code.
+    joined = re.sub(r"`[^`]*`", lambda code: code[0].replace(" ", "\0"), sanitize(text))
+    return fill(
+        joined,
+        WIDTH,
+        initial_indent=margin,
+        subsequent_indent=" " * len(margin),
+        break_long_words=False,
+        break_on_hyphens=False,
+    ).replace("\0", " ")
 
 
 def format_table(

@@ -14,7 +14,7 @@ from fedkd.app.report.sections.scores import scores_section
 from fedkd.app.report.summary import Summary, write_summary
 from fedkd.app.report.topics.topic_summary import summarize_topics
 from fedkd.results.formatting import format_bytes, format_interval, format_number, shorten
-from fedkd.results.seed_result import load_results
+from fedkd.results.seed_result import load_results, mean_bytes_sent
 
 
 def write_topic_report(config_folder: Path) -> Path:
@@ -35,7 +35,7 @@ def write_topic_report(config_folder: Path) -> Path:
             ("Clients", str(len(first.clients))),
             ("Public documents", f"{first.num_transfer:,}"),
             ("Vocabulary size", f"{first.vocab_size:,}"),
-            ("Sent by clients", format_bytes(sum(sent for sent, _ in first.traffic.values()))),
+            ("Sent by clients", format_bytes(mean_bytes_sent(results))),
         ],
         seed=first.seed,
         students=first.methods,

@@ -3,16 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import replace
-from pathlib import Path
 from textwrap import fill
 
-from fedkd.app.report.leakage import describe_contents, describe_disclosed
 from fedkd.app.report.metrics import Metric
 from fedkd.app.report.summary import Summary, summarize_metrics
-from fedkd.app.report.summary_text import print_metrics
-from fedkd.app.report.terminal.table import print_notes
-from fedkd.results.seed_result import SeedResult, load_results
+from fedkd.results.seed_result import SeedResult
 from fedkd.text import sanitize
 
 TOPIC_METRIC_SPECS = {
@@ -22,7 +17,6 @@ TOPIC_METRIC_SPECS = {
     "nmi": Metric("NMI"),
     "c_v": Metric("C_V"),
 }
-_PRINTED = ("npmi", "diversity", "accuracy", "nmi")
 
 
 def summarize_topics(results: Sequence[SeedResult]) -> Summary:
@@ -40,14 +34,4 @@ def format_topics(result: SeedResult) -> str:
         )
         for n, words in enumerate(scores["topics"], 1)
     ]
-    return "\n".join([f"Topics of {name} (seed {result.seed})", *lines, ""])
-
-
-def print_topic_table(folder: Path) -> None:
-    """Print the first student's topics, and then the main metrics of every model."""
-    results = load_results(folder)
-    summary = summarize_topics(results)
-    print(format_topics(results[0]))
-    titles = {name: summary.titles[name] for name in summary.table_metrics or _PRINTED}
-    print_metrics(replace(summary, titles=titles))
-    print_notes("", *describe_contents(results), *describe_disclosed(results))
+    return "\n".join([f"Topics of {name} (seed {result.seed})", *lines])

@@ -1,0 +1,221 @@
+"""The summary of a run that the terminal, ``print(result)`` and notebooks all show.
+
+It answers three questions: did joining help, what did the clients reveal, and did anything go
+wrong? Every other score and explanation belongs in the HTML report.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator, Sequence
+
+from fedkd.app.report.algorithm_table import build_table, compares_algorithms, format_comparison
+from fedkd.app.report.federated_scores import federated_headline
+from fedkd.app.report.leakage import describe_caveats, describe_guarantee, rows_by_contents
+from fedkd.app.report.sites_text import (
+    describe_folds,
+    describe_miscalibration,
+    format_sites,
+    site_headline,
+)
+from fedkd.app.report.summary import (
+    AGREEMENT_CAVEAT,
+    CENTRALIZED_BASELINE,
+    MEAN_BASELINE,
+    OWN_ACCURACY,
+    SHARED_BASELINES,
+    Summary,
+    SummaryRow,
+)
+from fedkd.app.report.summary_text import describe_outliers, local_baseline, overview_metrics
+from fedkd.app.report.terminal.table import format_field, format_table
+from fedkd.app.report.topics.topic_summary import format_topics
+from fedkd.federation.privacy.description import SEEDED_NOISE
+from fedkd.results.formatting import (
+    format_bytes,
+    format_epsilon,
+    format_interval,
+    format_number,
+    join_words,
+)
+from fedkd.results.seed_result import (
+    MAJORITY_BASELINE,
+    SeedResult,
+    kept_round,
+    mean_bytes_sent,
+    seed_guarantee,
+)
+from fedkd.results.seed_warnings import describe_shortfall
+
+ECE_WARNING_THRESHOLD = 0.1
+_ACCURACY_COLUMNS = {"accuracy": "all test data", OWN_ACCURACY: "a client’s own"}
+
+
+def format_summary(
+    results: Sequence[SeedResult], summary: Summary, warnings: Sequence[str], report: str
+) -> str:
+    """Summarize a run of classifiers or topic models in 80 columns.
+
+    Args:
+        results: The result of each seed.
+        summary: Their metrics, aggregated over the seeds.
+        warnings: The run's warnings. Those about missing clients or rounds open the summary,
+            because they qualify every score.
+        report: The path of the HTML report, which ends the summary.
+    """
+    shortfall = describe_shortfall({"": warnings})
+    others = [text for text in warnings if text not in shortfall]
+    others += [*_describe_calibration(summary), *describe_outliers(results)]
+    fields = [
+        ("Verdict", " ".join(site_headline(summary.sites)) if summary.sites else ""),
+        ("Scores", " ".join(_describe_scores(results, summary))),
+        ("Rounds", ", ".join(_describe_rounds(results))),
+        *(("Sent", text) for text in _describe_sent(results)),
+        ("Privacy", " ".join(_describe_privacy(results))),
+        *(("Warning", text) for text in others),
+    ]
+    blocks = [
+        "\n".join(format_field("Warning", f"Less than planned: {text}") for text in shortfall),
+        *_tables(results, summary),
+        "\n".join(format_field(title, text) for title, text in fields if text),
+    ]
+    # The path is never wrapped, so that it can be copied.
+    return "\n\n".join(filter(None, blocks)) + f"\nReport   {report}"
+
+
+def _tables(results: Sequence[SeedResult], summary: Summary) -> Iterator[str]:
+    """Yield any topics, the scores of the models, and any scores by site."""
+    if summary.has_topics:
+        yield format_topics(results[0])
+    elif compares_algorithms(results) or not results[0].has_student:
+        yield format_comparison({"": build_table(results)})
+        if summary.primary_metric == "accuracy" and not (summary.table_metrics or summary.sites):
+            return  # That table already has the accuracies.
+    yield _format_scores(summary)
+    if summary.sites:
+        yield format_sites(summary.sites)
+
+
+def _format_scores(summary: Summary) -> str:
+    """Tabulate the main metrics without empty rows or columns. Return "" if nothing was scored."""
+    title, columns = _columns(summary)
+    rows = {
+        label: row
+        for label, row in _rows(summary).items()
+        if any(row.metrics[name].interval for name in columns)
+    }
+    table = {
+        heading: [
+            format_interval(row.metrics[name].interval, summary.titles[name].decimals)
+            for row in rows.values()
+        ]
+        for name, heading in columns.items()
+        if any(row.metrics[name].interval for row in rows.values())
+    }
+    if any(0 < row.epsilon < math.inf for row in rows.values()):
+        table["ε"] = [format_epsilon(row.epsilon) for row in rows.values()]
+    lines = list(zip(rows, *table.values(), strict=True))
+    return format_table([title, *table], lines) if lines else ""
+
+
+def _columns(summary: Summary) -> tuple[str, dict[str, str]]:
+    """Return the title of the table, and the heading of each column by the name of its metric."""
+    columns = overview_metrics(summary)
+    if summary.table_metrics or summary.has_topics or "accuracy" not in columns:
+        return "all sites" if summary.sites else "", columns
+    if "auroc" in summary.titles:  # If one class is rare, accuracy alone says little.
+        return "", {"accuracy": "accuracy", OWN_ACCURACY: "on own data", "auroc": "AUROC"}
+    return "accuracy", _ACCURACY_COLUMNS
+
+
+def _rows(summary: Summary) -> dict[str, SummaryRow]:
+    """Select the students and the baselines that put them in context, by their labels.
+
+    A run with one student describes its three main rows in words. A comparison keeps the names
+    that its scenario and ``result.metrics`` use.
+    """
+    if summary.has_topics:
+        return {row.label: row for row in summary.models}
+    methods: Sequence[SummaryRow] = summary.students
+    references = [*SHARED_BASELINES, MEAN_BASELINE]
+    alone = local_baseline(summary)
+    if summary.table_metrics:
+        methods = summary.methods_in_order  # with the entropy-matched controls
+        references = ["teachers-mean", "student-transfer-labels", *references]
+    elif summary.primary_metric == "agreement":
+        references = [MAJORITY_BASELINE]
+        alone = None  # The teachers are what the student is scored against.
+    elif summary.sites:
+        alone = None  # The table of sites scores each one's own model where it would be used.
+    rows = filter(None, (alone, *methods, *map(summary.row, references)))
+    if len(methods) > 1:
+        return {row.label: row for row in rows}
+    words = {methods[0].name: "federated student", CENTRALIZED_BASELINE: "pooled data"}
+    if alone:
+        words[alone.name] = "each client alone"
+    return {row.label.replace(row.name, words.get(row.name, row.name), 1): row for row in rows}
+
+
+def _describe_scores(results: Sequence[SeedResult], summary: Summary) -> Iterator[str]:
+    """Say what the scores were measured on, and how uncertain they are."""
+    if summary.primary_metric == "agreement":
+        yield from federated_headline(results)
+        reference = summary.stand_in or "the teachers"
+        yield f"The table compares with {reference} on held-out samples. {AGREEMENT_CAVEAT}"
+    if len(results) > 1:
+        yield f"Mean ± standard deviation over {len(results)} seeds."
+    score = summary.students[0].metrics[summary.primary_metric].interval
+    if score and score.bootstrap_error and not summary.sites:
+        noun = summary.titles[summary.primary_metric].noun
+        yield f"The margin of error (95%) in {noun} is ± {format_number(score.bootstrap_error)}."
+    yield from describe_folds(results)
+
+
+def _describe_rounds(results: Sequence[SeedResult]) -> Iterator[str]:
+    """Yield each seed's number of rounds, and the one that validation kept, if there are rounds."""
+    if results[0].is_one_of_several:
+        return  # Each row has its own, which the report lists.
+    for result in results:
+        seed = f" in seed {result.seed}" if len(results) > 1 else ""
+        if result.has_validated_rounds:
+            kept = result.first_round + kept_round(result.rounds)
+            yield f"{result.num_rounds}{seed} (kept round {kept})"
+        elif result.num_rounds > 1:
+            yield f"{result.num_rounds}{seed}"
+
+
+def _describe_sent(results: Sequence[SeedResult]) -> Iterator[str]:
+    """Say what left the clients, once for each group of rows that released the same."""
+    groups = rows_by_contents(results)
+    for contents, names in groups.items():
+        size = format_bytes(mean_bytes_sent(result.experiment(names[0]) for result in results))
+        if results[0].is_one_of_several and len(names) > 1:
+            size += f" for {names[0]}"
+        rows = f"for {join_words(names)}: " if len(groups) > 1 else ""
+        yield f"{rows}{join_words(contents)} ({size}); each client’s name, size and model type"
+
+
+def _describe_privacy(results: Sequence[SeedResult]) -> Iterator[str]:
+    """State the guarantee, and whatever it does not cover."""
+    if any(seed_guarantee(result.folder).unit for result in results):
+        row = f" of {results[0].row_names[0]}" if results[0].is_one_of_several else ""
+        yield f"The releases{row} have {describe_guarantee(results)}."
+        if not results[0].folder.deployment.is_file():
+            yield f"ε does not cover these scores and warnings, which have no noise. {SEEDED_NOISE}"
+    else:
+        yield "No guarantee: what was sent can reveal as much as a model update."
+    yield from describe_caveats(results)
+
+
+def _describe_calibration(summary: Summary) -> Iterator[str]:
+    """Warn if the probabilities of the first student, or of its personalized models, are off."""
+    stats = summary.students[0].metrics.get("ece")
+    ece = stats.interval if stats else None
+    # Small test sets inflate the ECE by chance.
+    if ece and ece.mean - (ece.bootstrap_error or 0.0) >= ECE_WARNING_THRESHOLD:
+        yield (
+            f"The student is miscalibrated (ECE {ece.mean:.3f}). "
+            "Run `fedkd calibrate` on labeled data."
+        )
+    if summary.sites:
+        yield from describe_miscalibration(summary.sites)
