@@ -412,7 +412,7 @@ class _Rounds:
 
     @property
     def offset(self) -> int:
-        """What to add to an index to display it: 1 if student 0 already took a round of teachers."""
+        """What to add to an index to display it: 1 if student 0 took a round of teachers."""
         return int("none" not in self.first.starts)
 
     @property

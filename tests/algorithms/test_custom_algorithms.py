@@ -217,7 +217,7 @@ def test_scores_are_those_of_the_saved_models(fd_run):
     assert dict(fd_run.metrics.loc["clients/fd"]) == pytest.approx(expected)
     assert np.isnan(fd_run.metrics["accuracy"]["fd"]), "it has no student"
     assert np.mean(hits) > np.bincount(truth["test"]).max() / len(labels)
-    assert "own_accuracy" in str(fd_run) and "own_accuracy" in fd_run._repr_html_()
+    assert f"{fd_run.table.client_own_accuracy.iloc[-1]:.3f}" in str(fd_run)
     for command in ("report", "ledger"):
         run_cli(command, fd_run.folder)
     run_cli("predict", run.client(0) / "model", "so happy")

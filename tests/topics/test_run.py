@@ -9,7 +9,6 @@ import pytest
 
 import fedkd
 from fedkd._utils.files import read_json, read_rows
-from fedkd.app.report.topics.topic_summary import print_topic_table
 from fedkd.app.run.runner import run_scenario
 from fedkd.errors import ScenarioError
 from fedkd.federation.privacy.ledger_comparison import check_ledgers_match, compare_ledgers
@@ -59,13 +58,11 @@ def test_clusters_find_the_themes_that_no_site_has_alone(recorded):
     assert nmi["topic-clusters: best site alone"] < 0.9
 
 
-def test_topics_come_before_their_scores(recorded, capsys):
-    print_topic_table(recorded.run.folder)
+def test_topics_come_before_their_scores(recorded):
     page = (recorded.run.folder / "report.html").read_text(encoding="utf-8")
     word = recorded.run.student.top_words(1)[-1][0][0]
-    for text in (capsys.readouterr().out, page):
+    for text in (str(recorded.run), page):
         assert text.index(word) < text.index("Diversity")
-    assert word in str(recorded.run) and word in recorded.run._repr_html_()
 
 
 def test_topics_cannot_be_distilled_again(recorded):

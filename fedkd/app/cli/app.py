@@ -8,7 +8,6 @@ import logging
 import os
 import shutil
 import sys
-import textwrap
 from contextlib import nullcontext
 from io import TextIOWrapper
 from pathlib import Path
@@ -203,6 +202,7 @@ def predict(
 
     with spinner("loading the student"):
         from fedkd._utils.registry import load_plugins
+        from fedkd.app.report.terminal.table import format_field
         from fedkd.app.run.integrity import report_corruption
         from fedkd.app.run.student_predictions import predict_arguments, write_predictions
 
@@ -214,19 +214,9 @@ def predict(
                 lines = write_predictions(run_folder, inputs, output, method=method, text=column)
     for line in lines:
         if isinstance(line, Notice):
-            _print_warning(line)
+            typer.echo(format_field("Warning", line), err=True)
         else:
             typer.echo(line)
-
-
-def _print_warning(text: str) -> None:
-    """Print a warning on standard error, wrapped if that is a terminal."""
-    from fedkd.text import sanitize
-
-    line = f"warning  {sanitize(text)}"
-    if sys.stderr.isatty():
-        line = textwrap.fill(line, shutil.get_terminal_size().columns, subsequent_indent=" " * 9)
-    typer.echo(line, err=True)
 
 
 @app.command()
@@ -235,14 +225,18 @@ def report(run_folder: RunPath) -> None:
 
     with spinner("reading the results"):
         from fedkd._utils.files import check_writable
-        from fedkd.app.run.run_result import RunResults, open_results
+        from fedkd.app.run.integrity import report_corruption
+        from fedkd.app.run.run_result import RunResults
+        from fedkd.app.run.task_type import task_from_results
         from fedkd.federation.run_directory import completed_seeds
 
-    with open_results(run_folder) as (task, folder):
+    with report_corruption(run_folder):
+        seeds = tuple(completed_seeds(run_folder))
+        folder = seeds[0].root.parent
         check_writable(folder, is_dir=True)
         with spinner("writing the report"):
-            page = task.write_report(folder)
-        typer.echo(RunResults(folder, tuple(completed_seeds(folder)), page))
+            page = task_from_results(folder).write_report(folder)
+        typer.echo(RunResults(folder, seeds, page))
 
 
 @app.command()

@@ -40,10 +40,8 @@ from fedkd.app.report.summary import (
     write_summary,
 )
 from fedkd.app.report.summary_text import (
-    describe_charged_rounds,
     describe_outliers,
-    overview_header,
-    overview_rows,
+    overview_table,
 )
 from fedkd.calibration.scaling import Calibration
 from fedkd.data.server_config import SERVER_MODEL
@@ -118,8 +116,7 @@ def render_report(results: Sequence[SeedResult], summary: Summary) -> str:
         partition=draw_partition(results[0], labels),
         client_rows=_client_rows(results),
         communication=draw_communication(results, summary),
-        overview=(overview_header(summary), overview_rows(results, summary)),
-        charged_rounds=" ".join(describe_charged_rounds(results, summary)),
+        overview=overview_table(results, summary),
         rounds=rounds_section(results),
         audit=audit_section(results),
     )

@@ -39,6 +39,7 @@ class SiteRow:
         limitation: Why the gains are not estimable, or "".
         count_errors: Each model's least plausible class count, in the first seed.
         clear_losses: The metrics in which it clearly loses there, though by an unknown amount.
+        own_model: The models that validation chose as its own in any seed or fold, or "".
     """
 
     name: str
@@ -49,6 +50,7 @@ class SiteRow:
     limitation: str = ""
     count_errors: Mapping[str, CountError | None] = field(default_factory=dict)
     clear_losses: Mapping[str, Sequence[str]] = field(default_factory=dict)
+    own_model: str = ""
 
     def score(self, model: str, metric: str) -> Interval | None:
         """Return a model's metric, if it is estimable."""
@@ -206,6 +208,7 @@ def _site_row(name: str, seeds: Sequence[Mapping[str, Any]]) -> SiteRow:
         limitation=limitation or ("" if gains else "no own model"),
         count_errors=seeds[0].get("count_errors", {}),
         clear_losses=seeds[0].get("clear_losses", {}),
+        own_model=" or ".join(sorted({m for seed in seeds for m in seed.get("own_models", ())})),
     )
 
 

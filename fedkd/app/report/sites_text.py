@@ -247,6 +247,13 @@ def format_sites(sites: SiteSummary) -> str:
     return format_table(header, lines) + note
 
 
+def describe_own_models(sites: SiteSummary) -> str:
+    """Say which model validation chose as each site's own, or return "" if there was no choice."""
+    models = dict.fromkeys(row.own_model for row in sites.rows if row.own_model)
+    users = {model: [row.name for row in sites.rows if row.own_model == model] for model in models}
+    return "; ".join(f"{model} at {_list(names)}" for model, names in users.items())
+
+
 def print_site(sites: SiteSummary) -> None:
     """Print all metrics of a single site for its operator, and the verdict."""
     (row,) = sites.rows

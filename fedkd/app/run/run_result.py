@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Sequence
 from copy import copy
 from dataclasses import dataclass, replace
 from functools import cached_property
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from fedkd._utils.arrays import GenericArray
 from fedkd._utils.files import display_path, read_arrays, read_json, read_json_or_none
@@ -19,9 +18,8 @@ from fedkd.app.report.site_summary import sites_frame, summarize_sites
 from fedkd.app.report.sites_text import site_warnings
 from fedkd.app.report.summary import LOCAL_BASELINE
 from fedkd.app.report.terminal.run_summary import format_summary
-from fedkd.app.run.integrity import report_corruption
 from fedkd.app.run.job_export import SETTINGS_FILE, export_job
-from fedkd.app.run.task_type import TaskType, task_from_results, task_from_student
+from fedkd.app.run.task_type import task_from_results, task_from_student
 from fedkd.cache.keys import code_hash
 from fedkd.cache.stages import read_stamps
 from fedkd.errors import ArgumentError, ModelError, Notice, closest
@@ -281,14 +279,6 @@ def find_student_dir(run: Path, method: str | None) -> Path:
         suggestion=closest(str(method), methods),
         hint=f"Available methods: {', '.join(methods)}.",
     )
-
-
-@contextmanager
-def open_results(run: Path) -> Iterator[tuple[TaskType[Any], Path]]:
-    """Yield the task and configuration directory of the newest run, reporting corrupt files."""
-    with report_corruption(run):
-        folder = completed_seeds(run)[0].root.parent
-        yield task_from_results(folder), folder
 
 
 def run_warnings(seeds: Sequence[RunDirectory]) -> tuple[str, ...]:

@@ -147,7 +147,7 @@ def test_liar_ruins_only_masked_rounds_and_is_named_in_the_others(tmp_path):
     assert not any(record["clipped"] for record in read_result(masked).rounds)
     assert [event["clients"] for event in events(plain, code="clipped_clients")] == [["client-1"]]
     shown = f"client-1 to {read_result(plain).rounds[-1]['clipped']['client-1']:.0%}"
-    assert shown in str(read_rounds(plain)[-1])
+    assert shown not in str(read_rounds(plain)[-1])
     assert shown in write_report(plain.root.parent).read_text()
 
 

@@ -14,10 +14,13 @@ from fedkd.algorithms import Sums
 from fedkd.algorithms.anchored import TEACHING, VALIDATION
 from fedkd.app.engines.inline import InlineGrid
 from fedkd.app.report.leakage import describe_leakage
+from fedkd.app.report.opening import learning_curve
+from fedkd.app.report.summary import summarize
 from fedkd.app.run.task_type import make_plan
 from fedkd.errors import ArgumentError, PolicyError, ReleaseError
 from fedkd.federation._flower.serde import decode_content
 from fedkd.federation.privacy.allow_list import intersect, is_allowed
+from fedkd.federation.progress import read_rounds
 from fedkd.results.seed_result import read_result
 from tests.algorithms.anchored.skewed_federation import (
     DATA,
@@ -78,6 +81,10 @@ def test_rounds_send_only_probabilities(tmp_path, data):
 
     result = read_result(folder)
     assert result.contents == ["probabilities"]
+    reported = read_rounds(folder)
+    assert [metrics.round for metrics in reported] == [0, 1, 2, 3]
+    assert [str(metrics).split()[1] for metrics in reported] == ["1/4", "2/4", "3/4", "4/4"]
+    assert list(learning_curve([result], summarize([result])).rounds) == [1, 2, 3, 4]
     assert result.calibration["cross-entropy"]["temperature_source"] == "none"
     notes = codes(describe_leakage([result]))
     assert "probabilities_leak" in notes

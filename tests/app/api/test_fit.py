@@ -90,7 +90,7 @@ def test_student_is_a_classifier_of_the_given_arrays_and_labels():
     assert min(get_scorer(name)(student, *new) for name in ("accuracy", "roc_auc")) > 0.85
     assert permutation_importance(student, *new).importances_mean.argmax() == 1
     assert sum("sites[1]" in warning for warning in result.warnings) == 1
-    assert str(Path.cwd()) not in result._repr_html_()
+    assert str(Path.cwd()) not in repr(result)
     assert result.sites.empty
 
 

@@ -12,8 +12,9 @@ import torch
 from fedkd._utils.registry import parse_config
 from fedkd.app.baselines.fedavg import FedAvgTrainer, tune_learning_rate
 from fedkd.app.report.opening import opening_html
+from fedkd.app.report.sections.communication import draw_communication
 from fedkd.app.report.summary import summarize
-from fedkd.app.report.summary_text import describe_charged_rounds, overview_rows
+from fedkd.app.report.summary_text import overview_table
 from fedkd.app.run.runner import run_scenario
 from fedkd.app.run.task_type import get_task
 from fedkd.app.scenario.baselines import BaselineConfig
@@ -127,7 +128,7 @@ def test_run_reports_fedavg_accuracy_and_bytes(tmp_path: Path) -> None:
 
     (student,) = result.methods.values()
     size = fedavg["rounds"][0]["up"]
-    for curve, accuracy, num_charged in [
+    for curve, accuracy, num_needed in [
         ([0.6, 0.7, 0.8, 0.6], 0.7, 2),
         ([0.5, 0.8, 0.8, 0.8], 0.9, 2),  # It never matches the student.
         ([0.5, 0.6, 0.7, 0.9], 0.8, 4),
@@ -138,10 +139,10 @@ def test_run_reports_fedavg_accuracy_and_bytes(tmp_path: Path) -> None:
             for index, value in enumerate(curve, 1)
         ]
         summary = summarize([result])
-        rows = {name: cells for name, *cells in overview_rows([result], summary)}
-        assert rows["fedavg"][2:4] == [str(num_charged), format_bytes(num_charged * size)]
-        notes = [note.details["num_rounds"] for note in describe_charged_rounds([result], summary)]
-        assert notes == ([4] if num_charged < 4 else [])
+        rows = {name: cells for name, *cells in overview_table([result], summary)[1]}
+        assert rows["fedavg"][2:4] == ["4", format_bytes(4 * size)]
+        caption = draw_communication([result], summary).caption
+        assert f"round {num_needed}, after {format_bytes(num_needed * size)}" in caption
 
 
 @pytest.mark.parametrize(

@@ -68,7 +68,7 @@ def test_fit_without_baselines_names_the_site_without_events(tmp_path):
     result = fedkd.fit(sites, "ill", overrides=overrides)
     (warning,) = (w for w in result.warnings if getattr(w, "code", "") == "site_calibration")
     assert [name for name in sites if name in warning] == ["spa", "hospice"]
-    for view in (str(result), result._repr_html_(), result.report.read_text("utf-8")):
+    for view in (" ".join(str(result).split()), result.report.read_text("utf-8")):
         assert warning in view
 
 

@@ -84,8 +84,8 @@ def test_results_are_reused_only_for_equal_data(capsys):
     nll = [read_json(seed.result)["methods"]["cross-entropy"]["nll"] for seed in first.seeds]
     assert first.metrics.nll["cross-entropy"] == pytest.approx(np.mean(nll))
     assert again.metrics.nll["cross-entropy"] == nll[1]
-    assert f"{nll[1]:.3f}" in again._repr_html_()
-    assert f"{nll[1]:.3f}" in str(again)
+    assert f"{again.metrics.accuracy['cross-entropy']:.3f}" in str(again)
+    assert "2 seeds" in str(first) and "2 seeds" not in str(again)
     assert resolve(BASE, {"data.source": FRAME.assign(label=LABELS[::-1])}).folder() != first.folder
     for table in (FRAME.assign(text="bad"), FRAME.review, Dataset.from_pandas(FRAME[["review"]])):
         assert list(first.student.predict(table)) == LABELS

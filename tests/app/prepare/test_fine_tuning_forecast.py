@@ -58,7 +58,7 @@ def test_forecast_and_progress_match_a_run_without_early_stopping(tmp_path, monk
     num_models = 3 + algorithm.get("rounds", 0)  # two teachers and the students
     assert expected["num_bytes"] == pytest.approx(num_models * size, rel=0.1)
     if "rounds" in algorithm:
-        assert steps["client-1, round 2"] and steps["server, round 2"]
+        assert steps["client-1, round 3"] and steps["server, round 3"]
 
 
 def test_lora_teachers_take_little_disk_space(tmp_path):

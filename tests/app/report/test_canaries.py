@@ -126,7 +126,7 @@ def test_table_runs_share_no_cell_rare_category_or_path(tmp_path):
         header = results.seeds[0].generator.read_bytes().partition(b"\n")[0]
         assert b"Quill clinic" in header and "DO_NOT_PUBLISH" in json.loads(header)[1]
     assert card(private).data["seeded_noise"] is True and not card(exact).data.get("seeded_noise")
-    for text in (card(private).text, str(private), private._repr_html_()):
+    for text in (card(private).text, " ".join(str(private).split())):
         assert SEEDED_NOISE in text
 
 

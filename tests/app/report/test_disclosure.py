@@ -5,7 +5,6 @@ from __future__ import annotations
 import pytest
 from huggingface_hub import ModelCard
 
-from fedkd.app.report.summary_text import print_results
 from fedkd.app.run.runner import run_scenario
 from fedkd.app.run.task_type import make_plan
 from fedkd.federation.privacy.description import describe_disclosure
@@ -30,12 +29,11 @@ def scenario(folder, **transfer):
 
 
 @pytest.mark.slow
-def test_all_outputs_count_the_training_samples_in_the_transfer_set(tmp_path, capsys):
+def test_all_outputs_count_the_training_samples_in_the_transfer_set(tmp_path):
     carved = scenario(tmp_path, **{"from": "train"})
     results = run_scenario(carved)
-    print_results(results.folder)
     card = ModelCard.load(results.seeds[0].root / "student" / "README.md")
-    outputs = [make_plan(carved), capsys.readouterr().out, results.report.read_text(), card.text]
+    outputs = [make_plan(carved), results, results.report.read_text(), card.text]
     for output in outputs:
         assert describe_disclosure(NUM_PUBLIC) in " ".join(str(output).split())
     assert card.data["disclosed_samples"] == load_results(results.folder)[0].num_disclosed == 37

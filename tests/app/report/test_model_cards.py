@@ -23,13 +23,13 @@ def stated_privacy(run: Path) -> object:
 
 def test_card_names_the_clients_without_a_privacy_guarantee(stored_run: Path) -> None:
     results = load_results(stored_run)
-    write_model_cards(results, task_from_results(stored_run).load_metrics(stored_run))
+    write_model_cards(results, task_from_results(stored_run).summarize(load_results(stored_run)))
     assert stated_privacy(stored_run) == {"unprotected_clients": sorted(results[0].clients)}
 
 
 def test_card_drops_its_guarantee_if_the_ledgers_were_lost(stored_run: Path) -> None:
     results = load_results(stored_run)
-    summary = task_from_results(stored_run).load_metrics(stored_run)
+    summary = task_from_results(stored_run).summarize(load_results(stored_run))
     guarantee = {"unit": "record", "epsilon": 1.0, "delta": 1e-5}
     update_readme(find_student_dir(stored_run, None), {}, {"differential_privacy": guarantee})
     assert stated_privacy(stored_run) == guarantee

@@ -20,7 +20,8 @@ def test_curve_averages_seeds_that_stop_at_different_rounds(five_seeds):
     def with_rounds(result, scores):
         rounds = [{"students": {METHODS[0]: {"accuracy": s}}, "held_out_loss": 1} for s in scores]
         for index, record in enumerate(rounds):
-            record.update(round=index, kept=scores[index] == max(scores))
+            record.update(round=index, teachers="anchored" if index else "none")
+            record.update(kept=scores[index] == max(scores))
         return replace(result, rounds=rounds)
 
     histories = [[0.2, 0.4, 0.1], [0.4, 0.6, 0.8, 0.7]]

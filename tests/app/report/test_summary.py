@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 from pathlib import Path
 from typing import Any
 
@@ -12,16 +13,10 @@ from scipy import stats
 from fedkd.app.report.page import client_tables, compare_with_controls
 from fedkd.app.report.summary import summarize, summary_to_dict
 from fedkd.app.report.summary_text import headline
-from fedkd.errors import DataError, Notice
+from fedkd.errors import DataError
 from fedkd.metrics.scores import METRIC_NAMES
 from fedkd.results.seed_result import load_results, mean_bytes_sent
 from tests.errors import raises
-
-
-def headline_details(folder: Path) -> dict[str, dict[str, Any]]:
-    """Return the details of a run's headline sentences, by code."""
-    sentences = headline(summarize(load_results(folder)))
-    return {s.code: s.details for s in sentences if isinstance(s, Notice)}
 
 
 def scores(sd: float | None, accuracy: float = 0.5) -> dict[str, Any]:
@@ -113,8 +108,9 @@ def test_headline_gives_gain_of_first_student_over_local_training(tmp_path, loca
     teachers = {"teacher/a": scores(None, 0.2), "teacher/b": scores(None, 0.4)}
     students = {"knot": scores(None, 0.6), "cross-entropy": scores(None, 0.9)}
     write_seed(tmp_path, 0, students, baselines=teachers | local)
-    assert headline_details(tmp_path) == {"student_score": {"change": pytest.approx(gain)}}
-    assert "0.600" in headline(summarize(load_results(tmp_path)))[0]
+    (sentence,) = headline(summarize(load_results(tmp_path)))
+    student, alone = map(float, re.findall(r"\d\.\d+", sentence))
+    assert (student, student - alone) == pytest.approx((0.6, gain))
 
 
 def test_table_of_a_client_shows_its_own_teacher(tmp_path: Path) -> None:

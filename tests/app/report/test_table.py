@@ -12,9 +12,13 @@ import pytest
 from rich.cells import cell_len
 
 from fedkd._utils.files import append_jsonl, read_json, write_json
+from fedkd.app.report.sections.scores import scores_section
 from fedkd.app.report.summary import summarize
-from fedkd.app.report.summary_text import local_baseline, print_metrics, print_results
-from fedkd.app.report.terminal.table import print_table
+from fedkd.app.report.summary_text import local_baseline
+from fedkd.app.report.terminal.table import format_field, print_table
+from fedkd.app.run.run_result import MAX_WARNINGS, RunResults
+from fedkd.errors import Notice
+from fedkd.federation.run_directory import completed_seeds
 from fedkd.results.seed_result import load_results
 from tests.app.report.fake_run import METHODS, write_fake_run
 
@@ -28,6 +32,10 @@ ROWS = [
 class Terminal(StringIO):
     def isatty(self) -> bool:
         return True
+
+
+def print_results(folder: Path) -> None:
+    print(RunResults(folder, tuple(completed_seeds(folder)), Path("report.html")))
 
 
 def printed_on_terminal(monkeypatch: pytest.MonkeyPatch, width: int, *rows: list[str]) -> list[str]:
@@ -102,11 +110,12 @@ def test_results_show_what_the_server_achieves_without_clients(tmp_path: Path, c
     assert re.search(r"server-model +0\.987", capsys.readouterr().out)
 
 
-def test_metrics_table_shows_one_teacher_if_there_are_many(tmp_path: Path, capsys) -> None:
+def test_metrics_table_shows_one_teacher_if_there_are_many(tmp_path: Path) -> None:
     clients = [f"client-{index}" for index in range(9)]
     folder = write_fake_run(tmp_path, seeds=[0], clients=clients, rows=90)
-    print_metrics(summarize(load_results(folder)))
-    names = [line.split()[0] for line in capsys.readouterr().out.splitlines()[1:]]
+    summary = summarize(load_results(folder))
+    main_table = scores_section(summary).split("<table")[1].split("</table")[0].replace("<wbr>", "")
+    names = re.findall(r"<tr[^>]*>\s*<td[^>]*>([^<\s]+)", main_table)
     assert sum(name.startswith("teacher/") for name in names) == 1
     assert names[names.index("knot/sum/size") + 1] == "entropy-matched/knot/sum/size"
 
@@ -141,6 +150,50 @@ def test_scenario_metrics_choose_the_columns_the_primary_metric_and_add_controls
     distances = {name: row["semantic_distance"] for name, row in scores.items()}
     print_results(tmp_path)
     _, *lines = capsys.readouterr().out.split("\n\n")[0].splitlines()
-    printed = {name: float(value) for name, value, _ in map(str.split, lines)}
+    printed = {name: float(value) for name, value in map(str.split, lines)}
     assert {name: printed[name] for name in distances} == pytest.approx(distances, abs=1e-3)
     assert summarize(load_results(tmp_path)).primary_metric == "semantic_distance"
+
+
+def test_ordinary_summary_is_short_and_compares_three_models_on_two_test_sets(tmp_path, capsys):
+    file = write_fake_run(tmp_path, seeds=[0], clients=["a", "b"], rows=90) / "0/result.json"
+
+    def scores(accuracy, own):
+        return {"accuracy": accuracy, "clients": {"a": {"accuracy": own}}}
+
+    baselines = {"local-only": scores(0.5, 0.6), "centralized": scores(0.9, 1.0)}
+    changes = {"methods": {"knot": scores(0.7, 0.8)}, "baselines": baselines, "warnings": []}
+    write_json(file, read_json(file) | changes | {"clients": {"a": {}, "b": {}}})
+    print_results(tmp_path)
+    lines = capsys.readouterr().out.splitlines()
+    cells = [float(cell) for line in lines[1:4] for cell in line.split()[-2:]]
+    assert cells == [0.5, 0.6, 0.7, 0.8, 0.9, 1.0]
+    assert len(lines) <= 12 and lines[-1].endswith("report.html")
+
+
+def test_shortfall_of_one_seed_comes_first_and_once_among_many_warnings(tmp_path, capsys):
+    _, seed = completed_seeds(write_fake_run(tmp_path, seeds=[0, 1], rows=90))
+    for index in range(MAX_WARNINGS):
+        seed.warn(Notice(f"minor-{index}", code=f"minor_{index}"))
+    seed.warn(Notice("north-left", code="missing_clients"))
+    print_results(tmp_path)
+    output = capsys.readouterr().out
+    assert "north-left" in output.splitlines()[0] and output.count("north-left") == 1
+    assert "minor-0" in output
+
+
+@pytest.mark.parametrize(("error", "warns"), [(0.01, True), (0.2, False)])
+def test_summary_warns_of_miscalibration_beyond_chance(tmp_path, capsys, error, warns):
+    file = write_fake_run(tmp_path, seeds=[0], rows=90) / "0/result.json"
+    result = read_json(file)
+    result["methods"][METHODS[0]] |= {"ece": 0.234, "bootstrap_error": {"ece": error}}
+    write_json(file, result)
+    print_results(tmp_path)
+    assert ("ECE 0.234" in capsys.readouterr().out) == warns
+
+
+def test_wrapping_keeps_code_on_one_line_and_escapes_control_characters():
+    code = "`teacher=Trees(), student=Trees()`"
+    text = format_field("Warning", f"{'word ' * 10}{code}\x1b[31m")
+    assert code in text and "\x1b" not in text
+    assert max(map(len, text.splitlines())) <= 80

@@ -18,7 +18,6 @@ from fedkd.aggregation.means import mixture
 from fedkd.app.prepare.folds import reason_to_cross_validate, split_fold
 from fedkd.app.report.sites_text import describe_folds
 from fedkd.app.report.summary import MEAN_BASELINE
-from fedkd.app.report.summary_text import print_results
 from fedkd.app.run import cross_validation, runner
 from fedkd.app.run.run_result import find_ledger_dirs
 from fedkd.app.run.runner import run_scenario
@@ -114,7 +113,7 @@ def test_supplied_test_set_is_not_mixed_into_folds(tmp_path):
     assert "unused_splits" in [warning.code for warning in data.warnings]
 
 
-def test_scores_are_those_of_the_students_that_did_not_see_the_rows(tmp_path, monkeypatch, capsys):
+def test_scores_are_those_of_the_students_that_did_not_see_the_rows(tmp_path, monkeypatch):
     frame = patients().assign(y=lambda rows: (rows.y > 0).astype(int))
     risks = pd.Series(np.nan, frame.index)
     balanced = risks.copy()
@@ -145,9 +144,8 @@ def test_scores_are_those_of_the_students_that_did_not_see_the_rows(tmp_path, mo
     assert list(result.client_metrics.index) == ["north", "south"]
 
     assert result.num_folds == read_json(result.folder / "summary.json")["num_folds"] == 2
-    print_results(result.folder)
     card = (run.root / "student" / "README.md").read_text()
-    texts = [capsys.readouterr().out, result._repr_html_(), result.report.read_text(), card]
+    texts = [result.report.read_text(), card]
     for shown in (*texts, result, result.metrics, result.sites, result.client_metrics):
         assert "out-of-fold" in str(shown)
     assert "agreement" not in card + str(result)

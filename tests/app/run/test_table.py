@@ -13,7 +13,6 @@ import pytest
 
 import fedkd
 from fedkd._utils.files import read_json
-from fedkd.app.report.summary_text import describe_client_means
 from fedkd.app.sweep.page import print_sweep_table
 from fedkd.data.types.storage import load_dataset
 from fedkd.errors import ArgumentError, ScenarioError
@@ -111,7 +110,7 @@ def test_metrics_name_each_mean_over_clients_as_such(mixed):
     np.testing.assert_allclose(
         accuracy.reindex("clients/" + table.index), table.client_all_accuracy
     )
-    rows = describe_client_means(accuracy.index).details["rows"]
+    rows = accuracy.filter(like="client").index
     assert set(rows) == {"clients/local-only", "clients/fedmd", "clients/fd", "clients/mine"}
 
 

@@ -6,7 +6,7 @@ from scipy.special import expit
 
 from fedkd.app.report.opening import site_gains
 from fedkd.app.report.site_summary import summarize_sites
-from fedkd.app.report.sites_text import print_site, print_sites, site_findings, site_headline
+from fedkd.app.report.sites_text import format_sites, print_site, site_findings, site_headline
 from fedkd.metrics.site_scores import compare_on_site
 from fedkd.models.personalization.blend import assign_folds, fit_blend
 
@@ -98,7 +98,7 @@ def test_continuous_target_is_judged_by_its_absolute_error(target, capsys):
     assert (sites.event, gain.mean) == (None, pytest.approx(gains.mean()))
     assert gain.half_width == pytest.approx(1.96 * gains.std() / np.sqrt(3000), rel=0.15)
     print_site(sites)
-    print_sites(sites)
+    print(format_sites(sites))
     assert max(map(len, capsys.readouterr().out.splitlines())) <= 80
 
 
@@ -126,10 +126,19 @@ def test_sites_without_gain_or_events_are_named_within_80_columns(capsys):
     drawn = [row.name for row in site_gains(sites).rows[:-1] if row.interval]
     assert drawn == list(clients)[:3]
     assert sites.names("student", "loses") == ["same", "worse", "healthy", "rare"]
-    print_sites(sites)
+    print(format_sites(sites))
     for name, site in clients.items():
         single = summarize_sites([{"positive": 1, "clients": {name: site}}], ["alive", "dead"])
         print_site(single)
-        print_sites(single)
+        print(format_sites(single))
     output = capsys.readouterr().out
     assert max(map(len, output.splitlines())) <= 80 and "nan" not in output.lower()
+
+
+def test_table_of_many_sites_keeps_those_that_gain_least():
+    gains = entry(300, own=NOISE, student=SIGNAL - 1, personalized=SIGNAL - 1)
+    loses = entry(300, own=SIGNAL - 1, student=NOISE, personalized=NOISE)
+    clients = {f"site-{index}": gains for index in range(50)} | {"last": loses}
+    sites = summarize_sites([{"positive": 1, "clients": clients}], ["alive", "dead"])
+    lines = format_sites(sites).splitlines()
+    assert lines[1].startswith("last") and len(lines) < 15

@@ -10,7 +10,7 @@ from matplotlib.figure import Figure
 from fedkd.app.report.charts.svg import BLUE, GREY, ORANGE, PANEL_SIZE, TEXT_COLOR, draw_svg
 from fedkd.app.report.layout import SvgFigure
 from fedkd.app.report.summary import Summary
-from fedkd.app.report.summary_text import baseline_histories, local_baseline
+from fedkd.app.report.summary_text import local_baseline, rounds_to_match
 from fedkd.results.formatting import format_bytes
 from fedkd.results.seed_result import SeedResult
 
@@ -21,7 +21,8 @@ def draw_communication(results: Sequence[SeedResult], summary: Summary) -> SvgFi
     """Plot test accuracy against total traffic, averaged over seeds."""
     curves = {}
     for row in summary.baselines:
-        if seeds := baseline_histories(results, row.name):
+        histories = (result.baselines.get(row.name, {}).get("rounds") for result in results)
+        if seeds := list(filter(None, histories)):
             # A run that diverged keeps its last value.
             padded = [h + h[-1:] * (max(map(len, seeds)) - len(h)) for h in seeds]
             values = [[(r["accuracy"], r["up"], r["down"]) for r in h] for h in padded]
@@ -55,10 +56,11 @@ def draw_communication(results: Sequence[SeedResult], summary: Summary) -> SvgFi
     title = "Test accuracy against communication"
     notes = ""
     for name, curve in curves.items():
-        reached = np.flatnonzero(curve[:, 0] >= accuracy[students[0]])
-        if len(reached):
-            first = reached[0]
-            size = format_bytes(curve[first, 1:].sum())
-            notes += f" {name} reaches {students[0]} in round {first + 1}, after {size}."
+        count = rounds_to_match(curve[:, 0].tolist(), accuracy[students[0]])
+        reached, upload, download = curve[count - 1]
+        notes += (
+            f" Against {accuracy[students[0]]:.3f} for {students[0]}, {name} reaches {reached:.3f} "
+            f"in round {count}, after {format_bytes(upload + download)}."
+        )
     svg = draw_svg("communication", title, (2 * PANEL_SIZE, 4), draw)
     return SvgFigure(f"{title}.{notes}", svg)

@@ -8,7 +8,6 @@ from fedkd.app.report.charts.methods import compare_methods
 from fedkd.app.report.metrics import Metric, ScoreGroup, ScoreRow, bootstrap_error_cell, score_cell
 from fedkd.app.report.parts import render_template
 from fedkd.app.report.summary import MAX_TEACHERS, Summary, SummaryRow
-from fedkd.app.report.summary_text import describe_client_means
 from fedkd.metrics.scores import GAP_METRICS
 from fedkd.results.formatting import format_epsilon
 
@@ -21,7 +20,6 @@ def scores_section(summary: Summary) -> str:
         comparison=compare_methods(summary),
         metrics=list(_columns(summary).values()),
         groups=_groups(summary),
-        client_means=describe_client_means(row.name for row in summary.baselines),
         teachers=_teachers(summary),
     )
 

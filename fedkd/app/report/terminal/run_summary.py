@@ -15,6 +15,7 @@ from fedkd.app.report.leakage import describe_caveats, describe_guarantee, rows_
 from fedkd.app.report.sites_text import (
     describe_folds,
     describe_miscalibration,
+    describe_own_models,
     format_sites,
     site_headline,
 )
@@ -43,7 +44,6 @@ from fedkd.results.seed_result import (
     SeedResult,
     kept_round,
     mean_bytes_sent,
-    seed_guarantee,
 )
 from fedkd.results.seed_warnings import describe_shortfall
 
@@ -67,11 +67,12 @@ def format_summary(
     others = [text for text in warnings if text not in shortfall]
     others += [*_describe_calibration(summary), *describe_outliers(results)]
     fields = [
+        ("Alone", describe_own_models(summary.sites) if summary.sites else ""),
         ("Verdict", " ".join(site_headline(summary.sites)) if summary.sites else ""),
         ("Scores", " ".join(_describe_scores(results, summary))),
         ("Rounds", ", ".join(_describe_rounds(results))),
         *(("Sent", text) for text in _describe_sent(results)),
-        ("Privacy", " ".join(_describe_privacy(results))),
+        ("Privacy", " ".join(_describe_privacy(results, summary))),
         *(("Warning", text) for text in others),
     ]
     blocks = [
@@ -195,15 +196,16 @@ def _describe_sent(results: Sequence[SeedResult]) -> Iterator[str]:
         yield f"{rows}{join_words(contents)} ({size}); each client’s name, size and model type"
 
 
-def _describe_privacy(results: Sequence[SeedResult]) -> Iterator[str]:
+def _describe_privacy(results: Sequence[SeedResult], summary: Summary) -> Iterator[str]:
     """State the guarantee, and whatever it does not cover."""
-    if any(seed_guarantee(result.folder).unit for result in results):
-        row = f" of {results[0].row_names[0]}" if results[0].is_one_of_several else ""
-        yield f"The releases{row} have {describe_guarantee(results)}."
-        if not results[0].folder.deployment.is_file():
-            yield f"ε does not cover these scores and warnings, which have no noise. {SEEDED_NOISE}"
-    else:
+    student = summary.students[0]
+    if math.isinf(student.epsilon):
         yield "No guarantee: what was sent can reveal as much as a model update."
+    else:
+        row = f" of {student.name}" if results[0].is_one_of_several else ""
+        yield f"The releases{row} have {describe_guarantee(results)}."
+    if math.isfinite(student.epsilon) and not results[0].folder.deployment.is_file():
+        yield f"ε does not cover these scores and warnings, which have no noise. {SEEDED_NOISE}"
     yield from describe_caveats(results)
 
 
