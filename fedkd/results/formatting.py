@@ -25,13 +25,21 @@ def format_number(value: float, decimals: int = 3, *, signed: bool = False) -> s
     return text.replace("-", MINUS)
 
 
-def format_interval(interval: Interval | None, decimals: int = 3, *, signed: bool = False) -> str:
+def format_interval(
+    interval: Interval | None,
+    decimals: int = 3,
+    *,
+    signed: bool = False,
+    with_bootstrap: bool = False,
+) -> str:
     """Format an interval as ``mean ± error_bar``, only the mean for one seed, or a dash if None.
 
     Args:
         interval: A mean over seeds with its standard deviation, or a site's bootstrap interval.
         decimals: Number of decimal places.
         signed: Whether to show the sign of a positive mean.
+        with_bootstrap: Whether to append the test-set bootstrap half-width in parentheses, if it is
+            available.
     """
     if interval is None:
         return DASH
@@ -39,6 +47,8 @@ def format_interval(interval: Interval | None, decimals: int = 3, *, signed: boo
     # Tied seeds do not imply certainty.
     if interval.error_bar is not None and interval.error_bar > ROUNDING_TOLERANCE:
         text += f" ± {format_number(interval.error_bar, decimals)}"
+    if with_bootstrap and interval.bootstrap_error is not None:
+        text += f" (± {format_number(interval.bootstrap_error, decimals)})"
     return text
 
 

@@ -28,6 +28,11 @@ DRAFTED_SCHEMA = Notice(
     "The schema, which all parties see, was drafted from private rows.",
     code="schema_from_private_rows",
 )
+PROBABILITIES_LEAK = Notice(
+    "Probabilities are no privacy guarantee. They can reveal a client’s classes and, in rounds, as "
+    "much as a model update.",
+    code="probabilities_leak",
+)
 NO_TEACHERS = Notice(
     "No teacher was trained. The only student learned from the clients’ statistics, so this run "
     "does not compare distillation methods.",
@@ -52,12 +57,18 @@ def describe_leakage(results: Sequence[SeedResult]) -> tuple[str, ...]:
     first = results[0]
     subject = f"For {first.row_names[0]}, clients" if first.is_one_of_several else "Clients"
     total = f"{format_bytes(sent)} in total"
-    upload = fmean(result.training_bytes[0] for result in results)
-    if 0 < upload < sent:  # The tables of costs show this part.
+    # A classifier's tables of costs show only this part. Topic models have no such table.
+    upload = sent if first.vocab_size else fmean(result.training_bytes[0] for result in results)
+    if 0 < upload < sent:
         total += f" ({format_bytes(upload)} for training, and the rest for evaluation)"
+    has_exact_probabilities = any(
+        list(run.contents) == ["probabilities"] and seed_guarantee(run.folder).unit is None
+        for run in map(first.experiment, first.row_names)
+    )
     return (
         f"{subject} sent {total}, with {describe_guarantee(results)}.",
-        *_describe_contents(results),
+        *(f"What left the clients: {text}." for text in describe_sent(results)),
+        *([PROBABILITIES_LEAK] if has_exact_probabilities else []),
         *describe_caveats(results),
         *(f"Chosen: {text}." for text in first.choices if text.startswith(_SHOWN_CHOICES)),
         *_describe_split(results),
@@ -99,33 +110,19 @@ def describe_caveats(results: Sequence[SeedResult]) -> tuple[str, ...]:
     )
 
 
-def rows_by_contents(results: Sequence[SeedResult]) -> dict[tuple[str, ...], list[str]]:
-    """Group the names of the rows by what they released, such as ``("probabilities",)``."""
-    groups: dict[tuple[str, ...], list[str]] = {}
+def describe_sent(results: Sequence[SeedResult]) -> Iterator[str]:
+    """Say what left the clients, in a phrase for each group of rows that released the same."""
+    groups: dict[str, list[str]] = {}
     for name in results[0].row_names:
         sent = [content for result in results for content in result.experiment(name).contents]
         if sent:
-            groups.setdefault(tuple(dict.fromkeys(sent)), []).append(name)
-    return groups
-
-
-def _describe_contents(results: Sequence[SeedResult]) -> Iterator[Notice]:
-    """Say what left the clients, with one line for each group of rows that released the same."""
-    groups = rows_by_contents(results)
+            groups.setdefault(join_words(dict.fromkeys(sent)), []).append(name)
     for contents, names in groups.items():
-        rows = f" for {join_words(names)}" if len(groups) > 1 else ""
-        text = (
-            f"What left the clients{rows}: {join_words(contents)}, besides each one’s name, size "
-            "and model type."
-        )
-        yield Notice(text, code="released", contents=list(contents), rows=names)
-    runs = map(results[0].experiment, groups.get(("probabilities",), ()))
-    if any(seed_guarantee(run.folder).unit is None for run in runs):
-        text = (
-            "Probabilities are no privacy guarantee. They can reveal a client’s classes and, in "
-            "rounds, as much as a model update."
-        )
-        yield Notice(text, code="probabilities_leak")
+        size = format_bytes(mean_bytes_sent(result.experiment(names[0]) for result in results))
+        if results[0].is_one_of_several and len(names) > 1:
+            size += f" for {names[0]}"
+        rows = f"for {join_words(names)}, " if len(groups) > 1 else ""
+        yield f"{rows}{contents} ({size}); each client’s name, size and model type"
 
 
 def _describe_ancestors(result: SeedResult) -> list[str]:

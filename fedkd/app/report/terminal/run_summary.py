@@ -11,7 +11,7 @@ from collections.abc import Iterator, Sequence
 
 from fedkd.app.report.algorithm_table import build_table, compares_algorithms, format_comparison
 from fedkd.app.report.federated_scores import federated_headline
-from fedkd.app.report.leakage import describe_caveats, describe_guarantee, rows_by_contents
+from fedkd.app.report.leakage import describe_caveats, describe_guarantee, describe_sent
 from fedkd.app.report.sites_text import (
     describe_folds,
     describe_miscalibration,
@@ -33,17 +33,14 @@ from fedkd.app.report.terminal.table import format_field, format_table
 from fedkd.app.report.topics.topic_summary import format_topics
 from fedkd.federation.privacy.description import SEEDED_NOISE
 from fedkd.results.formatting import (
-    format_bytes,
     format_epsilon,
     format_interval,
     format_number,
-    join_words,
 )
 from fedkd.results.seed_result import (
     MAJORITY_BASELINE,
     SeedResult,
     kept_round,
-    mean_bytes_sent,
 )
 from fedkd.results.seed_warnings import describe_shortfall
 
@@ -71,7 +68,7 @@ def format_summary(
         ("Verdict", " ".join(site_headline(summary.sites)) if summary.sites else ""),
         ("Scores", " ".join(_describe_scores(results, summary))),
         ("Rounds", ", ".join(_describe_rounds(results))),
-        *(("Sent", text) for text in _describe_sent(results)),
+        *(("Sent", text) for text in describe_sent(results)),
         ("Privacy", " ".join(_describe_privacy(results, summary))),
         *(("Warning", text) for text in others),
     ]
@@ -183,17 +180,6 @@ def _describe_rounds(results: Sequence[SeedResult]) -> Iterator[str]:
             yield f"{result.num_rounds}{seed} (kept round {kept})"
         elif result.num_rounds > 1:
             yield f"{result.num_rounds}{seed}"
-
-
-def _describe_sent(results: Sequence[SeedResult]) -> Iterator[str]:
-    """Say what left the clients, once for each group of rows that released the same."""
-    groups = rows_by_contents(results)
-    for contents, names in groups.items():
-        size = format_bytes(mean_bytes_sent(result.experiment(names[0]) for result in results))
-        if results[0].is_one_of_several and len(names) > 1:
-            size += f" for {names[0]}"
-        rows = f"for {join_words(names)}: " if len(groups) > 1 else ""
-        yield f"{rows}{join_words(contents)} ({size}); each client’s name, size and model type"
 
 
 def _describe_privacy(results: Sequence[SeedResult], summary: Summary) -> Iterator[str]:
