@@ -149,8 +149,9 @@ def rounds_to_match(accuracies: Sequence[float], target: float) -> int:
 def overview_metrics(summary: Summary) -> dict[str, str]:
     """Return the column titles of a run's main metrics, by name."""
     if summary.table_metrics or summary.has_topics or summary.primary_metric == "agreement":
-        specs = {name: summary.titles[name] for name in summary.table_metrics or summary.titles}
-        return {name: spec.short_name or spec.title for name, spec in specs.items()}
+        # C_V is a second measure of a topic's coherence, beside NPMI.
+        names = summary.table_metrics or [name for name in summary.titles if name != "c_v"]
+        return {n: summary.titles[n].short_name or summary.titles[n].title for n in names}
     if summary.primary_metric == "mae":
         return {"mae": "MAE", "rmse": "RMSE"}
     if summary.sites and "auroc" in summary.titles:

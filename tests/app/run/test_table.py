@@ -110,7 +110,7 @@ def test_metrics_name_each_mean_over_clients_as_such(mixed):
     np.testing.assert_allclose(
         accuracy.reindex("clients/" + table.index), table.client_all_accuracy
     )
-    rows = accuracy.filter(like="client").index
+    rows = accuracy.filter(like="clients/").index
     assert set(rows) == {"clients/local-only", "clients/fedmd", "clients/fd", "clients/mine"}
 
 
