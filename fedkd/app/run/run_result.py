@@ -284,8 +284,8 @@ def find_student_dir(run: Path, method: str | None) -> Path:
 def run_warnings(seeds: Sequence[RunDirectory]) -> tuple[str, ...]:
     """Return the seeds' distinct data, runtime and result warnings, up to ``MAX_WARNINGS``.
 
-    They are for the terminal: unlike a report, they may quote cells and paths. Those about missing
-    clients or rounds come first, and those about the student's results at a site are never cut.
+    They are for the terminal: unlike a report, they may quote cells and paths. The gravest one about
+    missing clients or rounds, and those about the student's results at a site, are never cut.
     """
     by_seed = {}
     results = [read_json_or_none(seed.result) or {} for seed in seeds]
@@ -305,7 +305,7 @@ def run_warnings(seeds: Sequence[RunDirectory]) -> tuple[str, ...]:
             "(in Python, `fresh=True`)."
         )
         inputs.insert(0, Notice(text, code="code_changed"))
-    distinct = tuple(dict.fromkeys([*describe_shortfall(by_seed), *inputs]))
+    distinct = tuple(dict.fromkeys([*describe_shortfall(by_seed)[:1], *inputs]))
     more = len(distinct) - MAX_WARNINGS
     rest = [f"and {more} more in the report"] if more > 0 else []
     sites = site_warnings([read_result(seed) for seed in seeds if seed.result.is_file()])
