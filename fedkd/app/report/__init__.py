@@ -1,5 +1,5 @@
 """HTML reports, terminal tables and exports of run results.
 
 Start at :mod:`.summary`, which aggregates the stored results of a run's seeds. :mod:`.page` renders
-that summary as HTML, and :mod:`.terminal.run_summary` for the terminal.
+that summary as HTML, and :mod:`.run_summary` for the terminal.
 """

@@ -14,10 +14,10 @@ from fedkd._utils.arrays import GenericArray
 from fedkd._utils.files import display_path, read_arrays, read_json, read_json_or_none
 from fedkd.app.report.algorithm_table import build_table
 from fedkd.app.report.history import history_frame, load_history
+from fedkd.app.report.run_summary import format_summary
 from fedkd.app.report.site_summary import sites_frame, summarize_sites
 from fedkd.app.report.sites_text import site_warnings
 from fedkd.app.report.summary import LOCAL_BASELINE
-from fedkd.app.report.terminal.run_summary import format_summary
 from fedkd.app.run.job_export import SETTINGS_FILE, export_job
 from fedkd.app.run.task_type import task_from_results, task_from_student
 from fedkd.cache.keys import code_hash
