@@ -67,7 +67,7 @@ def format_summary(
         ("Alone", describe_own_models(summary.sites) if summary.sites else ""),
         ("Verdict", " ".join(site_headline(summary.sites)) if summary.sites else ""),
         ("Scores", " ".join(_describe_scores(results, summary))),
-        ("Rounds", ", ".join(_describe_rounds(results))),
+        ("Rounds", " or ".join(dict.fromkeys(_describe_rounds(results)))),
         *(("Sent", text) for text in describe_sent(results)),
         ("Privacy", " ".join(_describe_privacy(results, summary))),
         *(("Warning", text) for text in others),
@@ -174,12 +174,11 @@ def _describe_rounds(results: Sequence[SeedResult]) -> Iterator[str]:
     if results[0].is_one_of_several:
         return  # Each row has its own, which the report lists.
     for result in results:
-        seed = f" in seed {result.seed}" if len(results) > 1 else ""
         if result.has_validated_rounds:
             kept = result.first_round + kept_round(result.rounds)
-            yield f"{result.num_rounds}{seed} (kept round {kept})"
+            yield f"{result.num_rounds} (kept round {kept})"
         elif result.num_rounds > 1:
-            yield f"{result.num_rounds}{seed}"
+            yield str(result.num_rounds)
 
 
 def _describe_privacy(results: Sequence[SeedResult], summary: Summary) -> Iterator[str]:

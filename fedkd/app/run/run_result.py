@@ -284,7 +284,7 @@ def find_student_dir(run: Path, method: str | None) -> Path:
 def run_warnings(seeds: Sequence[RunDirectory]) -> tuple[str, ...]:
     """Return the seeds' distinct data, runtime and result warnings, up to ``MAX_WARNINGS``.
 
-    They are for the terminal: unlike a report, they may quote cells and paths. The gravest one about
+    They are for the terminal: unlike a report, they may quote cells and paths. The gravest about
     missing clients or rounds, and those about the student's results at a site, are never cut.
     """
     by_seed = {}
