@@ -8,7 +8,6 @@ import logging
 import os
 import shutil
 import sys
-import textwrap
 from contextlib import nullcontext
 from io import TextIOWrapper
 from pathlib import Path
@@ -120,24 +119,16 @@ def run(
             submitted = run_remote(scenario, server, ca, token, log=log)
         typer.echo("\n".join(f"result   {path} (in the server directory)" for path in submitted))
         return
-    from fedkd._utils.files import display_path
     from fedkd.app.run.integrity import report_corruption
     from fedkd.app.run.reuse import describe_reuse
-    from fedkd.app.run.run_result import run_warnings
     from fedkd.app.run.runner import run_scenario
-    from fedkd.app.run.task_type import get_task
 
     progress = disable_progress() if quiet else nullcontext()
     with progress, add_error_locations(file, changes), report_corruption(scenario.folder()):
         results = run_scenario(scenario, fresh=fresh, log=log)
         if reused := describe_reuse(results.seeds):
             log(f"reused   {reused}")
-        get_task(scenario).print_table(results.folder)
-        for text in run_warnings(results.seeds):
-            _print_warning(text)
-    typer.echo(f"report   {display_path(results.report)}")
-    for folder in results.seeds:
-        typer.echo(f"result   {folder.result}")
+        typer.echo(results)
 
 
 @app.command()
@@ -150,10 +141,8 @@ def redistill(
 ) -> None:
     """Distill new students from a finished run's stored releases, contacting no client."""
     typer.echo(f"distilling from {run_folder}")
-    from fedkd._utils.files import display_path
     from fedkd.app.run.integrity import report_corruption
     from fedkd.app.run.redistill import redistill_run
-    from fedkd.app.run.task_type import get_task
     from fedkd.app.scenario.load import load_scenario
     from fedkd.federation.run_directory import completed_seeds
 
@@ -164,10 +153,7 @@ def redistill(
     scenario = load_scenario(sources[0].scenario, overrides or [])
     with report_corruption(run_folder):
         results = redistill_run(sources, scenario, exclude or [])
-    get_task(scenario).print_table(results.folder)
-    for text in results.warnings:
-        _print_warning(text)
-    typer.echo(f"report   {display_path(results.report)}")
+    typer.echo(results)
 
 
 @app.command()
@@ -216,6 +202,7 @@ def predict(
 
     with spinner("loading the student"):
         from fedkd._utils.registry import load_plugins
+        from fedkd.app.report.terminal.table import format_field
         from fedkd.app.run.integrity import report_corruption
         from fedkd.app.run.student_predictions import predict_arguments, write_predictions
 
@@ -227,35 +214,29 @@ def predict(
                 lines = write_predictions(run_folder, inputs, output, method=method, text=column)
     for line in lines:
         if isinstance(line, Notice):
-            _print_warning(line)
+            typer.echo(format_field("Warning", line), err=True)
         else:
             typer.echo(line)
 
 
-def _print_warning(text: str) -> None:
-    """Print a warning on standard error, wrapped if that is a terminal."""
-    from fedkd.text import sanitize
-
-    line = f"warning  {sanitize(text)}"
-    if sys.stderr.isatty():
-        line = textwrap.fill(line, shutil.get_terminal_size().columns, subsequent_indent=" " * 9)
-    typer.echo(line, err=True)
-
-
 @app.command()
 def report(run_folder: RunPath) -> None:
-    """Regenerate summary.json and report.html, and print the results table."""
+    """Regenerate summary.json and report.html, and print the run's summary."""
 
     with spinner("reading the results"):
         from fedkd._utils.files import check_writable
-        from fedkd.app.run.run_result import open_results
+        from fedkd.app.run.integrity import report_corruption
+        from fedkd.app.run.run_result import RunResults
+        from fedkd.app.run.task_type import task_from_results
+        from fedkd.federation.run_directory import completed_seeds
 
-    with open_results(run_folder) as (task, folder):
+    with report_corruption(run_folder):
+        seeds = tuple(completed_seeds(run_folder))
+        folder = seeds[0].root.parent
         check_writable(folder, is_dir=True)
         with spinner("writing the report"):
-            page = task.write_report(folder)
-        task.print_table(folder)
-    typer.echo(f"report   {page}")
+            page = task_from_results(folder).write_report(folder)
+        typer.echo(RunResults(folder, seeds, page))
 
 
 @app.command()

@@ -1,40 +1,25 @@
-"""The headline sentences and the terminal table of a classification run."""
+"""The headline sentences and the overview table of a run's report."""
 
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Iterator, Sequence
-from dataclasses import replace
-from pathlib import Path
+from collections.abc import Sequence
 from statistics import fmean
 
-import numpy as np
-
-from fedkd.app.report.algorithm_table import build_table, compares_algorithms, print_comparison
-from fedkd.app.report.federated_scores import federated_headline
-from fedkd.app.report.leakage import describe_leakage
-from fedkd.app.report.metrics import aggregate_seeds, compare_to_baseline, max_bootstrap_error
-from fedkd.app.report.sites_text import describe_folds, print_sites, site_headline
+from fedkd.app.report.algorithm_table import build_table
+from fedkd.app.report.metrics import aggregate_seeds
+from fedkd.app.report.sites_text import site_headline
 from fedkd.app.report.summary import (
     AGREEMENT_CAVEAT,
     CENTRALIZED_BASELINE,
-    CLIENT_MODELS,
     LOCAL_BASELINE,
-    MAX_TEACHERS,
-    MEAN_BASELINE,
-    OWN_ACCURACY,
-    SHARED_BASELINES,
-    SITE_EFFECT_BASELINE,
     Summary,
     SummaryRow,
-    summarize,
 )
-from fedkd.app.report.terminal.table import print_notes, print_spread_note, print_table
+from fedkd.data.samples import format_truncated
 from fedkd.errors import Notice
 from fedkd.metrics.sharpness import CONTROL_PREFIX
 from fedkd.results.formatting import (
-    DASH,
-    format_bytes,
     format_epsilon,
     format_interval,
     format_number,
@@ -44,16 +29,10 @@ from fedkd.results.seed_result import (
     CLIENTS_PREFIX,
     MAJORITY_BASELINE,
     SeedResult,
-    kept_round,
-    load_results,
 )
 
-_MAX_NAMES = 10
 _MAX_COMPARED = 2  # further methods in the headline
-ECE_WARNING_THRESHOLD = 0.1
 _MEAN_TEACHER = "single-teacher"
-_RISK_METRICS = ("auroc", "brier", "predicted_observed", "calibration_slope")
-_REFERENCES = (*SHARED_BASELINES, SITE_EFFECT_BASELINE, MEAN_BASELINE)
 
 
 def headline(summary: Summary) -> tuple[str, ...]:
@@ -61,65 +40,55 @@ def headline(summary: Summary) -> tuple[str, ...]:
 
     It is about the first student, which was chosen before any test result was known.
     """
-    student = summary.students[0]
-    if summary.table_metrics:
-        return (_requested_sentence(summary, student),)
-    if summary.primary_metric == "agreement":
-        return _agreement_sentences(summary, student)
+    sentence = _score_sentence(summary)
     sites = summary.sites
-    if sites and sites.mean.gains:
-        return site_headline(sites)
-    return (_score_sentence(summary, student), *(site_headline(sites) if sites else ()))
+    if summary.primary_metric == "agreement":
+        return sentence, Notice(AGREEMENT_CAVEAT, code="no_test_set")
+    if summary.table_metrics or sites is None:
+        return (sentence,)
+    return site_headline(sites) if sites.mean.gains else (sentence, *site_headline(sites))
 
 
-def _kind_of_score(summary: Summary) -> str:
-    return "an out-of-fold" if summary.num_folds else "a test"
-
-
-def _score_sentence(summary: Summary, student: SummaryRow) -> str:
-    """Compare the student's main metric with local and pooled training, where they are known."""
+def _score_sentence(summary: Summary) -> str:
+    """Compare the first student's main metric with that of each of the :func:`_rivals`."""
+    student = summary.students[0]
     metric = next(iter(overview_metrics(summary)))
     spec = summary.titles[metric]
-    # A local model's score on the other sites' samples would inflate the gain.
-    local = None if summary.sites else local_baseline(summary)
-    references = {
-        "the average client’s model": local,
-        "pooled training": summary.row(CENTRALIZED_BASELINE),
-    }
     is_private = math.isfinite(student.epsilon)
     others = []
-    for name, row in references.items():
-        score = row.mean(metric) if row else None
-        if row and score is not None:
+    for name, row in _rivals(summary).items():
+        if row and row.metrics[metric].interval:
+            score = format_interval(row.metrics[metric].interval, spec.decimals)
             suffix = " without privacy" if is_private and math.isinf(row.epsilon) else ""
-            others.append(f"{format_number(score, spec.decimals)} for {name}{suffix}")
+            others.append(f"{score} for {name}{suffix}")
     value = format_interval(student.metrics[metric].interval, spec.decimals)
-    has_rivals = any(row.name.startswith(CLIENTS_PREFIX) for row in summary.baselines)
-    subject = f"The {student.name} student" if has_rivals else "The federated model"
-    text = f"{subject} has {_kind_of_score(summary)} {spec.noun} of {value}"
+    has_client_models = any(row.name.startswith(CLIENTS_PREFIX) for row in summary.baselines)
+    is_comparison = summary.table_metrics or has_client_models
+    subject = f"The {student.name} student" if is_comparison else "The federated model"
+    kind = "a held-out" if "agreement" in summary.titles else "a test"
+    text = f"{subject} has {'an out-of-fold' if summary.num_folds else kind} {spec.noun} of {value}"
     if is_private:
         text += f" at ε = {format_epsilon(student.epsilon)}"
-    if others:
-        text += f", against {join_words(others)}"
-    change = compare_to_baseline(student.metrics[metric], local.metrics[metric]) if local else None
-    return Notice(f"{text}.", code="student_score", change=change.interval.mean if change else None)
+    return f"{text}, against {join_words(others)}." if others else f"{text}."
 
 
-def _requested_sentence(summary: Summary, student: SummaryRow) -> str:
-    """State the scenario's own main metric, beside the other methods and the student's control."""
-    metric = summary.titles[summary.primary_metric]
-
-    def score(row: SummaryRow) -> str:
-        return format_interval(row.metrics[summary.primary_metric].interval, metric.decimals)
-
-    kind = _kind_of_score(summary)
-    text = f"The {student.name} student has {kind} {metric.noun} of {score(student)}"
-    others = [f"{score(row)} for {row.name}" for row in summary.students[1:][:_MAX_COMPARED]]
-    if control := summary.row(CONTROL_PREFIX + student.name):
-        others.append(f"{score(control)} for an equally confident cross-entropy student")
-    if others:
-        text += f", against {join_words(others)}"
-    return Notice(f"{text}.", code="requested_metric", metric=summary.primary_metric)
+def _rivals(summary: Summary) -> dict[str, SummaryRow | None]:
+    """Return the models that the headline compares the student with, by their descriptions."""
+    if summary.table_metrics:
+        student, *others = summary.students
+        return {
+            **{row.name: row for row in others[:_MAX_COMPARED]},
+            "an equally confident cross-entropy student": summary.row(
+                CONTROL_PREFIX + student.name
+            ),
+        }
+    if summary.primary_metric == "agreement":
+        return {"always predicting the most frequent class": summary.row(MAJORITY_BASELINE)}
+    return {
+        # A local model's score on the other sites' samples would inflate the gain.
+        "the average client’s model": None if summary.sites else local_baseline(summary),
+        "pooled training": summary.row(CENTRALIZED_BASELINE),
+    }
 
 
 def local_baseline(summary: Summary) -> SummaryRow | None:
@@ -141,19 +110,6 @@ def local_baseline(summary: Summary) -> SummaryRow | None:
     return SummaryRow(_MEAN_TEACHER, False, metrics, {}, {}, epsilon)
 
 
-def _agreement_sentences(summary: Summary, student: SummaryRow) -> tuple[str, ...]:
-    majority = summary.row(MAJORITY_BASELINE)
-    assert majority is not None
-    value = format_interval(student.metrics["agreement"].interval, with_bootstrap=True)
-    chance = format_interval(majority.metrics["agreement"].interval)
-    reference = summary.stand_in or "the teachers"
-    return (
-        f"The federated model’s agreement with {reference} is {value} on held-out samples.",
-        f"Always predicting the most frequent class gives {chance}.",
-        Notice(AGREEMENT_CAVEAT, code="no_test_set"),
-    )
-
-
 def describe_outliers(results: Sequence[SeedResult]) -> tuple[str, ...]:
     """Return a warning that names the clients flagged as outliers in any seed, if there are any."""
     flagged: dict[str, list[float]] = {}
@@ -171,38 +127,12 @@ def describe_outliers(results: Sequence[SeedResult]) -> tuple[str, ...]:
         if any(influences):
             notes.append(f"influence on the mean prediction {format_number(fmean(influences))}")
         names.append(f"{name} ({'; '.join(notes)})" if notes else name)
-    if len(names) > _MAX_NAMES:
-        names = [*names[:_MAX_NAMES], f"{len(names) - _MAX_NAMES} more"]
     text = (
-        f"The predictions of {join_words(names)} disagree with those of the other clients. "
+        f"The predictions of {format_truncated(names)} disagree with the other clients’. "
         "The usual causes are few samples or events, other classes, or another population, unit "
         "or coding. If none applies, check these clients for a fault or for poisoned data."
     )
     return (Notice(text, code="outlier_clients", clients=list(flagged)),)
-
-
-def describe_kept_rounds(results: Sequence[SeedResult]) -> tuple[str, ...]:
-    """Say in a sentence which round each seed kept. Empty without anchored rounds."""
-    runs = [r.rounds for r in results if r.has_anchored_rounds]
-    if not runs:
-        return ()
-    by_seed = ", by seed" if len(runs) > 1 else ""
-    if not any(result.has_validated_rounds for result in results):
-        return ("No client validated the rounds, so the student is that of the last one.",)
-    if results[0].is_refit:
-        kept = ", ".join(str(kept_round(records)) for records in runs)
-        text = f"Validation within the folds selected round {kept}{by_seed}."
-        if any(records[kept_round(records)]["teachers"] == "none" for records in runs):
-            text += " Round 0 learns from the statistics alone."
-        return (text,)
-    kept = ", ".join(f"{kept_round(records)} of {records[-1]['round']}" for records in runs)
-    return (f"The clients’ held-out loss selected round {kept}{by_seed}.",)
-
-
-def baseline_histories(results: Sequence[SeedResult], name: str) -> list[list[dict[str, float]]]:
-    """Return a baseline's per-round accuracy and traffic, for each seed that recorded rounds."""
-    histories = [result.baselines.get(name, {}).get("rounds") for result in results]
-    return [history for history in histories if history]
 
 
 def rounds_to_match(accuracies: Sequence[float], target: float) -> int:
@@ -216,45 +146,12 @@ def rounds_to_match(accuracies: Sequence[float], target: float) -> int:
     return next(count for count, accuracy in enumerate(accuracies, 1) if accuracy >= goal)
 
 
-def _charged_histories(
-    results: Sequence[SeedResult], summary: Summary, name: str
-) -> list[list[dict[str, float]]]:
-    """Cut each seed's history of a baseline at the round where it matches the first student."""
-    if "accuracy" not in overview_metrics(summary):  # A history records no other metric.
-        return baseline_histories(results, name)
-    charged = []
-    for result in results:
-        if history := result.baselines.get(name, {}).get("rounds"):
-            target = result.methods[summary.students[0].name]["accuracy"]
-            count = rounds_to_match([entry["accuracy"] for entry in history], target)
-            charged.append(history[:count])
-    return charged
-
-
-def describe_charged_rounds(results: Sequence[SeedResult], summary: Summary) -> Iterator[Notice]:
-    """Explain each of the :func:`overview_rows` whose scores took more rounds than it shows."""
-    for name in _REFERENCES:
-        histories = baseline_histories(results, name)
-        charged = _charged_histories(results, summary, name)
-        if charged != histories:
-            accuracy = format_number(fmean(history[-1]["accuracy"] for history in charged))
-            num_rounds = fmean(map(len, histories))
-            text = (
-                f"{name} is charged only until it reaches an accuracy of {accuracy}. "
-                f"Its scores are those after {num_rounds:.0f} rounds."
-            )
-            yield Notice(text, code="charged_rounds", baseline=name, num_rounds=num_rounds)
-
-
-def overview_header(summary: Summary) -> tuple[str, ...]:
-    """Return the column titles for :func:`overview_rows`."""
-    return ("", *overview_metrics(summary).values(), "rounds", "upload", "download", "ε")
-
-
 def overview_metrics(summary: Summary) -> dict[str, str]:
     """Return the column titles of a run's main metrics, by name."""
-    if summary.table_metrics:
-        return {n: summary.titles[n].short_name or n for n in summary.table_metrics}
+    if summary.table_metrics or summary.has_topics or summary.primary_metric == "agreement":
+        # C_V is a second measure of a topic's coherence, beside NPMI.
+        names = summary.table_metrics or [name for name in summary.titles if name != "c_v"]
+        return {n: summary.titles[n].short_name or summary.titles[n].title for n in names}
     if summary.primary_metric == "mae":
         return {"mae": "MAE", "rmse": "RMSE"}
     if summary.sites and "auroc" in summary.titles:
@@ -262,149 +159,20 @@ def overview_metrics(summary: Summary) -> dict[str, str]:
     return {"accuracy": "accuracy", "macro_f1": "macro-F1"}
 
 
-def overview_rows(results: Sequence[SeedResult], summary: Summary) -> list[list[str]]:
-    """Tabulate the scores and total traffic of the students and the main baselines."""
-    # On other sites' samples, a site's teacher says nothing about what that site gains.
-    local = summary.row(LOCAL_BASELINE) if summary.sites else local_baseline(summary)
-    rows = []
-    algorithms = {row.name: results[0].experiment(row.name).algorithm for row in summary.students}
-    for row in filter(None, (local, *summary.students, *map(summary.row, _REFERENCES))):
-        cost = None  # rounds, uploaded bytes and downloaded bytes
-        if seeds := _charged_histories(results, summary, row.name):
-            cost = np.mean([(len(h), h[-1]["up"], h[-1]["down"]) for h in seeds], axis=0)
-        elif row.is_method:
-            cost = np.mean([result.student_cost(row.name) for result in results], axis=0)
-        elif row is local:
-            cost = np.zeros(3)
+def overview_table(
+    results: Sequence[SeedResult], summary: Summary
+) -> tuple[list[str], list[list[str]]]:
+    """Return a header, and the main scores and the traffic of each row of ``result.table``."""
+    metrics = overview_metrics(summary)
+    costs = {row.name: row.cells() for row in build_table(results)}
+    lines = []
+    for row in filter(None, map(summary.row, costs)):
+        *_, rounds, _client_steps, _server_steps, upload, download, epsilon = costs[row.name]
+        if row.is_method and results[0].is_one_of_several:
+            rounds = f"{results[0].experiment(row.name).algorithm} {rounds}"
         scores = (
             format_interval(row.metrics[name].interval, summary.titles[name].decimals)
-            for name in overview_metrics(summary)
+            for name in metrics
         )
-        traffic = [DASH] * 3 if cost is None else [f"{cost[0]:g}", *map(format_bytes, cost[1:])]
-        differs = len(set(algorithms.values())) > 1
-        if row.is_method and differs and algorithms[row.name] != row.name:
-            traffic[0] = f"{algorithms[row.name]} {traffic[0]}"
-        rows.append([row.label, *scores, *traffic, format_epsilon(row.epsilon)])
-    return rows
-
-
-def print_results(config_folder: Path) -> None:
-    """Print a classification run's main results, its privacy guarantee and any warnings."""
-    results = load_results(config_folder)
-    summary = summarize(results)
-    notes = [*federated_headline(results), *headline(summary), *describe_folds(results)]
-    if summary.num_folds:
-        print_notes(f"Out-of-fold scores ({summary.num_folds} folds)")
-    is_comparison = compares_algorithms(results)
-    if is_comparison:
-        print_comparison({"": build_table(results)})
-    if results[0].num_held_out:
-        print_metrics(summary)
-    elif summary.table_metrics:
-        _print_requested(summary)
-        notes += _caveats(summary)
-    elif summary.sites:
-        print_sites(summary.sites)
-        _print_scores(("all sites", *overview_header(summary)[1:]), overview_rows(results, summary))
-        notes += describe_charged_rounds(results, summary)
-        notes += _caveats(summary)
-    elif is_comparison and summary.primary_metric == "accuracy":
-        notes += _caveats(summary)
-    else:
-        _print_scores(overview_header(summary), overview_rows(results, summary))
-        notes += describe_charged_rounds(results, summary)
-        notes += _caveats(summary)
-    if not is_comparison:
-        notes += _describe_own_accuracy(summary)
-    notes += describe_kept_rounds(results)
-    print_notes("", *notes, *describe_leakage(results), *describe_outliers(results))
-
-
-def describe_client_means(names: Iterable[str]) -> str:
-    """Say which of a table's rows average the clients' models, or return "" if none does."""
-    baselines = (LOCAL_BASELINE, CLIENT_MODELS, _MEAN_TEACHER)
-    means = [name for name in names if name in baselines or name.startswith(CLIENTS_PREFIX)]
-    if not means:
-        return ""
-    text = f"{join_words(means)}: mean over the clients’ models. Other rows score one model."
-    return Notice(text, code="client_means", rows=means)
-
-
-def _print_scores(header: Sequence[str], rows: Sequence[Sequence[str]]) -> None:
-    print_table(header, rows)
-    print_spread_note(rows)
-    if note := describe_client_means(name for name, *_ in rows):
-        print_notes("", note)
-
-
-def _describe_own_accuracy(summary: Summary) -> Iterator[Notice]:
-    """State the two usual metrics of personalized federated learning."""
-    rows = {
-        "alone": local_baseline(summary),
-        "with the student": summary.students[0],
-        "with its personalized model": summary.row(CLIENT_MODELS),
-    }
-    parts = []
-    for title, row in rows.items():
-        if row and OWN_ACCURACY in row.metrics:
-            own, pooled = map(row.mean, (OWN_ACCURACY, "accuracy"))
-            if own is not None and pooled is not None:
-                parts.append(f"{format_number(own)} / {format_number(pooled)} {title}")
-    if parts:
-        text = f"A client’s mean accuracy on its own / all test data is {join_words(parts)}."
-        yield Notice(text, code="own_accuracy")
-
-
-def print_metrics(summary: Summary) -> None:
-    """Print every metric of every model, with its standard deviation over seeds."""
-    rows = (*summary.methods_in_order, *summary.select_baselines(MAX_TEACHERS))
-    shown = [(n, m) for n, m in summary.titles.items() if any(r.metrics[n].interval for r in rows)]
-    lines = []
-    for row in rows:
-        scores = (format_interval(row.metrics[n].interval, m.decimals) for n, m in shown)
-        lines.append([row.label, *scores, format_epsilon(row.epsilon)])
-    _print_scores(["", *(metric.short_name or metric.title for _, metric in shown), "ε"], lines)
-
-
-def _print_requested(summary: Summary) -> None:
-    """Print the scenario's own metrics for its methods and controls, and the first one by site."""
-    references = map(summary.row, ("teachers-mean", "student-transfer-labels", *_REFERENCES))
-    baselines = tuple(filter(None, (local_baseline(summary), *references)))
-    titles = {name: summary.titles[name] for name in summary.table_metrics}
-    print_metrics(replace(summary, titles=titles, baselines=baselines))
-    if not summary.sites:
-        return
-    name = summary.primary_metric
-    rows = [row for row in (*summary.methods_in_order, *baselines) if row.clients]
-    sites = list(summary.students[0].clients)
-    if not sites:
-        return
-    lines = []
-    for row in rows:
-        stats = (row.clients.get(site, {}).get(name) for site in sites)
-        scores = (format_interval(s.interval if s else None, titles[name].decimals) for s in stats)
-        lines.append([row.label, *scores, format_epsilon(row.epsilon)])
-    print()
-    print_table([f"{titles[name].short_name} by site", *sites, "ε"], lines)
-
-
-def _caveats(summary: Summary) -> Iterator[str]:
-    student = summary.students[0]
-    error = max_bootstrap_error([student.metrics[summary.primary_metric]])
-    if error and not summary.sites:
-        yield f"The test set’s margin of error (95%) is ± {format_number(error)}."
-    if "auroc" in summary.titles and "auroc" not in overview_metrics(summary):
-        values = [
-            f"{spec.noun} {format_number(mean, spec.decimals)}"
-            for name, spec in summary.titles.items()
-            if name in _RISK_METRICS and (mean := student.mean(name)) is not None
-        ]
-        yield Notice(f"The model’s risks have {join_words(values)}.", code="pooled_scores")
-    ece = student.metrics["ece"].interval
-    # Small test sets inflate the ECE by chance.
-    if ece and ece.mean - (ece.bootstrap_error or 0.0) >= ECE_WARNING_THRESHOLD:
-        text = (
-            f"The model is miscalibrated (ECE {ece.mean:.3f}). "
-            "Run `fedkd calibrate` on labeled data."
-        )
-        yield Notice(text, code="miscalibrated", ece=ece.mean)
+        lines.append([row.label, *scores, rounds, upload, download, epsilon])
+    return ["", *metrics.values(), "rounds", "upload", "download", "ε"], lines
