@@ -16,7 +16,7 @@ from fedkd.app.report.site_summary import (
 from fedkd.app.report.summary import METRIC_SPECS, REGRESSION_SPECS, RISK_SPECS
 from fedkd.app.report.terminal.table import format_table, print_notes, print_table
 from fedkd.errors import Notice
-from fedkd.metrics.site_scores import PERSONALIZED, STUDENT, CountError
+from fedkd.metrics.site_scores import OWN, PERSONALIZED, STUDENT, CountError
 from fedkd.results.formatting import (
     DASH,
     NOT_ESTIMABLE,
