@@ -106,34 +106,19 @@ class SupervisedTrainer:
     def fit_best(self, model: TrainableModel, data: Samples) -> tuple[Classifier, str, bool]:
         """Train ``model`` or one of its rivals on a table, whichever validates best.
 
-        The rivals are those of a site's own model. The validation set is that of early stopping,
-        so a network is trained only once. Any other winner is fitted again on all of ``data``.
+        The rivals and their cross-validation are those of a site's own model. The few rows that a
+        small table holds out for early stopping would choose by chance.
 
         Returns:
             The classifier, its name in reports, and whether it consists of boosted trees that
             clearly beat the best other model, in a paired test of their validation Brier scores.
         """
-        split = trainer.train_val_split(len(data), model.validation_fraction, self.seed, data.group)
-        train, validation = map(data.select, split)
         recipe = OwnModel(model, self.num_classes, self.seed, name="student’s model")
-        stops_early = model.uses_gradients and not model.max_steps
-        network = self.fit(model, data) if stops_early else None
-
-        def fit(candidate: OwnModel, samples: Samples) -> Classifier:
-            if candidate is recipe:
-                return network or self.fit(model, samples)
-            if candidate.name == TREES:
-                return candidate.fit(samples)
-            # As a student, a logistic regression takes sparse rows, so it can fit all of them.
-            return self.fit(candidate.config.as_student() or model, samples)
-
-        def predict(candidate: OwnModel) -> Float64Array:
-            return trainer.predict_proba(fit(candidate, train), validation.inputs)
-
-        ranking = recipe.rank(data, predict, validation.label)
+        ranking = recipe.rank(data)
         best, probs = ranking[0]
         without_trees = next(other for candidate, other in ranking if candidate.name != TREES)
-        return fit(best, data), best.name, _is_clearly_better(probs, without_trees, validation)
+        classifier = self.fit(model, data) if best is recipe else best.fit(data)
+        return classifier, best.name, _is_clearly_better(probs, without_trees, data)
 
 
 def _is_clearly_better(probs: Float64Array, other: Float64Array, data: Samples) -> bool:
@@ -141,5 +126,7 @@ def _is_clearly_better(probs: Float64Array, other: Float64Array, data: Samples) 
     gains = squared_errors(other, data.label) - squared_errors(probs, data.label)
     if data.group:  # The rows of one person are not independent.
         gains = np.bincount(np.unique(data.group, return_inverse=True)[1], gains).astype(np.float64)
-    margin = NORMAL_QUANTILE * gains.std() / len(gains) ** 0.5
-    return len(gains) >= MIN_SAMPLES and bool(gains.mean() > margin)
+    gains = gains[np.isfinite(gains)]  # Cross-validation skips folds once it has enough rows.
+    if len(gains) < MIN_SAMPLES:
+        return False
+    return bool(gains.mean() > NORMAL_QUANTILE * gains.std() / len(gains) ** 0.5)

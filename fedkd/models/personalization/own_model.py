@@ -6,7 +6,6 @@ competes with logistic regression and boosted trees. The pooled baseline uses th
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
@@ -105,27 +104,21 @@ class OwnModel:
             [rival(TREES, "HistGradientBoostingClassifier", **params) for params in trees],
         ]
 
-    def rank(
-        self, data: Samples, predict: Callable[[OwnModel], Float64Array], y_true: Int64Array
-    ) -> list[tuple[OwnModel, Float64Array]]:
-        """Validate the candidates of :meth:`families`, except those that are unlikely to win.
-
-        Args:
-            data: The training samples.
-            predict: Returns a candidate's probabilities for samples that it was not fitted to,
-                shape (num_validation, num_classes), with NaN in any rows that it skips.
-            y_true: The labels of those samples, shape (num_validation,).
+    def rank(self, data: Samples) -> list[tuple[OwnModel, Float64Array]]:
+        """Cross-validate the candidates of :meth:`families`, except those unlikely to win.
 
         Returns:
-            Each candidate with its probabilities, from the best Brier score to the worst.
+            Each candidate with its :meth:`predict_out_of_fold`, from the best Brier score to the
+            worst.
         """
+        folds = assign_folds(data.label, data.group)
         tried = []
         for family in self.families(data):
             error_to_beat = np.inf
             for candidate in family:
-                probs = predict(candidate)
+                probs = candidate.predict_out_of_fold(data, folds)
                 tried.append((candidate, probs))
-                errors = np.array([squared_errors(values, y_true) for _, values in tried])
+                errors = np.array([squared_errors(values, data.label) for _, values in tried])
                 totals = errors[:, np.isfinite(errors).all(axis=0)].sum(axis=1)
                 # Stock trees cost ten times as much as shallow ones. On a small table, they seldom
                 # win unless those have found something that the regressions missed.
@@ -138,8 +131,7 @@ class OwnModel:
 
     def select(self, data: Samples) -> tuple[OwnModel, Float64Array]:
         """Return the candidate that cross-validates best, and its :meth:`predict_out_of_fold`."""
-        folds = assign_folds(data.label, data.group)
-        return self.rank(data, lambda model: model.predict_out_of_fold(data, folds), data.label)[0]
+        return self.rank(data)[0]
 
     def fit(self, data: Samples) -> Classifier:
         """Train on labeled samples, which also determine the preprocessing."""

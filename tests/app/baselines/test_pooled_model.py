@@ -71,9 +71,7 @@ def test_stock_trees_win_where_shallow_ones_underfit():
 
 @pytest.mark.parametrize("label", [STRIPE[:200], X.sum(axis=1) > 0], ids=["small", "linear"])
 def test_stock_trees_are_not_fitted_where_they_are_unlikely_to_win(label):
-    data = table(label)
-    folds = np.arange(len(data)) % 2
-    tried = OwnModel(WEAK, 2).rank(data, lambda m: m.predict_out_of_fold(data, folds), data.label)
+    tried = OwnModel(WEAK, 2).rank(table(label))
     assert [m.config.params.get("max_depth") for m, _ in tried if m.name == TREES] == [3]
 
 
