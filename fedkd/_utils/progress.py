@@ -18,6 +18,7 @@ from rich.console import Console
 from rich.progress import Progress as RichProgress
 from rich.progress import TaskID
 
+from fedkd._utils.context_variables import set_temporarily
 from fedkd._utils.heartbeat import ACTIVITY
 
 T = TypeVar("T")
@@ -128,11 +129,9 @@ def label_stages(label: str, *, throttle: bool = False) -> Iterator[None]:
     With ``throttle``, a stage is only printed if no line was for ``LOG_INTERVAL_SECONDS``.
     """
     outer, is_throttled = _STAGE_STYLE.get()
-    token = _STAGE_STYLE.set((", ".join(filter(None, (outer, label))), throttle or is_throttled))
-    try:
+    style = (", ".join(filter(None, (outer, label))), throttle or is_throttled)
+    with set_temporarily(_STAGE_STYLE, style):
         yield
-    finally:
-        _STAGE_STYLE.reset(token)
 
 
 @contextmanager
@@ -144,11 +143,8 @@ def label_round(number: int) -> Iterator[int]:
     """
     outer = _ROUND.get()
     shown = number if outer is None else outer
-    token = _ROUND.set(shown)
-    try:
+    with set_temporarily(_ROUND, shown):
         yield shown
-    finally:
-        _ROUND.reset(token)
 
 
 def _labeled(name: str) -> str:

@@ -37,6 +37,13 @@ def scenario(out: Path, **tables: Any):
     return small(out, data=DATA, clients={"count": 2}, method=[{"name": "knot"}], **tables)
 
 
+def assert_report_has_each_rounds_agreement(folder: RunDirectory) -> None:
+    page = write_report(folder.root.parent).read_text()
+    table = page.partition("privacy cost per round")[2].partition("</table>")[0]
+    for record in read_result(folder).rounds:
+        assert f"{next(iter(record['students'].values()))['agreement']:.3f}" in table
+
+
 def expected_scores(folder: RunDirectory, model: Path, inputs: Any) -> dict[str, float]:
     """Score a saved model against the clients' stored predictions for a round's last samples."""
     sizes = read_json(folder.checkpoint)["sizes"]
@@ -75,7 +82,7 @@ def test_every_round_is_scored_on_samples_that_the_consensus_omits(
     client = load_client(folder.client(0))
     assert len(load_input(client, client.schedule.input("consensus", 1))["probs"]) == num_sent
     assert '"accuracy' not in folder.result.read_text()
-    assert "rounds-agreement" in write_report(folder.root.parent).read_text()
+    assert_report_has_each_rounds_agreement(folder)
 
 
 def test_plan_ignores_the_test_split_and_counts_the_held_out_samples_of_a_round(tmp_path):
@@ -106,4 +113,4 @@ def test_deployment_with_unlabeled_public_data_runs_rounds_with_server_labels(tm
     assert set(result.baselines) == {"server-model", "student-server-labels", "majority-class"}
     for client in (root / "clients").iterdir():
         assert any(client.rglob("pretrained")) and any(client.rglob("rounds/1/teacher"))
-    assert "rounds-agreement" in write_report(folder.root.parent).read_text()
+    assert_report_has_each_rounds_agreement(folder)

@@ -17,11 +17,12 @@ from fedkd.app.report.summary import (
     CLIENT_MODELS,
     LOCAL_BASELINE,
     SHARED_BASELINES,
+    describe_model,
     metrics_to_dict,
 )
 from fedkd.app.report.terminal.table import format_field, format_table
 from fedkd.results.formatting import DASH, format_bytes, format_epsilon, format_interval
-from fedkd.results.seed_result import CLIENTS_PREFIX, SeedResult, describe_fallback
+from fedkd.results.seed_result import CLIENTS_PREFIX, SeedResult
 
 LEGEND = (
     "Test accuracy of the shared model (student), and mean accuracy of the clients’ models on "
@@ -107,7 +108,7 @@ def build_table(results: Sequence[SeedResult]) -> list[TableRow]:
         columns = zip(*(_scores(result, name) for result in results), strict=True)
         scores = dict(zip(SCORES, map(aggregate_seeds, columns), strict=True))
         cost = np.mean([_cost(result, name) for result in results], axis=0).tolist()
-        note = describe_fallback(results, name)
+        note = describe_model(results, name)
         rows.append(TableRow(name, scores, cost, privacy.epsilon(name), note))
     return rows
 

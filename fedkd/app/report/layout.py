@@ -24,6 +24,7 @@ from fedkd.app.scenario.sharing import PathMask
 from fedkd.results.formatting import join_words
 from fedkd.results.seed_result import SeedResult, check_positive_class
 from fedkd.results.seed_warnings import describe_shortfall, merge_warnings, with_codes
+from fedkd.results.stored_settings import flatten_keys
 
 _MAX_LISTED_SEEDS = 6
 _RELATIVE_LINK = re.compile(r'<a href="(?![#/]|[a-z]+:)')
@@ -77,6 +78,8 @@ def render_page(
     folders = [result.folder for result in results]
     texts = (tomli_w.dumps(PathMask().read(folder.scenario)) for folder in folders)
     environments = (read_json_or_none(folder.root / "environment.json") for folder in folders)
+    environment = next(filter(None, environments), None)
+    versions = [(key, str(value)) for key, value in flatten_keys(environment) if key]
     devices = {(f"device of {key}", name) for r in results for key, name in r.devices.items()}
     by_seed = {str(r.seed): with_codes(r.warnings, r.warning_codes) for r in results}
     warnings = merge_warnings(by_seed)
@@ -101,7 +104,7 @@ def render_page(
         content=body,
         seeds=len(results),
         scenario=next(filter(None, texts), None),
-        environment=[*_flatten(next(filter(None, environments), None)), *sorted(devices)],
+        environment=[*versions, *sorted(devices)],
         fingerprints=[(r.seed, *pair) for r in results for pair in r.fingerprints.items()],
     )
 
@@ -122,15 +125,3 @@ def _add_section_ids(html: str) -> tuple[str, list[tuple[str, str]]]:
         return f'<h2 id="{sections[-1][0]}">{match.group(1)}</h2>'
 
     return re.sub(r"<h2>([^<]+)</h2>", heading, html), sections
-
-
-def _flatten(values: Any, prefix: str = "") -> list[tuple[str, str]]:
-    """Flatten nested dictionaries into (name, value) rows."""
-    lines: list[tuple[str, str]] = []
-    for key, value in (values if isinstance(values, dict) else {}).items():
-        if isinstance(value, dict):
-            lines.extend(_flatten(value, f"{prefix}{key} "))
-        else:
-            text = ", ".join(map(str, value)) if isinstance(value, list) else str(value)
-            lines.append((f"{prefix}{key}", text))
-    return lines

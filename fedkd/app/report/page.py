@@ -89,7 +89,7 @@ def render_report(results: Sequence[SeedResult], summary: Summary) -> str:
     if results[0].num_held_out:
         rows = [(name, kind, size, sent) for name, kind, size, _, sent, *_ in _client_rows(results)]
         classes = results[0].class_names
-        rounds = rounds_section(results, ("agreement",))
+        rounds = rounds_section(results, "agreement")
         return render(
             "pages/agreement.html", results, classes=classes, client_rows=rows, rounds=rounds
         )

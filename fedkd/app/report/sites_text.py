@@ -15,6 +15,7 @@ from fedkd.app.report.site_summary import (
 )
 from fedkd.app.report.summary import METRIC_SPECS, REGRESSION_SPECS, RISK_SPECS
 from fedkd.app.report.terminal.table import format_table, print_notes, print_table
+from fedkd.data.samples import format_truncated
 from fedkd.errors import Notice
 from fedkd.metrics.site_scores import OWN, PERSONALIZED, STUDENT, CountError
 from fedkd.results.formatting import (
@@ -28,7 +29,6 @@ from fedkd.results.formatting import (
 from fedkd.results.seed_result import SeedResult, seed_guarantee
 
 SITE_SPECS = REGRESSION_SPECS | RISK_SPECS | {"accuracy": METRIC_SPECS["accuracy"]}
-MAX_NAMES = 5
 SLOPE_TOLERANCE = 0.25
 MAX_TERMINAL_ROWS = 10
 _NAME_WIDTH = 24  # leaves the terminal table within 80 columns
@@ -124,7 +124,11 @@ def _recommend_model(names: Sequence[str], sites: SiteSummary | None) -> str:
         OWN: "Keep the site’s own model, which the personalized one does not beat,",
         PERSONALIZED: "Prefer the personalized model to the site’s own",
     }
-    sentences = [f"{advice[model]} at {_list(found)}." for model, found in winners.items() if found]
+    sentences = [
+        f"{advice[model]} at {format_truncated(found)}."
+        for model, found in winners.items()
+        if found
+    ]
     return " ".join(sentences) or untested
 
 
@@ -137,7 +141,9 @@ def site_findings(sites: SiteSummary) -> tuple[str, ...]:
         notices.append(Notice(text, code="personalized_gain"))
     names = [row.name for row in sites.rows if row.weight is None]
     if names:
-        text = f"With too few samples, the student is not personalized at {_list(names)}."
+        text = (
+            f"With too few samples, the student is not personalized at {format_truncated(names)}."
+        )
         notices.append(Notice(text, code="not_personalized", sites=names))
     return (*notices, *describe_miscalibration(sites))
 
@@ -265,7 +271,7 @@ def describe_own_models(sites: SiteSummary) -> str:
     """Say which model validation chose as each site's own, or return "" if there was no choice."""
     models = dict.fromkeys(row.own_model for row in sites.rows if row.own_model)
     users = {model: [row.name for row in sites.rows if row.own_model == model] for model in models}
-    return "; ".join(f"{model} at {_list(names)}" for model, names in users.items())
+    return "; ".join(f"{model} at {format_truncated(names)}" for model, names in users.items())
 
 
 def print_site(sites: SiteSummary) -> None:
@@ -294,9 +300,3 @@ def print_site(sites: SiteSummary) -> None:
         f"{format_gain(row, STUDENT, metric)} for the global one (95% intervals)."
     )
     print_notes(text, *_describe_chance(sites, PERSONALIZED), *_describe_slope(sites, PERSONALIZED))
-
-
-def _list(names: Sequence[str]) -> str:
-    if len(names) > MAX_NAMES + 1:
-        names = [*names[:MAX_NAMES], f"{len(names) - MAX_NAMES} more"]
-    return join_words(names)

@@ -239,7 +239,7 @@ def summarize_metrics(
             clients={client: _aggregate(scores, titles) for client, scores in clients.items()},
             paired={} if name == baseline else compare_rows(metrics, baseline_metrics, errors),
             epsilon=costs.epsilon(name),
-            note=describe_fallback(results, name) or _describe_selection(results, name),
+            note=describe_model(results, name),
         )
 
     return Summary(
@@ -264,12 +264,12 @@ def summarize_metrics(
     )
 
 
-def _describe_selection(results: Sequence[SeedResult], name: str) -> str:
-    """Name the model that validation chose most often, if the row is a table's pooled baseline."""
+def describe_model(results: Sequence[SeedResult], name: str) -> str:
+    """Say what validation chose for a row: a table's pooled model, a fallback, or else ""."""
     chosen = [result.baselines.get(CENTRALIZED_BASELINE, {}).get("model") for result in results]
     model: str | None = mode(chosen)
     if model is None or name not in (CENTRALIZED_BASELINE, SITE_EFFECT_BASELINE):
-        return ""
+        return describe_fallback(results, name)
     count = chosen.count(model)
     return model if count == len(chosen) else f"{model} in {count} of {len(chosen)} seeds"
 

@@ -19,7 +19,7 @@ def suggest_trees(scenario: AnyScenario, result: SeedResult) -> None:
     Pooled trees must have clearly won on validation data, and beat every student on the test data.
     """
     pooled = result.baselines.get(CENTRALIZED_BASELINE, {})
-    if not (pooled.get("trees_win") and isinstance(scenario, Scenario)):
+    if not (pooled.get("trees_win") and result.has_student and isinstance(scenario, Scenario)):
         return
     student_error = min(scores["brier"] for scores in result.methods.values() if scores)
     if pooled["brier"] < student_error and _can_switch_to_trees(scenario):

@@ -3,16 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from itertools import islice
 from statistics import fmean
 from typing import Any
 
-from matplotlib.figure import Figure
-from matplotlib.ticker import MaxNLocator
-
 from fedkd.aggregation.anchored_targets import describe_clipping
-from fedkd.app.report.charts.svg import PANEL_SIZE, TEXT_COLOR, draw_svg
-from fedkd.app.report.layout import SvgFigure
+from fedkd.app.report.metrics import aggregate_seeds
 from fedkd.app.report.parts import render_template
 from fedkd.metrics.intervals import paired_difference
 from fedkd.results.formatting import DASH, format_bytes, format_interval
@@ -25,71 +20,40 @@ _SOURCES = {
     "independent": "independent teachers",
     "anchored": "anchored teachers",
 }
-MAX_STUDENTS = 6
-CLIENT_MODELS_LABEL = "client models"
 
 
-def rounds_section(results: Sequence[SeedResult], metrics: Sequence[str] = ("accuracy",)) -> str:
+def rounds_section(results: Sequence[SeedResult], metric: str = "accuracy") -> str:
     """Render the report section on multi-round training, or "" for single-round runs."""
     # Each entry has the records of all seeds, for a round that all of them completed.
     rounds = list(zip(*(result.rounds for result in results if result.rounds), strict=False))
     if not rounds:
         return ""
     if any(result.has_anchored_rounds for result in results):
-        return _anchored_section(results, metrics[0])
+        return _anchored_section(results, metric)
     rows = list(_client_rows(results))
-    is_exact = bool(results[0].client_scores["final"])
-    # Exact curves are in the section on algorithms. The clients' own reports are only a substitute.
-    histories = {} if is_exact else {metric: _histories(rounds, metric) for metric in metrics}
     return render_template(
         "sections/rounds.html",
-        is_exact=is_exact,
-        plots=[_draw_history(metric, lines) for metric, lines in histories.items() if lines],
-        rounds=[_round_row(number, seeds) for number, seeds in enumerate(rounds, 1)],
+        is_exact=bool(results[0].client_scores["final"]),
+        metric=metric,
+        rounds=[_round_row(number, seeds, metric) for number, seeds in enumerate(rounds, 1)],
         clients=[row[:-2] for row in rows],
         degraded=[name for name, *_, before, after in rows if after < before],
     )
 
 
-def _histories(rounds: Sequence[Sequence[Record]], metric: str) -> dict[str, dict[int, float]]:
-    """Average a metric over seeds by round, for the first few students and the clients' models."""
-    values: dict[str, dict[int, list[float]]] = {}
-    for number, seeds in enumerate(rounds, 1):
-        for seed in seeds:
-            clients = ((CLIENT_MODELS_LABEL, scores) for scores in seed["clients"].values())
-            for name, scores in (*islice(seed["students"].items(), MAX_STUDENTS), *clients):
-                value = scores.get(metric)
-                if value is not None and scores.get("num_samples") != 0:
-                    values.setdefault(name, {}).setdefault(number, []).append(value)
-    return {name: {n: fmean(v) for n, v in line.items()} for name, line in values.items()}
-
-
-def _draw_history(metric: str, lines: Mapping[str, Mapping[int, float]]) -> SvgFigure:
-    def draw(figure: Figure) -> None:
-        panel = figure.subplots()
-        for name, points in lines.items():
-            (line,) = panel.plot(list(points), list(points.values()), marker="o", ms=4, label=name)
-            if name == CLIENT_MODELS_LABEL:
-                line.set(color=TEXT_COLOR, linestyle="--")
-        panel.set(xlabel="round", ylabel=metric)
-        panel.xaxis.set_major_locator(MaxNLocator(integer=True))
-        panel.legend()
-
-    if metric == "agreement":
-        title = "Held-out agreement with each round’s teachers"
-        note = "The teachers also learn from each other, so a rise need not mean higher accuracy."
-    else:
-        title = f"Test {metric} after each round"
-        local = " on their local test sets, as reported with noise" if metric == "accuracy" else ""
-        note = f"The dashed line averages the clients’ models{local}."
-    svg = draw_svg(f"rounds-{metric}", title, (PANEL_SIZE, 3.2), draw)
-    return SvgFigure(f"{title}. {note}", svg)
-
-
-def _round_row(number: int, seeds: Sequence[Record]) -> tuple[str, ...]:
+def _round_row(number: int, seeds: Sequence[Record], metric: str) -> tuple[str, ...]:
+    """Average one round of co-distillation over the seeds."""
+    scores = aggregate_seeds([_student_score(seed, metric) for seed in seeds])
     spent = [seed["epsilon"] for seed in seeds if seed.get("epsilon") is not None]
     traffic = format_bytes(fmean(seed.get("bytes", 0) for seed in seeds))
-    return str(number), traffic, f"{max(spent):.3g}" if spent else DASH
+    epsilon = f"{max(spent):.3g}" if spent else DASH
+    return str(number), format_interval(scores.interval), traffic, epsilon
+
+
+def _student_score(record: Record, metric: str) -> float | None:
+    """Return a metric of a round's first student, if it was scored."""
+    scores: Record = next(iter(record["students"].values()), {})
+    return scores.get(metric)
 
 
 def _client_rows(results: Sequence[SeedResult]) -> Iterator[tuple[Any, ...]]:
@@ -132,15 +96,10 @@ def _own_accuracies(result: SeedResult, client: str) -> tuple[float | None, floa
 def _anchored_section(results: Sequence[SeedResult], metric: str) -> str:
     """Show each seed's rounds, since validation stops them at different points."""
     runs = [result for result in results if result.has_anchored_rounds]
-
-    def test_score(record: Record) -> float | None:
-        scores: Record = next(iter(record["students"].values()), {})
-        return scores.get(metric)
-
     is_validated = any(result.has_validated_rounds for result in results)
     columns: Columns = {"held-out loss": lambda r: r["held_out_loss"]} if is_validated else {}
     if any(record["students"] for run in runs for record in run.rounds):
-        columns = {**columns, f"test {metric}": test_score}
+        columns = {**columns, f"test {metric}": lambda r: _student_score(r, metric)}
     rows = [
         (
             str(run.seed),
