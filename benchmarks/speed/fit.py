@@ -22,6 +22,8 @@ RESULTS = ROOT / "benchmarks" / "results" / "fit.json"
 ARGUMENTS = {
     "heart": "list(map(pd.read_csv, sorted(data.glob('heart_disease/*.csv')))), 'disease'",
     "hpc_jobs": "pd.read_csv(data / 'sites/hpc_jobs/train.csv').groupby('site'), 'label'",
+    "hpc_jobs without baselines": "pd.read_csv(data / 'sites/hpc_jobs/train.csv').groupby('site'), "
+    "'label', overrides={'run.baselines': False}",
     "amazon": "pd.read_csv(data / 'amazon_domains/train.csv').groupby('domain'), 'label'",
 }
 PROGRAM = """

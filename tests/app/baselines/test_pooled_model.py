@@ -91,12 +91,10 @@ def test_trees_fit_a_subset_of_a_table_that_is_too_large_to_be_dense(monkeypatch
     assert trees.estimator._predictors[0][0].nodes["count"][0] == 100
 
 
-def test_small_table_does_not_get_trees_by_chance():
-    """A few held-out rows would sometimes prefer trees on this linear task."""
-    data = table((X.sum(axis=1) + np.random.default_rng(1).normal(size=len(X)) > 0)[:150])
-    model = WEAK.model_copy(update={"validation_fraction": 0.02})
-    for seed in range(4):
-        assert SupervisedTrainer(2, seed, data.inputs).fit_best(model, data)[1] != TREES
+def test_pooled_model_is_not_chosen_on_the_few_rows_of_early_stopping():
+    """Those would be too few to show that trees win, or could prefer them by chance."""
+    data = table(STRIPE[:150])
+    assert SupervisedTrainer(2, 0, data.inputs).fit_best(WEAK, data)[1:] == (TREES, True)
 
 
 @pytest.mark.parametrize(("num_people", "expected"), [(500, True), (10, False)])
