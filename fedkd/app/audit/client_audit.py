@@ -112,6 +112,8 @@ class ClientAudit:
         for name, step in client_schedule(config, self.policy).on_samples.kinds.items():
             if step.release and not (is_teaching(step) or step.compute is validate):
                 gaps.append(f"the step {name!r}")
+            if step.statistics_share < 1:
+                gaps.append("the split of the budget (the statistics are attacked with all of it)")
         if self.anchors and not self.attacks_anchored_teachers:
             gaps.append("anchored rounds")
         elif self.num_anchored > MAX_ATTACKED_ROUNDS:

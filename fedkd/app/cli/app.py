@@ -126,7 +126,7 @@ def run(
     progress = disable_progress() if quiet else nullcontext()
     with progress, add_error_locations(file, changes), report_corruption(scenario.folder()):
         results = run_scenario(scenario, fresh=fresh, log=log)
-        if reused := describe_reuse(results.seeds):
+        if not results.reused_seeds and (reused := describe_reuse(results.seeds)):
             log(f"reused   {reused}")
         typer.echo(results)
 

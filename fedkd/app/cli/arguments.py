@@ -35,8 +35,16 @@ Overrides = Annotated[
     list[str] | None,
     typer.Option("--set", metavar="KEY=VALUE", help='Override a key, such as "seeds=[0,1]".'),
 ]
-RunPath = Annotated[Path, typer.Argument(metavar="RUN", help="Run directory.")]
-StudentPath = Annotated[Path, typer.Argument(metavar="RUN", help="Run or student directory.")]
+RunPath = Annotated[
+    Path,
+    typer.Argument(metavar="RUN", help="Run directory. runs/NAME means its newest run or trial."),
+]
+StudentPath = Annotated[
+    Path,
+    typer.Argument(
+        metavar="RUN", help="Run or student directory. runs/NAME means its newest run or trial."
+    ),
+]
 MethodName = Annotated[str | None, typer.Option(help="Distillation method. Defaults to the first.")]
 Quiet = Annotated[bool, typer.Option(help="Hide progress and print only the results.")]
 

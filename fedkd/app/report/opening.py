@@ -200,4 +200,4 @@ def _describe_pooled(summary: Summary) -> list[str]:
         return []
     text = "Pooled training has all data in one place, without privacy."
     chose = "most often chose" if summary.num_folds else "chose"
-    return [f"{text} Validation {chose} the {row.note}." if row.note else text]
+    return [f"{text} Validation {chose} the {row.note} for it." if row.note else text]

@@ -191,6 +191,8 @@ def _describe_privacy(results: Sequence[SeedResult], summary: Summary) -> Iterat
         yield f"The releases{row} have {describe_guarantee(results)}."
     if math.isfinite(student.epsilon) and not results[0].folder.deployment.is_file():
         yield f"ε does not cover these scores and warnings, which have no noise. {SEEDED_NOISE}"
+    if math.isfinite(student.epsilon) and summary.sites:
+        yield "A site’s own and personalized models have no guarantee, and must stay there."
     yield from describe_caveats(results)
 
 

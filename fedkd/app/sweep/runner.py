@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import shutil
 from collections.abc import Sequence
 from dataclasses import replace
 from functools import partial
 
-from fedkd._utils.files import check_writable, write_json
+from fedkd._utils.files import check_writable, display_path, read_json_or_none, write_json
 from fedkd._utils.progress import LogFunction, announce
 from fedkd.app.report.algorithm_table import compares_algorithms
 from fedkd.app.report.metrics import Metric
@@ -20,6 +21,7 @@ from fedkd.app.sweep.privacy import write_curves
 from fedkd.app.sweep.results import ACCURACY, EvaluatedTrial, SweepResults
 from fedkd.app.sweep.sweep_plan import SweepPlan
 from fedkd.app.sweep.trial_scores import run_trial
+from fedkd.cache.keys import digest
 from fedkd.errors import DataError
 from fedkd.federation.run_directory import lock_run_directory
 from fedkd.federation.tasks import coordinate
@@ -79,6 +81,17 @@ def _measured_metrics(plan: SweepPlan, evaluated: Sequence[EvaluatedTrial]) -> d
     return {name: metric for name, metric in plan.metrics.items() if name in measured}
 
 
+def _keep_earlier_sweep(results: SweepResults, log: LogFunction) -> None:
+    """Copy the stored report and plots aside, unless the new ones have all of their trials."""
+    earlier = read_json_or_none(results.folder / "sweep.json") or {}
+    trials = {trial["config_hash"] for trial in earlier.get("trials", ())}
+    if trials - {entry.trial.scenario.folder().name for entry in results.trials}:
+        # In a sibling directory, the report's relative links to its trials still work.
+        copy = results.folder.with_name(f"{results.folder.name}-{digest(earlier)[:8]}")
+        shutil.copytree(results.folder, copy, dirs_exist_ok=True)
+        log(f"earlier  {display_path(copy)} keeps the previous sweep")
+
+
 def run_sweep(
     plan: SweepPlan, *, fresh: bool = False, log: LogFunction = lambda line: None
 ) -> SweepResults:
@@ -95,12 +108,13 @@ def run_sweep(
     with lock_run_directory(plan.folder):
         log(f"sweep    {plan.size}")
         done = sum(all(folder.done for folder in trial.folders) for trial in plan.trials)
+        pending = {f for trial in plan.trials for f in trial.folders if fresh or not f.done}
         if done and not fresh:
             log(f"         {done} of {len(plan.trials)} trials already completed")
         evaluated = _run_trials(plan, plan.trials, "trial", fresh=fresh)
         if plan.budgets and (statistics := list_statistics(plan.budgets, _completed(evaluated))):
             evaluated += _run_trials(plan, statistics, "control", fresh=fresh)
-        if reused := describe_reuse({f for item in evaluated for f in item.trial.folders}):
+        if reused := describe_reuse(pending):
             log(f"reused   {reused}")
         metrics = _measured_metrics(plan, evaluated)
         results = SweepResults(
@@ -116,6 +130,7 @@ def run_sweep(
         if plan.budgets:
             curves = read_curves(plan.budgets, _completed(evaluated), settings.objective)
             results = replace(results, curves=curves, objective=f"test/{curves.metric_name}")
+        _keep_earlier_sweep(results, log)
         shared = results.shareable()
         write_json(plan.folder / "sweep.json", shared.to_dict())
         if shared.curves:

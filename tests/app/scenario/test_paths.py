@@ -124,11 +124,13 @@ def test_sweep_runs_again_after_an_edit_or_on_request():
         return {file.stat().st_mtime_ns for file in Path("runs/s").glob("*/0/DONE")}
 
     first = finish_times()
+    report = Path("runs/s/sweep/report.html").read_text()
     data = Path("project/data.csv")
     data.write_text(data.read_text() + "awful,bad\n")
     both = finish_times()
     assert first < both == finish_times()
     assert finish_times(fresh=True) & both == first
+    assert [file.read_text() for file in Path("runs/s").glob("sweep-*/report.html")] == [report]
 
 
 def test_interrupted_fit_with_a_plugin_and_a_local_model_resumes_after_a_move(monkeypatch):
