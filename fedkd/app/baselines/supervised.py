@@ -107,7 +107,8 @@ class SupervisedTrainer:
         """Train ``model`` or one of its rivals on a table, whichever validates best.
 
         The rivals and their cross-validation are those of a site's own model. The few rows that a
-        small table holds out for early stopping would choose by chance.
+        small table holds out for early stopping would choose by chance. The winner is trained as
+        it was validated, so it takes its preprocessing from ``data`` too.
 
         Returns:
             The classifier, its name in reports, and whether it consists of boosted trees that
@@ -117,8 +118,7 @@ class SupervisedTrainer:
         ranking = recipe.rank(data)
         best, probs = ranking[0]
         without_trees = next(other for candidate, other in ranking if candidate.name != TREES)
-        classifier = self.fit(model, data) if best is recipe else best.fit(data)
-        return classifier, best.name, _is_clearly_better(probs, without_trees, data)
+        return best.fit(data), best.name, _is_clearly_better(probs, without_trees, data)
 
 
 def _is_clearly_better(probs: Float64Array, other: Float64Array, data: Samples) -> bool:
