@@ -63,7 +63,6 @@ DISTILBERT = {"model": "transformer", "name": "distilbert/distilbert-base-uncase
 FEDAVG_ROUNDS = 5  # as many as fedkd takes
 CASES: dict[str, tuple[str, dict[str, Any]]] = {
     "pooled": ("Pooled fine-tuning", {}),
-    "pooled-fixed": ("Pooled, without early stopping", {}),
     "alone": ("Mean site alone", {}),
     "fedavg": ("FedAvg, which sends weights", {}),
     "one-shot": ("One-shot", {"algorithm": [{"name": "one-shot"}]}),
@@ -129,8 +128,6 @@ def train_on_labels(run: RunDirectory, seed: int, case: str) -> list[Classifier]
     private = read_private_data(run, NUM_CLIENTS)
     owners = np.array(private.domain) if case == "alone" else np.zeros(len(private))
     model = Transformer(name=MINILM["name"])
-    if case == "pooled-fixed":  # Early stopping has only 30 texts, and can keep a poor epoch.
-        model = model.without_validation(len(private))
     recipe = OwnModel(model, len(run.read_manifest().class_names), seed)
     return [recipe.fit(private.select(np.flatnonzero(owners == i))) for i in np.unique(owners)]
 
@@ -176,7 +173,7 @@ def measure(dataset: str, seed: int, case: str) -> Record:
             probs, num_trials = train_fedavg(run, seed, texts)
             record["training_seconds"] = round((process_time() - start) / num_trials, 1)
             return record | {"models": [score(probs, test, run)]}
-        if case in ("pooled", "pooled-fixed", "alone"):
+        if case in ("pooled", "alone"):
             models = train_on_labels(run, seed, case)
         else:
             run_scenario(scenario)

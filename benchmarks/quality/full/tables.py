@@ -261,7 +261,7 @@ def _fine_tuning(_: Results) -> str:
         if record["seed"] == fine_tuning.REPORTING_SEED
     }
     lines = []
-    for case in ("alone", "frozen", "one-shot", "rounds", "pooled", "pooled-fixed"):
+    for case in ("alone", "frozen", "one-shot", "rounds", "pooled"):
         title = fine_tuning.CASES[case][0]
         runs = (records[case, dataset] for dataset in fine_tuning.DATASETS)
         lines.append([title, *(format_accuracy_and_loss(run["models"]) for run in runs)])
