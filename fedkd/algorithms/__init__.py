@@ -25,6 +25,7 @@ from importlib import import_module
 from typing import TYPE_CHECKING, NamedTuple
 
 from fedkd._utils.arrays import softmax
+from fedkd._utils.progress import label_round
 from fedkd._utils.registry import Registry, parse_config
 from fedkd.errors import ScenarioError
 from fedkd.federation.algorithm import (
@@ -90,6 +91,7 @@ __all__ = [
     "Total",
     "Values",
     "codistillation_step",
+    "label_round",
     "nearest_prototype",
     "softmax",
     "teacher_steps",

@@ -54,7 +54,6 @@ import numpy as np
 from numpy.typing import NDArray
 from pydantic import Field
 
-from fedkd._utils.progress import label_round
 from fedkd.aggregation.anchored_targets import (
     DEFAULT_TEMPERATURE,
     MIN_CLIENTS_TO_CLIP,
@@ -86,6 +85,7 @@ from fedkd.algorithms import (
     Sums,
     Total,
     Values,
+    label_round,
     softmax,
     teacher_steps,
 )
