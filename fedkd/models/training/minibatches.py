@@ -30,6 +30,9 @@ from fedkd.models.training.optimizer import Optimizer
 
 DEFAULT_STEP_CONFIG = StepConfig()
 MIN_IMPROVEMENT = 0.002
+# Fine-tuning wins a near tie with its linear probe. A student's probe has the same features as its
+# teachers' probes, so it copies their noise too, which lowers its loss on their soft labels.
+PROBE_MARGIN = 0.01
 
 
 @dataclass
@@ -42,6 +45,7 @@ class MinibatchLoop:
         loss: Maps logits and sample indices to the mean batch loss.
         settings: Training hyperparameters. Setting ``max_steps`` disables early stopping.
         indices: The samples to train on, shape (num_train,).
+        from_probe: Whether the initial head is a linear probe, fitted to the same loss.
     """
 
     classifier: Classifier
@@ -49,6 +53,7 @@ class MinibatchLoop:
     loss: Callable[[Tensor, Tensor], Tensor]
     settings: TrainableModel
     indices: Int64Array
+    from_probe: bool = False
 
     def __post_init__(self) -> None:
         settings = self.settings
@@ -103,11 +108,20 @@ class MinibatchLoop:
             (0, losses, 0, copy_weights(module), rng.bit_generator.state)
         )
         count_steps(step)  # those before the checkpoint
+        # Fine-tuning often falls behind its linear probe until the learning rate has decayed. Its
+        # patience therefore starts after the first epoch, or it would never get past the probe.
+        first = 1 if self.from_probe else 0
+        # By how much an epoch's validation loss may exceed the initial one, and still replace it.
+        margin = PROBE_MARGIN * abs(losses[0]) if self.from_probe else 0.0
+        if settings.is_refining:
+            # A few validation samples cannot show a small gain. Returning to the initial weights
+            # would waste the round, which the clients can judge better.
+            margin = math.inf
         with Progress(title, self.steps) as bar:
             bar.advance(step)
             while step < self.steps:
-                last_allowed_epoch = max(last_gain(losses) + settings.patience, self.min_epochs)
-                if len(losses) > last_allowed_epoch:  # early stopping
+                last_allowed_epoch = first + last_gain(losses[first:]) + settings.patience
+                if len(losses) > max(last_allowed_epoch, self.min_epochs):  # early stopping
                     break
                 module.train()
                 if settings.is_refining:
@@ -122,10 +136,8 @@ class MinibatchLoop:
                     bar.advance(postfix="" if settings.max_steps else status)
                 if not settings.max_steps or step == self.steps:
                     losses.append(evaluate())
-                    # A few validation samples cannot show a small gain. Returning to the initial
-                    # weights would waste the round, which the clients can judge better.
-                    must_move = settings.is_refining and not best and math.isfinite(losses[-1])
-                    if losses[-1] < losses[best] or settings.max_steps or must_move:
+                    to_beat = losses[best] if best else losses[0] + margin
+                    if losses[-1] < to_beat or settings.max_steps:
                         best = len(losses) - 1
                         weights = copy_weights(module)
                     elif not math.isfinite(losses[-1]):

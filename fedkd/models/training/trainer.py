@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
+from copy import deepcopy
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any
@@ -44,6 +45,7 @@ LossFunction = Callable[["Tensor", "Tensor"], "Tensor"]
 MIN_VALIDATION_SAMPLES = 8
 EVAL_BATCH_SIZE = 256
 RETRY_LR_SCALES = (0.1, 0.01)
+PROBE_PENALTY_SCALES = (1, 3, 10, 30)
 # Training has ended too early if its last epoch lowered the validation loss by more than both.
 RELATIVE_LOSS_TOLERANCE = 0.02
 ABSOLUTE_LOSS_TOLERANCE = 0.01
@@ -162,7 +164,7 @@ def fit(
             if settings.max_steps:  # Fall back to as many minibatch steps as the data needs.
                 settings = settings.with_sgd().without_validation(len(inputs))
         head_fitted = fit_new_head(classifier, inputs, loss, settings, seed=seed, groups=groups)
-        loop = MinibatchLoop(classifier, inputs, loss, settings, indices)
+        loop = MinibatchLoop(classifier, inputs, loss, settings, indices, from_probe=head_fitted)
         losses, best_epoch = loop.run(val_loss_fn, seed, progress)
         has_improved = best_epoch > 0 or head_fitted
         if retry and not has_improved:
@@ -265,10 +267,37 @@ def fit_new_head(
     config = config.model_copy(update={"l2_strength": config.l2_strength / probe.variance})
     if settings.max_steps:
         config = config.without_validation(len(inputs))
+        if not is_wrapped and layer.bias is not None:  # Other probes use Adam, without a penalty.
+            config = _tune_penalty(probe, features, loss, config, seed=seed, groups=groups)
     history = fit(trainee, VectorInputs(features), loss, config, seed=seed, groups=groups)
     probe.copy_to(layer)
     vars(layer)["needs_probe"] = is_wrapped  # a loss on hints alone ignores the head
     return history.best_epoch > 0
+
+
+def _tune_penalty(
+    probe: Classifier,
+    features: Float32Array,
+    loss: LossFunction,
+    config: EncoderModel,
+    *,
+    seed: int,
+    groups: Sequence[str],
+) -> EncoderModel:
+    """Return ``config`` with the L2 penalty that does best on a held-out third of the samples.
+
+    Without early stopping, the default penalty lets a probe memorize noisy labels. Fine-tuning then
+    has little left to learn from, and only makes the model overconfident.
+    """
+    train, held_out = train_val_split(len(features), 1 / 3, seed, groups)
+
+    def held_out_loss(candidate: EncoderModel) -> float:
+        trial = deepcopy(probe)
+        fit(trial, VectorInputs(features[train]), reindex(loss, train), candidate, seed=seed)
+        return mean_loss(trial, VectorInputs(features), loss, held_out)
+
+    updates = [{"l2_strength": scale * config.l2_strength} for scale in PROBE_PENALTY_SCALES]
+    return min((config.model_copy(update=update) for update in updates), key=held_out_loss)
 
 
 def layer_inputs(
