@@ -143,7 +143,7 @@ def fit_personalized(
 
     With ``queries``, the blend is distilled on them into the architecture of ``recipe``.
     """
-    selected, out_of_fold = recipe.select(data) if recipe and len(data) else (recipe, None)
+    selected, out_of_fold = recipe.rank(data)[0] if recipe and len(data) else (recipe, None)
     blend = blend_with_own_model(student.model, data, out_of_fold)
     own = selected.fit(data) if selected and blend.weight else None
     with single_thread():

@@ -53,7 +53,19 @@ def kd_loss(
     return reduce(temperature**2 * losses, reduction)
 
 
-class KDLoss(nn.Module):
+class TemperedLoss(nn.Module):
+    """The base of the loss modules that have a temperature. :class:`KDLoss` has the arguments."""
+
+    def __init__(
+        self, *, temperature: float = 1.0, reduction: Reduction = "mean", validate_args: bool = True
+    ) -> None:
+        super().__init__()
+        self.temperature = temperature
+        self.reduction = reduction
+        self.validate_args = validate_args
+
+
+class KDLoss(TemperedLoss):
     """The module form of :func:`kd_loss`.
 
     Args:
@@ -65,14 +77,6 @@ class KDLoss(nn.Module):
         >>> KDLoss(temperature=2)(torch.zeros(1, 2), [[0.9, 0.1]])
         tensor(0.5232)
     """
-
-    def __init__(
-        self, *, temperature: float = 1.0, reduction: Reduction = "mean", validate_args: bool = True
-    ) -> None:
-        super().__init__()
-        self.temperature = temperature
-        self.reduction = reduction
-        self.validate_args = validate_args
 
     def forward(self, logits: Tensor, targets: TensorLike) -> Tensor:
         """Compute :func:`kd_loss`.

@@ -7,7 +7,7 @@ from typing import Self, TypeVar
 
 import numpy as np
 import torch
-from torch import Tensor, nn
+from torch import Tensor
 
 from fedkd._utils.arrays import Float64Array, FloatArray, check_shape, softmax
 from fedkd.errors import ArgumentError
@@ -23,7 +23,7 @@ from fedkd.losses._inputs import (
     reduce,
     should_check,
 )
-from fedkd.losses.kd import entropy, soften, tempered_cross_entropy
+from fedkd.losses.kd import TemperedLoss, entropy, soften, tempered_cross_entropy
 from fedkd.losses.subclass.assignment import SubclassConfig, fit_bases, stack_scores
 from fedkd.losses.subclass.basis import Basis, head_directions, project_out
 
@@ -169,7 +169,7 @@ def lelp_loss(
     return reduce(losses, reduction)
 
 
-class LELPLoss(nn.Module):
+class LELPLoss(TemperedLoss):
     """The module form of :func:`lelp_loss`.
 
     Args:
@@ -181,18 +181,6 @@ class LELPLoss(nn.Module):
         >>> LELPLoss()(torch.zeros(1, 2, 2), [[0.5, 0.5]], [[[1.0, 0.0], [0.0, 1.0]]])
         tensor(0.6931)
     """
-
-    def __init__(
-        self,
-        *,
-        temperature: float = 1.0,
-        reduction: Reduction = "mean",
-        validate_args: bool = True,
-    ) -> None:
-        super().__init__()
-        self.temperature = temperature
-        self.reduction = reduction
-        self.validate_args = validate_args
 
     def forward(self, logits: Tensor, targets: TensorLike, subclass_probs: TensorLike) -> Tensor:
         """Compute :func:`lelp_loss`.

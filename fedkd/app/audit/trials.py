@@ -8,10 +8,10 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from fedkd._utils.arrays import Float64Array, Int64Array
-from fedkd._utils.seeds import make_rng
+from fedkd._utils.arrays import Float64Array
 from fedkd.app.audit.challenge import ChallengeSet, sample_challenge_set
 from fedkd.data.samples import Samples
+from fedkd.models.personalization.blend import assign_folds
 
 Scores = dict[str, tuple[Float64Array, Float64Array]]
 """The scores of the members and of the non-members, by attack."""
@@ -69,7 +69,9 @@ def simulated_trial(
     """
     if min(len(private), len(held_out), max_samples) < MIN_CANDIDATES:
         return None
-    is_candidate = _assign_folds(private) == 0
+    # Without a group column, copies of one record count as one person.
+    people = private.group or private.inputs.duplicate_keys()
+    is_candidate = assign_folds(private.label, people, num_folds=NUM_FOLDS) == 0
     members = private.select(np.flatnonzero(is_candidate))
     challenge = sample_challenge_set(
         members,
@@ -83,15 +85,3 @@ def simulated_trial(
     if len(challenge.members) < MIN_CANDIDATES or is_candidate.all():
         return None
     return MembershipTrial(private, challenge, private.select(np.flatnonzero(~is_candidate)))
-
-
-def _assign_folds(samples: Samples) -> Int64Array:
-    """Deal people to folds, stratified by their first label; return shape (num_samples,).
-
-    Without a group column, copies of one record count as one person.
-    """
-    keys = np.array(samples.group or samples.inputs.duplicate_keys(), object)
-    _, first, people = np.unique(keys, return_index=True, return_inverse=True)
-    shuffled = make_rng(0, "", 0, "folds of the membership trials").permutation(len(first))
-    order = np.lexsort((shuffled, samples.label[first]))
-    return np.asarray(np.argsort(order) % NUM_FOLDS, np.int64)[people]

@@ -317,7 +317,7 @@ def predict_own_model(
 
     @rescope_error_key("model", "teacher")
     def train() -> None:
-        selected, out_of_fold = recipe.select(site.train)
+        selected, out_of_fold = recipe.rank(site.train)[0]
         model = selected.fit(site.train)
         arrays = {name: site.predict(model, inputs) for name, inputs in datasets.items()}
         selection = {"out_of_fold": out_of_fold, "model": np.array([selected.name])}

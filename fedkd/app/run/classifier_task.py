@@ -39,7 +39,7 @@ from fedkd.methods import METHODS, parse_methods
 from fedkd.methods.requirement_checks import check_custom_method
 from fedkd.models import MODELS, check_model_specs
 from fedkd.models.base import CLASS_NAMES_KEY
-from fedkd.models.onnx_export import OPSET, ExportResult
+from fedkd.models.onnx_export import OPSET, ExportResult, export_onnx
 from fedkd.results.formatting import pad
 from fedkd.text import sanitize
 
@@ -141,8 +141,6 @@ class ClassificationTask:
 
     def export_student(self, student: Path, file: Path) -> str:
         """Export a classifier as an ONNX graph that outputs class probabilities."""
-        from fedkd.models.onnx_export import export_onnx  # noqa: PLC0415  # only needed for exports
-
         readme = file.parent / f"{file.stem}.md"
         if file.suffix == ".onnx" and is_foreign(readme, ") exported by fedkd. It takes"):
             raise foreign_file_error(readme, "Export to another name or directory.")

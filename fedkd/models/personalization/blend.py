@@ -163,7 +163,7 @@ def assign_folds(
         seed: Seed for the shuffling.
         num_folds: The number of folds.
     """
-    ids = np.asarray(groups) if len(groups) else np.arange(len(y_true))
+    ids = np.array(groups, object) if len(groups) else np.arange(len(y_true))
     _, first, unit = np.unique(ids, return_index=True, return_inverse=True)
     order = np.lexsort((np.random.default_rng(seed).random(len(first)), y_true[first]))
     return (np.argsort(order) % num_folds)[unit].astype(np.int64)

@@ -129,10 +129,6 @@ class OwnModel:
                 error_to_beat = totals[-1]
         return [tried[index] for index in totals.argsort(kind="stable")]
 
-    def select(self, data: Samples) -> tuple[OwnModel, Float64Array]:
-        """Return the candidate that cross-validates best, and its :meth:`predict_out_of_fold`."""
-        return self.rank(data)[0]
-
     def fit(self, data: Samples) -> Classifier:
         """Train on labeled samples, which also determine the preprocessing."""
         config = self.config

@@ -46,7 +46,7 @@ def test_validation_chooses_the_model_that_suits_the_data(settings, label, expec
     assert (name == "logistic regression") == expected and name != TREES and not trees_win
     assert np.mean(predict_proba(classifier, data.inputs[800:]).argmax(1) == label[800:]) > 0.85
     own = OwnModel(parse_teacher(ModelSpec(**settings), "teacher"), 2)
-    assert (own.select(data)[0] is not own) == expected
+    assert (own.rank(data)[0][0] is not own) == expected
 
 
 def test_own_model_is_about_as_good_as_the_base_rate_without_signal():
@@ -55,7 +55,7 @@ def test_own_model_is_about_as_good_as_the_base_rate_without_signal():
     data = Samples.of(TableRows.from_python(inputs, "X"), label)
     site = data.select(range(120))
     teacher = parse_teacher(ModelSpec(model="sklearn", estimator="LogisticRegression"), "teacher")
-    recipe, _ = OwnModel(teacher, 2).select(site)
+    recipe, _ = OwnModel(teacher, 2).rank(site)[0]
     risk = predict_proba(recipe.fit(site), data.inputs[120:])[:, 1]
     assert np.mean((risk - label[120:]) ** 2) < 1.03 * label.var()
 
@@ -65,7 +65,7 @@ def table(label, groups=()):
 
 
 def test_stock_trees_win_where_shallow_ones_underfit():
-    recipe, _ = OwnModel(WEAK, 2).select(table(STRIPE))
+    recipe, _ = OwnModel(WEAK, 2).rank(table(STRIPE))[0]
     assert recipe.name == TREES and "max_depth" not in recipe.config.params
 
 

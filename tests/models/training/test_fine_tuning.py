@@ -102,6 +102,33 @@ def test_probe_of_a_small_site_is_a_converged_logistic_regression(encoder):
     assert np.abs(trainer.predict_proba(built, TEXTS) - expected).mean() < 0.02
 
 
+def test_probe_of_a_small_site_does_not_memorize_noise(encoder, monkeypatch):
+    def overconfidence(seed):
+        built = make(model := Transformer(name=encoder).for_client(len(TEXTS), 3), TEXTS)
+        loss = trainer.hard_label_loss(np.random.default_rng(seed).permutation(LABEL))
+        trainer.fit_new_head(built, built.featurize(TEXTS), loss, model, seed=0)
+        return trainer.predict_proba(built, TEXTS).max(axis=1).mean() - 1 / 3
+
+    tuned = sum(map(overconfidence, range(5)))  # One held-out third can mislead by chance.
+    monkeypatch.setattr(trainer, "PROBE_PENALTY_SCALES", (1,))
+    assert tuned < 0.7 * sum(map(overconfidence, range(5)))
+
+
+@pytest.mark.parametrize(
+    ("losses", "best_epoch"),
+    [
+        pytest.param((1, 1.3, 1.2, 1.1, 0.9), 4, id="overtakes the probe late"),
+        pytest.param((1, 1.3, 1.2, 1.005, 1.008), 3, id="nearly ties with it"),
+        pytest.param((1, 1.4, 1.3, 1.2, 1.1), 0, id="stays clearly behind"),
+        pytest.param((1, 1.1, 1.2, 1.3), 0, id="stops early if it only gets worse"),
+    ],
+)
+def test_fine_tuning_is_judged_against_its_probe(losses, best_epoch, encoder):
+    built = make(model := Transformer(name=encoder, epochs=4, batch_size=100), TEXTS)
+    history = trainer.fit(built, TEXTS, LOSS, model, seed=0, val_loss_fn=iter(losses).__next__)
+    assert (history.val_loss, history.best_epoch) == (losses, best_epoch)
+
+
 def test_probe_of_nearly_constant_features_survives_fine_tuning(tiny_bert):
     _, history = train(tiny_bert, max_steps=10)  # The first token of a random BERT hardly varies.
     assert history.val_loss[-1] < 1.5 * np.log(3)
