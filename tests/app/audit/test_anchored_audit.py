@@ -19,11 +19,13 @@ from tests.errors import codes
 @pytest.mark.slow
 def test_audit_finds_what_an_anchored_teacher_memorizes_and_names_its_gaps(tmp_path):
     rng = np.random.default_rng(0)
-    words = [f"w{index}" for index in range(400)]
-    rows = [(" ".join(rng.choice(words, 12)), [*WORDS][index % 2]) for index in range(400)]
+    # These give 240 candidates per side. With 80, the interval is so wide that the choice of
+    # candidates decides whether its lower end passes the threshold.
+    words = [f"w{index}" for index in range(1200)]
+    rows = [(" ".join(rng.choice(words, 12)), [*WORDS][index % 2]) for index in range(1200)]
     write_csv(tmp_path / "random.csv", rows)
     model = {"model": "bow", "num_features": 4096}
-    data = {"source": str(tmp_path / "random.csv"), "transfer": {"max_samples": 600}}
+    data = {"source": str(tmp_path / "random.csv"), "transfer": {"max_samples": 1800}}
     folder = run(skewed(tmp_path, data=data, clients={"count": 1}, teacher=model, student=model))
     ((_, result),) = audit_run(folder.root)
     assert result.pooled["anchored-update"].low > 0.7
