@@ -136,9 +136,7 @@ class TopicAlgorithm(Algorithm):
         """
         size = self.topics.vocabulary.max_size
         shapes = {"words": (size * (MAX_WORD_BYTES + 1),), "idf": (size,)}
-        return Input(
-            VOCABULARY, 0, shapes, dtype="float32", at_most=True, check=Vocabulary.from_arrays
-        )
+        return Input(VOCABULARY, 0, shapes, dtype="float32", at_most=True, check=_check_vocabulary)
 
     def list_words(self, site: Site) -> dict[str, Int64Array]:
         """Client step: put the most frequent words and their document frequencies in a sketch."""
@@ -219,3 +217,7 @@ def _check_sketch(sketch: WordSketch, values: Values, num_samples: int, num_clie
     """Reject one client's table unless it lists words, since it would garble the sum."""
     if num_clients == 1 and not sketch.is_word_list(values["sketch"], max_count=num_samples):
         raise ReleaseError("$key does not encode a valid list of words.", key="sketch")
+
+
+def _check_vocabulary(arrays: Values) -> None:
+    Vocabulary.from_arrays(arrays)

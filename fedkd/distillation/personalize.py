@@ -141,7 +141,11 @@ def fit_personalized(
 ) -> tuple[PersonalizedStudent, OwnModel | None]:
     """Personalize a student on validated samples. Also return the own model's selected recipe.
 
-    With ``queries``, the blend is distilled on them into the architecture of ``recipe``.
+    Args:
+        student: The global student.
+        data: The site's labeled samples, which may be empty.
+        recipe: How to train the site's own model, or None to blend the student with no model.
+        queries: Any inputs on which to distill the blend into the architecture of ``recipe``.
     """
     selected, out_of_fold = recipe.rank(data)[0] if recipe and len(data) else (recipe, None)
     blend = blend_with_own_model(student.model, data, out_of_fold)

@@ -96,7 +96,7 @@ class Input:
     _: KW_ONLY
     dtype: Literal["float16", "float32", "float64", "uint8"] = "float64"
     at_most: bool = False
-    check: Callable[[Values], object] | None = None
+    check: Callable[[Values], None] | None = None
     per_client: bool = False
 
     @property

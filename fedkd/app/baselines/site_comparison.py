@@ -305,7 +305,14 @@ def read_test_targets(folder: RunDirectory) -> dict[int, Float64Array]:
 def predict_own_model(
     site: PersonalizationInputs, pooled: Inputs, folder: RunDirectory, output: str
 ) -> None:
-    """Save the probabilities of a site's own model that its blend needs, if it has them."""
+    """Save the probabilities of a site's own model that its blend needs, if it has them.
+
+    Args:
+        site: The site's samples and the settings of its own model.
+        pooled: Test inputs of all sites. If the site has queries, it predicts those instead.
+        folder: The run directory, whose cache avoids training the same model twice.
+        output: The file to write, relative to ``folder``.
+    """
     site = replace(site, cache_dir=folder.cache.root)
     recipe = site.own_model
     if recipe is None:

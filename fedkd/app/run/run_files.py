@@ -124,10 +124,8 @@ def experiment_folders(
     scenario: AnyScenario, folder: RunDirectory
 ) -> list[tuple[AnyScenario, RunDirectory]]:
     """Pair each experiment with its run directory. The first has ``folder``, that of the seed."""
-    pairs: list[tuple[AnyScenario, RunDirectory]] = [(scenario.experiments[0], folder)]
-    for other in scenario.experiments[1:]:
-        pairs.append((other, folder.experiment(row_names(other)[0])))
-    return pairs
+    others = [(other, folder.experiment(row_names(other)[0])) for other in scenario.experiments[1:]]
+    return [(scenario.experiments[0], folder), *others]
 
 
 def row_names(experiment: AnyScenario) -> list[str]:

@@ -30,8 +30,9 @@ from fedkd.models.training.optimizer import Optimizer
 
 DEFAULT_STEP_CONFIG = StepConfig()
 MIN_IMPROVEMENT = 0.002
-# Fine-tuning wins a near tie with its linear probe. A student's probe has the same features as its
-# teachers' probes, so it copies their noise too, which lowers its loss on their soft labels.
+# Fine-tuning wins a near tie with its linear probe. On SST-5, a student's probe fitted the soft
+# labels slightly better and the true labels worse, probably because it has the same features as its
+# teachers' probes and copies their noise. See "Noisy labels" in benchmarks/reports/fine_tuning.md.
 PROBE_MARGIN = 0.01
 
 
