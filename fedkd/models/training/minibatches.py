@@ -33,7 +33,7 @@ MIN_IMPROVEMENT = 0.002
 # Fine-tuning wins a near tie with its linear probe. On SST-5, a student's probe fitted the soft
 # labels slightly better and the true labels worse, probably because it has the same features as its
 # teachers' probes and copies their noise. See "Noisy labels" in benchmarks/reports/fine_tuning.md.
-PROBE_MARGIN = 0.01
+PROBE_MARGIN = 0.03  # of the probe's gain, since a loss such as KNOT's has a large constant part
 
 
 @dataclass
@@ -46,7 +46,7 @@ class MinibatchLoop:
         loss: Maps logits and sample indices to the mean batch loss.
         settings: Training hyperparameters. Setting ``max_steps`` disables early stopping.
         indices: The samples to train on, shape (num_train,).
-        from_probe: Whether the initial head is a linear probe, fitted to the same loss.
+        probe_gain: By how much a linear probe has already lowered the loss, or 0 without one.
     """
 
     classifier: Classifier
@@ -54,7 +54,7 @@ class MinibatchLoop:
     loss: Callable[[Tensor, Tensor], Tensor]
     settings: TrainableModel
     indices: Int64Array
-    from_probe: bool = False
+    probe_gain: float = 0.0
 
     def __post_init__(self) -> None:
         settings = self.settings
@@ -111,13 +111,11 @@ class MinibatchLoop:
         count_steps(step)  # those before the checkpoint
         # Fine-tuning often falls behind its linear probe until the learning rate has decayed. Its
         # patience therefore starts after the first epoch, or it would never get past the probe.
-        first = 1 if self.from_probe else 0
+        first = 1 if self.probe_gain else 0
         # By how much an epoch's validation loss may exceed the initial one, and still replace it.
-        margin = PROBE_MARGIN * abs(losses[0]) if self.from_probe else 0.0
-        if settings.is_refining:
-            # A few validation samples cannot show a small gain. Returning to the initial weights
-            # would waste the round, which the clients can judge better.
-            margin = math.inf
+        # In a round, a few validation samples cannot show a small gain. Returning to the initial
+        # weights would waste the round, which the clients can judge better.
+        margin = math.inf if settings.is_refining else PROBE_MARGIN * self.probe_gain
         with Progress(title, self.steps) as bar:
             bar.advance(step)
             while step < self.steps:

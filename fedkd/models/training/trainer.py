@@ -46,6 +46,8 @@ MIN_VALIDATION_SAMPLES = 8
 EVAL_BATCH_SIZE = 256
 RETRY_LR_SCALES = (0.1, 0.01)
 PROBE_PENALTY_SCALES = (1, 3, 10, 30)
+# With fewer, many held-out classes are missing from training, which favors the strongest penalty.
+MIN_SAMPLES_PER_CLASS_TO_TUNE = 5
 # Training has ended too early if its last epoch lowered the validation loss by more than both.
 RELATIVE_LOSS_TOLERANCE = 0.02
 ABSOLUTE_LOSS_TOLERANCE = 0.01
@@ -163,10 +165,10 @@ def fit(
                 return History(tuple(losses), best_epoch, *sizes, warnings + notices)
             if settings.max_steps:  # Fall back to as many minibatch steps as the data needs.
                 settings = settings.with_sgd().without_validation(len(inputs))
-        head_fitted = fit_new_head(classifier, inputs, loss, settings, seed=seed, groups=groups)
-        loop = MinibatchLoop(classifier, inputs, loss, settings, indices, from_probe=head_fitted)
+        gain = fit_new_head(classifier, inputs, loss, settings, seed=seed, groups=groups)
+        loop = MinibatchLoop(classifier, inputs, loss, settings, indices, probe_gain=gain)
         losses, best_epoch = loop.run(val_loss_fn, seed, progress)
-        has_improved = best_epoch > 0 or head_fitted
+        has_improved = best_epoch > 0 or gain > 0
         if retry and not has_improved:
             for scale in RETRY_LR_SCALES:
                 learning_rate = settings.peak_learning_rate * scale
@@ -184,7 +186,7 @@ def fit(
     if not is_fixed and _is_still_improving(losses, best_epoch):
         message = "Training ended while the validation loss was still falling. Raise `epochs`."
         warnings += (Notice(message, code="still_improving"),)
-    return History(tuple(losses), best_epoch, len(indices), len(val_indices), warnings, head_fitted)
+    return History(tuple(losses), best_epoch, len(indices), len(val_indices), warnings, gain > 0)
 
 
 def fit_steps(
@@ -233,7 +235,7 @@ def fit_new_head(
     *,
     seed: int,
     groups: Sequence[str] = (),
-) -> bool:
+) -> float:
     """Fit a linear probe, since a random head distorts pretrained features (Kumar et al., 2022).
 
     The probe is fitted as the head of a frozen encoder is, with L-BFGS where that applies, so
@@ -248,13 +250,13 @@ def fit_new_head(
         groups: The ID of each sample's person, if any.
 
     Returns:
-        Whether the head has improved.
+        By how much the probe has lowered the loss, on any held-out samples. It is 0 if it has not.
     """
     is_wrapped = hasattr(classifier, "inner")
     inner = classifier.inner if is_wrapped else classifier
     layer = output_layer(inner.module)
     if layer is None or not vars(layer).get("needs_probe"):
-        return False
+        return 0.0
     features = layer_inputs(inner, inputs, layer)
     probe: Any = LinearProbe(layer, torch.from_numpy(features))
     probe.eval_batch_size = inner.eval_batch_size
@@ -267,12 +269,13 @@ def fit_new_head(
     config = config.model_copy(update={"l2_strength": config.l2_strength / probe.variance})
     if settings.max_steps:
         config = config.without_validation(len(inputs))
-        if not is_wrapped and layer.bias is not None:  # Other probes use Adam, without a penalty.
+        has_penalty = not is_wrapped and layer.bias is not None  # Other probes use Adam.
+        if has_penalty and len(inputs) >= MIN_SAMPLES_PER_CLASS_TO_TUNE * layer.out_features:
             config = _tune_penalty(probe, features, loss, config, seed=seed, groups=groups)
     history = fit(trainee, VectorInputs(features), loss, config, seed=seed, groups=groups)
     probe.copy_to(layer)
     vars(layer)["needs_probe"] = is_wrapped  # a loss on hints alone ignores the head
-    return history.best_epoch > 0
+    return max(0.0, history.val_loss[0] - history.val_loss[history.best_epoch])
 
 
 def _tune_penalty(

@@ -12,6 +12,7 @@ from sklearn.linear_model import LogisticRegression
 
 from fedkd._utils.files import write_json
 from fedkd.data.types.text import Texts
+from fedkd.models.determinism import fork_rng
 from fedkd.models.head import LinearProbe
 from fedkd.models.hf.encoder import EncoderModel
 from fedkd.models.hf.transformer import Transformer
@@ -114,12 +115,28 @@ def test_probe_of_a_small_site_does_not_memorize_noise(encoder, monkeypatch):
     assert tuned < 0.7 * sum(map(overconfidence, range(5)))
 
 
+def test_probe_keeps_the_default_penalty_with_one_text_per_class(encoder, monkeypatch):
+    texts, loss = TEXTS[:12], trainer.hard_label_loss(np.arange(12))
+    model = Transformer(name=encoder).for_client(len(texts), 12)
+
+    def fit_and_predict():
+        built = model.build(12, seed=0, public_inputs=texts, fit_inputs=texts)
+        with fork_rng(0):  # for the probe's initial weights
+            trainer.fit_new_head(built, built.featurize(texts), loss, model, seed=0)
+        return trainer.predict_proba(built, texts)
+
+    probs = fit_and_predict()
+    monkeypatch.setattr(trainer, "PROBE_PENALTY_SCALES", (1,))
+    np.testing.assert_allclose(probs, fit_and_predict(), atol=1e-4)
+
+
 @pytest.mark.parametrize(
     ("losses", "best_epoch"),
     [
         pytest.param((1, 1.3, 1.2, 1.1, 0.9), 4, id="overtakes the probe late"),
         pytest.param((1, 1.3, 1.2, 1.005, 1.008), 3, id="nearly ties with it"),
         pytest.param((1, 1.4, 1.3, 1.2, 1.1), 0, id="stays clearly behind"),
+        pytest.param((21, 21.4, 21.3, 21.2, 21.1), 0, id="also if the loss has an offset"),
         pytest.param((1, 1.1, 1.2, 1.3), 0, id="stops early if it only gets worse"),
     ],
 )
