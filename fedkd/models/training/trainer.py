@@ -46,7 +46,8 @@ MIN_VALIDATION_SAMPLES = 8
 EVAL_BATCH_SIZE = 256
 RETRY_LR_SCALES = (0.1, 0.01)
 PROBE_PENALTY_SCALES = (1, 3, 10, 30)
-# With fewer, many held-out classes are missing from training, which favors the strongest penalty.
+# A linear probe's L2 penalty is tuned only with this many samples per class, on average. With
+# fewer, many held-out classes are missing from training, which favors the strongest penalty.
 MIN_SAMPLES_PER_CLASS_TO_TUNE = 5
 # Training has ended too early if its last epoch lowered the validation loss by more than both.
 RELATIVE_LOSS_TOLERANCE = 0.02
