@@ -33,6 +33,7 @@ from fedkd.federation.public_facts import generator_features
 from fedkd.metrics.calibration import expected_calibration_error
 from fedkd.models import parse_model
 from fedkd.models.base import Classifier, TrainableModel
+from fedkd.models.tabular.estimator import adapt_penalty
 from fedkd.pipeline.student import student_seed
 from fedkd.results.seed_result import read_result
 
@@ -203,7 +204,9 @@ def _predict_alone(site: PooledData) -> FloatArray:
 def _tuned_logistic_regression(splitter: type = KFold) -> GridSearchCV:
     folds = splitter(NUM_FOLDS, shuffle=True, random_state=0)
     logistic = LogisticRegression(max_iter=300)
-    return GridSearchCV(logistic, {"C": INVERSE_PENALTIES}, scoring="neg_log_loss", cv=folds)
+    penalties = [adapt_penalty(logistic, {"C": c}) for c in INVERSE_PENALTIES]
+    grid = {name: [penalty[name] for penalty in penalties] for name in penalties[0]}
+    return GridSearchCV(logistic, grid, scoring="neg_log_loss", cv=folds)
 
 
 def _features(data: PooledData) -> tuple[Any, Any]:

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import re
 import tomllib
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from importlib.metadata import version
 from pathlib import Path
 from typing import Any
 
@@ -37,6 +39,32 @@ def corrupt_model_error(key: str, path: Path, reason: str) -> ModelError:
     """Return the error for a saved model whose component ``key`` is invalid."""
     message = f"Cannot read $key of the saved model at $value: {reason}."
     return ModelError(message, key=key, value=str(path), hint="Restore or retrain the model.")
+
+
+def check_library_version(key: str, path: Path, library: str, saved: object) -> None:
+    """Refuse a model that another major or minor version of a library has saved.
+
+    Args:
+        key: The component of the model that the library reads.
+        path: Its file or directory.
+        library: The name under which pip installs the library.
+        saved: The version in the untrusted file. Anything but a version number is ignored.
+
+    Raises:
+        ModelError: With both versions, unless they differ only in the patch level.
+    """
+    installed = version(library)
+    is_version = re.fullmatch(r"[0-9]{1,4}\.[0-9][0-9a-z.]{0,20}", str(saved))
+    if is_version and str(saved).split(".")[:2] != installed.split(".")[:2]:
+        raise ModelError(
+            f"The $key at $value was saved with {library} {saved}, and cannot be loaded with the "
+            f"installed version {installed}.",
+            key=key,
+            value=str(path),
+            code="library_version",
+            hint=f"Run `pip install {library}=={saved}`, which may need another version of Python "
+            "or fedkd, or train the model again here.",
+        )
 
 
 def checkpoint_dir(folder: Path) -> Path:

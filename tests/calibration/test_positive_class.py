@@ -6,13 +6,13 @@ import numpy as np
 import pandas as pd
 import pytest
 from scipy.special import expit
-from sklearn.linear_model import LogisticRegression
 from sklearn.metrics import average_precision_score
 
 import fedkd
 from fedkd.errors import ScenarioError
 from fedkd.results.seed_result import check_positive_class, load_predictions, read_result
 from tests.errors import codes, raises
+from tests.logistic import logistic_regression
 
 RNG = np.random.default_rng(0)
 ROWS = pd.DataFrame({"age": RNG.uniform(30, 90, 600), "pulse": RNG.normal(75, 12, 600)})
@@ -22,7 +22,7 @@ LABELS = np.where(RNG.random(600) < RISK, "cancer", "healthy")
 
 
 def distill(teacher=TEACHER, **options):
-    student = LogisticRegression(C=1e6, tol=1e-8)
+    student = logistic_regression(C=1e6, tol=1e-8)
     return fedkd.distill([teacher], ROWS, student, prior_strength=0, **options)
 
 

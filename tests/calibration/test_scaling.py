@@ -2,10 +2,10 @@
 
 import numpy as np
 import pytest
-from sklearn.linear_model import LogisticRegression
 
 from fedkd._utils.arrays import softmax
 from fedkd.calibration import Calibration, fit_to_labels, match_prior
+from tests.logistic import logistic_regression
 
 
 def sample(prior, size, margin=1.5):
@@ -50,7 +50,7 @@ def test_fit_to_labels_is_platt_scaling_for_two_classes():
     truth, labels = sample([0.9, 0.1], 20_000)
     probs = Calibration(2.0, (0.0, 1.0)).apply(truth)
     logit = np.log(probs[:, 1:] / probs[:, :1])
-    expected = LogisticRegression(C=1e6).fit(logit, labels).predict_proba(logit)
+    expected = logistic_regression(C=1e6).fit(logit, labels).predict_proba(logit)
     np.testing.assert_allclose(fit_to_labels(probs, labels).apply(probs), expected, atol=0.01)
 
 

@@ -34,6 +34,7 @@ from fedkd.data.schema import DataSchema
 from fedkd.errors import StructuredError
 from fedkd.models.output_calibration import fold_calibration
 from tests.errors import raises
+from tests.logistic import logistic_regression
 
 RNG = np.random.default_rng(0)
 ROWS = pd.DataFrame(
@@ -49,7 +50,7 @@ RISK = expit(-8 + 0.08 * ROWS.age + CHOL_EFFECT + 1.5 * (ROWS.smoker == "yes")).
 PROBS = np.column_stack([1 - RISK, RISK])
 Y = (RNG.random(400) < RISK).astype(int)
 NUMBERS = ROWS.drop(columns="smoker")
-UNPENALIZED = LogisticRegression(C=1e6, tol=1e-8)
+UNPENALIZED = logistic_regression(C=1e6, tol=1e-8)
 
 
 def distill(student=None, rows=ROWS, probs=PROBS, **options):

@@ -6,10 +6,10 @@ import numpy as np
 import pytest
 from scipy.special import expit, logit
 from sklearn import metrics
-from sklearn.linear_model import LogisticRegression
 
 from fedkd.metrics.risk import compute_risk_scores, replicate_risk_scores
 from fedkd.metrics.scores import score_by_client
+from tests.logistic import logistic_regression
 
 RNG = np.random.default_rng(0)
 LOGITS = RNG.normal(-2, 1, 2000).round(1)  # with ties
@@ -20,7 +20,7 @@ PROBS = np.column_stack([1 - RISK, RISK])
 
 def reference(weights: np.ndarray) -> dict[str, float]:
     options = {"sample_weight": weights}
-    line = LogisticRegression(C=1e12, tol=1e-10).fit(logit(RISK)[:, None], Y, **options)
+    line = logistic_regression(C=1e12, tol=1e-10).fit(logit(RISK)[:, None], Y, **options)
     return {
         "balanced_accuracy": metrics.balanced_accuracy_score(Y, RISK > 0.5, **options),
         "brier": metrics.brier_score_loss(Y, RISK, **options),

@@ -6,6 +6,7 @@ import io
 import json
 import subprocess
 import sys
+from importlib.metadata import version
 from pathlib import Path
 from zipfile import ZIP_DEFLATED
 
@@ -13,6 +14,7 @@ import numpy as np
 import pytest
 import torch
 from sklearn.neighbors import KDTree
+from sklearn.tree._tree import Tree
 
 from fedkd._utils.files import read_json, write_json
 from fedkd.data.types import to_inputs
@@ -62,12 +64,16 @@ def test_honest_estimator_predicts_the_same_after_loading(name, params, tmp_path
         np.testing.assert_array_equal(predict_proba(loaded, ROWS), predict_proba(model, ROWS))
 
 
+def first_tree(estimator):
+    return np.ravel(getattr(estimator, "estimators_", [estimator]))[0].tree_
+
+
 def first_nodes(estimator):
     """Return the writable left children and features of an estimator's first tree."""
     if hasattr(estimator, "_predictors"):
         array = estimator._predictors[0][0].nodes
         return {"left": array["left"], "feature": array["feature_idx"]}
-    tree = np.ravel(getattr(estimator, "estimators_", [estimator]))[0].tree_
+    tree = first_tree(estimator)
     return {"left": tree.children_left, "feature": tree.feature}
 
 
@@ -89,6 +95,8 @@ DAMAGE = {
     "width": ("RandomForestClassifier", lambda e: setattr(e, "n_classes_", 10**9)),
     "classes": (TREE, lambda e: setattr(e, "classes_", e.classes_ + 1)),
     "depth": (TREE, lambda e: setattr(e.tree_, "max_depth", 0)),
+    "categories": (TREE, lambda e: setattr(e, "is_categorical_", np.ones(1, bool))),
+    "encoder": ("ExtraTreesClassifier", lambda e: setattr(e, "_preprocessor", e.estimators_[0])),
     "coefficients": ("LogisticRegression", lambda e: setattr(e, "coef_", e.coef_[:2])),
     "function": ("GaussianNB", lambda e: setattr(e, "predict_proba", np.exp)),
     "neighbors": ("KNeighborsClassifier", lambda e: e._y.fill(10**9)),
@@ -103,6 +111,51 @@ def test_inconsistent_estimator_is_refused(name, damage, tmp_path):
         load_classifier(save(model, tmp_path))
 
 
+@pytest.mark.skipif(not hasattr(Tree, "split_kind"), reason="needs scikit-learn 1.10")
+@pytest.mark.parametrize("name", [TREE, BOOSTING, "RandomForestClassifier"])
+@pytest.mark.parametrize(
+    ("kind", "counts"), [(1, [-1, -1]), (2, [-1, -1]), (-1, [-1, -1]), (0, [-1, 2**30]), (0, [-1])]
+)
+def test_categorical_tree_is_refused(name, kind, counts, tmp_path):
+    model = fit_estimator(name)
+    first_tree(model.estimator).split_kind[0] = kind
+    schema, members = read_archive(save(model, tmp_path))
+    tree = next(node for node in nodes(schema) if node["__loader__"] == "TreeNode")
+    file = tree["__reduce__"]["args"]["content"][3]["file"]
+    assert np.load(io.BytesIO(members[file])).tolist() == [-1, -1]
+    stream = io.BytesIO()
+    np.save(stream, counts)
+    write_archive(tmp_path, schema, members | {file: stream.getvalue()})
+    with raises(ModelError, key="estimator"):
+        load_classifier(tmp_path)
+
+
+@pytest.mark.filterwarnings("error::sklearn.exceptions.InconsistentVersionWarning")
+def test_estimator_of_another_version_loads_unless_its_format_differs(tmp_path, monkeypatch):
+    model = fit_estimator(TREE)
+    with monkeypatch.context() as patch:
+        patch.setattr("sklearn.base.__version__", "1.99.0")
+        schema, members = read_archive(save(model, tmp_path))
+    load_classifier(tmp_path)
+    (tree,) = (node for node in nodes(schema) if node["__loader__"] == "TreeNode")
+    tree["__reduce__"]["args"]["content"] *= 2
+    write_archive(tmp_path, schema, members)
+    with pytest.raises(ModelError) as refusal:
+        load_classifier(tmp_path)
+    assert refusal.value.code == "library_version"
+    assert all(number in str(refusal.value) for number in ("1.99.0", version("scikit-learn")))
+
+
+@pytest.mark.filterwarnings("error::FutureWarning")
+def test_penalty_of_logistic_regression_has_either_name_in_every_version():
+    inverse, direct, default = (
+        fit_estimator("LogisticRegression", max_iter=100, **params).estimator.coef_
+        for params in ({"C": 0.125}, {"alpha": 8}, {})
+    )
+    np.testing.assert_array_equal(inverse, direct)
+    assert np.linalg.norm(direct) < np.linalg.norm(default)
+
+
 def test_search_tree_in_the_file_is_ignored(tmp_path):
     model = fit_estimator("KNeighborsClassifier")
     expected = predict_proba(model, ROWS)
@@ -111,12 +164,13 @@ def test_search_tree_in_the_file_is_ignored(tmp_path):
     np.testing.assert_array_equal(predict_proba(loaded, ROWS), expected)
 
 
-@pytest.mark.parametrize("attack", ["outputs", "array header", "compression"])
+@pytest.mark.parametrize("attack", ["features", "outputs", "array header", "compression"])
 def test_archive_that_would_crash_skops_is_refused(attack, tmp_path):
     schema, members = read_archive(save(fit_estimator(TREE), tmp_path))
-    if attack == "outputs":
+    if attack in ("features", "outputs"):
         (tree,) = (node for node in nodes(schema) if node["__loader__"] == "TreeNode")
-        tree["__reduce__"]["args"]["content"][2].update(content=str(10**8), __id__=1)
+        position = 0 if attack == "features" else 2
+        tree["__reduce__"]["args"]["content"][position].update(content=str(10**8), __id__=1)
     if attack == "array header":
         header = io.BytesIO()
         fields = {"descr": "<i8", "fortran_order": False, "shape": (10**12, 0)}

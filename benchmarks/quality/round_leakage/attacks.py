@@ -46,6 +46,7 @@ from fedkd.generators import EmbeddingKind, Generator, GeneratorKind, TableKind,
 from fedkd.generators.tables.kind import MAX_BINS
 from fedkd.models import parse_model
 from fedkd.models.saved_classifier import load_classifier
+from fedkd.models.tabular.estimator import adapt_penalty
 from fedkd.models.training.trainer import predict_logits
 from fedkd.students.student_trainer import ROUND_OUTPUTS_FILE
 
@@ -153,7 +154,8 @@ def attack_transcript(game: Game) -> float:
     candidates = game.candidates
     features = game.features(candidates.inputs)
     known = _join(game.known)
-    reference = LogisticRegression(C=1 if game.is_table else 10, max_iter=300)
+    reference = LogisticRegression(max_iter=300)
+    reference.set_params(**adapt_penalty(reference, {"C": 1 if game.is_table else 10}))
     reference.fit(game.features(known.inputs), known.label)
     expected = np.full((len(candidates), game.generator.kind.num_classes), -20.0)
     expected[:, reference.classes_] = reference.predict_log_proba(features)

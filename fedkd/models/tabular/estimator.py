@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import logging
+import math
 import warnings
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cache
 from importlib import import_module
@@ -67,6 +68,23 @@ def _log_iteration_limit(max_iter: int) -> None:
         max_iter,
         10 * max_iter,
     )
+
+
+def adapt_penalty(estimator: Any, params: Mapping[str, Any]) -> dict[str, Any]:
+    """Return an estimator's arguments with the penalty that the installed scikit-learn expects.
+
+    Version 1.10 replaced a logistic regression's ``C`` with ``alpha = 1 / C``. Accepting both lets
+    one scenario run with any version. Invalid values are left for scikit-learn to refuse.
+    """
+    adapted = dict(params)
+    if not isinstance(estimator, linear_model.LogisticRegression):
+        return adapted
+    expected, other = ("alpha", "C") if "alpha" in estimator.get_params() else ("C", "alpha")
+    value = params.get(other)
+    if expected not in params and isinstance(value, int | float) and value >= 0:
+        del adapted[other]
+        adapted[expected] = 1 / value if value else math.inf
+    return adapted
 
 
 class SklearnModel(EstimatorModel):
@@ -249,7 +267,7 @@ class SklearnModel(EstimatorModel):
             # scikit-learn's advice, such as to scale the data, does not apply here.
             quiet = warnings.catch_warnings(action="ignore", category=ConvergenceWarning)
             with single_thread(), quiet:
-                estimator.set_params(**params | self.params)
+                estimator.set_params(**params | adapt_penalty(estimator, self.params))
                 if soft is None:
                     estimator.fit(features, label)
                 else:

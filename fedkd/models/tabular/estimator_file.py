@@ -11,6 +11,7 @@ import io
 import json
 import math
 import re
+import warnings
 from collections.abc import Iterator
 from importlib import import_module
 from pathlib import Path
@@ -19,14 +20,17 @@ from zipfile import ZipFile
 
 import numpy as np
 from sklearn import dummy, ensemble, linear_model, naive_bayes, neighbors, tree
+from sklearn.exceptions import InconsistentVersionWarning
 
 from fedkd._utils.arrays import AnyArray
 from fedkd.models.determinism import single_thread
-from fedkd.models.serialization import corrupt_model_error
+from fedkd.models.serialization import check_library_version, corrupt_model_error
 
 SCHEMA_FILE = "schema.json"
 MAX_EXPANSION = 16  # bytes read per byte of the file, since nodes can share an array
 _LEAF = -1
+_NUMERIC_SPLIT = 0
+_NO_CATEGORIES = -1
 _TREE = "sklearn.tree._tree.Tree"
 _PREDICTOR = "sklearn.ensemble._hist_gradient_boosting.predictor.TreePredictor"
 # For each of skops's node types, the Python types that the supported estimators contain.
@@ -56,16 +60,35 @@ def read_estimator(file: Path, num_features: int, num_classes: int) -> Any:
         num_classes: Upper bound of the class indices that it may predict.
 
     Raises:
-        ModelError: If the file is damaged, has other types, or its arrays are inconsistent.
+        ModelError: If the file is damaged, has other types or inconsistent arrays, or is in the
+            format of another version of scikit-learn.
     """
     skops = import_module("skops.io")  # slow import
     try:
-        estimator = skops.loads(_checked_archive(file), trusted=[_TREE, _PREDICTOR])
+        archive = _checked_archive(file, num_features)
+        # The checks decide whether an estimator from another version can be used.
+        with warnings.catch_warnings(action="ignore", category=InconsistentVersionWarning):
+            estimator = skops.loads(archive, trusted=[_TREE, _PREDICTOR])
         if estimator is not None:
             _check_estimator(estimator, num_features, num_classes)
     except Exception as error:  # An arbitrary state can make the libraries raise anything.
+        check_saved_versions(file)
         raise corrupt_model_error("estimator", file, str(error)[:200].rstrip(".")) from error
     return estimator
+
+
+def check_saved_versions(file: Path) -> None:
+    """Raise :class:`ModelError` if another release of scikit-learn or skops wrote a skops file."""
+    try:
+        schema, _ = _read_archive(file)
+        states = (node["content"] for node in _nodes(schema) if node["__loader__"] == "DictNode")
+        stamps = [state["_sklearn_version"] for state in states if "_sklearn_version" in state]
+        sklearn_version = json.loads(stamps[0]["content"]) if stamps else None
+        skops_version = schema["_skops_version"]
+    except Exception:  # The file is damaged, which its loader reports.
+        return
+    check_library_version("estimator", file, "scikit-learn", sklearn_version)
+    check_library_version("estimator", file, "skops", skops_version)
 
 
 def _require(condition: object, problem: str) -> None:
@@ -73,24 +96,29 @@ def _require(condition: object, problem: str) -> None:
         raise ValueError(problem)
 
 
-def _checked_archive(file: Path) -> bytes:
-    """Return a copy of a skops archive with only such nodes as can be constructed safely."""
+def _read_archive(file: Path) -> tuple[Any, dict[str, bytes]]:
+    """Return the schema of a skops archive, and its other members by name."""
     size = file.stat().st_size
     with ZipFile(file) as archive:
         _require(sum(entry.file_size for entry in archive.infolist()) <= size, "it is compressed")
         members = {name: archive.read(name) for name in set(archive.namelist())}
-    schema = json.loads(members.pop(SCHEMA_FILE))
+    return json.loads(members.pop(SCHEMA_FILE)), members
+
+
+def _checked_archive(file: Path, num_features: int) -> bytes:
+    """Return a copy of a skops archive with only such nodes as can be constructed safely."""
+    schema, members = _read_archive(file)
     num_bytes = 0
     for index, node in enumerate(_nodes(schema), start=1):
         if _UNUSED_TYPES.fullmatch(_type_name(node)):
             node.clear()
             node.update(_NONE)
-        _check_node(node)
+        _check_node(node, num_features)
         # skops replaces a node by an earlier one with the same ID, which would evade the checks.
         node["__id__"] = index
         if node["__loader__"] == "NdArrayNode" and node["type"] == "numpy":
             num_bytes += len(members[node["file"]])
-    _require(num_bytes <= MAX_EXPANSION * size, "it repeats its arrays too often")
+    _require(num_bytes <= MAX_EXPANSION * file.stat().st_size, "it repeats its arrays too often")
     copy = io.BytesIO()
     with ZipFile(copy, "w") as archive:
         archive.writestr(SCHEMA_FILE, json.dumps(schema))
@@ -117,14 +145,20 @@ def _type_name(node: dict[str, Any]) -> str:
     return f"{node['__module__']}.{node['__class__']}"
 
 
-def _check_node(node: dict[str, Any]) -> None:
+def _check_node(node: dict[str, Any], num_features: int) -> None:
     name = _type_name(node)
     allowed = _ALLOWED_TYPES.get(node["__loader__"])
     _require(allowed and re.fullmatch(allowed, name), f"it has the unsupported type {name}")
-    if name == _TREE:  # Its constructor reads one class count per output, however many there are.
-        _, _, num_outputs = node["__reduce__"]["args"]["content"]
-        is_one = (num_outputs["__loader__"], num_outputs["content"]) == ("JsonNode", "1")
-        _require(is_one, "a tree has several outputs")
+    if name == _TREE:
+        # Its constructor allocates one class count per output and, since scikit-learn 1.10, one
+        # category count per feature, however many there are. `_check_tree` checks those counts.
+        arguments = node["__reduce__"]["args"]["content"]
+        _require(_is_number(arguments[0], num_features), "a tree expects other features")
+        _require(_is_number(arguments[2], 1), "a tree has several outputs")
+
+
+def _is_number(node: dict[str, Any], number: int) -> bool:
+    return (node["__loader__"], node["content"]) == ("JsonNode", str(number))
 
 
 def _check_array_size(data: bytes) -> None:
@@ -144,7 +178,10 @@ def _check_estimator(estimator: Any, num_features: int, num_classes: int) -> Non
     _require(estimator.n_features_in_ == num_features > 0, "it expects other features")
     if hasattr(estimator, "n_jobs"):
         estimator.n_jobs = None  # The file must not choose how many threads start.
-    _CHECKS[type(estimator)](estimator, num_features, len(classes))
+    check = _CHECKS[type(estimator)]
+    for name, default in type(estimator)().get_params().items():
+        vars(estimator).setdefault(name, default)  # The version that saved it may have had others.
+    check(estimator, num_features, len(classes))
     with single_thread(), np.errstate(all="ignore"):
         probs = estimator.predict_proba(np.zeros((2, num_features)))
     _require(probs.shape == (2, len(classes)), "it predicts other classes")
@@ -173,12 +210,24 @@ def _check_tree(estimator: Any, num_features: int, num_values: int) -> None:
     nodes = estimator.tree_
     _require(f"{type(nodes).__module__}.{type(nodes).__name__}" == _TREE, "a tree is missing")
     _require(nodes.node_count == nodes.capacity > 0, "a tree has the wrong number of nodes")
-    _require(nodes.n_features == num_features, "a tree expects other features")
     _require(nodes.value.shape[1:] == (1, num_values), "a tree has the wrong number of values")
     left = nodes.children_left
     _check_branches(left == _LEAF, left, nodes.children_right, nodes.feature, num_features)
     depth = nodes.compute_node_depths().max() - 1
     _require(depth <= nodes.max_depth <= nodes.node_count, "a tree has the wrong depth")
+    _check_numeric_features(estimator)
+    if hasattr(nodes, "split_kind"):  # since scikit-learn 1.10
+        # Categories are one-hot encoded. Only a categorical split reads its `left_cat_bitset`.
+        kinds = nodes.split_kind
+        is_numeric = (kinds == _NUMERIC_SPLIT) | ((kinds == _LEAF) & (left == _LEAF))
+        _require(is_numeric.all(), "it has categorical splits")
+        _require((nodes._n_categories == _NO_CATEGORIES).all(), "it has categorical features")
+
+
+def _check_numeric_features(estimator: Any) -> None:
+    """Refuse a tree or forest whose encoder of categories could change the width of the rows."""
+    for name in ("is_categorical_", "_preprocessor"):
+        _require(getattr(estimator, name, None) is None, "it has categorical features")
 
 
 def _check_tree_classifier(estimator: Any, num_features: int, num_classes: int) -> None:
@@ -189,6 +238,7 @@ def _check_tree_classifier(estimator: Any, num_features: int, num_classes: int) 
 
 def _check_forest(forest: Any, num_features: int, num_classes: int) -> None:
     _check_outputs(forest, num_classes)
+    _check_numeric_features(forest)
     for estimator in forest.estimators_:
         _check_tree_classifier(estimator, num_features, num_classes)
 
@@ -249,6 +299,11 @@ def _check_constant(estimator: Any, num_features: int, num_classes: int) -> None
 def _check_linear(estimator: Any, num_features: int, num_classes: int) -> None:
     width = _num_scores(num_classes)
     _check_shapes(estimator, coef_=(width, num_features), intercept_=(width,))
+    if "multi_class" not in estimator.get_params():
+        # scikit-learn 1.7 had further ways to turn the same coefficients into probabilities.
+        mode = "ovr" if estimator.solver == "liblinear" else vars(estimator).get("multi_class")
+        removed = "multinomial" if num_classes == 2 else "ovr"
+        _require(mode != removed, "it needs the argument multi_class")
 
 
 def _check_naive_bayes(estimator: Any, num_features: int, num_classes: int) -> None:

@@ -29,6 +29,7 @@ from fedkd.data.labels import LabelSpec
 from fedkd.data.types.table import TableRows, to_data_schema
 from fedkd.errors import ModelError
 from fedkd.models.serialization import corrupt_model_error
+from fedkd.models.tabular.estimator_file import check_saved_versions
 from fedkd.models.tabular.preprocessing import TableEncoder
 from fedkd.models.tabular.selectors import (
     accepts_encoding,
@@ -254,8 +255,10 @@ class OwnEstimator:
     ) -> OwnEstimator:
         """Read a file with the types that skops trusts, or that a toy fit of the estimator has.
 
-        The file thus cannot choose what is imported or fitted. Its arrays are not checked.
+        The file thus cannot choose what is imported or fitted. Its arrays are not checked, so
+        nothing would show whether another release of scikit-learn reads them in the same way.
         """
+        check_saved_versions(file)
         skops = import_module("skops.io")
         find_function(record["name"], _KEY)  # Its error says how to register the function.
         estimator = cls(record["name"])

@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 import torch
 from scipy.special import softmax
-from sklearn.linear_model import LinearRegression, LogisticRegression
+from sklearn.linear_model import LinearRegression
 
 from fedkd.aggregation.anchored_targets import anchored_targets
 from fedkd.calibration.scaling import fit_to_labels
@@ -18,6 +18,7 @@ from fedkd.models.hf.encoder import EncoderModel
 from fedkd.models.tabular.mlp import MLP
 from fedkd.models.training.anchored_teacher import AnchoredTask
 from fedkd.models.training.trainer import predict_logits, predict_proba
+from tests.logistic import logistic_regression
 
 LINEAR = MLP(hidden_sizes=())
 LBFGS = EncoderModel(name="", l2_strength=1e-3)  # Only its solver for dense features is used.
@@ -26,7 +27,7 @@ X, QUERY_X = RNG.uniform(-1, 1, (2, 600, 4))
 Y = (X @ RNG.normal(size=(4, 3)) + RNG.gumbel(size=(600, 3))).argmax(axis=1)
 QUERIES = to_inputs(QUERY_X)
 CLIENTS = np.split(np.argsort(Y, kind="stable"), [60, 200, 380])  # one or two classes each
-POOLED = LogisticRegression(C=1e6).fit(X, Y).decision_function(QUERY_X)
+POOLED = logistic_regression(C=1e6).fit(X, Y).decision_function(QUERY_X)
 
 
 def distill(logits: np.ndarray):

@@ -8,7 +8,6 @@ import pytest
 import tomli_w
 from sklearn.compose import make_column_transformer
 from sklearn.ensemble import HistGradientBoostingClassifier
-from sklearn.linear_model import LogisticRegression
 from sklearn.neighbors import KNeighborsClassifier
 from sklearn.preprocessing import OneHotEncoder, RobustScaler
 from sklearn.svm import SVC
@@ -38,6 +37,7 @@ from tests.app.deploy.jobs import approve, run_job, submit
 from tests.app.deploy.reviews import configure
 from tests.data.types.customers import customers
 from tests.errors import raises, run_cli
+from tests.logistic import logistic_regression
 
 FEATURES = ["income", "plan", "age"]
 SHORT = {"model": "mlp", "epochs": 10, "learning_rate": 0.03}
@@ -202,7 +202,7 @@ def test_distill_reads_a_dataframe_with_categories_and_missing_values():
 @pytest.mark.parametrize(
     "overrides",
     [
-        {"teacher": LogisticRegression(C=100), "clients.evaluate_student": True},
+        {"teacher": logistic_regression(C=100), "clients.evaluate_student": True},
         {
             "teacher.override": [{"clients": [0], **SHORT}],
             "algorithm.rounds": 2,
@@ -219,7 +219,7 @@ def test_init_run_predict_audit_and_export(tmp_path):
     frame = customers(300).rename(columns={"label": "left"})
     frame.to_csv(tmp_path / "a.csv", index_label="customer_id")
     run_cli("init", "a.csv", "--clients", "2", cwd=tmp_path)
-    teacher = LogisticRegression(C=100)
+    teacher = logistic_regression(C=100)
     overrides = {"teacher": teacher, "student": SHORT, "run.output_dir": str(tmp_path)}
     overrides["data.transfer.max_samples"] = 1000
     run, new = fedkd.run(tmp_path / "a.toml", overrides), customers(20, 1).replace("prö", "unseen")

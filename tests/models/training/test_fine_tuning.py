@@ -8,7 +8,6 @@ import numpy as np
 import pytest
 import torch
 import transformers
-from sklearn.linear_model import LogisticRegression
 
 from fedkd._utils.files import write_json
 from fedkd.data.types.text import Texts
@@ -24,6 +23,7 @@ from fedkd.models.training.checkpoints import checkpointing, copy_weights
 from fedkd.models.training.embeddings import last_layer
 from fedkd.models.training.feature_hooks import FeatureDistillationWrapper
 from fedkd.models.training.optimizer import Optimizer
+from tests.logistic import logistic_regression
 from tests.models.conftest import LABELS, make, sentences
 from tests.models.training.interruptions import Killed, classifier, count_epochs
 
@@ -98,7 +98,7 @@ def test_probe_of_a_small_site_is_a_converged_logistic_regression(encoder):
     features = torch.from_numpy(trainer.layer_inputs(built, inputs, last_layer(built)))
     probe = LinearProbe(last_layer(built), features)
     scaled = (features - probe.mean) / probe.std / features.shape[1] ** 0.5
-    expected = LogisticRegression(C=6).fit(scaled, LABEL).predict_proba(scaled)
+    expected = logistic_regression(C=6).fit(scaled, LABEL).predict_proba(scaled)
     trainer.fit_new_head(built, inputs, LOSS, model, seed=0)
     assert np.abs(trainer.predict_proba(built, TEXTS) - expected).mean() < 0.02
 

@@ -8,7 +8,6 @@ import sys
 import numpy as np
 import pytest
 import torch
-from sklearn.linear_model import LogisticRegression
 from torch import nn
 
 import fedkd
@@ -19,6 +18,7 @@ from fedkd.models.spec import ModelSpec
 from fedkd.models.training import linear, minibatches, trainer
 from fedkd.models.vision.cnn import CNN
 from tests.errors import raises
+from tests.logistic import logistic_regression
 from tests.models.conftest import make, sentences
 
 TEXTS, Y_TRUE = sentences(120)
@@ -39,7 +39,7 @@ def test_lbfgs_matches_scikit_learn(chunk_logits, monkeypatch):
     features = make(model, TEXTS).featurize(TEXTS).matrix.toarray()
     # The bias is penalized like the weight of a constant feature.
     features = np.c_[features - features.mean(axis=0), np.full(len(TEXTS), 0.1)]
-    oracle = LogisticRegression(C=3 / 2, fit_intercept=False, tol=1e-8).fit(features, Y_TRUE)
+    oracle = logistic_regression(C=3 / 2, fit_intercept=False, tol=1e-8).fit(features, Y_TRUE)
     np.testing.assert_allclose(fitted(model)[0], oracle.predict_proba(features), atol=2e-3)
 
 
