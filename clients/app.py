@@ -47,6 +47,7 @@ from fedkd.federation.protocol.request_fields import CheckedFields
 from fedkd.federation.releases.steps import StatisticSums
 from fedkd.federation.requests import request_kind
 from fedkd.federation.schedule import Step
+from fedkd.models.featurized import isolate_samples
 from fedkd.models.modules.recorded_outputs import only_log_changed_outputs
 from fedkd.models.training.checkpoints import checkpointing
 from fedkd.models.training.divergence import tolerate_divergence
@@ -146,9 +147,10 @@ def _handle(handler: Handler, client: Client, fields: Fields) -> Release | Recor
     def inputs() -> object:
         return client.config, client.policy, client.round, client.data_hash
 
-    hides_timing = client.config.deployed and client.policy.protected_unit
+    has_deployed_dp = client.config.deployed and client.policy.protected_unit
     with (
-        bypass_memory_caches() if hides_timing else nullcontext(),
+        isolate_samples() if has_deployed_dp else nullcontext(),
+        bypass_memory_caches() if has_deployed_dp else nullcontext(),
         tolerate_divergence() if client.config.deployed else nullcontext(),
         # A deployed client must remember what it has pinned, even after a power failure.
         nullcontext() if client.config.deployed else unsynced_writes(),

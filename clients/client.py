@@ -128,17 +128,9 @@ class Client:
         """The model whose frozen features the client's statistics and votes describe.
 
         A deployed client always uses its own teacher, since a job cannot name a model for it.
-
-        With DP, it also embeds one sample at a time. On some processors, rounding depends on a
-        sample's position in its batch, so removing one record changes the last bits of many others.
-        A hostile server's inputs could amplify that far beyond the sensitivity of a sum.
         """
         config = self.config
-        model = (config.sampling and config.sampling.encoder) or config.teacher
-        key = {"encoder": "eval_batch_tokens", "backbone": "eval_batch_size"}.get(model.model)
-        if key and config.deployed and self.policy.protected_unit:
-            return ModelSpec(**model.settings | {key: 1})
-        return model
+        return (config.sampling and config.sampling.encoder) or config.teacher
 
     @cached_property
     def root(self) -> Path:

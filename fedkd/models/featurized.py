@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
+from contextlib import AbstractContextManager
+from contextvars import ContextVar
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Protocol, runtime_checkable
 
 import numpy as np
 
 from fedkd._utils.arrays import Float32Array, Int64Array
+from fedkd._utils.context_variables import set_temporarily
 
 if TYPE_CHECKING:
     import torch
@@ -18,6 +21,34 @@ BATCHES_PER_BUCKET = 32
 # Tokens per batch of inference, by device type. CUDA's are as many as in 16 texts of 512 tokens.
 EVAL_BATCH_TOKENS = {"cpu": 1024, "cuda": 8192, "mps": 4096}
 MAX_PADDING = 1 / 32  # of a batch's token budget; more would cost more than another forward pass
+_ISOLATES_SAMPLES = ContextVar("isolates_samples", default=False)
+
+
+def isolate_samples() -> AbstractContextManager[None]:
+    """Return a context in which frozen features are computed for one sample at a time.
+
+    On some processors, rounding depends on a sample's position in its batch, so adding one record
+    changes the last bits of many others. A hostile server can amplify those bits far beyond the
+    sensitivity that differential privacy assumes. A deployed client with DP therefore handles every
+    request in this context.
+
+    It overrides the batch size of any model, whether that comes from a job or from a saved file. It
+    also covers public samples, because they can share a cache with private ones.
+    """
+    return set_temporarily(_ISOLATES_SAMPLES, True)
+
+
+def feature_batch_size(requested: int) -> int:
+    """Return the samples or tokens per batch of frozen features: 1 in :func:`isolate_samples`.
+
+    A cache of features must have this value in its key, or it could return rows of larger batches.
+
+    Example:
+        >>> with isolate_samples():
+        ...     feature_batch_size(64)
+        1
+    """
+    return 1 if _ISOLATES_SAMPLES.get() else requested
 
 
 @runtime_checkable

@@ -53,11 +53,11 @@ def test_deployed_client_caches_embeddings_across_runs(
 ) -> None:
     embedded: Counter[str] = Counter()
 
-    def count(encoder: SentenceEncoder, texts: Sequence[str]) -> Float32Array:
+    def count(encoder: SentenceEncoder, texts: Sequence[str], tokens: int) -> Float32Array:
         embedded.update(texts)
         return np.array([[len(text)] * encoder.embedding_dim for text in texts], np.float32)
 
-    monkeypatch.setattr(SentenceEncoder, "embed_batch_invariant", count)
+    monkeypatch.setattr(SentenceEncoder, "embed_fixed_shapes", count)
     deployed = DeployedClient(tmp_path / "state", prepared)
     bert = write_tiny_bert(tmp_path / "bert", ["a text"])
     for run in ("one/0", "one/1", "two/0"):

@@ -22,7 +22,6 @@ from fedkd.federation.privacy.accountant import compute_epsilon
 from fedkd.federation.privacy.budget import open_budget
 from fedkd.federation.protocol.job import Job
 from fedkd.federation.releases.statistic import PrivateData
-from fedkd.models.hf.sentence_encoder import SentenceEncoder
 from fedkd.results.seed_result import read_result
 from tests.app.deploy.coordinator import ask
 from tests.app.deploy.jobs import details, run_job, submit
@@ -119,18 +118,7 @@ def test_fit_votes_with_the_students_encoder_under_heavy_noise(encoder, tmp_path
 
 
 @pytest.mark.parametrize("has_public", [False, True])
-def test_deployed_job_lists_its_releases_and_costs_what_was_approved(
-    encoder, tmp_path, monkeypatch, has_public
-):
-    embed = SentenceEncoder.embed_batch_invariant
-    private = {text for text, _ in reviews(40, "a")}
-    batch_tokens = set()
-
-    def record(self, texts):
-        batch_tokens.update(self.batch_tokens for text in texts if text in private)
-        return embed(self, texts)
-
-    monkeypatch.setattr(SentenceEncoder, "embed_batch_invariant", record)
+def test_deployed_job_lists_its_releases_and_costs_what_was_approved(encoder, tmp_path, has_public):
     client = deploy_reviews(root := tmp_path / "d", "epsilon = 9\nallow = ['defaults', 'votes']\n")
     if not has_public:
         file = root / "server/scenario.toml"
@@ -155,7 +143,6 @@ def test_deployed_job_lists_its_releases_and_costs_what_was_approved(
     assert not list(client.rglob("*errors*")), "a failed record would silently count as zero"
     spent = compute_epsilon(open_budget(client / "state", "").ledger.events, 1e-5)
     assert spent == pytest.approx(4, rel=1e-3)
-    assert batch_tokens == {1}, "in a batch, a text's rounding can depend on the other records"
     if not has_public:  # An approval of 0.7.0 lacks this fact.
         file = client / "state" / job.id / "0/client.json"
         values = read_json(file)

@@ -67,13 +67,13 @@ def test_public_texts_are_embedded_once_across_server_clients_and_seeds(
     monkeypatch.setenv("FEDKD_CACHE", str(tmp_path / "cache"))
     embedded: Counter[str] = Counter()
 
-    def count(encoder: SentenceEncoder, texts: Sequence[str]) -> Float32Array:
+    def count(encoder: SentenceEncoder, texts: Sequence[str], tokens: int) -> Float32Array:
         embedded.update(texts)
         return np.array(
             [[len(text), *range(encoder.embedding_dim - 1)] for text in texts], np.float32
         )
 
-    monkeypatch.setattr(SentenceEncoder, "embed_batch_invariant", count)
+    monkeypatch.setattr(SentenceEncoder, "embed_fixed_shapes", count)
     model = {"model": "encoder", "name": bert, "hidden_size": 0, "max_steps": 1}
     scenario = small(tmp_path, public=True, teacher=model, student=model, seeds=[0, 1])
     cached: set[str] = set()

@@ -34,13 +34,13 @@ def embed(folder: str, texts: list[str], cache: Path | None = None) -> Float32Ar
 def computed(monkeypatch: pytest.MonkeyPatch) -> Counter[str]:
     """Count the number of times each text is encoded."""
     counts: Counter[str] = Counter()
-    embed_batch_invariant = SentenceEncoder.embed_batch_invariant
+    embed_fixed_shapes = SentenceEncoder.embed_fixed_shapes
 
-    def embed_and_count(encoder: SentenceEncoder, texts: list[str]) -> Float32Array:
+    def embed_and_count(encoder: SentenceEncoder, texts: list[str], tokens: int) -> Float32Array:
         counts.update(texts)
-        return embed_batch_invariant(encoder, texts)
+        return embed_fixed_shapes(encoder, texts, tokens)
 
-    monkeypatch.setattr(SentenceEncoder, "embed_batch_invariant", embed_and_count)
+    monkeypatch.setattr(SentenceEncoder, "embed_fixed_shapes", embed_and_count)
     return counts
 
 

@@ -18,7 +18,7 @@ from fedkd.federation.releases.predictions import MAX_EMBEDDING_DIM
 from fedkd.models import parse_teacher
 from fedkd.models.base import TrainableModel
 from fedkd.models.determinism import single_thread
-from fedkd.models.featurized import ModelInputs
+from fedkd.models.featurized import ModelInputs, eval_batches, feature_batch_size
 from fedkd.models.shallow import DenseClassifier, DenseNetwork
 from fedkd.models.spec import ModelSpec
 
@@ -76,10 +76,17 @@ def frozen_features(
         )
         if isinstance(built, DenseClassifier):
             network = built.as_dense()
-            features = network.features(built.featurize(samples), np.arange(len(samples)))
-            if features.is_sparse:
+            inputs = built.featurize(samples)
+            rows = np.arange(len(samples))
+            batches = (
+                eval_batches(rows, None, feature_batch_size(len(rows))) if len(rows) else [rows]
+            )
+            parts = [network.features(inputs, batch) for batch in batches]
+            if parts[0].is_sparse:
                 words = sample_features(network, built.featurize(public))
-                features = features @ latent_basis(words, NUM_LATENT_FEATURES)
+                basis = latent_basis(words, NUM_LATENT_FEATURES)
+                parts = [part @ basis for part in parts]
+            features = torch.cat(parts)
             if features.shape[1] <= MAX_EMBEDDING_DIM:
                 return features.numpy()
     raise ModelError(

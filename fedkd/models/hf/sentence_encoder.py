@@ -1,4 +1,4 @@
-"""Frozen sentence encoders with batch-invariant, bitwise reproducible embeddings."""
+"""Frozen sentence encoders with reproducible, cached embeddings."""
 
 from __future__ import annotations
 
@@ -26,7 +26,12 @@ from fedkd.cache.stages import CACHE_VARIABLE
 from fedkd.cache.text_embeddings import cached_embeddings
 from fedkd.models.base import Precision
 from fedkd.models.determinism import fork_rng
-from fedkd.models.featurized import EVAL_BATCH_TOKENS, eval_batches, token_batches
+from fedkd.models.featurized import (
+    EVAL_BATCH_TOKENS,
+    eval_batches,
+    feature_batch_size,
+    token_batches,
+)
 from fedkd.models.hardware import autocast_to, use_hardware
 from fedkd.models.hf import loading
 from fedkd.models.hf.allow_list import check_model_dir
@@ -189,16 +194,18 @@ class SentenceEncoder:
     def encode(self, texts: Sequence[str], cache_dir: Path | None = None) -> Float32Array:
         """Return float32 embeddings, shape (num_texts, embedding_dim).
 
-        With ``cache_dir``, each distinct text is embedded once and the result is batch-invariant.
-        Without it, rounding depends on the batch, but a single text is about ten times faster.
+        With ``cache_dir``, each distinct text is embedded once, in a batch of a fixed shape.
+        Without it, rounding depends more on the batch, but a single text is about ten times faster.
         """
-        if cache_dir is None:
-            return self._dispatch(SentenceEncoder._embed_sorted, texts)
-        threads = current_runtime().numerics.threads  # like the device, they affect rounding
         device = "cpu" if self.is_static else embedding_device_type()
-        identity = f"{self.fingerprint} {device} {threads} {self.batch_tokens}"
+        defaults = EVAL_BATCH_TOKENS if cache_dir is None else FIXED_SHAPE_TOKENS
+        tokens = feature_batch_size(self.batch_tokens or defaults[device])
+        if cache_dir is None:
+            return self._dispatch(partial(SentenceEncoder._embed_sorted, tokens=tokens), texts)
+        threads = current_runtime().numerics.threads  # like the device, they affect rounding
+        identity = f"{self.fingerprint} {device} {threads} {tokens}"
         key = hashlib.sha256(identity.encode()).hexdigest()
-        embed = partial(self._dispatch, SentenceEncoder.embed_batch_invariant)
+        embed = partial(self._dispatch, partial(SentenceEncoder.embed_fixed_shapes, tokens=tokens))
         return cached_embeddings(cache_dir, key, texts, self.embedding_dim, embed, sources=SOURCES)
 
     def _dispatch(self, method: Callable[..., Float32Array], texts: Sequence[str]) -> Float32Array:
@@ -207,21 +214,21 @@ class SentenceEncoder:
             return method(self, texts)
         return run_embedding(partial(method, replace(self, loaded=None), list(texts)))
 
-    def _embed_sorted(self, texts: Sequence[str]) -> Float32Array:
+    def _embed_sorted(self, texts: Sequence[str], tokens: int) -> Float32Array:
         lengths, collate = self._tokenize(texts)
-        tokens = self.batch_tokens or EVAL_BATCH_TOKENS[self._device.type]
         batches = token_batches(np.arange(len(texts)), lengths, tokens)
         return self._embed(collate, lengths, list(batches))
 
-    def embed_batch_invariant(self, texts: Sequence[str]) -> Float32Array:
-        """Embed texts so that each result is bitwise independent of the other texts.
+    def embed_fixed_shapes(self, texts: Sequence[str], tokens: int) -> Float32Array:
+        """Embed texts in batches of about so many ``tokens``, whose shape no other text affects.
 
         The summation order of a matrix product depends on its shape, so both the padded length and
-        the batch size are derived only from the length of the text.
+        the batch size are derived only from the length of the text. That makes results
+        reproducible, but is not enough for differential privacy: on some processors, the last bits
+        still depend on a text's position in its batch. Only ``tokens=1`` rules that out.
         """
         lengths, collate = self._tokenize(texts)
         lengths = np.minimum(padded_lengths(lengths), self.max_tokens)
-        tokens = self.batch_tokens or FIXED_SHAPE_TOKENS[self._device.type]
         return self._embed(collate, lengths, list(fixed_shape_batches(lengths, tokens)))
 
     @property

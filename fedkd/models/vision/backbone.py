@@ -36,7 +36,7 @@ from fedkd.models.base import (
     TrainableModel,
 )
 from fedkd.models.determinism import fork_rng
-from fedkd.models.featurized import eval_batches
+from fedkd.models.featurized import eval_batches, feature_batch_size
 from fedkd.models.frozen_features import FeatureClassifier, Head
 from fedkd.models.hardware import autocast_to, use_hardware
 from fedkd.models.hf import hub, loading
@@ -291,7 +291,7 @@ class FrozenClassifier(FeatureClassifier):
         keys = samples.content_keys()
         device_type = embedding_device_type()
         default_size = FROZEN_CUDA_BATCH_SIZE if device_type == "cuda" else EVAL_BATCH_SIZE
-        size = self.embedding_batch_size or default_size
+        size = feature_batch_size(self.embedding_batch_size or default_size)
         embedder = _Embedder(size, self.dtype, fills_batches=self.cache_dir is not None)
         rows = {key: row for row, key in enumerate(keys)}
 
