@@ -31,24 +31,22 @@ from fedkd._utils.seeds import derive_seed
 from fedkd.algorithms import check_stateless
 from fedkd.data.types import to_inputs
 from fedkd.data.types.base import Inputs
-from fedkd.data.types.embedded import Embedded
 from fedkd.data.types.storage import fingerprint
 from fedkd.errors import DataError, FedkdError, PolicyError, ReleaseError, ScenarioError
-from fedkd.federation.algorithm import Record
 from fedkd.federation.client_config import CLIENT_CONFIG_FILE, Facts
 from fedkd.federation.privacy.secure_aggregation.terms import NO_HISTORY
 from fedkd.federation.protocol.input_encoding import flatten_arrays
 from fedkd.federation.protocol.messages import DISCLOSED_ERRORS
+from fedkd.federation.records import Records
 from fedkd.federation.releases.predictions import Probabilities
 from fedkd.federation.releases.public_features import frozen_features
 from fedkd.federation.releases.statistic import PrivateData
-from fedkd.federation.releases.steps import NORM_SLACK, ClippedSums, Predictions, Sums
+from fedkd.federation.releases.steps import NORM_SLACK, Predictions, Sums
 from fedkd.federation.run_directory import MODEL_DIR, STEPS_DIR
 from fedkd.federation.schedule import Input, Step
-from fedkd.generators.query_weights import QueryWeights, query_weights
 from fedkd.models import parse_teacher
 from fedkd.models.base import ModelConfig, TrainableModel
-from fedkd.models.determinism import flush_denormals, fork_rng, single_thread
+from fedkd.models.determinism import fork_rng, single_thread
 from fedkd.models.training.divergence import check_divergence
 from fedkd.pipeline.client_model import ClientModel
 from fedkd.pipeline.local_data import LocalData
@@ -277,28 +275,10 @@ class LocalSite:
     @single_thread()
     def clipped_sum(self, data: PrivateData) -> Int64Array:
         """Call the step on each record alone, and sum the clipped results, shape (num_values,)."""
-        release = self.step.release
-        assert isinstance(release, ClippedSums)
-        compute = self._bind_inputs()
-        inputs = to_inputs(data.inputs)
-        total = np.zeros(release.num_values, np.int64)
-        weigh = self._weigh(inputs)
-        embeddings = (
-            self._embed(inputs) if self.step.reads_embeddings else np.empty((len(inputs), 0))
-        )
-        empty = inputs[:0]  # Slicing a table takes longer than all else that a record needs.
-        failure = None
-        # Crafted inputs could cause slow denormal arithmetic for one record, whose presence the
-        # response time would then reveal.
-        with flush_denormals(), self._scope:
-            for row, label in enumerate(data.labels.tolist()):
-                try:
-                    own = empty if self.step.num_query_weights else inputs[row : row + 1]
-                    embedding = embeddings[row].astype(np.float64)  # a copy, without other rows
-                    terms = compute(Record(own, label, self.facts, weigh(row), embedding))
-                    total += release.clip(flatten_arrays(terms, release.shapes))
-                except Exception as error:
-                    failure = error
+        queries = self.queries if self.step.num_query_weights else None
+        records = Records(to_inputs(data.inputs), data.labels, self.facts, queries, self._embed)
+        with self._scope:
+            total, failure = records.clipped_sum(self.step, self._load_inputs())
         try:
             check_stateless(self.client.config)
         except ScenarioError as error:
@@ -310,17 +290,6 @@ class LocalSite:
             # Only log the error, and let the record count as zero.
             self.log(failure)
         return total
-
-    @cached_property
-    def _query_weights(self) -> QueryWeights:
-        return query_weights(self.queries, self.step.num_query_weights)
-
-    def _weigh(self, inputs: Inputs) -> Callable[[int], Float64Array]:
-        """Return a function from a record's index to its weights on the queries, if it has any."""
-        if not self.step.num_query_weights:
-            return lambda _: np.empty(0)
-        has_embeddings = isinstance(self.queries, Embedded)
-        return self._query_weights.of(self._embed(inputs) if has_embeddings else inputs)
 
     def _embed(self, inputs: Inputs) -> Float32Array:
         """Return the frozen features of private samples, shape (num_samples, dim)."""

@@ -119,11 +119,16 @@ class ClassificationServer:
             evaluated = replace(trainer, test=trainer.transfer) if self.held_out else trainer
             with context.folder.stage("server model"):
                 self.teacher = ServerTeacher(plan.server, plan.release, evaluated)
-            self.trainer = self.teacher.configure_trainer(trainer)
+            # Without teachers, a site's samples are all in the statistics and the votes. A warm
+            # start or a calibration would count them twice, so their own model is only a baseline.
+            if plan.has_teachers or not plan.has_server_site:
+                self.trainer = self.teacher.configure_trainer(trainer)
         self.server_site: LocalServerSite | None = None
         if plan.has_server_site:
             rows = load_server_rows(plan, context.folder)
-            self.server_site = LocalServerSite(rows, trainer, self.federation)
+            self.server_site = LocalServerSite(
+                rows, trainer, self.federation, self.federation.read_step, self.queries.embed
+            )
         if context.folder.kept_student.is_dir():
             self.pipeline = replace(self.pipeline, kept_student=context.folder.kept_student)
 

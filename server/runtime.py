@@ -278,6 +278,11 @@ class GridFederation:
         elif not self.folder.origin.is_file():  # `fedkd redistill` has no rounds.
             self._context.progress.end_round(event)
 
+    def read_step(self, name: str, index: int) -> tuple[Step, dict[str, Values]]:
+        """Return a step and its inputs by parameter name, for the server to take it too."""
+        step = self._schedule.step(name, index)
+        return step, {key: self._outbox.arrays(slot) for key, slot in step.inputs.items()}
+
     def _begin_step(self, name: str, index: int, among: Collection[str] | None) -> Step:
         """Return a scheduled step, after telling the run's observer and pruning earlier rounds."""
         step = self._schedule.step(name, index)

@@ -121,7 +121,7 @@ LINEAR_STEP_SIZES = StepSizes(max_step=16.0, noise_damping=1.1, size_damping=0.0
 
 
 class _NoisySum(NamedTuple):
-    """A step's summed arrays, the standard deviation of their noise, and its clients' size."""
+    """A step's summed arrays, the standard deviation of their noise, and the samples in them."""
 
     arrays: Values
     stddev: float
@@ -232,6 +232,7 @@ class PrivateVotes(BoundedRounds):
     student_source = "statistics"
     depends_on_method = False  # The same soft labels serve all methods.
     explains_declined_steps = True
+    uses_server_site = True
 
     name: str = "votes"
 
@@ -430,6 +431,9 @@ class PrivateVotes(BoundedRounds):
     ) -> _NoisySum | None:
         """Take a step, and return its sum, or None if too few clients reply.
 
+        Any labeled samples of the server are added to the clients' finished sum. For the clients,
+        that is post-processing, which changes neither their noise nor their quorum.
+
         Args:
             federation: The server's access to the clients.
             name: The step.
@@ -445,6 +449,12 @@ class PrivateVotes(BoundedRounds):
             for key in arrays:
                 own = np.stack([project(part.arrays[key]) for part in total.parts])
                 arrays[key] = bounded_sum(own, sizes)
+        if site := federation.students.server_site:
+            # The server's terms have no noise, and thus a far smaller norm than a client's. They
+            # stay out of the bound, whose median they would lower.
+            exact = site.sum(name, index)
+            arrays = {key: array + project(exact[key]) for key, array in arrays.items()}
+            sizes.append(site.num_samples)
         return _NoisySum(arrays, total.stddev, sum(sizes))
 
     def _interrupt(self, federation: Federation, index: int) -> None:

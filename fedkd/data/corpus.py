@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from itertools import repeat
 
@@ -20,6 +20,8 @@ from fedkd.data.class_names import (
     resolve_rename,
 )
 from fedkd.data.config import DataConfig, LabelsConfig
+from fedkd.data.label_coding import check_coding
+from fedkd.data.readers.cleaning import sort_class_names, to_class_name
 from fedkd.data.readers.conforming import conform_sources, lenient_columns
 from fedkd.data.readers.sources import Source, read_source, resolve_sources
 from fedkd.data.readers.tables import ColumnNames
@@ -87,24 +89,28 @@ def load_corpus(
     split_names = ("train", "test" if data.test_size else "train", transfer_split, extra_split)
     sources = _read_sources(data, labels_config, split_names, seed)
     release_memory()
-    rename = resolve_rename(sources, labels_config.rename)
-    renamed = [rename_classes(source, rename) for source in sources]
     spec = _input_spec(sources[0].tables["train"].inputs, data)
-    all_names, is_alphabetical = _all_classes(renamed, server, data, labels_config, spec)
+    own = (
+        _read_labeled(server.source, data, labels_config, spec, domains=False)
+        if server and server.source
+        else None
+    )
+    rename = resolve_rename([*sources, own] if own else sources, labels_config.rename)
+    renamed = [rename_classes(source, rename) for source in sources]
+    own = rename_classes(own, rename) if own else None
+    warnings = [text for source in sources for text in source.warnings]
+    warnings += _check_server_classes(renamed, own, data, labels_config)
+    all_names, is_alphabetical = _all_classes(renamed, own, labels_config)
     names = filter_class_names(all_names, labels_config.keep)
     if labels_config.keep is None and is_alphabetical:
         _reject_position_lists(labels_config, names)
-    warnings = [text for source in sources for text in source.warnings]
     warnings += quality_checks.find_missing_value_markers(sources)
     warnings += quality_checks.find_similar_names("classes", names, "Use `labels.rename` to merge.")
     warnings += quality_checks.find_rare_labels(renamed, names)
-    warnings += quality_checks.find_disjoint_sources(renamed)
+    warnings += quality_checks.find_disjoint_sources([*renamed, own] if own else renamed)
     warnings += quality_checks.find_unknown_names(labels_config, all_names)
     warnings += quality_checks.find_unused_splits(sources, split_names, data)
-    missing = [source.name for source in sources if transfer_split not in {*source.tables, "test"}]
-    if missing:
-        message = f"The transfer split {transfer_split!r} is missing from {', '.join(missing)}."
-        warnings.append(Notice(message, code="missing_transfer_split", sources=missing))
+    warnings += _find_missing_split(sources, transfer_split)
     parts = []
     for source in renamed:
         refuse_image_paths(source.tables["train"].inputs, "data.source")
@@ -149,6 +155,13 @@ def load_corpus(
     )
 
 
+def _find_missing_split(sources: Sequence[Source], split: str) -> list[Notice]:
+    """Warn about the sources that lack the split from which the transfer set is taken."""
+    missing = [source.name for source in sources if split not in {*source.tables, "test"}]
+    message = f"The transfer split {split!r} is missing from {', '.join(missing)}."
+    return [Notice(message, code="missing_transfer_split", sources=missing)] if missing else []
+
+
 def load_unlabeled(
     source: str | Sequence[str] | dict[str, str], data: DataConfig, spec: InputSpec | None = None
 ) -> tuple[Samples, tuple[str, ...]]:
@@ -182,7 +195,7 @@ def load_labeled(
     names: tuple[str, ...],
     spec: InputSpec,
     *,
-    domains: bool = False,
+    server: ServerConfig | None = None,
 ) -> tuple[Samples, tuple[str, ...]]:
     """Read the training split of server or calibration data, and return it with any warnings.
 
@@ -192,19 +205,25 @@ def load_labeled(
         labels_config: The ``[labels]`` settings, which rename and filter classes.
         names: Class names. Labels are encoded as indices into them.
         spec: The input type and schema that the samples must conform to.
-        domains: Whether to read the domain column.
+        server: The ``[server]`` settings, unless these are calibration data.
 
     Raises:
-        DataError: If the source has classes outside ``names`` and ``labels.keep`` is not set.
+        DataError: If the source has classes outside ``names`` and ``labels.keep`` is not set, or
+            if the server's labels seem to be ``names`` in another coding.
     """
+    domains = server is not None and server.domain is not None
     content = _read_labeled(source, data, labels_config, spec, domains=domains)
     (content,) = conform_sources([content], data, spec)
-    renamed = rename_classes(content, labels_config.rename)
+    rename = {to_class_name(old): new for old, new in labels_config.rename.items()}
+    renamed = rename_classes(content, {**rename, **labels_config.rename})
     unknown = set(renamed.tables["train"].label or ()) - set(names)
     if unknown and labels_config.keep is None:
         message = f"$key has classes that `data.source` lacks: {format_truncated(sorted(unknown))}."
         hint = "Map them with `labels.rename`, or drop them with `labels.keep`."
         raise DataError(message, key="server.source", value=source, hint=hint)
+    if server and unknown and not labels_config.bins:
+        # Dropping the 2s of labels that count from 1 would leave the 1s in the wrong class.
+        _check_server_coding(renamed, {"labels.keep": sort_class_names(names)}, data.label_column)
     splits, warnings = _to_datasets(renamed, names, spec, data)
     warnings += quality_checks.find_missing_value_markers([content])
     seen = [*names, *sorted(unknown)] if unknown else []
@@ -212,21 +231,37 @@ def load_labeled(
     return splits["train"], (*content.warnings, *warnings)
 
 
+def _training_classes(source: Source) -> tuple[str, ...]:
+    return sort_class_names(set(source.tables["train"].label or ()))
+
+
+def _check_server_classes(
+    sources: Sequence[Source], own: Source | None, data: DataConfig, labels_config: LabelsConfig
+) -> list[Notice]:
+    """Compare the server's classes with the clients', unless the scenario declares the classes."""
+    if own is None or labels_config.keep or labels_config.bins:
+        return []
+    sites = {source.name: _training_classes(source) for source in sources}
+    return _check_server_coding(own, sites, data.label_column)
+
+
+def _check_server_coding(
+    own: Source, others: Mapping[str, tuple[str, ...]], label: str
+) -> list[Notice]:
+    """Refuse the server's renamed labels if they seem to be the ``others`` in another coding."""
+    key = "server.source"
+    return check_coding({**others, key: _training_classes(own)}, label, suspects=[key])
+
+
 def _all_classes(
-    sources: Sequence[Source],
-    server: ServerConfig | None,
-    data: DataConfig,
-    labels_config: LabelsConfig,
-    spec: InputSpec,
+    sources: Sequence[Source], own: Source | None, labels_config: LabelsConfig
 ) -> tuple[tuple[str, ...], bool]:
     """Merge the classes of the clients' renamed sources, and any that only the server's has."""
     known = {name for source in sources for name in source.classes}
-    if server and server.source:
-        own = _read_labeled(server.source, data, labels_config, spec, domains=False)
-        own = rename_classes(own, labels_config.rename)
-        labels = set(own.tables["train"].label or ())
+    if own is not None:
+        labels = set(_training_classes(own))
         # Several classes that are all new are probably misspelled, which `load_labeled` refuses.
-        if labels - known and (labels & known or len(labels) == 1):
+        if labels - known and (labels & known or len(labels) == 1 or labels_config.keep):
             sources = [*sources, own]
     return merge_class_names(sources)
 

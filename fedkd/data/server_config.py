@@ -15,8 +15,8 @@ SERVER_LABELS_BASELINE = "student-server-labels"
 class ServerConfig(BaseConfig):
     """Settings for the server's own labeled data and the classifier that it trains on them.
 
-    In anchored rounds, the data count as one more site. Otherwise, as in the KNOT paper, this model
-    initializes the student and acts as an additional teacher.
+    In anchored rounds and private votes, the data count as one more site. Otherwise, as in the KNOT
+    paper, this model initializes the student and acts as an additional teacher.
     """
 
     from_: str = Field("train", alias="from", description="Dataset split for the server's data.")

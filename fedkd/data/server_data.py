@@ -9,9 +9,10 @@ from pathlib import Path
 from fedkd.data.catalog.recipes import unknown_name_error
 from fedkd.data.config import DataConfig, LabelsConfig
 from fedkd.data.corpus import Corpus, load_labeled
-from fedkd.data.samples import Samples, format_truncated
+from fedkd.data.samples import Samples, concat_datasets, format_truncated
 from fedkd.data.server_config import ServerConfig
 from fedkd.data.transfer import TransferSplit, unique_indices, whole_groups
+from fedkd.data.types.image_paths import refuse_image_paths
 from fedkd.data.types.spec import InputSpec
 from fedkd.data.types.storage import load_dataset
 from fedkd.errors import DataError, Notice
@@ -30,6 +31,11 @@ class ServerDataset:
 
     train: Samples
     validation: Samples
+
+    @property
+    def samples(self) -> Samples:
+        """All samples, those for validation first."""
+        return concat_datasets([self.validation, self.train])
 
     def write(self, folder: Path) -> None:
         """Write both splits to a directory as JSON Lines."""
@@ -77,10 +83,10 @@ def split_server_data(
     train = corpus.splits["train"]
     if server.source is not None:
         spec = InputSpec.of(train.inputs)
-        by_domain = server.domain is not None
         candidates, load_warnings = load_labeled(
-            server.source, data, labels_config, corpus.class_names, spec, domains=by_domain
+            server.source, data, labels_config, corpus.class_names, spec, server=server
         )
+        refuse_image_paths(candidates.inputs, "server.source")
         origin = "`server.source`"
         warnings = list(load_warnings)
     elif server.from_ == "test" or server.from_ not in corpus.splits:

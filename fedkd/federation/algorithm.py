@@ -512,7 +512,8 @@ class Algorithm(BaseConfig):
         replaces_head: Whether a step calls ``site.model.predict_with``, for which each client's
             own module must end in a linear layer.
         uses_server_site: Whether its rounds also ask ``students.server_site``. If not, an
-            algorithm that validates students cannot be combined with ``[server]``.
+            algorithm that validates students or improves on the statistics cannot be combined with
+            ``[server]``.
         explains_declined_steps: Whether it warns about clients that decline a step, so that the
             runtime need not.
         trains_topics: Whether it is a ``TopicAlgorithm``, for scenarios with a ``[topics]`` table.

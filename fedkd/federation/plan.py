@@ -292,7 +292,7 @@ class Plan(BasePlan):
 
     @property
     def has_server_site(self) -> bool:
-        """Whether the server's labeled data act as one more site in anchored rounds."""
+        """Whether the server's labeled data act as one more site, in anchored rounds or votes."""
         return self.server is not None and self.algorithm.uses_server_site
 
     @property

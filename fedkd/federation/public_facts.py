@@ -27,6 +27,7 @@ from fedkd.federation.privacy.secure_aggregation.terms import plan_tolerance
 from fedkd.federation.releases.drawn_queries import Template
 from fedkd.federation.releases.public_features import frozen_features
 from fedkd.generators import SENSITIVITY, PublicFacts
+from fedkd.models.spec import ModelSpec
 
 _MIN_NOISE = 1e-9
 
@@ -174,6 +175,10 @@ def generator_features(
         ModelError: If the model has no frozen features, or too many.
     """
     inputs = to_inputs(samples)
-    if plan.sampling:
-        return frozen_features(plan.student, inputs[:0], inputs, cache_dir)
-    return frozen_features(plan.teacher.for_client(-1, ""), public, inputs, cache_dir)
+    fitted_on = inputs[:0] if plan.sampling else public
+    return frozen_features(feature_model(plan), fitted_on, inputs, cache_dir)
+
+
+def feature_model(plan: Plan) -> ModelSpec:
+    """Return the model whose frozen features the statistics and the votes describe."""
+    return plan.student if plan.sampling else plan.teacher.for_client(-1, "")

@@ -179,11 +179,27 @@ class Aggregate(Protocol):
 
 
 class ServerSite(Protocol):
-    """The server's labeled data, as a participant of anchored rounds that needs no messages."""
+    """The server's labeled data, as a participant of the rounds that needs no messages."""
 
     @property
     def num_samples(self) -> int:
         """The number of labeled samples, including those that are held out."""
+
+    def sum(self, name: str, index: int) -> Values:
+        """Take a step on the server's samples, with a client's clipping but without any noise.
+
+        Call it after ``federation.sum`` for the same step, and before any step of a later round.
+
+        Args:
+            name: A step that releases ``ClippedSums``, and whose inputs are arrays for all clients.
+            index: Its round. A resumed run gets the stored result.
+
+        Returns:
+            The summed arrays by name, in the shapes and units of the clients' total.
+
+        Raises:
+            ReleaseError: If it is another kind of step, or one of its inputs was not sent.
+        """
 
     def validate(self, index: int, student: RoundStudent, first: RoundStudent) -> ValidationSums:
         """Return the validation statistics of student ``index``, blended with student 0."""
@@ -226,7 +242,7 @@ class Students(Protocol):
 
     @property
     def server_site(self) -> ServerSite | None:
-        """The data in ``[server]``, if they take part in anchored rounds."""
+        """The data in ``[server]``, if they take part in the rounds."""
 
     def fit(self, index: int, soft_labels: FloatArray) -> RoundStudent:
         """Train an intermediate student to ``send`` to the clients, starting from the previous one.

@@ -1,34 +1,40 @@
-"""Let the server's labeled data take part in anchored rounds, like those of one more site.
+"""Let the server's labeled data take part in the rounds, like those of one more site.
 
-The server computes what a client would: statistics for the generator, and in each round an anchored
-teacher and a validation. It does so locally, after the clients' sum is complete. So it never counts
-toward a quorum or a secure sum, and a client's steps are the same as without it.
+The server computes what a client would: statistics for the generator, and in each round either its
+records' votes, or an anchored teacher and a validation. It does so locally, after the clients' sum
+is complete. So it never counts toward a quorum, a secure sum or the clients' noise, and a client's
+steps are the same as without it. It adds no DP noise, so no ε covers its samples.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
 from typing import Any
 
 import numpy as np
 
-from fedkd._utils.arrays import Float64Array
+from fedkd._utils.arrays import Float64Array, FloatArray
 from fedkd._utils.gradient_steps import log_steps
 from fedkd._utils.progress import label_stages
 from fedkd._utils.seeds import derive_seed
 from fedkd.calibration.validation import VALIDATION_FRACTION, ValidationSums
-from fedkd.data.samples import concat_datasets
 from fedkd.data.server_config import SERVER
 from fedkd.data.server_data import ServerDataset
 from fedkd.data.transfer import whole_groups
+from fedkd.data.types.base import Inputs
 from fedkd.data.types.storage import fingerprint
-from fedkd.errors import rescope_error_key
+from fedkd.errors import ReleaseError, rescope_error_key
 from fedkd.federation.algorithm import Federation
 from fedkd.federation.plan import Plan
+from fedkd.federation.records import Records
+from fedkd.federation.releases.statistic import Query
+from fedkd.federation.releases.steps import ClippedSums, EncodedSums, Values
 from fedkd.federation.run_directory import RunDirectory
+from fedkd.federation.schedule import Step
 from fedkd.federation.tasks import Task, run_tasks
 from fedkd.generators.perturbation import Perturbation
+from fedkd.models.determinism import single_thread
 from fedkd.models.training.divergence import check_divergence
 from fedkd.pipeline.local_data import LocalData
 from fedkd.pipeline.rounds import RoundStudent
@@ -37,10 +43,10 @@ from fedkd.students.student_trainer import StudentTrainer
 
 def load_server_rows(plan: Plan, folder: RunDirectory) -> LocalData:
     """Read all of the server's labeled samples, and hold out a tenth if the clients do."""
-    data = ServerDataset.read(folder.server)
-    rows = concat_datasets([data.validation, data.train])
+    rows = ServerDataset.read(folder.server).samples
     # The samples are shuffled, and the first are unseen by the server's independent teacher.
     num_held_out = whole_groups(rows, range(len(rows)), round(VALIDATION_FRACTION * len(rows)))
+    is_validated = plan.algorithm.validates_student and not plan.skips_validation
     return LocalData(
         rows.inputs,
         rows.label,
@@ -49,7 +55,7 @@ def load_server_rows(plan: Plan, folder: RunDirectory) -> LocalData:
         Perturbation(fingerprint(sorted(rows.inputs.content_keys())).encode()),
         rows.group,
         min_frequency=1,  # Nobody else chooses the queries, and so could probe for a rare word.
-        holds_out=not (plan.skips_validation or plan.num_folds),
+        holds_out=is_validated and not plan.num_folds,
         earlier={"used": np.ones(len(rows), bool), "trained": np.arange(len(rows)) >= num_held_out},
     )
 
@@ -62,16 +68,43 @@ class LocalServerSite:
         data: The result of :func:`load_server_rows`.
         trainer: Has the student's settings and the queries.
         federation: Journals each result, since a resumed run no longer has the earlier students.
+        read_step: Takes a step's name and round, and returns it with the inputs sent for it.
+        embed: Maps samples to the frozen features that the clients' records have.
     """
 
     data: LocalData
     trainer: StudentTrainer
     federation: Federation
+    read_step: Callable[[str, int], tuple[Step, Mapping[str, Values]]]
+    embed: Callable[[Inputs], FloatArray]
 
     @property
     def num_samples(self) -> int:
         """The number of labeled samples, including those that are held out."""
         return len(self.data.labels)
+
+    def sum(self, name: str, index: int) -> Values:
+        """Return the sums of a step over the server's records, as ``ServerSite.sum`` describes."""
+        federation = self.federation
+        step, arguments = self.read_step(name, index)
+        sums = step.release
+        if not isinstance(sums, ClippedSums):
+            message = "The server can only sum the step $value if its $key is `ClippedSums`."
+            raise ReleaseError(message, key="release", value=name)
+        records = Records(
+            self.data.inputs, self.data.labels, federation.facts, federation.queries, self.embed
+        )
+
+        @single_thread()
+        def compute() -> dict[str, Any]:
+            total, failure = records.clipped_sum(step, arguments)
+            if failure is not None:
+                raise failure
+            query = Query(federation.facts.num_classes, ())
+            return EncodedSums(name=name, sums=sums).unflatten(total / sums.scale, query)
+
+        stored = federation.once(f"server sum {name} {index}", compute)
+        return {key: np.asarray(array, np.float64) for key, array in stored.items()}
 
     def validate(self, index: int, student: RoundStudent, first: RoundStudent) -> ValidationSums:
         """Return the validation statistics of student ``index``, blended with student 0."""

@@ -14,10 +14,11 @@ from fedkd._utils.gradient_steps import ALL_ROWS, StepCounter, log_steps, use_co
 from fedkd._utils.seeds import derive_seed, make_rng
 from fedkd.aggregation.ensemble import AddedTeacher
 from fedkd.aggregation.weights import bias_vector
-from fedkd.data.samples import Samples, concat_datasets
+from fedkd.data.samples import Samples
 from fedkd.data.server_config import SERVER, SERVER_LABELS_BASELINE, SERVER_MODEL, ServerConfig
 from fedkd.data.server_data import ServerDataset
 from fedkd.data.types import concat_inputs, to_inputs
+from fedkd.data.types.embedded import Embedded
 from fedkd.federation.protocol.config import ReleaseConfig
 from fedkd.federation.tasks import Task, run_tasks
 from fedkd.metrics.calibration import negative_log_likelihood
@@ -97,9 +98,8 @@ class ServerTeacher:
         if self.settings.model_path is None:
             self._train(data.train, SERVER_MODEL).save(self.model_dir, trainer.class_names)
         model = saved_classifier.load_classifier(self.model_dir, trainer.folder.cache.root)
-        pooled = concat_datasets([data.validation, data.train])
         with use_counter(StepCounter()):  # The server's model does not depend on this baseline.
-            baseline = self._train(pooled, SERVER_LABELS_BASELINE)
+            baseline = self._train(data.samples, SERVER_LABELS_BASELINE)
         return {
             "transfer_probs": predict_proba(model, trainer.transfer),
             "test_probs": predict_proba(model, trainer.test),
@@ -111,11 +111,13 @@ class ServerTeacher:
         # The seed label is fixed: changing it would change the trained weights.
         seed = derive_seed(trainer.seed, SERVER, 0, "global" if name == SERVER_MODEL else name)
         public = trainer.transfer if trainer.fit_inputs is None else trainer.fit_inputs
+        # Synthetic embeddings cannot be joined with samples, and their encoder is frozen anyway.
+        parts = [dataset.inputs] if isinstance(public, Embedded) else [public, dataset.inputs]
         model = trainer.model.build(
             len(trainer.class_names),
             seed=seed,
             public_inputs=public,
-            fit_inputs=concat_inputs([public, dataset.inputs]),
+            fit_inputs=concat_inputs(parts),
             cache_dir=trainer.folder.cache.root,
         )
         loss = hard_label_loss(dataset.label)

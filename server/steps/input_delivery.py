@@ -20,6 +20,7 @@ from fedkd._utils.files import atomic_open, unsynced_writes
 from fedkd.errors import ReleaseError
 from fedkd.federation.privacy.secure_aggregation.terms import session_name
 from fedkd.federation.protocol.fields import GENERATOR_FIELD, Fields, Scalar
+from fedkd.federation.releases.steps import Values
 from fedkd.federation.requests import SEND
 from fedkd.federation.run_directory import ROUNDS_DIR
 from fedkd.federation.schedule import Input, Schedule, Step
@@ -90,6 +91,14 @@ class Outbox:
             stream.write(data)
         self._sent[name, index, to] = (file, sha256)
         self._held.setdefault((name, index), []).append(file)
+
+    def arrays(self, slot: Input) -> Values:
+        """Return an input as all clients decode it, or raise ``ReleaseError`` if there is none."""
+        if slot.is_student or slot.per_client:
+            message = "The server can only read the $key $value if it is arrays for all clients."
+            raise ReleaseError(message, key="input", value=slot.name)
+        file, _ = self._find(slot)
+        return slot.decode(file.read_bytes())
 
     def prune(self, slot: Input) -> None:
         """Delete an input's files, or let go of its student."""

@@ -33,6 +33,7 @@ from fedkd.federation.protocol.fields import Fields
 from fedkd.federation.public_facts import (
     Census,
     choose_split,
+    feature_model,
     generator_features,
     public_facts,
     take_census,
@@ -110,15 +111,21 @@ class StatisticStore:
         """Collect the generator's statistic and then all others, as far as they are not stored."""
         statistic = self._statistics[kind.statistic]
         assert isinstance(statistic, GeneratorStatistic)
-        total = self._total(kind.statistic, statistic.parameters(kind))
+        parameters = statistic.parameters(kind)
+        total = self._total(kind.statistic, parameters)
         self.collect_remaining()
         own = self._server_data
-        if own is None or not kind.has_sampler:
+        if own is None:
             return total
+        public = to_inputs(self.context.transfer.inputs)
+        query = Query(self._num_classes, public, parameters)
+        if self.context.plan.sampling:
+            query = Template.of(public).query(self._num_classes, parameters)
         # The stored total remains the clients' own.
-        arrays = kind.compute(own.inputs, own.labels, own.perturbation, own.groups)
+        arrays = statistic.compute(own, query)
         sums = {name: np.add(total[name], array) for name, array in arrays.items()}
-        return {**total, **sums, "_noise": np.hypot(total["_noise"], kind.perturbation_stddev)}
+        stddev = kind.perturbation_stddev if own.perturbation else 0.0
+        return {**total, **sums, "_noise": np.hypot(total["_noise"], stddev)}
 
     @cached_property
     def _server_data(self) -> PrivateData | None:
@@ -134,9 +141,12 @@ class StatisticStore:
         return PrivateData(
             data.inputs[train],
             data.training_labels,
-            plan.student,
+            feature_model(plan),
+            cache_dir=self.context.folder.cache.root,
+            public_cache_dir=self.context.folder.cache.root,
             groups=[data.groups[row] for row in train] if data.groups else (),
-            perturbation=data.perturbation,
+            # As at a client, DP noise in the sum takes the place of this perturbation.
+            perturbation=None if plan.privacy.uses_dp else data.perturbation,
         )
 
     def collect_remaining(self) -> None:

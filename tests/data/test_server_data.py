@@ -104,7 +104,7 @@ def test_server_classes_must_occur_in_dataset_or_be_excluded(write) -> None:
     assert details["server_missing_classes"] == {"classes": ["z"]}
 
 
-@pytest.mark.parametrize(("own", "expected"), [("xw", "wxyz"), ("ww", "wxyz"), ("01", "xyz")])
+@pytest.mark.parametrize(("own", "expected"), [("xw", "wxyz"), ("ww", "wxyz"), ("vw", "xyz")])
 def test_server_source_adds_classes_unless_all_are_spelled_differently(
     write, own, expected
 ) -> None:

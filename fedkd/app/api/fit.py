@@ -26,7 +26,13 @@ from fedkd.app.infer.python_inputs import (
     subtable,
 )
 from fedkd.app.infer.python_models import check_num_teachers, model_tables, with_models
-from fedkd.app.infer.site_inputs import SiteData, count_unused_splits, keep_string_codes, read_sites
+from fedkd.app.infer.site_inputs import (
+    SERVER_KEY,
+    SiteData,
+    count_unused_splits,
+    keep_string_codes,
+    read_sites,
+)
 from fedkd.app.run.run_result import MAX_WARNINGS, RunResults
 from fedkd.app.run.task_type import make_plan
 from fedkd.app.scenario.config import AnyScenario, Scenario
@@ -135,28 +141,35 @@ def fit(
     )
     paths: dict[str, str] = {}  # the argument behind each saved file
     with reword_errors(paths):
+        overrides = _read_datasets({} if overrides is None else overrides)
         # Inference must know about the overrides that replace its decisions.
         changes = merge_settings({}, overrides)
         data = subtable(changes, "data")
-        labels = subtable(changes, "labels")
         declared = _read_schema(data.get("schema", schema))
-        binning = _read_bins(labels.get("bins", bins))
+        binning = _read_bins(subtable(changes, "labels").get("bins", bins))
         writer = FrameWriter(snapshot_dir(changes), None, is_table=True, keys=paths)
         label = _column(data.get("label_column", label), "label")
         given = _given_roles(data, declared, label=label, text=text, group=group)
-        parts, label, notices = read_sites(
-            sites, label, _column_settings(data, given), needs_labels=topics is None
+        parts, server, label, notices = read_sites(
+            sites,
+            label,
+            _column_settings(data, given),
+            needs_labels=topics is None,
+            server=subtable(changes, "server").get("source"),
         )
         given = replace(given, label=label)
-        overrides = {key: _read_datasets(value, key) for key, value in (overrides or {}).items()}
         check_num_teachers(teachers, len(parts))
         if topics is not None:
             inferred = topic_scenario(parts, writer, given, topics, changes)
         elif kind := parts[0].tensor_type:
             unused = {"schema": schema, "text": text, "group": group, "bins": bins}
-            inferred = tensor_scenario(parts, str(label), input_type_for(kind, changes), unused)
+            inferred = tensor_scenario(
+                parts, server, str(label), input_type_for(kind, changes), unused
+            )
         else:
-            inferred = _infer(parts, writer, given, declared, binning, changes=changes)
+            inferred = _infer(
+                parts, writer, given, declared, binning, changes=changes, server=server
+            )
         # The inferred models' settings do not apply to the user's.
         if student is not None:
             inferred.settings.pop("student", None)
@@ -167,12 +180,14 @@ def fit(
         _suit_algorithm(inferred.settings, changes)
         writer.columns = [*inferred.columns, *(v for k, v in data.items() if k.endswith("_column"))]
         settings = inferred.settings | {"data.source": [site.save(writer) for site in parts]}
+        overrides = _with_saved_server(overrides, server, writer)
         optional = {"privacy.epsilon": epsilon, "data.cv": cv}
         settings |= {key: value for key, value in optional.items() if value is not None}
         with open_scenario(settings, overrides) as scenario:
             if scenario.plan.privacy.uses_dp:
                 _refuse_private_settings(inferred, has_public_bins=isinstance(binning, Bins))
             notices += count_unused_splits(parts, _other_splits(scenario))
+            notices += count_unused_splits([server] if server else [], ())
             warnings = [*notices, *inferred.notices, *make_plan(scenario).warnings[:MAX_WARNINGS]]
         for warning in warnings:
             print(reword_warning(warning, paths), file=sys.stderr)
@@ -184,11 +199,25 @@ def fit(
     return results.with_warnings(tuple(dict.fromkeys(reworded)))
 
 
-def _read_datasets(value: Any, key: str) -> Any:
-    """Read the Datasets in an override now, rather than each time that the scenario is opened."""
+def _read_datasets(value: Any, key: str = "") -> Any:
+    """Read the Datasets in overrides now, rather than each time that the scenario is opened."""
     if isinstance(value, Mapping):
-        return {name: _read_datasets(item, f"{key}.{name}") for name, item in value.items()}
+        return {
+            name: _read_datasets(item, f"{key}.{name}".removeprefix("."))
+            for name, item in value.items()
+        }
     return read_dataset(value, key)
+
+
+def _with_saved_server(
+    overrides: Mapping[str, Any], server: SiteData | None, writer: FrameWriter
+) -> Mapping[str, Any]:
+    """Save any server data in memory as a site's are, and point ``server.source`` at the copy."""
+    if server is None or not server.splits:
+        return overrides
+    # The last override wins, however the user nested the original.
+    others = {key: value for key, value in overrides.items() if key != SERVER_KEY}
+    return others | {SERVER_KEY: server.save(writer)}
 
 
 def _infer(
@@ -199,11 +228,12 @@ def _infer(
     bins: int | Bins | None,
     *,
     changes: dict[str, Any],
+    server: SiteData | None,
 ) -> InferredScenario:
     """Infer from temporary files, so that unused columns such as names do not stay on disk."""
     models = (table for _, table in model_tables(changes))
     has_own_teacher = any("function" in t or callable(t.get("estimator")) for t in models)
-    sites, codes = keep_string_codes(sites)
+    sites, codes = keep_string_codes([*sites, server] if server else sites)
     writer.root.mkdir(parents=True, exist_ok=True)
     with TemporaryDirectory(dir=writer.root) as folder:
         specs = [site.save(replace(writer, root=Path(folder))) for site in sites]

@@ -42,6 +42,7 @@ from fedkd.federation.adversaries import attacks_by_client
 from fedkd.federation.privacy.allow_list import skips_validation
 from fedkd.federation.privacy.config import PrivacyConfig, PrivacyPolicy
 from fedkd.federation.privacy.description import (
+    UNPROTECTED_SERVER_DATA,
     describe_guarantee,
     describe_statistics,
     disclaimers,
@@ -86,7 +87,7 @@ def dry_run(scenario: Scenario) -> DryRun:
     forecast = usage.forecast
     is_independent = forecast.has_independent_teachers
     has_server_site = scenario.plan.has_server_site and (
-        bool(forecast.schedule) or run.backend == "remote"
+        bool(forecast.schedule) or not has_teachers or run.backend == "remote"
     )
     weighted = [
         client.name
@@ -163,6 +164,11 @@ def dry_run(scenario: Scenario) -> DryRun:
                     has_groups=bool(scenario.data.group_column),
                     trains_in_steps=scenario.plan.trains_in_steps,
                 )
+            ),
+            *(
+                [("not claimed", UNPROTECTED_SERVER_DATA)]
+                if scenario.server and scenario.plan.privacy.uses_dp
+                else ()
             ),
             *_describe_adversaries(scenario, [client.name for client in federation.clients]),
         ),

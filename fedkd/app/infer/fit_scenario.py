@@ -8,14 +8,20 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 from fedkd.app.infer import interview, questions
-from fedkd.app.infer.data_profile import ColumnRoles, infer_label_order, merge_columns, read_columns
+from fedkd.app.infer.data_profile import (
+    ColumnRoles,
+    infer_label_order,
+    merge_columns,
+    profile_sources,
+    read_columns,
+)
 from fedkd.app.infer.interview import IS_CONSTANT, NAMES_THE_SITE
-from fedkd.app.infer.label_coding import check_classes
 from fedkd.app.infer.pandas_metadata import declared_order, label_dtypes
 from fedkd.app.infer.scaffold import TransferChoice, draft_data_schema, scaffold_scenario
-from fedkd.app.infer.site_inputs import SiteData
+from fedkd.app.infer.site_inputs import SERVER_KEY, SiteData
 from fedkd.data.bins import Bins
 from fedkd.data.datasets.conversion import class_column
+from fedkd.data.label_coding import check_classes
 from fedkd.data.labels import LabelSpec, label_type
 from fedkd.data.readers.cleaning import sort_class_names, to_label
 from fedkd.data.readers.sources import ResolvedSource
@@ -56,7 +62,8 @@ def infer_scenario(
     """Infer the columns' roles, the classes and the schema, without asking questions.
 
     Args:
-        sites: The sites.
+        sites: The sites, followed by any data of the server. Those count for the classes, bins and
+            schema, but the clients' data alone decide which columns are read.
         sources: The files of each site.
         given: The roles that arguments set.
         schema: The user's schema, if any.
@@ -70,9 +77,13 @@ def infer_scenario(
         ValueError: If the sites do not match each other or the schema.
     """
     tables = {f"`{s.key}`": read_columns(source) for s, source in zip(sites, sources, strict=True)}
-    columns = list(merge_columns(list(tables.values())))
-    index = [name for name in columns if any(name in site.index for site in sites)]
-    roles, left_out, notices = _choose_roles(tables, columns, given, sites[0].unnamed_shape, index)
+    clients = [site for site in sites if site.key != SERVER_KEY]
+    client_tables = dict(list(tables.items())[: len(clients)])
+    columns = list(merge_columns(list(client_tables.values())))
+    index = [name for name in columns if any(name in site.index for site in clients)]
+    roles, left_out, notices = _choose_roles(
+        client_tables, columns, given, sites[0].unnamed_shape, index
+    )
     if keeps_constants and roles.features and not roles.text:
         kept = {*roles.features, *(name for name in left_out if left_out[name] == IS_CONSTANT)}
         roles = replace(roles, features=tuple(name for name in columns if name in kept))
@@ -80,25 +91,31 @@ def infer_scenario(
     unused_levels = (name for name in index if name not in (roles.label, roles.text, roles.group))
     left_out |= dict.fromkeys(unused_levels, "in the index; `reset_index` makes it a column")
     label = str(roles.label)
-    cells = {site.key: table[label] for site, table in zip(sites, tables.values(), strict=True)}
+    cells = {site.key: tables[f"`{site.key}`"].get(label, ()) for site in sites}
     dtypes = label_dtypes([frame for site in sites for frame in site.frames.values()], label)
     if dtypes and bins is None:
         bins = 0
     if not isinstance(bins, Bins):
         bins, guesses = interview.choose_bins(tables, roles, bins, can_ask=False)
         notices += guesses
-    notices += [] if bins else check_classes(cells, label, labels)
+    if not bins:  # Every run checks the server's classes, whichever entry point it came through.
+        notices += check_classes({site.key: cells[site.key] for site in clients}, label, labels)
     if given.features:
         roles = replace(roles, features=_declared_features(given.features, roles, columns))
         unused = (name for name in columns if name not in (*roles.features, label, roles.group))
         left_out = dict.fromkeys(unused, "not declared as an input")
     _check_features(sites, tables, roles.features)
-    profile, left_out = interview.profile_tables(sources, tables, roles, bins, left_out)
+    profile, left_out = interview.profile_tables(
+        sources[: len(clients)], client_tables, roles, bins, left_out
+    )
+    if len(clients) < len(sites) and not bins:
+        pooled = profile_sources(sources, columns, replace(roles, group=None))
+        profile = replace(profile, class_counts=pooled.class_counts)
     class_names = sort_class_names(profile.class_counts)
     positions, conflicts = declared_order([] if bins else dtypes, class_names)
     notices += conflicts
     order = None if bins else positions or infer_label_order(label, class_names)
-    names = [site.name for site in sites]
+    names = [site.name for site in clients]
     text = scaffold_scenario("fit", names, profile, order or {}, None, transfer=TransferChoice())
     settings = tomllib.loads(text)
     draft = None if schema else draft_data_schema(profile, list(tables.values()))[0]
@@ -117,12 +134,17 @@ def infer_scenario(
 
 
 def tensor_scenario(
-    sites: Sequence[SiteData], label: str, input_type: str, unused: Mapping[str, Any]
+    sites: Sequence[SiteData],
+    server: SiteData | None,
+    label: str,
+    input_type: str,
+    unused: Mapping[str, Any],
 ) -> InferredScenario:
     """Return the scenario for arrays or images, which have no columns to infer anything from.
 
     Args:
         sites: The sites.
+        server: Any data of the server, which may add classes.
         label: The name of their label column.
         input_type: "array" or "image".
         unused: The arguments of ``fit`` that must not be set, by name.
@@ -130,6 +152,8 @@ def tensor_scenario(
     for key, value in unused.items():
         if value is not None and value is not False:
             raise ArgumentError("$key only applies to tables and texts.", key=key, hint="Omit it.")
+    if server and server.tensor_type:
+        sites = [*sites, server]
     cells = {site.key: site.frames["train"][label].tolist() for site in sites}
     class_names = sort_class_names({to_label(cell) for part in cells.values() for cell in part})
     settings = {

@@ -27,6 +27,7 @@ from fedkd.app.infer.python_models import (
     expand_models,
     model_tables,
 )
+from fedkd.app.infer.site_inputs import SERVER_KEY, is_pair, read_server_pair
 from fedkd.app.scenario.config import AnyScenario
 from fedkd.app.scenario.execution import ExecutionConfig, check_output_dir
 from fedkd.app.scenario.load import parse_scenario, read_values, resolve_plugins, set_value
@@ -144,7 +145,8 @@ def _copy(value: Any, key: str = "") -> Any:
 
     ``key`` is the dotted path of ``value``, for errors.
     """
-    if isinstance(value, DataSchema) or is_dataset(value):
+    is_server_pair = key == SERVER_KEY and _holds_pair(value)
+    if isinstance(value, DataSchema) or is_dataset(value) or is_server_pair:
         return value
     name = key.rpartition(".")[2]
     holds_samples = name in ("data", "source", "transfer")
@@ -164,6 +166,11 @@ def _copy(value: Any, key: str = "") -> Any:
     if hasattr(type(value), "tolist"):  # NumPy and pandas arrays and scalars
         return value.tolist()
     return str(value) if isinstance(value, Path) else value
+
+
+def _holds_pair(value: Any) -> bool:
+    """Return whether a value is ``(X, y)``, and not two paths, which validation refuses."""
+    return is_pair(value) and not isinstance(value[0], str | Path)
 
 
 def subtable(parent: Table, key: str) -> Table:
@@ -277,7 +284,8 @@ def save_frames(values: Table) -> dict[str, str]:
     _convert_items(values)
     if converted := converted_type(data.get("source")):
         data.setdefault("input_type", input_type_for(converted, values))
-    columns = _columns(data)
+    # The server has labels even if `data.source` has none.
+    columns = _columns(data | {"labeled": True} if values.get("server") else data)
     transfer = subtable(data, "transfer")
     inputs = data.get("input_columns", ())
     kind = data.get("input_type") or "text"
@@ -316,6 +324,12 @@ def save_frames(values: Table) -> dict[str, str]:
 def _convert_items(values: Table) -> None:
     """Read Datasets and convert arrays. The clients' and the server's share their classes."""
     data = subtable(values, "data")
+    server = values.get("server")
+    if isinstance(server, dict) and _holds_pair(server.get("source")):
+        columns = _columns(data | {"labeled": True})
+        server["source"] = read_server_pair(
+            server["source"], text=columns["text"], label=columns["label"]
+        )
     places = [
         place
         for name in ("data", "server")

@@ -38,6 +38,7 @@ from fedkd.errors import (
     rescope_error_key,
 )
 
+SERVER_KEY = "server.source"
 _SPLITS = {"train", "validation", "test"}
 _LABEL_NAMES = ("label", "labels", "target", "y")
 _SPLIT_HINT = (
@@ -98,8 +99,13 @@ class SiteData:
 
 
 def read_sites(
-    sites: Any, label: str | None, settings: Mapping[str, Any], *, needs_labels: bool = True
-) -> tuple[list[SiteData], str | None, list[Notice]]:
+    sites: Any,
+    label: str | None,
+    settings: Mapping[str, Any],
+    *,
+    needs_labels: bool = True,
+    server: Any = None,
+) -> tuple[list[SiteData], SiteData | None, str | None, list[Notice]]:
     """Check and name the sites.
 
     Args:
@@ -107,9 +113,11 @@ def read_sites(
         label: The name of the label column, if it was given.
         settings: The keys of the ``[data]`` table that were given.
         needs_labels: If false, a site can be a plain sequence of texts.
+        server: The value of ``server.source``, which can have any form that a site can.
 
     Returns:
-        The sites, the name of the label column unless it remains to be inferred, and warnings.
+        The sites, the server's data if they are in memory or in local files, the name of the label
+        column unless it remains to be inferred, and warnings.
 
     Raises:
         ValueError: If there are fewer than two sites, one is empty, or their shapes differ.
@@ -121,7 +129,7 @@ def read_sites(
     entries = _list_entries(sites)
     if not needs_labels:
         entries = {i: _texts_as_frame(data, f"sites[{i!r}]") for i, data in entries.items()}
-    pairs = [data for data in entries.values() if _is_pair(data)]
+    pairs = [data for data in (*entries.values(), server) if is_pair(data)]
     if pairs and label is None:
         name = getattr(pairs[0][1], "name", None)
         label = name if name and isinstance(name, str) else "label"
@@ -130,20 +138,28 @@ def read_sites(
         _read_site(name, f"sites[{index!r}]", data, str(label))
         for name, (index, data) in zip(names, entries.items(), strict=True)
     ]
+    # Only the run can look up the name of a dataset, and it also reports a missing file.
+    is_name = isinstance(server, str) and not Path(server).expanduser().exists()
+    has_server = server is not None and not is_name
+    if has_server:
+        result.append(_read_site("server", SERVER_KEY, server, str(label)))
     items = [part for site in result for part in site.splits.values() if isinstance(part, Items)]
     if items and label is None and needs_labels:
         label = _find_label(items[0])
     settings = {**settings, "label_column": label or "label"}
     result = _convert_sites(result, settings)
     notices += _find_unused_columns(items, settings)
-    _check_shapes(result)
+    own = result.pop() if has_server else None
+    # Where one side names its columns, the other's are matched with them as "text", or x0, x1, ...
+    is_positional = own and None not in (own.unnamed_shape, result[0].unnamed_shape)
+    _check_shapes([*result, own] if own and is_positional else result)
     if any(_is_reordered(X, y) for X, y in pairs):
         text = (
             "X and y have the same index in different orders, but rows are matched by position. "
             "To match them by index, pass `y.loc[X.index]`."
         )
         notices.append(Notice(text, code="reordered_labels"))
-    return result, label, notices
+    return result, own, label, notices
 
 
 def count_unused_splits(sites: Sequence[SiteData], read: Collection[str]) -> Iterator[Notice]:
@@ -221,14 +237,15 @@ def _texts_as_frame(data: Any, key: str) -> Any:
         return pd.DataFrame({"text": list(data)})
     if all(pd.isna(item) is True for item in data):
         raise ArgumentError("$key has no texts.", key=key, code="empty_site", hint="Leave it out.")
-    if not _is_pair(data) and all(isinstance(item, list | np.ndarray) for item in data):
+    if not is_pair(data) and all(isinstance(item, list | np.ndarray) for item in data):
         message = "$key must have one string per document, rather than a list of tokens."
         hint = "Pass the raw texts, or `[' '.join(tokens) for tokens in documents]`."
         raise ArgumentTypeError(message, key=key, code="tokenized_texts", hint=hint)
     return data
 
 
-def _is_pair(data: Any) -> bool:
+def is_pair(data: Any) -> bool:
+    """Return whether a site's data has the form ``(X, y)``."""
     return isinstance(data, tuple | list) and len(data) == 2
 
 
@@ -238,7 +255,7 @@ def _read_site(name: str, key: str, data: Any, label: str) -> SiteData:
             (source,) = resolve_sources(str(_existing_path(data, key)))
         return SiteData(name, key, source)
     shape = None
-    if _is_pair(data):
+    if is_pair(data):
         data, shape = _read_pair(data[0], data[1], label, key)
     splits = data if isinstance(data, Mapping) and "train" in data else {"train": data}
     parts = {}
@@ -249,6 +266,14 @@ def _read_site(name: str, key: str, data: Any, label: str) -> SiteData:
     index = tuple(index_names(parts["train"]))
     parts = {split: with_index_columns(part, index) for split, part in parts.items()}
     return SiteData(name, key, parts, shape, index)
+
+
+def read_server_pair(pair: Any, *, text: str, label: str) -> Any:
+    """Return the server's ``(X, y)`` as items, or as a DataFrame with these column names."""
+    if is_labeled_batch(pair):
+        return read_items(pair, SERVER_KEY)
+    data, shape = _read_pair(pair[0], pair[1], label, SERVER_KEY)
+    return data.rename(columns={"text": text}) if shape == () else data
 
 
 def _split_key(site_key: str, split: str) -> str:

@@ -40,12 +40,13 @@ def check_federation(
     others = {}
     if not data.is_sampled and (scenario.plan.data.transfer.source or not data.sites):
         others[REFERENCE] = public
+    sites = dict(data.sites)
     if data.server is not None and scenario.server is not None and scenario.server.source:
-        others["the server's data"] = data.server.train.inputs
+        sites["the server's data"] = data.server.samples
     notices = check_coverage(
         public.summarize(),
-        {name: samples.inputs for name, samples in data.sites.items()},
-        labels={name: samples.label for name, samples in data.sites.items()},
+        {name: samples.inputs for name, samples in sites.items()},
+        labels={name: samples.label for name, samples in sites.items()},
         others=others,
         texts=() if data.is_sampled else _text_uses(data, teachers, own_student, public.as_text()),
     )

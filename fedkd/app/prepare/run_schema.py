@@ -12,7 +12,7 @@ from fedkd._utils.imports import require
 from fedkd.app.infer.data_profile import is_identifier
 from fedkd.app.scenario.config import Scenario
 from fedkd.data.federated_data import FederatedData
-from fedkd.data.samples import format_truncated
+from fedkd.data.samples import Samples, format_truncated
 from fedkd.data.schema import DataSchema, report_findings
 from fedkd.data.schema.cells import number_name
 from fedkd.data.schema.differences import find_nearly_equal
@@ -59,7 +59,11 @@ def draft_missing_domains(federation: FederatedData, scenario: Scenario) -> Fede
     undeclared = [column.name for column in given.model_columns if not has_domain(column)]
     if not undeclared:
         return federation
-    groups = [person for client in federation.clients for person in client.train.group]
+    groups: list[str] = []
+    if scenario.data.group_column:
+        for samples in _training_sets(federation):
+            # The server's file needs no IDs, and then has one row per person.
+            groups += samples.group or [f"server row {row}" for row in range(len(samples))]
     schema = complete_schema(given, rows.arrays(), groups)
     text = (
         f"The ranges and categories of {format_truncated(undeclared)} were drafted from the "
@@ -168,9 +172,15 @@ def _check_identifiers(schema: DataSchema, arrays: Mapping[str, AnyArray]) -> It
         yield Notice(text, code="identifier_columns", shareable=True, columns=names)
 
 
+def _training_sets(federation: FederatedData) -> list[Samples]:
+    """Return the labeled samples that each client, and any server, learns from."""
+    own = [federation.server.samples] if federation.server else []
+    return [*(client.train for client in federation.clients), *own]
+
+
 def _training_rows(federation: FederatedData) -> TableRows | None:
-    """Return all clients' training rows, or None if a simulation has no such tables."""
+    """Return all parties' training rows, or None if a simulation has no such tables."""
     if not isinstance(federation.transfer.inputs, TableRows):
         return None
-    rows = concat_inputs(client.train.inputs for client in federation.clients)
+    rows = concat_inputs(samples.inputs for samples in _training_sets(federation))
     return rows if isinstance(rows, TableRows) else None

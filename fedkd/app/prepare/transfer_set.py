@@ -181,7 +181,7 @@ def _suggest_synthetic(scenario: Scenario, size: int, *, is_off_domain: bool) ->
     if not (is_weak and has_rounds and is_allowed) or obstacle_to_top_up(scenario):
         return
     kind = choose_generator(plan.data, plan.teacher, plan.student, plan.privacy)
-    if kind is not None and plan.data.labeled and not (kind.reads_features and plan.server):
+    if kind is not None and plan.data.labeled:
         text = (
             f"{'Unrelated' if is_off_domain else f'Only {size}'} public samples probably give a "
             "worse student than none. Remove `data.transfer` to draw synthetic queries, for which "

@@ -11,6 +11,7 @@ from fedkd.federation.ancestors import read_ancestors
 from fedkd.federation.privacy.budget_split import BudgetSplit
 from fedkd.federation.privacy.description import (
     SEEDED_NOISE,
+    UNPROTECTED_SERVER_DATA,
     describe_collusion,
     describe_disclosure,
 )
@@ -98,8 +99,10 @@ def describe_caveats(results: Sequence[SeedResult]) -> tuple[str, ...]:
     )
     has_custom_labels = first.trains_in_steps and "student" in first.hashes
     students = f"The student {first.row_names[0]}" if first.is_one_of_several else "The students"
+    is_server_exposed = first.folder.server.is_dir() and seed_guarantee(first.folder).unit
     return (
         *([DRAFTED_SCHEMA] if first.has_drafted_schema else []),
+        *([UNPROTECTED_SERVER_DATA] if is_server_exposed else []),
         *_describe_ancestors(first),
         *([describe_collusion(worst)] if worst and seed_guarantee(first.folder).unit else []),
         *([] if first.has_teachers else [NO_TEACHERS]),

@@ -24,6 +24,12 @@ DRAFTED_SCHEMA = (
     "words."
 )
 
+UNPROTECTED_SERVER_DATA = Notice(
+    "ε does not cover the server’s labeled samples. The student, and what the server sends to the "
+    "clients, can reveal them.",
+    code="unprotected_server_data",
+)
+
 SEEDED_NOISE = (
     "A simulation derives its noise from the seed, so anyone who knows the seed can subtract it. "
     "Its student is not a private release: only deployed clients draw secret noise."

@@ -136,7 +136,10 @@ def test_unsuitable_generator_is_refused(tmp_path, name, changes):
             {"server", "server.warm_start", "method.0.name"},
         ),
         (
-            {"privacy": {"epsilon": 3, "statistics_only": False}, "server": {"source": "a"}},
+            {
+                "privacy": {"epsilon": 3, "statistics_only": False},
+                "server": {"source": "a", "calibrate": True},
+            },
             {"privacy.statistics_only"},
         ),
     ],

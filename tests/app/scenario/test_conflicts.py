@@ -303,7 +303,7 @@ EXPECTED = {
     **{
         f"synthetic table epsilon {name}": ["algorithm.name"]
         for name in (
-            "teachers server",
+            "teachers server saved-model",
             "fraction",
         )
     },
@@ -323,7 +323,9 @@ EXPECTED = {
     "synthetic own-transfer": ["data.transfer.source"],
     "synthetic augmented": ["data.transfer.num_augmented"],
     "synthetic exact-sums": ["privacy.statistics.2.name"],
-    "synthetic encoder server": ["server"],
+    "synthetic encoder server": [],
+    "synthetic encoder server pretraining": ["server.pretrain_teachers"],
+    "synthetic table epsilon teachers server": [],
     "generator": ["data.transfer.generator"],
     "no-source": ["data.source"],
     "no-source deployed": [],

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from fedkd.app.scenario.choices.draft import Draft
 from fedkd.app.scenario.compatibility import features, keys_ruling_out
+from fedkd.app.scenario.compatibility.base import Settings
 from fedkd.app.scenario.generators import (
     ENCODER_ADVICE,
     choose_generator,
@@ -145,7 +146,8 @@ def _can_vote(draft: Draft[ClassificationTables]) -> bool:
     return (
         (tables.teacher.model == "encoder" or _lends_encoder(tables))
         and input_type(tables.data, tables.student) == "text"
-        and not (table.name or table.settings.keys() - {"rounds", "bounded"} or tables.server)
+        and not (table.name or table.settings.keys() - {"rounds", "bounded"})
+        and not Settings(tables, deployed=False).uses(features.SERVER_OUTSIDE_ROUNDS)
         and draft.privacy.allows("votes", deployed=False)
     )
 

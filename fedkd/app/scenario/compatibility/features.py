@@ -382,7 +382,6 @@ NO_WORDS = Feature(
     ),
 )
 CLIENT_LEVEL_DP = Feature("client-level DP", finders.client_level_dp)
-SERVER_DATA = Feature("labeled data on the server", tables("server"))
 NO_SOURCE = Feature(
     "a scenario without a dataset",
     keys("data.source", where=lambda source: source == ()),

@@ -229,7 +229,8 @@ def server_data_outside_rounds(settings: Settings) -> Iterator[Use]:
             yield Use(f"server.{key}", written[key])
     yield from keys("server.use_as_teacher", where=lambda teaches: not teaches)(settings)
     algorithm = settings.algorithm
-    if algorithm.validates_student and not algorithm.uses_server_site:
+    has_rounds = algorithm.validates_student or algorithm.student_source == "statistics"
+    if has_rounds and not algorithm.uses_server_site:
         yield from tables("server")(settings)
 
 

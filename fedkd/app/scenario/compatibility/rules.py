@@ -131,7 +131,7 @@ _ANCHORED = (
         f.NO_SHARED_BUDGET,
         "they need 'gaussian' noise, and synthetic queries or frozen text encoders as teachers",
     ),
-    Rule(f.PRIVATE_ROUNDS, f.SERVER_DATA, "the rounds would unlearn it"),
+    Rule(f.PRIVATE_ROUNDS, f.SERVER_OUTSIDE_ROUNDS, "the rounds would unlearn it"),
     Rule(f.PRIVATE_ROUNDS, f.CLIENT_SAMPLING, "each client sets its budget aside for all rounds"),
     Rule(f.BOUNDED_ROUNDS, f.SECURE_AGGREGATION, "no bound can be enforced inside a sum"),
 )
@@ -181,10 +181,10 @@ _SAMPLED = (
     ),
     Rule(f.CLIENT_LEVEL_DP, f.SYNTHETIC, "it rescales the counts", "Provide public data."),
     Rule(
-        f.SERVER_DATA,
+        f.PRETRAINING,
         f.SYNTHETIC_EMBEDDINGS,
-        "its model cannot mix them with real samples",
-        "Provide public samples in `data.transfer.source`, or make these data one more client.",
+        "a teacher cannot mix them with the server's samples",
+        "Remove it, or provide public samples in `data.transfer.source`.",
     ),
     Rule(f.BACKDOOR, f.NO_WORDS, "its trigger is a word", "Choose another kind of attack."),
     Rule(f.GENERATOR_OPTIONS, f.NOT_SYNTHETIC, "no generator is fitted"),

@@ -1,4 +1,4 @@
-"""The check that the sites of ``fedkd.fit`` code their labels alike."""
+"""The check that the sites, and a server with labeled data, code their labels alike."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from fedkd.data.labels import LabelSpec
 from fedkd.data.quality_checks import canonical_name
 from fedkd.data.readers.cleaning import all_numeric, sort_class_names, to_class_name, to_label
 from fedkd.data.samples import format_truncated
-from fedkd.errors import ArgumentError, Notice
+from fedkd.errors import DataError, Notice
 
 Names = tuple[str, ...]
 
@@ -29,18 +29,33 @@ def check_classes(
             declares the classes, so that nothing needs to be inferred.
 
     Raises:
-        ArgumentError: If a site has no labels, or seems to use another coding than the others.
+        DataError: If a site has no labels, or seems to use another coding than the others.
     """
     rename = settings.get("rename")
     classes = _read_classes(cells, label, rename if isinstance(rename, Mapping) else {})
-    if settings.get("keep"):
-        return []
+    return [] if settings.get("keep") else check_coding(classes, label, suspects=list(classes))
+
+
+def check_coding(
+    classes: Mapping[str, Names], label: str, *, suspects: Sequence[str]
+) -> list[Notice]:
+    """Compare the classes of some sites with the others', and warn if no site has them all.
+
+    Args:
+        classes: The sorted and renamed classes of each site, by its key in messages.
+        label: Name of the label column.
+        suspects: The keys of the sites to check.
+
+    Raises:
+        DataError: If one of the ``suspects`` seems to use another coding than the other sites.
+    """
     counts = Counter(name for names in classes.values() for name in names)
     is_incomplete = all(len(names) < len(counts) for names in classes.values())
-    for key, own in reversed(classes.items()):  # Of two sites, the first sets the coding.
+    for key in reversed(suspects):  # Of two sites, the first sets the coding.
+        own = classes[key]
         usual = _usual_classes(counts - Counter(own), num_peers=len(classes) - 1)
         if usual and (_has_other_type(own, usual) or (is_incomplete and _is_recoded(own, usual))):
-            raise ArgumentError(
+            raise DataError(
                 f"The label column $value has {format_truncated(own)} in $key, but "
                 f"{format_truncated(usual)} elsewhere.",
                 key=key,
@@ -71,7 +86,7 @@ def _read_classes(
             classes[key] = sort_class_names({new_names.get(name, name) for name in names})
         elif len(values):
             message = "$key has no usable label in the column $value."
-            raise ArgumentError(message, key=key, value=label, hint="Label it, or leave it out.")
+            raise DataError(message, key=key, value=label, hint="Label it, or leave it out.")
     return classes
 
 

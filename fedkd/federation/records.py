@@ -1,0 +1,85 @@
+"""Call a step with ``ClippedSums`` on one record at a time, and sum the clipped results.
+
+Clients do this for their private samples, and the server for any labeled samples of its own. Noise,
+masks and the reaction to a failure are left to the caller.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+
+import numpy as np
+
+from fedkd._utils.arrays import Float64Array, FloatArray, Int64Array
+from fedkd.data.types.base import Inputs
+from fedkd.data.types.embedded import Embedded
+from fedkd.federation.algorithm import Record
+from fedkd.federation.client_config import Facts
+from fedkd.federation.protocol.input_encoding import flatten_arrays
+from fedkd.federation.releases.steps import ClippedSums
+from fedkd.federation.schedule import Step
+from fedkd.generators.query_weights import query_weights
+from fedkd.models.determinism import flush_denormals
+
+
+@dataclass(frozen=True)
+class Records:
+    """One party's labeled samples, and what turns each of them into a ``Record``.
+
+    Attributes:
+        inputs: The samples.
+        labels: Their class indices, shape (num_samples,).
+        facts: The job's public sizes and schema.
+        queries: The transfer set. Only a step with query weights needs it.
+        embed: Maps samples to their frozen features, shape (num_samples, dim).
+    """
+
+    inputs: Inputs
+    labels: Int64Array
+    facts: Facts
+    queries: Inputs | None
+    embed: Callable[[Inputs], FloatArray]
+
+    def clipped_sum(
+        self, step: Step, arguments: Mapping[str, object]
+    ) -> tuple[Int64Array, Exception | None]:
+        """Call a step's function on each record alone, and sum the clipped results.
+
+        Args:
+            step: A step that releases ``ClippedSums``.
+            arguments: The values of its inputs, by parameter name.
+
+        Returns:
+            The fixed-point sum, shape (num_values,), and the last error that the function raised,
+            if any. A record on which it fails counts as zero.
+        """
+        release = step.release
+        assert isinstance(release, ClippedSums) and step.compute is not None
+        inputs = self.inputs
+        total = np.zeros(release.num_values, np.int64)
+        weigh = self._weigh(step.num_query_weights)
+        embeddings = self.embed(inputs) if step.reads_embeddings else np.empty((len(inputs), 0))
+        empty = inputs[:0]  # Slicing a table takes longer than all else that a record needs.
+        failure = None
+        # Crafted inputs could cause slow denormal arithmetic for one record, whose presence the
+        # response time would then reveal.
+        with flush_denormals():
+            for row, label in enumerate(self.labels.tolist()):
+                try:
+                    own = empty if step.num_query_weights else inputs[row : row + 1]
+                    embedding = embeddings[row].astype(np.float64)  # a copy, without other rows
+                    record = Record(own, label, self.facts, weigh(row), embedding)
+                    terms = step.compute(record, **arguments)
+                    total += release.clip(flatten_arrays(terms, release.shapes))
+                except Exception as error:
+                    failure = error
+        return total, failure
+
+    def _weigh(self, size: int) -> Callable[[int], Float64Array]:
+        """Return a function from a record's index to its weights on ``size`` queries."""
+        if not size:
+            return lambda _: np.empty(0)
+        assert self.queries is not None
+        points = self.embed(self.inputs) if isinstance(self.queries, Embedded) else self.inputs
+        return query_weights(self.queries, size).of(points)
