@@ -228,7 +228,6 @@ class Plan(BasePlan):
         teacher_requests: What the methods need of the runtime's teachers, if there are any.
         queries_are_words: Whether private samples vote on single words instead of whole queries.
         has_linear_votes: Whether they vote on the embeddings of a frozen text encoder instead.
-        requires_rounds: Whether the scenario asks for rounds under DP, whatever their noise.
         compares_sites: Whether a simulation trains each site's own model, to show what it gains.
         num_folds: The number of folds, if their validation replaces that of the run.
         code_version: The user's version of custom code, for cache keys.
@@ -250,7 +249,6 @@ class Plan(BasePlan):
     teacher_requests: TeacherRequests | None
     queries_are_words: bool
     has_linear_votes: bool
-    requires_rounds: bool
     compares_sites: bool
     num_folds: int | None
     code_version: str | None
@@ -319,8 +317,8 @@ class Plan(BasePlan):
     def shares_budget(self) -> bool:
         """Whether the algorithm may share the DP budget of the generator's statistics.
 
-        Whether it does is decided once the clients' sizes are known, because the noise could drown
-        the rounds of a small federation. See :func:`fedkd.federation.public_facts.choose_split`.
+        It does unless a client declines its steps, which the server learns before any release.
+        See :func:`fedkd.federation.public_facts.choose_split`.
         """
         return self.algorithm.student_source == "statistics"
 

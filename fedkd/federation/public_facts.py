@@ -17,19 +17,15 @@ from fedkd.data.types import to_inputs
 from fedkd.data.types.base import Inputs
 from fedkd.errors import PolicyError
 from fedkd.federation.plan import Plan
-from fedkd.federation.privacy.budget_split import (
-    MIN_SNR,
-    BudgetSplit,
-)
+from fedkd.federation.privacy.budget_split import BudgetSplit
 from fedkd.federation.privacy.config import PrivacyConfig
 from fedkd.federation.privacy.discrete_gaussian import NoiseShare
 from fedkd.federation.privacy.secure_aggregation.terms import plan_tolerance
 from fedkd.federation.releases.drawn_queries import Template
 from fedkd.federation.releases.public_features import frozen_features
+from fedkd.federation.schedule import Schedule
 from fedkd.generators import SENSITIVITY, PublicFacts
 from fedkd.models.spec import ModelSpec
-
-_MIN_NOISE = 1e-9
 
 
 class Census(NamedTuple):
@@ -71,53 +67,29 @@ def take_census(privacy: PrivacyConfig, sizes: Sequence[int], noise_multiplier: 
     return Census(len(sizes), sum(sizes), float(noise))
 
 
-def choose_split(
-    plan: Plan,
-    num_classes: int,
-    sizes: Sequence[int],
-    noise_multiplier: float,
-    *,
-    declining: Collection[str] = (),
-) -> BudgetSplit:
-    """Decide whether rounds share the statistics' privacy budget, from public facts alone.
-
-    Sharing the budget makes the statistics noisier. Unless the scenario asks for rounds, they
-    therefore run only if the mean class size is at least ``MIN_SNR`` times the noise in the sum.
-    Linear votes always run, since they need no good queries and gain most under heavy noise.
+def choose_split(plan: Plan, schedule: Schedule, declining: Collection[str]) -> BudgetSplit:
+    """Let the rounds share the statistics' privacy budget, unless a client declines them.
 
     Args:
         plan: A plan that ``shares_budget``.
-        num_classes: Number of classes.
-        sizes: The declared size of each client.
-        noise_multiplier: The noise that the clients' budget requires of the statistics alone.
-        declining: The clients that do not accept the rounds.
+        schedule: Its steps.
+        declining: The clients that do not accept those steps.
 
     Raises:
-        PolicyError: If the scenario asks for rounds, but a client declines.
+        PolicyError: If a client declines, and a method cannot learn from the statistics alone.
     """
-    if declining and plan.requires_rounds:
-        raise PolicyError(
-            "The scenario asks for rounds under DP, but $value decline them. See $key.",
-            key="privacy.allow",
-            value=sorted(declining),
-            hint="After editing policy.toml, each one's operator must approve the job again.",
-        )
-    if declining:
-        return BudgetSplit(reason=f"{format_truncated(sorted(declining))} decline the rounds")
-    schedule = plan.schedule([str(label) for label in range(num_classes)], ())
+    if names := sorted(declining):
+        if unserved := [method.key for method in plan.methods if method.requirements.follow_ups]:
+            raise PolicyError(
+                f"The method {unserved[0]!r} needs rounds, but $value decline them. See $key.",
+                key="privacy.allow",
+                value=names,
+                hint="Use another method, or let those clients allow the rounds. After editing "
+                "policy.toml, an operator must approve the job again.",
+            )
+        return BudgetSplit(reason=f"{format_truncated(names)} decline the rounds", declining=names)
     num_rounds = len({step.round for step in schedule})
-    if plan.has_linear_votes:
-        reason = "votes on text embeddings also draw on the class names, and need few statistics"
-        return BudgetSplit(num_rounds, reason, None, schedule.statistics_share)
-    # The clients report the noise multiplier, so guard against dividing by a false 0.
-    noise = max(noise_multiplier, _MIN_NOISE)
-    snr = sum(sizes) / num_classes / take_census(plan.privacy, sizes, noise).noise_multiplier
-    reason = f"the signal-to-noise ratio per class is {snr:.1f}, and rounds need {MIN_SNR:g}"
-    if plan.requires_rounds:
-        reason = "the scenario asks for rounds"
-    elif snr < MIN_SNR:
-        return BudgetSplit(0, f"{reason}. `privacy.statistics_only = false` runs them anyway", snr)
-    return BudgetSplit(num_rounds, reason, snr, schedule.statistics_share)
+    return BudgetSplit(num_rounds, "no client declines the rounds", schedule.statistics_share)
 
 
 def public_facts(

@@ -13,7 +13,7 @@ from __future__ import annotations
 import inspect
 import json
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import replace
 from functools import cached_property, partial
 from pathlib import Path
@@ -270,37 +270,27 @@ class StatisticStore:
         }
 
 
-def divide_budget(context: RunContext, sizes: Mapping[str, int]) -> BudgetSplit:
+def divide_budget(context: RunContext, clients: Iterable[str]) -> BudgetSplit:
     """Decide whether the statistics get the whole DP budget, or share it with the rounds.
 
     The choice is stored, because clients accept only one split per run.
 
     Args:
         context: A run whose clients have described themselves, and released nothing yet.
-        sizes: The declared size of each client that will send statistics.
+        clients: The clients that will send statistics.
 
     Raises:
-        PolicyError: If the scenario asks for rounds, but a client declines.
+        PolicyError: If a client declines rounds that a method needs.
     """
     folder = context.folder
     plan = context.plan
     if not plan.shares_budget or folder.budget_split.is_file():
         return BudgetSplit.read(folder.budget_split)
-    class_names = context.manifest.class_names
-    needed = set(plan.schedule(class_names, context.transfer.inputs).kinds)
+    schedule = plan.schedule(context.manifest.class_names, context.transfer.inputs)
     described = context.dispatcher.descriptions
-    steps = {name: str(described.get(name, {}).get("steps", "")).split() for name in sizes}
-    declining = [name for name in sizes if not needed.issubset(steps[name])]
-    split = choose_split(
-        plan,
-        len(class_names),
-        list(sizes.values()),
-        planned_noise(context, sizes),
-        declining=declining,
-    )
-    if declining:
-        text = f"There are no rounds, because {split.reason}."
-        folder.warn(Notice(text, code="rounds_declined", clients=declining))
+    steps = {name: str(described.get(name, {}).get("steps", "")).split() for name in clients}
+    declining = [name for name in steps if not set(schedule.kinds).issubset(steps[name])]
+    split = choose_split(plan, schedule, declining)
     for notice in split.warnings():
         folder.warn(notice)
     split.write(folder.budget_split)

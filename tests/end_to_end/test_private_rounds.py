@@ -7,12 +7,14 @@ import numpy as np
 import pytest
 
 import fedkd
+from fedkd._utils.files import write_json
 from fedkd.algorithms.votes import VOTES
 from fedkd.app.audit.attacks.canary import audit_canaries
 from fedkd.app.report.leakage import describe_leakage
 from fedkd.app.report.page import render_report
 from fedkd.app.report.summary import summarize
 from fedkd.app.run.redistill import redistill_run
+from fedkd.app.run.run_files import prepare_run
 from fedkd.app.run.task_type import make_plan
 from fedkd.errors import ModelError, PolicyError, ScenarioError
 from fedkd.federation.privacy.discrete_gaussian import NoiseShare
@@ -41,6 +43,10 @@ FORCED = QUICK | {
     "algorithm.rounds": 2,
     "run.chunk_size": 200,
     "method": [{"name": "knot"}, {"name": "logit-average"}],
+}
+DECLINED = {
+    "privacy.epsilon": 8,
+    "privacy.override": [{"clients": [1], "allow": ["defaults", "-votes"]}],
 }
 
 
@@ -192,23 +198,41 @@ def test_lelp_runs_per_person_in_a_secure_sum_that_loses_a_client(tmp_path):
     ("changes", "num_rounds"),
     [
         ({"privacy.epsilon": 8}, 5),
-        ({"privacy.epsilon": 0.1}, 0),
+        ({"privacy.epsilon": 0.1}, 5),
         ({"privacy.epsilon": 0.1, "algorithm.rounds": 3}, 3),
-        ({"privacy.epsilon": 0.5, "clients.count": 30}, 0),
-        ({"privacy.epsilon": 0.5, "clients.count": 30, "privacy.secure_aggregation": True}, 5),
-        ({"privacy.epsilon": 8, "privacy.allow": ["defaults", "-votes"]}, 0),
+        ({"privacy.epsilon": 0.5, "clients.count": 30}, 5),
+        (DECLINED, 0),
+        (DECLINED | {"algorithm.name": "votes"}, 0),
     ],
 )
-def test_check_says_whether_the_budget_covers_rounds(tmp_path, changes, num_rounds):
+def test_check_plans_votes_at_any_noise_unless_a_client_declines(tmp_path, changes, num_rounds):
     plan = make_plan(hospitals(tmp_path, **changes))
     (notice,) = (text for _, text in plan.releases if getattr(text, "code", "") == "dp_rounds")
     assert notice.details["num_rounds"] == num_rounds
-    assert ("noisy_rounds" in codes(plan.warnings)) == ("algorithm.rounds" in changes)
+    assert ("rounds_declined" in codes(plan.warnings)) == (num_rounds == 0)
+    grades = {note.details["grade"] for note in plan.warnings if note.code == "low_signal"}
+    assert bool(grades - {"some_loss"}) == (changes["privacy.epsilon"] < 1)
+
+
+def test_client_can_decline_votes_that_the_scenario_names(tmp_path):
+    folder = run(hospitals(tmp_path, **QUICK | DECLINED | {"algorithm.name": "votes"}))
+    (entry,) = charges(folder)
+    assert entry["epsilon_spent"] == pytest.approx(8, rel=1e-3)
+    assert read_result(folder).algorithm == "statistics"
+    assert "rounds_declined" in codes(folder.warnings())
+
+
+def test_resumed_run_keeps_the_split_that_fedkd_0_8_stored(tmp_path):
+    scenario = hospitals(tmp_path, **QUICK, **{"privacy.epsilon": 1})
+    stored = {"num_rounds": 0, "reason": "of the noise", "snr": 11.0, "statistics_share": 1.0}
+    write_json(prepare_run(scenario, 0).budget_split, stored)
+    (entry,) = charges(run(scenario))
+    assert entry["epsilon_spent"] == pytest.approx(1, rel=1e-3)
 
 
 def test_check_refuses_rounds_that_cannot_be_had(tmp_path):
-    with raises(PolicyError, key="privacy.allow"):
-        make_plan(hospitals(tmp_path, **FORCED, **{"privacy.allow": ["defaults", "-votes"]}))
+    with raises(PolicyError, key="privacy.allow", value=["client-1"]):
+        make_plan(hospitals(tmp_path, method=[{"name": "lelp"}], **DECLINED))
     with raises(ScenarioError, key="algorithm.bounded"):
         masked = {"epsilon": 8, "secure_aggregation": True}
         make_plan(hospitals(tmp_path, privacy=masked, algorithm={"bounded": True}))

@@ -38,8 +38,7 @@ NUM_QUERIES = 4000
 MAX_MEMBERS = 400
 MAX_FORGED_MEMBERS = 70
 MAX_CRAFTED_MEMBERS = 15
-# By default, a small budget goes to the statistics alone, and there are no rounds to compare.
-VOTES = {"secure_aggregation": True, "statistics_only": False}
+VOTES = {"secure_aggregation": True}
 SETTINGS: Mapping[str, dict[str, Any]] = {
     "per client": {},
     "secure aggregation": {"secure_aggregation": True},

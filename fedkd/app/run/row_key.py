@@ -98,7 +98,7 @@ def _used_settings(experiment: AnyScenario) -> dict[str, Any]:
     if isinstance(experiment, Scenario):
         plan = experiment.plan
         # These depend on which keys the user wrote, and not only on their values.
-        config["requests"] = [plan.teacher_requests, plan.requires_rounds]
+        config["requests"] = plan.teacher_requests
         unused += missing_parts(experiment.model_copy(update={"baseline": ()}), plan)
     prefixes = tuple(_INDEX.sub("", f"{key}.") for key in unused)
     leaves = flatten_keys(config)

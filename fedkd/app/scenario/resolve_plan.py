@@ -68,8 +68,6 @@ def resolve_plan(scenario: ClassificationTables) -> Plan:
         teacher_requests=_teacher_requests(draft),
         queries_are_words=algorithm.student_source == "statistics" and _queries_are_words(draft),
         has_linear_votes=isinstance(algorithm, PrivateVotes) and sums_text_embeddings(draft.tables),
-        requires_rounds=algorithm.student_source == "statistics"
-        and bool(default_algorithm.key_asking_for_rounds(scenario)),
         compares_sites=draft.compares_sites,
         code_version=scenario.run.code_version,
     )

@@ -97,8 +97,7 @@ def describe_curves(curves: PrivacyCurves) -> list[str]:
         lacking = "votes" if has_votes else "teachers"
         text = (
             f"At ε = {join_words(map(format_epsilon, epsilons))}, the scenario has no {lacking}, "
-            f"and gives the student of {STATISTICS_ALONE}. To have them there too, set "
-            "`privacy.statistics_only = false`."
+            f"and gives the student of {STATISTICS_ALONE}."
         )
         notes.append(Notice(text, code="no_teachers", epsilons=epsilons))
     if len(curves.seeds) < _MIN_SEEDS:

@@ -2,23 +2,20 @@
 
 Gaussian releases compose by adding 1/σ². A client calibrates σ as if the statistics were its only
 release, and a release with the share s of the budget has the noise σ/√s. The shares sum to 1, so
-a job costs the same ε with and without rounds. The server can therefore choose once it knows the
-clients' declared sizes, after they have approved the job.
+a job costs the same ε with and without rounds. If a client declines the rounds, the server can
+therefore give the whole budget to the statistics, without a new approval.
 """
 
 from __future__ import annotations
 
 import math
+from collections.abc import Sequence
 from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Self
 
 from fedkd._utils.files import read_json_or_none, write_json
 from fedkd.errors import Notice
-
-# Samples per class, in units of the noise of one sum with the whole budget. Below this, a fraction
-# of the budget gives queries that are mostly noise, and rounds on them cannot make up for it.
-MIN_SNR = 15.0
 
 
 def share_noise(noise_multiplier: float, share: float) -> float:
@@ -37,19 +34,21 @@ class BudgetSplit:
     Attributes:
         num_rounds: The number of rounds that share it, or 0.
         reason: Why, as a clause. It is empty if the plan rules out rounds in any case.
-        snr: The signal-to-noise ratio that the choice was based on, if any; see ``MIN_SNR``.
         statistics_share: The fraction of the budget, in terms of 1/σ², that the statistics get.
+        declining: The clients that do not accept the rounds.
     """
 
     num_rounds: int = 0
     reason: str = ""
-    snr: float | None = None
     statistics_share: float = 1.0
+    declining: Sequence[str] = ()
 
     @classmethod
     def read(cls, file: Path) -> Self:
         """Load a run's choice. A run that has not stored one has no rounds under this budget."""
-        return cls(**read_json_or_none(file) or {})
+        values = read_json_or_none(file) or {}
+        values.pop("snr", None)  # Up to 0.8.0, the choice also depended on the noise.
+        return cls(**values)
 
     def write(self, file: Path) -> None:
         """Store the choice, which must not change when the run resumes."""
@@ -64,15 +63,15 @@ class BudgetSplit:
                 f"the statistics {self.statistics_share:.0%}"
             )
         text = f"{choice}, because {self.reason}"
-        return Notice(text, code="dp_rounds", num_rounds=self.num_rounds, snr=self.snr)
+        return Notice(text, code="dp_rounds", num_rounds=self.num_rounds)
 
     def warnings(self) -> list[Notice]:
-        """Warn if rounds were asked for although the statistics alone should do better."""
-        if not self.num_rounds or self.snr is None or self.snr >= MIN_SNR:
+        """Warn if the plan has rounds, but they do not take place."""
+        if not self.declining:
             return []
         text = (
-            f"The signal-to-noise ratio per class is {self.snr:.1f}. Below {MIN_SNR:g}, the "
-            "statistics alone may give a better student than rounds do. Raise `privacy.epsilon`, "
-            "or sweep over it to compare the two."
+            f"There are no rounds, because {self.reason}. The student learns from the statistics "
+            "alone, which get the whole budget. For rounds, every client's `allow` list must "
+            "permit them."
         )
-        return [Notice(text, code="noisy_rounds", snr=self.snr)]
+        return [Notice(text, code="rounds_declined", clients=list(self.declining))]

@@ -366,7 +366,7 @@ class PrivacyConfig(PrivacyPolicy, BasePrivacyConfig):
         None,
         description="Train no teachers: each client sends only statistics, and students learn from "
         "the generator's classifier, which with public data consists of class prototypes. Under "
-        "DP, false asks for rounds. If unset, they run if the budget is large enough.",
+        "DP, true skips the private votes, and false asks for votes or teachers.",
     )
     override: tuple[PrivacyOverride, ...] = ()
 

@@ -115,7 +115,6 @@ def test_client_without_consent_gives_its_statistics_the_whole_budget(tmp_path):
     for name, allowed in (("a", True), ("b", False)):
         lines = review(root / "clients" / name, *JOB)
         assert details(lines, "budget_split", "allowed") == {allowed}
-        assert details(lines, "budget_split", "required") == {True}
     approve(client, job := submit(root, *JOB))
     reply = ask_statistics(client, job, budget_share=STATISTICS_SHARE)
     assert_refused(reply, PolicyError, key="budget_share")
@@ -134,7 +133,6 @@ def test_review_forecasts_with_the_share_that_the_server_would_choose(tmp_path):
         (size,) = details(lines, "signal", "required") | details(lines, "low_signal", "required")
         return size
 
-    # The signal-to-noise ratio per class is 400 / (1.08 √4) = 185, so votes are chosen.
     with_votes = required("privacy.statistics_only=false")
     assert required() == with_votes > required("privacy.statistics_only=true")
 

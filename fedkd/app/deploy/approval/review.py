@@ -29,7 +29,6 @@ from fedkd.federation.privacy.description import (
 from fedkd.federation.privacy.forecast import EXHAUSTED_FRACTION
 from fedkd.federation.privacy.mechanisms.dp_sgd import DPSGD
 from fedkd.federation.protocol.job import Job
-from fedkd.federation.public_facts import choose_split
 from fedkd.federation.releases.drawn_queries import Template
 from fedkd.federation.releases.replies import Description
 from fedkd.federation.run_directory import MODEL_DIR
@@ -160,15 +159,15 @@ def _describe_budget_split(plan: JobPlan) -> Iterator[str]:
     """Say how the steps would share the DP budget of the statistics, or what declining means."""
     if not (isinstance(plan.scenario, Scenario) and plan.scenario.plan.shares_budget):
         return
-    is_required = plan.scenario.plan.requires_rounds
     if plan.shares_budget:
         share = 1 - plan.schedule.statistics_share
-        text = f"  The server may give these rounds {share:.0%} of the same total budget"
-    elif is_required:
-        text = "  The job requires these rounds, so it would fail before it spends any budget"
+        text = f"  Unless a client declines them, these rounds get {share:.0%} of the same budget"
     else:
-        text = "  Without these rounds, the whole budget goes to the statistics"
-    yield Notice(text, code="budget_split", allowed=plan.shares_budget, required=is_required)
+        text = (
+            "  Without these rounds, the whole budget goes to the statistics. If the job's method "
+            "needs them, as LELP does, it fails before it spends any"
+        )
+    yield Notice(text, code="budget_split", allowed=plan.shares_budget)
 
 
 def _describe_teachers(plan: JobPlan) -> Iterator[str]:
@@ -270,7 +269,7 @@ def _forecast_utility(plan: JobPlan) -> Iterator[str]:
             noise,
             len(config.class_names),
             schema,
-            statistics_share=_statistics_share(plan, scenario, sizes, noise),
+            statistics_share=plan.schedule.statistics_share,
             counts_people=plan.policy.protected_unit == "person",
         )
     except FedkdError as error:  # The job is untrusted, and its generator not yet planned.
@@ -278,14 +277,6 @@ def _forecast_utility(plan: JobPlan) -> Iterator[str]:
         return
     assumption = f"If all {len(sizes)} clients have this one's declared size and noise"
     yield Notice(f"  {assumption}: {notice}", code=notice.code, **notice.details)
-
-
-def _statistics_share(plan: JobPlan, scenario: Scenario, sizes: list[int], noise: float) -> float:
-    """Return the share of the budget that the server would give to the statistics."""
-    if not plan.shares_budget:
-        return 1.0
-    num_classes = len(plan.seeds[0].config.class_names)
-    return choose_split(scenario.plan, num_classes, sizes, noise).statistics_share
 
 
 def _describe_coverage(plan: JobPlan) -> list[str]:

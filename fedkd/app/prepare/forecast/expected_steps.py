@@ -60,7 +60,7 @@ class RoundsForecast:
         plan = scenario.plan
         split = forecast_split(scenario, federation)
         if plan.shares_budget and not split.num_rounds:
-            return cls(plan.has_teachers)
+            return cls(plan.has_teachers, tuple(split.warnings()))
         schedule = plan.schedule(federation.class_names, federation.transfer.inputs).on_samples
         members = {
             client.name: _member(scenario, schedule, index, client.name, len(client.train))
@@ -83,7 +83,7 @@ class RoundsForecast:
             notices += tuple(declined_steps(schedule, members))
         # Whether deployed clients need independent teachers depends on their unknown consent.
         replaced = None if scenario.run.backend == "remote" else opening.replaced_step
-        return cls(opening.asks_teachers, (*notices, *split.warnings()), taken, members, replaced)
+        return cls(opening.asks_teachers, notices, taken, members, replaced)
 
     def expected(self, schedule: Schedule) -> Schedule:
         """Return a schedule without the round that independent teachers would use up.

@@ -131,7 +131,7 @@ def forecast_split(scenario: Scenario, data: FederatedData) -> BudgetSplit:
     """Decide as the server would whether votes share the budget. Deployed clients may decline.
 
     Raises:
-        PolicyError: If the scenario asks for votes, but a simulated client declines.
+        PolicyError: If a client declines rounds that a method needs.
     """
     plan = scenario.plan
     if not plan.shares_budget:
@@ -144,8 +144,7 @@ def forecast_split(scenario: Scenario, data: FederatedData) -> BudgetSplit:
         admission = Admission(policy, plan.student, deployed=False, secure=secure)
         if schedule.admitted(admission).statistics_share == 1:
             declining.append(client.name)
-    sizes, noise = _forecast_clients(scenario, data)
-    return choose_split(plan, len(data.class_names), sizes, noise, declining=declining)
+    return choose_split(plan, schedule, declining)
 
 
 def forecast_generator(

@@ -49,7 +49,7 @@ def choose_private_rounds(draft: Draft[ClassificationTables]) -> None:
         reason = f"`{ruling_out[0]}` rules out private votes"
         draft.explain("the whole budget", "goes to the statistics", reason)
         return
-    reason = "votes can share the budget, if it is large enough for the clients' declared sizes"
+    reason = "votes can share the budget of the noisy statistics"
     if is_linear:
         reason = "records can vote on the embeddings of the frozen text encoder"
     if cause:
