@@ -25,6 +25,7 @@ from fedkd.aggregation.priors import mean_predictions
 from fedkd.aggregation.robust import check_variation, compute_agreement_scores
 from fedkd.errors import ReleaseError
 from fedkd.federation.algorithm import Federation, read_only
+from fedkd.federation.privacy.budget_split import BudgetSplit
 from fedkd.federation.privacy.secure_aggregation.masking import AGGREGATE_NAME
 from fedkd.federation.protocol.prediction_reader import TeacherPredictions
 from fedkd.federation.releases.steps import Values
@@ -129,7 +130,9 @@ class RoundCollector:
         self.has_teachers = has_teachers
         self.folder.end_stage("clients", time.perf_counter() - self._start, shown=has_teachers)
         # An algorithm's own soft labels are stored as one teacher, which no warning should name.
-        if has_teachers or not self.context.plan.trains_in_steps:
+        # So is the generator's classifier, which is only a rough start if votes follow.
+        has_votes = BudgetSplit.read(self.context.folder.budget_split).num_rounds > 0
+        if has_teachers or not (self.context.plan.trains_in_steps or has_votes):
             names = replies.transfer.clients
         else:
             names = ()

@@ -28,6 +28,7 @@ from benchmarks.evidence import (
 )
 from fedkd.cache.stages import shared_cache_dir
 from fedkd.data.catalog.download import fetch_dataset
+from fedkd.data.class_names import names_as_words
 from fedkd.data.types.embedded import Embedded
 from fedkd.data.types.text import Texts
 from fedkd.federation.releases.public_features import frozen_features
@@ -100,7 +101,7 @@ def control(dataset: str, route: str, epsilon: float, seed: int) -> Record:
     private, _, test = split(dataset)
     classes, labels = np.unique(private.label, return_inverse=True)
     inputs, test_inputs = (normalize(embed(frame.text)) for frame in (private, test))
-    models = [20 * normalize(embed([name.replace("_", " ") for name in classes])).T]
+    models = [20 * normalize(embed(names_as_words(classes))).T]
     if route == "central":
         center = inputs.mean(axis=0)
         inputs, test_inputs = (

@@ -53,6 +53,7 @@ from fedkd.algorithms import (
     softmax,
 )
 from fedkd.callbacks import UNANSWERED, RoundMetrics
+from fedkd.data.class_names import names_as_words
 from fedkd.errors import Notice
 from fedkd.generators import linear_votes as linear
 
@@ -365,7 +366,7 @@ class PrivateVotes(BoundedRounds):
         features = linear.vote_features(queries, space.projection)
         descent = self._start_linear(features, probs, space.prior, description)
         basis = np.eye(1 + linear.DIM, features.shape[1])
-        names = linear.rescale(first.embed([name.replace("_", " ") for name in first.space.names]))
+        names = linear.rescale(first.embed(names_as_words(first.space.names)))
         for index, votes in enumerate(self._vote_rounds(federation, descent, basis)):
             descent.step(votes.arrays[VOTES], votes.stddev, votes.num_samples)
             if index == 0:

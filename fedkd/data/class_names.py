@@ -1,14 +1,31 @@
-"""Renaming, filtering and merging of class names across data sources."""
+"""Renaming, filtering and merging of class names across data sources, and reading them as words."""
 
 from __future__ import annotations
 
+import unicodedata
+from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
+
+import regex
 
 from fedkd.data.catalog.recipes import unknown_name_error
 from fedkd.data.readers.cleaning import all_numeric, sort_class_names, to_class_name
 from fedkd.data.readers.sources import Points, Source
 from fedkd.errors import DataError, Notice
+from fedkd.text import normalize_text
+
+_NAME_BREAK = regex.compile(
+    r"""
+    __label__ | _                                     # fastText's prefix, and snake_case
+    | (?<=[\p{L}\p{M}]) [\p{Pd}./\\:|]+ (?=\w)        # kebab-case and paths, but not A- or -1
+    | (?<=\d) [\p{Pd}./\\:|]+ (?=\p{L})               # 5-star, but not 1.5 or 18-25
+    | (?<=\p{Ll}\p{M}*) (?=\p{Lu})                    # CamelCase
+    | (?<=[\p{Lu}\d]) (?=\p{Lu}\p{Ll}) (?!.s(\b|_))   # ATMFee and Top10Hits, but not URLs
+    | (?<=\p{L}{3}) (?=\d)                            # Level2, but not B2B or mp3
+    """,
+    regex.VERBOSE,
+)
 
 
 def rename_classes(source: Source, rename: Mapping[str, str]) -> Source:
@@ -91,3 +108,21 @@ def _find_name(key: str, name: str, names: Collection[str]) -> str:
         if spelling in names:
             return spelling
     raise unknown_name_error("class", f"labels.{key}", name, names)
+
+
+def names_as_words(names: Sequence[str]) -> list[str]:
+    """Rewrite class names as lowercase words, so that an encoder reads all spellings alike.
+
+    A name stays as it is if nothing would remain of it, or if another one has the same words.
+
+    >>> names_as_words(["CancelInsurance", "ATM_FEE", "__label__sci.space", "US", "us"])
+    ['cancel insurance', 'atm fee', 'sci space', 'US', 'us']
+    """
+    phrases = [
+        normalize_text(_NAME_BREAK.sub(" ", unicodedata.normalize("NFKC", n))) for n in names
+    ]
+    counts = Counter(phrases)
+    return [
+        phrase if phrase and counts[phrase] == 1 else name
+        for name, phrase in zip(names, phrases, strict=True)
+    ]

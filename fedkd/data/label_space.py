@@ -11,6 +11,7 @@ import numpy as np
 
 from fedkd._utils.array_checks import as_cost
 from fedkd._utils.arrays import Float64Array, FloatArray
+from fedkd.data.class_names import names_as_words
 from fedkd.data.config import LabelsConfig
 from fedkd.data.readers.cleaning import all_numeric, to_class_name
 from fedkd.data.samples import format_truncated
@@ -152,7 +153,7 @@ def _embed_names(names: tuple[str, ...], embed: EmbedFunction | None) -> Float64
             key="labels.encoder",
             hint="Set it to the name or directory of a sentence encoder.",
         )
-    vectors = np.asarray(embed(names), np.float64)
+    vectors = np.asarray(embed(names_as_words(names)), np.float64)
     lengths = np.linalg.norm(vectors, axis=1, keepdims=True)
     if zeros := tuple(n for n, x in zip(names, lengths.flat, strict=True) if not 0 < x < np.inf):
         message = "$key maps the class names $value to zero or non-finite vectors."

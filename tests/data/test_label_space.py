@@ -66,6 +66,14 @@ def test_hybrid_ground_cost_adds_the_squared_distances() -> None:
     np.testing.assert_array_equal(result.coordinates, list(COORDINATES.values()))
 
 
+def test_class_names_are_embedded_as_words() -> None:
+    vectors = {"very bad": [-1, 0], "very good": [1, 0]}
+    given = {"embed": lambda texts: np.array([vectors[text] for text in texts])}
+    result = space(("VeryBad", "VERY_GOOD"), given=given, geometry="embedding")
+    assert result.names == ("VeryBad", "VERY_GOOD")
+    np.testing.assert_array_equal(result.coordinates, list(vectors.values()))
+
+
 def test_embeddings_are_scaled_to_unit_length() -> None:
     vectors = np.array([[3.0, 0.0], [0.0, 5.0], [-2.0, 0.0]])
     result = space(given={"embed": lambda names: vectors}, geometry="embedding", normalize=False)

@@ -28,7 +28,7 @@ from tests.app.deploy.jobs import details, run_job, submit
 from tests.app.deploy.reviews import configure, deploy_reviews, reviews
 from tests.app.prepare.scenarios import shops
 from tests.end_to_end.small import run
-from tests.errors import assert_refused, raises
+from tests.errors import assert_refused, codes, raises
 from tests.federation.step_requests import STEP, StepRequest
 
 pytestmark = pytest.mark.slow
@@ -113,7 +113,8 @@ def test_fit_votes_with_the_students_encoder_under_heavy_noise(encoder, tmp_path
     (tmp_path / "public.csv").write_text("\n".join(["text", *(t for t, _ in reviews(220, 9))]))
     overrides = {"student": encoder | {"epochs": 1}, "run.output_dir": str(tmp_path)}
     overrides |= {"data.transfer.source": str(tmp_path / "public.csv"), "run.baselines": False}
-    fedkd.fit(sites, epsilon=0.2, overrides=overrides)
+    result = fedkd.fit(sites, epsilon=0.2, overrides=overrides)
+    assert "constant_predictions" not in codes(result.warnings)
     assert list(tmp_path.glob("*/*/0/rounds/5/steps/overconfidence"))
 
 
