@@ -30,6 +30,8 @@ from fedkd.losses.subclass.assignment import SubclassConfig
 from fedkd.methods.subclass_query import FollowUpKind
 from fedkd.models.spec import ModelSpec
 
+# Never advise finishing a job with the version that created it, which lacks later privacy fixes.
+RESUBMIT_HINT = "Submit it again for a new approval. What it has spent stays in the ledgers."
 CLIENT_CONFIG_FILE = "client.json"
 LABELED_FILE = "labeled.jsonl"  # the server's data for pretraining, next to the public texts
 AGREEMENT_FILE = "agreement.json"
@@ -237,8 +239,7 @@ class ClientConfig:
         has_kernel = job and job.settings["name"] == "votes" and not job.facts.has_linear_votes
         if has_kernel and has_embeddings and self.teacher.model == "encoder":
             message = "This job was approved with fedkd 0.7.0, in which its votes had other steps."
-            hint = "Finish it with 0.7.0, or submit it again. Its spent budget stays in the ledger."
-            raise DeployError(message, code="outdated_job", hint=hint)
+            raise DeployError(message, code="outdated_job", hint=RESUBMIT_HINT)
 
     def to_dict(self, exclude: set[str]) -> dict[str, Any]:
         """Return the non-default settings as JSON values, which stay stable as fields are added."""

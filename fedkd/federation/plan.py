@@ -21,7 +21,7 @@ from fedkd.data.config import DataConfig, LabelsConfig
 from fedkd.data.server_config import ServerConfig
 from fedkd.errors import DeployError
 from fedkd.federation.algorithm import Algorithm, AlgorithmSpec
-from fedkd.federation.client_config import Facts, Sampling, TeacherRequests
+from fedkd.federation.client_config import RESUBMIT_HINT, Facts, Sampling, TeacherRequests
 from fedkd.federation.privacy.allow_list import skips_validation
 from fedkd.federation.privacy.config import PrivacyConfig, PrivacyPolicy, sends_only_statistics
 from fedkd.federation.privacy.secure_aggregation.weighting import (
@@ -127,8 +127,7 @@ class BasePlan:
             raise DeployError(
                 "This job is from another version of fedkd, in which its settings had other steps.",
                 code="outdated_job",
-                hint="Finish it with the version that created it, such as 0.7.0, or submit it "
-                "again for a new approval. What it has spent stays in the ledgers.",
+                hint=RESUBMIT_HINT,
             )
 
     @cached_property
@@ -284,7 +283,16 @@ class Plan(BasePlan):
 
     @property
     def revision(self) -> int:
-        """1 for what fedkd 0.7.0 lacked: server data in rounds, linear votes, a chosen encoder."""
+        """The number of the last change to the steps that these settings lead to, or 0.
+
+        1. fedkd 0.8.0 added server data in anchored rounds, linear votes and a chosen encoder.
+        2. fedkd 0.9.0 added votes beside server data.
+
+        Votes under heavy noise need no number. A server of 0.8.0 skipped them, but they were among
+        the approved steps, and a run that has divided its budget keeps that division.
+        """
+        if self.server is not None and self.shares_budget:
+            return 2
         has_chosen_teacher = any(choice.key == "teacher.model" for choice in self.choices)
         return int(self.has_server_site or self.has_linear_votes or has_chosen_teacher)
 

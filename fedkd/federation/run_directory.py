@@ -328,7 +328,7 @@ class RunDirectory:
     def check_format(self) -> None:
         """Raise :class:`DataError` if an incompatible version of fedkd wrote this run."""
         if self.scenario.is_file():
-            hint = "Move it elsewhere and rerun the scenario, or use the version that wrote it."
+            hint = "Move it away and rerun the scenario, or read it with the version that wrote it."
             check_version(read_marker(self.root), self.root, DataError, hint)
 
     def check_not_outdated(self) -> None:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from contextlib import nullcontext
+
 import numpy as np
 import pytest
 from flwr.app import Context, RecordDict
@@ -167,3 +169,19 @@ def test_job_whose_steps_have_changed_is_refused_by_both_sides(tmp_path, monkeyp
     with raises(DeployError, code="outdated_job"):
         server_app()(None, Context(1, 1, {}, RecordDict(), config))
     approve(client, new)
+
+
+@pytest.mark.parametrize(
+    ("settings", "earlier", "is_unchanged"),
+    [
+        (["privacy.epsilon=0.1"], 0, True),
+        (["server.max_samples=50"], 1, True),
+        (["server.max_samples=50", "privacy.epsilon=1", "privacy.statistics_only=true"], 0, True),
+        (["server.max_samples=50", "privacy.epsilon=1"], 0, False),
+        (["server.max_samples=50", "privacy.epsilon=1"], 1, False),  # as with a chosen encoder
+    ],
+)
+def test_job_of_0_8_is_refused_only_if_it_gains_steps(settings, earlier, is_unchanged):
+    plan = fedkd.load_scenario("no-public-data", settings).plan
+    with nullcontext() if is_unchanged else raises(DeployError, code="outdated_job"):
+        plan.check_revision(earlier)
