@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from docs import api, commands, compatibility, errors, scenario
+from docs import api, commands, compatibility, errors, routes, scenario
 
-GENERATORS = (api, commands, compatibility, errors, scenario)
+GENERATORS = (api, commands, compatibility, errors, routes, scenario)
 
 if __name__ == "__main__":
     for generator in GENERATORS:

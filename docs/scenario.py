@@ -80,13 +80,8 @@ class Row(NamedTuple):
 
 
 def format_default(field: FieldInfo) -> str:
-    """Format a key's default value as TOML, or as ``(absent)`` if it has none.
-
-    A default in ``json_schema_extra`` takes precedence, for keys that the scenario resolves.
-    """
-    value = field.get_default(call_default_factory=False)
-    if isinstance(field.json_schema_extra, dict):
-        value = field.json_schema_extra.get("default", value)
+    """Format a key's default value as TOML, or as ``(absent)`` if it has none."""
+    value = field.default
     if value is PydanticUndefined or value is None:
         return "(absent)"
     if isinstance(value, bool | str):
@@ -239,7 +234,8 @@ def _rows(cls: type[BaseModel], prefix: str = "") -> dict[str, Row]:
             types = type_name(field.annotation).replace(" | ", ", ")
             description = f"*{types}*: {field.description}".replace("|", "\\|")
             key = prefix + (field.alias or name)
-            rows[key] = Row("–" if field.default is None else default, description)
+            is_unset = field.default is None or field.default_factory is not None
+            rows[key] = Row("–" if is_unset else default, description)
     return rows
 
 

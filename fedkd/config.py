@@ -20,8 +20,29 @@ from fedkd.errors import ScenarioError, closest
 PositiveInt = Annotated[int, Field(ge=1)]
 PositiveFloat = Annotated[float, Field(gt=0)]
 Fraction = Annotated[float, Field(gt=0, lt=1)]
-OverrideT = TypeVar("OverrideT", bound="OverrideConfig")
+OverrideT = TypeVar("OverrideT", bound=BaseModel)
 ClientKeys = tuple[StrictInt | str, ...]  # client indices or names
+
+
+def automatic(usual: object, description: str, **constraints: Any) -> Any:
+    """Declare a key that is unset by default, because fedkd derives its value from other keys.
+
+    Writing a key's default must never change a run. A key whose absence means "choose for me"
+    therefore has no default in the schema and in the reference. Prefer a default of None for that.
+    Use this function if the validated settings should always hold a concrete value.
+
+    Args:
+        usual: The value if no other key leads to a different one.
+        description: The key's documentation, which should say how it is chosen.
+        constraints: Further arguments of ``pydantic.Field``.
+    """
+    return Field(default_factory=lambda: usual, description=description, **constraints)
+
+
+def changed_settings(settings: Mapping[str, Any], kind: type[BaseModel]) -> dict[str, Any]:
+    """Return an unvalidated table without the keys that only restate a default of ``kind``."""
+    fields = kind.model_fields
+    return {k: v for k, v in settings.items() if k not in fields or v != fields[k].default}
 
 
 class BaseConfig(BaseModel):

@@ -84,7 +84,7 @@ class ClassificationServer:
         self.settings = protocol_settings(context, self.queries)
 
         spaces = build_label_spaces(plan.labels, plan.methods, manifest, context.folder.cache.root)
-        self.space = spaces[plan.labels.geometry]
+        self.space = spaces[plan.labels.resolved_geometry]
         positive = declared_positive(plan.labels, manifest.class_names)
         self.pipeline = plan.pipeline(spaces, positive)
         self.federation = GridFederation(

@@ -6,7 +6,7 @@ from typing import Annotated, Literal
 
 from pydantic import Field
 
-from fedkd.config import BaseConfig
+from fedkd.config import BaseConfig, unset_by_default
 
 RobustRule = Literal["none", "median", "agreement"]
 
@@ -36,10 +36,11 @@ class AggregationConfig(BaseAggregationConfig):
         "the largest value with negligible accuracy loss, estimated without labels. That is 0 if "
         "all teachers have instance weights and class counts, which already account for priors.",
     )
-    instance_weights: Literal["open-set", "none"] = Field(
-        "open-set",
+    instance_weights: Literal["open-set", "none"] | None = Field(
+        None,
         description="Weight each teacher by how typical a sample is of its client's data. Clients "
-        "then also send open-set odds and class frequencies, unless they use a privacy mechanism.",
+        "then also send open-set odds and class frequencies, unless they use a privacy mechanism. "
+        "If unset, it is 'open-set', or 'none' if the queries are drawn from the schema alone.",
     )
     robust: RobustRule = Field(
         "none",
@@ -48,7 +49,17 @@ class AggregationConfig(BaseAggregationConfig):
         "are non-IID.",
     )
 
-    def for_method(self, aggregation: AggregationConfig | None) -> AggregationConfig:
+    @property
+    def has_instance_weights(self) -> bool:
+        """Whether teachers are weighted per sample, where their clients allow it."""
+        return self.instance_weights != "none"
+
+    def for_method(self, aggregation: AggregationOverride | None) -> AggregationConfig:
         """Return the aggregation settings with a distillation method's overrides applied."""
-        changes = {} if aggregation is None else aggregation.model_dump(exclude_unset=True)
+        changes = {} if aggregation is None else aggregation.model_dump(exclude_none=True)
         return AggregationConfig(**(self.model_dump() | changes))
+
+
+@unset_by_default
+class AggregationOverride(AggregationConfig):
+    """The aggregation settings of one method. Unset keys are inherited from [aggregation]."""

@@ -57,7 +57,7 @@ def fit_ensemble(
     strength = 0.0 if config.prior_correction == "none" else config.prior_strength
     unweighted = predictions  # Instance weights also rescale the teachers' classes.
     is_counted: BoolArray = np.zeros((predictions.num_teachers, 1), bool)
-    if config.instance_weights == "open-set" and predictions.odds is not None:
+    if config.has_instance_weights and predictions.odds is not None:
         predictions = fit_instance_weights(predictions)
         is_counted = np.asarray(reported_priors(predictions).any(axis=1, keepdims=True))
     # Teachers that are scaled to their class counts add up to the pooled posterior as they are.

@@ -230,6 +230,7 @@ class PrivateVotes(BoundedRounds):
         (4, 0.2)
     """
 
+    reads_text_embeddings = True
     student_source = "statistics"
     depends_on_method = False  # The same soft labels serve all methods.
     explains_declined_steps = True

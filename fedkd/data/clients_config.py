@@ -10,6 +10,7 @@ from fedkd.config import (
     BaseConfig,
     PositiveFloat,
     PositiveInt,
+    automatic,
 )
 from fedkd.errors import ScenarioError
 
@@ -19,12 +20,12 @@ NATURAL_PARTITIONS = ("source", "domain")  # Their clients are real sites.
 class PartitionConfig(BaseConfig):
     """The IID or non-IID partitioning of the private data across clients."""
 
-    by: Literal["source", "domain", "iid", "dirichlet", "shards", "quantity", "custom"] = Field(
+    by: Literal["source", "domain", "iid", "dirichlet", "shards", "quantity", "custom"] = automatic(
         "iid",
         description="Partitioning scheme: one client per entry of `data.source` (the default for a "
-        "list, unless `count` differs), one per domain, IID, Dirichlet label skew, a few "
-        "classes per client (shards), or dataset sizes in the ratio 1:2:3:... (quantity). "
-        "`fedkd.run` sets 'custom' when it is given a flwr-datasets partitioner.",
+        "list, unless `count` differs), one per domain, IID (the default otherwise), Dirichlet "
+        "label skew, a few classes per client (shards), or dataset sizes in the ratio 1:2:3:... "
+        "(quantity). `fedkd.run` sets 'custom' when it is given a flwr-datasets partitioner.",
     )
     alpha: PositiveFloat | None = Field(
         None,
@@ -92,9 +93,10 @@ class ClientsConfig(BaseClientsConfig):
         "classes by which its training labels are moved up (or down, if negative), stopping at the "
         "last (or first) class. Test labels are unchanged.",
     )
-    evaluate_student: bool = Field(
-        False,
-        description="Send the first method's student to the clients for federated evaluation.",
+    evaluate_student: bool | None = Field(
+        None,
+        description="Send the first method's student to the clients for federated evaluation. "
+        "If unset, only a deployment without a test set does so, where it can.",
     )
 
     @model_validator(mode="after")

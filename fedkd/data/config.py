@@ -36,7 +36,6 @@ class BaseTransferConfig(BaseConfig):
         description="Dataset split to treat as public, or 'synthetic' to sample from the clients' "
         "summed statistics, or 'schema' to sample rows from the schema alone. The default is "
         "'synthetic', unless there is a `source`.",
-        json_schema_extra={"default": "synthetic"},  # The references show what the plan chooses.
     )
     source: str | None = Field(
         None, description="Separate dataset whose training split supplies the transfer set."
@@ -243,11 +242,12 @@ class DataConfig(ReaderConfig, BaseDataConfig):
 class LabelsConfig(BaseConfig):
     """The classes, and the ground cost of confusing one class with another."""
 
-    geometry: Geometry = Field(
-        "onehot",
+    geometry: Geometry | None = Field(
+        None,
         description="Ground cost between classes: equal for all errors (onehot), a custom matrix, "
         "or the distance between `values` (ordinal), `coordinates`, `values` combined with class "
-        "identity (hybrid) or class name embeddings (embedding).",
+        "identity (hybrid) or class name embeddings (embedding). If unset, it is ordinal with "
+        "`bins`, and otherwise onehot.",
     )
     bins: BinEdges | None = Field(
         None,
@@ -296,11 +296,10 @@ class LabelsConfig(BaseConfig):
         "forecast of a DP run. The default assumes a fifth of an even share.",
     )
 
-    @model_validator(mode="before")
-    @classmethod
-    def _order_bins(cls, table: Any) -> Any:
-        has_bins = isinstance(table, Mapping) and table.get("bins")
-        return {"geometry": "ordinal", **table} if has_bins else table
+    @property
+    def resolved_geometry(self) -> Geometry:
+        """The value of ``geometry``, or else "ordinal" for bins and "onehot" for other classes."""
+        return self.geometry or ("ordinal" if self.bins else "onehot")
 
     @model_validator(mode="after")
     def _check_bins(self) -> Self:

@@ -48,7 +48,7 @@ def build_label_space(
         ScenarioError: If the positions are missing or invalid, or do not give a valid cost matrix.
     """
     names = tuple(names)
-    geometry = geometry or labels_config.geometry
+    geometry = geometry or labels_config.resolved_geometry
     if labels_config.values is not None or labels_config.coordinates is not None:
         values = labels_config.values
         coordinates = labels_config.coordinates

@@ -33,18 +33,28 @@ class ServerConfig(BaseConfig):
         None, description="Directory of a saved student to use as the server's pretrained model."
     )
     use_as_teacher: bool = Field(True, description="Add the server-trained model as a teacher.")
-    warm_start: bool = Field(
-        True,
-        description="Initialize students from the model trained on server data. The default only "
-        "applies without anchored rounds, and writing `true` rules those out.",
+    warm_start: bool | None = Field(
+        None,
+        description="Initialize students from the model trained on server data. If unset, it is "
+        "on without anchored rounds or votes. `true` rules those out.",
     )
     pretrain_teachers: bool = Field(
         False,
         description="Send the server's training set to the clients, which pretrain their teachers "
         "on it before training on private data, as in FedMD.",
     )
-    calibrate: bool = Field(
-        True,
+    calibrate: bool | None = Field(
+        None,
         description="Fit the students' temperature and intercepts on the server's validation set. "
-        "The default only applies without anchored rounds, and writing `true` rules those out.",
+        "If unset, it is on without anchored rounds or votes. `true` rules those out.",
     )
+
+    @property
+    def starts_students(self) -> bool:
+        """Whether the server's model, in a run that has one, initializes the students."""
+        return self.warm_start is not False
+
+    @property
+    def calibrates_students(self) -> bool:
+        """Whether the server's validation set, in a run that has one, calibrates the students."""
+        return self.calibrate is not False

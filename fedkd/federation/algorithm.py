@@ -516,6 +516,8 @@ class Algorithm(BaseConfig):
             ``[server]``.
         explains_declined_steps: Whether it warns about clients that decline a step, so that the
             runtime need not.
+        reads_text_embeddings: Whether its steps use a frozen text encoder's embeddings under DP.
+            If so, ``facts.has_linear_votes`` says when the clients have them.
         trains_topics: Whether it is a ``TopicAlgorithm``, for scenarios with a ``[topics]`` table.
     """
 
@@ -527,6 +529,7 @@ class Algorithm(BaseConfig):
     uses_server_site: ClassVar[bool] = False
     replaces_head: ClassVar[bool] = False
     explains_declined_steps: ClassVar[bool] = False
+    reads_text_embeddings: ClassVar[bool] = False
     trains_topics: ClassVar[bool] = False
     # Flags of version 0.6. Were they not declared, Pydantic would advise a plugin to declare them.
     uses_teachers: ClassVar[Never]

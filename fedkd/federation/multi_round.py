@@ -18,7 +18,7 @@ from pydantic import Field, model_validator
 from fedkd._utils.progress import label_round
 from fedkd._utils.seeds import make_rng
 from fedkd.callbacks import RoundMetrics
-from fedkd.config import PositiveInt
+from fedkd.config import PositiveInt, automatic
 from fedkd.errors import Notice, QuorumError, ScenarioError
 from fedkd.federation.algorithm import Algorithm, Federation
 from fedkd.federation.teacher_rounds import TeacherRounds
@@ -30,7 +30,11 @@ OutcomeT = TypeVar("OutcomeT")
 class MultiRound(Algorithm):
     """Base class for an algorithm with several rounds, each of which can sample its clients."""
 
-    rounds: PositiveInt = Field(DEFAULT_NUM_ROUNDS, description="Largest number of rounds.")
+    rounds: PositiveInt = automatic(
+        DEFAULT_NUM_ROUNDS,
+        f"Largest number of rounds. If unset, it is {DEFAULT_NUM_ROUNDS}, or 1 where neither "
+        "anchored rounds nor votes can run. `fedkd check` says which.",
+    )
     clients_per_round: Annotated[int, Field(ge=1, strict=True)] | None = Field(
         None,
         description="Number of clients sampled per round. An alternative to `client_fraction`.",

@@ -11,7 +11,7 @@ public settings, so the server and each client can derive the plan on their own.
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence, Sized
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from functools import cached_property
 from typing import Any, NamedTuple
 
@@ -71,8 +71,9 @@ class RequestSettings:
     """The server's request settings. The attributes are those of the ``[run]`` table."""
 
     chunk_size: int
-    max_retries: int
-    timeout: float
+    # A run that has timed out must resume with more patient values.
+    max_retries: int = field(compare=False)
+    timeout: float = field(compare=False)
     baselines: bool
 
 
@@ -84,6 +85,10 @@ class BasePlan:
     ``choices``. The layers below :mod:`fedkd.app` read the plan, and never the scenario.
     Classifiers and topic models share one runtime, so a topic plan has default values for the keys
     that only classification scenarios have.
+
+    A plan depends on the scenario's values, and never on which keys were written. Every field is
+    part of the hashes that name a run and its cached rows, unless it has ``compare=False``. Those
+    only explain the plan, or can change while a run keeps its releases and students.
 
     Attributes:
         name: The scenario's name.
@@ -102,8 +107,8 @@ class BasePlan:
     privacy: PrivacyConfig
     sampling: Sampling | None
     requests: RequestSettings
-    trains_baselines: bool
-    choices: tuple[Choice, ...]
+    trains_baselines: bool = field(compare=False)  # A finished run can add them.
+    choices: tuple[Choice, ...] = field(compare=False)
 
     @property
     def tables(self) -> dict[str, object]:
@@ -190,7 +195,7 @@ class BasePlan:
         return full_schedule(
             self.schedule(class_names, transfer),
             policy,
-            evaluates_student=self.clients.evaluate_student,
+            evaluates_student=bool(self.clients.evaluate_student),
         )
 
 
@@ -230,12 +235,14 @@ class Plan(BasePlan):
         compares_sites: Whether a simulation trains each site's own model, to show what it gains.
         num_folds: The number of folds, if their validation replaces that of the run.
         code_version: The user's version of custom code, for cache keys.
+        was_read_differently: Whether fedkd 0.8.0 planned other steps for this scenario, because it
+            took a key such as ``bounded = false`` for a request. See :attr:`revision`.
 
     Example:
         >>> from fedkd import load_scenario
         >>> scenario = load_scenario("heart-disease", ["privacy.epsilon=8"])
-        >>> scenario.privacy.mechanism.name, scenario.plan.privacy.mechanism.name
-        ('none', 'gaussian')
+        >>> scenario.privacy.mechanism, scenario.plan.privacy.mechanism.name
+        (None, 'gaussian')
     """
 
     listed_methods: tuple[MethodSpec, ...]
@@ -248,9 +255,10 @@ class Plan(BasePlan):
     teacher_requests: TeacherRequests | None
     queries_are_words: bool
     has_linear_votes: bool
-    compares_sites: bool
+    compares_sites: bool = field(compare=False)
     num_folds: int | None
     code_version: str | None
+    was_read_differently: bool = field(compare=False)
 
     @property
     def tables(self) -> dict[str, object]:
@@ -286,12 +294,12 @@ class Plan(BasePlan):
         """The number of the last change to the steps that these settings lead to, or 0.
 
         1. fedkd 0.8.0 added server data in anchored rounds, linear votes and a chosen encoder.
-        2. fedkd 0.9.0 added votes beside server data.
+        2. fedkd 0.9.0 added votes beside server data, and stopped reading defaults as requests.
 
         Votes under heavy noise need no number. A server of 0.8.0 skipped them, but they were among
         the approved steps, and a run that has divided its budget keeps that division.
         """
-        if self.server is not None and self.shares_budget:
+        if self.was_read_differently or (self.server is not None and self.shares_budget):
             return 2
         has_chosen_teacher = any(choice.key == "teacher.model" for choice in self.choices)
         return int(self.has_server_site or self.has_linear_votes or has_chosen_teacher)
@@ -343,9 +351,8 @@ class Plan(BasePlan):
         """
         if not (self.privacy.override or self.privacy.permits_instance_weights):
             return False
-        tables = [(method.model_extra or {}).get("aggregation", {}) for method in self.method]
-        configs = [self.aggregation.for_method(AggregationConfig(**table)) for table in tables]
-        return any(c.instance_weights == "open-set" for c in configs)
+        configs = [self.aggregation.for_method(m.aggregation) for m in parse_methods(self.method)]
+        return any(c.has_instance_weights for c in configs)
 
     @cached_property
     def secure_sum(self) -> SecureAggregationPlan | None:
@@ -383,7 +390,10 @@ class Plan(BasePlan):
         return PipelineSettings(
             methods,
             self.aggregation,
-            {m.key: spaces[m.requirements.geometry or self.labels.geometry] for m in methods},
+            {
+                m.key: spaces[m.requirements.geometry or self.labels.resolved_geometry]
+                for m in methods
+            },
             has_teachers=self.has_teachers,
             positive=positive,
             # Teachers of a very small table may be blended with the generator's classifier against

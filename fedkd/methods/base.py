@@ -51,7 +51,7 @@ from pydantic import Field
 
 from fedkd._utils.arrays import Float32Array, FloatArray
 from fedkd.aggregation.chunks import iter_chunks
-from fedkd.aggregation.config import AggregationConfig
+from fedkd.aggregation.config import AggregationOverride
 from fedkd.aggregation.ensemble import Ensemble
 from fedkd.aggregation.means import mixture
 from fedkd.aggregation.weights import WeightingScheme
@@ -158,7 +158,7 @@ class Method(BaseConfig):
     display_name: str | None = Field(
         None, description="Name of this method in results. By default, derived from its settings."
     )
-    aggregation: AggregationConfig | None = Field(
+    aggregation: AggregationOverride | None = Field(
         None, description="Overrides of the `[aggregation]` settings for this method."
     )
 
@@ -265,7 +265,7 @@ class Method(BaseConfig):
         """Name of this method in results, unique within a scenario."""
         if self.display_name or self.aggregation is None:
             return self.display_name or self._default_key
-        overrides = self.aggregation.model_dump(exclude_unset=True).items()
+        overrides = self.aggregation.model_dump(exclude_none=True).items()
         return "/".join((self._default_key, *(f"{key}-{value}" for key, value in overrides)))
 
     @property

@@ -147,7 +147,7 @@ def check_model_specs(teacher: TeacherSpec, student: ModelSpec) -> None:
     """
     parse_model(student, "student")
     tables = {"teacher": teacher.settings} | {
-        f"teacher.override.{position}": {"model": teacher.model} | override.settings
+        f"teacher.override.{position}": {"model": teacher.settings["model"]} | override.settings
         for position, override in enumerate(teacher.override)
     }
     for path, table in tables.items():

@@ -352,7 +352,8 @@ class TrainableModel(ModelConfig):
         the default of ``epochs`` is None: any number there is the user's choice.
         """
         fields = type(self).model_fields
-        return [key for key in keys if getattr(self, key) != fields[key].default]
+        defaults = {key: fields[key].get_default(call_default_factory=True) for key in keys}
+        return [key for key, default in defaults.items() if getattr(self, key) != default]
 
     def epoch_size(self, num_samples: int) -> int:
         """Return the size of the subsample that one epoch or one anchored round draws from."""

@@ -18,8 +18,9 @@ from typing import (
 from pydantic import Field, model_validator
 
 from fedkd._utils.arrays import Int64Array
+from fedkd.config import automatic
 from fedkd.errors import ScenarioError
-from fedkd.models.base import Classifier, TrainableModel
+from fedkd.models.base import BatchSize, Classifier, Patience, TrainableModel, WeightDecay
 from fedkd.models.featurized import ModelInputs
 
 if TYPE_CHECKING:
@@ -49,14 +50,18 @@ class ShallowModel(TrainableModel):
     hidden_size: Annotated[int, Field(ge=0)] = Field(
         0, description="Size of the hidden layer, or 0 for a linear model."
     )
-    solver: Literal["lbfgs", "sgd"] = Field(
+    solver: Literal["lbfgs", "sgd"] = automatic(
         "lbfgs",
         description="`lbfgs` fits a linear model on the full batch with L2 regularization, for at "
         "most `max_steps` iterations. `sgd` takes minibatch steps. It is the default if you set "
         "`hidden_size`, `epochs`, `patience`, `learning_rate`, `weight_decay`, "
-        "`batch_size` or `max_steps`.",
+        "`batch_size` or `max_steps`, and otherwise `lbfgs` is.",
     )
     l2_strength: L2Strength = 0.5
+    # Any value of these keys selects `sgd`, so they are unset by default.
+    weight_decay: WeightDecay = automatic(0.01, "Weight decay of `sgd` (0.01 if unset).")
+    batch_size: BatchSize = automatic(64, "Samples per step of `sgd` (64 if unset).")
+    patience: Patience = automatic(5, "Early stopping patience of `sgd`, in epochs (5 if unset).")
 
     @model_validator(mode="before")
     @classmethod

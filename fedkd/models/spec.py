@@ -10,7 +10,10 @@ from fedkd.config import (
     ExtensibleConfig,
     OverrideConfig,
     apply_overrides,
+    automatic,
 )
+
+TEXT_MODEL = "bow"
 
 
 class BaseModelSpec(ExtensibleConfig):
@@ -28,17 +31,29 @@ class BaseModelSpec(ExtensibleConfig):
 class ModelSpec(BaseModelSpec):
     """The type and hyperparameters of a teacher or student model."""
 
-    model: str = Field("bow", description="Model type. The default follows `data.input_type`.")
+    model: str = automatic(
+        TEXT_MODEL, "Model type. If unset, it follows `data.input_type`, such as 'bow' for texts."
+    )
 
 
 class TeacherOverride(OverrideConfig, BaseModelSpec):
     """Teacher settings that apply only to specific clients."""
 
 
-class TeacherSpec(ModelSpec):
+class TeacherSpec(BaseModelSpec):
     """The teacher model of every client, unless overridden."""
 
+    model: str | None = Field(
+        None,
+        description="Model type. If unset, it follows `data.input_type`, such as 'bow' for texts. "
+        "Noisy sums on public texts use a student's frozen encoder instead.",
+    )
     override: tuple[TeacherOverride, ...] = ()
+
+    @property
+    def settings(self) -> dict[str, Any]:
+        """The shared settings. An unset model is a bag of words, unless a plan chooses another."""
+        return super().settings | {"model": self.model or TEXT_MODEL}
 
     def for_client(self, index: int, name: str) -> ModelSpec:
         """Return the settings of one client's teacher."""

@@ -44,7 +44,7 @@ def build_label_spaces(
             ``labels.pos_label`` or a method's solver settings do not fit them.
     """
     declared_positive(settings, data.class_names)  # to fail before any teacher is trained
-    keys = {settings.geometry: "labels.geometry"}
+    keys = {settings.resolved_geometry: "labels.geometry"}
     for index, method in enumerate(methods):
         if method.requirements.geometry is not None:
             keys.setdefault(method.requirements.geometry, f"method.{index}.geometry")
@@ -66,10 +66,12 @@ def build_label_spaces(
             )
     for index, method in enumerate(methods):
         if isinstance(method, KNOT):
-            _check_sinkhorn_keys(method, index, spaces[method.geometry or settings.geometry])
+            _check_sinkhorn_keys(
+                method, index, spaces[method.geometry or settings.resolved_geometry]
+            )
     needs = [method.requirements for method in methods]
-    used = {n.geometry or settings.geometry for n in needs if n.ground_cost or n.geometry}
-    if settings.geometry == "onehot" and "geometry" in settings.model_fields_set:
+    used = {n.geometry or settings.resolved_geometry for n in needs if n.ground_cost or n.geometry}
+    if settings.geometry == "onehot":
         used.discard("onehot")  # Equal costs were chosen, not overlooked.
     return {
         geometry: space if geometry in used else replace(space, warnings=())

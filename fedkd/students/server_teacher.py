@@ -52,8 +52,8 @@ class ServerTeacher:
         """Return ``trainer`` with the configured warm start and calibration."""
         return replace(
             trainer,
-            init_from=self.model_dir if self.settings.warm_start else None,
-            calibration_set=self.validation if self.settings.calibrate else None,
+            init_from=self.model_dir if self.settings.starts_students else None,
+            calibration_set=self.validation if self.settings.calibrates_students else None,
         )
 
     @property
@@ -80,7 +80,7 @@ class ServerTeacher:
 
     def _prepare(self, data: ServerDataset, file: Path) -> None:
         folder = self.trainer.folder
-        helps_students = self.settings.use_as_teacher or self.settings.warm_start
+        helps_students = self.settings.use_as_teacher or self.settings.starts_students
         rows = [SERVER_MODEL, ALL_ROWS] if helps_students else [SERVER_MODEL]
         with log_steps(folder.root, "server", SERVER_MODEL, rows):
             folder.cache.run(

@@ -51,7 +51,7 @@ def test_labels_are_binned_like_pandas_and_outliers_are_reported(tmp_path):
     expected = pd.cut(target, [-np.inf, 4, 6.5, np.inf], right=False, labels=False)
     assert corpus.splits["train"].label.tolist() == expected.tolist()
     assert corpus.splits["train"].target.tolist() == target.tolist()
-    assert (labels.geometry, corpus.values) == ("ordinal", (-0.5, 5.25, 10.75))
+    assert (labels.resolved_geometry, corpus.values) == ("ordinal", (-0.5, 5.25, 10.75))
     assert [w.details["count"] for w in corpus.warnings if w.code == "outside_bins"] == [1]
     frame.loc[4, "target"] = "long"
     frame.to_csv(file, index=False)

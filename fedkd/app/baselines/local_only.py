@@ -44,7 +44,7 @@ def train_local_models(scenario: Scenario, seed: int, folder: RunDirectory) -> d
         data = private.select(np.flatnonzero(owners == index))
         if not len(data):
             continue
-        teacher = scenario.teacher.for_client(index, name)
+        teacher = scenario.plan.teacher.for_client(index, name)
         spec = scenario.student if is_pretrained(teacher.model) else teacher
         output = f"baselines/local-{index}.npz"
         files[name] = folder.root / output

@@ -9,7 +9,7 @@ from statistics import fmean
 import numpy as np
 
 from fedkd.aggregation.anchored_targets import MIN_CLIENTS_TO_CLIP
-from fedkd.algorithms.anchored import TEACHING, AnchoredRounds
+from fedkd.algorithms.anchored import TEACHING
 from fedkd.app.engines.placement import plan_placement
 from fedkd.app.prepare.classifier_data import build_federation
 from fedkd.app.prepare.forecast.client_policies import (
@@ -39,7 +39,7 @@ from fedkd.data.server_data import ServerDataset
 from fedkd.data.transfer import held_out_start
 from fedkd.errors import Notice, add_seed_to_errors
 from fedkd.federation.adversaries import attacks_by_client
-from fedkd.federation.privacy.allow_list import skips_validation
+from fedkd.federation.multi_round import BoundedRounds
 from fedkd.federation.privacy.config import PrivacyConfig, PrivacyPolicy
 from fedkd.federation.privacy.description import (
     UNPROTECTED_SERVER_DATA,
@@ -120,7 +120,10 @@ def dry_run(scenario: Scenario) -> DryRun:
         clients=clients,
         data=(
             ("engine", f"{run.backend}: {plan_placement(scenario)}"),
-            ("classes", describe_labels(spaces[scenario.labels.geometry], with_cost=bool(methods))),
+            (
+                "classes",
+                describe_labels(spaces[scenario.labels.resolved_geometry], with_cost=bool(methods)),
+            ),
             ("transfer", f"{num_original} {describe_samples(scenario)}; {evaluation}"),
             *(
                 _describe_queries(federation, byte_counts[PREDICT] + byte_counts[TEACHING])
@@ -232,12 +235,15 @@ def _describe_server(
         yield "server", f"{num_train + num_val} labeled samples act as one more site; {text}"
         return
     origin = f"loaded from {server.model_path}" if server.model_path else f"trained on {num_train}"
-    roles = {"a teacher": server.use_as_teacher, "a warm start for students": server.warm_start}
+    roles = {
+        "a teacher": server.use_as_teacher,
+        "a warm start for students": server.starts_students,
+    }
     role = " and ".join(name for name, enabled in roles.items() if enabled) or "a baseline"
     yield (
         "server",
         f"{num_train + num_val} labeled samples; the server model is {origin} and used as {role}"
-        + (f"; {num_val} are used for calibration" if server.calibrate else ""),
+        + (f"; {num_val} are used for calibration" if server.calibrates_students else ""),
     )
     if server.pretrain_teachers:
         yield "", f"{num_train} samples are sent to the clients to pretrain their teachers"
@@ -247,7 +253,7 @@ def _unprotected_rounds_advice(scenario: Scenario) -> Iterator[Notice]:
     """Warn if neither validation nor clipping limits what one client can do in anchored rounds."""
     algorithm = scenario.plan.algorithm
     privacy = scenario.plan.privacy
-    if not (isinstance(algorithm, AnchoredRounds) and skips_validation(privacy.allow)):
+    if not (isinstance(algorithm, BoundedRounds) and scenario.plan.skips_validation):
         return
     has_few_replies = algorithm.num_sampled(scenario.clients.count) < MIN_CLIENTS_TO_CLIP
     if algorithm.rounds > 1 and (has_few_replies or privacy.secure_aggregation):

@@ -14,6 +14,7 @@ from fedkd.app.scenario.config import Scenario, TopicScenario
 from fedkd.federation.privacy.mechanisms import MECHANISMS
 from fedkd.methods import METHODS
 from fedkd.models import MODELS, is_pretrained
+from fedkd.models.spec import TEXT_MODEL
 from fedkd.topics.method import TopicMethod
 
 
@@ -31,9 +32,11 @@ def json_schema() -> dict[str, Any]:
     tables["MechanismSpec"] = _tagged_union(
         schema, tables["MechanismSpec"], "name", MECHANISMS.built_in()
     )
-    tables["ModelSpec"] = _tagged_union(schema, tables["ModelSpec"], "model", models)
+    tables["ModelSpec"] = _tagged_union(schema, tables["ModelSpec"], "model", models, TEXT_MODEL)
     teachers = models | _models(trainable=False)
-    tables["TeacherSpec"] = _tagged_union(schema, tables["TeacherSpec"], "model", teachers)
+    tables["TeacherSpec"] = _tagged_union(
+        schema, tables["TeacherSpec"], "model", teachers, TEXT_MODEL
+    )
     # Several sources are one client each, which makes [clients] optional.
     several_sources = {"properties": {"source": {"type": "array", "minItems": 2}}}
     several_sources_given = {"properties": {"data": {**several_sources, "required": ["source"]}}}
@@ -56,11 +59,16 @@ def json_schema() -> dict[str, Any]:
 
 
 def _tagged_union(
-    schema: dict[str, Any], table: dict[str, Any], key: str, kinds: Mapping[str, type[BaseModel]]
+    schema: dict[str, Any],
+    table: dict[str, Any],
+    key: str,
+    kinds: Mapping[str, type[BaseModel]],
+    unnamed: str = "",
 ) -> dict[str, Any]:
     """Build the JSON Schema of a tagged union, in which ``key`` selects one of ``kinds``.
 
     Nested definitions are added to ``schema``. Unknown names, such as plugins, allow any keys.
+    A table without ``key`` has the keys of the kind ``unnamed``.
     """
     alternatives = []
     for name, kind in kinds.items():
@@ -74,7 +82,7 @@ def _tagged_union(
             "const": name,
             "description": variant.get("description", name),
         }
-        is_default = table["properties"][key].get("default") == name
+        is_default = name == unnamed
         variant["required"] = [*variant.get("required", []), *([] if is_default else [key])]
         alternatives.append(variant)
     others = {"properties": {key: {"not": {"enum": list(kinds)}}}, "required": [key]}

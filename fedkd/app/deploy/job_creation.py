@@ -134,7 +134,7 @@ def load_setups(scenario: AnyScenario) -> dict[int, ServerSetup[Any]]:
 def _check_warm_start(scenario: Scenario, transfer: Inputs) -> None:
     """Refuse to start from a model whose architecture the clients would not accept at the end."""
     server = scenario.server
-    if not (server and server.warm_start and server.model_path):
+    if not (server and server.starts_students and server.model_path):
         return
     # This imports scikit-learn and the topic models, which approving a job does not need.
     from fedkd.app.deploy.students import architecture  # noqa: PLC0415

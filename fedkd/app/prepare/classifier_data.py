@@ -114,20 +114,20 @@ def build_federation(
     names = [client.name for client in federation.clients]
     scenario.check_clients(names)
     notes: list[str] = [*group_privacy_warnings(scenario, federation)]
-    teachers = parse_teachers(scenario.teacher, names)
+    teachers = parse_teachers(scenario.plan.teacher, names)
     student = parse_model(scenario.student, "student")
     if scenario.server is not None:
         check_server_model(
             scenario.server,
             student,
             federation.class_names,
-            client_evaluation=scenario.plan.clients.evaluate_student,
+            client_evaluation=bool(scenario.plan.clients.evaluate_student),
         )
     num_classes = len(federation.class_names)
     quorum = scenario.clients.quorum or len(names)
     # After private votes, a first student stands in for the teachers.
     key = "student" if scenario.plan.shares_budget else "teacher"
-    table = TeacherSpec(**scenario.student.settings) if key == "student" else scenario.teacher
+    table = TeacherSpec(**scenario.student.settings) if key == "student" else scenario.plan.teacher
     with rescope_error_key("teacher", key):
         _check_last_layers(
             methods,
@@ -169,7 +169,9 @@ def build_federation(
     has_server_teacher = scenario.server is not None and scenario.server.use_as_teacher
     num_teachers = (len(names) if scenario.plan.has_teachers else 1) + has_server_teacher
     for method in methods:
-        notes += check_student_loss(method, student, has_cost=scenario.labels.geometry != "onehot")
+        notes += check_student_loss(
+            method, student, has_cost=scenario.labels.resolved_geometry != "onehot"
+        )
         notes += method.limitations(
             num_classes=num_classes,
             num_teachers=num_teachers,
@@ -414,7 +416,7 @@ def _check_pretrained(
     notes = check_pretrained_clients(scenario, federation, teachers)
     for index, (teacher, client) in enumerate(zip(teachers, federation.clients, strict=True)):
         if isinstance(teacher, PretrainedTeacher):
-            table = scenario.teacher.table_key(index, client.name)
+            table = scenario.plan.teacher.table_key(index, client.name)
             with rescope_error_key("teacher", table):
                 check_pretrained_teacher(
                     teacher, federation.transfer.inputs, federation.class_names

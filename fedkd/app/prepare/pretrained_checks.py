@@ -172,7 +172,7 @@ def check_server_model(
             code="class_mismatch",
             hint="Select and order the classes with `labels.keep`, or use another model.",
         )
-    if not server.warm_start:
+    if not server.starts_students:
         return
     if saved.kind != student.model:
         raise mismatch(

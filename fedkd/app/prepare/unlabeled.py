@@ -43,7 +43,7 @@ def build_unlabeled_federation(scenario: Scenario, seed: int) -> FederatedData:
     """
     data = scenario.data
     names = numbered_clients(scenario.clients.count)
-    teachers = parse_teachers(scenario.teacher, names)
+    teachers = parse_teachers(scenario.plan.teacher, names)
     for teacher in teachers:
         if not isinstance(teacher, PretrainedTeacher) and scenario.run.backend != "remote":
             message = "$key is $value, which cannot be trained without labels."

@@ -62,7 +62,7 @@ class ClassificationTask:
 
     def check(self, scenario: Scenario, *, deployed: bool = False) -> None:
         """Validate the methods, the models and their combination without loading any data."""
-        check_model_specs(scenario.teacher, scenario.student)
+        check_model_specs(scenario.plan.teacher, scenario.student)
         for experiment in scenario.experiments:
             with renumber_tables(scenario, experiment):
                 check_conflicts(experiment, deployed=deployed)
@@ -153,7 +153,7 @@ def _check_plugins(scenario: Scenario) -> None:
     """Raise :class:`ScenarioError` if a class is shadowed, or a method lacks what it needs."""
     for registry in _REGISTRIES:
         registry.check_plugins(scenario.plugins)
-    listed = {spec.name for spec in scenario.plan.privacy.statistics}
+    listed = set(scenario.plan.privacy.released_statistics)
     available = listed - {EVALUATION}  # Its total comes after the students.
     for index, method in enumerate(parse_methods(scenario.method)):
         missing = [name for name in method.requirements.statistics if name not in available]

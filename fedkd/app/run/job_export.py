@@ -22,6 +22,7 @@ from fedkd.app.scenario.unused import check_settings_are_used
 from fedkd.data.schema import DataSchema
 from fedkd.errors import ArgumentError, Notice, ScenarioError
 from fedkd.federation.multi_round import BoundedRounds, count_rounds
+from fedkd.federation.privacy.config import get_mechanism
 from fedkd.federation.releases.drawn_queries import Template
 from fedkd.federation.run_directory import RunDirectory
 from fedkd.models.hf.hub import download_advice
@@ -196,7 +197,7 @@ def _choices(scenario: AnyScenario) -> dict[str, Any]:
         "teacher.model": plan.teacher.model,
         "student.model": plan.student.model,
         "data.transfer.generator": plan.data.transfer.generator,
-        "privacy.mechanism.name": plan.privacy.mechanism.name,
+        "privacy.mechanism.name": get_mechanism(plan.privacy).name,
         "algorithm.name": plan.algorithm.name,
         "algorithm.rounds": count_rounds(plan.algorithm),
     }

@@ -224,7 +224,7 @@ class _TestSet:
             (model_dir, self._inputs, self._folder.cache.root),
             name=f"seed {self._folder.root.name}, scoring {client}",
             role="teacher",
-            model=self._experiment.teacher.for_client(self.clients[client], client).settings,
+            model=self._experiment.plan.teacher.for_client(self.clients[client], client).settings,
             reads=[model_dir],
             on_demand=[self._folder.client(self.clients[client]) / ROUNDS_DIR],
         )

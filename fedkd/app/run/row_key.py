@@ -32,7 +32,8 @@ from fedkd.results.stored_settings import flatten_keys
 
 # These settings label the results or ask for others. The key covers plugins by their classes.
 _UNRELATED = (
-    *("name", "metrics", "baseline", "plugins", "rows", "experiments"),
+    *("name", "metrics", "baseline", "plugins", "experiments"),
+    *("listed_methods", "unread_steps", "listed_rows", "row_names"),
     *("algorithm.display_name", "method.display_name"),
 )
 # The settings that name a class, which may be a plugin's.
@@ -88,18 +89,10 @@ def row_key(
 
 def _used_settings(experiment: AnyScenario) -> dict[str, Any]:
     """Return the resolved settings that an experiment reads, by dotted key."""
-    requests = experiment.plan.requests
     config = experiment.resolved_config()
-    config["run"] = {
-        "baselines": requests.baselines,
-        "retry": [requests.max_retries, requests.timeout],
-    }
     unused = list(_UNRELATED)
     if isinstance(experiment, Scenario):
-        plan = experiment.plan
-        # These depend on which keys the user wrote, and not only on their values.
-        config["requests"] = plan.teacher_requests
-        unused += missing_parts(experiment.model_copy(update={"baseline": ()}), plan)
+        unused += missing_parts(experiment.model_copy(update={"baseline": ()}), experiment.plan)
     prefixes = tuple(_INDEX.sub("", f"{key}.") for key in unused)
     leaves = flatten_keys(config)
     return {k: value for k, value in leaves if not _INDEX.sub("", f"{k}.").startswith(prefixes)}
@@ -109,7 +102,7 @@ def _models(experiment: AnyScenario, clients: list[str]) -> list[ModelConfig]:
     """Return the distinct models of a classification experiment."""
     if not isinstance(experiment, Scenario):
         return []
-    models = list(parse_teachers(experiment.teacher, clients))
+    models = list(parse_teachers(experiment.plan.teacher, clients))
     if experiment.plan.has_student:
         models.append(parse_teacher(experiment.student, "student"))
     return list({model.model_dump_json(): model for model in models}.values())

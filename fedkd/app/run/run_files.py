@@ -368,7 +368,7 @@ def _algorithm_job(scenario: Scenario, facts: Facts, total_samples: int | None) 
 def _ground_cost(labels: LabelsConfig, federation: FederatedData) -> tuple[tuple[float, ...], ...]:
     """Return the cost between classes, shape (num_classes, num_classes)."""
     spaces = build_label_spaces(labels, (), federation)
-    return tuple(map(tuple, spaces[labels.geometry].cost.tolist()))
+    return tuple(map(tuple, spaces[labels.resolved_geometry].cost.tolist()))
 
 
 def _client_statistics(

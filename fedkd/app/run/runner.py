@@ -43,7 +43,6 @@ from fedkd.federation.run_directory import (
 )
 from fedkd.federation.tasks import coordinate
 from fedkd.results.seed_result import read_result
-from fedkd.results.stored_settings import read_scenario_values
 
 _NO_CALLBACK = Callback()
 # A seed's first experiment is only done once its result includes the others. Until then, this file
@@ -187,11 +186,6 @@ def _finish_seed(
         _train_students(scenario, seed, grid_for, callback, cache)
         score_out_of_fold(scenario, folder, folds)
         return
-    if (
-        folder.done
-        and read_scenario_values(folder.scenario).get("run", {}).get("baselines") is False
-    ):
-        log("         ran without run.baselines; use --fresh to evaluate the teachers too")
     _train_students(scenario, seed, grid_for, callback, cache)
     if scenario.run.has_baselines:
         with folder.stage("baselines"):

@@ -14,6 +14,7 @@ from fedkd._utils.registry import parse_config
 from fedkd.algorithms import ALGORITHMS
 from fedkd.algorithms.anchored import AnchoredRounds
 from fedkd.algorithms.consensus import ConsensusRounds
+from fedkd.config import changed_settings
 from fedkd.errors import ScenarioError
 from fedkd.federation.algorithm import Algorithm, AlgorithmSpec
 from fedkd.federation.multi_round import BoundedRounds
@@ -45,7 +46,10 @@ def parse_algorithm(spec: AlgorithmSpec) -> Algorithm:
     kind = _find(spec.name)
     settings = spec.settings
     foreign = UnnamedRounds.model_fields.keys() - kind.model_fields.keys()
-    accepted = _TRUE_OF_ONE_SHOT if spec.name == "one-shot" else _ALWAYS_TRUE
+    # Teachers predict once, unless the algorithm declares rounds for them or validates students.
+    has_rounds = kind.validates_student or kind.teacher_rounds is not Algorithm.teacher_rounds
+    is_one_shot = kind.student_source == "teachers" and not has_rounds
+    accepted = _TRUE_OF_ONE_SHOT if is_one_shot else _ALWAYS_TRUE
     errors = [
         ScenarioError(
             f"$key = $value has no effect, since the algorithm is {spec.name!r}.",
@@ -61,6 +65,20 @@ def parse_algorithm(spec: AlgorithmSpec) -> Algorithm:
         raise ScenarioError.from_errors(errors)
     own = {key: value for key, value in settings.items() if key not in foreign}
     return parse_config(kind, {"name": spec.name, **own}, "algorithm")
+
+
+def round_settings(spec: AlgorithmSpec) -> dict[str, Any]:
+    """Return the settings with which a table asks something of the rounds.
+
+    The plan reads only these, so that a restated default, a name for the results or
+    ``bounded = false``, which is true of a single round too, never selects another algorithm.
+
+    Example:
+        >>> round_settings(AlgorithmSpec(rounds=3, bounded=False, display_name="mine"))
+        {'rounds': 3}
+    """
+    changed = changed_settings(spec.settings, UnnamedRounds)
+    return {k: v for k, v in changed.items() if k != "display_name" and (k, v) not in _ALWAYS_TRUE}
 
 
 def parse_topic_algorithm(spec: AlgorithmSpec, tables: Mapping[str, Any]) -> Algorithm:

@@ -19,6 +19,7 @@ from fedkd.federation.privacy.mechanisms import MECHANISMS
 from fedkd.methods import METHODS, parse_methods
 from fedkd.methods.spec import check_student_names
 from fedkd.models import MODELS
+from fedkd.topics.method import parse_topic_methods
 
 
 class Scenario(ClassificationTables):
@@ -75,9 +76,15 @@ class Scenario(ClassificationTables):
             for override in common["override"]
         ]
         config["teacher"] = [with_defaults(t, MODELS) for t in (common, *overrides)]
-        if len(self.method) > 1 or self._split:
-            config["rows"] = [method.key for method in parse_methods(self.plan.listed_methods)]
-            config["experiments"] = [other.config_hash for other in self.experiments[1:]]
+        if sampling := config["sampling"]:  # It is the student's, whose path is relative above.
+            sampling["encoder"] = bool(sampling["encoder"])
+        (algorithm,) = config["algorithm"]
+        if "bounded" in algorithm:  # If the plan has left it unset, it is off.
+            algorithm["bounded"] = bool(algorithm["bounded"])
+        # An upgrade can change the steps of a plan. How its scenario was written plays no part.
+        config["revision"] = replace(self.plan, was_read_differently=False).revision
+        config["listed_methods"] = [m.key for m in parse_methods(self.plan.listed_methods)]
+        config["experiments"] = [other.config_hash for other in self.experiments[1:]]
         return config
 
 
@@ -117,6 +124,15 @@ class TopicScenario(TopicTables):
         if len(self.algorithm) < 2:
             return (self,)
         return tuple(self.model_copy(update={"algorithm": (spec,)}) for spec in self.algorithm)
+
+    def resolved_config(self) -> dict[str, Any]:
+        """Return every setting that can change a result, with the chosen algorithm and defaults."""
+        algorithms = (experiment.plan.algorithm for experiment in self.experiments)
+        tables = {"topics", "methods"}  # An algorithm holds copies of the scenario's.
+        return super().resolved_config() | {
+            "algorithm": [one.model_dump(mode="json", exclude=tables) for one in algorithms],
+            "method": [one.model_dump(mode="json") for one in parse_topic_methods(self.method)],
+        }
 
 
 AnyScenario = Scenario | TopicScenario

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import hashlib
 import json
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
+from dataclasses import fields, is_dataclass
 from typing import Any
 
 from pydantic import ValidationError
+from pydantic_core import to_jsonable_python
 
 from fedkd._utils.format_version import FORMAT_VERSION
 from fedkd._utils.registry import Registry
@@ -33,6 +35,23 @@ def run_hash(settings: str, inputs: Mapping[str, str]) -> str:
     return config_hash({"settings": settings, "inputs": named}) if named else settings
 
 
+def describe_fields(plan: Any, skip: Collection[str] = ()) -> dict[str, Any]:
+    """Return the fields that decide whether two plans, or two of their parts, are equal.
+
+    A new field is thus hashed without anyone having to remember it.
+
+    Args:
+        plan: A dataclass.
+        skip: Names of fields that the caller describes itself.
+    """
+    names = (field.name for field in fields(plan) if field.compare and field.name not in skip)
+    values = {name: getattr(plan, name) for name in names}
+    return {
+        name: describe_fields(value) if is_dataclass(value) else to_jsonable_python(value)
+        for name, value in values.items()
+    }
+
+
 def with_defaults(table: dict[str, Any], registry: Registry[Any]) -> dict[str, Any]:
     """Complete a model, method or mechanism table with the defaults of the class that it names.
 
@@ -50,5 +69,5 @@ def with_defaults(table: dict[str, Any], registry: Registry[Any]) -> dict[str, A
     except ValidationError:
         return table
     resolved: dict[str, Any] = parsed.model_dump(mode="json", by_alias=True)
-    # Nested tables stay as written: their absent keys are inherited, not set to a default.
-    return resolved | {key: value for key, value in table.items() if resolved.get(key) != value}
+    # Keep what the class reads in another way than it was written, since that could lose something.
+    return resolved | {k: value for k, value in table.items() if resolved.get(k) != value}

@@ -30,7 +30,7 @@ def input_type(data: DataConfig, student: ModelSpec) -> str:
     return data.input_type or _INPUT_TYPE_OF_MODEL.get(student.model, "text")
 
 
-def frozen_encoder(model: ModelSpec) -> ModelSpec | None:
+def frozen_encoder(model: ModelSpec | TeacherSpec) -> ModelSpec | None:
     """Return the settings that determine a model's frozen embeddings, or None if it has none."""
     settings = model.settings
     if model.model not in ("encoder", "backbone") or settings.get("fine_tune"):

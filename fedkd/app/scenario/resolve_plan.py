@@ -7,10 +7,9 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import replace
-from typing import TYPE_CHECKING, cast
+from typing import TYPE_CHECKING, Any, cast
 
 from fedkd.aggregation.config import AggregationConfig
-from fedkd.algorithms.votes import PrivateVotes
 from fedkd.app.scenario.algorithm import parse_topic_algorithm, takes_methods
 from fedkd.app.scenario.choices import default_algorithm, releases, top_up
 from fedkd.app.scenario.choices.draft import Draft
@@ -21,8 +20,9 @@ from fedkd.app.scenario.sections import ClassificationTables, TopicTables
 from fedkd.data.clients_config import NATURAL_PARTITIONS
 from fedkd.federation.algorithm import Algorithm
 from fedkd.federation.client_config import FollowUp, Sampling, TeacherRequests
+from fedkd.federation.multi_round import count_rounds
 from fedkd.federation.plan import Plan, TopicPlan
-from fedkd.federation.privacy.config import MechanismSpec, sends_only_statistics
+from fedkd.federation.privacy.config import NO_MECHANISM, MechanismSpec, sends_only_statistics
 from fedkd.methods import METHODS, Method, needs_bias, parse_methods
 from fedkd.methods.spec import WEIGHTING_KEYS, MethodSpec
 from fedkd.models import is_deep
@@ -53,6 +53,7 @@ def resolve_plan(scenario: ClassificationTables) -> Plan:
     else:
         _choose_for_own_steps(draft, algorithm)
     top_up.choose_top_up(draft)
+    _fill_open_keys(draft)
     return Plan(
         **draft.shared_settings(),
         listed_methods=scenario.method,
@@ -67,9 +68,10 @@ def resolve_plan(scenario: ClassificationTables) -> Plan:
         algorithm=algorithm,
         teacher_requests=_teacher_requests(draft),
         queries_are_words=algorithm.student_source == "statistics" and _queries_are_words(draft),
-        has_linear_votes=isinstance(algorithm, PrivateVotes) and sums_text_embeddings(draft.tables),
+        has_linear_votes=algorithm.reads_text_embeddings and sums_text_embeddings(draft.tables),
         compares_sites=draft.compares_sites,
         code_version=scenario.run.code_version,
+        was_read_differently=_was_read_differently(scenario, draft),
     )
 
 
@@ -102,6 +104,30 @@ def resolve_topic_plan(scenario: TopicTables) -> TopicPlan:
     )
 
 
+def _fill_open_keys(draft: Draft[ClassificationTables]) -> None:
+    """Give the keys that needed no choice their usual values, as if the user had written those."""
+    tables = draft.tables
+    draft.set("teacher.model", tables.teacher.settings["model"])
+    draft.set("clients.evaluate_student", bool(tables.clients.evaluate_student))
+    draft.set("aggregation.instance_weights", tables.aggregation.instance_weights or "open-set")
+    draft.set("privacy.statistics", draft.privacy.statistics or None)
+    if not draft.privacy.uses_dp:  # Otherwise, it stays open for clients with their own budget.
+        draft.set("privacy.mechanism", draft.privacy.mechanism or NO_MECHANISM)
+
+
+def _was_read_differently(scenario: ClassificationTables, draft: Draft[Any]) -> bool:
+    """Return whether fedkd 0.8.0 planned other steps, merely because a key was written."""
+    written = Draft(scenario)
+    table = written.algorithm_table
+    had_rounds = (table.name or table.settings) and count_rounds(written.algorithm) > 1
+    if had_rounds and count_rounds(draft.algorithm) == 1:
+        return True
+    had_independent_teachers = "loss" in scenario.teacher.settings and draft.has_anchored_rounds
+    return had_independent_teachers and not default_algorithm.key_for_independent_teachers(
+        draft.tables
+    )
+
+
 def _choose_for_own_steps(draft: Draft[ClassificationTables], algorithm: Algorithm) -> None:
     """Plan an algorithm whose clients serve only its own steps and any generator's statistic."""
     draft.set("student", draft.tables.main_model)
@@ -118,7 +144,7 @@ def _choose_for_own_steps(draft: Draft[ClassificationTables], algorithm: Algorit
         reason = "no other mechanism protects the steps of an algorithm"
         draft.explain("privacy.mechanism", "gaussian", reason, "privacy.epsilon")
     privacy = draft.privacy
-    if privacy.override and "mechanism" not in privacy.model_fields_set:
+    if privacy.override and privacy.mechanism is None:
         noisy_sums = {"mechanism": MechanismSpec(name="gaussian")}
         overrides = [
             table.model_copy(update=noisy_sums) if table.epsilon and not table.mechanism else table
@@ -136,9 +162,9 @@ def _choose_for_own_steps(draft: Draft[ClassificationTables], algorithm: Algorit
 def _without_weights(spec: MethodSpec) -> MethodSpec:
     """Remove a method's settings for combining teachers, and keep its name in the results."""
     keys = {*WEIGHTING_KEYS, "aggregation"}
-    if spec.model_fields_set.isdisjoint(keys):
-        return spec
     (method,) = parse_methods([spec])
+    if not method.model_dump(include=keys, exclude_defaults=True):
+        return spec
     settings = spec.model_dump(exclude=keys)
     return MethodSpec.model_validate(settings | {"display_name": method.key})
 
@@ -146,7 +172,7 @@ def _without_weights(spec: MethodSpec) -> MethodSpec:
 def _choose_client_evaluation(draft: Draft[ClassificationTables]) -> None:
     """A deployment without a test set gets its metrics from the clients, if that is possible."""
     tables = draft.tables
-    is_open = "evaluate_student" not in tables.clients.model_fields_set
+    is_open = tables.clients.evaluate_student is None
     is_needed = tables.run.backend == "remote" and not tables.data.has_test_set
     if not (is_open and is_needed and draft.privacy.any_client_allows("student_evaluation")):
         return

@@ -19,7 +19,7 @@ from fedkd._utils.registry import plugin_hash
 from fedkd.aggregation.config import AggregationConfig, BaseAggregationConfig
 from fedkd.app.scenario.algorithm import default_methods, rounds_table_error
 from fedkd.app.scenario.baselines import BaselineConfig
-from fedkd.app.scenario.config_hash import config_hash, run_hash
+from fedkd.app.scenario.config_hash import config_hash, describe_fields, run_hash
 from fedkd.app.scenario.execution import ExecutionConfig
 from fedkd.app.scenario.paths import strip_snapshot_dir, unresolve_paths
 from fedkd.app.scenario.sweep_config import SweepConfig
@@ -132,7 +132,8 @@ class BaseScenario(BaseConfig):
         count = len(data["source"]) if isinstance(data.get("source"), list | tuple) else 1
         is_private = data.get("labeled") is not False  # Unlabeled sources form the transfer set.
         if count > 1 and is_private and clients.setdefault("count", count) == count:
-            clients.setdefault("partition", {"by": "source"})
+            partition = _given_keys(clients.get("partition", {}))
+            clients |= {} if partition is None else {"partition": {"by": "source"} | partition}
         if (_given_keys(clients.get("partition")) or {}).get("by") != "source":
             return values | {"clients": clients} if clients else values
         hint = "Remove it, or pool the sources with another `clients.partition.by`."
@@ -229,16 +230,19 @@ class BaseScenario(BaseConfig):
         return config_hash(self.resolved_config())
 
     def resolved_config(self) -> dict[str, Any]:
-        """Return every setting that can change a result, defaults included, as JSON values."""
+        """Describe the plan, and every other setting that can change a result, as JSON values.
+
+        This one description names both the run's directory and the cache entries of its rows. It
+        includes the defaults, so that it does not show which keys were written.
+        """
         resolved = self.model_copy(update=self.plan.tables)
         config = resolved.model_dump(mode="json", by_alias=True, exclude={"seeds", "run", "sweep"})
         strip_snapshot_dir(unresolve_paths(config, self.run.input_dir))
-        config["chunk_size"] = self.run.chunk_size  # DP noise is drawn per chunk
+        config = describe_fields(self.plan, skip=config) | config
+        if self.faults.rate:  # Only injected faults make a retry part of the result.
+            config["retry"] = [self.run.max_retries, self.run.timeout]
         config |= self.run.numerics.model_dump(exclude_defaults=True)
-        if self.run.code_version is not None:
-            config["code_version"] = self.run.code_version
-        if self.plan.revision:  # An earlier version's run of these settings had other steps.
-            config["revision"] = self.plan.revision
+        config["code_version"] = self.run.code_version
         if self.run.eval_every != 1:  # A finished run no longer has the models of its rounds.
             config["eval_every"] = self.run.eval_every
         config["plugins"] = [plugin_hash(file) for file in self.plugins]
@@ -332,7 +336,7 @@ class ClassificationTables(BaseScenario):
     def _check_student(self) -> Self:
         if (loss := self.student.settings.get("loss")) is not None:
             message = "$key does not apply to students. Configure it in [teacher] or [[method]]."
-            raise ScenarioError(message, key="student.loss", value=loss)
+            raise ScenarioError(message, key="student.loss", value=loss, code="unused_key")
         return self
 
     def _overrides(self) -> dict[str, Sequence[OverrideConfig]]:

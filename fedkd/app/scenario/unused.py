@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, cast
 
-from fedkd.algorithms.anchored import AnchoredRounds
 from fedkd.app.scenario.algorithm import own_methods
 from fedkd.app.scenario.compatibility.base import match_keys
 from fedkd.app.scenario.config import AnyScenario, Scenario, TopicScenario
@@ -67,7 +66,7 @@ def check_settings_are_used(scenario: AnyScenario, trials: Sequence[AnyScenario]
         _check_optional_releases(experiment)
         if count_rounds(plan.algorithm) == 1 and not plan.trains_in_steps:
             with renumber_tables(scenario, experiment):
-                own = _ANCHORED_KEYS if isinstance(plan.algorithm, AnchoredRounds) else ()
+                own = _ANCHORED_KEYS if plan.algorithm.validates_student else ()
                 keys = (*_SEVERAL_ROUNDS_KEYS, *own)
                 reasons = dict.fromkeys(keys, "the clients predict only once")
                 _refuse(experiment, reasons)
@@ -168,7 +167,7 @@ def missing_parts(scenario: Scenario, plan: Plan) -> dict[str, str]:
         if any(baseline.name != "local-only" for baseline in scenario.baseline):
             reasons["baseline"] = "has no global student"
         if scenario.labels.bins and scenario.labels.geometry == "ordinal":
-            del reasons["labels.geometry"]  # The bins imply it, so the user cannot remove it.
+            del reasons["labels.geometry"]  # The bins imply it, and fedkd 0.8.0 stored it.
     if not algorithm.has_queries:
         # Samples that are made public leave the private data, whether or not anyone uses them.
         transfer = scenario.data.transfer
@@ -189,7 +188,9 @@ def _unread_keys(plan: Plan) -> dict[str, str]:
     if not needs_bias(methods):
         reasons |= dict.fromkeys(_BIAS_KEYS, "no method has `weights = 'bias'`")
     if plan.algorithm.fixed_method and methods[0].aggregation:
-        fixed = (f"aggregation.{key}" for key in methods[0].aggregation.model_fields_set)
+        fixed = (
+            f"aggregation.{key}" for key in methods[0].aggregation.model_dump(exclude_none=True)
+        )
         reasons |= dict.fromkeys(fixed, f"{plan.algorithm.name!r} prescribes its own")
     if all(plan.aggregation.for_method(m.aggregation).prior_correction == "none" for m in methods):
         reasons["aggregation.prior_strength"] = "`prior_correction` is 'none'"
@@ -246,7 +247,7 @@ def _check_optional_releases(scenario: Scenario) -> None:
             needs[key] = "codistillation"
     if has_anchored_rounds and "anchored_rounds" in plan.privacy.allow:
         needs["anchored_rounds"] = UNVALIDATED_ROUNDS
-    if scenario.aggregation.model_dump(exclude_unset=True).get("instance_weights") == "open-set":
+    if scenario.aggregation.instance_weights == "open-set":
         needs["aggregation.instance_weights"] = "instance_weights"
     if scenario.clients.evaluate_student:
         needs["clients.evaluate_student"] = "student_evaluation"

@@ -10,6 +10,7 @@ from typing import Any, Literal
 
 import pandas as pd
 
+from fedkd.algorithms import ALGORITHMS
 from fedkd.app.baselines.dp_fedavg import DP_FEDAVG
 from fedkd.app.report.metrics import Metric, MetricStats
 from fedkd.app.report.summary import CENTRALIZED_BASELINE, Summary, SummaryRow, summarize
@@ -200,7 +201,8 @@ def _without_dp(trial: Trial, *, in_grid: bool) -> Trial | None:
     tables = [table for table in _written(trial).get("baseline", ()) if table["name"] != DP_FEDAVG]
     algorithms = _written(trial).get("algorithm")
     for algorithm in algorithms or ():
-        if algorithm.get("name") == "votes":  # They need noise, so the default replaces them.
+        kind = ALGORITHMS.find(algorithm.get("name", ""))
+        if kind and kind.student_source == "statistics":  # Votes need noise, so use the default.
             del algorithm["name"]
     params["privacy"] = "none"
     baseline = tables or None

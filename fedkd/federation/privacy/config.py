@@ -16,6 +16,7 @@ from fedkd.config import (
     PositiveFloat,
     PositiveInt,
     apply_overrides,
+    automatic,
     unset_by_default,
 )
 from fedkd.errors import ScenarioError
@@ -50,9 +51,17 @@ RESERVED_NAMES = {"transfer", "test", *ARRAY_RELEASES, *SCALAR_REPLIES, *REQUEST
 class MechanismSpec(ExtensibleConfig):
     """The privacy mechanism applied to a teacher's training or to its predictions."""
 
-    name: str = Field(
-        "none", description="Differential privacy mechanism, or post-processing without DP."
+    name: str = automatic(
+        "none",
+        "Differential privacy mechanism, or post-processing without DP. If the table is absent, "
+        "fedkd selects one for `epsilon`, and uses 'none' without a budget.",
     )
+
+    @model_validator(mode="before")
+    @classmethod
+    def _read_name(cls, table: Any) -> Any:
+        """Accept ``mechanism = 'gaussian'``, which is how ``fedkd check`` prints its choice."""
+        return {"name": table} if isinstance(table, str) else table
 
     @model_validator(mode="after")
     def _check_settings(self) -> Self:
@@ -67,6 +76,9 @@ class MechanismSpec(ExtensibleConfig):
     def resolve(self) -> Mechanism:
         """Build the configured :class:`~fedkd.federation.privacy.mechanisms.base.Mechanism`."""
         return MECHANISMS.parse(self.model_dump(), "mechanism")
+
+
+NO_MECHANISM = MechanismSpec.model_construct(name="none")
 
 
 class StatisticSpec(ExtensibleConfig):
@@ -123,9 +135,7 @@ class _PerClientBudget(BaseConfig):
         "deployed job spends its own ε out of that in policy.toml. Without a `mechanism`, fedkd "
         "selects one.",
     )
-    mechanism: MechanismSpec = Field(
-        default_factory=MechanismSpec, description="Privacy mechanism of a client."
-    )
+    mechanism: MechanismSpec | None = Field(None, description="Privacy mechanism of a client.")
 
 
 class BasePolicy(_PerClientLimits):
@@ -163,10 +173,10 @@ class PrivacyPolicy(BasePolicy, _PerClientBudget):
         "client's whole dataset. Defaults to 'person' with a `data.group_column`, and otherwise "
         "to the mechanism's unit.",
     )
-    statistics: tuple[StatisticSpec, ...] = Field(
-        (),
+    statistics: tuple[StatisticSpec, ...] | None = Field(
+        None,
         description="Additive statistics that clients release, with equal shares of the budget. "
-        "A generator adds its own. In policy.toml, it rules out all others.",
+        "A generator adds its own. In policy.toml, it rules out all others, even if it is empty.",
     )
     # Only the built-in ones: a plugin must be accepted explicitly.
     allowed_mechanisms: tuple[str, ...] = Field(
@@ -190,17 +200,17 @@ class PrivacyPolicy(BasePolicy, _PerClientBudget):
 
     @field_validator("statistics")
     @classmethod
-    def _check_distinct(cls, specs: tuple[StatisticSpec, ...]) -> tuple[StatisticSpec, ...]:
-        names = [spec.name for spec in specs]
+    def _check_distinct(cls, specs: Sequence[StatisticSpec] | None) -> object:
+        names = [spec.name for spec in specs or ()]
         if len(set(names)) < len(names):
             raise ScenarioError("$key repeats a name: $value.", key="statistics", value=names)
         return specs
 
     @model_validator(mode="after")
     def _check_unit_and_epsilon(self) -> Self:
-        name = self.mechanism.name
-        unit = self.mechanism.resolve().unit
-        if self.mechanism.resolve().conflicts_with(self.unit):
+        name = get_mechanism(self).name
+        unit = get_mechanism(self).unit
+        if get_mechanism(self).conflicts_with(self.unit):
             message = f"$key is $value, but the {name!r} mechanism gives {unit}-level privacy."
             raise ScenarioError(message, key="unit", value=self.unit, hint="Remove the key.")
         allowed = (MECHANISMS.find(other) for other in self.allowed_mechanisms)
@@ -218,25 +228,25 @@ class PrivacyPolicy(BasePolicy, _PerClientBudget):
     @property
     def protected_unit(self) -> PrivacyUnit | None:
         """The unit that the mechanism protects under this policy, or None without DP."""
-        unit = self.mechanism.resolve().unit
+        unit = get_mechanism(self).unit
         return unit and (self.unit or unit)
 
     @property
     def needs_selection(self) -> bool:
         """Whether the policy has a budget but leaves the mechanism to fedkd."""
-        return self.epsilon is not None and "mechanism" not in self.model_fields_set
+        return self.epsilon is not None and self.mechanism is None
 
     @property
     def permits_instance_weights(self) -> bool:
         """Whether open-set odds and class frequencies may be sent. No mechanism protects them."""
-        protection = self.mechanism.resolve().protection
+        protection = get_mechanism(self).protection
         is_covered = protection in Probabilities.specs["log_odds"].protected_by
         return is_covered and self.allows("instance_weights", deployed=True)
 
     @property
     def released_statistics(self) -> dict[str, Statistic]:
         """The statistics by name."""
-        return {spec.name: spec.resolve() for spec in self.statistics}
+        return {spec.name: spec.resolve() for spec in self.statistics or ()}
 
     @property
     def served_statistics(self) -> dict[str, Statistic]:
@@ -245,7 +255,7 @@ class PrivacyPolicy(BasePolicy, _PerClientBudget):
         Without a mechanism, they include the student's evaluation, which has its own opt-in.
         Under DP it must be listed, since it takes a share of the budget.
         """
-        is_exact = self.mechanism.resolve().protection is None
+        is_exact = get_mechanism(self).protection is None
         names = [EVALUATION] if is_exact else []
         implied = {name: STATISTICS.parse({"name": name}, "statistics") for name in names}
         return implied | self.released_statistics
@@ -253,16 +263,18 @@ class PrivacyPolicy(BasePolicy, _PerClientBudget):
     @property
     def generator_statistic(self) -> str:
         """Name of the statistic behind a synthetic transfer set, or "" if there is none."""
-        kinds = (spec.resolve().generator for spec in self.statistics)
+        kinds = (spec.resolve().generator for spec in self.statistics or ())
         return next((kind.statistic for kind in kinds if kind and kind.has_sampler), "")
 
     @property
     def shared_mechanism(self) -> SharesBudget | None:
         """The teacher's mechanism, if its budget pays for the only statistic, a generator's."""
-        mechanism = self.mechanism.resolve()
+        mechanism = get_mechanism(self)
         if not (isinstance(mechanism, SharesBudget) and mechanism.statistics_cost):
             return None
-        return mechanism if len(self.statistics) == 1 and self.generator_statistic else None
+        return (
+            mechanism if len(self.released_statistics) == 1 and self.generator_statistic else None
+        )
 
     def for_statistics(self) -> Self:
         """Return the policy for statistics: 'gaussian' in place of any :attr:`shared_mechanism`."""
@@ -277,7 +289,7 @@ class PrivacyPolicy(BasePolicy, _PerClientBudget):
     @property
     def has_noisy_generator(self) -> bool:
         """Whether the queries come from statistics with DP, whose budget rounds can share."""
-        is_noisy = self.mechanism.resolve().protection == "noisy-sums"
+        is_noisy = get_mechanism(self).protection == "noisy-sums"
         return is_noisy and bool(self.generator_statistic)
 
     @property
@@ -393,9 +405,9 @@ class PrivacyConfig(PrivacyPolicy, BasePrivacyConfig):
 
     def with_statistics(self, names: Sequence[str]) -> Self:
         """Return a copy that also releases these statistics, with their default settings."""
-        listed = {spec.name for spec in self.statistics}
+        listed = {spec.name for spec in self.statistics or ()}
         added = (StatisticSpec(name=name) for name in names if name not in listed)
-        return self.model_copy(update={"statistics": (*added, *self.statistics)})
+        return self.model_copy(update={"statistics": (*added, *(self.statistics or ()))})
 
     def for_client(self, index: int, name: str) -> PrivacyPolicy:
         """Return one client's privacy policy, with its overrides applied.
@@ -408,7 +420,7 @@ class PrivacyConfig(PrivacyPolicy, BasePrivacyConfig):
             override.mechanism for override in overrides if override.mechanism is not None
         ]
         has_own_budget = self.unit != "client" and any(override.epsilon for override in overrides)
-        if has_own_budget and not mechanisms and "mechanism" not in values:
+        if has_own_budget and not mechanisms and self.mechanism is None:
             # Class prototypes need every client, so one budget alone cannot select them.
             default = "gaussian" if sends_only_statistics(self) else "dp-sgd"
             mechanisms = [MechanismSpec(name=default)]
@@ -422,12 +434,12 @@ class PrivacyConfig(PrivacyPolicy, BasePrivacyConfig):
 
 
 def get_mechanism(policy: PrivacyPolicy) -> Mechanism:
-    """Return the mechanism configured in a privacy policy."""
-    return policy.mechanism.resolve()
+    """Return the mechanism configured in a privacy policy, which is 'none' while it has none."""
+    return (policy.mechanism or NO_MECHANISM).resolve()
 
 
 def sends_only_statistics(policy: PrivacyPolicy) -> bool:
     """Return whether a classifier fitted to statistics replaces the independent teachers."""
     is_requested = isinstance(policy, PrivacyConfig) and bool(policy.statistics_only)
     is_noisy = get_mechanism(policy).protection == "noisy-sums"
-    return is_requested or is_noisy or any(s.name == CLASS_SUMS for s in policy.statistics)
+    return is_requested or is_noisy or any(s.name == CLASS_SUMS for s in policy.statistics or ())

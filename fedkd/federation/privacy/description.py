@@ -160,9 +160,10 @@ def disclaimers(
     An algorithm that ``trains_in_steps`` has no teachers, whose outputs it could release.
     """
     lines = ["A client's participation, name, sample count and teacher type are not protected."]
-    specs = [privacy.mechanism, *(table.mechanism for table in privacy.override)] if privacy else []
+    specs = [table.mechanism for table in privacy.override] if privacy else []
     lines += [describe_trust(privacy)] if privacy and privacy.secure_aggregation else []
-    units = {spec.resolve().unit for spec in specs if spec is not None} or {None}
+    units = {spec.resolve().unit for spec in specs if spec is not None}
+    units.add(get_mechanism(privacy).unit if privacy else None)
     if None in units and trains_in_steps:
         lines.append("Without a privacy guarantee, any release can allow membership inference.")
     elif None in units:

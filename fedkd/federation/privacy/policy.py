@@ -21,6 +21,7 @@ from fedkd.errors import PolicyError
 from fedkd.federation.privacy.accountant import calibrate_noise
 from fedkd.federation.privacy.allow_list import NOISY_STATISTICS, intersect, not_allowed_error
 from fedkd.federation.privacy.config import (
+    NO_MECHANISM,
     ClientPolicy,
     MechanismSpec,
     PrivacyConfig,
@@ -133,7 +134,7 @@ def merge_policies(
     Raises :class:`PolicyError` if their privacy units or mechanisms are incompatible.
     """
     unit = _merge_units(client_policy, scenario_policy)
-    requested = scenario_policy.mechanism
+    requested = scenario_policy.mechanism or NO_MECHANISM
     if client_policy.needs_selection and requested.name == "none":
         if sends_only_statistics(scenario_policy) or not has_teachers:
             requested = MechanismSpec(name="gaussian")
@@ -152,7 +153,7 @@ def merge_policies(
         values[key] = stricter((limit for limit in limits if limit is not None), default=None)
     merged = parse_policy({key: value for key, value in values.items() if value is not None})
     _check_accepted_statistics(client_policy, merged)
-    if merged.shared_mechanism and client_policy.mechanism.name == "none":
+    if merged.shared_mechanism and get_mechanism(client_policy).name == "none":
         _merge_mechanisms(client_policy, MechanismSpec(name="gaussian"))  # It must be allowed too.
     return merged
 
@@ -176,7 +177,7 @@ def resolve_unit(
         raise PolicyError(
             "The data has a group column, but $key $value protects only single records.",
             key="mechanism",
-            value=policy.mechanism.name,
+            value=get_mechanism(policy).name,
             hint="Use a built-in mechanism, or accept record-level DP with `unit = 'record'`.",
         )
     return policy.model_copy(update={"unit": "person"})
@@ -349,7 +350,7 @@ def accept_policy(
     except PolicyError as error:
         name = requested.generator_statistic
         if not name or job.secure_aggregation or sends_only_statistics(job):
-            adds_dp = deployed and own.needs_selection and requested.mechanism.name == "none"
+            adds_dp = deployed and own.needs_selection and get_mechanism(requested).name == "none"
             if adds_dp and error.key == "privacy.mechanism":  # Neither side has set a mechanism.
                 raise PolicyError(
                     "The job has no $key, and this client cannot add DP to it on its own.",
@@ -357,13 +358,13 @@ def accept_policy(
                     hint="Ask the coordinator for a job that sets it.",
                 ) from error
             raise
-    others = tuple(spec for spec in requested.statistics if spec.name not in (name, WORDS))
+    others = tuple(spec for spec in requested.statistics or () if spec.name not in (name, WORDS))
     return accept(requested.model_copy(update={"statistics": others}))
 
 
 def _check_accepted_statistics(client_policy: PrivacyPolicy, merged: PrivacyPolicy) -> None:
     """If a client's policy lists statistics, even none, refuse all others and other settings."""
-    if "statistics" not in client_policy.model_fields_set:
+    if client_policy.statistics is None:
         return
     accepted = [spec.resolve() for spec in client_policy.statistics]
     for name, statistic in merged.released_statistics.items():
@@ -377,12 +378,12 @@ def _check_accepted_statistics(client_policy: PrivacyPolicy, merged: PrivacyPoli
 
 
 def _merge_mechanisms(client_policy: PrivacyPolicy, mechanism: MechanismSpec) -> MechanismSpec:
-    required = client_policy.mechanism.name
+    required = get_mechanism(client_policy).name
     if mechanism.name == required:
         merged = get_mechanism(client_policy).merge(mechanism.resolve())
         return MechanismSpec.from_mechanism(merged)
     if mechanism.name == "none":
-        return client_policy.mechanism
+        return client_policy.mechanism or NO_MECHANISM
     allowed = client_policy.allowed_mechanisms if required == "none" else (required,)
     if mechanism.name not in allowed:
         raise PolicyError(
@@ -396,11 +397,11 @@ def _merge_mechanisms(client_policy: PrivacyPolicy, mechanism: MechanismSpec) ->
 
 def check_topic_policy(policy: PrivacyPolicy) -> None:
     """Raise :class:`PolicyError` if a privacy mechanism is set, as topic models support none."""
-    if policy.mechanism.name != "none":
+    if get_mechanism(policy).name != "none":
         raise PolicyError(
             "$key is $value, but topic models do not support privacy mechanisms.",
             key="mechanism",
-            value=policy.mechanism.name,
+            value=get_mechanism(policy).name,
             hint="Remove it.",
         )
     if policy.statistics:

@@ -17,7 +17,7 @@ from torch.nn import functional as F
 
 from fedkd._utils.arrays import Int64Array
 from fedkd._utils.seeds import derive_seed
-from fedkd.config import PositiveInt
+from fedkd.config import PositiveInt, automatic
 from fedkd.data.types.text import TextPairs
 from fedkd.models.allocation import restore_module
 from fedkd.models.base import (
@@ -76,11 +76,11 @@ class BagOfWords(ShallowModel):
 
     model: Literal["bow"] = "bow"
     epochs: Epochs = Field(None, description=f"Maximum training epochs (default {default_epochs}).")
-    learning_rate: LearningRate = Field(
-        0.015, description="Initial learning rate. The default is 0.01 with a hidden layer."
+    learning_rate: LearningRate = automatic(
+        0.015, "Initial learning rate of `sgd`. If unset, 0.015, or 0.01 with a hidden layer."
     )
-    weight_decay: WeightDecay = 0.0
-    patience: Patience = 3
+    weight_decay: WeightDecay = automatic(0.0, "Weight decay of `sgd` (0 if unset).")
+    patience: Patience = automatic(3, "Early stopping patience of `sgd`, in epochs (3 if unset).")
     validation_fraction: ValidationFraction = 0.05
     l2_strength: L2Strength = 1.0
     num_features: PositiveInt = Field(

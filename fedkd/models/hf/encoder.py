@@ -17,7 +17,7 @@ from fedkd._utils.arrays import Float32Array
 from fedkd._utils.imports import require
 from fedkd._utils.remote_files import call_on_driver
 from fedkd._utils.seeds import derive_seed
-from fedkd.config import PositiveInt
+from fedkd.config import PositiveInt, automatic
 from fedkd.data.types.text import TextPairs
 from fedkd.errors import ModelError
 from fedkd.models.allocation import restore_module
@@ -60,8 +60,9 @@ class EncoderModel(ShallowModel):
 
     model: Literal["encoder"] = "encoder"
     epochs: Epochs = Field(None, description=f"Maximum training epochs (default {default_epochs}).")
-    learning_rate: LearningRate = Field(
-        0.002, description="Initial learning rate. The default is 0.005 with a hidden layer."
+    learning_rate: LearningRate = automatic(
+        0.002,
+        "Initial learning rate of `sgd`. If unset, 0.002, or 0.005 with a hidden layer.",
     )
     validation_fraction: ValidationFraction = 0.05
     name: str = Field(

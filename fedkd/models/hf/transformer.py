@@ -16,7 +16,7 @@ from torch import Tensor, nn
 from fedkd._utils.arrays import Int64Array
 from fedkd._utils.imports import require
 from fedkd._utils.seeds import derive_seed
-from fedkd.config import PositiveInt
+from fedkd.config import PositiveInt, automatic
 from fedkd.data.types.text import TextPairs
 from fedkd.errors import ModelError, ScenarioError
 from fedkd.models.base import (
@@ -30,6 +30,7 @@ from fedkd.models.base import (
     Precision,
     StepConfig,
     TrainableModel,
+    ValidationFraction,
     min_fine_tuning_steps,
 )
 from fedkd.models.determinism import fork_rng
@@ -114,9 +115,12 @@ class Transformer(TrainableModel):
         description="Minimum training steps. If fine-tuning without `epochs`, the default is 100, "
         "or eight passes over the data if that is less. An anchored round has a quarter of that.",
     )
-    batch_size: BatchSize = Field(32, description="Samples per step (default 16 if fine-tuning).")
-    patience: Patience = Field(
-        5, description="Early stopping patience in epochs (default 2 if fine-tuning)."
+    batch_size: BatchSize = automatic(32, "Samples per step. If unset, 32, or 16 in fine-tuning.")
+    patience: Patience = automatic(
+        5, "Early stopping patience in epochs. If unset, 5, or 2 in fine-tuning."
+    )
+    validation_fraction: ValidationFraction = automatic(
+        0.12, "Fraction held out for early stopping. If unset, 0.12, or 0.05 in fine-tuning."
     )
     name: str | None = Field(
         None,

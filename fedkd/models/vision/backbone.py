@@ -24,10 +24,11 @@ from fedkd._utils.progress import track
 from fedkd._utils.remote_files import call_on_driver
 from fedkd._utils.seeds import derive_seed
 from fedkd.cache.text_embeddings import cached_embeddings
-from fedkd.config import PositiveInt
+from fedkd.config import PositiveInt, automatic
 from fedkd.data.types.image import Images
 from fedkd.models import serialization as files
 from fedkd.models.base import (
+    BatchSize,
     Classifier,
     Epochs,
     ExportSpec,
@@ -73,7 +74,10 @@ class BackboneModel(TrainableModel):
     )
     hidden_size: int = Field(0, ge=0, description="Hidden size of the head, or 0 if it is linear.")
     epochs: Epochs = Field(None, description="Maximum epochs (default 20, or 4 if fine-tuning).")
-    learning_rate: LearningRate = Field(0.003, description="Initial rate (1e-5 if fine-tuning).")
+    learning_rate: LearningRate = automatic(
+        0.003, "Initial learning rate. If unset, 0.003, or 1e-5 in fine-tuning."
+    )
+    batch_size: BatchSize = automatic(64, "Samples per step. If unset, 64, or 16 in fine-tuning.")
     dtype: Precision | None = Field(
         None,
         description="Precision of the backbone. The default is float32, or bfloat16 for "

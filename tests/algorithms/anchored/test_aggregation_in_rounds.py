@@ -105,5 +105,5 @@ def test_fit_takes_a_method_and_gives_knot_the_order_of_a_categorical(tmp_path, 
     expected = "kd" if method == "kd" else f"knot/{'sum' if method else 'mixture'}/size"
     assert list(read_result(result.seeds[0]).methods) == [expected]
     labels = load_scenario(result.seeds[0].scenario).labels
-    assert labels.geometry == "ordinal"
+    assert labels.resolved_geometry == "ordinal"
     assert sorted(labels.values, key=labels.values.get) == list("dbeac")

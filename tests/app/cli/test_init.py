@@ -196,7 +196,7 @@ def test_init_orders_a_likert_scale_but_not_numbered_topics(tmp_path):
     news = init_scenario(
         write_csv(tmp_path / "a.csv", ("Class Index", "Title", "Description"), rows)
     )
-    assert (news.data.text_column, news.labels.geometry) == ("Description", "onehot")
+    assert (news.data.text_column, news.labels.resolved_geometry) == ("Description", "onehot")
     (tmp_path / "a.toml").unlink()
     scale = ["very negative", "negative", "neutral", "positive", "very positive"]
     rows = [(review(n)[0], scale[n % 5]) for n in range(80)]

@@ -233,7 +233,7 @@ def test_coin_toss_per_patient_scores_at_chance():
 def test_init_proposes_ordered_bins_for_a_continuous_target():
     frame = stays(400)
     labels = init_table(frame).labels
-    assert labels.geometry == "ordinal" and 3 <= len(labels.values) <= 10
+    assert labels.resolved_geometry == "ordinal" and 3 <= len(labels.values) <= 10
     means = frame.target.groupby(
         pd.cut(frame.target, labels.bins, right=False), observed=True
     ).mean()

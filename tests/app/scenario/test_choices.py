@@ -34,7 +34,7 @@ def test_choices_do_not_rewrite_the_scenario():
         ("privacy.mechanism", "gaussian"),
     }
     assert not scenario.plan.has_teachers
-    assert scenario.privacy.mechanism.name == "none"
+    assert scenario.privacy.mechanism is None
     assert tomllib.loads(dump_scenario(scenario)) == values
 
 

@@ -243,7 +243,6 @@ def test_long_values_are_truncated_in_errors(tmp_path: Path) -> None:
         ("seeds=2", "[2]"),
         ("seeds=0,1", "[0,1]"),
         ("labels.keep=joy", "['joy']"),
-        ("privacy.mechanism=pate", "{ name = 'pate' }"),
         ("student=bow", "{ model = 'bow' }"),
         ("clients.partition=iid", "{ by = 'iid' }"),
         ("method=knot", "[{ name = 'knot' }]"),

@@ -7,9 +7,7 @@ from pydantic import Field
 from docs.scenario import format_default, type_name
 from fedkd._utils.config_errors import nested_config_type, valid_keys_at
 from fedkd.app.scenario.config import Scenario, TopicScenario
-from fedkd.app.scenario.load import parse_scenario
 from fedkd.config import BaseConfig
-from fedkd.data.config import TransferConfig
 
 
 class Color(BaseConfig):
@@ -40,19 +38,6 @@ def test_every_key_has_a_description():
             assert nested or field.description, name
             if nested:
                 tables.append(nested)
-
-
-def test_schema_shows_the_transfer_set_that_a_scenario_gets_by_default():
-    scenario = parse_scenario(
-        {
-            "name": "any",
-            "data": {"source": "generated:moods"},
-            "clients": {"count": 2},
-            "method": [{"name": "knot"}],
-        }
-    )
-    default = format_default(TransferConfig.model_fields["from_"])
-    assert default == f'"{scenario.plan.data.transfer.from_}"'
 
 
 def test_valid_keys_at_resolves_list_indices_and_aliases():

@@ -257,7 +257,7 @@ def test_default_model_follows_the_input_type(kind, model):
     data = {"source": "a.csv", "input_type": kind, "transfer": {"source": "public.csv"}}
     config = {"name": "a", "data": data, "clients": {"count": 2}, "method": [{"name": "knot"}]}
     scenario = parse_scenario(config | {"student": {"epochs": 2}})
-    assert scenario.teacher.model == model
+    assert scenario.plan.teacher.model == model
     assert scenario.student.settings == {"model": model, "epochs": 2}
     assert parse_scenario(config | {"teacher": {"model": "sklearn"}}).teacher.model == "sklearn"
 

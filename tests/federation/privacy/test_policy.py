@@ -10,7 +10,13 @@ from pydantic import ValidationError
 from fedkd.errors import PolicyError, ScenarioError
 from fedkd.federation.privacy.config import PrivacyConfig, PrivacyPolicy
 from fedkd.federation.privacy.description import describe_guarantee, disclaimers, mechanism_label
-from fedkd.federation.privacy.policy import check_policy, merge_policies, read_policy, write_policy
+from fedkd.federation.privacy.policy import (
+    check_policy,
+    merge_policies,
+    read_client_policy,
+    read_policy,
+    write_policy,
+)
 from tests.end_to_end.small import small
 from tests.errors import raises
 
@@ -225,3 +231,33 @@ def test_mechanism_display_name_flags_non_dp_heuristics():
     assert mechanism_label("hard-labels").startswith("none")
     for name in ("none", "dp-sgd", "pate", "not-installed"):
         assert mechanism_label(name) == name
+
+
+def own_policy(folder, text):
+    """Read a policy as a deployed client does, after it has been written out again."""
+    (folder / "policy.toml").write_text(text)
+    write_policy(folder, read_policy(folder))
+    return read_client_policy(folder)
+
+
+def test_empty_list_of_statistics_allows_none(tmp_path):
+    job = PrivacyPolicy(statistics=[{"name": "evaluation"}])
+    assert merge_policies(own_policy(tmp_path, ""), job).statistics == job.statistics
+    with raises(PolicyError, key="privacy.statistics", value="evaluation"):
+        merge_policies(own_policy(tmp_path, "statistics = []"), job)
+
+
+@pytest.mark.parametrize("table", ["{}", "{ name = 'none' }"])
+def test_written_mechanism_is_not_left_to_selection(tmp_path, table):
+    job = PrivacyPolicy()
+    assert merge_policies(own_policy(tmp_path, "epsilon = 1"), job).mechanism.name == "dp-sgd"
+    with raises(PolicyError, key="mechanism"):
+        check_policy(
+            merge_policies(own_policy(tmp_path, f"epsilon = 1\nmechanism = {table}"), job), 9
+        )
+
+
+def test_policy_without_a_statistics_cost_gives_the_statistics_no_budget(tmp_path):
+    own = own_policy(tmp_path, "epsilon = 1\nmechanism = { name = 'dp-sgd' }")
+    job = PrivacyPolicy(mechanism={"name": "dp-sgd", "statistics_cost": 30})
+    assert merge_policies(own, job).mechanism.resolve().statistics_cost == 0

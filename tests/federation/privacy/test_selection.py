@@ -9,7 +9,7 @@ from fedkd.app.report.leakage import describe_leakage
 from fedkd.app.run.task_type import make_plan
 from fedkd.app.scenario.load import dump_scenario, parse_scenario
 from fedkd.errors import ModelError, PolicyError
-from fedkd.federation.privacy.config import PrivacyConfig, PrivacyPolicy
+from fedkd.federation.privacy.config import PrivacyConfig, PrivacyPolicy, get_mechanism
 from fedkd.federation.privacy.policy import check_policy, merge_policies
 from fedkd.results.seed_result import load_results, seed_guarantee
 from tests.app.deploy.jobs import run_job, submit
@@ -70,7 +70,7 @@ def test_check_names_fine_tuning_as_the_obstacle_to_dp(tmp_path):
 
 def test_budget_of_one_client_selects_dp_sgd_for_it():
     privacy = PrivacyConfig(override=[{"clients": [0], "epsilon": 1}])
-    assert [privacy.for_client(i, "a").mechanism.name for i in (0, 1)] == ["dp-sgd", "none"]
+    assert [get_mechanism(privacy.for_client(i, "a")).name for i in (0, 1)] == ["dp-sgd", "none"]
 
 
 def test_client_level_budget_never_falls_back_to_record_level():

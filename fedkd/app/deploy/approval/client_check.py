@@ -18,7 +18,12 @@ from fedkd.data.types import get_input_type
 from fedkd.data.types.table import TableRows
 from fedkd.errors import DataError, Notice, PolicyError
 from fedkd.federation.client_settings import ClientDataConfig, ClientSettings, PrivateFile
-from fedkd.federation.privacy.config import ClientPolicy, MechanismSpec, PrivacyPolicy
+from fedkd.federation.privacy.config import (
+    ClientPolicy,
+    MechanismSpec,
+    PrivacyPolicy,
+    get_mechanism,
+)
 from fedkd.federation.privacy.description import describe_guarantee, describe_limit
 from fedkd.federation.privacy.policy import POLICY_FILE, check_policy, check_teacher
 from fedkd.models import is_pretrained, parse_teacher
@@ -93,7 +98,7 @@ def check_setup(folder: Path, settings: ClientSettings, own: ClientPolicy) -> li
     policy = client_unit(_with_job_mechanism(own), own, settings)
     check_teacher(policy, settings.teacher)
     lines = list(_check_data(folder, settings, policy))
-    if own.epsilon is not None and own.mechanism.name == "none":
+    if own.epsilon is not None and get_mechanism(own).name == "none":
         lines.append(f"privacy: {describe_limit(policy)}. Each job selects the mechanism.")
     else:
         lines.append(f"privacy: {describe_guarantee(policy)}")
@@ -108,7 +113,7 @@ def check_setup(folder: Path, settings: ClientSettings, own: ClientPolicy) -> li
 
 def _with_job_mechanism(own: ClientPolicy) -> PrivacyPolicy:
     """Fill in a DP mechanism if the policy has a budget, but leaves the mechanism to each job."""
-    if own.epsilon is None or own.mechanism.name != "none":
+    if own.epsilon is None or get_mechanism(own).name != "none":
         return own
     return own.model_copy(update={"mechanism": MechanismSpec(name="gaussian")})
 

@@ -372,7 +372,7 @@ class JobPlan:
         sums = [
             n for n, step in steps.items() if isinstance(step.release, Sums) and step.has_own_entry
         ]
-        if sums and "statistics" in self.own_policy.model_fields_set:
+        if sums and self.own_policy.statistics is not None:
             raise PolicyError(
                 "The steps $value release sums, but the client only allows those in $key.",
                 key="statistics",

@@ -141,7 +141,7 @@ def _merge_approved_adapter(folder: Path, job: ApprovedJob) -> None:
 def _starts_from_saved_model(scenario: Scenario) -> bool:
     """Return whether the student keeps the preprocessing and outputs of the server's own model."""
     server = scenario.server
-    return bool(server and server.warm_start and server.model_path)
+    return bool(server and server.starts_students and server.model_path)
 
 
 def _check_records(folder: Path, student: TrainedClassifier) -> None:

@@ -273,7 +273,7 @@ class ClassifierServerSetup(ServerSetup[Scenario]):
         public = self.public
         labels = self.scenario.labels
         server = self.scenario.server
-        cost = build_label_spaces(labels, (), public)[labels.geometry].cost
+        cost = build_label_spaces(labels, (), public)[labels.resolved_geometry].cost
         train = self.labeled.train if self.labeled and server and server.pretrain_teachers else None
         is_uniform = np.array_equal(cost, 1 - np.eye(len(cost)))
         return {
@@ -303,7 +303,7 @@ class ClassifierServerSetup(ServerSetup[Scenario]):
         server = self.scenario.server
         public = self.public
         if server is not None and self.labeled is not None:
-            evaluate = self.scenario.plan.clients.evaluate_student
+            evaluate = bool(self.scenario.plan.clients.evaluate_student)
             check_server_model(server, student, public.class_names, client_evaluation=evaluate)
             self.labeled.write(folder.server)
         if public.is_sampled:

@@ -333,7 +333,9 @@ class Usage:
             admission = simulated_admission(self.scenario, index, client.name)
             policy = admission.policy
             asked = self._asked(algorithm, client.name)
-            schedule = full_schedule(asked, policy, evaluates_student=plan.clients.evaluate_student)
+            schedule = full_schedule(
+                asked, policy, evaluates_student=bool(plan.clients.evaluate_student)
+            )
             dim = parse_teacher(admission.teacher, "teacher").feature_dim
             uploads = Uploads(plan, policy, len(data.class_names), dim, statistics)
             clients.append((schedule.admitted(admission), uploads))

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from fedkd.algorithms.anchored import AnchoredRounds
-from fedkd.app.scenario.algorithm import UnnamedRounds
+from fedkd.app.scenario.algorithm import UnnamedRounds, round_settings
 from fedkd.app.scenario.choices.draft import Draft
 from fedkd.app.scenario.compatibility import features, keys_ruling_out
 from fedkd.app.scenario.compatibility.base import Settings
@@ -60,12 +60,13 @@ def choose_private_rounds(draft: Draft[ClassificationTables]) -> None:
 def choose_rounds(draft: Draft[ClassificationTables]) -> None:
     """Run anchored rounds if nothing rules them out, and else one round or those on a consensus."""
     if draft.algorithm_table.name:
+        if draft.has_anchored_rounds:
+            _choose_num_anchored(draft)
         return
     tables = draft.tables
     num_rounds = count_rounds(draft.algorithm)
     # A table without settings only lists the default beside other algorithms.
-    has_settings = bool(draft.algorithm_table.settings)
-    asks_for_several = has_settings and num_rounds > 1
+    asks_for_several = bool(round_settings(draft.algorithm_table)) and num_rounds > 1
     if sends_only_statistics(draft.privacy) and not asks_for_several:
         draft.set("algorithm.name", "one-shot")
         return
@@ -81,9 +82,7 @@ def choose_rounds(draft: Draft[ClassificationTables]) -> None:
         draft.set("algorithm.name", "one-shot")
         draft.explain("teachers", "predict once, without validation", obstacle)
         return
-    if not has_settings and not any(_anchoring_by_table(tables.teacher).values()):
-        num_rounds = 1
-        draft.choose("algorithm.rounds", 1, f"each teacher is {_CANNOT_ANCHOR}")
+    num_rounds = _choose_num_anchored(draft)
     reason = f"up to {num_rounds} rounds can correct the student's errors"
     if skips_validation(draft.privacy.allow):
         reason = f"`privacy.allow` asks for {num_rounds} round(s) without validation"
@@ -93,6 +92,14 @@ def choose_rounds(draft: Draft[ClassificationTables]) -> None:
     if num_rounds > 1 and (key := key_for_independent_teachers(tables)):
         reason = f"`{key}` needs them"
         draft.explain("independent teachers", "predict in the first round", reason)
+
+
+def _choose_num_anchored(draft: Draft[ClassificationTables]) -> int:
+    """Return the number of anchored rounds, which by default is 1 if no teacher can be anchored."""
+    is_open = round_settings(draft.algorithm_table).keys() <= {"bounded"}
+    if is_open and not any(_anchoring_by_table(draft.tables.teacher).values()):
+        draft.choose("algorithm.rounds", 1, f"each teacher is {_CANNOT_ANCHOR}")
+    return count_rounds(draft.algorithm)
 
 
 def _clients_can_teach(draft: Draft[ClassificationTables]) -> bool:
@@ -111,7 +118,8 @@ def _obstacle_to_anchoring(draft: Draft[ClassificationTables]) -> str:
         settings = Settings(draft.tables, deployed=False)
         ruling_out += [use.key for use in settings.uses(features.MASKED_CONFIDENCE_WEIGHTS)]
     consensus_keys = UnnamedRounds.model_fields.keys() - AnchoredRounds.model_fields.keys()
-    ruling_out += [f"algorithm.{k}" for k in draft.algorithm_table.settings if k in consensus_keys]
+    asked = round_settings(draft.algorithm_table)
+    ruling_out += [f"algorithm.{k}" for k in asked if k in consensus_keys]
     return f"`{ruling_out[0]}` rules out anchored rounds" if ruling_out else ""
 
 
@@ -122,9 +130,11 @@ def key_for_independent_teachers(tables: ClassificationTables) -> str:
     # start from the statistics, which one client can falsify.
     aggregation = tables.aggregation.for_method(method.aggregation)
     changed = aggregation.model_dump(exclude_defaults=True, exclude={"max_client_weight"})
+    if aggregation.has_instance_weights:
+        changed.pop("instance_weights", None)
     is_set = {
         **{f"aggregation.{key}": True for key in changed},
-        "teacher.loss": "loss" in tables.teacher.settings,
+        "teacher.loss": tables.teacher.settings.get("loss") == "transport",
         "method.0.name": bool(method.requirements.follow_ups),
         "method.0.weights": method.weights == "bias",
         "method.0.normalize_weights": not method.normalize_weights,

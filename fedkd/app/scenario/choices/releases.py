@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from fedkd.app.scenario.algorithm import round_settings
 from fedkd.app.scenario.choices.draft import Draft
 from fedkd.app.scenario.compatibility import features, keys_ruling_out
 from fedkd.app.scenario.compatibility.base import Settings
@@ -12,13 +13,15 @@ from fedkd.app.scenario.generators import (
     input_type,
 )
 from fedkd.app.scenario.sections import ClassificationTables, TopicTables
+from fedkd.config import changed_settings
 from fedkd.data.config import SAMPLED_ORIGINS
 from fedkd.errors import PolicyError, ScenarioError
 from fedkd.federation.privacy.allow_list import NOISY_STATISTICS
-from fedkd.federation.privacy.config import MechanismSpec, sends_only_statistics
+from fedkd.federation.privacy.config import MechanismSpec, get_mechanism, sends_only_statistics
 from fedkd.federation.privacy.mechanisms.base import SharesBudget
 from fedkd.federation.releases import CLASS_SUMS, WORDS
 from fedkd.generators import GENERATORS
+from fedkd.models import MODELS
 from fedkd.models.spec import TeacherSpec
 
 _KEYS_FOR_ROUNDS = ("algorithm.rounds", "privacy.statistics_only")
@@ -85,7 +88,7 @@ def check_listed_statistics(draft: Draft[ClassificationTables]) -> None:
     """Refuse the statistics of another generator, which would describe the same data again."""
     transfer = draft.tables.data.transfer
     kind = GENERATORS.find(transfer.generator or "") if transfer.from_ == "synthetic" else None
-    for spec in draft.privacy.statistics:
+    for spec in draft.privacy.statistics or ():
         owner = spec.resolve().generator
         is_foreign = owner is not None and owner.has_sampler and owner is not kind
         if is_foreign or (spec.name == WORDS and not (kind and kind.needs_vocabulary)):
@@ -121,7 +124,7 @@ def choose_mechanism(draft: Draft[ClassificationTables]) -> None:
         reason = "there is no public data, so the queries come from noisy statistics"
     elif privacy.statistics or privacy.statistics_only:
         reason = "no other mechanism protects statistics"
-    elif draft.algorithm_table.name == "votes" or privacy.allow == ("votes",):
+    elif draft.algorithm.student_source == "statistics" or privacy.allow == ("votes",):
         reason = "no other mechanism protects votes"
     elif ruling_out:
         name = "dp-sgd"
@@ -146,7 +149,7 @@ def _can_vote(draft: Draft[ClassificationTables]) -> bool:
     return (
         (tables.teacher.model == "encoder" or _lends_encoder(tables))
         and input_type(tables.data, tables.student) == "text"
-        and not (table.name or table.settings.keys() - {"rounds", "bounded"})
+        and not (table.name or round_settings(table).keys() - {"rounds", "bounded"})
         and not Settings(tables, deployed=False).uses(features.SERVER_OUTSIDE_ROUNDS)
         and draft.privacy.allows("votes", deployed=False)
     )
@@ -155,7 +158,12 @@ def _can_vote(draft: Draft[ClassificationTables]) -> bool:
 def _lends_encoder(tables: ClassificationTables) -> bool:
     """Return whether only the student is configured, as a head on a frozen text encoder."""
     is_text = input_type(tables.data, tables.student) == "text"
-    return is_text and tables.student.model == "encoder" and not tables.teacher.model_fields_set
+    teacher = tables.teacher
+    # `model = "encoder"` alone is the choice as `fedkd check` prints it.
+    if not (is_text and tables.student.model == "encoder" and teacher.model in (None, "encoder")):
+        return False
+    kind = MODELS.require(teacher.settings["model"], "teacher.model")
+    return not (teacher.override or changed_settings(teacher.settings, kind))
 
 
 def choose_encoder(draft: Draft[ClassificationTables]) -> None:
@@ -165,7 +173,7 @@ def choose_encoder(draft: Draft[ClassificationTables]) -> None:
     """
     tables = draft.tables
     encoder = frozen_encoder(tables.student)
-    is_noisy = draft.privacy.mechanism.resolve().protection == "noisy-sums"
+    is_noisy = get_mechanism(draft.privacy).protection == "noisy-sums"
     if encoder and is_noisy and _lends_encoder(tables) and not tables.data.transfer.is_sampled:
         draft.set("teacher", TeacherSpec(**encoder.settings))
         reason = "the student's embeddings tolerate more noise than a bag of words"
@@ -175,18 +183,18 @@ def choose_encoder(draft: Draft[ClassificationTables]) -> None:
 def choose_statistics_cost(draft: Draft[ClassificationTables]) -> None:
     """Let one round of DP teachers share their budget with the statistics behind their queries."""
     privacy = draft.privacy
-    mechanism = privacy.mechanism.resolve()
+    mechanism = get_mechanism(privacy)
     if not isinstance(mechanism, SharesBudget):
         return
     key = "privacy.mechanism.statistics_cost"
     table = draft.algorithm_table
-    has_rounds = (table.name or table.settings) and draft.algorithm.teacher_rounds.count > 1
+    has_rounds = (table.name or round_settings(table)) and draft.algorithm.teacher_rounds.count > 1
     is_one_shot = not (privacy.statistics_only or has_rounds)
     if not (privacy.generator_statistic and is_one_shot):
         if mechanism.statistics_cost:
             message = "$key needs synthetic queries and one round of teachers."
             raise ScenarioError(message, key=key, code="conflict", hint="Remove it.")
-    elif "statistics_cost" not in mechanism.model_fields_set:
+    elif getattr(privacy.mechanism, "statistics_cost", None) is None:
         cost = mechanism.with_noise(1).teacher_event(draft.tables.data.transfer.num_sampled).count
         shared = mechanism.model_copy(update={"statistics_cost": cost})
         draft.set("privacy.mechanism", MechanismSpec.from_mechanism(shared))
@@ -210,7 +218,7 @@ def choose_teachers(draft: Draft[ClassificationTables]) -> None:
 def choose_instance_weights(draft: Draft[ClassificationTables]) -> None:
     """Sites choose rows from the schema to send no statistics, so also omit class counts."""
     tables = draft.tables
-    is_default = "instance_weights" not in tables.aggregation.model_fields_set
+    is_default = tables.aggregation.instance_weights is None
     if tables.data.transfer.from_ == "schema" and is_default:
         reason = "they include class counts, and rows from the schema need no statistics"
         draft.choose("aggregation.instance_weights", "none", reason, "data.transfer.from")

@@ -8,7 +8,7 @@ from typing import Any
 
 from fedkd.aggregation.config import AggregationConfig
 from fedkd.algorithms.one_shot import OneShot
-from fedkd.app.scenario.algorithm import parse_algorithm
+from fedkd.app.scenario.algorithm import parse_algorithm, round_settings
 from fedkd.app.scenario.sections import BaseScenario, ClassificationTables
 from fedkd.errors import FedkdError
 from fedkd.federation.algorithm import Algorithm
@@ -174,8 +174,8 @@ def _algorithm_so_far(scenario: BaseScenario) -> Algorithm:
     """Return the algorithm of an experiment. Until it asks for anything, that is a single round."""
     if not isinstance(scenario, ClassificationTables):
         return OneShot()  # No rule depends on the rounds of a topic algorithm.
-    asked = (parse_algorithm(table) for table in scenario.algorithm if table.name or table.settings)
-    return next(asked, OneShot())
+    asked = (table for table in scenario.algorithm if table.name or round_settings(table))
+    return next(map(parse_algorithm, asked), OneShot())
 
 
 def match_keys(node: object, parts: list[str], path: tuple[str, ...]) -> Iterator[Use]:

@@ -12,7 +12,7 @@ from fedkd.app.scenario.generators import ENCODER_ADVICE, sums_text_embeddings
 from fedkd.data.config import DEFAULT_TEST_SIZE, SAMPLED_ORIGINS
 from fedkd.federation.multi_round import count_sampled
 from fedkd.federation.privacy.allow_list import is_allowed
-from fedkd.federation.privacy.config import sends_only_statistics
+from fedkd.federation.privacy.config import get_mechanism, sends_only_statistics
 from fedkd.federation.releases import ARRAY_RELEASES, CLASS_SUMS
 from fedkd.federation.releases.base import Protection
 from fedkd.federation.releases.predictions import Bias, MaskedPredictions, Probabilities
@@ -125,7 +125,11 @@ CLIENT_TEACHERS = Feature(
 )
 TEACHERS = Feature(
     "teachers on the other clients",
-    keys("privacy.mechanism.name", given=lambda s: not sends_only_statistics(s.privacy)),
+    lambda s: (
+        ()
+        if sends_only_statistics(s.privacy)
+        else [Use("privacy.mechanism.name", get_mechanism(s.privacy).name)]
+    ),
 )
 PERSON_LEVEL_DP = Feature(
     "person-level DP",
@@ -303,7 +307,7 @@ HIDDEN_TARGETS = Feature(
 
 # The server's labeled data
 SERVER_TEACHER = Feature("a server teacher", keys("server.use_as_teacher"))
-WARM_START = Feature("a warm start", keys("server.warm_start"), remedy="Set it to false.")
+WARM_START = Feature("a warm start", finders.warm_start, remedy="Set it to false.")
 PRETRAINING = Feature("teacher pretraining", keys("server.pretrain_teachers"), TrainingMetrics)
 SAVED_SERVER_MODEL = Feature("a saved server model", keys("server.model_path"))
 SERVER_OUTSIDE_ROUNDS = Feature(

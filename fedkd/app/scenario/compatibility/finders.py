@@ -10,6 +10,7 @@ from fedkd.app.scenario.compatibility.base import Finder, Settings, Use
 from fedkd.app.scenario.generators import input_type
 from fedkd.app.scenario.sections import ClassificationTables
 from fedkd.federation.privacy.config import (
+    NO_MECHANISM,
     PrivacyPolicy,
     StatisticSpec,
     get_mechanism,
@@ -66,14 +67,14 @@ def methods(where: Callable[[Method], object], key: str = "name") -> Finder:
 
 
 def aggregation(key: str, where: Callable[[Any], object]) -> Finder:
-    """Find an explicitly set ``[aggregation]`` option, once for each method that uses it."""
+    """Find an ``[aggregation]`` option, once for each method that uses it."""
 
     def find(settings: Settings) -> Iterator[Use]:
-        shared = settings.aggregation.model_dump(exclude_unset=True)
+        shared = settings.aggregation.model_dump()
         for index, method in enumerate(settings.methods):
-            own = method.aggregation.model_dump(exclude_unset=True) if method.aggregation else {}
+            own = method.aggregation.model_dump(exclude_none=True) if method.aggregation else {}
             table, values = (f"method.{index}.", own) if key in own else ("", shared)
-            if key in values and where(values[key]):
+            if where(values[key]):
                 yield Use(f"{table}aggregation.{key}", values[key], index)
 
     return find
@@ -94,7 +95,7 @@ def mechanisms(where: Callable[[Mechanism], object], *, if_needed: bool = False)
             if table.mechanism
         ]
         num_default = max(0, clients.count - sum(count for *_, count in specs))
-        specs.insert(0, ("privacy", privacy.mechanism, num_default))
+        specs.insert(0, ("privacy", privacy.mechanism or NO_MECHANISM, num_default))
         found = [(path, spec, count) for path, spec, count in specs if where(spec.resolve())]
         num_spare = clients.count - (clients.quorum or clients.count)
         can_spare = if_needed and sum(n for *_, n in found) <= num_spare
@@ -135,7 +136,7 @@ def without_teachers(settings: Settings) -> Iterator[Use]:
     elif any(spec.name == CLASS_SUMS for spec in _listed_statistics(privacy)):
         yield Use("privacy.statistics", CLASS_SUMS)
     elif sends_only_statistics(privacy):
-        yield Use("privacy.mechanism", privacy.mechanism.name)
+        yield Use("privacy.mechanism", get_mechanism(privacy).name)
 
 
 def unprotected_statistics(settings: Settings) -> Iterator[Use]:
@@ -220,18 +221,22 @@ def fine_tuning_from_labels(settings: Settings) -> Iterator[Use]:
 def server_data_outside_rounds(settings: Settings) -> Iterator[Use]:
     """Find the settings with which the server's data cannot act as one more site in the rounds.
 
-    ``warm_start`` and ``calibrate`` count only if they are written. By default, they apply to a run
+    ``warm_start`` and ``calibrate`` count only if they are true. While unset, they apply to a run
     without those rounds.
     """
-    written = settings.scenario.model_dump(include={"server"}, exclude_unset=True).get("server")
     for key in ("model_path", "pretrain_teachers", "warm_start", "calibrate"):
-        if written and written.get(key):
-            yield Use(f"server.{key}", written[key])
+        yield from keys(f"server.{key}")(settings)
     yield from keys("server.use_as_teacher", where=lambda teaches: not teaches)(settings)
     algorithm = settings.algorithm
     has_rounds = algorithm.validates_student or algorithm.student_source == "statistics"
     if has_rounds and not algorithm.uses_server_site:
         yield from tables("server")(settings)
+
+
+def warm_start(settings: Settings) -> Iterator[Use]:
+    """Find a ``[server]`` table that does not turn the warm start off."""
+    if settings.get("server") and settings.get("server.warm_start") is not False:
+        yield Use("server.warm_start", True)
 
 
 def missing_server_source(settings: Settings) -> Iterator[Use]:
@@ -279,4 +284,5 @@ def local_prior_correction(settings: Settings) -> Iterator[Use]:
 def _listed_statistics(privacy: PrivacyPolicy) -> tuple[StatisticSpec, ...]:
     """Leave out the class sums that the plan adds for a mechanism, which is then to blame."""
     is_noisy = get_mechanism(privacy).protection == "noisy-sums"
-    return tuple(spec for spec in privacy.statistics if not (is_noisy and spec.name == CLASS_SUMS))
+    specs = privacy.statistics or ()
+    return tuple(spec for spec in specs if not (is_noisy and spec.name == CLASS_SUMS))

@@ -48,7 +48,7 @@ import numpy as np
 from pydantic import Field, model_validator
 
 from fedkd._utils.arrays import Float64Array, Int64Array
-from fedkd.config import BaseConfig, PositiveFloat
+from fedkd.config import BaseConfig, PositiveFloat, automatic
 from fedkd.errors import PolicyError
 from fedkd.federation.privacy.accountant import PrivacyEvent
 from fedkd.federation.privacy.keystream import NoiseKey, NoiseStream
@@ -328,12 +328,13 @@ class SharesBudget(Mechanism):
     the statistics cost exactly as much as k further ones, so one noise level covers both.
     """
 
-    statistics_cost: int = Field(
+    statistics_cost: int = automatic(
         0,
         ge=0,
         le=10**6,
         description="The statistics behind synthetic queries cost as much privacy as this many of "
-        "the teacher's steps or predictions. A scenario's default gives them half of the budget.",
+        "the teacher's steps or predictions. A scenario's default gives them half of the budget. "
+        "In policy.toml or an override, it is 0 if unset.",
     )
 
     @abstractmethod

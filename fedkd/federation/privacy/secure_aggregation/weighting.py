@@ -5,10 +5,11 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 
-from fedkd.aggregation.config import AggregationConfig
+from fedkd.aggregation.config import AggregationConfig, AggregationOverride
 from fedkd.federation.privacy.config import (
     MAX_COORDINATOR_EPSILON,
     PrivacyConfig,
+    get_mechanism,
     sends_only_statistics,
 )
 from fedkd.federation.privacy.secure_aggregation.fixed_point import SumWeighting
@@ -59,7 +60,7 @@ def plan_secure_aggregation(
     strength = client_prior_strength(table, privacy)
     allows_absentees = _protects_every_teacher(privacy)
     weighting = SumWeighting(methods[0].weights, strength, cap, server_teacher, allows_absentees)
-    is_posterior = table.instance_weights == "open-set" and privacy.permits_instance_weights
+    is_posterior = table.has_instance_weights and privacy.permits_instance_weights
     return SecureAggregationPlan(privacy, weighting, is_posterior)
 
 
@@ -69,7 +70,7 @@ def _protects_every_teacher(privacy: PrivacyConfig) -> bool:
     The job must require it of everyone, since the server can declare any client absent.
     """
     epsilon = privacy.epsilon
-    has_dp = privacy.mechanism.resolve().unit is not None and not privacy.override
+    has_dp = get_mechanism(privacy).unit is not None and not privacy.override
     return has_dp and epsilon is not None and epsilon <= MAX_COORDINATOR_EPSILON
 
 
@@ -79,7 +80,7 @@ def client_prior_strength(config: AggregationConfig, privacy: PrivacyConfig) -> 
     With instance weights or ``prior_strength = "tuned"``, the server corrects the sum instead.
     """
     may_send_odds = privacy.override or privacy.permits_instance_weights
-    if config.instance_weights == "open-set" and may_send_odds:
+    if config.has_instance_weights and may_send_odds:
         return 0.0
     if config.prior_correction == "none" or config.prior_strength == "tuned":
         return 0.0
@@ -95,6 +96,7 @@ def adapt_to_secure_aggregation(
         table = config.for_method(method.aggregation)
         if plan.weighting.prior_strength or (plan.is_posterior and table.prior_strength == "tuned"):
             table = table.model_copy(update={"prior_correction": "none"})
-        settings = {"weights": "uniform", "display_name": method.key, "aggregation": table}
+        own = AggregationOverride(**table.model_dump())
+        settings = {"weights": "uniform", "display_name": method.key, "aggregation": own}
         adapted.append(method.model_copy(update=settings))
     return tuple(adapted)

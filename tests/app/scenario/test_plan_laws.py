@@ -1,0 +1,293 @@
+"""A plan depends on values, and never on which keys were written or what an algorithm is called.
+
+The keys come from the configuration's classes, so a new key is covered without a change here.
+Nothing is trained, and no data are read.
+"""
+
+from __future__ import annotations
+
+import inspect
+import re
+from contextlib import suppress
+from dataclasses import fields
+from functools import cache
+from pathlib import Path
+from typing import Literal, get_args, get_origin
+
+import pytest
+from pydantic import BaseModel
+from pydantic_core import PydanticUndefined, to_jsonable_python
+
+from docs.routes import GRID
+from fedkd._utils.registry import load_plugins
+from fedkd.algorithms import ALGORITHMS
+from fedkd.app.infer.python_inputs import merge_settings
+from fedkd.app.run.row_key import _used_settings
+from fedkd.app.scenario.algorithm import UnnamedRounds
+from fedkd.app.scenario.compatibility import check_conflicts
+from fedkd.app.scenario.load import example_scenarios, parse_scenario, resolve_plugins
+from fedkd.errors import FedkdError
+from fedkd.federation.algorithm import AlgorithmSpec
+from fedkd.federation.plan import Plan
+from fedkd.federation.privacy.config import MechanismSpec, get_mechanism
+from fedkd.methods import METHODS, parse_methods
+from fedkd.methods.spec import MethodSpec
+from fedkd.models import MODELS, parse_teacher
+from fedkd.models.spec import BaseModelSpec, teacher_tables
+from fedkd.topics.method import TopicMethod
+
+TABLE = GRID["Table", "no", "no", "no"]
+TEXTS = GRID["Text", "yes", "no", "no"]
+FINE_TUNED = {"model": "transformer", "name": "any/bert"}
+# Each of these makes a choice, or derives a default, that the grid does not.
+OTHERS = {
+    "sites": {"data.source": ["a.csv", "b.csv"]},
+    "schema": TABLE | {"data.transfer.from": "schema"},
+    "bins": TABLE | {"labels.bins": [0, 1, 2]},
+    "shared budget": TABLE | {"privacy": {"epsilon": 1, "mechanism": {"name": "dp-sgd"}}},
+    "own budget": TEXTS | {"privacy.override": [{"clients": [0], "epsilon": 1}]},
+    "masked": TABLE | {"privacy": {"epsilon": 1, "secure_aggregation": True}},
+    "job": TABLE | {"run.backend": "remote", "data.test_size": 0},
+    "pretrained": TEXTS
+    | {"teacher": {"model": "frozen", "name": "any"}, "aggregation.robust": "median"},
+    "inherited": TEXTS
+    | {"aggregation.robust": "median", "method.0.aggregation.prior_correction": "none"},
+    "fine-tuning": TEXTS | {"teacher": FINE_TUNED, "student": FINE_TUNED},
+    "hidden layer": TEXTS | {"student.hidden_size": 8},
+}
+SOURCES = {" ".join(cell): settings for cell, settings in GRID.items()}
+SOURCES |= OTHERS | {name: name for name in example_scenarios()}
+# These explain a plan, or describe work that a finished or interrupted run can still add.
+NOT_COMPARED = {"choices", "was_read_differently", "trains_baselines", "compares_sites"}
+ROW_NAMES = {"listed_methods", "unread_steps", "row_names", "listed_rows"}
+
+
+@pytest.fixture(autouse=True, scope="module")
+def own_plugins():
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("fedkd._utils.registry._plugins", {})
+        yield
+
+
+def resolve(name, changes=None):
+    values = merge_settings(SOURCES[name], changes)
+    resolve_plugins(values, import_plugins=True)
+    scenario = parse_scenario(values)
+    check_conflicts(scenario, deployed=scenario.run.backend == "remote")
+    return scenario
+
+
+@cache
+def runnable():
+    """Return the scenarios by name, without those cells of the grid that need public data."""
+    scenarios = {}
+    for name in SOURCES:
+        try:
+            scenarios[name] = resolve(name)
+        except FedkdError:
+            assert name in (" ".join(cell) for cell in GRID if cell[1] == "no")
+    return scenarios
+
+
+def behavior(scenario):
+    """Return what each experiment would do, from its parsed objects instead of its hash."""
+    return [_behavior(experiment.plan) for experiment in scenario.experiments]
+
+
+def _behavior(plan):
+    values = {f.name: getattr(plan, f.name) for f in fields(plan) if f.name not in NOT_COMPARED}
+    values["requests"] = plan.requests.chunk_size, plan.requests.baselines
+    values["algorithm"] = plan.algorithm.model_dump(exclude={"bounded"})
+    values["bounded"] = bool(getattr(plan.algorithm, "bounded", False))
+    values["privacy"] = plan.privacy.model_dump(exclude={"mechanism"})
+    values["mechanisms"] = [get_mechanism(plan.privacy.for_client(i, "")) for i in range(2)]
+    del values["method"]  # A topic algorithm has its own.
+    if isinstance(plan, Plan):
+        values["method"] = [m.model_dump(exclude={"display_name"}) for m in plan.methods]
+        values["listed_methods"] = [method.key for method in parse_methods(plan.listed_methods)]
+        values["teacher"] = [parse_teacher(t, "") for t in teacher_tables(plan.teacher).values()]
+        values["student"] = parse_teacher(plan.student, "")
+    return to_jsonable_python(values)
+
+
+def keys_of(table, prefix=""):
+    """Yield the dotted name and the field of each key that a table or its subtables leave out."""
+    declared = _named_fields(table) | type(table).model_fields
+    for name, field in declared.items():
+        key = prefix + (field.alias or name)
+        value = getattr(table, name, None)
+        if key == "algorithm":
+            value = value or (AlgorithmSpec(),)
+        if key == "privacy" or (name == "aggregation" and isinstance(value, dict)):
+            value = get_args(field.annotation)[0].model_validate(value or {})
+        if isinstance(value, BaseModel):
+            yield from keys_of(value, f"{key}.")
+        elif isinstance(value, tuple) and value and isinstance(value[0], BaseModel):
+            for index, item in enumerate(value):
+                is_single = key == "algorithm" and len(value) == 1
+                yield from keys_of(item, f"{key}." if is_single else f"{key}.{index}.")
+        elif name not in table.model_fields_set:
+            yield key, field
+
+
+def _named_fields(table):
+    """Return the keys of the algorithm, method, mechanism or model that a table names."""
+    if isinstance(table, AlgorithmSpec):
+        kind = ALGORITHMS.find(table.name) if table.name else UnnamedRounds
+        return {} if kind.trains_topics else kind.model_fields
+    if isinstance(table, MethodSpec):
+        return (METHODS.find(table.name) or TopicMethod).model_fields
+    if isinstance(table, MechanismSpec):
+        return type(table.resolve()).model_fields
+    # An override inherits from [teacher], so a default of one model is a value for another.
+    is_shared = getattr(table, "override", ()) or hasattr(table, "clients")
+    if isinstance(table, BaseModelSpec) and not is_shared:
+        return MODELS.find(table.settings["model"]).model_fields
+    return {}
+
+
+def defaults(name):
+    """Return the default of every key that the scenario leaves out. None cannot be written."""
+    found = {key: field.default for key, field in keys_of(runnable()[name])}
+    if SOURCES[name] == name and "method" not in merge_settings(name, None):  # It has no table.
+        found = {key: value for key, value in found.items() if not key.startswith("method")}
+    written = {k: v for k, v in found.items() if v is not None and v is not PydanticUndefined}
+    return to_jsonable_python(written)
+
+
+def printed_choices(scenario):
+    """Return the choices that ``check`` prints as settings, if they hold for all experiments."""
+    printed = [{(c.key, c.value) for c in e.plan.choices} for e in scenario.experiments]
+    common = set.intersection(*printed) if len(scenario.algorithm) < 2 else ()
+    return {key: value for key, value in sorted(common) if "." in key}
+
+
+def assert_same_plan(name, changes):
+    """Write the settings, without any that are refused as unused, and compare the plans."""
+    try:
+        other = resolve(name, changes)
+    except FedkdError as error:
+        unused = {leaf.key for leaf in error.flatten() if leaf.code == "unused_key"}
+        assert unused & changes.keys(), f"{name}: {error}"
+        assert_same_plan(name, {k: value for k, value in changes.items() if k not in unused})
+        return
+    assert behavior(other) == behavior(runnable()[name]), (name, changes)
+    assert other.config_hash == runnable()[name].config_hash, (name, changes)
+
+
+def test_writing_all_defaults_gives_the_same_plan():
+    for name in runnable():
+        written = defaults(name)
+        assert len(written) > 20
+        assert_same_plan(name, written)
+
+
+@pytest.mark.soak
+def test_writing_any_one_default_gives_the_same_plan():
+    for name in runnable():
+        for key, value in defaults(name).items():
+            assert_same_plan(name, {key: value})
+
+
+def test_writing_a_printed_choice_gives_the_same_plan():
+    for name, scenario in runnable().items():
+        choices = printed_choices(scenario)
+        assert_same_plan(name, choices)
+        if isinstance(scenario.plan, Plan) and not scenario.algorithm:
+            choices.setdefault("algorithm.bounded", False)
+        for key, value in choices.items():
+            assert_same_plan(name, {key: value})
+
+
+def _values(annotation):
+    """Yield a few values of a type."""
+    if get_origin(annotation) is Literal:
+        yield from get_args(annotation)
+    elif annotation in (bool, int, float):
+        yield from {bool: (False, True), int: (3,), float: (0.25,)}[annotation]
+    elif get_origin(annotation) not in (tuple, dict):
+        for argument in get_args(annotation):
+            yield from _values(argument)
+
+
+@pytest.mark.parametrize("stride", [53, pytest.param(1, marks=pytest.mark.soak)])
+def test_equal_hashes_mean_equal_plans(stride):
+    """With a stride, each scenario tries another part of the settings."""
+    by_run, by_row = {}, {}
+    num_repeated = 0
+    for index, (name, base) in enumerate(runnable().items()):
+        edits = [{k: value} for k, field in keys_of(base) for value in _values(field.annotation)]
+        for changes in ({}, *edits[index % stride :: stride]):
+            with suppress(FedkdError):
+                scenario = resolve(name, changes)
+                plans = behavior(scenario)
+                key = scenario.config_hash
+                num_repeated += key in by_run
+                assert by_run.setdefault(key, plans) == plans, (name, changes)
+                row = _used_settings(scenario.experiments[0])
+                assert by_row.setdefault(key, row) == row, (name, changes)
+    assert num_repeated > 20
+
+
+def _outcome(name, changes):
+    """Return a plan without its names, or else the reasons for its refusal."""
+    try:
+        plans = behavior(resolve(name, changes))
+    except FedkdError as error:
+        return sorted((leaf.key, leaf.code) for leaf in error.flatten())
+    for plan in plans:
+        del plan["algorithm"]["name"]
+    return {key: [plan[key] for plan in plans] for key in plans[0].keys() - ROW_NAMES}
+
+
+@pytest.mark.parametrize("original", ALGORITHMS.builtin_paths)
+@pytest.mark.parametrize("stride", [9, pytest.param(1, marks=pytest.mark.soak)])
+def test_renamed_copy_gets_the_plan_of_the_built_in_algorithm(original, stride, tmp_path):
+    kind = ALGORITHMS.find(original)
+    source = Path(inspect.getfile(kind)).read_text("utf-8")
+    renamed = f"renamed-{stride}-{original}"
+    file = tmp_path / f"{renamed.replace('-', '_')}.py"
+    file.write_text(re.sub(r"(?m)^    name: .*$", f'    name: str = "{renamed}"', source), "utf-8")
+    plugins = {"plugins": list(load_plugins([file]))}
+    names = [
+        name
+        for name, scenario in runnable().items()
+        if isinstance(scenario.plan, Plan) != kind.trains_topics and len(scenario.experiments) == 1
+    ]
+    num_planned = 0
+    for index, name in enumerate(names):
+        if index % stride and runnable()[name].plan.algorithm.name != original:
+            continue
+        expected = _outcome(name, plugins | {"algorithm.name": original})
+        assert _outcome(name, plugins | {"algorithm.name": renamed}) == expected, name
+        num_planned += isinstance(expected, dict)
+    assert num_planned
+
+
+@pytest.mark.parametrize(
+    ("name", "changes", "had_other_steps"),
+    [
+        ("Text yes no yes", {"algorithm.bounded": False}, True),
+        ("Text yes no no", {"teacher.loss": "cross-entropy"}, True),
+        ("pretrained", {"algorithm.name": "anchored"}, True),
+        ("Text yes no no", {"algorithm.bounded": False}, False),
+        ("Text yes no no", {"teacher.loss": "transport"}, False),
+        ("Text yes no yes", {"algorithm.name": "one-shot", "algorithm.bounded": False}, False),
+        ("Table no no yes", {"algorithm.bounded": False}, False),
+    ],
+)
+def test_earlier_job_is_outdated_if_a_written_key_gave_it_other_steps(
+    name, changes, had_other_steps
+):
+    assert (resolve(name, changes).plan.revision != 0) == had_other_steps
+
+
+def test_written_values_of_automatic_keys_keep_their_meaning():
+    lending = "Text, `encoder` student yes no yes"
+    assert resolve(lending).plan.teacher.model == "encoder"
+    assert resolve(lending, {"teacher.model": "bow"}).plan.teacher.model == "bow"
+    assert resolve("job").plan.clients.evaluate_student
+    assert not resolve("job", {"clients.evaluate_student": False}).plan.clients.evaluate_student
+    assert resolve("schema", {"aggregation.instance_weights": "open-set"}).plan.instance_weights
+    assert resolve("Text yes yes no", {"server.warm_start": True}).plan.algorithm.name == "one-shot"
+    assert resolve("pretrained", {"algorithm.rounds": 5}).plan.algorithm.rounds == 5
