@@ -19,7 +19,11 @@ from dataclasses import replace
 
 from flwr.app import Message
 
-from fedkd._utils.disk import disk_full_error, is_disk_error
+from fedkd._utils.disk import (
+    disk_full_error,
+    is_disk_error,
+    raise_if_disk_full,
+)
 from fedkd._utils.files import append_jsonl, read_jsonl
 from fedkd.data.types.storage import fingerprint
 from fedkd.errors import FedkdError, PolicyError
@@ -79,8 +83,13 @@ def refusal_message(
         error: Why the request failed.
         has_data_dir: Whether the node has its own data, and so is deployed in any case.
         step: The request's :func:`step_id`.
+
+    Raises:
+        OSError: If a simulation's disk is full. That must not become this client's dropout.
     """
     deployed = has_data_dir or (client is not None and client.config.deployed)
+    if not deployed:
+        raise_if_disk_full(error)
     # Disclose a full disk, so that the server waits. It does not count toward pausing the client.
     if deployed and is_disk_error(error):
         logger.warning("A request failed because the disk is full: %r", error)

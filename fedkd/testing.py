@@ -20,7 +20,7 @@ from flwr.app import Message
 from fedkd._utils.arrays import AnyArray
 from fedkd._utils.files import read_arrays
 from fedkd.app.engines.apps import import_app_module
-from fedkd.app.engines.inline import MessageHook
+from fedkd.app.engines.inline import MessageHook, simulating
 from fedkd.app.infer.python_inputs import ScenarioLike, open_scenario
 from fedkd.app.prepare.classifier_data import build_federation
 from fedkd.app.prepare.forecast.expected_steps import Usage
@@ -54,6 +54,7 @@ _UNDERSTATEMENT = 0.01
 _DP_KEYS = {"epsilon", "mechanism", "unit", "override"}
 
 
+@simulating()
 def check_algorithm(
     scenario: ScenarioLike,
     overrides: Mapping[str, Any] | None = None,

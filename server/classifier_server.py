@@ -20,6 +20,9 @@ from functools import partial
 import numpy as np
 
 from fedkd._utils.arrays import FloatArray
+from fedkd._utils.permissions import (
+    set_file_modes,
+)
 from fedkd.callbacks import RoundMetrics
 from fedkd.data.bins import Bins
 from fedkd.data.labels import LabelSpec
@@ -296,7 +299,9 @@ class ClassificationServer:
         context = self.context
         plan = context.plan
         for method in self.methods:
-            make_standalone(history[-1].folder.student(method.key), context.folder.cache)
+            student = history[-1].folder.student(method.key)
+            make_standalone(student, context.folder.cache)
+            set_file_modes(student, private=False)  # Users copy it out of the closed run.
         evaluation = None
         if plan.clients.evaluate_student:
             student = history[-1].folder.student(self.methods[0].key)

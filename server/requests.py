@@ -19,6 +19,10 @@ from functools import partial
 from flwr.app import Message, RecordDict
 from flwr.serverapp import Grid
 
+from fedkd._utils.disk import (
+    raise_if_text_says_disk_full,
+    report_full_disk,
+)
 from fedkd._utils.files import read_json
 from fedkd._utils.logs import printable
 from fedkd._utils.progress import Progress
@@ -359,10 +363,13 @@ class RequestDispatcher:
         """
         if reply.has_error():
             reason = f"Flower error {reply.error.code}: {reply.error.reason}"
+            if self.registry is None:  # `flwr run` passes on a simulated client's error as text.
+                raise_if_text_says_disk_full(reason)
             has_died = reply.error.code == PROCESS_DIED
             return Failure(reason, code="process_died" if has_died else "flower_error")
         try:
-            return self._accept(request, reply.content, accept)
+            with report_full_disk():
+                return self._accept(request, reply.content, accept)
         except ReleaseError as error:
             return replace(Failure.from_error(error), reason=f"rejected: {error}")
         except (LedgerError, OSError):

@@ -6,6 +6,7 @@ process never leaves a partially written file in its place.
 
 from __future__ import annotations
 
+import errno
 import fcntl
 import glob
 import hashlib
@@ -27,6 +28,9 @@ import numpy as np
 
 from fedkd._utils.arrays import AnyArray, GenericArray
 from fedkd._utils.context_variables import set_temporarily
+from fedkd._utils.disk import (
+    raise_if_disk_full,
+)
 from fedkd.errors import FedkdError, closest
 
 MAX_NAME_LENGTH = 100  # below the usual limit of 255 bytes, since callers add prefixes and suffixes
@@ -203,7 +207,8 @@ def can_write(path: Path, *, is_dir: bool = False) -> bool:
             return existing.is_file() and os.access(existing, os.W_OK)
         with TemporaryFile(dir=existing):  # Permissions mislead for root and on network drives.
             return os.access(existing, os.W_OK)
-    except OSError:
+    except OSError as error:
+        raise_if_disk_full(error)
         return False
 
 
@@ -373,6 +378,9 @@ def write_array(path: Path, array: AnyArray) -> None:
     """Write an array of any shape to an npy file atomically, in row-major order."""
     with atomic_open(path) as file:
         np.save(file, np.asarray(array, order="C"), allow_pickle=False)
+        file.flush()
+        if os.fstat(file.fileno()).st_size < file.tell():  # NumPy ignores a failed last block.
+            raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC), str(path))
 
 
 def append_jsonl(path: Path, record: Mapping[str, Any]) -> None:

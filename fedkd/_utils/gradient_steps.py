@@ -20,12 +20,12 @@ from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass
-from functools import cache
 from pathlib import Path
 from typing import Literal
 
 from fedkd._utils.context_variables import set_temporarily
 from fedkd._utils.files import append_jsonl, read_jsonl
+from fedkd._utils.host_process import SharedChange
 from fedkd._utils.remote_files import call_on_driver
 
 LOG_FILE = "gradient_steps.jsonl"
@@ -66,8 +66,7 @@ def count_steps(num_steps: float) -> None:
 @contextmanager
 def use_counter(counter: StepCounter) -> Iterator[None]:
     """Add a block's gradient steps to ``counter``, and save its total if the block succeeds."""
-    _watch_torch_optimizers()
-    with set_temporarily(_COUNTER, counter):
+    with _OPTIMIZER_HOOK, set_temporarily(_COUNTER, counter):
         yield
     counter.save()
 
@@ -116,8 +115,7 @@ def read_steps(
     return {party: sum(counts.values()) for party, counts in parties.items()}
 
 
-@cache
-def _watch_torch_optimizers() -> None:
+def _watch_torch_optimizers() -> Callable[[], None]:
     from torch.optim.optimizer import (  # noqa: PLC0415  # slow to import
         register_optimizer_step_post_hook,
     )
@@ -126,4 +124,7 @@ def _watch_torch_optimizers() -> None:
         count_steps(1)
         step_counter().has_torch_optimizer = True
 
-    register_optimizer_step_post_hook(on_step)
+    return register_optimizer_step_post_hook(on_step).remove
+
+
+_OPTIMIZER_HOOK = SharedChange(_watch_torch_optimizers)

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import inspect
 import logging
 import re
+import traceback
 import warnings
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
 
 # In a source checkout, the two Flower apps are top-level packages.
 _PACKAGES = ("fedkd", "clients", "server")
@@ -39,7 +42,23 @@ def printable(text: str, max_length: int = 1000) -> str:
     return "".join(c if c.isprintable() else " " for c in inert[:max_length])
 
 
-def warn_all(notices: Iterable[str], stacklevel: int = 2) -> None:
-    """Issue each notice as a ``RuntimeWarning``, with ``stacklevel`` as in ``warnings.warn``."""
+@contextmanager
+def keep_root_logger() -> Iterator[None]:
+    """Make ``logging.basicConfig`` do nothing in a block, so that the user's later call works."""
+    placeholder = logging.NullHandler()
+    logging.root.addHandler(placeholder)
+    try:
+        yield
+    finally:
+        logging.root.removeHandler(placeholder)
+
+
+def warn_all(notices: Iterable[str]) -> None:
+    """Issue each notice as a ``RuntimeWarning`` that points to the line that called fedkd."""
+    stacklevel = 1
+    for frame, _ in traceback.walk_stack(inspect.currentframe()):
+        if not frame.f_globals.get("__name__", "").startswith(("fedkd.", "contextlib")):
+            break
+        stacklevel += 1
     for notice in notices:
-        warnings.warn(notice, RuntimeWarning, stacklevel=stacklevel + 1)
+        warnings.warn(notice, RuntimeWarning, stacklevel=stacklevel)

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable, Iterable, Iterator, Sized
-from contextlib import contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from contextvars import ContextVar
 from time import monotonic
 from typing import Self, TypeVar
@@ -107,6 +107,11 @@ def disable_progress() -> Iterator[None]:
         yield
     finally:
         _DISPLAY.muted -= 1
+
+
+def show_progress(progress: bool) -> AbstractContextManager[None]:
+    """Apply a public function's argument ``progress``. True does not undo an enclosing False."""
+    return nullcontext() if progress else disable_progress()
 
 
 @contextmanager

@@ -14,6 +14,9 @@ from pathlib import Path
 from uuid import uuid4
 
 from fedkd._utils.files import CHECKSUM_FILE, hash_file, read_text_or_none, write_text
+from fedkd._utils.permissions import (
+    set_mode,
+)
 from fedkd.errors import ModelError
 
 _WEIGHTS_FILE = "model.safetensors"
@@ -34,7 +37,8 @@ def link_or_copy(source: str | Path, target: str | Path) -> None:
             temporary.hardlink_to(source)
         except OSError:  # They are on different file systems, or on one without hard links.
             temporary.touch(0o600)  # Weights can be private.
-            shutil.copy(source, temporary)
+            shutil.copyfile(source, temporary)
+            set_mode(temporary, Path(source).stat().st_mode & 0o777)
         temporary.replace(target)
     finally:
         temporary.unlink(missing_ok=True)
@@ -49,7 +53,7 @@ def seal(file: Path) -> str:
     check_shared_weights(file.parent)
     sha256 = hash_file(file)
     write_text(file.with_name(CHECKSUM_FILE), sha256)
-    file.chmod(0o400)
+    set_mode(file, file.stat().st_mode & 0o444)
     return sha256
 
 

@@ -20,6 +20,9 @@ from pathlib import Path
 from typing import Any, TypeVar, cast
 from zipfile import ZipFile
 
+from fedkd._utils.disk import (
+    raise_if_disk_full,
+)
 from fedkd._utils.files import (
     atomic_open,
     file_lock,
@@ -29,6 +32,9 @@ from fedkd._utils.files import (
     slugify,
 )
 from fedkd._utils.gradient_steps import count_steps, step_counter, use_counter
+from fedkd._utils.permissions import (
+    set_mode,
+)
 from fedkd._utils.remote_files import call_on_driver, fetch, fetch_on_demand, publish
 from fedkd._utils.shared_weights import is_shareable, link_or_copy, share_weights
 from fedkd.cache.keys import code_hash, digest, environment_key
@@ -140,13 +146,14 @@ def restore_entry(entry: Path, folder: Path) -> dict[str, Any] | None:
             ):
                 # Private files stay private. No checksum covers the mode, so add the owner's bits.
                 mode = member.external_attr >> 16 & 0o777 | (0o700 if member.is_dir() else 0o600)
-                Path(archive.extract(member, folder)).chmod(mode)
+                set_mode(Path(archive.extract(member, folder)), mode)
         for name, file in weights.items():
             link_or_copy(file, folder / name)
         _share(entry, folder, list(weights))
     except FileNotFoundError:
         return None
     except Exception as error:  # corrupt archives raise many different exception types
+        raise_if_disk_full(error)
         logger.warning("Recomputing the unreadable cache entry %s (%s).", entry, error)
         return None
     return found | {"reused": True}

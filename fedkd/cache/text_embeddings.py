@@ -16,6 +16,7 @@ import numpy as np
 from fedkd._utils.arrays import Float32Array, GenericArray
 from fedkd._utils.files import file_lock
 from fedkd._utils.remote_files import call_on_driver
+from fedkd.cache.directory import protect_cache
 from fedkd.cache.keys import digest, environment_key
 
 SAVE_CHUNK_SIZE = 4096  # bounds the work lost if the process is killed
@@ -45,6 +46,7 @@ def cached_embeddings(
             package. Embeddings are expensive, so they outlive changes to the rest of fedkd.
     """
     key = digest([environment_key(("cache/text_embeddings.py", *sources)), encoder])
+    call_on_driver(protect_cache, cache_dir, ["embeddings"])  # Models also embed outside runs.
     file = cache_dir / "embeddings" / f"{key}.sqlite"
     rows = cached_results(
         file, texts, lambda batch: map(bytes, embed(batch).astype(np.float32)), SAVE_CHUNK_SIZE

@@ -17,6 +17,11 @@ import pyarrow.parquet as pq
 
 from fedkd._utils.files import hash_file, write_secret
 from fedkd._utils.imports import import_optional
+from fedkd._utils.permissions import (
+    is_private_dir,
+    make_private_dir,
+    make_private_store,
+)
 from fedkd.columns.dataframes import INDEX_COLUMNS, is_dataframe, to_pandas, with_index_columns
 from fedkd.data.datasets.conversion import ClassColumn, class_column, is_image_list, to_storage
 from fedkd.data.partition import numbered_clients
@@ -110,6 +115,9 @@ class FrameWriter:
                 raise ArgumentError(message, key=key, value=part, hint=hint)
         digest = hashlib.sha256(repr(sorted(hashes.items())).encode()).hexdigest()
         folder = self.root / digest[:16] / name
+        make_private_store(self.root)
+        if not is_private_dir(self.root):  # The user has a directory of that name.
+            make_private_dir(folder.parent)
         folder.mkdir(parents=True, exist_ok=True)
         return folder
 

@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
-from contextlib import nullcontext
 from dataclasses import dataclass, field, replace
-from inspect import getfullargspec
+from inspect import signature
 from pathlib import Path
 from typing import Any
 
@@ -16,8 +15,9 @@ from torch import Tensor
 
 from fedkd._utils.array_checks import as_non_negative
 from fedkd._utils.arrays import AnyArray, Float32Array
+from fedkd._utils.host_process import own_process
 from fedkd._utils.logs import warn_all
-from fedkd._utils.progress import disable_progress
+from fedkd._utils.progress import show_progress
 from fedkd.aggregation.ensemble import ArrayEnsemble
 from fedkd.aggregation.functional import as_ensemble
 from fedkd.aggregation.robust import check_variation
@@ -110,6 +110,7 @@ class DistillResult(TrainedClassifier):
         save_calibration(folder, self.class_names, self.calibration, self.rule)
 
 
+@own_process()
 def distill(
     teachers: Any,
     transfer: Any,
@@ -214,9 +215,8 @@ def distill(
         >>> distill([probs], texts, class_names=["good", "bad"]).predict(["awful"])
         array(['bad'], dtype=object)
     """
-    method, aggregation = parse_method(
-        method, options, plugins=plugins, other_names=getfullargspec(distill).kwonlyargs
-    )
+    keywords = [p.name for p in signature(distill).parameters.values() if p.kind is p.KEYWORD_ONLY]
+    method, aggregation = parse_method(method, options, plugins=plugins, other_names=keywords)
     follow_ups = {"embeddings": embeddings, "head_weights": head_weights}
     _check_arguments(method, {"cost": cost, "bias": bias, **follow_ups})
     teachers = by_teacher(teachers, "teachers")
@@ -253,7 +253,7 @@ def distill(
     _check_classes(class_names, cost, pos_label)
     _check_generator(generator, class_names)
 
-    with fork_rng(seed), nullcontext() if progress else disable_progress():
+    with fork_rng(seed), show_progress(progress):
         classes, probs = query_teachers(
             teachers,
             inputs,
@@ -438,7 +438,7 @@ def _check_student(method: Method, student: TrainableModel, *, has_cost: bool) -
         message = "$key cannot be $value for a scikit-learn student, which only fits soft labels."
         hint = "Use `method='cross-entropy'`, or `student='mlp'`."
         raise ArgumentError(message, key="method", value=method.name, hint=hint)
-    warn_all(check_student_loss(method, student, has_cost=has_cost), stacklevel=3)
+    warn_all(check_student_loss(method, student, has_cost=has_cost))
 
 
 def _check_device(device: str | torch.device | None, config: TrainableModel) -> None:
@@ -483,7 +483,7 @@ def _check_transfer(samples: Any, student: TrainableModel) -> Summary | None:
         return None
     use = TextUse("student", student, train=samples.as_text())
     notices = check_coverage({}, {"transfer": samples}, texts=[use])
-    warn_all((notice for notice in notices if notice.code), stacklevel=3)
+    warn_all(notice for notice in notices if notice.code)
     return samples.summarize()
 
 

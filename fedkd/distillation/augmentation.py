@@ -11,6 +11,7 @@ import numpy as np
 import pandas as pd
 import torch
 
+from fedkd._utils.host_process import own_process
 from fedkd.data.types import to_inputs
 from fedkd.data.types.base import Inputs
 from fedkd.data.types.image_paths import refuse_image_paths
@@ -35,6 +36,7 @@ class AugmentedSet:
     num_augmented: int
 
 
+@own_process()
 def augment(
     transfer: Any,
     num_augmented: int | None = None,

@@ -15,6 +15,7 @@ import numpy as np
 import pandas as pd
 
 from fedkd._utils.arrays import AnyArray, BoolArray, Float64Array, Int64Array
+from fedkd._utils.host_process import own_process
 from fedkd._utils.logs import warn_all
 from fedkd.calibration import Calibration
 from fedkd.calibration.decisions import RULE_FILE, DecisionRule, RuleName
@@ -39,7 +40,7 @@ from fedkd.models.coverage import (
 )
 from fedkd.models.determinism import single_thread
 from fedkd.models.hardware import unwrap
-from fedkd.models.model_directory import staged_model
+from fedkd.models.model_directory import is_private_model, staged_model
 from fedkd.models.modules.adapter import ModuleClassifier
 from fedkd.models.personalization.classifier import (
     PersonalizedClassifier,
@@ -75,6 +76,7 @@ class TrainedClassifier:
         rule: The decision rule that turns probabilities into labels.
         labels: The name of the label column and the type of the labels.
         records: The contents of the files that describe a loaded student, such as its model card.
+        is_private: Whether it is a teacher or a personalized model, saved for its owner only.
 
     Example:
         >>> from fedkd import distill
@@ -92,6 +94,7 @@ class TrainedClassifier:
     rule: DecisionRule = field(default_factory=DecisionRule, repr=False)
     labels: LabelSpec = field(default_factory=LabelSpec, repr=False)
     records: Mapping[str, bytes] = field(default_factory=dict, repr=False)
+    is_private: bool = field(default=False, repr=False, kw_only=True)
 
     @classmethod
     def load(cls, folder: Path, cache_dir: Path | None = None) -> TrainedClassifier:
@@ -111,14 +114,18 @@ class TrainedClassifier:
             DecisionRule.load(folder),
             LabelSpec.load(folder),
             {file.name: file.read_bytes() for file in files if file.is_file()},
+            is_private=is_private_model(folder),
         )
 
+    @own_process()
     def save(self, folder: str | Path) -> None:
         """Save the student and its model card, for ``fedkd.load_student`` and ``fedkd predict``.
 
         The copy does not need the run directory. Read its card before you share it: the card says
         whether the files have values from private data, such as a drafted schema. If you passed
         your own module to ``fedkd.distill``, its weights are saved as safetensors instead.
+
+        The files follow the umask, unless the model ``is_private``.
 
         Args:
             folder: A new or empty directory, or that of an earlier model. Only that model's files
@@ -127,7 +134,7 @@ class TrainedClassifier:
         Raises:
             FedkdError: If the directory cannot be written, or other files are in the way.
         """
-        with staged_model(Path(folder)) as staging:
+        with staged_model(Path(folder), private=self.is_private) as staging:
             self._write(staging)
 
     def _write(self, folder: Path) -> None:
@@ -264,6 +271,7 @@ class TrainedClassifier:
             raise ArgumentError(message, key=name, value=value, hint=hint)
         return self
 
+    @own_process(wait=False)
     def output_probabilities(self, inputs: Any) -> Float64Array:
         """Return probabilities in the order of ``class_names``, shape (num_samples, num_classes).
 
@@ -279,7 +287,7 @@ class TrainedClassifier:
         else:
             inputs = self.spec.read(inputs, "inputs")
             if not _is_inspecting():
-                warn_all(self.check_coverage({"inputs": inputs}), stacklevel=3)
+                warn_all(self.check_coverage({"inputs": inputs}))
         with single_thread():
             return predict_proba(self.model, inputs)
 
@@ -337,6 +345,7 @@ class TrainedClassifier:
         """The index in ``class_names`` against which :meth:`coefficients` measures the odds."""
         return 1 - self.rule.positive if len(self.class_names) == 2 else 0
 
+    @own_process(wait=False)
     def coefficients(self) -> pd.DataFrame:
         """Return a logistic regression student's log-odds per original unit of each feature.
 

@@ -9,6 +9,7 @@ import numpy as np
 import torch
 
 from fedkd._utils.arrays import Float32Array
+from fedkd._utils.host_process import own_process
 from fedkd.data.types.dataset_items import read_dataset
 from fedkd.distillation.augmentation import unwrap
 from fedkd.distillation.inputs import default_columns, read_typed
@@ -17,6 +18,7 @@ from fedkd.errors import ArgumentError, ArgumentTypeError
 from fedkd.models.open_set_model import fit_open_set, open_set_config, predict_odds
 
 
+@own_process()
 def open_set_odds(
     private: Any,
     labels: Any,

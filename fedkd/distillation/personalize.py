@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import warnings
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, field, fields
 from pathlib import Path
@@ -12,6 +11,8 @@ import numpy as np
 
 from fedkd._utils.arrays import AnyArray, FloatArray, Int64Array
 from fedkd._utils.files import write_json
+from fedkd._utils.host_process import own_process
+from fedkd._utils.logs import warn_all
 from fedkd.data.samples import Samples
 from fedkd.data.types.base import Inputs
 from fedkd.data.types.dataset_items import read_dataset
@@ -63,6 +64,7 @@ class PersonalizedStudent(TrainedClassifier):
             update_readme(folder, {"Personalization": f"{self.describe()} {_WARNING}"}, {})
 
 
+@own_process()
 def personalize(
     student: TrainedClassifier,
     inputs: Any,
@@ -128,8 +130,7 @@ def personalize(
         recipe = OwnModel(config, len(student.class_names), seed, class_names=student.class_names)
     result, _ = fit_personalized(student, Samples.of(samples, labels, ids), recipe)
     if not result.blend.intercept:
-        notice = Notice(result.blend.describe(), code="not_personalized")
-        warnings.warn(notice, RuntimeWarning, stacklevel=2)
+        warn_all([Notice(result.blend.describe(), code="not_personalized")])
     return result
 
 
@@ -156,6 +157,7 @@ def fit_personalized(
     blended = PersonalizedClassifier(student.model, own, blend)
     values = {part.name: getattr(student, part.name) for part in fields(TrainedClassifier)}
     values["model"] = model or blended.as_transformer() or blended
+    values["is_private"] = True
     return PersonalizedStudent(**values, blend=blend, is_distilled=model is not None), selected
 
 

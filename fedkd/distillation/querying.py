@@ -54,12 +54,12 @@ def query_teachers(
         for name, teacher in track(teachers.items(), "teachers")
     }
     unmapped = {keys[name]: output for name, output in outputs.items() if not maps[name]}
-    warn_all(check_numbering(unmapped), stacklevel=3)  # at the call of `distill`
+    warn_all(check_numbering(unmapped))
     classes = classes or infer_classes(unmapped, order_matters=order_matters)
     aligned = {keys[name]: _align(outputs[name], classes, maps[name], name) for name in teachers}
     # The others have the order that the user gave or guessed.
     named = [key for key, (names, _) in unmapped.items() if names and not are_placeholders(names)]
-    warn_all(check_class_order(aligned, named, classes), stacklevel=3)
+    warn_all(check_class_order(aligned, named, classes))
     return classes, np.stack(list(aligned.values()), axis=1)
 
 

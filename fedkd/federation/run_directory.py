@@ -22,7 +22,11 @@ from fedkd._utils.files import (
     suggest_path,
 )
 from fedkd._utils.format_version import check_version, read_marker
+from fedkd._utils.permissions import (
+    make_private_dir,
+)
 from fedkd._utils.progress import log_stage
+from fedkd.cache.directory import protect_cache
 from fedkd.cache.stages import StageCache, shared_cache_dir
 from fedkd.data.types.base import Inputs
 from fedkd.data.types.storage import load_dataset
@@ -305,6 +309,12 @@ class RunDirectory:
     def done(self) -> bool:
         """Whether the run is complete."""
         return (self.root / _DONE).is_file()
+
+    def protect(self) -> None:
+        """Close a seed's directory and its cache to other users and to Git."""
+        make_private_dir(self.root)
+        if self.cache.shares_stages:
+            protect_cache(self.cache.root)
 
     def read_manifest(self) -> Manifest:
         """Read the manifest of a prepared run."""

@@ -8,6 +8,7 @@ from dataclasses import replace
 from flwr.app import ConfigRecord, Context, Message, RecordDict
 from flwr.clientapp import ClientApp
 
+from fedkd._utils.host_process import own_process
 from fedkd.app.deploy.reply_times import coarse_reply_time
 from fedkd.app.engines import apps
 from fedkd.errors import PolicyError
@@ -51,6 +52,7 @@ def client_app(load_node: Callable[[Context], Node], mods: Sequence[Mod] = ()) -
         >>> app = client_app(load_node)
     """
 
+    @own_process()
     def handle(message: Message, context: Context) -> Message:
         try:
             directory = NodeDirectory(load_node(context))

@@ -14,6 +14,10 @@ import tomli_w
 
 from fedkd._utils.files import check_file_system, file_lock, foreign_file_error, write_text
 from fedkd._utils.format_version import MARKER_FILE, write_marker
+from fedkd._utils.permissions import (
+    is_private_dir,
+    make_private_dir,
+)
 from fedkd._utils.session import SESSION_MODULE, current_session
 from fedkd.app.deploy.approval.data_version import current_version, load_settings, refresh_data
 from fedkd.app.deploy.approval.decisions import approve_job, approved_jobs, pending_jobs
@@ -99,16 +103,19 @@ class NodeDirectory:
         node = self.node
         key = self.root / NODE_KEY_FILE
         check_file_system(self.root, "folder")
-        for path in map(self.root.joinpath, (POLICY_FILE, PEERS_DIR, _PRIVATE_DIR)):
+        for path in map(self.root.joinpath, (POLICY_FILE, PEERS_DIR, STATE_DIR, _PRIVATE_DIR)):
             if path.exists() and not (key.is_file() or (self.root / MARKER_FILE).is_file()):
                 raise foreign_file_error(path, "Give the node a new `folder`.")
-        self.root.mkdir(mode=0o700, parents=True, exist_ok=True)
+        if not self.root.exists() or is_private_dir(self.root):
+            make_private_dir(self.root)
         with file_lock(self.root / _LOCK_FILE):
             if (self.root / CLIENT_FILE).is_file():
                 self._check_owner()
             elif not key.is_file():
                 write_marker(self.root)
                 make_node_key(key, node.name)
+        if not is_private_dir(self.root):  # The user may have made it.
+            make_private_dir(self.state)
         size = node.num_samples
         return RosterEntry(name=node.name, key=public_key(key), num_samples=size, admitted=ADMITTED)
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import logging
 import time
-import warnings
 from collections.abc import Mapping, Sequence
 from typing import Any
 
@@ -13,7 +12,8 @@ from flwr.serverapp import Grid
 from pydantic import ValidationError
 
 from fedkd._utils.files import read_json, write_json
-from fedkd._utils.logs import printable
+from fedkd._utils.host_process import own_process
+from fedkd._utils.logs import printable, warn_all
 from fedkd.app.deploy.job_creation import write_job
 from fedkd.app.engines import apps
 from fedkd.app.infer.python_inputs import ScenarioLike, snapshot_dir
@@ -38,6 +38,7 @@ MAX_REJOIN_SECONDS = 120.0  # A resumed run needs only a quorum of its nodes.
 _MAX_REASON_LENGTH = 300
 
 
+@own_process()
 def run_server(
     grid: Grid,
     scenario: ScenarioLike,
@@ -83,12 +84,13 @@ def run_server(
         if not roster_file.is_file() or not (folder.root.parent / JOB_FILE).is_file():
             write_job(root, job, {draft.seed: draft.setup}, roster)
             roster.write(roster_file)
+        folder.protect()
         reused = (draft.seed,) if folder.done else ()
         callback = CallbackList(callbacks)
         callback.on_train_begin(draft.seed)
         if reused:
             text = f"Reused the finished run in {folder.root}. {NEW_RUN_HINT}"
-            warnings.warn(Notice(text, code="run_reused"), RuntimeWarning, stacklevel=2)
+            warn_all([Notice(text, code="run_reused")])
             for metrics in read_rounds(folder):
                 callback.on_round_end(metrics)
         else:

@@ -26,6 +26,9 @@ from pydantic import Field, model_validator
 from torch import Tensor
 
 from fedkd._utils.arrays import Float32Array
+from fedkd._utils.disk import (
+    reserve_space,
+)
 from fedkd.aggregation.chunks import iter_chunks
 from fedkd.aggregation.ensemble import Ensemble
 from fedkd.aggregation.functional import chunked_barycenters
@@ -330,4 +333,6 @@ def _allocate(predictions: Ensemble, shape: Sequence[int]) -> Float32Array:
     if math.prod(full_shape) <= MAX_IN_MEMORY_FLOATS:
         return np.empty(full_shape, np.float32)
     with TemporaryFile(dir=predictions.scratch_dir) as file:
-        return np.memmap(file, np.float32, "w+", shape=full_shape)
+        array = np.memmap(file, np.float32, "w+", shape=full_shape)
+        reserve_space(file)
+        return array

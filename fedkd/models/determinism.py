@@ -10,16 +10,21 @@ from functools import lru_cache
 import torch
 from threadpoolctl import ThreadpoolController
 
+from fedkd._utils.host_process import runs_beside_owner
+
 
 @contextmanager
 def single_thread() -> Iterator[None]:
     """Temporarily limit PyTorch, BLAS and OpenMP to one thread.
 
-    This makes the order of floating-point sums independent of the core count. The limits are
-    process-wide, so do not enter this context from two threads at once.
+    This makes the order of floating-point sums independent of the core count. BLAS has one limit
+    for all threads, so a prediction leaves it alone while another call owns the process.
     """
     threads = torch.get_num_threads()
-    with _thread_pools(len(sys.modules)).limit(limits=1):
+    pools = _thread_pools(len(sys.modules))
+    if runs_beside_owner():
+        pools = pools.select(user_api="openmp")
+    with pools.limit(limits=1):
         torch.set_num_threads(1)
         try:
             yield
@@ -44,11 +49,12 @@ def save_thread_limits() -> Callable[[], None]:
 @contextmanager
 def flush_denormals() -> Iterator[None]:
     """Treat subnormal floats as zero. A job could steer one record into these much slower ones."""
+    was_flushing = sys.float_info.min / 2 == 0  # PyTorch cannot be asked.
     torch.set_flush_denormal(True)
     try:
         yield
     finally:
-        torch.set_flush_denormal(False)
+        torch.set_flush_denormal(was_flushing)
 
 
 @lru_cache(maxsize=1)

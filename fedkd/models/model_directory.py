@@ -16,11 +16,21 @@ from fedkd._utils.files import (
     remove_if_empty,
     write_json,
 )
+from fedkd._utils.permissions import (
+    IGNORE_FILE,
+    is_private_dir,
+    make_private_dir,
+    new_directory_mode,
+    set_file_modes,
+    set_mode,
+)
 from fedkd.errors import ModelError
 from fedkd.models.serialization import METADATA_FILE, README_FILE, WEIGHTS_FILE
 
 # The list of the files that the last save wrote. It is hidden, so no server can send one.
 MANIFEST_FILE = ".fedkd-files.json"
+# Marks a saved teacher or personalized model, so that its copies are for their owner only too.
+PRIVATE_FILE = ".fedkd-private"
 # What describes a classifier of any type, besides its weights and architecture.
 RECORD_FILES = (
     README_FILE,
@@ -63,11 +73,16 @@ _FILES_BY_KIND = {
 
 
 @contextmanager
-def staged_model(folder: Path) -> Iterator[Path]:
+def staged_model(folder: Path, *, private: bool) -> Iterator[Path]:
     """Yield an empty directory, and move what is saved there to ``folder`` if the block succeeds.
 
     A loaded model may still read files from ``folder``, such as its encoder, so saving it in place
     could destroy them. The files of an earlier model are deleted, and all others are kept.
+
+    Args:
+        folder: The model's directory.
+        private: Whether the files are for their owner only, instead of following the umask. A new
+            ``folder`` is then closed too, and ignored by Git.
 
     Raises:
         FedkdError: If ``folder`` cannot be written.
@@ -79,12 +94,51 @@ def staged_model(folder: Path) -> Iterator[Path]:
     earlier = _earlier_files(folder)
     if not earlier:
         _refuse(folder, _find(folder, "[!.]*"))
-    folder.mkdir(parents=True, exist_ok=True)
+    make_model_dir(folder, private=private)
     with TemporaryDirectory(dir=folder, prefix=".saving-") as name:
         staging = Path(name)
         yield staging
         _refuse(folder, _find_conflicts(folder, staging, earlier))
-        _replace_files(folder, staging, earlier)
+        if private:
+            (staging / PRIVATE_FILE).touch()
+        _replace_files(folder, staging, earlier, private=private)
+    if not private and is_private_dir(folder):
+        _reopen(folder)
+
+
+def make_model_dir(folder: Path, *, private: bool) -> None:
+    """Create the directory for a saved or exported model. One that the user made is not changed."""
+    if private and (not folder.exists() or is_private_dir(folder)):
+        make_private_dir(folder)
+    else:
+        folder.mkdir(parents=True, exist_ok=True)
+
+
+def is_private_model(folder: Path) -> bool:
+    """Return whether a saved model was fitted to one party's rows, unlike a shared student.
+
+    Inside a run or a deployment, teachers have no marker. They are known by their place in the
+    directory of a client or of the server's data. A client's ``student`` is the shared one.
+    """
+    metadata = read_json_or_none(folder / METADATA_FILE) or {}
+    if metadata.get("kind") == "personalized" or _find(
+        folder, PRIVATE_FILE, "personalization.json"
+    ):
+        return True
+    folder = folder.resolve()
+    return folder.name != "student" and any(
+        (parent.name.isdecimal() and (parent / "client.json").is_file())
+        or (parent.name == "server" and parent.with_name("federation.json").is_file())
+        for parent in (folder, *folder.parents)
+    )
+
+
+def _reopen(folder: Path) -> None:
+    """Open a private model's former directory, unless it has more than the new shared student."""
+    files = {path for path in _find(folder, "**/*") if (folder / path).is_file()}
+    if files <= {*_earlier_files(folder), Path(MANIFEST_FILE), Path(IGNORE_FILE)}:
+        (folder / IGNORE_FILE).unlink()
+        set_mode(folder, new_directory_mode(folder))
 
 
 def _find(folder: Path, *patterns: str) -> set[Path]:
@@ -119,6 +173,8 @@ def _earlier_files(folder: Path) -> set[Path]:
         files = {Path(str(name)) for name in listed}
     else:  # A run's students have no list, and neither have those that fedkd 0.7.0 saved.
         files = _standard_files(folder, folder)
+    if files:
+        files.add(Path(PRIVATE_FILE))
     # The checksum of shared weights would make their replacement look damaged.
     files |= {file.with_name(CHECKSUM_FILE) for file in files if file.name == WEIGHTS_FILE}
 
@@ -156,8 +212,15 @@ def _refuse(folder: Path, paths: Iterable[Path]) -> None:
         )
 
 
-def _replace_files(folder: Path, staging: Path, earlier: set[Path]) -> None:
-    """Delete the ``earlier`` files of ``folder``, and move those of ``staging`` there."""
+def _replace_files(folder: Path, staging: Path, earlier: set[Path], *, private: bool) -> None:
+    """Replace a model's files.
+
+    Args:
+        folder: The model's directory.
+        staging: The directory whose files are moved there.
+        earlier: The files to delete first.
+        private: Whether the new files are for their owner only.
+    """
 
     def order(file: Path) -> tuple[bool, bool]:
         # After an interruption, the directory must be known as a model's, so that saving again
@@ -165,11 +228,13 @@ def _replace_files(folder: Path, staging: Path, earlier: set[Path]) -> None:
         return str(file) not in _MARKERS, file.suffix in (".safetensors", ".skops")
 
     written = {path for path in _find(staging, "**/*") if (staging / path).is_file()}
+    write_json(staging / MANIFEST_FILE, sorted(map(str, written)))
+    set_file_modes(staging, private=private)
     for file in sorted(earlier, key=order, reverse=True):
         (folder / file).unlink(missing_ok=True)
         for parent in file.parents[:-1]:
             remove_if_empty(folder / parent)
-    write_json(folder / MANIFEST_FILE, sorted(map(str, written)))
+    (staging / MANIFEST_FILE).replace(folder / MANIFEST_FILE)
     for file in sorted(written, key=order):
-        (folder / file).parent.mkdir(parents=True, exist_ok=True)
+        (folder / file).parent.mkdir(0o700 if private else 0o777, parents=True, exist_ok=True)
         (staging / file).replace(folder / file)

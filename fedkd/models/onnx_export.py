@@ -19,7 +19,7 @@ from torch import Tensor, nn
 
 from fedkd._utils.arrays import FloatArray
 from fedkd._utils.compute_settings import RuntimeConfig, use_runtime
-from fedkd._utils.files import check_writable
+from fedkd._utils.files import atomic_open, check_writable
 from fedkd._utils.imports import import_optional, require
 from fedkd._utils.seeds import make_rng
 from fedkd.calibration import Calibration, DecisionRule
@@ -37,6 +37,7 @@ from fedkd.models.base import (
 from fedkd.models.determinism import single_thread
 from fedkd.models.hardware import full_precision
 from fedkd.models.hf.loading import quiet_transformers
+from fedkd.models.model_directory import is_private_model, make_model_dir
 from fedkd.models.onnx_inference import predict_onnx
 from fedkd.models.output_layout import DEFAULT_LAYOUT, OutputLayout
 from fedkd.models.personalization.classifier import PersonalizedClassifier, log_probs
@@ -137,10 +138,17 @@ def export_onnx(student: Path, file: Path) -> ExportResult:
             original = trainer.predict_proba(model, parsed)
         exported = predict_onnx(staged, texts)
         difference = check_outputs(exported, original)
-        file.parent.mkdir(parents=True, exist_ok=True)
-        for source in Path(folder).iterdir():
-            shutil.copyfile(source, file.with_name(source.name))
+        _copy_files(Path(folder), file.parent, private=is_private_model(student))
     return ExportResult(file, len(texts), difference, names, spec.input_description, spec.snippet)
+
+
+def _copy_files(source: Path, target: Path, *, private: bool) -> None:
+    """Copy a directory's files, for their owner only or else following the umask."""
+    make_model_dir(target, private=private)
+    permissions = 0o600 if private else 0o666
+    for file in source.iterdir():
+        with file.open("rb") as original, atomic_open(target / file.name, permissions) as copy:
+            shutil.copyfileobj(original, copy)
 
 
 def check_export_target(file: Path) -> None:

@@ -6,6 +6,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+from fedkd._utils.host_process import own_process
 from fedkd._utils.shared_weights import check_shared_weights
 from fedkd.errors import FedkdError, ModelError
 from fedkd.models import MODELS, is_pretrained
@@ -25,6 +26,7 @@ from fedkd.models.subclass_head import LAYOUT_FILE, MarginalizedClassifier, read
 _DAMAGE_ERRORS = (LookupError, TypeError, ValueError, RuntimeError, ArithmeticError, AttributeError)
 
 
+@own_process()
 def load_classifier(folder: Path, cache_dir: Path | None = None) -> Classifier:
     """Load a saved classifier for inference, summing any LELP pseudo-subclasses per class.
 

@@ -15,13 +15,14 @@ import torch
 from fedkd._utils.arrays import AnyArray, Float64Array, softmax
 from fedkd._utils.files import read_json, read_text_or_none, write_text
 from fedkd._utils.format_version import FORMAT_VERSION, VERSION_KEY
+from fedkd._utils.host_process import own_process
 from fedkd._utils.shared_weights import check_shared_weights
 from fedkd.data.types.spec import InputSpec
 from fedkd.errors import ArgumentError, ModelError
 from fedkd.models.allocation import restore_module
 from fedkd.models.determinism import single_thread
 from fedkd.models.hf.sentence_encoder import open_sentence_encoder
-from fedkd.models.model_directory import staged_model
+from fedkd.models.model_directory import is_private_model, staged_model
 from fedkd.models.serialization import (
     COPY_DIR,
     METADATA_FILE,
@@ -74,6 +75,7 @@ class TopicModel:
         fingerprint: The hash of that encoder when the model was saved.
         text_column: The column that is read from a DataFrame or Dataset.
         card: The text of the model card that it was loaded with, if any.
+        is_private: Whether it is a client's teacher, which is saved for its owner only.
 
     Example:
         >>> import numpy as np
@@ -93,6 +95,7 @@ class TopicModel:
     fingerprint: str | None = None
     text_column: str = "text"
     card: str | None = field(default=None)
+    is_private: bool = False
 
     @property
     def num_topics(self) -> int:
@@ -162,6 +165,7 @@ class TopicModel:
         has_topic = np.ptp(proportions, axis=1) > 0
         return np.where(has_topic, self.classes_[proportions.argmax(axis=1)], "")
 
+    @own_process(wait=False)
     @single_thread()
     def proportions(self, documents: Documents, cache_dir: Path | None = None) -> Float64Array:
         """Like :meth:`transform`, for documents that are already split into words."""
@@ -178,6 +182,7 @@ class TopicModel:
             total[inputs.bags.sum(axis=1) == 0] = 1
         return np.asarray(total / total.sum(axis=1, keepdims=True))
 
+    @own_process()
     def save(self, folder: str | Path, *, copy_encoder: bool = True) -> None:
         """Save the model and its model card in ``folder``, for ``fedkd.load_student``.
 
@@ -203,7 +208,7 @@ class TopicModel:
             metadata |= {"encoder": self.encoder, "encoder_fingerprint": fingerprint}
             is_local = Path(self.encoder).exists()  # Never publish paths.
             about = f"It embeds texts with {'a local encoder' if is_local else self.encoder}."
-        with staged_model(Path(folder)) as staging:
+        with staged_model(Path(folder), private=self.is_private) as staging:
             write_weights(staging, weights)
             write_text(staging / VOCABULARY_FILE, "".join(f"{word}\n" for word in self.vocabulary))
             write_readme(staging, repr(self), about, _CARD_EXAMPLE, task="feature-extraction")
@@ -217,6 +222,7 @@ class TopicModel:
         return f"Topic model ({self.num_topics} topics, {len(self.vocabulary)} words)"
 
 
+@own_process()
 def load_topic_model(folder: Path) -> TopicModel:
     """Load a saved topic model, preferring its own copy of its encoder, or one in ``encoder/``.
 
@@ -265,6 +271,7 @@ def load_topic_model(folder: Path) -> TopicModel:
         fingerprint,
         find_text_column(folder),
         read_text_or_none(folder / README_FILE),
+        is_private=is_private_model(folder),
     )
 
 

@@ -16,6 +16,9 @@ from typing import Self
 import numpy as np
 
 from fedkd._utils.arrays import Float32Array, Float64Array, GenericArray
+from fedkd._utils.disk import (
+    reserve_space,
+)
 from fedkd._utils.files import (
     append_jsonl,
     write_array,
@@ -55,6 +58,8 @@ class ClassificationStore(ReleaseStore):
             path.parent.mkdir(parents=True, exist_ok=True)
             partial = path.with_name(f".{path.name}.partial")
             array = np.lib.format.open_memmap(partial, mode="w+", dtype=values.dtype, shape=shape)
+            with partial.open("r+b") as file:
+                reserve_space(file)
             if missing:  # A new file is already zero.
                 array[:] = missing
             array.flush()

@@ -12,7 +12,7 @@ import pytest
 
 import fedkd
 from fedkd._utils import shared_weights
-from fedkd._utils.files import hash_file, write_text
+from fedkd._utils.files import hash_file, write_secret, write_text
 from fedkd._utils.shared_weights import check_shared_weights
 from fedkd.app.run.calibrate import calibrate_student
 from fedkd.cache.stages import StageCache
@@ -32,7 +32,8 @@ def _share_tiny_weights(monkeypatch):
 def run_stage(folder: Path) -> Path:
     file = folder / "teacher" / WEIGHTS_FILE
     cache = StageCache(folder.parent / ".cache")
-    cache.run("teachers", 1, folder, ["teacher"], lambda: write_text(file, "trained"))
+    # Like safetensors, this creates the file for its owner only.
+    cache.run("teachers", 1, folder, ["teacher"], lambda: write_secret(file, b"trained"))
     assert file.read_text() == "trained"
     return file
 

@@ -12,8 +12,13 @@ from typing import Any, Literal
 
 import numpy as np
 
+from fedkd._utils.permissions import (
+    make_private_store,
+)
+from fedkd._utils.progress import show_progress
 from fedkd.algorithms import ALGORITHMS, Algorithm
 from fedkd.app.api.scenarios import run
+from fedkd.app.engines.inline import simulating
 from fedkd.app.infer.data_profile import ColumnRoles
 from fedkd.app.infer.fit_messages import reword_errors, reword_warning, schema_required
 from fedkd.app.infer.fit_scenario import InferredScenario, infer_scenario, tensor_scenario
@@ -47,6 +52,7 @@ from fedkd.data.types.dataset_items import read_dataset
 from fedkd.errors import SEE_MULTI_LABEL, ArgumentError, Notice
 
 
+@simulating()
 def fit(
     sites: Iterable[Any] | Mapping[Any, Any] | str | Path,
     label: str | None = None,
@@ -66,6 +72,7 @@ def fit(
     overrides: Mapping[str, Any] | None = None,
     fresh: bool = False,
     callbacks: Sequence[Callback] = (),
+    progress: bool = True,
 ) -> RunResults:
     """Simulate a federation of sites on this machine, and train one classifier or topic model.
 
@@ -109,6 +116,7 @@ def fit(
         overrides: Scenario keys to change, as in :func:`run`, such as ``{"seeds": [0, 1, 2]}``.
         fresh: Whether to first delete earlier results for the same settings and data.
         callbacks: :class:`Callback` objects, which receive each round's validation loss live.
+        progress: Whether to show progress bars and the lines for stages and rounds.
 
     Returns:
         The results. ``student`` is a scikit-learn classifier, and ``sites`` has each site's gain.
@@ -140,7 +148,7 @@ def fit(
         method=method,
     )
     paths: dict[str, str] = {}  # the argument behind each saved file
-    with reword_errors(paths):
+    with show_progress(progress), reword_errors(paths):
         overrides = _read_datasets({} if overrides is None else overrides)
         # Inference must know about the overrides that replace its decisions.
         changes = merge_settings({}, overrides)
@@ -234,7 +242,7 @@ def _infer(
     models = (table for _, table in model_tables(changes))
     has_own_teacher = any("function" in t or callable(t.get("estimator")) for t in models)
     sites, codes = keep_string_codes([*sites, server] if server else sites)
-    writer.root.mkdir(parents=True, exist_ok=True)
+    make_private_store(writer.root)
     with TemporaryDirectory(dir=writer.root) as folder:
         specs = [site.save(replace(writer, root=Path(folder))) for site in sites]
         for site, spec in zip(sites, specs, strict=True):

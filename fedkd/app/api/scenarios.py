@@ -8,8 +8,10 @@ from pathlib import Path
 from typing import Any
 
 from fedkd._utils.files import display_path
+from fedkd._utils.progress import show_progress
 from fedkd._utils.registry import load_plugins
 from fedkd._utils.session import current_session
+from fedkd.app.engines.inline import simulating
 from fedkd.app.infer.python_inputs import ScenarioLike, open_scenario
 from fedkd.app.infer.python_models import with_models
 from fedkd.app.report.terminal.dry_run import DryRun
@@ -24,6 +26,7 @@ from fedkd.federation.run_directory import completed_seeds
 from fedkd.models.student import Student
 
 
+@simulating()
 def plan(
     scenario: ScenarioLike,
     overrides: Mapping[str, Any] | None = None,
@@ -55,6 +58,7 @@ def plan(
         return make_plan(resolved)
 
 
+@simulating()
 def run(
     scenario: ScenarioLike,
     overrides: Mapping[str, Any] | None = None,
@@ -64,6 +68,7 @@ def run(
     training_step: Callable[..., Any] | None = None,
     fresh: bool = False,
     callbacks: Sequence[Callback] = (),
+    progress: bool = True,
 ) -> RunResults:
     """Simulate a scenario on this machine, once per seed.
 
@@ -88,6 +93,7 @@ def run(
             again. Stages with unchanged inputs, such as teachers, still come from the cache, unless
             ``FEDKD_CACHE`` is ``off``.
         callbacks: :class:`Callback` objects, which receive each round's validation loss live.
+        progress: Whether to show progress bars and the lines for stages and rounds.
 
     Returns:
         The metrics as a DataFrame, the student, and the paths of the results and the HTML report.
@@ -108,7 +114,7 @@ def run(
     overrides = with_models(
         overrides, student=student, teachers=teachers, training_step=training_step
     )
-    with open_scenario(scenario, overrides) as resolved:
+    with show_progress(progress), open_scenario(scenario, overrides) as resolved:
         if resolved.run.backend == "remote":
             raise ScenarioError(
                 "$key is $value, but `fedkd.run` only supports 'inline' and 'ray'.",
@@ -128,8 +134,13 @@ def run(
     return results
 
 
+@simulating()
 def redistill(
-    folder: str | Path, overrides: Mapping[str, Any] | None = None, *, exclude: Iterable[str] = ()
+    folder: str | Path,
+    overrides: Mapping[str, Any] | None = None,
+    *,
+    exclude: Iterable[str] = (),
+    progress: bool = True,
 ) -> RunResults:
     """Distill new students from a finished run's stored releases, at no further privacy cost.
 
@@ -139,6 +150,7 @@ def redistill(
         folder: Directory of a simulated or deployed run. The new run is written next to it.
         overrides: Changes to the student, methods or aggregation, as in :func:`run`.
         exclude: Names of clients whose releases are left out.
+        progress: Whether to show progress, as in :func:`run`.
 
     Returns:
         The results of the new run, as from :func:`run`.
@@ -152,7 +164,7 @@ def redistill(
     sources[0].check_not_outdated()
     sources[0].require_student()
     names = [exclude] if isinstance(exclude, str) else exclude
-    with open_scenario(sources[0].scenario, overrides) as scenario:
+    with show_progress(progress), open_scenario(sources[0].scenario, overrides) as scenario:
         return redistill_run(sources, scenario, list(names))
 
 

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
-import warnings
 from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import Any
 
 from fedkd._utils.files import write_text
+from fedkd._utils.logs import warn_all
+from fedkd._utils.progress import show_progress
+from fedkd.app.engines.inline import simulating
 from fedkd.app.infer.python_inputs import ScenarioLike, open_scenario
 from fedkd.app.scenario.load import dump_scenario
 from fedkd.app.scenario.sweep_config import SweepConfig
@@ -17,12 +19,14 @@ from fedkd.app.sweep.runner import run_sweep
 from fedkd.app.sweep.sweep_plan import plan_sweep
 
 
+@simulating()
 def sweep(
     scenario: ScenarioLike,
     grid: Mapping[str, Iterable[Any]] | None = None,
     overrides: Mapping[str, Any] | None = None,
     *,
     fresh: bool = False,
+    progress: bool = True,
 ) -> SweepResults:
     """Run a scenario for each combination of values, like ``fedkd sweep``.
 
@@ -34,6 +38,7 @@ def sweep(
         grid: The values to try, by dotted key. They replace the scenario's ``sweep.grid``.
         overrides: Settings to change in all trials, as in :func:`run`.
         fresh: Whether to run completed trials again, as in :func:`run`.
+        progress: Whether to show progress, as in :func:`run`.
 
     Returns:
         The numbers as a DataFrame (``table``), the path of the ``report`` and, for a sweep over
@@ -50,7 +55,7 @@ def sweep(
     changes = dict(overrides or {})
     if grid is not None:
         changes |= {"sweep.grid": None, "sweep": {**changes.get("sweep", {}), "grid": grid}}
-    with open_scenario(scenario, changes) as resolved:
+    with show_progress(progress), open_scenario(scenario, changes) as resolved:
         settings = resolved.sweep or SweepConfig()
         # Trials are built from a file, which also records what was swept.
         folder = Path(resolved.run.output_dir) / resolved.name / "sweep"
@@ -61,5 +66,5 @@ def sweep(
     for entry in results.trials:
         if entry.result.error:
             message = f"The trial with {entry.trial.name} failed: {entry.result.error}"
-            warnings.warn(message, RuntimeWarning, stacklevel=2)
+            warn_all([message])
     return results

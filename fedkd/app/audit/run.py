@@ -142,6 +142,7 @@ def audit_run(
             message = "The audit has no attack on the steps of the algorithm $value."
             raise DataError(message, value=stored.algorithm, code="no_attack")
         log(str(folder.root))
+        folder.protect()
         result = audit_seed(folder, max_samples, num_seeds=len(folders))
         write_json(folder.root / AUDIT_FILE, result.to_dict())
         results.append((folder, result))

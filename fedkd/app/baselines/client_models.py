@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import warnings
 from collections.abc import Iterator, Mapping
 from dataclasses import replace
 from functools import cached_property
@@ -10,6 +9,8 @@ from pathlib import Path
 
 from fedkd._utils.compute_settings import default_device
 from fedkd._utils.files import read_arrays
+from fedkd._utils.host_process import own_process
+from fedkd._utils.logs import warn_all
 from fedkd._utils.progress import announce, track
 from fedkd.app.baselines.site_comparison import PersonalizationInputs, score_client_models
 from fedkd.data.bins import Bins
@@ -67,11 +68,13 @@ class ClientModels(Mapping[str, TrainedClassifier]):
     def __repr__(self) -> str:
         return f"ClientModels({list(self)})"
 
+    @own_process()
     def load_saved(self) -> None:
         """Load the run's saved models now, without training any."""
         for name in self:
             _ = self[name] if name in self._saved else self._student
 
+    @own_process()
     def score(self) -> dict[str, dict[str, float]]:
         """Return each model's ``own_accuracy`` and ``accuracy``, where there are test samples."""
         folder = self._folder
@@ -102,6 +105,7 @@ class ClientModels(Mapping[str, TrainedClassifier]):
         model = TrainedClassifier.load(saved, folder.cache.root)
         return replace(model, labels=labels, bins=Bins.load(folder.root / "student"))
 
+    @own_process()
     def _personalize(self, name: str) -> TrainedClassifier:
         student = self._student
         client = self._folder.client(self._indices[name])
@@ -117,4 +121,4 @@ class ClientModels(Mapping[str, TrainedClassifier]):
 
 def _warn(name: str, reason: str) -> None:
     text = f"The model of {name} is not personalized. {reason}"
-    warnings.warn(Notice(text, code="not_personalized", sites=[name]), RuntimeWarning, stacklevel=4)
+    warn_all([Notice(text, code="not_personalized", sites=[name])])

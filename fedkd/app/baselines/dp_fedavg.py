@@ -24,6 +24,7 @@ from torch import Tensor, nn
 from torch.nn import functional as F
 
 from fedkd._utils.arrays import AnyArray, Float64Array, Int64Array
+from fedkd._utils.logs import keep_root_logger
 from fedkd._utils.progress import Progress
 from fedkd._utils.seeds import derive_seed
 from fedkd.app.baselines.fedavg import FedAvgTrainer
@@ -244,7 +245,8 @@ class SampleGradients:
 
     def norms(self) -> Tensor:
         """Return the L2 norm of each sample's gradient, shape (num_samples,)."""
-        from opacus.grad_sample.linear import compute_linear_norm_sample  # noqa: PLC0415  # slow
+        with keep_root_logger():  # Opacus is slow to import, and then configures logging.
+            from opacus.grad_sample.linear import compute_linear_norm_sample  # noqa: PLC0415
 
         layers = zip(self.linear, [self.batch.norms, *self.activations], self.errors, strict=True)
         norms = [

@@ -331,7 +331,7 @@ def main() -> None:
         sys.exit(2)
     except OSError as error:
         logger.debug("The command failed.", exc_info=True)
-        if error.errno == errno.ENOSPC:
+        if error.errno in (errno.ENOSPC, errno.EDQUOT):
             message = "The disk is full. Free some space and run the command again."
         else:
             message = f"{error.strerror}: {error.filename}." if error.filename else str(error)

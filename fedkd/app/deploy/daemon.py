@@ -10,14 +10,18 @@ import subprocess
 import sys
 import time
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
 import psutil
 
 from fedkd._utils.disk import MIN_FREE_BYTES, disk_full_error, free_bytes
 from fedkd._utils.files import file_lock, read_json_or_none
+from fedkd._utils.format_version import MARKER_FILE
 from fedkd._utils.logs import configure_logging
+from fedkd._utils.permissions import (
+    make_private_dir,
+)
 from fedkd._utils.processes import is_alive, terminate_tree
 from fedkd.app.deploy.certificates import check_expiry
 from fedkd.errors import DeployError
@@ -39,6 +43,9 @@ def service_process(folder: Path) -> Iterator[None]:
     """
     signal.signal(signal.SIGTERM, lambda *_: sys.exit())
     os.chdir(folder)
+    if (folder / MARKER_FILE).is_file():  # fedkd made it, but version 0.8 did not hide it from Git.
+        with suppress(OSError):  # A service must also start on a full disk, to report it.
+            make_private_dir(folder)
     os.environ.update(FLWR_TELEMETRY_ENABLED="0", FLWR_HOME=str(folder / "state" / "flwr"))
     os.environ.setdefault("HF_HUB_OFFLINE", "1")  # A job must not trigger downloads.
     os.environ.setdefault("TOKENIZERS_PARALLELISM", "false")

@@ -30,6 +30,9 @@ from fedkd._utils.files import (
     write_text,
 )
 from fedkd._utils.format_version import write_marker
+from fedkd._utils.permissions import (
+    make_private_dir,
+)
 from fedkd.app.deploy import certificates
 from fedkd.config import PositiveInt
 from fedkd.errors import DeployError, FedkdError, closest
@@ -412,6 +415,7 @@ def _new_directory(folder: Path, templates: list[str], **context: object) -> Ite
     context |= {"unit": slugify(str(context["name"])).lower(), "folder": folder.resolve()}
     context |= {"python": sys.executable, "user": f"{os.getuid()}:{os.getgid()}"}
     try:
+        make_private_dir(new)
         write_marker(new)
         for name in (*templates, "fedkd.service", "compose.yaml", "image/Dockerfile"):
             write_text(new / name, _TEMPLATES.get_template(Path(name).name).render(context) + "\n")

@@ -15,6 +15,9 @@ from typing import Any
 import numpy as np
 
 from fedkd._utils.files import write_json, write_text
+from fedkd._utils.permissions import (
+    make_private_dir,
+)
 from fedkd.app.deploy.approval.job_checks import (
     check_deployable,
     hash_frozen_checkpoints,
@@ -177,6 +180,7 @@ def write_job(
     job_dir = (folder / WORK_DIR / job.runs[min(setups)]).parent
     for seed, setup in setups.items():
         run_dir = RunDirectory(job_dir / str(seed))
+        make_private_dir(run_dir.root)
         sets = setup.public
         with contextlib.chdir(folder):
             warnings = setup.prepare(run_dir)

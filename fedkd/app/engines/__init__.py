@@ -3,8 +3,3 @@
 Start at :mod:`.inline`, which turns each message to a client into a task. :mod:`.ray` runs such
 tasks in parallel.
 """
-
-import os
-
-# Otherwise, any Ray call after shutdown would start a new Ray instance.
-os.environ.setdefault("RAY_ENABLE_AUTO_CONNECT", "0")

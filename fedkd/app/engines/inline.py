@@ -5,6 +5,7 @@ from __future__ import annotations
 import copy
 import math
 from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
@@ -12,11 +13,13 @@ from flwr.app import Context, Error, Message, RecordDict, UserConfig
 from flwr.clientapp import ClientApp
 from flwr.serverapp import Grid
 
+from fedkd._utils.disk import raise_if_disk_full, report_full_disk
 from fedkd._utils.gradient_steps import StepCounter, use_counter
 from fedkd._utils.heartbeat import ACTIVITY
+from fedkd._utils.host_process import own_process
 from fedkd._utils.seeds import derive_seed
 from fedkd.app.engines.apps import simulated_client_app
-from fedkd.federation._flower.process_state import Run, set_identity, set_message_id
+from fedkd.federation._flower.process_state import Run, keep_identity, set_identity, set_message_id
 from fedkd.federation._flower.serde import decode_content, encode_content
 from fedkd.federation.protocol.messages import REQUEST, ROUND
 from fedkd.federation.run_directory import RunDirectory
@@ -30,6 +33,13 @@ _FIRST_NODE = 10
 _CLIENT_EXCEPTION = 2
 # These requests use no model, so sending them to a worker would cost more than handling them.
 _LIGHT_REQUESTS = ("query.describe", "query.secagg_keys")
+
+
+@contextmanager
+def simulating() -> Iterator[None]:
+    """Decorate a public function that simulates a federation in the caller's process."""
+    with own_process(), keep_identity(), report_full_disk():
+        yield
 
 
 class InlineGrid(Grid):
@@ -181,6 +191,9 @@ def handle_message(
     Returns:
         The reply, or None after a timeout. An exception becomes an error reply that has only the
         name of its type.
+
+    Raises:
+        OSError: If the disk is full, which is a failure of the simulation and not of this client.
     """
     if folder is not None:
         config = {**context.run_config, "run-folder": str(folder)}
@@ -193,6 +206,7 @@ def handle_message(
         with use_counter(StepCounter()):  # The server in this process must not count these steps.
             reply = app(message, context)
     except Exception as error:
+        raise_if_disk_full(error)
         reply = Message(Error(_CLIENT_EXCEPTION, type(error).__name__), reply_to=message)
     finally:
         set_identity(_SERVER_NODE, _RUN_ID)

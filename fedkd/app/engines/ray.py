@@ -34,6 +34,7 @@ from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 from fedkd._utils.files import PAUSE
 from fedkd._utils.heartbeat import INTERVAL_SECONDS
+from fedkd._utils.host_process import own_process
 from fedkd._utils.progress import log_status
 from fedkd._utils.random_state import own_random_state
 from fedkd._utils.remote_files import DriverService
@@ -310,7 +311,8 @@ def open_ray(config: ExecutionConfig, plugins: tuple[str, ...] = ()) -> Iterator
             "The results are in the Ray job's working directory, which Ray deletes. Set "
             "`run.output_dir` to an absolute path to keep them."
         )
-    with connect(config.resources.address):
+    # The threads inherit the process. One that took it alone could block the others between turns.
+    with own_process(), connect(config.resources.address):
         node = ray.get_runtime_context().get_node_id()
         session = uuid.uuid4().hex
         service = _on_node(DriverService, node, max_concurrency=64).remote()

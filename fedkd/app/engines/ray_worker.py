@@ -26,6 +26,9 @@ from ray import cloudpickle, exceptions
 
 from fedkd._utils.arrays import Float32Array
 from fedkd._utils.compute_settings import current_runtime
+from fedkd._utils.disk import (
+    raise_if_disk_full,
+)
 from fedkd._utils.files import file_lock
 from fedkd._utils.garbage_collection import tune_gc
 from fedkd._utils.heartbeat import ACTIVITY, INTERVAL_SECONDS, heartbeats
@@ -177,6 +180,7 @@ def execute(task_id: str, driver: DriverInfo, plugins: tuple[str, ...], payload:
                         publish(path)
             return Outcome(node, serialize(result))
     except FedkdError as error:  # If raised, Ray would add a traceback to its message.
+        raise_if_disk_full(error)  # Pickling drops the cause.
         return Outcome(node, error)
 
 

@@ -8,6 +8,9 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
 
+from fedkd._utils.permissions import (
+    make_private_store,
+)
 from fedkd.app.infer.data_profile import ColumnRoles, read_columns
 from fedkd.app.infer.fit_scenario import InferredScenario
 from fedkd.app.infer.interview import choose_text
@@ -74,7 +77,7 @@ def topic_scenario(
         num_topics: The number of topics.
         changes: The user's overrides.
     """
-    writer.root.mkdir(parents=True, exist_ok=True)
+    make_private_store(writer.root)
     with TemporaryDirectory(dir=writer.root) as folder:
         specs = [site.save(replace(writer, root=Path(folder))) for site in sites]
         tables = {source.spec: read_columns(source) for source in resolve_sources(specs)}

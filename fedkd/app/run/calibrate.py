@@ -19,7 +19,11 @@ from fedkd.data.types.spec import InputSpec
 from fedkd.errors import DataError, rescope_error_key
 from fedkd.models import saved_classifier
 from fedkd.models.determinism import single_thread
-from fedkd.models.model_directory import RECORD_FILES, staged_model
+from fedkd.models.model_directory import (
+    RECORD_FILES,
+    is_private_model,
+    staged_model,
+)
 from fedkd.models.output_calibration import apply_calibration
 from fedkd.models.serialization import (
     HISTORY_FILE,
@@ -116,7 +120,7 @@ def calibrate_student(
     weights = tuple(fit_class_weights(fitted.apply(probs)).tolist())
     rule = replace(DecisionRule.load(student), class_weights=weights)
     calibration = Calibration.load(student).then(fitted)
-    with staged_model(target) as staging:
+    with staged_model(target, private=is_private_model(student)) as staging:
         calibrated.save(staging, names)
         for name in RECORD_FILES:
             if (student / name).is_file():

@@ -12,6 +12,9 @@ from pathlib import Path
 
 import numpy as np
 
+from fedkd._utils.disk import (
+    raise_if_disk_full,
+)
 from fedkd._utils.files import read_arrays, read_json
 from fedkd.data.samples import format_truncated
 from fedkd.errors import ArgumentError, DataError, FedkdError
@@ -29,16 +32,18 @@ _READERS: Mapping[str, Callable[[Path], object]] = {
 def report_corruption(*folders: Path) -> Iterator[None]:
     """Convert unexpected exceptions to a :class:`DataError` that lists corrupt result files.
 
-    A :class:`FedkdError`, an invalid argument, a full disk, a broken pipe and an inaccessible path
-    propagate unchanged, as does any exception if none of the directories existed beforehand.
+    A :class:`FedkdError`, an invalid argument, a broken pipe and an inaccessible path propagate
+    unchanged, as does any exception if none of the directories existed beforehand. A full disk is
+    always raised as ``OSError``.
     """
     existed = any(folder.exists() for folder in folders)
     try:
         yield
-    except (FedkdError, ArgumentError):
-        raise
     except Exception as error:
-        unrelated = (errno.ENOSPC, errno.EPIPE, errno.ENAMETOOLONG, errno.EACCES, errno.ELOOP)
+        raise_if_disk_full(error)
+        if isinstance(error, FedkdError | ArgumentError):
+            raise
+        unrelated = (errno.EPIPE, errno.ENAMETOOLONG, errno.EACCES, errno.ELOOP)
         if not existed or (isinstance(error, OSError) and error.errno in unrelated):
             raise
         found = [(folder, find_corrupt_files(folder)) for folder in folders]

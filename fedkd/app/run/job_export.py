@@ -13,6 +13,10 @@ from typing import Any
 import tomli_w
 
 from fedkd._utils.files import can_write, read_json, write_text
+from fedkd._utils.permissions import (
+    new_directory_mode,
+    set_mode,
+)
 from fedkd.app.run.task_type import get_task
 from fedkd.app.scenario.bound import TRADE_OFF, needs_bound_choice
 from fedkd.app.scenario.config import AnyScenario, Scenario
@@ -88,6 +92,7 @@ def export_job(
         files = [file for file in strip_directories(values) if not file.startswith(temporary)]
         write_text(Path(temporary, SETTINGS_FILE), _HEADER + tomli_w.dumps(_without_empty(values)))
         shutil.copytree(temporary, folder)
+        set_mode(folder, new_directory_mode(folder))  # It has the temporary directory's 0700.
     for file in files:
         text = f"The job needs {file}, which is not exported. Copy it into {folder}."
         notices.append(Notice(text, code="needed_file", file=file))

@@ -13,6 +13,9 @@ from typing import NamedTuple, TypeVar
 
 from fedkd._utils.compute_settings import use_runtime
 from fedkd._utils.files import read_json_or_none, remove_if_empty, truncate_name, write_json
+from fedkd._utils.permissions import (
+    IGNORE_FILE,
+)
 from fedkd.app.engines.apps import import_app_module
 from fedkd.app.engines.inline import InlineGrid
 from fedkd.app.run.run_files import write_scenario
@@ -183,6 +186,7 @@ def _distill(
     own_folds = part.old.plan.num_folds if isinstance(part.old, Scenario) else None
     num_folds = earlier.get("num_folds", own_folds)
     origin = {"run": str(source.root), "excluded": earlier.get("excluded", []) + excluded}
+    folder.protect()
     write_json(folder.origin, {**origin, "num_folds": num_folds})
     _copy_releases(source, folder, excluded)
     _copy_soft_labels(source, folder, needs_teachers=part.needs_teachers(excluded))
@@ -197,7 +201,10 @@ def _distill(
 
 
 def _keep_only_checkpoints(root: Path) -> None:
-    for path in sorted({*root.rglob("*")} - {*root.rglob("checkpoints/*.pt")}, reverse=True):
+    kept = set(root.rglob("checkpoints/*.pt"))
+    if kept:
+        kept.update(root.rglob(IGNORE_FILE))
+    for path in sorted(set(root.rglob("*")) - kept, reverse=True):
         remove_if_empty(path) if path.is_dir() and not path.is_symlink() else path.unlink()
     remove_if_empty(root)
 

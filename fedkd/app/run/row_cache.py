@@ -27,6 +27,9 @@ from fedkd._utils.files import (
     write_json,
     write_text,
 )
+from fedkd._utils.permissions import (
+    IGNORE_FILE,
+)
 from fedkd.app.run.row_key import row_key
 from fedkd.app.run.run_files import LOCATIONS_FILE, SETTINGS_FILES, row_names
 from fedkd.app.scenario.config import AnyScenario
@@ -101,7 +104,7 @@ def _list_paths(root: Path) -> dict[str, Path]:
     tops = [path for path in root.iterdir() if path.name not in (EXPERIMENTS_DIR, FOLDS_DIR)]
     paths = [*tops, *(path for top in tops if not top.is_symlink() for path in top.rglob("*"))]
     found = {path.relative_to(root).as_posix(): path for path in sorted(paths)}
-    return {name: path for name, path in found.items() if name != _STAMP}
+    return {name: path for name, path in found.items() if name not in (_STAMP, IGNORE_FILE)}
 
 
 def _hash_files(root: Path) -> dict[str, str]:

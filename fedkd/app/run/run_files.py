@@ -5,6 +5,7 @@ from __future__ import annotations
 import platform
 import shutil
 from collections.abc import Container, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import asdict, replace
 from functools import cache
 from importlib import metadata
@@ -17,6 +18,9 @@ from fedkd._utils.arrays import AnyArray
 from fedkd._utils.compute_settings import RuntimeConfig, default_device
 from fedkd._utils.files import read_json_or_none, write_arrays, write_json, write_text
 from fedkd._utils.format_version import write_marker
+from fedkd._utils.permissions import (
+    make_private_dir,
+)
 from fedkd.app.prepare.folds import reason_to_cross_validate
 from fedkd.app.prepare.forecast.privacy_units import count_people
 from fedkd.app.run.task_type import get_task
@@ -62,6 +66,7 @@ def prepare_run(scenario: AnyScenario, seed: int) -> RunDirectory:
     folder = RunDirectory(scenario.folder(seed))
     folder.check_format()
     is_new = not folder.root.exists()
+    make_private_dir(folder.root)
     try:
         for experiment, directory in experiment_folders(scenario, folder):
             if not directory.scenario.is_file():
@@ -76,7 +81,15 @@ def prepare_run(scenario: AnyScenario, seed: int) -> RunDirectory:
         if is_new:  # No client has been asked yet, so no budget is forgotten.
             shutil.rmtree(folder.root, ignore_errors=True)
         raise
+    folder.protect()  # Only now, so that a refused run leaves no cache behind.
     return folder
+
+
+def protect_earlier_runs(scenario: AnyScenario) -> None:
+    """Close all seeds under a scenario's name, which fedkd 0.8 or a copy may have left open."""
+    for manifest in scenario.folder().parent.glob("*/[0-9]*/federation.json"):
+        with suppress(FileNotFoundError):  # Another process is deleting it.
+            RunDirectory(manifest.parent).protect()
 
 
 def _check_inputs_are_unchanged(scenario: AnyScenario) -> None:

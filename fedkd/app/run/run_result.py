@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING
 
 from fedkd._utils.arrays import GenericArray
 from fedkd._utils.files import display_path, read_arrays, read_json, read_json_or_none
+from fedkd._utils.host_process import own_process
 from fedkd.app.report.algorithm_table import build_table
 from fedkd.app.report.history import history_frame, load_history
 from fedkd.app.report.run_summary import format_summary
@@ -66,9 +67,15 @@ class RunResults:
         seeds = tuple(replace(seed, root=seed.root.absolute()) for seed in self.seeds)
         vars(self).update(folder=self.folder.absolute(), seeds=seeds, report=self.report.absolute())
 
-    @cached_property
+    @property
     def student(self) -> Student:
         """The student of the first method and seed."""
+        # Wait for other threads before `cached_property` takes its lock, which they may need.
+        with own_process(wait="_student" not in vars(self)):
+            return self._student
+
+    @cached_property
+    def _student(self) -> Student:
         folder = find_student_dir(self.seeds[0].root, None)
         return task_from_student(folder).load_student(folder)
 
@@ -224,6 +231,7 @@ class RunResults:
         """Warnings about the data, the clients, and the sites where the student does poorly."""
         return self.fit_warnings or run_warnings(self.seeds)
 
+    @own_process()
     def export_job(self, folder: str | Path, *, bounded: bool | None = None) -> Path:
         """Write the first seed's settings, schema and classes as a job for ``fedkd deploy``.
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import shutil
 import time
 from collections.abc import Iterator, Sequence
@@ -25,7 +26,13 @@ from fedkd.app.report.history import read_history
 from fedkd.app.run.cross_validation import run_folds, score_out_of_fold, write_selections
 from fedkd.app.run.round_scorer import score_rounds
 from fedkd.app.run.row_cache import train_or_restore
-from fedkd.app.run.run_files import experiment_folders, follow_move, prepare_run, row_names
+from fedkd.app.run.run_files import (
+    experiment_folders,
+    follow_move,
+    prepare_run,
+    protect_earlier_runs,
+    row_names,
+)
 from fedkd.app.run.run_result import RunResults
 from fedkd.app.run.task_type import TaskType, check_execution, check_resumable, get_task
 from fedkd.app.run.tree_advice import suggest_trees
@@ -95,6 +102,7 @@ def run_scenario(
         check_resumable(scenario)
         check_shared_weights(base)
         follow_move(scenario)
+        protect_earlier_runs(scenario)
         folders = [RunDirectory(scenario.folder(seed)) for seed in scenario.seeds]
         reused = tuple(int(folder.root.name) for folder in folders if folder.done)
         pending = pending_seeds(scenario)
@@ -339,6 +347,8 @@ def start_workers(scenario: AnyScenario) -> AbstractContextManager[None]:
     """Return a context in which tasks run on Ray, if that is the scenario's backend."""
     if scenario.run.backend != "ray":
         return nullcontext()
+    # Ray reads this on import. Otherwise, any call after shutdown would start a new instance.
+    os.environ.setdefault("RAY_ENABLE_AUTO_CONNECT", "0")
     from fedkd.app.engines.ray import open_ray  # noqa: PLC0415  # imports Ray
 
     plan_placement(scenario)

@@ -4,6 +4,9 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+from fedkd._utils.disk import (
+    raise_if_disk_full,
+)
 from fedkd.app.report.summary import CENTRALIZED_BASELINE
 from fedkd.app.run.task_type import make_plan
 from fedkd.app.scenario.config import AnyScenario, Scenario
@@ -52,7 +55,8 @@ def _can_switch_to_trees(scenario: Scenario) -> bool:
     try:
         plan = make_plan(scenario.model_copy(update=models))
         known = {warning_code(text) for text in make_plan(scenario).warnings}
-    except FedkdError:
+    except FedkdError as error:
+        raise_if_disk_full(error)
         return False
     # A new warning means that trees would drop something, such as the method's own loss.
     return all(warning_code(text) in known for text in plan.warnings)

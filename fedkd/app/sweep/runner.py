@@ -13,6 +13,7 @@ from fedkd.app.report.algorithm_table import compares_algorithms
 from fedkd.app.report.metrics import Metric
 from fedkd.app.report.sections.algorithms import Comparison
 from fedkd.app.run.reuse import describe_reuse
+from fedkd.app.run.run_files import protect_earlier_runs
 from fedkd.app.run.runner import start_workers
 from fedkd.app.sweep.curves import list_statistics, read_curves
 from fedkd.app.sweep.page import write_sweep_page
@@ -106,6 +107,7 @@ def run_sweep(
     settings = plan.settings
     check_writable(plan.folder, is_dir=True)
     with lock_run_directory(plan.folder):
+        protect_earlier_runs(plan.trials[0].scenario)
         log(f"sweep    {plan.size}")
         done = sum(all(folder.done for folder in trial.folders) for trial in plan.trials)
         pending = {f for trial in plan.trials for f in trial.folders if fresh or not f.done}

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
-import errno
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 from math import isfinite
 
+from fedkd._utils.disk import (
+    raise_if_disk_full,
+)
 from fedkd._utils.progress import label_stages
 from fedkd._utils.registry import load_plugins
 from fedkd.app.run.integrity import describe_crash, report_corruption
@@ -57,8 +59,7 @@ def run_trial(
     except FedkdError as error:
         return TrialResult({}, str(error), shareable_error(error))
     except Exception as error:
-        if isinstance(error, OSError) and error.errno == errno.ENOSPC:
-            raise
+        raise_if_disk_full(error)
         return TrialResult({}, describe_crash(error), shareable_error(error))
 
 

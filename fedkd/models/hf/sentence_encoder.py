@@ -7,7 +7,7 @@ import os
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import asdict, dataclass, field, replace
-from functools import cached_property, lru_cache, partial
+from functools import lru_cache, partial
 from pathlib import Path
 from typing import Any, Self
 
@@ -18,6 +18,7 @@ from pydantic import TypeAdapter
 from fedkd._utils.arrays import Float32Array, Float64Array, Int32Array, Int64Array
 from fedkd._utils.compute_settings import current_runtime, default_device
 from fedkd._utils.files import hash_directory, modification_stamp, read_json_or_none, write_json
+from fedkd._utils.host_process import own_process
 from fedkd._utils.imports import import_optional, require
 from fedkd._utils.offload import OFFLOAD, embedding_device_type, run_embedding
 from fedkd._utils.progress import track
@@ -167,13 +168,14 @@ class SentenceEncoder:
         """The network's Transformers tokenizer."""
         return self._parts[1]
 
-    @cached_property
+    @property  # `cached_property` would hold a lock while loading waits for another thread.
     def _parts(self) -> tuple[Any, Any]:
         if self.loaded is not None:
             return self.loaded
         encoder = load_sentence_encoder(self.name, self.max_tokens)
         if encoder.info.fingerprint != self.info.fingerprint:
             raise model_load_error(self.name, "it has changed during the run", code="changed")
+        vars(self)["loaded"] = encoder.network, encoder.tokenizer
         return encoder.network, encoder.tokenizer
 
     @property
@@ -334,6 +336,7 @@ def open_sentence_encoder(name: str, max_tokens: int | None = None) -> SentenceE
 
 
 @lru_cache(maxsize=2)
+@own_process()
 def _load_encoder(name: str, max_tokens: int | None, version: object) -> SentenceEncoder:
     folder = resolve_model_dir(name)
     check_model_dir(folder, name, as_encoder=True)

@@ -24,6 +24,9 @@ from sklearn.compose import ColumnTransformer
 from sklearn.preprocessing import OneHotEncoder
 
 from fedkd._utils.arrays import Float64Array, Int64Array
+from fedkd._utils.disk import (
+    raise_if_disk_full,
+)
 from fedkd._utils.user_code import find_function, short_name
 from fedkd.data.labels import LabelSpec
 from fedkd.data.types.table import TableRows, to_data_schema
@@ -135,6 +138,7 @@ class OwnEstimator:
             try:
                 self.inner.fit(self._features(rows, encoder), indices)
             except Exception as error:  # It depends on the estimator's own code.
+                raise_if_disk_full(error)
                 errors.append(error)
             else:
                 self._guard_queries(rows[:1], encoder)

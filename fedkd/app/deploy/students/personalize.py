@@ -157,7 +157,6 @@ def personalize_client(
         # A new directory only appears once it is complete, since a service may be stopped.
         saved = target if target.exists() else Path(staging) / "model"
         result.save(saved)
-        saved.chmod(0o700)
         saved.rename(target)
     return result, {"positive": positive, "clients": {config.name: entry}}
 

@@ -26,6 +26,9 @@ import numpy as np
 from pydantic import Field
 
 from fedkd._utils.arrays import Float64Array, Int64Array
+from fedkd._utils.disk import (
+    raise_if_disk_full,
+)
 from fedkd._utils.files import write_text
 from fedkd._utils.gradient_steps import UNKNOWN, count_steps
 from fedkd.data.samples import Samples
@@ -192,6 +195,7 @@ def _abstaining_on_error(folder: Path) -> Iterator[None]:
     except OSError:  # A full disk does not depend on the shard, and a retry can succeed.
         raise
     except Exception as error:  # Estimators and plugins raise any type.
+        raise_if_disk_full(error)
         # Only a simulation checks for divergence, and there it must stop the run. Whether the
         # checkpoint below LoRA adapters has been replaced does not depend on the shard.
         if isinstance(error, ModelError) and error.code in (DIVERGED, "adapter_mismatch"):
