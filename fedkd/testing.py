@@ -223,7 +223,7 @@ def _read_result(run: RunDirectory, *, exact: bool) -> dict[str, AnyArray]:
     if run.soft_labels.is_file():
         return {"soft labels": np.load(run.soft_labels)}
     if read_result(run).vocab_size:
-        model = load_topic_model(run.root / "student")
+        model = load_topic_model(run.main_student)
         return {"words": np.array(model.vocabulary), "topics": model.components_}
     result = read_arrays(run.arrays) if run.arrays.is_file() else {}
     if read_result(run).trains_in_steps and not exact:

@@ -19,6 +19,7 @@ from fedkd.app.scenario.execution import check_output_dir
 from fedkd.app.scenario.load import read_scenario, scenario_from_run_config
 from fedkd.errors import QuorumError, ScenarioError
 from fedkd.federation.run_directory import RunDirectory, lock_run_directory
+from fedkd.federation.run_lookup import record_last_run
 
 from .outages import failure_reasons
 from .run import run_seed
@@ -51,6 +52,7 @@ def main(grid: Grid, context: Context) -> None:
             raise ScenarioError(message, key="data.cv", value=cv, hint="Use `fedkd run`.")
         check_output_dir(scenario.run.output_dir)
         folder = prepare_run(scenario, seed)
+        record_last_run(folder.root.parent, [seed])
         # Further experiments have their own run directories, but the nodes of a Flower run serve
         # only one. Run those experiments on fedkd's own engine.
         if scenario.experiments[1:]:

@@ -18,6 +18,7 @@ from fedkd._utils.arrays import GenericArray
 from fedkd._utils.files import write_array
 from fedkd.algorithms import ALGORITHMS
 from fedkd.cache.keys import fields_except
+from fedkd.cache.scope import CACHE_SCOPE
 from fedkd.federation.client_config import LABELED_FILE
 from fedkd.federation.privacy.config import get_mechanism
 from fedkd.federation.protocol.messages import Metrics
@@ -91,13 +92,21 @@ def cached_outputs(
     if teacher is not None:
         # Simulated clients with the same teacher share its outputs.
         key = [_settings(client, "name")]
-        if not (teacher.is_self_contained or client.config.code_version):
+        if not (teacher.is_self_contained or _code_version(client)):
             cache = replace(cache, shares_stages=False)
     outputs = [f"predictions/{name}.npy"]
     file = client.round_dir / outputs[0]
     cache.run("predictions", key, client.round_dir, outputs, lambda: write_array(file, compute()))
     array: GenericArray = np.load(file, mmap_mode="r", allow_pickle=False)
     return array
+
+
+def _code_version(client: Client) -> str | None:
+    """Return the user's version of custom code. An opaque teacher without one has the command's."""
+    teacher = parse_teacher(client.config.teacher, "teacher")
+    if not (client.config.code_version or getattr(teacher, "is_self_contained", True)):
+        return CACHE_SCOPE.get().token or None
+    return client.config.code_version
 
 
 def _settings(client: Client, *ignored: str) -> object:
@@ -108,7 +117,7 @@ def _settings(client: Client, *ignored: str) -> object:
     mechanism = get_mechanism(policy)
     is_custom = teacher.model not in MODELS.builtin_paths or teacher.model == "callable"
     return (
-        (teacher, config.code_version if is_custom or config.plugins else None, client.round),
+        (teacher, _code_version(client) if is_custom or config.plugins else None, client.round),
         client.schedule.holds_out,
         fields_except(config, "teacher", "runtime", "code_version", *_UNRELATED, *ignored),
         fields_except(policy, *_LIMITS, "mechanism", "epsilon", "delta"),

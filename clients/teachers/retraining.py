@@ -21,7 +21,7 @@ from typing import Any
 import numpy as np
 
 from fedkd._utils.arrays import Float32Array
-from fedkd._utils.files import read_json_or_none, write_json
+from fedkd._utils.files import read_json_or_none, replace_link, write_json
 from fedkd._utils.seeds import derive_seed
 from fedkd.data.samples import Samples
 from fedkd.data.types.storage import load_dataset
@@ -127,9 +127,8 @@ def train_on_soft_labels(
 def link_personalized_model(client: Client) -> None:
     """Point the ``personal`` symlink in the client's directory to this round's teacher."""
     link = client.folder / PERSONALIZED_LINK
-    link.unlink(missing_ok=True)
     teacher_dir = client.round_dir / "teacher"
-    link.symlink_to(os.path.relpath(teacher_dir, client.folder), target_is_directory=True)
+    replace_link(link, os.path.relpath(teacher_dir, client.folder))
 
 
 def _phase_settings(model: TrainableModel, epochs: int | None) -> TrainableModel:

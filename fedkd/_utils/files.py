@@ -95,6 +95,14 @@ def remove_if_empty(*folders: Path) -> None:
             folder.rmdir()
 
 
+def replace_link(link: Path, target: str | Path) -> None:
+    """Create one of fedkd's symbolic links, in place of whatever an archive has turned it into."""
+    if link.is_dir() and not link.is_symlink():
+        shutil.rmtree(link)
+    link.unlink(missing_ok=True)
+    link.symlink_to(target)
+
+
 def discard_contents(root: Path, names: Iterable[str]) -> None:
     """Free the space of paths below ``root``, but leave the evidence that they have existed.
 
@@ -127,7 +135,9 @@ def hash_file(path: Path) -> str:
 
 def modification_stamp(path: Path) -> int:
     """Return a number that changes when a file, or any file in a directory, is modified."""
-    return hash(tuple(file.stat().st_mtime_ns for file in list_files([path]).values()))
+    stats = [file.stat() for file in list_files([path]).values()]
+    # Unlike the modification time, the time of the status change cannot be copied with a file.
+    return hash(tuple((stat.st_mtime_ns, stat.st_ctime_ns) for stat in stats))
 
 
 def hash_directory(folder: Path, *names: str) -> str:

@@ -1,9 +1,10 @@
 """Compute each stage of a run once, and restore its files whenever its inputs recur.
 
-An entry is one immutable, checksummed archive, ``<stage>/<key>.zip``. Large weights stay out of it.
+An entry is one checksummed archive, ``<stage>/<key>.zip``. Large weights stay out of it.
 They are kept once for all entries, as ``weights/<sha256>``. Runs get hard links to those (see
 :mod:`fedkd._utils.shared_weights`) and copies of the rest, so the cache or a run can be deleted at
-any time. A stamp next to the outputs lets an interrupted run resume.
+any time. A stamp next to the outputs lets an interrupted run resume. A fresh run replaces the
+entries of other commands; see :mod:`fedkd.cache.scope`.
 """
 
 from __future__ import annotations
@@ -38,6 +39,7 @@ from fedkd._utils.permissions import (
 from fedkd._utils.remote_files import call_on_driver, fetch, fetch_on_demand, publish
 from fedkd._utils.shared_weights import is_shareable, link_or_copy, share_weights
 from fedkd.cache.keys import code_hash, digest, environment_key
+from fedkd.cache.scope import required_token
 
 logger = logging.getLogger(__name__)
 
@@ -136,6 +138,8 @@ def restore_entry(entry: Path, folder: Path) -> dict[str, Any] | None:
     try:
         with ZipFile(entry) as archive:
             found: dict[str, Any] = json.loads(archive.read(_METADATA))
+            if required_token() not in ("", found.pop("token", "")):
+                return None
             weights = {name: fetch(_pool(entry) / sha) for name, sha in found["weights"].items()}
             is_edited = any(hash_file(file) != file.name for file in weights.values())
             if is_edited or found["key"] != entry.stem or archive.testzip():
@@ -164,7 +168,9 @@ def store_entry(entry: Path, folder: Path, metadata: dict[str, Any]) -> None:
     weights = _share(entry, folder, [n for n in metadata["files"] if is_shareable(folder / n)])
     # Teachers are derived from private data, so only the owner may read them.
     with atomic_open(entry, 0o600) as file, ZipFile(file, "w") as archive:
-        archive.writestr(_METADATA, json.dumps(metadata | {"weights": weights}))
+        archive.writestr(
+            _METADATA, json.dumps(metadata | {"weights": weights, "token": required_token()})
+        )
         for name in metadata["files"]:
             if name not in weights:
                 archive.write(folder / name, name)

@@ -162,7 +162,12 @@ def split_federation(
 def forget_large_splits(federation: FederatedData) -> None:
     """Empty the cache of :func:`split_federation` if it would keep much memory during a run."""
     if sum(len(client.train) for client in federation.clients) > MAX_CACHED_SAMPLES:
-        _split.cache_clear()
+        forget_splits()
+
+
+def forget_splits() -> None:
+    """Make :func:`split_federation` read its sources again."""
+    _split.cache_clear()
 
 
 @lru_cache(maxsize=4)

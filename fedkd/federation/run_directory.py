@@ -1,4 +1,4 @@
-"""Layout, locking and discovery of run directories (one per scenario configuration and seed)."""
+"""Layout and locking of run directories (one per scenario configuration and seed)."""
 
 from __future__ import annotations
 
@@ -18,8 +18,8 @@ from fedkd._utils.files import (
     read_json,
     read_json_or_none,
     read_jsonl,
+    replace_link,
     slugify,
-    suggest_path,
 )
 from fedkd._utils.format_version import check_version, read_marker
 from fedkd._utils.permissions import (
@@ -34,7 +34,7 @@ from fedkd.errors import DataError, EngineError, ModelError, Notice
 
 logger = logging.getLogger(__name__)
 
-_DONE = "DONE"
+DONE_FILE = "DONE"
 PRIVATE_LOG = "private_details"  # messages that may quote cells and paths, for the terminal
 ROUNDS_DIR = "rounds"
 STEPS_DIR = "steps"
@@ -68,8 +68,15 @@ def lock_file(folder: Path) -> Path:
 
 
 @contextmanager
-def lock_run_directory(folder: Path, *, timeout: float = 0.0) -> Iterator[None]:
+def lock_run_directory(
+    folder: Path, *, timeout: float = 0.0, file: Path | None = None
+) -> Iterator[None]:
     """Hold an exclusive inter-process lock on a results directory.
+
+    Args:
+        folder: The directory, which need not exist.
+        timeout: Seconds to wait for another process.
+        file: The lock file, by default ``lock_file(folder)``.
 
     Raises:
         EngineError: If another process still holds the lock after ``timeout`` seconds.
@@ -78,7 +85,7 @@ def lock_run_directory(folder: Path, *, timeout: float = 0.0) -> Iterator[None]:
     with ExitStack() as lock:
         while True:
             try:
-                lock.enter_context(file_lock(lock_file(folder), wait=False))
+                lock.enter_context(file_lock(file or lock_file(folder), wait=False))
                 break
             except BlockingIOError as error:
                 if time.monotonic() >= deadline:
@@ -137,6 +144,15 @@ class RunDirectory:
     def round_dir(self) -> Path:
         """Directory of the selected round."""
         return self.root if self.round is None else self.root / ROUNDS_DIR / str(self.round)
+
+    def _round_path(self, name: str) -> Path:
+        """Return a path of the selected round, even if a copy has lost the links to the last."""
+        path = self.round_dir / name
+        if self.round is not None or not self.done or path.is_symlink():
+            return path
+        # Only the rounds of a run with such links have checkpoints of their own.
+        checkpoint = _in_last_round(self.root, "round.json")
+        return checkpoint.with_name(name) if checkpoint else path
 
     @property
     def cache(self) -> StageCache:
@@ -222,22 +238,22 @@ class RunDirectory:
     @property
     def transfer_predictions(self) -> Path:
         """Directory of validated teacher predictions on the transfer set."""
-        return self.round_dir / "teacher_predictions"
+        return self._round_path("teacher_predictions")
 
     @property
     def test_predictions(self) -> Path:
         """Directory of validated teacher predictions on the test set."""
-        return self.round_dir / "test_predictions"
+        return self._round_path("test_predictions")
 
     @property
     def checkpoint(self) -> Path:
         """Path of the round's checkpoint, which lists responding clients and prediction hashes."""
-        return self.round_dir / "round.json"
+        return self._round_path("round.json")
 
     @property
     def students(self) -> Path:
         """Directory with one saved student per method."""
-        return self.round_dir / "students"
+        return self._round_path("students")
 
     @property
     def baselines(self) -> Path:
@@ -273,7 +289,7 @@ class RunDirectory:
 
     def other_experiments(self) -> list[RunDirectory]:
         """Return the directories of this seed's further experiments that are complete."""
-        files = sorted(self.root.glob(f"{EXPERIMENTS_DIR}/*/*/{_DONE}"))
+        files = sorted(self.root.glob(f"{EXPERIMENTS_DIR}/*/*/{DONE_FILE}"))
         return [RunDirectory(file.parent) for file in files]
 
     @property
@@ -308,7 +324,7 @@ class RunDirectory:
     @property
     def done(self) -> bool:
         """Whether the run is complete."""
-        return (self.root / _DONE).is_file()
+        return (self.root / DONE_FILE).is_file()
 
     def protect(self) -> None:
         """Close a seed's directory and its cache to other users and to Git."""
@@ -368,7 +384,7 @@ class RunDirectory:
         trained the teachers further instead, it is the client's last teacher.
         """
         clients = map(self.client, range(len(self.read_manifest().clients)))
-        has_new_teachers = any((client / PERSONALIZED_LINK).is_dir() for client in clients)
+        has_new_teachers = any(_model_dir(client, PERSONALIZED_LINK).is_dir() for client in clients)
         return self.find_client_models(KEPT_MODEL_DIRS if has_new_teachers else [MODEL_DIR])
 
     def find_client_models(self, directories: Collection[str]) -> dict[str, Path]:
@@ -376,7 +392,7 @@ class RunDirectory:
         models: dict[str, Path] = {}
         for index, name in enumerate(self.read_manifest().clients):
             for directory in directories:
-                path = self.client(index) / directory
+                path = _model_dir(self.client(index), directory)
                 if (path / "fedkd.json").is_file():
                     models.setdefault(name, path.resolve())
         return models
@@ -406,13 +422,25 @@ class RunDirectory:
             return
         paths = (self.transfer_predictions, self.test_predictions, self.checkpoint, self.students)
         for path in filter(Path.exists, paths):
-            link = self.root / path.name
-            link.unlink(missing_ok=True)
-            link.symlink_to(path.relative_to(self.root), target_is_directory=path.is_dir())
+            replace_link(self.root / path.name, path.relative_to(self.root))
 
     def student(self, key: str) -> Path:
         """Return the directory of a method's student."""
-        return self.students / slugify(key)
+        path = self.students / slugify(key)
+        if self.round is not None or not self.done or _has_model(path):
+            return path
+        # The student of another experiment is a link, which a copy may have lost.
+        others = (other.student(key) for other in self.other_experiments())
+        return next(filter(_has_model, others), path)
+
+    @property
+    def main_student(self) -> Path:
+        """Directory of the first method's student, even if a copy has lost the link to it."""
+        link = self.root / "student"
+        if _has_model(link):
+            return link
+        keys = (read_json_or_none(self.result) or {}).get("hashes", {}).get("student")
+        return self.student(next(iter(keys))) if keys else link
 
     def log(self, name: str, record: Mapping[str, Any]) -> None:
         """Append one record to ``<name>.jsonl``."""
@@ -455,47 +483,20 @@ class RunDirectory:
         yield from read_jsonl(self.root / f"{name}.jsonl")
 
 
-def started_seeds(folder: Path) -> list[RunDirectory]:
-    """Return the run directories at or below ``folder``, finished or not, in any format."""
-    if (folder / "scenario.toml").is_file() and folder.resolve().name.isdecimal():
-        return [RunDirectory(folder)]
-    patterns = ("*/" * depth + "[0-9]*/scenario.toml" for depth in range(5))
-    roots = {file.parent for pattern in patterns for file in folder.glob(pattern)}
-    seeds = {root for root in roots if root.name.isdecimal()}
-    # Further experiments belong to the seed that contains them.
-    return [RunDirectory(root) for root in sorted(seeds) if seeds.isdisjoint(root.parents)]
+def _has_model(path: Path) -> bool:
+    """Tell a model from what an archive leaves of a link: nothing, a file or an empty directory."""
+    return (path / "fedkd.json").is_file()
 
 
-def completed_seeds(run: Path) -> tuple[RunDirectory, ...]:
-    """Return the run directories of completed seeds, sorted by seed.
-
-    Args:
-        run: Directory of a seed, a configuration or a scenario (uses its newest configuration).
-
-    Raises:
-        DataError: If no seed has completed or the run has an incompatible format.
-    """
-    seeds = _newest_finished_seeds(run)
-    for seed in seeds or started_seeds(run):
-        seed.check_format()
-    if not seeds:
-        raise DataError(
-            "No completed run was found in $value.",
-            value=str(run),
-            code="no_completed_run",
-            suggestion=None if run.exists() else suggest_path(run),
-            hint="Pass a directory written by `fedkd run`, such as runs/NAME.",
-        )
-    return seeds
+def _in_last_round(root: Path, name: str) -> Path | None:
+    """Return the path ``name`` in the last round of a server or client that has it, if any."""
+    paths = [path for path in root.glob(f"{ROUNDS_DIR}/*/{name}") if path.parent.name.isdecimal()]
+    return max(paths, key=lambda path: int(path.parent.name), default=None)
 
 
-def _newest_finished_seeds(run: Path) -> tuple[RunDirectory, ...]:
-    if (run / _DONE).is_file():
-        return (RunDirectory(run),)
-    for pattern in (f"*/{_DONE}", f"*/*/{_DONE}"):
-        files = [file for file in run.glob(pattern) if file.parent.name.isdecimal()]
-        if files:
-            newest = max(files, key=lambda file: file.stat().st_mtime).parent.parent
-            seeds = sorted(int(file.parent.name) for file in files if file.parent.parent == newest)
-            return tuple(RunDirectory(newest / str(seed)) for seed in seeds)
-    return ()
+def _model_dir(client: Path, name: str) -> Path:
+    """Return one of a client's ``KEPT_MODEL_DIRS``, even if a copy has lost the link to it."""
+    is_lost = name == PERSONALIZED_LINK and not _has_model(client / name)
+    if is_lost and (record := _in_last_round(client, "teacher.json")):
+        return record.with_name("teacher")
+    return client / name

@@ -29,6 +29,7 @@ from fedkd.federation.protocol.job import JOB_FILE, Job
 from fedkd.federation.protocol.messages import parse_description, read_refusal, request_content
 from fedkd.federation.protocol.roster import Roster, RosterEntry
 from fedkd.federation.run_directory import RunDirectory
+from fedkd.federation.run_lookup import record_last_run
 from fedkd.flower import modules
 from fedkd.flower.job import JOIN, NEW_RUN_HINT, JobDraft, open_settings
 
@@ -85,6 +86,7 @@ def run_server(
             write_job(root, job, {draft.seed: draft.setup}, roster)
             roster.write(roster_file)
         folder.protect()
+        record_last_run(folder.root.parent, [draft.seed])
         reused = (draft.seed,) if folder.done else ()
         callback = CallbackList(callbacks)
         callback.on_train_begin(draft.seed)

@@ -91,7 +91,7 @@ def staged_model(folder: Path, *, private: bool) -> Iterator[Path]:
     """
     check_writable(folder, is_dir=True)
     folder = folder.resolve()
-    earlier = _earlier_files(folder)
+    earlier = model_files(folder)
     if not earlier:
         _refuse(folder, _find(folder, "[!.]*"))
     make_model_dir(folder, private=private)
@@ -136,7 +136,7 @@ def is_private_model(folder: Path) -> bool:
 def _reopen(folder: Path) -> None:
     """Open a private model's former directory, unless it has more than the new shared student."""
     files = {path for path in _find(folder, "**/*") if (folder / path).is_file()}
-    if files <= {*_earlier_files(folder), Path(MANIFEST_FILE), Path(IGNORE_FILE)}:
+    if files <= {*model_files(folder), Path(MANIFEST_FILE), Path(IGNORE_FILE)}:
         (folder / IGNORE_FILE).unlink()
         set_mode(folder, new_directory_mode(folder))
 
@@ -166,7 +166,7 @@ def _standard_files(model: Path, folder: Path) -> set[Path]:
     return {path for path in found if not unused.get(path.parts[0])}
 
 
-def _earlier_files(folder: Path) -> set[Path]:
+def model_files(folder: Path) -> set[Path]:
     """Return the relative paths of the files of the model in a resolved directory, if any."""
     listed = read_json_or_none(folder / MANIFEST_FILE)
     if isinstance(listed, list) and _find(folder, *_MARKERS):  # The list alone outlasts `rm *`.

@@ -15,20 +15,14 @@ from typing import Any
 import numpy as np
 
 from fedkd._utils.arrays import Float64Array, Int64Array
-from fedkd._utils.files import read_json, read_json_or_none, read_jsonl, write_json
+from fedkd._utils.files import read_json, read_json_or_none, write_json
 from fedkd._utils.format_version import FORMAT_VERSION
 from fedkd._utils.gradient_steps import ALL_ROWS, UNKNOWN, read_steps
 from fedkd.data.types.storage import serialized_size
 from fedkd.errors import DataError, Notice
-from fedkd.federation.ancestors import inherited_guarantees
 from fedkd.federation.privacy.budget_split import BudgetSplit
-from fedkd.federation.privacy.guarantee import Guarantee, guarantees_by_client, weakest_guarantee
-from fedkd.federation.run_directory import (
-    ROUNDS_DIR,
-    TEMPLATE_FILE,
-    RunDirectory,
-    completed_seeds,
-)
+from fedkd.federation.run_directory import ROUNDS_DIR, TEMPLATE_FILE, RunDirectory
+from fedkd.federation.run_lookup import completed_seeds
 from fedkd.metrics.checks import check_predictions
 from fedkd.metrics.client_accuracy import mean_over_clients
 from fedkd.metrics.sharpness import CONTROL_PREFIX
@@ -397,13 +391,6 @@ def mean_bytes_sent(results: Iterable[SeedResult]) -> float:
     """Return the total bytes sent by all clients in one seed, averaged over seeds."""
     totals = [sum(sent for sent, _ in r.traffic.values()) for r in results if r.traffic]
     return fmean(totals) if totals else 0.0
-
-
-def seed_guarantee(folder: RunDirectory) -> Guarantee:
-    """Return the weakest DP guarantee of any client in a seed's ledger, or in its ancestors."""
-    entries = read_jsonl(folder.root / "ledger.jsonl")
-    clients = [*guarantees_by_client(entries).items(), *inherited_guarantees(folder)]
-    return weakest_guarantee(guarantee for _, guarantee in clients)
 
 
 def read_result(folder: RunDirectory) -> SeedResult:

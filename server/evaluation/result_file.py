@@ -12,7 +12,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any, get_args
 
-from fedkd._utils.files import read_json_or_none, slugify
+from fedkd._utils.files import read_json_or_none, replace_link, slugify
 from fedkd.data.samples import format_truncated
 from fedkd.data.types import to_inputs
 from fedkd.data.types.spec import InputSpec
@@ -143,9 +143,7 @@ def student_hash(folder: RunDirectory, key: str) -> str:
 
 def link_main_student(folder: RunDirectory, key: str) -> None:
     """Create the run directory's ``student`` symlink to the given method's student."""
-    link = folder.root / "student"
-    if not link.is_symlink():
-        link.symlink_to(Path("students") / slugify(key), target_is_directory=True)
+    replace_link(folder.root / "student", Path("students") / slugify(key))
 
 
 def released_contents(

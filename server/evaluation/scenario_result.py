@@ -10,6 +10,7 @@ from __future__ import annotations
 import os
 from dataclasses import replace
 
+from fedkd._utils.files import replace_link
 from fedkd.cache.stages import read_stamps
 from fedkd.errors import Notice
 from fedkd.federation.plan import Plan, TopicPlan
@@ -57,9 +58,9 @@ def _add_rows(result: SeedResult, others: list[SeedResult], keys: tuple[str, ...
     owners = {key: run for run in (*others, result) for key in run.hashes.get("student", ())}
     for key in keys:
         link = result.folder.student(key)
-        if not link.exists():
+        if owners[key] is not result:
             student = owners[key].folder.student(key).resolve()
-            link.symlink_to(os.path.relpath(student, link.parent.resolve()))
+            replace_link(link, os.path.relpath(student, link.parent.resolve()))
     return replace(
         result,
         methods={key: owners[key].methods[key] for key in keys},

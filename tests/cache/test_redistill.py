@@ -9,7 +9,8 @@ import pytest
 import fedkd
 from fedkd._utils.files import hash_directory, read_json
 from fedkd.errors import DataError, ScenarioError
-from fedkd.federation.run_directory import RunDirectory, completed_seeds
+from fedkd.federation.run_directory import RunDirectory
+from fedkd.federation.run_lookup import completed_seeds
 from fedkd.models.training import checkpoints
 from tests.app.deploy.jobs import run_job, submit
 from tests.app.deploy.reviews import deploy_reviews

@@ -16,6 +16,7 @@ from fedkd.algorithms import ClientModel
 from fedkd.algorithms.fd import FD as FDAlgorithm  # noqa: N811
 from fedkd.app.audit.run import audit_run
 from fedkd.app.run import row_cache, runner
+from fedkd.app.run.restart import RESTART_FILE
 from fedkd.cache import keys
 from fedkd.federation.privacy.ledger_comparison import check_ledgers_match, compare_ledgers
 from fedkd.results.seed_result import read_result
@@ -72,7 +73,11 @@ def contents(results):
         name = file.relative_to(root).as_posix()
         if file.is_symlink():
             found[name] = file.resolve(strict=True).relative_to(root.resolve())
-        elif ".stages" in name or file.name in ("scenario.toml", "gradient_steps.jsonl"):
+        elif ".stages" in name or file.name in (
+            RESTART_FILE,
+            "scenario.toml",
+            "gradient_steps.jsonl",
+        ):
             continue
         elif file.is_dir():
             found[name] = None

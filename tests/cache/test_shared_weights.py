@@ -16,7 +16,7 @@ from fedkd._utils.files import hash_file, write_secret, write_text
 from fedkd._utils.shared_weights import check_shared_weights
 from fedkd.app.run.calibrate import calibrate_student
 from fedkd.cache.stages import StageCache
-from fedkd.errors import FedkdError, ModelError
+from fedkd.errors import ModelError
 from fedkd.models.safe_load import pack_weights
 from fedkd.models.serialization import WEIGHTS_FILE
 from tests.cache.tiny import VALIDATED_SIZE, complete, computed, tiny, write_data
@@ -117,10 +117,6 @@ def test_runs_share_a_student_until_it_is_saved_or_damaged(tmp_path):
         fedkd.load_student(other)
     with raises(ModelError, code="weights_changed"):
         fedkd.run(second)
-    calibrated = (tmp_path / "calibrated").rename(other.with_name("student-calibrated"))
-    with raises(FedkdError, code="foreign_files"):
-        fedkd.run(second, fresh=True)
-    calibrated.rename(tmp_path / "kept")
     fedkd.run(second, fresh=True)
     assert pack_weights(other) == expected
 

@@ -25,9 +25,10 @@ from fedkd.app.sweep.runner import run_sweep
 from fedkd.app.sweep.sweep_plan import plan_sweep
 from fedkd.cache.text_embeddings import read_results
 from fedkd.errors import EngineError
-from fedkd.federation.run_directory import completed_seeds
+from fedkd.federation.run_lookup import completed_seeds
 from fedkd.federation.tasks import Task, run_tasks
 from fedkd.models.training.checkpoints import Checkpoint
+from tests.cache.tiny import computed, tiny
 from tests.data.types.customers import customers
 from tests.data.types.pictures import scenario as image_scenario
 from tests.data.types.pictures import write_folder
@@ -73,6 +74,12 @@ class Observed(CrossEntropy):
             while step == 5 and (SIGNALS / "hold").exists():
                 time.sleep(0.1)
         return super().loss(*arguments)
+
+class Reseeded(BagOfWords):
+    model: Literal["reseeded"] = "reseeded"
+
+    def build(self, *arguments, seed, **options):
+        return super().build(*arguments, seed=int((SIGNALS / "seed").read_text()), **options)
 
 class Slow(BagOfWords):
     model: Literal["slow"] = "slow"
@@ -283,6 +290,29 @@ def test_concurrent_sweep_trials_train_each_teacher_once(out, monkeypatch):
     stages = [read_json(file) for file in out.glob("ray/**/.stages/*.json")]
     reused = ["reused" in stage for stage in stages if stage["stage"] == "teachers"]
     assert sorted(reused) == [False] * 4 + [True] * 8
+
+
+def test_fresh_sweep_replaces_the_workers_stages_and_still_shares_them(out, tmp_path, monkeypatch):
+    def sweep(backend, epochs, **flags):
+        changes = {"plugins": [str(out / "plugin.py")], "clients.count": 2}
+        changes |= {"teacher.model": "reseeded", "teacher.hidden_size": 4}
+        scenario = tiny(out, changes, {"run": options(out, backend, baselines=False)}, public=True)
+        plan = plan_sweep(
+            write_scenario(out / "s.toml", scenario), grid=[f"student.epochs={epochs}"]
+        )
+        run_sweep(plan, **flags)
+        return [read_json(trial.folders[0].result)["hashes"] for trial in plan.trials]
+
+    monkeypatch.delenv("FEDKD_CACHE")
+    (out / "plugin.py").write_text(f"{PLUGIN}\nSIGNALS = Path({str(tmp_path)!r})")
+    (tmp_path / "seed").write_text("1")  # No cache key covers this file.
+    # Within one engine, the workers keep their copies of the cache from sweep to sweep.
+    with ray_engine.open_ray(ExecutionConfig(**options(out))):
+        stale = sweep("ray", [1])
+        (tmp_path / "seed").write_text("2")
+        hashes = sweep("ray", [1, 2], fresh=True) + sweep("ray", [3])
+    assert hashes == sweep("inline", [1, 2, 3]) and hashes[:1] != stale
+    assert computed(out / "ray")["teachers"] == 2
 
 
 def test_sweep_with_a_shared_row_and_random_draws_matches_inline_after_a_kill(out, monkeypatch):

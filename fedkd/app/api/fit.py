@@ -114,7 +114,7 @@ def fit(
             holds out no test set, and every score is out-of-fold. A ``group`` stays in one fold.
             ``epsilon`` covers that student alone, not the folds.
         overrides: Scenario keys to change, as in :func:`run`, such as ``{"seeds": [0, 1, 2]}``.
-        fresh: Whether to first delete earlier results for the same settings and data.
+        fresh: Whether to compute the results again, without cached stages, as in :func:`run`.
         callbacks: :class:`Callback` objects, which receive each round's validation loss live.
         progress: Whether to show progress bars and the lines for stages and rounds.
 

@@ -22,7 +22,7 @@ from fedkd.app.run.run_result import RunResults, find_student_dir
 from fedkd.app.run.task_type import make_plan, task_from_student
 from fedkd.callbacks import Callback
 from fedkd.errors import ScenarioError
-from fedkd.federation.run_directory import completed_seeds
+from fedkd.federation.run_lookup import completed_seeds
 from fedkd.models.student import Student
 
 
@@ -89,9 +89,8 @@ def run(
             Hub ID or model directory, a Transformers pipeline, or a PEFT or SetFit model.
         training_step: A function ``(module, inputs, loss_fn) -> loss`` that trains your modules in
             place of ``loss_fn(module(inputs))``.
-        fresh: Whether to first delete earlier results of the same configuration, and run its rows
-            again. Stages with unchanged inputs, such as teachers, still come from the cache, unless
-            ``FEDKD_CACHE`` is ``off``.
+        fresh: Whether to compute the requested seeds again, without any stage that was cached
+            before this call. Other seeds, and what you have saved or exported, are kept.
         callbacks: :class:`Callback` objects, which receive each round's validation loss live.
         progress: Whether to show progress bars and the lines for stages and rounds.
 
@@ -175,6 +174,7 @@ def load_student(
 
     Args:
         folder: Directory of a saved student, or of a run, in which case its first seed is used.
+            ``runs/NAME`` means the run that you last ran.
         method: Method whose student to load from a run. Defaults to the scenario's first method.
         plugins: Python files that register module factories or define model types.
 

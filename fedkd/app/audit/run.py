@@ -47,7 +47,8 @@ from fedkd.federation.privacy.config import sends_only_statistics
 from fedkd.federation.privacy.guarantee import guarantees_by_client
 from fedkd.federation.privacy.secure_aggregation.masking import AGGREGATE_NAME
 from fedkd.federation.protocol.encoding import decode, prediction_mask
-from fedkd.federation.run_directory import RunDirectory, completed_seeds, started_seeds
+from fedkd.federation.run_directory import RunDirectory
+from fedkd.federation.run_lookup import completed_seeds
 from fedkd.models import is_pretrained, parse_model
 from fedkd.results.seed_result import read_result
 
@@ -125,7 +126,7 @@ def audit_run(
     """Audit every completed seed and write its ``audit.json``.
 
     Args:
-        run: Output directory of a seed, a configuration, a scenario or a sweep.
+        run: Output directory of a seed, a configuration or a scenario.
         max_samples: Maximum number of members, and of non-members, per client.
         log: Called with each seed's directory before it is audited.
 
@@ -133,7 +134,7 @@ def audit_run(
         DataError: If no seed has completed, or the audit has no attack on the algorithm.
     """
     results = []
-    folders = find_seeds(run)
+    folders = completed_seeds(run)
     for folder in folders:
         check_writable(folder.root, is_dir=True)
         folder.require_student()
@@ -158,14 +159,6 @@ def check_no_violations(results: Iterable[AuditResult]) -> None:
             code="epsilon_violation",
             hint="This indicates a bug in a privacy mechanism or accountant.",
         )
-
-
-def find_seeds(run: Path) -> list[RunDirectory]:
-    """Return the run directories of all completed seeds under ``run``."""
-    seeds = [seed for seed in started_seeds(run) if seed.done] or list(completed_seeds(run))
-    for seed in seeds:
-        seed.check_format()
-    return seeds
 
 
 def audit_seed(

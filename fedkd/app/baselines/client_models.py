@@ -92,7 +92,7 @@ class ClientModels(Mapping[str, TrainedClassifier]):
 
     @cached_property
     def _student(self) -> TrainedClassifier:
-        return TrainedClassifier.load(self._folder.root / "student", self._folder.cache.root)
+        return TrainedClassifier.load(self._folder.main_student, self._folder.cache.root)
 
     def _load(self, saved: Path) -> TrainedClassifier:
         """Load a model to predict the user's own labels. Its client knew only the class names."""
@@ -103,7 +103,7 @@ class ClientModels(Mapping[str, TrainedClassifier]):
             original=settings.get("labels", {}).get("original", {}),
         )
         model = TrainedClassifier.load(saved, folder.cache.root)
-        return replace(model, labels=labels, bins=Bins.load(folder.root / "student"))
+        return replace(model, labels=labels, bins=Bins.load(folder.main_student))
 
     @own_process()
     def _personalize(self, name: str) -> TrainedClassifier:

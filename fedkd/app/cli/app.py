@@ -83,7 +83,7 @@ def run(
     overrides: Overrides = None,
     fresh: Annotated[
         bool,
-        typer.Option(help="Run all rows again instead of resuming. Keeps other cached stages."),
+        typer.Option(help="Compute the requested seeds again, without earlier cached stages."),
     ] = False,
     quiet: Quiet = False,
     backend: Annotated[
@@ -109,6 +109,13 @@ def run(
     if scenario.run.backend == "remote":
         from fedkd.app.deploy.submit import run_remote
 
+        if fresh:
+            raise FedkdError(
+                "$key only applies to simulations. A deployment keeps its releases and ledgers.",
+                key="--fresh",
+                code="unused_key",
+                hint="Submit the job without it.",
+            )
         if server is None or ca is None or token is None:
             raise FedkdError(
                 "The remote backend requires --server, --ca and --token.",
@@ -144,12 +151,12 @@ def redistill(
     from fedkd.app.run.integrity import report_corruption
     from fedkd.app.run.redistill import redistill_run
     from fedkd.app.scenario.load import load_scenario
-    from fedkd.federation.run_directory import completed_seeds
+    from fedkd.federation.run_lookup import completed_seeds
 
     sources = completed_seeds(run_folder)
     sources[0].check_not_outdated()
     sources[0].require_student()
-    typer.echo(f"releases {sources[0].root.parent}")  # the newest, if there are several
+    typer.echo(f"releases {sources[0].root.parent}")
     scenario = load_scenario(sources[0].scenario, overrides or [])
     with report_corruption(run_folder):
         results = redistill_run(sources, scenario, exclude or [])
@@ -228,13 +235,13 @@ def report(run_folder: RunPath) -> None:
         from fedkd.app.run.integrity import report_corruption
         from fedkd.app.run.run_result import RunResults
         from fedkd.app.run.task_type import task_from_results
-        from fedkd.federation.run_directory import completed_seeds
+        from fedkd.federation.run_lookup import completed_seeds, lock_configuration
 
     with report_corruption(run_folder):
         seeds = tuple(completed_seeds(run_folder))
         folder = seeds[0].root.parent
         check_writable(folder, is_dir=True)
-        with spinner("writing the report"):
+        with spinner("writing the report"), lock_configuration(folder):
             page = task_from_results(folder).write_report(folder)
         typer.echo(RunResults(folder, seeds, page))
 
@@ -252,13 +259,15 @@ def audit(
     from fedkd.app.report.sections.audit import print_audit
     from fedkd.app.run.integrity import report_corruption
     from fedkd.app.run.task_type import task_from_results
+    from fedkd.federation.run_lookup import lock_configuration
 
     with report_corruption(run_folder):
         audited = audit_run(run_folder, max_samples=max_members, log=typer.echo)
     for folder, result in audited:
         print_audit(result.to_dict())
         typer.echo(f"audit    {folder.root / 'audit.json'}")
-    for configuration in dict.fromkeys(folder.root.parent for folder, _ in audited):
+    configuration = audited[0][0].root.parent
+    with lock_configuration(configuration):
         typer.echo(f"report   {task_from_results(configuration).write_report(configuration)}")
     check_no_violations(result for _, result in audited)
 

@@ -37,12 +37,12 @@ Overrides = Annotated[
 ]
 RunPath = Annotated[
     Path,
-    typer.Argument(metavar="RUN", help="Run directory. runs/NAME means its newest run or trial."),
+    typer.Argument(metavar="RUN", help="Run directory. runs/NAME means the run that you last ran."),
 ]
 StudentPath = Annotated[
     Path,
     typer.Argument(
-        metavar="RUN", help="Run or student directory. runs/NAME means its newest run or trial."
+        metavar="RUN", help="Run or student directory. runs/NAME means the run that you last ran."
     ),
 ]
 MethodName = Annotated[str | None, typer.Option(help="Distillation method. Defaults to the first.")]

@@ -44,11 +44,11 @@ def export(
 def _export_job(folder: Path, target: Path, bounded: bool | None, overrides: list[str]) -> None:
     from fedkd._utils.files import check_writable
     from fedkd.app.run.job_export import SETTINGS_FILE, export_job
-    from fedkd.federation.run_directory import completed_seeds
+    from fedkd.federation.run_lookup import completed_seeds
 
     check_writable(target, is_dir=True)
     run = completed_seeds(folder)[0]
-    typer.echo(f"run      {run.root}")  # the newest, if there are several
+    typer.echo(f"run      {run.root}")
     try:
         notices = export_job(run, target, bounded=bounded, overrides=overrides)
     except ArgumentError as error:

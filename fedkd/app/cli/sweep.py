@@ -21,7 +21,10 @@ def sweep(
     ] = None,
     yes: Annotated[bool, typer.Option("--yes", help="Allow more than 500 runs.")] = False,
     quiet: Quiet = False,
-    fresh: Annotated[bool, typer.Option("--fresh", help="Run completed trials again.")] = False,
+    fresh: Annotated[
+        bool,
+        typer.Option("--fresh", help="Compute all trials again, without earlier cached stages."),
+    ] = False,
 ) -> None:
     """Compare a grid of settings, or plot each method against the privacy budget."""
     log: LogFunction = (lambda line: None) if quiet else typer.echo

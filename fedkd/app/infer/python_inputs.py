@@ -69,13 +69,14 @@ def open_scenario(
     values = merge_settings(source, overrides)
     resolve_plugins(values, import_plugins=True)
     with open_session() as session:
-        has_functions = bind_teachers(values, session)
+        bind_teachers(values, session)
         version = subtable(values, "run").get("code_version")
         bind_modules(values, session, partial(code_fingerprint, version=version))
         bind_classes(values, session)
         _bind_partitioner(values, session)
-        if has_functions or session.classes or session.partition:
-            # No hash covers all that code depends on (globals, files, services), so never reuse.
+        if session.functions or session.classes or session.partition:
+            # Objects in memory have no name or file that identifies them. Two calls with different
+            # lambdas must neither resume nor replace each other, so each gets its own directory.
             subtable(values, "run").setdefault("code_version", uuid.uuid4().hex)
         files = save_frames(values)
         if isinstance(count := subtable(values, "clients").get("count"), int):

@@ -160,8 +160,8 @@ def model_tables(values: Table) -> Iterator[tuple[str, Table]]:
     yield from ((key, table) for key, table in tables.items() if isinstance(table, dict))
 
 
-def bind_teachers(values: Table, session: Session) -> bool:
-    """Replace teacher functions with references, and return whether any teacher is a function."""
+def bind_teachers(values: Table, session: Session) -> None:
+    """Replace the teacher functions that exist only in memory with references."""
     tables = [
         table for key, table in model_tables(values) if key != "student" and "function" in table
     ]
@@ -173,7 +173,6 @@ def bind_teachers(values: Table, session: Session) -> bool:
             name = re.sub(r"\W", "", f"{getattr(function, '__name__', 'teacher')}_{index}")
             session.functions[name] = function
             table.update(model="callable", function=f"{SESSION_MODULE}:{name}")
-    return bool(tables)
 
 
 def try_factory(function: Function) -> nn.Module | None:

@@ -16,11 +16,12 @@ from urllib.parse import quote
 
 import tomli_w
 
-from fedkd._utils.files import is_foreign, read_json_or_none, write_text
+from fedkd._utils.files import read_json_or_none, write_text
 from fedkd.app.report.leakage import describe_scope
 from fedkd.app.report.parts import render_template
 from fedkd.app.report.sites_text import site_warnings
 from fedkd.app.scenario.sharing import PathMask
+from fedkd.federation.run_lookup import write_report_copy
 from fedkd.results.formatting import join_words
 from fedkd.results.seed_result import SeedResult, check_positive_class
 from fedkd.results.seed_warnings import describe_shortfall, merge_warnings, with_codes
@@ -39,13 +40,9 @@ class SvgFigure:
 
 
 def write_page(config_folder: Path, page: str) -> Path:
-    """Write ``report.html`` to a run directory, and a copy with adjusted links to its parent.
-
-    The parent may be any directory, so a ``report.html`` of the user's is kept instead of the copy.
-    """
+    """Write ``report.html`` to a run directory, and offer its parent a copy with adjusted links."""
     copy = _RELATIVE_LINK.sub(lambda link: f"{link.group()}{quote(config_folder.name)}/", page)
-    if not is_foreign(config_folder.parent / "report.html", '<p class="kicker">fedkd report'):
-        write_text(config_folder.parent / "report.html", copy)
+    write_report_copy(config_folder, copy)
     write_text(config_folder / "report.html", page)
     return config_folder / "report.html"
 

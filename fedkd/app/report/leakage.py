@@ -17,8 +17,9 @@ from fedkd.federation.privacy.description import (
 )
 from fedkd.federation.privacy.guarantee import max_unmasked_epsilon, weakest_guarantee
 from fedkd.federation.privacy.ledger import LEDGER_FILE
+from fedkd.federation.run_lookup import seed_guarantee
 from fedkd.results.formatting import format_bytes, join_words
-from fedkd.results.seed_result import SeedResult, mean_bytes_sent, seed_guarantee
+from fedkd.results.seed_result import SeedResult, mean_bytes_sent
 
 NOISY_VOTES = Notice(
     "The rounds released clipped, noisy gradients, not teachers’ probabilities. All "

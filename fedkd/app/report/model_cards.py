@@ -163,7 +163,7 @@ def describe_ancestor(job: str, result: SeedResult) -> Ancestor:
     released = describe_released(ledgers.entries)
     is_private = any(guarantee.unit for guarantee in guarantees.values())
     worst_epsilon = max_unmasked_epsilon(ledgers.entries)
-    caveats = _caveats(result, result.folder.root / "student", worst_epsilon, is_private=is_private)
+    caveats = _caveats(result, result.folder.main_student, worst_epsilon, is_private=is_private)
     if result.folder.server.is_dir():
         caveats.append("No guarantee covers the server's labeled samples in an earlier job.")
     return Ancestor(

@@ -17,6 +17,7 @@ from fedkd.app.report.summary import METRIC_SPECS, REGRESSION_SPECS, RISK_SPECS
 from fedkd.app.report.terminal.table import format_table, print_notes, print_table
 from fedkd.data.samples import format_truncated
 from fedkd.errors import Notice
+from fedkd.federation.run_lookup import seed_guarantee
 from fedkd.metrics.site_scores import OWN, PERSONALIZED, STUDENT, CountError
 from fedkd.results.formatting import (
     DASH,
@@ -26,7 +27,7 @@ from fedkd.results.formatting import (
     join_words,
     shorten,
 )
-from fedkd.results.seed_result import SeedResult, seed_guarantee
+from fedkd.results.seed_result import SeedResult
 
 SITE_SPECS = REGRESSION_SPECS | RISK_SPECS | {"accuracy": METRIC_SPECS["accuracy"]}
 SLOPE_TOLERANCE = 0.25

@@ -27,6 +27,7 @@ from fedkd.data.schema import DataSchema
 from fedkd.errors import ArgumentError, Notice, ScenarioError
 from fedkd.federation.multi_round import BoundedRounds, count_rounds
 from fedkd.federation.privacy.config import get_mechanism
+from fedkd.federation.privacy.description import describe_limit
 from fedkd.federation.releases.drawn_queries import Template
 from fedkd.federation.run_directory import RunDirectory
 from fedkd.models.hf.hub import download_advice
@@ -102,7 +103,22 @@ def export_job(
             advice = f"Copy it to ./{Path(name).name} in the directory where the site runs `join`."
         text = f"A site needs the checkpoint {Path(name)} before it joins. {advice}"
         notices.append(Notice(text, code="needed_checkpoint", name=name))
-    return [*_describe_derived(values, schema), *notices]
+    guarantees = _describe_guarantees(job, list(run.read_manifest().clients))
+    return [*_describe_derived(values, schema), *notices, *guarantees]
+
+
+def _describe_guarantees(job: AnyScenario, clients: Sequence[str]) -> Iterator[Notice]:
+    """State the differential privacy that the job asks of each client, or that there is none."""
+    groups: dict[tuple[str, float | None], list[str]] = {}
+    for index, name in enumerate(clients):
+        policy = job.plan.privacy.for_client(index, name)
+        claim = "no differential privacy guarantee"
+        if policy.protected_unit:
+            claim = f"differential privacy with {describe_limit(policy)}"
+        groups.setdefault((claim, policy.epsilon), []).append(name)
+    for (claim, epsilon), names in groups.items():
+        subject = "The job" if len(groups) == 1 else f"For {', '.join(names)}, the job"
+        yield Notice(f"{subject} has {claim}.", code="guarantee", clients=names, epsilon=epsilon)
 
 
 def _remove_simulation(values: Table, simulated: AnyScenario, run: RunDirectory) -> list[Notice]:

@@ -31,7 +31,8 @@ from fedkd.config import unknown_client_error
 from fedkd.errors import Notice, ScenarioError
 from fedkd.federation.algorithm import AlgorithmSpec
 from fedkd.federation.plan import Plan
-from fedkd.federation.run_directory import RunDirectory, completed_seeds, lock_run_directory
+from fedkd.federation.run_directory import RunDirectory, lock_run_directory
+from fedkd.federation.run_lookup import completed_seeds, record_last_run
 from fedkd.methods import parse_methods
 from fedkd.models import parse_model
 from fedkd.models.architecture import has_same_architecture
@@ -48,7 +49,7 @@ _WITHOUT_SERVER_MODEL = {"warm_start": False, "calibrate": False}
 # What the server had before it trained students, and the simulated clients' ledgers.
 _COPIED = (
     "federation.json deployment.json round*.json ledger.jsonl wire.jsonl *.npz "
-    "public/*.* nodes/* server/*.jsonl server/*.inputs *_predictions/*/* clients/*/ledger.jsonl "
+    "public/*.* nodes/* server/*.jsonl server/*.inputs clients/*/ledger.jsonl "
     "statistics/*.npz private_details.jsonl budget_split.json ancestors.json "
     "parent_student/**/*.*"
 )
@@ -94,8 +95,11 @@ def redistill_run(
     if scenario.seeds != original.seeds:
         sources = [completed_seeds(origin / str(seed))[0] for seed in scenario.seeds]
     name = f"{scenario.name}-distill-{digest([origin.parts[-2:], excluded])[:6]}"
-    backend = scenario.run.backend.replace("remote", "inline")
-    local = {"output_dir": output_dir, "backend": backend, "baselines": False}
+    local = {
+        "output_dir": output_dir,
+        "backend": scenario.run.backend.replace("remote", "inline"),
+        "baselines": False,
+    }
     changes: dict[str, object] = {
         "name": truncate_name(name, name),
         "seeds": tuple(int(source.root.resolve().name) for source in sources),
@@ -133,6 +137,7 @@ def redistill_run(
             except BaseException:
                 _keep_only_checkpoints(folder.root)
                 raise
+        record_last_run(base, scenario.seeds)
         return RunResults(base, tuple(folders), task.write_report(base))
 
 
@@ -295,8 +300,12 @@ def _check_request(
 
 
 def _copy_releases(source: RunDirectory, folder: RunDirectory, excluded: list[str]) -> None:
-    for file in (file for pattern in _COPIED.split() for file in source.root.glob(pattern)):
-        copy = folder.root / file.relative_to(source.root)
+    last_round = source.checkpoint.parent
+    patterns = [(source.root, pattern) for pattern in _COPIED.split()]
+    patterns += [(last_round, source.checkpoint.name), (last_round, "*_predictions/*/*")]
+    files = {f.relative_to(root): f for root, pattern in patterns for f in root.glob(pattern)}
+    for name, file in files.items():
+        copy = folder.root / name
         copy.parent.mkdir(parents=True, exist_ok=True)
         shutil.copy(file, copy)
     for event in takewhile(lambda e: e.get("stage") != "clients", source.records("events")):

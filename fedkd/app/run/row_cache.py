@@ -30,6 +30,7 @@ from fedkd._utils.files import (
 from fedkd._utils.permissions import (
     IGNORE_FILE,
 )
+from fedkd.app.run.restart import RESTART_FILE, Restart
 from fedkd.app.run.row_key import row_key
 from fedkd.app.run.run_files import LOCATIONS_FILE, SETTINGS_FILES, row_names
 from fedkd.app.scenario.config import AnyScenario
@@ -55,8 +56,6 @@ def train_or_restore(
     folder: RunDirectory,
     seed: int,
     train: Callable[[], None],
-    *,
-    fresh: bool,
 ) -> bool:
     """Give a prepared directory the result of its experiment, and return whether it was cached.
 
@@ -65,7 +64,6 @@ def train_or_restore(
         folder: Its prepared run directory, which is not done.
         seed: Seed of the run.
         train: Runs or resumes the experiment, up to its own result.
-        fresh: Whether to train even if the cache has the experiment, and to replace that entry.
     """
     root = folder.root
     stamp = read_json_or_none(root / _STAMP) or {}
@@ -82,8 +80,6 @@ def train_or_restore(
     stamp = {"stage": STAGE, "key": key, "code": code_hash(), "prepared": prepared}
     entry = folder.cache.root / STAGE / f"{key}.zip"
     with file_lock(entry.with_suffix(".lock")):
-        if fresh:
-            entry.unlink(missing_ok=True)
         if entry.exists() and not has_started:
             write_json(root / _STAMP, stamp | {"reused": True})
             if _restore(entry, folder, row_names(experiment)):
@@ -100,8 +96,9 @@ def train_or_restore(
 
 
 def _list_paths(root: Path) -> dict[str, Path]:
-    """List an experiment's files, directories and links, without the runs that are nested in it."""
-    tops = [path for path in root.iterdir() if path.name not in (EXPERIMENTS_DIR, FOLDS_DIR)]
+    """List an experiment's files, directories and links, without nested runs or the user's."""
+    others = (EXPERIMENTS_DIR, FOLDS_DIR, RESTART_FILE, *Restart.read(RunDirectory(root)).kept)
+    tops = [path for path in root.iterdir() if path.name not in others]
     paths = [*tops, *(path for top in tops if not top.is_symlink() for path in top.rglob("*"))]
     found = {path.relative_to(root).as_posix(): path for path in sorted(paths)}
     return {name: path for name, path in found.items() if name not in (_STAMP, IGNORE_FILE)}
@@ -136,7 +133,7 @@ def _store(entry: Path, root: Path, prepared: Mapping[str, str], names: list[str
 
 
 def _restore(entry: Path, folder: RunDirectory, names: list[str]) -> bool:
-    """Copy an entry into a prepared directory, unless it is missing or damaged."""
+    """Copy an entry into a prepared directory, unless it is missing, damaged or out of scope."""
     found = restore_entry(entry, folder.root)
     if found is None:
         return False

@@ -72,9 +72,8 @@ def row_key(
     classes.append(experiment.plan.generator)
     models = _models(experiment, list(manifest.clients))
     session = current_session()
-    has_opaque_code = any(kind in session.classes.values() for kind in classes) or not all(
-        getattr(model, "is_self_contained", True) for model in models
-    )
+    has_session_class = any(kind in session.classes.values() for kind in classes)
+    has_opaque_code = has_session_class or _has_opaque_teacher(experiment)
     if has_opaque_code and experiment.run.code_version is None:
         return None
     if not has_opaque_code and (session.classes or session.partition):
@@ -96,6 +95,21 @@ def _used_settings(experiment: AnyScenario) -> dict[str, Any]:
     prefixes = tuple(_INDEX.sub("", f"{key}.") for key in unused)
     leaves = flatten_keys(config)
     return {k: value for k, value in leaves if not _INDEX.sub("", f"{k}.").startswith(prefixes)}
+
+
+def has_unversioned_teacher(scenario: AnyScenario) -> bool:
+    """Return whether a teacher could change without any change of the settings or input files."""
+    return scenario.run.code_version is None and any(map(_has_opaque_teacher, scenario.experiments))
+
+
+def _has_opaque_teacher(experiment: AnyScenario) -> bool:
+    """Return whether any teacher runs code that may read files or services of its own."""
+    if not isinstance(experiment, Scenario):
+        return False
+    teacher = experiment.plan.teacher
+    names = (table.settings.get("model") for table in (teacher, *teacher.override))
+    kinds = [MODELS.find(name) for name in names if name]
+    return not all(getattr(kind, "is_self_contained", True) for kind in kinds)
 
 
 def _models(experiment: AnyScenario, clients: list[str]) -> list[ModelConfig]:

@@ -109,16 +109,17 @@ def _check_inputs_are_unchanged(scenario: AnyScenario) -> None:
         )
 
 
-def follow_move(scenario: AnyScenario) -> None:
+def follow_move(scenario: AnyScenario, replaced: Container[RunDirectory]) -> None:
     """Update the absolute paths in the settings and models of a run whose project has moved.
 
     Simulated clients would otherwise look for their plugins and local models in the old place.
-    The new files have the same contents, or the run would have another directory.
+    The new files have the same contents, or the run would have another directory. The seeds that
+    will be ``replaced`` are skipped, since their files may be damaged.
     """
     now = _locations(scenario)
     for record in scenario.folder().glob(f"*/{LOCATIONS_FILE}"):
         before = read_json_or_none(record) or now
-        if before != now:
+        if before != now and RunDirectory(record.parent) not in replaced:
             for file in (file for name in _FILES_WITH_PATHS for file in record.parent.rglob(name)):
                 text = file.read_text("utf-8")
                 for old, new in zip(before, now, strict=True):

@@ -20,11 +20,13 @@ from fedkd.app.report.site_summary import sites_frame, summarize_sites
 from fedkd.app.report.sites_text import site_warnings
 from fedkd.app.report.summary import LOCAL_BASELINE
 from fedkd.app.run.job_export import SETTINGS_FILE, export_job
+from fedkd.app.run.restart import describe_outdated_exports
 from fedkd.app.run.task_type import task_from_results, task_from_student
 from fedkd.cache.keys import code_hash
 from fedkd.cache.stages import read_stamps
 from fedkd.errors import ArgumentError, ModelError, Notice, closest
-from fedkd.federation.run_directory import RunDirectory, completed_seeds, started_seeds
+from fedkd.federation.run_directory import RunDirectory
+from fedkd.federation.run_lookup import completed_seeds, read_last_run, started_seeds
 from fedkd.models.serialization import check_model_format
 from fedkd.models.student import Student
 from fedkd.results.seed_result import CLIENTS_PREFIX, check_positive_class, read_result
@@ -123,7 +125,7 @@ class RunResults:
     def load_models(self) -> None:
         """Load the models now, before a variable that a module factory reads can change."""
         self.client_models.load_saved()
-        if (self.seeds[0].root / "student").is_dir():
+        if self.seeds[0].main_student.is_dir():
             _ = self.student
 
     def with_warnings(self, warnings: tuple[str, ...]) -> RunResults:
@@ -235,8 +237,9 @@ class RunResults:
     def export_job(self, folder: str | Path, *, bounded: bool | None = None) -> Path:
         """Write the first seed's settings, schema and classes as a job for ``fedkd deploy``.
 
-        The job has no rows or paths. This prints the ranges and categories that came from the data
-        to standard error. Review them before you share the job, since ε does not cover them.
+        The job has no rows or paths. This prints its privacy guarantee to standard error, and the
+        ranges and categories that came from the data. Review those before you share the job, since
+        ε does not cover them.
 
         Args:
             folder: The directory to create.
@@ -264,7 +267,7 @@ def find_student_dir(run: Path, method: str | None) -> Path:
     """Locate a method's student. Raise :class:`ModelError` if there is none.
 
     ``run`` is the directory of a student, a seed, a configuration (its first seed is used) or a
-    scenario (its newest configuration is used), or that of a deployed client.
+    scenario (the run that the user last ran is used), or that of a deployed client.
     """
     if (run / "client.toml").is_file():
         run /= "student"
@@ -276,7 +279,7 @@ def find_student_dir(run: Path, method: str | None) -> Path:
         return run
     seed = completed_seeds(run)[0]
     seed.require_student()
-    folder = seed.root / "student" if method is None else seed.student(method)
+    folder = seed.main_student if method is None else seed.student(method)
     if (folder / "fedkd.json").is_file():
         return folder
     methods = sorted(read_json(seed.result)["hashes"]["student"])
@@ -305,7 +308,8 @@ def run_warnings(seeds: Sequence[RunDirectory]) -> tuple[str, ...]:
         others = (text for other in seed.other_experiments() for text in other.input_warnings())
         failures = [text for text in others if warning_code(text) == "failed_request"]
         by_seed[seed.root.name] = [*seed.input_warnings(), *failures, *seed.warnings(), *stored]
-    inputs = merge_warnings(by_seed)
+    inputs: list[str] = [text for seed in seeds for text in describe_outdated_exports(seed)]
+    inputs += merge_warnings(by_seed)
     inputs += check_positive_class(result["positive"] for result in results if "positive" in result)
     if any(stamp["code"] != code_hash() for s in seeds for stamp in read_stamps(s.root, ".")):
         text = (
@@ -321,7 +325,12 @@ def run_warnings(seeds: Sequence[RunDirectory]) -> tuple[str, ...]:
 
 
 def find_ledger_dirs(run: Path) -> list[Path]:
-    """Return ``run`` if it contains a ledger, or else the seed directories under it that do."""
+    """Return ``run`` if it contains a ledger, or else the seed directories under it that do.
+
+    A scenario's directory stands for its last run, which may have spent budget without finishing.
+    """
+    if last := read_last_run(run):
+        run = last.folder
     for seed in started_seeds(run):
         seed.check_format()
     if (run / "ledger.jsonl").is_file():

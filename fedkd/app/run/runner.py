@@ -3,19 +3,18 @@
 from __future__ import annotations
 
 import os
-import shutil
 import time
 from collections.abc import Iterator, Sequence
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from functools import partial
 from pathlib import Path
-from typing import Literal
 
 from flwr.app import Context, RecordDict, UserConfig
 from flwr.clientapp import ClientApp
 
 from fedkd._utils.compute_settings import use_runtime
-from fedkd._utils.files import list_files, read_text_or_none, remove_if_empty, write_text
+from fedkd._utils.context_variables import set_temporarily
+from fedkd._utils.files import list_files, read_text_or_none, remove_if_empty, slugify, write_text
 from fedkd._utils.progress import LogFunction, label_stages, log_stage
 from fedkd._utils.registry import load_plugins
 from fedkd._utils.shared_weights import check_shared_weights
@@ -24,8 +23,10 @@ from fedkd.app.engines.inline import GridFactory, InlineGrid, MessageHook
 from fedkd.app.engines.placement import client_task_options, plan_placement
 from fedkd.app.report.history import read_history
 from fedkd.app.run.cross_validation import run_folds, score_out_of_fold, write_selections
+from fedkd.app.run.restart import Restart, clear_seed, return_user_files
 from fedkd.app.run.round_scorer import score_rounds
 from fedkd.app.run.row_cache import train_or_restore
+from fedkd.app.run.row_key import has_unversioned_teacher
 from fedkd.app.run.run_files import (
     experiment_folders,
     follow_move,
@@ -34,19 +35,33 @@ from fedkd.app.run.run_files import (
     row_names,
 )
 from fedkd.app.run.run_result import RunResults
-from fedkd.app.run.task_type import TaskType, check_execution, check_resumable, get_task
+from fedkd.app.run.task_type import (
+    TaskType,
+    check_execution,
+    check_resumable,
+    dry_run_experiments,
+    get_task,
+)
 from fedkd.app.run.tree_advice import suggest_trees
 from fedkd.app.scenario.config import AnyScenario, Scenario
 from fedkd.app.scenario.load import read_scenario
 from fedkd.app.scenario.unused import check_settings_are_used
 from fedkd.cache.keys import code_hash, digest
+from fedkd.cache.scope import CACHE_SCOPE, CacheScope
 from fedkd.callbacks import Callback, CallbackList
+from fedkd.data.federated_data import forget_splits
 from fedkd.errors import FedkdError
 from fedkd.federation.run_directory import (
     EXPERIMENTS_DIR,
     MODEL_DIR,
     RunDirectory,
     lock_run_directory,
+)
+from fedkd.federation.run_lookup import (
+    REPORT_FILE,
+    finished_seeds,
+    lock_configuration,
+    record_last_run,
 )
 from fedkd.federation.tasks import coordinate
 from fedkd.results.seed_result import read_result
@@ -55,14 +70,13 @@ _NO_CALLBACK = Callback()
 # A seed's first experiment is only done once its result includes the others. Until then, this file
 # says that it has finished its own work, which it need not repeat if another one fails.
 _AWAITS_OTHERS = ".awaits-other-rows"
-# With "replace", experiments are trained again, and then stored in the cache.
-RowCaching = Literal["off", "reuse", "replace"]
 
 
 def run_scenario(
     scenario: AnyScenario,
     *,
     fresh: bool = False,
+    sweep: CacheScope | None = None,
     callbacks: Sequence[Callback] = (),
     log: LogFunction = lambda line: None,
     on_message: MessageHook | None = None,
@@ -72,8 +86,10 @@ def run_scenario(
 
     Args:
         scenario: Scenario to run.
-        fresh: Whether to delete existing results of these settings and inputs, and train their rows
-            again instead of resuming.
+        fresh: Whether to compute the scenario's seeds again, without any stage that was cached
+            before. Other seeds and the user's files are kept.
+        sweep: For a trial, the scope that the sweep's trials share, which replaces ``fresh``. A
+            trial does not become the run that ``runs/NAME`` stands for.
         callbacks: Follow the rounds of each seed, including those that are already complete.
         log: Called with a progress line for each seed.
         on_message: Test hook that observes all messages.
@@ -90,34 +106,99 @@ def run_scenario(
     plan_placement(scenario)
     scenario.forget_inputs()
     base = scenario.folder()
-    with use_runtime(scenario.run), _remove_if_unused(base), lock_run_directory(base):
-        cache: RowCaching = "replace" if fresh else "reuse"
-        if fresh and base.is_dir():
-            # `fedkd calibrate` saves here by default, and no run would bring its result back.
-            if saved := next(base.rglob("*-calibrated/.fedkd-files.json"), None):
-                message = "--fresh (`fresh=True`) would delete your calibrated student $value."
-                hint = "Move it out of the run's directory, or delete it."
-                raise FedkdError(message, value=str(saved.parent), code="foreign_files", hint=hint)
-            shutil.rmtree(base)
-        check_resumable(scenario)
-        check_shared_weights(base)
-        follow_move(scenario)
+    scope = sweep or CacheScope.draw(fresh=fresh)
+    folders = {seed: RunDirectory(base / str(seed)) for seed in scenario.seeds}
+    with use_runtime(scenario.run), _remove_if_unused(base), ExitStack() as stack:
+        for seed, folder in folders.items():
+            # The ServerApp takes the directory's usual lock, but only while it runs.
+            lock = base.with_name(f".{base.name}.{seed}.lock")
+            stack.enter_context(lock_run_directory(folder.root, file=lock))
+        restarted = restarted_seeds(scenario, scope)
+        _check_existing(scenario, restarted, scope)
         protect_earlier_runs(scenario)
-        folders = [RunDirectory(scenario.folder(seed)) for seed in scenario.seeds]
-        reused = tuple(int(folder.root.name) for folder in folders if folder.done)
-        pending = pending_seeds(scenario)
+        reused = tuple(seed for seed in folders if folders[seed].done and seed not in restarted)
+        pending = pending_seeds(scenario, restarted)
         for seed in sorted(set(reused) - set(pending)):
             log(f"seed {seed}: already complete")
         for seed in reused:
             _replay(scenario, seed, callback)
-        if pending:
-            with open_engine(scenario, on_message, client_app) as grid_for:
-                finish = partial(_finish_seed, log=log, callback=callback, cache=cache)
-                list(coordinate(finish, [(scenario, seed, grid_for) for seed in pending]))
+        with ExitStack() as engine:
+            calls = []
+            if pending:
+                grid_for = engine.enter_context(open_engine(scenario, on_message, client_app))
+                _start_seeds(scenario, pending, restarted, scope)
+                calls = [(scenario, seed, grid_for) for seed in pending]
+            if sweep is None:  # The request has passed its checks, and nothing is trained yet.
+                record_last_run(base, scenario.seeds)
+            list(coordinate(partial(_finish_seed, log=log, callback=callback), calls))
+        for folder in folders.values():
+            return_user_files(folder)
         for seed in pending:
-            suggest_trees(scenario, read_result(RunDirectory(scenario.folder(seed))))
-        report = _update_report(task, base)
-        return RunResults(base, tuple(folders), report, reused)
+            suggest_trees(scenario, read_result(folders[seed]))
+        with lock_configuration(base):
+            report = _update_report(task, base, list(folders.values()))
+        return RunResults(base, tuple(folders.values()), report, reused)
+
+
+def restarted_seeds(scenario: AnyScenario, scope: CacheScope) -> list[int]:
+    """Return the seeds that a command must compute from the start, under its own token.
+
+    With ``--fresh``, that is all of them. If a teacher may have changed unnoticed, it is all but
+    the unfinished ones, which resume.
+    """
+    is_opaque = has_unversioned_teacher(scenario)
+    seeds = []
+    for seed in scenario.seeds:
+        folder = RunDirectory(scenario.folder(seed))
+        record = Restart.read(folder)
+        if record.token == scope.token:  # A sweep can need the same run twice.
+            continue
+        is_unfinished = folder.root.exists() and not folder.done
+        if scope.is_fresh or record.is_stale or (is_opaque and not is_unfinished):
+            seeds.append(seed)
+    return seeds
+
+
+def _check_existing(scenario: AnyScenario, restarted: Sequence[int], scope: CacheScope) -> None:
+    """Raise :class:`FedkdError` unless each existing seed can be resumed or safely replaced."""
+    replaced = []
+    for seed in scenario.seeds:
+        folder = RunDirectory(scenario.folder(seed))
+        if seed not in restarted:
+            check_shared_weights(folder.root)
+        elif folder.deployment.is_file():
+            message = "$value has the ledger of a deployment, which is never reset."
+            hint = "Simulate with another `name` or `run.output_dir`."
+            raise FedkdError(message, value=str(folder.root), code="foreign_files", hint=hint)
+        elif folder.root.exists():
+            replaced.append(folder)
+    with lock_configuration(scenario.folder()):
+        check_resumable(scenario, replaced)
+        follow_move(scenario, replaced)
+    if scope.is_fresh:
+        forget_splits()
+    if replaced:  # Preparing them would find the same problems, but only after they are deleted.
+        dry_run_experiments(scenario)
+
+
+def _start_seeds(
+    scenario: AnyScenario, pending: Sequence[int], restarted: Sequence[int], scope: CacheScope
+) -> None:
+    """Give the restarted seeds the command's token, and prepare a seed, which checks the data."""
+    base = scenario.folder()
+    folders = [RunDirectory(scenario.folder(seed)) for seed in restarted]
+    new = [folder for folder in folders if not folder.root.exists()]
+    for folder in (folder for folder in folders if folder not in new):
+        students = [slugify(name) for other in scenario.experiments for name in row_names(other)]
+        with lock_configuration(base):  # Another process may be reading this seed for its report.
+            clear_seed(folder, scope, students)
+            if not finished_seeds(base):
+                (base / REPORT_FILE).unlink(missing_ok=True)
+                (base / "summary.json").unlink(missing_ok=True)
+    with set_temporarily(CACHE_SCOPE, scope):
+        prepare_run(scenario, pending[0])
+    for folder in new:  # only now, so that a refused run leaves no directory behind
+        Restart(scope.token, scope.is_fresh).write(folder)
 
 
 @contextmanager
@@ -130,15 +211,23 @@ def _remove_if_unused(base: Path) -> Iterator[None]:
         remove_if_empty(*new)
 
 
-def _update_report(task: TaskType[AnyScenario], base: Path) -> Path:
-    """Write the report, unless neither the code nor any file of the run has changed since."""
+def _update_report(task: TaskType[AnyScenario], base: Path, own: Sequence[RunDirectory]) -> Path:
+    """Report on all finished seeds, unless neither the code nor their files have changed since.
+
+    Other processes may be writing to any seed but this command's ``own``.
+    """
     stamp = base / ".report"
-    report = base / "report.html"
+    report = base / REPORT_FILE
+    # This comes first, so that a seed which finishes meanwhile does not count as reported.
+    results = digest([seed.result for seed in finished_seeds(base)])
 
     def current_state() -> str:
-        files = list_files([base, base.parent / report.name]).values()  # with the report's copy
-        stats = [(file.name, file.stat()) for file in files if file != stamp]
-        return digest([code_hash(), [(name, s.st_size, s.st_mtime_ns) for name, s in stats]])
+        files = list_files([report, base / "summary.json", *(seed.root for seed in own)]).values()
+        stats = [(file.name, file.stat()) for file in files]
+        versions = [(name, stat.st_size, stat.st_mtime_ns) for name, stat in stats]
+        return digest(
+            [code_hash(), results, versions, read_text_or_none(base.parent / REPORT_FILE)]
+        )
 
     if not stamp.is_file() or read_text_or_none(stamp) != current_state():
         report = task.write_report(base)
@@ -146,15 +235,16 @@ def _update_report(task: TaskType[AnyScenario], base: Path) -> Path:
     return report
 
 
-def pending_seeds(scenario: AnyScenario) -> list[int]:
-    """Return the seeds that lack their students, or any requested baselines or folds."""
+def pending_seeds(scenario: AnyScenario, restarted: Sequence[int] = ()) -> list[int]:
+    """Return the seeds that are ``restarted``, or lack students or requested baselines or folds."""
     task = get_task(scenario)
     baselines = scenario.run.has_baselines
     folders = {seed: RunDirectory(scenario.folder(seed)) for seed in scenario.seeds}
     return [
         seed
         for seed, folder in folders.items()
-        if not folder.done
+        if seed in restarted
+        or not folder.done
         or (baselines and not task.has_baselines(scenario, folder))
         or (scenario.plan.data.cv and not read_result(folder).num_folds)
     ]
@@ -175,33 +265,35 @@ def _replay_rounds(folder: RunDirectory, callback: Callback) -> None:
 
 
 def _finish_seed(
-    scenario: AnyScenario,
-    seed: int,
-    grid_for: GridFactory,
-    *,
-    log: LogFunction,
-    callback: Callback,
-    cache: RowCaching,
+    scenario: AnyScenario, seed: int, grid_for: GridFactory, *, log: LogFunction, callback: Callback
 ) -> None:
     folder = RunDirectory(scenario.folder(seed))
     log(f"seed {seed}: {folder.root}")
+    with set_temporarily(CACHE_SCOPE, Restart.read(folder).scope):
+        _train_and_evaluate(scenario, seed, grid_for, log, callback)
+
+
+def _train_and_evaluate(
+    scenario: AnyScenario, seed: int, grid_for: GridFactory, log: LogFunction, callback: Callback
+) -> None:
+    folder = RunDirectory(scenario.folder(seed))
     if isinstance(scenario, Scenario) and scenario.data.cv:
         # The folds come first, so that a completed seed never waits for its scores.
         prepare_run(scenario, seed)
-        folds = run_folds(scenario, seed, partial(_run_experiment, grid_for, cache=cache))
+        folds = run_folds(scenario, seed, partial(_run_experiment, grid_for, cache=True))
         if scenario.plan.num_folds:
             write_selections(scenario, folder, folds)
-        _train_students(scenario, seed, grid_for, callback, cache)
+        _train_students(scenario, seed, grid_for, callback)
         score_out_of_fold(scenario, folder, folds)
         return
-    _train_students(scenario, seed, grid_for, callback, cache)
+    _train_students(scenario, seed, grid_for, callback)
     if scenario.run.has_baselines:
         with folder.stage("baselines"):
             get_task(scenario).add_baselines(scenario, seed, folder)
 
 
 def _train_students(
-    scenario: AnyScenario, seed: int, grid_for: GridFactory, callback: Callback, cache: RowCaching
+    scenario: AnyScenario, seed: int, grid_for: GridFactory, callback: Callback
 ) -> None:
     folder = RunDirectory(scenario.folder(seed))
     if folder.done:
@@ -209,7 +301,7 @@ def _train_students(
     seeds_overlap = scenario.run.backend == "ray" and len(scenario.seeds) > 1
     callback.on_train_begin(seed)
     with label_stages(f"seed {seed}" if seeds_overlap else ""):
-        run_seed(scenario, seed, grid_for, callback, cache=cache)
+        run_seed(scenario, seed, grid_for, callback, cache=True)
     callback.on_train_end(seed)
 
 
@@ -219,7 +311,7 @@ def run_seed(
     grid_factory: GridFactory,
     callback: Callback = _NO_CALLBACK,
     *,
-    cache: RowCaching = "off",
+    cache: bool = False,
 ) -> RunDirectory:
     """Run the Flower ServerApp for each experiment of one seed. On Ray, they overlap.
 
@@ -245,7 +337,7 @@ def run_seed(
 def run_other_experiments(scenario: AnyScenario, seed: int, grid_factory: GridFactory) -> None:
     """Run all experiments of a prepared seed but the first, whose result will include theirs."""
     _, *others = experiment_folders(scenario, RunDirectory(scenario.folder(seed)))
-    list(coordinate(partial(_run_row, grid_factory, seed, _NO_CALLBACK, cache="off"), others))
+    list(coordinate(partial(_run_row, grid_factory, seed, _NO_CALLBACK, cache=False), others))
 
 
 def _run_row(
@@ -255,7 +347,7 @@ def _run_row(
     experiment: AnyScenario,
     folder: RunDirectory,
     *,
-    cache: RowCaching,
+    cache: bool,
 ) -> None:
     """Run one of a seed's several experiments, and name it in its progress lines and errors."""
     if folder.done or (folder.root / _AWAITS_OTHERS).exists():
@@ -283,7 +375,7 @@ def _run_experiment(
     seed: int,
     callback: Callback = _NO_CALLBACK,
     *,
-    cache: RowCaching,
+    cache: bool,
     finish: bool = True,
 ) -> None:
     """Give a prepared experiment its result, trained or cached. ``finish`` also marks it done."""
@@ -292,12 +384,12 @@ def _run_experiment(
         with score_rounds(experiment, folder, seed, callback):
             _simulate(grid_factory, folder, seed, **options)
 
-    if cache == "off" or folder.done or not folder.cache.shares_stages:
+    if not cache or folder.done or not folder.cache.shares_stages:
         train(finish=finish)
         return
     start = time.perf_counter()
     train_alone = partial(train, finish=False)
-    if train_or_restore(experiment, folder, seed, train_alone, fresh=cache == "replace"):
+    if train_or_restore(experiment, folder, seed, train_alone):
         names = ", ".join(row_names(experiment))
         log_stage(f"reused {names} from the cache", time.perf_counter() - start)
         _replay_rounds(folder, callback)

@@ -7,7 +7,7 @@ the two.
 from __future__ import annotations
 
 import tomllib
-from collections.abc import Mapping, Sequence
+from collections.abc import Container, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import Any, Protocol
@@ -133,10 +133,7 @@ def make_plan(scenario: AnyScenario) -> DryRun:
     check_settings_are_used(scenario)
     check_execution(scenario)
     check_resumable(scenario)
-    plans = []
-    for experiment in scenario.experiments:
-        with use_runtime(scenario.run), renumber_tables(scenario, experiment):
-            plans.append(task.dry_run(experiment))
+    plans = dry_run_experiments(scenario)
     warnings = tuple(dict.fromkeys(text for plan in plans for text in plan.warnings))
     plan = replace(plans[0], scenario=scenario, warnings=warnings, others=tuple(plans[1:]))
     needs_queries = isinstance(scenario, Scenario) and scenario.plan.has_student
@@ -144,6 +141,15 @@ def make_plan(scenario: AnyScenario) -> DryRun:
         check_transfer_size(plan.num_transfer)
         check_bound_choice(scenario)
     return plan
+
+
+def dry_run_experiments(scenario: AnyScenario) -> list[DryRun]:
+    """Check the data, models and policies of each experiment, without writing its directory."""
+    plans = []
+    for experiment in scenario.experiments:
+        with use_runtime(scenario.run), renumber_tables(scenario, experiment):
+            plans.append(get_task(scenario).dry_run(experiment))
+    return plans
 
 
 def check_execution(scenario: AnyScenario) -> None:
@@ -166,11 +172,15 @@ def check_execution(scenario: AnyScenario) -> None:
         default_device()
 
 
-def check_resumable(scenario: AnyScenario) -> None:
-    """Raise :class:`FedkdError` if existing results are read-only or in an incompatible format."""
+def check_resumable(scenario: AnyScenario, replaced: Container[RunDirectory] = ()) -> None:
+    """Raise :class:`FedkdError` if existing results are read-only or in an incompatible format.
+
+    The format of the seeds that will be ``replaced`` does not matter.
+    """
     check_writable(scenario.folder(), is_dir=True)
     for file in scenario.folder().glob("*/scenario.toml"):
-        RunDirectory(file.parent).check_format()
+        if RunDirectory(file.parent) not in replaced:
+            RunDirectory(file.parent).check_format()
 
 
 def task_from_results(folder: Path) -> TaskType[Any]:

@@ -94,7 +94,7 @@ class ExecutionConfig(RuntimeConfig):
     code_version: str | None = Field(
         None,
         description="Version of your teacher functions, method classes and partitioner. Results "
-        "are only reused for the same version. By default, `fedkd.run` assumes they have changed.",
+        "are only reused for the same version. Without one, fedkd assumes that they have changed.",
     )
     resources: ResourcesConfig = ResourcesConfig()
 

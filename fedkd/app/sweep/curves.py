@@ -23,8 +23,9 @@ from fedkd.app.sweep.points import Trial, format_params
 from fedkd.errors import DataError, FedkdError
 from fedkd.federation.plan import Plan
 from fedkd.federation.privacy.guarantee import weakest_guarantee
+from fedkd.federation.run_lookup import seed_guarantee
 from fedkd.methods import parse_methods
-from fedkd.results.seed_result import read_result, seed_guarantee
+from fedkd.results.seed_result import read_result
 
 STATISTICS_ALONE = "statistics-alone"
 PRIVATE_VOTES = "private-votes"

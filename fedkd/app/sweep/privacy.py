@@ -25,9 +25,10 @@ from fedkd.app.sweep.points import Trial
 from fedkd.app.sweep.results import SweepResults
 from fedkd.errors import Notice
 from fedkd.federation.privacy.guarantee import Guarantee, weakest_guarantee
+from fedkd.federation.run_lookup import seed_guarantee
 from fedkd.metrics.intervals import Interval
 from fedkd.results.formatting import DASH, format_epsilon, format_interval, join_words
-from fedkd.results.seed_result import SeedResult, read_result, seed_guarantee
+from fedkd.results.seed_result import SeedResult, read_result
 
 LEAKAGE_TITLES = {"label_tv": "Label inference TV", "member_auc": "Membership AUC"}
 _MIN_SEEDS = 3  # The Student-t factor is 12.7 with two seeds, and 4.3 with three.

@@ -12,10 +12,11 @@ from fedkd._utils.disk import (
 from fedkd._utils.progress import label_stages
 from fedkd._utils.registry import load_plugins
 from fedkd.app.run.integrity import describe_crash, report_corruption
-from fedkd.app.run.runner import pending_seeds, run_scenario
+from fedkd.app.run.runner import pending_seeds, restarted_seeds, run_scenario
 from fedkd.app.run.task_type import check_resumable
 from fedkd.app.scenario.config import AnyScenario
 from fedkd.app.sweep.points import Trial
+from fedkd.cache.scope import CacheScope
 from fedkd.errors import FedkdError, shareable_error
 from fedkd.federation.run_directory import RunDirectory
 from fedkd.results.seed_result import read_result
@@ -36,7 +37,7 @@ class TrialResult:
 
 
 def run_trial(
-    trial: Trial, metric_names: Collection[str], label: str = "trial", *, fresh: bool = False
+    trial: Trial, metric_names: Collection[str], label: str = "trial", *, scope: CacheScope
 ) -> TrialResult:
     """Run a trial as ``fedkd run`` would, unless it is already complete, and read its scores.
 
@@ -46,14 +47,16 @@ def run_trial(
         trial: The trial to run.
         metric_names: The scores to read.
         label: The beginning of occasional lines of progress.
-        fresh: Whether to delete the trial's results and train its rows again.
+        scope: The cache entries that the sweep's trials may use.
     """
     try:
         with report_corruption(trial.scenario.folder()), label_stages(label, throttle=True):
             load_plugins(trial.scenario.plugins)
-            check_resumable(trial.scenario)
-            if fresh or pending_seeds(trial.scenario):
-                run_scenario(trial.scenario, fresh=fresh)
+            restarted = restarted_seeds(trial.scenario, scope)
+            if not restarted:
+                check_resumable(trial.scenario)
+            if restarted or pending_seeds(trial.scenario):
+                run_scenario(trial.scenario, sweep=scope)
             seeds = trial.scenario.seeds
             return TrialResult({s: _read_scores(trial.scenario, s, metric_names) for s in seeds})
     except FedkdError as error:

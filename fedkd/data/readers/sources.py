@@ -92,9 +92,9 @@ class ResolvedSource:
         return {} if commit is None else {self.spec: commit}
 
     def file_stats(self) -> tuple[tuple[str, int, int], ...]:
-        """Return each file's path, modification time (ns) and size, for cache invalidation."""
+        """Return each file's path, time of last change (ns) and size, for cache invalidation."""
         stats = [(str(path), path.stat()) for path in self.input_files().values()]
-        return tuple((path, stat.st_mtime_ns, stat.st_size) for path, stat in stats)
+        return tuple((path, stat.st_ctime_ns, stat.st_size) for path, stat in stats)
 
 
 @dataclass(frozen=True)

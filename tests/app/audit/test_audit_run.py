@@ -15,7 +15,6 @@ from fedkd.app.audit.run import (
     audit_run,
     audit_seed,
     check_no_violations,
-    find_seeds,
     read_predictions,
 )
 from fedkd.app.cli.app import app
@@ -186,9 +185,9 @@ def test_audit_skips_client_with_rejected_pretrained_teacher(run):
     assert "unknown_members" in codes(result.notes)
 
 
-def test_find_seeds_rejects_incomplete_run(tmp_path):
+def test_audit_rejects_incomplete_run(tmp_path):
     with raises(DataError, code="no_completed_run"):
-        find_seeds(tmp_path)
+        audit_run(tmp_path)
 
 
 @pytest.mark.slow

@@ -26,8 +26,9 @@ from fedkd.federation.ancestors import read_ancestors
 from fedkd.federation.deployment_settings import read_client_settings
 from fedkd.federation.privacy.accountant import compute_epsilon
 from fedkd.federation.privacy.budget import open_budget
+from fedkd.federation.run_lookup import seed_guarantee
 from fedkd.models.serialization import read_weights, write_weights
-from fedkd.results.seed_result import read_result, seed_guarantee
+from fedkd.results.seed_result import read_result
 from tests.app.deploy import hospitals
 from tests.app.deploy.federation import set_policy
 from tests.app.deploy.jobs import approve, details, run_job, server_run, submit

@@ -18,7 +18,7 @@ from fedkd.app.report.summary_text import local_baseline
 from fedkd.app.report.terminal.table import format_field, print_table
 from fedkd.app.run.run_result import MAX_WARNINGS, RunResults
 from fedkd.errors import Notice
-from fedkd.federation.run_directory import completed_seeds
+from fedkd.federation.run_lookup import completed_seeds
 from fedkd.results.seed_result import load_results
 from tests.app.report.fake_run import METHODS, write_fake_run
 

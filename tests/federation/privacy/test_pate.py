@@ -15,9 +15,10 @@ from fedkd.errors import ModelError, ScenarioError
 from fedkd.federation.privacy.keystream import NoiseKey
 from fedkd.federation.privacy.mechanisms.base import TeacherSetup
 from fedkd.federation.privacy.mechanisms.pate import PATE
+from fedkd.federation.run_lookup import seed_guarantee
 from fedkd.models.spec import ModelSpec
 from fedkd.models.tabular.preprocessing import TableEncoder
-from fedkd.results.seed_result import read_result, seed_guarantee
+from fedkd.results.seed_result import read_result
 from tests.cache.tiny import complete
 from tests.data.groups import scenario
 from tests.errors import raises

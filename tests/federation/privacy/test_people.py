@@ -35,10 +35,11 @@ from fedkd.federation.releases import STATISTICS
 from fedkd.federation.releases.class_sums import projection_parameters
 from fedkd.federation.releases.public_features import frozen_features
 from fedkd.federation.releases.statistic import PrivateData, Query
+from fedkd.federation.run_lookup import seed_guarantee
 from fedkd.generators import TableKind
 from fedkd.generators.prototypes import fit_projection
 from fedkd.models.spec import ModelSpec
-from fedkd.results.seed_result import load_results, seed_guarantee
+from fedkd.results.seed_result import load_results
 from tests.cache.tiny import complete
 from tests.data.groups import scenario
 from tests.errors import codes, raises

@@ -11,7 +11,8 @@ from fedkd.app.scenario.load import dump_scenario, parse_scenario
 from fedkd.errors import ModelError, PolicyError
 from fedkd.federation.privacy.config import PrivacyConfig, PrivacyPolicy, get_mechanism
 from fedkd.federation.privacy.policy import check_policy, merge_policies
-from fedkd.results.seed_result import load_results, seed_guarantee
+from fedkd.federation.run_lookup import seed_guarantee
+from fedkd.results.seed_result import load_results
 from tests.app.deploy.jobs import run_job, submit
 from tests.app.deploy.reviews import deploy_reviews
 from tests.cache.tiny import complete, tiny

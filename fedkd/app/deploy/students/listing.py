@@ -54,7 +54,7 @@ def student_dirs(folder: Path, job: JobStatus) -> dict[str, Path]:
         message = "The server no longer has the directory of job $value."
         hint = "Restore it from a backup, or choose another job."
         raise DeployError(message, key="JOB", value=job.id, code="no_student", hint=hint)
-    students = {run.root.name: run.root / "student" for run in runs}
+    students = {run.root.name: run.main_student for run in runs}
     if not all(student.is_dir() for student in students.values()):
         message = "Job $value has no global student."
         hint = f"Any model of a client is in its state/JOB/SEED/{MODEL_DIR}."

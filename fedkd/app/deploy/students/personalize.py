@@ -20,7 +20,7 @@ from fedkd.distillation.personalize import PersonalizedStudent, fit_personalized
 from fedkd.errors import DataError, FedkdError, ModelError, rescope_error_key
 from fedkd.federation.client_config import CLIENT_CONFIG_FILE, read_client_config
 from fedkd.federation.deployment_settings import STATE_DIR, STUDENT_LINK
-from fedkd.federation.run_directory import completed_seeds
+from fedkd.federation.run_lookup import completed_seeds
 from fedkd.models.personalization.classifier import BLEND_FILE
 
 logger = logging.getLogger(__name__)
@@ -67,7 +67,7 @@ def find_client(folder: Path, name: str | None, student: Path | None) -> ClientF
             hint = f"Clients: {', '.join(names)}. In a deployment, pass the client's directory."
             raise DataError(message, key="--client", value=name, hint=hint)
         index = names.index(name)
-        student = student or seed.root / "student"
+        student = student or seed.main_student
         target = read_test_targets(seed).get(index)
         return ClientFiles(seed.client(index), student, Path.cwd(), seed.cache.root, target)
     return _find_deployed_client(folder, student)
