@@ -144,7 +144,9 @@ def return_user_files(folder: RunDirectory) -> None:
     own = {path for path, target in targets.items() if os.path.lexists(target)}
     # The exception is a model that the user has saved over one of the run's, which must stay whole.
     models = filter(_is_saved_classifier, own)
-    displaced = {model / file for model in models for file in (MANIFEST_FILE, *model_files(model))}
+    displaced = {
+        model / file for model in models for file in model_files(model) | {Path(MANIFEST_FILE)}
+    }
     for path, target in reversed(targets.items()):
         if _is_directory(path):
             remove_if_empty(path)
