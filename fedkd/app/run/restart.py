@@ -208,7 +208,8 @@ def _own_files(root: Path, paths: list[Path], students: Collection[str]) -> Iter
         elif student or not saved.isdisjoint(path.parents):
             is_own = False
         else:
-            is_own = "/" not in name or path in in_models or _matches(path.name, _WORKING_FILES)
+            is_named = "/" not in name or name == "audit/README.txt"
+            is_own = is_named or path in in_models or _matches(path.name, _WORKING_FILES)
         if is_own and saved_classifiers.isdisjoint(path.parents):
             yield path
 
