@@ -5,6 +5,7 @@ python3 dev.py test --quick  Lint, and test only the core. Use this while you ed
 python3 dev.py test          Lint, type-check and run the fast, offline tests.
 python3 dev.py test --slow   Also run the slow tests and those that download models.
 python3 dev.py test --lowest Run the tests on the minimum versions instead, in .venv-lowest.
+python3 dev.py test --newest Use the newest allowed versions instead, in .venv-newest.
 
 Extra arguments are passed to the last step, as in `python3 dev.py test tests/methods -x`.
 Set FEDKD_VENV to change the location of the environment (default: .venv).
@@ -25,14 +26,17 @@ from pathlib import Path
 from subprocess import DEVNULL
 
 ROOT = Path(__file__).resolve().parent
-DEFAULT_ENVIRONMENT = ".venv-lowest" if "--lowest" in sys.argv else ".venv"
+PYTHON_VERSIONS = ("3.11", "3.12", "3.13", "3.14")
+UNPINNED = {"--lowest": ".venv-lowest", "--newest": ".venv-newest"}  # with their environments
+DEFAULT_ENVIRONMENT = next((UNPINNED[flag] for flag in sys.argv if flag in UNPINNED), ".venv")
 ENVIRONMENT = Path(os.environ.get("FEDKD_VENV", ROOT / DEFAULT_ENVIRONMENT)).resolve()
 SCRIPTS = ENVIRONMENT / ("Scripts" if os.name == "nt" else "bin")
 PYTHON = SCRIPTS / ("python.exe" if os.name == "nt" else "python")
 STAMP_FILE = "fedkd-installed"
 CPU_WHEELS = "https://download.pytorch.org/whl/cpu"
 RUFF = [["ruff", "check", "."], ["ruff", "format", "--check", "."]]
-CHECKS = [*RUFF, ["lint-imports"], ["mypy"]]
+LINT = [*RUFF, ["lint-imports"]]
+CHECKS = [*LINT, ["mypy"]]
 PYTEST = ["pytest", "-n", "3", "--dist", "loadfile", "--no-loadscope-reorder"]
 NEEDS_PINNED_VERSIONS = (
     "tests/end_to_end/test_wheel.py::test_container_commands_start_a_healthy_server"
@@ -50,25 +54,87 @@ def main(arguments: list[str]) -> int:
     if not arguments or arguments[0] not in {"quickstart", "test"}:
         print(__doc__)
         return 2
-    if sys.version_info < (3, 11):
-        print(f"fedkd requires Python 3.11 or later, but this is {sys.version.split()[0]}.")
-        return 2
     task, *options = arguments
     # Without a bytecode cache, every subprocess would compile its imports again.
     os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
     is_lowest = "--lowest" in options
-    if is_lowest and (task != "test" or sys.version_info >= (3, 12)):
-        print("The minimum versions need the oldest Python: run `python3.11 dev.py test --lowest`.")
+    unpinned = UNPINNED.keys() & options
+    if unpinned and (task != "test" or len(unpinned) > 1):
+        print("--lowest and --newest only apply to `test`, and exclude each other.")
         return 2
     if "--quick" in options and {"--slow", "--lowest"} & set(options):
         print("--quick cannot be combined with --slow or --lowest.")
         return 2
+    # The minimum versions have no wheels for newer Pythons.
+    versions = PYTHON_VERSIONS[:1] if is_lowest else PYTHON_VERSIONS
+    if f"{sys.version_info[0]}.{sys.version_info[1]}" not in versions:
+        return run_with_other_python(versions, arguments)
+    if not prepare_environment(versions):
+        return 1
     extras = "[test]" if task == "test" else ""
-    is_installed = install_lowest() if is_lowest else ensure_environment(extras)
+    is_installed = install_unpinned(is_lowest) if unpinned else ensure_environment(extras)
     if not is_installed:
         print("The installation failed. See pip's message above and docs/installation.md.")
         return 1
     return run_steps(steps(task, options))
+
+
+def run_with_other_python(versions: tuple[str, ...], arguments: list[str]) -> int:
+    """Run this script with one of the versions from the PATH, or say how to get one."""
+    print(f"This needs Python {' or '.join(versions)}, not {sys.version.split()[0]}.")
+    for name in (*(f"python{version}" for version in reversed(versions)), "python3", "python"):
+        for folder in os.get_exec_path():
+            python = shutil.which(name, path=folder)
+            # pyenv puts commands on the PATH that fail unless their version is selected.
+            if python and python_version(python) in versions:
+                print(f"Using {python} instead.", flush=True)
+                return subprocess.call([python, ROOT / "dev.py", *arguments])
+    print(
+        f"Install Python {versions[-1]} with your package manager, from python.org or with "
+        f"`uv python install {versions[-1]}`. Put it on your PATH, and repeat this command."
+    )
+    return 2
+
+
+def output_of(*command: str | Path) -> str:
+    """Return what a command prints, or an empty string if it is missing or fails."""
+    try:
+        return subprocess.check_output(command, text=True, stderr=DEVNULL).strip()
+    except (OSError, subprocess.CalledProcessError):
+        return ""
+
+
+def python_version(python: str | Path) -> str:
+    """Return an interpreter's version, such as "3.11", or an empty string if it does not run."""
+    return output_of(python, "-c", "import sys; print('%d.%d' % sys.version_info[:2])")
+
+
+def prepare_environment(versions: tuple[str, ...]) -> bool:
+    """Give the environment one of the Python versions and pip; return whether that worked.
+
+    An earlier attempt may have been interrupted, or have used an unsupported or deleted Python.
+    Only the interpreter and pip are then replaced, since the directory may hold the user's files.
+    """
+    prefix = output_of(PYTHON, "-c", "import os, sys; print(os.path.realpath(sys.prefix))")
+    has_python = prefix == str(ENVIRONMENT) and python_version(PYTHON) in versions
+    if has_python and output_of(PYTHON, "-m", "pip", "--version"):
+        return True
+    is_virtual = ENVIRONMENT == ROOT / DEFAULT_ENVIRONMENT or (ENVIRONMENT / "pyvenv.cfg").exists()
+    if any(SCRIPTS.glob("python*")) and not is_virtual:
+        print(f"{ENVIRONMENT} lacks a supported Python or pip. Set FEDKD_VENV to a new directory.")
+        return False
+    print(f"Preparing the environment {ENVIRONMENT}", flush=True)
+    (ENVIRONMENT / STAMP_FILE).unlink(missing_ok=True)
+    if not has_python:
+        for file in (PYTHON, *SCRIPTS.glob("python3"), *SCRIPTS.glob("python3.*")):
+            file.unlink(missing_ok=True)
+        venv.create(ENVIRONMENT, symlinks=os.name != "nt")
+    for record in ENVIRONMENT.glob("lib/*/site-packages/pip-*.dist-info"):
+        shutil.rmtree(record)  # It would make a broken pip count as installed.
+    if subprocess.call([PYTHON, "-I", "-m", "ensurepip", "--default-pip"], stdout=DEVNULL):
+        print("Cannot install pip. On Debian or Ubuntu, install python3-venv and try again.")
+        return False
+    return True
 
 
 def run_steps(commands: list[list[str]]) -> int:
@@ -102,12 +168,13 @@ def steps(task: str, options: list[str]) -> list[list[str]]:
     """Return the commands of a task."""
     if task == "quickstart":
         return [["fedkd", "run", "quickstart", *options]]
+    others = [option for option in options if option not in ("--slow", *UNPINNED)]
     if "--quick" in options:  # One process, since each worker would import everything again.
-        return [*RUFF, ["pytest", *options]]
+        return [*RUFF, ["pytest", *others]]
     selection = "not soak" if "--slow" in options else "not slow and not soak"
-    others = [option for option in options if option not in ("--slow", "--lowest")]
-    if "--lowest" in options:  # Types are only checked against the pinned versions.
-        return [[*PYTEST, "--deselect", NEEDS_PINNED_VERSIONS, "-m", selection, *others]]
+    if UNPINNED.keys() & options:  # Types are only checked against the pinned versions.
+        lint = LINT if "--newest" in options else []
+        return [*lint, [*PYTEST, "--deselect", NEEDS_PINNED_VERSIONS, "-m", selection, *others]]
     return [*CHECKS, [*PYTEST, "-m", selection, *others]]
 
 
@@ -118,34 +185,35 @@ def ensure_environment(extras: str) -> bool:
     stamp = ENVIRONMENT / STAMP_FILE
     if stamp.is_file() and stamp.read_text().startswith(requirements + extras):
         return True
-    print(f"[1/3] Preparing the environment {ENVIRONMENT}", flush=True)
-    if not PYTHON.is_file():
-        venv.create(ENVIRONMENT, with_pip=True)
-    print("[2/3] Installing PyTorch", flush=True)
+    print("[1/2] Installing PyTorch", flush=True)
     pip_config = subprocess.check_output([PYTHON, "-m", "pip", "config", "list"], text=True)
     # The pinned versions of torch's dependencies may be missing from its index.
     if prefers_cpu_wheels(pip_config) and not install("--no-deps", "-i", CPU_WHEELS, "torch"):
         print("The CPU build is unavailable, so the larger default build is used.", flush=True)
     if not install("--no-deps", "torch"):
         return False
-    print(f"[3/3] Installing fedkd{extras} and its dependencies", flush=True)
+    print(f"[2/2] Installing fedkd{extras} and its dependencies", flush=True)
     if not install("-e", f"{ROOT}{extras}"):
         return False
     stamp.write_text(requirements + extras)
     return True
 
 
-def install_lowest() -> bool:
-    """Install the oldest versions that pyproject.toml allows; return whether that worked."""
-    if not PYTHON.is_file():
-        venv.create(ENVIRONMENT, with_pip=True)
+def install_unpinned(is_lowest: bool) -> bool:
+    """Install the oldest or the newest allowed versions; return whether that worked."""
     (ENVIRONMENT / STAMP_FILE).unlink(missing_ok=True)
-    # Without these, another package could silently raise a minimum, and leave it untested.
-    minimums = ENVIRONMENT / "minimums.txt"
-    minimums.write_text("\n".join(minimum_versions((ROOT / "pyproject.toml").read_text("utf-8"))))
-    command = [SCRIPTS / "uv", "pip", "install", "--python", PYTHON, "--upgrade", "-c", minimums]
-    command += ["--resolution", "lowest-direct", "-e", f"{ROOT}[test]"]
-    return install("uv") and subprocess.call(command) == 0
+    command = [SCRIPTS / "uv", "pip", "install", "--python", PYTHON, "--upgrade"]
+    command += ["-e", f"{ROOT}[test]"]
+    if is_lowest:
+        # Without these, another package could silently raise a minimum, and leave it untested.
+        minimums = ENVIRONMENT / "minimums.txt"
+        pyproject = (ROOT / "pyproject.toml").read_text("utf-8")
+        minimums.write_text("\n".join(minimum_versions(pyproject)))
+        excluded = ENVIRONMENT / "excluded.txt"
+        excluded.write_text("import-linter")  # It is not run here, and needs a newer Rich.
+        command += ["-c", minimums, "--excludes", excluded, "--resolution", "lowest-direct"]
+    has_uv = output_of(SCRIPTS / "uv", "--version") or install("uv")
+    return bool(has_uv) and subprocess.call(command) == 0
 
 
 def minimum_versions(pyproject: str) -> list[str]:

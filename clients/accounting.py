@@ -15,7 +15,7 @@ import secrets
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from fedkd._utils.files import read_json, read_json_or_none, write_json, write_text
+from fedkd._utils.files import is_file, read_json, read_json_or_none, write_json, write_text
 from fedkd.errors import BudgetError
 from fedkd.federation.client_config import (
     CLIENT_CONFIG_FILE,
@@ -207,7 +207,7 @@ class ClientAccountant:
         client = self.client.last_trained
         planned = self._planned_predictions(mechanism)
         if planned is not None:
-            is_paid = (client.round_dir / "teacher.json").is_file() or self.is_prepaid(mechanism)
+            is_paid = is_file(client.round_dir / "teacher.json") or self.is_prepaid(mechanism)
             return None if is_paid else planned
         cost = None
         while True:
@@ -275,15 +275,15 @@ def teacher_origin(client: Client) -> str:
     # weights would be free, and the missing charge would reveal that they are equal.
     file = client.round_dir / RELEASES_DIR / "origin"
     paid = client.round_dir / TRAINING_FILE
-    is_trained = (client.round_dir / "teacher.json").is_file()
+    is_trained = is_file(client.round_dir / "teacher.json")
     if not is_trained and get_mechanism(client.policy).trains_teacher:
-        return paid.read_text(encoding="utf-8") if paid.is_file() else secrets.token_hex(16)
+        return paid.read_text(encoding="utf-8") if is_file(paid) else secrets.token_hex(16)
     # The `paid` file lets an interrupted training resume for free. Move it away once the teacher is
     # finished and can release outputs, so that another training is charged again.
-    if is_trained and paid.is_file():
+    if is_trained and is_file(paid):
         file.parent.mkdir(exist_ok=True)
         paid.replace(file)
-    if not file.is_file():
+    if not is_file(file):
         write_text(file, secrets.token_hex(16))
     return file.read_text(encoding="utf-8")
 

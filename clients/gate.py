@@ -24,7 +24,7 @@ import numpy as np
 from flwr.app import RecordDict
 
 from fedkd._utils.arrays import Float64Array, GenericArray
-from fedkd._utils.files import file_lock, read_text_or_none
+from fedkd._utils.files import file_lock, is_file, read_text_or_none
 from fedkd.algorithms import client_admission
 from fedkd.errors import PolicyError
 from fedkd.federation._flower.serde import content_bytes, encode_content
@@ -110,7 +110,7 @@ class Gate:
         if isinstance(asked, Step):
             client_admission(self.client.config, self.policy).check(asked)
         # A client without a policy file has no budget or query limit to check.
-        if not (self.client.folder / POLICY_FILE).is_file():
+        if not is_file(self.client.folder / POLICY_FILE):
             return
         _, spec = _declared(asked)
         check_policy(policy, self.client.num_teacher_samples)

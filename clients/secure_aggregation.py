@@ -26,7 +26,7 @@ from typing import Any
 import numpy as np
 
 from fedkd._utils.arrays import AnyArray
-from fedkd._utils.files import read_json, write_secret
+from fedkd._utils.files import is_file, read_json, write_secret
 from fedkd._utils.remote_files import fetch
 from fedkd.errors import ReleaseError
 from fedkd.federation.privacy.config import get_mechanism
@@ -220,7 +220,7 @@ class SecureAggregationClient:
         if per_job and self.client.config.deployed:
             folder = folder.resolve().parent
         file = fetch((folder / SECURE_DIR if per_job else self._folder) / f"{name}.json")
-        if not file.is_file():
+        if not is_file(file):
             if create is None:
                 raise ReleaseError("Secure aggregation step $key has not been run yet.", key=name)
             write_secret(file, json.dumps(create()).encode())
@@ -307,7 +307,7 @@ class SecureAggregationClient:
         confirmed under them.
         """
         folder = self._folder
-        is_committed = any((folder / f"{n}.json").is_file() for n in ("uploaded", "survivors"))
+        is_committed = any(is_file(folder / f"{n}.json") for n in ("uploaded", "survivors"))
         if is_committed or not set(self.terms.members) < set(self._roster["members"]):
             raise ReleaseError("The $key of a secure aggregation cannot change.", key="terms")
         roster = self._accept_terms()

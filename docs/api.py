@@ -6,6 +6,8 @@ import inspect
 import re
 from collections.abc import Callable, Iterator
 from pathlib import Path
+from types import NoneType, UnionType
+from typing import Annotated, Union, get_args, get_origin
 
 import fedkd
 from fedkd import aggregation, algorithms, calibration, flower, losses, metrics, testing
@@ -70,6 +72,11 @@ def _members(cls: type) -> Iterator[str]:
 def _signature(name: str, function: Callable[..., object]) -> str:
     """Format a signature as a code block, with one parameter per line if it is too long."""
     signature = inspect.signature(function)
+    parameters = [
+        p if p.annotation is p.empty else p.replace(annotation=_type_name(p.annotation))
+        for p in signature.parameters.values()
+    ]
+    signature = signature.replace(parameters=parameters)
     text = f"{name}{signature}".replace("'", "")
     if len(text) > MAX_LINE_LENGTH:
         lines = [f"    {parameter},\n" for parameter in signature.parameters.values()]
@@ -79,6 +86,17 @@ def _signature(name: str, function: Callable[..., object]) -> str:
         return_type = signature.return_annotation
         text = f"{name}(\n{''.join(lines)}) -> {return_type}".replace("'", "")
     return f"```\n{text}\n```"
+
+
+def _type_name(annotation: object) -> str:
+    """Format a type without its validators, in the same way on every version of Python."""
+    if get_origin(annotation) is Annotated:
+        return _type_name(get_args(annotation)[0])
+    if get_origin(annotation) in (Union, UnionType):
+        return " | ".join(map(_type_name, get_args(annotation)))
+    if annotation is NoneType:
+        return "None"
+    return inspect.formatannotation(annotation).replace("'", "")
 
 
 def _docstring(value: object) -> str:

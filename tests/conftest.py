@@ -119,6 +119,10 @@ def pytest_collection_finish() -> None:
         export._materialize_cpp_cia_ops = cache(export._materialize_cpp_cia_ops)
 
 
+def pytest_unconfigure() -> None:
+    gc.unfreeze()  # `tune_gc` decides whether the last collection can be skipped.
+
+
 def seed_global_generators() -> None:
     random.seed(0)
     np.random.seed(0)

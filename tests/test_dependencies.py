@@ -16,6 +16,7 @@ from pathlib import Path
 from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 
+import dev
 from fedkd._utils import imports
 
 ROOT = Path(__file__).resolve().parents[1]
@@ -31,6 +32,25 @@ FLOWER_API = (
 )
 INDIRECT = {"accelerate"}  # Transformers imports it for `device_map`, but does not require it.
 DYNAMIC_IMPORTS = ("import_module", "import_optional")
+# The files that read a library's private names, undocumented functions or file formats.
+READS_INTERNALS = {
+    "flwr": ("federation/_flower/", "app/deploy/access.py"),
+    "flwr-datasets": ("app/infer/python_inputs.py",),
+    "numba": ("transport/_kernels/",),
+    "opacus": ("app/baselines/dp_fedavg.py",),
+    "peft": ("models/hf/allow_list.py",),
+    "scikit-learn": ("models/tabular/estimator_file.py",),
+    "sentence-transformers": ("models/hf/allow_list.py",),
+    "skops": ("models/tabular/estimator_file.py",),
+    "torch": (
+        "losses/_inputs.py",
+        "losses/knot.py",
+        "models/modules/",
+        "models/training/",
+    ),
+    "transformers": ("models/teachers/callable.py", "models/teachers/text_classifier.py"),
+}
+PUBLIC_IN_PYTHON = {"_asdict", "_exit", "_fields", "_replace"}
 
 
 def imported_names(file: Path) -> Iterator[str]:
@@ -94,6 +114,28 @@ def test_flower_internals_are_imported_only_by_the_flower_wrapper_package():
     }
 
 
+def test_private_names_of_libraries_are_read_only_in_the_listed_files():
+    sources = {file: (ROOT / file).read_text("utf-8") for file in dict(all_imports())}
+    definition = re.compile(
+        r"(?:def|class) (_\w+)|(?: |self\.)(_\w+)(?=:|(?:, [\w.]+)? =)|fedkd[\w.]*\.(_\w+)"
+    )
+    own = PUBLIC_IN_PYTHON.union(*definition.findall("\n".join(sources.values())))
+    use = re.compile(r'(?:[\w)\]]\.|attr\([\w.]+, ")(_[a-zA-Z]\w*)')
+    listed = tuple(f"fedkd/{path}" for path in chain(*READS_INTERNALS.values()))
+    assert not {
+        (file, name)
+        for file, text in chain(sources.items(), all_imports())
+        for name in use.findall(text)
+        if name not in own and not file.startswith(listed)
+    }
+
+
+def test_libraries_whose_internals_are_read_are_bounded_at_a_minor_version_with_a_reason():
+    pyproject = (ROOT / "pyproject.toml").read_text("utf-8")
+    bounded = re.findall(r'"([\w-]+)[^"\n]*,<\d+\.\d+"[],] # \w', pyproject)
+    assert not READS_INTERNALS.keys() - bounded
+
+
 def test_errors_name_an_extra_that_installs_the_missing_package():
     for package, (extra, _) in imports.EXTRAS.items():
         assert canonicalize_name(package) in map(distribution_name, EXTRAS[extra])
@@ -110,3 +152,9 @@ def test_workflow_tests_every_advertised_python():
     advertised = re.findall(r"Python :: (3\.\d+)", " ".join(PROJECT["classifiers"]))
     workflow = (ROOT / ".github/workflows/test.yml").read_text(encoding="utf-8")
     assert f"python: {json.dumps(advertised)}" in workflow
+    assert f'"{advertised[-1]}" }}\n      - run: python dev.py test --newest' in workflow
+    assert tuple(advertised) == dev.PYTHON_VERSIONS
+    installable = Requirement(f"python{PROJECT['requires-python']}").specifier
+    assert list(installable.filter(f"3.{minor}" for minor in range(99))) == advertised
+    for page in ("README.md", "docs/installation.md"):
+        assert f"Python {advertised[0]} to {advertised[-1]}" in (ROOT / page).read_text("utf-8")

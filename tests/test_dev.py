@@ -26,7 +26,6 @@ def pip(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Pip:
     pip = Pip()
     monkeypatch.setattr(dev, "ENVIRONMENT", tmp_path)
     monkeypatch.setattr(dev, "install", pip.install)
-    monkeypatch.setattr(dev.venv, "create", lambda *_, **__: None)
     monkeypatch.setattr(dev.subprocess, "check_output", lambda *_, **__: pip.config)
     monkeypatch.setattr(dev.sys, "platform", "linux")
     monkeypatch.setenv("PATH", str(tmp_path))
@@ -99,3 +98,52 @@ def test_lowest_versions_are_constrained_to_each_declared_minimum() -> None:
 def test_lowest_versions_are_tested_without_static_checks() -> None:
     (command,) = dev.steps("test", ["--lowest", "--slow"])
     assert (command[0], command[-2:]) == ("pytest", ["-m", "not soak"])
+
+
+@pytest.mark.parametrize("other", ["--quick", "tests/data"])
+def test_newest_versions_are_installed_without_constraints(pip: Pip, other, monkeypatch) -> None:
+    commands = []
+    monkeypatch.setattr(dev, "prepare_environment", lambda _: True)
+    monkeypatch.setattr(dev.subprocess, "call", lambda command, **_: commands.append(command) or 0)
+    assert dev.main(["test", "--newest", "--lowest"]) == 2
+    assert dev.main(["test", "--newest", other]) == 0
+    assert {"--upgrade", "-c", "--resolution"} & set(commands[0]) == {"--upgrade"}
+    assert {"--newest", other} & set(commands[-1]) == {other}
+
+
+def write_script(file: Path, code: str) -> None:
+    file.parent.mkdir(parents=True, exist_ok=True)
+    file.write_text(f"#!/bin/sh\n{code}\n")
+    file.chmod(0o755)
+
+
+@pytest.fixture
+def environment(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    folder = tmp_path.resolve() / "venv"
+    monkeypatch.setattr(dev, "ENVIRONMENT", folder)
+    monkeypatch.setattr(dev, "SCRIPTS", folder / "bin")
+    monkeypatch.setattr(dev, "PYTHON", folder / "bin/python")
+    return folder
+
+
+def test_unsupported_python_hands_over_before_installing(environment, tmp_path, monkeypatch):
+    monkeypatch.setattr(dev, "PYTHON_VERSIONS", ("3.98", "3.99"))
+    monkeypatch.setenv("PATH", str(tmp_path))
+    write_script(tmp_path / "python3.99", "exit 127")
+    assert dev.main(["quickstart"]) == 2
+    write_script(tmp_path / "python3.98", '[ "$2" = quickstart ] && exit 42; echo 3.98')
+    assert dev.main(["quickstart"]) == 42
+    assert not environment.exists()
+
+
+@pytest.mark.slow
+def test_half_made_environment_is_repaired_but_no_other_installation(environment: Path) -> None:
+    write_script(dev.PYTHON, "echo 3.99")
+    assert not dev.prepare_environment(dev.PYTHON_VERSIONS)
+    assert dev.python_version(dev.PYTHON) == "3.99"
+    for name in ("pyvenv.cfg", "notes.txt", dev.STAMP_FILE):
+        (environment / name).touch()
+    assert dev.prepare_environment(dev.PYTHON_VERSIONS)
+    assert str(environment) in dev.output_of(dev.PYTHON, "-m", "pip", "--version")
+    assert (environment / "notes.txt").exists()
+    assert not (environment / dev.STAMP_FILE).exists()

@@ -9,10 +9,10 @@ jobs:
   fast:
     if: github.event_name != 'schedule'
     runs-on: ubuntu-latest
-    timeout-minutes: 20
+    timeout-minutes: 60
     strategy:
       fail-fast: false
-      matrix: { python: ["3.11", "3.12", "3.13"] }
+      matrix: { python: ["3.11", "3.12", "3.13", "3.14"] }
     steps:
       - uses: actions/checkout@v4
       - uses: actions/setup-python@v5
@@ -25,7 +25,7 @@ jobs:
     timeout-minutes: 90
     strategy:
       fail-fast: false
-      matrix: { python: ["3.11", "3.12", "3.13"] }
+      matrix: { python: ["3.11", "3.12", "3.13", "3.14"] }
     steps:
       - uses: actions/checkout@v4
       - uses: actions/setup-python@v5
@@ -41,3 +41,14 @@ jobs:
       - uses: actions/setup-python@v5
         with: { python-version: "3.11" }
       - run: python dev.py test --lowest ${{ github.event_name == 'schedule' && '--slow' || '' }}
+
+  newest:
+    if: github.event_name == 'schedule'
+    runs-on: ubuntu-latest
+    timeout-minutes: 90
+    env: { UV_TORCH_BACKEND: cpu }
+    steps:
+      - uses: actions/checkout@v4
+      - uses: actions/setup-python@v5
+        with: { python-version: "3.14" }
+      - run: python dev.py test --newest --slow

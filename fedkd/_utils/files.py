@@ -21,6 +21,7 @@ from contextvars import ContextVar
 from functools import lru_cache
 from itertools import islice
 from pathlib import Path
+from stat import S_ISREG
 from tempfile import TemporaryDirectory, TemporaryFile
 from typing import IO, Any
 
@@ -209,10 +210,31 @@ def fsync(path: Path) -> None:
             os.close(descriptor)
 
 
+def exists(path: Path) -> bool:
+    """Return whether a path exists, or raise ``OSError`` if the file system cannot tell.
+
+    Since Python 3.14, ``Path.exists`` and ``Path.is_file`` return False after any error. A ledger
+    on a failing network drive would then look like an unspent budget.
+    """
+    try:
+        path.stat()
+    except (FileNotFoundError, NotADirectoryError):
+        return False
+    return True
+
+
+def is_file(path: Path) -> bool:
+    """Return whether a path is a regular file, with the same errors as :func:`exists`."""
+    try:
+        return S_ISREG(path.stat().st_mode)
+    except (FileNotFoundError, NotADirectoryError):
+        return False
+
+
 def can_write(path: Path, *, is_dir: bool = False) -> bool:
     """Return whether ``path`` is writable, assuming that missing parents will be created."""
     try:
-        existing = next(target for target in (path, *path.absolute().parents) if target.exists())
+        existing = next(target for target in (path, *path.absolute().parents) if exists(target))
         if existing == path and not is_dir:
             return existing.is_file() and os.access(existing, os.W_OK)
         with TemporaryFile(dir=existing):  # Permissions mislead for root and on network drives.
@@ -448,7 +470,7 @@ def read_rows(path: Path, *, missing_ok: bool = False) -> dict[str, list[Any]]:
     The result is empty if the file is empty, or if it is missing and ``missing_ok`` is set.
     """
     columns: dict[str, list[Any]] = {}
-    if missing_ok and not path.is_file():
+    if missing_ok and not is_file(path):
         return columns
     with path.open(encoding="utf-8") as file:
         while lines := list(islice(file, ROW_CHUNK_SIZE)):

@@ -2,6 +2,7 @@
 
 import atexit
 import gc
+import sys
 from functools import cache
 
 
@@ -13,4 +14,10 @@ def tune_gc() -> None:
     objects of PyTorch and scikit-learn, during their import and again at exit.
     """
     gc.set_threshold(50_000)
-    atexit.register(gc.freeze)
+    atexit.register(_skip_last_collection)
+
+
+def _skip_last_collection() -> None:
+    # Triton, part of PyTorch's CUDA build, prints its uncollected objects as leaks.
+    if "triton" not in sys.modules:
+        gc.freeze()

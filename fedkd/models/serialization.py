@@ -57,7 +57,7 @@ def check_library_version(key: str, path: Path, library: str, saved: object) -> 
     is_version = re.fullmatch(r"[0-9]{1,4}\.[0-9][0-9a-z.]{0,20}", str(saved))
     if is_version and str(saved).split(".")[:2] != installed.split(".")[:2]:
         raise ModelError(
-            f"The $key at $value was saved with {library} {saved}, and cannot be loaded with the "
+            f"The model at $value was saved with {library} {saved}, and cannot be loaded with the "
             f"installed version {installed}.",
             key=key,
             value=str(path),

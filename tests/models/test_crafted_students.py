@@ -212,6 +212,14 @@ def build(kind):
     return make(BagOfWords(hidden_size=4) if kind == "bow" else small, sentences(20)[0])
 
 
+def test_unknown_architecture_is_blamed_only_on_a_newer_transformers(tmp_path):
+    build("transformer").save(tmp_path, CLASSES)
+    for saved, code in (("5.100.0", "library_version"), ("4.0.0", "unreadable_file")):
+        edit(tmp_path / "config.json", model_type="future", transformers_version=saved)
+        with raises(ModelError, code=code):
+            load_classifier(tmp_path)
+
+
 @pytest.fixture
 def no_large_tensors(monkeypatch):
     """Fail where a large layer would be initialized, instead of running out of memory."""

@@ -84,6 +84,7 @@ def test_layer_behind_a_closure_is_trained_in_the_copy_only(kind):
     assert shared.hidden.weight.grad is None
 
 
+@pytest.mark.skipif(not hasattr(torch.jit, "script"), reason="PyTorch has removed TorchScript")
 @pytest.mark.filterwarnings("ignore::DeprecationWarning")
 def test_torchscript_module_trains_exactly_its_trainable_layers():
     layers = nn.Sequential(nn.BatchNorm1d(2).requires_grad_(False), nn.Flatten(), nn.Linear(10, 2))

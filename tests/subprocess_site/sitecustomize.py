@@ -12,7 +12,7 @@ import sys
 import time
 
 gc.set_threshold(500_000)
-atexit.register(gc.freeze)
+atexit.register(lambda: "triton" in sys.modules or gc.freeze())
 
 if "TEST_SECRETS_SEED" in os.environ:
     import seeded_secrets

@@ -20,6 +20,7 @@ from fedkd._utils.files import (
     file_lock,
     fsync,
     hash_file,
+    is_file,
     read_json_or_none,
     read_rows,
     read_text_or_none,
@@ -148,17 +149,17 @@ class Budget:
 
         Raises :class:`BudgetError` if any belong to an earlier budget, whose cost would be lost.
         """
-        if self.run is None or not private.is_file():
+        if self.run is None or not is_file(private):
             return
         root = self.ledger.path.parent
         prefix = f"{self.ledger.budget_start}-"
         column = private.with_suffix(COLUMN_SUFFIX)
-        if column.is_file():
+        if is_file(column):
             copy = root / HASH_DIR / f"{prefix}{hash_file(column)[:16]}{COLUMN_SUFFIX}"
-            if not copy.is_file():
+            if not is_file(copy):
                 write_text(copy, column.read_text(encoding="utf-8"))
         file = root / HASH_DIR / f"{prefix}{hash_file(private)[:16]}{_WITH_PEOPLE}.txt"
-        if not file.is_file():
+        if not is_file(file):
             earlier = self._earlier_hashes()
             people = read_rows(private).get("group", ())
             hashes = {*hash_samples(root, read_keys(private)), *hash_people(root, people)}
@@ -193,7 +194,7 @@ class Budget:
 
     def _earlier_hashes(self) -> set[str]:
         datasets = earlier_datasets(self.ledger.path.parent, without=self.ledger.budget_start)
-        if datasets and not self.ledger.path.with_name(KEY_FILE).is_file():
+        if datasets and not is_file(self.ledger.path.with_name(KEY_FILE)):
             message = "$key is lost, so the people of earlier budgets cannot be recognized."
             hint = f"Restore it, or run {_NEW_BUDGET_COMMAND} to carry their cost over."
             raise BudgetError(message, key=KEY_FILE, hint=hint)
@@ -313,7 +314,7 @@ def describe_budget(root: Path, policy: PrivacyPolicy) -> str:
 
 def is_ledger_lost(root: Path) -> bool:
     """Return whether a client's privacy ledger is gone although the server has received replies."""
-    return (root / SEEN_FILE).is_file() and not earlier_datasets(root)
+    return is_file(root / SEEN_FILE) and not earlier_datasets(root)
 
 
 def start_new_budget(
@@ -344,7 +345,7 @@ def start_new_budget(
     with file_lock(root / LOCK_FILE):
         _refuse_per_run_ledgers(root)
         path = (root / LEDGER_FILE).resolve()
-        entries = list(iter_entries(path)) if path.is_file() else []
+        entries = list(iter_entries(path)) if is_file(path) else []
         spent = _read_spent(root)
         seen = read_json_or_none(root / SEEN_FILE)
         witnessed = [-1 if spent is None else spent.number, seen if isinstance(seen, int) else -1]
@@ -413,7 +414,7 @@ def _write_spent(ledger: Ledger) -> None:
 
 def _read_spent(root: Path) -> BudgetSnapshot | None:
     file = root / SPENT_FILE
-    if not file.is_file():
+    if not is_file(file):
         return None
     values = read_json_or_none(file)
     if isinstance(values, dict) and "hash" in values:  # Anything else is corrupt, not old.

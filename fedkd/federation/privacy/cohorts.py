@@ -15,7 +15,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from fedkd._utils.files import read_json
+from fedkd._utils.files import is_file, read_json
 from fedkd.federation.privacy.keystream import KEY_FILE, load_noise_secret
 from fedkd.federation.privacy.ledger import LEDGER_FILE, iter_entries
 
@@ -55,7 +55,7 @@ def compare_cohort(
         return Cohort()
     earlier = earlier_datasets(root)
     used = set[str]().union(*earlier)
-    if used and not (root / KEY_FILE).is_file():  # An overlap cannot be ruled out.
+    if used and not is_file(root / KEY_FILE):  # An overlap cannot be ruled out.
         return Cohort()
     known = find_people(root, groups, used)
     rest = {index: row for index, row in enumerate(hash_samples(root, keys)) if index not in known}
@@ -84,7 +84,7 @@ def other_group_columns(root: Path, column: str | None, without: int | None = No
     used = {read_json(file) for file in files if not file.name.startswith(f"{without}-")}
     others = sorted(repr(name) if name else "unset" for name in used - {column})
     ledger = root / LEDGER_FILE
-    if others or column or not (ledger.is_file() and earlier_datasets(root, without)):
+    if others or column or not (is_file(ledger) and earlier_datasets(root, without)):
         return others
     # fedkd 0.4 did not record the name, but person-level releases had such a column.
     return ["set"] if any(entry["unit"] == "person" for entry in iter_entries(ledger)) else []

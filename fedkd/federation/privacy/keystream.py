@@ -14,7 +14,7 @@ from cryptography.hazmat.primitives.ciphers import Cipher
 from cryptography.hazmat.primitives.ciphers.algorithms import ChaCha20
 
 from fedkd._utils.arrays import Float64Array, Int64Array, UInt64Array
-from fedkd._utils.files import write_secret
+from fedkd._utils.files import is_file, write_secret
 from fedkd._utils.seeds import seed_material
 from fedkd.errors import PolicyError
 
@@ -124,7 +124,7 @@ def load_noise_secret(folder: Path, name: str = KEY_FILE) -> bytes:
         PolicyError: If the key file is corrupt.
     """
     file = folder / name
-    if not file.is_file():
+    if not is_file(file):
         write_secret(file, secrets.token_bytes(_KEY_BYTES))
     secret = file.read_bytes()
     if len(secret) != _KEY_BYTES:  # A short key could be guessed.

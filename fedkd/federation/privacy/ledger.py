@@ -21,7 +21,7 @@ from annotated_types import Len
 from pydantic import AfterValidator, Field, TypeAdapter
 from typing_extensions import TypedDict  # Required by pydantic before Python 3.12.
 
-from fedkd._utils.files import append_jsonl
+from fedkd._utils.files import append_jsonl, is_file
 from fedkd._utils.format_version import FORMAT_VERSION, VERSION_KEY, check_version
 from fedkd.errors import LedgerError
 from fedkd.federation.privacy.accountant import PrivacyEvent, count_events
@@ -293,7 +293,7 @@ class Ledger:
 
     def refresh(self) -> Ledger:
         """Read newly appended entries, raising :class:`LedgerError` if the hash chain is broken."""
-        stat = self.path.stat() if self.path.is_file() else None
+        stat = self.path.stat() if is_file(self.path) else None
         size, inode = (stat.st_size, stat.st_ino) if stat else (0, 0)
         if size < self._offset or (inode != self._inode and not self._has_same_prefix()):
             vars(self).update(vars(Ledger(self.path)))  # The file was replaced, so start over.
@@ -362,7 +362,7 @@ class Ledger:
 
     def _truncate_partial_line(self) -> None:
         """Remove an incomplete last line after a crash. Its reply was never sent."""
-        if self.path.is_file() and self.path.stat().st_size > self._offset:
+        if is_file(self.path) and self.path.stat().st_size > self._offset:
             with self.path.open("rb+") as file:
                 file.seek(self._offset)
                 rest = file.read()
@@ -399,7 +399,7 @@ def get_ledger_path(folder: Path) -> Path:
     local = folder / LEDGER_FILE
     shared = folder.resolve().parent.parent / LEDGER_FILE
     simulated = folder.resolve().parent.name == "clients"
-    return local if simulated or local.is_file() or not shared.is_file() else shared
+    return local if simulated or is_file(local) or not is_file(shared) else shared
 
 
 @cache
@@ -423,7 +423,7 @@ def _read(
     path: Path, offset: int, number: int, previous: str
 ) -> Iterator[tuple[LedgerEntry, bytes]]:
     """Yield verified entries from byte ``offset`` on, each with its line."""
-    if not path.is_file():
+    if not is_file(path):
         return
     with path.open("rb") as file:
         file.seek(offset)

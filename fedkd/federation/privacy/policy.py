@@ -12,7 +12,7 @@ from typing import Any
 
 import tomli_w
 
-from fedkd._utils.files import write_text
+from fedkd._utils.files import is_file, write_text
 from fedkd._utils.registry import loaded_plugins
 from fedkd._utils.toml_files import validate_file
 from fedkd.config import client_key_path
@@ -48,7 +48,7 @@ _STRICTER_LIMIT: Mapping[str, Callable[..., Any]] = {
 def read_policy(folder: Path) -> PrivacyPolicy | None:
     """Read a client's policy, or return None if absent. An invalid file raises ``PolicyError``."""
     file = folder / POLICY_FILE
-    if not file.is_file():
+    if not is_file(file):
         return None
     try:
         definitions = (*MECHANISMS.builtin_paths, *loaded_plugins())

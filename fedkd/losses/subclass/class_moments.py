@@ -84,7 +84,9 @@ def class_moments(
     A memory-mapped input of any length needs O(chunk_size · dim + num_classes · dim²) memory.
     """
     moments = [Moments.empty(embeddings.shape[1]) for _ in range(weights.shape[1])]
-    mapping = getattr(embeddings, "_mmap", None)
+    mapping: object = embeddings
+    while isinstance(mapping, np.ndarray):
+        mapping = mapping.base
     for start in range(0, len(embeddings), chunk_size):
         chunk = np.asarray(embeddings[start : start + chunk_size])
         for index, class_weights in enumerate(weights[start : start + len(chunk)].T):

@@ -29,6 +29,7 @@ from fedkd.models.hf.hub import (
     find_dir_with,
     model_load_error,
 )
+from fedkd.models.serialization import check_library_version
 
 NO_TOKEN_LIMIT = 2**30
 MAX_VALUES_PER_WEIGHT = 16  # in a network, per saved one. Weights can be tied or packed.
@@ -66,7 +67,22 @@ def load_config(folder: Path, name: str, **values: Any) -> Any:
         sizes["architectures"] = ["PeftModelForSequenceClassification"]
     path = _path_kwargs(folder, CONFIG_FILES[:1])
     with quiet_transformers(), wrap_load_errors(name, CONFIG_FILES[0]):
-        return import_transformers().AutoConfig.from_pretrained(**path, **sizes | values)
+        try:
+            return import_transformers().AutoConfig.from_pretrained(**path, **sizes | values)
+        except Exception:
+            _refuse_newer_checkpoint(folder)
+            raise
+
+
+def _refuse_newer_checkpoint(folder: Path) -> None:
+    """Name both versions if a later Transformers saved a model. Earlier formats stay readable."""
+    saved = (read_json_or_none(folder / CONFIG_FILES[0]) or {}).get("transformers_version")
+    saved_release, installed_release = (
+        [int(number) for number in re.findall(r"\d+", str(version))]
+        for version in (saved, import_transformers().__version__)
+    )
+    if saved_release > installed_release:
+        check_library_version("model.name", folder, "transformers", saved)
 
 
 def load_vision_config(folder: Path, name: str) -> tuple[Any, Any]:

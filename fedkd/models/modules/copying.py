@@ -1,28 +1,34 @@
 """Copies of a user's module that use their own layers, also in lambdas and hooks.
 
 ``deepcopy`` does not copy functions. After ``self.encode = lambda x: self.hidden(x)``, a plain copy
-would therefore call the layer of the original, and its own layer would never be trained.
+would therefore call the layer of the original, and its own layer would never be trained. Under
+differential privacy, one record could also change that layer's statistics for the next record.
+
+Such functions are replaced in the finished copy, since Python 3.14 ignores them in the memo of
+``deepcopy``. Every copy is then checked, and a module is refused if its copy is not independent.
 """
 
 from __future__ import annotations
 
-from collections import OrderedDict
+import weakref
+from collections import OrderedDict, deque
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from copy import deepcopy
 from functools import partial
-from operator import attrgetter
-from types import CellType, FunctionType, MethodType, ModuleType
+from operator import attrgetter, is_
+from types import BuiltinMethodType, CellType, FunctionType, MethodType
 from typing import Any, TypeVar
 
 from torch import Tensor, nn
 
+from fedkd.errors import ModelError
 from fedkd.models.determinism import fork_rng
 from fedkd.models.device import module_device
+from fedkd.models.modules.references import REFERENCES, Objects, own_parts, reachable, shared_state
 
 ModuleT = TypeVar("ModuleT", bound=nn.Module)
 MAX_COPIED_WEIGHTS = 2**20  # per parameter, since a large one is too slow to copy for each record
-_NEVER_COPIED = (type(None), int, float, str, bytes, type, ModuleType)
 
 
 def copy_module(module: ModuleT, shared: Sequence[Tensor] = ()) -> ModuleT:
@@ -31,9 +37,13 @@ def copy_module(module: ModuleT, shared: Sequence[Tensor] = ()) -> ModuleT:
     Args:
         module: The module.
         shared: Its tensors, of any shape, that both modules will use.
+
+    Raises:
+        ModelError: If the copy would share any other layer, tensor or container with the module.
     """
-    copies: dict[int, Any] = {id(tensor): tensor for tensor in shared}
-    contents = _reachable(module)
+    copies: Objects = {id(tensor): tensor for tensor in shared}
+    contents = reachable(module)
+    references = []
     for value in contents.values():
         if type(value) in (dict, OrderedDict, set) and not value:
             # Each layer has a dozen of these for hooks, which would take most of `deepcopy`'s time.
@@ -42,18 +52,27 @@ def copy_module(module: ModuleT, shared: Sequence[Tensor] = ()) -> ModuleT:
             copies[id(value)] = nn.UninitializedBuffer()
         elif isinstance(value, Tensor) and not value.is_leaf:
             copies[id(value)] = value.detach().clone()
-    functions = [value for value in contents.values() if isinstance(value, FunctionType)]
-    if functions:
-        _copy_functions(functions, module, copies)
+        elif isinstance(value, REFERENCES):
+            references.append(value)
     copied = deepcopy(module, copies)
+    if references:
+        replacements = _copy_references(references, own_parts(module, contents), copies)
+        for key, holder in reachable([copied, replacements]).items():
+            if replacements and key not in contents:  # The original must not change.
+                _replace_in(holder, replacements)
+    if common := shared_state(module, contents, copied, shared):
+        raise ModelError(
+            f"A copy of the $key {type(module).__name__} would still use objects of the original, "
+            "of the types $value, so clients or records could affect each other.",
+            key="module",
+            value=sorted({type(value).__name__ for value in common}),
+            code="shared_state",
+            hint="Reach every layer and tensor through `self` in a plain method, not through a "
+            "global variable, a view or a cache. Remove any `__deepcopy__` that shares them.",
+        )
     for name, weight in copied.named_parameters():
         if not isinstance(weight, nn.Parameter):  # TorchScript's clones would get no gradients.
             weight.detach_().requires_grad_(attrgetter(name)(module).requires_grad)
-    # `deepcopy` binds a method, such as a replaced `forward`, to the copy but keeps its function.
-    for layer in copied.modules():
-        for name, value in vars(layer).items():
-            if isinstance(value, MethodType) and id(value.__func__) in copies:
-                vars(layer)[name] = MethodType(copies[id(value.__func__)], value.__self__)
     return copied
 
 
@@ -68,72 +87,73 @@ def isolated(module: ModuleT) -> Iterator[ModuleT]:
         yield copy_module(module, shared=large)
 
 
-def _copy_functions(
-    functions: list[FunctionType], module: nn.Module, copies: dict[int, Any]
-) -> None:
-    """Add the functions that refer to a part of ``module`` to ``copies``, the memo of ``deepcopy``.
+def _copy_references(references: list[Any], parts: Objects, copies: Objects) -> Objects:
+    """Return, by its ID, a replacement for each reference that leads to a part of the module.
 
-    Their other variables stay shared, such as a tokenizer or a list to which a hook logs.
+    A function's other variables stay shared, such as a tokenizer or a list to which a hook logs.
+
+    Args:
+        references: The module's functions, built-in methods and weak references.
+        parts: What belongs to the module.
+        copies: The memo with which ``deepcopy`` has copied it.
     """
-    parts = _reachable(module, skip=(FunctionType,))
     mutable_parts = {key for key, part in parts.items() if not isinstance(part, tuple)}
+    new_cells: dict[int, CellType] = {}  # Functions that shared a variable must still share it.
 
     def refers_to_module(value: object) -> bool:
-        return not mutable_parts.isdisjoint(_reachable(value))
+        return not mutable_parts.isdisjoint(reachable(value))
 
     def redirect(value: Any) -> Any:
-        return deepcopy(value, copies) if refers_to_module(value) else value
+        if not refers_to_module(value):
+            return value
+        if isinstance(value, CellType):
+            return new_cells.setdefault(id(value), CellType(deepcopy(value.cell_contents, copies)))
+        return deepcopy(value, copies)
 
-    # A function and its module refer to each other, so all functions must exist, with empty
-    # variables, before the first variable is copied.
-    functions = list(filter(refers_to_module, functions))
-    cells = [cell for f in functions for cell in f.__closure__ or () if refers_to_module(cell)]
-    new_cells = {id(cell): CellType() for cell in cells}
-    for function in functions:
-        closure = tuple(new_cells.get(id(cell), cell) for cell in function.__closure__ or ())
-        new = FunctionType(function.__code__, function.__globals__, closure=closure)
-        vars(new).update(vars(function))
-        copies[id(function)] = new
-    for cell in cells:
-        new_cells[id(cell)].cell_contents = deepcopy(cell.cell_contents, copies)
-    for function in functions:
-        new = copies[id(function)]
-        new.__defaults__ = tuple(map(redirect, function.__defaults__ or ()))
-        keywords = function.__kwdefaults__ or {}
-        new.__kwdefaults__ = {name: redirect(value) for name, value in keywords.items()}
-
-
-def _reachable(root: object, skip: tuple[type, ...] = ()) -> dict[int, Any]:
-    """Return an object and all that it holds by ID, apart from instances of ``skip``."""
-    found = {}
-    pending = [root]
-    skipped = _NEVER_COPIED + skip
-    while pending:
-        value = pending.pop()
-        if id(value) not in found and not isinstance(value, skipped):
-            found[id(value)] = value
-            pending += _referents(value)
-    return found
+    replacements: Objects = {}
+    for old in filter(refers_to_module, references):
+        if isinstance(old, FunctionType):
+            defaults = tuple(map(redirect, old.__defaults__ or ()))
+            closure = tuple(map(redirect, old.__closure__ or ()))
+            new = FunctionType(old.__code__, old.__globals__, old.__name__, defaults, closure)
+            keywords = old.__kwdefaults__ or {}
+            new.__kwdefaults__ = {name: redirect(value) for name, value in keywords.items()}
+            vars(new).update({name: redirect(value) for name, value in vars(old).items()})
+            replacements[id(old)] = new
+        elif isinstance(old, BuiltinMethodType):  # such as `self.weight.matmul`
+            replacements[id(old)] = getattr(redirect(old.__self__), old.__name__)
+        elif type(old) is weakref.ref and id(old()) in copies:
+            replacements[id(old)] = weakref.ref(copies[id(old())])
+    return replacements
 
 
-def _referents(value: object) -> list[Any]:  # noqa: PLR0911  # one return per type
-    """Return what an object holds directly. This excludes its class and any global variables."""
-    if isinstance(value, dict):
-        return list(value.values())
-    if isinstance(value, list | tuple | set):
-        return list(value)
-    if isinstance(value, FunctionType):
-        return [value.__closure__, value.__defaults__, value.__kwdefaults__]
-    if isinstance(value, MethodType):
-        return [value.__self__, value.__func__]
-    if isinstance(value, partial):
-        return [value.func, value.args, value.keywords]
-    if isinstance(value, CellType):
+def _replace_in(holder: Any, replacements: Objects) -> None:
+    """Replace what an object holds, in place. An instance's attributes are a dict of their own."""
+    replace = partial(_replaced, replacements=replacements)
+    if isinstance(holder, dict | list | deque):
+        for key, old in list(holder.items() if isinstance(holder, dict) else enumerate(holder)):
+            new = replace(old)
+            if new is not old:
+                holder[key] = new
+    elif isinstance(holder, set):
+        members = list(map(replace, holder))
+        holder.clear()
+        holder.update(members)
+    elif isinstance(holder, CellType):
         with suppress(ValueError):  # The variable was never assigned.
-            return [value.cell_contents]
-    if isinstance(value, nn.Module):
-        # A compiled module wraps its own call in the compiler's functions, and a copy drops them.
-        is_compiled = "_orig_mod" in value._modules
-        state = nn.Module.__getstate__(value)  # type: ignore[no-untyped-call]  # untyped in PyTorch
-        return list(value.children() if is_compiled else state.values())
-    return list(vars(value).values()) if hasattr(value, "__dict__") else []
+            holder.cell_contents = replace(holder.cell_contents)
+    elif isinstance(holder, FunctionType):
+        holder.__defaults__ = replace(holder.__defaults__)
+    elif isinstance(holder, partial):
+        state = (replace(holder.func), replace(holder.args), holder.keywords, vars(holder))
+        holder.__setstate__(state)  # type: ignore[attr-defined]  # missing from the stubs
+
+
+def _replaced(value: Any, replacements: Objects) -> Any:
+    """Return a value's replacement. Methods and tuples are immutable, so they are built anew."""
+    if isinstance(value, MethodType) and id(value.__func__) in replacements:
+        return MethodType(replacements[id(value.__func__)], value.__self__)
+    if isinstance(value, tuple):
+        items = [_replaced(item, replacements) for item in value]
+        return value if all(map(is_, items, value)) else tuple.__new__(type(value), items)
+    return replacements.get(id(value), value)

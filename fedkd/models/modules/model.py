@@ -40,7 +40,11 @@ from fedkd.models.modules.adapter import (
 )
 from fedkd.models.modules.batches import BatchFormat
 from fedkd.models.modules.copying import copy_module, isolated
-from fedkd.models.modules.recorded_outputs import RecordedOutputs, report_changed_outputs
+from fedkd.models.modules.recorded_outputs import (
+    RecordedOutputs,
+    check_independent_outputs,
+    report_changed_outputs,
+)
 from fedkd.models.serialization import (
     read_metadata,
     read_weights,
@@ -132,6 +136,9 @@ class ModuleModel(TrainableModel):
                 check_registered(classifier.module, classifier.format.example(), "forward")
                 trial = "of saving and loading"
                 self._check_reloading(classifier)
+                trial = "of copying"
+                batches = classifier.format
+                check_independent_outputs(classifier.module, batches.example(), batches.probes())
                 if step := self.step_config.training_step:
                     trial = "call with `(module, inputs, loss_fn)`"
                     key = f"{key}.training_step"

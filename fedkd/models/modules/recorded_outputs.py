@@ -8,8 +8,9 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Sequence
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, suppress
 from contextvars import ContextVar
+from itertools import product
 from typing import Any, Self
 
 import numpy as np
@@ -24,7 +25,8 @@ from fedkd.errors import ModelError
 from fedkd.models.determinism import fork_rng
 from fedkd.models.device import module_device
 from fedkd.models.modules.adapter import forward
-from fedkd.models.modules.copying import isolated
+from fedkd.models.modules.copying import copy_module, isolated
+from fedkd.models.modules.references import random_generators
 
 # Tolerances are fractions of the largest logit.
 LOCAL_TOLERANCE = 1e-5
@@ -32,6 +34,7 @@ PORTABLE_TOLERANCE = 2e-2  # GPUs convolve float32 in TensorFloat-32, whose epsi
 HALF_PRECISION_EPSILONS = 10  # the tolerance of modules in float16 or bfloat16
 MIN_SCALE = 0.1  # Logits near zero are differences of larger terms, and have their rounding errors.
 MAX_CHANGED_FRACTION = 0.25  # Rounding can flip a sample's hard decision, such as a top-k routing.
+OUTLIER_SCALE = 100  # of inputs that should move even a slow average or a running maximum
 
 _only_logs_changes = ContextVar("only_logs_changes", default=False)
 
@@ -110,6 +113,48 @@ class RecordedOutputs(BaseModel, frozen=True):
         tolerance = max(self.tolerance, _rounding_error(module))
         is_close = _relative_errors(logits, expected) <= tolerance
         return bool(np.mean(~is_close) <= MAX_CHANGED_FRACTION)
+
+
+def check_independent_outputs(module: nn.Module, example: Any, others: Sequence[Any]) -> None:
+    """Refuse a module if running one copy changes the outputs of the next.
+
+    This finds state that belongs to no copy, such as a running mean in a global variable.
+
+    Args:
+        module: The module.
+        example: A batch that its ``forward`` accepts.
+        others: Further made-up batches.
+
+    Raises:
+        ModelError: If the outputs for ``example`` depend on the batches that other copies saw.
+    """
+    # A module may draw from the user's own generator, so that must be rewound.
+    states = [(generator, generator.__reduce__()[2]) for generator in random_generators(module)]
+
+    def outputs() -> Float64Array:
+        for generator, state in states:
+            generator.__setstate__(state)
+        with isolated(module) as copy:
+            return _logits(copy, [example], seed=0)
+
+    before = outputs()
+    if np.asarray(example).dtype.kind == "f":
+        others = [*others, OUTLIER_SCALE * example]
+    training = copy_module(module)
+    training.train()
+    with isolated(module) as predicting, own_random_state(0), torch.no_grad():
+        for copy, batch in product((training, predicting), others):
+            with suppress(Exception):  # The user's code may reject made-up inputs in any way.
+                forward(copy, batch, "forward")
+    is_same = (_relative_errors(outputs(), before) <= LOCAL_TOLERANCE).all()
+    if np.isfinite(before).all() and not is_same:
+        raise ModelError(
+            "Running one copy of the module changes the outputs of another, so clients or records "
+            "could affect each other.",
+            code="shared_state",
+            hint="Store every value that it updates with `register_buffer`, not in a global "
+            "variable, a closure or its class. Draw random numbers with PyTorch.",
+        )
 
 
 def _logits(module: nn.Module, batches: Sequence[Any], *, seed: int) -> Float64Array:

@@ -145,3 +145,14 @@ def test_built_in_estimator_is_not_looked_up_in_installed_packages(monkeypatch):
     monkeypatch.delattr(user_code, "metadata")
     with open_scenario(BASE, {"teachers": GaussianNB()}) as scenario:
         assert scenario.folder()
+
+
+def test_estimator_from_another_release_is_refused(tmp_path, monkeypatch):
+    fedkd.register(pipeline)
+    rows = to_inputs(X)
+    encoder = TableEncoder.fit(rows)
+    own = OwnEstimator("pipeline").fit(rows, Y, encoder)
+    monkeypatch.setattr("sklearn.base.__version__", "1.6.1")
+    skops.io.dump(own.inner, file := tmp_path / "model.skops")
+    with raises(ModelError, code="library_version"):
+        OwnEstimator.load(file, own.record, encoder, 3)

@@ -215,3 +215,8 @@ def test_totals_count_the_same_samples_again_in_another_round_but_not_in_a_repla
     second_round = entry(1) | {"row_range": entry(0)["row_range"]}
     entries = [entry(0), second_round, entry(0) | {"request": "replay"}]
     assert compare_ledgers(make_run(tmp_path, entries, entries)).totals[0].num_samples == 8
+
+
+def test_ledger_that_cannot_be_looked_up_is_not_an_unspent_budget(tmp_path):
+    with pytest.raises(OSError, match="ledger"):
+        Ledger(tmp_path / ("x" * 300) / "ledger.jsonl").refresh()
