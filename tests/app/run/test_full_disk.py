@@ -83,7 +83,8 @@ def test_run_stops_at_each_party_and_resumes(tmp_path, monkeypatch):
 def test_run_stops_at_each_line_that_writes_and_resumes(route, tmp_path, monkeypatch):
     def callers(_):
         frames = [(frame.f_code.co_filename, line) for frame, line in traceback.walk_stack(None)]
-        return tuple(frames[:5])
+        retries_itself = any(Path(file).name == "tempfile.py" for file, _ in frames)
+        return None if retries_itself else tuple(frames[:5])
 
     check_resumes(tmp_path, monkeypatch, route, callers)
 
