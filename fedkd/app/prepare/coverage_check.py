@@ -37,6 +37,8 @@ def check_federation(
         public = concat_inputs(client.train.inputs for client in data.clients)
         if not public:
             return []
+        if data.server is not None and scenario.plan.has_server_site:  # It is in the statistics.
+            public = concat_inputs([public, data.server.samples.inputs])
     others = {}
     if not data.is_sampled and (scenario.plan.data.transfer.source or not data.sites):
         others[REFERENCE] = public

@@ -132,7 +132,11 @@ def test_unsuitable_generator_is_refused(tmp_path, name, changes):
         ),
         ({"privacy": {"epsilon": 3, "unit": "client"}}, {"privacy.unit"}),
         (
-            {"privacy": {"epsilon": 3}, "method": [{"name": "lelp"}], "server": {"source": "a"}},
+            {
+                "privacy": {"epsilon": 3},
+                "method": [{"name": "lelp"}],
+                "server": {"source": "a", "warm_start": True},
+            },
             {"server", "server.warm_start", "method.0.name"},
         ),
         (

@@ -324,6 +324,7 @@ EXPECTED = {
     "synthetic augmented": ["data.transfer.num_augmented"],
     "synthetic exact-sums": ["privacy.statistics.2.name"],
     "synthetic encoder server": [],
+    "synthetic table epsilon lelp server": [],
     "synthetic encoder server pretraining": ["server.pretrain_teachers"],
     "synthetic table epsilon teachers server": [],
     "generator": ["data.transfer.generator"],

@@ -235,6 +235,8 @@ def server_data_outside_rounds(settings: Settings) -> Iterator[Use]:
 
 def warm_start(settings: Settings) -> Iterator[Use]:
     """Find a ``[server]`` table that does not turn the warm start off."""
+    if settings.algorithm.student_source == "statistics":
+        return  # Votes never have one, whereas anchored rounds can fall back on it.
     if settings.get("server") and settings.get("server.warm_start") is not False:
         yield Use("server.warm_start", True)
 
