@@ -115,7 +115,7 @@ class User(RuleBasedStateMachine):
 
 @pytest.mark.parametrize(
     ("examples", "steps"),
-    [pytest.param(2, 6, marks=pytest.mark.slow), pytest.param(25, 25, marks=pytest.mark.soak)],
+    [pytest.param(2, 6, marks=pytest.mark.slow), pytest.param(50, 25, marks=pytest.mark.soak)],
 )
 def test_any_sequence_of_commands_gives_the_requested_run(examples, steps, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
