@@ -94,6 +94,8 @@ class User(RuleBasedStateMachine):
 
     @rule(how=st.sampled_from(["with links", "following links", "zip"]))
     def copy_folder(self, how):
+        # A fresh run may have restored a link on the way to a file, which a zip file drops again.
+        self.files = {f.resolve().relative_to(Path.cwd()): data for f, data in self.files.items()}
         copy = Path(mkdtemp(dir=self.root)) / "project"
         if how == "zip":
             shutil.unpack_archive(shutil.make_archive(str(copy), "zip"), copy)
