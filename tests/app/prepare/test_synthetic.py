@@ -291,7 +291,9 @@ def test_dp_needs_declared_ranges_and_warns_about_noise(tmp_path):
         make_plan(hospitals(tmp_path, **{"privacy.epsilon": 1, "data.schema": None}))
     scenario = hospitals(tmp_path, **NO_BASELINES, **{"privacy.epsilon": 0.01})
     assert "low_signal" in notices(make_plan(scenario))
-    assert codes(run(scenario)) & {"weak_signal", "absent_classes"}
+    found = codes(run(scenario))
+    assert found & {"weak_signal", "absent_classes"}
+    assert "constant_predictions" not in found, "the start of the votes is no teacher"
 
 
 @pytest.mark.slow

@@ -44,6 +44,17 @@ def test_rare_outcome_is_drowned_at_small_sites_but_not_in_a_large_trial(frequen
     assert (small.code, large.code) == ("low_signal", "signal")
 
 
+@pytest.mark.parametrize(
+    ("size", "share", "grade"),
+    [(48, 1, "near_chance"), (48, 0.2, "large_loss"), (9, 0.2, "near_chance")],
+)
+def test_votes_reach_chance_at_smaller_sites_than_the_statistics_do(size, share, grade):
+    """These are the sizes of `mushroom` at the ratios 11 and 2 in the benchmark of noisy votes."""
+    _, plan, schema = forecast([size] * 3, 21)
+    notice = forecast_utility(plan, [size] * 3, NOISE, 2, schema, statistics_share=share)
+    assert notice.details["grade"] == grade
+
+
 def test_required_size_grows_with_the_noise_per_cell():
     def required(*args, **privacy):
         return forecast(*args, **privacy)[0].details["required"]

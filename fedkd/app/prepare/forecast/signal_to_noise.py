@@ -68,6 +68,11 @@ def forecast_utility(
     ratio = (
         total / num_classes / kind.min_class_size(PublicFacts(num_classes, total, noise, schema))
     )
+    # A table's statistics divide each row's sensitivity among the columns, but its votes do not.
+    # They can thus learn where the statistics are at chance (benchmarks/reports/noisy_votes.md).
+    best_ratio = ratio
+    if statistics_share < 1:
+        best_ratio = max(ratio, total / num_classes / (kind.samples_per_noise * noise))
     # Votes on queries cannot recover a class that the statistics have lost. Linear votes can.
     is_linear = plan.has_linear_votes and statistics_share < 1
     noise = share_noise(noise, 1 if is_linear else statistics_share)
@@ -88,7 +93,7 @@ def forecast_utility(
         return Notice(text, code="signal", required=required, rarest=rarest)
     grade = "some_loss"
     if ratio < LARGE_LOSS:
-        grade = "near_chance" if ratio < NEAR_CHANCE else "large_loss"
+        grade = "near_chance" if best_ratio < NEAR_CHANCE else "large_loss"
     sentences = [_VERDICTS[grade]]
     if is_linear and grade != "some_loss":
         sentences.append(
