@@ -143,9 +143,9 @@ def find_unused_splits(
     return warnings
 
 
-def find_duplicates(train: Samples) -> list[str]:
+def find_duplicates(train: Samples) -> list[Notice]:
     """Warn if many training samples are duplicated or have conflicting labels."""
-    warnings: list[str] = []
+    warnings: list[Notice] = []
     if isinstance(train.inputs, TableRows):
         if train.group:
             return []  # The groups tell whose rows are equal.

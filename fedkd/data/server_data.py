@@ -9,6 +9,7 @@ from pathlib import Path
 from fedkd.data.catalog.recipes import unknown_name_error
 from fedkd.data.config import DataConfig, LabelsConfig
 from fedkd.data.corpus import Corpus, load_labeled
+from fedkd.data.quality_checks import find_duplicates
 from fedkd.data.samples import Samples, concat_datasets, format_truncated
 from fedkd.data.server_config import ServerConfig
 from fedkd.data.transfer import TransferSplit, unique_indices, whole_groups
@@ -88,7 +89,7 @@ def split_server_data(
         )
         refuse_image_paths(candidates.inputs, "server.source")
         origin = "`server.source`"
-        warnings = list(load_warnings)
+        warnings = [*load_warnings, *_find_conflicting_labels(candidates)]
     elif server.from_ == "test" or server.from_ not in corpus.splits:
         splits = [split for split in corpus.splits if split != "test"]
         raise unknown_name_error("non-test split", "server.from", server.from_, splits)
@@ -154,6 +155,12 @@ def find_server_only_classes(
         if exclusive
         else []
     )
+
+
+def _find_conflicting_labels(samples: Samples) -> list[Notice]:
+    """Warn about duplicates that disagree. Others do no harm, since the server keeps one copy."""
+    found = (notice for notice in find_duplicates(samples) if notice.code == "conflicting_labels")
+    return [Notice(f"In `server.source`: {text}", text.code, **text.details) for text in found]
 
 
 def _select_domain(dataset: Samples, domain: str) -> Samples:

@@ -116,3 +116,14 @@ def test_server_takes_the_unnamed_pairs_that_sites_do(kind):
 def test_other_units_at_the_server_are_reported():
     data = from_run([rows(0), rows(1)], {"server.source": rows(2, ages=(360, 720))})
     assert "different_units" in [warning.code for warning in data.warnings]
+
+
+@pytest.mark.parametrize("labels", [(0, 1), (1, 0)])
+def test_conflicting_labels_at_the_server_are_reported(labels):
+    def notes(site, labels=(0, 1)):
+        texts = [f"note {n} of site {site}" for n in range(30)]
+        return pd.DataFrame({"text": texts, "label": labels * 15})
+
+    own = pd.concat([notes(2), notes(2, labels)], ignore_index=True)
+    data = prepared({"data.source": [notes(0), notes(1)]}, {"server.source": own})
+    assert ("conflicting_labels" in [w.code for w in data.warnings]) == (labels == (1, 0))
