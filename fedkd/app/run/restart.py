@@ -23,6 +23,7 @@ from fedkd.cache.keys import digest
 from fedkd.cache.scope import TOKEN_LENGTH, CacheScope
 from fedkd.errors import Notice
 from fedkd.federation.run_directory import DONE_FILE, STEPS_DIR, RunDirectory
+from fedkd.federation.run_lookup import finished_seeds
 from fedkd.models.model_directory import MANIFEST_FILE, model_files
 from fedkd.models.serialization import METADATA_FILE
 
@@ -172,6 +173,20 @@ def describe_outdated_exports(folder: RunDirectory) -> Iterator[Notice]:
     for kept in folder.root.glob(_KEPT + _ANY_TOKEN):
         text = f"What you had saved in place of this run's files is now in {display_path(kept)}."
         yield Notice(text, code="outdated_export")
+
+
+def describe_mixed_teachers(folder: Path) -> Iterator[Notice]:
+    """Warn if a configuration's report averages seeds whose teacher functions may differ."""
+    records = [Restart.read(seed) for seed in finished_seeds(folder)]
+    # Without --fresh, only a teacher function without a version gives a seed a token.
+    is_unversioned = any(record.token and not record.is_fresh for record in records)
+    if is_unversioned and len({record.token for record in records}) > 1:
+        text = (
+            "The report averages seeds from separate commands, and fedkd cannot know whether their "
+            "teacher function changed in between. If it did, run all seeds again. To keep its "
+            "versions apart, set `run.code_version`."
+        )
+        yield Notice(text, code="mixed_teachers")
 
 
 def _new_exports(folder: RunDirectory, earlier: Restart) -> Iterator[tuple[str, list[str]]]:

@@ -20,6 +20,7 @@ from fedkd._utils.files import read_json_or_none, write_arrays, write_json, writ
 from fedkd._utils.format_version import write_marker
 from fedkd._utils.permissions import (
     make_private_dir,
+    make_private_store,
 )
 from fedkd.app.prepare.folds import reason_to_cross_validate
 from fedkd.app.prepare.forecast.privacy_units import count_people
@@ -86,7 +87,10 @@ def prepare_run(scenario: AnyScenario, seed: int) -> RunDirectory:
 
 
 def protect_earlier_runs(scenario: AnyScenario) -> None:
-    """Close all seeds under a scenario's name, which fedkd 0.8 or a copy may have left open."""
+    """Close a scenario's seeds and any saved rows, which fedkd 0.8 or a copy may have left open."""
+    snapshots = Path(scenario.run.output_dir, ".data")
+    if any(snapshots.glob("[!.]*")):
+        make_private_store(snapshots)
     for manifest in scenario.folder().parent.glob("*/[0-9]*/federation.json"):
         with suppress(FileNotFoundError):  # Another process is deleting it.
             RunDirectory(manifest.parent).protect()

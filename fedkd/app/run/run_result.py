@@ -20,7 +20,7 @@ from fedkd.app.report.site_summary import sites_frame, summarize_sites
 from fedkd.app.report.sites_text import site_warnings
 from fedkd.app.report.summary import LOCAL_BASELINE
 from fedkd.app.run.job_export import SETTINGS_FILE, export_job
-from fedkd.app.run.restart import describe_outdated_exports
+from fedkd.app.run.restart import describe_mixed_teachers, describe_outdated_exports
 from fedkd.app.run.task_type import task_from_results, task_from_student
 from fedkd.cache.keys import code_hash
 from fedkd.cache.stages import read_stamps
@@ -309,6 +309,7 @@ def run_warnings(seeds: Sequence[RunDirectory]) -> tuple[str, ...]:
         failures = [text for text in others if warning_code(text) == "failed_request"]
         by_seed[seed.root.name] = [*seed.input_warnings(), *failures, *seed.warnings(), *stored]
     inputs: list[str] = [text for seed in seeds for text in describe_outdated_exports(seed)]
+    inputs += (text for seed in seeds[:1] for text in describe_mixed_teachers(seed.root.parent))
     inputs += merge_warnings(by_seed)
     inputs += check_positive_class(result["positive"] for result in results if "positive" in result)
     if any(stamp["code"] != code_hash() for s in seeds for stamp in read_stamps(s.root, ".")):

@@ -23,7 +23,7 @@ from fedkd.app.run.run_result import find_ledger_dirs
 from fedkd.app.scenario.load import load_scenario
 from fedkd.cache.scope import CACHE_SCOPE, CacheScope
 from fedkd.cache.text_embeddings import cached_results
-from fedkd.errors import DataError, EngineError, FedkdError
+from fedkd.errors import DataError, EngineError, FedkdError, warning_code
 from fedkd.federation.run_directory import RunDirectory
 from fedkd.federation.run_lookup import LAST_RUN_FILE, completed_seeds
 from tests.app.run.project import NAME, TEXTS, predict, run, write_project
@@ -221,6 +221,21 @@ def test_finished_run_of_a_teacher_function_is_computed_again(command):
             run()
         predictions.append(predict())
     assert predictions[0] != predictions[1]
+
+
+def test_seeds_that_may_have_different_teachers_are_pointed_out():
+    def is_mixed(seeds):
+        return "mixed_teachers" in map(warning_code, run({"seeds": seeds}).warnings)
+
+    use_function()
+    assert not is_mixed([0, 1])
+    assert is_mixed([0])
+
+
+def test_any_run_closes_the_rows_that_an_earlier_fit_saved():
+    Path("runs/.data", "0" * 16).mkdir(parents=True)
+    run()
+    assert not Path("runs/.data").stat().st_mode & 0o077
 
 
 def test_unfinished_run_of_a_teacher_function_resumes():

@@ -163,3 +163,17 @@ def test_job_cannot_add_the_statistics_of_another_generator(tmp_path, other, ori
     changes = {"privacy.statistics": [{"name": other}], "data.transfer.from": origin}
     with raises(ScenarioError, key="privacy.statistics", value=other):
         hospitals(tmp_path, **changes)
+
+
+@pytest.mark.parametrize(("privacy", "algorithm"), [({"epsilon": 2}, "votes"), ({}, "anchored")])
+def test_check_describes_the_rounds_of_a_job_without_data(privacy, algorithm):
+    job = {
+        "data": {"transfer": {"from": "synthetic"}},
+        "labels": {"keep": ["a", "b"]},
+        "privacy": privacy,
+        "algorithm": {"bounded": False},
+        "run": {"backend": "remote"},
+    }
+    checked = make_plan(parse_scenario(TEXTS | job))
+    assert {choice.key: choice.value for choice in checked.choices}["algorithm.name"] == algorithm
+    assert any(algorithm in text for title, text in checked.releases if title == "step")

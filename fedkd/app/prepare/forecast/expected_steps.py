@@ -34,6 +34,7 @@ from fedkd.pipeline.fitting import StudentSetup
 from fedkd.results.formatting import format_bytes
 
 MAX_ROUND_STUDENTS = 4  # on disk: the first two, which are cached, the best and the latest
+ASSUMED_CLIENT_SIZE = 1000  # enough for any step, so `check` describes all of a job's releases
 
 
 @dataclass(frozen=True)
@@ -134,10 +135,9 @@ def _member(scenario: Scenario, schedule: Schedule, index: int, name: str, size:
     admission = simulated_admission(scenario, index, name)
     student = parse_model(scenario.student, "student")
     is_same = has_same_architecture(parse_teacher(admission.teacher, "teacher"), student)
-    has_data = size or (
-        scenario.plan.trains_in_steps and not scenario.data.has_source
-    )  # if deployed
-    return Member(size, list(schedule.admitted(admission).kinds) if has_data else (), is_same)
+    if not size and scenario.run.backend == "remote":  # A job does not have its clients' data.
+        size = ASSUMED_CLIENT_SIZE
+    return Member(size, list(schedule.admitted(admission).kinds) if size else (), is_same)
 
 
 def _fit_steps(settings: TrainableModel, num_samples: int) -> int:
