@@ -23,9 +23,10 @@ from fedkd.app.run.run_result import find_ledger_dirs
 from fedkd.app.scenario.load import load_scenario
 from fedkd.cache.scope import CACHE_SCOPE, CacheScope
 from fedkd.cache.text_embeddings import cached_results
-from fedkd.errors import DataError, EngineError, FedkdError, warning_code
+from fedkd.errors import DataError, EngineError, FedkdError
 from fedkd.federation.run_directory import RunDirectory
 from fedkd.federation.run_lookup import LAST_RUN_FILE, completed_seeds
+from fedkd.results.seed_warnings import warning_code
 from tests.app.run.project import NAME, TEXTS, predict, run, write_project
 from tests.cache.tiny import TOPICS, computed, tiny
 from tests.errors import raises
