@@ -24,11 +24,16 @@ import numpy as np
 from flwr.app import RecordDict
 
 from fedkd._utils.arrays import Float64Array, GenericArray
-from fedkd._utils.files import file_lock, is_file, read_text_or_none
+from fedkd._utils.files import file_lock, is_file, read_text_or_none, write_text
 from fedkd.algorithms import client_admission
 from fedkd.errors import PolicyError
 from fedkd.federation._flower.serde import content_bytes, encode_content
-from fedkd.federation.client_config import approved_runs, write_agreement
+from fedkd.federation.client_config import (
+    ISOLATED_FILE,
+    approved_runs,
+    check_teacher_is_isolated,
+    write_agreement,
+)
 from fedkd.federation.decision_entries import BY_POLICY, record_decision
 from fedkd.federation.privacy.budget import (
     LOCK_FILE,
@@ -93,6 +98,14 @@ class Gate:
         """The privacy accounting under this policy and budget."""
         return ClientAccountant(self.client, self.policy, self.budget)
 
+    def _check_teacher_is_isolated(self) -> None:
+        """Refuse a DP teacher that was trained in batches, and mark any other one."""
+        marker = self.client.teacher_dir / ISOLATED_FILE
+        mechanism = get_mechanism(self.policy)
+        if mechanism.unit and mechanism.trains_teacher and not marker.exists():
+            check_teacher_is_isolated(self.client.config.teacher, marker.parent)
+            write_text(marker, "")
+
     def authorize(self, asked: RequestKind | Step, fields: Fields) -> None:
         """Raise :class:`PolicyError` if the policy forbids a request, before it is handled."""
         policy = self.policy
@@ -100,6 +113,7 @@ class Gate:
         # been approved before that consent was required.
         if self.client.config.deployed:
             self.client.config.check_current()
+            self._check_teacher_is_isolated()
             own = read_client_policy(self.client.root.parent)
             check_dp_consent(own, policy)
             # With manual approval, the operator has already reviewed the jobs together.

@@ -36,6 +36,7 @@ CLIENT_CONFIG_FILE = "client.json"
 LABELED_FILE = "labeled.jsonl"  # the server's data for pretraining, next to the public texts
 AGREEMENT_FILE = "agreement.json"
 FORECAST_FILE = "forecast.json"  # a deployed teacher's noisy predictions: approved and drawn
+ISOLATED_FILE = "isolated-samples"  # marks a teacher whose features never came from batches
 TRAINING_FILE = "training-origin"  # the ledger's ID of a DP training that is paid for
 STATISTICS_DIR = "statistics"  # next to a teacher that shares its DP budget with them
 MIN_TRANSFER_SAMPLES = 50  # deployed clients refuse smaller transfer sets
@@ -294,6 +295,22 @@ def is_teacher_paid(teacher_dir: Path) -> bool:
     """Return whether a job has trained a teacher, or spent budget on its training or statistics."""
     names = ("teacher.json", TRAINING_FILE, STATISTICS_DIR)
     return any((teacher_dir / name).exists() for name in names)
+
+
+def check_teacher_is_isolated(teacher: ModelSpec, teacher_dir: Path) -> None:
+    """Raise ``DeployError`` for a DP teacher that fedkd 0.8.0 or earlier has begun to train.
+
+    Those versions embedded records in batches, so its predictions could reveal more than ε allows.
+    """
+    has_begun = any((teacher_dir / name).exists() for name in ("teacher.json", TRAINING_FILE))
+    is_isolated = (teacher_dir / ISOLATED_FILE).exists()
+    if teacher.model in ("encoder", "backbone") and has_begun and not is_isolated:
+        raise DeployError(
+            "This job's teacher was trained by fedkd 0.8.0 or earlier, where its ε may not hold.",
+            code="outdated_job",
+            hint="Discard it with `fedkd deploy refresh DIR` at the client, and submit the job "
+            "again. What it has spent stays in the ledger.",
+        )
 
 
 def check_transfer_size(num_samples: int) -> None:

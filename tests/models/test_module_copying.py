@@ -6,7 +6,8 @@ import copy
 import logging
 import re
 import weakref
-from collections import deque, namedtuple
+from collections import defaultdict, deque, namedtuple
+from contextlib import nullcontext
 from functools import cache, partial, wraps
 from types import MethodType, SimpleNamespace
 
@@ -18,6 +19,7 @@ from torch import nn
 
 from fedkd._utils import user_code
 from fedkd.data.types.array import Arrays
+from fedkd.data.types.text import Texts
 from fedkd.errors import ModelError, ScenarioError
 from fedkd.models.modules.copying import copy_module
 from tests.errors import raises
@@ -48,6 +50,9 @@ def first_of(functions):
 REDIRECTED = {
     "list": lambda layer: first_of([closure(layer)]),
     "set": lambda layer: first_of({closure(layer)}),
+    "default": lambda layer: partial(
+        lambda d, x: d.default_factory()(x), defaultdict(lambda: layer)
+    ),
     "deque": lambda layer: first_of(deque([closure(layer)])),
     "named tuple": lambda layer: first_of(namedtuple("Held", "f")(closure(layer))),
     "object": lambda layer: partial(lambda o, x: o.f(x), SimpleNamespace(f=closure(layer))),
@@ -122,7 +127,7 @@ def test_constants_and_operators_may_be_shared():
 
 
 @pytest.mark.parametrize("in_training", [False, True])
-@pytest.mark.parametrize("update", [max, lambda old, new: 0.99 * old + 0.01 * new])
+@pytest.mark.parametrize("update", [max, min, lambda old, new: 0.99 * old + 0.01 * new])
 def test_state_outside_the_module_is_refused(update, in_training, monkeypatch):
     class Scaled(Net):
         scale = 1.0
@@ -133,5 +138,30 @@ def test_state_outside_the_module_is_refused(update, in_training, monkeypatch):
             return rows / self.scale
 
     monkeypatch.setattr(user_code, "_functions", {})
-    with raises(ScenarioError, key="teacher", code="shared_state"):
-        settings_of(Scaled).check_module(Arrays(X), 2, "teacher")
+    settings = settings_of(Scaled)
+    for _ in range(2):  # The first trial must not saturate the state for the second.
+        with raises(ScenarioError, key="teacher", code="shared_state"):
+            settings.check_module(Arrays(X), 2, "teacher")
+
+
+@pytest.mark.parametrize("depends_on_order", [False, True])
+def test_growing_vocabulary_is_refused_but_a_memo_is_not(depends_on_order, monkeypatch):
+    ids = {}
+
+    def look_up(word):
+        return ids.setdefault(word, len(ids if depends_on_order else word))
+
+    class Words(nn.Module):
+        def __init__(self):
+            super().__init__()
+            self.embedding = nn.Embedding(999, 2)
+
+        def forward(self, texts):
+            rows = (torch.tensor([0, *map(look_up, text.split())]) for text in texts)
+            return torch.stack([self.embedding(row).mean(0) for row in rows])
+
+    monkeypatch.setattr(user_code, "_functions", {})
+    settings = settings_of(Words)
+    for _ in range(2):
+        with raises(ScenarioError, code="shared_state") if depends_on_order else nullcontext():
+            settings.check_module(Texts(["a b", "c"]), 2, "teacher")

@@ -11,7 +11,7 @@ Such functions are replaced in the finished copy, since Python 3.14 ignores them
 from __future__ import annotations
 
 import weakref
-from collections import OrderedDict, deque
+from collections import OrderedDict, defaultdict, deque
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from copy import deepcopy
@@ -130,6 +130,8 @@ def _copy_references(references: list[Any], parts: Objects, copies: Objects) -> 
 def _replace_in(holder: Any, replacements: Objects) -> None:
     """Replace what an object holds, in place. An instance's attributes are a dict of their own."""
     replace = partial(_replaced, replacements=replacements)
+    if isinstance(holder, defaultdict):
+        holder.default_factory = replace(holder.default_factory)
     if isinstance(holder, dict | list | deque):
         for key, old in list(holder.items() if isinstance(holder, dict) else enumerate(holder)):
             new = replace(old)

@@ -26,7 +26,7 @@ from fedkd.models.determinism import fork_rng
 from fedkd.models.device import module_device
 from fedkd.models.modules.adapter import forward
 from fedkd.models.modules.copying import copy_module, isolated
-from fedkd.models.modules.references import random_generators
+from fedkd.models.modules.references import random_generators, snapshot_variables
 
 # Tolerances are fractions of the largest logit.
 LOCAL_TOLERANCE = 1e-5
@@ -34,6 +34,7 @@ PORTABLE_TOLERANCE = 2e-2  # GPUs convolve float32 in TensorFloat-32, whose epsi
 HALF_PRECISION_EPSILONS = 10  # the tolerance of modules in float16 or bfloat16
 MIN_SCALE = 0.1  # Logits near zero are differences of larger terms, and have their rounding errors.
 MAX_CHANGED_FRACTION = 0.25  # Rounding can flip a sample's hard decision, such as a top-k routing.
+NEW_WORDS = (" qzxv\u0298", " vxzq\u0297")  # Each also has a letter of its own.
 OUTLIER_SCALE = 100  # of inputs that should move even a slow average or a running maximum
 
 _only_logs_changes = ContextVar("only_logs_changes", default=False)
@@ -118,7 +119,8 @@ class RecordedOutputs(BaseModel, frozen=True):
 def check_independent_outputs(module: nn.Module, example: Any, others: Sequence[Any]) -> None:
     """Refuse a module if running one copy changes the outputs of the next.
 
-    This finds state that belongs to no copy, such as a running mean in a global variable.
+    This finds state that belongs to no copy, such as a running mean or a growing vocabulary in a
+    global variable. That state is reset afterward, or a second trial might find it saturated.
 
     Args:
         module: The module.
@@ -131,22 +133,33 @@ def check_independent_outputs(module: nn.Module, example: Any, others: Sequence[
     # A module may draw from the user's own generator, so that must be rewound.
     states = [(generator, generator.__reduce__()[2]) for generator in random_generators(module)]
 
-    def outputs() -> Float64Array:
+    reset = snapshot_variables(module)
+
+    def outputs(batch: Any) -> Float64Array:
         for generator, state in states:
             generator.__setstate__(state)
         with isolated(module) as copy:
-            return _logits(copy, [example], seed=0)
+            return _logits(copy, [batch], seed=0)
 
-    before = outputs()
-    if np.asarray(example).dtype.kind == "f":
-        others = [*others, OUTLIER_SCALE * example]
+    before = outputs(example)
+    values = np.asarray(example)
+    if values.dtype.kind == "f":
+        others = [*others, OUTLIER_SCALE * example, -OUTLIER_SCALE * example]
+    elif values.dtype.kind == "U":  # A vocabulary only moves the words that it has not seen yet.
+        first, second = (np.char.add(values, word).tolist() for word in NEW_WORDS)
+        others = [*others, first]
+        with suppress(Exception):  # The user's code may reject unknown words in any way.
+            before = outputs(second)
+            example = second
+        reset()
     training = copy_module(module)
     training.train()
     with isolated(module) as predicting, own_random_state(0), torch.no_grad():
         for copy, batch in product((training, predicting), others):
             with suppress(Exception):  # The user's code may reject made-up inputs in any way.
                 forward(copy, batch, "forward")
-    is_same = (_relative_errors(outputs(), before) <= LOCAL_TOLERANCE).all()
+    is_same = (_relative_errors(outputs(example), before) <= LOCAL_TOLERANCE).all()
+    reset()
     if np.isfinite(before).all() and not is_same:
         raise ModelError(
             "Running one copy of the module changes the outputs of another, so clients or records "

@@ -5,12 +5,13 @@ from __future__ import annotations
 import dis
 import gc
 import random
+import sys
 import weakref
-from collections import OrderedDict, deque
+from collections import OrderedDict, defaultdict, deque
 from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import suppress
 from enum import Enum
-from functools import lru_cache
+from functools import lru_cache, partial
 from logging import Logger
 from types import BuiltinMethodType, CodeType, FrameType, FunctionType, ModuleType
 from typing import Any
@@ -30,6 +31,9 @@ _NOT_STATE = (type, ModuleType, CodeType, FrameType, Enum, Logger, torch.fx.Grap
 _OPAQUE_PACKAGES = frozenset({"re", "regex", "_regex", "pandas"})
 _GENERATORS = (np.random.BitGenerator, random.Random, torch.Generator)
 _STATE = (nn.Module, Tensor, np.ndarray, dict, list, set, deque, bytearray)
+_LIBRARIES = sys.stdlib_module_names | _OPAQUE_PACKAGES
+_LIBRARIES |= {"fedkd", "numpy", "peft", "timm", "torch", "torchvision", "transformers"}
+_MAX_SNAPSHOT_SIZE = 2**20
 _BASE_ATTRIBUTES = frozenset(vars(nn.Module()))
 
 
@@ -100,11 +104,85 @@ def shared_state(
 
 def random_generators(module: nn.Module) -> list[Any]:
     """Return the random generators that a module holds, or that its methods and hooks name."""
-    classes = {base for layer in module.modules() for base in type(layer).__mro__}
-    members = [list(vars(base).values()) for base in classes - {nn.Module, object}]
-    held = list(reachable([module, members]).values())
+    held = _with_class_members(module)
     named = [_variables(value) for value in held if isinstance(value, FunctionType)]
     return [value for value in reachable([held, named]).values() if isinstance(value, _GENERATORS)]
+
+
+def snapshot_variables(module: nn.Module) -> Callable[[], None]:
+    """Return a function that resets what a module's code keeps outside the module.
+
+    It covers the variables of the user's classes, the global and captured ones that their functions
+    name, and the items and attributes of their values. Deeper objects are left alone, since
+    they may belong to another part of the program.
+    """
+    resets: list[Callable[[], object]] = []
+    values = []
+    for base in filter(_is_users, _classes(module)):
+        members = {name: value for name, value in vars(base).items() if not name.startswith("__")}
+        resets.append(partial(_restore_members, base, members))
+        values += members.values()
+    functions = [f for f in _with_class_members(module) if isinstance(f, FunctionType)]
+    for function in filter(_is_users, functions):  # The list grows by the helpers that they call.
+        names = _global_names(function.__code__) & function.__globals__.keys()
+        bindings = {name: function.__globals__[name] for name in names}
+        resets.append(partial(function.__globals__.update, bindings))
+        for cell in function.__closure__ or ():
+            resets += (partial(setattr, cell, "cell_contents", v) for v in gc.get_referents(cell))
+        named = _variables(function)
+        functions += (f for f in named if isinstance(f, FunctionType) and f not in functions)
+        values += named
+    instances = (value for value in values if _is_users(type(value)))
+    tables = [vars(value) for value in instances if hasattr(value, "__dict__")]
+    values += [*tables, *(value for table in tables for value in table.values())]
+    resets += filter(None, map(_snapshot_items, values))
+
+    def reset() -> None:
+        for undo in resets:
+            undo()
+
+    return reset
+
+
+def _snapshot_items(value: Any) -> Callable[[], object] | None:
+    """Return a function that restores a container or a small array in place, or else None."""
+    if type(value) is Tensor and value.numel() <= _MAX_SNAPSHOT_SIZE:
+        with suppress(RuntimeError, TypeError):  # NumPy cannot view every device, layout or dtype.
+            value = value.detach().numpy()
+    if type(value) is np.ndarray and value.flags.writeable and value.size <= _MAX_SNAPSHOT_SIZE:
+        return partial(np.copyto, value, value.copy())
+    if type(value) is list:
+        return partial(value.__setitem__, slice(None), value.copy())
+    if type(value) in (dict, defaultdict):
+        return partial(_restore_items, value, dict(value))
+    return None
+
+
+def _restore_members(kind: type, members: dict[str, Any]) -> None:
+    for name, value in members.items():
+        if vars(kind).get(name) is not value:  # A compiled class refuses any assignment.
+            setattr(kind, name, value)
+
+
+def _restore_items(table: dict[Any, Any], items: dict[Any, Any]) -> None:
+    for key in table.keys() - items.keys():
+        del table[key]
+    table.update(items)
+
+
+def _is_users(definition: type | FunctionType) -> bool:
+    return str(definition.__module__).partition(".")[0] not in _LIBRARIES
+
+
+def _classes(module: nn.Module) -> set[type]:
+    classes = {base for layer in module.modules() for base in type(layer).__mro__}
+    return classes - {nn.Module, object}
+
+
+def _with_class_members(module: nn.Module) -> list[Any]:
+    """Return all that a module holds, or that the classes of its layers define."""
+    members = [list(vars(base).values()) for base in _classes(module)]
+    return list(reachable([module, members]).values())
 
 
 def _state(objects: Objects) -> dict[int, Any]:

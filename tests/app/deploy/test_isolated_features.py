@@ -6,17 +6,24 @@ watch the size of each batch that reaches a frozen network, which works on any p
 
 from __future__ import annotations
 
+from functools import partial
+
 import numpy as np
 import pytest
 from torch import nn
 
 from clients import app
+from fedkd.app.deploy.approval.data_version import refresh_data
+from fedkd.app.deploy.approval.job_plan import JobPlan
 from fedkd.data.types.text import Texts
+from fedkd.errors import DeployError
 from fedkd.models import parse_model
 from fedkd.models.spec import ModelSpec
+from tests.app.deploy.coordinator import ask
 from tests.app.deploy.federation import set_policy
 from tests.app.deploy.jobs import run_job, submit
 from tests.app.deploy.reviews import WORDS, configure, deploy_reviews, reviews, write_csv
+from tests.errors import assert_refused, raises
 from tests.models.tiny_backbone import IMAGES, save_checkpoint
 from tests.tiny_bert import write_tiny_bert
 
@@ -82,7 +89,9 @@ def serve(models, batch_sizes, tmp_path, monkeypatch):
             overrides += ("data.input_type='image'", "data.source='public.npz'")
         for role in ("teacher", "student"):
             overrides += tuple(f"{role}.{key}={value!r}" for key, value in models[kind].items())
-        run_job(root, submit(root, "clients.evaluate_student=false", *overrides))
+        run.submit = partial(submit, root, "clients.evaluate_student=false", *overrides)
+        run.job = run.submit()
+        run_job(root, run.job)
         assert not list(client.rglob("*errors*"))
         return at_client
 
@@ -108,6 +117,20 @@ def test_client_with_dp_computes_features_one_sample_at_a_time(
 ):
     assert serve(kind, *overrides) == {1}
     assert list(tmp_path.glob(f"d/clients/a/**/{leaves}")), "the job must take the intended route"
+
+
+def test_teacher_that_an_earlier_version_trained_is_refused_until_a_refresh(serve, tmp_path):
+    serve("backbone", DP_SGD)
+    client = tmp_path / "d/clients/a"
+    later = serve.submit()
+    assert JobPlan(client, later).seeds[0].is_trained
+    (marker,) = client.rglob("isolated-samples")
+    marker.unlink()
+    assert_refused(ask(client, serve.job.runs[0], "train"), DeployError, code="outdated_job")
+    with raises(DeployError, code="outdated_job"):
+        JobPlan(client, later)
+    refresh_data(client)
+    assert not JobPlan(client, later).seeds[0].is_trained
 
 
 def test_client_without_dp_keeps_its_batches(serve):

@@ -54,6 +54,7 @@ from fedkd.federation.client_config import (
     FORECAST_FILE,
     LABELED_FILE,
     ClientConfig,
+    check_teacher_is_isolated,
     is_teacher_paid,
 )
 from fedkd.federation.deployment_settings import STATE_DIR, check_model_section
@@ -444,6 +445,8 @@ class JobPlan:
         teacher_dir = f"../../{TEACHERS_DIR}/{self._teacher_id(config, setup)}"
         run_dir = self.state / self.job.id / str(seed)
         check_earlier_approval(run_dir, teacher_dir)
+        if self.policy.protected_unit and get_mechanism(self.policy).trains_teacher:
+            check_teacher_is_isolated(config.teacher, (run_dir / teacher_dir).resolve())
         self._check_steps(config)
         steps = full_job_schedule(config, self.policy).admitted(
             client_admission(config, self.policy)
