@@ -14,6 +14,7 @@ import psutil
 import pytest
 import torch
 
+from fedkd._utils.format_version import write_marker
 from fedkd._utils.processes import terminate_tree
 from fedkd.federation.run_directory import RunDirectory
 from tests.algorithms.anchored.skewed_federation import held_out_losses
@@ -67,7 +68,9 @@ def wait_until_healthy(superlink, address):
 @pytest.mark.parametrize("runtime", ["simulation", "deployment"])
 def test_example_app_trains_an_accurate_student(runtime, start, tmp_path, monkeypatch):
     for index in range(2):
-        set_perturbation_key(tmp_path / f".fedkd-digits/client-{index}", bytes([index]) * 32)
+        node = tmp_path / f".fedkd-digits/client-{index}"
+        write_marker(node)  # or the node would take the key's directory for the user's
+        set_perturbation_key(node, bytes([index]) * 32)
     port, *node_ports = free_ports(3)
     address = f"127.0.0.1:{port}"
     (tmp_path / "config.toml").write_text(
