@@ -2,8 +2,9 @@
 
 from sklearn.linear_model import LogisticRegression
 
+PENALTY = "alpha" if "alpha" in LogisticRegression().get_params() else "C"
+
 
 def logistic_regression(*, C, **params):
     """Return one with the inverse penalty ``C``, which version 1.10 replaced with ``alpha``."""
-    has_alpha = "alpha" in LogisticRegression().get_params()
-    return LogisticRegression(**({"alpha": 1 / C} if has_alpha else {"C": C}), **params)
+    return LogisticRegression(**({"alpha": 1 / C} if PENALTY == "alpha" else {"C": C}), **params)

@@ -30,7 +30,7 @@ _ERRNOS = (*_FULL_ERRNOS, errno.EROFS, errno.EIO)
 _SQLITE_CODES = (sqlite3.SQLITE_FULL, sqlite3.SQLITE_IOERR_WRITE)
 # NumPy and PyTorch report a failed write without an error number.
 _SHORT_WRITE = re.compile(
-    r"\d+ requested and \d+ written$"
+    r"\d+ requested and \d+ written$|basic_ios::clear: iostream error"
     r"|\[enforce fail at inline_container.*(unexpected pos|file write failed)"
 )
 # What the caller was handling when it called fedkd, such as the full disk that it has just cleared.

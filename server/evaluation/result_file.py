@@ -143,7 +143,9 @@ def student_hash(folder: RunDirectory, key: str) -> str:
 
 def link_main_student(folder: RunDirectory, key: str) -> None:
     """Create the run directory's ``student`` symlink to the given method's student."""
-    replace_link(folder.root / "student", Path("students") / slugify(key))
+    link = folder.root / "student"
+    if not link.is_symlink():
+        replace_link(link, Path("students") / slugify(key))
 
 
 def released_contents(

@@ -131,7 +131,9 @@ def test_inspection_tools_need_no_wrapper_and_cause_no_warnings(network, rows):
         scores = permutation_importance(network, rows, Y, scoring="roc_auc", n_repeats=2)
         by_age = partial_dependence(network, rows, [0], grid_resolution=4)
         by_smoker = partial_dependence(network, rows, [2], categorical_features=[2])
-        display = CalibrationDisplay.from_estimator(network, rows, Y, ax=Figure().subplots())
+        display = CalibrationDisplay.from_estimator(
+            network, rows, Y, n_bins=5, ax=Figure().subplots()
+        )
     assert scores.importances_mean.argmax() == 0 and scores.importances_mean.argmin() == 3
     assert (np.diff(by_age.average[0]) > 0).all() and np.diff(by_smoker.average[0]) > 0.1
     np.testing.assert_allclose(display.prob_pred, display.prob_true, atol=0.15)

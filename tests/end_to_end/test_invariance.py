@@ -16,6 +16,7 @@ import pytest
 import fedkd
 from clients.client import load_client
 from fedkd._utils.files import write_secret
+from fedkd._utils.format_version import write_marker
 from fedkd.app.scenario.load import parse_scenario
 from fedkd.federation.privacy.keystream import PERTURBATION_KEY_FILE
 from fedkd.federation.run_directory import RunDirectory
@@ -138,6 +139,7 @@ def test_own_flower_app_gives_the_simulations_student(tmp_path):
         own = client.local_data()
         rows = pd.DataFrame({"text": own.inputs.to_python(), "label": np.take(names, own.labels)})
         app.change(index, name=client.config.name, data=rows, num_samples=len(rows))
+        write_marker(app.nodes[index].folder)
         key = app.nodes[index].folder / "state" / PERTURBATION_KEY_FILE
         write_secret(key, own.perturbation.key)
     result = app.run()

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import numpy as np
 
-from fedkd.aggregation.config import AggregationConfig
+from fedkd.aggregation.config import AggregationOverride
 from fedkd.federation.run_directory import RunDirectory
 from fedkd.methods.baselines import CrossEntropy
 from fedkd.methods.knot import KNOT
@@ -50,7 +50,7 @@ def test_student_hash_covers_only_model_files(tmp_path):
 
 
 def test_entropy_matched_baseline_uses_cross_entropy_student_with_same_aggregation(tmp_path):
-    uncorrected = {"aggregation": AggregationConfig(prior_correction="none")}
+    uncorrected = {"aggregation": AggregationOverride(prior_correction="none")}
     methods = (CrossEntropy(), CrossEntropy(**uncorrected), KNOT(), KNOT(**uncorrected))
     students = {m.key: np.eye(4)[[k]] * 0.6 + 0.1 for k, m in enumerate(methods)}
     controls = sharpness_controls(methods, students, RunDirectory(tmp_path))

@@ -40,7 +40,7 @@ from fedkd.data.transfer import held_out_start
 from fedkd.errors import Notice, add_seed_to_errors
 from fedkd.federation.adversaries import attacks_by_client
 from fedkd.federation.multi_round import BoundedRounds
-from fedkd.federation.privacy.config import PrivacyConfig, PrivacyPolicy
+from fedkd.federation.privacy.config import PrivacyPolicy
 from fedkd.federation.privacy.description import (
     UNPROTECTED_SERVER_DATA,
     describe_guarantee,
@@ -200,7 +200,7 @@ def dry_run(scenario: Scenario) -> DryRun:
 def _check_other_seeds(scenario: Scenario, federation: FederatedData, seeds: Sequence[int]) -> None:
     """Check the partitions of further seeds, if they could fail although the first one passed."""
     smallest = min(len(client.train) for client in federation.clients)
-    at_risk = scenario.plan.privacy != PrivacyConfig() or smallest < SMALL_CLIENT_SIZE
+    at_risk = not scenario.plan.privacy.is_default or smallest < SMALL_CLIENT_SIZE
     by = scenario.clients.partition.by
     varies = by in ("dirichlet", "custom") or (by in ("domain", "source") and at_risk)
     if not varies or not scenario.data.has_source:

@@ -78,7 +78,7 @@ def row_key(
         return None
     if not has_opaque_code and (session.classes or session.partition):
         # `fedkd.run` makes up a new version for these objects, which this experiment does not use.
-        settings.pop("code_version", None)
+        settings["code_version"] = None
     model_files = list_files(file for model in models for file in model.files())
     # The manifest also has the modules of other rows' plugins. This row's are in `code`.
     inputs = [value for name, value in (manifest.inputs or {}).items() if not name.endswith(".py")]

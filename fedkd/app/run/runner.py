@@ -66,6 +66,7 @@ from fedkd.federation.run_lookup import (
 from fedkd.federation.tasks import coordinate
 from fedkd.results.seed_result import read_result
 
+_AUTO_CONNECT = "RAY_ENABLE_AUTO_CONNECT"
 _NO_CALLBACK = Callback()
 # A seed's first experiment is only done once its result includes the others. Until then, this file
 # says that it has finished its own work, which it need not repeat if another one fails.
@@ -440,8 +441,11 @@ def start_workers(scenario: AnyScenario) -> AbstractContextManager[None]:
     if scenario.run.backend != "ray":
         return nullcontext()
     # Ray reads this on import. Otherwise, any call after shutdown would start a new instance.
-    os.environ.setdefault("RAY_ENABLE_AUTO_CONNECT", "0")
-    from fedkd.app.engines.ray import open_ray  # noqa: PLC0415  # imports Ray
+    with ExitStack() as undo:
+        if _AUTO_CONNECT not in os.environ:
+            os.environ[_AUTO_CONNECT] = "0"
+            undo.callback(os.environ.pop, _AUTO_CONNECT)
+        from fedkd.app.engines.ray import open_ray  # noqa: PLC0415  # imports Ray
 
     plan_placement(scenario)
     return open_ray(scenario.run, load_plugins(scenario.plugins))

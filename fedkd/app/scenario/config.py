@@ -83,7 +83,9 @@ class Scenario(ClassificationTables):
             algorithm["bounded"] = bool(algorithm["bounded"])
         # An upgrade can change the steps of a plan. How its scenario was written plays no part.
         config["revision"] = replace(self.plan, was_read_differently=False).revision
-        config["listed_methods"] = [m.key for m in parse_methods(self.plan.listed_methods)]
+        del config["listed_methods"]  # A single one is already described above.
+        if len(self.method) > 1 or self._split:
+            config["listed_methods"] = [m.key for m in parse_methods(self.plan.listed_methods)]
         config["experiments"] = [other.config_hash for other in self.experiments[1:]]
         return config
 

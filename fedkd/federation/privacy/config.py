@@ -393,6 +393,12 @@ class PrivacyConfig(PrivacyPolicy, BasePrivacyConfig):
         return self
 
     @property
+    def is_default(self) -> bool:
+        """Whether it asks for no mechanism, statistic or limit, so clients need no policy."""
+        changed = self.model_dump(exclude={"mechanism"}, exclude_defaults=True)
+        return not changed and get_mechanism(self).name == "none"
+
+    @property
     def uses_dp(self) -> bool:
         """Whether any client has a privacy budget or a DP mechanism."""
         tables: list[PrivacyPolicy | PrivacyOverride] = [self, *self.override]

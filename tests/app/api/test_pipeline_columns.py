@@ -31,6 +31,7 @@ from tests.app.deploy import hospitals
 from tests.app.deploy.jobs import run_job, submit
 from tests.app.deploy.reviews import configure
 from tests.errors import codes, raises
+from tests.logistic import PENALTY
 from tests.patients import patients
 
 TABLE = patients(120).assign(id=range(120))[["id", "ward", "outcome", "age", "glucose", "smoker"]]
@@ -93,7 +94,7 @@ ESTIMATORS = {
         make_column_selector("age|glucose", dtype_include="int64"),
     ),
     "function": make_pipeline(FunctionTransformer(third_column), GaussianNB()),
-    "search": GridSearchCV(BY_POSITION, {"logisticregression__C": [0.001, 1]}, cv=2),
+    "search": GridSearchCV(BY_POSITION, {f"logisticregression__{PENALTY}": [0.001, 1]}, cv=2),
     "calibrated": CalibratedClassifierCV(BY_POSITION, cv=2),
     "voting": VotingClassifier([("a", BY_POSITION), ("b", selecting([], ["age"]))], voting="soft"),
 }

@@ -281,7 +281,7 @@ def test_default_policy_allows_only_required_requests(deployment: Path) -> None:
     assert read_policy(client) == ClientPolicy(allow_without_dp=True)
     notes = approve(client)
     assert any(describe_guarantee(PrivacyPolicy()) in note for note in notes)
-    assert read_policy(seed_dir(client)) == PrivacyPolicy()
+    assert read_policy(seed_dir(client)) == PrivacyPolicy(mechanism={"name": "none"})
     steps = load_client(seed_dir(client)).full_schedule.kinds
     assert set(steps) == {"train", "predict_transfer", "evaluate"}
 

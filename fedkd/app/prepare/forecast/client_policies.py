@@ -29,7 +29,6 @@ from fedkd.federation.privacy.accountant import (
 )
 from fedkd.federation.privacy.budget import check_unmasked_epsilon
 from fedkd.federation.privacy.config import (
-    PrivacyConfig,
     PrivacyPolicy,
     get_mechanism,
     sends_only_statistics,
@@ -79,7 +78,7 @@ def build_policies(scenario: Scenario, federation: FederatedData) -> ClientPolic
     """
     resolved = ClientPolicies({}, {}, {})
     schedule = scenario.plan.schedule(federation.class_names, federation.transfer.inputs)
-    if scenario.plan.privacy == PrivacyConfig() and not _has_required_own_step(schedule):
+    if scenario.plan.privacy.is_default and not _has_required_own_step(schedule):
         return resolved
     _check_evaluation_share(scenario)
     seeds = seeds_per_budget(scenario)
