@@ -117,7 +117,7 @@ def snapshot_variables(module: nn.Module) -> Callable[[], None]:
     they may belong to another part of the program.
     """
     resets: list[Callable[[], object]] = []
-    values = []
+    values: list[Any] = []
     for base in filter(_is_users, _classes(module)):
         members = {name: value for name, value in vars(base).items() if not name.startswith("__")}
         resets.append(partial(_restore_members, base, members))
