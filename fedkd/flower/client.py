@@ -52,20 +52,20 @@ def client_app(load_node: Callable[[Context], Node], mods: Sequence[Mod] = ()) -
         >>> app = client_app(load_node)
     """
 
-    @own_process()
     def handle(message: Message, context: Context) -> Message:
-        try:
-            directory = NodeDirectory(load_node(context))
-            if message.metadata.message_type != JOIN:
-                return _serve(directory, message, context)
-            content = _join(directory, message, context)
-        except JoinError as error:  # The server does not retry a `PolicyError`.
-            failure = replace(Failure.from_error(error), error=PolicyError.__name__)
-            content = refusal_content(failure)
-        except Exception:  # Flower would send the exception's text to the server.
-            logger.exception("The request %s failed.", message.metadata.message_type)
-            content = refusal_content(_WITHHELD)
-        return Message(content, reply_to=message)
+        with own_process():  # As a decorator, it would keep Ray from pickling the app.
+            try:
+                directory = NodeDirectory(load_node(context))
+                if message.metadata.message_type != JOIN:
+                    return _serve(directory, message, context)
+                content = _join(directory, message, context)
+            except JoinError as error:  # The server does not retry a `PolicyError`.
+                failure = replace(Failure.from_error(error), error=PolicyError.__name__)
+                content = refusal_content(failure)
+            except Exception:  # Flower would send the exception's text to the server.
+                logger.exception("The request %s failed.", message.metadata.message_type)
+                content = refusal_content(_WITHHELD)
+            return Message(content, reply_to=message)
 
     app = ClientApp(mods=list(mods))
     decorators = {"train": app.train, "query": app.query, "evaluate": app.evaluate}
