@@ -132,7 +132,7 @@ def test_inspection_tools_need_no_wrapper_and_cause_no_warnings(network, rows):
         by_age = partial_dependence(network, rows, [0], grid_resolution=4)
         by_smoker = partial_dependence(network, rows, [2], categorical_features=[2])
         display = CalibrationDisplay.from_estimator(
-            network, rows, Y, n_bins=5, ax=Figure().subplots()
+            network, rows, Y, n_bins=5, strategy="uniform", ax=Figure().subplots()
         )
     assert scores.importances_mean.argmax() == 0 and scores.importances_mean.argmin() == 3
     assert (np.diff(by_age.average[0]) > 0).all() and np.diff(by_smoker.average[0]) > 0.1
