@@ -31,7 +31,7 @@ from fedkd.app.infer.site_inputs import SERVER_KEY, is_pair, read_server_pair
 from fedkd.app.scenario.config import AnyScenario
 from fedkd.app.scenario.execution import ExecutionConfig, check_output_dir
 from fedkd.app.scenario.load import parse_scenario, read_values, resolve_plugins, set_value
-from fedkd.app.scenario.paths import resolve_paths, unresolve_paths
+from fedkd.app.scenario.paths import resolve_paths, snapshot_root, unresolve_paths
 from fedkd.app.scenario.sections import as_table_list
 from fedkd.columns.alignment import align, find_labels
 from fedkd.config import BaseConfig
@@ -270,7 +270,7 @@ def snapshot_dir(values: Table) -> Path:
     """Return the directory for the in-memory data of an unvalidated scenario."""
     output_dir = str(subtable(values, "run").get("output_dir", ExecutionConfig().output_dir))
     check_output_dir(output_dir)
-    return Path(output_dir).resolve() / ".data"
+    return snapshot_root(output_dir)
 
 
 def save_frames(values: Table) -> dict[str, str]:

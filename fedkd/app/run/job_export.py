@@ -240,7 +240,7 @@ def _choose_bound(values: Table, simulated: AnyScenario, bounded: bool | None) -
     if bounded is None or (bounded == was_bounded and not is_needed):
         return []
     set_value(values, "algorithm.bounded", bounded)
-    if not is_needed and isinstance(simulated, Scenario):  # That setting asks for rounds.
+    if not is_needed and isinstance(simulated, Scenario):  # `bounded = true` asks for rounds.
         _keep_choices(values, simulated)
     setting = f"`algorithm.bounded = {json.dumps(bounded)}`"
     notices = [Notice(f"The job has {setting}. {TRADE_OFF}", code="bound", bounded=bounded)]

@@ -9,7 +9,6 @@ from contextlib import suppress
 from dataclasses import asdict, replace
 from functools import cache
 from importlib import metadata
-from pathlib import Path
 from typing import Any
 
 import numpy as np
@@ -29,6 +28,7 @@ from fedkd.app.scenario.config import AnyScenario, Scenario, TopicScenario
 from fedkd.app.scenario.experiments import renumber_tables
 from fedkd.app.scenario.inputs import input_hashes
 from fedkd.app.scenario.load import dump_scenario
+from fedkd.app.scenario.paths import snapshot_root
 from fedkd.app.scenario.published import describe_deviations
 from fedkd.calibration.validation import can_validate
 from fedkd.columns.cells import release_memory
@@ -88,7 +88,7 @@ def prepare_run(scenario: AnyScenario, seed: int) -> RunDirectory:
 
 def protect_earlier_runs(scenario: AnyScenario) -> None:
     """Close a scenario's seeds and any saved rows, which fedkd 0.8 or a copy may have left open."""
-    snapshots = Path(scenario.run.output_dir, ".data")
+    snapshots = snapshot_root(scenario.run.output_dir)
     if any(snapshots.glob("[!.]*")):
         make_private_store(snapshots)
     for manifest in scenario.folder().parent.glob("*/[0-9]*/federation.json"):
@@ -134,7 +134,7 @@ def follow_move(scenario: AnyScenario, replaced: Container[RunDirectory]) -> Non
 
 def _locations(scenario: AnyScenario) -> list[str]:
     """Return the beginnings of the absolute paths that fedkd has made from relative ones."""
-    snapshots = Path(scenario.run.output_dir).resolve() / ".data"
+    snapshots = snapshot_root(scenario.run.output_dir)
     return [f"{scenario.run.input_dir}/./", f"{snapshots}/", *scenario.plugins]
 
 

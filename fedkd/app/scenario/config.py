@@ -76,7 +76,9 @@ class Scenario(ClassificationTables):
             for override in common["override"]
         ]
         config["teacher"] = [with_defaults(t, MODELS) for t in (common, *overrides)]
-        if sampling := config["sampling"]:  # It is the student's, whose path is relative above.
+        # The generator's encoder is the student's, which is already described. This copy of it can
+        # have an absolute path, which would change the hash when the project moves.
+        if sampling := config["sampling"]:
             sampling["encoder"] = bool(sampling["encoder"])
         (algorithm,) = config["algorithm"]
         if "bounded" in algorithm:  # If the plan has left it unset, it is off.

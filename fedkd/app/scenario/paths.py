@@ -34,6 +34,11 @@ _PATH_KEYS: dict[PathKind, list[str]] = {
 }
 
 
+def snapshot_root(output_dir: str) -> Path:
+    """Return the directory in which the runs of an output directory save in-memory data."""
+    return Path(output_dir).resolve() / ".data"
+
+
 def resolve_paths(
     values: Table,
     folder: Path = Path(),
