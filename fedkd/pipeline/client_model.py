@@ -400,8 +400,11 @@ class ClientModel:
         seed = derive_seed(self.seed, "", call, "training call") if call else self.seed
         settings = self.settings.with_sgd().with_steps(num_steps)
         inputs = self._featurize(samples)
+        groups = self.data.training_groups if samples is None else ()
         with self._outside_own_loop():
-            trainer.fit_new_head(self.classifier, inputs, head_loss, settings, seed=seed)
+            trainer.fit_new_head(
+                self.classifier, inputs, head_loss, settings, seed=seed, groups=groups
+            )
             trainer.fit_steps(classifier, inputs, loss, settings, seed=seed)
 
 

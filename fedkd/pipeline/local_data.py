@@ -68,6 +68,12 @@ class LocalData:
         train, _ = self.split
         return self.labels[train]
 
+    @property
+    def training_groups(self) -> list[str]:
+        """The ID of each training sample's person. It is empty if ``groups`` is."""
+        train, _ = self.split
+        return [self.groups[row] for row in train] if self.groups else []
+
     def training_inputs(self, model: ModelConfig) -> Any:
         """Return the training samples, without the features of too few people."""
         train, _ = self.split

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
@@ -15,6 +16,7 @@ from fedkd.errors import ArgumentError, ModelError
 from fedkd.generators.perturbation import Perturbation
 from fedkd.models.bow.model import BagOfWords
 from fedkd.models.hf.transformer import Transformer
+from fedkd.models.training import trainer
 from fedkd.pipeline.local_data import LocalData
 from tests.errors import raises
 from tests.tiny_bert import write_tiny_bert
@@ -108,6 +110,21 @@ def test_added_loss_sees_each_sample_once_per_epoch(tmp_path, is_pretrained):
     if is_pretrained:  # Its new head is first fitted by a linear probe.
         model = replace(model, settings=Transformer(name=write_tiny_bert(tmp_path, ["bad good"])))
     assert sum(len(labels) for labels, _ in record_batches(model, epochs=2)) == 2 * 12
+
+
+def test_probe_is_tuned_on_other_people_than_it_is_fitted_on(tmp_path, monkeypatch):
+    people = np.arange(60) // 3
+    texts = Texts(["bad", "good"] * 30)
+    data = LocalData(texts, np.arange(60) % 2, Perturbation(), list(map(str, people)), 2)
+    settings = Transformer(name=write_tiny_bert(tmp_path, ["bad good"]))
+    model = replace(make(tmp_path), settings=settings, data=data)
+    monkeypatch.setattr(trainer, "reindex", select := Mock(wraps=trainer.reindex))
+    model.train(1)
+    train, _ = data.split
+    _, fitted = select.call_args_list[0].args
+    assert len(fitted) < len(train) < len(people)
+    assert set(people[train[fitted]]).isdisjoint(people[np.delete(train, fitted)])
+    replace(model).distill(texts[:12], np.eye(2)[[0, 1] * 6], 1)  # Queries belong to no one.
 
 
 def test_finite_loss_with_a_nan_gradient_is_an_error(tmp_path):
