@@ -146,7 +146,7 @@ def fit_personalized(
         student: The global student.
         data: The site's labeled samples, which may be empty.
         recipe: How to train the site's own model, or None to blend the student with no model.
-        queries: Any inputs on which to distill the blend into the architecture of ``recipe``.
+        queries: Any inputs on which to distill the blend into the network of ``recipe``.
     """
     selected, out_of_fold = recipe.rank(data)[0] if recipe and len(data) else (recipe, None)
     blend = blend_with_own_model(student.model, data, out_of_fold)
@@ -170,14 +170,14 @@ def distill_blend(
     *,
     own_probs: FloatArray | None,
 ) -> Classifier | None:
-    """Distill a blend into the site's architecture, or return None if the site keeps the blend.
+    """Distill a blend into the site's network, or return None if the site keeps the blend.
 
     Args:
         student: The global student.
         blend: The site's personalization.
         data: Its labeled samples.
         recipe: Its own architecture, if it trains one.
-        queries: Part of the transfer set, if that architecture is not the student's.
+        queries: Part of the transfer set, if that is another network than the student.
         own_probs: Any predictions of its own model for them, shape (num_queries, num_classes).
     """
     if not (recipe and queries and blend.intercept):

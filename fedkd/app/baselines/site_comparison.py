@@ -46,7 +46,7 @@ from fedkd.models.teachers.base import (
 from fedkd.models.training.trainer import predict_proba
 from fedkd.results.seed_result import SeedResult
 
-MAX_QUERIES = 3000  # on which a site's own architecture learns from the student
+MAX_QUERIES = 3000  # on which a site's own network learns from the student
 MAX_POOLED_PREDICTIONS = 40_000  # by all sites' models together, on the pooled test set
 _HITS = {"own_accuracy": "test_hits", "accuracy": "pooled_hits"}  # the outcome behind each metric
 
@@ -62,7 +62,7 @@ class PersonalizationInputs:
         train: Its training samples.
         test: Its test samples.
         cache_dir: The directory that caches their features.
-        queries: Part of the transfer set, if its teacher has another architecture than the student.
+        queries: Part of the transfer set, if its teacher is another network than the student.
     """
 
     config: ClientConfig
@@ -84,7 +84,7 @@ class PersonalizationInputs:
             return replace(samples, inputs=spec.conform(samples.inputs, name))
 
         config = read_client_config(folder)
-        queries = _read_queries(folder, config) if _has_own_architecture(config) else None
+        queries = _read_queries(folder, config) if _has_own_network(config) else None
         return cls(config, read_samples("private"), read_samples("test"), cache_dir, queries)
 
     def with_test_target(self, target: Float64Array | None) -> PersonalizationInputs:
@@ -147,13 +147,16 @@ class PersonalizationInputs:
         return teacher_seed(self.config.seed, self.config.name)
 
 
-def _has_own_architecture(config: ClientConfig) -> bool:
-    """Whether the client trains a teacher that could not take over the student's weights."""
+def _has_own_network(config: ClientConfig) -> bool:
+    """Whether the client's teacher is a network with another architecture than the student.
+
+    Only such a site distills its blend. An estimator would lose most of the blend's gain.
+    """
     teacher = parse_teacher(config.teacher, "teacher")
-    if config.algorithm is None or not isinstance(teacher, TrainableModel | EstimatorModel):
+    if config.algorithm is None or not isinstance(teacher, TrainableModel):
         return False
     student = parse_model(config.algorithm.student, "student")
-    return not has_same_architecture(teacher.as_student() or teacher, student)
+    return not has_same_architecture(teacher, student)
 
 
 def _read_queries(folder: Path, config: ClientConfig) -> Inputs | None:

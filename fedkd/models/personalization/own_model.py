@@ -169,7 +169,7 @@ class OwnModel:
 
     @single_thread()
     def distill(self, data: Samples, queries: Inputs, soft_labels: FloatArray) -> Classifier:
-        """Train on the site's labels, and on another model's predictions for public samples.
+        """Train a network on the site's labels, and on soft labels for public samples.
 
         Args:
             data: The site's training samples.
@@ -177,22 +177,11 @@ class OwnModel:
             soft_labels: Their targets, shape (num_queries, num_classes).
         """
         config = self.config
+        assert isinstance(config, TrainableModel)
         targets = np.vstack([soft_labels, np.eye(self.num_classes)[data.label]])
         is_embedded = isinstance(queries, Embedded)
         samples: Any = data.inputs if is_embedded else queries.concat([data.inputs])
-        settings = config.as_student()
-        if isinstance(config, EstimatorModel) and not (settings and config.can_anchor):
-            labels = targets.argmax(axis=1)  # Soft labels would need sample weights.
-            return config.fit(
-                samples,
-                labels,
-                self.num_classes,
-                public=queries,
-                seed=self.seed,
-                class_names=self.class_names,
-            )
-        assert settings is not None
-        model = settings.build(
+        model = config.build(
             self.num_classes,
             seed=self.seed,
             public_inputs=queries,
@@ -202,7 +191,7 @@ class OwnModel:
         if is_embedded:
             samples = queries.concat([Embedded(model.featurize(data.inputs).values)])
         loss = trainer.TargetLoss(trainer.soft_label_loss(targets.astype(np.float32)), targets)
-        trainer.fit(model, samples, loss, settings, seed=self.seed, progress="personalized model")
+        trainer.fit(model, samples, loss, config, seed=self.seed, progress="personalized model")
         return model
 
     def predict_out_of_fold(self, data: Samples, folds: Int64Array) -> Float64Array:

@@ -526,7 +526,7 @@ def describe_estimator(estimator: Any, key: str) -> dict[str, Any]:
         if all(isinstance(value, str | float | int | list) for value in params.values()):
             return {"model": "sklearn", "estimator": kind.__name__, "params": params}
     message = f"$key must be one of {', '.join(ESTIMATORS)} with plain arguments, not $value."
-    hint = "Any other can be a teacher, and then learns from the student in `client_models`."
+    hint = "Any other estimator can be a teacher."
     raise ArgumentError(message, key=key, value=repr(estimator), hint=hint)
 
 

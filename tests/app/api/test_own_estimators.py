@@ -28,6 +28,7 @@ from fedkd.errors import FedkdError, ModelError
 from fedkd.models.tabular.estimator import SklearnModel
 from fedkd.models.tabular.own_estimator import OwnEstimator
 from fedkd.models.tabular.preprocessing import TableEncoder
+from tests.app.api.blends import always_blend_the_teacher
 from tests.errors import raises
 
 X, Y = load_wine(return_X_y=True)
@@ -45,7 +46,8 @@ def pipeline(first=None):
 
 
 @pytest.mark.slow
-def test_any_estimator_teaches_and_comes_back_even_if_its_site_lacks_a_class():
+def test_any_estimator_teaches_and_comes_back_even_if_its_site_lacks_a_class(monkeypatch):
+    always_blend_the_teacher(monkeypatch)
     sites = [(X[k::4], Y[k::4]) for k in range(3)]
     sites[0] = tuple(part[Y[::4] != 0] for part in sites[0])
     teachers = [pipeline(), CalibratedClassifierCV(SVC(), cv=2), BaggingClassifier()]
@@ -56,7 +58,8 @@ def test_any_estimator_teaches_and_comes_back_even_if_its_site_lacks_a_class():
         own = np.isin(Y[3::4], labels)
         assert model.score(X[3::4][own], Y[3::4][own]) > 0.8
     model = result.client_models["site-0"]
-    model.save("saved")
+    model.save("first")
+    Path("first").rename("saved")
     user_code._functions.clear()
     with raises(FedkdError, value="Pipeline"):
         fedkd.load_student("saved")

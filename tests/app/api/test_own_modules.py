@@ -116,7 +116,7 @@ def test_fit_mixes_modules_estimators_and_built_in_models():
     probs = models[0].module_(torch.tensor(X)).softmax(dim=1).detach()
     np.testing.assert_allclose(models[0].predict_proba(X), probs, atol=1e-5)
     assert isinstance(models[1].module_, HeadFirst)
-    assert isinstance(models[2].estimator_, LogisticRegression)
+    assert isinstance(models[2].model, PersonalizedClassifier)
 
 
 def test_module_gets_encoded_rows_without_public_data():

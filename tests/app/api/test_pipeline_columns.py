@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from pathlib import Path
 
 import numpy as np
@@ -27,6 +28,7 @@ from fedkd.errors import FedkdError, ModelError
 from fedkd.models import parse_teachers
 from fedkd.models.training.rare_features import drop_rare_features
 from fedkd.models.training.trainer import predict_proba
+from tests.app.api.blends import always_blend_the_teacher
 from tests.app.deploy import hospitals
 from tests.app.deploy.jobs import run_job, submit
 from tests.app.deploy.reviews import configure
@@ -178,7 +180,8 @@ def test_selection_that_cannot_work_is_refused_before_training(numbers):
 
 
 @pytest.mark.slow
-def test_positions_skip_the_index_in_teachers_and_client_models():
+def test_positions_skip_the_index_in_teachers_and_client_models(monkeypatch):
+    always_blend_the_teacher(monkeypatch)
     table = patients(600)[["outcome", "ward", "glucose", "age"]].rename_axis("visit")
     table = table.assign(outcome=table.age > 55, constant="yes")
     overrides = {"run.baselines": False, "data.transfer.max_samples": 500}
@@ -188,7 +191,8 @@ def test_positions_skip_the_index_in_teachers_and_client_models():
     result.client_models["site-0"].save("saved")
     user_code._functions.clear()
     fedkd.register(lambda: selecting([0, 3], [2]), "Pipeline")
-    for model in (result.student, fedkd.load_student("saved")):
+    loaded = fedkd.load_student("saved")
+    for model in (result.student, loaded, replace(loaded, model=loaded.model.own)):
         assert model.score(table[400:], table.outcome[400:]) > 0.9
 
 

@@ -3,15 +3,15 @@
 import numpy as np
 import pandas as pd
 import pytest
-from sklearn.tree import DecisionTreeClassifier
 
 import fedkd
 from fedkd._utils.files import hash_directory
 from fedkd.data.samples import Samples
 from fedkd.data.types.storage import load_dataset
 from fedkd.data.types.table import TableRows
+from fedkd.models import parse_teacher
 from fedkd.models.personalization.own_model import OwnModel
-from fedkd.models.tabular.estimator import SklearnModel
+from fedkd.models.spec import ModelSpec
 from fedkd.models.training.trainer import predict_proba
 
 pytestmark = pytest.mark.usefixtures("blank_charts")
@@ -36,7 +36,7 @@ def accuracies(result, models):
 
 
 @pytest.mark.slow
-def test_each_site_gets_a_better_model_in_its_own_architecture(tmp_path):
+def test_each_site_gets_a_better_model_than_the_student(tmp_path):
     sites = {"low": site(-0.8), "high": site(0.8, seed=1), "tiny": site(0, 18, seed=2)}
     overrides = {
         "teacher": MLP | {"override": [TREE | {"clients": ["high"]}]},
@@ -55,7 +55,8 @@ def test_each_site_gets_a_better_model_in_its_own_architecture(tmp_path):
         assert models[name].score(new, new.label) > 0.93 > result.student.score(new, new.label)
     np.testing.assert_allclose(models["tiny"](new), result.student(new), atol=1e-6)
     models["high"].save(tmp_path / "high")
-    assert isinstance(fedkd.load_student(tmp_path / "high").estimator_, DecisionTreeClassifier)
+    assert models["high"].blend.weight and not models["high"].is_distilled
+    np.testing.assert_allclose(fedkd.load_student(tmp_path / "high")(new), models["high"](new))
 
     expected = accuracies(result, list(models.values()))
     metrics = result.metrics[["own_accuracy", "accuracy"]]
@@ -87,14 +88,13 @@ def test_artificial_partition_reports_own_and_pooled_accuracy(baselines, tmp_pat
     assert ("client-models" in metrics.index) == bool(baselines)
 
 
-@pytest.mark.parametrize("estimator", ["LogisticRegression", "KNeighborsClassifier"])
-def test_own_architecture_learns_a_class_that_only_the_student_knows(estimator):
+def test_own_network_learns_a_class_that_only_the_student_knows():
     label = np.arange(300) % 3
     noise = np.random.default_rng(0).normal(0, 0.1, (300, 3))
     rows = TableRows.from_python(np.eye(3)[label] + noise, "x")
     private = Samples.of(rows, label).select(np.flatnonzero(label == 0))
     public = np.flatnonzero(label > 0)
-    recipe = OwnModel(SklearnModel(estimator=estimator), 3)
+    recipe = OwnModel(parse_teacher(ModelSpec(**MLP), "teacher"), 3)
     model = recipe.distill(private, rows[public], np.eye(3)[label[public]])
     assert (predict_proba(model, rows).argmax(axis=1) == label).all()
 
