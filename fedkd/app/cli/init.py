@@ -170,9 +170,10 @@ def _drafted_schema(
     Yields:
         The file, or None for inputs without a schema, and whether some cell violates it.
     """
-    from fedkd.app.infer.scaffold import draft_data_schema
+    from fedkd.app.infer.scaffold import draft_data_schema, violates_schema
 
-    schema, has_violations = draft_data_schema(profile, tables)
+    schema = draft_data_schema(profile, tables)
+    has_violations = schema is not None and violates_schema(schema, profile, tables)
     if schema is None:
         yield None, False
         return

@@ -37,7 +37,7 @@ def read_layouts(scenario: Scenario) -> dict[str, Layout]:
 
 def _read_layout(file: Path) -> Layout:
     if file.suffix != ".parquet":
-        return dict.fromkeys(read_files([file], file.name, AllColumns()).values)
+        return dict.fromkeys(read_files([file], file.name, AllColumns(input_type="table")).values)
     table = pq.read_table(file)
     num_index_columns = int((table.schema.metadata or {}).get(INDEX_COLUMNS.encode(), 0))
     names = AllColumns().find(table.column_names[num_index_columns:], file.name)

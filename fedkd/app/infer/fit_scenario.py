@@ -102,8 +102,8 @@ def infer_scenario(
         notices += check_classes({site.key: cells[site.key] for site in clients}, label, labels)
     if given.features:
         roles = replace(roles, features=_declared_features(given.features, roles, columns))
-        unused = (name for name in columns if name not in (*roles.features, label, roles.group))
-        left_out = dict.fromkeys(unused, "not declared as an input")
+        declared = {*roles.features, label, roles.group}
+        left_out = {name: "not declared as an input" for name in columns if name not in declared}
     _check_features(sites, tables, roles.features)
     profile, left_out = interview.profile_tables(
         sources[: len(clients)], client_tables, roles, bins, left_out
@@ -118,12 +118,13 @@ def infer_scenario(
     names = [site.name for site in clients]
     text = scaffold_scenario("fit", names, profile, order or {}, None, transfer=TransferChoice())
     settings = tomllib.loads(text)
-    draft = None if schema else draft_data_schema(profile, list(tables.values()))[0]
+    draft = None if schema else draft_data_schema(profile, list(tables.values()))
     if schema or draft:
         settings["data"]["schema"] = schema or draft
     if not bins:
         settings["labels"]["original"] = _original_labels(sites, cells, label, class_names)
-    used = [name for name in columns if name not in profile.unused]
+    unused = set(profile.unused)
+    used = [name for name in columns if name not in unused]
     notices += _describe_choices(given, roles, left_out, bins)
     if draft:
         notices += describe_readings(draft, list(tables.values()))
@@ -205,8 +206,9 @@ def _declared_features(
     declared: Sequence[str], roles: ColumnRoles, columns: Sequence[str]
 ) -> tuple[str, ...]:
     """Return the declared inputs. No cell affects this choice, as differential privacy requires."""
+    present = set(columns)
     for name in declared:
-        if name not in columns:
+        if name not in present:
             raise ArgumentError(
                 "The column $value is declared, but no site has it.",
                 key="schema",

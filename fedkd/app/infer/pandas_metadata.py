@@ -9,7 +9,7 @@ from typing import Any
 
 import pandas as pd
 
-from fedkd.columns.cells import Coded
+from fedkd.columns.cells import chain_cells
 from fedkd.data.readers.cleaning import all_numeric, to_label
 from fedkd.data.schema.readings import mostly_repeat
 from fedkd.errors import Notice
@@ -44,9 +44,9 @@ def find_string_codes(frames: Sequence[pd.DataFrame]) -> dict[Any, str]:
         return {}
     examples = {}
     for name in dict.fromkeys(name for frame in frames for name in frame):
-        parts = [frame[name] for frame in frames if name in frame]
-        if all(pd.api.types.infer_dtype(part) == "string" for part in parts):
-            cells = Coded.concat(part.dropna() for part in parts)
+        holders = [frame for frame in frames if name in frame]
+        if all(pd.api.types.infer_dtype(frame[name]) == "string" for frame in holders):
+            cells = chain_cells(frame[name].dropna() for frame in holders).coded
             if all_numeric(cells.values) and mostly_repeat(cells):
                 examples[name] = min(cells.values)
     return examples

@@ -3,15 +3,13 @@
 from __future__ import annotations
 
 import re
-from collections import Counter
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
-from itertools import pairwise
 from typing import Any
 
 import numpy as np
 
-from fedkd._utils.arrays import Float64Array
+from fedkd._utils.arrays import Float64Array, Int32Array, Int64Array
 from fedkd.app.infer.data_profile import (
     MAX_CLASSES,
     MAX_GUESSED_CLASSES,
@@ -20,13 +18,13 @@ from fedkd.app.infer.data_profile import (
     TABLE_NAMES,
     ColumnRoles,
     Columns,
-    count_values,
-    count_words,
     has_few_values,
     infer_column_roles,
     is_metadata,
     matches,
 )
+from fedkd.app.infer.value_counts import ValueCounts, count_values, distinct_pairs, encode_spellings
+from fedkd.columns.cells import chain_cells, representative_rows, to_cells
 from fedkd.data.readers.cleaning import all_numeric, sort_class_names, to_label, to_target
 from fedkd.data.samples import format_truncated
 from fedkd.data.schema import Column, DataSchema
@@ -71,7 +69,7 @@ def text_question(columns: Columns, roles: ColumnRoles, known: ColumnRoles) -> Q
         name
         for name in table.features
         if name not in (roles.text, roles.label, roles.domain) and not is_metadata(name)
-        if len(counts[name]) > 1 and count_words(counts[name]) <= 1
+        if len(counts[name]) > 1 and counts[name].words_per_row <= 1
     ]
     if len(features) < (3 if matches(roles.text, *NAMES["text"]) else 2):
         return None
@@ -90,7 +88,8 @@ def label_question(columns: Columns, roles: ColumnRoles) -> Question | None:
     if matches(label, *TABLE_NAMES["label"]):
         return None
     counts = count_values(columns)
-    names = [name for name in counts if name == label or name in roles.features]
+    used = {label, *roles.features}
+    names = [name for name in counts if name in used]
     first, last = names[0], names[-1]
     is_rival = {
         first: has_few_values(counts[first]) and not matches(first, TABLE_NAMES["feature"]),
@@ -119,76 +118,109 @@ def find_group(
         taken.update(roles.features)
     repeating = {}  # the number of distinct values of each column in which some repeat
     for name in (name for name in counts if name not in taken):
-        ids = counts[name] - Counter({"": counts[name][""]})
-        if _MIN_GROUPS <= len(ids) < ids.total():
-            repeating[name] = len(ids)
+        count = counts[name]
+        if _MIN_GROUPS <= count.num_values < count.num_rows - count.num_empty:
+            repeating[name] = count.num_values
     people = [name for name in repeating if matches(name, NAMES["person"])]
-    if len(people) == 1 and not counts[people[0]][""]:  # Rows without an ID would be dropped.
+    if len(people) == 1 and not counts[people[0]].num_empty:  # Rows without an ID would be dropped.
         return people[0]
     levels = [n for n in repeating if n in index and infer_type(n, columns[n]).kind != "date"]
     candidates = people or levels
     if not candidates and not roles.text:
-        many = (name for name, size in repeating.items() if size >= _MIN_UNNAMED_GROUPS)
-        labels = columns.get(str(roles.label), ())
+        many = [name for name, size in repeating.items() if size >= _MIN_UNNAMED_GROUPS]
+        _, label_codes = encode_spellings(columns.get(str(roles.label), ()))
+        with_attributes = _find_ids_with_attributes(many, counts)
         candidates = [
             name
             for name in many
             if matches(name, TABLE_NAMES["identifier"], TABLE_NAMES["numbered"])
-            or _determines(columns[name], labels)
-            or _has_attributes(name, columns, counts)
+            or _determines(columns[name], label_codes)
+            or name in with_attributes
         ]
     if not candidates:
         return None
     name = candidates[0]
     text = (
-        f"The column {name!r} has {repeating[name]} distinct values in {counts[name].total()} "
+        f"The column {name!r} has {repeating[name]} distinct values in {counts[name].num_rows} "
         "rows. If it identifies a person, their rows must stay in one split, or the scores are too "
         f"high. Which column identifies a person, or {NO_COLUMN}?"
     )
     is_named = bool(people) or matches(name, "id")
-    loses_data = counts[name][""] or (name in roles.features and not is_named)
+    loses_data = counts[name].num_empty or (name in roles.features and not is_named)
     return Question(text, "--group", (*candidates, NO_COLUMN), NO_COLUMN if loses_data else name)
 
 
-def _determines(ids: Sequence[Any], labels: Sequence[Any]) -> bool:
+def _determines(ids: Sequence[Any], label_codes: Int32Array) -> bool:
     """Return whether strings that mostly repeat have one label each, as a person's ID would."""
-    distinct = set(map(str, ids))
-    pairs = set(zip(map(str, ids), map(str, labels), strict=False))
-    is_repeated = 2 * len(distinct) <= len(ids)
-    return is_repeated and len(pairs) == len(distinct) and not all_numeric(distinct - {""})
+    num_ids, codes = encode_spellings(ids)
+    if 2 * num_ids > len(ids) or len(distinct_pairs(codes, label_codes)) != num_ids:
+        return False
+    return not all_numeric(set(map(str, to_cells(ids).coded.values)) - {""})
 
 
-def _has_attributes(name: str, columns: Columns, counts: Mapping[str, Counter[str]]) -> bool:
-    """Return whether a column looks like IDs, each with a fixed value elsewhere, such as a sex.
+def _find_ids_with_attributes(names: Iterable[str], counts: Mapping[str, ValueCounts]) -> set[str]:
+    """Return the columns that look like IDs, each with a fixed value elsewhere, such as a sex.
 
     A column that follows ranges of the values, as an age group follows the age, is no evidence.
     """
-    sizes = {key: size for key, size in counts[name].items() if key}
-    num_repeats = sum(sizes.values()) - len(sizes)
-    if num_repeats < len(sizes) or not all(map(_ID.fullmatch, sizes)):
-        return False
-    ids = list(map(to_label, columns[name]))
-    in_order = sort_class_names(sizes)
-    for other in counts.keys() - {name}:
-        # The probability that two rows agree by chance.
-        chance = sum((size / len(ids)) ** 2 for size in counts[other].values())
-        if len(counts[other]) > len(sizes) + 1 or chance**num_repeats > _MAX_COINCIDENCE:
+    candidates = {name: counts[name] for name in names if _are_repeated_ids(counts[name])}
+    if not candidates:
+        return set()
+    codes = np.column_stack([count.codes for count in counts.values()])
+    num_distinct = np.array([len(count) for count in counts.values()])
+    # The probability that two rows agree by chance, in each column.
+    chances = np.array([np.square(c.sizes / c.num_rows).sum() for c in counts.values()])
+    found = set()
+    for name, ids in candidates.items():
+        num_repeats = ids.num_rows - ids.num_empty - ids.num_values
+        is_evidence = chances <= _MAX_COINCIDENCE ** (1 / num_repeats)
+        # Only a column with fewer values can change often enough, which excludes the IDs' own.
+        is_evidence &= 2 * num_distinct < ids.num_values
+        fixed = _fixed_columns(ids, codes, np.flatnonzero(is_evidence))
+        if not len(fixed):
             continue
-        values: dict[str, str] = {}
-        pairs = zip(ids, map(to_label, columns[other]), strict=True)
-        if all(values.setdefault(key, value) == value for key, value in pairs if key):
-            num_changes = sum(values[a] != values[b] for a, b in pairwise(in_order))
-            expected = (1 - chance) * (len(sizes) - 1)  # if the IDs are arbitrary
-            if num_changes > max(expected / 2, 2 * len(counts[other])):
-                return True
-    return False
+        rows = dict(zip(ids.names, representative_rows(ids.codes), strict=True))
+        in_order = [rows[key] for key in sort_class_names(filter(None, rows))]
+        num_changes = np.count_nonzero(np.diff(codes[np.ix_(in_order, fixed)], axis=0), axis=0)
+        expected = (1 - chances[fixed]) * (ids.num_values - 1)  # if the IDs are arbitrary
+        if (num_changes > np.maximum(expected / 2, 2 * num_distinct[fixed])).any():
+            found.add(name)
+    return found
+
+
+def _are_repeated_ids(count: ValueCounts) -> bool:
+    """Return whether all values are spelled like IDs, and have two rows or more on average."""
+    if count.num_rows - count.num_empty < 2 * count.num_values:
+        return False
+    return all(map(_ID.fullmatch, filter(None, map(to_label, count.values))))
+
+
+def _fixed_columns(ids: ValueCounts, codes: Int32Array, columns: Int64Array) -> Int64Array:
+    """Return those of the ``columns`` that have a single value for each ID.
+
+    Args:
+        ids: The IDs. Rows without one are ignored.
+        codes: The table's encoded values, shape (num_rows, num_columns).
+        columns: Indices into its columns, shape (num_candidates,).
+    """
+    peers = representative_rows(ids.codes)[ids.codes]
+    rows = np.flatnonzero(~ids.is_empty[ids.codes])
+    start = 0
+    # A few rows rule out nearly all columns, so the blocks start small and double in size.
+    while len(columns) and start < len(rows):
+        block = rows[start : 2 * start + 1, None]
+        columns = columns[(codes[block, columns] == codes[peers[block], columns]).all(axis=0)]
+        start += len(block)
+    return columns
 
 
 def target_schema(tables: Iterable[Columns], roles: ColumnRoles) -> DataSchema | None:
     """Declare a table's numeric label if it has a notation or missing-value codes."""
     if roles.label is None or not roles.features or roles.input_type != "table":
         return None
-    column = infer_type(roles.label, [c for table in tables for c in table.get(roles.label, ())])
+    column = infer_type(
+        roles.label, chain_cells(t[roles.label] for t in tables if roles.label in t)
+    )
     is_special = column.kind == "number" and column != Column(name=roles.label, type="number")
     return DataSchema(fields=(column,)) if is_special else None
 
@@ -200,10 +232,11 @@ def read_target(cells: Sequence[Any], schema: DataSchema | None = None) -> Float
         cells: The column's cells. Codes such as -999 are left out, since they would distort a bin.
         schema: The result of :func:`target_schema`.
     """
+    cells = to_cells(cells)
     target = to_target(cells, schema)
     codes = list(map(float, find_missing_codes(target)))
     numbers = target[~np.isnan(target) & ~np.isin(target, codes)]
-    words = {str(cell) for cell, value in zip(cells, target, strict=True) if np.isnan(value)}
+    words = set(map(str, cells.select(np.flatnonzero(np.isnan(target))).coded.values))
     words -= schema.missing_codes(schema.fields[0]) if schema else set()
     num_distinct = len(np.unique(numbers))
     is_numeric = num_distinct >= _MIN_NUMERIC_FRACTION * (num_distinct + len(words - {"", "None"}))

@@ -57,25 +57,23 @@ class TransferChoice:
         return replace(self, source=locate(self.source), backbone=locate(self.backbone))
 
 
-def draft_data_schema(
-    profile: DataProfile, tables: Sequence[Columns]
-) -> tuple[DataSchema | None, bool]:
-    """Draft the schema of tables or images from the private data.
-
-    Returns:
-        The schema, or None for inputs without one, and whether some cell violates it.
-    """
+def draft_data_schema(profile: DataProfile, tables: Sequence[Columns]) -> DataSchema | None:
+    """Draft the schema of tables or images from the private data. Other inputs have none."""
     if isinstance(profile.inputs, Images):
-        return DataSchema(origin="drafted", image=profile.inputs.draft_schema()), False
+        return DataSchema(origin="drafted", image=profile.inputs.draft_schema())
     if profile.inputs.name != "table" or not profile.features:
-        return None, False
+        return None
     schema = draft_schema(tables, profile.features, group=profile.group)
-    findings = (finding for table in tables for finding in apply_schema(schema, table)[1])
-    has_violations = any(finding.is_violation for finding in findings)
     if profile.label_schema:
         fields = (*schema.fields, *profile.label_schema.fields)
         schema = schema.model_copy(update={"fields": fields})
-    return schema, has_violations
+    return schema
+
+
+def violates_schema(schema: DataSchema, profile: DataProfile, tables: Sequence[Columns]) -> bool:
+    """Return whether an input cell violates a drafted schema, as stray text among numbers does."""
+    inputs = schema.select(name for name in schema.names if name != profile.label)
+    return any(found.is_violation for table in tables for found in apply_schema(inputs, table)[1])
 
 
 def scaffold_scenario(

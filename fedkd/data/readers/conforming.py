@@ -90,8 +90,9 @@ def similar_columns(name: str, names: Iterable[str]) -> list[str]:
 def _find_renamed_columns(table: Table, schema: DataSchema) -> list[Notice]:
     """Warn about the absent columns that a file seems to have under another header."""
     notices = []
+    present = set(table.columns)
     for name in schema.names:
-        if name not in table.columns and (twins := similar_columns(name, table.columns)):
+        if name not in present and (twins := similar_columns(name, table.columns)):
             text = f"{table.origin} has {twins[0]!r} instead of {name!r}. If they are the same "
             text += "column, use one header in all files, or models cannot match them."
             notices.append(Notice(text, code="similar_column", column=name, file=table.origin))
@@ -100,7 +101,8 @@ def _find_renamed_columns(table: Table, schema: DataSchema) -> list[Notice]:
 
 def check_shared_columns(rows: TableRows, schema: DataSchema, origin: str) -> None:
     """Raise :class:`DataError` if rows lack most columns, which suggests the wrong file."""
-    absent = [name for name in schema.names if name not in rows.columns]
+    present = set(rows.columns)
+    absent = [name for name in schema.names if name not in present]
     if 2 * len(absent) > len(schema.fields):
         raise DataError(
             f"{origin} lacks {len(absent)} of the {len(schema.fields)} input columns: "
@@ -153,8 +155,9 @@ def _choose_schema(
         return None
     if declared is None:
         inferred = infer_schema(tables)
+        present = set(inferred.names)
         for name in data.input_columns:
-            if name not in inferred.names:
+            if name not in present:
                 table = sources[0].tables["train"]
                 where = f"column in {table.origin}"
                 raise unknown_name_error(where, "data.input_columns", name, table.columns)

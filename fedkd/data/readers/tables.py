@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
@@ -151,16 +152,18 @@ class ColumnNames:
         Raises:
             DataError: If a required column is missing or its name is not unique.
         """
+        indices = {name: index for index, name in enumerate(names)}
+        counts = Counter(names)
         positions = {}
         for key, column in self._selected(names):
             setting = "data.input_columns" if key.startswith(INPUT_ROLE) else f"data.{key}_column"
-            if column in names:
-                positions[key] = names.index(column)
+            if column in indices:
+                positions[key] = indices[column]
             elif self._is_required(key):
                 valid = [name for name in names if name]
                 raise unknown_name_error(f"column in {origin}", setting, column, valid)
-            if names.count(column) > 1:
-                message = f"{origin} has {names.count(column)} columns named $value. Keep only one."
+            if counts[column] > 1:
+                message = f"{origin} has {counts[column]} columns named $value. Keep only one."
                 raise DataError(message, key=setting, value=column)
         return positions
 
@@ -180,8 +183,8 @@ class ColumnNames:
             free = [n for n in names if n not in taken and not _PANDAS_INDEX.fullmatch(n)]
             default = get_input_type(self.input_type or "text").default_columns
             inputs = self.inputs or (names and (default(free) or ["an input column"]))
-            if not self.inputs_required and set(inputs) & set(names):
-                inputs = [name for name in inputs if name in names]
+            if not self.inputs_required and (present := set(inputs) & set(names)):
+                inputs = [name for name in inputs if name in present]
             columns = {INPUT_ROLE + name: name for name in inputs}
         columns |= {"label": self.label, "domain": self.domain, "group": self.group}
         if self.context:

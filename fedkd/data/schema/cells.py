@@ -1,4 +1,4 @@
-"""Parsers for single table cells. No cell affects how another one is read."""
+"""Parsers for table cells. No cell affects how another one is read."""
 
 from __future__ import annotations
 
@@ -7,6 +7,8 @@ import re
 from contextlib import suppress
 from datetime import UTC, date, datetime, timedelta
 
+from fedkd._utils.arrays import Float64Array
+from fedkd.columns.cells import Cells
 from fedkd.text import to_number
 
 EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
@@ -20,6 +22,13 @@ def parse_number(text: str) -> float | None:
     with suppress(ValueError):  # Python's float would read the category "18_24" as 1824.
         return None if "_" in text else to_number(text)
     return _WORDS.get(text.lower())
+
+
+def parse_numbers(cells: Cells) -> Float64Array:
+    """Apply :func:`parse_number` to a column, with NaN for other text, shape (num_rows,)."""
+    numbers, rows, others = cells.split_numbers(shortcuts=True)
+    numbers[rows] = others.apply(lambda cell: parse_number(str(cell).strip()))
+    return numbers
 
 
 def number_name(number: float) -> str:

@@ -43,7 +43,8 @@ def parse_column(cells: Any, *, infer: bool = True) -> Float64Array | Cells:
     if has_codes(column):
         return Renamed(column, category_name).coded
     texts = set(map(_text, others.values))
-    comma = "." if any(map(_DECIMAL_COMMA.fullmatch, texts)) else ","
+    notations = column.notations().values if others.has_substring(",") else ()
+    comma = "." if any(_DECIMAL_COMMA.fullmatch(_text(cell)) for cell in notations) else ","
     parsed = {text: parse_number(text.replace(",", comma)) for text in texts}
     valid = {text: number for text, number in parsed.items() if number is not None}
     if _are_stray(texts - valid.keys(), column):
@@ -56,7 +57,7 @@ def _are_stray(words: set[str], column: Cells) -> bool:
     """Whether the distinct cells that are not numbers are mere mistakes in a numeric column."""
     if not words:
         return True
-    num_distinct = len(set(map(_text, column.coded.values)))
+    num_distinct = len(column.spellings())
     are_few = num_distinct - len(words) >= MIN_PARSED_FRACTION * num_distinct
     return are_few and not any(map(_is_notation, words))
 

@@ -268,8 +268,8 @@ def _read_numbers(
         is_code = np.zeros(len(values), bool)
     else:
         values, is_code = _parse_numbers(column, to_cells(cells), codes)
-    numeric_codes = (read_number(column, code) for code in codes)
-    is_code |= np.isin(values, [code for code in numeric_codes if code is not None])
+    for number in {read_number(column, code) for code in codes} - {None}:
+        is_code |= values == number
     is_invalid = np.isinf(values) & ~is_code
     values[is_code | is_invalid] = np.nan
     low, high = column.bounds
@@ -298,8 +298,10 @@ def _parse_numbers(column: Column, cells: Cells, codes: set[str]) -> tuple[AnyAr
         number = read_number(column, cell)
         return math.inf if number is None else number
 
-    cells = cells if is_plain_number(column) else cells.coded
-    values, rows, others = cells.split_numbers(shortcuts=False)
+    is_bare = column.kind == "number" and column.bare_number and column.type != "boolean"
+    values, rows, others = (cells if is_bare else cells.coded).split_numbers(
+        shortcuts=False, decimal=column.decimal_char, group=column.group_char
+    )
     values[rows] = others.apply(read, np.float64)
     is_code = np.zeros(len(values), bool)
     is_code[rows] = others.apply(lambda cell: str(cell).strip() in codes, bool)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence, Set
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
@@ -10,7 +11,7 @@ from typing import Any
 import numpy as np
 
 from fedkd._utils.files import read_json, write_json
-from fedkd.columns.cells import to_cells
+from fedkd.columns.cells import number_cells, to_cells
 from fedkd.columns.dataframes import to_pandas, with_index_columns
 from fedkd.data.types import get_input_type
 from fedkd.data.types.base import Inputs, Schema
@@ -81,12 +82,19 @@ class InputSpec:
             )
             if len(inputs.schema.get("columns", ())) != len(names) or not names:
                 return self.conform(inputs, key)
-            data = dict(zip(names, np.asarray(data, object).T, strict=True))  # by position
+            data = dict(zip(names, _split_columns(data), strict=True))  # by position
         options = {"infer": False} if self.has_declared_types else {}
         inputs = kind.from_columns(data, key, None, **options)
         for index, reason in inputs.invalid_samples().items():
             raise ArgumentError(f"Sample $value of $key has {reason}.", key=key, value=index)
         return self.conform(inputs, key)
+
+
+def _split_columns(rows: Any) -> Iterable[Any]:
+    """Return the columns of an array or a list of rows. Each cell keeps its type."""
+    if isinstance(rows, np.ndarray) and rows.dtype.kind in "biuf":
+        return map(number_cells, np.asarray(rows).T)
+    return np.asarray(rows, object).T
 
 
 def _fill_missing_texts(rows: Any) -> list[Any]:
@@ -139,16 +147,17 @@ def select_samples(data: Any, columns: Sequence[str], key: str, *, columnar: boo
         raise ArgumentTypeError(message, key=key, value=type(data).__name__, hint=hint)
     names = column_names(data)
     if names is not None:
-        found = list(map(str, names))
+        counts = Counter(map(str, names))
         wanted = list(map(str, columns))
-        if missing := [name for name in wanted or [""] if found.count(name) != 1]:
+        if missing := [name for name in wanted or [""] if counts[name] != 1]:
             message = f"$key must have one column named {missing[0]!r}, but its columns are $value."
             hint = (
                 "Rename it, or add it, empty if it is not recorded. In `distill`, `input_column` "
                 "selects the columns."
             )
             raise ArgumentError(message, key=key, value=names, hint=hint)
-        selected = {name: data[names[found.index(name)]] for name in wanted}
+        originals = {str(name): name for name in names}
+        selected = {name: data[originals[name]] for name in wanted}
         if columnar and hasattr(data, "iloc"):
             return {name: to_cells(cells) for name, cells in selected.items()}
         return {name: select_samples(cells, (), key) for name, cells in selected.items()}

@@ -15,7 +15,7 @@ from typing import Any, BinaryIO, Self
 import numpy as np
 
 from fedkd._utils.arrays import AnyArray, Float64Array, Int64Array
-from fedkd.columns.cells import Cells, Coded, row_blocks, to_cells
+from fedkd.columns.cells import Cells, Coded, chain_cells, row_blocks, to_cells
 from fedkd.data.coverage import findings as coverage
 from fedkd.data.coverage.table_rules import (
     check_tables,
@@ -164,7 +164,8 @@ class TableRows(Inputs):
     @property
     def numeric(self) -> list[str]:
         """Names of the numeric columns."""
-        return [name for name in self.columns if name not in self.categorical]
+        categorical = set(self.categorical)
+        return [name for name in self.columns if name not in categorical]
 
     @property
     def schema(self) -> Schema:
@@ -207,7 +208,7 @@ class TableRows(Inputs):
         """Read these rows as a schema declares; see :func:`fedkd.data.schema.apply_schema`."""
         cells = self.cells()
         for column in schema.fields if self.raw_cells else ():
-            is_parsed = column.name not in self.categorical and is_plain_number(column)
+            is_parsed = isinstance(cells.get(column.name), np.ndarray) and is_plain_number(column)
             if column.name in cells and not is_parsed:
                 cells[column.name] = self.unparsed(column.name)
         arrays, findings = parse_columns(schema, cells, repair=repair)
@@ -419,13 +420,13 @@ def infer_schema(tables: Sequence[TableRows]) -> DataSchema:
         having = [i for i, table in enumerate(arrays) if name in table]
         parts = [arrays[i][name] for i in having]
         column = Column(name=name, type="number")
-        unparsed[name] = [tables[i].unparsed(name) for i in having]
+        unparsed[name] = [(tables[i].raw_cells or arrays[i])[name] for i in having]
         has_strings = any(isinstance(part, Cells) for part in parts)
         coded = infer_codes(name, unparsed[name]) if has_strings else None
         if coded:
             column = coded
         elif has_strings or any(map(_has_commas, unparsed[name])):
-            inferred = infer_type(name, Coded.concat(unparsed[name]))
+            inferred = infer_type(name, chain_cells(unparsed[name]))
             first = next((part for part in parts if len(_present(part))), parts[0])
             # Words where an earlier file has numbers are a mistake, not further categories.
             column = inferred if inferred.is_numeric or isinstance(first, Cells) else column
@@ -452,5 +453,6 @@ def _string_columns(schema: DataSchema) -> tuple[str, ...]:
 
 
 def _bare_schema(names: Sequence[str], categorical: Sequence[str]) -> DataSchema:
-    fields = (Column(name=n, type="string" if n in categorical else "number") for n in names)
+    strings = set(categorical)
+    fields = (Column(name=n, type="string" if n in strings else "number") for n in names)
     return DataSchema(origin="inferred", fields=tuple(fields))
