@@ -62,7 +62,7 @@ def build_label_space(
     else:
         points = _points(geometry, names, ordinal, coords, embed)
         with np.errstate(over="ignore"):  # `as_cost` reports overflows with the class names
-            cost = cost_matrix(points, power=labels_config.power)
+            cost = _distances(points, geometry) ** labels_config.power
         if geometry in ("coordinates", "embedding"):
             semantic = points
     key = "labels.matrix" if geometry == "matrix" else None
@@ -127,9 +127,9 @@ def _points(
     coords: Float64Array | None,
     embed: EmbedFunction | None,
 ) -> Float64Array:
-    count = len(names)
+    """Return each class's position, shape (num_classes, dim), without any one-hot part."""
     if geometry == "onehot":
-        return np.eye(count)
+        return np.zeros((len(names), 1))
     if geometry == "embedding":
         return _embed_names(names, embed)
     position = {"ordinal": ordinal, "coordinates": coords}.get(
@@ -143,7 +143,16 @@ def _points(
             value=geometry,
             hint=f"Set it for the classes {format_truncated(names)}, or use `geometry = 'onehot'`.",
         )
-    return np.hstack([np.eye(count), position]) if geometry == "hybrid" else position
+    return position
+
+
+def _distances(points: Float64Array, geometry: Geometry) -> Float64Array:
+    """Return the Euclidean distances between the classes, shape (num_classes, num_classes)."""
+    distances: Float64Array = cost_matrix(points)
+    if geometry not in ("onehot", "hybrid"):
+        return distances
+    # Two one-hot vectors are always √2 apart. Subtracting all pairs would take cubic time.
+    return np.sqrt(distances**2 + 2 * (1 - np.eye(len(points))))
 
 
 def _embed_names(names: tuple[str, ...], embed: EmbedFunction | None) -> Float64Array:

@@ -354,13 +354,18 @@ class Generator(ABC):
         """Whether any statistics went into it. If not, :meth:`predict_proba` is uniform."""
         return bool(self.class_counts.any())
 
+    @property
+    def max_samples(self) -> int:
+        """The most samples that can be drawn at once, which bounds the memory."""
+        return MAX_SAMPLED_VALUES // self._sample_width
+
     def sample(self, num_samples: int, seed: int) -> Any:
         """Return unlabeled table rows, texts, or float32 embeddings of shape (num_samples, dim).
 
         Raises:
             ArgumentError: If the samples would not fit in memory, or the seed is negative.
         """
-        check_integer("num_samples", num_samples, 0, MAX_SAMPLED_VALUES // self._sample_width)
+        check_integer("num_samples", num_samples, 0, self.max_samples)
         check_integer("seed", seed, 0, 2**128)
         rng = np.random.Generator(np.random.PCG64(seed))
         return self._sample(inverse_cdf(self.class_counts, rng.random(num_samples)), rng)
@@ -455,6 +460,30 @@ def inverse_cdf(weights: Float64Array, uniforms: Float64Array) -> Int64Array:
     cumulative = np.cumsum(weights if weights.any() else np.ones(len(weights)))
     below_one = np.minimum(uniforms, 1 - 1e-12)
     return np.searchsorted(cumulative / cumulative[-1], below_one, side="right")
+
+
+def inverse_cdf_by_class(
+    weights: Float64Array, labels: Int64Array, uniforms: Float64Array
+) -> Int64Array:
+    """Apply :func:`inverse_cdf` to each variate with the weights of its class.
+
+    Args:
+        weights: Shape (num_classes, num_outcomes).
+        labels: Class indices, shape (num_samples,).
+        uniforms: One variate for each label.
+    """
+    cumulative = np.where(weights.any(axis=1, keepdims=True), weights, 1).cumsum(axis=1)
+    below_one = np.minimum(uniforms, 1 - 1e-12)
+    thresholds = (cumulative / cumulative[:, -1:]).ravel()
+    # A binary search in all rows at once. `np.searchsorted` would need one call per class.
+    starts = labels * weights.shape[1]
+    found = starts.copy()
+    remaining = weights.shape[1]
+    while remaining > 1:
+        half = remaining // 2
+        found += half * (thresholds[found + half - 1] <= below_one)
+        remaining -= half
+    return found - starts
 
 
 def standard_normal(rng: np.random.Generator, shape: tuple[int, ...]) -> Float64Array:

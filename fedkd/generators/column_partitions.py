@@ -13,7 +13,7 @@ import numpy as np
 from fedkd._utils.arrays import AnyArray, BoolArray, Float64Array, Int64Array
 from fedkd.data.schema.model import MAX_CATEGORIES, Column
 from fedkd.errors import DataError
-from fedkd.generators.base import inverse_cdf
+from fedkd.generators.base import inverse_cdf_by_class
 from fedkd.text import find_words
 
 FEATURE_SCALE = 64  # Features are integers of at most this magnitude.
@@ -101,40 +101,44 @@ class NumericBins(ColumnPartition):
         return np.where(cells == bins, values, np.nan)
 
     def locate(
-        self, probs: Float64Array, uniforms: Float64Array
+        self, probs: Float64Array, labels: Int64Array, uniforms: Float64Array
     ) -> tuple[Int64Array, Float64Array]:
         """Return the bins of quantiles, and their positions in them, from 0 to 1.
 
         A bin's density is linear and slopes like its neighbors'. A flat one thickens the tails.
 
         Args:
-            probs: The probabilities of the bins, shape (num_bins,).
+            probs: Each class's probabilities of the bins, shape (num_classes, num_bins).
+            labels: The class of each quantile, shape (num_samples,).
             uniforms: The quantiles' levels, shape (num_samples,), like both results.
         """
-        bins = inverse_cdf(probs, uniforms)
-        probs = probs / (probs.sum() or 1)
-        levels = ((uniforms - (probs.cumsum() - probs)[bins]) / probs[bins].clip(1e-12)).clip(0, 1)
+        bins = inverse_cdf_by_class(probs, labels, uniforms)
+        totals = probs.sum(axis=1, keepdims=True)
+        probs = probs / np.where(totals, totals, 1)
+        starts = probs.cumsum(axis=1) - probs
+        levels = ((uniforms - starts[labels, bins]) / probs.clip(1e-12)[labels, bins]).clip(0, 1)
         wide = np.flatnonzero(~self.is_exact)
-        lower_shares = np.full(len(probs), 0.5)
-        if len(wide):
-            roots = np.pad(np.sqrt(probs[wide]) / np.sqrt(self.widths[wide]), 1, mode="edge")
-            lower_shares[wide] = (roots[:-2] + 1e-100) / (roots[:-2] + roots[2:] + 2e-100)
+        roots = np.sqrt(probs[:, wide]) / np.sqrt(self.widths[wide])
+        left = np.hstack([roots[:, :1], roots[:, :-1]])
+        right = np.hstack([roots[:, 1:], roots[:, -1:]])
+        lower_shares = np.full(probs.shape, 0.5)
+        lower_shares[:, wide] = (left + 1e-100) / (left + right + 2e-100)
         # This solves level = 2 a t + (1 - 2 a) t² for t, where 2 a is the density at t = 0.
-        a = lower_shares[bins]
+        a = lower_shares[labels, bins]
         positions = levels / (a + np.sqrt((a**2 + (1 - 2 * a) * levels).clip(0))).clip(1e-12)
         return bins, positions.clip(0, 1 - 1e-9)
 
     def look_up(self, table: Float64Array, values: AnyArray) -> Float64Array:
         """Interpolate between the bins' centers, so that a wide bin's values are not all tied."""
         cells = self.encode(values)
-        found = table[cells]
+        found = table.take(cells, axis=0)
         wide = np.flatnonzero(~self.is_exact)
-        rows = np.flatnonzero(np.isin(cells, wide))
+        rows = np.flatnonzero(np.append(~self.is_exact, False)[cells])
         if len(rows):
             centers = self.edges[wide] + (self.widths[wide] - self.column.is_whole) / 2
             positions = np.interp(values[rows], centers, range(len(wide)))
-            lower = table[wide[np.floor(positions).astype(np.int64)]]
-            upper = table[wide[np.ceil(positions).astype(np.int64)]]
+            lower = table.take(wide[np.floor(positions).astype(np.int64)], axis=0)
+            upper = table.take(wide[np.ceil(positions).astype(np.int64)], axis=0)
             found[rows] = lower + (positions % 1)[:, None] * (upper - lower)
         return found
 

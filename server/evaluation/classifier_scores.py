@@ -7,6 +7,7 @@ Baselines that need private data are added later, by :mod:`fedkd.app.baselines`.
 
 from __future__ import annotations
 
+import json
 from collections import defaultdict
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import asdict, replace
@@ -16,7 +17,7 @@ from typing import Any
 import numpy as np
 
 from fedkd._utils.arrays import AnyArray, Float32Array, Float64Array, FloatArray
-from fedkd._utils.files import read_arrays, write_arrays, write_json
+from fedkd._utils.files import read_arrays, write_arrays, write_text
 from fedkd._utils.spool import LazyMapping
 from fedkd.aggregation.chunks import read_teacher
 from fedkd.aggregation.means import geometric_mean, mixture
@@ -234,7 +235,7 @@ def write_labels(folder: RunDirectory, space: LabelSpace) -> None:
         "cost": space.cost.tolist(),
         "coordinates": None if space.coordinates is None else space.coordinates.tolist(),
     }
-    write_json(folder.root / "labels.json", labels)
+    write_text(folder.root / "labels.json", json.dumps(labels))  # Indenting many costs is slow.
 
 
 def describe_calibration(outcome: RoundOutcome) -> dict[str, dict[str, Any]]:

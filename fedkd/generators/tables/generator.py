@@ -12,7 +12,7 @@ import numpy as np
 import scipy
 
 from fedkd._utils.arrays import AnyArray, Float64Array, Int64Array
-from fedkd.columns.cells import Coded
+from fedkd.columns.cells import Coded, row_blocks
 from fedkd.data.samples import format_truncated
 from fedkd.data.schema import DataSchema, sparsify_rows
 from fedkd.data.schema.differences import from_differences, to_differences
@@ -21,7 +21,7 @@ from fedkd.errors import Notice
 from fedkd.generators.base import (
     Generator,
     GeneratorKind,
-    inverse_cdf,
+    inverse_cdf_by_class,
     standard_normal,
 )
 from fedkd.generators.column_partitions import (
@@ -34,6 +34,7 @@ from fedkd.generators.column_partitions import (
 DEFAULT_BINS = 12  # without DP. More bins reveal more, and the noise leaves little of them.
 MAX_BIN_SHARE = 0.75  # of a column's values, beyond which its range is too wide
 MAX_UNRESOLVED_SHARE = 0.5
+BLOCK_VALUES = 2**17  # in a temporary array, so that it stays in the processor's cache
 
 
 @dataclass(frozen=True)
@@ -127,26 +128,33 @@ class TableGenerator(Generator):
         return 2 * len(self.kind.columns) + len(self.kind.schema.fields)
 
     def _sample(self, labels: Int64Array, rng: np.random.Generator) -> TableRows:
-        loadings = self.parameters["loadings"]
-        unique = np.sqrt((1 - np.square(loadings).sum(axis=1)).clip(0))
-        latents = standard_normal(rng, (len(labels), loadings.shape[1])) @ loadings.T
-        uniforms = scipy.special.ndtr(latents + unique * standard_normal(rng, latents.shape))
-        members = {label: np.flatnonzero(labels == label) for label in np.unique(labels).tolist()}
-        cells = np.zeros((len(labels), len(self.kind.columns)), np.int64)
-        positions = np.zeros(cells.shape)
+        uniforms = self._sample_copula(len(labels), rng)
+        cells = np.zeros((len(labels), len(self.kind.columns)), np.int64, order="F")
+        positions = np.zeros(cells.shape, order="F")
         for index, (column, span) in enumerate(
             zip(self.kind.columns, self.kind.spans, strict=True)
         ):
-            order = np.argsort(self.parameters["order"][span], kind="stable")
-            for label, rows in members.items():
-                probs = self.parameters["probs"][label, span]
-                value, missingness = uniforms[rows, 2 * index : 2 * index + 2].T
-                if isinstance(column, NumericBins):
-                    bins, positions[rows, index] = column.locate(probs[:-1], value)
-                    cells[rows, index] = np.where(1 - missingness < probs[-1], len(probs) - 1, bins)
-                else:
-                    cells[rows, index] = order[inverse_cdf(probs[order], value)]
+            probs = self.parameters["probs"][:, span]
+            value, missingness = uniforms[2 * index : 2 * index + 2]
+            if isinstance(column, NumericBins):
+                bins, positions[:, index] = column.locate(probs[:, :-1], labels, value)
+                is_missing = 1 - missingness < probs[labels, -1]
+                cells[:, index] = np.where(is_missing, column.size - 1, bins)
+            else:
+                order = np.argsort(self.parameters["order"][span], kind="stable")
+                cells[:, index] = order[inverse_cdf_by_class(probs[:, order], labels, value)]
         return self.decode(cells, positions)
+
+    def _sample_copula(self, num_samples: int, rng: np.random.Generator) -> Float64Array:
+        """Draw correlated uniform variates, shape (2 * num_columns, num_samples)."""
+        loadings = self.parameters["loadings"]
+        unique = np.sqrt((1 - np.square(loadings).sum(axis=1)).clip(0))
+        common = standard_normal(rng, (num_samples, loadings.shape[1])) @ loadings.T
+        uniforms = np.empty(common.T.shape)
+        for rows in row_blocks(num_samples, 1 + BLOCK_VALUES // len(unique)):
+            latents = common[rows] + unique * standard_normal(rng, common[rows].shape)
+            uniforms[:, rows] = scipy.special.ndtr(latents).T
+        return uniforms
 
     def decode(self, cells: Int64Array, positions: Float64Array) -> TableRows:
         """Invert the kind's ``encode``, with ``positions`` from 0 to 1 within each cell.
@@ -167,15 +175,17 @@ class TableGenerator(Generator):
             elif parts[name]:
                 rows = zip(*parts[name], strict=True)
                 categories[:, index] = [" ".join(filter(None, row)) for row in rows]
-        empty = np.empty((num_samples, 0))
-        values = from_differences(np.column_stack([empty, *numbers]), self.kind.schema)
+        by_column = np.array(numbers, np.float64).reshape(len(numbers), num_samples)
+        values = from_differences(by_column.T, self.kind.schema)
         return TableRows(names, categorical, values, tuple(map(Coded.of_strings, categories.T)))
 
     def _logits(self, inputs: Any) -> Float64Array:
         logits = np.tile(self.parameters["bias"], (len(inputs), 1))
         kind = self.kind
         for cells, span, values in zip(kind.columns, kind.spans, kind.read(inputs), strict=True):
-            logits += cells.look_up(self.parameters["logits"][:, span].T, values)
+            table = np.ascontiguousarray(self.parameters["logits"][:, span].T)
+            for rows in row_blocks(len(inputs), 1 + BLOCK_VALUES // kind.num_classes):
+                logits[rows] += cells.look_up(table, values[rows])
         return logits
 
 
