@@ -33,7 +33,13 @@ TABLE_NOISE = 0.2  # standard deviation, on standardized and one-hot columns
 
 
 def open_set_config(teacher: ModelConfig, public: Inputs) -> TrainableModel:
-    """Choose a teacher's open-set model, which must be too small to memorize the background."""
+    """Return the settings of a teacher's open-set model, which inherits any ``max_steps``."""
+    max_steps = teacher.max_steps if isinstance(teacher, TrainableModel) else None
+    return small_model(teacher, public).model_copy(update={"max_steps": max_steps})
+
+
+def small_model(teacher: ModelConfig, public: Inputs) -> TrainableModel:
+    """Choose a model for a teacher's inputs that is too small to memorize the background."""
     own = teacher.open_set_model() if isinstance(teacher, TrainableModel) else None
     return own or parse_model(ModelSpec(model=public.default_model), "teacher")
 
@@ -56,7 +62,7 @@ def fit_open_set(
     A head on a pretrained encoder is the exception: like its teacher, it reads whole texts.
 
     Args:
-        model: Settings of the classifier.
+        model: Settings of the classifier. Its ``max_steps`` can only shorten the training.
         private: The client's training samples.
         label: Their class indices, shape (num_samples,).
         public: The transfer set, of which evenly spaced samples form the background class.
@@ -90,7 +96,7 @@ def fit_open_set(
         features, targets = _smooth(features, targets, len(private), seed)
     # The background overlaps the classes, so a validation loss is too noisy for early stopping.
     steps = model.open_set_steps(len(features))
-    settings = model.model_copy(update={"max_steps": steps})
+    settings = model.model_copy(update={"max_steps": min(steps, model.max_steps or steps)})
     loss = trainer.hard_label_loss(targets)
     trainer.fit(classifier, features, loss, settings, seed=seed, progress=progress)
     return classifier

@@ -43,7 +43,7 @@ from fedkd.generators import GENERATORS
 from fedkd.losses.subclass.assignment import SubclassConfig
 from fedkd.models import TrainableModel, is_trainable, parse_model, parse_teacher
 from fedkd.models.architecture import has_same_architecture, round_model
-from fedkd.models.open_set_model import MIN_BACKGROUND, open_set_config
+from fedkd.models.open_set_model import MIN_BACKGROUND, small_model
 from fedkd.models.spec import ModelSpec
 from fedkd.text import tokenize
 
@@ -257,7 +257,7 @@ class _Attacker:
         """Distill a copy of a model, which can be asked anything, and score the candidates."""
         config = self.job.config
         candidates = self._candidates
-        model = open_set_config(parse_teacher(config.teacher, "teacher"), transfer)
+        model = small_model(parse_teacher(config.teacher, "teacher"), transfer)
         probs = distilled_predictions(
             model,
             transfer,
