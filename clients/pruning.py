@@ -17,8 +17,9 @@ from __future__ import annotations
 
 import shutil
 
-from fedkd._utils.files import clear_directory, discard_contents, read_json_or_none, write_json
+from fedkd._utils.files import clear_directory, read_json_or_none, write_json
 from fedkd._utils.remote_files import call_on_driver, fetch
+from fedkd._utils.shared_weights import discard_contents
 from fedkd.federation.privacy.mechanisms.dp_sgd import PRIVACY_COST_FILE
 from fedkd.federation.releases.steps import Sums
 from fedkd.federation.run_directory import INPUTS_DIR, STEPS_DIR

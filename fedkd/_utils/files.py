@@ -37,7 +37,8 @@ from fedkd.errors import FedkdError, closest
 MAX_NAME_LENGTH = 100  # below the usual limit of 255 bytes, since callers add prefixes and suffixes
 ROW_CHUNK_SIZE = 1000  # lines parsed per json.loads call
 BUNDLED_DIR = Path(__file__).resolve().parents[1] / "_apps"  # only exists in an installed wheel
-CHECKSUM_FILE = ".weights.sha256"  # beside weights that have hard links; see `shared_weights`
+CHECKSUM_PATTERN = ".*.sha256"  # beside files that have hard links; see `shared_weights`
+CHECKSUM_FILE = ".weights.sha256"  # that of a model's weights
 _BLOCK_BYTES = 2**16
 _SYNCS_WRITES = ContextVar("syncs_writes", default=True)
 # Where threads take turns, as on Ray's driver, this lets the others run for a moment.
@@ -104,18 +105,6 @@ def replace_link(link: Path, target: str | Path) -> None:
     link.symlink_to(target)
 
 
-def discard_contents(root: Path, names: Iterable[str]) -> None:
-    """Free the space of paths below ``root``, but leave the evidence that they have existed.
-
-    A file is emptied, and a directory keeps only its JSON records. Missing paths are skipped.
-    """
-    for path in map(root.joinpath, names):
-        if path.is_file():
-            os.truncate(path, 0)
-        else:
-            clear_directory(path, keep=["*.json"])
-
-
 def suggest_path(path: Path) -> str | None:
     """Suggest a correction for a missing path: its name in a subdirectory, or a similar name."""
     if not path.name:
@@ -147,7 +136,7 @@ def hash_directory(folder: Path, *names: str) -> str:
     hashes = sorted(
         (file.relative_to(folder).as_posix(), hash_file(file))
         for file in files
-        if file.name != CHECKSUM_FILE  # A model is the same whether or not its weights are shared.
+        if not file.match(CHECKSUM_PATTERN)  # Files are the same whether or not they are shared.
     )
     return hashlib.sha256(json.dumps(hashes).encode()).hexdigest()
 

@@ -1,9 +1,9 @@
-"""Store equal weight files once, as hard links, and notice if one is edited in place.
+"""Store equal weights and predictions once, as hard links, and notice if one is edited in place.
 
 A hard link is a full name of its file: either name can be deleted, moved or copied without harming
-the other. Saving a model is safe too, since safetensors writes a new file and renames it. Only a
-write *into* a file reaches all its names. A shared file is therefore *sealed*: it is read-only, and
-a hidden file beside it has its SHA-256, which is compared before the model is used.
+the other. Saving a model or an array is safe too, since that writes a new file and renames it. Only
+a write *into* a file reaches all its names. A shared file is therefore *sealed*: it is read-only,
+and a hidden file beside it has its SHA-256, which is compared before a model or a run is used.
 """
 
 from __future__ import annotations
@@ -13,19 +13,37 @@ from collections.abc import Iterable
 from pathlib import Path
 from uuid import uuid4
 
-from fedkd._utils.files import CHECKSUM_FILE, hash_file, read_text_or_none, write_text
+from fedkd._utils.files import (
+    CHECKSUM_FILE,
+    CHECKSUM_PATTERN,
+    clear_directory,
+    hash_file,
+    read_text_or_none,
+    write_secret,
+    write_text,
+)
 from fedkd._utils.permissions import (
     set_mode,
 )
 from fedkd.errors import ModelError
 
 _WEIGHTS_FILE = "model.safetensors"
+_SHARED_FILES = (
+    _WEIGHTS_FILE,
+    *("values.npy", "predictions/*.npy", "cached/*.npy"),  # a client's predictions
+    *("probs.npy", "soft_labels.npy", "outputs.npz"),  # the server's
+)
 MIN_SHARED_BYTES = 2**20  # Smaller files are copied, which is cheaper than keeping track of them.
 
 
 def is_shareable(file: Path) -> bool:
-    """Return whether an existing file holds weights, and is large enough to be stored once."""
-    return file.name == _WEIGHTS_FILE and file.stat().st_size >= MIN_SHARED_BYTES
+    """Return whether an existing file has enough weights or predictions to be stored once."""
+    return any(map(file.match, _SHARED_FILES)) and file.stat().st_size >= MIN_SHARED_BYTES
+
+
+def checksum_file(file: Path) -> Path:
+    """Return where the SHA-256 of a sealed file is kept."""
+    return file.with_name(CHECKSUM_FILE if file.name == _WEIGHTS_FILE else f".{file.name}.sha256")
 
 
 def link_or_copy(source: str | Path, target: str | Path) -> None:
@@ -45,20 +63,40 @@ def link_or_copy(source: str | Path, target: str | Path) -> None:
 
 
 def seal(file: Path) -> str:
-    """Prepare a weights file for being shared, and return its SHA-256.
+    """Prepare a file for being shared, and return its SHA-256.
 
     Raises:
         ModelError: If it was sealed before, and has been edited since.
     """
-    check_shared_weights(file.parent)
+    _check_seal(file)
     sha256 = hash_file(file)
-    write_text(file.with_name(CHECKSUM_FILE), sha256)
+    write_text(checksum_file(file), sha256)
     set_mode(file, file.stat().st_mode & 0o444)
     return sha256
 
 
+def unseal(file: Path) -> None:
+    """Replace a file by a copy if it is sealed, so that it can be edited in place."""
+    if checksum_file(file).is_file():
+        write_secret(file, file.read_bytes())
+        checksum_file(file).unlink()
+
+
+def discard_contents(root: Path, names: Iterable[str]) -> None:
+    """Free the space of paths below ``root``, but leave the evidence that they have existed.
+
+    A file is emptied, and a directory keeps only its JSON records. Missing paths are skipped.
+    """
+    for path in map(root.joinpath, names):
+        if path.is_file():
+            write_secret(path, b"")  # Truncating it would empty its other names too.
+            checksum_file(path).unlink(missing_ok=True)
+        else:
+            clear_directory(path, keep=["*.json"])
+
+
 def share_weights(folder: Path, names: Iterable[str], pool: Path) -> dict[str, str]:
-    """Link weight files with those in ``pool``, and return their SHA-256 by name.
+    """Link files with those in ``pool``, and return their SHA-256 by name.
 
     Args:
         folder: The directory that ``names`` are relative to.
@@ -82,16 +120,22 @@ def check_shared_weights(folder: Path) -> None:
     A writable file with one name has replaced the sealed one, as when the user saves another model
     there. That changes no other model, so it is accepted.
     """
-    for record in folder.rglob(CHECKSUM_FILE):
-        file = record.with_name(_WEIGHTS_FILE)
-        is_sealed = file.is_file() and (file.stat().st_nlink > 1 or not file.stat().st_mode & 0o200)
-        if is_sealed and record.is_file() and hash_file(file) != read_text_or_none(record):
-            raise ModelError(
-                "The weights in $value were damaged or edited, there or through a hard link in the "
-                "cache or in another run.",
-                key="weights",
-                value=str(file),
-                code="weights_changed",
-                hint="Compute them again with --fresh (in Python, `fresh=True`). To use them as "
-                f"they are, delete the file {CHECKSUM_FILE} beside them.",
-            )
+    for record in folder.rglob(CHECKSUM_PATTERN):
+        name = _WEIGHTS_FILE if record.name == CHECKSUM_FILE else record.stem.removeprefix(".")
+        _check_seal(record.parent / name)
+
+
+def _check_seal(file: Path) -> None:
+    record = checksum_file(file)
+    is_sealed = file.is_file() and (file.stat().st_nlink > 1 or not file.stat().st_mode & 0o200)
+    if is_sealed and record.is_file() and hash_file(file) != read_text_or_none(record):
+        contents = "weights" if file.name == _WEIGHTS_FILE else "predictions"
+        raise ModelError(
+            f"The {contents} in $value were damaged or edited, there or through a hard link in the "
+            "cache or in another run.",
+            key=contents,
+            value=str(file),
+            code="weights_changed",
+            hint="Compute them again with --fresh (in Python, `fresh=True`). To use them as "
+            f"they are, delete the file {record.name} beside them.",
+        )

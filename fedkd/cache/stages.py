@@ -1,7 +1,7 @@
 """Compute each stage of a run once, and restore its files whenever its inputs recur.
 
-An entry is one checksummed archive, ``<stage>/<key>.zip``. Large weights stay out of it.
-They are kept once for all entries, as ``weights/<sha256>``. Runs get hard links to those (see
+An entry is one checksummed archive, ``<stage>/<key>.zip``. Large weights and predictions are not in
+it, but kept once for all entries, as ``weights/<sha256>``. Runs get hard links to those (see
 :mod:`fedkd._utils.shared_weights`) and copies of the rest, so the cache or a run can be deleted at
 any time. A stamp next to the outputs lets an interrupted run resume. A fresh run replaces the
 entries of other commands; see :mod:`fedkd.cache.scope`.
@@ -37,7 +37,7 @@ from fedkd._utils.permissions import (
     set_mode,
 )
 from fedkd._utils.remote_files import call_on_driver, fetch, fetch_on_demand, publish
-from fedkd._utils.shared_weights import is_shareable, link_or_copy, share_weights
+from fedkd._utils.shared_weights import checksum_file, is_shareable, link_or_copy, share_weights
 from fedkd.cache.keys import code_hash, digest, environment_key
 from fedkd.cache.scope import required_token
 
@@ -94,6 +94,8 @@ class StageCache:
             entry = fetch(self.root / stage / f"{key}.zip")
         with file_lock(entry.with_suffix(".lock")) if entry else nullcontext():
             shutil.rmtree(paths[0], ignore_errors=True)
+            for path in paths:
+                checksum_file(path).unlink(missing_ok=True)
             found = restore_entry(entry, folder) if entry else None
             if found is None:
                 devices: set[str] = set()
@@ -178,14 +180,14 @@ def store_entry(entry: Path, folder: Path, metadata: dict[str, Any]) -> None:
 
 
 def _pool(entry: Path) -> Path:
-    """Return the directory with the weights of all entries. A Ray worker fetches them singly."""
+    """Return the directory with all entries' shared files. A Ray worker fetches them singly."""
     pool = entry.parent.with_name("weights")
     fetch_on_demand(pool)
     return pool
 
 
 def _share(entry: Path, folder: Path, names: Sequence[str]) -> dict[str, str]:
-    """Link weights in ``folder`` with the cache's, and return their hashes by name.
+    """Link files in ``folder`` with the cache's, and return their hashes by name.
 
     Files arrive from another Ray node as copies, so they are sent first and linked on the driver.
     """

@@ -23,6 +23,7 @@ from fedkd._utils.files import (
     append_jsonl,
     write_array,
 )
+from fedkd._utils.shared_weights import unseal
 from fedkd.aggregation.instance_weights import MAX_ODDS, MIN_ODDS
 from fedkd.errors import ReleaseError
 from fedkd.federation.privacy.secure_aggregation.masking import AGGREGATE_NAME
@@ -64,6 +65,7 @@ class ClassificationStore(ReleaseStore):
                 array[:] = missing
             array.flush()
             partial.replace(path)
+        unseal(path)
         array = np.lib.format.open_memmap(path, mode="r+")
         array[self.public.relative_slice(row_range)] = values
         array.flush()

@@ -13,10 +13,12 @@ import pytest
 import fedkd
 from fedkd._utils import shared_weights
 from fedkd._utils.files import hash_file, write_secret, write_text
-from fedkd._utils.shared_weights import check_shared_weights
+from fedkd._utils.shared_weights import check_shared_weights, unseal
 from fedkd.app.run.calibrate import calibrate_student
+from fedkd.app.run.restart import Restart
 from fedkd.cache.stages import StageCache
 from fedkd.errors import ModelError
+from fedkd.federation.run_directory import RunDirectory
 from fedkd.models.safe_load import pack_weights
 from fedkd.models.serialization import WEIGHTS_FILE
 from tests.cache.tiny import VALIDATED_SIZE, complete, computed, tiny, write_data
@@ -94,6 +96,40 @@ def test_replacing_a_shared_file_changes_no_other(tmp_path):
     run_stage(tmp_path / "b")
     assert not computed(tmp_path / "b")
     check_shared_weights(tmp_path)
+
+
+def test_unsealed_file_can_be_edited_in_place(tmp_path):
+    file = run_stage(tmp_path / "a")
+    unseal(file)
+    edit_in_place(file)
+    run_stage(tmp_path / "b")
+    assert not computed(tmp_path / "b")
+    check_shared_weights(tmp_path)
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("blank_charts")
+@pytest.mark.parametrize("algorithm", [{"rounds": 2}, {"name": "one-shot"}])
+def test_predictions_are_stored_once_and_outlast_the_cache(algorithm, tmp_path):
+    write_data(tmp_path / "data.csv", size=VALIDATED_SIZE)
+    changes = {"algorithm": algorithm, "run.baselines": False}
+    first, second = (tiny(tmp_path, changes, {"name": name}, public=True) for name in "ab")
+    one, other = (fedkd.run(scenario).seeds[0].root for scenario in (first, second))
+    for pattern in ("clients/*/predictions/*.npy", "clients/**/values.npy", "**/probs.npy"):
+        assert all(file.samefile(other / file.relative_to(one)) for file in one.glob(pattern))
+    shutil.rmtree(one)
+    shutil.rmtree(tmp_path / "runs/.cache")
+    fedkd.redistill(other, {"student.epochs": 1})
+
+    expected = pack_weights(other / "student")
+    edit_in_place(next(other.glob("teacher_predictions/*/probs.npy")))
+    with raises(ModelError, key="predictions"):
+        fedkd.run(second)
+    with raises(ModelError, key="predictions"):
+        fedkd.redistill(other, {"student.epochs": 3})
+    fedkd.run(second, fresh=True)
+    assert pack_weights(other / "student") == expected
+    assert Restart.read(RunDirectory(other)).kept == [".gitignore"]
 
 
 @pytest.mark.slow

@@ -16,6 +16,7 @@ from fedkd._utils.files import read_json_or_none, remove_if_empty, truncate_name
 from fedkd._utils.permissions import (
     IGNORE_FILE,
 )
+from fedkd._utils.shared_weights import check_shared_weights
 from fedkd.app.engines.apps import import_app_module
 from fedkd.app.engines.inline import InlineGrid
 from fedkd.app.run.run_files import write_scenario
@@ -300,9 +301,10 @@ def _check_request(
 
 
 def _copy_releases(source: RunDirectory, folder: RunDirectory, excluded: list[str]) -> None:
+    check_shared_weights(source.root)
     last_round = source.checkpoint.parent
     patterns = [(source.root, pattern) for pattern in _COPIED.split()]
-    patterns += [(last_round, source.checkpoint.name), (last_round, "*_predictions/*/*")]
+    patterns += [(last_round, source.checkpoint.name), (last_round, "*_predictions/*/[!.]*")]
     files = {f.relative_to(root): f for root, pattern in patterns for f in root.glob(pattern)}
     for name, file in files.items():
         copy = folder.root / name

@@ -42,12 +42,13 @@ _OWN_ENTRIES = (
     *("soft_labels.npy", ".stages", "audit", "baselines", "cache", "checkpoints", "clients"),
     *("experiments", "folds", "public", "rounds", "secure", "server", "statistics"),
     *("score.json", "student", "students", "teacher_predictions", "test_predictions", "warm_start"),
+    ".*.np[yz].sha256",
 )
 # What those directories hold besides models.
 _WORKING_FILES = (
     *("*.json", "*.jsonl", "*.npy", "*.npz", "*.bin", "*.inputs", "*.safetensors", "*.pt", "*.key"),
     *("*.sqlite*", "*.lock", "*.partial", "policy.toml", "errors.log", "abstains", "personal"),
-    *("training-origin", ".gitignore"),
+    *("training-origin", ".gitignore", ".*.np[yz].sha256"),
 )
 # What a run's student has besides the model.
 _STUDENT_FILES = ("history.json", "predictions.npz", "pruned.json", MANIFEST_FILE, ".*.partial")

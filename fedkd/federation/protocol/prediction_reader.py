@@ -84,7 +84,7 @@ class PredictionFiles:
         """Return the SHA-256 hash of all client names and files, in sorted order."""
         hasher = hashlib.sha256()
         for client in self.clients:
-            for file in sorted((self.folder / client).iterdir()):
+            for file in sorted((self.folder / client).glob("[!.]*")):  # without checksums
                 hasher.update(f"{client}/{file.name}\0".encode())
                 hasher.update(hashlib.sha256(file.read_bytes()).digest())
         return hasher.hexdigest()

@@ -15,7 +15,7 @@ import fedkd
 from fedkd._utils import registry, remote_files
 from fedkd._utils.files import write_text
 from fedkd._utils.remote_files import MIRROR, fetch, publish
-from fedkd._utils.shared_weights import MIN_SHARED_BYTES
+from fedkd._utils.shared_weights import MIN_SHARED_BYTES, check_shared_weights, discard_contents
 from fedkd.app.engines.ray_worker import serialize_task
 from fedkd.cache.keys import digest
 from fedkd.cache.stages import StageCache
@@ -152,25 +152,33 @@ def test_writing_to_a_file_that_was_shared_does_not_affect_other_tasks(worker, t
     assert other.read_text() == file.read_text() == "1"
 
 
-def test_weights_from_other_nodes_are_stored_once_on_the_driver(worker, tmp_path, monkeypatch):
+@pytest.mark.parametrize("file", ["teacher/model.safetensors", "values.npy"])
+def test_large_files_from_other_nodes_are_stored_once_on_the_driver(
+    file, worker, tmp_path, monkeypatch
+):
     monkeypatch.setattr("ray.put", lambda data: data)
     weights = "w" * MIN_SHARED_BYTES
     trained = []
 
     def train():
         trained.append(name)
-        write_text(folder / "teacher/model.safetensors", weights)
+        write_text(folder / file, weights)
 
     for name in "ab":
         with worker(f"node-{name}/slot"):
             folder = fetch(tmp_path / name)
             cache = StageCache(folder.with_name(".cache"))
-            cache.run("teachers", 1, folder, ["teacher"], train)
-            assert (folder / "teacher/model.safetensors").read_text() == weights
+            cache.run("teachers", 1, folder, Path(file).parts[:1], train)
+            assert (folder / file).read_text() == weights
             publish(folder)
     (kept,) = tmp_path.glob(".cache/weights/*")
     assert trained == ["a"]
-    assert all(kept.samefile(tmp_path / name / "teacher/model.safetensors") for name in "ab")
+    assert all(kept.samefile(tmp_path / name / file) for name in "ab")
+    with worker("node-a/slot"):
+        remote_files.call_on_driver(discard_contents, fetch(tmp_path / "a"), [file])
+    assert not (tmp_path / "a" / file).read_text()
+    assert kept.read_text() == weights
+    check_shared_weights(tmp_path)
 
 
 def test_stored_images_travel_by_path_unless_their_file_was_replaced(worker, tmp_path):
