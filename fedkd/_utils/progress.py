@@ -11,6 +11,7 @@ import sys
 from collections.abc import Callable, Iterable, Iterator, Sized
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from contextvars import ContextVar
+from threading import Event, Thread
 from time import monotonic
 from typing import Self, TypeVar
 
@@ -28,6 +29,7 @@ STAGE_LISTENERS: list[LogFunction] = []  # called with the label of each task th
 BAR_DELAY_SECONDS = 2.0
 MIN_UPDATE_SECONDS = 0.05  # An update makes a system call, and a small model's step is shorter.
 LOG_INTERVAL_SECONDS = 10.0
+SLOW_SECONDS = 5.0
 
 
 class ProgressDisplay:
@@ -125,6 +127,29 @@ def spinner(text: str) -> Iterator[None]:
     finally:
         if shown:
             print("\r\x1b[K", end="", file=sys.stderr, flush=True)
+
+
+@contextmanager
+def report_if_slow(label: str) -> Iterator[None]:
+    """Print the elapsed time now and then, for work that has no steps to count.
+
+    Nothing is printed in the first ``SLOW_SECONDS``, or while other progress lines appear.
+    """
+    start = monotonic()
+    finished = Event()
+
+    def report() -> None:
+        while not finished.wait(SLOW_SECONDS):
+            if not _DISPLAY.muted:
+                _DISPLAY.write_throttled(f"{label}: {monotonic() - start:.0f} s")
+
+    reporter = Thread(target=report, daemon=True)
+    reporter.start()
+    try:
+        yield
+    finally:
+        finished.set()
+        reporter.join()
 
 
 @contextmanager

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 import io
+from queue import SimpleQueue
 
 import pytest
 
@@ -15,6 +16,7 @@ from fedkd._utils.progress import (
     label_stages,
     log_stage,
     log_status,
+    report_if_slow,
     spinner,
     track,
 )
@@ -185,3 +187,14 @@ def test_progress_of_a_worker_names_its_site_once_and_its_round():
         list(track([1], "teacher"))
     log_status("seed 0, north", ACTIVITY.progress)
     assert stream.getvalue() == "[seed 0, north] round 2, teacher: 1/1, 0 s\n"
+
+
+def test_work_without_steps_is_reported_only_while_it_is_slow(monkeypatch):
+    lines = SimpleQueue()
+    monkeypatch.setattr("fedkd._utils.progress._DISPLAY.muted", 0)
+    monkeypatch.setattr("fedkd._utils.progress._DISPLAY.write_throttled", lines.put)
+    with report_if_slow("fast"):
+        pass
+    monkeypatch.setattr("fedkd._utils.progress.SLOW_SECONDS", 0.001)
+    with report_if_slow("slow"):
+        assert lines.get(timeout=30).startswith("slow")

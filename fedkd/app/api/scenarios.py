@@ -20,6 +20,7 @@ from fedkd.app.run.redistill import redistill_run
 from fedkd.app.run.reuse import describe_reuse
 from fedkd.app.run.run_result import RunResults, find_student_dir
 from fedkd.app.run.task_type import make_plan, task_from_student
+from fedkd.app.scenario.config import AnyScenario
 from fedkd.callbacks import Callback
 from fedkd.errors import ScenarioError
 from fedkd.federation.run_lookup import completed_seeds
@@ -114,16 +115,36 @@ def run(
         overrides, student=student, teachers=teachers, training_step=training_step
     )
     with show_progress(progress), open_scenario(scenario, overrides) as resolved:
-        if resolved.run.backend == "remote":
-            raise ScenarioError(
-                "$key is $value, but `fedkd.run` only supports 'inline' and 'ray'.",
-                key="run.backend",
-                value="remote",
-                hint="For a deployment, use `fedkd run FILE --server HOST:PORT --ca ca.crt`.",
-            )
-        results = runner.run_scenario(resolved, fresh=fresh, callbacks=callbacks)
-        if current_session().modules:
-            results.load_models()
+        return simulate(resolved, fresh=fresh, callbacks=callbacks)
+
+
+def simulate(
+    scenario: AnyScenario,
+    *,
+    fresh: bool,
+    callbacks: Sequence[Callback],
+    on_warnings: runner.WarningsHook | None = None,
+) -> RunResults:
+    """Run a scenario within its ``open_scenario`` block, and say what was reused.
+
+    Args:
+        scenario: The validated scenario.
+        fresh: Whether to compute its seeds again, as in :func:`run`.
+        callbacks: They receive each round's validation loss.
+        on_warnings: Called before any training, with the warnings that :func:`plan` would give.
+    """
+    if scenario.run.backend == "remote":
+        raise ScenarioError(
+            "$key is $value, but `fedkd.run` only supports 'inline' and 'ray'.",
+            key="run.backend",
+            value="remote",
+            hint="For a deployment, use `fedkd run FILE --server HOST:PORT --ca ca.crt`.",
+        )
+    results = runner.run_scenario(
+        scenario, fresh=fresh, callbacks=callbacks, on_warnings=on_warnings
+    )
+    if current_session().modules:
+        results.load_models()
     if seeds := list(results.reused_seeds):
         folder = display_path(results.folder)
         message = f"Reused seeds {seeds} from {folder}. Pass fresh=True to rerun them."

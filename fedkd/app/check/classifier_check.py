@@ -11,15 +11,13 @@ import numpy as np
 from fedkd.aggregation.anchored_targets import MIN_CLIENTS_TO_CLIP
 from fedkd.algorithms.anchored import TEACHING
 from fedkd.app.engines.placement import plan_placement
-from fedkd.app.prepare.classifier_data import build_federation
+from fedkd.app.prepare.classifier_data import ClassificationData, prepare
 from fedkd.app.prepare.forecast.client_policies import (
     ClientPolicies,
-    build_policies,
     check_client_sizes,
     describe_privacy_cost,
-    forecast_signal,
 )
-from fedkd.app.prepare.forecast.expected_steps import Usage
+from fedkd.app.prepare.forecast.expected_steps import RoundsForecast, Usage
 from fedkd.app.prepare.forecast.limits import describe_limits
 from fedkd.app.prepare.forecast.privacy_units import seeds_per_budget
 from fedkd.app.prepare.forecast.synthetic_queries import describe_samples, describe_sampling
@@ -58,9 +56,37 @@ from fedkd.methods.knot import KNOT
 from fedkd.models import parse_teachers
 from fedkd.models.teachers.frozen import FrozenTeacher
 from fedkd.results.formatting import format_bytes
-from fedkd.students.label_spaces import build_label_spaces
 
 SMALL_CLIENT_SIZE = 100  # a smaller client may get no training samples with another seed
+
+
+def preflight(
+    scenario: Scenario, seeds: Sequence[int]
+) -> tuple[ClassificationData, tuple[str, ...]]:
+    """Prepare the first of ``seeds``, check the others, and return the data with all warnings.
+
+    Raises:
+        FedkdError: For any problem that can be detected before training.
+    """
+    prepared = prepare(scenario, seeds[0])
+    federation = prepared.federation
+    _check_other_seeds(scenario, federation, seeds[1:])
+    warnings = [
+        *federation.warnings,
+        *dict.fromkeys(text for space in prepared.spaces.values() for text in space.warnings),
+        *(
+            Notice(f"{name} would refuse: {error}", code="client_would_refuse", key=error.key)
+            for name, error in prepared.policies.refusals.items()
+        ),
+        *RoundsForecast.of(scenario, federation).warnings,
+        *_unprotected_rounds_advice(scenario),
+        *describe_deviations(scenario.plan),
+        *_bag_of_words_advice(scenario, len(federation.transfer) - federation.num_augmented),
+    ]
+    if scenario.plan.has_teachers:
+        warnings += _frozen_student_advice(scenario, federation)
+        warnings += _label_skew_advice(scenario, parse_methods(scenario.method), federation)
+    return prepared, tuple(warnings)
 
 
 def dry_run(scenario: Scenario) -> DryRun:
@@ -71,11 +97,9 @@ def dry_run(scenario: Scenario) -> DryRun:
     """
     methods = parse_methods(scenario.method)
     secagg = scenario.plan.secure_sum
-    federation = build_federation(scenario, scenario.seeds[0])
-    _check_other_seeds(scenario, federation, scenario.seeds[1:])
-    spaces = build_label_spaces(scenario.labels, methods, federation)
-    resolved = build_policies(scenario, federation)
-    signal = forecast_signal(scenario, federation, resolved)
+    prepared, warnings = preflight(scenario, scenario.seeds)
+    federation = prepared.federation
+    resolved = prepared.policies
     policies = list(resolved.policies.values()) or [PrivacyPolicy()]
     num_transfer = len(federation.transfer)
     num_original = num_transfer - federation.num_augmented
@@ -100,7 +124,7 @@ def dry_run(scenario: Scenario) -> DryRun:
     uploads = list(map(usage.upload_bytes, indices))
     clients = tuple(_plan_clients(scenario, federation, uploads))
     byte_counts = max(uploads, key=Counter.total)
-    space_warnings = [warning for space in spaces.values() for warning in space.warnings]
+    space = prepared.spaces[scenario.labels.resolved_geometry]
     stand_in = "the generator's classifier" if federation.is_sampled else "class prototypes"
     if scenario.plan.trains_in_steps:
         stand_in = f"the soft labels of {scenario.plan.algorithm.name!r}"
@@ -120,10 +144,7 @@ def dry_run(scenario: Scenario) -> DryRun:
         clients=clients,
         data=(
             ("engine", f"{run.backend}: {plan_placement(scenario)}"),
-            (
-                "classes",
-                describe_labels(spaces[scenario.labels.resolved_geometry], with_cost=bool(methods)),
-            ),
+            ("classes", describe_labels(space, with_cost=bool(methods))),
             ("transfer", f"{num_original} {describe_samples(scenario)}; {evaluation}"),
             *(
                 _describe_queries(federation, byte_counts[PREDICT] + byte_counts[TEACHING])
@@ -159,7 +180,7 @@ def dry_run(scenario: Scenario) -> DryRun:
                 ),
             ),
             *_describe_privacy(scenario, federation, resolved),
-            *(("forecast", note) for note in signal if note.code != "low_signal"),
+            *(("forecast", note) for note in prepared.signal if note.code != "low_signal"),
             *(
                 ("not claimed", sentence)
                 for sentence in disclaimers(
@@ -179,21 +200,7 @@ def dry_run(scenario: Scenario) -> DryRun:
             (m.key, _describe_targets(m, secagg) if has_teachers else forecast.source(stand_in))
             for m in methods
         ),
-        warnings=(
-            *federation.warnings,
-            *(note for note in signal if note.code == "low_signal"),
-            *dict.fromkeys(space_warnings),
-            *(
-                Notice(f"{name} would refuse: {error}", code="client_would_refuse", key=error.key)
-                for name, error in resolved.refusals.items()
-            ),
-            *forecast.warnings,
-            *_unprotected_rounds_advice(scenario),
-            *describe_deviations(scenario.plan),
-            *_bag_of_words_advice(scenario, num_original),
-            *(_frozen_student_advice(scenario, federation) if has_teachers else ()),
-            *(_label_skew_advice(scenario, methods, federation) if has_teachers else ()),
-        ),
+        warnings=warnings,
     )
 
 

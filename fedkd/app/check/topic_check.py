@@ -2,16 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 
 from fedkd.app.engines.placement import plan_placement
 from fedkd.app.prepare.forecast.data_size import check_data_size
 from fedkd.app.prepare.forecast.limits import describe_limits
 from fedkd.app.prepare.topic_data import (
-    build_policies,
-    build_topic_federation,
-    check_documents,
+    CorpusSplit,
+    TopicData,
     client_limits,
+    prepare,
     split_corpus,
     topic_algorithm,
 )
@@ -24,20 +24,34 @@ from fedkd.topics.model.settings import student_settings, teacher_settings
 SMALL_CORPUS = 1000  # Below this many documents, the partition of every seed is validated.
 
 
+def preflight(scenario: TopicScenario, seeds: Sequence[int]) -> tuple[TopicData, tuple[str, ...]]:
+    """Prepare the first of ``seeds``, check the others, and return the data with all warnings."""
+    prepared = prepare(scenario, seeds[0])
+    if sum(len(client.train) for client in prepared.federation.clients) < SMALL_CORPUS:
+        for seed in seeds[1:]:
+            with add_seed_to_errors(seed):
+                prepare(scenario, seed)
+    return prepared, prepared.federation.warnings
+
+
 def dry_run(scenario: TopicScenario) -> DryRun:
     """Validate a topic scenario without training and describe the run for its first random seed."""
+    if scenario.run.backend != "remote":
+        prepared, _ = preflight(scenario, scenario.seeds)
+        return _describe(scenario, prepared.split, prepared)
     check_data_size(scenario)
-    plan = _plan_seed(scenario, scenario.seeds[0])
-    if sum(client.num_samples for client in plan.clients) < SMALL_CORPUS:
-        for seed in scenario.seeds[1:]:
-            with add_seed_to_errors(seed):
-                _plan_seed(scenario, seed)
+    plan = _describe(scenario, split_corpus(scenario, scenario.seeds[0]))
+    for seed in scenario.seeds[1:]:
+        with add_seed_to_errors(seed):
+            _describe(scenario, split_corpus(scenario, seed))
     return plan
 
 
-def _plan_seed(scenario: TopicScenario, seed: int) -> DryRun:
+def _describe(
+    scenario: TopicScenario, split: CorpusSplit, prepared: TopicData | None = None
+) -> DryRun:
+    """Describe one seed. Only a simulation has ``prepared`` clients."""
     topics = scenario.topics
-    split = split_corpus(scenario, seed)
     schedule = scenario.plan.schedule(split.class_names, split.public)
     sizes = f"{len(split.public):,} public, {len(split.test):,} labeled for testing"
     data = [("engine", f"{scenario.run.backend}: {plan_placement(scenario)}")]
@@ -45,13 +59,11 @@ def _plan_seed(scenario: TopicScenario, seed: int) -> DryRun:
     releases.append(("privacy", "topic models have no differential privacy guarantee"))
     clients = []
     warnings = split.warnings
-    if scenario.run.backend == "remote":
+    if prepared is None:
         data.append(("documents", f"{sizes}; each of {scenario.clients.count} clients has its own"))
     else:
-        federation = build_topic_federation(scenario, split, seed)
-        build_policies(scenario, federation)
-        vocabulary, notices = check_documents(scenario, federation)
-        warnings = (*federation.warnings, *notices)
+        federation = prepared.federation
+        warnings = federation.warnings
         limits = client_limits(scenario, federation)
         for index, client in enumerate(federation.clients):
             teacher = "none"
@@ -62,7 +74,7 @@ def _plan_seed(scenario: TopicScenario, seed: int) -> DryRun:
             size = limits[index].max_bytes
             clients.append(PlannedClient.of(client, num_classes, teacher=teacher, sent_bytes=size))
         data.append(("documents", f"{len(split.private):,} private, {sizes}"))
-        data.append(("vocabulary", f"{len(vocabulary):,} words are shared"))
+        data.append(("vocabulary", f"{len(prepared.vocabulary):,} words are shared"))
         data += [("text", note) for note in federation.text_loss]
         releases.append(("limits", describe_limits(limits)))
     return DryRun(

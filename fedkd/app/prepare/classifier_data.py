@@ -3,13 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 from fedkd._utils.user_code import short_name
 from fedkd.app.prepare.coverage_check import check_federation
 from fedkd.app.prepare.folds import assign_client_folds
-from fedkd.app.prepare.forecast.client_policies import build_policies, forecast_signal
+from fedkd.app.prepare.forecast.client_policies import (
+    ClientPolicies,
+    build_policies,
+    forecast_signal,
+)
 from fedkd.app.prepare.forecast.data_size import check_data_size
 from fedkd.app.prepare.forecast.expected_steps import simulated_schedule
 from fedkd.app.prepare.forecast.privacy_units import group_privacy_warnings
@@ -63,35 +67,65 @@ from fedkd.models.teachers.base import (
 from fedkd.models.training import trainer
 from fedkd.pipeline.student import check_student_loss
 from fedkd.students.label_spaces import build_label_spaces
+from fedkd.transport.ground_cost import LabelSpace
+
+
+@dataclass(frozen=True)
+class ClassificationData:
+    """The checked data of one seed, before anything is written to its directory.
+
+    Attributes:
+        scenario: The experiment.
+        federation: The clients' datasets and the transfer set.
+        spaces: The ground costs, by the name of their geometry.
+        policies: The clients' privacy policies.
+        signal: How far the releases are expected to stand out from any noise.
+    """
+
+    scenario: Scenario
+    federation: FederatedData
+    spaces: Mapping[str, LabelSpace]
+    policies: ClientPolicies
+    signal: Sequence[Notice]
+
+    def write_task_files(self, folder: RunDirectory) -> None:
+        """Write the policies and any server data."""
+        for index, client in enumerate(self.federation.clients):
+            if client.name in self.policies.policies:
+                write_policy(folder.client(index), self.policies.policies[client.name])
+        server = self.federation.server
+        if server is not None:
+            server.write(folder.server)
+            if self.scenario.server and self.scenario.server.pretrain_teachers:
+                server.train.write(folder.public / LABELED_FILE)
 
 
 def prepare(
-    scenario: Scenario, seed: int, folder: RunDirectory, split: FederatedData | None = None
-) -> FederatedData:
-    """Build one seed's federation and write its policies and server data.
+    scenario: Scenario, seed: int, split: FederatedData | None = None
+) -> ClassificationData:
+    """Build one seed's federation, and check its models, ground costs and policies.
 
     Args:
         scenario: The scenario to simulate.
         seed: Seed of the run.
-        folder: Its directory.
         split: The datasets of a cross-validation fold, to use instead of the seed's own.
     """
     federation = build_federation(scenario, seed, split)
-    build_label_spaces(
-        scenario.labels, parse_methods(scenario.method), federation, folder.cache.root
-    )
+    methods = parse_methods(scenario.method)
+    spaces = build_label_spaces(scenario.labels, methods, federation, _existing_cache(scenario))
     resolved = build_policies(scenario, federation)
-    for index, client in enumerate(federation.clients):
-        if client.name in resolved.policies:
-            write_policy(folder.client(index), resolved.policies[client.name])
     if scenario.plan.generator:  # Refuse an impossible one before any work.
         forecast_generator(scenario, federation, exact_size=False)
-    if federation.server is not None:
-        federation.server.write(folder.server)
-        if scenario.server and scenario.server.pretrain_teachers:
-            federation.server.train.write(folder.public / LABELED_FILE)
-    notes = [n for n in forecast_signal(scenario, federation, resolved) if n.code == "low_signal"]
-    return replace(federation, warnings=(*federation.warnings, *notes))
+    signal = forecast_signal(scenario, federation, resolved)
+    notes = [note for note in signal if note.code == "low_signal"]
+    federation = replace(federation, warnings=(*federation.warnings, *notes))
+    return ClassificationData(scenario, federation, spaces, resolved, signal)
+
+
+def _existing_cache(scenario: Scenario) -> Path | None:
+    """Return the cache if there is one, since a check or a refused run must not create it."""
+    cache_dir = shared_cache_dir(scenario.run.output_dir)
+    return cache_dir if cache_dir and cache_dir.is_dir() else None
 
 
 def build_federation(
@@ -150,8 +184,8 @@ def build_federation(
         mechanism = get_mechanism(scenario.plan.privacy.for_client(index, names[index]))
         if mechanism.needs_linear_layers:
             private[model] = mechanism.name
-    cache_dir = shared_cache_dir(scenario.run.output_dir)
-    notes += _check_models(models, inputs, num_classes, private, cache_dir)
+    # Cached embeddings show that an encoder works without loading it.
+    notes += _check_models(models, inputs, num_classes, private, _existing_cache(scenario))
     if scenario.plan.algorithm.replaces_head:
         _check_heads(dict.fromkeys(trainable.values()), longest_samples(inputs), num_classes)
     for estimator in {repr(t): t for t in teachers if isinstance(t, EstimatorModel)}.values():
@@ -226,8 +260,6 @@ def _check_models(
     """
     notes = []
     longest = longest_samples(inputs)
-    # Cached embeddings show that an encoder works without loading it. A check creates no cache.
-    cache_dir = cache_dir if cache_dir and cache_dir.is_dir() else None
     for model, table in models.items():
         model.check_inputs(inputs, f"{table}.model")
         with rescope_error_key("model", table):

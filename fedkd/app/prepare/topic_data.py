@@ -323,14 +323,37 @@ def build_policies(scenario: TopicScenario, federation: FederatedData) -> list[P
     return policies
 
 
-def prepare(scenario: TopicScenario, seed: int, folder: RunDirectory) -> FederatedData:
-    """Partition and validate the corpus, and write the policies and the evaluation data."""
+@dataclass(frozen=True)
+class TopicData:
+    """The checked documents of one seed, before anything is written to its directory.
+
+    Attributes:
+        topics: The scenario's ``[topics]`` table.
+        split: The public, private and test documents.
+        federation: The same documents by client.
+        policies: The privacy policy of each client.
+        vocabulary: The words that the clients are expected to share.
+    """
+
+    topics: TopicsConfig
+    split: CorpusSplit
+    federation: FederatedData
+    policies: Sequence[PrivacyPolicy]
+    vocabulary: Vocabulary
+
+    def write_task_files(self, folder: RunDirectory) -> None:
+        """Write the policies and the evaluation data."""
+        for index, policy in enumerate(self.policies):
+            write_policy(folder.client(index), policy)
+        self.split.write_reference(folder, self.topics)
+
+
+def prepare(scenario: TopicScenario, seed: int) -> TopicData:
+    """Partition one seed's corpus, and check its documents and policies."""
     check_data_size(scenario)
     split = split_corpus(scenario, seed)
     federation = build_topic_federation(scenario, split, seed)
     policies = build_policies(scenario, federation)
-    _, warnings = check_documents(scenario, federation)
-    for index, policy in enumerate(policies):
-        write_policy(folder.client(index), policy)
-    split.write_reference(folder, scenario.topics)
-    return replace(federation, warnings=(*federation.warnings, *warnings))
+    vocabulary, warnings = check_documents(scenario, federation)
+    federation = replace(federation, warnings=(*federation.warnings, *warnings))
+    return TopicData(scenario.topics, split, federation, policies, vocabulary)

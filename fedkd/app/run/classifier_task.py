@@ -12,7 +12,7 @@ from fedkd._utils.arrays import AnyArray
 from fedkd._utils.files import foreign_file_error, is_foreign, write_text
 from fedkd.algorithms import ALGORITHMS
 from fedkd.app.baselines.classifier_baselines import add_baselines, check_baselines, has_baselines
-from fedkd.app.check.classifier_check import dry_run
+from fedkd.app.check.classifier_check import dry_run, preflight
 from fedkd.app.prepare.classifier_data import prepare
 from fedkd.app.prepare.deployed.classifier_setup import ClassifierClientSetup, server_setup
 from fedkd.app.prepare.unlabeled import check_classes
@@ -53,6 +53,7 @@ class ClassificationTask:
     client_config_key = "teacher"
 
     dry_run = staticmethod(dry_run)
+    preflight = staticmethod(preflight)
     prepare = staticmethod(prepare)
     has_baselines = staticmethod(has_baselines)
     add_baselines = staticmethod(add_baselines)

@@ -63,7 +63,7 @@ def run_folds(scenario: Scenario, seed: int, simulate: Simulate) -> list[SeedRes
                     assert isinstance(experiment, Scenario)
                     if not directory.manifest.is_file():
                         write_scenario(directory, tested if directory == folder else experiment)
-                        prepared = prepare(experiment, fold_seed, directory, split)
+                        prepared = prepare(experiment, fold_seed, split)
                         write_federation(experiment, fold_seed, prepared, directory)
                     simulate(experiment, directory, fold_seed)
                 if tested.run.has_baselines and not has_baselines(tested, folder):

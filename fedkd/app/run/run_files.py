@@ -23,7 +23,7 @@ from fedkd._utils.permissions import (
 )
 from fedkd.app.prepare.folds import reason_to_cross_validate
 from fedkd.app.prepare.forecast.privacy_units import count_people
-from fedkd.app.run.task_type import get_task
+from fedkd.app.run.task_type import PreparedData, get_task
 from fedkd.app.scenario.config import AnyScenario, Scenario, TopicScenario
 from fedkd.app.scenario.experiments import renumber_tables
 from fedkd.app.scenario.inputs import input_hashes
@@ -62,21 +62,30 @@ _FILES_WITH_PATHS = (*SETTINGS_FILES, "fedkd.json", "adapter_config.json")
 SHARED_TEXTS_DIR = "../../public"
 
 
-def prepare_run(scenario: AnyScenario, seed: int) -> RunDirectory:
-    """Create a seed's run directory and partition the data, unless it is already prepared."""
+def prepare_run(
+    scenario: AnyScenario, seed: int, prepared: Sequence[PreparedData] = ()
+) -> RunDirectory:
+    """Create a seed's run directory and write its data, unless it already has them.
+
+    Args:
+        scenario: The scenario to simulate.
+        seed: Seed of the run.
+        prepared: The data of each experiment, if they have been read and checked before.
+    """
     folder = RunDirectory(scenario.folder(seed))
     folder.check_format()
     is_new = not folder.root.exists()
     make_private_dir(folder.root)
     try:
-        for experiment, directory in experiment_folders(scenario, folder):
+        for index, (experiment, directory) in enumerate(experiment_folders(scenario, folder)):
             if not directory.scenario.is_file():
                 write_json(folder.root / LOCATIONS_FILE, _locations(scenario))
                 write_scenario(directory, scenario if directory == folder else experiment)
             if not directory.manifest.is_file():
                 _check_inputs_are_unchanged(scenario)
                 with renumber_tables(scenario, experiment):
-                    _prepare_experiment(experiment, seed, directory)
+                    data = prepared[index] if prepared else None
+                    _write_experiment(experiment, seed, directory, data)
                 release_memory()
     except FedkdError:
         if is_new:  # No client has been asked yet, so no budget is forgotten.
@@ -154,23 +163,27 @@ def row_names(experiment: AnyScenario) -> list[str]:
     return keys or [experiment.plan.algorithm.key]
 
 
-def _prepare_experiment(scenario: AnyScenario, seed: int, folder: RunDirectory) -> None:
-    federation = get_task(scenario).prepare(scenario, seed, folder)
-    write_federation(scenario, seed, federation, folder)
-    forget_large_splits(federation)
+def _write_experiment(
+    scenario: AnyScenario, seed: int, folder: RunDirectory, data: PreparedData | None
+) -> None:
+    data = data or get_task(scenario).prepare(scenario, seed)
+    write_federation(scenario, seed, data, folder)
+    forget_large_splits(data.federation)
 
 
 def write_federation(
-    scenario: AnyScenario, seed: int, federation: FederatedData, folder: RunDirectory
+    scenario: AnyScenario, seed: int, data: PreparedData, folder: RunDirectory
 ) -> None:
     """Write the directory of every simulated client, then the server's files.
 
     Args:
         scenario: The scenario to simulate.
         seed: Seed of the run.
-        federation: The clients' datasets and the transfer set, as partitioned for this seed.
+        data: The datasets and policies, as prepared for this seed.
         folder: Run directory of this seed.
     """
+    data.write_task_files(folder)
+    federation = data.federation
     names = [client.name for client in federation.clients]
     # A topic scenario leaves these settings at their defaults.
     teachers = scenario.plan.teacher if isinstance(scenario, Scenario) else TeacherSpec()

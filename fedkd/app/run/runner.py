@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from functools import partial
 from pathlib import Path
@@ -15,7 +15,7 @@ from flwr.clientapp import ClientApp
 from fedkd._utils.compute_settings import use_runtime
 from fedkd._utils.context_variables import set_temporarily
 from fedkd._utils.files import list_files, read_text_or_none, remove_if_empty, slugify, write_text
-from fedkd._utils.progress import LogFunction, label_stages, log_stage
+from fedkd._utils.progress import LogFunction, label_stages, log_stage, report_if_slow
 from fedkd._utils.registry import load_plugins
 from fedkd._utils.shared_weights import check_shared_weights
 from fedkd.app.engines import apps
@@ -36,20 +36,22 @@ from fedkd.app.run.run_files import (
 )
 from fedkd.app.run.run_result import RunResults
 from fedkd.app.run.task_type import (
+    PreparedData,
     TaskType,
     check_execution,
     check_resumable,
-    dry_run_experiments,
     get_task,
 )
 from fedkd.app.run.tree_advice import suggest_trees
 from fedkd.app.scenario.config import AnyScenario, Scenario
+from fedkd.app.scenario.experiments import renumber_tables
 from fedkd.app.scenario.load import read_scenario
 from fedkd.app.scenario.unused import check_settings_are_used
 from fedkd.cache.keys import code_hash, digest
 from fedkd.cache.scope import CACHE_SCOPE, CacheScope
 from fedkd.callbacks import Callback, CallbackList
-from fedkd.data.federated_data import forget_splits
+from fedkd.columns.cells import release_memory
+from fedkd.data.federated_data import forget_large_splits, forget_splits
 from fedkd.errors import FedkdError
 from fedkd.federation.run_directory import (
     EXPERIMENTS_DIR,
@@ -66,6 +68,7 @@ from fedkd.federation.run_lookup import (
 from fedkd.federation.tasks import coordinate
 from fedkd.results.seed_result import read_result
 
+WarningsHook = Callable[[Sequence[str]], None]
 _AUTO_CONNECT = "RAY_ENABLE_AUTO_CONNECT"
 _NO_CALLBACK = Callback()
 # A seed's first experiment is only done once its result includes the others. Until then, this file
@@ -80,6 +83,7 @@ def run_scenario(
     sweep: CacheScope | None = None,
     callbacks: Sequence[Callback] = (),
     log: LogFunction = lambda line: None,
+    on_warnings: WarningsHook | None = None,
     on_message: MessageHook | None = None,
     client_app: ClientApp | None = None,
 ) -> RunResults:
@@ -93,6 +97,7 @@ def run_scenario(
             trial does not become the run that ``runs/NAME`` stands for.
         callbacks: Follow the rounds of each seed, including those that are already complete.
         log: Called with a progress line for each seed.
+        on_warnings: Called before any training, with the warnings that ``fedkd check`` would give.
         on_message: Test hook that observes all messages.
         client_app: Replacement for the ClientApp, for tests.
 
@@ -127,8 +132,10 @@ def run_scenario(
             calls = []
             if pending:
                 grid_for = engine.enter_context(open_engine(scenario, on_message, client_app))
-                _start_seeds(scenario, pending, restarted, scope)
                 calls = [(scenario, seed, grid_for) for seed in pending]
+            with set_temporarily(CACHE_SCOPE, scope), report_if_slow("preparing the data"):
+                _start_seeds(scenario, restarted, scope, on_warnings)
+            release_memory()
             if sweep is None:  # The request has passed its checks, and nothing is trained yet.
                 record_last_run(base, scenario.seeds)
             list(coordinate(partial(_finish_seed, log=log, callback=callback), calls))
@@ -178,14 +185,42 @@ def _check_existing(scenario: AnyScenario, restarted: Sequence[int], scope: Cach
         follow_move(scenario, replaced)
     if scope.is_fresh:
         forget_splits()
-    if replaced:  # Preparing them would find the same problems, but only after they are deleted.
-        dry_run_experiments(scenario)
+
+
+def _preflight(
+    scenario: AnyScenario, seeds: Sequence[int], on_warnings: WarningsHook | None
+) -> list[PreparedData]:
+    """Check ``seeds`` without writing anything, and return the first one's data by experiment."""
+    prepared = []
+    warnings: list[str] = []
+    for experiment in scenario.experiments:
+        with renumber_tables(scenario, experiment):
+            data, found = get_task(scenario).preflight(experiment, seeds)
+        prepared.append(data)
+        warnings += found
+    forget_large_splits(prepared[0].federation)
+    if on_warnings:
+        on_warnings(tuple(dict.fromkeys(warnings)))
+    return prepared
 
 
 def _start_seeds(
-    scenario: AnyScenario, pending: Sequence[int], restarted: Sequence[int], scope: CacheScope
+    scenario: AnyScenario,
+    restarted: Sequence[int],
+    scope: CacheScope,
+    on_warnings: WarningsHook | None,
 ) -> None:
-    """Give the restarted seeds the command's token, and prepare a seed, which checks the data."""
+    """Check the data, and only then clear the restarted seeds and write the first new seed."""
+    unprepared = [
+        seed
+        for seed in scenario.seeds
+        if seed in restarted or not _is_prepared(scenario, RunDirectory(scenario.folder(seed)))
+    ]
+    if not unprepared:
+        if on_warnings:
+            _preflight(scenario, scenario.seeds[:1], on_warnings)
+        return
+    prepared = _preflight(scenario, unprepared, on_warnings)
     base = scenario.folder()
     folders = [RunDirectory(scenario.folder(seed)) for seed in restarted]
     new = [folder for folder in folders if not folder.root.exists()]
@@ -196,10 +231,14 @@ def _start_seeds(
             if not finished_seeds(base):
                 (base / REPORT_FILE).unlink(missing_ok=True)
                 (base / "summary.json").unlink(missing_ok=True)
-    with set_temporarily(CACHE_SCOPE, scope):
-        prepare_run(scenario, pending[0])
+    prepare_run(scenario, unprepared[0], prepared)
     for folder in new:  # only now, so that a refused run leaves no directory behind
         Restart(scope.token, scope.is_fresh).write(folder)
+
+
+def _is_prepared(scenario: AnyScenario, folder: RunDirectory) -> bool:
+    rows = experiment_folders(scenario, folder)
+    return folder.done or all(directory.manifest.is_file() for _, directory in rows)
 
 
 @contextmanager

@@ -36,6 +36,20 @@ from fedkd.models.student import Student
 from fedkd.results.seed_result import SeedResult
 
 
+class PreparedData(Protocol):
+    """The checked data of one experiment and seed, of which nothing has been written yet.
+
+    A run can thus be refused before it deletes earlier results, and still read its data only once.
+    """
+
+    @property
+    def federation(self) -> FederatedData:
+        """The clients' datasets and the transfer set."""
+
+    def write_task_files(self, folder: RunDirectory) -> None:
+        """Write the clients' policies, and the files that only this type of task has."""
+
+
 class TaskType(Protocol[ScenarioT]):
     """Task-specific stages of a run, implemented in ``classifier_task`` and ``topic_task``."""
 
@@ -54,8 +68,16 @@ class TaskType(Protocol[ScenarioT]):
     def dry_run(self, scenario: ScenarioT) -> DryRun:
         """Load the first seed's data and describe the run. Called by :func:`make_plan`."""
 
-    def prepare(self, scenario: ScenarioT, seed: int, folder: RunDirectory) -> FederatedData:
-        """Partition the data across simulated clients and write the task-specific run files.
+    def preflight(
+        self, scenario: ScenarioT, seeds: Sequence[int]
+    ) -> tuple[PreparedData, Sequence[str]]:
+        """Prepare the first of ``seeds``, check the others, and return the data with all warnings.
+
+        Both a run and :meth:`dry_run` start with this, so that they find the same problems.
+        """
+
+    def prepare(self, scenario: ScenarioT, seed: int) -> PreparedData:
+        """Partition the data across simulated clients, in memory.
 
         Raises :class:`~fedkd.errors.FedkdError` if the data, models or policies are invalid.
         """
@@ -133,7 +155,10 @@ def make_plan(scenario: AnyScenario) -> DryRun:
     check_settings_are_used(scenario)
     check_execution(scenario)
     check_resumable(scenario)
-    plans = dry_run_experiments(scenario)
+    plans = []
+    for experiment in scenario.experiments:
+        with use_runtime(scenario.run), renumber_tables(scenario, experiment):
+            plans.append(task.dry_run(experiment))
     warnings = tuple(dict.fromkeys(text for plan in plans for text in plan.warnings))
     plan = replace(plans[0], scenario=scenario, warnings=warnings, others=tuple(plans[1:]))
     needs_queries = isinstance(scenario, Scenario) and scenario.plan.has_student
@@ -141,15 +166,6 @@ def make_plan(scenario: AnyScenario) -> DryRun:
         check_transfer_size(plan.num_transfer)
         check_bound_choice(scenario)
     return plan
-
-
-def dry_run_experiments(scenario: AnyScenario) -> list[DryRun]:
-    """Check the data, models and policies of each experiment, without writing its directory."""
-    plans = []
-    for experiment in scenario.experiments:
-        with use_runtime(scenario.run), renumber_tables(scenario, experiment):
-            plans.append(get_task(scenario).dry_run(experiment))
-    return plans
 
 
 def check_execution(scenario: AnyScenario) -> None:

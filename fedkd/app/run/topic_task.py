@@ -7,7 +7,7 @@ from pathlib import Path
 
 from fedkd._utils.arrays import AnyArray
 from fedkd.app.baselines import topic_baselines
-from fedkd.app.check.topic_check import dry_run
+from fedkd.app.check.topic_check import dry_run, preflight
 from fedkd.app.prepare.deployed import topic_setup
 from fedkd.app.prepare.topic_data import prepare, topic_algorithm
 from fedkd.app.report.metrics import Metric
@@ -31,6 +31,7 @@ class TopicTask:
     client_config_key = "topics"
 
     dry_run = staticmethod(dry_run)
+    preflight = staticmethod(preflight)
     prepare = staticmethod(prepare)
     has_baselines = staticmethod(topic_baselines.has_baselines)
     add_baselines = staticmethod(topic_baselines.add_baselines)

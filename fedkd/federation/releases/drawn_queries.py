@@ -22,7 +22,7 @@ from fedkd.data.types.embedded import Embedded
 from fedkd.data.types.storage import fingerprint, load_dataset, write_dataset
 from fedkd.data.types.table import TableRows, to_data_schema
 from fedkd.data.types.text import Texts
-from fedkd.errors import PolicyError, ReleaseError
+from fedkd.errors import PolicyError, ReleaseError, ScenarioError
 from fedkd.federation.protocol.fields import GENERATOR_FIELD, Fields
 from fedkd.federation.releases.public_features import frozen_features
 from fedkd.federation.releases.statistic import Query
@@ -33,6 +33,8 @@ from fedkd.generators import (
     schema_generator,
 )
 from fedkd.models.spec import ModelSpec
+
+MAX_DISTINCT_PLACEHOLDERS = 64
 
 
 @dataclass(frozen=True)
@@ -83,11 +85,26 @@ class Template:
         return schema_generator(self.schema, num_classes)
 
     def placeholders(self, num_samples: int) -> Inputs:
-        """Return meaningless samples, on which models can be checked before the run."""
+        """Return meaningless samples, on which models can be checked before the run.
+
+        Only the first few differ, since the others merely give the transfer set its length.
+
+        Raises:
+            FedkdError: If a generator could not draw that many rows of this schema.
+        """
         if not num_samples:
             return self.inputs
         if self.schema is not None:
-            return self.draw(self.schema_generator(1), num_samples, 0)[0]
+            generator = self.schema_generator(1)
+            if num_samples > generator.max_samples:
+                raise ScenarioError(
+                    "$key is $value, but that many synthetic rows would need too much memory.",
+                    key="data.transfer.max_samples",
+                    value=num_samples,
+                    hint=f"Set it to at most {generator.max_samples}, or use fewer columns.",
+                )
+            rows, _ = self.draw(generator, min(num_samples, MAX_DISTINCT_PLACEHOLDERS), 0)
+            return rows[np.arange(num_samples) % len(rows)]
         sample: Inputs = Texts(["synthetic text"])
         if self.inputs.name == "image":
             sample = get_input_type("image").from_python(np.zeros((1, 32, 32), np.uint8), "image")

@@ -16,6 +16,7 @@ import fedkd
 from fedkd._utils.files import read_json
 from fedkd.app.cli.init import init
 from fedkd.app.infer.python_inputs import open_scenario
+from fedkd.app.run.task_type import make_plan
 from fedkd.data.labels import LabelSpec
 from fedkd.data.schema import DataSchema, apply_schema, draft_schema
 from tests.errors import raises
@@ -51,12 +52,12 @@ def _in_tmp_path(tmp_path, monkeypatch):
 def inferred(sites, label="ill", **options):
     """Return the scenario that ``fit`` would run."""
 
-    def stop(settings, overrides, **_):
-        with open_scenario(settings, overrides) as scenario:
-            raise NotRunError(scenario)
+    def stop(scenario, on_warnings, **_):
+        on_warnings(make_plan(scenario).warnings)
+        raise NotRunError(scenario)
 
     with pytest.MonkeyPatch.context() as patch, pytest.raises(NotRunError) as stopped:
-        patch.setattr("fedkd.app.api.fit.run", stop)
+        patch.setattr("fedkd.app.api.fit.simulate", stop)
         fedkd.fit(sites, label, **options)
     return stopped.value.args[0]
 
@@ -259,12 +260,12 @@ def test_bad_input_is_named_before_training(sites, key, value):
 
 @pytest.mark.slow
 def test_example_notebook_runs_and_tabulates_each_sites_gain(monkeypatch):
-    def run_briefly(settings, overrides, **options):
+    def open_brief(settings, overrides):
         brief = {"data.transfer.max_samples": 300, "teacher.max_steps": 10, "student.max_steps": 30}
         brief["run.baselines"] = "privacy.epsilon" not in settings
-        return fedkd.run(settings | brief, overrides, **options)
+        return open_scenario(settings | brief, overrides)
 
-    monkeypatch.setattr("fedkd.app.api.fit.run", run_briefly)
+    monkeypatch.setattr("fedkd.app.api.fit.open_scenario", open_brief)
     names = {}
     for cell in json.loads(NOTEBOOK.read_text("utf-8"))["cells"]:
         if cell["cell_type"] == "code":

@@ -8,7 +8,6 @@ import pandas as pd
 import pytest
 
 import fedkd
-from fedkd.app.infer.python_inputs import open_scenario
 from fedkd.app.run.task_type import make_plan
 from fedkd.data.schema import DataSchema
 from fedkd.data.types.spec import select_samples
@@ -37,19 +36,13 @@ class Planned:
 @pytest.fixture(autouse=True)
 def _plan_instead_of_running(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    plans = []
 
-    def record_plan(scenario):
-        plans.append(make_plan(scenario))
-        return plans[-1]
+    def plan_only(scenario, on_warnings, **_):
+        plan = make_plan(scenario)
+        on_warnings(plan.warnings)
+        return Planned(plan)
 
-    def reuse_plan(settings, overrides, **_):
-        with open_scenario(settings, overrides) as scenario:
-            assert scenario == plans[-1].scenario
-        return Planned(plans[-1])
-
-    monkeypatch.setattr("fedkd.app.api.fit.make_plan", record_plan)
-    monkeypatch.setattr("fedkd.app.api.fit.run", reuse_plan)
+    monkeypatch.setattr("fedkd.app.api.fit.simulate", plan_only)
 
 
 def sites(**columns):
