@@ -17,8 +17,8 @@ from contextlib import suppress
 from copy import deepcopy
 from importlib.util import find_spec
 from itertools import islice
-from operator import itemgetter
 from pathlib import Path
+from statistics import median
 from tempfile import TemporaryDirectory, TemporaryFile
 
 import pandas as pd
@@ -139,15 +139,15 @@ def measure_peer(module: str, split: str, rate: float, num_rounds: int) -> Recor
     return outcome | cost | {"learning_rate": rate}
 
 
-def measure_job(case: str, folder: Path) -> dict[str, Record]:
-    """Return each tool's median run, with its CPU time as a ratio to Flower's.
+def measure_job(case: str, folder: Path, num_repeats: int) -> dict[str, Record]:
+    """Return each tool's median cost, with its CPU time as a ratio to Flower's.
 
     The tools take turns, so that a cold start or a busy moment does not count against one of them.
     """
     split = export_split(case, folder)
     schedule = None
     repeats = []
-    for repeat in range(NUM_REPEATS):
+    for repeat in range(num_repeats):
         (own := folder / str(repeat)).mkdir()
         rows = {
             "fedkd, no baselines": measure_fedkd(case, own, baselines=False),
@@ -156,12 +156,15 @@ def measure_job(case: str, folder: Path) -> dict[str, Record]:
         schedule = schedule or tune(split, rows["fedkd"]["auroc"])
         rows |= {tool: measure_peer(module, split, *schedule) for tool, module in PEERS.items()}
         repeats.append(rows)
-    rows = {
-        tool: sorted((run[tool] for run in repeats), key=itemgetter("cpu_seconds"))[
-            NUM_REPEATS // 2
-        ]
-        for tool in rows
-    }
+    return summarize(repeats)
+
+
+def summarize(repeats: list[dict[str, Record]]) -> dict[str, Record]:
+    """Combine the repeats of one job, which only differ in their time and memory."""
+    rows = {tool: row | {"repeats": len(repeats)} for tool, row in repeats[0].items()}
+    for tool, row in rows.items():
+        for cost in ("cpu_seconds", "peak_gb"):
+            row[cost] = round(median(run[tool][cost] for run in repeats), 2)
     flower = rows["Flower"]["cpu_seconds"]
     return {tool: row | {"ratio": row["cpu_seconds"] / flower} for tool, row in rows.items()}
 
@@ -169,6 +172,7 @@ def measure_job(case: str, folder: Path) -> dict[str, Record]:
 def main() -> None:
     parser = argparse.ArgumentParser(prog=f"python -m {__package__}", description=__doc__)
     parser.add_argument("--save", action="store_true", help=f"replace {RESULTS.name}")
+    parser.add_argument("--repeats", type=int, default=NUM_REPEATS, help="runs of each tool")
     options = parser.parse_args()
     if find_spec("pfl") is None:
         parser.error("pfl-research is missing. Run `pip install --no-deps pfl prv-accountant`.")
@@ -176,7 +180,7 @@ def main() -> None:
     records = []
     for job, case in JOBS.items():
         with TemporaryDirectory() as folder:
-            rows = measure_job(case, Path(folder))
+            rows = measure_job(case, Path(folder), options.repeats)
         print(job, pd.DataFrame(rows).T.round(3).to_string(), sep="\n", flush=True)
         records += [{"job": job, "tool": tool} | row for tool, row in rows.items()]
     if options.save:
