@@ -148,7 +148,7 @@ def fit_personalized(
         recipe: How to train the site's own model, or None to blend the student with no model.
         queries: Any inputs on which to distill the blend into the network of ``recipe``.
     """
-    selected, out_of_fold = recipe.rank(data)[0] if recipe and len(data) else (recipe, None)
+    selected, out_of_fold = recipe.select(data) if recipe and len(data) else (recipe, None)
     blend = blend_with_own_model(student.model, data, out_of_fold)
     own = selected.fit(data) if selected and blend.weight else None
     with single_thread():

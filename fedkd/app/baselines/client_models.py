@@ -12,7 +12,11 @@ from fedkd._utils.files import read_arrays
 from fedkd._utils.host_process import own_process
 from fedkd._utils.logs import warn_all
 from fedkd._utils.progress import announce, track
-from fedkd.app.baselines.site_comparison import PersonalizationInputs, score_client_models
+from fedkd.app.baselines.site_comparison import (
+    PersonalizationInputs,
+    read_selection,
+    score_client_models,
+)
 from fedkd.data.bins import Bins
 from fedkd.data.labels import LabelSpec
 from fedkd.distillation.classifier import TrainedClassifier
@@ -108,8 +112,10 @@ class ClientModels(Mapping[str, TrainedClassifier]):
     @own_process()
     def _personalize(self, name: str) -> TrainedClassifier:
         student = self._student
-        client = self._folder.client(self._indices[name])
+        index = self._indices[name]
+        client = self._folder.client(index)
         site = PersonalizationInputs.read(client, student.spec, self._folder.cache.root)
+        site = replace(site, selection=read_selection(self._folder, index))
         if is_deep(site.config.teacher):
             announce(f"Training the model of {name} in this process, on {default_device()}.")
         with rescope_error_key("model", "teacher"):

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping, Sequence
-from dataclasses import asdict, dataclass, replace
+from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
@@ -63,6 +63,7 @@ class PersonalizationInputs:
         test: Its test samples.
         cache_dir: The directory that caches their features.
         queries: Part of the transfer set, if its teacher is another network than the student.
+        selection: The result of :func:`read_selection`, which spares it the cross-validation.
     """
 
     config: ClientConfig
@@ -70,6 +71,7 @@ class PersonalizationInputs:
     test: Samples
     cache_dir: Path | None = None
     queries: Inputs | None = None
+    selection: Mapping[str, AnyArray] = field(default_factory=dict)
 
     @classmethod
     def read(
@@ -97,8 +99,9 @@ class PersonalizationInputs:
         model = parse_teacher(self.config.teacher, "teacher")
         if not (isinstance(model, TrainableModel | EstimatorModel) and len(self.train)):
             return None
+        names = self.config.class_names
         return OwnModel(
-            model, len(self.config.class_names), self._seed, self.cache_dir, self.config.class_names
+            model, len(names), self._seed, self.cache_dir, names, selection=self.selection
         )
 
     @staticmethod
@@ -305,6 +308,12 @@ def read_test_targets(folder: RunDirectory) -> dict[int, Float64Array]:
     return {int(index): target[truth["client"] == index] for index in np.unique(truth["client"])}
 
 
+def read_selection(folder: RunDirectory, index: int) -> dict[str, AnyArray]:
+    """Return a simulated client's ``OwnModel.selection``. It is empty without a comparison."""
+    file = folder.root / _own_file(index)
+    return read_arrays(file) if file.is_file() else {}
+
+
 def predict_own_model(
     site: PersonalizationInputs, pooled: Inputs, folder: RunDirectory, output: str
 ) -> None:
@@ -327,10 +336,10 @@ def predict_own_model(
 
     @rescope_error_key("model", "teacher")
     def train() -> None:
-        selected, out_of_fold = recipe.rank(site.train)[0]
+        selected, out_of_fold = recipe.select(site.train)
         model = selected.fit(site.train)
         arrays = {name: site.predict(model, inputs) for name, inputs in datasets.items()}
-        selection = {"out_of_fold": out_of_fold, "model": np.array([selected.name])}
+        selection = recipe.record_selection(site.train, selected, out_of_fold)
         write_arrays(folder.root / output, arrays | selection)
 
     settings = (recipe.config, recipe.num_classes, recipe.seed, site.config.code_version)

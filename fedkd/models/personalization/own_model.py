@@ -6,14 +6,17 @@ competes with logistic regression and boosted trees. The pooled baseline uses th
 
 from __future__ import annotations
 
-from dataclasses import dataclass, replace
+from collections.abc import Mapping
+from dataclasses import dataclass, field, replace
+from itertools import chain
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 
-from fedkd._utils.arrays import Float64Array, FloatArray, Int64Array
+from fedkd._utils.arrays import AnyArray, Float64Array, FloatArray, Int64Array
 from fedkd._utils.gradient_steps import UNKNOWN, count_steps
+from fedkd.cache.keys import digest
 from fedkd.data.samples import Samples
 from fedkd.data.types.base import Inputs
 from fedkd.data.types.embedded import Embedded
@@ -61,6 +64,7 @@ class OwnModel:
         class_names: The names of the classes, for an estimator's ``class_weight``.
         name: What reports call the model.
         max_samples: The size of the random subset that an estimator fits, if there are more rows.
+        selection: The result of :meth:`record_selection` in an earlier run, if there is one.
     """
 
     config: TrainableModel | EstimatorModel
@@ -70,6 +74,7 @@ class OwnModel:
     class_names: tuple[str, ...] = ()
     name: str = "teacher’s model"
     max_samples: int | None = None
+    selection: Mapping[str, AnyArray] = field(default_factory=dict, compare=False, repr=False)
 
     @property
     def num_needed_predictions(self) -> int:
@@ -128,6 +133,37 @@ class OwnModel:
                     break
                 error_to_beat = totals[-1]
         return [tried[index] for index in totals.argsort(kind="stable")]
+
+    def select(self, data: Samples) -> tuple[OwnModel, Float64Array]:
+        """Return the best candidate of :meth:`rank`, with its out-of-fold predictions.
+
+        Nothing is trained if ``selection`` was recorded for this recipe and these samples.
+        """
+        if "fingerprint" in self.selection:
+            samples_id = digest(data)
+            for candidate in chain.from_iterable(self.families(data)):
+                if self._fingerprint(candidate, samples_id) == self.selection["fingerprint"].item():
+                    return candidate, self.selection["out_of_fold"].astype(np.float64)
+        return self.rank(data)[0]
+
+    def record_selection(
+        self, data: Samples, selected: OwnModel, out_of_fold: Float64Array
+    ) -> dict[str, AnyArray]:
+        """Convert the result of :meth:`select` to arrays, which can be saved as a ``selection``.
+
+        Args:
+            data: The samples that were cross-validated.
+            selected: The best candidate.
+            out_of_fold: Its predictions, shape (num_samples, num_classes).
+        """
+        return {
+            "model": np.array([selected.name]),
+            "fingerprint": np.array([self._fingerprint(selected, digest(data))]),
+            "out_of_fold": out_of_fold,
+        }
+
+    def _fingerprint(self, candidate: OwnModel, samples_id: str) -> str:
+        return digest([self.config, self.num_classes, self.seed, candidate.config, samples_id])
 
     def fit(self, data: Samples) -> Classifier:
         """Train on labeled samples, which also determine the preprocessing."""

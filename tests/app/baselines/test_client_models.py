@@ -1,11 +1,15 @@
 """The models that clients get back, and the two accuracies that a simulation reports."""
 
+from dataclasses import replace
+from unittest import mock
+
 import numpy as np
 import pandas as pd
 import pytest
 
 import fedkd
 from fedkd._utils.files import hash_directory
+from fedkd.app.deploy.students.personalize import find_client, personalize_client
 from fedkd.data.samples import Samples
 from fedkd.data.types.storage import load_dataset
 from fedkd.data.types.table import TableRows
@@ -36,7 +40,7 @@ def accuracies(result, models):
 
 
 @pytest.mark.slow
-def test_each_site_gets_a_better_model_than_the_student(tmp_path):
+def test_each_site_gets_a_better_model_than_the_student(tmp_path, monkeypatch):
     sites = {"low": site(-0.8), "high": site(0.8, seed=1), "tiny": site(0, 18, seed=2)}
     overrides = {
         "teacher": MLP | {"override": [TREE | {"clients": ["high"]}]},
@@ -46,6 +50,7 @@ def test_each_site_gets_a_better_model_than_the_student(tmp_path):
     }
     result = fedkd.fit(sites, "label", overrides=overrides)
     before = hash_directory(result.seeds[0].root, "clients")
+    monkeypatch.delattr(OwnModel, "rank")  # The run has already cross-validated.
     with pytest.warns(RuntimeWarning) as caught:
         models = dict(result.client_models)
     assert [w.message.args[0].details["sites"] for w in caught] == [["tiny"]]
@@ -57,6 +62,10 @@ def test_each_site_gets_a_better_model_than_the_student(tmp_path):
     models["high"].save(tmp_path / "high")
     assert models["high"].blend.weight and not models["high"].is_distilled
     np.testing.assert_allclose(fedkd.load_student(tmp_path / "high")(new), models["high"](new))
+    with mock.patch.object(OwnModel, "fit", autospec=True, side_effect=OwnModel.fit) as fit:
+        again, _ = personalize_client(find_client(result.folder, "high", None), tmp_path / "again")
+    assert fit.call_count == 1
+    np.testing.assert_allclose(again(new), models["high"](new))
 
     expected = accuracies(result, list(models.values()))
     metrics = result.metrics[["own_accuracy", "accuracy"]]
@@ -86,6 +95,24 @@ def test_artificial_partition_reports_own_and_pooled_accuracy(baselines, tmp_pat
     np.testing.assert_allclose(result.client_metrics, expected)
     assert "centralized+site" not in metrics.index and metrics.notna().all(axis=None)
     assert ("client-models" in metrics.index) == bool(baselines)
+
+
+def test_selection_is_reused_only_for_the_same_recipe_and_samples():
+    frame = site(0, 40)
+    data = Samples.of(TableRows.from_python(frame[["x", "z"]], "x"), frame.label.to_numpy())
+    tree, mlp = (parse_teacher(ModelSpec(**settings), "teacher") for settings in (TREE, MLP))
+    recipe = OwnModel(tree, 2)
+    winner = recipe.families(data)[1][2]  # It shares its name with the other regressions.
+    probs = np.full((40, 2), 0.5)
+    recipe = replace(recipe, selection=recipe.record_selection(data, winner, probs))
+    with mock.patch.object(OwnModel, "rank") as rank:
+        selected, out_of_fold = recipe.select(data)
+        assert selected == winner and np.array_equal(out_of_fold, probs) and not rank.called
+        recipe.select(replace(data, label=1 - data.label))
+        replace(recipe, seed=1).select(data)
+        replace(recipe, config=mlp).select(data)
+        replace(recipe, selection={"out_of_fold": probs}).select(data)  # as 0.8.0 saved it
+    assert rank.call_count == 4
 
 
 def test_own_network_learns_a_class_that_only_the_student_knows():

@@ -3,16 +3,22 @@
 from __future__ import annotations
 
 import logging
+from collections.abc import Mapping
 from contextlib import chdir
-from dataclasses import dataclass
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
 
-from fedkd._utils.arrays import Float64Array
+from fedkd._utils.arrays import AnyArray, Float64Array
 from fedkd._utils.files import check_writable, file_lock
 from fedkd._utils.registry import load_plugins
-from fedkd.app.baselines.site_comparison import PersonalizationInputs, read_test_targets, score_site
+from fedkd.app.baselines.site_comparison import (
+    PersonalizationInputs,
+    read_selection,
+    read_test_targets,
+    score_site,
+)
 from fedkd.app.deploy.students.fetch import relink
 from fedkd.app.run.task_type import task_from_student
 from fedkd.distillation.classifier import TrainedClassifier
@@ -21,7 +27,7 @@ from fedkd.errors import DataError, FedkdError, ModelError, rescope_error_key
 from fedkd.federation.client_config import CLIENT_CONFIG_FILE, read_client_config
 from fedkd.federation.deployment_settings import STATE_DIR, STUDENT_LINK
 from fedkd.federation.run_lookup import completed_seeds
-from fedkd.models.personalization.classifier import BLEND_FILE
+from fedkd.models.personalization.classifier import BLEND_FILE, PersonalizedClassifier
 
 logger = logging.getLogger(__name__)
 MODELS_DIR = "models"
@@ -40,6 +46,7 @@ class ClientFiles:
             deployed client must not use its service's cache: the server could tell how far the
             personalization got from later reply times, or from the disk quota.
         test_target: In a simulation, the test set's unbinned target, shape (num_samples,).
+        selection: In a simulation, the run's choice of the client's own model, if it made one.
     """
 
     data: Path
@@ -47,6 +54,7 @@ class ClientFiles:
     base: Path
     cache: Path | None = None
     test_target: Float64Array | None = None
+    selection: Mapping[str, AnyArray] = field(default_factory=dict)
 
 
 def find_client(folder: Path, name: str | None, student: Path | None) -> ClientFiles:
@@ -69,7 +77,10 @@ def find_client(folder: Path, name: str | None, student: Path | None) -> ClientF
         index = names.index(name)
         student = student or seed.main_student
         target = read_test_targets(seed).get(index)
-        return ClientFiles(seed.client(index), student, Path.cwd(), seed.cache.root, target)
+        selection = read_selection(seed, index)
+        return ClientFiles(
+            seed.client(index), student, Path.cwd(), seed.cache.root, target, selection
+        )
     return _find_deployed_client(folder, student)
 
 
@@ -141,15 +152,15 @@ def personalize_client(
             message = "The student's classes are $value, but this client's data has other ones."
             raise ModelError(message, key="student", value=list(student.class_names))
         cache = files.cache or Path(staging) / "cache"
-        site = PersonalizationInputs.read(files.data, student.spec, cache).with_test_target(
-            files.test_target
-        )
+        site = PersonalizationInputs.read(files.data, student.spec, cache)
+        site = replace(site, selection=files.selection).with_test_target(files.test_target)
         result, recipe = fit_personalized(student, site.train, site.own_model, site.queries)
         own = None
         if recipe is None:
             own = site.predict_pretrained()
         elif len(site.test):
-            own = site.predict(recipe.fit(site.train), site.test.inputs)
+            fitted = result.model.own if isinstance(result.model, PersonalizedClassifier) else None
+            own = site.predict(fitted or recipe.fit(site.train), site.test.inputs)
         positive = student.rule.positive
         shared, personalized = (site.predict(m.model, site.test.inputs) for m in (student, result))
         outcomes = site.outcomes(shared, own, personalized, result.blend)
