@@ -19,6 +19,15 @@ jobs:
         with: { python-version: "${{ matrix.python }}", cache: pip, cache-dependency-path: constraints.txt }
       - run: python dev.py test
 
+  new-user:
+    runs-on: ubuntu-latest
+    timeout-minutes: 30
+    steps:
+      - uses: actions/checkout@v4
+      - uses: actions/setup-python@v5
+        with: { python-version: "3.14" }
+      - run: .ci/new-user
+
   full:
     if: github.event_name == 'schedule' || github.ref == 'refs/heads/main'
     runs-on: ubuntu-latest

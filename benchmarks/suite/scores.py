@@ -39,6 +39,7 @@ from fedkd.results.seed_result import read_result
 
 METRICS = ("accuracy", "nll", "auroc", "predicted_observed")
 INVERSE_PENALTIES = (0.03, 1.0, 30.0)  # scikit-learn's C, selected by cross-validation
+TREE_SIZES = (4, 12, 31)  # numbers of leaves, selected likewise
 NUM_FOLDS = 3
 
 
@@ -162,6 +163,29 @@ def score_pooled(scenario: Scenario) -> Record:
         name: score(model.fit(x_train, data.train.label).predict_proba(x_test), data.test.label)
         for name, model in models.items()
     }
+
+
+def score_pooled_with_site(scenario: Scenario) -> Record:
+    """Score a model of all rows of a table, which gets each row's site as another column.
+
+    It is the mean of a tuned logistic regression and tuned boosted trees. It shows how many sites
+    would seem to gain if they could simply share their rows.
+    """
+    data = PooledData.of(scenario)
+    one_hot = np.eye(scenario.clients.count)
+    x_train, x_test = (
+        np.hstack([features, one_hot[owners(split)]])
+        for features, split in zip(_features(data), (data.train, data.test), strict=True)
+    )
+    trees = GridSearchCV(
+        HistGradientBoostingClassifier(l2_regularization=1, early_stopping=True, random_state=0),
+        {"max_leaf_nodes": TREE_SIZES},
+        scoring="neg_log_loss",
+        cv=KFold(NUM_FOLDS, shuffle=True, random_state=0),
+    )
+    models = (_tuned_logistic_regression(), trees)
+    probs = [model.fit(x_train, data.train.label).predict_proba(x_test) for model in models]
+    return data.score_sites(np.mean(probs, axis=0))
 
 
 def score_alone(scenario: Scenario) -> Record:

@@ -8,6 +8,7 @@ from typing import Any
 import numpy as np
 
 from fedkd._utils.arrays import FloatArray, Int64Array
+from fedkd.data.server_config import GENERATOR_BASELINE
 from fedkd.errors import Notice
 from fedkd.metrics.bootstrap import BOOTSTRAP_ERROR, BayesianBootstrap, gain_over_constant
 
@@ -66,8 +67,11 @@ def _constant_notice(key: str, better: Sequence[str], *, is_miscalibrated: bool)
             "labeled data."
         )
     elif better:
+        evidence = f"{better[0]} does"
+        if better[0] == GENERATOR_BASELINE:
+            evidence = "the statistics alone do"
         text += (
-            f"The data can support a model, since {better[0]} does. Try another student, a "
+            f"The data can support a model, since {evidence}. Try another student, a "
             "larger or more representative transfer set or, under DP, less noise."
         )
     else:

@@ -7,6 +7,7 @@ from collections.abc import Iterable
 
 from rich.cells import cell_len
 
+from fedkd.data.server_config import GENERATOR_BASELINE
 from fedkd.metrics.intervals import ROUNDING_TOLERANCE, Interval
 
 MINUS = "\N{MINUS SIGN}"
@@ -57,6 +58,21 @@ def format_epsilon(epsilon: float) -> str:
     if math.isnan(epsilon):
         return "?"
     return "∞" if math.isinf(epsilon) else f"{float(f'{epsilon:.3g}'):g}"
+
+
+def format_model(name: str, note: str = "") -> str:
+    """Return what tables, charts and messages call a method or baseline, followed by any note.
+
+    Result files and DataFrames keep ``name`` itself, since code looks their rows up by it.
+
+    Example:
+        >>> format_model("generator-classifier")
+        'statistics alone'
+        >>> format_model("centralized", "boosted trees")
+        'centralized (boosted trees)'
+    """
+    title = "statistics alone" if name == GENERATOR_BASELINE else name
+    return f"{title} ({note})" if note else title
 
 
 def join_words(items: Iterable[object]) -> str:

@@ -12,7 +12,13 @@ from benchmarks.evidence import Record, find_result, grid
 from benchmarks.quality.full import flamby, supervised
 from benchmarks.quality.settings import MLP
 from benchmarks.suite import cases as suite
-from benchmarks.suite.scores import PooledData, owners, score_alone, score_fedkd
+from benchmarks.suite.scores import (
+    PooledData,
+    owners,
+    score_alone,
+    score_fedkd,
+    score_pooled_with_site,
+)
 from fedkd.app.run.runner import run_scenario
 from fedkd.app.scenario.config import Scenario
 from fedkd.app.scenario.load import parse_scenario
@@ -42,6 +48,7 @@ RUNS = {
     "fedavg": (*NON_IID, *SMALL, "flamby"),
     "one-round": (*NON_IID, *SMALL),
     "client-models": NATURAL,
+    "pooled-with-site": NATURAL,
     "epsilon-1": PRIVATE,
     "epsilon-8": PRIVATE,
     "rounds": ("flamby",),
@@ -99,10 +106,6 @@ def measure(results: Path, case: str, run: str, seed: int) -> Record:
     hyperparameters = first.get("hyperparameters", {}) if case in TUNED_ONCE else {}
     with TemporaryDirectory() as folder:
         scenario = scenario_of(case, run, seed, Path(folder))
-        if run == "alone":
-            return score_alone(scenario)
-        if run == "client-models":
-            return score_client_models(scenario)
         if run == "pooled":
             return supervised.train_pooled(PooledData.of(scenario))
         if run == "fedavg":
@@ -111,4 +114,9 @@ def measure(results: Path, case: str, run: str, seed: int) -> Record:
             from benchmarks.quality.full.boosting import train_xgboost  # noqa: PLC0415 (optional)
 
             return train_xgboost(PooledData.of(scenario), hyperparameters)
-        return score_fedkd(scenario)
+        by_site = {
+            "alone": score_alone,
+            "client-models": score_client_models,
+            "pooled-with-site": score_pooled_with_site,
+        }
+        return by_site.get(run, score_fedkd)(scenario)

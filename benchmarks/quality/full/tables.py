@@ -64,6 +64,7 @@ STATISTICS = Column("Statistics alone", "rounds", "statistics")
 ONE_ROUND = Column("One round", "one-round")
 ROUNDS = Column("fedkd", "rounds")
 CLIENT_MODELS = Column("fedkd's client models", "client-models")
+POOLED_WITH_SITE = Column("Pooled, knowing the site", "pooled-with-site")
 FEDAVG = Column("FedAvg", "fedavg")
 POOLED = Column("Pooled", "pooled")
 XGBOOST = Column("Federated XGBoost", "xgboost")
@@ -121,24 +122,26 @@ def fedavg_cost(fedavg: Record, accuracy: float) -> Record:
     return {name: fedavg[name] * needed / len(curve) for name in ("num_rounds", "up", "down")}
 
 
-def site_gains(results: Results, case: str) -> list[float]:
-    """Return by how much each site's client model lowers its log loss, as a mean over seeds."""
+def site_gains(results: Results, case: str, run: str = CLIENT_MODELS.run) -> list[float]:
+    """Return by how much a run's model lowers each site's log loss, as a mean over seeds."""
     alone = results.of(case, ALONE.run)
-    joined = results.of(case, CLIENT_MODELS.run)
+    joined = results.of(case, run)
     pairs = [(alone[seed]["sites"], joined[seed]["sites"]) for seed in alone if seed in joined]
     sites = pairs[0][0] if pairs else ()
     return [fmean(own[site] - client[site] for own, client in pairs) for site in sites]
 
 
 def _gaining_sites(results: Results) -> str:
-    groups = {f"`{case}`": site_gains(results, case) for case in NATURAL}
-    groups["All"] = [gain for gains in groups.values() for gain in gains]
-    lines = [
-        [title, f"{sum(gain > 0 for gain in gains)} of {len(gains)}", f"{min(gains):+.3f}"]
-        for title, gains in groups.items()
-        if gains
-    ]
-    return _table(["", "Sites that gain", "Smallest gain"], lines)
+    def cell(cases: Sequence[str], run: str) -> str:
+        gains = [gain for case in cases for gain in site_gains(results, case, run)]
+        if not gains:
+            return DASH
+        return f"{sum(gain > 0 for gain in gains)} of {len(gains)} ({min(gains):+.3f})"
+
+    columns = (CLIENT_MODELS, POOLED_WITH_SITE)
+    groups = {f"`{case}`": [case] for case in NATURAL} | {"All": list(NATURAL)}
+    lines = [[title, *(cell(cases, c.run) for c in columns)] for title, cases in groups.items()]
+    return _table(["Sites that gain (smallest gain)", *(c.title for c in columns)], lines)
 
 
 def _with_seeds(text: str, num_seeds: int) -> str:
@@ -288,7 +291,9 @@ TABLES: dict[str, Callable[[Results], str]] = {
         _scores, _rows([*CLINICAL, "amazon/bow", "natural", "small", "tables"]), _OTHER_MODELS
     ),
     "natural": partial(
-        _scores, _NATURAL_LOSSES, (ALONE, STATISTICS, ROUNDS, CLIENT_MODELS, FEDAVG, POOLED)
+        _scores,
+        _NATURAL_LOSSES,
+        (ALONE, STATISTICS, ROUNDS, CLIENT_MODELS, FEDAVG, POOLED, POOLED_WITH_SITE),
     ),
     "gaining-sites": _gaining_sites,
     "mixed-teachers": lambda _: mixed_teachers.format_table(

@@ -21,7 +21,13 @@ from fedkd.app.report.summary import (
     metrics_to_dict,
 )
 from fedkd.app.report.terminal.table import format_field, format_table
-from fedkd.results.formatting import DASH, format_bytes, format_epsilon, format_interval
+from fedkd.results.formatting import (
+    DASH,
+    format_bytes,
+    format_epsilon,
+    format_interval,
+    format_model,
+)
 from fedkd.results.seed_result import CLIENTS_PREFIX, SeedResult
 
 LEGEND = (
@@ -63,7 +69,7 @@ class TableRow:
 
     def cells(self) -> list[str]:
         """Format the row for the columns of ``HEADER``."""
-        label = f"{self.name} ({self.note})" if self.note else self.name
+        label = format_model(self.name, self.note)
         scores = (format_interval(stats.interval) for stats in self.scores.values())
         rounds, *steps, upload, download = self.cost
         costs = (

@@ -48,7 +48,7 @@ from fedkd.data.server_config import SERVER_MODEL
 from fedkd.metrics.calibration import calibration_curve
 from fedkd.metrics.scores import GAP_METRICS, METRIC_NAMES
 from fedkd.metrics.sharpness import CONTROL_PREFIX
-from fedkd.results.formatting import format_bytes, format_epsilon, format_number
+from fedkd.results.formatting import format_bytes, format_epsilon, format_model, format_number
 from fedkd.results.seed_result import SeedResult, load_labels, load_results, mean_bytes_sent
 
 _SPECS = REGRESSION_SPECS | METRIC_SPECS
@@ -162,7 +162,7 @@ def _score_row(
     gains = compare_rows(stats, control.metrics) if control else {}
     cells = tuple(score_cell(_SPECS[name], stats[name], gains.get(name)) for name in names)
     kind = "control" if row.is_control else ""
-    return ScoreRow(row.name, cells, kind, epsilon=format_epsilon(row.epsilon))
+    return ScoreRow(format_model(row.name), cells, kind, epsilon=format_epsilon(row.epsilon))
 
 
 def _distillation_gaps(summary: Summary) -> ScoreGroup | None:

@@ -15,7 +15,6 @@ from fedkd.app.report.leakage import describe_caveats, describe_guarantee, descr
 from fedkd.app.report.sites_text import (
     describe_folds,
     describe_miscalibration,
-    describe_own_models,
     format_sites,
     site_headline,
 )
@@ -62,10 +61,10 @@ def format_summary(
     """
     shortfall = describe_shortfall({"": warnings})
     others = [text for text in warnings if text not in shortfall]
-    others += [*_describe_calibration(summary), *describe_outliers(results)]
+    verdict, *doubts = site_headline(summary.sites) if summary.sites else ("",)
+    others += [*doubts, *_describe_calibration(summary), *describe_outliers(results)]
     fields = [
-        ("Alone", describe_own_models(summary.sites) if summary.sites else ""),
-        ("Verdict", " ".join(site_headline(summary.sites)) if summary.sites else ""),
+        ("Verdict", verdict),
         ("Scores", " ".join(_describe_scores(results, summary))),
         ("Rounds", " or ".join(dict.fromkeys(_describe_rounds(results)))),
         *(("Sent", text) for text in describe_sent(results)),

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import replace
 
 from fedkd._utils.files import read_json_or_none
 from fedkd.app.report.site_summary import (
@@ -37,33 +38,40 @@ _NOUNS = {STUDENT: "student", PERSONALIZED: "personalized student"}
 
 
 def site_headline(sites: SiteSummary) -> tuple[str, ...]:
-    """Say how many sites gain from the shared student, and any reason to doubt that gain."""
+    """Return the verdict on the shared student, followed by any reason to doubt it.
+
+    The verdict is one sentence. It has the mean gain over the sites' own models, and names each
+    site whose own model is clearly better.
+    """
     gain = sites.mean.gain(STUDENT, sites.metric)
+    losing = sites.names(STUDENT, "loses")
+    losses = ""
+    if losing:
+        conjunction = "and" if gain and gain.mean < 0 else "but"
+        verb = "does" if len(losing) == 1 else "do"
+        losses = f", {conjunction} {join_words(losing)} clearly {verb} better alone"
     if gain is None:
         reasons = join_words(dict.fromkeys(row.limitation for row in sites.rows))
-        text = f"What the sites gain over their own models is not estimable ({reasons})."
-        return (Notice(text, code="site_gain", gain=None),)
+        text = f"What the sites gain over their own models is not estimable ({reasons}){losses}."
+        return (Notice(text, code="site_gain", gain=None, losing=losing),)
+
     doubts = tuple(_describe_chance(sites, STUDENT))
     verdict: str = sites.mean.verdict(STUDENT, sites.metric)
     if doubts and verdict == "gains":
         verdict = "doubtful"
-    if verdict == "gains" and any(
-        row.limitation and row.verdict(STUDENT, sites.metric) == "loses" for row in sites.rows
-    ):
-        verdict = "unclear"  # The mean lacks that site.
-    conclusion = {
-        "gains": "Joining pays on average",
-        "doubtful": "Joining lowers the error, but the model may be no better than chance",
-        "loses": "Joining does not pay on average",
-    }.get(verdict, "Joining brings no clear gain on average")
-    count = len(sites.names(STUDENT, "gains"))
-    num_unknown = len(sites.names(STUDENT, "not estimable"))
-    outcomes = _count_verdicts(sites, STUDENT)
-    text = f"{conclusion}: compared with training alone, the shared student is {outcomes}."
-    total = len(sites.rows) - num_unknown
-    notice = Notice(
-        text, code="site_gain", gain=gain.mean, count=count, total=total, verdict=verdict
-    )
+    caveat = {
+        "unclear": ", which may be chance",
+        "doubtful": ", perhaps only by predicting the base rate",
+    }.get(verdict, "")
+    num_averaged = sum(row.gain(STUDENT, sites.metric) is not None for row in sites.rows)
+    scope = ""
+    if num_averaged < len(sites.rows):
+        scope = f" over {num_averaged} of {len(sites.rows)} sites"
+    spec = SITE_SPECS[sites.metric]
+    amount = format_interval(replace(gain, mean=abs(gain.mean)), spec.decimals)
+    change = "worsens" if gain.mean < 0 else "improves"
+    text = f"On average{scope}, joining {change} a site’s {spec.noun} by {amount}{caveat}{losses}."
+    notice = Notice(text, code="site_gain", gain=gain.mean, losing=losing, verdict=verdict)
     return (notice, *doubts)
 
 
@@ -266,13 +274,6 @@ def format_sites(sites: SiteSummary) -> str:
         "student’s gain (95%)",
     ]
     return format_table(header, lines) + note
-
-
-def describe_own_models(sites: SiteSummary) -> str:
-    """Say which model validation chose as each site's own, or return "" if there was no choice."""
-    models = dict.fromkeys(row.own_model for row in sites.rows if row.own_model)
-    users = {model: [row.name for row in sites.rows if row.own_model == model] for model in models}
-    return "; ".join(f"{model} at {format_truncated(names)}" for model, names in users.items())
 
 
 def print_site(sites: SiteSummary) -> None:

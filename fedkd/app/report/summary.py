@@ -20,6 +20,7 @@ from fedkd.metrics.intervals import Interval, PairedDifference
 from fedkd.metrics.scores import get_baseline_method
 from fedkd.metrics.sharpness import CONTROL_PREFIX
 from fedkd.metrics.site_scores import STUDENT
+from fedkd.results.formatting import format_model
 from fedkd.results.seed_result import SeedResult, describe_fallback
 
 TEACHER_PREFIX = "teacher/"
@@ -96,8 +97,8 @@ class SummaryRow:
 
     @property
     def label(self) -> str:
-        """The name, followed by any note."""
-        return f"{self.name} ({self.note})" if self.note else self.name
+        """The name for display, followed by any note."""
+        return format_model(self.name, self.note)
 
     @property
     def is_control(self) -> bool:

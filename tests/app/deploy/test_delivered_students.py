@@ -11,7 +11,7 @@ import pytest
 import torch
 
 import fedkd
-from fedkd._utils.files import read_rows, write_json
+from fedkd._utils.files import read_json, read_rows, write_json
 from fedkd.app.deploy.approval.job_checks import parse_job
 from fedkd.app.deploy.students.download_checks import ApprovedJob, check_student
 from fedkd.calibration import DecisionRule
@@ -51,6 +51,8 @@ def root(tmp_path_factory):
     write_tiny_bert(root / "bert", [text for text, _ in reviews(50, 0)])
     weights = read_weights(shutil.copytree(root / "bert", root / "flipped"))
     write_weights(root / "flipped", {name: value.flip(0) for name, value in weights.items()})
+    config = shutil.copytree(root / "bert", root / "causal") / "config.json"
+    write_json(config, read_json(config) | {"is_causal": True})  # a key that the job's model lacks
     for mode in ("mean", "max"):  # Only the first has the form of a stock classifier.
         folder = shutil.copytree(root / "bert", root / mode)
         pooling = {"embedding_dimension": 32, "pooling_mode": mode}
@@ -97,6 +99,7 @@ def save_student(folder, job, settings, layout=None):
             {"max_length": 5},
             "max_length",
         ),
+        ({"model": "transformer", "name": "./bert"}, {"name": "./causal"}, "config.is_causal"),
         ({"model": "transformer", "name": "./mean"}, {"name": "./max"}, "config.architectures"),
         ({"model": "transformer", "name": "./max"}, {"max_length": 5}, "max_length"),
         ({"model": "cnn"}, {"channels": [3]}, "channels"),

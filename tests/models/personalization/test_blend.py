@@ -74,7 +74,8 @@ def test_gain_within_chance_is_unclear_whatever_its_sign(worse):
     site["paired_errors"]["student"]["brier"] = 1.0
     sites = summarize_sites([{"positive": 1, "clients": {"a": site}}], ["alive", "dead"])
     details = {notice.code: notice.details for notice in site_headline(sites)}
-    assert details["site_gain"]["count"] == 0 and sites.names("student", "unclear") == ["a"]
+    assert details["site_gain"]["verdict"] == "unclear"
+    assert sites.names("student", "unclear") == ["a"]
 
 
 @pytest.mark.parametrize(("student", "is_chance"), [(0.01 * NOISE - 1, True), (SIGNAL - 1, False)])
@@ -82,7 +83,7 @@ def test_gain_of_a_student_that_ranks_at_chance_is_qualified(student, is_chance)
     site = entry(own=3 * NOISE, student=student, personalized=student)
     sites = summarize_sites([{"positive": 1, "clients": {"a": site}}], ["alive", "dead"])
     details = {notice.code: notice.details for notice in site_headline(sites)}
-    assert details["site_gain"]["count"] == 1
+    assert sites.names("student", "gains") == ["a"]
     assert ("site_chance_level" in details) == is_chance
     assert (details["site_gain"]["verdict"] == "gains") != is_chance
 
@@ -122,7 +123,15 @@ def test_sites_without_gain_or_events_are_named_within_80_columns(capsys):
     assert [row.name in sites.miscalibrated("student") for row in sites.rows[:2]] == [False, True]
     assert all(row.score("student", "auroc") is None for row in sites.rows[3:7])
     notices = {text.code: text for text in (*site_headline(sites), *site_findings(sites))}
-    assert (notices["site_gain"].details["count"], notices["site_gain"].details["total"]) == (1, 5)
+    verdict = notices["site_gain"]
+    assert [name for name in clients if f" {name}" in verdict.partition("±")[2]] == [
+        "same",
+        "worse",
+        "healthy",
+        "rare",
+    ]
+    gains = [row.gain("student", "brier").mean for row in sites.rows[:3]]
+    assert f"{abs(np.mean(gains)):.4f}" in verdict and "3 of 8" in verdict
     drawn = [row.name for row in site_gains(sites).rows[:-1] if row.interval]
     assert drawn == list(clients)[:3]
     assert sites.names("student", "loses") == ["same", "worse", "healthy", "rare"]

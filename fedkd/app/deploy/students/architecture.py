@@ -109,11 +109,12 @@ def _compare_with_rebuilt(
         local = Path(name)
         reference = model.build(len(outputs), seed=0, public_inputs=samples, fit_inputs=samples)
         reference.save(local, outputs)
-        approved = {"eval_batch_tokens": None} | _saved_settings(local)  # saved only if it is set
+        received = _saved_settings(folder)
+        approved = _saved_settings(local)
         has_fitted_vocabulary = isinstance(model, Transformer) and model.name is None
         if has_fitted_vocabulary:
-            del approved["config.vocab_size"]
-        _require_all(_saved_settings(folder), approved)
+            approved["config.vocab_size"] = received.get("config.vocab_size")
+        _require_all(received, approved)
         if not has_fitted_vocabulary:
             reference = load_classifier(local)  # Saving can restructure a checkpoint's modules.
             _compare_checkpoints(student, reference)
@@ -160,5 +161,6 @@ def _vocabulary(classifier: Classifier) -> dict[str, int]:
 
 
 def _require_all(received: Mapping[str, Any], approved: Mapping[str, Any]) -> None:
-    for key, value in approved.items():
-        require_approved(key, received.get(key), value)
+    """Compare the settings of both sides, since one that only the student has would be obeyed."""
+    for key in {**approved, **received}:
+        require_approved(key, received.get(key), approved.get(key))

@@ -6,6 +6,7 @@ from collections.abc import Sequence
 
 from fedkd.app.report.charts.html import LegendEntry, Mark, StripChart, StripRow, interval_marks
 from fedkd.app.report.summary import MAX_TEACHERS, Summary, SummaryRow
+from fedkd.results.formatting import format_model
 from fedkd.results.seed_result import PooledPredictions, SeedResult, load_predictions
 from fedkd.transport.ground_cost import LabelSpace
 
@@ -38,7 +39,9 @@ def compare_methods(summary: Summary) -> StripChart:
     return StripChart(
         columns=tuple(summary.titles[m].heading for m in metrics),
         rows=tuple(
-            StripRow(row.name, tuple(_marks(row, summary, metric) for metric in metrics))
+            StripRow(
+                format_model(row.name), tuple(_marks(row, summary, metric) for metric in metrics)
+            )
             for row in rows
         ),
         reference_lines=tuple(baseline.mean(m) if baseline else None for m in metrics),
