@@ -295,7 +295,7 @@ def unlimited_mean_weights(monkeypatch):
 
 @pytest.fixture
 def small_clusters(request, monkeypatch):
-    """Shrink the dataset ``generated:clusters``, unless the test is marked as slow.
+    """Shrink the dataset ``generated:clusters``, unless the test is marked ``full_clusters``.
 
     Checking its 20 columns in 20 domains and scoring its 2,000 test rows takes longer than a small
     algorithm does. Use this fixture if the accuracy of the models does not matter.
@@ -303,9 +303,26 @@ def small_clusters(request, monkeypatch):
     from fedkd.data import federated_data
     from fedkd.data.readers import vectors
 
-    if not request.node.get_closest_marker("slow"):
+    if not request.node.get_closest_marker("full_clusters"):
         monkeypatch.setattr(vectors, "NUM_FEATURES", 2)
         monkeypatch.setattr(vectors, "NUM_CLUSTERS", 6)
         monkeypatch.setattr(vectors, "CLUSTER_SPLITS", {"train": 800, "test": 100, "transfer": 200})
         # Splits are cached by the dataset's name, so this test must not share them with others.
         monkeypatch.setattr(federated_data, "_split", cache(federated_data._split.__wrapped__))
+
+
+@pytest.fixture(scope="module")
+def few_test_texts():
+    """Give ``generated:moods`` 200 test samples instead of 1,000, in all tests of a module.
+
+    Clients send their test predictions in chunks too, so with small chunks, these make up most of
+    a run's messages. The module must not use the shared runs, such as ``completed_run``.
+    """
+    from fedkd.data import federated_data
+    from fedkd.data.readers import generated
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setitem(generated.SPLIT_SIZES, "test", 200)
+        patch.setattr(generated, "_generate", cache(generated._generate.__wrapped__))
+        patch.setattr(federated_data, "_split", cache(federated_data._split.__wrapped__))
+        yield

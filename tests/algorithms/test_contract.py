@@ -70,6 +70,7 @@ def shared_ray():
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("shared_ray")
+@pytest.mark.full_clusters
 class TestWithRay:
     def test_fd_passes(self, tmp_path):
         outcomes = check_algorithm(toy(tmp_path, "fd", rounds=2))

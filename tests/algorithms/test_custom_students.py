@@ -82,6 +82,7 @@ def test_each_student_continues_from_the_last(teach, monkeypatch):
 
 
 @pytest.mark.slow
+@pytest.mark.full_clusters
 def test_student_learns_the_algorithms_labels_and_not_the_generators(tmp_path, monkeypatch):
     def accuracy(name):
         scenario = with_student(tmp_path / name, epochs=30)

@@ -27,6 +27,8 @@ from tests.errors import events
 from tests.server.clients import CLIENTS, dispatcher, failures
 from tests.topics.small_run import small_topics
 
+pytestmark = pytest.mark.usefixtures("few_test_texts")
+
 BOW = {"model": "bow", "hidden_size": 16, "epochs": 3}
 RUN = {"chunk_size": 64, "max_retries": 40}
 

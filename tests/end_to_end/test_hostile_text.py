@@ -89,6 +89,7 @@ class Injector(ClientApp):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("privacy", [{}, {"secure_aggregation": True, "epsilon": 8.0}])
+@pytest.mark.usefixtures("few_test_texts")
 def test_no_string_of_a_reply_reaches_a_card_report_or_terminal(
     privacy, tmp_path, monkeypatch, capsys
 ):

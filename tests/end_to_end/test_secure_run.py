@@ -36,7 +36,8 @@ from tests.end_to_end.small import run, small
 from tests.errors import codes, events, raises
 from tests.wire import expand_bytes
 
-pytestmark = pytest.mark.slow  # Each test compares several runs.
+# Each test compares several runs.
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("few_test_texts")]
 
 SECURE = {"secure_aggregation": True}
 WEIGHTS = "norm"

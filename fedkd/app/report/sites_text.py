@@ -67,6 +67,8 @@ def site_headline(sites: SiteSummary) -> tuple[str, ...]:
     scope = ""
     if num_averaged < len(sites.rows):
         scope = f" over {num_averaged} of {len(sites.rows)} sites"
+    elif verdict == "gains" and not losing:
+        losses = ", and no site clearly loses"
     spec = SITE_SPECS[sites.metric]
     amount = format_interval(replace(gain, mean=abs(gain.mean)), spec.decimals)
     change = "worsens" if gain.mean < 0 else "improves"
