@@ -53,6 +53,28 @@ def check_indices(name: str, indices: IntegerArray, size: int) -> None:
         raise ArgumentError(f"All values of $key must be in the range [0, {size}).", key=name)
 
 
+def sorted_quantiles(ordered: FloatArray, levels: Sequence[float]) -> list[float]:
+    """Return ``np.quantile`` of finite values in ascending order, shape (num_values,).
+
+    NumPy's function has a large cost per call, which a wide table would pay for every column.
+
+    >>> sorted_quantiles(np.array([0.0, 1.0, 5.0]), [0, 0.25, 0.875, 1])
+    [0.0, 0.5, 4.0, 5.0]
+    """
+    last = len(ordered) - 1
+    quantiles = []
+    for level in levels:
+        index, fraction = divmod(last * level, 1)
+        low = ordered.item(int(index))
+        high = ordered.item(min(int(index) + 1, last))
+        # Starting from the nearer value gives NumPy's rounding.
+        if fraction < 0.5:
+            quantiles.append(low + (high - low) * fraction)
+        else:
+            quantiles.append(high - (high - low) * (1 - fraction))
+    return quantiles
+
+
 def median_by_weight(weights: FloatArray, values: FloatArray) -> Float64Array:
     """Return the weighted median of ``values``, shape (..., count), over their last axis.
 

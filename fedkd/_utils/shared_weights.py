@@ -8,6 +8,7 @@ and a hidden file beside it has its SHA-256, which is compared before a model or
 
 from __future__ import annotations
 
+import os
 import shutil
 from collections.abc import Iterable
 from pathlib import Path
@@ -77,9 +78,9 @@ def seal(file: Path) -> str:
 
 def unseal(file: Path) -> None:
     """Replace a file by a copy if it is sealed, so that it can be edited in place."""
-    if checksum_file(file).is_file():
+    if _is_sealed(file):
         write_secret(file, file.read_bytes())
-        checksum_file(file).unlink()
+        checksum_file(file).unlink(missing_ok=True)
 
 
 def discard_contents(root: Path, names: Iterable[str]) -> None:
@@ -88,9 +89,11 @@ def discard_contents(root: Path, names: Iterable[str]) -> None:
     A file is emptied, and a directory keeps only its JSON records. Missing paths are skipped.
     """
     for path in map(root.joinpath, names):
-        if path.is_file():
+        if _is_sealed(path):
             write_secret(path, b"")  # Truncating it would empty its other names too.
             checksum_file(path).unlink(missing_ok=True)
+        elif path.is_file():
+            os.truncate(path, 0)
         else:
             clear_directory(path, keep=["*.json"])
 
@@ -122,13 +125,18 @@ def check_shared_weights(folder: Path) -> None:
     """
     for record in folder.rglob(CHECKSUM_PATTERN):
         name = _WEIGHTS_FILE if record.name == CHECKSUM_FILE else record.stem.removeprefix(".")
-        _check_seal(record.parent / name)
+        file = record.parent / name
+        if any(map(file.match, _SHARED_FILES)):  # The user's own files may have checksums too.
+            _check_seal(file)
+
+
+def _is_sealed(file: Path) -> bool:
+    return file.is_file() and (file.stat().st_nlink > 1 or not file.stat().st_mode & 0o200)
 
 
 def _check_seal(file: Path) -> None:
     record = checksum_file(file)
-    is_sealed = file.is_file() and (file.stat().st_nlink > 1 or not file.stat().st_mode & 0o200)
-    if is_sealed and record.is_file() and hash_file(file) != read_text_or_none(record):
+    if _is_sealed(file) and record.is_file() and hash_file(file) != read_text_or_none(record):
         contents = "weights" if file.name == _WEIGHTS_FILE else "predictions"
         raise ModelError(
             f"The {contents} in $value were damaged or edited, there or through a hard link in the "

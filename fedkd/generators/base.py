@@ -483,7 +483,7 @@ def inverse_cdf_by_class(
         half = remaining // 2
         found += half * (thresholds[found + half - 1] <= below_one)
         remaining -= half
-    return found - starts
+    return np.asarray(found - starts)
 
 
 def standard_normal(rng: np.random.Generator, shape: tuple[int, ...]) -> Float64Array:

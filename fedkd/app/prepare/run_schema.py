@@ -104,7 +104,7 @@ def check_word_splitting(
     columns = []
     for inputs in datasets:
         if isinstance(inputs, TableRows):
-            fields = to_data_schema(inputs.schema).fields
+            fields = inputs.data_schema.fields if inputs.data_schema else ()
             if names := [field.name for field in fields if field.kind == "text"]:
                 cells = inputs.cells()
                 columns += [cells[name] for name in names]

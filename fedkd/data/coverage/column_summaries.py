@@ -9,7 +9,7 @@ from typing import Self
 
 import numpy as np
 
-from fedkd._utils.arrays import AnyArray, Float64Array
+from fedkd._utils.arrays import AnyArray, Float64Array, sorted_quantiles
 from fedkd.data.schema.draft import max_categories
 
 MAX_CODES = 12  # distinct numbers up to which a column may hold codes rather than measurements
@@ -68,8 +68,8 @@ class ColumnSummary:
             present=len(numbers),
             distinct=len(values),
             counts={value_name(value): count for value, count in few},
-            quantiles=np.quantile(ordinary, LEVELS).tolist(),
-            magnitudes=np.quantile(sizes, LEVELS).tolist() if len(sizes) >= MIN_ROWS else [],
+            quantiles=sorted_quantiles(ordinary, LEVELS),
+            magnitudes=sorted_quantiles(sizes, LEVELS) if len(sizes) >= MIN_ROWS else [],
             sentinels={value_name(value): count for value, count in sentinels.items()},
         )
 

@@ -8,11 +8,12 @@ built-in preprocessing convert them, with :func:`to_differences`.
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 
 import numpy as np
 
-from fedkd._utils.arrays import AnyArray, BoolArray, Float64Array, Int64Array
+from fedkd._utils.arrays import AnyArray, BoolArray, Float64Array, Int64Array, sorted_quantiles
+from fedkd.columns.cells import row_blocks
 from fedkd.data.schema.model import Column, DataSchema
 
 # A tenth of the spread corresponds to a correlation of 0.995 and a slope of 1.
@@ -20,6 +21,7 @@ MAX_RELATIVE_SPREAD = 0.1
 MIN_UNEQUAL_ROWS = 20
 MIN_REFERENCE_COVERAGE = 0.9  # A value is lost to the models wherever its reference is missing.
 NUM_SCREENING_ROWS = 100
+_BLOCK_COLUMNS = 64
 _SPREAD_QUANTILES = (0.1, 0.9)
 
 
@@ -117,23 +119,34 @@ def find_nearly_equal(schema: DataSchema, arrays: Mapping[str, AnyArray]) -> dic
         # Earlier columns become references, so the most complete ones go first.
         names.sort(key=lambda name: (name not in declared, np.isnan(arrays[name]).sum()))
         sample = np.array([_screening_sample(arrays[name]) for name in names])
-        is_present = np.isfinite(sample).astype(np.float64)
-        sample = np.nan_to_num(sample)
-        squares = sample**2
         is_reference = np.ones(len(names), bool)
-        for index, name in enumerate(names):
+        for index, distances in enumerate(_distances_to_earlier(sample)):
+            name = names[index]
             if not index or name in declared:
                 continue
-            # The mean squared difference from each earlier column, in the rows that have both.
-            counts = is_present[:index] @ is_present[index]
-            sums = squares[:index] @ is_present[index] + is_present[:index] @ squares[index]
-            distances = (sums - 2 * (sample[:index] @ sample[index])) / counts.clip(1)
-            distances[~is_reference[:index] | (counts == 0)] = np.inf
+            distances[~is_reference[:index]] = np.inf
             closest = names[int(distances.argmin())]
             if _are_nearly_equal(arrays[name], arrays[closest]):
                 pairs[name] = closest
                 is_reference[index] = False
     return pairs
+
+
+def _distances_to_earlier(sample: Float64Array) -> Iterator[Float64Array]:
+    """Yield each column's mean squared difference from those before it, in the rows with both.
+
+    ``sample`` has shape (num_columns, num_rows). Columns that share no row are infinitely far.
+    """
+    is_present = np.isfinite(sample).astype(np.float64)
+    sample = np.nan_to_num(sample)
+    squares = sample**2
+    for block in row_blocks(len(sample), _BLOCK_COLUMNS):
+        earlier = slice(block.stop)
+        counts = is_present[block] @ is_present[earlier].T
+        sums = is_present[block] @ squares[earlier].T + squares[block] @ is_present[earlier].T
+        distances = (sums - 2 * (sample[block] @ sample[earlier].T)) / counts.clip(1)
+        distances[counts == 0] = np.inf
+        yield from (row[:index] for index, row in enumerate(distances, block.start))
 
 
 def _screening_sample(values: Float64Array) -> Float64Array:
@@ -164,4 +177,5 @@ def _are_nearly_equal(values: Float64Array, reference: Float64Array) -> bool:
 
 
 def _spread(values: Float64Array) -> float:
-    return float(np.ptp(np.quantile(values, _SPREAD_QUANTILES)))
+    low, high = sorted_quantiles(np.sort(values), _SPREAD_QUANTILES)
+    return high - low

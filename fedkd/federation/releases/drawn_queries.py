@@ -52,8 +52,9 @@ class Template:
     @classmethod
     def of(cls, inputs: Inputs) -> Template:
         """Describe inputs like these."""
-        schema = to_data_schema(inputs.schema) if isinstance(inputs, TableRows) else None
-        return cls(inputs[:0], schema)
+        if not isinstance(inputs, TableRows):
+            return cls(inputs[:0])
+        return cls(inputs[:0], inputs.data_schema or to_data_schema(inputs.schema))
 
     @classmethod
     def read(cls, public_dir: Path) -> Template:

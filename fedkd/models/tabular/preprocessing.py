@@ -8,7 +8,7 @@ from typing import Any, Self
 import numpy as np
 from pydantic import BaseModel, ValidationError
 
-from fedkd._utils.arrays import AnyArray, Float32Array, Float64Array
+from fedkd._utils.arrays import AnyArray, Float32Array, Float64Array, sorted_quantiles
 from fedkd._utils.imports import import_optional
 from fedkd.columns.cells import Coded, row_blocks
 from fedkd.data.schema import Column, DataSchema
@@ -332,7 +332,7 @@ def _is_concentrated(column: Column, values: Float64Array) -> bool:
     if column.typical_range or len(values) < _MIN_SCALING_ROWS:
         return False
     low, high = column.bounds
-    width = np.ptp(np.quantile(values, [0.05, 0.95])) or np.ptp(values)
+    width = np.ptp(sorted_quantiles(np.sort(values), [0.05, 0.95])) or np.ptp(values)
     return bool(0 < width < _MIN_TYPICAL_SHARE * (high - low))
 
 
