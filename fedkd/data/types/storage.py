@@ -12,7 +12,6 @@ import io
 import json
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
-from functools import lru_cache
 from pathlib import Path
 from typing import IO, Any, NotRequired, TypedDict
 
@@ -22,11 +21,10 @@ from fedkd._utils.files import atomic_open, read_rows, write_rows
 from fedkd._utils.mapped_files import MappedFile
 from fedkd.cache.memory import SizedCache
 from fedkd.columns.cells import Coded
-from fedkd.data.schema import DataSchema
 from fedkd.data.types import get_input_type
 from fedkd.data.types.base import Inputs
 from fedkd.data.types.embedded import Embedded
-from fedkd.data.types.table import TableRows
+from fedkd.data.types.table import TableRows, parse_schema
 from fedkd.data.types.text import Texts
 from fedkd.errors import ArgumentError
 
@@ -213,11 +211,6 @@ def _read_table(buffer: memoryview) -> TableRows:
         codes = np.frombuffer(buffer, "<i4", num_rows, offset)
         strings.append(Coded(np.array(values, object), codes))
         offset += codes.nbytes
-    schema = _parse_schema(json.dumps(header["data_schema"])) if "data_schema" in header else None
+    schema = parse_schema(json.dumps(header["data_schema"])) if "data_schema" in header else None
     rows = TableRows(columns, categorical, numbers, tuple(strings), schema)
     return rows.with_hashes(np.frombuffer(buffer, "S32", num_rows, offset))
-
-
-@lru_cache(maxsize=8)  # A client loads its table in every step, and all clients share the schema.
-def _parse_schema(text: str) -> DataSchema:
-    return DataSchema.model_validate(json.loads(text))

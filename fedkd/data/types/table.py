@@ -7,7 +7,7 @@ import inspect
 import json
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from functools import cached_property
+from functools import cached_property, lru_cache
 from itertools import zip_longest
 from pathlib import Path
 from typing import Any, BinaryIO, Self
@@ -404,8 +404,14 @@ class TableRows(Inputs):
 def to_data_schema(schema: Schema) -> DataSchema:
     """Convert a :attr:`TableRows.schema`. Without a data schema, it has numbers and strings."""
     if "data_schema" in schema:
-        return DataSchema.from_dict(schema["data_schema"])
+        return parse_schema(json.dumps(schema["data_schema"]))
     return _bare_schema(schema["columns"], schema["categorical"])
+
+
+@lru_cache(maxsize=8)  # A client loads its table in every step, and all clients share the schema.
+def parse_schema(text: str) -> DataSchema:
+    """Validate a schema's descriptor in JSON, or raise ``DataError``."""
+    return DataSchema.from_dict(json.loads(text))
 
 
 def infer_schema(tables: Sequence[TableRows]) -> DataSchema:

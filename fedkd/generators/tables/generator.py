@@ -5,7 +5,7 @@ from __future__ import annotations
 import hashlib
 from collections import defaultdict
 from dataclasses import dataclass, replace
-from functools import cached_property
+from functools import cached_property, lru_cache
 from typing import Any
 
 import numpy as np
@@ -50,10 +50,9 @@ class TableLayout(GeneratorKind):
     num_bins: int = DEFAULT_BINS
 
     @cached_property
-    def columns(self) -> list[ColumnPartition]:
+    def columns(self) -> tuple[ColumnPartition, ...]:
         """The partition of each column. The words of free-text columns come last."""
-        fields = sorted(self.schema.model_columns, key=lambda column: column.kind == "text")
-        return [cells for column in fields for cells in divide_column(column, self.num_bins)]
+        return _divide_columns(self.schema, self.schema.model_dump_json(), self.num_bins)
 
     @cached_property
     def spans(self) -> list[slice]:
@@ -85,6 +84,15 @@ class TableLayout(GeneratorKind):
         """A sentence on the private values in a drafted schema, or "" for a declared one."""
         text = "This file lists ranges, categories and words from private tables."
         return text if self.schema.is_drafted else ""
+
+
+@lru_cache(maxsize=4)  # The server and all simulated clients divide the same columns.
+def _divide_columns(
+    schema: DataSchema, spelling: str, num_bins: int
+) -> tuple[ColumnPartition, ...]:
+    """``spelling`` is only a cache key, since the categories 1 and 1.0 compare as equal."""
+    fields = sorted(schema.model_columns, key=lambda column: column.kind == "text")
+    return tuple(cells for column in fields for cells in divide_column(column, num_bins))
 
 
 class TableGenerator(Generator):
