@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import math
-from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 
 from fedkd._utils.arrays import AnyArray
 from fedkd._utils.imports import require
 from fedkd.app.infer.data_profile import is_identifier
+from fedkd.app.infer.value_counts import ValueCounts
 from fedkd.app.scenario.config import Scenario
 from fedkd.data.federated_data import FederatedData
 from fedkd.data.samples import Samples, format_truncated
@@ -162,7 +162,7 @@ def _check_identifiers(schema: DataSchema, arrays: Mapping[str, AnyArray]) -> It
         cells = arrays[column.name][:MAX_PROFILED_ROWS].tolist()
         if column.kind == "number":
             cells = ["" if math.isnan(cell) else number_name(cell) for cell in cells]
-        if column.kind in ("number", "category") and is_identifier(column.name, Counter(cells)):
+        if column.kind in ("number", "category") and is_identifier(column.name, ValueCounts(cells)):
             names.append(column.name)
     if names:
         text = (
