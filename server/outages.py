@@ -1,8 +1,8 @@
 """Wait a limited time for deployed clients that cannot reply, and explain clients' failures.
 
-An *outage* means that a client is offline, has a full disk or has lost its process. Unlike a
-refusal, it can pass. :mod:`server.requests` therefore repeats the request for a while. If too few
-clients remain, the run stops so that it can resume when they return.
+An *outage* means that a client is offline, has a full disk, cannot upload or has lost its process.
+Unlike a refusal, it can pass. :mod:`server.requests` therefore repeats the request for a while. If
+too few clients remain, the run stops so that it can resume when they return.
 """
 
 from __future__ import annotations
@@ -15,6 +15,7 @@ from operator import itemgetter
 
 from fedkd._utils.disk import DISK_FULL
 from fedkd.errors import DeployError
+from fedkd.federation.network import BODY_LIMIT, UPLOAD_FAILED
 from fedkd.federation.protocol.messages import Failure
 from fedkd.federation.run_directory import PRIVATE_LOG, RunDirectory
 from fedkd.results.formatting import join_words
@@ -25,8 +26,9 @@ _MAX_REASON_LENGTH = 1000
 
 
 def is_transient(failure: Failure) -> bool:
-    """Return whether a client replied that it is out of space, or that its process died."""
-    return failure.code in (DISK_FULL, "process_died") or failure.key == "max_disk_mb"
+    """Return whether a client replied that it is out of space, cannot upload, or has crashed."""
+    codes = (DISK_FULL, BODY_LIMIT, UPLOAD_FAILED, "process_died")
+    return failure.code in codes or failure.key == "max_disk_mb"
 
 
 class Patience:
@@ -72,7 +74,7 @@ class Availability:
         is_outage = len(set(present.values())) < len(self.clients)
         if is_outage and len(self.clients) - len(missing) < self.minimum:
             raise DeployError(
-                f"The job needs {self.minimum} clients, but $value are offline or cannot write.",
+                f"The job needs {self.minimum} clients, but $value are offline or cannot reply.",
                 value=missing,
                 code="outage",
                 hint="It continues when they return.",

@@ -24,7 +24,8 @@ SERVER_FILE = "server.toml"
 CLIENT_FILE = "client.toml"
 STATE_DIR = "state"  # Jobs, teachers and ledgers.
 WORK_DIR = "work"  # The server's results.
-STUDENT_LINK = "student"  # to the newest one that a client has received
+STUDENTS_DIR = "students"  # Those that a client has received.
+STUDENT_LINK = "student"  # to that of the newest job, unless the operator has chosen another
 DELIVERED_FILE = "delivered"  # in a client's directory of a job, once it has the students
 OPEN_JOBS_FILE = f"{STATE_DIR}/open-jobs.json"  # What a client last heard from the server.
 # The decisions that later approvals depend on, in STATE_DIR. Unlike the ledger, this file is never

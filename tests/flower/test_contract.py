@@ -5,10 +5,15 @@ from __future__ import annotations
 import pkgutil
 from importlib import import_module
 
+import httpx
 import pytest
 from flwr.app import Message, RecordDict
+from flwr.supercore.control import ControlHttpClient
+from flwr.supercore.runtime import RuntimeHttpClient
+from flwr.supernode.fleet_http_client import FleetHttpClient
 
 from fedkd.federation import _flower
+from fedkd.federation._flower.http_clients import flower_client
 from fedkd.federation._flower.process_state import set_identity, set_message_id
 from fedkd.federation._flower.serde import content_bytes, decode_content, encode_content
 from fedkd.federation._flower.superlink import FLEET_PREFIX, RUNTIME_PREFIX
@@ -42,3 +47,9 @@ def test_flower_superlink_routes_used_for_long_polling_exist() -> None:
     paths = {context.route.path for context in iter_route_contexts(create_app().routes)}
     for prefix in (FLEET_PREFIX, RUNTIME_PREFIX):
         assert {f"{prefix}pull-messages", f"{prefix}push-messages"} <= paths
+
+
+@pytest.mark.parametrize("kind", [ControlHttpClient, FleetHttpClient, RuntimeHttpClient])
+def test_flower_clients_have_all_that_their_constructor_would_set(kind) -> None:
+    with kind("https://server") as theirs, httpx.Client(base_url="https://server") as http:
+        assert vars(flower_client(kind, http)) == vars(theirs) | {"_client": http}

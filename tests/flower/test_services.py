@@ -10,7 +10,7 @@ import sys
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from unittest.mock import Mock
 
@@ -30,6 +30,7 @@ from fedkd.app.deploy.server import ServerService
 from fedkd.app.deploy.status import JobStatus, read_status
 from fedkd.app.deploy.submit import JobClient
 from fedkd.errors import DeployError, ReleaseError
+from fedkd.federation._flower import node as flower_node
 from fedkd.federation._flower import superlink
 from fedkd.federation._flower.executor import open_run
 from fedkd.federation._flower.serde import encode_content
@@ -40,7 +41,8 @@ from fedkd.federation.deployment_settings import (
     PROTOCOL_VERSION,
 )
 from fedkd.federation.protocol.compression import compress_request
-from fedkd.federation.protocol.messages import request_content
+from fedkd.federation.protocol.messages import read_refusal, request_content
+from server.outages import is_transient
 from tests.app.deploy.federation import enroll
 from tests.end_to_end.deployment import free_ports, wait_for
 from tests.errors import assert_refused, raises
@@ -281,6 +283,126 @@ def test_submitter_gets_the_reason_for_a_failed_connection(server, tmp_path):
     ):
         with raises(DeployError, **fields):
             JobClient(**valid | change).jobs()
+
+
+def test_proxy_variables_do_not_affect_loopback_and_are_left_alone(server, client, monkeypatch):
+    monkeypatch.setenv("https_proxy", "http://127.0.0.1:1")
+    monkeypatch.setenv("all_proxy", "socks4://127.0.0.1:1")
+    monkeypatch.setenv("no_proxy", "[::1],fd00::/8")
+    before = dict(os.environ)
+    superlink.SuperLink(server.folder).self_test()
+    assert JobClient.from_directory(server.folder).jobs() == []
+    assert "arrays" in exchange(server, restart(client), SMALL)
+    assert os.environ == before
+
+
+@pytest.mark.parametrize("seconds", [-170, -120, 120, 150])
+def test_clocks_may_differ_by_two_minutes(server, client, monkeypatch, seconds):
+    with monkeypatch.context() as patch:
+        clock = Mock(now=lambda zone: datetime.now(zone) + timedelta(seconds=seconds))
+        patch.setattr(flower_node, "datetime", clock)
+        client.send_heartbeat()
+        if abs(seconds) > 120:
+            assert client.monitor.status.error_code == "wrong_clock"
+            patch.undo()
+            client.send_heartbeat()
+        assert "arrays" in exchange(server, client, SMALL)
+
+
+def test_reply_does_not_expire_by_the_clock_of_the_client(server, client, monkeypatch):
+    with requesting(server, client, SMALL) as replies:
+        later = datetime.now(UTC) + timedelta(days=1)
+        monkeypatch.setattr("flwr.app.message.message.now", lambda: later)
+        handle_next(client)
+    assert "arrays" in replies.result()[0].content
+
+
+def restart(client):
+    service = node.ClientService(client.folder)
+    service.send_heartbeat()
+    return service
+
+
+def intercept(monkeypatch, proxy):
+    """Pass the clients' requests to ``proxy(request, forward)``."""
+    send = httpx.HTTPTransport.handle_request
+
+    def handle(transport, request):
+        if superlink.NODE_KEY not in request.headers:
+            return send(transport, request)
+        return proxy(request, lambda: send(transport, request))
+
+    monkeypatch.setattr(httpx.HTTPTransport, "handle_request", handle)
+    monkeypatch.setattr(flower_node, "MAX_BACKOFF", 0)
+
+
+@pytest.mark.parametrize("reaches_server", [False, True])
+def test_exchange_survives_a_failure_of_each_request(server, client, monkeypatch, reaches_server):
+    seen = set()
+
+    def fail_once(request, forward):
+        key = request.url.path, request.content
+        if key in seen:
+            return forward()
+        seen.add(key)
+        if not reaches_server:
+            return httpx.Response(502, html="<h1>Bad Gateway</h1>")
+        forward().read()
+        if request.url.path.endswith("push-messages"):  # Let the ServerApp read the header first.
+            wait_for(lambda: not server.link.state.message_ins_store, 10)
+        raise httpx.ReadError("cut")
+
+    content = random_content(260_000)  # The server would already have the chunks of an echo.
+    client.worker.handle.side_effect = lambda message, *_: Message(content, reply_to=message)
+    server.link.stop_runs()
+    intercept(monkeypatch, fail_once)
+    for code in ("unreachable", None):
+        client.send_heartbeat()
+        assert client.monitor.status.error_code == code
+    with requesting(server, client, CHUNKED) as replies:
+        with pytest.raises(httpx.TransportError):  # The service's loop pulls again.
+            client.handle_request()
+        handle_next(client)
+    assert encode_content(replies.result()[0].content) == encode_content(content)
+    assert client.worker.handle.call_count == 1
+
+
+@pytest.mark.parametrize(
+    ("content", "status"),
+    [(CHUNKED, 413), *((random_content(5000), code) for code in (413, 502, 403))],
+)
+@pytest.mark.slow
+def test_client_stops_serving_until_its_reply_can_pass(
+    server, client, monkeypatch, content, status
+):
+    def limit(request, forward):
+        if len(request.content) < 6000:
+            return forward()
+        headers = {"content-type": "application/json"}
+        return httpx.Response(status, headers=headers, content=iter([b"{}"]))
+
+    code = "body_limit" if status == 413 else "upload_failed"
+    with monkeypatch.context() as patch:
+        intercept(patch, limit)
+        refusal = read_refusal(exchange(server, client, content))
+        assert refusal.code == code and is_transient(refusal)
+        client = restart(client)
+        assert read_refusal(exchange(server, client, SMALL)) == refusal
+        assert client.worker.handle.call_count == 1
+        client._state.jobs = {"0" * 16: node.APPROVED}
+        client.send_heartbeat()
+        assert server._heartbeats["a"].jobs["0" * 16] in refusal.reason
+        assert client.monitor.status.error_code == code
+        assert client.monitor._health(None).status_code == 503
+    assert encode_content(exchange(server, client, content)) == encode_content(content)
+    assert restart(client).monitor.status.error is None
+
+
+def test_reply_to_a_stopped_run_does_not_block_the_client(server, client):
+    with requesting(server, client, SMALL, timeout=0.5):
+        request, _ = wait_for(client.connection.receive)
+    with pytest.raises(httpx.HTTPStatusError):
+        client.connection.send(Message(SMALL, reply_to=request))
 
 
 def test_roster_changes_take_effect_without_a_restart(server, client):

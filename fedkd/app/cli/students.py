@@ -53,7 +53,7 @@ def personalize(
     *,
     client: Annotated[str | None, typer.Option(help="Name of the simulated client.")] = None,
     student: Annotated[
-        Path | None, typer.Option(help="A saved student. Defaults to the newest received one.")
+        Path | None, typer.Option(help="A saved student. Defaults to the client's current one.")
     ] = None,
 ) -> None:
     """Adapt the student to one client and compare it with that client's own model, locally."""

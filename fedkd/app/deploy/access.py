@@ -22,7 +22,6 @@ from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from fedkd._utils.logs import printable
 from fedkd.errors import DeployError, FedkdError
-from fedkd.federation._flower.chunking import check_size
 from fedkd.federation._flower.superlink import (
     FLEET_PREFIX,
     NODE_KEY,
@@ -36,6 +35,7 @@ from fedkd.federation.deployment_settings import (
     PROTOCOL_HEADER,
     check_protocol,
 )
+from fedkd.federation.network import WRONG_CLOCK, check_size
 
 logger = logging.getLogger(__name__)
 
@@ -77,7 +77,7 @@ class AccessControl:
             self.counts["refused"] += 1
             logger.warning(printable(f"Refused {scope['client'][0]} {scope['path']}: {error}"))
             # A stock SuperNode shows `detail` if `code` is a number and the status is not 403.
-            status = 403 if error.code in ("unknown_key", "invalid_token") else 400
+            status = 403 if error.code in ("unknown_key", "invalid_token", WRONG_CLOCK) else 400
             body = {"code": status, "detail": str(error), "key": error.key, "reason": error.code}
             await JSONResponse(body, status)(scope, receive, send)
 
@@ -110,7 +110,7 @@ class AccessControl:
         check_protocol(headers[PROTOCOL_HEADER])
         key = signing_key(headers) if len(headers.getlist(NODE_KEY)) == 1 else None
         if (name := self.members().get(key or b"")) is None:
-            message = "This client's key is not in the roster, or its clock is wrong."
+            message = "This client's key is not in the roster."
             hint = "The coordinator admits keys with `fedkd deploy admit`."
             raise DeployError(message, code="unknown_key", hint=hint)
         return name

@@ -19,13 +19,12 @@ from cryptography.x509.oid import ExtendedKeyUsageOID
 
 from fedkd._utils.files import write_secret, write_text
 from fedkd.errors import DeployError, Notice
+from fedkd.federation.network import LOOPBACK
 from fedkd.federation.protocol.signatures import public_key
 
 CA_VALIDITY_DAYS = 1825
 SERVER_VALIDITY_DAYS = 397
 EXPIRY_WARNING_DAYS = 30
-# Processes on the server's machine connect through these names.
-LOOPBACK = ("localhost", "127.0.0.1", "::1")
 _CLOCK_SKEW = timedelta(hours=1)
 _CA_NAME = x509.Name.from_rfc4514_string("CN=fedkd certificate authority")
 

@@ -6,13 +6,12 @@ from pathlib import Path
 
 from fedkd.federation._flower.node import ClientConnection
 from fedkd.federation.client_settings import ClientSettings
-from fedkd.federation.deployment_settings import PROTOCOL_HEADER, PROTOCOL_VERSION, split_address
+from fedkd.federation.deployment_settings import PROTOCOL_HEADER, PROTOCOL_VERSION
 from fedkd.federation.protocol.signatures import NODE_KEY_FILE, read_private_key
 
 
 def connect(folder: Path, settings: ClientSettings) -> ClientConnection:
     """Return a connection to the server that authenticates as the client of a directory."""
-    split_address(settings.server)
     return ClientConnection(
         settings.server,
         folder / "ca.crt",

@@ -31,6 +31,7 @@ STATUS_FILE = "status.json"
 LOG_TIME_FORMAT = "%Y-%m-%dT%H:%M:%S%z"
 MAX_LOG_BYTES = 10_000_000
 NUM_OLD_LOGS = 5
+BRIEF_OUTAGE_SECONDS = 10  # A starting client may take this long to reach the server.
 SERVE_COMMAND = (sys.executable, "-P", "-m", "fedkd", "deploy", "up", "--foreground")
 
 
@@ -101,7 +102,11 @@ def up(folder: Path, timeout: float = 180) -> bool:
             status = read_json_or_none(folder / STATUS_FILE) or {}
             if status.get("ready"):
                 break
-            if status.get("error") or child.poll() is not None or time.monotonic() > deadline:
+            is_outage = status.get("error_code") == "unreachable"
+            if is_outage:
+                deadline = min(deadline, time.monotonic() + BRIEF_OUTAGE_SECONDS)
+            has_failed = status.get("error") and not is_outage
+            if has_failed or child.poll() is not None or time.monotonic() > deadline:
                 tail = log.read_text("utf-8", errors="replace").splitlines()[-5:]
                 message = "\n  ".join([f"The service did not start. From {log}:", *tail])
                 raise DeployError(message, code=status.get("error_code") or "start_failed")

@@ -11,6 +11,7 @@ import re
 import secrets
 import shutil
 import sys
+import tomllib
 from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager
 from datetime import UTC, datetime, timedelta
@@ -25,6 +26,7 @@ from fedkd._utils.files import (
     bundled_path,
     check_file_system,
     file_lock,
+    read_text_or_none,
     slugify,
     write_secret,
     write_text,
@@ -96,7 +98,7 @@ class Invitation(Document):
         check_protocol(self.protocol)
         split_address(self.server)
         if self.expires < datetime.now(UTC):
-            message = "The invitation expired at $value."
+            message = "By this machine's clock, the invitation expired at $value."
             date = f"{self.expires:%F %R %Z}"
             raise DeployError(message, key="expires", value=date, hint=_INVITE_AGAIN)
 
@@ -417,10 +419,22 @@ def _new_directory(folder: Path, templates: list[str], **context: object) -> Ite
     try:
         make_private_dir(new)
         write_marker(new)
-        for name in (*templates, "fedkd.service", "compose.yaml", "image/Dockerfile"):
-            write_text(new / name, _TEMPLATES.get_template(Path(name).name).render(context) + "\n")
+        for name in (*templates, "fedkd.service", "image/Dockerfile"):
+            _render(new / name, context)
         shutil.copy(bundled_path("constraints.txt"), new / "image")
         yield new
+        _render(new / "compose.yaml", context | {"data_paths": _external_data(new)})
         new.rename(folder)
     finally:
         shutil.rmtree(new, ignore_errors=True)
+
+
+def _render(file: Path, context: dict[str, object]) -> None:
+    write_text(file, _TEMPLATES.get_template(file.name).render(context) + "\n")
+
+
+def _external_data(folder: Path) -> list[str]:
+    """Return the data files that a new client reads from outside its directory."""
+    data = tomllib.loads(read_text_or_none(folder / CLIENT_FILE) or "").get("data", {})
+    paths = {data.get(key, "") for key in ("path", "test", "schema")}
+    return sorted(path for path in paths if Path(path).is_absolute())

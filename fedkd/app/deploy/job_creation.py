@@ -46,18 +46,25 @@ from fedkd.models.saved_classifier import load_classifier
 from fedkd.models.serialization import read_metadata
 
 
-def create_job(folder: Path, scenario: AnyScenario, parent: JobStatus | None = None) -> Job:
+def create_job(
+    folder: Path,
+    scenario: AnyScenario,
+    parent: JobStatus | None = None,
+    submitted: datetime | None = None,
+) -> Job:
     """Load a scenario's public data, and write ``job.json`` and the run directories in ``work``.
 
     Every call creates a new job, since only the clients know whether their data has changed. They
     replay unchanged releases at no privacy cost. It starts from the student of any ``parent``.
+    Its time of submission defaults to now.
 
     Raises:
         FedkdError: If the scenario cannot be deployed, or its data or student is invalid.
     """
     roster = read_roster(folder)
     folder = folder.resolve()
-    job, setups = draft_job(folder, scenario, tuple(roster.active), datetime.now(UTC).isoformat())
+    submitted = submitted or datetime.now(UTC)
+    job, setups = draft_job(folder, scenario, tuple(roster.active), submitted.isoformat())
     if parent is not None:
         earlier = ParentJob.read(folder, parent)
         job = earlier.adopt(job, as_remote(scenario))

@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 import time
 from contextlib import suppress
+from dataclasses import asdict
 from pathlib import Path
 
 import httpx
@@ -19,6 +20,7 @@ from fedkd.app.deploy.probe import diagnose, raise_for_refusal
 from fedkd.app.deploy.status import Monitor
 from fedkd.app.deploy.worker import ForkedCall, Worker, repeat
 from fedkd.errors import DeployError, FedkdError, ReleaseError
+from fedkd.federation._flower.node import BlockedUpload
 from fedkd.federation._flower.serde import content_bytes
 from fedkd.federation.client_config import is_approved
 from fedkd.federation.deployment_settings import (
@@ -31,6 +33,7 @@ from fedkd.federation.deployment_settings import (
     read_client_settings,
     split_address,
 )
+from fedkd.federation.network import WRONG_CLOCK, upload_error
 from fedkd.federation.protocol.compression import decompress_request
 from fedkd.federation.protocol.job import JobId
 from fedkd.federation.protocol.messages import Failure, read_refusal, refusal_content
@@ -43,6 +46,7 @@ MAX_OPEN_JOBS = 100
 APPROVED = "approved"
 PENDING = "not approved"
 REJECTED = "rejected"
+BLOCKED_UPLOAD_FILE = "blocked-upload.json"
 # The standing policy is applied to open jobs again whenever one of these files changes.
 _APPROVAL_INPUTS = ("policy.toml", "client.toml", ROSTER_FILE, f"{STATE_DIR}/data-version.json")
 
@@ -77,7 +81,12 @@ def read_decision(folder: Path, job: str) -> str:
 
 
 class ClientService:
-    """Sends heartbeats, downloads jobs and students, and handles requests, each in a thread."""
+    """Sends heartbeats, downloads jobs and students, and handles requests, each in a thread.
+
+    A reply is paid for before it is sent. If one cannot be delivered, the service therefore refuses
+    all requests, even after a restart, until an upload of that size gets through. The server
+    repeats a request that was refused for this reason, and then gets the stored reply.
+    """
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
@@ -93,6 +102,8 @@ class ClientService:
         self._server = HeartbeatReply()
         self._inputs: list[str | None] = []
         self._fetched: dict[str, str] = {}  # by job: why its student was refused, if it was
+        blocked = read_json_or_none(folder / BLOCKED_UPLOAD_FILE)
+        self._blocked = BlockedUpload(**blocked) if blocked else None
 
     def run(self) -> None:
         """Serve until the process is terminated, reconnecting after every outage."""
@@ -109,6 +120,10 @@ class ClientService:
         status = self.monitor.status
         self._state.can_write = status.can_write
         body = self._state.model_dump()
+        blocked = self._upload_error()
+        if blocked:  # The server shows this text, and does not count the client as ready.
+            approved = [job for job, text in body["jobs"].items() if text == APPROVED]
+            body["jobs"] |= dict.fromkeys(approved, str(blocked))
         try:
             status.roster = read_roster(self.folder).fingerprint
             response = self.connection.http.post(MEMBER_PATH, json=body, timeout=10)
@@ -119,7 +134,10 @@ class ClientService:
             error = diagnose(self.settings.server, cause)
         except DeployError as cause:
             error = cause
-        state = (False, str(error), error.code) if error else (True, None, None)
+        is_online = error is None
+        self.connection.is_online = is_online
+        error = error or blocked
+        state = (is_online, str(error), error.code) if error else (True, None, None)
         if state != (status.ready, status.error, status.error_code):
             logger.info("%s", error or f"Connected to {self.settings.server}.")
         status.ready, status.error, status.error_code = state
@@ -172,8 +190,8 @@ class ClientService:
             try:
                 ForkedCall("clients", _receive_students, self.folder, job).result()
             except FedkdError as error:
-                if error.key == "server" or is_disk_error(error):  # The next call tries again.
-                    raise
+                if error.key == "server" or error.code == WRONG_CLOCK or is_disk_error(error):
+                    raise  # The next call tries again.
                 if error.code != "no_student":
                     reason = f"{printable(str(error))} `fedkd deploy fetch` tries again."
                     logger.warning("job %s: %s", job, reason)
@@ -183,7 +201,10 @@ class ClientService:
         """Wait for the next request and send the reply or a refusal."""
         if not self.monitor.status.ready:
             time.sleep(0.1)
-        elif received := self.connection.receive():
+            return
+        if self._blocked and self.connection.can_send(self._blocked):
+            self._set_blocked(None)
+        if received := self.connection.receive():
             self._state.busy = True
             start = time.monotonic()
             try:
@@ -194,23 +215,50 @@ class ClientService:
             self.monitor.status.requests["refused" if failure else "served"] += 1
             outcome = failure.reason if failure else f"{time.monotonic() - start:.2f} s"
             logger.info(printable(f"{reply.metadata.message_type} {outcome}"))
-            self.connection.send(reply)
+            self._deliver(received[0], reply)
+
+    def _deliver(self, request: Message, reply: Message) -> None:
+        """Send a reply. If it does not get through, stop serving, and tell the server why."""
+        # Flower derives these from this machine's clock, by which the request may have expired.
+        reply.metadata.created_at = request.metadata.created_at
+        reply.metadata.ttl = request.metadata.ttl
+        blocked = self.connection.send(reply)
+        if blocked and not self._blocked:
+            logger.warning("An upload of %d bytes did not reach the server.", blocked.size)
+            self._set_blocked(blocked)
+            self._deliver(request, _refusal(request, upload_error(blocked.code)))
+
+    def _set_blocked(self, upload: BlockedUpload | None) -> None:
+        self._blocked = upload
+        with suppress(OSError):  # On a full disk, it still holds until a restart.
+            if upload:
+                write_json(self.folder / BLOCKED_UPLOAD_FILE, asdict(upload))
+            else:
+                (self.folder / BLOCKED_UPLOAD_FILE).unlink()
+
+    def _upload_error(self) -> DeployError | None:
+        blocked = self._blocked  # Another thread may clear it.
+        return upload_error(blocked.code) if blocked else None
 
     def _reply(self, message: Message, error: DeployError | None) -> Message:
+        if error := error or self._upload_error():
+            return _refusal(message, error)
         try:
-            if error is not None:
-                raise error
             config = self.connection.run_config(message.metadata.run_id)
             check_protocol(config.get("protocol"))
             message.content = decompress_request(message.content, self.connection.max_bytes)
             self.monitor.reserve(content_bytes(message.content))
         except (DeployError, ReleaseError) as reason:
-            return Message(refusal_content(Failure.from_error(reason)), reply_to=message)
+            return _refusal(message, reason)
         reply = self.worker.handle(message, self.connection.node.node_id, config)
         refusal = read_refusal(reply.content) if reply.has_content() else None
         if refusal and refusal.code == DISK_FULL:
             self.monitor.report_failed_write()
         return reply
+
+
+def _refusal(request: Message, error: FedkdError) -> Message:
+    return Message(refusal_content(Failure.from_error(error)), reply_to=request)
 
 
 def _receive_job(folder: Path, data: bytes) -> None:

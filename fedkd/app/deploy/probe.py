@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import socket
 import ssl
 from pathlib import Path
@@ -11,6 +12,7 @@ import httpx
 from fedkd._utils.logs import printable
 from fedkd.errors import DeployError
 from fedkd.federation.deployment_settings import join_address
+from fedkd.federation.network import find_proxy
 
 # OpenSSL verification codes.
 _OUTSIDE_VALIDITY = {9, 10}
@@ -19,6 +21,7 @@ _WRONG_HOST = {62, 64}
 
 def diagnose(address: str, error: BaseException) -> DeployError:
     """Explain a failed request by its root cause. The code is ``unreachable`` for an outage."""
+    is_proxy_error = isinstance(error, httpx.ProxyError)
     while not isinstance(error, OSError):
         cause = error.__cause__ or error.__context__
         if cause is None:
@@ -35,6 +38,13 @@ def diagnose(address: str, error: BaseException) -> DeployError:
             code, hint = "wrong_host", "Use the host given to `fedkd deploy invite --server`."
     elif type(error) is ssl.SSLError:
         code, hint = "no_tls", "It does not use TLS. Check the port in server.toml."
+    elif find_proxy(address):
+        hint += (
+            " Also check the proxy in HTTPS_PROXY or ALL_PROXY, with its password and the ports "
+            "that it allows, or add the server to NO_PROXY."
+        )
+    elif is_proxy_error:
+        hint = "Check that it is running, and read the log of the reverse proxy in front of it."
     elif isinstance(error, socket.gaierror):
         code, hint = "unknown_host", "Check its host name."
     return DeployError(message, key="server", value=address, code=code, hint=hint)
@@ -50,16 +60,29 @@ def raise_for_refusal(response: httpx.Response) -> httpx.Response:
     raise DeployError(f"The server refused the request: {reason}", key=key, code=code)
 
 
-def check_port_free(host: str, port: int) -> None:
-    """Raise :class:`DeployError` if the port is already in use."""
+def check_port_free(host: str, port: int, key: str = "port") -> None:
+    """Raise :class:`DeployError` if this process cannot listen at the setting ``key``."""
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     try:
         socket.create_server((host, port), family=family).close()
     except OSError as error:
-        message = "The port $value is in use."
+        reason = error.strerror
+        code, hint = "invalid_address", "Use an address of this machine."
+        if error.errno == errno.EADDRINUSE:
+            reason = "the port is in use"
+            code, hint = "port_in_use", f"Stop the process that uses it, or change `{key}`."
+        elif error.errno == errno.EACCES:
+            reason = "this user lacks the privilege for that port"
+            code = "privileged_port"
+            hint = (
+                f"Have root run `sysctl net.ipv4.ip_unprivileged_port_start={port}`, or set "
+                f"`{key}` to a port from 1024 up."
+            )
+        if key == "port":
+            hint += " A new port in server.toml also goes into `server` in each client.toml."
+        message = f"Cannot listen on $value: {reason}."
         address = join_address(host, port)
-        hint = "Stop the process that uses it, or change the port."
-        raise DeployError(message, key="port", value=address, hint=hint) from error
+        raise DeployError(message, key=key, value=address, code=code, hint=hint) from error
 
 
 def tls_context(ca: Path) -> ssl.SSLContext:

@@ -52,6 +52,7 @@ _FREE_MESSAGES = {
     for kind in ("describe", "secagg_keys", "secagg_shares")
     for message_type in REQUESTS[kind].message_types
 }
+_QUEUE_DIR = f"{STATE_DIR}/queue"
 _BUSY = "busy"
 _LOADING = "loading the job"  # The client has not said yet whether it is approved.
 Heartbeats = Mapping[str, Heartbeat | None]
@@ -75,10 +76,9 @@ class Scheduler:
         self.folder = folder
         self._stop_runs = stop_runs
         self._max_outage = timedelta(hours=max_outage_hours)
-        self._queue = folder / STATE_DIR / "queue"
+        self._queue = folder / _QUEUE_DIR
         self._started = _now()
-        jobs = (JobStatus(**read_json(file)) for file in self._queue.glob("*.json"))
-        self.jobs = {job.id: job for job in sorted(jobs, key=lambda job: job.submitted)}
+        self.jobs = {job.id: job for job in _read_queue(folder)}
         self._saved = {job.id: job.model_dump_json() for job in self.jobs.values()}
         self._running: tuple[JobStatus, ForkedCall[None]] | None = None
 
@@ -194,7 +194,7 @@ class Scheduler:
         is_outage = sum(state in (APPROVED, _BUSY) for state in states.values()) < job.quorum
         is_abandoned = bool(job.participants) and is_outage and waited > self._max_outage
         finish = job.finish or is_abandoned
-        if (has_quorum or finish) and _now() >= _retry_time(job):
+        if (has_quorum or finish) and not _is_pausing(job):
             job.participants = sorted({*job.participants, *ready})
             job.shortfall = _describe_missing(job)
             job.start = False
@@ -231,6 +231,8 @@ class Scheduler:
         else:
             job.error = ""
             job.shortfall = describe_shortfall({run.root.name: run.warnings() for run in runs})
+            if job.shortfall:
+                job.shortfall += _describe_refusals(job, clients)
             results = (read_json_or_none(run.result) or {} for run in runs)
             job.comparisons = [text for result in results if (text := result.get("comparison"))]
             self.update(job, "completed")
@@ -267,6 +269,12 @@ def may_have_releases(run: RunDirectory) -> bool:
     return bool(sent - refused)
 
 
+def _read_queue(folder: Path) -> list[JobStatus]:
+    """Return the saved jobs of a server directory, in order of submission."""
+    jobs = (JobStatus(**read_json(file)) for file in (folder / _QUEUE_DIR).glob("*.json"))
+    return sorted(jobs, key=lambda job: job.submitted)
+
+
 def _now() -> datetime:
     return datetime.now(UTC)
 
@@ -277,6 +285,11 @@ def _retry_time(job: JobStatus) -> datetime:
         return job.submitted
     seconds = min(MIN_RETRY_SECONDS * 2 ** (job.failures - 1), MAX_RETRY_SECONDS)
     return job.stopped + timedelta(seconds=seconds)
+
+
+def _is_pausing(job: JobStatus) -> bool:
+    """Return whether a job waits after a failure. Setting the clock back must not prolong that."""
+    return bool(job.failures and job.stopped and job.stopped <= _now() < _retry_time(job))
 
 
 def _describe_wait(job: JobStatus, missing_clients: str) -> str:
@@ -326,6 +339,16 @@ def _describe_absent(job: JobStatus, clients: Heartbeats) -> Iterator[str]:
         if name in job.participants and not (heartbeat and heartbeat.can_write):
             state = _readiness(job.id, heartbeat)
             yield f"{name}: {state}. A pending request waits up to {job.timeout:g} s per attempt."
+    yield from _describe_refusals(job, clients)
+
+
+def _describe_refusals(job: JobStatus, clients: Heartbeats) -> Iterator[str]:
+    """Quote the participants that report an obstacle to the job, such as a blocked upload."""
+    for name in job.participants:
+        heartbeat = clients.get(name)
+        text = heartbeat.jobs.get(job.id) if heartbeat else None
+        if text and text not in (APPROVED, PENDING, REJECTED):
+            yield f"{name}: {printable(text, 200)}"
 
 
 def _readiness(job: str, heartbeat: Heartbeat | None) -> str:
@@ -350,11 +373,14 @@ def prepare_job(folder: Path, text: str, parent: JobStatus | None = None) -> Job
         hint = "Enroll them with `fedkd deploy invite`."
         raise DeployError("The roster has no clients.", code="no_clients", hint=hint)
     scenario = parse_scenario(values)
-    job = job_creation.create_job(folder, scenario, parent)
+    # Clients order their students by this time, so it must advance even if the clock was set back.
+    earliest = [job.submitted + timedelta(microseconds=1) for job in _read_queue(folder)]
+    submitted = max([datetime.now(UTC), *earliest])
+    job = job_creation.create_job(folder, scenario, parent, submitted)
     return JobStatus(
         id=job.id,
         name=scenario.name,
-        submitted=datetime.now(UTC),
+        submitted=submitted,
         runs=[f"{WORK_DIR}/{run}" for run in job.runs.values()],
         clients=clients,
         quorum=scenario.clients.required_replies(len(clients), deployed=True),

@@ -140,7 +140,8 @@ class ServerService:
         return FileResponse((self.folder / self.scheduler.find(job).runs[0]).with_name(JOB_FILE))
 
     def _completed(self) -> list[JobStatus]:
-        return [job for job in self._list() if job.state == "completed"]
+        jobs = (job for job in self._list() if job.state == "completed")
+        return sorted(jobs, key=lambda job: job.submitted)
 
     def _find_completed(self, job: str) -> JobStatus:
         if job != LATEST:
@@ -151,10 +152,13 @@ class ServerService:
         return self._completed()[-1]
 
     def _students(self, job: str) -> Listing:
-        return list_students(self.folder, self._find_completed(job))
+        listing = list_students(self.folder, self._find_completed(job))
+        listing.latest_submitted = self._find_completed(LATEST).submitted.isoformat()
+        return listing
 
     def _student_chunk(self, job: str, run: str, file: str, start: int) -> Response:
-        return Response(read_chunk(self.folder, self.scheduler.find(job), run, file, start))
+        chunk = read_chunk(self.folder, self.scheduler.find(job), run, file, start)
+        return Response(chunk, media_type="application/octet-stream")  # A proxy could guess HTML.
 
     def _submit(self, scenario: Annotated[str, Body()], parent: str = "") -> JobStatus:
         earlier = self._find_completed(parent) if parent else None

@@ -181,7 +181,7 @@ class Monitor:
         self.publish()
         if settings.monitor:
             host, port = split_address(settings.monitor)
-            check_port_free(host, port)
+            check_port_free(host, port, "monitor")
             config = uvicorn.Config(Router(self.routes), host, port, log_config=None)
             threading.Thread(target=uvicorn.Server(config).run, daemon=True).start()
 
@@ -269,7 +269,8 @@ def _overwrite(file: Path, data: bytes) -> None:
 
 
 def _is_healthy(status: Status) -> bool:
-    return status.ready and status.can_write and time.time() - status.updated < _STALE_SECONDS
+    is_current = time.time() - status.updated < _STALE_SECONDS
+    return status.ready and status.can_write and is_current and not status.error
 
 
 def read_status(folder: Path) -> Status:

@@ -27,9 +27,11 @@ from fedkd.federation.deployment_settings import (
     read_server_settings,
     split_address,
 )
+from fedkd.federation.network import open_http
 
 POLL_SECONDS = 0.5
 OUTAGE_SECONDS = 600.0
+MAX_RESPONSE_BYTES = 256_000_000
 
 
 @dataclass(frozen=True)
@@ -127,14 +129,17 @@ class JobClient:
             message = "Cannot read a control token from $value."
             raise DeployError(message, key="--token", value=str(self.token))
         headers = {"authorization": f"Bearer {token}", PROTOCOL_HEADER: str(PROTOCOL_VERSION)}
-        url = f"https://{self.server}{JOBS_PATH}{path}"
+        url = JOBS_PATH + path
         limit = httpx.Timeout(30, read=None if body else 30)  # Preparing data can take long.
         try:
-            reply = httpx.request(
-                method, url, json=body, headers=headers, verify=tls, timeout=limit
-            )
-        except httpx.TransportError as error:
-            raise diagnose(self.server, error) from error
+            with open_http(self.server, tls, MAX_RESPONSE_BYTES) as http:
+                reply = http.request(method, url, json=body, headers=headers, timeout=limit)
+        except httpx.TransportError as cause:
+            error = diagnose(self.server, cause)
+            if body and not isinstance(cause, httpx.ConnectError):
+                advice = "The job may have arrived, so see `fedkd deploy jobs` before you resubmit."
+                error.hint = f"{error.hint} {advice}"
+            raise error from cause
         return raise_for_refusal(reply).json()
 
 

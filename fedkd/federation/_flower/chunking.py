@@ -32,9 +32,9 @@ from flwr.supercore.inflatable.inflatable_utils import (
     push_objects,
 )
 
-from fedkd.errors import DeployError
 from fedkd.federation._flower.process_state import set_message_id
 from fedkd.federation._flower.serde import content_bytes
+from fedkd.federation.network import check_size
 
 MAX_INLINE_BYTES = 1_000_000
 FRAMING_BYTES = 65_536  # Upper bound on Flower's overhead per message.
@@ -95,14 +95,6 @@ class IncomingMessage:
         assert isinstance(message, Message)
         set_message_id(message, self.tree.object_id)
         return message
-
-
-def check_size(size: float, max_bytes: float) -> None:
-    """Raise :class:`DeployError` if a message is larger than ``max_bytes``."""
-    if size > max_bytes:
-        message = f"The message exceeds the size limit of {max_bytes:,.0f} bytes."
-        hint = "Lower `run.chunk_size`, or raise `max_message_mb` on the receiving machine."
-        raise DeployError(message, code="message_too_large", hint=hint)
 
 
 def inflated_size(name: str, objects: Mapping[str, bytes]) -> int:

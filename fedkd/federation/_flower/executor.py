@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import hashlib
 import math
+import ssl
 import time
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import contextmanager
@@ -53,6 +54,7 @@ from fedkd.federation._flower.chunking import (
     IncomingMessage,
     OutgoingMessage,
 )
+from fedkd.federation._flower.http_clients import flower_client
 from fedkd.federation._flower.node import MAX_BACKOFF, LongPollInterceptor, backoff
 from fedkd.federation._flower.process_state import set_identity
 from fedkd.federation._flower.serde import content_bytes
@@ -201,14 +203,22 @@ class LongPollingGrid(HttpGrid):
         return reply
 
 
+def _local_http(server: str, ca: bytes | None) -> httpx.Client:
+    """Return an HTTP client for the SuperLink on this machine, which no proxy could reach."""
+    tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    if ca:
+        tls.load_verify_locations(cadata=ca.decode("ascii"))
+    return httpx.Client(base_url=f"https://{server}", verify=tls, timeout=30, trust_env=False)
+
+
 def _runtime_client(
     server: str, ca: bytes | None, *interceptors: ProtobufClientInterceptor
 ) -> RuntimeHttpClient:
-    return RuntimeHttpClient.from_server_address(
-        server_address=server,
-        insecure=False,
-        root_certificates=ca,
-        interceptors=[RuntimeVersionHttpInterceptor(component_name="fedkd"), *interceptors],
+    return flower_client(
+        RuntimeHttpClient,
+        _local_http(server, ca),
+        RuntimeVersionHttpInterceptor(component_name="fedkd"),
+        *interceptors,
         retry_invoker=make_simple_http_retry_invoker(),
     )
 
@@ -238,7 +248,7 @@ def open_run(
     secret = (folder / "executor.secret").read_bytes()
     bundle = bundle or empty_bundle(config)
     fab = Fab(hash_str=hashlib.sha256(bundle).hexdigest(), content=bundle)
-    with ControlHttpClient.from_server_address(server, False, ca, []) as control:
+    with flower_client(ControlHttpClient, _local_http(server, ca)) as control:
         token = (folder / "control.token").read_text("ascii").strip()
         control._client.headers["authorization"] = f"Bearer {token}"
         control.StartRun(StartRunRequest(fab=fab, override_config=user_config_to_proto(config)))

@@ -21,6 +21,7 @@ from flwr.app import Message
 from flwr.common import constant
 from flwr.proto import fleet_pb2 as fleet
 from flwr.proto.message_pb2 import Message as ProtoMessage
+from flwr.proto.message_pb2 import ObjectTree
 from flwr.proto.node_pb2 import Node
 from flwr.server.superlink.linkstate import InMemoryLinkState, LinkState
 from flwr.supercore.constant import (
@@ -38,6 +39,8 @@ from flwr.supernode.node_auth_http_interceptor import NodeAuthHttpInterceptor
 
 from fedkd.errors import DeployError
 from fedkd.federation._flower.chunking import FRAMING_BYTES, MAX_INLINE_BYTES
+from fedkd.federation._flower.http_clients import flower_client
+from fedkd.federation.network import WRONG_CLOCK
 
 FLEET_PREFIX = "/v1/fleet/"
 RUNTIME_PREFIX = "/v1/runtime/"
@@ -68,6 +71,26 @@ class RecoveringState(InMemoryLinkState):
     def __init__(self, state: LinkState) -> None:
         super().__init__(state.federation_manager, state.object_store)
         self.deliveries: dict[int, Counter[str]] = {}
+        self._latest_replies: dict[int, ObjectTree] = {}  # by node
+
+    def store_message_and_object_tree(
+        self, message: Message, object_tree: ObjectTree, session_id: str
+    ) -> tuple[bool, list[str]]:
+        """Store a message, and return whether it was accepted and which chunks are missing.
+
+        A client sends a reply's header again if the response was lost. If the ServerApp has read
+        the header by then, Flower would decline it, and then wait in vain for the chunks.
+        """
+        node = message.metadata.src_node_id
+        with self.lock:
+            stored, missing = super().store_message_and_object_tree(
+                message, object_tree, session_id
+            )
+            if stored and message.metadata.reply_to_message_id:
+                self._latest_replies[node] = object_tree
+            elif object_tree.children and self._latest_replies.get(node) == object_tree:
+                return True, self.preregister_object_tree(object_tree, session_id)
+            return stored, missing
 
     def get_message_ins(self, node_id: int, limit: int | None, **options: Any) -> list[Message]:
         """Deliver a pending request again: a client only pulls while it is idle."""
@@ -137,7 +160,8 @@ class SuperLink:
         node = Node(node_id=self.set_keys([key])[key])
         passed = False
         signer = NodeAuthHttpInterceptor(private, public)
-        with FleetHttpClient("https://localhost", interceptors=[signer, self]) as client:
+        http = httpx.Client(base_url="https://localhost", trust_env=False)
+        with flower_client(FleetHttpClient, http, signer, self) as client:
             try:
                 client.PullMessages(fleet.PullMessagesRequest(node=node))
                 forged = fleet.PushMessagesRequest(node=node, messages_list=[ProtoMessage()])
@@ -157,7 +181,11 @@ class SuperLink:
 
 
 def signing_key(headers: Mapping[str, str]) -> bytes | None:
-    """Return the public key that signed a request's recent timestamp, as Flower's nodes do."""
+    """Return the public key that signed a request's recent timestamp, as Flower's nodes do.
+
+    Raises:
+        DeployError: If the signature is valid, but its time is outside Flower's replay window.
+    """
     with suppress(KeyError, ValueError, TypeError):
         key = base64.b64decode(headers[NODE_KEY])
         timestamp = headers[constant.TIMESTAMP_HEADER]
@@ -165,6 +193,17 @@ def signing_key(headers: Mapping[str, str]) -> bytes | None:
         age = (datetime.now(UTC) - datetime.fromisoformat(timestamp)).total_seconds()
         public = asymmetric.bytes_to_public_key(key)
         if asymmetric.verify_signature(public, timestamp.encode(), signature):
-            is_recent = -constant.SYSTEM_TIME_TOLERANCE < age < constant.TIMESTAMP_TOLERANCE
-            return key if is_recent else None
+            _check_age(age)
+            return key
     return None
+
+
+def _check_age(seconds: float) -> None:
+    if not -constant.SYSTEM_TIME_TOLERANCE < seconds < constant.TIMESTAMP_TOLERANCE:
+        direction = "ahead of" if seconds < 0 else "behind"
+        raise DeployError(
+            f"This client's clock is too far {direction} the server's, which reads $value.",
+            value=f"{datetime.now(UTC):%F %R} UTC",
+            code=WRONG_CLOCK,
+            hint="Compare that with `date -u`, and synchronize the clock that is wrong.",
+        )

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import shutil
 import socket
 import ssl
@@ -11,6 +12,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from datetime import UTC, datetime
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 from cryptography import x509
@@ -256,3 +258,17 @@ def test_check_port_free_raises_only_while_port_is_in_use() -> None:
         with raises(DeployError, key="port", value=f"127.0.0.1:{port}"):
             check_port_free("127.0.0.1", port)
     check_port_free("127.0.0.1", port)
+
+
+@pytest.mark.parametrize(
+    ("number", "code"),
+    [
+        (errno.EACCES, "privileged_port"),
+        (errno.EADDRINUSE, "port_in_use"),
+        (errno.EADDRNOTAVAIL, "invalid_address"),
+    ],
+)
+def test_unusable_port_is_reported_with_its_cause(monkeypatch, number, code) -> None:
+    monkeypatch.setattr(socket, "create_server", Mock(side_effect=OSError(number, "")))
+    with raises(DeployError, key="monitor", code=code):
+        check_port_free("127.0.0.1", 443, "monitor")

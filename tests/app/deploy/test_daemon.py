@@ -64,3 +64,16 @@ def test_rotation_keeps_the_latest_logs_while_the_file_is_open(tmp_path, monkeyp
             daemon.rotate_log(tmp_path / "log")
     contents = [file.read_text() for file in sorted(tmp_path.iterdir())]
     assert contents == ["o", "mn", "kl", "ij", "gh", "ef"]
+
+
+def test_start_outlasts_only_a_brief_outage(tmp_path, use_service, monkeypatch):
+    outage = """
+with open("status.json", "w") as file:
+    json.dump({"error": "HTTP 502", "error_code": "unreachable"}, file)
+subprocess.run(["sleep", "1"])
+child ="""
+    use_service(SERVICE.replace("READY", "True").replace("\nchild =", outage))
+    assert daemon.up(tmp_path) and daemon.down(tmp_path)
+    monkeypatch.setattr(daemon, "BRIEF_OUTAGE_SECONDS", 0)
+    with raises(DeployError, code="unreachable"):
+        daemon.up(tmp_path)

@@ -12,6 +12,7 @@ from pathlib import Path
 import huggingface_hub
 import pytest
 import tomli_w
+import yaml
 from typer.testing import CliRunner
 
 import fedkd
@@ -330,3 +331,14 @@ def test_policy_allows_all_that_the_job_uses_and_nothing_else(tables, expected):
     wide = ["defaults", "anchored_rounds", "validation", "student_evaluation"]
     (NORTH / "policy.toml").write_text(f"allow_without_dp = true\nallow = {wide}")
     assert JobPlan(NORTH, job).schedule.positions == narrow.schedule.positions
+
+
+def test_compose_file_mounts_the_data_read_only():
+    write_csv(Path("a:$b.csv"), reviews(20, "test"))
+    invite()
+    join("--set data.test=a:$b.csv")
+    _, *mounts = yaml.safe_load((NORTH / "compose.yaml").read_text())["services"]["fedkd"][
+        "volumes"
+    ]
+    paths = [str(Path(name).resolve()) for name in ("a:$$b.csv", "north.csv")]
+    assert mounts == [{"type": "bind", "source": p, "target": p, "read_only": True} for p in paths]

@@ -255,3 +255,14 @@ def test_status_has_the_losses_so_far_and_waiting_logs_each_once(queue, task, ru
     lines = []
     submit.JobClient("host:1", run.root, run.root).wait(FIRST, lines.append)
     assert [" ".join(lines).count(loss) for loss in ("0.625", "0.375", "0.125")] == [1, 1, 1]
+
+
+def test_job_starts_after_the_clock_was_set_back(queue, sleep):
+    sleep(-3600)
+    assert step(queue, ALL)[0] == "running"
+
+
+def test_running_job_shows_why_a_participant_cannot_reply(queue, run):
+    queue.step(ALL)
+    queue.step(ALL | {"b": Heartbeat(jobs={FIRST: "HTTP 413"})})
+    assert "b: HTTP 413" in queue.find(FIRST).detail

@@ -7,6 +7,7 @@ import shutil
 from collections.abc import Mapping
 from contextlib import chdir, closing
 from pathlib import Path
+from typing import Literal
 
 import httpx
 from pydantic import ValidationError
@@ -27,6 +28,12 @@ from fedkd.app.deploy.connection import connect
 from fedkd.app.deploy.probe import diagnose, raise_for_refusal
 from fedkd.app.deploy.students.architecture import topic_encoder, unapproved_error
 from fedkd.app.deploy.students.download_checks import ApprovedJob, check_student
+from fedkd.app.deploy.students.job_order import (
+    is_newest,
+    record_newest,
+    student_job,
+    submission_time,
+)
 from fedkd.app.deploy.students.listing import LATEST, ListedFile, Listing
 from fedkd.app.scenario.config import Scenario
 from fedkd.errors import DeployError, ReleaseError, ScenarioError
@@ -35,6 +42,7 @@ from fedkd.federation.deployment_settings import (
     MEMBER_PATH,
     STATE_DIR,
     STUDENT_LINK,
+    STUDENTS_DIR,
 )
 from fedkd.models import parse_model
 from fedkd.models.hf.hub import local_model_files
@@ -42,15 +50,15 @@ from fedkd.models.safe_load import MAX_STUDENT_BYTES, weights_hash
 from fedkd.models.serialization import ADAPTER_DIR, COPY_DIR, WEIGHTS_FILE
 from fedkd.models.standalone import copy_local_checkpoints
 
-STUDENTS_DIR = "students"
-
 
 def receive_students(folder: Path, job: str) -> list[Path]:
     """Fetch a job's students for the client's service, but only if the job is approved."""
-    return fetch_students(folder, job) if job in approved_jobs(folder) else []
+    return fetch_students(folder, job, link="newest") if job in approved_jobs(folder) else []
 
 
-def fetch_students(folder: Path, job: str = LATEST, *, link: bool = True) -> list[Path]:
+def fetch_students(
+    folder: Path, job: str = LATEST, *, link: Literal["chosen", "newest", "never"] = "chosen"
+) -> list[Path]:
     """Store each student of a job in ``students/JOB-SEED``, and return these directories.
 
     A student that the client already has is never replaced.
@@ -58,11 +66,14 @@ def fetch_students(folder: Path, job: str = LATEST, *, link: bool = True) -> lis
     Args:
         folder: The client's directory.
         job: ID of a completed job, which may precede the client's membership.
-        link: Whether to point the link ``student`` at the first of them.
+        link: When to point the link ``student`` at the first of them. With "chosen", the operator
+            has asked for this job, and no other that has completed so far will replace it. With
+            "newest", the link moves only forward.
 
     Raises:
         DeployError: If the client has rejected the job, or the server has no student for it.
-            Also if the latest job is not one of those that the client has approved, if any.
+            Also if the latest job is not one of those that the client has approved, if any, or
+            is older than the job whose student is in service.
         ReleaseError: If the server sends anything but a valid student for the job.
         PolicyError: If the standing policy approved the job, and no operator its model.
     """
@@ -75,11 +86,15 @@ def fetch_students(folder: Path, job: str = LATEST, *, link: bool = True) -> lis
             approved = _approved_job(folder, listing.job)
             if job == LATEST and approved is None and approved_jobs(folder):
                 raise _undecided_error(listing.job)
+            if job == LATEST and approved:
+                _check_not_older(folder, listing.job)
             _check_seeds(listing, approved)
             _check_size(folder, listing, approved, settings.max_disk_mb * 10**6)
             students = [_store(http, folder, listing, run, approved) for run in listing.students]
-            if link:
+            if link == "chosen" or (link == "newest" and is_newest(folder, listing.job)):
                 relink(folder / STUDENT_LINK, students[0])
+                passed_over = listing.latest_submitted if link == "chosen" else ""
+                record_newest(folder, max(submission_time(folder, listing.job), passed_over))
             if approved:
                 write_text(folder / STATE_DIR / listing.job / DELIVERED_FILE, "")
     except httpx.TransportError as error:
@@ -127,6 +142,19 @@ def _undecided_error(job_id: str) -> DeployError:
         code="undecided_job",
         hint="Name the job that you want, as in `fedkd deploy fetch DIR JOB`.",
     )
+
+
+def _check_not_older(folder: Path, job_id: str) -> None:
+    """Refuse to go back to a job that the server calls its latest, as one from a backup would."""
+    current = student_job(folder / STUDENT_LINK)
+    if submission_time(folder, job_id) < submission_time(folder, current):
+        raise DeployError(
+            f"The server's latest job, $value, is older than this client's job {current}.",
+            key="job",
+            value=job_id,
+            code="older_job",
+            hint="To go back to it, name it, as in `fedkd deploy fetch DIR JOB`.",
+        )
 
 
 def _check_seeds(listing: Listing, job: ApprovedJob | None) -> None:

@@ -33,10 +33,14 @@ Files = Annotated[dict[FileName, ListedFile], Field(max_length=200)]
 
 
 class Listing(BaseModel):
-    """The files of each run's student, by the name of the run. The main student comes first."""
+    """The files of each run's student, by the name of the run. The main student comes first.
+
+    ``latest_submitted`` is the time of submission of the server's newest completed job.
+    """
 
     job: JobId
     students: dict[RunName, Files] = Field(min_length=1, max_length=1000)
+    latest_submitted: str = Field("", max_length=40)
 
 
 def student_dirs(folder: Path, job: JobStatus) -> dict[str, Path]:

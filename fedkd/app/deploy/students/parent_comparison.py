@@ -8,11 +8,11 @@ from pathlib import Path
 import numpy as np
 
 from fedkd.app.deploy.approval.decisions import approved_job
-from fedkd.app.deploy.students.fetch import STUDENTS_DIR, fetch_students
+from fedkd.app.deploy.students.fetch import fetch_students
 from fedkd.data.types.storage import load_dataset
 from fedkd.distillation.classifier import TrainedClassifier
 from fedkd.errors import DataError, FedkdError, Notice
-from fedkd.federation.deployment_settings import STATE_DIR
+from fedkd.federation.deployment_settings import STATE_DIR, STUDENTS_DIR
 from fedkd.federation.splits import Splits
 from fedkd.metrics.comparison import compare_models
 from fedkd.models.training.trainer import predict_proba
@@ -24,7 +24,7 @@ def fetch_parent(folder: Path, student: Path) -> Notice | None:
     jobs, seed = _lineage(folder, student)
     if len(jobs) > 1 and not (folder / STUDENTS_DIR / f"{jobs[1]}-{seed}").is_dir():
         try:
-            fetch_students(folder, jobs[1], link=False)
+            fetch_students(folder, jobs[1], link="never")
         except FedkdError as error:
             return _no_comparison(error)
     return None

@@ -19,7 +19,9 @@ from fedkd.app.baselines.site_comparison import (
     read_test_targets,
     score_site,
 )
+from fedkd.app.deploy.approval.decisions import approved_jobs
 from fedkd.app.deploy.students.fetch import relink
+from fedkd.app.deploy.students.job_order import submission_time
 from fedkd.app.run.task_type import task_from_student
 from fedkd.distillation.classifier import TrainedClassifier
 from fedkd.distillation.personalize import PersonalizedStudent, fit_personalized
@@ -92,9 +94,15 @@ def job_dir(folder: Path, student: Path) -> Path:
 
 def _find_deployed_client(folder: Path, student: Path | None) -> ClientFiles:
     """Prefer the data of the student's own job, and else the newest that the client still has."""
+    # The jobs of a user's own Flower app have no time, but they are approved as they start.
+    approvals = {job: index for index, job in enumerate(approved_jobs(folder))}
+
+    def rank(path: Path) -> tuple[str, int]:
+        job = path.parents[1].name
+        return submission_time(folder, job), approvals.get(job, -1)
 
     def newest_first(name: str) -> list[Path]:
-        return sorted((folder / STATE_DIR).glob(f"*/*/{name}"), key=lambda p: -p.stat().st_mtime_ns)
+        return sorted(sorted((folder / STATE_DIR).glob(f"*/*/{name}")), key=rank, reverse=True)
 
     received = filter(Path.is_dir, [(folder / STUDENT_LINK).resolve(), *newest_first("student")])
     student = student or next(received, None)

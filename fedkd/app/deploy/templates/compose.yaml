@@ -7,8 +7,17 @@ services:
     working_dir: {{ folder | string | tojson }}
     environment:
       HOME: {{ (folder / "home") | string | tojson }}
-    volumes: # Add any data or model that is stored outside this directory.
+      # HTTPS_PROXY: ${HTTPS_PROXY} # from the shell, so that its password is not stored here
+      # NO_PROXY: ${NO_PROXY}
+      # HF_HOME: /path/to/huggingface # also add it to the volumes
+    volumes: # Add any other data, image folder or model that is stored outside this directory.
       - {{ (".:" ~ folder) | tojson }}
+{%- for data_path in data_paths %}
+      - type: bind
+        source: {{ data_path | replace("$", "$$") | tojson }}
+        target: {{ data_path | replace("$", "$$") | tojson }}
+        read_only: true
+{%- endfor %}
 {%- if port %}
     ports: ["{{ port }}:{{ port }}"]
 {%- endif %}
