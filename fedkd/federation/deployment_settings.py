@@ -18,6 +18,7 @@ from fedkd.federation.client_settings import ClientSettings, Port, ServiceSettin
 # Increase it when machines with the old and the new code can no longer work together.
 PROTOCOL_VERSION = 7
 PROTOCOL_HEADER = "fedkd-protocol"
+PROBE_HEADER = "fedkd-probe"  # Marks an upload that only tests the way to the server.
 JOBS_PATH = "/fedkd/jobs"  # For submitters.
 MEMBER_PATH = "/fedkd/member"  # For clients.
 SERVER_FILE = "server.toml"

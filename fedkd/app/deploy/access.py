@@ -17,7 +17,7 @@ from dataclasses import dataclass
 from http import HTTPStatus
 
 from starlette.datastructures import Headers
-from starlette.responses import JSONResponse
+from starlette.responses import JSONResponse, Response
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from fedkd._utils.logs import printable
@@ -32,6 +32,7 @@ from fedkd.federation._flower.superlink import (
 from fedkd.federation.deployment_settings import (
     JOBS_PATH,
     MEMBER_PATH,
+    PROBE_HEADER,
     PROTOCOL_HEADER,
     check_protocol,
 )
@@ -71,7 +72,9 @@ class AccessControl:
         try:
             if scope["type"] != "lifespan":
                 self._authorize(scope, Headers(scope=scope))
-            await self.app(scope, receive, send)
+            is_probe = "user" in scope and PROBE_HEADER in Headers(scope=scope)
+            app = _answer_probe if is_probe else self.app
+            await app(scope, receive, send)
             self.counts["served"] += 1
         except FedkdError as error:
             self.counts["refused"] += 1
@@ -178,6 +181,13 @@ class LongPolling:
         await asyncio.wait({closed, pushed}, timeout=seconds, return_when=asyncio.FIRST_COMPLETED)
         pushed.cancel()
         return not closed.cancel()
+
+
+async def _answer_probe(scope: Scope, receive: Receive, send: Send) -> None:
+    """Discard a client's test upload, and confirm that all of it has arrived."""
+    while (await receive()).get("more_body"):
+        pass
+    await Response(status_code=HTTPStatus.NO_CONTENT)(scope, receive, send)
 
 
 def _requested_wait(scope: Scope) -> int:

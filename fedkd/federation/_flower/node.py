@@ -38,6 +38,7 @@ from flwr.supernode.fleet_http_client import FleetHttpClient
 from fedkd.errors import DeployError
 from fedkd.federation._flower.chunking import IncomingMessage, OutgoingMessage
 from fedkd.federation._flower.http_clients import flower_client
+from fedkd.federation.deployment_settings import PROBE_HEADER
 from fedkd.federation.network import BODY_LIMIT, UPLOAD_FAILED, open_http
 
 logger = logging.getLogger(__name__)
@@ -197,10 +198,11 @@ class ClientConnection:
         return dict(run_from_proto(reply.run).override_config)
 
     def _send_zeros(self, path: str, size: int) -> None:
-        """Test the way to the server. It rejects this body as malformed, if it gets that far."""
-        headers = {"content-type": PROTOBUF_MEDIA_TYPE}
+        """Test whether an upload reaches the server, and raise the error if it does not."""
+        headers = {"content-type": PROTOBUF_MEDIA_TYPE, PROBE_HEADER: "1"}
         status = self.http.post(path, content=bytes(size), headers=headers).status_code
-        if status != httpx.codes.BAD_REQUEST:
+        # A server of version 0.8 ignores the header, and rejects the body as malformed.
+        if status not in (httpx.codes.NO_CONTENT, httpx.codes.BAD_REQUEST):
             raise httpx.ProxyError(f"an upload was refused with HTTP {status}")
 
     def _push_chunk(self, run: int, session: str, name: str, content: bytes) -> None:
