@@ -38,7 +38,7 @@ def save_trained(settings: Transformer, folder, seed: int):
     with fork_rng(seed):
         for weight in student.module.parameters():
             if weight.requires_grad:
-                weight.data += 0.3 * torch.randn_like(weight)
+                weight.data = weight.float() + 0.3 * torch.randn_like(weight)  # as in training
     student.save(folder, LABELS)
     return student
 
@@ -52,6 +52,8 @@ def trainable(classifier) -> set[str]:
     [
         ("bert", "mean", None),
         ("bert", "mean", "bfloat16"),
+        ("bert", None, "bfloat16"),
+        ("gpt2", None, "float16"),
         ("mpnet", "mean", None),
         *((family, None, None) for family in ("bert", "distilbert", "roberta", "gpt2", "t5")),
     ],
