@@ -104,7 +104,11 @@ def refusal_message(
         return Failure(f"{name}: See the output of the client's node.", name, code="withheld")
     log_error(client, error)
     if not deployed:
-        return Failure(f"{name}: See {ERROR_LOG_FILE} on the client.", name, code="withheld")
+        # The message may quote data, so it is a detail, which stays out of the shareable files.
+        log = "/".join([*client.folder.parts[-2:], ERROR_LOG_FILE])
+        detail = f"{name}: {error} (The traceback is in {log} in the seed's directory.)"
+        reason = f"{name}: See {ERROR_LOG_FILE} on the client."
+        return Failure(reason, name, code="withheld", detail=detail)
     append_jsonl(client.root / REFUSALS_FILE, {"error": name, "step": step})
     # The real type, key and code may depend on private data, so all fields are constant.
     return Failure(REDACTED_MESSAGE, "DataError", code="withheld")

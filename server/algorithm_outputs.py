@@ -38,9 +38,10 @@ def call_server_function(federation: GridFederation) -> object:
         seed = int(federation.once("seed of the global generators", secret.copy)["seed"])
     with own_random_state(seed):
         result = federation.algorithm.run(federation)
-    # The run can survive a step's exception, but its author must still see it.
-    if federation.has_own_steps:
-        for reason in failure_reasons(folder, num_old_events):
+    # The run can survive an exception in a step or a teacher, but its author must still see it.
+    is_built_in = not federation.has_own_steps
+    if not (is_built_in and folder.deployment.is_file()):  # Deployed clients withhold theirs.
+        for reason in failure_reasons(folder, num_old_events, only_exceptions=is_built_in):
             folder.log(PRIVATE_LOG, {"warning": reason, "code": "failed_request"})
     return result
 

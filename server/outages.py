@@ -14,13 +14,15 @@ from itertools import islice
 from operator import itemgetter
 
 from fedkd._utils.disk import DISK_FULL
-from fedkd.errors import DeployError
+from fedkd.errors import BudgetError, DeployError
 from fedkd.federation.network import BODY_LIMIT, UPLOAD_FAILED
-from fedkd.federation.protocol.messages import Failure
+from fedkd.federation.protocol.messages import DISCLOSED_ERRORS, Failure
 from fedkd.federation.run_directory import PRIVATE_LOG, RunDirectory
 from fedkd.results.formatting import join_words
 
 MAX_PAUSE_SECONDS = 15.0
+# With these errors, a client rejects a request. With any other, it has tried and failed.
+REFUSAL_ERRORS = tuple(error.__name__ for error in (*DISCLOSED_ERRORS, BudgetError))
 _MAX_REASONS = 3
 _MAX_REASON_LENGTH = 1000
 
@@ -81,17 +83,24 @@ class Availability:
             )
 
 
-def failure_reasons(folder: RunDirectory, since: int = 0) -> list[str]:
+def failure_reasons(
+    folder: RunDirectory, since: int = 0, *, only_exceptions: bool = False
+) -> list[str]:
     """Summarize the clients' failures for the most recent kind of request that failed.
 
     This is for the terminal, since a simulated client's message may quote its data.
     The first ``since`` events are skipped, because they predate resuming the run.
+    ``only_exceptions`` selects what simulated clients have raised, without refusals or outages.
     """
     events = islice(folder.records("events"), since, None)
     failures = [event for event in events if event["event"] == "unusable reply"]
-    kinds = [str(event["request"]).partition("/")[0] for event in failures]
     identify = itemgetter("client", "request", "reason")
     details = {identify(r): r["detail"] for r in folder.records(PRIVATE_LOG) if "detail" in r}
+    if only_exceptions:
+        failures = [
+            e for e in failures if identify(e) in details and e["error"] not in REFUSAL_ERRORS
+        ]
+    kinds = [str(event["request"]).partition("/")[0] for event in failures]
     clients: dict[str, list[str]] = {}
     for event, kind in zip(failures, kinds, strict=True):
         if kind == kinds[-1]:

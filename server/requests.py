@@ -70,7 +70,7 @@ from fedkd.federation.run_directory import PRIVATE_LOG, RunDirectory, run_name
 from fedkd.federation.schedule import Step
 from fedkd.models.training.divergence import DIVERGED
 
-from .outages import Availability, Patience, is_transient
+from .outages import REFUSAL_ERRORS, Availability, Patience, is_transient
 from .release_store import ReleaseStore
 
 BACKOFF_SECONDS = 0.2  # before the first retry, and twice as long before each further one
@@ -241,6 +241,10 @@ class RequestDispatcher:
         ]
         self.send(missing, accept, title)
 
+    def declined_by_policy(self) -> set[str]:
+        """Return the clients whose policy or budget has ruled out their latest request."""
+        return {c for c, refusal in self.refusals.items() if refusal.error in _POLICY_ERRORS}
+
     def check_student_is_accepted(self, clients: Collection[str]) -> None:
         """Stop a simulation in which none of the ``clients`` can load or use a student.
 
@@ -251,7 +255,7 @@ class RequestDispatcher:
         Raises:
             ModelError: With the reason of the first client.
         """
-        declined = {c for c, refusal in self.refusals.items() if refusal.error in _POLICY_ERRORS}
+        declined = self.declined_by_policy()
         willing = [client for client in clients if client not in declined]
         is_simulated = self.registry is None
         if is_simulated and willing and all(client in self.refusals for client in willing):
@@ -394,7 +398,8 @@ class RequestDispatcher:
         refusal = read_refusal(content)
         if refusal is not None:
             self.refusals.setdefault(request.client, _sanitize(refusal))
-            return replace(refusal, reason=f"refused: {refusal.reason}")
+            outcome = "refused" if refusal.error in REFUSAL_ERRORS else "failed"
+            return replace(refusal, reason=f"{outcome}: {refusal.reason}")
         self.refusals.pop(request.client, None)
         receipt = None if self.registry is None else detach_receipt(content)
         content = decompress_reply(content, request.max_reply_bytes)

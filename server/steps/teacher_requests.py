@@ -135,13 +135,10 @@ class TeacherStep:
 
     def _require_teachers(self) -> None:
         if not self.sizes:
-            raise QuorumError(
-                "No teacher trained: every client refused or failed.",
-                key="clients.quorum",
-                value=0,
-                hint="See events.jsonl for the reasons. Policies must allow teachers, unless "
-                "`privacy.statistics_only` is set.",
-            )
+            hint = "See events.jsonl for the failures."
+            if self.context.dispatcher.declined_by_policy():
+                hint += " Policies must allow teachers, unless `privacy.statistics_only` is set."
+            raise QuorumError("No teacher trained.", key="clients.quorum", value=0, hint=hint)
         require_quorum("train", len(self.sizes), self.quorum)
 
     def _warn_of_missing(self, store: PredictionStore) -> None:

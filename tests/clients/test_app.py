@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from dataclasses import asdict
+
 import pytest
 from flwr.app import Context, RecordDict
 
@@ -10,7 +12,6 @@ from clients.teachers.classifier_client import ClassifierClient
 from fedkd._utils.files import read_json, read_rows, write_json
 from fedkd.app.scenario.load import dump_scenario
 from fedkd.errors import ReleaseError
-from fedkd.federation._flower.serde import encode_content
 from fedkd.federation.faults import FaultsConfig
 from fedkd.federation.misbehavior import Misbehavior
 from fedkd.federation.protocol.messages import parse_metrics, read_refusal
@@ -18,7 +19,9 @@ from tests.end_to_end.small import small
 from tests.errors import assert_refused
 
 
-def test_unexpected_error_discloses_only_its_type_to_the_server(run_dir, send_request, monkeypatch):
+def test_simulated_error_has_its_message_only_in_the_private_detail(
+    run_dir, send_request, monkeypatch
+):
     secret = read_rows(run_dir.client(0) / "private.jsonl")["text"][0]
 
     def leak(client: ClassifierClient) -> None:
@@ -27,7 +30,8 @@ def test_unexpected_error_discloses_only_its_type_to_the_server(run_dir, send_re
     monkeypatch.setattr(ClassifierClient, "train", leak)
     reply = send_request("train")
     assert_refused(reply, ValueError, code="withheld")
-    assert secret.encode() not in encode_content(reply)
+    failure = asdict(read_refusal(reply))
+    assert secret in failure.pop("detail") and secret not in str(failure)
     assert secret in (run_dir.client(0) / "errors.log").read_text()
 
 

@@ -5,8 +5,9 @@ from __future__ import annotations
 import pytest
 
 import fedkd
+from clients.teachers.classifier_client import ClassifierClient
 from fedkd._utils.files import read_json, write_json
-from fedkd.errors import ModelError
+from fedkd.errors import ModelError, QuorumError
 from fedkd.models.hf.transformer import Transformer
 from fedkd.models.safe_load import architecture_hash
 from fedkd.pipeline.client_model import ClientModel
@@ -61,6 +62,28 @@ def test_simulation_fails_if_no_client_can_train_from_the_student(tmp_path, monk
     monkeypatch.setattr(LocalData, "teach", lambda *args, **kwargs: 1 / 0)
     with raises(ModelError, code="student_refused", mentions="ZeroDivisionError"):
         run(skewed(tmp_path))
+
+
+def test_simulation_shows_a_teachers_own_error(tmp_path, monkeypatch):
+    train = ClassifierClient.train
+    working = set()
+
+    def fail(teacher):
+        if teacher.client.config.name not in working:
+            raise RuntimeError("no kernel for Mrs Quill")
+        return train(teacher)
+
+    monkeypatch.setattr(ClassifierClient, "train", fail)
+    scenario = skewed(tmp_path, algorithm=ONE_SHOT, clients={"count": 4, "quorum": 2})
+    with pytest.raises(QuorumError, match="Quill") as caught:
+        run(scenario)
+    assert "refus" not in str(caught.value) and "statistics_only" not in str(caught.value)
+
+    working.update(["client-0", "client-1"])  # The run now survives the others.
+    folder = run(scenario)
+    assert "Quill" in str(folder.input_warnings())
+    shareable = str(events(folder, event="unusable reply")) + folder.result.read_text()
+    assert "Quill" not in shareable and "refused" not in shareable
 
 
 @pytest.mark.parametrize("kind", ["drop", "corrupt"])
