@@ -187,7 +187,7 @@ def _predict(student: Classifier, samples: Inputs, *, has_dp: bool) -> Float64Ar
         return trainer.predict_proba(student, samples)
     inputs = student.featurize(samples)
     if isinstance(student, ModuleClassifier):
-        student = IsolatedClassifier(student.num_classes, student.module)
+        student = IsolatedClassifier(student.num_classes, student.module, uses_device=True)
     with RowwiseLinear():  # Convolutions, attention and padding also depend on the batch.
         return trainer.predict_proba(student, inputs, batch_size=1)
 

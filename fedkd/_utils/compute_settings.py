@@ -73,6 +73,8 @@ def default_device() -> torch.device:
     if name == "auto":
         key = "FEDKD_DEVICE"
         name = os.environ.get("FEDKD_DEVICE") or name
+    if name == "cpu":  # Even asking for CUDA starts its driver, which a forked process then lacks.
+        return torch.device(name)
     available = available_devices()
     # Ray's driver and CPU tasks do not see the GPUs, which are reserved for other tasks.
     on_ray = getattr(current_runtime(), "backend", None) == "ray"

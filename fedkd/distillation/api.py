@@ -192,7 +192,8 @@ def distill(
         num_augmented: Number of samples that ``augment`` adds before the teachers predict.
         epochs: Maximum number of epochs. Training stops early based on held-out soft labels.
         learning_rate: Initial learning rate. Training defaults depend on the student.
-        batch_size: Number of samples per optimizer step.
+        batch_size: Number of samples per optimizer step. Your own modules, whether student or
+            teachers, also predict at most this many at once.
         seed: Seed of shuffling, dropout and a built-in student's initial weights.
         device: Device to train a module or ``transformer`` on. Other students train on the CPU.
             Your module then returns to the device that it came from.
@@ -253,7 +254,7 @@ def distill(
     _check_classes(class_names, cost, pos_label)
     _check_generator(generator, class_names)
 
-    with fork_rng(seed), show_progress(progress):
+    with fork_rng(seed, None if device is None else torch.device(device)), show_progress(progress):
         classes, probs = query_teachers(
             teachers,
             inputs,
@@ -261,6 +262,7 @@ def distill(
             class_names=class_names,
             label_maps=label_maps or {},
             order_matters=cost is not None,
+            batch_size=config.batch_size,
         )
         warn_all(
             method.limitations(

@@ -26,6 +26,7 @@ def query_teachers(
     class_names: Any,
     label_maps: Mapping[Any, Any],
     order_matters: bool,
+    batch_size: int,
 ) -> tuple[Names, Float32Array]:
     """Run all teachers on the transfer set, and align their classes.
 
@@ -36,6 +37,7 @@ def query_teachers(
         class_names: The student's classes, or None to infer them.
         label_maps: As in ``distill``.
         order_matters: Whether the classes must have an unambiguous order.
+        batch_size: The most samples that a teacher that is an ``nn.Module`` gets at once.
 
     Returns:
         The classes, and probabilities of shape (num_samples, num_teachers, num_classes).
@@ -50,7 +52,7 @@ def query_teachers(
     keys = {name: f"teachers[{name!r}]" for name in teachers}
     maps = {name: _read_label_map(label_maps.get(name, {}), name) for name in teachers}
     outputs = {
-        name: predict_teacher(teacher, inputs, transfer, keys[name])
+        name: predict_teacher(teacher, inputs, transfer, keys[name], batch_size)
         for name, teacher in track(teachers.items(), "teachers")
     }
     unmapped = {keys[name]: output for name, output in outputs.items() if not maps[name]}

@@ -9,6 +9,7 @@ from pathlib import Path
 
 from torch import nn
 
+from fedkd._utils.compute_settings import use_runtime
 from fedkd._utils.user_code import Function
 from fedkd.app.infer.python_inputs import ScenarioLike
 from fedkd.app.infer.python_models import try_factory
@@ -39,9 +40,9 @@ def check_module(scenario: AnyScenario, public: PublicSets) -> None:
     if isinstance(scenario, Scenario):
         student = parse_model(scenario.student, "student")
         samples = public.transfer.inputs[:8]
-        check_student_module(
-            student, parse_methods(scenario.method), samples, len(public.class_names)
-        )
+        methods = parse_methods(scenario.method)
+        with use_runtime(scenario.run):
+            check_student_module(student, methods, samples, len(public.class_names))
 
 
 def update_module(scenario: ScenarioLike, run: Path) -> None:

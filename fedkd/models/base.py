@@ -48,6 +48,8 @@ MaxLength = Annotated[
     PositiveInt | None,
     Field(description="Texts are truncated to this many tokens, or else to the model's own limit."),
 ]
+DEFAULT_BATCH_SIZE = 64
+
 Precision = Literal["float32", "bfloat16", "float16"]
 
 SCHEDULE_KEYS = ("epochs", "patience", "validation_fraction", "max_steps")
@@ -252,7 +254,7 @@ class TrainableModel(ModelConfig):
     epochs: Epochs = Field(None, description=f"Maximum training epochs (default {default_epochs}).")
     learning_rate: LearningRate = 0.001
     weight_decay: WeightDecay = 0.01
-    batch_size: BatchSize = 64
+    batch_size: BatchSize = DEFAULT_BATCH_SIZE
     patience: Patience = 5
     validation_fraction: ValidationFraction = 0.12
     max_steps: PositiveInt | None = Field(

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterable, Iterator
 from contextlib import AbstractContextManager
 from contextvars import ContextVar
@@ -188,6 +189,21 @@ def eval_batches(
     """
     ordered = indices if lengths is None else indices[np.argsort(-lengths[indices], kind="stable")]
     yield from _split(ordered, batch_size)
+
+
+def even_batches(indices: Int64Array, batch_size: int) -> Iterator[Int64Array]:
+    """Yield batches of nearly equal size, since a module that calls ``squeeze()`` fails on one row.
+
+    Args:
+        indices: The samples to evaluate, shape (num_selected,).
+        batch_size: Maximum number of samples per batch.
+
+    Example:
+        >>> [batch.tolist() for batch in even_batches(np.arange(5), 4)]
+        [[0, 1, 2], [3, 4]]
+    """
+    if len(indices):
+        yield from np.array_split(indices, math.ceil(len(indices) / batch_size))
 
 
 def token_batches(

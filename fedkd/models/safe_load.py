@@ -26,6 +26,7 @@ from fedkd.models.base import TrainableModel
 from fedkd.models.hf.pooled import HEAD_DIRS
 from fedkd.models.serialization import (
     ADAPTER_DIR,
+    BATCH_SIZE_KEY,
     CHECKPOINT_DIR,
     METADATA_FILE,
     README_FILE,
@@ -39,14 +40,15 @@ from fedkd.models.serialization import (
 
 MAX_STUDENT_BYTES = 2**29  # besides those of a pretrained model
 _LOAD_ERRORS = (SafetensorError, ValueError, TypeError, KeyError, RuntimeError, OverflowError)
-_PATH_KEY = "encoder"  # differs between machines; the fingerprint identifies the encoder
+# These can differ between machines. An encoder is identified by its fingerprint, not by its path.
+_LOCAL_KEYS = ("encoder", BATCH_SIZE_KEY)
 WEIGHT_DIRS = (*HEAD_DIRS, CHECKPOINT_DIR, ADAPTER_DIR)
 
 
 def architecture_hash(folder: Path) -> str:
     """Return a machine-independent hash of a saved classifier's settings, classes and tokenizer."""
     metadata = read_metadata(folder)
-    values = {key: value for key, value in metadata.values.items() if key != _PATH_KEY}
+    values = {key: value for key, value in metadata.values.items() if key not in _LOCAL_KEYS}
     if metadata.kind == "backbone":  # Its name can be a local path too.
         values["settings"] = values["settings"] | {"name": None}
     # A scaling that is fitted to generated rows differs between machines in its last bits.

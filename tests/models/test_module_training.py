@@ -177,3 +177,15 @@ def test_layers_in_a_plain_list_are_refused():
         settings_of(Listed).check_module(Arrays(X), 2, "student")
     with raises(ArgumentError, key="student", value=[(10,), (10, 10)]):
         fedkd.distill(np.eye(2)[Y], X, Listed())
+
+
+@pytest.mark.parametrize("dtype", [torch.float16, torch.bfloat16, torch.float64], ids=str)
+def test_module_learns_in_its_own_precision(dtype):
+    def factory():
+        return nn.Sequential(nn.Flatten(), nn.Linear(10, 32), nn.ReLU(), nn.Linear(32, 2)).to(dtype)
+
+    model = built(factory)
+    settings = settings_of(factory, max_steps=80, batch_size=4)
+    trainer.fit(model, Arrays(X), trainer.hard_label_loss(Y), settings, seed=0)
+    assert trainer.predict_proba(model, Arrays(X))[np.arange(len(Y)), Y].mean() > 0.8
+    assert all(p.dtype == dtype and p.abs().max() < 1 for p in model.module.parameters())

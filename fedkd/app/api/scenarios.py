@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
+from fedkd._utils.compute_settings import use_runtime
 from fedkd._utils.files import display_path
 from fedkd._utils.progress import show_progress
 from fedkd._utils.registry import load_plugins
@@ -144,7 +145,8 @@ def simulate(
         scenario, fresh=fresh, callbacks=callbacks, on_warnings=on_warnings
     )
     if current_session().modules:
-        results.load_models()
+        with use_runtime(scenario.run):  # Loading calls the modules.
+            results.load_models()
     if seeds := list(results.reused_seeds):
         folder = display_path(results.folder)
         message = f"Reused seeds {seeds} from {folder}. Pass fresh=True to rerun them."

@@ -13,6 +13,7 @@ from functools import cache
 from typing import Any, cast
 
 import numpy as np
+import torch
 from flwr.app import ArrayRecord, ConfigRecord, Message, MetricRecord, RecordDict
 from flwr.serverapp.strategy import FedAvg, FedProx
 
@@ -148,7 +149,7 @@ class FedAvgTrainer:
         strategy.min_train_nodes = strategy.min_available_nodes = count
         grid = InlineGrid(None, count, {})
         rng = np.random.default_rng(self.seed)
-        arrays = ArrayRecord(optimizer.weights)
+        arrays = _to_record(optimizer.weights)
         logger = logging.getLogger("flwr")
         loss = trainer.hard_label_loss(self.labels)
         settings = self.settings
@@ -162,7 +163,7 @@ class FedAvgTrainer:
                     arguments = self.model, self.inputs, loss, batch, optimizer
                     minibatches.training_step(*arguments, step_config=settings.step_config)
             size = MetricRecord({"num-examples": len(shard)})
-            content = RecordDict({"arrays": ArrayRecord(optimizer.weights), "metrics": size})
+            content = RecordDict({"arrays": _to_record(optimizer.weights), "metrics": size})
             return Message(content, reply_to=message)
 
         bar = Progress(f"{config.name}, learning rate {learning_rate:g}", config.num_rounds)
@@ -180,3 +181,10 @@ class FedAvgTrainer:
                     down = count * content_bytes(messages[0].content)
                 bar.advance()
                 yield {"up": number * up, "down": number * down}
+
+
+def _to_record(weights: dict[str, torch.Tensor]) -> ArrayRecord:
+    """Pack weights for Flower. Its arrays have no bfloat16, so those are sent as float32."""
+    return ArrayRecord(
+        {name: w.float() if w.dtype == torch.bfloat16 else w for name, w in weights.items()}
+    )

@@ -24,7 +24,7 @@ from fedkd.errors import EngineError, ScenarioError, closest
 from fedkd.federation.client_config import read_client_config
 from fedkd.federation.privacy.policy import POLICY_FILE
 from fedkd.federation.protocol.messages import REQUEST, ROUND
-from fedkd.federation.releases import EVALUATION
+from fedkd.federation.releases import CLASS_SUMS, EVALUATION
 from fedkd.federation.requests import STEP
 from fedkd.federation.run_directory import GROWING_CLIENT_DIRS, RunDirectory
 from fedkd.federation.schedule import Step
@@ -182,6 +182,11 @@ def client_task_options(
         teacher = scenario.plan.teacher.for_client(index, names[index])
         settings = {"teacher": teacher.settings, "student": scenario.plan.student.settings}
         idle_role: Role = "student" if "structure" in fields else "teacher"
+        if not roles and settings[idle_role].get("model") == "module":
+            # Even building a user's module calls its `forward`, which may name the GPU.
+            completes_student = "structure" in fields and fields["stop"] == fields["size"]
+            if completes_student or (step is not None and step.name == CLASS_SUMS):
+                roles = (idle_role,)
         models = [(role, settings[role]) for role in roles or [idle_role]]
     role, model = reserving_model(models)
     # Each row and trial has its own directory and ledger for this client, so their requests can

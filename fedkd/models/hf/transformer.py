@@ -534,6 +534,27 @@ class TransformerClassifier:
         tokens = tokenize(self.tokenizer, texts, self.max_tokens)
         return replace(tokens, padding_side=self.tokenizer.padding_side)
 
+    def memory_remedies(self, key: str) -> list[str]:
+        """List the other settings that would save memory, without those that are in use already.
+
+        Args:
+            key: What the error blames: "model" for the weights, "model.batch_size" for training,
+                or "model.eval_batch_tokens" for inference.
+        """
+        body: Any = getattr(self.module, "backbone", self.module)
+        remedies = []
+        if key == "model.batch_size":
+            if self.eval_batch_size > 1:
+                remedies.append("a higher `num_microbatches`")
+            if not body.is_activation_checkpointing:
+                remedies.append("`gradient_checkpointing = true`")
+            remedies.append("a `max_length` that truncates the longest texts")
+        # Only frozen weights can be stored in half precision, so `dtype` alone saves nothing.
+        if all(weight.dtype == torch.float32 for weight in self.module.parameters()):
+            lora = "" if self.lora_rank else " together with `lora_rank`, for a pretrained model"
+            remedies.append(f"`dtype = 'bfloat16'`{lora}")
+        return remedies
+
     def token_budget(self, longest: int, device: torch.device) -> int:
         """Return the tokens per batch of inference on texts of up to ``longest`` tokens.
 

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any
+from typing import Any, ClassVar
 
 import numpy as np
 import torch
@@ -17,9 +17,11 @@ from torch.nn.modules.batchnorm import _BatchNorm
 from fedkd._utils.arrays import AnyArray, Int64Array
 from fedkd._utils.files import write_json
 from fedkd.errors import ArgumentError, ArgumentTypeError
+from fedkd.models.base import DEFAULT_BATCH_SIZE
 from fedkd.models.determinism import fork_rng
 from fedkd.models.device import module_device
-from fedkd.models.featurized import LazyRows
+from fedkd.models.featurized import LazyRows, even_batches
+from fedkd.models.hardware import is_out_of_memory
 from fedkd.models.modules.copying import copy_module, isolated
 from fedkd.models.serialization import WEIGHTS_FILE
 from fedkd.models.training.trainer import EVAL_BATCH_SIZE
@@ -67,7 +69,7 @@ def forward(module: nn.Module, batch: Any, key: str) -> Tensor:
     try:
         output = module(batch)
     except (TypeError, AttributeError, RuntimeError) as error:
-        if isinstance(error, torch.OutOfMemoryError):
+        if is_out_of_memory(error):
             raise
         by_name = TRANSFORMER_STUDENT if key == "student" else "its pipeline, directory or Hub ID"
         hint = f"For texts, tokenize in `forward`. For a Transformers model, pass {by_name}."
@@ -76,6 +78,9 @@ def forward(module: nn.Module, batch: Any, key: str) -> Tensor:
         embeds = any(isinstance(part, nn.Embedding | nn.EmbeddingBag) for part in module.modules())
         if has_floats and embeds:
             hint += " Pass token IDs as an integer `torch.tensor`: NumPy rows are read as a table."
+        if "device" in str(error):
+            hint += f" The module is on {module_device(module)}, which `run.device`, "
+            hint += "FEDKD_DEVICE or the `device` of `distill` can change."
         raise ArgumentTypeError("$key failed: $value.", key=key, value=error, hint=hint) from error
     logits = getattr(output, "logits", output)
     if not isinstance(logits, Tensor) or logits.shape[:-1] != (len(batch),):
@@ -84,9 +89,15 @@ def forward(module: nn.Module, batch: Any, key: str) -> Tensor:
     return logits
 
 
-def eval_logits(module: nn.Module, inputs: Any, key: str) -> Tensor:
+def split_batches(samples: Any, batch_size: int) -> Iterator[Any]:
+    """Slice a list or an array into batches for inference, of at most ``batch_size`` samples."""
+    for rows in even_batches(np.arange(len(samples)), min(batch_size, EVAL_BATCH_SIZE)):
+        yield samples[int(rows[0]) : int(rows[-1]) + 1]
+
+
+def eval_logits(module: nn.Module, inputs: Any, key: str, batch_size: int) -> Tensor:
     """Return a module's logits in evaluation mode, and refuse outputs that are probabilities."""
-    batches = (inputs[i : i + EVAL_BATCH_SIZE] for i in range(0, len(inputs), EVAL_BATCH_SIZE))
+    batches = split_batches(inputs, batch_size)
     with evaluation_mode(module), torch.no_grad():
         logits = torch.cat([forward(module, batch, key).cpu().double() for batch in batches])
     if logits.min() >= 0 and (logits.sum(dim=1) - 1).abs().max() < 5e-3:
@@ -155,10 +166,22 @@ def _normalization_layers(module: nn.Module) -> list[nn.Module]:
 
 @dataclass(frozen=True)
 class ModuleClassifier:
-    """Adapter from a user's PyTorch module to the ``Classifier`` protocol."""
+    """Adapter from a user's PyTorch module to the ``Classifier`` protocol.
+
+    Attributes:
+        num_classes: Number of output logits.
+        module: The module.
+        max_batch_size: The most samples that it gets at once in inference. This is its
+            ``batch_size`` in training, the only size that is known to fit in memory.
+        uses_device: Whether it computes on the default device, instead of where it is.
+    """
+
+    error_key: ClassVar[str] = "student"
 
     num_classes: int
     module: nn.Module
+    max_batch_size: int = field(default=DEFAULT_BATCH_SIZE, kw_only=True)
+    uses_device: bool = field(default=False, kw_only=True)
 
     def featurize(self, inputs: Any) -> RawInputs:
         """Wrap the inputs without preprocessing, for a user-defined ``nn.Module`` student."""
@@ -182,7 +205,7 @@ class ModuleClassifier:
     def logits(self, inputs: RawInputs, indices: Int64Array) -> Tensor:
         """Return the logits of the samples at ``indices``, shape (batch_size, num_classes)."""
         self.set_normalization_modes(len(indices))
-        return forward(self.module, inputs.batch(indices), "student")
+        return forward(self.module, inputs.batch(indices), self.error_key)
 
     def set_normalization_modes(self, batch_size: int) -> None:
         """In training, make the normalization layers that cannot train use running statistics.
@@ -212,8 +235,6 @@ class ModuleClassifier:
 
 class IsolatedClassifier(ModuleClassifier):
     """A module that remembers nothing from one batch to the next."""
-
-    uses_device = True
 
     def logits(self, inputs: RawInputs, indices: Int64Array) -> Tensor:
         """Return the logits of the samples at ``indices``, shape (batch_size, num_classes)."""

@@ -49,7 +49,7 @@ def copy_module(module: ModuleT, shared: Sequence[Tensor] = ()) -> ModuleT:
             # Each layer has a dozen of these for hooks, which would take most of `deepcopy`'s time.
             copies[id(value)] = type(value)()
         elif isinstance(value, nn.UninitializedBuffer):
-            copies[id(value)] = nn.UninitializedBuffer()
+            copies[id(value)] = nn.UninitializedBuffer(dtype=value.dtype)  # type: ignore[call-arg]  # missing from the stubs
         elif isinstance(value, Tensor) and not value.is_leaf:
             copies[id(value)] = value.detach().clone()
         elif isinstance(value, REFERENCES):

@@ -7,10 +7,9 @@ this reads and on its other attributes, any of which can differ when it is loade
 from __future__ import annotations
 
 import logging
-from collections.abc import Sequence
-from contextlib import AbstractContextManager, suppress
+from collections.abc import Iterator, Sequence
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from contextvars import ContextVar
-from itertools import product
 from typing import Any, Self
 
 import numpy as np
@@ -23,7 +22,7 @@ from fedkd._utils.context_variables import set_temporarily
 from fedkd._utils.random_state import own_random_state
 from fedkd.errors import ModelError
 from fedkd.models.determinism import fork_rng
-from fedkd.models.device import module_device
+from fedkd.models.device import module_device, on_device
 from fedkd.models.modules.adapter import forward
 from fedkd.models.modules.copying import copy_module, isolated
 from fedkd.models.modules.references import random_generators, snapshot_variables
@@ -76,7 +75,9 @@ class RecordedOutputs(BaseModel, frozen=True):
     tolerance: float
 
     @classmethod
-    def record(cls, module: nn.Module, batches: Sequence[Any], *, portable: bool) -> Self | None:
+    def record(
+        cls, module: nn.Module, batches: Sequence[Any], device: torch.device, *, portable: bool
+    ) -> Self | None:
         """Record the outputs, or return None if the module itself cannot repeat them.
 
         This raises no error, since that could depend on weights from private samples.
@@ -84,11 +85,12 @@ class RecordedOutputs(BaseModel, frozen=True):
         Args:
             module: The module, which is not changed.
             batches: Arguments of its ``forward``.
+            device: Where to compute.
             portable: Whether they must hold on other machines. Those round differently, and draw
                 other random numbers from the same seed, as for Monte Carlo dropout.
         """
         try:
-            with isolated(module) as copy:
+            with _trial_copy(module, device) as copy:
                 first = _logits(copy, batches, seed=0)
                 second = _logits(copy, batches, seed=1 if portable else 0)
         except Exception:  # The user's code may reject made-up inputs in any way.
@@ -99,10 +101,16 @@ class RecordedOutputs(BaseModel, frozen=True):
             return None
         return cls(logits=first.tolist(), tolerance=max(tolerance, _rounding_error(module)))
 
-    def matches(self, module: nn.Module, batches: Sequence[Any]) -> bool:
-        """Return whether a module computes these outputs from the same batches."""
+    def matches(self, module: nn.Module, batches: Sequence[Any], device: torch.device) -> bool:
+        """Return whether a module computes these outputs from the same batches.
+
+        Args:
+            module: The module, which is not changed.
+            batches: Arguments of its ``forward``.
+            device: Where to compute.
+        """
         try:
-            with isolated(module) as copy:
+            with _trial_copy(module, device) as copy:
                 logits = _logits(copy, batches, seed=0)
         except (MemoryError, torch.OutOfMemoryError):
             raise
@@ -116,7 +124,9 @@ class RecordedOutputs(BaseModel, frozen=True):
         return bool(np.mean(~is_close) <= MAX_CHANGED_FRACTION)
 
 
-def check_independent_outputs(module: nn.Module, example: Any, others: Sequence[Any]) -> None:
+def check_independent_outputs(
+    module: nn.Module, example: Any, others: Sequence[Any], device: torch.device
+) -> None:
     """Refuse a module if running one copy changes the outputs of the next.
 
     This finds state that belongs to no copy, such as a running mean or a growing vocabulary in a
@@ -126,6 +136,7 @@ def check_independent_outputs(module: nn.Module, example: Any, others: Sequence[
         module: The module.
         example: A batch that its ``forward`` accepts.
         others: Further made-up batches.
+        device: Where the copies compute, one at a time.
 
     Raises:
         ModelError: If the outputs for ``example`` depend on the batches that other copies saw.
@@ -138,7 +149,7 @@ def check_independent_outputs(module: nn.Module, example: Any, others: Sequence[
     def outputs(batch: Any) -> Float64Array:
         for generator, state in states:
             generator.__setstate__(state)
-        with isolated(module) as copy:
+        with _trial_copy(module, device) as copy:
             return _logits(copy, [batch], seed=0)
 
     before = outputs(example)
@@ -155,9 +166,11 @@ def check_independent_outputs(module: nn.Module, example: Any, others: Sequence[
     training = copy_module(module)
     training.train()
     with isolated(module) as predicting, own_random_state(0), torch.no_grad():
-        for copy, batch in product((training, predicting), others):
-            with suppress(Exception):  # The user's code may reject made-up inputs in any way.
-                forward(copy, batch, "forward")
+        for copy in (training, predicting):
+            with on_device(copy, device):
+                for batch in others:
+                    with suppress(Exception):  # The user's code may reject made-up inputs.
+                        forward(copy, batch, "forward")
     is_same = (_relative_errors(outputs(example), before) <= LOCAL_TOLERANCE).all()
     reset()
     if np.isfinite(before).all() and not is_same:
@@ -168,6 +181,16 @@ def check_independent_outputs(module: nn.Module, example: Any, others: Sequence[
             hint="Store every value that it updates with `register_buffer`, not in a global "
             "variable, a closure or its class. Draw random numbers with PyTorch.",
         )
+
+
+@contextmanager
+def _trial_copy(module: nn.Module, device: torch.device) -> Iterator[nn.Module]:
+    """Yield a copy on a device, which may not have room for the original as well."""
+    # An isolated copy shares its large weights, and so would take the original's along.
+    is_there = module_device(module).type == device.type
+    copying = isolated(module) if is_there else nullcontext(copy_module(module))
+    with copying as copy, on_device(copy, device):
+        yield copy
 
 
 def _logits(module: nn.Module, batches: Sequence[Any], *, seed: int) -> Float64Array:

@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 import numpy as np
@@ -257,12 +257,15 @@ class AnchoredTask:
         batches = self._batches(inputs, settings)
         mixed = loss(float(np.mean(batches[0] >= len(self.queries))))
         optimizer = MinibatchLoop(model, inputs, mixed, settings, np.arange(len(inputs))).optimizer
+        config = settings.step_config
+        if settings.batch_size == 1:  # A step needs a query and a private sample, one at a time.
+            config = replace(config, num_microbatches=2)
         # Dropout would move every teacher away from the student alike, and the server sums that.
         train_without_noise(model.module)
         for step, batch in enumerate(track(batches, "anchored teacher")):
             warmup = min(1, (step + 1) / WARMUP_STEPS)
             optimizer.scale_lr(warmup * (1 + math.cos(math.pi * step / len(batches))) / 2)
-            training_step(model, inputs, mixed, batch, optimizer, step_config=settings.step_config)
+            training_step(model, inputs, mixed, batch, optimizer, step_config=config)
 
     def _batches(self, inputs: ModelInputs, settings: TrainableModel) -> list[Int64Array]:
         """Return each step's indices into ``inputs``: some queries, then some private samples."""

@@ -13,6 +13,9 @@ from torch.optim.adamw import adamw
 from fedkd.models.bow.sparse_layer import SparseEmbeddingBag
 
 EMBEDDING_LR_SCALE = 100.0
+EPSILON = 1e-8
+# In float16, Adam's second moment is zero for gradients below 0.005, so steps are divided by this.
+FLOAT16_EPSILON = 1e-3
 
 
 class _AdamW:
@@ -28,6 +31,8 @@ class _AdamW:
         self._parameters = [p for group in groups for p in group["params"]]
         self._fused = all(p.device.type in ("cpu", "cuda", "mps") for p in self._parameters)
         self._step_supports_amp_scaling = self._fused  # skips overflows without synchronizing
+        has_float16 = any(p.dtype == torch.float16 for p in self._parameters)
+        self._epsilon = FLOAT16_EPSILON if has_float16 else EPSILON
         self._state: dict[Tensor, tuple[Tensor, ...]] = {}
 
     def state_dict(self) -> list[tuple[Tensor, ...] | None]:
@@ -67,7 +72,7 @@ class _AdamW:
                 beta2=0.999,
                 lr=group["lr"],
                 weight_decay=self._weight_decay,
-                eps=1e-8,
+                eps=self._epsilon,
                 maximize=False,
             )
 

@@ -151,6 +151,8 @@ def test_resources_are_those_of_the_teacher_that_the_plan_chooses(tmp_path):
 def test_request_that_runs_no_network_reserves_no_gpu(tmp_path):
     deep = small(tmp_path, public=True, teacher=TRANSFORMER, student=TRANSFORMER)
     classifier = deep, prepare_run(small(tmp_path), 0)
+    own = {"model": "module", "factory": "torch.nn:Linear"}
+    module = small(tmp_path, public=True, teacher=own, student=own), classifier[1]
     clusters = clustered_topics(tmp_path), prepare_run(clustered_topics(tmp_path), 0)
     first, last = (chunk | {"structure": "hash"} for chunk in iter_chunks(bytes(5), 3))
     for run, message_type, fields, expected in (
@@ -160,6 +162,10 @@ def test_request_that_runs_no_network_reserves_no_gpu(tmp_path):
         (classifier, "query.secagg_shares", {}, 0),
         (classifier, STEP, StepRequest(TEACHING, 1).fields, 1),
         (classifier, STEP, StepRequest(VALIDATION, 1).fields, 1),
+        (module, SEND, first | {"input": "student"}, 0),
+        (module, SEND, last | {"input": "student"}, 1),  # is built, which calls `forward`
+        (module, STEP, StepRequest("class_sums", 0).fields, 1),
+        (module, "query.secagg_shares", {}, 0),
         (clusters, STEP, StepRequest("center_sums", 1).fields, 0),
     ):
         task = task_options(*run, message_type, fields)

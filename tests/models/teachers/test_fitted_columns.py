@@ -47,7 +47,7 @@ def at_a_client(function, table):
 
 
 def in_distill(function, table):
-    return predict_teacher(function, table.to_numpy(), pa.table(table), "teacher")[1]
+    return predict_teacher(function, table.to_numpy(), pa.table(table), "teacher", 64)[1]
 
 
 @pytest.mark.parametrize("predict", [at_a_client, in_distill])

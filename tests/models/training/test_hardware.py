@@ -98,11 +98,23 @@ def test_out_of_memory_names_the_setting(tiny_bert, tmp_path, monkeypatch):
     def allocate(*_, **__):
         return torch.empty(2**60)
 
-    with raises(ModelError, code="out_of_memory", key="model.batch_size"):
+    with raises(ModelError, code="out_of_memory", key="model"):  # The linear probe has no batches.
         train(tiny_bert, allocate)
-    with monkeypatch.context() as patch, raises(QuorumError, mentions="teacher.batch_size"):
-        patch.setattr(minibatches, "training_step", allocate)
+    monkeypatch.setattr(minibatches, "training_step", allocate)
+    with raises(ModelError, code="out_of_memory", key="model.batch_size"):
+        train(tiny_bert)
+    with raises(QuorumError, mentions="teacher.batch_size"):
         run(small(tmp_path, public=True))
+
+
+def test_out_of_memory_recommends_no_setting_that_is_in_use(tiny_bert, monkeypatch):
+    monkeypatch.setattr(minibatches, "training_step", lambda *_, **__: torch.empty(2**60))
+    frugal = {"lora_rank": 2, "dtype": "bfloat16", "gradient_checkpointing": True}
+    for settings in ({}, frugal):
+        with pytest.raises(ModelError) as caught:
+            train(tiny_bert, **settings)
+        named = {key for key in [*frugal, "run.device"] if key in str(caught.value)}
+        assert named == frugal.keys() - settings.keys()
 
 
 @pytest.mark.parametrize("lora_rank", [None, 2])
