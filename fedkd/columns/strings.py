@@ -10,7 +10,7 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from fedkd._utils.arrays import BoolArray, Float64Array
+from fedkd._utils.arrays import AnyArray, BoolArray, Float64Array
 
 # A comma before exactly three digits may separate thousands, so that is left to a tolerant parser.
 _PLAIN_NUMBER = r"^-?[0-9]+(\.[0-9]*|,[0-9]{1,2}|,[0-9]{4,})?([eE][-+]?[0-9]{1,3})?$"
@@ -43,10 +43,11 @@ def match_numbers(strings: Any, decimal: str, group: str) -> Float64Array:
         grouped = rf"[1-9][0-9]{{0,2}}({re.escape(group)}[0-9]{{3}})+"
         pattern = rf"^-?([0-9]+|{grouped})([{decimal}][0-9]+)?$"
     is_number = pc.match_substring_regex(strings, pattern).fill_null(False)
-    numbers = strings.filter(is_number)
+    numbers = strings.filter(is_number).combine_chunks()
     if group:
         numbers = pc.replace_substring(numbers, group, "")
-    return _scatter(pc.replace_substring(numbers, ",", "."), is_number.to_numpy())
+    with_points = _replace_bytes(numbers, _bytes(numbers) == ord(","), ".")
+    return _scatter(with_points, is_number.to_numpy())
 
 
 def _scatter(strings: Any, is_number: BoolArray) -> Float64Array:
@@ -70,7 +71,7 @@ def strip(strings: Any) -> Any:
 def strip_zero_decimals(strings: Any) -> Any:
     """Spell cells such as "12.0" as integers, unless they have leading zeros."""
     if not pc.any(pc.ends_with(pc.ascii_rtrim(strings, "0"), ".")).as_py():
-        return strings  # A regular expression takes ten times as long to find that out.
+        return strings  # A regular expression takes much longer to find that out.
     return pc.replace_substring_regex(strings, r"^(-?(?:0|[1-9][0-9]*))\.0+$", r"\1")
 
 
@@ -82,14 +83,23 @@ def mask_digits(strings: Any) -> Any:
         ['$1,111', '011']
     """
     array = strings.combine_chunks()
-    validity, offsets, data = array.buffers()
-    if not data:
-        return strings
-    chars = np.frombuffer(data, np.uint8)
+    chars = _bytes(array)
     is_digit = (chars >= ord("0")) & (chars <= ord("9"))
     follows_digit = np.concatenate([[False], is_digit])
-    follows_digit[np.frombuffer(offsets, np.int64, array.offset + len(array))] = False
-    is_masked = is_digit & (follows_digit[:-1] | (chars != ord("0")))
-    buffers = [validity, offsets, pa.py_buffer(np.where(is_masked, np.uint8(ord("1")), chars))]
-    masked = pa.Array.from_buffers(array.type, len(array), buffers, offset=array.offset)
-    return pa.chunked_array([masked])
+    starts = np.frombuffer(array.buffers()[1], np.int64, array.offset + len(array))
+    follows_digit[starts] = False
+    return _replace_bytes(array, is_digit & (follows_digit[:-1] | (chars != ord("0"))), "1")
+
+
+def _bytes(array: Any) -> AnyArray:
+    """Return the UTF-8 bytes of all cells, which Arrow stores without gaps, shape (num_bytes,)."""
+    return np.frombuffer(array.buffers()[-1] or b"", np.uint8)
+
+
+def _replace_bytes(array: Any, is_replaced: BoolArray, char: str) -> Any:
+    """Replace ASCII characters in one pass, which is much faster than Arrow's search per cell."""
+    chars = _bytes(array).copy()
+    chars[is_replaced] = ord(char)
+    buffers = [*array.buffers()[:2], pa.py_buffer(chars)]
+    replaced = pa.Array.from_buffers(array.type, len(array), buffers, offset=array.offset)
+    return pa.chunked_array([replaced])

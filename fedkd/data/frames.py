@@ -29,6 +29,8 @@ from fedkd.data.schema import DataSchema
 from fedkd.data.types.dataset_items import is_arrow_dataset
 from fedkd.errors import ArgumentError, ArgumentTypeError
 
+_PLAIN = {"use_dictionary": False, "compression": "none", "write_statistics": False}
+
 
 def is_frame(value: Any) -> bool:
     """Return whether ``value`` is a pandas, polars or Arrow table or a Hugging Face Dataset."""
@@ -57,6 +59,7 @@ class FrameWriter:
         is_table: Whether the inputs are table rows, whose columns may mix numbers and words.
         keys: The scenario key of each saved file, for error messages.
         index_columns: The levels of a DataFrame's index to save as columns, if it has them.
+        compresses: Whether to encode and compress the files, which takes most of a save's time.
     """
 
     root: Path
@@ -64,6 +67,7 @@ class FrameWriter:
     is_table: bool = False
     keys: dict[str, str] = field(default_factory=dict)
     index_columns: Collection[str] = ()
+    compresses: bool = True
 
     def save(self, source: Any, key: str, name: str = "data") -> str:
         """Save a dataset or a dict of splits in a directory called ``name`` and return its path.
@@ -138,15 +142,16 @@ class FrameWriter:
             columns = list(zip(table.column_names, table.columns, strict=True))
             metadata = frame.features.arrow_schema.metadata  # has the names of a ClassLabel
         names = [str(name) for name, _ in columns]
+        saved = set(names if self.columns is None else self.columns)
         arrays = [
             _to_arrow(column, name, key, is_table=self.is_table)
-            if self.columns is None or name in self.columns
+            if name in saved
             else pa.nulls(len(frame))
             for name, (_, column) in zip(names, columns, strict=True)
         ]
         table = pa.table(arrays, names=names, metadata=metadata)
         buffer = pa.BufferOutputStream()
-        pq.write_table(table.combine_chunks(), buffer)
+        pq.write_table(table.combine_chunks(), buffer, **({} if self.compresses else _PLAIN))
         return bytes(buffer.getvalue())
 
 

@@ -6,6 +6,7 @@ from collections import Counter
 from collections.abc import Mapping, Sequence
 from typing import Any
 
+from fedkd.columns.cells import to_cells
 from fedkd.data.labels import LabelSpec
 from fedkd.data.quality_checks import canonical_name
 from fedkd.data.readers.cleaning import all_numeric, sort_class_names, to_class_name, to_label
@@ -79,7 +80,7 @@ def _read_classes(
     classes = {}
     for key, values in cells.items():
         try:
-            names = set(map(to_label, values)) - {""}
+            names = set(map(to_label, to_cells(values).coded.values)) - {""}
         except TypeError:
             names = set()
         if names:

@@ -14,6 +14,7 @@ from fedkd.app.infer.data_profile import (
     MAX_CLASSES,
     MAX_GUESSED_CLASSES,
     MAX_LEVELS,
+    MAX_NAMED_CLASSES,
     NAMES,
     TABLE_NAMES,
     ColumnRoles,
@@ -261,6 +262,9 @@ def is_continuous(label: str, target: Float64Array, *, is_table: bool) -> bool |
     are_indices = values[0] in (0, 1) and values[-1] - values[0] == len(values) - 1
     if are_indices and matches(label, *NAMES["label"][: 1 if is_table else 2]):
         return False
+    may_be_classes = len(values) <= min(MAX_NAMED_CLASSES, len(target) / 2)
+    if are_indices and may_be_classes and matches(label, *TABLE_NAMES["label"]):
+        return None
     is_many = len(values) > (MAX_CLASSES if are_indices else MAX_GUESSED_CLASSES)
     return True if is_many else None
 

@@ -28,7 +28,7 @@ from fedkd.data.frames import FrameWriter, is_frame
 from fedkd.data.readers.sources import ResolvedSource, find_client_files, resolve_sources
 from fedkd.data.samples import format_truncated
 from fedkd.data.types.dataset_items import Items, is_dataset, read_dataset
-from fedkd.data.types.image_paths import are_image_paths, image_paths_error
+from fedkd.data.types.image_paths import refuse_guessed_paths
 from fedkd.data.types.spec import column_names
 from fedkd.errors import (
     SEE_MULTI_LABEL,
@@ -372,8 +372,8 @@ def _read_inputs(X: Any, key: str) -> tuple[pd.DataFrame, tuple[int, ...] | None
         hint = "Convert it with `.toarray()`, or pass the texts themselves."
         raise ArgumentTypeError("X of $key is sparse, but must be dense.", key=key, hint=hint)
     array = np.asarray(X, None if hasattr(X, "shape") else object)
-    if array.ndim == 1 and are_image_paths(array):
-        raise image_paths_error(key)
+    if array.ndim == 1:
+        refuse_guessed_paths(array, key, "pass DataFrames and name their column with `text=`")
     if array.ndim == 1 and all(isinstance(cell, str) for cell in array[~pd.isna(array)]):
         return pd.DataFrame({"text": array}), ()
     if array.ndim != 2 or not array.shape[1]:

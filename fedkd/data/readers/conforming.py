@@ -60,7 +60,12 @@ def conform_sources(
                 rows, findings = table.inputs.apply(schema, repair=data.repairs_cells)
                 findings = [f for f in findings if f.kind != "extra" or f.column not in ignored]
                 ignored.update(f.column for f in findings if f.kind == "extra")
-                warnings += report_findings(findings, table.origin, repaired=data.repairs_cells)
+                warnings += report_findings(
+                    findings,
+                    table.origin,
+                    repaired=data.repairs_cells,
+                    row_numbers=table.row_numbers,
+                )
                 warnings += _find_renamed_columns(table, schema)
                 tables[split] = replace(table, inputs=rows)
             except DataError as error:

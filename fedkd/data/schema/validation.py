@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Mapping
-from dataclasses import dataclass, replace
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, field, replace
 from typing import Any, Literal
 
 import numpy as np
@@ -73,6 +73,7 @@ class InvalidCells:
         count: Number of affected rows.
         examples: Some of the distinct cells.
         expected: What the schema asks for, such as "0 to 120".
+        first_row: Index of the first affected row, if the finding is about single cells.
     """
 
     column: str
@@ -80,6 +81,7 @@ class InvalidCells:
     count: int
     examples: tuple[str, ...] = ()
     expected: str = ""
+    first_row: int | None = field(default=None, compare=False, repr=False)
 
     @property
     def is_violation(self) -> bool:
@@ -88,7 +90,8 @@ class InvalidCells:
 
     def without_values(self) -> InvalidCells:
         """Return a copy that quotes neither cells nor a schema, which may be drafted from them."""
-        return replace(self, examples=(), expected=_UNQUOTED.get(self.kind, "of the schema"))
+        expected = _UNQUOTED.get(self.kind, "of the schema")
+        return replace(self, examples=(), expected=expected, first_row=None)
 
     def describe(self, origin: str) -> str:
         """Return a sentence about this finding in the file or argument called ``origin``."""
@@ -176,7 +179,11 @@ def _check_difference(
 
 
 def report_findings(
-    findings: Iterable[InvalidCells], origin: str, *, repaired: bool
+    findings: Iterable[InvalidCells],
+    origin: str,
+    *,
+    repaired: bool,
+    row_numbers: Sequence[int] = (),
 ) -> list[Notice]:
     """Turn the findings of :func:`apply_schema` into warnings with the code ``schema_<kind>``.
 
@@ -184,6 +191,7 @@ def report_findings(
         findings: The findings of one table.
         origin: Name of its file or argument.
         repaired: Whether violations were repaired, and are therefore only warnings.
+        row_numbers: Each row's number in the file, to locate unreadable or refused cells.
 
     Raises:
         DataError: If there are violations that were not repaired. It lists all of them.
@@ -198,7 +206,11 @@ def report_findings(
             if finding.count < MIN_COUNT:  # Even merged, they would be too few to learn from.
                 continue
             outcome = _CATEGORY_LIMIT
-        if finding.is_violation and not repaired:
+        is_refused = finding.is_violation and not repaired
+        needs_correction = is_refused or finding.kind == "invalid"
+        if needs_correction and row_numbers and finding.first_row is not None:
+            text += f" The first is in row {row_numbers[finding.first_row]}."
+        if is_refused:
             hint = f"Correct them, {remedy} in the schema, or set `data.on_bad_cells = 'repair'`."
             error = DataError(text, key="data.schema", value=finding.column, code=code, hint=hint)
             errors.append(error)
@@ -249,13 +261,17 @@ def _read_column(
         masks["required"] = is_missing & ~masks.get("invalid", masks.get("unknown_category", False))
     findings = []
     for kind, mask in masks.items():
-        expected = _expected(
-            column, kind
-        )  # Always, or one cell could cause a pass over all levels.
-        if len(rows := np.flatnonzero(mask)):
+        (rows,) = mask.nonzero()
+        if column.is_numeric and not len(rows):
+            continue
+        # Categories always get here, or one cell could cause a pass over all levels.
+        expected = _expected(column, kind)
+        if len(rows):
             examples = dict.fromkeys(str(cells[row])[:40] for row in rows[:100].tolist())
             shown = () if kind == "required" else tuple(examples)[:MAX_EXAMPLES]
-            findings.append(InvalidCells(column.name, kind, len(rows), shown, expected))
+            findings.append(
+                InvalidCells(column.name, kind, len(rows), shown, expected, int(rows[0]))
+            )
     return values, findings
 
 
