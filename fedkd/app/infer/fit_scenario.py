@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import tomllib
-from collections.abc import Collection, Mapping, Sequence
+from collections import Counter
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
 from fedkd.app.infer import interview, questions
 from fedkd.app.infer.data_profile import (
     ColumnRoles,
+    check_num_classes,
     infer_label_order,
     merge_columns,
     profile_sources,
@@ -19,6 +21,8 @@ from fedkd.app.infer.interview import IS_CONSTANT, NAMES_THE_SITE
 from fedkd.app.infer.pandas_metadata import declared_order, label_dtypes
 from fedkd.app.infer.scaffold import TransferChoice, draft_data_schema, scaffold_scenario
 from fedkd.app.infer.site_inputs import SERVER_KEY, SiteData
+from fedkd.app.infer.value_counts import count_values
+from fedkd.columns.cells import chain_cells
 from fedkd.data.bins import Bins
 from fedkd.data.datasets.conversion import class_column
 from fedkd.data.label_coding import check_classes
@@ -99,6 +103,7 @@ def infer_scenario(
         bins, guesses = interview.choose_bins(tables, roles, bins, can_ask=False)
         notices += guesses
     if not bins:  # Every run checks the server's classes, whichever entry point it came through.
+        _refuse_ids(label, (cells[site.key] for site in clients), columns)
         notices += check_classes({site.key: cells[site.key] for site in clients}, label, labels)
     if given.features:
         roles = replace(roles, features=_declared_features(given.features, roles, columns))
@@ -200,6 +205,15 @@ def _choose_roles(
         hint = "Use the same column names at all sites. For texts, name their column with `text=`."
         raise ArgumentError(message, key="sites", code="no_input_columns", hint=hint)
     return roles, left_out, notices
+
+
+def _refuse_ids(label: str, parts: Iterable[Sequence[Any]], columns: Sequence[str]) -> None:
+    """Refuse a label of IDs as such. Later, they would look like sites with different codings."""
+    count = count_values({label: chain_cells(parts)}).get(label)
+    if count and count.num_values > 1:
+        sizes = Counter(dict(zip(count.names, count.sizes.tolist(), strict=True)))
+        del sizes[""]
+        check_num_classes(label, sizes, [name for name in columns if name != label])
 
 
 def _declared_features(

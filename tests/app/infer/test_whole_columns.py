@@ -138,6 +138,12 @@ def test_ids_and_measurements_are_not_classes(name, pattern, num_values, num_rep
     assert caught.value.hint
 
 
+def test_label_of_ids_is_refused_as_the_label(infer):
+    frame = table(400).assign(label=list(map("A{}".format, range(400))))
+    with raises(DataError, key="--label"):
+        infer([frame[:200], frame[200:]])
+
+
 @pytest.mark.parametrize("pattern", ["a/b/{}.wav", "a/{}", r"C:\My Files\take {}.pdf", "a_{}.npy"])
 def test_paths_are_only_the_text_if_named(infer, pattern):
     frame = pd.DataFrame({"file": map(pattern.format, range(40)), "label": [0, 1] * 20})
