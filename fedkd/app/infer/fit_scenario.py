@@ -6,6 +6,7 @@ import tomllib
 from collections import Counter
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
+from itertools import filterfalse
 from typing import Any
 
 from fedkd.app.infer import interview, questions
@@ -128,8 +129,7 @@ def infer_scenario(
         settings["data"]["schema"] = schema or draft
     if not bins:
         settings["labels"]["original"] = _original_labels(sites, cells, label, class_names)
-    unused = set(profile.unused)
-    used = [name for name in columns if name not in unused]
+    used = list(filterfalse(set(profile.unused).__contains__, columns))
     notices += _describe_choices(given, roles, left_out, bins)
     if draft:
         notices += describe_readings(draft, list(tables.values()))

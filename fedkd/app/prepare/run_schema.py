@@ -2,19 +2,16 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 
 from fedkd._utils.arrays import AnyArray
 from fedkd._utils.imports import require
-from fedkd.app.infer.data_profile import is_identifier
-from fedkd.app.infer.value_counts import ValueCounts
 from fedkd.app.scenario.config import Scenario
+from fedkd.columns.cells import Coded, number_cells
 from fedkd.data.federated_data import FederatedData
 from fedkd.data.samples import Samples, format_truncated
 from fedkd.data.schema import DataSchema, report_findings
-from fedkd.data.schema.cells import number_name
 from fedkd.data.schema.differences import find_nearly_equal
 from fedkd.data.schema.draft import are_codes, complete_schema, has_domain, integer_codes
 from fedkd.data.schema.model import MAX_CATEGORIES
@@ -71,7 +68,7 @@ def draft_missing_domains(federation: FederatedData, scenario: Scenario) -> Fede
     )
     notices = [Notice(text, code="drafted_ranges", shareable=True, columns=undeclared)]
     notices += _describe_decisions(given, schema)
-    categories = [name for name in undeclared if schema[name].kind == "category"]
+    categories = [c.name for c in schema.select(undeclared).fields if c.kind == "category"]
     findings = parse_columns(schema.select(categories), rows.cells())[1]
     left_out = [finding for finding in findings if finding.kind == "other_category"]
     notices += report_findings(left_out, "the clients' training data", repaired=False)
@@ -157,12 +154,15 @@ def check_columns(federation: FederatedData, scenario: Scenario) -> Iterator[Not
 
 def _check_identifiers(schema: DataSchema, arrays: Mapping[str, AnyArray]) -> Iterator[Notice]:
     """Name the columns that ``fedkd init`` would not have made inputs."""
+    from fedkd.app.infer import data_profile, value_counts  # noqa: PLC0415  # import pyarrow
+
     names = []
     for column in schema.fields:
-        cells = arrays[column.name][:MAX_PROFILED_ROWS].tolist()
-        if column.kind == "number":
-            cells = ["" if math.isnan(cell) else number_name(cell) for cell in cells]
-        if column.kind in ("number", "category") and is_identifier(column.name, ValueCounts(cells)):
+        if column.kind not in ("number", "category"):
+            continue
+        values = arrays[column.name][:MAX_PROFILED_ROWS]
+        cells = number_cells(values) if column.is_numeric else Coded.of_strings(values)
+        if data_profile.is_identifier(column.name, value_counts.ValueCounts(cells)):
             names.append(column.name)
     if names:
         text = (
