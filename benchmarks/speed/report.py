@@ -101,6 +101,32 @@ def _fit() -> str:
     return table(rows, tuple(rows[0]))
 
 
+def _large_fit() -> str:
+    """Compare the time until a large ``fit`` starts, and tabulate the whole runs."""
+    runs = _read("large_fit")
+    now = runs.pop("start")
+    before = runs.pop("start in 0.8.0")
+    seconds = now["cpu_seconds"]
+    start = (
+        f"With {now['rows']:,} rows of {now['columns']} columns, the first client gets its work "
+        f"after {seconds:.1f} s. That is {seconds / before['cpu_seconds']:.2f} of the "
+        f"{before['cpu_seconds']:.0f} s of 0.8.0 (target: 0.2), and "
+        f"{seconds / now['pandas_cpu_seconds']:.0f} times as long as `pandas.read_csv` (aim: 15)."
+    )
+    rows = [
+        {
+            "Case": name,
+            **{size.capitalize(): f"{run[size]:,}" for size in ("rows", "columns", "classes")},
+            "CPU s": f"{run['cpu_seconds']:,.0f}",
+            "Peak GB": f"{run['peak_gb']:.1f}",
+            "Disk MB": f"{run['disk_mb']:,.0f}",
+            "Accuracy": f"{run['accuracy']:.3f}",
+        }
+        for name, run in sorted(runs.items())
+    ]
+    return f"{textwrap.fill(start, 100)}\n\n{table(rows, tuple(rows[0]))}"
+
+
 def _steps() -> str:
     """Tabulate FedProto beside HtFLlib, and a long schedule beside a short one."""
     proto = _read("steps")["fedproto"]
@@ -170,6 +196,7 @@ PARTS: dict[str, Callable[[], str]] = {
     "transport": lambda: table(_rows("transport"), (*_TIMES, *_ERRORS, "target", "note")),
     "peers": _peers,
     "fit": _fit,
+    "large_fit": _large_fit,
     "steps": _steps,
     "backends": _backends,
     "scale": _scaling,
