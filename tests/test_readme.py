@@ -44,8 +44,14 @@ def test_example_runs_as_pasted_and_prints_its_output(tmp_path, monkeypatch, cap
     names = {}
     exec(TABLE_EXAMPLE, names)
     printed = tables_of(capsys.readouterr().out)
-    assert_ends_with_table(printed, tables_of(output), tolerance=0.035)
-    rows = names["patients"]
+    expected = tables_of(output)
+    # Another CPU can change a few of a site's 60 predictions, but hardly the scores on all 360.
+    assert_ends_with_table(printed, expected, tolerance=0.07)
+    pooled = (re.sub(r"(?m)^site-.*\n", "", text) for text in (printed, expected))
+    assert_ends_with_table(*pooled, tolerance=0.025)
+    gain, margin = re.search(r"(?m)^mean .* (\S+) ± (\S+)$", str(names["result"])).groups()
+    assert float(gain) > float(margin)
+    rows = names["digits"]
     assert names["result"].student.score(rows, rows.target) > 0.9
     assert names["result"].client_models["site-0"].score(rows, rows.target) > 0.9
 
