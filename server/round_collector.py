@@ -23,7 +23,8 @@ from fedkd._utils.spool import LazyMapping
 from fedkd.aggregation.chunks import read_teacher
 from fedkd.aggregation.priors import mean_predictions
 from fedkd.aggregation.robust import check_variation, compute_agreement_scores
-from fedkd.errors import ReleaseError
+from fedkd.data.samples import format_truncated
+from fedkd.errors import Notice, ReleaseError
 from fedkd.federation.algorithm import Federation, read_only
 from fedkd.federation.privacy.budget_split import BudgetSplit
 from fedkd.federation.privacy.secure_aggregation.masking import AGGREGATE_NAME
@@ -86,6 +87,7 @@ class RoundCollector:
     has_teachers: bool = False
     outputs: Mapping[str, Values] | None = None
     _ready: dict[str, Collection[str]] | None = None
+    _failed: Sequence[str] = ()
     _start: float = field(default_factory=time.perf_counter)
 
     def train(self) -> Mapping[str, Collection[str]]:
@@ -98,6 +100,8 @@ class RoundCollector:
             new = [client for client in present if client not in self.trained]
             ready = {*self.trained, *self.federation.sum(TRAIN, self._index, new).clients}
             self._ready = {name: present[name].steps for name in sorted(ready & present.keys())}
+            declined = self.context.dispatcher.declined_by_policy()
+            self._failed = sorted(present.keys() - ready - declined)
         return self._ready
 
     def predict(self, among: Collection[str] | None = None) -> Mapping[str, Values]:
@@ -225,6 +229,10 @@ class RoundCollector:
         index = self._index
         asked = known_clients(among, federation.clients)
         clients = federation.sum(PREDICT, index, [c for c in self.train() if c in asked]).clients
+        failed = [client for client in self._failed if client in asked]
+        if failed:  # Their statistics or validation would make them look like the others.
+            text = f"No teacher could be trained at {format_truncated(failed)}."
+            self.folder.warn(Notice(text, code="missing_teachers", clients=failed))
         if requests.num_bias_inputs:
             clients = tuple(federation.gather(BIAS, index, clients))
         # Ask for the test set after what the students need, as it may use up `max_queries`.

@@ -14,6 +14,7 @@ import uuid
 from collections.abc import Iterator
 from contextlib import suppress
 from functools import cached_property
+from importlib.util import find_spec, resolve_name
 from pathlib import Path
 from types import CodeType, FunctionType, ModuleType
 from typing import Any
@@ -127,9 +128,31 @@ def _code_parts(value: CodeType | FunctionType | ModuleType | type) -> list[Any]
     instructions = list(_instructions(value.__code__))
     names = sorted({i.argval for i in instructions if i.opname in ("LOAD_GLOBAL", "LOAD_NAME")})
     used += [value.__globals__[name] for name in names if name in value.__globals__]
-    used += [sys.modules.get(i.argval) for i in instructions if i.opname == "IMPORT_NAME"]
+    used += _imported_modules(instructions, value.__globals__.get("__package__"))
     attributes = sorted({i.argval for i in instructions if i.opcode in dis.hasname})
     return [value.__code__, value.__defaults__, value.__kwdefaults__, _members(used, attributes)]
+
+
+def _imported_modules(
+    instructions: list[dis.Instruction], package: str | None
+) -> Iterator[ModuleType | None]:
+    """Yield the module of each import statement in a function, or None if it is not loaded.
+
+    The function may not have run yet, so the user's own modules are imported here. Otherwise,
+    editing one would leave the hash unchanged. Libraries are not, since they can be slow to import.
+    """
+    steps = [i for i in instructions if i.opname != "EXTENDED_ARG"]
+    # The two instructions before an import load its number of dots and the names that it takes.
+    for level, members, step in zip(steps, steps[1:], steps[2:], strict=False):
+        if step.opname != "IMPORT_NAME":
+            continue
+        name = step.argval
+        with suppress(Exception):  # The function may guard this import, or never reach it.
+            name = resolve_name("." * level.argval + name, package)
+            spec = find_spec(name.partition(".")[0])
+            if spec and not _is_library_file(name, spec.origin or ""):
+                __import__(name, fromlist=members.argval or ())
+        yield sys.modules.get(name)
 
 
 def _members(values: list[Any], attributes: list[str]) -> list[Any]:
@@ -152,8 +175,11 @@ def _instructions(code: CodeType) -> Iterator[dis.Instruction]:
 
 
 def _is_library(module: ModuleType) -> bool:
-    file = vars(module).get("__file__") or ""
+    return _is_library_file(module.__name__, vars(module).get("__file__") or "")
+
+
+def _is_library_file(module_name: str, file: str) -> bool:
     is_installed = "-packages/" in file or file.startswith(sysconfig.get_path("stdlib"))
-    package = module.__name__.partition(".")[0]
+    package = module_name.partition(".")[0]
     is_known = package in ("fedkd", "torch", *sys.builtin_module_names)
     return package != "__main__" and (is_installed or is_known)

@@ -11,6 +11,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
+import numpy as np
 import pandas as pd
 import pyarrow as pa
 import pyarrow.parquet as pq
@@ -60,6 +61,7 @@ class FrameWriter:
         keys: The scenario key of each saved file, for error messages.
         index_columns: The levels of a DataFrame's index to save as columns, if it has them.
         compresses: Whether to encode and compress the files, which takes most of a save's time.
+        schema: The schema that will read the rows, if it is known.
     """
 
     root: Path
@@ -68,6 +70,7 @@ class FrameWriter:
     keys: dict[str, str] = field(default_factory=dict)
     index_columns: Collection[str] = ()
     compresses: bool = True
+    schema: DataSchema | None = None
 
     def save(self, source: Any, key: str, name: str = "data") -> str:
         """Save a dataset or a dict of splits in a directory called ``name`` and return its path.
@@ -143,8 +146,10 @@ class FrameWriter:
             metadata = frame.features.arrow_schema.metadata  # has the names of a ClassLabel
         names = [str(name) for name, _ in columns]
         saved = set(names if self.columns is None else self.columns)
+        fields = self.schema.fields if self.schema else ()
+        marks = {f.name: f.decimal_char for f in fields if f.kind == "number"}
         arrays = [
-            _to_arrow(column, name, key, is_table=self.is_table)
+            _to_arrow(column, name, key, is_table=self.is_table, decimal=marks.get(name))
             if name in saved
             else pa.nulls(len(frame))
             for name, (_, column) in zip(names, columns, strict=True)
@@ -161,7 +166,7 @@ def _class_label_metadata(classes: ClassColumn) -> dict[str, str]:
     return {"huggingface": json.dumps({"info": {"features": features}})}
 
 
-def _to_arrow(column: Any, name: str, key: str, *, is_table: bool) -> Any:
+def _to_arrow(column: Any, name: str, key: str, *, is_table: bool, decimal: str | None) -> Any:
     """Convert a column. Intervals, periods and a table's mixed types become text, as in CSV."""
     if not isinstance(column, pd.Series):
         return column
@@ -177,7 +182,20 @@ def _to_arrow(column: Any, name: str, key: str, *, is_table: bool) -> Any:
     if not (is_range or (is_table and all(map(pd.api.types.is_scalar, column)))):
         message = "The column $value of $key mixes types that cannot be saved together."
         raise ArgumentError(message, key=key, value=name, hint="Convert it with `.astype(str)`.")
-    texts = [None if pd.isna(cell) else str(cell) for cell in column]
+    texts = [None if pd.isna(cell) else _to_text(cell, decimal) for cell in column]
     if isinstance(column.dtype, pd.CategoricalDtype):
         return pa.array(pd.Categorical(texts, ordered=bool(column.dtype.ordered)))
     return pa.array(texts, pa.string())
+
+
+def _to_text(cell: object, decimal: str | None) -> str:
+    """Write a cell of a mixed column, and a number with the ``decimal`` mark that will read it.
+
+    One word turns its whole column into text. If that changed how the other cells are read, one
+    record would affect all others, which differential privacy must rule out.
+    """
+    if decimal and isinstance(cell, float | np.floating):
+        return str(cell).replace(".", decimal)
+    if decimal and isinstance(cell, bool | np.bool_):
+        return str(int(cell))
+    return str(cell)

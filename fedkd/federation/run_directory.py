@@ -35,6 +35,7 @@ from fedkd.errors import DataError, EngineError, ModelError, Notice
 logger = logging.getLogger(__name__)
 
 DONE_FILE = "DONE"
+RESTART_FILE = ".restart.json"  # which command started a seed that must not reuse earlier work
 PRIVATE_LOG = "private_details"  # messages that may quote cells and paths, for the terminal
 ROUNDS_DIR = "rounds"
 STEPS_DIR = "steps"

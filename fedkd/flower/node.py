@@ -31,6 +31,7 @@ from fedkd.data.catalog.recipes import bundled_schema
 from fedkd.data.config import ReaderConfig
 from fedkd.data.datasets.conversion import to_client_frame
 from fedkd.data.frames import FrameWriter
+from fedkd.data.schema import DataSchema
 from fedkd.errors import ArgumentError, DataError, DeployError, PolicyError
 from fedkd.federation.client_config import check_agreement
 from fedkd.federation.deployment_settings import CLIENT_FILE, STATE_DIR
@@ -207,9 +208,11 @@ class NodeDirectory:
                 data["bins"] = scenario.labels.bins
             else:
                 data["class_names"] = list(public.class_names)
+        schema = None
         if "schema" in data:
             data["schema"] = str(bundled_schema(data["schema"]) or data["schema"])
-        writer = FrameWriter(self.root / _PRIVATE_DIR, None, is_table=True)
+            schema = DataSchema.read(data["schema"])
+        writer = FrameWriter(self.root / _PRIVATE_DIR, None, is_table=True, schema=schema)
         for key, argument, frame in (("path", "data", node.data), ("test", "test", node.test)):
             if frame is not None:
                 rows = to_client_frame(frame, argument, data)

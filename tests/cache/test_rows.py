@@ -16,9 +16,9 @@ from fedkd.algorithms import ClientModel
 from fedkd.algorithms.fd import FD as FDAlgorithm  # noqa: N811
 from fedkd.app.audit.run import audit_run
 from fedkd.app.run import row_cache, runner
-from fedkd.app.run.restart import RESTART_FILE
 from fedkd.cache import keys
 from fedkd.federation.privacy.ledger_comparison import check_ledgers_match, compare_ledgers
+from fedkd.federation.run_directory import RESTART_FILE
 from fedkd.results.seed_result import read_result
 from tests.algorithms.copies import source
 from tests.cache.tiny import TOPICS, VALIDATED_SIZE, tiny, write_data

@@ -82,6 +82,8 @@ def test_simulation_shows_a_teachers_own_error(tmp_path, monkeypatch):
     working.update(["client-0", "client-1"])  # The run now survives the others.
     folder = run(scenario)
     assert "Quill" in str(folder.input_warnings())
+    (warning,) = events(folder, code="missing_teachers")
+    assert warning["clients"] == ["client-2", "client-3"]
     shareable = str(events(folder, event="unusable reply")) + folder.result.read_text()
     assert "Quill" not in shareable and "refused" not in shareable
 

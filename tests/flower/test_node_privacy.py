@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import json
 import shutil
+from copy import deepcopy
 
+import numpy as np
 import pytest
 import safetensors.torch
 import torch
@@ -13,9 +15,11 @@ from clients.client import load_client
 from clients.site import LocalSite
 from fedkd.algorithms.anchored import TEACHING
 from fedkd.app.deploy.approval.decisions import reject_job
+from fedkd.app.deploy.approval.job_plan import JobPlan
 from fedkd.errors import DataError, PolicyError, QuorumError, ReleaseError
 from fedkd.federation.protocol.compression import decompress_reply
 from fedkd.federation.protocol.input_encoding import iter_chunks
+from fedkd.federation.protocol.job import Job
 from fedkd.federation.protocol.messages import ARRAYS, ROUND, read_refusal
 from fedkd.flower.job import JOIN
 from tests.errors import assert_refused, raises
@@ -45,16 +49,16 @@ def finished(tmp_path_factory):
     return app
 
 
+def stop_after_joining(message, context, call_next):
+    if message.metadata.message_type == "query.describe":
+        raise KeyboardInterrupt
+    return call_next(message, context)
+
+
 @pytest.fixture
 def app(tmp_path):
     """Nodes that have joined the job, and answered nothing else."""
-
-    def stop(message, context, call_next):
-        if message.metadata.message_type == "query.describe":
-            raise KeyboardInterrupt
-        return call_next(message, context)
-
-    app = App(tmp_path, SYNTHETIC).connect(stop)
+    app = App(tmp_path, SYNTHETIC).connect(stop_after_joining)
     with pytest.raises(KeyboardInterrupt):
         app.run()
     return app
@@ -238,3 +242,19 @@ def test_node_answers_one_request_per_round(finished):
     digest = LocalSite(client, client.schedule.step(TEACHING, teach[ROUND]), 600).digest
     reweighted = finished.ask("train.step", teach | {"total_samples": 600, "inputs": digest})
     assert_refused(reweighted, PolicyError, key="total_samples")
+
+
+@pytest.mark.parametrize("values", [[0.27, 1.125, 1e-7], [True, False, True], [1, 2, 0]])
+def test_one_word_does_not_change_how_the_other_records_are_read(tmp_path, values):
+    def read(name, column):
+        app = App(tmp_path / name, scenario, [SITES[0].assign(a=column), *SITES[1:]], policy=BUDGET)
+        with pytest.raises(KeyboardInterrupt):
+            app.connect(stop_after_joining).run()
+        folder = tmp_path / name / "site-0"
+        (job,) = folder.glob("state/*/job.json")
+        return JobPlan(folder, Job.from_bytes(job.read_bytes())).private.inputs.numbers[:-1]
+
+    scenario = deepcopy(PRIVATE)
+    scenario["data"]["schema"]["fields"][0] |= {"decimalChar": ",", "groupChar": "."}
+    cells = np.resize(values, len(SITES[0])).tolist()
+    np.testing.assert_array_equal(read("mixed", [*cells[:-1], "n/a"]), read("plain", cells))

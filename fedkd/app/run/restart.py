@@ -22,12 +22,10 @@ from fedkd._utils.files import display_path, read_json_or_none, remove_if_empty,
 from fedkd.cache.keys import digest
 from fedkd.cache.scope import TOKEN_LENGTH, CacheScope
 from fedkd.errors import Notice
-from fedkd.federation.run_directory import DONE_FILE, STEPS_DIR, RunDirectory
-from fedkd.federation.run_lookup import finished_seeds
+from fedkd.federation.run_directory import DONE_FILE, RESTART_FILE, STEPS_DIR, RunDirectory
 from fedkd.models.model_directory import MANIFEST_FILE, model_files
 from fedkd.models.serialization import METADATA_FILE
 
-RESTART_FILE = ".restart.json"
 _SET_ASIDE = "set-aside-"
 _KEPT = "kept-"  # for the files whose places are taken
 _ANY_TOKEN = "[0-9a-f]" * TOKEN_LENGTH
@@ -64,6 +62,7 @@ class Restart:
         token: That of the :class:`~fedkd.cache.scope.CacheScope` which started the seed.
         is_fresh: Whether that command had ``--fresh``.
         is_stale: Whether files of an earlier computation must still be deleted.
+        is_unversioned: Whether a teacher is a function without a ``run.code_version``.
         kept: The user's entries at the top of the directory.
         exports: For each of the user's models, by relative path, its hash and that of the students
             which the seed had when the model was first seen.
@@ -72,6 +71,7 @@ class Restart:
     token: str = ""
     is_fresh: bool = False
     is_stale: bool = False
+    is_unversioned: bool = False
     kept: list[str] = field(default_factory=list)
     exports: dict[str, list[str]] = field(default_factory=dict)
 
@@ -102,20 +102,25 @@ def mark_stale(folder: RunDirectory, scope: CacheScope) -> None:
         replace(record, is_fresh=True, is_stale=True).write(folder)
 
 
-def clear_seed(folder: RunDirectory, scope: CacheScope, students: Collection[str]) -> None:
+def clear_seed(
+    folder: RunDirectory, scope: CacheScope, students: Collection[str], *, is_unversioned: bool
+) -> None:
     """Delete fedkd's files from a simulated seed, which will then be computed under ``scope``.
 
     Args:
         folder: The seed's directory.
         scope: That of the current command.
         students: The directory names of the run's own students.
+        is_unversioned: As in :class:`Restart`.
     """
     root = folder.root.resolve()
     earlier = Restart.read(folder)
     # A fresh run that is interrupted before the seed is cleared must stay fresh.
     is_fresh = scope.is_fresh or (earlier.is_stale and earlier.is_fresh)
     exports = earlier.exports | dict(_new_exports(folder, earlier))
-    record = Restart(scope.token, is_fresh, is_stale=True, exports=exports)
+    record = Restart(
+        scope.token, is_fresh, is_stale=True, is_unversioned=is_unversioned, exports=exports
+    )
     final_students = folder.students.resolve()
     record.write(folder)
     (root / DONE_FILE).unlink(missing_ok=True)
@@ -174,20 +179,6 @@ def describe_outdated_exports(folder: RunDirectory) -> Iterator[Notice]:
     for kept in folder.root.glob(_KEPT + _ANY_TOKEN):
         text = f"What you had saved in place of this run's files is now in {display_path(kept)}."
         yield Notice(text, code="outdated_export")
-
-
-def describe_mixed_teachers(folder: Path) -> Iterator[Notice]:
-    """Warn if a configuration's report averages seeds whose teacher functions may differ."""
-    records = [Restart.read(seed) for seed in finished_seeds(folder)]
-    # Without --fresh, only a teacher function without a version gives a seed a token.
-    is_unversioned = any(record.token and not record.is_fresh for record in records)
-    if is_unversioned and len({record.token for record in records}) > 1:
-        text = (
-            "The report averages seeds from separate commands, and fedkd cannot know whether their "
-            "teacher function changed in between. If it did, run all seeds again. To keep its "
-            "versions apart, set `run.code_version`."
-        )
-        yield Notice(text, code="mixed_teachers")
 
 
 def _new_exports(folder: RunDirectory, earlier: Restart) -> Iterator[tuple[str, list[str]]]:

@@ -30,7 +30,7 @@ from fedkd._utils.files import (
 from fedkd._utils.permissions import (
     IGNORE_FILE,
 )
-from fedkd.app.run.restart import RESTART_FILE, Restart
+from fedkd.app.run.restart import Restart
 from fedkd.app.run.row_key import row_key
 from fedkd.app.run.run_files import LOCATIONS_FILE, SETTINGS_FILES, row_names
 from fedkd.app.scenario.config import AnyScenario
@@ -38,7 +38,13 @@ from fedkd.cache.keys import code_hash
 from fedkd.cache.stages import STAMPS_DIR, restore_entry, store_entry
 from fedkd.errors import BudgetError, PolicyError
 from fedkd.federation.client_config import CLIENT_CONFIG_FILE
-from fedkd.federation.run_directory import EXPERIMENTS_DIR, FOLDS_DIR, PRIVATE_LOG, RunDirectory
+from fedkd.federation.run_directory import (
+    EXPERIMENTS_DIR,
+    FOLDS_DIR,
+    PRIVATE_LOG,
+    RESTART_FILE,
+    RunDirectory,
+)
 from fedkd.results.seed_result import read_result
 
 STAGE = "rows"

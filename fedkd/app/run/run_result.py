@@ -20,17 +20,28 @@ from fedkd.app.report.site_summary import sites_frame, summarize_sites
 from fedkd.app.report.sites_text import site_warnings
 from fedkd.app.report.summary import LOCAL_BASELINE
 from fedkd.app.run.job_export import SETTINGS_FILE, export_job
-from fedkd.app.run.restart import describe_mixed_teachers, describe_outdated_exports
+from fedkd.app.run.restart import describe_outdated_exports
 from fedkd.app.run.task_type import task_from_results, task_from_student
 from fedkd.cache.keys import code_hash
 from fedkd.cache.stages import read_stamps
 from fedkd.errors import ArgumentError, ModelError, Notice, closest
 from fedkd.federation.run_directory import RunDirectory
-from fedkd.federation.run_lookup import completed_seeds, read_last_run, started_seeds
+from fedkd.federation.run_lookup import (
+    completed_seeds,
+    finished_seeds,
+    read_last_run,
+    started_seeds,
+)
 from fedkd.models.serialization import check_model_format
 from fedkd.models.student import Student
 from fedkd.results.seed_result import CLIENTS_PREFIX, check_positive_class, read_result
-from fedkd.results.seed_warnings import describe_shortfall, merge_warnings, warning_code, with_codes
+from fedkd.results.seed_warnings import (
+    describe_mixed_teachers,
+    describe_shortfall,
+    merge_warnings,
+    warning_code,
+    with_codes,
+)
 from fedkd.results.stored_settings import read_scenario_values
 
 if TYPE_CHECKING:
@@ -309,7 +320,8 @@ def run_warnings(seeds: Sequence[RunDirectory]) -> tuple[str, ...]:
         failures = [text for text in others if warning_code(text) == "failed_request"]
         by_seed[seed.root.name] = [*seed.input_warnings(), *failures, *seed.warnings(), *stored]
     inputs: list[str] = [text for seed in seeds for text in describe_outdated_exports(seed)]
-    inputs += (text for seed in seeds[:1] for text in describe_mixed_teachers(seed.root.parent))
+    if seeds:  # The report also has the seeds of other commands.
+        inputs += describe_mixed_teachers(finished_seeds(seeds[0].root.parent))
     inputs += merge_warnings(by_seed)
     inputs += check_positive_class(result["positive"] for result in results if "positive" in result)
     if any(stamp["code"] != code_hash() for s in seeds for stamp in read_stamps(s.root, ".")):

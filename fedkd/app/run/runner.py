@@ -223,17 +223,18 @@ def _start_seeds(
     prepared = _preflight(scenario, unprepared, on_warnings)
     base = scenario.folder()
     folders = [RunDirectory(scenario.folder(seed)) for seed in restarted]
+    is_unversioned = has_unversioned_teacher(scenario)
     new = [folder for folder in folders if not folder.root.exists()]
     for folder in (folder for folder in folders if folder not in new):
         students = [slugify(name) for other in scenario.experiments for name in row_names(other)]
         with lock_configuration(base):  # Another process may be reading this seed for its report.
-            clear_seed(folder, scope, students)
+            clear_seed(folder, scope, students, is_unversioned=is_unversioned)
             if not finished_seeds(base):
                 (base / REPORT_FILE).unlink(missing_ok=True)
                 (base / "summary.json").unlink(missing_ok=True)
     prepare_run(scenario, unprepared[0], prepared)
     for folder in new:  # only now, so that a refused run leaves no directory behind
-        Restart(scope.token, scope.is_fresh).write(folder)
+        Restart(scope.token, scope.is_fresh, is_unversioned=is_unversioned).write(folder)
 
 
 def _is_prepared(scenario: AnyScenario, folder: RunDirectory) -> bool:

@@ -193,7 +193,7 @@ def test_clearing_recognizes_every_file_of_a_run(changes, tmp_path):
     Path("data.csv").unlink()
     (seed,) = runner.run_scenario(tiny(tmp_path, changes)).seeds
     students = [path.name for path in seed.students.iterdir()]
-    restart.clear_seed(seed, CacheScope.draw(fresh=True), students)
+    restart.clear_seed(seed, CacheScope.draw(fresh=True), students, is_unversioned=False)
     left = [path.relative_to(seed.root) for path in seed.root.rglob("*") if not path.is_dir()]
     assert sorted(left) == [Path(".gitignore"), Path(restart.RESTART_FILE)]
 
@@ -224,9 +224,13 @@ def test_finished_run_of_a_teacher_function_is_computed_again(command):
     assert predictions[0] != predictions[1]
 
 
-def test_seeds_that_may_have_different_teachers_are_pointed_out():
+@pytest.mark.parametrize("fresh", [False, True])
+def test_seeds_that_may_have_different_teachers_are_pointed_out(fresh):
     def is_mixed(seeds):
-        return "mixed_teachers" in map(warning_code, run({"seeds": seeds}).warnings)
+        result = run({"seeds": seeds}, fresh=fresh)
+        is_printed = "mixed_teachers" in map(warning_code, result.warnings)
+        assert ("run.code_version" in result.report.read_text("utf-8")) == is_printed
+        return is_printed
 
     use_function()
     assert not is_mixed([0, 1])

@@ -172,6 +172,7 @@ def _read(
             file.raw_path,
             uses_dp=uses_dp,
             repair=data.repairs_cells,
+            row_numbers=table.row_numbers,
         )
         warnings = (*warnings, *findings)
     return len(table.inputs), warnings

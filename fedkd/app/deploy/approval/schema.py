@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import json
 import math
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -109,7 +109,13 @@ def drop_bad_rows(settings: ClientSettings) -> ClientSettings:
 
 
 def validate_rows(
-    rows: TableRows, schema: DataSchema, origin: str, *, uses_dp: bool, repair: bool
+    rows: TableRows,
+    schema: DataSchema,
+    origin: str,
+    *,
+    uses_dp: bool,
+    repair: bool,
+    row_numbers: Sequence[int] = (),
 ) -> tuple[TableRows, list[Notice]]:
     """Read a client's rows with the accepted schema, and return warnings for its operator.
 
@@ -119,6 +125,7 @@ def validate_rows(
         origin: The file's name in ``client.toml``.
         uses_dp: Whether a refusal must not depend on the rows, since the coordinator sees it.
         repair: Whether to repair invalid cells even without DP.
+        row_numbers: Each row's number in the file, if known, to locate a bad cell.
 
     Raises:
         DataError: Without DP, if the file lacks most columns or has cells that need a repair.
@@ -126,7 +133,9 @@ def validate_rows(
     if not uses_dp:
         check_shared_columns(rows, schema, origin)
     rows, findings = rows.apply(schema, repair=repair or uses_dp)
-    return rows, report_findings(findings, origin, repaired=repair or uses_dp)
+    return rows, report_findings(
+        findings, origin, repaired=repair or uses_dp, row_numbers=row_numbers
+    )
 
 
 def schema_terms(schema: DataSchema) -> Iterator[tuple[str, str]]:
