@@ -150,11 +150,13 @@ def write_classifier_metadata(
 def write_classifier_readme(folder: Path, class_names: Sequence[str]) -> None:
     """Write a classifier's model card, with its class names and a usage example."""
     metadata = read_metadata(folder)
+    kind = metadata.kind
+    if kind == "personalized":  # A blend reads the same inputs as the student inside it.
+        metadata = read_metadata(folder / "student")
     about = f"Classes, in output order: {', '.join(map(markdown_code, class_names))}."
     texts = '[("a text", "its pair")]' if metadata.values.get("pairs") else '["a text"]'
-    kind = metadata.kind
     input_type = metadata.values.get("format", {}).get("input_type")  # of a user's module
-    modality, example = CARD["inputs"].get(input_type or kind, ("text", texts))
+    modality, example = CARD["inputs"].get(input_type or metadata.kind, ("text", texts))
     title = f"{modality.title()} classifier ({kind})"
     code = CARD["classifier_usage"]
     if name := short_name(metadata.values.get("factory", "")):

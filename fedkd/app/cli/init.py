@@ -88,7 +88,9 @@ def init(
     has_octis = topics and is_octis(data)
     specs = [data] if has_octis else [source.spec for source in resolved]
     sources = [relative_path(spec, target.parent) for spec in specs]
-    tables = {} if has_octis else {source.spec: read_columns(source) for source in resolved}
+    tables = (
+        {} if has_octis else {source.spec: read_columns(source, label=label) for source in resolved}
+    )
     domain = domain or (NO_COLUMN if len(sources) > 1 else None)
     given = ColumnRoles(
         interview.to_column(text),
@@ -125,7 +127,7 @@ def init(
     transfer = interview.choose_transfer(profile, transfer, target.parent, can_ask=can_ask)
     parts = list(tables.values())
     for index, source in enumerate(resolved):
-        test = read_columns(source, "test") if "test" in source.files else None
+        test = read_columns(source, "test", label=roles.label) if "test" in source.files else None
         if test is not None and roles.label in test:
             parts.append(test)
         elif test is not None and len(source.files["train"]) == 1:  # as in Kaggle's competitions

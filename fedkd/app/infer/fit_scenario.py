@@ -81,7 +81,10 @@ def infer_scenario(
         DataError: If a role is ambiguous or a file is invalid.
         ValueError: If the sites do not match each other or the schema.
     """
-    tables = {f"`{s.key}`": read_columns(source) for s, source in zip(sites, sources, strict=True)}
+    tables = {
+        f"`{s.key}`": read_columns(source, label=given.label)
+        for s, source in zip(sites, sources, strict=True)
+    }
     clients = [site for site in sites if site.key != SERVER_KEY]
     client_tables = dict(list(tables.items())[: len(clients)])
     columns = list(merge_columns(list(client_tables.values())))

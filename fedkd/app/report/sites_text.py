@@ -128,7 +128,9 @@ def _recommend_model(names: Sequence[str], sites: SiteSummary | None) -> str:
     for row in sites.rows:
         scores = {model: sign * s.mean for model in winners if (s := row.score(model, metric))}
         if row.name in names and len(scores) == len(winners):
-            best, other = sorted(scores, key=lambda model: -scores[model])
+            # Scores that are displayed as equal are a tie, which goes to the own model.
+            decimals = SITE_SPECS[metric].decimals
+            best, other = sorted(scores, key=lambda model: -round(scores[model], decimals))
             both = f"{format_score(row, best, metric)} against {format_score(row, other, metric)}"
             winners[best].append(f"{row.name} ({SITE_SPECS[metric].noun} {both})")
     advice = {

@@ -279,3 +279,18 @@ def test_example_notebook_runs_and_tabulates_each_sites_gain(monkeypatch):
     np.testing.assert_allclose(sites.student_gain, sites.own - sites.student)
     assert sites.gain.between(sites.gain_low, sites.gain_high).all()
     assert names["private"].metrics.epsilon.iloc[0] <= 2.001
+
+
+@pytest.mark.parametrize(
+    ("last", "typical"), [("9999-12-31", ("2013-01-01", "2013-12-31")), ("2014-06-01", None)]
+)
+def test_placeholder_date_does_not_set_the_scale_of_its_column(last, typical):
+    dates = [*pd.date_range("2013-01-01", periods=300).astype(str), last]
+    assert draft_schema([pd.DataFrame({"day": dates})])["day"].typical_range == typical
+
+
+def test_named_label_may_have_a_class_of_its_own_name(tmp_path):
+    files = [tmp_path / "north.csv", tmp_path / "south.csv"]
+    for size, file in enumerate(files, 30):
+        file.write_text("ward,ill\n" + "a,ill\nb,well\nb,ill\n" * size)
+    assert inferred(files).data.label_column == "ill"
