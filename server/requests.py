@@ -36,6 +36,7 @@ from fedkd.errors import (
     ReleaseError,
 )
 from fedkd.federation._flower.serde import content_bytes, encode_content
+from fedkd.federation.network import UPLOAD_FAILED
 from fedkd.federation.privacy.accountant import PrivacyEvent
 from fedkd.federation.privacy.ledger import (
     LEDGER_FILE,
@@ -50,6 +51,7 @@ from fedkd.federation.protocol.fields import TRAINS, Scalar
 from fedkd.federation.protocol.messages import (
     METADATA,
     PROCESS_DIED,
+    REPLY_LOST,
     ROUND,
     Failure,
     check_reply,
@@ -369,8 +371,8 @@ class RequestDispatcher:
             reason = f"Flower error {reply.error.code}: {reply.error.reason}"
             if self.registry is None:  # `flwr run` passes on a simulated client's error as text.
                 raise_if_text_says_disk_full(reason)
-            has_died = reply.error.code == PROCESS_DIED
-            return Failure(reason, code="process_died" if has_died else "flower_error")
+            outages = {PROCESS_DIED: "process_died", REPLY_LOST: UPLOAD_FAILED}
+            return Failure(reason, code=outages.get(reply.error.code, "flower_error"))
         try:
             with report_full_disk():
                 return self._accept(request, reply.content, accept)

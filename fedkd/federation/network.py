@@ -121,6 +121,8 @@ class CheckedTransport(httpx.BaseTransport):
                 raise httpx.ProxyError(
                     f"a proxy answered instead, with HTTP {response.status_code}"
                 )
+            if response.status_code == HTTPStatus.INTERNAL_SERVER_ERROR and request.method == "GET":
+                raise httpx.ProxyError("it or a proxy failed with HTTP 500")
             received = bytearray()
             for chunk in response.iter_raw():
                 received += chunk
@@ -173,5 +175,5 @@ def upload_error(code: str) -> DeployError:
         message = "A proxy refuses uploads to the server as too large (HTTP 413)."
     else:
         message = "A proxy or firewall keeps interrupting uploads to the server."
-    hint = "Let it pass request bodies of 6 MB (nginx: `client_max_body_size 6m`)."
+    hint = "Let it pass any request body of up to 6 MB (nginx: `client_max_body_size 6m`)."
     return DeployError(message, code=code, hint=hint)

@@ -111,3 +111,8 @@ def test_proxy_errors_are_outages_and_a_submission_is_never_repeated(fault):
     assert request("GET", response(**fault), httpx.ReadError("cut"), response()).text == "ok"
     with pytest.raises(httpx.TransportError):
         request("POST", response(**fault), response())
+
+
+@pytest.mark.parametrize("kind", ["text/plain", "application/json"])
+def test_download_is_repeated_after_an_internal_error(kind):
+    assert request("GET", response(500, kind=kind), response()).is_success

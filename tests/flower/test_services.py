@@ -37,12 +37,14 @@ from fedkd.federation._flower.serde import encode_content
 from fedkd.federation.deployment_settings import (
     JOBS_PATH,
     MEMBER_PATH,
+    PROBE_HEADER,
     PROTOCOL_HEADER,
     PROTOCOL_VERSION,
 )
 from fedkd.federation.protocol.compression import compress_request
 from fedkd.federation.protocol.messages import read_refusal, request_content
 from server.outages import is_transient
+from server.requests import RequestDispatcher
 from tests.app.deploy.federation import enroll
 from tests.end_to_end.deployment import free_ports, wait_for
 from tests.errors import assert_refused, raises
@@ -76,7 +78,8 @@ def client(server, monkeypatch):
     service = node.ClientService(server.folder.parent / "clients" / "a")
     service.send_heartbeat()
     assert service.monitor.status.ready
-    return service
+    yield service
+    (service.folder / node.BLOCKED_UPLOAD_FILE).unlink(missing_ok=True)
 
 
 @contextmanager
@@ -369,14 +372,15 @@ def test_exchange_survives_a_failure_of_each_request(server, client, monkeypatch
 
 @pytest.mark.parametrize(
     ("content", "status"),
-    [(CHUNKED, 413), *((random_content(5000), code) for code in (413, 502, 403))],
+    [(CHUNKED, 413), *((random_content(5000), code) for code in (413, 502, 403, 400))],
 )
 @pytest.mark.slow
 def test_client_stops_serving_until_its_reply_can_pass(
     server, client, monkeypatch, content, status
 ):
     def limit(request, forward):
-        if len(request.content) < 6000:
+        passes_content_filter = status == 403 and not any(request.content)
+        if len(request.content) < 6000 or passes_content_filter:
             return forward()
         headers = {"content-type": "application/json"}
         return httpx.Response(status, headers=headers, content=iter([b"{}"]))
@@ -396,6 +400,28 @@ def test_client_stops_serving_until_its_reply_can_pass(
         assert client.monitor._health(None).status_code == 503
     assert encode_content(exchange(server, client, content)) == encode_content(content)
     assert restart(client).monitor.status.error is None
+
+
+def test_upload_that_is_too_slow_for_flower_is_an_outage(server, client, monkeypatch):
+    def stall(request, forward):
+        if request.url.path.endswith("push-object") and PROBE_HEADER not in request.headers:
+            wait_for(lambda: not server.link.state.message_ins_store, 10)
+            for session in list(server.link.state._object_push_sessions.values()):
+                session.expires_at -= timedelta(hours=1)
+        return forward()
+
+    content = random_content(270_000)
+    client.worker.handle.side_effect = lambda message, *_: Message(content, reply_to=message)
+    server.link.stop_runs()
+    with monkeypatch.context() as patch:
+        intercept(patch, stall)
+        patch.setattr(flower_node, "MAX_UPLOAD_SECONDS", 0)
+        with requesting(server, client, SMALL) as replies:
+            handle_next(client)
+        assert is_transient(RequestDispatcher._handle_reply(Mock(), None, *replies.result(), None))
+        assert read_refusal(exchange(server, client, SMALL)).code == "upload_failed"
+        assert client.worker.handle.call_count == 1
+    assert "arrays" in exchange(server, client, SMALL)
 
 
 def test_reply_to_a_stopped_run_does_not_block_the_client(server, client):

@@ -20,7 +20,7 @@ from fedkd.app.deploy.probe import diagnose, raise_for_refusal
 from fedkd.app.deploy.status import Monitor
 from fedkd.app.deploy.worker import ForkedCall, Worker, repeat
 from fedkd.errors import DeployError, FedkdError, ReleaseError
-from fedkd.federation._flower.node import BlockedUpload
+from fedkd.federation._flower.node import BlockedUpload, UploadError
 from fedkd.federation._flower.serde import content_bytes
 from fedkd.federation.client_config import is_approved
 from fedkd.federation.deployment_settings import (
@@ -84,7 +84,7 @@ class ClientService:
     """Sends heartbeats, downloads jobs and students, and handles requests, each in a thread.
 
     A reply is paid for before it is sent. If one cannot be delivered, the service therefore refuses
-    all requests, even after a restart, until an upload of that size gets through. The server
+    all requests, even after a restart, until the upload that failed gets through. The server
     repeats a request that was refused for this reason, and then gets the stored reply.
     """
 
@@ -180,8 +180,9 @@ class ClientService:
         return PENDING
 
     def update_students(self) -> None:
-        """Download the students of the approved jobs that have completed, oldest first."""
-        for job in self._server.completed:
+        """Download the students of the approved jobs that have completed."""
+        # Newest first, so that an old download that keeps failing cannot hold up a new one.
+        for job in reversed(self._server.completed):
             state = self.folder / STATE_DIR / job
             is_due = state.is_dir() and not (state / DELIVERED_FILE).is_file()
             if job in self._fetched or not (is_due and self.monitor.status.ready):
@@ -222,11 +223,13 @@ class ClientService:
         # Flower derives these from this machine's clock, by which the request may have expired.
         reply.metadata.created_at = request.metadata.created_at
         reply.metadata.ttl = request.metadata.ttl
-        blocked = self.connection.send(reply)
-        if blocked and not self._blocked:
-            logger.warning("An upload of %d bytes did not reach the server.", blocked.size)
-            self._set_blocked(blocked)
-            self._deliver(request, _refusal(request, upload_error(blocked.code)))
+        try:
+            self.connection.send(reply)
+        except UploadError as error:
+            if not self._blocked:
+                logger.warning("%s", error)
+                self._set_blocked(error.upload)
+                self._deliver(request, _refusal(request, upload_error(error.upload.code)))
 
     def _set_blocked(self, upload: BlockedUpload | None) -> None:
         self._blocked = upload

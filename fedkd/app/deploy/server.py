@@ -152,9 +152,7 @@ class ServerService:
         return self._completed()[-1]
 
     def _students(self, job: str) -> Listing:
-        listing = list_students(self.folder, self._find_completed(job))
-        listing.latest_submitted = self._find_completed(LATEST).submitted.isoformat()
-        return listing
+        return list_students(self.folder, self._find_completed(job), self._find_completed(LATEST))
 
     def _student_chunk(self, job: str, run: str, file: str, start: int) -> Response:
         chunk = read_chunk(self.folder, self.scheduler.find(job), run, file, start)

@@ -38,6 +38,7 @@ from flwr.supercore.inflatable.inflatable_protobuf_utils import (
     make_pull_object_fn_protobuf,
     make_push_object_fn_protobuf,
 )
+from flwr.supercore.inflatable.inflatable_utils import ObjectPullError
 from flwr.supercore.interceptors import (
     RuntimeTokenHttpInterceptor,
     RuntimeVersionHttpInterceptor,
@@ -59,6 +60,7 @@ from fedkd.federation._flower.node import MAX_BACKOFF, LongPollInterceptor, back
 from fedkd.federation._flower.process_state import set_identity
 from fedkd.federation._flower.serde import content_bytes
 from fedkd.federation.protocol.fields import TRAINS
+from fedkd.federation.protocol.messages import REPLY_LOST
 
 ReplyLimit = Callable[[RecordDict], float]
 ACQUIRE_TASK = "/flwr.proto.Runtime/AcquireTask"
@@ -198,6 +200,8 @@ class LongPollingGrid(HttpGrid):
                 client.ConfirmMessageReceived(
                     ConfirmMessageReceivedRequest(node=self.node, run_id=run, message_object_id=key)
                 )
+        except ObjectPullError:
+            return Message(Error(REPLY_LOST, "the upload of the reply stalled"), reply_to=request)
         except Exception as error:
             return Message(Error(UNREADABLE, type(error).__name__), reply_to=request)
         return reply

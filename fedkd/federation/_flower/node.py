@@ -8,9 +8,9 @@ from __future__ import annotations
 import logging
 import ssl
 import time
-from base64 import b64encode
-from collections.abc import Callable, Mapping
-from contextlib import suppress
+from base64 import b64decode, b64encode
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from functools import lru_cache, partial
@@ -51,6 +51,8 @@ MAX_FAILURES = 30  # of one request, while heartbeats get through
 # Flower accepts signatures that are -5 to 300 seconds old. Backdating them makes that same window
 # cover clocks that are two minutes fast or slow, and leaves time for a slow upload.
 BACKDATE = timedelta(seconds=135)
+# Flower uploads two chunks at a time, and discards a reply after three minutes without one.
+MAX_UPLOAD_SECONDS = 90.0
 _PUSH_MESSAGES = "/v1/fleet/push-messages"
 _PUSH_OBJECT = "/v1/fleet/push-object"
 _CHUNK_OVERHEAD_BYTES = 256  # The IDs that are sent with a chunk.
@@ -81,13 +83,21 @@ class BlockedUpload:
 
     Attributes:
         path: Its route, since a proxy can have a limit for each.
-        size: The size of its body in bytes.
+        body: Its body in Base64, since a firewall can object to the content as well as the size.
         code: ``BODY_LIMIT`` or ``UPLOAD_FAILED``.
     """
 
     path: str
-    size: int
+    body: str
     code: str
+
+
+class UploadError(Exception):
+    """Part of a reply has not reached the server. ``upload`` describes that part."""
+
+    def __init__(self, path: str, body: bytes, code: str = UPLOAD_FAILED) -> None:
+        super().__init__(f"An upload of {len(body)} bytes did not reach the server.")
+        self.upload = BlockedUpload(path, b64encode(body).decode(), code)
 
 
 class ClientConnection:
@@ -143,13 +153,11 @@ class ClientConnection:
             return message_from_proto(header), error
         return message, None
 
-    def send(self, reply: Message) -> BlockedUpload | None:
+    def send(self, reply: Message) -> None:
         """Send a reply, retrying for as long as the network is down.
 
-        Returns:
-            None if the reply has reached the server, and otherwise the upload that did not.
-
         Raises:
+            UploadError: If it does not reach the server, although heartbeats do.
             httpx.HTTPStatusError: If the server itself declines it, as when the run has stopped.
         """
         outgoing = OutgoingMessage.from_message(reply)
@@ -158,34 +166,26 @@ class ClientConnection:
         )
         sizes = (len(chunk.deflate()) + _CHUNK_OVERHEAD_BYTES for chunk in outgoing.chunks.values())
         chunk_bytes = max(sizes, default=0)
-        upload = _PUSH_OBJECT, chunk_bytes
-        try:
-            # Once the server has a reply's header, it takes no refusal in the reply's place.
-            # So find out beforehand whether the largest chunk can follow.
-            if chunk_bytes > self._checked_chunk_bytes:
-                self._retry(self._send_zeros, *upload)
-                self._checked_chunk_bytes = chunk_bytes
-            upload = _PUSH_MESSAGES, request.ByteSize()
+        # Once the server has a reply's header, it takes no refusal in the reply's place.
+        # So find out beforehand whether the largest chunk can follow.
+        if chunk_bytes > self._checked_chunk_bytes:
+            zeros = bytes(chunk_bytes)
+            with self._uploading(_PUSH_OBJECT, zeros):
+                self._retry(self._probe, _PUSH_OBJECT, zeros)
+            self._checked_chunk_bytes = chunk_bytes
+        with self._uploading(_PUSH_MESSAGES, request.SerializeToString()):
             response = self._retry(self._client.PushMessages, request)
-            upload = _PUSH_OBJECT, chunk_bytes
-            push = partial(self._push_chunk, reply.metadata.run_id, response.session_id)
-            outgoing.send_chunks(push, response.objects_to_push)
-        except (DeployError, httpx.HTTPError) as error:
-            self._checked_chunk_bytes = 0
-            is_too_large = isinstance(error, DeployError) and error.code == BODY_LIMIT
-            blocked = BlockedUpload(*upload, BODY_LIMIT if is_too_large else UPLOAD_FAILED)
-            if isinstance(error, httpx.HTTPStatusError) and self.can_send(blocked):
-                raise
-            return blocked
-        return None
+        push = partial(self._push_chunk, reply.metadata.run_id, response.session_id)
+        outgoing.send_chunks(push, response.objects_to_push)
 
     def can_send(self, upload: BlockedUpload) -> bool:
-        """Return whether an upload of this size would now reach the server."""
+        """Return whether the very bytes that were blocked now reach the server in time."""
+        start = time.monotonic()
         try:
-            self._send_zeros(upload.path, upload.size)
+            self._probe(upload.path, b64decode(upload.body))
         except (DeployError, httpx.TransportError):
             return False
-        return True
+        return time.monotonic() - start < MAX_UPLOAD_SECONDS
 
     def close(self) -> None:
         """Tell the server that this client is going offline."""
@@ -197,21 +197,35 @@ class ClientConnection:
         reply = self._retry(self._client.GetRun, GetRunRequest(node=self.node, run_id=run))
         return dict(run_from_proto(reply.run).override_config)
 
-    def _send_zeros(self, path: str, size: int) -> None:
-        """Test whether an upload reaches the server, and raise the error if it does not."""
+    @contextmanager
+    def _uploading(self, path: str, body: bytes) -> Iterator[None]:
+        """Turn any failure into :class:`UploadError`, unless it is the server's own refusal."""
+        try:
+            yield
+        except (DeployError, httpx.HTTPError) as error:
+            self._checked_chunk_bytes = 0
+            is_too_large = isinstance(error, DeployError) and error.code == BODY_LIMIT
+            failure = UploadError(path, body, BODY_LIMIT if is_too_large else UPLOAD_FAILED)
+            if isinstance(error, httpx.HTTPStatusError) and self.can_send(failure.upload):
+                raise
+            raise failure from error
+
+    def _probe(self, path: str, body: bytes) -> None:
+        """Upload a body for the server to discard, and raise the error if it does not arrive."""
         headers = {"content-type": PROTOBUF_MEDIA_TYPE, PROBE_HEADER: "1"}
-        status = self.http.post(path, content=bytes(size), headers=headers).status_code
-        # A server of version 0.8 ignores the header, and rejects the body as malformed.
-        if status not in (httpx.codes.NO_CONTENT, httpx.codes.BAD_REQUEST):
+        status = self.http.post(path, content=body, headers=headers).status_code
+        if status != httpx.codes.NO_CONTENT:
             raise httpx.ProxyError(f"an upload was refused with HTTP {status}")
 
     def _push_chunk(self, run: int, session: str, name: str, content: bytes) -> None:
         request = PushObjectRequest(
             node=self.node, run_id=run, session_id=session, object_id=name, object_content=content
         )
-        # If only a response was lost, the server declines the repeated chunk. Flower's own
-        # function would take that for an error, and abandon the other chunks.
-        self._retry(self._client.PushObject, request)
+        body = request.SerializeToString()
+        with self._uploading(_PUSH_OBJECT, body):
+            response = self._retry(self._client.PushObject, request)
+        if not response.stored:  # Flower's push session has expired.
+            raise UploadError(_PUSH_OBJECT, body)
 
     def _retry(self, call: Callable[..., T], *arguments: object) -> T:
         """Repeat a request throughout an outage. Give up only if it alone keeps failing."""

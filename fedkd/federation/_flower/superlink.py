@@ -92,6 +92,13 @@ class RecoveringState(InMemoryLinkState):
                 return True, self.preregister_object_tree(object_tree, session_id)
             return stored, missing
 
+    def store_object(
+        self, run_id: int, session_id: str, object_id: str, object_content: bytes
+    ) -> bool:
+        """Store a chunk, and return whether it is there. Flower would decline a repeated one."""
+        is_new = super().store_object(run_id, session_id, object_id, object_content)
+        return is_new or self.object_store.get(object_id) == object_content
+
     def get_message_ins(self, node_id: int, limit: int | None, **options: Any) -> list[Message]:
         """Deliver a pending request again: a client only pulls while it is idle."""
         with self.lock:

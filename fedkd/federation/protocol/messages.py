@@ -43,6 +43,7 @@ REQUEST = "request"
 REFUSAL = "refusal"
 # Errors of these types never describe private data, so their text may leave a client.
 DISCLOSED_ERRORS = (PolicyError, ReleaseError, LedgerError, DeployError)
+REPLY_LOST = 4  # Flower's error code for a reply that has expired
 PROCESS_DIED = 8  # Flower's error code for a ClientApp that crashed
 METRICS = "metrics"
 ROUND = "round_number"  # request field, omitted in the first round

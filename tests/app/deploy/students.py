@@ -28,7 +28,7 @@ def serve(*runs, edit=lambda listing: None):
         if query := request.url.params:
             arguments = run.root.name, query["file"], int(query["start"])
             return httpx.Response(200, content=read_chunk(run.root, completed(run), *arguments))
-        listing = list_students(run.root, completed(run)).model_dump()
+        listing = list_students(run.root, completed(run)).model_dump(mode="json")
         edit(listing)
         return httpx.Response(200, json=listing)
 

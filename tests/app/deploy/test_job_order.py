@@ -81,8 +81,33 @@ def test_choice_of_the_operator_holds_until_another_job_completes(client, comple
     assert in_service(client) == NEW
 
 
-def test_going_back_needs_the_name_of_the_job(client, completed):
+def test_job_from_the_future_is_reported_and_naming_a_job_resumes_updates(client, completed):
+    write_json(client / "state" / OLD / "job.json", {"submitted": "2999-01-01T00:00:00Z"})
+    completed.remove(NEW)
+    fetch.receive_students(client, OLD)
+    with raises(DeployError, code="older_job"):
+        fetch.receive_students(client, MIDDLE)
+    fetch.fetch_students(client, MIDDLE)
+    completed.append(NEW)
+    fetch.receive_students(client, NEW)
+    assert in_service(client) == NEW
+
+
+@pytest.mark.parametrize("time", ["~", "2999-01-01T00:00:00"])
+def test_invalid_times_do_not_stop_updates(client, time):
+    with pytest.raises(ValueError, match="latest_submitted"):
+        Listing(job=OLD, students={"0": {}}, latest_submitted=time)
+    write_json(client / "state" / OLD / "job.json", {"submitted": time})
+    fetch.receive_students(client, OLD)
+    fetch.receive_students(client, NEW)
+    assert in_service(client) == NEW
+
+
+@pytest.mark.parametrize("deleted", [(), (NEW,), JOBS])
+def test_going_back_needs_the_name_of_the_job(client, completed, deleted):
     fetch.fetch_students(client)
+    for job in deleted:
+        shutil.rmtree(client / "state" / job)
     completed.remove(NEW)
     with raises(DeployError, code="older_job"):
         fetch.fetch_students(client)

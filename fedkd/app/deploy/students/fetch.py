@@ -28,12 +28,7 @@ from fedkd.app.deploy.connection import connect
 from fedkd.app.deploy.probe import diagnose, raise_for_refusal
 from fedkd.app.deploy.students.architecture import topic_encoder, unapproved_error
 from fedkd.app.deploy.students.download_checks import ApprovedJob, check_student
-from fedkd.app.deploy.students.job_order import (
-    is_newest,
-    record_newest,
-    student_job,
-    submission_time,
-)
+from fedkd.app.deploy.students.job_order import StudentTimes, read_student_times, submission_time
 from fedkd.app.deploy.students.listing import LATEST, ListedFile, Listing
 from fedkd.app.scenario.config import Scenario
 from fedkd.errors import DeployError, ReleaseError, ScenarioError
@@ -73,7 +68,7 @@ def fetch_students(
     Raises:
         DeployError: If the client has rejected the job, or the server has no student for it.
             Also if the latest job is not one of those that the client has approved, if any, or
-            is older than the job whose student is in service.
+            is older than one that the client knows. Naming a job overrides both.
         ReleaseError: If the server sends anything but a valid student for the job.
         PolicyError: If the standing policy approved the job, and no operator its model.
     """
@@ -86,15 +81,13 @@ def fetch_students(
             approved = _approved_job(folder, listing.job)
             if job == LATEST and approved is None and approved_jobs(folder):
                 raise _undecided_error(listing.job)
-            if job == LATEST and approved:
-                _check_not_older(folder, listing.job)
+            times = _plan_link(folder, listing, job, link)
             _check_seeds(listing, approved)
             _check_size(folder, listing, approved, settings.max_disk_mb * 10**6)
             students = [_store(http, folder, listing, run, approved) for run in listing.students]
-            if link == "chosen" or (link == "newest" and is_newest(folder, listing.job)):
+            if times:
                 relink(folder / STUDENT_LINK, students[0])
-                passed_over = listing.latest_submitted if link == "chosen" else ""
-                record_newest(folder, max(submission_time(folder, listing.job), passed_over))
+                times.save(folder)
             if approved:
                 write_text(folder / STATE_DIR / listing.job / DELIVERED_FILE, "")
     except httpx.TransportError as error:
@@ -144,17 +137,31 @@ def _undecided_error(job_id: str) -> DeployError:
     )
 
 
-def _check_not_older(folder: Path, job_id: str) -> None:
-    """Refuse to go back to a job that the server calls its latest, as one from a backup would."""
-    current = student_job(folder / STUDENT_LINK)
-    if submission_time(folder, job_id) < submission_time(folder, current):
+def _plan_link(folder: Path, listing: Listing, job: str, link: str) -> StudentTimes | None:
+    """Return the times to record if the listed job goes into service, and otherwise None.
+
+    Raises:
+        DeployError: If the server has gone back in time, as after restoring a backup.
+    """
+    if link == "never":
+        return None
+    known = read_student_times(folder, listing.job)
+    latest = listing.latest_submitted
+    time = submission_time(folder, listing.job)
+    if link == "chosen" and job != LATEST:  # This also discards a time from a wrong clock.
+        return StudentTimes(current=time, newest=latest)
+    is_older = job == LATEST and submission_time(folder, listing.job, latest) < known.current
+    if is_older or latest < known.newest:
         raise DeployError(
-            f"The server's latest job, $value, is older than this client's job {current}.",
+            f"The server's job $value is older than one that is dated {known.newest:%F %R} UTC.",
             key="job",
-            value=job_id,
+            value=listing.job,
             code="older_job",
-            hint="To go back to it, name it, as in `fedkd deploy fetch DIR JOB`.",
+            hint="To use it anyway, name it, as in `fedkd deploy fetch DIR JOB`.",
         )
+    if link == "chosen":
+        return StudentTimes(current=time, newest=latest)
+    return StudentTimes(current=time, newest=time) if time > known.newest else None
 
 
 def _check_seeds(listing: Listing, job: ApprovedJob | None) -> None:

@@ -2,26 +2,47 @@
 
 Jobs are ordered by the time of submission that the server has written into each. It is part of the
 job's ID, so it does not depend on the client's clock, on file times or on the order of downloads.
-Times are ISO 8601 strings in UTC, which sort chronologically. An unknown time is empty.
 """
 
 from __future__ import annotations
 
+from contextlib import suppress
+from datetime import UTC, datetime
 from pathlib import Path
 
-from fedkd._utils.files import read_json_or_none, read_text_or_none, write_text
-from fedkd.federation.deployment_settings import STATE_DIR, STUDENTS_DIR
+from pydantic import AwareDatetime, BaseModel, TypeAdapter, ValidationError
+
+from fedkd._utils.files import read_json_or_none, write_text
+from fedkd.federation.deployment_settings import STATE_DIR, STUDENT_LINK, STUDENTS_DIR
 from fedkd.federation.protocol.job import JOB_FILE
 
-# The time of the newest job that has been in service, or that the operator has passed over. It has
-# its own file, since the operator may delete the directories of finished jobs.
-_NEWEST_FILE = f"{STATE_DIR}/newest-student.txt"
+_UNKNOWN = datetime.min.replace(tzinfo=UTC)
+_TIME: TypeAdapter[datetime] = TypeAdapter(AwareDatetime)
+_TIMES_FILE = f"{STATE_DIR}/student-times.json"
 
 
-def submission_time(folder: Path, job: str) -> str:
-    """Return when a job was submitted, if the client in ``folder`` still has that job."""
+class StudentTimes(BaseModel):
+    """Times of submission that a client keeps, since its operator may delete finished jobs.
+
+    Attributes:
+        current: Of the job whose student is in service.
+        newest: Of that job, or of a newer one that the operator has passed over.
+    """
+
+    current: AwareDatetime
+    newest: AwareDatetime
+
+    def save(self, folder: Path) -> None:
+        """Replace the times of the client in ``folder``."""
+        write_text(folder / _TIMES_FILE, self.model_dump_json())
+
+
+def submission_time(folder: Path, job: str, default: datetime = _UNKNOWN) -> datetime:
+    """Return when a job was submitted, or ``default`` if the client has no valid time for it."""
     values = read_json_or_none(folder / STATE_DIR / job / JOB_FILE) or {}
-    return str(values.get("submitted", ""))
+    with suppress(ValidationError):
+        return _TIME.validate_python(values.get("submitted"))
+    return default
 
 
 def student_job(student: Path) -> str:
@@ -29,18 +50,13 @@ def student_job(student: Path) -> str:
     return student.resolve().name.partition("-")[0]
 
 
-def is_newest(folder: Path, job: str) -> bool:
-    """Return whether a job is newer than all whose student the client has had or passed over."""
-    # Version 0.8 recorded no time, so the stored students count too.
+def read_student_times(folder: Path, job: str) -> StudentTimes:
+    """Return the times with which to compare a ``job`` whose student is about to arrive."""
+    with suppress(ValidationError):
+        return StudentTimes.model_validate(read_json_or_none(folder / _TIMES_FILE))
+    # Version 0.8 recorded no times, so derive them from the stored students.
     others = {student_job(student) for student in folder.glob(f"{STUDENTS_DIR}/*-*")} - {job}
-    times = [submission_time(folder, other) for other in others]
-    return submission_time(folder, job) > max([_recorded_time(folder), *times])
-
-
-def record_newest(folder: Path, time: str) -> None:
-    """Record that no job up to this time may replace the student, unless the operator asks."""
-    write_text(folder / _NEWEST_FILE, max(time, _recorded_time(folder)))
-
-
-def _recorded_time(folder: Path) -> str:
-    return read_text_or_none(folder / _NEWEST_FILE) or ""
+    return StudentTimes(
+        current=submission_time(folder, student_job(folder / STUDENT_LINK)),
+        newest=max((submission_time(folder, other) for other in others), default=_UNKNOWN),
+    )

@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Annotated
 
-from pydantic import BaseModel, Field, NonNegativeInt
+from pydantic import AwareDatetime, BaseModel, Field, NonNegativeInt
 
 from fedkd._utils.files import hash_file
 from fedkd.app.deploy.status import JobStatus
@@ -40,7 +40,7 @@ class Listing(BaseModel):
 
     job: JobId
     students: dict[RunName, Files] = Field(min_length=1, max_length=1000)
-    latest_submitted: str = Field("", max_length=40)
+    latest_submitted: AwareDatetime
 
 
 def student_dirs(folder: Path, job: JobStatus) -> dict[str, Path]:
@@ -66,8 +66,8 @@ def student_dirs(folder: Path, job: JobStatus) -> dict[str, Path]:
     return students
 
 
-def list_students(folder: Path, job: JobStatus) -> Listing:
-    """Describe the files in :func:`student_dirs`."""
+def list_students(folder: Path, job: JobStatus, latest: JobStatus | None = None) -> Listing:
+    """Describe the files in :func:`student_dirs`. ``latest`` is any newer completed job."""
     students = {
         run: {
             name: ListedFile(size=file.stat().st_size, sha256=hash_file(file))
@@ -75,7 +75,7 @@ def list_students(folder: Path, job: JobStatus) -> Listing:
         }
         for run, student in student_dirs(folder, job).items()
     }
-    return Listing(job=job.id, students=students)
+    return Listing(job=job.id, students=students, latest_submitted=(latest or job).submitted)
 
 
 def read_chunk(folder: Path, job: JobStatus, run: str, name: str, start: int) -> bytes:

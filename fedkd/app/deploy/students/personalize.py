@@ -6,6 +6,7 @@ import logging
 from collections.abc import Mapping
 from contextlib import chdir
 from dataclasses import dataclass, field, replace
+from datetime import datetime
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
@@ -97,7 +98,7 @@ def _find_deployed_client(folder: Path, student: Path | None) -> ClientFiles:
     # The jobs of a user's own Flower app have no time, but they are approved as they start.
     approvals = {job: index for index, job in enumerate(approved_jobs(folder))}
 
-    def rank(path: Path) -> tuple[str, int]:
+    def rank(path: Path) -> tuple[datetime, int]:
         job = path.parents[1].name
         return submission_time(folder, job), approvals.get(job, -1)
 
