@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import sys
-
 import numpy as np
 import pandas as pd
 import pytest
@@ -36,11 +34,11 @@ class StoppedError(Exception):
 
 
 def from_fit(sites, overrides):
-    def stop(settings, overrides, **_):
-        raise StoppedError(prepared(settings, overrides))
+    def stop(scenario, **_):
+        raise StoppedError(build_federation(scenario, 0))
 
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(sys.modules[fedkd.fit.__module__], "run", stop)
+        patch.setattr("fedkd.app.api.fit.simulate", stop)
         with pytest.raises(StoppedError) as caught:
             fedkd.fit(sites, "ill", overrides=overrides)
     return caught.value.args[0]
