@@ -45,7 +45,6 @@ WARM_UP_TESTS = (
     "test_every_method_trains_a_student",
     "test_cooccurrence_matches_naive_count",
     "test_sinkhorn_float32_is_close_to_float64",
-    "test_onnx_export_matches_pytorch_predictions",
 )
 
 

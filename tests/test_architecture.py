@@ -73,6 +73,7 @@ def test_contracts_also_hold_for_modules_that_are_imported_by_name(tmp_path):
     assert result.returncode == 0, result.stdout
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("file", "module"),
     [

@@ -58,6 +58,7 @@ def test_no_visible_character_is_lost():
         assert kept == whole
 
 
+@pytest.mark.slow
 def test_onnx_graph_and_snippet_reproduce_the_features():
     model = BagOfWords().build(2, seed=0, public_inputs=MIXED, fit_inputs=MIXED * 2)
     spec, names = model.export_spec(), {"np": np}

@@ -62,6 +62,7 @@ def test_incompatible_run_format_is_not_resumed(version, tmp_path):
         run_scenario(scenario)
 
 
+@pytest.mark.slow
 def test_incompatible_run_does_not_hide_a_newer_one(version, tmp_path):
     write_incompatible_run(tmp_path / "name/old/0", version)
     write_fake_run(tmp_path / "name/new", rows=60, seeds=(0,))

@@ -73,6 +73,7 @@ def assert_matches(actual, probs, expected, atol=0.0):
     np.testing.assert_allclose(to_numpy(actual), expected, atol=atol)
 
 
+@pytest.mark.slow
 @property_settings
 @given(inputs())
 def test_aggregation_rules_match_unweighted_formulas_on_repeated_teachers(case):

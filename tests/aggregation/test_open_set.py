@@ -168,6 +168,7 @@ def test_invalid_releases_are_rejected(encoding, key, value):
         Probabilities(num_classes=4).check(Release(arrays=arrays, **header), "t", "l", (0, 4))
 
 
+@pytest.mark.slow
 def test_clients_with_five_samples_of_one_class_teach_a_student():
     rng, label = np.random.default_rng(0), np.arange(90) % 3
     transfer = rng.normal(np.eye(3)[label], 0.1)
@@ -177,8 +178,8 @@ def test_clients_with_five_samples_of_one_class_teach_a_student():
     np.testing.assert_array_equal(result.predict_proba(transfer).argmax(axis=1), label)
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("unlimited_mean_weights")
-@pytest.mark.whole_run
 def test_secure_aggregation_matches_plain_instance_weights(tmp_path):
     tables = {"clients": SHARDS, "method": [{"name": "cross-entropy"}], "algorithm": {"rounds": 1}}
     plain = run(small(tmp_path, **tables))
@@ -195,8 +196,8 @@ def test_secure_aggregation_matches_plain_instance_weights(tmp_path):
     np.testing.assert_allclose(total, labels, atol=1e-3)
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("hard_labels")
-@pytest.mark.whole_run
 def test_refusing_and_private_clients_send_only_probabilities(tmp_path):
     override = [
         {"clients": [0], "allow": ["defaults", "-instance_weights"]},
@@ -211,7 +212,7 @@ def test_refusing_and_private_clients_send_only_probabilities(tmp_path):
     assert not merge_policies(refusal, PrivacyPolicy()).permits_instance_weights
 
 
-@pytest.mark.whole_run
+@pytest.mark.slow
 def test_class_of_an_absent_client_is_reported(tmp_path):
     privacy = {"override": [{"clients": [0, 1], "min_train_samples": 10**6}]}
     clients = SHARDS | {"quorum": 2}

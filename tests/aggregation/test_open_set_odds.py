@@ -48,6 +48,7 @@ def test_names_in_one_record_are_hidden_by_default(kind):
     assert attack_auc(kind, min_document_frequency=1) > 0.9
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["texts", "table"])
 def test_groups_hide_names_in_several_records_of_one_person(kind):
     assert attack_auc(kind, 3, grouped=True) == pytest.approx(0.5, abs=0.2)

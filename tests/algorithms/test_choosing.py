@@ -101,6 +101,7 @@ def test_privacy_plot_has_a_curve_for_each_algorithm(tmp_path):
     assert points == {(name, epsilon) for name in ("one-shot", "fedmd") for epsilon in (2, 8)}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("ending", ["no bias", "activation"])
 @pytest.mark.usefixtures("small_clusters")
 def test_check_refuses_a_module_whose_head_fedproto_cannot_replace(ending, tmp_path):

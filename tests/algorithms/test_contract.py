@@ -101,8 +101,8 @@ def test_every_built_in_algorithm_is_checked(tmp_path):
     assert names == set(ALGORITHMS.builtin_paths)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("check", "part"), [("resumed", "the student"), ("masked", "soft labels")])
-@pytest.mark.whole_run
 def test_student_that_differs_between_runs_fails(tmp_path, monkeypatch, check, part):
     powers = count()
     distill = ClassificationServer.distill
@@ -113,8 +113,8 @@ def test_student_that_differs_between_runs_fails(tmp_path, monkeypatch, check, p
         check_algorithm(with_student(tmp_path, "teach"), {"clients.count": 3}, checks=[check])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("unit", ["record", "person", "client"])
-@pytest.mark.whole_run
 def test_clipped_sums_pass_under_dp(tmp_path, unit):
     file = tmp_path / "visits.csv"
     rows = (f"visit {index},{'ab'[index % 2]},{index // 5}" for index in range(100))
@@ -125,6 +125,7 @@ def test_clipped_sums_pass_under_dp(tmp_path, unit):
     assert passed(outcomes) == WITHOUT_RAY
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("check", "settings"),
     [
@@ -133,7 +134,6 @@ def test_clipped_sums_pass_under_dp(tmp_path, unit):
         ("bound", {"name": "count", "remembers": True}),
     ],
 )
-@pytest.mark.whole_run
 def test_faulty_algorithm_fails(tmp_path, check, settings):
     with pytest.raises(AssertionError, match=f"^{check}:"):
         check_algorithm(toy(tmp_path, **settings), checks=[check])
@@ -146,14 +146,14 @@ def test_runtime_that_trusts_the_bound_fails(tmp_path, monkeypatch):
         check_algorithm(toy(tmp_path, "class-shares"), checks=["bound"])
 
 
-@pytest.mark.whole_run
+@pytest.mark.slow
 def test_ledger_with_more_than_the_schedule_fails(tmp_path, monkeypatch):
     monkeypatch.setattr("fedkd.testing.Usage._asked", lambda _, s, name: Schedule(s.steps[:1]))
     with pytest.raises(AssertionError, match=r"^ledger:"):
         check_algorithm(toy(tmp_path), checks=["ledger"])
 
 
-@pytest.mark.whole_run
+@pytest.mark.slow
 def test_individual_steps_are_not_masked(tmp_path):
     assert not passed(check_algorithm(toy(tmp_path, individual=True), checks=["masked"]))
 

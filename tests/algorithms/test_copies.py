@@ -66,6 +66,8 @@ CASES = {
     "no-exchange": LOCAL,
     "fedproto": LOCAL | {"algorithm.dim": 8},
 }
+# Other fast tests run the anchored rounds and the votes.
+FAST = ("one-shot lelp", "consensus dp-sgd", "fedmd", "ds-fl", "fd", "no-exchange", "fedproto")
 
 
 def outcome(folder, changes):
@@ -86,7 +88,9 @@ def test_every_built_in_algorithm_has_a_case():
     assert sorted({case.split()[0] for case in CASES}) == BUILT_IN
 
 
-@pytest.mark.parametrize("case", CASES)
+@pytest.mark.parametrize(
+    "case", [pytest.param(c, marks=() if c in FAST else pytest.mark.slow) for c in CASES]
+)
 @pytest.mark.whole_run
 def test_renamed_copy_gives_the_same_models_and_ledger(case, tmp_path):
     name = case.split()[0]
@@ -94,7 +98,7 @@ def test_renamed_copy_gives_the_same_models_and_ledger(case, tmp_path):
     assert outcome(tmp_path / "copy", CASES[case] | write_copy(tmp_path, name)) == original
 
 
-@pytest.mark.whole_run
+@pytest.mark.slow
 def test_edited_copy_gives_another_student_and_ledger(tmp_path):
     edit = ("teachers.predict()", "teachers.predict(federation.clients[:2])")
     changes = PUBLIC | THREE_CLIENTS | {"clients.quorum": 2}

@@ -43,13 +43,13 @@ def test_state_and_inputs_add_up_and_nothing_else_is_released(tmp_path):
     assert "a toy sum" in str(plan)
 
 
-@pytest.mark.whole_run
+@pytest.mark.slow
 def test_gather_returns_each_clients_release(tmp_path):
     arrays = fedkd.run(toy(tmp_path, individual=True)).arrays
     assert arrays == {f"client-{index}": 3 for index in range(4)}
 
 
-@pytest.mark.whole_run
+@pytest.mark.slow
 def test_dropout_stops_a_required_step_unless_the_quorum_allows_it(tmp_path):
     faults = {
         "rate": 0.999,
@@ -78,6 +78,7 @@ def test_author_sees_a_steps_exception_and_can_resume(tmp_path, monkeypatch):
     assert fedkd.run(toy(tmp_path)).arrays["totals"].tolist() == [4, 12]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("mistake", "error", "fields"),
     [
@@ -90,7 +91,6 @@ def test_author_sees_a_steps_exception_and_can_resume(tmp_path, monkeypatch):
         ("result", ScenarioError, {"code": "invalid_result"}),
     ],
 )
-@pytest.mark.whole_run
 def test_mistakes_in_an_algorithm_are_named(tmp_path, mistake, error, fields):
     with raises(error, **fields):
         fedkd.run(toy(tmp_path, mistake=mistake))
@@ -145,6 +145,7 @@ def test_settings_without_effect_are_refused(tmp_path, key, value, code):
         fedkd.plan(toy(tmp_path), {key: value})
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("command", [fedkd.plan, fedkd.run])
 @pytest.mark.parametrize(
     ("changes", "key"),
@@ -187,9 +188,9 @@ def test_each_record_is_clipped_to_the_bound(tmp_path):
     assert fedkd.run(toy(tmp_path, "count")).arrays["x"][:, 0].tolist() == [2 * 80] * 3
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("privacy", [{}, SECURE])
 @pytest.mark.parametrize("origin", ["synthetic", "transfer"])
-@pytest.mark.whole_run
 def test_algorithm_that_needs_queries_gets_the_transfer_set(tmp_path, origin, privacy):
     changes = {"data.transfer": {"from": origin, "max_samples": 60}} | privacy
     assert fedkd.plan(toy(tmp_path, "codistill-once"), changes).num_transfer == 60

@@ -52,7 +52,7 @@ def logits_on_queries(result):
     return predict_logits(load_classifier(run.root / "student"), run.public_inputs("transfer"))
 
 
-@pytest.mark.whole_run
+@pytest.mark.slow
 def test_rows_are_normalized_and_rows_of_zeros_are_left_out(teach):
     def lesson(students, labels):
         labels[:, 0] = 9 * (labels.shape[1] - 1)
@@ -63,7 +63,7 @@ def test_rows_are_normalized_and_rows_of_zeros_are_left_out(teach):
     assert probs[:, 0].mean() == pytest.approx(0.9, abs=0.02)
 
 
-@pytest.mark.whole_run
+@pytest.mark.slow
 def test_each_student_continues_from_the_last(teach, monkeypatch):
     starts = []
     fitted = []
@@ -105,6 +105,7 @@ def test_clients_receive_the_fitted_student(tmp_path, monkeypatch):
     assert np.array(seen) == pytest.approx(np.array([fitted] * 4), abs=1e-5)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("lesson", "kind", "fields"),
     [
@@ -118,7 +119,6 @@ def test_clients_receive_the_fitted_student(tmp_path, monkeypatch):
         (lambda s, ones: s.distill(np.nan * ones), ReleaseError, {"code": "invalid_values"}),
     ],
 )
-@pytest.mark.whole_run
 def test_mistakes_of_the_server_function_are_named(teach, lesson, kind, fields):
     with raises(kind, **fields):
         teach(lesson, BRIEF)
@@ -146,8 +146,8 @@ def test_student_has_the_default_method(tmp_path):
     assert [method.name for method in plan.methods] == ["knot"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("changes", [PUBLIC | BRIEF, TEXTS, TEXTS | SECURE])
-@pytest.mark.whole_run
 def test_student_costs_the_budget_that_statistics_and_steps_share(tmp_path, changes):
     changes = TWO_CLIENTS | changes | {"privacy.epsilon": 2, "method": ["cross-entropy", "knot"]}
     result = fedkd.run(with_student(tmp_path, "teach"), changes)
@@ -161,7 +161,7 @@ def test_student_costs_the_budget_that_statistics_and_steps_share(tmp_path, chan
     assert result.arrays["x"].shape == (3, 2000)
 
 
-@pytest.mark.whole_run
+@pytest.mark.slow
 def test_result_has_both_kinds_of_model_and_says_what_the_student_learned_from(tmp_path):
     data = {"source": "generated:moods", "domain_column": "domain", "max_samples": 200}
     changes = {f"data.{key}": value for key, value in data.items()}
@@ -181,14 +181,14 @@ def test_result_has_both_kinds_of_model_and_says_what_the_student_learned_from(t
         audit_run(run.root)
 
 
-@pytest.mark.whole_run
+@pytest.mark.slow
 def test_redistilling_needs_no_clients_and_repeats_the_student(teach):
     result = teach(lambda students, ones: students.distill(ones.cumsum(axis=1)))
     again = fedkd.redistill(result.folder)
     assert np.array_equal(logits_on_queries(again), logits_on_queries(result))
 
 
-@pytest.mark.whole_run
+@pytest.mark.slow
 def test_weighting_for_another_algorithm_leaves_the_student_unchanged(teach):
     def lesson(students, ones):
         students.distill(np.random.default_rng(0).gamma(ones.cumsum(axis=1)))

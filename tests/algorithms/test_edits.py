@@ -110,7 +110,7 @@ def assert_learned_first_class(result):
     assert not probs.argmax(axis=1).any()
 
 
-@pytest.mark.whole_run
+@pytest.mark.slow
 def test_edited_teachers_are_refused_and_both_remedies_take_effect(tmp_path):
     with raises(ReleaseError, key="predictions", mentions=["teacher_steps", "students.distill"]):
         run_with_student(tmp_path, EditTeachers())
@@ -180,12 +180,12 @@ def test_step_that_changes_its_algorithm_is_refused(tmp_path, where, clipped):
         count(tmp_path, where=where, clipped=clipped)
 
 
-@pytest.mark.whole_run
+@pytest.mark.slow
 def test_step_on_the_teacher_that_changes_its_algorithm_is_refused(tmp_path):
     with raises(QuorumError, mentions="self._calls"):
         run_with_student(tmp_path, EditTeachers(where="instance"))
 
 
-@pytest.mark.whole_run
+@pytest.mark.slow
 def test_each_client_counts_its_own_steps_in_its_state_directory(tmp_path):
     assert count(tmp_path, where="state_dir") == [4 * 1, 4 * 2]

@@ -31,8 +31,8 @@ CASES = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", CASES)
-@pytest.mark.whole_run
 def test_algorithm_without_a_student_returns_the_same_arrays(tmp_path, name):
     real = fedkd.run(toy(tmp_path, name) | CASES[name])
     arrays = in_memory(real.seeds[0], tmp_path / "memory").run()

@@ -31,14 +31,14 @@ def weights(result, name):
     return torch.cat([value.flatten() for state in states for value in state.values()])
 
 
-@pytest.mark.whole_run
+@pytest.mark.slow
 def test_control_equals_fd_without_its_distillation_loss(result):
     assert torch.equal(weights(result, "no-exchange"), weights(result, "unweighted"))
     assert not torch.equal(weights(result, "no-exchange"), weights(result, "fd"))
     assert result.table.client_steps.nunique() == 1
 
 
-@pytest.mark.whole_run
+@pytest.mark.slow
 def test_control_sends_and_receives_nothing(result):
     (run,) = result.experiment("no-exchange").seeds
     entries = list(run.records("ledger"))

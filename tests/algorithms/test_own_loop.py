@@ -115,6 +115,7 @@ def test_gradients_reach_generated_inputs(make):
     assert torch.autograd.grad(features.sum(), generated)[0].any()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", SAMPLES)
 def test_saved_model_predicts_by_prototypes_but_trains_its_own_head(make, kind):
     model = make(kind)

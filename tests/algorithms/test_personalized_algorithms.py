@@ -86,6 +86,7 @@ def test_ktpfl_learns_which_clients_agree(tmp_path):
     assert coefficients[2, 2] > coefficients[2, 0] + 0.05
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "algorithm",
     [
@@ -93,7 +94,6 @@ def test_ktpfl_learns_which_clients_agree(tmp_path):
         {"name": "fedproto", "dim": 5},
     ],
 )
-@pytest.mark.whole_run
 def test_final_models_predict_the_nearest_global_prototype(tmp_path, monkeypatch, algorithm):
     result = run(tmp_path, algorithm | {"rounds": 2})
     for folder in result.seeds[0].client_models().values():

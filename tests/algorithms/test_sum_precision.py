@@ -56,14 +56,14 @@ def mean(tmp_path, privacy, **settings):
     return fedkd.run(scenario(tmp_path, **settings), privacy).arrays["mean"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("max_norm", [1, 1e3, 1e30])
-@pytest.mark.whole_run
 def test_unmasked_sums_keep_float32_precision_for_any_bound(tmp_path, max_norm):
     assert mean(tmp_path, {}, max_norm=max_norm).tolist() == np.float32(VALUES).tolist()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("privacy", [{}, SECURE])
-@pytest.mark.whole_run
 def test_declared_precision_is_used(tmp_path, privacy):
     assert mean(tmp_path, privacy, precision=0.125).tolist() == [0, -0.125, 3]
 
@@ -75,13 +75,14 @@ def test_masked_sums_use_all_32_bits_and_keep_integers_exact(tmp_path):
     assert received[2] == 3
 
 
-@pytest.mark.whole_run
+@pytest.mark.slow
 def test_largest_accepted_values_do_not_wrap_around(tmp_path):
     for value in (1.999, -1.999):
         received = mean(tmp_path, SECURE, values=(value,), per_sample=True)
         assert received == pytest.approx([value])
 
 
+@pytest.mark.slow
 @given(st.integers(3, 10**8), st.floats(1e-12, 1e12))
 def test_finest_precision_fits_and_a_finer_one_would_not(num_samples, max_norm):
     precision = Sums(ONE, max_norm=max_norm).finest_precision(num_samples)
@@ -89,8 +90,8 @@ def test_finest_precision_fits_and_a_finer_one_would_not(num_samples, max_norm):
     assert largest + num_samples / 2 < 2**31 <= 2 * largest + num_samples + 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("command", [fedkd.plan, fedkd.run])
-@pytest.mark.whole_run
 def test_coarse_masked_sums_are_refused_and_each_remedy_works(tmp_path, command):
     with raises(PolicyError, code="coarse_sums") as caught:
         command(scenario(tmp_path, max_norm=1e5), SECURE)
@@ -101,7 +102,7 @@ def test_coarse_masked_sums_are_refused_and_each_remedy_works(tmp_path, command)
     command(scenario(tmp_path, max_norm=1e5))
 
 
-@pytest.mark.whole_run
+@pytest.mark.slow
 def test_declared_precision_must_leave_room_for_the_largest_accepted_values(tmp_path):
     size = fedkd.run(scenario(tmp_path)).arrays["size"]
     settings = {"values": (1.9,), "per_sample": True}
@@ -110,15 +111,15 @@ def test_declared_precision_must_leave_room_for_the_largest_accepted_values(tmp_
     assert mean(tmp_path, SECURE, precision=3 * size / 2**31, **settings) == pytest.approx([1.9])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("settings", [{"precision": 1e-30}, {"values": [1e50], "max_norm": 1e50}])
-@pytest.mark.whole_run
 def test_values_beyond_their_encoding_are_refused(tmp_path, settings):
     with raises(QuorumError, mentions="precision"):
         mean(tmp_path, {}, **settings)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("precision", [None, 1.0, 2**-40, -(2**-20)])
-@pytest.mark.whole_run
 def test_clients_refuse_a_precision_that_could_single_one_out(tmp_path, monkeypatch, precision):
     """None is what a server of 0.6.0 sends, which would decode the sum with another scale."""
     monkeypatch.setattr(Sums, "masked_precision", lambda *_: precision)
@@ -127,8 +128,8 @@ def test_clients_refuse_a_precision_that_could_single_one_out(tmp_path, monkeypa
         mean(tmp_path, SECURE)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("lie", "noise"), [(np.nan, 0), (np.inf, 0), (3e38, 0), (3e38, 15)])
-@pytest.mark.whole_run
 def test_lying_client_is_dropped_or_limited_to_its_size(tmp_path, monkeypatch, lie, noise):
     runner = import_app_module("clients.step_runner")
     honest = runner._release_sums

@@ -73,7 +73,7 @@ def run(folder, algorithm, changes):
     return fedkd.run(settings(folder), changes | {"algorithm": algorithm})
 
 
-@pytest.mark.whole_run
+@pytest.mark.slow
 def test_own_function_decides_what_leaves_a_client_with_and_without_masks(tmp_path):
     uniform = PLAIN | {"method": {"name": "cross-entropy", "weights": "uniform"}}
     soft = run(tmp_path, Observed(), uniform).arrays
@@ -96,8 +96,8 @@ def test_own_function_cannot_read_private_test_data(tmp_path):
         run(tmp_path, Peeking, PUBLIC)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("weights", ["size", "uniform"])
-@pytest.mark.whole_run
 def test_method_weights_the_predictions_of_own_steps(weights, tmp_path):
     method = {"name": "symmetric-kl", "weights": weights}  # It needs each teacher.
     arrays = run(tmp_path, Gathered, OWN_STEPS | {"method": method}).arrays
@@ -115,14 +115,14 @@ def test_check_refuses_a_method_that_needs_more_than_those_predictions(method, k
         fedkd.plan(settings(tmp_path), OWN_STEPS | {"algorithm": Gathered, "method": method})
 
 
-@pytest.mark.whole_run
+@pytest.mark.slow
 def test_own_soft_labels_replace_those_of_the_teachers(tmp_path):
     result = run(tmp_path, Constant, PUBLIC | {"student.max_steps": 100, "method": "cross-entropy"})
     probs = np.load(result.seeds[0].student("Constant") / "predictions.npz")["test"]
     assert (probs.argmax(axis=1) == 1).mean() > 0.95
 
 
-@pytest.mark.whole_run
+@pytest.mark.slow
 def test_methods_cannot_share_a_run_that_reads_one_of_them(tmp_path):
     class Shared(Observed):
         depends_on_method = False
@@ -131,7 +131,7 @@ def test_methods_cannot_share_a_run_that_reads_one_of_them(tmp_path):
         run(tmp_path, Shared, PUBLIC | {"method": ["knot", "cross-entropy"]})
 
 
-@pytest.mark.whole_run
+@pytest.mark.slow
 def test_algorithms_do_not_share_the_cached_outputs_of_their_own_functions(tmp_path):
     class Tempered(Observed):
         temperature: float
@@ -149,7 +149,7 @@ def test_algorithms_do_not_share_the_cached_outputs_of_their_own_functions(tmp_p
     assert np.ptp(flat) < 0.01 and np.ptp(sharp) > 0.1
 
 
-@pytest.mark.whole_run
+@pytest.mark.slow
 def test_reading_the_teacher_before_it_learns_trains_no_second_one(tmp_path):
     changes = PUBLIC | {"algorithm": {"name": "consensus", "rounds": 2, "revisit_epochs": 0}}
     changes["privacy"] = {"epsilon": 2, "mechanism": {"name": "dp-sgd", "steps": 5}}

@@ -130,7 +130,7 @@ def test_release_cannot_declare_its_own_protection():
         with_steps([step], Algorithm).checked_schedule(FACTS)
 
 
-@pytest.mark.whole_run
+@pytest.mark.slow
 def test_audit_claims_nothing_about_a_copy(tmp_path):
     folder = run(scenario(tmp_path, PUBLIC | write_copy(tmp_path, "one-shot")))
     with raises(DataError, value="my-one-shot"):

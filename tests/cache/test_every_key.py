@@ -238,6 +238,7 @@ def cached_and_uncached(scenario: Scenario) -> list[dict[str, Any]]:
     return outcomes
 
 
+@pytest.mark.slow
 def test_every_key_of_the_schema_can_be_varied(shared):
     assert FIELDS.keys() >= ALWAYS
     for key in FIELDS:

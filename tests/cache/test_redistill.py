@@ -59,6 +59,7 @@ def test_validated_run_with_subclasses_is_reproduced(tmp_path):
     assert outcome(fedkd.redistill(first.root).seeds[0])["hashes"] == outcome(first)["hashes"]
 
 
+@pytest.mark.slow
 def test_client_cannot_be_excluded_from_a_run_without_independent_teachers(tmp_path):
     write_data(tmp_path / "data.csv", size=VALIDATED_SIZE)
     first = complete(tiny(tmp_path, {"run.baselines": False, "teacher.max_steps": 2}))
@@ -79,6 +80,7 @@ def test_excluded_client_has_no_influence_on_the_student(tmp_path):
     assert not list(results[0].folder.rglob(name))
 
 
+@pytest.mark.slow
 def test_interrupted_distillation_resumes_from_its_checkpoint(source, tmp_path, monkeypatch):
     changes, saved = {"run.output_dir": str(tmp_path), "student.epochs": 3}, []
     save, interrupt_at = checkpoints.Checkpoint.save, None
@@ -98,6 +100,7 @@ def test_interrupted_distillation_resumes_from_its_checkpoint(source, tmp_path, 
     assert len(saved) == 2 * num_saves  # no epoch was repeated
 
 
+@pytest.mark.slow
 def test_client_is_removed_from_a_deployed_run(tmp_path):
     deploy_reviews(root := tmp_path / "deployment", names=["a", "b"])
     first = run_job(root, submit(root))
@@ -108,6 +111,7 @@ def test_client_is_removed_from_a_deployed_run(tmp_path):
     assert without["ledger"] == outcome(first)["ledger"]
 
 
+@pytest.mark.slow
 def test_command_line_exclusions_accumulate(source, tmp_path):
     *departed, kept = source.read_manifest().clients
     for name in departed:
@@ -136,6 +140,7 @@ def test_request_needing_other_releases_is_refused(changes, exclude, fields, sou
     assert not list(source.root.parents[2].glob("*distill*"))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("task", [SECURE, {"algorithm.rounds": 2}])
 def test_client_cannot_be_removed_after_secure_aggregation_or_several_rounds(task, tmp_path):
     write_data(tmp_path / "data.csv", size=VALIDATED_SIZE)

@@ -123,6 +123,7 @@ def test_only_new_rows_are_trained(compare):
     assert read_result(last.seeds[0]).scenario == "other"
 
 
+@pytest.mark.slow
 def test_shared_setting_trains_only_the_rows_that_read_it(compare):
     compare([FD])
     assert compare([ONE_SHOT, FD], STUDENTS | {"data.transfer": {}})[1] == ["one-shot"]
@@ -175,6 +176,7 @@ def test_fresh_trains_again(compare):
     assert compare([FD, PROTO], fresh=True)[1] == ["fd", "fedproto"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("edited", ["mine.py", "row_helper.py", "row_lazy_helper.py"])
 def test_edited_plugin_trains_only_its_own_row(edited, compare, tmp_path, monkeypatch):
     text = re.sub(r"(?m)^    name: .*$", '    name: str = "mine"', source("fd"))
@@ -205,6 +207,7 @@ def test_class_in_memory_is_trained_each_time_but_not_the_rows_beside_it(compare
         assert compare([PROTO, Mine(rounds=1, epochs=1)])[1] == ["Mine"]
 
 
+@pytest.mark.slow
 def test_interrupted_row_is_cached_only_once_it_has_finished(compare, monkeypatch):
     def interrupt(*args, **kwargs):
         raise KeyboardInterrupt
@@ -232,6 +235,7 @@ def test_row_that_lost_a_client_to_a_crash_is_not_cached(compare, monkeypatch):
     assert compare([FD], changes | {"name": "other"})[1] == ["fd"]
 
 
+@pytest.mark.slow
 def test_damaged_entry_is_replaced(compare, tmp_path):
     first, _ = compare([FD])
     (entry,) = tmp_path.glob("runs/.cache/rows/*.zip")
@@ -243,6 +247,7 @@ def test_damaged_entry_is_replaced(compare, tmp_path):
     np.testing.assert_equal(dict(first.arrays), dict(second.arrays))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("keeps_entry", [True, False])
 def test_run_that_died_while_it_restored_starts_the_row_anew(keeps_entry, compare, monkeypatch):
     def die(folder, names):

@@ -172,6 +172,7 @@ def guess(texts: list[str]) -> list[dict[str, float]]:
     return [{"a": 0.5, "b": 0.3, "c": 0.2}] * len(texts)
 
 
+@pytest.mark.slow
 def test_editing_a_module_imported_by_a_plugin_retrains_only_its_student(tmp_path, monkeypatch):
     monkeypatch.syspath_prepend(tmp_path)
     (plugin := tmp_path / "plugin.py").write_text(PLUGIN)

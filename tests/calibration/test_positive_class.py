@@ -68,7 +68,7 @@ def test_pos_label_must_be_one_of_two_classes(tmp_path):
         run(tmp_path, ROWS.assign(label=LABELS), pos_label="ill")
 
 
-@pytest.mark.whole_run
+@pytest.mark.slow
 def test_run_scores_the_students_positive_class_whatever_the_test_set_holds(tmp_path):
     rows = ROWS.assign(label=LABELS)
     test = rows[400:].groupby("label").head(20)  # balanced, unlike the training set

@@ -125,6 +125,7 @@ def test_calibration_is_folded_into_subclass_outputs(layout):
     np.testing.assert_allclose(predict_proba(calibrated, texts), expected, atol=1e-5)
 
 
+@pytest.mark.slow
 def test_dp_sgd_estimates_a_rare_class_within_its_budget(monkeypatch):
     rng = np.random.default_rng(0)
     x = rng.normal(size=(8000, 2)).astype(np.float32)

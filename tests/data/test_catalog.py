@@ -149,6 +149,7 @@ def test_unusable_cache_and_unknown_name_are_reported(tmp_path) -> None:
         run_cli("datasets", "banking")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("command", "row"), [("datasets", "sst5"), ("scenarios", "knot-biased")])
 def test_listings_show_availability(server, capsys, command, row) -> None:
     for status in ("21 B", "ready"):

@@ -57,6 +57,7 @@ def test_conflicting_settings_and_empty_clients_are_rejected():
         origins(scenario(transfer={"from": "train", "max_samples": 94}))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("arguments", [["sites"], sorted(FILES), [*sorted(FILES), "other.toml"]])
 def test_init_creates_one_client_per_file(arguments):
     CliRunner().invoke(app, ["init", *arguments], catch_exceptions=False)

@@ -225,6 +225,7 @@ def test_transfer_split_must_exist(write) -> None:
         load(source, transfer={"from": "extra"})
 
 
+@pytest.mark.slow
 def test_every_available_catalog_dataset_loads(real_data: Path) -> None:
     from fedkd.data.catalog.recipes import load_catalog
 

@@ -100,6 +100,7 @@ def test_warns_about_degenerate_clients_and_train_test_overlap(write) -> None:
     assert details["clients_without_test"] == {"clients": ["club"]}
 
 
+@pytest.mark.slow
 def test_federation_splits_are_disjoint_on_real_datasets(real_data: Path) -> None:
     domains = {"by": "domain"}
     stars = split(

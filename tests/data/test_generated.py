@@ -23,6 +23,7 @@ def fit(texts: list[str], labels: np.ndarray) -> tuple[HashingVectorizer, Multin
     return vectorizer, MultinomialNB(alpha=0.01).fit(vectorizer.transform(texts), labels)
 
 
+@pytest.mark.slow
 def test_synthetic_corpus_is_determined_by_seed(corpus) -> None:
     tables, names, coordinates = corpus
     other, *_ = generate_moods(COLUMNS, seed=1)  # This evicts the cached dataset.

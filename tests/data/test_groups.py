@@ -43,6 +43,7 @@ def parts(federation):
     return [federation.transfer, *clients, *server]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("by", ["iid", "dirichlet", "quantity", "domain"])
 @pytest.mark.parametrize("input_type", ["table", "text"])
 def test_each_person_is_in_exactly_one_part(by, input_type):

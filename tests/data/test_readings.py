@@ -113,6 +113,7 @@ def test_categorical_integers_survive_parquet_and_stay_integers_for_own_models(t
     assert rows.categorical == ("x",) and rows.to_python().x.tolist() == list(range(20))
 
 
+@pytest.mark.slow
 def test_distilled_student_tells_categorical_integers_apart():
     rows = pd.DataFrame({"x": pd.Categorical(list(range(40)) * 5), "y": 1.0})
 

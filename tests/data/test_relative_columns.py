@@ -37,6 +37,7 @@ def references(table):
     return {c.name: c.relative_to.field for c in draft_schema([table]).fields if c.relative_to}
 
 
+@pytest.mark.slow
 def test_draft_relates_each_nearly_equal_column_to_the_most_complete_one():
     rng = np.random.default_rng(0)
     day = pd.Timestamp("2018-01-01") + pd.to_timedelta(rng.integers(0, 1800, NUM_ROWS), "D")

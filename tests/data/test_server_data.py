@@ -38,6 +38,7 @@ def split_server(
     )
 
 
+@pytest.mark.slow
 @given(labeled_texts, labeled_texts, st.integers(1, 10), st.randoms(use_true_random=False))
 def test_server_data_is_disjoint_from_test_transfer_and_private_data(
     train, test, size, random

@@ -1,5 +1,6 @@
 from __future__ import annotations
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -8,6 +9,7 @@ from tests.data.labeled_texts import labeled_texts, make_dataset, normalized, sp
 from tests.errors import raises
 
 
+@pytest.mark.slow
 @given(
     labeled_texts,
     labeled_texts,

@@ -15,6 +15,7 @@ from tests.errors import raises
 ALL = ColumnNames("text", "label", "domain")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", [name for name in SOURCES if name != "digit-images"])
 def test_synthetic_vectors_are_determined_by_name_and_seed(name):
     first, again, other = (generate_vectors(name, ALL, seed) for seed in (0, 0, 1))

@@ -149,6 +149,7 @@ def test_module_teacher_is_evaluated_and_keeps_its_mode():
     assert teacher.training
 
 
+@pytest.mark.slow
 def test_transformers_directory_as_student_and_teacher(tmp_path):
     from transformers import pipeline
 
@@ -175,6 +176,7 @@ def test_default_student_learns_from_three_dimensional_arrays():
     assert (NAMES[Y] == result.predict(images)).mean() > 0.95
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("method", ["knot", "cross-entropy", "kd", "lelp"])
 @pytest.mark.parametrize("inputs", [TEXTS, X], ids=["bow", "mlp"])
 def test_student_learns_and_can_be_reloaded_as_a_teacher(method, inputs, tmp_path):
@@ -186,6 +188,7 @@ def test_student_learns_and_can_be_reloaded_as_a_teacher(method, inputs, tmp_pat
     assert uncorrected(teachers, inputs) == result.output_probabilities(inputs)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("values", [TEXTS, X.tolist()], ids=["texts", "vectors"])
 def test_transfer_set_formats_give_the_same_student(values):
     table = pd.DataFrame({"text": "decoy", "x": values}, index=range(120, 0, -1))
@@ -196,6 +199,7 @@ def test_transfer_set_formats_give_the_same_student(values):
     assert all(np.array_equal(first, other) for other in others)
 
 
+@pytest.mark.slow
 def test_module_student_is_trained_in_place_and_seeded(tmp_path):
     students, state = [network() for _ in range(3)], torch.get_rng_state()
     for student, seed in zip(students, (1, 0, 0), strict=True):
@@ -210,6 +214,7 @@ def test_module_student_is_trained_in_place_and_seeded(tmp_path):
     assert (saved.argmax(dim=1).numpy() == Y).mean() > 0.95
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("hidden_sizes", [[], [16]])
 def test_mlp_is_invariant_to_feature_units(hidden_sizes):
     first, second = (
@@ -219,6 +224,7 @@ def test_mlp_is_invariant_to_feature_units(hidden_sizes):
     assert first == pytest.approx(second, abs=1e-4)
 
 
+@pytest.mark.slow
 def test_early_stopping_waits_for_batch_norm_statistics_on_small_tables():
     x, y = load_wine(return_X_y=True)
     torch.manual_seed(0)
@@ -255,6 +261,7 @@ def test_method_is_a_name_class_or_instance_with_options(arguments):
     assert uncorrected(PROBS, **arguments) == torch.tensor(PROBS / 0.5).softmax(dim=1).numpy()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("name", "options"), [("dkd", {}), ("fitnet", {"embeddings": X})])
 def test_plugin_method_trains_a_module(name, options, monkeypatch):
     monkeypatch.setattr(registry, "_plugins", {})

@@ -62,6 +62,7 @@ def network():
     return distill(epochs=20)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "labels", [[0, 1], [7, 3], [False, True], [0.5, 1.0], [0.0, 1.0], ["0", "1"], ["well", "ill"]]
 )
@@ -125,6 +126,7 @@ def test_clone_stays_fitted_and_has_log_probabilities(network):
         copy.set_params(max_depth=3)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("rows", [ROWS, ROWS.to_numpy()], ids=["frame", "array"])
 def test_inspection_tools_need_no_wrapper_and_cause_no_warnings(network, rows):
     with warnings.catch_warnings(action="error", category=RuntimeWarning):
@@ -195,6 +197,7 @@ def test_tree_is_shown_in_original_units_with_soft_label_means():
     assert len(student.format_tree(max_depth=1).splitlines()) == 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "estimator",
     [
@@ -228,6 +231,7 @@ def test_boosting_stops_early_on_soft_labels_that_are_noise():
     assert exact.estimator_.n_estimators_ < 50 and binned.estimator_.n_iter_ < 50
 
 
+@pytest.mark.slow
 def test_boosting_learns_soft_labels_and_is_saved_without_pickle(tmp_path):
     estimator = HistGradientBoostingClassifier(max_iter=40)
     result = distill(estimator)

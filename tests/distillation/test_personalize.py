@@ -42,7 +42,8 @@ def contrarian():
     return fedkd.distill([np.eye(2)[1 - Y]], INPUTS["text"], class_names=[7, 3])
 
 
-@pytest.mark.parametrize("kind", ["text", "table", pytest.param("image", marks=pytest.mark.slow)])
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", ["text", "table", "image"])
 def test_personalized_student_learns_the_site_and_survives_saving(kind, tmp_path):
     inputs = INPUTS[kind]
     model = {"text": {"model": "bow"}, "table": MLP, "image": {"model": "cnn", "max_steps": 30}}

@@ -67,6 +67,7 @@ def models(student):
     }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_manifest", [True, False])
 def test_every_kind_of_model_leaves_nothing_of_the_client_model_that_it_replaces(
     models, tmp_path, has_manifest

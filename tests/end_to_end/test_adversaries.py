@@ -14,6 +14,7 @@ def test_honest_clients_are_not_flagged_as_outliers(public_run):
     assert [client["outlier"] for client in clients] == [False] * 4
 
 
+@pytest.mark.slow
 def test_adversaries_poison_a_secure_sum(tmp_path):
     scenario = brief(
         tmp_path,

@@ -42,6 +42,7 @@ def check_metrics(folder: RunDirectory, missing: dict[str, list[str]]) -> None:
                 assert 0 < abs(client["student"][key] - scores[key]) < tolerance, key
 
 
+@pytest.mark.slow
 def test_client_metrics_match_central_evaluation_and_leave_results_unchanged(brief_run, tmp_path):
     folder = run(brief(tmp_path, clients=CLIENTS))
     check_metrics(folder, {"withheld": [], "absent": []})
@@ -69,6 +70,7 @@ def restricted_run(tmp_path_factory: pytest.TempPathFactory) -> RunDirectory:
     )
 
 
+@pytest.mark.slow
 def test_privacy_policy_withholds_evaluation_metrics(restricted_run):
     check_metrics(restricted_run, {"withheld": ["travel"], "absent": ["work"]})
     assert read_json(restricted_run.client(2) / "student.json")["student"]["num_samples"] > 0
@@ -82,6 +84,7 @@ def test_privacy_policy_withholds_evaluation_metrics(restricted_run):
     assert any("privacy.statistics" in warning for warning in restricted_run.warnings())
 
 
+@pytest.mark.slow
 def test_report_names_clients_without_metrics(restricted_run):
     page = write_report(restricted_run.root.parent).read_text(encoding="utf-8")
     section = client_evaluation_section(load_results(restricted_run.root.parent))

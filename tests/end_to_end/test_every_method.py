@@ -99,6 +99,7 @@ def test_augment_generates_the_samples_of_a_scenario(scenario):
     assert [text for text in samples if text not in test] == expected.samples
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", NAMES)
 def test_distill_matches_a_scenario_on_non_iid_clients(name, scenario):
     options = {

@@ -49,6 +49,7 @@ def test_only_words_of_unspaced_scripts_need_icu_and_have_no_fallback(uninstall)
             split("足球比赛")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("command", ["check", "run"])
 @pytest.mark.parametrize(
     ("scenario", "setting", "extra"),
@@ -68,6 +69,7 @@ def test_missing_extra_stops_a_command_before_any_work(  # noqa: PLR0917
     assert not list(tmp_path.rglob("clients"))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "scenario",
     ["quickstart", "knot-synthetic", "lelp-synthetic", "topics-synthetic", "topics-quickstart"],

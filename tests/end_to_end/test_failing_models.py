@@ -36,6 +36,7 @@ EXPLODING = {"learning_rate": 1e30}
 ONE_SHOT = {"name": "one-shot"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("sender", "tables"),
     [
@@ -64,6 +65,7 @@ def test_simulation_fails_if_no_client_can_train_from_the_student(tmp_path, monk
         run(skewed(tmp_path))
 
 
+@pytest.mark.slow
 def test_simulation_shows_a_teachers_own_error(tmp_path, monkeypatch):
     train = ClassifierClient.train
     working = set()
@@ -88,12 +90,14 @@ def test_simulation_shows_a_teachers_own_error(tmp_path, monkeypatch):
     assert "Quill" not in shareable and "refused" not in shareable
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["drop", "corrupt"])
 def test_simulated_faults_of_all_clients_only_end_the_rounds(tmp_path, kind):
     faults = {"rate": 0.999, "kinds": [kind], "stages": ["train"]}
     assert warned(run(skewed(tmp_path, faults=faults)), "rounds_interrupted")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("teacher", "rounds"),
     [(FAST, {"rounds": 2}), (FAST, ONE_SHOT), ({"model": "mlp", "epochs": 3}, ONE_SHOT)],
@@ -108,6 +112,7 @@ def test_one_diverged_teacher_stops_a_simulation_despite_a_quorum(tmp_path, teac
         run(scenario)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("rounds", [{"rounds": 2}, ONE_SHOT], ids=str)
 def test_diverged_student_stops_a_run(tmp_path, rounds):
     with raises(ModelError, code="diverged", key="student.learning_rate"):
@@ -127,6 +132,7 @@ def test_nan_weights_from_a_plugins_own_loop_stop_a_simulation(tmp_path, monkeyp
         fedkd.run(toy(tmp_path, "fd", rounds=1))
 
 
+@pytest.mark.slow
 def test_deployed_client_replies_as_usual_after_diverging(tmp_path):
     policy = "allow = ['defaults', 'exact_statistics', 'anchored_rounds', 'validation']\n"
     root = hospitals.deploy(tmp_path, policy, 100)

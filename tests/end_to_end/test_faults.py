@@ -48,6 +48,7 @@ def inject_nan(reply: Message) -> None:
     reply.content["release.arrays"] = ArrayRecord({"probs": Array(probs)})
 
 
+@pytest.mark.slow
 def test_run_continues_without_faulty_client_if_quorum_is_met(public_run, tmp_path):
     scenario = small(
         tmp_path,
@@ -71,6 +72,7 @@ def test_run_continues_without_faulty_client_if_quorum_is_met(public_run, tmp_pa
     assert teachers == {f"teacher/{peer}" for peer in good}
 
 
+@pytest.mark.slow
 def test_transient_fault_is_retried_without_changing_results(public_run, tmp_path):
     folder = run(small(tmp_path, public=True), client_app=FaultyClients(inject_nan, attempts=1))
     assert same_result(public_run, folder)

@@ -7,6 +7,7 @@ import tomllib
 from pathlib import Path
 from pkgutil import resolve_name
 
+import pytest
 from flwr.app import Context, RecordDict
 
 from fedkd._utils.files import read_json
@@ -18,6 +19,7 @@ from tests.end_to_end.small import small
 ROOT = Path(__file__).resolve().parents[2]
 
 
+@pytest.mark.slow
 def test_flwr_run_config_gives_same_result_as_fedkd_run(completed_run, tmp_path):
     project = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))
     scenario = small(tmp_path / "named", student={"model": "bow", "epochs": 2})

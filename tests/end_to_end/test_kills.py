@@ -45,6 +45,7 @@ def test_run_resumes_after_server_crash_between_messages(message, brief_run, tmp
     assert same_result(brief_run, run(scenario))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("stage", ["write_result", "link_main_student"])
 def test_resumed_run_does_not_request_stored_predictions_again(
     stage, brief_run, tmp_path, monkeypatch
@@ -99,6 +100,7 @@ def test_run_resumes_after_sigkill(chunked_run, tmp_path):
     assert same_result(chunked_run, run(scenario))
 
 
+@pytest.mark.slow
 def test_full_disk_raises_and_run_resumes(brief_run, tmp_path, monkeypatch):
     scenario = brief(tmp_path)
 

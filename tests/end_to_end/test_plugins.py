@@ -37,6 +37,7 @@ def scenario_with(folder: Path, code: str) -> Path:
     return write_scenario(folder / "s.toml", scenario)
 
 
+@pytest.mark.slow
 def test_documented_plugins_run_alongside_builtin_methods(tmp_path: Path) -> None:
     overrides = [
         'teacher={model="quick"}',

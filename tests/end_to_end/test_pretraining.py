@@ -40,6 +40,7 @@ def accuracies(folder: RunDirectory) -> dict[str, float]:
     return {name: r["accuracy"] for name, r in baselines.items() if name.startswith("teacher/")}
 
 
+@pytest.mark.slow
 def test_pretraining_improves_teachers_unless_client_opts_out(pretrained_run, public_run):
     before, after = accuracies(public_run), accuracies(pretrained_run)
     assert after.pop("teacher/work") == before.pop("teacher/work")
@@ -47,6 +48,7 @@ def test_pretraining_improves_teachers_unless_client_opts_out(pretrained_run, pu
     assert events(pretrained_run, code="pretraining_skipped", clients=["work"])
 
 
+@pytest.mark.slow
 def test_teacher_pretraining_supports_samples_per_round_if_only_clients_are_teachers(tmp_path):
     folder = run(
         pretraining_scenario(tmp_path / "runs", algorithm={"rounds": 2, "samples_per_round": 70})

@@ -94,6 +94,7 @@ def test_total_epsilon_equals_an_independent_composition(request, name, epsilon,
     assert entries[-1]["epsilon_spent"] <= epsilon
 
 
+@pytest.mark.slow
 def test_votes_beat_the_statistics_with_the_whole_budget(chosen, tmp_path):
     changes, folder = chosen
     alone = run(
@@ -194,6 +195,7 @@ def test_lelp_runs_per_person_in_a_secure_sum_that_loses_a_client(tmp_path):
     assert accuracy(folder) > 0.8
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("changes", "num_rounds"),
     [
@@ -222,6 +224,7 @@ def test_client_can_decline_votes_that_the_scenario_names(tmp_path):
     assert "rounds_declined" in codes(folder.warnings())
 
 
+@pytest.mark.slow
 def test_resumed_run_keeps_the_split_that_fedkd_0_8_stored(tmp_path):
     scenario = hospitals(tmp_path, **QUICK, **{"privacy.epsilon": 1})
     stored = {"num_rounds": 0, "reason": "of the noise", "snr": 11.0, "statistics_share": 1.0}
@@ -247,12 +250,14 @@ def test_private_rounds_are_reported_without_a_loss(forced):
     assert [(m.round, m.val_loss) for m in read_rounds(folder)] == [(1, None), (2, None)]
 
 
+@pytest.mark.slow
 def test_no_baseline_is_named_after_independent_teachers_that_do_not_exist(tmp_path):
     changes = {"privacy.epsilon": 1, "privacy.statistics_only": True, "run.baselines": True}
     baselines = read_result(run(hospitals(tmp_path, **QUICK | changes))).baselines
     assert "generator-classifier" in baselines and "teachers-mean" not in baselines
 
 
+@pytest.mark.slow
 def test_method_without_a_loss_does_not_inherit_the_student_of_the_rounds(tmp_path, monkeypatch):
     monkeypatch.setattr(KD, "loss", lambda self, logits, targets, indices: 0 * logits.sum())
     methods = [{"name": "knot"}, {"name": "kd", "temperature": 2.0}]

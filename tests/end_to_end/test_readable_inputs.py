@@ -68,6 +68,7 @@ def reviews(labels):
     return Dataset.from_dict(columns).cast_column("label", ClassLabel(names=["bad", "good"]))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("on_bad_rows", ["error", "drop"])
 @pytest.mark.parametrize("has_class_names", [True, False])
 def test_test_split_with_hidden_labels_is_replaced_by_another(on_bad_rows, has_class_names):
@@ -88,6 +89,7 @@ def test_column_of_a_dataset_can_be_the_transfer_set():
     assert fedkd.plan({"data": data}, settings).num_transfer == len(TEXTS)
 
 
+@pytest.mark.slow
 def test_listing_many_categories_in_a_schema_ends_the_warning_about_them():
     names = [f"C{index}" for index in range(150)]
     table = pd.DataFrame({"code": names * 8, "x": np.arange(1200.0), "label": ["a", "b"] * 600})

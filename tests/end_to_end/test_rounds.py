@@ -55,12 +55,14 @@ def three_rounds(tmp_path_factory) -> RunDirectory:
     return run(rounds_scenario(tmp_path_factory.mktemp("three"), {"rounds": 3}))
 
 
+@pytest.mark.slow
 def test_single_consensus_round_equals_one_shot_run(public_run, tmp_path):
     folder = run(small(tmp_path, public=True, algorithm={"name": "consensus", "rounds": 1}))
     assert same_result(public_run, folder)
     assert not read_json(folder.result)["rounds"]
 
 
+@pytest.mark.slow
 def test_codistillation_improves_teachers_and_student(three_rounds):
     rounds = read_json(three_rounds.result)["rounds"]
     before, after = (
@@ -77,6 +79,7 @@ def test_codistillation_improves_teachers_and_student(three_rounds):
     )
 
 
+@pytest.mark.slow
 def test_personalized_model_outperforms_local_only_model(three_rounds):
     result = read_json(three_rounds.result)
     for index, metrics in enumerate(result["clients"].values()):
@@ -85,6 +88,7 @@ def test_personalized_model_outperforms_local_only_model(three_rounds):
         assert metrics["local_test"]["accuracy"] > metrics["local_only"]["accuracy"]
 
 
+@pytest.mark.slow
 def test_client_keeps_its_last_teacher_even_if_it_is_worse(tmp_path, monkeypatch):
     def learn_wrong_labels(client, samples, targets):
         teacher = train_on_soft_labels(client, samples, targets)
@@ -103,11 +107,13 @@ def test_client_keeps_its_last_teacher_even_if_it_is_worse(tmp_path, monkeypatch
     assert [client["own_accuracy"] for client in scores] == pytest.approx(last[:, 0])
 
 
+@pytest.mark.slow
 def test_report_includes_gain_per_client(three_rounds):
     page = write_report(three_rounds.root.parent).read_text(encoding="utf-8")
     assert 'download="gains.csv"' in page and 'id="degraded-clients"' not in page
 
 
+@pytest.mark.slow
 def test_report_has_the_exact_scores_of_the_saved_teachers(three_rounds):
     first, last = (
         accuracies(three_rounds, left_models(three_rounds, name))
@@ -123,6 +129,7 @@ def test_report_has_the_exact_scores_of_the_saved_teachers(three_rounds):
     np.testing.assert_allclose(curve[::2], [first.mean(axis=0), last.mean(axis=0)])
 
 
+@pytest.mark.slow
 def test_codistillation_replies_contain_only_sample_count(three_rounds):
     kinds = {entry["kind"] for entry in three_rounds.records("ledger")}
     assert kinds == {"describe", "train", "send", "codistill", "probabilities", "evaluate"}
@@ -145,6 +152,7 @@ def test_run_resumes_identically_after_crash_in_any_round(index, offset, three_r
     assert same_history(three_rounds, run(scenario))
 
 
+@pytest.mark.slow
 def test_rounds_use_different_samples_and_clients(tmp_path):
     rounds = {"rounds": 2, "samples_per_round": 70, "clients_per_round": 3}
     folder = run(rounds_scenario(tmp_path, rounds))
@@ -163,6 +171,7 @@ def test_rounds_use_different_samples_and_clients(tmp_path):
     ]
 
 
+@pytest.mark.slow
 def test_rounds_match_reference_fedmd_implementation(tmp_path, monkeypatch):
     sent = {}
 
@@ -229,6 +238,7 @@ def test_dp_sgd_epsilon_composes_over_rounds_with_private_training(tmp_path):
     assert set(costs["every-round"].values()) == {compute_epsilon([event], 1e-5)}
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("noisy_label")
 def test_prediction_noise_epsilon_composes_over_rounds(tmp_path):
     privacy = {"mechanism": {"name": "noisy-label", "noise_scale": 2.0}}
@@ -261,6 +271,7 @@ def test_rounds_stop_when_privacy_budget_is_exhausted(tmp_path):
     assert events(folder, code="rounds_out_of_budget", num_rounds=2)
 
 
+@pytest.mark.slow
 def test_late_client_joins_next_round(tmp_path):
     def late(message: Message, context: Context) -> Message:
         first = "round_number" not in parse_request(message.content)

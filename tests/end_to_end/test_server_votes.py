@@ -79,6 +79,7 @@ def test_clients_have_the_same_noise_and_costs_as_without_server_data(tmp_path, 
         assert ("unprotected_server_data" in codes) == has_server
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("mechanism", ["gaussian", "dp-sgd", "pate"])
 def test_check_says_that_epsilon_does_not_cover_the_server(tmp_path, mechanism):
     changes = {"privacy.mechanism.name": mechanism, "algorithm.rounds": None}

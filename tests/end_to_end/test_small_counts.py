@@ -101,6 +101,7 @@ def gives_the_count(values: np.ndarray) -> bool:
     )
 
 
+@pytest.mark.slow
 def test_no_field_gives_the_number_of_ill_patients(traffic):
     _, replies = traffic
     others = [fields for kind, fields in replies if not is_generator_statistic(kind, fields)]
@@ -110,6 +111,7 @@ def test_no_field_gives_the_number_of_ill_patients(traffic):
     assert not {name for name, values in found if gives_the_count(values)}
 
 
+@pytest.mark.slow
 def test_teacher_accuracy_does_not_count_its_errors(traffic):
     _, replies = traffic
     (metrics,) = (fields for kind, fields in replies if kind == "evaluate")
@@ -117,6 +119,7 @@ def test_teacher_accuracy_does_not_count_its_errors(traffic):
     assert abs(num_correct - round(num_correct)) > TOLERANCE
 
 
+@pytest.mark.slow
 def test_generator_statistic_does_not_give_the_number_of_ill_patients(traffic):
     folder, replies = traffic
     (fields,) = (fields for kind, fields in replies if is_generator_statistic(kind, fields))

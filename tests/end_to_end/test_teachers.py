@@ -119,6 +119,7 @@ def write_csv(folder: Path, rows: list[tuple[str, str, str]]) -> Path:
     return file
 
 
+@pytest.mark.slow
 def test_single_class_and_tiny_clients_participate_with_warnings(tmp_path):
     names = ("angry", "calm", "joyful", "sad")
     rows = [(f"a {names[i % 4]} day number {i} of many", names[i % 4], "mixed") for i in range(400)]
@@ -144,6 +145,7 @@ def test_single_class_and_tiny_clients_participate_with_warnings(tmp_path):
     assert set(result["clients"]) == {"calm only", "mixed", "tiny"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("changes", "error", "key"),
     [
@@ -203,6 +205,7 @@ def test_bundled_mixed_teachers_scenario_beats_chance(bert, tmp_path):
     assert result["methods"]["knot/mixture/size"]["accuracy"] > chance
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["pretrained-knot", "topics-quickstart"])
 def test_bundled_pretrained_scenarios_accept_local_encoder(bert, name):
     if name == "topics-quickstart":

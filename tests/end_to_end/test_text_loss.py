@@ -52,6 +52,7 @@ def scenario(folder, classes, separator, **tables):
     return parse_scenario({"name": "a", "data": data, "clients": {"count": 2}, **tables})
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("classes", "separator"),
     [((("चाय", "पानी", "दाल"), ("चोया", "पीना", "दिल")), " "), ((FOOD, SPORT), "")],

@@ -40,6 +40,7 @@ assert "clients" not in sys.modules
 """
 
 
+@pytest.mark.slow
 def test_results_survive_a_change_of_directory(tmp_path, monkeypatch, blank_charts):
     monkeypatch.chdir(tmp_path)
     result = fedkd.run(with_student("runs"))

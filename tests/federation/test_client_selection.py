@@ -38,9 +38,9 @@ def run_with(tmp_path, monkeypatch):
     return run
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("method", ["sum", "gather"])
 @pytest.mark.parametrize("other", [["client-2", "client-3"], ["client-0"], None], ids=str)
-@pytest.mark.whole_run
 def test_step_is_only_repeated_for_the_same_clients(run_with, method, other):
     totals = []
 
@@ -61,8 +61,8 @@ def test_unknown_client_is_refused(run_with):
         run_with(lambda federation: federation.sum("add", 1, ["client-0", "client-9"]).arrays)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("num_asked", [2, 4])
-@pytest.mark.whole_run
 def test_run_says_if_its_scores_omit_clients(run_with, num_asked):
     def step(self, site, term):
         site.model.train(1)
@@ -116,7 +116,7 @@ def test_fd_teaches_a_client_the_mean_of_the_others(tmp_path_factory, second_rou
     assert models["a"].target == pytest.approx([0.4, 0.6])
 
 
-@pytest.mark.whole_run
+@pytest.mark.slow
 def test_simulated_steps_draw_reproducible_numbers_that_differ_between_clients(run_with, tmp_path):
     def step(self, site, term):
         return {"x": 20 * torch.rand(1).numpy()}
@@ -132,8 +132,8 @@ def test_simulated_steps_draw_reproducible_numbers_that_differ_between_clients(r
     assert draws[0] == draws[1] and len(set(draws[0])) == 4
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["fd", "fedproto"])
-@pytest.mark.whole_run
 def test_only_the_sampled_clients_release_anything(tmp_path, name):
     scenario = toy(tmp_path, name, rounds=4, epochs=1, client_fraction=0.5)
     result = fedkd.run(scenario)

@@ -164,8 +164,8 @@ def test_total_size_that_no_peer_signs_cannot_reach_a_secure_sum(root):
         approve(root / "clients/a", forge(job, privacy={"secure_aggregation": True}))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_secure", [False, True])
-@pytest.mark.whole_run
 def test_client_with_masks_takes_no_input_of_its_own(root, is_secure):
     set_policy(root / "clients/a", "allow = ['echo.echo', 'echo.greet']")
     server = Server(root, "algorithm.name=echo")
@@ -268,16 +268,16 @@ def client_without_steps(monkeypatch):
     monkeypatch.setattr(Client, "describe", describe)
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("client_without_steps")
-@pytest.mark.whole_run
 def test_client_that_describes_no_steps_is_left_out_of_secure_sums(root):
     run = run_job(root, submit(root, SECURE))
     assert read_arrays(run.arrays)["totals"].tolist() == [3, 9]
     assert events(run, code="declined_steps", clients=["d"])
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("client_without_steps")
-@pytest.mark.whole_run
 def test_client_in_an_earlier_exact_sum_is_named_but_never_left_out(root):
     job = submit(root, SECURE, "algorithm.name=codistill-once", "data.transfer.max_samples=60")
     with raises(QuorumError):
@@ -285,15 +285,15 @@ def test_client_in_an_earlier_exact_sum_is_named_but_never_left_out(root):
     assert events(server_run(root, job), code="declined_steps", clients=["d"])
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("client_without_steps")
-@pytest.mark.whole_run
 def test_client_that_describes_no_steps_cannot_prevent_a_student(tmp_path):
     root = deploy(tmp_path, CONSENT)
     run = run_job(root, submit(root, *SMALL, SECURE, "algorithm.rounds=2"))
     assert run.done and events(run, code="declined_steps", clients=["d"])
 
 
-@pytest.mark.whole_run
+@pytest.mark.slow
 def test_client_with_another_history_than_the_signed_one_does_not_mask(root, monkeypatch):
     honest = GridFederation.sum
 
@@ -327,8 +327,8 @@ def upload(root, job, index, noise):
     return session
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("with_dp", ["", "abcd"])
-@pytest.mark.whole_run
 def test_job_whose_directory_was_deleted_cannot_start_over(root, with_dp):
     """Its sums could be unmasked for other survivors, and the stored noise would cancel."""
     job = approved_job(root, with_dp)
@@ -342,7 +342,7 @@ def test_job_whose_directory_was_deleted_cannot_start_over(root, with_dp):
     assert not upload(root, job, 1, noise).active
 
 
-@pytest.mark.whole_run
+@pytest.mark.slow
 def test_client_with_dp_cannot_help_to_unmask_a_second_group_of_exact_clients(root):
     job = approved_job(root, "d")
     first = upload(root, job, 1, 0.0)
@@ -355,14 +355,14 @@ def test_client_with_dp_cannot_help_to_unmask_a_second_group_of_exact_clients(ro
         assert [second.refusals[name].key for name in "ab"] == ["members"] * 2
 
 
-@pytest.mark.whole_run
+@pytest.mark.slow
 def test_exact_clients_add_their_share_of_the_noise_that_a_peer_relies_on(root):
     arrays = read_arrays(run_job(root, approved_job(root, "d")).arrays)
     assert arrays["stddev"] > 1
     assert arrays["x"][:, 1:].std() == pytest.approx(arrays["stddev"], rel=0.05)
 
 
-@pytest.mark.whole_run
+@pytest.mark.slow
 def test_statistics_are_steps_of_the_same_schedule_on_both_sides(root):
     overrides = ["algorithm.name=read-statistic", "data.transfer.max_samples=60"]
     job = submit(root, *overrides)
@@ -384,6 +384,7 @@ def test_review_and_check_list_the_steps_and_their_risk(root):
     assert "a toy sum" in str(make_plan(scenario))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("policy", "overrides", "key"),
     [
@@ -416,7 +417,7 @@ def test_server_refuses_a_job_whose_own_settings_rule_out_a_step(root):
         submit(root, "privacy.epsilon=1")
 
 
-@pytest.mark.whole_run
+@pytest.mark.slow
 def test_forecast_holds_for_new_approvals_and_second_jobs(root):
     set_policy(root / "clients/a", NOISY + "epsilon = 2.5")
     server = Server(root, *COUNT)
@@ -436,8 +437,8 @@ def test_forecast_holds_for_new_approvals_and_second_jobs(root):
     assert 2.49 < second.spent <= 2.5
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("overrides", [COUNT[:1], (*COUNT, SECURE, "seeds=[0, 1]")])
-@pytest.mark.whole_run
 def test_job_spends_its_forecast_even_if_only_the_client_asks_for_dp(root, overrides):
     set_policy(root / "clients/a", NOISY + "epsilon = 4\nmax_unmasked_epsilon = 20")
     server = Server(root, *overrides)
@@ -448,7 +449,7 @@ def test_job_spends_its_forecast_even_if_only_the_client_asks_for_dp(root, overr
     assert forecast == pytest.approx(2, rel=1e-3)
 
 
-@pytest.mark.whole_run
+@pytest.mark.slow
 def test_clients_keep_their_models_and_there_is_no_student_to_fetch(root):
     job = submit(root, "algorithm.name=codistill-once", "data.transfer.max_samples=60")
     run = run_job(root, job)
@@ -462,8 +463,8 @@ def test_clients_keep_their_models_and_there_is_no_student_to_fetch(root):
         download(root / "clients/a", run)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("overrides", [(), (SECURE,)])
-@pytest.mark.whole_run
 def test_job_sends_its_student_and_has_the_clients_evaluate_the_final_one(root, overrides):
     policy = "allow = ['defaults', 'exact_statistics', 'sharpen.label', 'student_evaluation']"
     for name in NAMES:
@@ -501,7 +502,7 @@ def test_installed_fd_runs_on_loopback_with_masks_as_in_a_simulation(tmp_path, m
     assert len(list(tmp_path.glob("demo/clients/*/state/*/0/model/fedkd.json"))) == 3
 
 
-@pytest.mark.whole_run
+@pytest.mark.slow
 def test_job_names_only_a_module_factory_that_is_registered(root, monkeypatch):
     monkeypatch.setattr(user_code, "_functions", {})
     scenario = SCENARIO.replace('algorithm.name = "add"', 'method = [{ name = "cross-entropy" }]')

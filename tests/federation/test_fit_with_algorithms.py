@@ -41,6 +41,7 @@ def fit(folder, data, algorithm, overrides=None, **arguments):
     return fedkd.fit(sites, overrides=overrides, **arguments)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("data", "algorithm", "teachers"),
     [
@@ -52,7 +53,6 @@ def fit(folder, data, algorithm, overrides=None, **arguments):
         ("tensors", {"name": "fedproto", "dim": 16}, network),
     ],
 )
-@pytest.mark.whole_run
 def test_fit_trains_client_models_without_a_student(tmp_path, data, algorithm, teachers):
     result = fit(tmp_path, data, algorithm | {"rounds": 2}, teachers=teachers)
     inputs, labels = DATA[data]
@@ -66,7 +66,7 @@ def test_fit_trains_client_models_without_a_student(tmp_path, data, algorithm, t
             assert np.mean(model.predict(inputs) == np.asarray(labels)) > 0.8
 
 
-@pytest.mark.whole_run
+@pytest.mark.slow
 def test_fit_gives_an_algorithm_on_tensors_the_default_method(tmp_path):
     inputs, labels = DATA["tensors"]
     public = {"data.transfer": inputs + 0.01, "run.baselines": False}
@@ -80,8 +80,8 @@ def test_fit_refuses_an_argument_that_the_algorithm_never_reads(tmp_path, key, v
         fit(tmp_path, "table", {"name": "fd"}, **{key: value})
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("algorithm", ["fedmd", FedMD(rounds=2)], ids=["name", "instance"])
-@pytest.mark.whole_run
 def test_fit_takes_an_algorithm_whose_clients_keep_usable_models(tmp_path, algorithm):
     inputs, labels = DATA["table"]
     sites = [(inputs[start::2], labels[start::2]) for start in (0, 1)]

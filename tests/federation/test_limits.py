@@ -68,6 +68,7 @@ def test_every_round_counts(tmp_path):
     assert demanded(skewed(tmp_path, algorithm={"rounds": 5}))["max_queries"] == 1 + 6 + 5 * 300
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("case", CASES)
 @pytest.mark.usefixtures("small_clusters")
 def test_one_less_than_demanded_is_refused(tmp_path, case):
@@ -123,6 +124,7 @@ def test_demanded_limits_cover_votes_and_topics(tmp_path, build, privacy):
     assert max(ledger.samples_released for ledger in ledgers) == limits["max_queries"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seeds", [[0], [0, 1]])
 def test_client_refuses_a_job_whose_schedule_exceeds_its_limit(tmp_path, seeds):
     required = len(seeds) * JOB_QUERIES
@@ -165,6 +167,7 @@ def test_client_that_allows_only_predictions_takes_part_and_sends_nothing_else(t
     assert {(e["kind"], *e["arrays"]) for e in entries} == {("probabilities", "probs")}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["table", "text", "private text", "topics"])
 def test_approval_counts_the_bytes_of_statistics_and_topics(tmp_path, kind):
     settings = ["privacy.statistics_only=true", "clients.evaluate_student=false"]

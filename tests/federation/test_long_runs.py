@@ -21,8 +21,8 @@ pytestmark = pytest.mark.usefixtures("small_clusters")
 SECURE = {"clients.count": 3, "privacy.secure_aggregation": True}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("options", [{"clients.count": 2}, SECURE])
-@pytest.mark.whole_run
 def test_function_calls_of_a_round_do_not_grow(tmp_path, options):
     short, long = (
         fedkd.run(toy(tmp_path, "idle", rounds=rounds), options).arrays["calls"]
@@ -31,8 +31,8 @@ def test_function_calls_of_a_round_do_not_grow(tmp_path, options):
     assert long.min() < 1.02 * short.min()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("crash_in", ["write_array", "publish_model"])
-@pytest.mark.whole_run
 def test_model_is_saved_once_per_step_and_survives_a_crash(tmp_path, monkeypatch, crash_in):
     def run(name):
         scenario = toy(tmp_path / name, "fd", rounds=3, epochs=1)

@@ -69,8 +69,8 @@ def test_old_job_keeps_counting_and_blocks_no_new_one(tmp_path):
     assert upgraded.history.answered == {old.id, new.id}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("version", ["0.3", "0.5"])
-@pytest.mark.whole_run
 def test_unfinished_run_is_refused_before_any_request(tmp_path, version):
     scenario = skewed(tmp_path)
     folder = prepare_run(scenario, 0)
@@ -140,7 +140,7 @@ def test_old_run_is_refused_before_its_scenario_is_read(tmp_path):
         server_app()(None, Context(1, 1, {}, RecordDict(), config))
 
 
-@pytest.mark.whole_run
+@pytest.mark.slow
 def test_fetching_a_job_with_a_removed_setting_names_a_remedy_for_the_client(tmp_path, monkeypatch):
     client = deploy_reviews(root := tmp_path / "d")
     folder = run_job(root, submit(root))

@@ -83,6 +83,7 @@ def test_nodes_refuse_a_server_of_0_7_before_any_release(tmp_path, monkeypatch):
     assert_refused(app.ask(*request), PolicyError, code="version_mismatch")
 
 
+@pytest.mark.slow
 def test_budget_persists_across_runs_and_data_versions(tmp_path, delays, caplog):
     app = App(tmp_path, PRIVATE, policy=BUDGET)
     assert accuracy(app.run().student) > 0.8
@@ -99,6 +100,7 @@ def test_budget_persists_across_runs_and_data_versions(tmp_path, delays, caplog)
     assert "BudgetError" in caplog.text and spent(app) <= 4
 
 
+@pytest.mark.slow
 def test_module_learns_from_masked_and_noisy_replies(tmp_path):
     student = {"model": torch.nn.Linear(2, 2), "max_steps": 60, "learning_rate": 0.2}
     scenario = {key: value for key, value in PRIVATE.items() if key != "teacher"}
@@ -109,6 +111,7 @@ def test_module_learns_from_masked_and_noisy_replies(tmp_path):
     assert app.request("query.secagg_unmask") and spent(app) > 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("uses_dp", [False, True])
 def test_noise_does_not_follow_from_the_seed(uses_dp, finished, tmp_path):
     if uses_dp:
@@ -118,6 +121,7 @@ def test_noise_does_not_follow_from_the_seed(uses_dp, finished, tmp_path):
     assert first.generator.read_bytes() != second.generator.read_bytes()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("own", "changes"),
     [
@@ -168,6 +172,7 @@ def test_run_config_cannot_select_an_approved_job(app):
     assert_refused(app.ask("query.describe", {}), PolicyError, code="not_approved")
 
 
+@pytest.mark.slow
 def test_joining_again_neither_repeats_nor_restores_an_approval(app):
     fields = app.request(JOIN)
     assert read_refusal(app.ask(JOIN, fields)) is None and len(app.ledger()) == 1
@@ -176,6 +181,7 @@ def test_joining_again_neither_repeats_nor_restores_an_approval(app):
     assert app.ledger()[-1]["decision"]["outcome"] == "revoked"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("changes", "logged"),
     [
@@ -213,6 +219,7 @@ def test_model_exception_text_stays_on_the_node(tmp_path):
     assert "secret" in next(app.nodes[0].folder.rglob("errors.log")).read_text()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("change", "code"), [(lambda t: t / 0, "not_finite"), (lambda t: t[1:], "tensor_shape")]
 )
@@ -226,6 +233,7 @@ def test_node_refuses_invalid_weights(change, code, app, finished):
     assert_refused(app.ask("train.send", with_weights(fields, change)), ReleaseError, code=code)
 
 
+@pytest.mark.slow
 def test_node_answers_one_request_per_round(finished):
     teach = finished.request("train.step", step=TEACHING)
     student = finished.request("train.send", input="student")

@@ -53,6 +53,7 @@ def reviews(seed):
     )
 
 
+@pytest.mark.slow
 def test_rounds_without_public_data_and_their_reuse(tmp_path):
     app = App(tmp_path, SYNTHETIC)
     history = History()
@@ -67,6 +68,7 @@ def test_rounds_without_public_data_and_their_reuse(tmp_path):
     assert not app.requests
 
 
+@pytest.mark.slow
 def test_trained_model_estimator_and_network_share_the_rounds(tmp_path):
     app = App(tmp_path, PUBLIC | {"algorithm.rounds": 2, "algorithm.bounded": True})
     fitted = LogisticRegression().fit(SITES[0][["a", "b"]], SITES[0].label)
@@ -77,6 +79,7 @@ def test_trained_model_estimator_and_network_share_the_rounds(tmp_path):
     assert None not in held_out_losses(result.seeds[0])
 
 
+@pytest.mark.slow
 def test_new_scenario_never_reuses_the_predictions_of_a_trained_model(tmp_path):
     flipped = SITES[1].label.map({"no": "yes", "yes": "no"})
     scores = []
@@ -87,6 +90,7 @@ def test_new_scenario_never_reuses_the_predictions_of_a_trained_model(tmp_path):
     assert scores[0] > 0.9 and scores[1] < 0.1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("data", [PUBLIC["data"], SYNTHETIC["data"]], ids=["public", "synthetic"])
 def test_module_gets_the_students_weights(data, tmp_path):
     torch.manual_seed(0)
@@ -106,12 +110,14 @@ def test_module_gets_the_students_weights(data, tmp_path):
     torch.testing.assert_close(app.nodes[0].scenario["student"]["model"].state_dict(), untrained)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("method", ["lelp", "embedding-distillation"])
 def test_methods_with_follow_ups(method, tmp_path):
     result = App(tmp_path, ONE_SHOT | {"method": method}).run()
     assert accuracy(result.student) > 0.85 and not failed_clients(result)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_public", [True, False])
 def test_texts(is_public, tmp_path):
     data = {"transfer": {"from": "synthetic", "max_samples": 200}}
@@ -123,6 +129,7 @@ def test_texts(is_public, tmp_path):
     assert result.student.predict(["dull slow", "kind warm"]).tolist() == CLASSES
 
 
+@pytest.mark.slow
 def test_factories_read_arrays(tmp_path):
     def build(width=4):
         return nn.Sequential(nn.Conv1d(1, width, 2), nn.Flatten(), nn.Linear(width, 2))
@@ -140,6 +147,7 @@ def test_factories_read_arrays(tmp_path):
     assert not failed_clients(result)
 
 
+@pytest.mark.slow
 def test_node_with_an_unsuitable_module_declines_before_training(tmp_path):
     app = App(tmp_path, ONE_SHOT | {"clients.quorum": 2})
     app.change(0, teacher=lambda: nn.Linear(2, 3))
@@ -153,6 +161,7 @@ class WordCounts(nn.Linear):
         return super().forward(torch.tensor(counts).float())
 
 
+@pytest.mark.slow
 def test_module_reads_texts(tmp_path):
     data = {"source": reviews(9)[["text"]], "labeled": False, "transfer": {"num_augmented": 0}}
     student = {"model": WordCounts(2, 2), "max_steps": 40, "learning_rate": 0.2}
@@ -176,6 +185,7 @@ def test_topics(tmp_path):
     assert len(themes_of(result.student)) == 4
 
 
+@pytest.mark.slow
 def test_plugin_algorithm_runs_with_secure_aggregation(tmp_path):
     scenario = COMMON | {
         "data.schema": SCHEMA,
@@ -192,6 +202,7 @@ def test_plugin_algorithm_runs_with_secure_aggregation(tmp_path):
     assert app.request("query.secagg_unmask")
 
 
+@pytest.mark.slow
 def test_interrupted_run_resumes_with_other_node_ids(tmp_path):
     def interrupt(message, context, call_next):
         if app.requests[-1][1].get(ROUND) == 1:
@@ -210,6 +221,7 @@ def test_interrupted_run_resumes_with_other_node_ids(tmp_path):
     assert len(app.requests) > num_requests
 
 
+@pytest.mark.slow
 def test_misconfigured_node_costs_only_its_own_contribution(tmp_path):
     app = App(tmp_path, UNWEIGHTED | {"clients.quorum": 2})
     app.change(0, data=SITES[0].drop(columns="label"))
@@ -226,6 +238,7 @@ def test_nodes_evaluate_the_student_on_their_test_sets(tmp_path):
     assert scores["num_samples"] == pytest.approx(900, abs=30) and scores["accuracy"] > 0.9
 
 
+@pytest.mark.slow
 def test_late_node_is_awaited_until_the_timeout(tmp_path):
     app = App(tmp_path, UNWEIGHTED)
     nodes = app.grid.get_node_ids()

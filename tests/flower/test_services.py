@@ -233,6 +233,7 @@ def test_client_can_only_push_replies_under_its_node_id(server, client):
         handle_next(client)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "undo",
     [
@@ -247,6 +248,7 @@ def test_self_test_fails_if_a_patch_is_inactive(server, monkeypatch, undo):
         link.self_test()
 
 
+@pytest.mark.slow
 def test_every_route_requires_its_own_credentials(server, client):
     async def reachable(peer, headers):
         transport = httpx.ASGITransport(server.app, False, client=(peer, 1))
@@ -299,6 +301,7 @@ def test_proxy_variables_do_not_affect_loopback_and_are_left_alone(server, clien
     assert os.environ == before
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seconds", [-170, -120, 120, 150])
 def test_clocks_may_differ_by_two_minutes(server, client, monkeypatch, seconds):
     with monkeypatch.context() as patch:

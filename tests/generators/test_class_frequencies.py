@@ -19,6 +19,7 @@ def reported_counts(counts, rows_per_person=1.0):
     return np.array(frequencies) * sum(counts)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("counts", [[164, 3], [1, 9], [1, 1], [0, 40, 1, 0, 7], [10] * 20, [0, 5]])
 def test_frequencies_are_an_unbiased_distribution_over_the_present_classes(counts):
     reported = reported_counts(counts)
@@ -27,6 +28,7 @@ def test_frequencies_are_an_unbiased_distribution_over_the_present_classes(count
     np.testing.assert_allclose(reported.mean(axis=0), counts, atol=0.15)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("counts", [[164, 3], [1, 50], [3, 3, 3, 500]])
 def test_exact_size_leaves_the_full_noise_in_a_small_class(counts):
     stddevs = reported_counts(counts).std(axis=0)[np.less(counts, 5)]

@@ -78,6 +78,7 @@ def test_column_inside_one_bin_is_named():
     assert named_columns(generator) == {"coarse_columns": ["year"]}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("noise_multiplier", [0, 3.73])
 def test_noise_in_unused_categories_and_missing_cells_is_not_sampled(noise_multiplier):
     rng = np.random.default_rng(0)
@@ -101,6 +102,7 @@ def test_thousand_categories_are_learned_or_named(rows_per_code, is_resolved):
         assert (generator.predict_proba(rows).argmax(axis=1) == indices % 2).mean() > 0.99
 
 
+@pytest.mark.slow
 def test_more_columns_than_rows_score_like_the_class_means():
     rng = np.random.default_rng(0)
     labels = np.arange(2150) % 2
@@ -114,6 +116,7 @@ def test_more_columns_than_rows_score_like_the_class_means():
     assert roc_auc_score(labels[150:], risks) > oracle - 0.1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("num_columns", "noise_multiplier"), [(20, 0), (100, 0), (100, 1)])
 def test_few_rows_do_not_confine_a_column_to_the_bins_that_stand_out(num_columns, noise_multiplier):
     rng = np.random.default_rng(0)

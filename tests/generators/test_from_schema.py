@@ -44,6 +44,7 @@ def accuracy(student, rows):
     return np.mean(student.predict(rows.drop(columns="label")) == rows.label)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("field", "common"),
     [

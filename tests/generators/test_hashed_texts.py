@@ -73,6 +73,7 @@ def test_drowned_signal_is_detected():
     assert codes(generator.warnings()) == ["weak_signal"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("value", [0.0, -1e300, 1e300])
 @pytest.mark.parametrize("stddev", [0.0, 1e-300, 1.0, 1e300])
 def test_any_finite_total_gives_a_valid_generator(value, stddev):

@@ -98,6 +98,7 @@ def test_table_classifier_is_close_to_pooled_logistic_regression(noise_multiplie
     assert log_loss(labels, probs) < log_loss(labels, pooled) + 0.02
 
 
+@pytest.mark.slow
 def test_noise_does_not_hide_the_risk_of_a_rare_class():
     rng = np.random.default_rng(0)
     values = rng.normal(size=(5_000, 25))
@@ -116,6 +117,7 @@ def test_noise_does_not_hide_the_risk_of_a_rare_class():
     assert np.mean([roc_auc_score(labels[800:], risk) for risk in risks]) > 0.51
 
 
+@pytest.mark.slow
 def test_wide_table_has_bounded_messages():
     fields = [bounded(f"x{index}", "integer", 0, 1) for index in range(600)]
     kind = TableKind.plan(DataSchema.from_dict({"fields": fields}), 2, 200)

@@ -25,6 +25,7 @@ def draws(case, rows, count=150, **options):
     return {name: np.array([message[name] for message in messages]) for name in messages[0]}
 
 
+@pytest.mark.slow
 def test_noise_has_mean_zero_even_in_classes_of_two_people(case):
     exact = case.compute(RARE, perturbation=None)
     for name, values in draws(case, RARE).items():
@@ -34,6 +35,7 @@ def test_noise_has_mean_zero_even_in_classes_of_two_people(case):
         assert np.abs(scores).max() < 5
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size", [0, 1, 3])
 def test_all_cells_together_do_not_give_the_size_of_a_small_class(case, size):
     rows = np.append(np.arange(0, 300, 3), np.arange(size) * 3 + 1)
@@ -69,6 +71,7 @@ def test_message_does_not_depend_on_the_only_person_of_a_class(name, rows_per_pe
     np.testing.assert_equal(*messages)
 
 
+@pytest.mark.slow
 def test_only_patient_of_a_class_is_guessed_no_better_than_from_other_sites():
     rng = np.random.default_rng(0)
     labels = np.arange(1500) % 2
@@ -80,6 +83,7 @@ def test_only_patient_of_a_class_is_guessed_no_better_than_from_other_sites():
     assert reconstruct_only_patient(data, 100, is_perturbed=True, num_trials=30) < 1
 
 
+@pytest.mark.slow
 def test_rows_of_the_same_people_get_as_much_noise_as_people(case):
     rows = np.repeat(np.arange(120), 5)
     sums = draws(case, rows, 30, groups=rows.astype(str))[case.kind.class_array]
@@ -139,6 +143,7 @@ def test_counts_of_a_word_do_not_depend_on_the_rest_of_the_vocabulary():
     np.testing.assert_array_equal(alone[:, 1], together[:, 1])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["table", "embeddings"])
 def test_subspace_and_reconstruction_attacks_need_exact_moments(name):
     rng = np.random.default_rng(0)

@@ -42,6 +42,7 @@ def effects(generator):
     return logits[1:] - logits[0]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
 def test_same_rows_over_more_sites_keep_every_sign_the_auroc_and_the_rate(seed):
     rng = np.random.default_rng(seed)
@@ -57,6 +58,7 @@ def test_same_rows_over_more_sites_keep_every_sign_the_auroc_and_the_rate(seed):
     assert min(aurocs[4], aurocs[16]) > aurocs[1] - 0.02
 
 
+@pytest.mark.slow
 def test_sites_with_one_event_do_not_make_their_case_mix_look_protective():
     rng = np.random.default_rng(0)
     values = np.hstack([rng.random((5000, 4)) < 0.3, rng.normal(size=(5000, 2))])

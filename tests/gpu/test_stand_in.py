@@ -22,6 +22,7 @@ MISTAKES = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.gpu
 @pytest.mark.parametrize("name", MISTAKES)
 def test_mixed_devices_are_rejected(name):
@@ -31,6 +32,7 @@ def test_mixed_devices_are_rejected(name):
         MISTAKES[name](values.to(CUDA))
 
 
+@pytest.mark.slow
 @pytest.mark.gpu
 def test_scalars_and_indices_may_be_on_the_cpu():
     values = torch.ones(2).to(CUDA)
@@ -38,6 +40,7 @@ def test_scalars_and_indices_may_be_on_the_cpu():
     assert values[torch.tensor([0])].device == CUDA
 
 
+@pytest.mark.slow
 @pytest.mark.gpu
 def test_device_has_its_own_random_state():
     host = torch.get_rng_state()
@@ -48,6 +51,7 @@ def test_device_has_its_own_random_state():
     assert torch.get_rng_state().equal(host)
 
 
+@pytest.mark.slow
 @pytest.mark.gpu
 def test_leftover_tensor_shows_in_memory_and_in_pickles():
     with pytest.raises(AssertionError), leaves_no_memory():

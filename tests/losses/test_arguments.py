@@ -78,6 +78,7 @@ def test_loss_is_independent_of_autocast(function, options):
         assert function(**arguments) == expected
 
 
+@pytest.mark.slow
 @pytest.mark.gpu
 @pytest.mark.parametrize(("function", "options"), CALLS)
 def test_loss_is_independent_of_device(function, options):
@@ -104,6 +105,7 @@ def test_cached_sinkhorn_solver_survives_inference_mode_and_in_place_cost_matrix
     assert knot_loss(logits, P, cost, ce_weight=0).item() == pytest.approx(2 * expected)
 
 
+@pytest.mark.slow
 def test_knot_loss_warns_if_sinkhorn_does_not_converge():
     with pytest.warns(RuntimeWarning):
         knot_loss(**VALID[knot_loss], max_iter=1, tolerance=1e-9)

@@ -121,6 +121,7 @@ def test_loss_accepts_meta_tensors(name):
     assert value.is_meta and value.shape == () and gradient.shape == LOGITS.shape
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", TRACEABLE)
 @pytest.mark.gpu
 def test_unchecked_loss_stays_on_the_device_and_reads_no_value(name):

@@ -114,6 +114,7 @@ def test_mlp_student_training_matches_across_devices(
         np.testing.assert_allclose(one, other, atol=1e-3)
 
 
+@pytest.mark.slow
 @pytest.mark.gpu
 @comparable_devices()
 def test_transformer_student_training_matches_across_devices(

@@ -184,6 +184,7 @@ def distilled(
     return weights(student)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", KINDS)
 def test_feature_methods_equal_vanilla_kd_only_at_zero_feature_weight(trainer, kind):
     plain = distilled(*trainer(KD(temperature=4)), KD(temperature=4))

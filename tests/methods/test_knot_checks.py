@@ -195,6 +195,7 @@ def test_geomloss_compat_matches_geomloss(geometry: Geometry) -> None:
     torch.testing.assert_close(f, gradient, atol=1e-5, rtol=1e-5)
 
 
+@pytest.mark.slow
 def test_published_solver_underestimates_our_exact_transport_cost_by_a_quarter() -> None:
     a = torch.as_tensor(dirichlet(9, 2000, 5))
     b = torch.as_tensor(dirichlet(10, 2000, 5))

@@ -44,6 +44,7 @@ def make_trials_favor(name, monkeypatch):
     return starts
 
 
+@pytest.mark.slow
 def test_subclasses_of_noise_give_the_student_of_kd():
     with pytest.warns(RuntimeWarning):
         result = distill(method="lelp", embeddings=NOISE)
@@ -51,6 +52,7 @@ def test_subclasses_of_noise_give_the_student_of_kd():
     np.testing.assert_array_equal(result.predict_proba(X), distill(method="kd").predict_proba(X))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("splitter", ["pca", "random"])
 def test_controls_never_fall_back(splitter, monkeypatch):
     make_trials_favor("kd", monkeypatch)

@@ -58,6 +58,7 @@ def test_summed_sites_give_the_pooled_metrics(num_classes, reverse):
         assert value == pytest.approx(expected[name], abs=tolerances.get(name, 6e-4)), name
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("num_sites", "size"), [(4, 150), (16, 50)])
 @pytest.mark.parametrize("num_classes", [2, 4])
 def test_metrics_of_small_sites_are_unbiased_and_within_their_error_bars(
@@ -94,6 +95,7 @@ def test_noise_has_zero_mean_in_every_value_and_leaves_only_the_size_exact(num_c
         assert (np.abs(noise.mean(axis=0)) < 4 * noise.std(axis=0) / len(draws) ** 0.5).all()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_perfect", [False, True])
 def test_averaging_many_students_does_not_restore_a_class_size(is_perfect):
     """The errors of a constant student count the ill, and so do the alarms of a perfect one."""

@@ -23,6 +23,7 @@ def test_confidence_interval_matches_scipy(values: list[float]) -> None:
     assert confidence_interval(values).num_seeds == len(values)
 
 
+@pytest.mark.slow
 @given(st.lists(st.tuples(numbers, numbers), min_size=3, max_size=10, unique_by=lambda p: p))
 def test_paired_difference_matches_paired_t_test(
     pairs: list[tuple[float, float]],

@@ -49,6 +49,7 @@ def test_distillation_gap_is_ensemble_score_minus_student_score() -> None:
     assert distillation_gap(student, student, y_true) == {"accuracy_gap": 0, "macro_f1_gap": 0}
 
 
+@pytest.mark.slow
 @given(predictions())
 def test_accuracy_f1_and_nll_match_sklearn(case: Case) -> None:
     probs, y_true = case

@@ -28,6 +28,7 @@ def test_embeddings_match_the_input_of_the_checkpoints_own_head(kind, tmp_path):
     np.testing.assert_allclose(built.embed(IMAGES), expected[0], atol=1e-4)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fine_tune", [False, True])
 def test_training_and_reloading(fine_tune, tmp_path):
     original = save_checkpoint(tmp_path / "base")[0].base_model
@@ -74,6 +75,7 @@ def test_precision_and_batch_size_are_used_and_saved(fine_tune, tmp_path):
     assert calls == [(5, True)] * 4
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fine_tune", [False, True])
 def test_client_rebuilds_a_student_on_its_own_copy_of_the_backbone(fine_tune, tmp_path):
     def config(machine):

@@ -56,6 +56,7 @@ VARIANTS = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("name", "params"), VARIANTS)
 def test_honest_estimator_predicts_the_same_after_loading(name, params, tmp_path):
     for label in (LABEL, 2 * (LABEL > 0), np.ones_like(LABEL)):

@@ -77,6 +77,7 @@ def test_training_depends_only_on_seed_and_preserves_global_rng(
     assert not torch.equal(weights(first), weights(train(model, seed=1)[0]))
 
 
+@pytest.mark.slow
 def test_save_load_and_pickle_preserve_predictions(model: TrainableModel, tmp_path: Path):
     built, _ = trained(model)
     built.save(tmp_path / "model", LABELS)
@@ -92,6 +93,7 @@ def test_save_load_and_pickle_preserve_predictions(model: TrainableModel, tmp_pa
     assert suffixes <= {".json", ".safetensors", ".md", ".txt"}
 
 
+@pytest.mark.slow
 def test_saved_model_readme_example_runs(
     model: TrainableModel, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ):
@@ -111,6 +113,7 @@ def test_saved_model_files_are_reproducible(model: TrainableModel, tmp_path: Pat
         assert str(tmp_path).encode() not in file.read_bytes()
 
 
+@pytest.mark.slow
 def test_predictions_are_independent_of_order_and_batch_size(model: TrainableModel):
     built, _ = trained(model)
     probs = trainer.predict_proba(built, TEXTS)
@@ -135,6 +138,7 @@ def test_predict_proba_accepts_featurized_inputs(model: TrainableModel):
     )
 
 
+@pytest.mark.slow
 def test_calibration_rescales_logits_and_reduces_nll(model: TrainableModel, tmp_path: Path):
     built = deepcopy(trained(model)[0])
     probs = trainer.predict_proba(built, TEXTS)
@@ -158,6 +162,7 @@ def test_fit_restores_weights_with_lowest_validation_loss(model: TrainableModel)
     assert history.best_epoch == int(np.argmin(history.val_loss))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("count", [1, 5])
 def test_fit_handles_tiny_single_class_dataset(model: TrainableModel, count: int):
     texts, labels = TEXTS[:count], np.zeros(count, np.int64)

@@ -47,6 +47,7 @@ def trainable(classifier) -> set[str]:
     return {name for name, weight in classifier.module.named_parameters() if weight.requires_grad}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("family", "pooling", "dtype"),
     [
@@ -98,6 +99,7 @@ def test_no_head_is_built_for_more_classes_than_the_adapter_file_can_fill(tmp_pa
     build.assert_not_called()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("difference", ["rank", "revision", "family", "no adapter"])
 def test_adapter_for_another_model_is_refused(difference, tmp_path):
     settings = Transformer(name=write_base(tmp_path / "base", "bert"), lora_rank=2)
@@ -118,6 +120,7 @@ def test_adapter_for_another_model_is_refused(difference, tmp_path):
     save_trained(Transformer(name=str(tmp_path / "server"), lora_rank=2), tmp_path / "new", seed=0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("changes", "saved_as"),
     [

@@ -32,6 +32,7 @@ class Limited(Net):
         return super().forward(x)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("options", [{}, {"batch_size": 3}, {"batch_size": 1}], ids=str)
 def test_batch_size_bounds_trials_training_and_a_loaded_model(options, tmp_path):
     settings = settings_of(partial(Limited, options.get("batch_size", 64)), **options)

@@ -126,6 +126,7 @@ def test_constants_and_operators_may_be_shared():
     assert copy_module(net)(ROWS).equal(net(ROWS))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("in_training", [False, True])
 @pytest.mark.parametrize("update", [max, min, lambda old, new: 0.99 * old + 0.01 * new])
 def test_state_outside_the_module_is_refused(update, in_training, monkeypatch):

@@ -56,6 +56,7 @@ class RunningMean(Net):
         return rows - self.mean
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("values", [X, TOKENS], ids=["floats", "tokens"])
 @pytest.mark.parametrize("factory", [Projected, ProjectedWithDropout, RunningMean])
 def test_state_outside_the_state_dict_is_refused_before_training(factory, values):

@@ -179,6 +179,7 @@ def test_layers_in_a_plain_list_are_refused():
         fedkd.distill(np.eye(2)[Y], X, Listed())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("dtype", [torch.float16, torch.bfloat16, torch.float64], ids=str)
 def test_module_learns_in_its_own_precision(dtype):
     def factory():

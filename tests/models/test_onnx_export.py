@@ -59,6 +59,7 @@ def random_student(kind: str, tiny_bert: str, layout: OutputLayout) -> tuple[Cla
     return student, texts
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("kind", "layout"),
     [
@@ -135,6 +136,7 @@ def test_bfloat16_student_is_exported_in_float32(kind: str, tiny_bert: str, tmp_
     assert export.max_abs_error < 1e-5 < error < 0.05, "only the student computes in bfloat16"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("kind", "layout"),
     [

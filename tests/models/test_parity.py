@@ -121,6 +121,7 @@ def test_multi_label_scores_are_normalized_sigmoids(tmp_path):
     np.testing.assert_allclose(actual, normalize(scores, "l1"), atol=1e-5)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "damage",
     ["_module.", "_orig_mod.", {"vocab_size": 70}, *({"num_hidden_layers": n} for n in (1, 3))],
@@ -155,6 +156,7 @@ def test_half_precision_checkpoint_is_trained_in_float32(form, tmp_path):
     torch.testing.assert_close(module.bert.state_dict(), saved.bert.state_dict())
 
 
+@pytest.mark.slow
 def test_adapter_is_loaded_on_a_headless_base_model(tmp_path):
     """The adapter has five classes, added tokens, no tokenizer and a relative base path."""
     base, folder = tmp_path / "base", tmp_path / "adapter"
@@ -227,6 +229,7 @@ def test_encoder_and_its_saved_copy_match_sentence_transformers(case, tmp_path):
     np.testing.assert_allclose(actual, logits.softmax(1), atol=1e-4)
 
 
+@pytest.mark.slow
 def test_encoder_fingerprint_covers_preprocessing(tmp_path):
     cases = ("plain", "prompt", "unpooled prompt", "lowercase", "truncated")
     encoders = (load_sentence_encoder(str(save_encoder(tmp_path / c, c)), 9) for c in cases)

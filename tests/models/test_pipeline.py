@@ -66,6 +66,7 @@ def test_workers_keep_the_order_and_the_fields_of_errors(daemon, use_workers):
     assert set(multiprocessing.active_children()) <= before
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("count", "daemon"), [(1, False), (3, False), (2, True)])
 @pytest.mark.filterwarnings("ignore:This DataLoader will create")  # more workers than cores
 def test_training_with_dropout_is_identical_with_any_workers(

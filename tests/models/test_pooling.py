@@ -76,6 +76,7 @@ def test_onnx_export_includes_pooling_and_dense_layers(tiny_bert: str, tmp_path:
     assert export.max_abs_error <= TOLERANCE
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("file", "value"),
     [

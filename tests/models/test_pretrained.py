@@ -37,6 +37,7 @@ def copy_without(folder: str, target: Path, *files: str) -> str:
     return str(target)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("pretrained", [True, False])
 def test_saved_model_predicts_identically_in_transformers(
     pretrained: bool, tiny_bert: str, tmp_path: Path
@@ -122,6 +123,7 @@ def test_mean_pooling_ignores_padding(tiny_bert: str):
         np.testing.assert_allclose(actual[index], states[0].mean(dim=0), atol=1e-5)
 
 
+@pytest.mark.slow
 def test_encoder_fingerprint_depends_on_weights_and_max_length_but_not_path(
     tiny_bert: str, tmp_path: Path
 ):

@@ -42,12 +42,14 @@ def assert_weights_round_trip(model: TrainableModel, texts: list[str], folder: P
     assert architecture_hash(folder / "rebuilt") == architecture_hash(folder / "source")
 
 
+@pytest.mark.slow
 def test_portable_student_is_rebuilt_from_config_and_weights(
     model: TrainableModel, tmp_path: Path
 ) -> None:
     assert_weights_round_trip(model, sentences(40)[0], tmp_path)
 
 
+@pytest.mark.slow
 def test_sentence_encoder_is_sent_with_its_head(tiny_bert: str, tmp_path: Path) -> None:
     folder = shutil.copytree(tiny_bert, tmp_path / "encoder")
     pooling = {"embedding_dimension": 32, "pooling_mode": "max"}  # which is saved in several files

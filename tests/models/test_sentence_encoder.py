@@ -44,6 +44,7 @@ def computed(monkeypatch: pytest.MonkeyPatch) -> Counter[str]:
     return counts
 
 
+@pytest.mark.slow
 def test_embeddings_are_bitwise_independent_of_batch_composition(tiny_bert: str, tmp_path: Path):
     cache_dirs = (tmp_path / str(index) for index in count())
     expected = embed(tiny_bert, TEXTS, next(cache_dirs))

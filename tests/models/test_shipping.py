@@ -111,6 +111,7 @@ def assert_not_served(folder: Path) -> None:
         hf.AutoModelForSequenceClassification.from_pretrained(folder)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("family", "pooling", "lora_rank"),
     [
@@ -128,6 +129,7 @@ def test_pipeline_gives_the_students_probabilities(family, pooling, lora_rank, t
     assert_served(save(student, tmp_path / "student"), predict_proba(student, PROBES))
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:The student did not improve")
 def test_t5_trains_and_predicts_although_a_text_contains_its_end_token(tmp_path):
     pieces = ["<pad>", "</s>", "<unk>", "▁", *"abcdefghijklmnopqrstuvwxyz"]
@@ -153,6 +155,7 @@ def test_loading_recovers_a_sentence_encoders_weights_exactly(family, pooling, t
         assert "pooler" in name or weight.equal(loaded[name]), name
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("dtype", ["float16", "bfloat16"])
 def test_sentence_encoder_is_served_in_half_precision(dtype, tmp_path):
     student = random_student(tmp_path, "bert", "mean")
@@ -161,6 +164,7 @@ def test_sentence_encoder_is_served_in_half_precision(dtype, tmp_path):
     np.testing.assert_allclose(served, predict_proba(student, PROBES), atol=tolerance)
 
 
+@pytest.mark.slow
 def test_further_training_in_transformers_applies_in_fedkd_too(tmp_path):
     student = random_student(tmp_path, "bert", "mean")
     folder = save(student, tmp_path / "student")
@@ -187,6 +191,7 @@ def test_transformers_loads_the_head_without_dropout(family, pooling, tmp_path):
     assert {layer.p for layer in head if isinstance(layer, torch.nn.Dropout)} == {0}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("family", "pooling", "num_subclasses"),
     [
@@ -236,6 +241,7 @@ def test_other_kind_of_student_leaves_no_checkpoint_of_the_one_it_replaces(tmp_p
     assert_not_served(save(bag, folder))
 
 
+@pytest.mark.slow
 def test_student_of_0_6_loads_and_becomes_a_checkpoint_when_saved_again(tmp_path):
     student = random_student(tmp_path, "bert", "mean")
     expected = predict_proba(student, PROBES)
@@ -247,6 +253,7 @@ def test_student_of_0_6_loads_and_becomes_a_checkpoint_when_saved_again(tmp_path
     assert not (folder / "modules.json").exists()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("family", "is_old"), [("bert", False), ("bert", True), ("mpnet", False)])
 def test_calibration_reaches_a_sentence_encoders_head(family, is_old, tmp_path):
     student = random_student(tmp_path, family, "mean")
@@ -264,6 +271,7 @@ def test_calibration_reaches_a_sentence_encoders_head(family, is_old, tmp_path):
     np.testing.assert_allclose(run_example(folder / "README.md", folder), expected, atol=TOLERANCE)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("family", "pooling"), [("bert", "mean"), ("distilbert", None)])
 def test_client_model_with_only_intercepts_is_a_checkpoint(family, pooling, tmp_path):
     student = TrainedClassifier(random_student(tmp_path, family, pooling), LABELS)
@@ -275,6 +283,7 @@ def test_client_model_with_only_intercepts_is_a_checkpoint(family, pooling, tmp_
     np.testing.assert_array_equal(student.predict_proba(PROBES), shared)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("family", "weight", "is_one_network"),
     [("bert", 1, True), ("bert", 0.5, False), ("gpt2", 0, False)],

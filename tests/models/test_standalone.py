@@ -87,6 +87,7 @@ def test_sentence_transformers_config_is_omitted_if_predictions_differ(
     assert len(fedkd.load_student(tmp_path).predict(PROBES)) == len(PROBES)
 
 
+@pytest.mark.slow
 def test_student_does_not_need_the_original_encoder(tiny_bert, tmp_path):
     static = save_model2vec(tmp_path / "static")
     for encoder in (shutil.copytree(tiny_bert, tmp_path / "bert"), static):
@@ -122,6 +123,7 @@ def test_only_the_last_rounds_student_is_saved_with_its_sentence_encoder(tiny_be
     assert not any(tiny_bert in file.read_text() for file in student.rglob("*.json"))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("target", ["copy", "student"])
 def test_loaded_student_is_saved_with_its_encoder_even_in_place(tiny_bert, tmp_path, target):
     student = fedkd.load_student(save_random(tmp_path / "student", EncoderModel(name=tiny_bert)))

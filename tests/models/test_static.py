@@ -57,6 +57,7 @@ def test_static_embedding_averages_word_vectors_as_its_library_does(static_folde
     np.testing.assert_allclose(with_unknown, (in_vocab * 4 + unknown) / 5, atol=1e-6)
 
 
+@pytest.mark.slow
 def test_head_on_static_embeddings_fits_and_reloads(static_folder: str, tmp_path: Path):
     model = EncoderModel(name=static_folder, hidden_size=8, max_steps=150, learning_rate=0.01)
     built = make(model, TEXTS)

@@ -37,6 +37,7 @@ def test_added_loss_trains_the_features_of_each_class(tmp_path):
     assert model.embeddings().mean(axis=1) == pytest.approx(2 + model.labels, abs=0.1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("hidden_size", [0, 32])
 def test_saved_model_continues_on_soft_labels(tmp_path, hidden_size):
     first = make(tmp_path, hidden_size=hidden_size)

@@ -187,6 +187,7 @@ def test_sum_finishes_or_nobody_is_charged(step, count, fault, absent):
         assert federation.blamed <= {BAD}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("faults", "is_in_sum", "is_blamed"),
     [

@@ -80,6 +80,7 @@ MISTAKES = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("base", "mistake", "key", "advice"), MISTAKES, ids=[row[2] for row in MISTAKES]
 )
@@ -93,6 +94,7 @@ def test_check_and_run_refuse_a_mistake_before_any_request(tmp_path, base, mista
     make_plan(of_sites(tmp_path, base, *((mistake, advice) if advice else ())))
 
 
+@pytest.mark.slow
 def test_single_teacher_needs_the_students_number_of_topics_for_its_posteriors(tmp_path):
     sites = {"all": themed_texts({"ice": 20, "sun": 20, "elk": 20})}
     changes = DISTILLED, {"topics.teacher.num_topics": 3}
@@ -101,6 +103,7 @@ def test_single_teacher_needs_the_students_number_of_topics_for_its_posteriors(t
     assert trained(of_sites(tmp_path, *changes, method(latent_weight=0), sites=sites))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ALGORITHMS)
 def test_sites_with_ten_three_or_only_wordless_documents_do_not_stop_the_others(tmp_path, name):
     sites = themed_sites() | {
@@ -116,6 +119,7 @@ def test_sites_with_ten_three_or_only_wordless_documents_do_not_stop_the_others(
     assert "small_topic_clients" in read_result(result.seeds[0]).warning_codes.values()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("themes", [("ice", "elk", "sun", "dune"), ("ice", "tax", "law")])
 def test_public_documents_unlike_the_private_ones_give_a_warning(tmp_path, themes):
     public = tmp_path / "public.csv"
@@ -127,6 +131,7 @@ def test_public_documents_unlike_the_private_ones_give_a_warning(tmp_path, theme
         assert ("unlike_public_documents" in codes) == ("tax" in themes)
 
 
+@pytest.mark.slow
 def test_static_encoder_is_refused_where_its_sums_would_leave_a_client(tmp_path, monkeypatch):
     encoder = {"topics.encoder": save_model2vec(tmp_path / "static")}
     make_plan(of_sites(tmp_path, DISTILLED, encoder))
@@ -148,6 +153,7 @@ def test_negative_word_counts_are_refused():
         step.release.check({"counts": -np.eye(2)}, 9, 1)
 
 
+@pytest.mark.slow
 def test_empty_texts_are_refused_or_dropped(tmp_path):
     sites = themed_sites()
     sites["north"].loc[:2, "text"] = ["", " ", None]
@@ -158,6 +164,7 @@ def test_empty_texts_are_refused_or_dropped(tmp_path):
     )
 
 
+@pytest.mark.slow
 def test_identical_documents_give_fewer_topics_with_a_warning(tmp_path):
     texts = [" ".join(theme + end for end in "abcdef") for theme in ("ice", "elk", "sun")]
     folder = run(of_sites(tmp_path, sites={"a": pd.DataFrame({"text": texts * 20})}))
@@ -166,6 +173,7 @@ def test_identical_documents_give_fewer_topics_with_a_warning(tmp_path):
     assert "empty_topics" in result.warning_codes.values()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("separator", "themes"),
     [
@@ -186,6 +194,7 @@ def test_texts_in_other_scripts_give_topics_of_whole_words(tmp_path, separator, 
     assert len(set(model.predict([words.replace(" ", separator) for words in themes])) - {""}) == 2
 
 
+@pytest.mark.slow
 def test_check_validates_every_seed_of_a_small_corpus(tmp_path):
     # The vocabulary needs the words of "elk", which are too rare if a test document has them.
     texts = [" ".join(theme + end for end in "abcdef") for theme in ["ice"] * 15 + ["elk"] * 5]

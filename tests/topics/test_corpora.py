@@ -104,6 +104,7 @@ def test_preprocessed_corpus_has_no_group_column() -> None:
         load("generated:topics", group_column="author")
 
 
+@pytest.mark.slow
 def test_generated_corpus_is_seeded_and_matches_true_topics() -> None:
     # The second seed evicts the cached corpus.
     one, other, same = (load("generated:topics", seed=seed) for seed in (1, 2, 1))
@@ -117,6 +118,7 @@ def test_generated_corpus_is_seeded_and_matches_true_topics() -> None:
         assert set(np.argsort(-(topics @ counts))[:2]) == {2 * label, 2 * label + 1}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "documents", "size", "mean"),
     [("m10", 8355, 1696, 5.91), ("20newsgroups", 16309, 1612, 48.29)],

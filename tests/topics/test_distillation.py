@@ -55,14 +55,14 @@ def test_routing_gives_a_document_to_the_teacher_that_knows_its_theme(tmp_path):
     assert "step_declined" not in warnings
 
 
-@pytest.mark.whole_run
+@pytest.mark.slow
 def test_sites_without_consent_to_counts_are_weighted_by_size(tmp_path):
     ice, sun, warnings = mass_on_ice(tmp_path, {"privacy.allow": DECLINE})
     np.testing.assert_allclose([*ice, *sun], 90 / 120, atol=2e-3)
     assert "step_declined" in warnings
 
 
-@pytest.mark.whole_run
+@pytest.mark.slow
 def test_site_without_consent_keeps_its_share_beside_a_routed_one(tmp_path):
     override = [{"clients": ["south"], "allow": DECLINE}]
     ice, sun, _ = mass_on_ice(tmp_path, {"privacy.override": override})
@@ -71,8 +71,8 @@ def test_site_without_consent_keeps_its_share_beside_a_routed_one(tmp_path):
     assert 0.75 < ice.mean() < 0.95
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("weight", [None, 0.0])
-@pytest.mark.whole_run
 def test_single_teacher_sends_its_posteriors_unless_the_term_is_off(tmp_path, weight):
     changes = {
         "topics.public_fraction": None,
@@ -98,7 +98,7 @@ def test_single_teacher_sends_its_posteriors_unless_the_term_is_off(tmp_path, we
     torch.testing.assert_close(posterior, teacher.assigner.posterior(inputs), atol=1e-2, rtol=0)
 
 
-@pytest.mark.whole_run
+@pytest.mark.slow
 def test_teachers_can_differ_and_each_temperature_has_its_own_labels(tmp_path):
     changes = {
         "topics.teacher.override": [{"clients": ["west"], "num_topics": 2, "hidden_sizes": [5]}],

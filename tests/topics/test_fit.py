@@ -29,6 +29,7 @@ def as_dataset(frame):
     return pytest.importorskip("datasets").Dataset.from_pandas(frame)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("convert", "has_labels"),
     [
@@ -50,6 +51,7 @@ def test_fit_takes_texts_with_or_without_labels(convert, has_labels):
     assert ("accuracy" in scores) == has_labels and scores["npmi"] > 0
 
 
+@pytest.mark.slow
 def test_fit_reads_the_named_columns_and_gives_both_controls():
     sites = [
         frame.rename(columns={"text": "body", "label": "theme"}).assign(
@@ -66,6 +68,7 @@ def test_fit_reads_the_named_columns_and_gives_both_controls():
     )
 
 
+@pytest.mark.slow
 def test_fit_takes_words_public_documents_and_an_encoder(tiny_bert):
     sites = [frame.assign(lemmas=frame["text"].str.upper()) for frame in themed_sites().values()]
     overrides = BRIEF | DISTILLED | {"topics.public_fraction": None}
@@ -105,6 +108,7 @@ def test_fit_explains_a_list_without_strings(texts, error_type, code):
         fedkd.fit(themed_sites() | {"odd": texts}, topics=4)
 
 
+@pytest.mark.slow
 def test_model_card_claims_no_test_set_without_labels():
     sites = [list(frame["text"]) for frame in themed_sites().values()]
     card = fedkd.fit(sites, topics=4, overrides=BRIEF).student.card
@@ -119,6 +123,7 @@ def test_declaring_the_documents_unlabeled_is_refused_by_name():
     assert len(fedkd.plan({"data": data, "topics": topics}).clients) == 3
 
 
+@pytest.mark.slow
 def test_init_writes_a_scenario_that_runs(capsys):
     files = [as_file(frame) for frame in themed_sites().values()]
     run_cli("init", *files, "themes.toml", "--topics", "4")

@@ -133,6 +133,7 @@ def train(documents, settings):
     return train_network(settings, documents, 5, "test", objective=objective), losses
 
 
+@pytest.mark.slow
 def test_training_is_deterministic_and_reduces_loss():
     (first, losses), (second, same_losses) = (
         train(make_documents(), make_settings("combined", epochs=30)) for _ in range(2)

@@ -13,6 +13,7 @@ from tests.errors import events
 from tests.topics.small_run import ALGORITHMS, DISTILLED, of_sites
 
 
+@pytest.mark.slow
 def test_run_that_stops_before_its_student_asks_no_teacher_again(tmp_path, monkeypatch):
     expected = read_result(run(of_sites(tmp_path / "whole", DISTILLED)))
     scenario = of_sites(tmp_path / "cut", DISTILLED)

@@ -65,6 +65,7 @@ def test_topics_come_before_their_scores(recorded):
         assert text.index(word) < text.index("Diversity")
 
 
+@pytest.mark.slow
 def test_sizes_count_the_documents_of_each_theme_over_all_sites(tmp_path):
     sites = themed_sites()
     north = sites["north"]
@@ -81,6 +82,7 @@ def test_topics_cannot_be_distilled_again(recorded):
         fedkd.redistill(recorded.run.folder, {"topics.student.num_topics": 3})
 
 
+@pytest.mark.slow
 def test_masks_leave_the_topics_unchanged(tmp_path):
     plain, masked = (
         trained(of_sites(tmp_path, {"privacy.secure_aggregation": on})) for on in (False, True)
@@ -90,6 +92,7 @@ def test_masks_leave_the_topics_unchanged(tmp_path):
     np.testing.assert_allclose(masked.assigner, plain.assigner, atol=1e-2)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ALGORITHMS)
 def test_renamed_copy_gives_the_same_topics(tmp_path, name, monkeypatch):
     monkeypatch.setenv("FEDKD_CACHE", "off")
@@ -100,6 +103,7 @@ def test_renamed_copy_gives_the_same_topics(tmp_path, name, monkeypatch):
     assert ledger_totals(runs[0]) == ledger_totals(runs[1])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ALGORITHMS)
 def test_encoder_reads_raw_texts_in_training_and_in_prediction(tmp_path, name, tiny_bert):
     kind = type(open_sentence_encoder(tiny_bert))
@@ -112,12 +116,14 @@ def test_encoder_reads_raw_texts_in_training_and_in_prediction(tmp_path, name, t
     assert np.ptp(proportions, axis=1).all() and not np.allclose(*proportions)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ALGORITHMS)
 def test_words_column_gives_the_words_of_the_topics(tmp_path, name):
     scenario = of_sites(tmp_path, ALGORITHMS[name], {"topics.words_column": "lemmas"})
     assert all(word.isupper() for word in trained(scenario).vocabulary)
 
 
+@pytest.mark.slow
 def test_word_of_few_documents_or_people_does_not_leave_its_site(tmp_path):
     sites = {name: frame.assign(author=frame.index) for name, frame in themed_sites().items()}
     for name, frame in sites.items():
@@ -134,6 +140,7 @@ def test_word_of_few_documents_or_people_does_not_leave_its_site(tmp_path):
     assert known({"data.group_column": "author"}) == set()
 
 
+@pytest.mark.slow
 def test_site_of_four_people_adds_nothing(tmp_path):
     sites = {name: frame.assign(author=frame.index) for name, frame in themed_sites().items()}
     for name, frame in sites.items():
@@ -144,6 +151,7 @@ def test_site_of_four_people_adds_nothing(tmp_path):
     assert not model.components_[:, model.vocabulary.index("suna")].any()
 
 
+@pytest.mark.slow
 def test_public_vocabulary_asks_no_client_for_its_words(tmp_path):
     themed_texts({"ice": 20, "sun": 20, "fog": 20}, seed=5).to_csv(tmp_path / "public.csv")
     changes = {
@@ -187,6 +195,7 @@ def test_completed_run_is_not_recomputed(recorded):
     assert again.seeds[0].root == folder.root and not messages
 
 
+@pytest.mark.slow
 def test_withheld_words_warn_and_are_left_to_the_pooled_control(tmp_path):
     # Only the ten words of the first theme are in 15 documents of a site.
     counts = {"ice": 60, "elk": 14, "sun": 14, "dune": 14}

@@ -84,6 +84,7 @@ def test_misspelled_key_is_unknown(file):
         fedkd.load_scenario(file, ["privacy.max_querys=5"])
 
 
+@pytest.mark.slow
 def test_python_api_takes_a_dict_or_a_topic_scenario(tmp_path):
     values = {key: value for key, value in tomllib.loads(MINIMAL).items() if key != "method"}
     scenario = fedkd.plan(values, {"run.output_dir": tmp_path}).scenario

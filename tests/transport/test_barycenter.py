@@ -99,6 +99,7 @@ def test_barycenter_counts_unconverged_samples_and_rejects_tiny_epsilon() -> Non
             barycenter(probs, weights, LINE, epsilon)
 
 
+@pytest.mark.slow
 def test_barycenter_plateau_is_not_reported_as_convergence() -> None:
     """For small ε, the iterate can stall while the scalings grow, and later move by 0.1."""
     probs, weights = random_inputs(0, 40, 4, 6)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import numpy as np
+import pytest
 import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
@@ -89,6 +90,7 @@ def test_weighted_gaussian_w2_equals_distance_to_barycenter_plus_constant(
     torch.testing.assert_close(total, gaussian_w2(mean, std, center, width) + constant)
 
 
+@pytest.mark.slow
 @property_settings
 @given(problems(labels=5, zeros=False), st.randoms(use_true_random=False))
 def test_barycenter_is_equivariant_to_class_order(problem: Problem, random: object) -> None:

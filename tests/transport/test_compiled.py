@@ -51,6 +51,7 @@ def test_sinkhorn_solutions_are_bitwise_independent_of_batch_composition(
         assert torch.equal(part[order], getattr(separate, name))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("num_classes", [3, 8, 20, 60])
 @pytest.mark.parametrize("epsilon", [1.0, 0.1, 0.03])
 def test_compiled_sinkhorn_agrees_with_torch(

@@ -24,6 +24,7 @@ def random_probs(seed: int, count: int, num_classes: int = 3) -> Tensor:
     return torch.as_tensor(probs, dtype=torch.float32)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("epsilon", EPSILONS)
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
 def test_sinkhorn_solution_is_finite_with_zero_probability_classes(

@@ -20,6 +20,7 @@ def make_cost(kind: str) -> torch.Tensor:
     return torch.as_tensor(cost / cost.mean())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["points", "one label far away"])
 def test_stabilized_sinkhorn_matches_log_domain_sinkhorn(kind):
     rng, cost = np.random.default_rng(1), make_cost(kind)

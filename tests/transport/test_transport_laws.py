@@ -50,6 +50,7 @@ def reference(problem: Problem, epsilon: float, steps: int = 3000) -> tuple[Tens
     return (a * f).sum(dim=1) + (b * g).sum(dim=1), f - f.mean(dim=1, keepdim=True)
 
 
+@pytest.mark.slow
 @property_settings
 @given(problems())
 def test_sinkhorn_value_and_gradient_match_log_domain_reference(problem: Problem) -> None:

@@ -151,6 +151,7 @@ def test_liar_ruins_only_masked_rounds_and_is_named_in_the_others(tmp_path):
     assert shown in write_report(plain.root.parent).read_text()
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("small_clusters")
 @pytest.mark.parametrize(
     ("tables", "warns"),

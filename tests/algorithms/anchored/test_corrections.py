@@ -49,6 +49,7 @@ def optimal_change(logits, groups, labels, share):
     return softmax(best / 2, axis=1) - anchor
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("num_classes", [2, 3])
 @pytest.mark.parametrize("name", REGRESSORS)
 def test_every_family_approaches_the_minimum_of_the_anchored_objective(name, num_classes):

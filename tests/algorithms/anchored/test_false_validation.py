@@ -34,9 +34,9 @@ def shared_models(tmp_path_factory, monkeypatch):
     monkeypatch.setenv("FEDKD_CACHE", str(tmp_path_factory.getbasetemp() / "false-validation"))
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("shared_models")
 @pytest.mark.parametrize("lie", LIES)
-@pytest.mark.whole_run
 def test_bounded_rounds_survive_a_false_loss_or_warn_without_a_name(tmp_path, monkeypatch, lie):
     honest = LocalSite.values
 

@@ -66,7 +66,7 @@ def test_plan_says_which_estimators_predict_once(tmp_path, checkerboard, changes
     assert keys & {"algorithm.rounds", "teachers", "some teachers"} == chosen
 
 
-@pytest.mark.whole_run
+@pytest.mark.slow
 def test_boosted_trees_improve_the_student_beside_an_estimator_without_rounds(
     tmp_path, checkerboard
 ):

@@ -69,8 +69,8 @@ def other_content(recorder, folder):
     return others - PUBLIC_FIELDS
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("data", [DATA, PUBLIC], ids=["schema", "public"])
-@pytest.mark.whole_run
 def test_rounds_send_only_probabilities(tmp_path, data):
     recorder = Recorder()
     folder = run(skewed(tmp_path, data=data, privacy=ONLY, algorithm={"rounds": 4}), tap=recorder)
@@ -91,8 +91,8 @@ def test_rounds_send_only_probabilities(tmp_path, data):
     assert ("schema_from_private_rows" in notes) == (data is DATA)
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("small_clusters")
-@pytest.mark.whole_run
 def test_check_forecasts_the_anchored_teachers_that_the_ledger_counts(tmp_path):
     scenario = skewed(tmp_path, data=PUBLIC, privacy=ONLY, algorithm={"rounds": 3}, **BRIEF)
     plan = make_plan(scenario)
@@ -103,8 +103,8 @@ def test_check_forecasts_the_anchored_teachers_that_the_ledger_counts(tmp_path):
     assert plan.clients[0].sent_bytes == pytest.approx(num_bytes, rel=0.1)
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("small_clusters")
-@pytest.mark.whole_run
 def test_default_run_sends_more(tmp_path):
     recorder = Recorder()
     folder = run(skewed(tmp_path, **BRIEF), tap=recorder)
@@ -112,10 +112,10 @@ def test_default_run_sends_more(tmp_path):
     assert read_result(folder).contents == ["probabilities", "statistics"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("secure", [False, True])
 @pytest.mark.parametrize("extra", [[], ["instance_weights"]])
 @pytest.mark.usefixtures("small_clusters")
-@pytest.mark.whole_run
 def test_summary_counts_instance_weights_as_statistics(tmp_path, secure, extra):
     privacy = {"allow": [*ROUNDS, *extra], "secure_aggregation": secure}
     privacy["override"] = [{"clients": [0], "min_train_samples": 2}]
@@ -124,8 +124,8 @@ def test_summary_counts_instance_weights_as_statistics(tmp_path, secure, extra):
     assert read_result(folder).contents == ["probabilities", *["statistics"] * len(extra)]
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("small_clusters")
-@pytest.mark.whole_run
 def test_summary_names_embeddings(tmp_path):
     folder = run(
         skewed(

@@ -42,6 +42,7 @@ def teach(teacher, settings) -> bool:
     return not np.array_equal(predict_logits(student, texts), before)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "changes", [{"name": "large"}, {"dtype": "float16"}, {"max_length": 9}, {"lora_rank": 2}]
 )

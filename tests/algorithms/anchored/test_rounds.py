@@ -58,7 +58,7 @@ def secure(tmp_path_factory) -> RunDirectory:
     return run(skewed(tmp_path_factory.mktemp("secure"), privacy=SECURE))
 
 
-@pytest.mark.whole_run
+@pytest.mark.slow
 def test_default_rounds_beat_student_0_on_skewed_data(tmp_path):
     model = {"model": "mlp"}
     tables = {"data": DATA, "clients": CLIENTS, "teacher": model, "student": model}
@@ -70,7 +70,7 @@ def test_default_rounds_beat_student_0_on_skewed_data(tmp_path):
     assert accuracy(folder) > round_accuracies(folder)[0] + 0.1
 
 
-@pytest.mark.whole_run
+@pytest.mark.slow
 def test_plan_estimates_the_upload_of_all_rounds(plain):
     planned = make_plan(load_scenario(plain.scenario)).clients[0].sent_bytes
     recorded = sum(e["wire_bytes"] for e in plain.records("ledger") if e["client"] == NAMES[0])
@@ -97,9 +97,9 @@ def test_harmful_useless_or_diverged_teachers_leave_student_0_in_place(
         assert ">discarded<" in write_report(folder.root.parent).read_text()
 
 
-@pytest.mark.parametrize("privacy", [{}, pytest.param(SECURE, marks=pytest.mark.slow)], ids=str)
+@pytest.mark.slow
+@pytest.mark.parametrize("privacy", [{}, SECURE], ids=str)
 @pytest.mark.usefixtures("small_clusters")
-@pytest.mark.whole_run
 def test_too_little_validation_data_gives_the_one_shot_student(tmp_path, privacy):
     tables = {"data": DATA | {"max_samples": 120}, "clients": {"count": 3}, "privacy": privacy}
     tables["teacher"] = FAST | {"max_steps": 10}
@@ -114,7 +114,7 @@ def test_too_little_validation_data_gives_the_one_shot_student(tmp_path, privacy
     assert same_result(folder, run(one_shot))
 
 
-@pytest.mark.whole_run
+@pytest.mark.slow
 def test_method_without_a_loss_gains_nothing_from_the_first_methods_student(
     plain, tmp_path, monkeypatch
 ):
@@ -156,7 +156,7 @@ def test_dropout_ends_secure_rounds_and_keeps_the_best_student(secure, tmp_path,
     write_report(folder.root.parent)
 
 
-@pytest.mark.whole_run
+@pytest.mark.slow
 def test_client_that_misses_a_round_costs_only_its_contribution_and_rejoins(plain, tmp_path):
     folder = run(skewed(tmp_path), client_app=FaultyClient(0, lambda _, index: index == 2))
     assert [teachers(folder, index) for index in (1, 2)] == [NAMES, NAMES[1:]]
@@ -264,7 +264,7 @@ def test_impossible_secure_validation_is_discarded(tmp_path):
     assert kept_round(folder) == 0
 
 
-@pytest.mark.whole_run
+@pytest.mark.slow
 def test_student_of_each_round_can_be_loaded(plain):
     student = fedkd.load_student(plain.at_round(0).student("cross-entropy"))
     probs = student.predict_proba(plain.public_inputs("test").to_python())

@@ -58,6 +58,7 @@ def test_plugin_sees_each_teacher():
     np.testing.assert_allclose(combine(rule(LastTeacher())), STEPS[-1], atol=1e-4)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "robust",
     [
@@ -72,6 +73,7 @@ def test_majority_that_changes_nothing_outvotes_the_largest_client(robust):
     assert np.abs(combine(robust, lone)).mean() < 0.05 * np.abs(combine(rule(KNOT()), lone)).mean()
 
 
+@pytest.mark.slow
 def test_median_of_cdfs_equals_the_linear_program():
     positions = np.array([3.0, 0.0, 7.0, 1.0])
     probs = REPLIES.swapaxes(0, 1)
@@ -81,6 +83,7 @@ def test_median_of_cdfs_equals_the_linear_program():
     np.testing.assert_allclose(barycenter_on_line(probs, weights, positions), expected, atol=1e-6)
 
 
+@pytest.mark.slow
 def test_common_quantile_costs_as_little_as_the_linear_program():
     probs = REPLIES.swapaxes(0, 1)
     weights = np.random.default_rng(2).dirichlet([9, 9, 9], 50)

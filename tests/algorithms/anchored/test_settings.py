@@ -137,6 +137,7 @@ def test_values_out_of_range_are_refused(tmp_path, name, key, value):
     assert getattr(skewed(tmp_path, algorithm={"name": name, key: 1}).plan.algorithm, key) == 1
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("small_clusters")
 @pytest.mark.parametrize("key", ["step_size", "temperature"])
 @pytest.mark.parametrize("table", [{"rounds": 1}, {"name": "consensus"}, {"digest_epochs": 1}])

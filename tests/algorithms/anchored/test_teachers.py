@@ -58,12 +58,14 @@ def remainder(parts: np.ndarray) -> float:
     return np.abs(parts.sum(axis=0)).mean() / np.abs(parts).mean()
 
 
+@pytest.mark.slow
 def test_small_changes_of_skewed_clients_cancel_only_at_the_pooled_optimum():
     """The residual is of second order in the step, and the solver's tolerance."""
     assert remainder(changes(distill(POOLED), step=0.05)) < 0.1
     assert remainder(changes(distill(-POOLED), step=0.05)) > 1
 
 
+@pytest.mark.slow
 def test_rounds_of_skewed_clients_converge_to_pooled_logistic_regression_once_calibrated():
     """Full steps of four clients are not small, which biases the temperature and intercepts."""
     student = distill(-POOLED)
@@ -75,6 +77,7 @@ def test_rounds_of_skewed_clients_converge_to_pooled_logistic_regression_once_ca
     assert np.abs(probs - softmax(POOLED, axis=1)).mean() < 0.02
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "model", [MLP(hidden_sizes=sizes, learning_rate=0.05) for sizes in ((), (16,))]
 )

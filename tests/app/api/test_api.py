@@ -18,6 +18,7 @@ from tests.end_to_end.small import small, write_scenario
 from tests.errors import raises
 
 
+@pytest.mark.slow
 def test_package_imports_heavy_dependencies_lazily():
     code = """
 import sys, time
@@ -36,6 +37,7 @@ def test_public_names_do_not_shadow_submodules():
     assert not [name for name in fedkd.__all__ if find_spec(f"fedkd.{name}")]
 
 
+@pytest.mark.slow
 def test_plan_lists_all_clients():
     plan = fedkd.plan(fedkd.load_scenario("generated-emotions"))
     assert len(plan.clients) == 4

@@ -34,6 +34,7 @@ class Interrupt(fedkd.Callback):
             raise KeyboardInterrupt
 
 
+@pytest.mark.slow
 def test_interrupted_resumed_and_reused_runs_report_each_round_once(tmp_path, capsys):
     scenario = skewed(tmp_path)
     interrupted, resumed, reused = (History() for _ in range(3))
@@ -56,6 +57,7 @@ def test_interrupted_resumed_and_reused_runs_report_each_round_once(tmp_path, ca
     assert max(m.round for m in resumed.rounds if m.kept) == kept_round(folder)
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("small_clusters")
 def test_round_that_does_not_lower_the_loss_is_not_kept(tmp_path, monkeypatch):
     monkeypatch.setattr(ValidationSums, "loss", 0.5)
@@ -63,6 +65,7 @@ def test_round_that_does_not_lower_the_loss_is_not_kept(tmp_path, monkeypatch):
     assert [(m.round, m.max_rounds, m.kept) for m in rounds] == [(0, 2, True), (1, 2, False)]
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("small_clusters")
 def test_rounds_without_validation_have_no_loss(tmp_path):
     algorithm = {"name": "consensus", "rounds": 2, "digest_epochs": 1, "revisit_epochs": 1}

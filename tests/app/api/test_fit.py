@@ -62,6 +62,7 @@ def inferred(sites, label="ill", **options):
     return stopped.value.args[0]
 
 
+@pytest.mark.slow
 def test_fit_and_init_infer_the_same_scenario():
     files = [Path("north.csv"), Path("south.csv")]
     for file, rows in zip(files, (NORTH, SOUTH), strict=True):
@@ -77,6 +78,7 @@ def test_fit_and_init_infer_the_same_scenario():
         assert getattr(scenario.plan, table) == getattr(expected.plan, table)
 
 
+@pytest.mark.slow
 def test_student_is_a_classifier_of_the_given_arrays_and_labels():
     def pair(rows):
         return np.c_[np.ones(len(rows)), rows.age, rows.bp], rows.ill.astype(str).to_numpy()
@@ -95,6 +97,7 @@ def test_student_is_a_classifier_of_the_given_arrays_and_labels():
     assert result.sites.empty
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("classes", [[0, 1], [0.0, 1.0], [False, True], [" a", " b"], ["0", "1"]])
 def test_labels_keep_their_type_and_spelling(classes):
     texts = [f"note number {i}" for i in range(80)]
@@ -133,6 +136,7 @@ def test_codings_without_a_majority_are_refused(class_sets):
         inferred(with_classes(*map(list, class_sets)))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("class_sets", "overrides", "expected"),
     [
@@ -153,6 +157,7 @@ def test_label_skew_and_declared_classes_are_accepted(class_sets, overrides, exp
     assert not (overrides and "No site has all" in capsys.readouterr().err)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("pattern", "is_used"), [("%d/%m/%Y", True), ("%m/%d/%Y", False), ("%Y-%m-%d", True)]
 )
@@ -184,6 +189,7 @@ def test_class_labels_of_datasets_stay_indices():
     assert inferred(sites).labels.original == {"well": 0, "ill": 1}
 
 
+@pytest.mark.slow
 def test_changed_file_starts_a_new_run_under_the_same_site_name():
     scenarios = []
     for rows in (SOUTH, patients(2), SOUTH):

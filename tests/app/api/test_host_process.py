@@ -85,6 +85,7 @@ CALLS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", CALLS)
 def test_callers_settings_change_no_result_and_are_restored(name, reference, tmp_path):
     usual = reference.student if name == "fit" else CALLS[name](reference, tmp_path)
@@ -93,6 +94,7 @@ def test_callers_settings_change_no_result_and_are_restored(name, reference, tmp
     np.testing.assert_array_equal(actual, usual.predict_proba(ROWS))
 
 
+@pytest.mark.slow
 def test_settings_are_restored_after_an_interruption(tmp_path):
     class Interrupt(fedkd.Callback):
         def on_round_end(self, metrics):
@@ -102,6 +104,7 @@ def test_settings_are_restored_after_an_interruption(tmp_path):
         fit(tmp_path, callbacks=[Interrupt()])
 
 
+@pytest.mark.slow
 def test_fits_and_loads_in_threads_equal_those_alone(reference, tmp_path):
     expected = reference.student.predict_proba(ROWS)
     with ThreadPoolExecutor(2) as pool:
@@ -180,6 +183,7 @@ def test_prediction_keeps_the_blas_limit_of_another_threads_call():
             assert limits() == before
 
 
+@pytest.mark.slow
 def test_progress_can_be_hidden(tmp_path, capsys):
     fit(tmp_path / "hidden", progress=False)
     assert " s  " not in capsys.readouterr().err

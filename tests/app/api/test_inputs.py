@@ -49,6 +49,7 @@ def test_manifest_records_every_input_file(scenario: Scenario) -> None:
     assert set(recorded) == set(FILES)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("file", [*FILES, "d/labels.json"])
 def test_changed_input_file_gives_another_run(scenario: Scenario, file: str) -> None:
     exists = Path(file).exists()

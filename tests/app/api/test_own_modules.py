@@ -99,6 +99,7 @@ def folder(**settings):
         return scenario.folder()
 
 
+@pytest.mark.slow
 def test_fit_mixes_modules_estimators_and_built_in_models():
     sites = [TensorDataset(*map(torch.tensor, signals(120, seed))) for seed in range(4)]
     teachers = [normalized, HeadFirst, LogisticRegression(), "mlp"]
@@ -119,6 +120,7 @@ def test_fit_mixes_modules_estimators_and_built_in_models():
     assert isinstance(models[2].model, PersonalizedClassifier)
 
 
+@pytest.mark.slow
 def test_module_gets_encoded_rows_without_public_data():
     def table(seed):
         values, y = signals(200, seed)
@@ -138,6 +140,7 @@ def test_module_gets_encoded_rows_without_public_data():
         fedkd.fit(sites, student=lambda: nn.Linear(2, 2))
 
 
+@pytest.mark.slow
 def test_integer_tensors_reach_an_embedding():
     tokens = torch.tensor(signals(400, 0)[0][:, 0] + 2).long().clamp(0, 5)
     data = {"source": (tokens[:300], np.arange(300) % 2), "transfer": tokens[300:]}
@@ -145,6 +148,7 @@ def test_integer_tensors_reach_an_embedding():
     assert result.student.score(tokens[300:], Y) > 0.85
 
 
+@pytest.mark.slow
 def test_arrays_are_images_beside_a_built_in_cnn():
     def images(values):
         return torch.tensor(values[:, None]).sigmoid()
@@ -159,6 +163,7 @@ def test_arrays_are_images_beside_a_built_in_cnn():
     np.testing.assert_allclose(student.predict_proba(images(X)), probs, atol=0.05)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("method", ["cross-entropy", "embedding-distillation", "lelp"])
 def test_plain_training_step_changes_nothing(method):
     overrides = NO_OPEN_SET | {"method": method, "data.source": signals(160, 0)}
@@ -169,6 +174,7 @@ def test_plain_training_step_changes_nothing(method):
     np.testing.assert_allclose(*probs, atol=1e-5)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("role", ["student", "teacher"])
 def test_changed_training_step_is_not_served_from_the_cache(role, monkeypatch):
     monkeypatch.delenv("FEDKD_CACHE", raising=False)
@@ -279,6 +285,7 @@ def test_cache_key_of_an_exported_name_covers_the_local_source():
     assert Path(__file__) in ModuleModel(factory="linear@0123456789ab").files()
 
 
+@pytest.mark.slow
 def test_clients_do_not_share_the_layers_of_a_factory():
     shared = linear()
     before = shared[1].weight.clone()
@@ -295,6 +302,7 @@ def test_workers_train_the_same_student():
     np.testing.assert_array_equal(remote.student(X), inline.student(X))
 
 
+@pytest.mark.slow
 def test_saved_model_needs_a_registered_factory_and_imports_nothing(monkeypatch):
     result = fedkd.run(BASE, NO_OPEN_SET, student=linear)
     user_code._functions.clear()
@@ -318,6 +326,7 @@ def test_saved_model_needs_a_registered_factory_and_imports_nothing(monkeypatch)
     assert "hostile" not in sys.modules
 
 
+@pytest.mark.slow
 def test_scenario_file_names_a_factory_of_its_plugin():
     Path("nets.py").write_text(CELL + "import fedkd\nfedkd.register(build)")
     np.savez("data.npz", **dict(zip("xy", signals(400, 0), strict=True)))
@@ -332,6 +341,7 @@ def test_scenario_file_names_a_factory_of_its_plugin():
     assert run_scenario(fedkd.load_scenario("own.toml")).student.score(X, Y) > 0.9
 
 
+@pytest.mark.slow
 def test_dp_sgd_trains_the_final_linear_layers():
     assert fedkd.run(BASE, DP, student=HeadFirst).student.score(X, Y) > 0.9
 
@@ -365,6 +375,7 @@ class AlwaysDropout(HeadFirst):
         return super().forward(nn.functional.dropout(x))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("factory", [RunningPeak, AlwaysDropout, Centered])
 @pytest.mark.parametrize("release", ["training", "evaluation"])
 def test_one_record_does_not_affect_the_others_under_dp(factory, release):
@@ -395,6 +406,7 @@ def test_personalized_module_predicts_like_its_classifier(blend):
     np.testing.assert_allclose(probs, predict_proba(model, Arrays(values)), atol=1e-5)
 
 
+@pytest.mark.slow
 def test_lelp_module_returns_one_logit_per_class():
     student = fedkd.run(BASE, NO_OPEN_SET | {"method": "lelp"}, student=HeadFirst).student
     probs = student.module_(torch.tensor(X)).softmax(dim=1).detach()
@@ -410,6 +422,7 @@ def locked():
     return lambda: lock and linear()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("function", [fedkd.plan, fedkd.run])
 @pytest.mark.parametrize(
     ("settings", "fields"),
@@ -435,6 +448,7 @@ def test_bad_models_are_named_before_training(function, settings, fields):
     assert not list(Path().rglob("*.safetensors"))
 
 
+@pytest.mark.slow
 def test_dp_sgd_says_which_weights_stay_frozen():
     def codes(student):
         return [getattr(w, "code", None) for w in fedkd.plan(BASE, DP, student=student).warnings]
@@ -451,6 +465,7 @@ def test_guide_runs():
     assert names["student"].score(names["X"][3::4], names["y"][3::4]) > 0.9
 
 
+@pytest.mark.slow
 def test_fedproto_averages_and_aligns_the_clients_mean_embeddings():
     sites = {"a": signals(100, 0), "b": signals(200, 1)}
     source = {

@@ -102,15 +102,18 @@ ESTIMATORS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ESTIMATORS)
 def test_pipeline_finds_its_columns_among_an_id_and_the_label(name):
     assert_same(teach(ESTIMATORS[name]), ESTIMATORS[name])
 
 
+@pytest.mark.slow
 def test_positions_of_a_sites_own_pipeline_follow_that_sites_order():
     assert_same(teach([GaussianNB(), BY_POSITION], first=TABLE.iloc[:, ::-1]), BY_POSITION)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "estimator",
     [
@@ -143,6 +146,7 @@ def test_pipeline_imputes_its_own_missing_values():
     assert_same(teach(estimator, table), estimator, table)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("dtype", ["category", object])
 @pytest.mark.parametrize("encoder", [OneHotEncoder(drop="first"), OrdinalEncoder()])
 def test_unseen_categories_and_gaps_are_predicted_without_affecting_other_rows(encoder, dtype):
@@ -220,6 +224,7 @@ def test_deployed_client_refuses_a_selection_that_the_schema_would_change(
         assert not [event for event in run.records("events") if event["event"] == "unusable reply"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("min_frequency", [1, 2])
 @pytest.mark.parametrize("selector", [["code"], [5]], ids=["name", "position"])
 def test_pipeline_learns_no_rare_number_that_it_encodes_as_a_category(selector, min_frequency):

@@ -110,6 +110,7 @@ def test_privacy_audit_query_results_contain_no_text_and_are_not_transmitted(aud
     assert not any("probe" in str(kind) for kind in wire)
 
 
+@pytest.mark.slow
 def test_report_has_audit_section_only_after_audit(audited):
     finished, _ = audited
     page = (finished.folder / "report.html").read_text()
@@ -121,6 +122,7 @@ def test_report_has_audit_section_only_after_audit(audited):
     file.write_bytes(original)
 
 
+@pytest.mark.slow
 def test_privacy_audit_is_deterministic(audited):
     finished, _ = audited
     expected = read_json(finished.seeds[0].root / "audit.json")
@@ -164,6 +166,7 @@ def test_audit_rejects_topic_model_run(tmp_path):
         audit_seed(RunDirectory(tmp_path))
 
 
+@pytest.mark.slow
 def test_read_predictions_returns_sample_indices_of_last_round(run):
     rounds = {"rounds": 2, "samples_per_round": 60, "digest_epochs": 1, "revisit_epochs": 1}
     folder = run(algorithm=rounds, teacher={"model": "bow", "epochs": 1})
@@ -172,6 +175,7 @@ def test_read_predictions_returns_sample_indices_of_last_round(run):
     np.testing.assert_allclose(predictions["food"].probs.sum(axis=1), 1, atol=1e-2)
 
 
+@pytest.mark.slow
 def test_audit_skips_client_with_rejected_pretrained_teacher(run):
     """The policy requires DP-SGD, which cannot be applied to a pretrained teacher."""
     guess = {"clients": [0], "model": "callable", "function": "tests.custom_teacher:guess_moods"}

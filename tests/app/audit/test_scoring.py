@@ -37,6 +37,7 @@ def test_perfect_attack_has_maximal_auc_tpr_and_epsilon_bound():
     assert result.epsilon_lower == pytest.approx(math.log((low[0] - DELTA) / (1 - low[0])))
 
 
+@pytest.mark.slow
 def test_auc_intervals_of_random_membership_inference_have_nominal_coverage():
     covered = sum(
         evaluate_attack(*sample_scores(seed, 200), delta=DELTA, seed=seed).low
@@ -96,6 +97,7 @@ def test_tpr_at_fpr_threshold_respects_target_fpr():
     assert level.low < level.tpr < level.high
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("epsilon", [0.5, 1.0, 3.0])
 def test_epsilon_lower_bound_is_valid_and_tight_for_randomized_response(epsilon):
     """Randomized response on the membership bit is exactly (epsilon, 0)-DP."""

@@ -36,6 +36,7 @@ def fits(monkeypatch):
 ONE_SHOT = {"data.transfer.from": "train", "algorithm.name": "one-shot"}
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("blank_charts")
 def test_deep_models_are_trained_again_only_on_request(fits, tmp_path):
     sources = [tmp_path / "north", tmp_path / "south"]

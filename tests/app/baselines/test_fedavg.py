@@ -84,6 +84,7 @@ def test_grid_is_extended_past_the_best_rate_and_out_of_divergence(best: float) 
     assert min(tried) < best < max(tried) and len(set(tried)) == len(tried)
 
 
+@pytest.mark.slow
 def test_model_selection_ignores_test_labels(trainer: FedAvgTrainer) -> None:
     config, test = BaselineConfig(name="fedavg", num_rounds=3), dataset(30, 1)
     first, flipped = (trainer.fit(config, test.inputs, y)[0] for y in (test.label, 1 - test.label))
@@ -159,6 +160,7 @@ def test_baselines_that_cannot_run_are_refused(tables: dict, deployed: bool) -> 
         get_task(config).check(config, deployed=deployed)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("count", [1, 3])
 def test_local_only_matches_centralized_only_with_one_client(tmp_path: Path, count: int) -> None:
     names = ["local-only", "centralized"]

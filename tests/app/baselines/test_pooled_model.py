@@ -29,6 +29,7 @@ STRIPE = np.abs(X[:, 0]) < 0.6  # easy for trees, and impossible for a linear mo
 WEAK = parse_model(ModelSpec(model="mlp", max_steps=1), "student")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("settings", "label", "expected"),
     [
@@ -49,6 +50,7 @@ def test_validation_chooses_the_model_that_suits_the_data(settings, label, expec
     assert (own.rank(data)[0][0] is not own) == expected
 
 
+@pytest.mark.slow
 def test_own_model_is_about_as_good_as_the_base_rate_without_signal():
     inputs = np.random.default_rng(0).normal(size=(2000, 25))
     label = np.arange(2000) % 8 == 0
@@ -64,11 +66,13 @@ def table(label, groups=()):
     return Samples.of(TableRows.from_python(X[: len(label)], "X"), label, groups)
 
 
+@pytest.mark.slow
 def test_stock_trees_win_where_shallow_ones_underfit():
     recipe, _ = OwnModel(WEAK, 2).rank(table(STRIPE))[0]
     assert recipe.name == TREES and "max_depth" not in recipe.config.params
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("label", [STRIPE[:200], X.sum(axis=1) > 0], ids=["small", "linear"])
 def test_stock_trees_are_not_fitted_where_they_are_unlikely_to_win(label):
     tried = OwnModel(WEAK, 2).rank(table(label))
@@ -97,12 +101,14 @@ def test_pooled_model_is_not_chosen_on_the_few_rows_of_early_stopping():
     assert SupervisedTrainer(2, 0, data.inputs).fit_best(WEAK, data)[1:] == (TREES, True)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("num_people", "expected"), [(500, True), (10, False)])
 def test_trees_cannot_clearly_win_on_a_few_people(num_people, expected):
     data = table(STRIPE[:500], [str(row % num_people) for row in range(500)])
     assert SupervisedTrainer(2, 0, data.inputs).fit_best(WEAK, data)[1:] == (TREES, expected)
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("blank_charts")
 def test_printed_arguments_for_trees_give_a_better_student(tmp_path):
     sites = [(X[start:500:2], STRIPE[start:500:2]) for start in range(2)]

@@ -24,6 +24,7 @@ def test_small_error_is_tolerated_however_significant():
     assert find_count_error(np.tile([0.47, 0.53], (10**5, 1)), np.arange(10**5) % 2) is None
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("num_classes", "visits"), [(2, 1), (10, 1), (2, 8)])
 def test_calibrated_model_seldom_raises_an_alarm_at_any_site(num_classes, visits):
     rng = np.random.default_rng(0)
@@ -56,6 +57,7 @@ def test_personalization_does_not_hide_the_sites_where_the_student_loses(tmp_pat
     assert site_gains(summary).rows[0].interval.mean == pytest.approx(0.1**2 - 0.5**2)
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("blank_charts")
 def test_fit_without_baselines_names_the_site_without_events(tmp_path):
     rng = np.random.default_rng(0)

@@ -40,6 +40,7 @@ def workspace(tmp_path_factory) -> Path:
     return folder
 
 
+@pytest.mark.slow
 def test_run_prints_the_table_and_writes_report_and_results(workspace):
     output = (workspace / "output.txt").read_text()
     assert "knot/mixture/size" in output and "cross-entropy" in output
@@ -49,6 +50,7 @@ def test_run_prints_the_table_and_writes_report_and_results(workspace):
     assert "knot/mixture/size" in page and "<svg" in page
 
 
+@pytest.mark.slow
 def test_run_writes_the_documented_result_keys_and_files(workspace):
     (file, *_) = sorted(workspace.glob("runs/tiny/*/0/result.json"))
     result = json.loads(file.read_text())
@@ -106,6 +108,7 @@ def test_check_prints_the_plan_without_writing_files(tmp_path):
     assert [p.name for p in tmp_path.iterdir()] == ["tiny.toml"]
 
 
+@pytest.mark.slow
 def test_check_prints_the_number_of_sweep_trials_seeds_and_runs(workspace):
     grid = "sweep.grid.student.hidden_size=[0,8]"
     result = fedkd("check", "tiny.toml", "--set", grid, cwd=workspace)
@@ -113,6 +116,7 @@ def test_check_prints_the_number_of_sweep_trials_seeds_and_runs(workspace):
     assert re.findall(r"\d+", result.stdout.splitlines()[-1]) == ["2", "2", "4"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("override", "fields"),
     [
@@ -126,6 +130,7 @@ def test_check_rejects_invalid_sweeps(workspace, override, fields):
         run_cli("check", "tiny.toml", "--set", grid, "--set", override, cwd=workspace)
 
 
+@pytest.mark.slow
 def test_sweep_prints_the_warnings_of_its_trials(tmp_path):
     (tmp_path / "tiny.toml").write_text(SCENARIO)
     changes = (
@@ -147,6 +152,7 @@ def test_sweep_prints_the_warnings_of_its_trials(tmp_path):
     assert warnings and all(warning in result.stderr for warning in warnings)
 
 
+@pytest.mark.slow
 def test_example_scenarios_are_listed_and_resolved_by_name(tmp_path):
     listed = fedkd("scenarios", cwd=tmp_path)
     assert listed.returncode == 0, listed.stderr
@@ -168,6 +174,7 @@ def test_schema_prints_json_with_defaults(tmp_path):
     assert run["properties"]["backend"]["default"] == "inline"
 
 
+@pytest.mark.slow
 def test_cli_predict_prints_one_line_per_text_and_rejects_unknown_distillation_method(workspace):
     result = fedkd("predict", "runs/tiny", "so glad", "so sad", cwd=workspace)
     assert result.returncode == 0, result.stderr
@@ -180,6 +187,7 @@ def test_cli_predict_prints_one_line_per_text_and_rejects_unknown_distillation_m
         run_cli("predict", "runs/tiny", "so glad", "--method", "magic", cwd=workspace)
 
 
+@pytest.mark.slow
 def test_report_command_regenerates_an_identical_page(workspace):
     page = workspace / "runs/tiny/report.html"
     before = page.read_bytes()
@@ -239,6 +247,7 @@ def test_unencodable_output_is_escaped(tmp_path):
     assert end.value.code == 2 and b"\\u017c.csv" in terminal.buffer.getvalue()  # type: ignore[attr-defined]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "command",
     [

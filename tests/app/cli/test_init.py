@@ -56,6 +56,7 @@ def init_scenario(data: Path, **options: str | int | None) -> Scenario:
         return load_scenario(file)
 
 
+@pytest.mark.slow
 def test_init_infers_columns_and_generates_a_runnable_scenario(tmp_path):
     shops = ("Bonn", "Köln")
     rows = [(n, shops[n % 2], review(n)[0], STARS[review(n)[1]]) for n in range(240)]
@@ -112,6 +113,7 @@ def test_init_applies_options_and_does_not_overwrite_a_scenario(tmp_path):
         assert [load_scenario(name).name for name in ("two.toml", "other.toml")] == ["two", "other"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("stem", ["客服_工单", "طلبات_2026"])
 def test_init_names_the_file_after_data_in_any_script(tmp_path, stem):
     data = write_csv(tmp_path / f"{stem}.csv", ("text", "label"), [*map(review, range(90))])
@@ -226,6 +228,7 @@ def label_studio(*choices: str, **fields: bool) -> dict:
     return {"annotations": [{"result": [result], **fields} for result in results]}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("labeled", "unusable"),
     [
@@ -281,6 +284,7 @@ def test_init_skips_the_unlabeled_test_file_of_a_kaggle_competition(tmp_path):
     assert init_scenario(folder).data.source.endswith("kaggle/train.csv")
 
 
+@pytest.mark.slow
 def test_init_requires_a_client_count_if_there_are_too_many_domains(tmp_path, capsys):
     rows = [(review(n)[0], review(n)[1], f"customer number {n % 100}") for n in range(150)]
     data = write_csv(tmp_path / "many.csv", ("text", "label", "who"), rows)
@@ -293,6 +297,7 @@ def test_init_requires_a_client_count_if_there_are_too_many_domains(tmp_path, ca
     assert len(shown) < 160
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("columns", "text"),
     [(("premise", "hypothesis"), None), (("Sentence1", "Sentence2"), None), (("x", "z"), "x,z")],
@@ -304,6 +309,7 @@ def test_text_pairs_are_detected_in_order(tmp_path, columns, text):
     assert (data.input_type, data.input_columns, data.label_column) == ("pair", columns, "label")
 
 
+@pytest.mark.slow
 def test_init_treats_no_sample_as_public_unless_asked_to(tmp_path):
     data = write_csv(tmp_path / "a.csv", ("text", "label"), [*map(review, range(120))])
     write_csv(tmp_path / "public.csv", ("text",), [review(n)[:1] for n in range(200, 250)])

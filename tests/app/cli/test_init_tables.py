@@ -83,6 +83,7 @@ def printed(capsys):
     return " ".join(capsys.readouterr().out.split())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("frame", "alternative"),
     [
@@ -141,6 +142,7 @@ def test_init_lists_what_it_leaves_out_and_drafts_a_schema(capsys):
         init_table(frame, label="event")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["PID", "studyid", "chart_no"])
 def test_patient_numbers_and_the_site_column_are_not_inputs(name, capsys):
     ids = np.random.default_rng(0).choice(10**6, (3, 60), replace=False)
@@ -275,6 +277,7 @@ def private_samples(scenario):
     return [part for client in clients for part in (client.train, client.test)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("write", [float, "${:,.2f}".format], ids=["plain", "amount"])
 def test_continuous_target_may_have_a_notation_and_a_missing_value_code(write):
     cost = np.random.default_rng(0).uniform(500, 3000, 300).round(2)

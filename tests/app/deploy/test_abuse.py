@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from fedkd._utils.files import read_json
 from fedkd.app.deploy.enrollment import admit
 from fedkd.app.engines.inline import InlineGrid
@@ -12,6 +14,7 @@ from tests.app.deploy.reviews import configure, deploy_reviews, reviews, write_c
 from tests.errors import assert_refused
 
 
+@pytest.mark.slow
 def test_client_cannot_take_over_the_student_by_overstating_its_size(tmp_path):
     attacker = deploy_reviews(root := tmp_path / "site", names="abcd")
     for client in attacker.parent.iterdir():

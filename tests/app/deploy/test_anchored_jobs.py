@@ -44,6 +44,7 @@ def test_consenting_clients_run_rounds_that_are_bounded_unless_they_are_masked(t
     assert bool(read_scenario(run.scenario).plan.algorithm.bounded) != secure
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("agreed_size", [40, 5000])
 def test_small_deployment_trains_one_shot_teachers(tmp_path, monkeypatch, agreed_size):
     monkeypatch.setattr(federation, "AGREED_SIZE", agreed_size)

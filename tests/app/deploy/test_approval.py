@@ -134,6 +134,7 @@ def keyword_teacher(texts):
     )
 
 
+@pytest.mark.slow
 def test_unlabeled_job_with_a_model_only_client_reports_federated_accuracy(root):
     client = deploy_reviews(root, "allow = ['defaults', 'student_evaluation']", list("abc"))
     for name in "bc":  # enough for the accuracy to stand out from the noise

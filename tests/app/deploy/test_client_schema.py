@@ -18,6 +18,7 @@ from tests.app.deploy.wards import AGE, AUTOMATIC, DATA, ROWS, WARD, deploy, off
 from tests.errors import raises
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("row", "expected", "code"),
     [

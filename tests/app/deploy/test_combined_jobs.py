@@ -85,6 +85,7 @@ def test_peers_that_released_in_plain_protect_a_client_that_requires_masks(root,
     assert "relies_on_peers" in codes(review_job(strict, secure.id))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("members", ["abc", "abcd"], ids=["withheld", "declared-absent"])
 def test_review_names_the_client_that_the_first_sum_lacked(root, client, members):
     first = statistics_job(root, SECURE)
@@ -210,6 +211,7 @@ def test_operators_approval_does_not_cover_a_job_that_slips_in_later(root, clien
     assert read_refusal(ask_statistic(root, reviewed, "a"))
 
 
+@pytest.mark.slow
 def test_noisy_sums_may_differ_in_their_clients_but_no_exact_job_may_follow(root, client):
     for members in ("abcd", "abc"):
         assert deliver(root, job := statistics_job(root, SECURE, DP), members) == members

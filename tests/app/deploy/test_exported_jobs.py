@@ -164,6 +164,7 @@ def test_algorithm_does_not_depend_on_the_backend(overrides):
     assert inline == remote
 
 
+@pytest.mark.slow
 def test_consent_runs_the_simulated_job_once_and_no_other(result):
     enroll()
     assert not read_client_policy(EAST).approval.automatic
@@ -192,6 +193,7 @@ def test_consent_needs_the_roster_and_the_reviewed_policy_and_data():
     assert receive_job(EAST, job)
 
 
+@pytest.mark.slow
 def test_rejection_ends_the_consent_and_the_report_opens_with_the_missing_site():
     enroll(trusting=["north", "south"])
     job = submit()
@@ -207,6 +209,7 @@ def test_rejection_ends_the_consent_and_the_report_opens_with_the_missing_site()
     assert "from east" in page.partition("</h1>")[2].partition("</p>")[0]
 
 
+@pytest.mark.slow
 def test_own_policy_is_kept_and_its_site_is_named_for_ending_secure_rounds():
     policy = "allow_without_dp = true\nallow = ['defaults', 'exact_statistics']\n"
     Path("own.toml").write_text(policy)
@@ -219,6 +222,7 @@ def test_own_policy_is_kept_and_its_site_is_named_for_ending_secure_rounds():
     assert "east" in first and "north" not in first
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("options", "answers", "error", "fields"),
     [
@@ -399,6 +403,7 @@ def test_exported_topic_job_gives_the_simulated_topics(has_public, monkeypatch):
     assert fedkd.load_student(deploy(job).root).top_words() == simulated.student.top_words()
 
 
+@pytest.mark.slow
 def test_topic_job_is_not_exported_with_the_sites_own_documents():
     settings = {"algorithm.name": "topic-clusters", "topics.public_fraction": 0.3}
     simulated = fedkd.fit(themed_sites(), topics=4, overrides=settings | {"run.baselines": False})

@@ -66,6 +66,7 @@ def weight_fields(weights):
     return {"block": data, "size": len(data), "sha256": hashlib.sha256(data).hexdigest()}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fine_tune", [False, True])
 def test_only_weights_of_the_approved_student_are_accepted(client, student, fine_tune, tmp_path):
     student |= {"fine_tune": fine_tune}

@@ -149,6 +149,7 @@ def server(secure, tmp_path):
     return Coordinator(root, secure.job, secure.names)
 
 
+@pytest.mark.slow
 def test_votes_on_other_scores_or_queries_are_in_no_sum(server):
     """Scores could silence a client, so that the sum would show only the others."""
     server.send_scores("c", 1, class_size=2)

@@ -86,6 +86,7 @@ def test_client_without_pinned_classes_needs_its_operator_for_those_that_it_lack
     assert not JobPlan(client, submit(client.parents[1])).unknown_classes
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("num_classes", "tables", "key"),
     [
@@ -104,6 +105,7 @@ def test_expensive_job_is_refused_even_by_the_operator(client, num_classes, tabl
     assert_refused_for(client, with_classes(client, forge(job, **tables), num_classes), key=key)
 
 
+@pytest.mark.slow
 def test_rounds_and_seeds_multiply_the_time_until_the_operator_raises_the_limit(client):
     base = forge(submit(client.parents[1], "data={transfer.from='synthetic'}"), data=SYNTHETIC)
 
@@ -131,6 +133,7 @@ def test_job_like_the_largest_benchmarks_is_within_the_default_limits(client):
     assert cost.memory_gb < 2.5 and cost.cpu_hours < 12
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "column",
     [
@@ -153,6 +156,7 @@ def test_schema_is_refused_before_it_expands(tmp_path, column):
     assert peak < 200e6
 
 
+@pytest.mark.slow
 def test_topic_job_cannot_ask_for_huge_sums(topic_deployment):
     client = topic_deployment / "clients/client-0"
     set_policy(client, "allow = ['defaults', 'cluster_sums']\napproval.max_memory_gb = 0.5")
@@ -204,6 +208,7 @@ def test_estimate_counts_the_layers_of_every_student(client, small, large):
     assert memory_gb(small) < 0.1 and memory_gb(small | large) > 4
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("key", ["batch_size", "eval_batch_tokens", "max_length"])
 def test_batches_of_an_approved_transformer_count_toward_the_memory_limit(client, key, monkeypatch):
     job = submit(client.parents[1], "algorithm.name='anchored'", "algorithm.rounds=2")

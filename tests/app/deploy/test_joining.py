@@ -111,6 +111,7 @@ def follow(advice: str, checkpoint: Path) -> None:
     hub.download_model.cache_clear()  # The next command is a new process.
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("tables", "key"),
     [
@@ -134,6 +135,7 @@ def test_site_without_a_checkpoint_is_refused_and_the_advice_gets_it_the_student
     assert fedkd.load_student(student).predict_proba(TEXTS).shape == (60, 2)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("role", ["teacher", "student"])
 @pytest.mark.parametrize("file", ["model.safetensors", "tokenizer.json"])
 @pytest.mark.parametrize("damage", [Path.unlink, lambda file: os.truncate(file, 100)])
@@ -155,6 +157,7 @@ def revise(cache: Path) -> None:
     write_weights(folder, {name: 1.5 * weight for name, weight in read_weights(folder).items()})
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("student", [TRANSFORMER | {"lora_rank": 2}, ENCODER])
 def test_site_with_another_revision_neither_joins_nor_approves(student, checkpoint, cache):
     follow(hub.download_advice(NAME), checkpoint)
@@ -205,6 +208,7 @@ def test_advice_for_an_adapter_names_the_pinned_revision_of_its_base_model():
     assert mentions in caught.value.hint
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["model", "./model"])
 def test_own_classifier_is_loaded_from_a_path_relative_to_the_working_directory(name, checkpoint):
     model = Transformer(name=str(checkpoint)).build(2, seed=0, public_inputs=[], fit_inputs=[])
@@ -289,6 +293,7 @@ def test_check_looks_for_the_teacher_where_the_service_does(checkpoint):
     check_client(NORTH)
 
 
+@pytest.mark.slow
 def test_export_names_the_checkpoints_that_sites_need(checkpoint, cache):
     follow(hub.download_advice(NAME), checkpoint)
     write_csv(Path("south.csv"), reviews(40, "south"))
@@ -305,6 +310,7 @@ def test_export_names_the_checkpoints_that_sites_need(checkpoint, cache):
 ROUNDS = {"algorithm": {"rounds": 2, "bounded": False}}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("tables", "expected"),
     [

@@ -149,6 +149,7 @@ def test_client_reads_csv_with_class_names_as_labels(
     assert read_rows(seed_dir(client) / "test.jsonl") == rows
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("path", "content", "fields"),
     [

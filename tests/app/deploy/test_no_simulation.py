@@ -7,6 +7,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 from fedkd.data.types.storage import fingerprint
 from fedkd.federation.adversaries import AttackConfig
 from fedkd.federation.faults import FaultsConfig
@@ -41,6 +43,7 @@ print(json.dumps({"replies": replies, "modules": list(sys.modules)}))
 """
 
 
+@pytest.mark.slow
 def test_deployed_client_serves_requests_without_loading_simulation_code(tmp_path):
     client = deploy_reviews(tmp_path / "d")
     configure(client, teacher={"num_features": 64, "epochs": 1})

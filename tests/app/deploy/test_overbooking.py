@@ -53,6 +53,7 @@ def test_job_of_which_only_a_part_fits_is_refused_at_its_start(settings, tmp_pat
     assert 1.9 < spent(client) <= 2
 
 
+@pytest.mark.slow
 def test_statistics_are_not_released_for_a_teacher_that_no_longer_fits(tmp_path):
     root = hospitals.deploy(tmp_path, "epsilon = 2")
     client = root / "clients" / hospitals.NAMES[0]

@@ -150,6 +150,7 @@ def test_another_group_column_does_not_renew_known_peoples_budgets(tmp_path, bef
     assert not spent(client)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("after", "is_from_0_4"), [({}, False), (VISITS, False), ({}, True)], ids=str
 )

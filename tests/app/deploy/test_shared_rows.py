@@ -69,6 +69,7 @@ def test_scenario_of_a_fit_sends_only_its_public_texts():
     assert submit(result.folder / "0/scenario.toml") == ({"data.transfer.source": 100}, 0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("options", "shared"),
     [
@@ -94,6 +95,7 @@ def test_table_has_no_categories_of_the_rows_that_stay(transfer, count):
     assert found == count
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("options", "overrides", "keys"),
     [

@@ -51,6 +51,7 @@ def review_codes(client, job):
     return {getattr(line, "details", {}).get("kind") or getattr(line, "code", "") for line in lines}
 
 
+@pytest.mark.slow
 def test_job_has_no_rows_and_a_hospital_may_keep_its_statistics(tmp_path):
     root = deploy(tmp_path)
     set_policy(root / "clients/d")

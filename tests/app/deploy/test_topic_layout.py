@@ -93,6 +93,7 @@ def test_deployment_matches_simulation_and_delivers_the_student(
     assert fedkd.load_student(folder).top_words() == fedkd.load_student(inline.root).top_words()
 
 
+@pytest.mark.slow
 def test_server_needs_no_documents_and_clients_refuse_a_crafted_student(tmp_path, caplog) -> None:
     root = make_topic_deployment(tmp_path, of_sites(tmp_path), None)
     for name, frame in zip(NAMES, themed_sites().values(), strict=True):

@@ -7,6 +7,8 @@ import time
 from operator import floordiv
 from queue import SimpleQueue
 
+import pytest
+
 from fedkd._utils.heartbeat import ACTIVITY, heartbeats
 from fedkd._utils.progress import Progress
 from fedkd.federation.tasks import coordinate
@@ -20,6 +22,7 @@ def test_calls_run_in_order_in_this_process():
     assert set(coordinate(os.getpid, [()])) == {os.getpid()}
 
 
+@pytest.mark.slow
 def test_teacher_that_trains_for_five_times_the_timeout_finishes(tmp_path, monkeypatch):
     timeout, fit, clock, calls = 60, trainer.fit, time.monotonic, []
     monkeypatch.setattr(time, "monotonic", lambda: clock() + 5 * timeout * len(calls))

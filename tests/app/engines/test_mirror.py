@@ -225,6 +225,7 @@ def listed(worker, monkeypatch):
     return counts
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("small_clusters")
 def test_requests_on_other_nodes_list_no_earlier_rounds(listed, tmp_path):
     def last_round(rounds):

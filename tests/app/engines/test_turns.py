@@ -107,6 +107,7 @@ def test_each_thread_keeps_its_random_state(device):
     assert overlap(draw) == [draw(1), draw(2)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("failing", "finished"), [("long", "short"), ("short", "long")])
 def test_failed_row_is_named_and_only_it_runs_again(failing, finished, tmp_path, monkeypatch):
     fedkd.run(scenario(tmp_path / "inline"))

@@ -51,6 +51,7 @@ def sites(**columns):
     return [frame.assign(label=frame.a + frame.b > 0).assign(**columns) for frame in frames]
 
 
+@pytest.mark.slow
 def test_dtypes_decide_how_inputs_are_read():
     columns = {
         "unordered": (pd.Categorical(CODES, range(20)).remove_categories(0), "category"),
@@ -70,6 +71,7 @@ def test_dtypes_decide_how_inputs_are_read():
     assert [found["column"] for found in result.details("ambiguous_reading")] == ["strings"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "order", [["seed", "bud", "fruit"], [3, 1, 2], pd.interval_range(0, 15, 3)]
 )
@@ -91,6 +93,7 @@ def test_declared_classes_are_not_binned(dtype):
     assert len(fedkd.fit(sites(label=pd.Series(CODES + 0.5).astype(dtype))).plan.class_names) == 20
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("levels", "group"),
     [
@@ -113,6 +116,7 @@ def test_index_can_be_named_like_a_column():
     assert select_samples(frames[0], ["who"], "X") == {"who": list(ROWS // 4)}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("keys", ["place", ["place", "wing"]])
 @pytest.mark.parametrize("dropna", [True, False])
 def test_rows_without_a_groupby_key_are_used_or_counted(keys, dropna):
@@ -132,6 +136,7 @@ def test_labels_in_another_order_than_the_inputs_are_pointed_out():
     assert fedkd.fit([(f[["a", "b"]], f.label[::-1]) for f in sites()]).details("reordered_labels")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("columns", "label", "code"),
     [
@@ -162,6 +167,7 @@ def test_directory_that_even_root_cannot_write_to_is_named():
         fedkd.fit(sites(), overrides={"run.output_dir": "/sys/runs"})
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("cells", [["950", "1.250 "], ["01/02/2020", "03/04/2021"], [3, 6, 7, 7]])
 def test_offered_field_is_accepted_as_a_schema(cells):
     frames = sites(x=np.resize(cells, len(ROWS)))
@@ -176,6 +182,7 @@ def test_texts_may_be_categorical_and_have_an_index():
     assert result.plan.scenario.data.group_column == "user_id"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("ordered", [False, True])
 def test_categories_may_be_spelled_like_missing_values(ordered):
     names = {"pain": ["None", "mild"], "region": ["NA", "null"], "doses": ["None", 1]}

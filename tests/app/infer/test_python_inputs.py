@@ -75,6 +75,7 @@ def test_dotted_and_nested_overrides_match_the_command_line():
     assert resolve(expected, {"data.transfer.max_samples": None}).data.transfer.max_samples is None
 
 
+@pytest.mark.slow
 def test_results_are_reused_only_for_equal_data(capsys):
     first = fedkd.run(BASE, {"seeds": [0, 1]})
     capsys.readouterr()
@@ -134,6 +135,7 @@ def test_continuous_partitioner_orders_values_numerically():
     assert max(map(int, young.train.domain)) <= min(map(int, old.train.domain))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("by_name", [False, True])
 def test_student_is_retrained_after_teacher_is_refitted_in_place(by_name, monkeypatch):
     model = make_pipeline(CountVectorizer(), MultinomialNB())
@@ -178,6 +180,7 @@ def test_source_file_of_a_teacher_function_is_a_run_input():
     assert "custom_teacher.py" in {Path(file).name for file in files}
 
 
+@pytest.mark.slow
 def test_method_subclass_does_not_resolve_to_its_built_in_parent():
     methods = [Signed, Signed(sign=-1, display_name="flipped"), CrossEntropy()]
     accuracy = fedkd.run(BASE, {"method": methods}).metrics.accuracy
@@ -213,6 +216,7 @@ def test_python_api_errors_name_the_invalid_argument(function, overrides, error,
         function(BASE, overrides)
 
 
+@pytest.mark.slow
 def test_custom_methods_receive_predictions_shaped_samples_by_teachers_by_classes():
     class Mean(Method):
         def build_targets(self, predictions, space):
@@ -224,6 +228,7 @@ def test_custom_methods_receive_predictions_shaped_samples_by_teachers_by_classe
     assert nll["Mean"] == pytest.approx(nll["cross-entropy"], abs=1e-4)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "targets", [torch.ones(80, 2), Targets(torch.ones(2, 2)), Targets(-torch.ones(80, 2))]
 )

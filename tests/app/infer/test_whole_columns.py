@@ -58,6 +58,7 @@ def load(source, **settings):
     return load_corpus(DataConfig(source=source, input_type="table", **settings), LabelsConfig(), 0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("suffix", WRITERS)
 def test_numbers_are_not_parsed_one_by_one(infer, suffix):
     frame = table(3000, 3)
@@ -112,6 +113,7 @@ def test_bad_last_cell_is_located_despite_dropped_rows(tmp_path, monkeypatch, sc
     assert "row 5000" in warning
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("name", "spell"), [("sku", "c{}".format), ("label", int), ("y", int)])
 def test_named_label_may_have_a_thousand_classes(infer, name, spell):
     frame = table(2000).drop(columns="label")

@@ -64,6 +64,7 @@ def test_models_at_chance_get_one_warning(student):
     assert warnings_for(student, CONSTANT) == {"no_better_than_constant": details}
 
 
+@pytest.mark.slow
 def test_failed_student_is_distinguished_from_data_without_signal():
     assert warnings_for(CONSTANT, RISK)["no_better_than_constant"]["better"] == [
         "generator-classifier"
@@ -71,6 +72,7 @@ def test_failed_student_is_distinguished_from_data_without_signal():
     assert warnings_for(expit(logit(RISK) + 4))["no_better_than_constant"]["is_miscalibrated"]
 
 
+@pytest.mark.slow
 def test_run_on_random_labels_says_so_without_baselines(tmp_path):
     rng = np.random.default_rng(0)
     rows = pd.DataFrame(rng.normal(size=(400, 2)), columns=["a", "b"])

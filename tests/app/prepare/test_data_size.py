@@ -38,6 +38,7 @@ def test_too_many_generated_samples_are_refused_before_any_work(command, key, pu
     assert not scenario.folder().parent.exists()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("task", [{}, TOPICS])
 def test_file_larger_than_the_memory_is_not_read(task, tmp_path, monkeypatch):
     with (tmp_path / "data.csv").open("wb") as file:

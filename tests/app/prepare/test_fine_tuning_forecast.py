@@ -61,6 +61,7 @@ def test_forecast_and_progress_match_a_run_without_early_stopping(tmp_path, monk
         assert steps["client-1, round 3"] and steps["server, round 3"]
 
 
+@pytest.mark.slow
 def test_lora_teachers_take_little_disk_space(tmp_path):
     full, lora = (
         forecast(fine_tuning(tmp_path, {"student.model": "bow", "student.name": None} | changes))

@@ -20,6 +20,7 @@ LARGE_PATE = {"epsilon": 9, "mechanism": {"name": "pate", "num_teachers": 400}}
 DP_SGD = {"epsilon": 9, "mechanism": {"name": "dp-sgd"}}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("tables", "expected"),
     [

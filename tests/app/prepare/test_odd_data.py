@@ -48,6 +48,7 @@ BY_SITE = {
 ORDINAL = {"geometry": "ordinal", "values": {"a": 0, "b": 0, "c": 1}}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("files", "tables", "code", "mentions"),
     [
@@ -201,6 +202,7 @@ def test_numeric_domain_and_class_names_match_across_int_and_float_spellings(
     assert [(client.name, client.num_test) for client in planned.clients] == [("1", 30), ("2", 30)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("classes_per_client", "warned"), [(1, True), (3, False)])
 def test_plan_warns_about_knot_sum_objective_under_strong_label_skew(
     tmp_path: Path, classes_per_client: int, warned: bool

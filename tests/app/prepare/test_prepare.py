@@ -46,6 +46,7 @@ def test_plan_states_one_collusion_threshold() -> None:
     assert on_collusion and all("20%" in line for line in on_collusion)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("name", "sends_weights"), [("fedavg", True), ("local-only", False)])
 def test_plan_excludes_weight_averaging_from_its_privacy_claims(name, sends_weights) -> None:
     lines = [text for _, text in plan(baseline=[{"name": name}]).releases]
@@ -53,6 +54,7 @@ def test_plan_excludes_weight_averaging_from_its_privacy_claims(name, sends_weig
     assert ("baseline_sends_weights" in found) == sends_weights
 
 
+@pytest.mark.slow
 def test_plan_checks_min_train_samples_for_every_seed(tmp_path: Path) -> None:
     rows = [f"text {n} of {n % 7},{n % 2},{'B' if n % 15 == 14 else 'A'}\n" for n in range(60)]
     (tmp_path / "a.csv").write_text(f"text,label,site\n{''.join(rows)}")

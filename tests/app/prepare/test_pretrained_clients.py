@@ -39,6 +39,7 @@ def scenario(tmp_path):
     }
 
 
+@pytest.mark.slow
 def test_statistics_of_a_synthetic_transfer_set_do_not_depend_on_the_kind_of_teacher(scenario):
     pretrained = fedkd.run(scenario)
     trained = fedkd.run(scenario | {"teacher": {"model": "bow"}})

@@ -52,6 +52,7 @@ def test_classes_with_other_names_are_left_to_the_user():
     assert fedkd.plan("private.toml", changes)
 
 
+@pytest.mark.slow
 def test_check_warns_about_a_frozen_student_of_a_transformer(folder):
     classifier = Transformer(name=str(folder / "bert"))
     built = classifier.build(2, seed=0, public_inputs=(), fit_inputs=())
@@ -62,6 +63,7 @@ def test_check_warns_about_a_frozen_student_of_a_transformer(folder):
         assert ("frozen_student" in {getattr(w, "code", "") for w in warnings}) == expected
 
 
+@pytest.mark.slow
 def test_simulated_clients_share_the_predictions_of_one_teacher(folder, monkeypatch):
     monkeypatch.setenv("FEDKD_CACHE", str(folder / "cache"))
     predict = client_module.predict_pretrained

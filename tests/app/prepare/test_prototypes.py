@@ -37,6 +37,7 @@ PRIVATE = {"privacy": {"epsilon": 8, "mechanism": {"name": "gaussian"}}}
 JOB = "teacher.num_features=64", "privacy={epsilon=3, mechanism.name='gaussian'}"
 
 
+@pytest.mark.slow
 def test_each_client_spends_its_budget_on_one_release(tmp_path):
     run = complete(tiny(tmp_path, PRIVATE, public=True))
     assert outcome(run)["baselines"]["generator-classifier"]["accuracy"] > 0.7
@@ -46,6 +47,7 @@ def test_each_client_spends_its_budget_on_one_release(tmp_path):
     assert not (run.client(0) / "teacher").exists()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("unit", ["record", "client"])
 def test_canary_audit_passes_but_catches_a_third_of_the_noise(tmp_path, monkeypatch, unit):
     privacy = {"epsilon": 1, "unit": unit, "mechanism": {"name": "gaussian"}}
@@ -144,6 +146,7 @@ def test_sums_are_not_released_to_a_job_that_does_not_declare_them(tmp_path):
     assert_refused(Coordinator(tmp_path / "d", overrides=()).ask(), ReleaseError, key="step")
 
 
+@pytest.mark.slow
 def test_second_student_spends_no_budget(tmp_path):
     server = Coordinator(root := tmp_path / "d")
     runs = [run_job(root, submit(root, *JOB, f"student.epochs={n}")) for n in (1, 2)]
@@ -158,6 +161,7 @@ def test_job_may_leave_the_budget_to_the_clients(tmp_path):
     assert 0.995 < max(entry["epsilon_spent"] or 0 for entry in run.records("ledger")) <= 1
 
 
+@pytest.mark.slow
 def test_linear_student_on_the_same_features_is_the_prototype_head(tmp_path):
     table = load_wine(as_frame=True).frame.rename(columns={"target": "label"})
     table.to_csv(tmp_path / "data.csv", index=False)
@@ -169,6 +173,7 @@ def test_linear_student_on_the_same_features_is_the_prototype_head(tmp_path):
     assert student["nll"] == pytest.approx(head["nll"], abs=0.01) and student["accuracy"] > 0.8
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("secure", [False, True])
 def test_class_sums_work_without_dp(tmp_path, secure):
     privacy = {"statistics": [{"name": "class_sums"}], "secure_aggregation": secure}
@@ -180,6 +185,7 @@ def test_class_sums_work_without_dp(tmp_path, secure):
     assert not (run.client(0) / "teacher").exists()
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("hard_labels")
 def test_deployed_client_sends_exact_sums_only_by_consent(tmp_path):
     client = deploy_reviews(root := tmp_path / "d")
@@ -207,6 +213,7 @@ def test_exact_sums_cannot_be_aimed_with_a_projection(tmp_path):
     assert_refused(server.ask(), PolicyError, code="unplanned_query")
 
 
+@pytest.mark.slow
 def test_client_with_negated_sums_does_not_steer_the_classifier(tmp_path, monkeypatch):
     honest = app.serve_step
 

@@ -87,6 +87,7 @@ def test_renaming_or_declaring_the_classes_resolves_the_refusal(load, own, remed
     assert len(data.server.samples) == 60
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("load", [from_fit, from_run])
 @pytest.mark.parametrize("form", ["frame", "pair", "file"])
 def test_drafted_schema_covers_the_server(tmp_path, load, form):

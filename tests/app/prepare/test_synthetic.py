@@ -68,6 +68,7 @@ def finished(tmp_path_factory):
     return scenario, run(scenario)
 
 
+@pytest.mark.slow
 def test_all_rows_stay_private_and_the_student_learns(finished):
     _, result = finished
     assert sum(result.train_sizes.values()) == 600
@@ -79,6 +80,7 @@ def test_all_rows_stay_private_and_the_student_learns(finished):
     assert len(fedkd.load_student(result.folder.root / "student").predict(patients(5, 1))) == 5
 
 
+@pytest.mark.slow
 def test_saved_statistics_describe_the_private_data(finished):
     _, result = finished
     generator = load_generator(result.folder.generator.read_bytes())
@@ -89,6 +91,7 @@ def test_saved_statistics_describe_the_private_data(finished):
     assert read_arrays(result.folder.statistic("table_statistics"))["_stddev"] == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("objective", "changes", "expected"),
     [
@@ -116,6 +119,7 @@ def test_check_names_each_release_of_a_student_once(tmp_path):
     assert targets.count("subclasses") == 1
 
 
+@pytest.mark.slow
 def test_check_forecasts_the_download_of_the_generator(tmp_path):
     quick = {"teacher.epochs": 1, "student.epochs": 1, "run.baselines": False}
     scenario = hospitals(tmp_path, **quick, **{"algorithm.name": "one-shot"})
@@ -130,12 +134,14 @@ def test_check_forecasts_the_download_of_the_generator(tmp_path):
     assert (received + sum(saved)) / 3 == pytest.approx(forecast, abs=3000)
 
 
+@pytest.mark.slow
 def test_redistilling_needs_no_client_and_keeps_the_transfer_set(finished):
     _, result = finished
     again = redistill_run([result.folder], load_scenario(result.folder.scenario), ())
     assert read_result(RunDirectory(again.folder / "0")).hashes == result.hashes
 
 
+@pytest.mark.slow
 def test_interrupted_run_resumes_without_asking_for_statistics_again(finished, tmp_path):
     _, result = finished
     scenario = hospitals(tmp_path, **BRIEF, **NO_BASELINES)
@@ -197,6 +203,7 @@ def test_a_size_alone_makes_no_private_sample_public(tmp_path):
             build(tmp_path, **sized, **{"data.source": "x", "data.input_type": input_type})
 
 
+@pytest.mark.slow
 def test_rows_from_the_schema_need_no_statistics(tmp_path):
     result = run(hospitals(tmp_path, **BRIEF, **{"data.transfer.from": "schema"}))
     assert releases(result) == {"probabilities", "validation"}
@@ -206,6 +213,7 @@ def test_rows_from_the_schema_need_no_statistics(tmp_path):
     assert GENERATOR not in result.baselines
 
 
+@pytest.mark.slow
 def test_one_message_is_enough_without_teachers(tmp_path):
     result = run(hospitals(tmp_path, **{"privacy.statistics_only": True}))
     assert {e["kind"] for e in result.folder.records("ledger")} == {"describe", "table_statistics"}
@@ -219,6 +227,7 @@ def test_constant_synthetic_columns_are_named():
     assert notice.details["columns"] == ["smoker"]
 
 
+@pytest.mark.slow
 def test_client_that_declines_statistics_still_predicts(tmp_path):
     declines = {"privacy.override": [{"clients": [0], "allow": ["defaults", "-exact_statistics"]}]}
     scenario = hospitals(tmp_path, **BRIEF, **declines, **{"student.epochs": 2})
@@ -236,6 +245,7 @@ def test_client_that_declines_statistics_still_predicts(tmp_path):
         make_plan(hospitals(tmp_path, **keys))
 
 
+@pytest.mark.slow
 def test_secure_run_survives_synthetic_rows_that_equal_test_rows(tmp_path):
     changes = {"data.schema": None, "privacy.secure_aggregation": True}
     scenario = hospitals(tmp_path, symptoms(600), **BRIEF, **changes)
@@ -245,6 +255,7 @@ def test_secure_run_survives_synthetic_rows_that_equal_test_rows(tmp_path):
     assert accuracy(result) > 0.85
 
 
+@pytest.mark.slow
 def test_masked_sum_has_no_more_second_moments_than_the_unmasked_messages(tmp_path):
     """Otherwise a server that knows the peers' messages could subtract them and learn more."""
     settings = {"privacy.statistics_only": True, "run.baselines": False, "student.epochs": 1}
@@ -257,6 +268,7 @@ def test_masked_sum_has_no_more_second_moments_than_the_unmasked_messages(tmp_pa
     assert totals[0].any() and np.array_equal(*totals)
 
 
+@pytest.mark.slow
 def test_models_scale_a_mostly_constant_column_by_its_range(tmp_path):
     rows = patients(750)
     rows["dose"] = np.where(rows.index % 5, 0, rows.glucose / 100)
@@ -267,6 +279,7 @@ def test_models_scale_a_mostly_constant_column_by_its_range(tmp_path):
     assert TableEncoder.fit(transfer).scale[transfer.numeric.index("dose")] < 20
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("secure", [False, True])
 def test_budget_goes_to_the_statistics_and_no_prediction_follows(tmp_path, secure):
     changes = {
@@ -286,6 +299,7 @@ def test_budget_goes_to_the_statistics_and_no_prediction_follows(tmp_path, secur
     assert accuracy(result) > 0.8
 
 
+@pytest.mark.slow
 def test_dp_needs_declared_ranges_and_warns_about_noise(tmp_path):
     with raises(DataError, code="undeclared_domain"):
         make_plan(hospitals(tmp_path, **{"privacy.epsilon": 1, "data.schema": None}))
@@ -332,7 +346,8 @@ def test_rare_classes_constant_columns_and_one_class_sites_give_a_valid_run(tmp_
     assert np.isfinite(next(iter(result.methods.values()))["nll"])
 
 
-@pytest.mark.parametrize("secure", [False, pytest.param(True, marks=pytest.mark.slow)])
+@pytest.mark.slow
+@pytest.mark.parametrize("secure", [False, True])
 def test_any_text_teacher_reads_pseudo_texts(tmp_path, secure):
     result = run(shops(tmp_path, **BRIEF, **{"privacy.secure_aggregation": secure}))
     assert {"words", "text_statistics"} < releases(result)

@@ -67,6 +67,7 @@ def test_inputs_without_augmentation_are_used_as_they_are(tmp_path, monkeypatch)
     assert len(build_federation(scenario(tmp_path), 0).transfer) == 30
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "quota", [{"override": [{"clients": [1], "max_queries": 1000}]}, {"max_bytes": 30_000}]
 )
@@ -80,6 +81,7 @@ def test_simulated_top_up_shrinks_to_the_smallest_quota(tmp_path, quota):
         make_plan(scenario(tmp_path, changes, {KEY: 2 * count}))
 
 
+@pytest.mark.slow
 def test_site_verifies_the_top_up_and_its_quota_names_the_remedy(tmp_path):
     policy = allow("unvalidated_rounds")
     client = deploy_reviews(root := tmp_path / "d", policy)
@@ -103,6 +105,7 @@ def test_few_public_samples_are_flagged_if_synthetic_ones_are_allowed(tmp_path, 
     assert ("weak_public_set" in codes(warnings)) == warns
 
 
+@pytest.mark.slow
 def test_many_public_samples_are_flagged_only_if_unrelated(tmp_path):
     other = tmp_path / "other.csv"
     other.write_text("text\n" + "".join(f"the invoice {i} is due\n" for i in range(1000)))

@@ -83,6 +83,7 @@ def test_deployment_and_plan_match_the_simulation():
     assert on.clients[0].sent_bytes - off.clients[0].sent_bytes >= payload
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("test_size", "num_held_out"), [(0, 20), (0.2, 0)])
 def test_student_trains_on_the_chosen_samples(tmp_path, monkeypatch, test_size, num_held_out):
     histories, fit = [], training.fit

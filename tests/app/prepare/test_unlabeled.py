@@ -63,6 +63,7 @@ def test_metrics_match_the_saved_student_on_held_out_texts(run):
     assert run.metrics["agreement"]["majority-class"] == np.mean(teacher.argmax(1) == 0)
 
 
+@pytest.mark.slow
 def test_held_out_teacher_predictions_change_agreement_but_not_student_weights(run):
     probs = pd.DataFrame(teach(TEXTS), index=TEXTS)
     held_out = list(run.seeds[0].public_inputs("transfer"))[80:]
@@ -85,6 +86,7 @@ def test_unlabeled_run_reports_neither_accuracy_nor_a_training_set_size(run):
     assert read_result(seed).train_sizes == {}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "command",
     [
@@ -104,6 +106,7 @@ def test_unlabeled_data_cannot_be_audited_or_deployed_without_class_names(run):
         init_deployment(Path("site"), ["a"], "localhost", 8443, Path("texts.toml"))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "overrides",
     [
@@ -137,6 +140,7 @@ def test_pretrained_teacher_is_distilled_in_rounds_with_labeled_server_data():
     assert result.metrics["agreement"]["server-model"] == pytest.approx(1 - np.mean(disputed))
 
 
+@pytest.mark.slow
 def test_zero_test_size_leaves_all_other_labeled_samples_to_the_clients():
     frame = pd.DataFrame({"text": TEXTS, "label": [text[0] for text in TEXTS]})
     data = {

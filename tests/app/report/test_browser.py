@@ -104,6 +104,7 @@ def test_report_page_has_no_layout_contrast_or_console_errors(
         page.close()
 
 
+@pytest.mark.slow
 def test_html_report_layout_checker_detects_injected_defects(browser) -> None:
     page = open_page(browser, 390)
     page.set_content(

@@ -149,6 +149,7 @@ def test_text_run_shares_no_word_and_marks_the_files_that_do(tmp_path, has_dp):
     assert card(results).data.get("private_values") == (None if has_dp else ["words"])
 
 
+@pytest.mark.slow
 def test_failing_client_is_quoted_in_the_terminal_only(tmp_path, monkeypatch):
     def fail(*_):
         raise DataError("Cannot read $value.", key="data.source", value="Mrs Quillfeather")

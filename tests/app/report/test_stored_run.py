@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from pathlib import Path
 
+import pytest
 from huggingface_hub import ModelCard
 
 from fedkd._utils.files import read_json, read_jsonl
@@ -28,6 +29,7 @@ def field_names(file: Path) -> set[str]:
     return {re.sub(r"\d+", "N", key) for key in stable}
 
 
+@pytest.mark.slow
 def test_real_run_has_the_files_and_fields_of_the_stored_one(tmp_path):
     real = real_run(tmp_path)
     assert result_files(real) == result_files(STORED)

@@ -96,6 +96,7 @@ def test_folds_are_suggested_where_they_help_and_are_allowed(size, changes, expe
     assert expected in reason if expected else not reason
 
 
+@pytest.mark.slow
 def test_default_run_only_suggests_folds(tmp_path, monkeypatch):
     monkeypatch.delattr(runner, "run_folds")
     result = run_scenario(tiny(tmp_path, TWO_FOLDS, NO_OPEN_SET, {"data.cv": None}))
@@ -113,6 +114,7 @@ def test_supplied_test_set_is_not_mixed_into_folds(tmp_path):
     assert "unused_splits" in [warning.code for warning in data.warnings]
 
 
+@pytest.mark.slow
 def test_scores_are_those_of_the_students_that_did_not_see_the_rows(tmp_path, monkeypatch):
     frame = patients().assign(y=lambda rows: (rows.y > 0).astype(int))
     risks = pd.Series(np.nan, frame.index)
@@ -152,6 +154,7 @@ def test_scores_are_those_of_the_students_that_did_not_see_the_rows(tmp_path, mo
     assert "cv" not in result.export_job(tmp_path / "job", bounded=False).read_text()
 
 
+@pytest.mark.slow
 def test_card_says_that_the_folds_ran_another_protocol(tmp_path):
     write_data(tmp_path / "data.csv", size=399)  # Only one fold has enough for validation.
     changes = {"algorithm.rounds": 2, "run.baselines": False}
@@ -169,6 +172,7 @@ def test_run_is_one_shot_if_its_folds_are_too_small_to_validate(tmp_path):
     assert not {"folds_differ", "unused_validation_samples"} & {*result.warning_codes.values()}
 
 
+@pytest.mark.slow
 def test_redistilled_student_of_small_folds_is_blended_too(tmp_path):
     frame = pd.concat([patients(), patients() + np.array([0.1, 0.1, 0, 60])], ignore_index=True)
     changes = SHORT_TEACHERS | {"run.baselines": False}
@@ -179,6 +183,7 @@ def test_redistilled_student_of_small_folds_is_blended_too(tmp_path):
         assert blended.called
 
 
+@pytest.mark.slow
 def test_folds_select_nothing_if_any_client_has_dp(tmp_path):
     write_data(tmp_path / "data.csv", size=780)
     privacy = {"privacy.override": [{"clients": ["x"], "epsilon": 4}], "run.baselines": False}
@@ -202,6 +207,7 @@ def test_selection_is_the_median_round_with_its_mean_blend():
     assert cross_validation.select_round([unanswered]) == Selection()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("best", "secure"), [(0, False), (2, False), (1, True)])
 def test_student_learns_from_all_rows_with_the_folds_selection(best, secure, tmp_path, monkeypatch):
     write_data(tmp_path / "data.csv", size=420)
@@ -223,6 +229,7 @@ def test_student_learns_from_all_rows_with_the_folds_selection(best, secure, tmp
     assert np.diff(rest).std(axis=0).max() < 1e-3  # only intercepts
 
 
+@pytest.mark.slow
 def test_mean_baseline_predicts_the_mean_of_the_other_folds(tmp_path):
     result = fit(patients(), tmp_path, NO_OPEN_SET, cv=2, bins=3, method="kd")
     arrays = read_arrays(result.seeds[0].predictions_file)
@@ -231,6 +238,7 @@ def test_mean_baseline_predicts_the_mean_of_the_other_folds(tmp_path):
     assert result.metrics.rmse[MEAN_BASELINE] == pytest.approx(np.sqrt(np.mean(residuals**2)))
 
 
+@pytest.mark.slow
 def test_every_experiment_and_baseline_is_cross_validated(tmp_path):
     changes = {
         "data.cv": 2,
@@ -257,6 +265,7 @@ def test_every_experiment_and_baseline_is_cross_validated(tmp_path):
         assert "out-of-fold" in (result.folder.student(name) / "README.md").read_text()
 
 
+@pytest.mark.slow
 def test_interrupted_folds_resume_and_stay_out_of_the_ledger(tmp_path, monkeypatch):
     write_data(tmp_path / "data.csv", size=81)
     privacy = {"privacy": {"epsilon": 8.0, "secure_aggregation": True}}
@@ -287,6 +296,7 @@ def test_interrupted_folds_resume_and_stay_out_of_the_ledger(tmp_path, monkeypat
     assert "ε" in describe_folds([read_result(run)])[0]
 
 
+@pytest.mark.slow
 def test_folds_do_not_reach_callbacks_or_redistilled_students(tmp_path):
     rounds = []
 

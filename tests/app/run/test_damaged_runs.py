@@ -92,6 +92,7 @@ def read_commands(run: str) -> tuple[tuple[str, ...], ...]:
     return ("predict", run, "hello"), ("ledger", run), ("report", run)
 
 
+@pytest.mark.slow
 def test_commands_report_corrupted_runs_without_crashing(
     completed_run: RunDirectory, tmp_path: Path
 ) -> None:

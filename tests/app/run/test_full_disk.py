@@ -71,6 +71,7 @@ def check_resumes(folder, monkeypatch, route, identify):
     assert result.metrics.equals(expected.metrics)
 
 
+@pytest.mark.slow
 def test_run_stops_at_each_party_and_resumes(tmp_path, monkeypatch):
     places = ("/.data/", "/clients/0001/steps/1/", "/gradient_steps", "/0/ledger", "/students/")
     check_resumes(

@@ -44,6 +44,7 @@ def steps_of(result):
     return steps
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "algorithm",
     [
@@ -67,6 +68,7 @@ def test_steps_are_the_backward_passes_and_survive_the_cache(algorithm, tmp_path
     assert counts.total() < sum(steps) or algorithm not in (ANCHORED, FEDMD)
 
 
+@pytest.mark.slow
 def test_baselines_and_methods_have_their_own_steps(tmp_path, monkeypatch):
     counts = count_backward_passes(monkeypatch)
     baselines = [{"name": "local-only"}, {"name": "fedavg", "num_rounds": 2, "learning_rate": 0.1}]
@@ -81,6 +83,7 @@ def test_baselines_and_methods_have_their_own_steps(tmp_path, monkeypatch):
     assert students.server_steps.sum() == counts["server"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("algorithm", "share"), [(ANCHORED, 0.5), (ANCHORED, 0.9), (FD, 0.7), (FEDMD, 0.7)]
 )
@@ -112,6 +115,7 @@ def test_stored_work_of_a_server_function_is_counted_once(tmp_path, monkeypatch)
     assert counts == {"server": 4} and server == 3 + 4 and clients > 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("update", ["by-hand", "by-hand-and-train", "numpy"])
 def test_steps_without_an_optimizer_are_unknown(update, tmp_path, capsys):
     result = fedkd.run(scenario(tmp_path, {"name": "own-loop", "update": update}))
@@ -131,6 +135,7 @@ def table_scenario(out, teacher, **tables):
     } | tables
 
 
+@pytest.mark.slow
 def test_steps_of_an_estimator_are_unknown(tmp_path):
     teacher = {"model": "sklearn", "estimator": "LogisticRegression"}
     settings = table_scenario(tmp_path, teacher, baseline=[{"name": "local-only"}])
@@ -140,12 +145,14 @@ def test_steps_of_an_estimator_are_unknown(tmp_path):
     assert table.server_steps.iloc[:2].tolist() == [0, 5]
 
 
+@pytest.mark.slow
 def test_each_iteration_of_lbfgs_is_a_step(tmp_path):
     linear = {"model": "mlp", "hidden_sizes": [], "max_steps": 7}
     settings = table_scenario(tmp_path, linear, baseline=[{"name": "local-only"}])
     assert fedkd.run(settings).table.client_steps["local-only"] == 2 * 7
 
 
+@pytest.mark.slow
 def test_steps_of_dp_sgd_are_those_of_its_optimizer(tmp_path, monkeypatch):
     calls = []
     sgd = sys.modules["torch.optim.sgd"]
@@ -160,6 +167,7 @@ def test_steps_of_dp_sgd_are_those_of_its_optimizer(tmp_path, monkeypatch):
     assert steps_of(fedkd.run(settings, changes))[0] == len(calls) > 0
 
 
+@pytest.mark.slow
 def test_rounds_include_a_plugins_own_steps_after_its_teachers(tmp_path):
     result = fedkd.run(scenario(tmp_path, {"name": "late-steps"}, teacher=SHORT))
     assert result.table.rounds.iloc[0] == 1 + 2

@@ -29,6 +29,7 @@ def three_rounds(tmp_path_factory):
     return fedkd.run(silent(tmp_path_factory.mktemp("history")), callbacks=[history]), history
 
 
+@pytest.mark.slow
 def test_each_round_has_the_scores_of_a_run_that_ends_there(three_rounds, tmp_path):
     result, history = three_rounds
     runs = [fedkd.run(silent(tmp_path, rounds)).seeds[0] for rounds in (1, 2)] + [*result.seeds]
@@ -41,6 +42,7 @@ def test_each_round_has_the_scores_of_a_run_that_ends_there(three_rounds, tmp_pa
     assert [m.client_all_accuracy for m in history.rounds] == pytest.approx(expected[:, 1])
 
 
+@pytest.mark.slow
 def test_resumed_and_reused_runs_keep_the_scores_of_replaced_models(three_rounds, tmp_path):
     class Crash(fedkd.Callback):
         def on_round_end(self, metrics):
@@ -55,6 +57,7 @@ def test_resumed_and_reused_runs_keep_the_scores_of_replaced_models(three_rounds
         pd.testing.assert_frame_equal(result.history, three_rounds[0].history)
 
 
+@pytest.mark.slow
 def test_skipping_rounds_changes_neither_models_nor_releases(three_rounds, tmp_path):
     every, _ = three_rounds
     shutil.copytree(every.folder.parents[1], tmp_path, dirs_exist_ok=True)  # It is not reused.
@@ -65,6 +68,7 @@ def test_skipping_rounds_changes_neither_models_nor_releases(three_rounds, tmp_p
     assert first == second
 
 
+@pytest.mark.slow
 def test_students_of_a_plugin_are_scored_in_their_rounds(tmp_path):
     scenario = skewed_digits(tmp_path, {"name": "sharpen", "epochs": 3}, method="cross-entropy")
     result = fedkd.run(scenario, {"run.baselines": False})

@@ -86,6 +86,7 @@ def embed(cache):
     cached_embeddings(Path(cache), "", [SECRET], 2, lambda _: np.ones((1, 2)), sources=())
 
 
+@pytest.mark.slow
 def test_runs_are_private_and_closed_again_after_a_copy():
     result = fit()
     assert not leaks()
@@ -100,6 +101,7 @@ def test_runs_are_private_and_closed_again_after_a_copy():
     assert not leaks()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("cache", ["mine", "runs/.cache"])
 def test_users_directories_are_unchanged(cache, monkeypatch):
     monkeypatch.setenv("FEDKD_CACHE", cache)
@@ -114,6 +116,7 @@ def test_users_directories_are_unchanged(cache, monkeypatch):
         assert folder.stat().st_mode & 0o777 == 0o750 and not (folder / ".gitignore").exists()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("exports", [False, pytest.param(True, marks=pytest.mark.soak)])
 def test_only_shared_students_follow_the_umask(exports, monkeypatch):
     monkeypatch.setattr("fedkd._utils.shared_weights.MIN_SHARED_BYTES", 0)
@@ -159,6 +162,7 @@ def test_deployed_machines_are_private():
     assert not Path("mine/.gitignore").exists()
 
 
+@pytest.mark.slow
 def test_file_system_without_permissions_works(monkeypatch):
     def refuse(*_, **__):
         raise OSError(errno.ENOTSUP, "Operation not supported")

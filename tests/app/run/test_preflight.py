@@ -26,6 +26,7 @@ def _stop_before_training(tmp_path, monkeypatch):
     monkeypatch.setattr("fedkd.app.run.runner._simulate", Mock(side_effect=TrainingStartedError))
 
 
+@pytest.mark.slow
 def test_each_fit_prepares_once_and_warns_before_training(tmp_path, monkeypatch, capsys):
     build = Mock(wraps=classifier_data.build_federation)
     monkeypatch.setattr(classifier_data, "build_federation", build)
@@ -38,6 +39,7 @@ def test_each_fit_prepares_once_and_warns_before_training(tmp_path, monkeypatch,
         assert "37" in capsys.readouterr().err
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("changes", [{}, TOPICS, {"algorithm": [{"name": "fd"}, {"rounds": 2}]}])
 def test_run_has_the_warnings_of_check(changes, tmp_path):
     scenario = tiny(tmp_path, changes)

@@ -127,6 +127,7 @@ def test_feddf_is_refused_in_favor_of_its_loss(tmp_path, table):
     assert make_plan(tiny(tmp_path, [LOGITS], algorithm={"name": "consensus"})).clients
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("methods", "rows"),
     [
@@ -149,6 +150,7 @@ def test_lone_plugin_names_its_students(tmp_path, methods, rows):
     assert read_result(again).row_names == [rows[-1], "kd"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("changes", "name"),
     [
@@ -183,6 +185,7 @@ def test_each_experiment_is_deployed_as_its_own_job(tmp_path, monkeypatch):
     assert [job.id for job in jobs] == ["knot", "cross-entropy"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("changes", "key"),
     [

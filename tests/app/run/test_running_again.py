@@ -122,6 +122,7 @@ def test_zipped_run_loads_and_runs_again(monkeypatch):
     assert run({"name": "unfinished", "algorithm": CONSENSUS, "seeds": [1]}).student
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("moment", [(runner, "_simulate"), (restart, "remove_if_empty")])
 def test_interrupted_fresh_run_stays_fresh_and_updates_the_cache(moment):
     pinned = use_function("1")
@@ -144,6 +145,7 @@ def test_interrupted_fresh_sweep_stays_fresh_for_the_trials_that_had_not_started
     assert predict() != stale
 
 
+@pytest.mark.slow
 def test_fresh_keeps_other_seeds_and_the_users_files():
     pinned = use_function("1")
     seed, other = (folder.root for folder in run(pinned | {"seeds": [0, 1]}).seeds)
@@ -165,6 +167,7 @@ def test_fresh_keeps_other_seeds_and_the_users_files():
     assert not list(run(pinned | {"name": "later"}).folder.rglob("notes.*"))
 
 
+@pytest.mark.slow
 def test_refused_fresh_run_deletes_nothing():
     pinned = use_function("1")
     (seed,) = run(pinned).seeds
@@ -210,6 +213,7 @@ def test_fresh_commands_embed_each_text_once():
     assert embed(third, b"newer") == b"newer" and embed(first, b"again") == b"again"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("command", [None, "run", "sweep --grid student.max_steps=[3]"])
 def test_finished_run_of_a_teacher_function_is_computed_again(command):
     use_function()
@@ -224,6 +228,7 @@ def test_finished_run_of_a_teacher_function_is_computed_again(command):
     assert predictions[0] != predictions[1]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fresh", [False, True])
 def test_seeds_that_may_have_different_teachers_are_pointed_out(fresh):
     def is_mixed(seeds):
@@ -237,12 +242,14 @@ def test_seeds_that_may_have_different_teachers_are_pointed_out(fresh):
     assert is_mixed([0])
 
 
+@pytest.mark.slow
 def test_any_run_closes_the_rows_that_an_earlier_fit_saved():
     Path("runs/.data", "0" * 16).mkdir(parents=True)
     run()
     assert not Path("runs/.data").stat().st_mode & 0o077
 
 
+@pytest.mark.slow
 def test_unfinished_run_of_a_teacher_function_resumes():
     use_function()
     with interrupted(runner, "_finish_experiment"):
@@ -253,6 +260,7 @@ def test_unfinished_run_of_a_teacher_function_resumes():
     assert predict(run().folder) == expected
 
 
+@pytest.mark.slow
 def test_seeds_run_side_by_side_and_share_the_report(monkeypatch):
     def run_seeds(seeds, **options):
         scenario = load_scenario(Path("study.toml"), [f"seeds={seeds}"])

@@ -90,6 +90,7 @@ def test_pooled_accuracy_counts_each_own_test_sample_once(mixed, name, model_dir
     assert curve.client_pooled_accuracy.iloc[-1] == pytest.approx(expected)
 
 
+@pytest.mark.slow
 def test_spread_over_seeds_is_the_standard_deviation(tmp_path, capsys):
     result = fedkd.run(skewed_digits(tmp_path, [FD, PLUGIN], seeds=[0, 1]))
     first, second = result.history.query("name == 'fd' and round == 2").client_all_accuracy
@@ -122,6 +123,7 @@ def test_upload_is_all_that_clients_sent_except_for_evaluation(mixed):
     assert mixed.table.upload["fedmd"] == sum(record["bytes"] for record in training)
 
 
+@pytest.mark.slow
 def test_terminal_and_report_show_the_table(mixed, capsys):
     assert list(mixed.table.index) == [
         "local-only",
@@ -141,6 +143,7 @@ def test_terminal_and_report_show_the_table(mixed, capsys):
         mixed.experiment("fedavg")
 
 
+@pytest.mark.slow
 def test_rows_do_not_depend_on_their_neighbors(mixed, tmp_path):
     scenario = skewed_digits(tmp_path, [FD, PLUGIN], **ALONE)
     table = fedkd.run(scenario, PUBLIC).table
@@ -150,6 +153,7 @@ def test_rows_do_not_depend_on_their_neighbors(mixed, tmp_path):
     assert rows_of(all_private) != rows_of(mixed.seeds[0])
 
 
+@pytest.mark.slow
 def test_local_only_trains_each_clients_own_model(mixed, tmp_path):
     untrained = {"teacher.override": [{"clients": [1], "learning_rate": 1e-9}]}
     result = fedkd.run(skewed_digits(tmp_path, PLUGIN, **ALONE), PUBLIC | untrained)
@@ -160,6 +164,7 @@ def test_local_only_trains_each_clients_own_model(mixed, tmp_path):
     assert after["client-1"]["accuracy"] < before["client-1"]["accuracy"] - 0.1
 
 
+@pytest.mark.slow
 def test_sweep_over_algorithms_has_the_rows_of_their_list(mixed, tmp_path):
     scenario = skewed_digits(tmp_path, FD, method="knot", **ALONE)
     del scenario["method"]
@@ -179,6 +184,7 @@ def test_algorithm_cannot_take_the_name_of_a_baseline(tmp_path):
         fedkd.plan(skewed_digits(tmp_path, FD | {"display_name": "local-only"}))
 
 
+@pytest.mark.slow
 def test_server_takes_the_same_rows_from_every_algorithm(mixed, tmp_path):
     scenario = skewed_digits(
         tmp_path, [{"name": "one-shot"}, FD], method="knot", teacher=ALONE["teacher"]

@@ -64,6 +64,7 @@ def test_commands_refuse_a_read_only_run(command, run, monkeypatch):
     assert error.code == "not_writable" and run.is_relative_to(error.value)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("operation", ["os.symlink", "fcntl.flock", "mmap.mmap"])
 def test_file_system_that_lacks_an_operation_is_refused_first(operation, tmp_path):
     scenario = tiny(tmp_path)

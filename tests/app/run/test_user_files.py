@@ -69,6 +69,7 @@ def write(name, run):
         assert CliRunner().invoke(app, command, catch_exceptions=False).exit_code == 0
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore::RuntimeWarning")
 @pytest.mark.parametrize(
     ("name", "has_model"), [*((n, False) for n in WRITERS), *((n, True) for n in MODEL_WRITERS)]

@@ -377,6 +377,7 @@ def blamed(case, rules=RULES):
     return sorted(conflict.use.key for conflict in conflicts)
 
 
+@pytest.mark.slow
 def test_listed_combinations_blame_exactly_the_expected_keys():
     assert {case: blamed(case) for case in EXPECTED} == {c: sorted(k) for c, k in EXPECTED.items()}
 
@@ -394,6 +395,7 @@ def test_key_of_another_algorithm_is_refused(case, key):
         build(case)
 
 
+@pytest.mark.slow
 def test_all_other_pairs_of_main_features_and_methods_are_accepted():
     assert sorted(ALL_METHODS) == sorted(METHODS.built_in())
     listed = {frozenset(case.split()) for case in EXPECTED}

@@ -10,6 +10,7 @@ from fedkd.errors import ScenarioError
 from tests.errors import raises
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("call", [fedkd.plan, fedkd.run])
 def test_module_on_undeclared_rows_asks_for_their_type(call, tmp_path):
     scenario = {

@@ -105,6 +105,7 @@ def test_sweep_paths_are_relative_to_scenario_file_or_to_cwd_on_command_line():
     assert Path(plan.trials[0].scenario.data.source).samefile("data.csv")
 
 
+@pytest.mark.slow
 def test_moved_project_reuses_its_results_until_the_data_change():
     folder = fedkd.run(write(), {"run.output_dir": "project/runs"}).folder
     with chdir(Path("project").rename("moved")):
@@ -116,6 +117,7 @@ def test_moved_project_reuses_its_results_until_the_data_change():
         assert len(list(Path("runs/s").glob("*/0/DONE"))) == 2
 
 
+@pytest.mark.slow
 def test_sweep_runs_again_after_an_edit_or_on_request():
     def finish_times(**options):
         results = fedkd.sweep(write(), {"student.epochs": [1]}, **options)
@@ -133,6 +135,7 @@ def test_sweep_runs_again_after_an_edit_or_on_request():
     assert [file.read_text() for file in Path("runs/s").glob("sweep-*/report.html")] == [report]
 
 
+@pytest.mark.slow
 def test_interrupted_fit_with_a_plugin_and_a_local_model_resumes_after_a_move(monkeypatch):
     class Interrupt(fedkd.Callback):
         def on_round_end(self, metrics):

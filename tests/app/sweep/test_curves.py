@@ -131,6 +131,7 @@ def test_one_seed_has_the_interval_of_the_test_set():
     assert np.allclose(ends, [0.67, 0.73])
 
 
+@pytest.mark.slow
 def test_python_sweep_warns_of_a_failed_trial_and_prints_the_others(tmp_path, monkeypatch):
     results = fake_results(tmp_path, [[0.875], [0.5]])
     failed = replace(results.trials[1], result=TrialResult({}, "the cause"))

@@ -123,11 +123,13 @@ def test_sweep_can_vary_the_keys_of_several_methods(file: Path) -> None:
     assert len(plan_sweep(file, [methods], grid=grid).trials) == 4
 
 
+@pytest.mark.slow
 def test_plan_sweep_rejects_trials_with_identical_configuration() -> None:
     with raises(ScenarioError, key="sweep.grid", code="duplicate_trials"):
         plan_sweep("generated-emotions", grid=["release=[{}, {encoding='float16'}]"])
 
 
+@pytest.mark.slow
 def test_topic_model_sweep_rejects_epsilon_as_metric() -> None:
     with raises(ScenarioError, key="sweep.objective", value="epsilon"):
         plan_sweep(

@@ -28,6 +28,7 @@ def finished(public_run: RunDirectory, tmp_path: Path) -> Scenario:
     return scenario
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("changes", "name"), [([], "accuracy"), (["sweep.objective=test/nll"], "nll")]
 )

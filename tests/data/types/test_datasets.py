@@ -191,6 +191,7 @@ FORMS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("form", FORMS)
 def test_samples_keep_their_classes_when_a_site_lacks_one(form):
     scenario = scenario_of([FORMS[form](classes) for classes in (NAMES[1:], NAMES)])
@@ -199,6 +200,7 @@ def test_samples_keep_their_classes_when_a_site_lacks_one(form):
     assert scenario.labels.original == numbers
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("form", ["folder", "dicts", "hub added column"])
 def test_run_reads_private_and_public_datasets_alike(form):
     make = FORMS[form]
@@ -246,6 +248,7 @@ def test_numbers_that_may_stand_for_different_classes_are_refused(make_sites):
         scenario_of(make_sites())
 
 
+@pytest.mark.slow
 def test_student_translates_the_labels_of_a_dataset_that_lacks_a_class():
     overrides = QUICK | {"data.transfer": batch().bfloat16()}
     sites = [Folder(NAMES[1:]), Folder(), Folder(NAMES[::2])]
@@ -266,6 +269,7 @@ def test_student_translates_the_labels_of_a_dataset_that_lacks_a_class():
         student.predict(255 * batch())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("transform", [invert, rename])
 def test_training_and_prediction_see_the_same_transformed_images(transform):
     *sites, public, new = (hub(inverted=True).with_transform(transform) for _ in range(4))
@@ -275,6 +279,7 @@ def test_training_and_prediction_see_the_same_transformed_images(transform):
     assert student.module_(batch()).argmax(dim=1).tolist() == [0, 1, 2] * 20
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("form", ["folder", "buffer", "bfloat16", "hub added column"])
 def test_distill_reads_datasets(form):
     def teacher(x):
@@ -294,6 +299,7 @@ def test_distill_reads_a_column_that_a_transform_adds():
     assert student.predict(transfer).tolist() == ["bad", "good"] * 20
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("kind", "shape"), [("torch", (1, 3, 6)), ("numpy", (3, 6))])
 def test_format_turns_images_into_arrays(kind, shape):
     scenario = scenario_of([hub(c).with_format(kind) for c in (NAMES, NAMES[1:])])
@@ -302,6 +308,7 @@ def test_format_turns_images_into_arrays(kind, shape):
     assert (sample.shape, sample.dtype) == (shape, np.uint8)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", [None, "torch", "pandas"])
 def test_columns_that_a_format_hides_are_not_inputs(kind):
     table = pd.DataFrame(np.random.default_rng(0).normal(size=(60, 3)), columns=list("abc"))
@@ -380,6 +387,7 @@ def test_token_ids_in_numpy_are_refused_with_a_remedy():
     plan(torch.tensor)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("scale", "shift"), [(1, 0), (255, 0), (1 / 255, 0), (2, -1), (1, -0.5)])
 def test_public_arrays_on_another_scale_are_reported(scale, shift):
     data = {"source": [nameless(), nameless()], "transfer": scale * batch() + shift}

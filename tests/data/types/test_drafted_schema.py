@@ -79,6 +79,7 @@ def details(data, code):
     return [notice.details for notice in data.warnings if getattr(notice, "code", "") == code]
 
 
+@pytest.mark.slow
 def test_init_python_and_draft_schema_agree_and_all_clients_read_that_schema():
     table = many_kinds(400)
     data = federation(table)
@@ -131,6 +132,7 @@ def test_small_scale_keeps_its_order_and_gets_an_indicator_per_value():
     np.testing.assert_array_equal(features[:, -4:], np.eye(4))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("num_codes", "num_left_out"), [(150, 0), (1100, 100)])
 def test_up_to_a_thousand_frequent_categories_are_distinguished(num_codes, num_left_out):
     codes = [f"product of line {number}" for number in range(num_codes)] * 6
@@ -158,6 +160,7 @@ def test_student_and_its_export_learn_the_gap_between_two_dates():
     np.testing.assert_allclose(predict_onnx(Path("a.onnx"), new), probs, atol=1e-5)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("route", ["init", "simulation"])
 def test_draft_counts_people_instead_of_rows(route):
     table = many_kinds(300)[["ward", "zip_code", "notes", "label"]]

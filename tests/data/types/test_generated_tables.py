@@ -8,6 +8,7 @@ import fedkd
 from fedkd.app.scenario.load import parse_scenario
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["clusters", "round-clusters", "digits"])
 def test_generated_tables_default_to_a_model_for_tables(name, tmp_path):
     data = {"source": f"generated:{name}", "max_samples": 200}

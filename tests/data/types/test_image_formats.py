@@ -202,6 +202,7 @@ def test_other_suffixes_are_read_or_counted(tmp_path):
     assert warning.details == {"count": 3, "suffixes": {".dcm": 2, ".heic": 1}}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("x", "y"), [("{}_images", "{}_labels"), ("x_{}", "y_{}")])
 def test_npz_splits_of_medmnist_and_keras(x, y, tmp_path):
     arrays = {}
@@ -219,6 +220,7 @@ def test_npz_splits_of_medmnist_and_keras(x, y, tmp_path):
         read(file)
 
 
+@pytest.mark.slow
 def test_init_proposes_sites_and_the_pixel_range(tmp_path):
     for seed, site in enumerate(("north", "south")):
         write(tmp_path / "scans" / site, stored(60, 4095, seed=seed))

@@ -44,6 +44,7 @@ def test_image_paths_never_become_text(call):
         call()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "to_site", [lambda x, y: (x, y), lambda x, y: pd.DataFrame({"photo": x, "label": y})]
 )
@@ -54,6 +55,7 @@ def test_fit_reads_pil_images(to_site):
     assert student.spec.input_type == "image" and len(student.predict(list(IMAGES))) == 20
 
 
+@pytest.mark.slow
 def test_image_classifier_teaches_with_its_own_preprocessing():
     model, processor = save_checkpoint("model")
     expected = model(**processor(list(IMAGES), return_tensors="pt")).logits.softmax(1).detach()
@@ -67,6 +69,7 @@ def test_image_classifier_teaches_with_its_own_preprocessing():
             np.testing.assert_allclose(student.soft_labels, expected, atol=1e-4)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_pickle", [False, True])
 def test_student_on_a_local_backbone_can_be_moved(is_pickle, tmp_path):
     model, _ = save_checkpoint("model")

@@ -137,6 +137,7 @@ def hub_dataset(root):
     return datasets.Dataset.from_dict(columns, datasets.Features(features))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("source", ["folder", "saved", "arrays.npz"])
 def test_init_detects_images(source, tmp_path):
     hub_dataset(tmp_path / "folder").save_to_disk(tmp_path / "saved")

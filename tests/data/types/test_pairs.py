@@ -41,6 +41,7 @@ def test_keys_depend_on_order_and_boundary():
     assert len(set(inputs.duplicate_keys())) == 3
 
 
+@pytest.mark.slow
 def test_deployed_clients_read_their_own_columns(tmp_path):
     pairs(200).to_csv(source := tmp_path / "public.csv")
     data = DATA | {

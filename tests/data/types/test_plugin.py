@@ -48,6 +48,7 @@ def scenario(tmp_path, monkeypatch):
     }
 
 
+@pytest.mark.slow
 def test_run_predict_calibrate_and_audit(scenario, tmp_path):
     run, new, file = fedkd.run(scenario), signals(20, 1), str(tmp_path / "new.parquet")
     new[["wave"]].to_parquet(file)

@@ -22,6 +22,7 @@ ROWS = RNG.normal(size=(20, 3))
 TEXTS = ["good film", "bad film"] * 10
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("transfer", "student", "sample"),
     [

@@ -160,6 +160,7 @@ def test_preprocessing_depends_on_the_schema_alone():
     assert rows.augment(5, np.random.default_rng(0)).schema == rows.schema
 
 
+@pytest.mark.slow
 def test_onnx_preprocessing_finds_words_and_missing_codes():
     from onnxruntime import InferenceSession
 
@@ -215,6 +216,7 @@ def test_private_run_discloses_a_drafted_schema(tmp_path):
         assert "drafted" in file.read_text(encoding="utf-8")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("change", "num_numeric"),
     [

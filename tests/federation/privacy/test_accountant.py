@@ -93,6 +93,7 @@ def test_budget_spent_by_removed_mechanisms_still_counts(epsilon, count):
         assert exact <= spent and (count == 1 or spent < 2 * exact)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("epsilon", [0.5, 3.0, 10.0])
 @pytest.mark.parametrize("name", ["gaussian", "sampled-gaussian"])
 def test_calibrate_noise_spends_just_under_target_epsilon(name, epsilon):

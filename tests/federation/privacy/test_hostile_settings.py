@@ -25,8 +25,8 @@ from tests.federation.privacy.class_sums import class_sums
 JOB = "teacher.num_features=64", "privacy.mechanism.name='gaussian'"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("secure", ["true", "false"])
-@pytest.mark.whole_run
 def test_job_without_epsilon_spends_half_of_the_clients_own_budget(tmp_path, secure):
     client = deploy(root := tmp_path / "d", "epsilon = 3")
     overrides = f"privacy.secure_aggregation={secure}", "privacy.spare_clients=0"

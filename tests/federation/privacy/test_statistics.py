@@ -55,8 +55,8 @@ def true_counts(run, skip=()):
     return np.sum([info["label_counts"] for name, info in clients.items() if name not in skip], 0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("secure", [False, True])
-@pytest.mark.whole_run
 def test_exact_total_is_the_pooled_statistic(tmp_path, declared, secure):
     run = simulate(tmp_path, secure_aggregation=secure)
     assert total(run)["classes"].tolist() == true_counts(run).tolist()

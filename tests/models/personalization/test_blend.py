@@ -103,6 +103,7 @@ def test_continuous_target_is_judged_by_its_absolute_error(target, capsys):
     assert max(map(len, capsys.readouterr().out.splitlines())) <= 80
 
 
+@pytest.mark.slow
 def test_sites_without_gain_or_events_are_named_within_80_columns(capsys):
     good, poor = SIGNAL - 1, NOISE
     rare = (np.arange(3000) < 4) * 1

@@ -57,6 +57,7 @@ def interrupt(train, folder):
     return file
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", LOOPS)
 def test_resumed_training_skips_finished_epochs_and_is_identical(name, tmp_path):
     file = interrupt(LOOPS[name], tmp_path)

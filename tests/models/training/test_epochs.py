@@ -45,6 +45,7 @@ def run_fedmd(folder, model, **settings):
     return fedkd.run(scenario, settings, student=model, teachers=model)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("model", [linear, "cnn"])
 @pytest.mark.parametrize("epochs", [1, 5, 12, 30])  # The last three are default numbers.
 def test_written_epochs_limit_every_training(tmp_path, schedules, model, epochs):
@@ -63,6 +64,7 @@ def test_written_epochs_limit_every_training(tmp_path, schedules, model, epochs)
     assert {num_epochs for _, num_epochs, _ in schedules} == {epochs}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("model", "minimum"), [(linear, 200), ("cnn", 100)])
 def test_default_epochs_keep_the_minimum_of_steps(tmp_path, schedules, model, minimum):
     run_fedmd(tmp_path, model, **{"algorithm.revisit_epochs": 2})

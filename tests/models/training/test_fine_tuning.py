@@ -69,6 +69,7 @@ def test_lora_trains_any_architecture(kind, tiny_bert, tmp_path):
     np.testing.assert_allclose(*probs, atol=1e-4)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("lora_rank", [None, 2])
 def test_sentence_encoder_starts_fitted_and_loads_without_fedkd(lora_rank, encoder, tmp_path):
     built, history = train(encoder, lora_rank=lora_rank, max_steps=2, gradient_checkpointing=True)
@@ -103,6 +104,7 @@ def test_probe_of_a_small_site_is_a_converged_logistic_regression(encoder):
     assert np.abs(trainer.predict_proba(built, TEXTS) - expected).mean() < 0.02
 
 
+@pytest.mark.slow
 def test_probe_of_a_small_site_does_not_memorize_noise(encoder, monkeypatch):
     def overconfidence(seed):
         built = make(model := Transformer(name=encoder).for_client(len(TEXTS), 3), TEXTS)
@@ -130,6 +132,7 @@ def test_probe_keeps_the_default_penalty_with_one_text_per_class(encoder, monkey
     np.testing.assert_allclose(probs, fit_and_predict(), atol=1e-4)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("losses", "best_epoch"),
     [
@@ -146,6 +149,7 @@ def test_fine_tuning_is_judged_against_its_probe(losses, best_epoch, encoder):
     assert (history.val_loss, history.best_epoch) == (losses, best_epoch)
 
 
+@pytest.mark.slow
 def test_probe_of_nearly_constant_features_survives_fine_tuning(tiny_bert):
     _, history = train(tiny_bert, max_steps=10)  # The first token of a random BERT hardly varies.
     assert history.val_loss[-1] < 1.5 * np.log(3)
@@ -186,6 +190,7 @@ def test_sentence_encoder_has_the_same_odds_frozen_or_fine_tuned(tiny_bert, tmp_
     assert open_set_config(Transformer(name=name), public).model == "bow"
 
 
+@pytest.mark.slow
 def test_head_is_fitted_after_hints_but_not_on_a_warm_start(encoder):
     built, hints = make(model := Transformer(name=encoder, max_steps=1), TEXTS), torch.nn.Module()
     hints.forward = lambda features, _: features[:, 0].square().mean()
@@ -205,6 +210,7 @@ def test_default_learning_rate_falls_with_the_checkpoints_width(dim, rate, tiny_
     assert Transformer(hidden_size=dim).peak_learning_rate == 5e-4
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("changes", "rate"), [({}, 5e-4), ({"learning_rate": 5e-5}, 5e-5), ({"lora_rank": 2}, 5e-4)]
 )
@@ -242,6 +248,7 @@ def test_warns_only_if_still_improving(last, count, encoder):
     assert len(history.warnings) == count
 
 
+@pytest.mark.slow
 def test_fine_tuning_resumes_exactly(encoder, tmp_path):
     model = Transformer(name=encoder, epochs=2, lora_rank=2)
     with count_epochs() as total:

@@ -94,6 +94,7 @@ def test_device_is_hashed_and_recorded(tmp_path, completed_run):
     assert result["devices"] == dict.fromkeys(["teachers", "students"], "cpu")
 
 
+@pytest.mark.slow
 def test_out_of_memory_names_the_setting(tiny_bert, tmp_path, monkeypatch):
     def allocate(*_, **__):
         return torch.empty(2**60)
@@ -117,6 +118,7 @@ def test_out_of_memory_recommends_no_setting_that_is_in_use(tiny_bert, monkeypat
         assert named == frugal.keys() - settings.keys()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("lora_rank", [None, 2])
 def test_gradient_checkpointing_recomputes_the_same_gradients(lora_rank, tiny_bert):
     built, losses = train(tiny_bert, gradient_checkpointing=True, lora_rank=lora_rank)
@@ -127,6 +129,7 @@ def test_gradient_checkpointing_recomputes_the_same_gradients(lora_rank, tiny_be
     np.testing.assert_allclose(*(trainer.predict_proba(m, TEXTS) for m in (built, copy)), atol=1e-6)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("dtype", ["bfloat16", "float16"])
 def test_lora_keeps_frozen_weights_in_half_precision(dtype, tiny_bert, tmp_path):
     built, losses = train(tiny_bert, lora_rank=2, dtype=dtype, eval_batch_tokens=10**6)
@@ -146,6 +149,7 @@ def test_lora_keeps_frozen_weights_in_half_precision(dtype, tiny_bert, tmp_path)
     np.testing.assert_allclose(frozen.predict_raw(TEXTS)[1], probs, atol=tolerance)
 
 
+@pytest.mark.slow
 @pytest.mark.gpu
 @comparable_devices()
 def test_topic_distillation_matches_across_devices():

@@ -89,6 +89,7 @@ def test_refinement_has_no_dropout_and_is_not_undone_by_early_stopping(tiny_bert
     assert np.array_equal(trainer.predict_logits(student, TEXTS[:4]), before) != refines
 
 
+@pytest.mark.slow
 def test_teacher_reads_each_text_once_with_little_padding_and_true_anchors(tiny_bert, monkeypatch):
     model = Transformer(name=tiny_bert)
     student = make(model, TEXTS)

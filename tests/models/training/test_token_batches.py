@@ -40,6 +40,7 @@ def test_batches_have_each_text_once_within_the_budget_and_with_little_padding(b
     assert sum(len(b) * lengths[b].max() for b in batches) < 1.1 * lengths[::2].sum()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("settings", "size"),
     [
@@ -55,6 +56,7 @@ def test_short_texts_fill_the_memory_of_training(tmp_path, settings, size):
     assert batch_sizes(model)[:2] == batch_sizes(load_classifier(tmp_path))[:2] == [1, size]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("own", "size"), [({}, 32), ({"num_microbatches": 32}, 8), ({"eval_batch_tokens": 15}, 5)]
 )
@@ -64,6 +66,7 @@ def test_client_predicts_with_the_student_within_its_own_memory(tmp_path, own, s
     assert max(batch_sizes(student.load())) == size
 
 
+@pytest.mark.slow
 def test_texts_can_still_be_predicted_alone_with_the_same_result():
     model = build(eval_batch_tokens=10_000)
     assert set(batch_sizes(model, 1)) == {1}

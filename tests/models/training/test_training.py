@@ -159,6 +159,7 @@ def test_single_thread_restores_thread_count():
     assert torch.get_num_threads() == threads
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["transformer", "encoder"])
 def test_cpu_dtype_defaults_to_float32_and_bfloat16_is_close(
     kind: str, tiny_bert: str, tmp_path: Path
