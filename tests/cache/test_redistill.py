@@ -101,6 +101,30 @@ def test_interrupted_distillation_resumes_from_its_checkpoint(source, tmp_path, 
 
 
 @pytest.mark.slow
+def test_repeated_distillation_keeps_the_users_files_even_if_it_fails(source, tmp_path):
+    copy = shutil.copytree(source.root, tmp_path / "name" / "hash" / "0", symlinks=True)
+    first = fedkd.redistill(copy)
+    seed = first.seeds[0].root
+    first.student.save(seed / "saved")
+    saved = hash_directory(seed / "saved")
+    notes = [seed / "notes.txt", seed / "student" / "notes.txt"]
+    for file in notes:
+        file.write_text("mine")
+
+    release = next(copy.glob("teacher_predictions/*/probs.npy"))
+    intact = release.read_bytes()
+    release.write_bytes(intact[:-2] + b"\0\0")
+    with raises(DataError, code="corrupt_releases"):
+        fedkd.redistill(copy)
+    release.write_bytes(intact)
+    fedkd.redistill(copy)
+
+    assert [file.read_text() for file in notes] == ["mine", "mine"]
+    assert hash_directory(seed / "saved") == saved
+    assert not [*seed.glob("set-aside-*"), *seed.glob("kept-*")]
+
+
+@pytest.mark.slow
 def test_client_is_removed_from_a_deployed_run(tmp_path):
     deploy_reviews(root := tmp_path / "deployment", names=["a", "b"])
     first = run_job(root, submit(root))

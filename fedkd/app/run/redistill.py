@@ -12,14 +12,21 @@ from pathlib import Path
 from typing import NamedTuple, TypeVar
 
 from fedkd._utils.compute_settings import use_runtime
-from fedkd._utils.files import read_json_or_none, remove_if_empty, truncate_name, write_json
+from fedkd._utils.files import (
+    read_json_or_none,
+    remove_if_empty,
+    slugify,
+    truncate_name,
+    write_json,
+)
 from fedkd._utils.permissions import (
     IGNORE_FILE,
 )
 from fedkd._utils.shared_weights import check_shared_weights
 from fedkd.app.engines.apps import import_app_module
 from fedkd.app.engines.inline import InlineGrid
-from fedkd.app.run.run_files import write_scenario
+from fedkd.app.run.restart import clear_seed, return_user_files
+from fedkd.app.run.run_files import row_names, write_scenario
 from fedkd.app.run.run_result import RunResults
 from fedkd.app.run.runner import start_workers
 from fedkd.app.run.task_type import check_execution, get_task
@@ -28,11 +35,12 @@ from fedkd.app.scenario.experiments import has_lone_plugin
 from fedkd.app.scenario.load import load_scenario
 from fedkd.app.scenario.sections import BaseScenario
 from fedkd.cache.keys import digest
+from fedkd.cache.scope import CacheScope
 from fedkd.config import unknown_client_error
 from fedkd.errors import Notice, ScenarioError
 from fedkd.federation.algorithm import AlgorithmSpec
 from fedkd.federation.plan import Plan
-from fedkd.federation.run_directory import RunDirectory, lock_run_directory
+from fedkd.federation.run_directory import RESTART_FILE, RunDirectory, lock_run_directory
 from fedkd.federation.run_lookup import completed_seeds, record_last_run
 from fedkd.methods import parse_methods
 from fedkd.models import parse_model
@@ -128,16 +136,7 @@ def redistill_run(
         stack.callback(remove_if_empty, base, base.parent)
         stack.enter_context(start_workers(scenario))
         for source, folder in zip(sources, folders, strict=True):
-            _keep_only_checkpoints(folder.root)  # finished students are in the cache
-            try:
-                for part in parts[1:]:
-                    other = folder.experiment(parse_methods(part.new.method)[0].key)
-                    own = scenario.model_copy(update={"method": part.new.method})
-                    _distill(part, own, source, other, excluded)
-                _distill(parts[0], scenario, source, folder, excluded)
-            except BaseException:
-                _keep_only_checkpoints(folder.root)
-                raise
+            _distill_seed(parts, scenario, source, folder, excluded)
         record_last_run(base, scenario.seeds)
         return RunResults(base, tuple(folders), task.write_report(base))
 
@@ -179,6 +178,27 @@ def _match_experiments(
     return parts
 
 
+def _distill_seed(
+    parts: Sequence[_ReusedExperiment],
+    scenario: AnyScenario,
+    source: RunDirectory,
+    folder: RunDirectory,
+    excluded: list[str],
+) -> None:
+    """Replace any earlier attempt in ``folder`` by the students of all parts."""
+    _discard_attempt(folder, scenario)  # Finished students are in the cache.
+    try:
+        for part in parts[1:]:
+            other = folder.experiment(parse_methods(part.new.method)[0].key)
+            own = scenario.model_copy(update={"method": part.new.method})
+            _distill(part, own, source, other, excluded)
+        _distill(parts[0], scenario, source, folder, excluded)
+    except BaseException:
+        _discard_attempt(folder, scenario)
+        raise
+    return_user_files(folder)
+
+
 def _distill(
     part: _ReusedExperiment,
     scenario: AnyScenario,
@@ -206,13 +226,14 @@ def _distill(
     import_app_module("server.run").run_seed(no_clients, plan, int(folder.root.name), folder)
 
 
-def _keep_only_checkpoints(root: Path) -> None:
-    kept = set(root.rglob("checkpoints/*.pt"))
-    if kept:
-        kept.update(root.rglob(IGNORE_FILE))
-    for path in sorted(set(root.rglob("*")) - kept, reverse=True):
-        remove_if_empty(path) if path.is_dir() and not path.is_symlink() else path.unlink()
-    remove_if_empty(root)
+def _discard_attempt(folder: RunDirectory, scenario: AnyScenario) -> None:
+    """Delete what was written to a seed's directory, except checkpoints and the user's files."""
+    if not folder.root.exists():
+        return
+    students = list(map(slugify, row_names(scenario)))
+    clear_seed(folder, CacheScope.draw(fresh=False), students, keep_checkpoints=True)
+    if {path.name for path in folder.root.iterdir()} <= {RESTART_FILE, IGNORE_FILE}:
+        shutil.rmtree(folder.root)
 
 
 def _changes_aggregation(old: AnyScenario, new: AnyScenario) -> bool:

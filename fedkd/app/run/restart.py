@@ -29,7 +29,7 @@ from fedkd.models.serialization import METADATA_FILE
 _SET_ASIDE = "set-aside-"
 _KEPT = "kept-"  # for the files whose places are taken
 _ANY_TOKEN = "[0-9a-f]" * TOKEN_LENGTH
-# Every entry that a simulation or an audit writes at the top of a run directory.
+# Every entry that a simulation, an audit or `redistill` writes at the top of a run directory.
 _OWN_ENTRIES = (
     *(DONE_FILE, "controls-done", ".awaits-other-rows", ".locations", ".*.partial", "errors.log"),
     *("scenario.toml", "format.json", "plan.json", "environment.json", "federation.json"),
@@ -40,7 +40,8 @@ _OWN_ENTRIES = (
     *("soft_labels.npy", ".stages", "audit", "baselines", "cache", "checkpoints", "clients"),
     *("experiments", "folds", "public", "rounds", "secure", "server", "statistics"),
     *("score.json", "student", "students", "teacher_predictions", "test_predictions", "warm_start"),
-    ".*.np[yz].sha256",
+    *("origin.json", "deployment.json", "ancestors.json", "nodes", "kept_student"),
+    *("parent_student", "earlier_split.npz", ".*.np[yz].sha256"),
 )
 # What those directories hold besides models.
 _WORKING_FILES = (
@@ -103,15 +104,21 @@ def mark_stale(folder: RunDirectory, scope: CacheScope) -> None:
 
 
 def clear_seed(
-    folder: RunDirectory, scope: CacheScope, students: Collection[str], *, is_unversioned: bool
+    folder: RunDirectory,
+    scope: CacheScope,
+    students: Collection[str],
+    *,
+    is_unversioned: bool = False,
+    keep_checkpoints: bool = False,
 ) -> None:
-    """Delete fedkd's files from a simulated seed, which will then be computed under ``scope``.
+    """Delete fedkd's files from a seed, which will then be computed under ``scope``.
 
     Args:
         folder: The seed's directory.
         scope: That of the current command.
         students: The directory names of the run's own students.
         is_unversioned: As in :class:`Restart`.
+        keep_checkpoints: Whether interrupted training may resume.
     """
     root = folder.root.resolve()
     earlier = Restart.read(folder)
@@ -130,6 +137,8 @@ def clear_seed(
     for path in reversed(paths):
         if _is_directory(path):
             remove_if_empty(path)
+        elif keep_checkpoints and path.match("checkpoints/*.pt"):
+            continue
         elif path in own:
             path.unlink()
         else:
