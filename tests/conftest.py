@@ -18,6 +18,7 @@ import pytest
 import typer.main
 from hypothesis import HealthCheck, settings
 
+from fedkd._utils import registry
 from fedkd._utils.arrays import Float64Array
 from fedkd._utils.garbage_collection import tune_gc
 from fedkd.federation.protocol.prediction_reader import TeacherPredictions
@@ -208,6 +209,19 @@ def reset_logging() -> Iterator[None]:
     for logger in map(logging.getLogger, ("fedkd", "clients", "server")):
         logger.handlers, logger.propagate = [], True
         logger.setLevel(logging.NOTSET)
+
+
+@pytest.fixture(scope="module", autouse=True)
+def forget_patching_plugins() -> Iterator[None]:
+    """Unload the plugins that act by side effects, once their tests are done.
+
+    Every cache key hashes their sources and imports, which would slow all later runs severalfold.
+    """
+    yield
+    patching = registry.patching_plugins()
+    for path, plugin in list(registry._plugins.items()):
+        if plugin.module in patching:
+            del registry._plugins[path]
 
 
 def save_blank(_, file, **__):

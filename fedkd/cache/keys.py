@@ -32,6 +32,7 @@ _LIBRARIES = ("torch", "numpy", "scipy", "scikit_learn", "numba", "opacus")
 _HF_LIBRARIES = ("transformers", "tokenizers", "sentence_transformers", "peft")
 _IMAGE_LIBRARIES = ("pillow", "timm", "torchvision")
 _PACKAGE = BUNDLED_DIR.parent
+_STANDARD_LIBRARY = Path(sysconfig.get_path("stdlib"))
 _IMPORT = re.compile(r"^\s*(?:from|import) (\.*)([\w.]*)", re.MULTILINE)
 
 
@@ -164,7 +165,7 @@ def _imported_files(file: Path) -> Iterator[Path]:
 
 
 def _is_installed(path: Path) -> bool:
-    return "-packages/" in f"{path}/" or path.is_relative_to(sysconfig.get_path("stdlib"))
+    return "-packages/" in f"{path}/" or path.is_relative_to(_STANDARD_LIBRARY)
 
 
 def function_files(name: str, key: str) -> list[Path]:
