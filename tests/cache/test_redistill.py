@@ -20,6 +20,14 @@ from tests.errors import raises, run_cli
 ONE_SHOT = {"algorithm.name": "one-shot"}  # Validation would depend on the student.
 SECURE = {"privacy.secure_aggregation": True}
 LELP = {"teacher.hidden_size": 16, "method": [{"name": "lelp", "num_subclasses": 2}]}
+PLUGIN = """
+import fedkd, torch
+
+def redistilled_net(num_features, num_classes):
+    return torch.nn.Linear(num_features, num_classes)
+
+fedkd.register(redistilled_net)
+"""
 
 
 @pytest.fixture(autouse=True)
@@ -179,3 +187,25 @@ def test_corrupt_release_is_refused(source, tmp_path):
     file.write_bytes(file.read_bytes()[:-2] + b"\0\0")
     with raises(DataError, code="corrupt_releases"):
         fedkd.redistill(copy)
+
+
+@pytest.mark.slow
+def test_edited_plugin_gets_a_run_of_its_own_and_its_teacher_is_not_compared(tmp_path):
+    plugin = tmp_path / "networks.py"
+    plugin.write_text(PLUGIN)
+    rows = "".join(f"{index},{index % 7},{'ab'[index % 2]}\n" for index in range(150))
+    (tmp_path / "data.csv").write_text(f"x,y,label\n{rows}")
+    settings = {
+        "plugins": [str(plugin)],
+        "data.input_type": "table",
+        "teacher": {"model": "module", "factory": "redistilled_net", "max_steps": 2},
+        "student": {"model": "mlp", "max_steps": 2},
+        "teacher.num_features": None,
+        "student.num_features": None,
+        "run.baselines": False,
+    }
+    folder = complete(tiny(tmp_path, settings, ONE_SHOT))  # named as the command line names it
+    fedkd.redistill(folder.root)
+    plugin.write_text(f"{PLUGIN}# edited\n")
+    run_cli("redistill", folder.root)
+    assert len(list(tmp_path.glob("runs/tiny-distill-*"))) == 2

@@ -21,7 +21,8 @@ from fedkd.app.run.redistill import redistill_run
 from fedkd.app.run.reuse import describe_reuse
 from fedkd.app.run.run_result import RunResults, find_student_dir
 from fedkd.app.run.task_type import make_plan, task_from_student
-from fedkd.app.scenario.config import AnyScenario
+from fedkd.app.scenario.config import AnyScenario, Scenario
+from fedkd.app.scenario.load import load_scenario
 from fedkd.callbacks import Callback
 from fedkd.errors import ScenarioError
 from fedkd.federation.run_lookup import completed_seeds
@@ -186,7 +187,13 @@ def redistill(
     sources[0].check_not_outdated()
     sources[0].require_student()
     names = [exclude] if isinstance(exclude, str) else exclude
-    with show_progress(progress), open_scenario(sources[0].scenario, overrides) as scenario:
+    with show_progress(progress), open_scenario(sources[0].scenario, overrides) as opened:
+        scenario = opened
+        original = load_scenario(sources[0].scenario)
+        is_changed = any(key.startswith("teacher") for key in overrides or ())
+        if isinstance(original, Scenario) and not is_changed:
+            # Opening has added a fingerprint of the teachers' code, which does not run again.
+            scenario = scenario.model_copy(update={"teacher": original.teacher})
         return redistill_run(sources, scenario, list(names))
 
 

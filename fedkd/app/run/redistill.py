@@ -22,6 +22,7 @@ from fedkd._utils.files import (
 from fedkd._utils.permissions import (
     IGNORE_FILE,
 )
+from fedkd._utils.registry import plugin_modules
 from fedkd._utils.shared_weights import check_shared_weights
 from fedkd.app.engines.apps import import_app_module
 from fedkd.app.engines.inline import InlineGrid
@@ -103,7 +104,9 @@ def redistill_run(
         output_dir = str(origin.parents[1])
     if scenario.seeds != original.seeds:
         sources = [completed_seeds(origin / str(seed))[0] for seed in scenario.seeds]
-    name = f"{scenario.name}-distill-{digest([origin.parts[-2:], excluded])[:6]}"
+    # A plugin may define the student, and its versions must not share a directory or a report.
+    identity = [origin.parts[-2:], excluded, *plugin_modules(scenario.plugins)]
+    name = f"{scenario.name}-distill-{digest(identity)[:6]}"
     local = {
         "output_dir": output_dir,
         "backend": scenario.run.backend.replace("remote", "inline"),
