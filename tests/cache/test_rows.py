@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 import sys
 from pathlib import Path
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
@@ -16,6 +17,7 @@ from fedkd.algorithms import ClientModel
 from fedkd.algorithms.fd import FD as FDAlgorithm  # noqa: N811
 from fedkd.app.audit.run import audit_run
 from fedkd.app.run import row_cache, runner
+from fedkd.app.run.row_key import has_unversioned_teacher
 from fedkd.cache import keys
 from fedkd.federation.privacy.ledger_comparison import check_ledgers_match, compare_ledgers
 from fedkd.federation.run_directory import RESTART_FILE
@@ -218,6 +220,24 @@ def test_interrupted_row_is_cached_only_once_it_has_finished(compare, monkeypatc
     assert compare([FD], {"name": "other"})[1] == ["fd"]
     assert compare([FD])[1] == ["fd"]  # It resumes.
     assert compare([FD], {"name": "third"})[1] == []
+
+
+def test_row_that_resumed_with_other_code_is_not_cached(compare, monkeypatch):
+    with monkeypatch.context() as patch, pytest.raises(KeyboardInterrupt):
+        patch.setattr(ClientModel, "train", Mock(side_effect=KeyboardInterrupt))
+        compare([FD])
+    row_key = row_cache.row_key
+    monkeypatch.setattr(row_cache, "row_key", lambda *parts: keys.digest([row_key(*parts), "new"]))
+    assert compare([FD])[1] == ["fd"]
+    assert compare([FD], {"name": "other"})[1] == ["fd"]
+
+
+def test_teacher_function_of_a_single_client_needs_a_version(tmp_path):
+    function = {"model": "callable", "function": "tests.custom_teacher:guess_moods"}
+    changes = {"teacher.override": [{"clients": [1], **function}]}
+    assert has_unversioned_teacher(tiny(tmp_path, changes))
+    assert not has_unversioned_teacher(tiny(tmp_path, changes, {"run.code_version": "1"}))
+    assert not has_unversioned_teacher(tiny(tmp_path))
 
 
 def test_row_that_lost_a_client_to_a_crash_is_not_cached(compare, monkeypatch):

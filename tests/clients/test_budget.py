@@ -64,6 +64,16 @@ def test_query_and_byte_limits_apply_across_runs(limit, deployed):
     assert_refused(reply, PolicyError, key=next(iter(limit)))
 
 
+def test_new_cohort_gets_a_byte_limit_of_its_own(client):
+    def bytes_sent():
+        return open_ledger(client.state / "ledger.jsonl").refresh().bytes_sent
+
+    client.request(RUN_A, "predict_transfer", "a")
+    assert bytes_sent() > 1000
+    assert start_new_budget(client.state, "food", "other patients", ["an unseen text"])
+    assert bytes_sent() == 0
+
+
 def test_deployed_dp_noise_is_never_repeated(client):
     deployed = load_client(client.directory(RUN_A))
     assert deployed.noise_key.stream("", "") != deployed.noise_key.stream("", "")

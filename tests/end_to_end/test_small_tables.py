@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
 from dataclasses import replace
 from unittest.mock import Mock
 
@@ -19,6 +20,7 @@ from fedkd.methods.baselines import CrossEntropy
 from fedkd.methods.kd import KD
 from fedkd.pipeline.settings import PipelineSettings
 from fedkd.pipeline.targets import Replies, shrink_small_teachers
+from tests.cache.tiny import PATE, tiny
 
 
 def soft_labels(sizes=(40, 80), num_private=None, has_excluded=False, **changes):
@@ -53,6 +55,21 @@ def test_odds_are_the_geometric_mean(case):
 )
 def test_statistics_do_not_bypass_a_limit_or_reach_other_runs(case):
     assert soft_labels(**case) is None
+
+
+@pytest.mark.parametrize(
+    ("changes", "expected"),
+    [
+        ({}, True),
+        ({"server.max_samples": 24}, False),
+        (PATE, False),
+        ({"algorithm": {"name": "consensus", "rounds": 2}}, False),
+    ],
+    ids=["alone", "server data", "DP", "rounds"],
+)
+def test_plan_allows_the_blend_only_if_nothing_else_regularizes(changes, expected, tmp_path):
+    plan = tiny(tmp_path, changes).plan
+    assert plan.pipeline(defaultdict(Mock), None).may_shrink == expected
 
 
 @pytest.mark.slow
