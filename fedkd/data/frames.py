@@ -8,6 +8,8 @@ import re
 from collections.abc import Collection, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
+from datetime import timedelta
+from decimal import Decimal
 from pathlib import Path
 from typing import Any
 
@@ -148,8 +150,10 @@ class FrameWriter:
         saved = set(names if self.columns is None else self.columns)
         fields = self.schema.fields if self.schema else ()
         marks = {f.name: f.decimal_char for f in fields if f.kind == "number"}
+        if fields:
+            columns = [(name, _fix_type(cells, marks.get(str(name)))) for name, cells in columns]
         arrays = [
-            _to_arrow(column, name, key, is_table=self.is_table, decimal=marks.get(name))
+            _to_arrow(column, name, key, is_table=self.is_table)
             if name in saved
             else pa.nulls(len(frame))
             for name, (_, column) in zip(names, columns, strict=True)
@@ -166,7 +170,7 @@ def _class_label_metadata(classes: ClassColumn) -> dict[str, str]:
     return {"huggingface": json.dumps({"info": {"features": features}})}
 
 
-def _to_arrow(column: Any, name: str, key: str, *, is_table: bool, decimal: str | None) -> Any:
+def _to_arrow(column: Any, name: str, key: str, *, is_table: bool) -> Any:
     """Convert a column. Intervals, periods and a table's mixed types become text, as in CSV."""
     if not isinstance(column, pd.Series):
         return column
@@ -182,19 +186,29 @@ def _to_arrow(column: Any, name: str, key: str, *, is_table: bool, decimal: str 
     if not (is_range or (is_table and all(map(pd.api.types.is_scalar, column)))):
         message = "The column $value of $key mixes types that cannot be saved together."
         raise ArgumentError(message, key=key, value=name, hint="Convert it with `.astype(str)`.")
-    texts = [None if pd.isna(cell) else _to_text(cell, decimal) for cell in column]
+    texts = [None if pd.isna(cell) else str(cell) for cell in column]
     if isinstance(column.dtype, pd.CategoricalDtype):
         return pa.array(pd.Categorical(texts, ordered=bool(column.dtype.ordered)))
     return pa.array(texts, pa.string())
 
 
-def _to_text(cell: object, decimal: str | None) -> str:
-    """Write a cell of a mixed column, and a number with the ``decimal`` mark that will read it.
+def _fix_type(column: Any, decimal: str | None) -> Any:
+    """Convert a column of Python objects to text, one cell at a time, for a schema to read.
 
-    One word turns its whole column into text. If that changed how the other cells are read, one
-    record would affect all others, which differential privacy must rule out.
+    Arrow would infer one type from all cells. One record could then change how all others are
+    read, which differential privacy must rule out.
     """
-    if decimal and isinstance(cell, float | np.floating):
+    if not isinstance(column, pd.Series) or column.dtype != object:
+        return column
+    texts = [None if pd.isna(cell) is True else _to_text(cell, decimal) for cell in column]
+    return pa.array(texts, pa.string())
+
+
+def _to_text(cell: object, decimal: str | None) -> str:
+    """Write a cell so that it reads as in a typed column, given its column's ``decimal`` mark."""
+    if isinstance(cell, timedelta):
+        cell = cell / timedelta(days=1)
+    if decimal and isinstance(cell, float | np.floating | Decimal):
         return str(cell).replace(".", decimal)
     if decimal and isinstance(cell, bool | np.bool_):
         return str(int(cell))

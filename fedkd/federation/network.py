@@ -117,7 +117,7 @@ class CheckedTransport(httpx.BaseTransport):
             if response.status_code == HTTPStatus.REQUEST_ENTITY_TOO_LARGE:
                 raise upload_error(BODY_LIMIT)
             # The health check is the one route on which the server itself answers with 503.
-            if _is_from_proxy(response) and request.url.path != "/health":
+            if _is_from_proxy(request, response) and request.url.path != "/health":
                 raise httpx.ProxyError(
                     f"a proxy answered instead, with HTTP {response.status_code}"
                 )
@@ -134,13 +134,15 @@ class CheckedTransport(httpx.BaseTransport):
         return httpx.Response(response.status_code, headers=headers, content=body)
 
 
-def _is_from_proxy(response: httpx.Response) -> bool:
+def _is_from_proxy(request: httpx.Request, response: httpx.Response) -> bool:
     """Return whether a response cannot be the server's, such as a gateway error or a login page."""
     status = response.status_code
     content_type = response.headers.get("content-type", "")
     is_busy = status in (HTTPStatus.REQUEST_TIMEOUT, HTTPStatus.TOO_MANY_REQUESTS)
     if is_busy or status >= HTTPStatus.BAD_GATEWAY or "html" in content_type:
         return True
+    if status == HTTPStatus.OK:  # A filter may swallow an upload, and report success.
+        return "protobuf" in request.headers.get("accept", "") and "protobuf" not in content_type
     # The server explains each refusal in JSON. Only its own crashes are plain text.
     is_refusal = not response.is_success and status != HTTPStatus.INTERNAL_SERVER_ERROR
     return is_refusal and "json" not in content_type

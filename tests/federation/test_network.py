@@ -34,9 +34,9 @@ def response(status=200, body=b"ok", kind="application/json", encoding="identity
     return httpx.Response(status, headers=headers, content=iter([body[:1], body[1:]]))
 
 
-def request(method, *responses):
+def request(method, *responses, headers=None):
     transport = network.CheckedTransport(httpx.MockTransport(Mock(side_effect=responses)), LIMIT)
-    return httpx.Client(transport=transport).request(method, f"https://{SERVER}/")
+    return httpx.Client(transport=transport).request(method, f"https://{SERVER}/", headers=headers)
 
 
 @pytest.mark.parametrize(
@@ -116,3 +116,10 @@ def test_proxy_errors_are_outages_and_a_submission_is_never_repeated(fault):
 @pytest.mark.parametrize("kind", ["text/plain", "application/json"])
 def test_download_is_repeated_after_an_internal_error(kind):
     assert request("GET", response(500, kind=kind), response()).is_success
+
+
+def test_success_that_a_filter_reports_for_a_reply_is_an_outage():
+    headers = {"accept": "application/protobuf"}
+    assert request("POST", response(kind="application/protobuf"), headers=headers).is_success
+    with pytest.raises(httpx.TransportError):
+        request("POST", response(kind="text/plain"), headers=headers)

@@ -5,6 +5,8 @@ from __future__ import annotations
 import json
 import shutil
 from copy import deepcopy
+from datetime import date
+from decimal import Decimal
 
 import numpy as np
 import pytest
@@ -252,17 +254,25 @@ def test_node_answers_one_request_per_round(finished):
     assert_refused(reweighted, PolicyError, key="total_samples")
 
 
-@pytest.mark.parametrize("values", [[0.27, 1.125, 1e-7], [True, False, True], [1, 2, 0]])
-def test_one_word_does_not_change_how_the_other_records_are_read(tmp_path, values):
+@pytest.mark.parametrize(
+    ("values", "stray"),
+    [
+        ([0.27, 1.125, 1e-7], "n/a"),
+        ([True, False, True], "n/a"),
+        ([Decimal("1.500"), Decimal("2.125")], "n/a"),
+        ([1, 2, 0], date(2020, 1, 1)),
+    ],
+)
+def test_one_record_does_not_change_how_the_others_are_read(tmp_path, values, stray):
     def read(name, column):
         app = App(tmp_path / name, scenario, [SITES[0].assign(a=column), *SITES[1:]], policy=BUDGET)
         with pytest.raises(KeyboardInterrupt):
             app.connect(stop_after_joining).run()
         folder = tmp_path / name / "site-0"
         (job,) = folder.glob("state/*/job.json")
-        return JobPlan(folder, Job.from_bytes(job.read_bytes())).private.inputs.numbers[:-1]
+        return JobPlan(folder, Job.from_bytes(job.read_bytes())).private.inputs.numbers[1:]
 
     scenario = deepcopy(PRIVATE)
     scenario["data"]["schema"]["fields"][0] |= {"decimalChar": ",", "groupChar": "."}
     cells = np.resize(values, len(SITES[0])).tolist()
-    np.testing.assert_array_equal(read("mixed", [*cells[:-1], "n/a"]), read("plain", cells))
+    np.testing.assert_array_equal(read("mixed", [stray, *cells[1:]]), read("plain", cells))

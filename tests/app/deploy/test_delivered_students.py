@@ -51,8 +51,9 @@ def root(tmp_path_factory):
     write_tiny_bert(root / "bert", [text for text, _ in reviews(50, 0)])
     weights = read_weights(shutil.copytree(root / "bert", root / "flipped"))
     write_weights(root / "flipped", {name: value.flip(0) for name, value in weights.items()})
-    config = shutil.copytree(root / "bert", root / "causal") / "config.json"
-    write_json(config, read_json(config) | {"is_causal": True})  # a key that the job's model lacks
+    for name, value in (("causal", True), ("null", None)):  # of a key that the job's model lacks
+        config = shutil.copytree(root / "bert", root / name) / "config.json"
+        write_json(config, read_json(config) | {"is_causal": value})
     for mode in ("mean", "max"):  # Only the first has the form of a stock classifier.
         folder = shutil.copytree(root / "bert", root / mode)
         pooling = {"embedding_dimension": 32, "pooling_mode": mode}
@@ -100,6 +101,7 @@ def save_student(folder, job, settings, layout=None):
             "max_length",
         ),
         ({"model": "transformer", "name": "./bert"}, {"name": "./causal"}, "config.is_causal"),
+        ({"model": "transformer", "name": "./bert"}, {"name": "./null"}, "config.is_causal"),
         ({"model": "transformer", "name": "./mean"}, {"name": "./max"}, "config.architectures"),
         ({"model": "transformer", "name": "./max"}, {"max_length": 5}, "max_length"),
         ({"model": "cnn"}, {"channels": [3]}, "channels"),

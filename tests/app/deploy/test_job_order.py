@@ -6,7 +6,7 @@ import os
 import shutil
 from datetime import timedelta
 from itertools import permutations
-from unittest.mock import Mock
+from unittest.mock import Mock, patch
 
 import pytest
 
@@ -78,6 +78,15 @@ def test_choice_of_the_operator_holds_until_another_job_completes(client, comple
     assert in_service(client) == OLD
     completed.append(NEW)
     fetch.receive_students(client, NEW)
+    assert in_service(client) == NEW
+
+
+@pytest.mark.parametrize("job", [NEW, LATEST])
+def test_server_cannot_understate_its_newest_job_to_bring_back_an_older_one(client, job):
+    lie = Listing(job=NEW, students={"0": {}}, latest_submitted=TIMES[OLD])
+    with patch.object(fetch, "_request_listing", return_value=lie):
+        fetch.fetch_students(client, job)
+    fetch.receive_students(client, MIDDLE)
     assert in_service(client) == NEW
 
 

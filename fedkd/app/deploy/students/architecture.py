@@ -162,5 +162,8 @@ def _vocabulary(classifier: Classifier) -> dict[str, int]:
 
 def _require_all(received: Mapping[str, Any], approved: Mapping[str, Any]) -> None:
     """Compare the settings of both sides, since one that only the student has would be obeyed."""
-    for key in {**approved, **received}:
-        require_approved(key, received.get(key), approved.get(key))
+    for key, value in approved.items():
+        require_approved(key, received.get(key), value)
+    for key, value in received.items():
+        if key not in approved:  # Even null can override a default.
+            raise unapproved_error(key, value)

@@ -148,8 +148,9 @@ def _plan_link(folder: Path, listing: Listing, job: str, link: str) -> StudentTi
     known = read_student_times(folder, listing.job)
     latest = listing.latest_submitted
     time = submission_time(folder, listing.job)
+    chosen = StudentTimes(current=time, newest=max(time, latest))  # The server may understate it.
     if link == "chosen" and job != LATEST:  # This also discards a time from a wrong clock.
-        return StudentTimes(current=time, newest=latest)
+        return chosen
     is_older = job == LATEST and submission_time(folder, listing.job, latest) < known.current
     if is_older or latest < known.newest:
         raise DeployError(
@@ -160,7 +161,7 @@ def _plan_link(folder: Path, listing: Listing, job: str, link: str) -> StudentTi
             hint="To use it anyway, name it, as in `fedkd deploy fetch DIR JOB`.",
         )
     if link == "chosen":
-        return StudentTimes(current=time, newest=latest)
+        return chosen
     return StudentTimes(current=time, newest=time) if time > known.newest else None
 
 
