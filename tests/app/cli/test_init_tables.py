@@ -129,6 +129,15 @@ def test_unsupported_targets_are_refused_by_name(columns, label, code):
         init_table(frame.assign(**columns), label=label)
 
 
+def test_site_whose_rows_all_have_an_unreadable_cell_is_still_a_client():
+    numbers = np.random.default_rng(0).normal(size=(300, 3))
+    rows = pd.DataFrame(numbers, columns=["dose", "age", "weight_kg"]).assign(site=[*"abc"] * 100)
+    rows = rows.assign(outcome=np.arange(300) // 3 % 2).astype({"dose": object})
+    rows.loc[:11, ["dose", "site"]] = "unknown?", "d"
+    scenario = init_table(rows, label="outcome", domain="site")
+    assert (scenario.data.input_type, scenario.clients.count) == ("table", 4)
+
+
 def test_init_lists_what_it_leaves_out_and_drafts_a_schema(capsys):
     frame = patients(120).assign(row=range(120), copy=lambda d: d.outcome == "ill")
     frame = frame.assign(time=np.arange(120) * 1.5).rename(columns={"outcome": "event"})

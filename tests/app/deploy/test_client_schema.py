@@ -45,7 +45,8 @@ def test_invalid_row_is_only_visible_to_the_operator_under_dp(tmp_path, row, exp
 
 def test_invalid_cells_are_refused_without_dp(tmp_path):
     client = deploy(tmp_path / "d", "", *["130,1,good"] * 7)
-    with raises(DataError, value="age", code="schema_out_of_range", mentions=["a.csv", "7 values"]):
+    location = ["a.csv", "7 values", f"row {len(ROWS) + 1}"]
+    with raises(DataError, value="age", code="schema_out_of_range", mentions=location):
         approve(client, job := offer(client))
     configure(client, data=DATA | {"on_bad_cells": "repair"})
     assert JobPlan(client, job).private.inputs.numbers.max() == 99

@@ -92,7 +92,7 @@ class JobData:
         self._link_dataset(run_dir / "test.jsonl", self.test)
 
     def _read_file(self, setup: ClientSetup[AnyScenario], file: PrivateFile, name: str) -> Samples:
-        samples, notes = setup.read_private(file)
+        samples, notes, row_numbers = setup.read_private(file)
         self.notes += notes
         samples = self._current_cohort(samples, file)
         # Privacy budgets recognize samples by these keys, so a job's schema must not affect them.
@@ -105,8 +105,14 @@ class JobData:
             if not (self._uses_dp or self._settings.data.schema_):
                 check_categories(inputs, self._schema)
             repair = self._settings.data.repairs_cells
+            has_all_rows = len(row_numbers) == len(inputs)  # An earlier cohort's are left out.
             inputs, notes = validate_rows(
-                inputs, self._schema, file.raw_path, uses_dp=self._uses_dp, repair=repair
+                inputs,
+                self._schema,
+                file.raw_path,
+                uses_dp=self._uses_dp,
+                repair=repair,
+                row_numbers=row_numbers if has_all_rows else (),
             )
             self.notes += notes
         return replace(samples, inputs=InputSpec.of(public).conform(inputs, file.raw_path))

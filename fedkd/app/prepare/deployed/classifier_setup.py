@@ -134,7 +134,7 @@ class ClassifierClientSetup(ClientSetup[Scenario]):
         schedule = self.scenario.plan.schedule(self.public.class_names, self.public.transfer)
         return count_queries(self.scenario, schedule)
 
-    def read_private(self, file: PrivateFile) -> tuple[Samples, Sequence[str]]:
+    def read_private(self, file: PrivateFile) -> tuple[Samples, Sequence[str], Sequence[int]]:
         """Read a client's labeled data. The job only determines how the classes are numbered.
 
         Raises:
@@ -178,7 +178,7 @@ class ClassifierClientSetup(ClientSetup[Scenario]):
             public = self.public.transfer
             notes = check_selection(teacher, public, [table.columns], data.label_column)
             warnings = (*warnings, *notes)
-        return Samples(table.inputs, label, table.domain, table.group), warnings
+        return Samples(table.inputs, label, table.domain, table.group), warnings, table.row_numbers
 
     def check(self, policy: PrivacyPolicy) -> None:
         """Check the client's teacher against the job.

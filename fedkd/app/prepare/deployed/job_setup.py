@@ -82,8 +82,12 @@ class ClientSetup(ABC, Generic[ScenarioT]):
         """JSON values outside of the client's configuration that the teacher depends on."""
 
     @abstractmethod
-    def read_private(self, file: PrivateFile) -> tuple[Samples, Sequence[str]]:
-        """Load a private dataset and data quality warnings, or raise ``DataError``."""
+    def read_private(self, file: PrivateFile) -> tuple[Samples, Sequence[str], Sequence[int]]:
+        """Load a private dataset, or raise ``DataError``.
+
+        Returns:
+            The samples, data quality warnings, and each sample's row in the file, if it is known.
+        """
 
     @abstractmethod
     def check(self, policy: PrivacyPolicy) -> None:

@@ -72,7 +72,7 @@ class TopicClientSetup(ClientSetup[TopicScenario]):
         """Nothing, since no topic model outlives its job."""
         return None
 
-    def read_private(self, file: PrivateFile) -> tuple[Samples, Sequence[str]]:
+    def read_private(self, file: PrivateFile) -> tuple[Samples, Sequence[str], Sequence[int]]:
         """Read a client's documents, and return them with any warnings."""
         topics = self.scenario.topics
         # Otherwise, a job could have the client list the values of any column in its file.
@@ -86,7 +86,7 @@ class TopicClientSetup(ClientSetup[TopicScenario]):
             )
         samples, warnings = read_documents(file, self.settings.data, topics.words_column)
         warnings += check_stop_words(topics.preprocessing, {file.raw_path: samples.inputs})
-        return samples, warnings
+        return samples, warnings, ()
 
     def check(self, policy: PrivacyPolicy) -> None:
         """Refuse a policy with a privacy mechanism, and a teacher that does not fit the job."""
