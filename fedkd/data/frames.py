@@ -198,7 +198,10 @@ def _fix_type(column: Any, decimal: str | None) -> Any:
     Arrow would infer one type from all cells. One record could then change how all others are
     read, which differential privacy must rule out.
     """
-    if not isinstance(column, pd.Series) or column.dtype != object:
+    if not isinstance(column, pd.Series):
+        return column
+    values = getattr(column.dtype, "categories", column)  # Categories can mix types too.
+    if values.dtype != object:
         return column
     texts = [None if pd.isna(cell) is True else _to_text(cell, decimal) for cell in column]
     return pa.array(texts, pa.string())

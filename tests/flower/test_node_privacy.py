@@ -9,6 +9,7 @@ from datetime import date
 from decimal import Decimal
 
 import numpy as np
+import pandas as pd
 import pytest
 import safetensors.torch
 import torch
@@ -255,17 +256,21 @@ def test_node_answers_one_request_per_round(finished):
 
 
 @pytest.mark.parametrize(
-    ("values", "stray"),
+    ("values", "stray", "kind"),
     [
-        ([0.27, 1.125, 1e-7], "n/a"),
-        ([True, False, True], "n/a"),
-        ([Decimal("1.500"), Decimal("2.125")], "n/a"),
-        ([1, 2, 0], date(2020, 1, 1)),
+        ([0.27, 1.125, 1e-7], "n/a", list),
+        ([0.27, 1.125, 1e-7], "n/a", pd.Categorical),
+        ([True, False, True], "n/a", list),
+        ([Decimal("1.500"), Decimal("2.125")], "n/a", list),
+        ([1, 2, 0], date(2020, 1, 1), list),
+        ([1, 2, 0], date(2020, 1, 1), pd.Categorical),
     ],
 )
-def test_one_record_does_not_change_how_the_others_are_read(tmp_path, values, stray):
+def test_one_record_does_not_change_how_the_others_are_read(tmp_path, values, stray, kind):
     def read(name, column):
-        app = App(tmp_path / name, scenario, [SITES[0].assign(a=column), *SITES[1:]], policy=BUDGET)
+        app = App(
+            tmp_path / name, scenario, [SITES[0].assign(a=kind(column)), *SITES[1:]], policy=BUDGET
+        )
         with pytest.raises(KeyboardInterrupt):
             app.connect(stop_after_joining).run()
         folder = tmp_path / name / "site-0"
