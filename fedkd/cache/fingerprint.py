@@ -9,7 +9,6 @@ from __future__ import annotations
 import dis
 import hashlib
 import sys
-import sysconfig
 import uuid
 from collections.abc import Iterator
 from contextlib import suppress
@@ -24,6 +23,7 @@ from torch.nn.utils.parametrize import is_parametrized
 from torch.utils.hooks import RemovableHandle
 
 from fedkd._utils.files import hash_file
+from fedkd.cache.keys import is_installed
 
 _SCALARS = (type(None), bool, int, float, complex, str, type(...))
 # Python's own entries in a class, some of which appear only after it was pickled or inspected.
@@ -179,7 +179,6 @@ def _is_library(module: ModuleType) -> bool:
 
 
 def _is_library_file(module_name: str, file: str) -> bool:
-    is_installed = "-packages/" in file or file.startswith(sysconfig.get_path("stdlib"))
     package = module_name.partition(".")[0]
     is_known = package in ("fedkd", "torch", *sys.builtin_module_names)
-    return package != "__main__" and (is_installed or is_known)
+    return package != "__main__" and (is_installed(Path(file)) or is_known)

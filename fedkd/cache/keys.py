@@ -137,7 +137,7 @@ def source_files(root: ModuleType) -> list[Path]:
     for module in modules:
         file = Path(vars(module).get("__file__") or "")
         package = module.__name__.partition(".")[0]
-        installed = _is_installed(file)
+        installed = is_installed(file)
         is_library = package == "fedkd" or (installed and not root.__name__.startswith(package))
         if not is_library and file.is_file():
             files.append(file)
@@ -154,7 +154,7 @@ def source_files(root: ModuleType) -> list[Path]:
 def _imported_files(file: Path) -> Iterator[Path]:
     """Yield the user's modules that a file's import statements name, and all of such a package."""
     folders = [
-        folder for folder in map(Path.absolute, map(Path, sys.path)) if not _is_installed(folder)
+        folder for folder in map(Path.absolute, map(Path, sys.path)) if not is_installed(folder)
     ]
     for dots, name in _IMPORT.findall(file.read_text(errors="ignore")):
         if name.partition(".")[0] == "fedkd":
@@ -164,7 +164,8 @@ def _imported_files(file: Path) -> Iterator[Path]:
             yield from filter(Path.is_file, [Path(f"{path}.py"), *path.glob("*.py")])
 
 
-def _is_installed(path: Path) -> bool:
+def is_installed(path: Path) -> bool:
+    """Return whether a path belongs to an installed package or to the standard library."""
     return "-packages/" in f"{path}/" or path.is_relative_to(_STANDARD_LIBRARY)
 
 
