@@ -95,7 +95,14 @@ class RecoveringState(InMemoryLinkState):
     def store_object(
         self, run_id: int, session_id: str, object_id: str, object_content: bytes
     ) -> bool:
-        """Store a chunk, and return whether it is there. Flower would decline a repeated one."""
+        """Store a chunk, and return whether it is there. Flower would decline a repeated one.
+
+        Args:
+            run_id: The run of the chunk's message.
+            session_id: The upload session that Flower opened for that message.
+            object_id: The chunk's hash.
+            object_content: Its bytes.
+        """
         is_new = super().store_object(run_id, session_id, object_id, object_content)
         return is_new or self.object_store.get(object_id) == object_content
 

@@ -73,7 +73,7 @@ class TopicClientSetup(ClientSetup[TopicScenario]):
         return None
 
     def read_private(self, file: PrivateFile) -> tuple[Samples, Sequence[str], Sequence[int]]:
-        """Read a client's documents, and return them with any warnings."""
+        """Read a client's documents, and return them with any warnings and no row numbers."""
         topics = self.scenario.topics
         # Otherwise, a job could have the client list the values of any column in its file.
         if topics.words_column and topics.words_column not in self.settings.data.input_columns:
