@@ -32,7 +32,7 @@ from fedkd.pipeline.student import (
     start_from_head,
 )
 from fedkd.pipeline.targets import add_server_teacher, aggregate, check_views, shrink_small_teachers
-from fedkd.students.parent_student import Parent
+from fedkd.students.parent_student import Parent, count_private
 from fedkd.students.pruning import RoundStudents
 from fedkd.students.student_trainer import StudentTrainer
 from fedkd.transport.ground_cost import LabelSpace
@@ -94,7 +94,6 @@ class RoundAggregate:
     ) -> None:
         self._collector = collector
         self._settings = replace(settings, has_teachers=collector.has_teachers)
-        self._trainer = trainer
         self._parent = parent
         self._students = students
         self.method = settings.methods[0]
@@ -102,6 +101,7 @@ class RoundAggregate:
         self._replies = collector.replies()
         self._views = aggregate(self._replies, collector.queries, self._settings)
         self.view = self._views[self.method.key]
+        self._trainer = replace(trainer, num_private=count_private(collector.queries, self.view))
         for notice in check_views(self._replies, self._views.values(), self.space.names):
             collector.folder.warn(notice)
 

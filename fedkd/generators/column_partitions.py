@@ -11,7 +11,7 @@ from itertools import repeat
 import numpy as np
 
 from fedkd._utils.arrays import AnyArray, BoolArray, Float64Array, Int64Array
-from fedkd.data.schema.model import MAX_CATEGORIES, Column
+from fedkd.data.schema.model import MAX_CATEGORIES, MAX_WORDS, Column
 from fedkd.errors import DataError
 from fedkd.generators.base import inverse_cdf_by_class
 from fedkd.text import find_words
@@ -220,7 +220,7 @@ def divide_column(column: Column, num_bins: int) -> list[ColumnPartition]:
     if names is None or any(len(name) > MAX_NAME_LENGTH for name in names):
         raise _undeclared(column, "`vocabulary`" if column.kind == "text" else "`enum`")
     if column.kind == "text":
-        return [Word(column, word) for word in names[:MAX_CATEGORIES]]
+        return [Word(column, word) for word in names[:MAX_WORDS]]
     is_open = not column.is_closed or len(names) > MAX_CATEGORIES
     levels = dict.fromkeys([*filter(None, names[:MAX_CATEGORIES]), *([OTHER] if is_open else [])])
     return [Categories(column, tuple(levels) or (OTHER,))]

@@ -232,7 +232,8 @@ class TrainableModel(ModelConfig):
             predictions, to detect unusable files or inputs.
         is_portable: Whether another machine can rebuild the classifier from only its settings and
             weights; see :mod:`fedkd.models.safe_load`.
-        vocab_weight_names: Tensors whose first dimension depends on the training vocabulary.
+        vocab_weight_names: Tensors whose first dimension depends on the training data, as a
+            vocabulary's does.
         fixed_outputs: Whether the user, and not the method, determines the number of outputs.
         max_epoch_samples: Number of random samples after which an epoch of the default schedule
             ends, so that early stopping need not wait for passes over millions. None means all.
@@ -386,6 +387,13 @@ class TrainableModel(ModelConfig):
         if num_samples > self.max_small_samples or self.changed_keys(SCHEDULE_KEYS):
             return self
         return self.without_validation(num_samples)
+
+    def sized_for(self, num_samples: int) -> Self:
+        """Return the settings of a student that stands for this many of the clients' samples.
+
+        :meth:`build` only gets the queries, whose number says nothing about the data behind them.
+        """
+        return self
 
     def open_set_model(self) -> TrainableModel | None:
         """Return this teacher's open-set model, or None for the input type's default model."""

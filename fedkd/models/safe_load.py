@@ -180,7 +180,7 @@ def _check_weights(
         names = sorted(name[:100] for name in weights)[:20]
         message = f"The received tensors must be {', '.join(sorted(local))}, but they are $value."
         raise ReleaseError(message, key="weights", value=names, code="tensor_names")
-    vocab_sizes = {weights[name].shape[:1] for name in vocab_weight_names}
+    vocab_sizes = {weights[name].shape[:1] for name in vocab_weight_names if name in weights}
     for name, reference in local.items():
         tensor = weights[name]
         shape = tuple(reference.shape)

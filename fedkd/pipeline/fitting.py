@@ -46,6 +46,8 @@ from fedkd.transport.ground_cost import LabelSpace
 
 MIN_STEPS = 120  # on a few hundred samples, the default epochs and patience are too few steps
 ROUND_STEPS = 200  # of a student in an anchored round, and twice as many for student 0
+ROUND_SAMPLES = 6000  # With more private samples, those steps grow with their square root.
+MAX_STEP_GROWTH = 10  # Clients declare their sizes, so one could otherwise set the server's work.
 
 
 @dataclass(frozen=True)
@@ -65,6 +67,7 @@ class StudentSetup:
         only_calibrates: Whether the targets are that student's own predictions, recalibrated.
         cache_dir: Directory for caching expensive features, such as embeddings.
         positive: Index of the positive class, for the decision rules.
+        num_private: The clients' declared total of training samples, or 0 if it is unknown.
         features: Datasets that are already featurized, by name. Training adds to it.
     """
 
@@ -80,6 +83,7 @@ class StudentSetup:
     only_calibrates: bool = False
     cache_dir: Path | None = None
     positive: int = 1
+    num_private: int = 0
     features: dict[str, ModelInputs] = field(default_factory=dict, repr=False)
 
     @property
@@ -94,6 +98,8 @@ class StudentSetup:
     def for_round(self) -> StudentSetup:
         """Return a copy with the short, fixed schedule of anchored rounds, unless one is set.
 
+        More private samples give the teachers finer things to say, which take more steps to fit.
+
         A fine-tuned student 0 keeps its full schedule with early stopping. The later students take
         one pass at a lower learning rate, which could not make up for an undertrained start.
         """
@@ -103,7 +109,8 @@ class StudentSetup:
         if model.is_fine_tuned:
             return replace(self, model=model.with_default_epochs(1))
         num_steps = ROUND_STEPS if self.init_from else 2 * ROUND_STEPS
-        return replace(self, model=model.with_steps(num_steps))
+        growth = min(max(math.sqrt(self.num_private / ROUND_SAMPLES), 1), MAX_STEP_GROWTH)
+        return replace(self, model=model.with_steps(round(growth * num_steps)))
 
     def build(self, layout: OutputLayout = DEFAULT_LAYOUT) -> Classifier:
         """Initialize a student with the output heads in ``layout``, or load a warm start."""
@@ -112,7 +119,7 @@ class StudentSetup:
             # Undo calibration: a sharpened student would barely learn, and the targets lack it.
             return fold_calibration(student, Calibration.load(self.init_from).inverse())
         inputs = self.transfer if self.fit_inputs is None else self.fit_inputs
-        return self.model.build(
+        return self.model.sized_for(self.num_private or len(inputs)).build(
             layout.num_outputs(self.num_classes),
             seed=self.seed,
             public_inputs=inputs,

@@ -10,7 +10,6 @@ import numpy as np
 
 from fedkd._utils.arrays import AnyArray, Float64Array
 from fedkd.data.samples import format_truncated
-from fedkd.data.types.table import TableRows
 from fedkd.errors import Notice
 from fedkd.generators.base import Generator
 
@@ -67,23 +66,3 @@ def check_scattered_classes(
             "which count every person."
         )
         yield Notice(text, code="scattered_classes", classes=names)
-
-
-def check_constant_columns(inputs: Any) -> Iterator[Notice]:
-    """Name the columns of synthetic rows that have one value, as when noise hides the rare ones."""
-    if not isinstance(inputs, TableRows):
-        return
-    columns = inputs.summarize()["columns"]
-    names = [
-        name
-        for name, column in columns.items()
-        # A column with one value is still informative if that value is sometimes missing.
-        if column["distinct"] + (column["present"] < column["total"]) == 1
-    ]
-    if names:
-        text = (
-            f"The synthetic samples do not vary in {format_truncated(names)}, so the student "
-            "cannot learn from these columns. Either they are constant, or their other values are "
-            "too rare for the schema or the noisy statistics. If they matter, provide public data."
-        )
-        yield Notice(text, code="constant_synthetic_columns", columns=names)

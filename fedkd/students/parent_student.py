@@ -6,7 +6,7 @@ architecture, and its preprocessing fits the clients' current data.
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any, Self
 
 import numpy as np
@@ -25,6 +25,8 @@ from fedkd.methods.base import Method
 from fedkd.metrics.comparison import compare_models
 from fedkd.models import Classifier
 from fedkd.models.determinism import single_thread
+from fedkd.models.tabular.mlp import MLPClassifier
+from fedkd.models.tabular.network import TableNetwork
 from fedkd.models.training.trainer import predict_proba
 from fedkd.pipeline.fitting import StudentSetup
 from fedkd.pipeline.queries import Queries
@@ -92,9 +94,15 @@ class Parent:
         if setup.init_from is not None or not setup.model.uses_gradients:
             return None
         student = setup.build()
+        parent = self.student.model.module
         try:
-            student.module.load_state_dict(self.student.model.module.state_dict())
-        except RuntimeError:  # The architectures differ.
+            if isinstance(student, MLPClassifier) and isinstance(parent, TableNetwork):
+                # The parent keeps its own numeric embeddings, which were sized for other rows.
+                sizes = student.encoder.dim, student.module.hidden_sizes, student.num_classes
+                student = replace(student, module=parent.restore(*sizes, parent.saved_weights()))
+            else:
+                student.module.load_state_dict(parent.state_dict())
+        except (RuntimeError, ValueError):  # The architectures differ.
             return None
         samples = setup.transfer[:MAX_VERIFIED_SAMPLES]
         is_same = np.allclose(predict_proba(student, samples), self.predict(samples), atol=1e-3)

@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterator, Sequence
+from contextlib import ExitStack
 from dataclasses import dataclass
 from typing import Any, Self
 
@@ -228,18 +229,21 @@ class SampleGradients:
 
     def __init__(self, layers: nn.Sequential, batch: LabeledFeatures) -> None:
         self.batch = batch
-        self.linear = [layer for layer in layers if isinstance(layer, nn.Linear)]
-        first, *rest = layers
-        assert isinstance(first, nn.Linear)
+        self.linear = [layer for layer in layers.modules() if isinstance(layer, nn.Linear)]
+        first = self.linear[0]
         hidden = torch.from_numpy(batch.features @ first.weight.detach().numpy().T)
         hidden += first.bias.detach()
         outputs = [hidden.requires_grad_()]
-        self.activations = []
-        for layer in rest:
-            previous, hidden = hidden, layer(hidden)
-            if isinstance(layer, nn.Linear):
-                self.activations.append(previous.detach())
-                outputs.append(hidden)
+        self.activations: list[Tensor] = []
+
+        def record(_: nn.Module, inputs: tuple[Tensor, ...], output: Tensor) -> None:
+            self.activations.append(inputs[0].detach())
+            outputs.append(output)
+
+        with ExitStack() as hooks:
+            for layer in self.linear[1:]:
+                hooks.enter_context(layer.register_forward_hook(record))
+            hidden = layers[1:](hidden)
         loss = F.cross_entropy(hidden, batch.labels, reduction="sum")
         self.errors = torch.autograd.grad(loss, outputs)
 

@@ -22,6 +22,7 @@ Bound = int | float | str
 Value = bool | int | float | str
 MIN_COUNT = 5  # Rarer categories and words could identify someone, so drafts leave them out.
 MAX_CATEGORIES = 1000  # per column
+MAX_WORDS = 2000  # per column of free text. The queries of a round could not teach many more.
 # Each distinct cell is compared with these, so one record could otherwise cause any amount of work.
 MAX_SPELLINGS = 100  # of missing values, of true and of false
 MAX_FORMAT_LENGTH = 100

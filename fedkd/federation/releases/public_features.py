@@ -66,10 +66,9 @@ def frozen_features(
     Raises:
         ModelError: If the model has no frozen features, or too many.
     """
-    # An estimator has no layers, but it encodes a table's rows as an MLP does.
-    model = parse_teacher(
-        ModelSpec(model="mlp") if teacher.model == "sklearn" else teacher, "teacher"
-    )
+    if teacher.model in ("mlp", "sklearn"):  # Both encode a table's rows as a linear model does.
+        teacher = ModelSpec(model="mlp", hidden_sizes=[])
+    model = parse_teacher(teacher, "teacher")
     with single_thread():
         built = isinstance(model, TrainableModel) and model.build(
             2, seed=0, public_inputs=public, fit_inputs=public, cache_dir=cache_dir

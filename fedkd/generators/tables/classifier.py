@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Sequence
 
 import numpy as np
 
@@ -18,20 +19,31 @@ TYPICAL_SCALE = 0.25  # prior mean of a squared standardized offset: a medium ef
 NUM_SCORING_STEPS = 10
 
 
-def fit_classifier(moments: TableMoments) -> tuple[Float64Array, Float64Array]:
+def fit_classifier(blocks: Sequence[TableMoments]) -> tuple[list[Float64Array], Float64Array]:
     """Fit additive log-likelihood ratios: LDA on the features, and naive Bayes for what they miss.
 
+    Args:
+        blocks: The table's columns, in blocks that count as independent within a class.
+
     Returns:
-        Each cell's logits, shape (num_classes, total_cells), and biases without the class prior,
-        shape (num_classes,).
+        For each column of each block, its cells' logits, shape (num_classes, num_cells), and biases
+        without the class prior, shape (num_classes,).
     """
+    fitted = [_fit_block(block) for block in blocks]
+    separations = np.sum([own for _, own in fitted], axis=0)
+    temperature = discriminant_temperature(separations, blocks[0].counts)
+    logits = [column / temperature for columns, _ in fitted for column in columns]
+    return logits, -separations / 2 / temperature
+
+
+def _fit_block(moments: TableMoments) -> tuple[list[Float64Array], Float64Array]:
+    """Return each column's logits, and each class's squared Mahalanobis distance from the mean."""
     correlations = moments.correlations
     values, vectors = clipped_eigh(correlations.matrix)
     ridge = MIN_RIDGE + 2 * moments.varies.sum() / moments.size + correlations.errors
     covariance = moments.balance((vectors * values) @ vectors.T + np.diag(ridge))
     weights = _posterior_weights(moments, covariance)
     separations = ((weights @ covariance) * weights).sum(axis=1)
-    temperature = discriminant_temperature(separations, moments.counts)
     logits = []
     for marginal, table, span in moments.columns:
         # A tail that the noise hid lies many standard deviations out, so it is not extrapolated.
@@ -41,7 +53,7 @@ def fit_classifier(moments: TableMoments) -> tuple[Float64Array, Float64Array]:
         nonlinear = _residual_log_ratios(marginal, table, moments.counts)
         discount = NONLINEAR_WEIGHT if table.size else 1
         logits.append(weights[:, span] @ standardized.T + discount * nonlinear)
-    return np.hstack(logits) / temperature, -separations / 2 / temperature
+    return logits, separations
 
 
 def _posterior_weights(moments: TableMoments, covariance: Float64Array) -> Float64Array:

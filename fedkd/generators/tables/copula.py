@@ -15,7 +15,7 @@ MAX_CORRELATION = 0.98
 MAX_COMMUNALITY = 0.99
 
 
-def fit_copula(moments: TableMoments, rank: int) -> tuple[Float64Array, Float64Array]:
+def fit_copula(moments: TableMoments, rank: int) -> tuple[Float64Array, list[Float64Array]]:
     """Fit the correlations of two latent normal variables per column: value and missingness.
 
     Unordered categories are sorted by their strongest association with the other columns
@@ -23,8 +23,8 @@ def fit_copula(moments: TableMoments, rank: int) -> tuple[Float64Array, Float64A
     functions of latent variables is their correlation times both functions' mean slopes.
 
     Returns:
-        Factor loadings of shape (2 * num_columns, rank), and a score of shape (total_cells,)
-        by which each column's cells are sorted.
+        Factor loadings of shape (2 * num_columns, rank), and for each column, a score of shape
+        (num_cells,) by which its cells are sorted.
     """
     stddevs = moments.stddevs
     correlation = moments.correlations.matrix
@@ -67,7 +67,7 @@ def fit_copula(moments: TableMoments, rank: int) -> tuple[Float64Array, Float64A
     factors /= (np.linalg.norm(factors, axis=1, keepdims=True) / MAX_COMMUNALITY**0.5).clip(1)
     loadings = np.zeros((mixing.shape[1], rank))
     loadings[active, : min(rank, len(active))] = factors[:, :rank]
-    return loadings, np.concatenate(orders)
+    return loadings, orders
 
 
 def _mean_slopes(probs: Float64Array, scores: Float64Array) -> Float64Array:

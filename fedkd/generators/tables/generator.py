@@ -34,6 +34,8 @@ from fedkd.generators.column_partitions import (
 DEFAULT_BINS = 12  # without DP. More bins reveal more, and the noise leaves little of them.
 MAX_BIN_SHARE = 0.75  # of a column's values, beyond which its range is too wide
 MAX_UNRESOLVED_SHARE = 0.5
+MIN_VALUE_PROB = 0.002  # eight times among the queries of a round
+MAX_FLOOR_MASS = 0.5  # of a column with hundreds of categories
 BLOCK_VALUES = 2**17  # in a temporary array, so that it stays in the processor's cache
 
 
@@ -142,7 +144,7 @@ class TableGenerator(Generator):
         for index, (column, span) in enumerate(
             zip(self.kind.columns, self.kind.spans, strict=True)
         ):
-            probs = self.parameters["probs"][:, span]
+            probs = _with_floor(self.parameters["probs"][:, span])
             value, missingness = uniforms[2 * index : 2 * index + 2]
             if isinstance(column, NumericBins):
                 bins, positions[:, index] = column.locate(probs[:, :-1], labels, value)
@@ -195,6 +197,20 @@ class TableGenerator(Generator):
             for rows in row_blocks(len(inputs), 1 + BLOCK_VALUES // kind.num_classes):
                 logits[rows] += cells.look_up(table, values[rows])
         return logits
+
+
+def _with_floor(probs: Float64Array) -> Float64Array:
+    """Let every declared value of a column occur, given probabilities (num_classes, num_cells).
+
+    Noise hides rare values from the statistics, but a student only learns about those that occur
+    in the queries. The last cell, which holds missing values, gets no floor.
+
+    >>> _with_floor(np.array([[1.0, 0.0, 0.0]])).round(3)
+    array([[0.998, 0.002, 0.   ]])
+    """
+    floor = min(MIN_VALUE_PROB, MAX_FLOOR_MASS / (probs.shape[1] - 1))
+    raised = np.column_stack([np.maximum(probs[:, :-1], floor), probs[:, -1]])
+    return np.asarray(raised / raised.sum(axis=1, keepdims=True))
 
 
 class SchemaGenerator(TableGenerator):

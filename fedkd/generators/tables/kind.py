@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
 from typing import Any, ClassVar, Self
@@ -22,19 +22,19 @@ from fedkd.generators.base import (
     check_integer,
     log_prior,
 )
-from fedkd.generators.column_partitions import FEATURE_SCALE, NumericBins, Word
-from fedkd.generators.histograms import estimate_marginals
+from fedkd.generators.column_partitions import FEATURE_SCALE, ColumnPartition, NumericBins, Word
+from fedkd.generators.histograms import Marginal, estimate_marginals
 from fedkd.generators.moments import GramCode
 from fedkd.generators.perturbation import COUNT_NOISE, Perturbation, SampleWeights
 from fedkd.generators.tables.classifier import fit_classifier
 from fedkd.generators.tables.copula import fit_copula
 from fedkd.generators.tables.generator import SchemaGenerator, TableGenerator, TableLayout
-from fedkd.generators.tables.moments import FeatureSums, TableMoments
+from fedkd.generators.tables.moments import FeatureSums, TableMoments, estimate_signal
 
 MAX_BINS = 48
 MIN_NOISY_BINS = 4
 MAX_COLUMNS = 10_000
-MAX_MOMENT_FEATURES = 512  # Columns beyond these count as independent within a class.
+MAX_BLOCK_FEATURES = 512  # Only the first block of columns has a Gram matrix.
 MAX_RANK = 64
 MIN_MOMENT_SHARE = 0.05  # leaves room for the rounding of the largest Gram matrix
 MOMENT_SHARE = 0.3  # of the squared sensitivity, and thus of the privacy budget
@@ -151,13 +151,8 @@ class TableKind(TableLayout):
 
     @cached_property
     def _summed(self) -> list[int]:
-        """The indices of the numeric columns with features, which have class sums without DP."""
-        pairs = enumerate(zip(self.columns, self.features, strict=True))
-        return [
-            index
-            for index, (cells, table) in pairs
-            if isinstance(cells, NumericBins) and table.size
-        ]
+        """The indices of the numeric columns, which have class sums without DP."""
+        return [i for i, cells in enumerate(self.columns) if isinstance(cells, NumericBins)]
 
     @property
     def _num_sums(self) -> int:
@@ -207,15 +202,42 @@ class TableKind(TableLayout):
     @cached_property
     def features(self) -> list[Int64Array]:
         """For each column, its cells' features in the Gram matrix, shape (num_cells, ≥ 0)."""
-        room = MAX_MOMENT_FEATURES
-        tables = []
-        for cells in self.columns:
-            table = np.zeros((cells.size, 0), np.int64)
-            if (2 if isinstance(cells, NumericBins) else cells.size) <= room:
-                table = cells.features(missing=self.moments != 1 and not isinstance(cells, Word))
-            room -= table.shape[1]
-            tables.append(table)
+        tables = [np.zeros((cells.size, 0), np.int64) for cells in self.columns]
+        for index in self._blocks[0]:
+            tables[index] = self._column_features(index)
         return tables
+
+    @cached_property
+    def _blocks(self) -> list[list[int]]:
+        """The indices of the columns, in blocks of at most ``MAX_BLOCK_FEATURES`` features.
+
+        A Gram matrix grows with the square of its features, so only the first block has one. The
+        columns of the others count as independent within a class.
+        """
+        blocks: list[list[int]] = [[]]
+        widths = [0]
+        for index, cells in enumerate(self.columns):
+            width = self._column_features(index).shape[1]
+            needed = _max_features(cells) if width else 0
+            fitting = (b for b in (0, -1) if widths[b] + needed <= MAX_BLOCK_FEATURES)
+            block = next(fitting, len(blocks))
+            if block == len(blocks):
+                blocks.append([])
+                widths.append(0)
+            blocks[block].append(index)
+            widths[block] += width
+        return blocks
+
+    def _column_features(self, index: int) -> Int64Array:
+        """Return the features of a column's cells, shape (num_cells, width).
+
+        A column with more categories than fit into a block has none. The classifier then reads its
+        histograms directly, as naive Bayes does.
+        """
+        cells = self.columns[index]
+        if _max_features(cells) > MAX_BLOCK_FEATURES:
+            return np.zeros((cells.size, 0), np.int64)
+        return cells.features(missing=self.moments != 1 and not isinstance(cells, Word))
 
     @cached_property
     def gram(self) -> GramCode:
@@ -271,7 +293,7 @@ class TableKind(TableLayout):
         )
         arrays = {"histograms": self.unit * weights.sum_by_class(one_hot)}
         if self._num_sums:
-            values = [self.features[i][cells[:, i], 0] / FEATURE_SCALE for i in self._summed]
+            values = [self._positions(index)[cells[:, index]] for index in self._summed]
             terms = np.column_stack([np.ones((len(cells), 2)), *values])
             arrays["sums"] = weights.sum_by_class(np.rint(SUM_SCALE * self.unit * terms))
         if self.gram.dim:
@@ -279,6 +301,10 @@ class TableKind(TableLayout):
             blocks = ((self._expand(cells[rows]), total[rows]) for rows in row_blocks(len(cells)))
             arrays["moments"] = self.gram.encode_blocks(blocks)
         return arrays
+
+    def _positions(self, index: int) -> Float64Array:
+        """Return the value in [-1, 1] that each cell of a numeric column adds to a class sum."""
+        return self._column_features(index)[:, 0] / FEATURE_SCALE
 
     def _expand(self, cells: Int64Array) -> Int64Array:
         """Look up the features of cells, from (num_samples, num_columns) to (num_samples, dim)."""
@@ -305,35 +331,52 @@ class TableKind(TableLayout):
             sums = total["sums"].T / (SUM_SCALE * self.unit)
             sizes, counts = sums[:2].clip(0)
         marginals = estimate_marginals(self.columns, histograms, counts, noise)
-        features = [table / FEATURE_SCALE for table in self.features]
-        starts = np.cumsum([0, *(table.shape[1] for table in features)]).tolist()
-        variance = (noise / SUM_SCALE) ** 2
+        variance = np.array((noise / SUM_SCALE) ** 2)
         direct_sums = {}
         for index, own in zip(self._summed, sums[2:], strict=False):
-            values = features[index][:, 0]
-            marginals[index] = marginals[index].match_sums(values, own, variance, counts)
-            direct_sums[starts[index]] = FeatureSums(own, np.array(variance))
-        moments = TableMoments(
-            marginals,
-            features,
-            counts,
-            gram=self.gram.decode(total["moments"]) / FEATURE_SCALE**2 if self.gram.dim else None,
-            gram_noise=stddev * self.gram.resolution / FEATURE_SCALE**2,
-            direct_sums=direct_sums,
-        )
-        loadings, order = fit_copula(moments, self.parameter_shapes["loadings"][1])
-        logits, bias = fit_classifier(moments)
+            values = self._positions(index)
+            marginals[index] = marginals[index].match_sums(values, own, float(variance), counts)
+            direct_sums[index] = FeatureSums(own, variance)
+        blocks = [self._moments(block, marginals, counts, direct_sums) for block in self._blocks]
+        if self.gram.dim:
+            blocks[0] = replace(
+                blocks[0],
+                gram=self.gram.decode(total["moments"]) / FEATURE_SCALE**2,
+                gram_noise=stddev * self.gram.resolution / FEATURE_SCALE**2,
+            )
+        loadings = np.zeros(self.parameter_shapes["loadings"])
+        orders = [np.arange(cells.size, dtype=np.float64) for cells in self.columns]
+        latents = np.add.outer(2 * np.array(self._blocks[0]), [0, 1]).ravel()
+        loadings[latents], correlated = fit_copula(blocks[0], loadings.shape[1])
+        for index, order in zip(self._blocks[0], correlated, strict=True):
+            orders[index] = order
+        logits, bias = fit_classifier(blocks)
+        positions = np.argsort(np.concatenate(self._blocks))  # of each column, among the blocks'
         resolved = np.concatenate([marginal.resolved for marginal in marginals])
         return {
             "class_counts": sizes,
-            "signal": np.array(moments.signal),
+            "signal": np.array(estimate_signal(blocks)),
             "probs": np.hstack([marginal.probs for marginal in marginals]),
             "resolved": resolved.astype(np.float64),
-            "order": order,
+            "order": np.concatenate(orders),
             "loadings": loadings,
-            "logits": logits,
+            "logits": np.hstack([logits[position] for position in positions]),
             "bias": bias + log_prior(sizes),
         }
+
+    def _moments(
+        self,
+        block: Sequence[int],
+        marginals: Sequence[Marginal],
+        counts: Float64Array,
+        direct_sums: Mapping[int, FeatureSums],
+    ) -> TableMoments:
+        """Select a block's columns from the estimates for all columns, without a Gram matrix."""
+        features = [self._column_features(index) / FEATURE_SCALE for index in block]
+        starts = np.cumsum([0, *(table.shape[1] for table in features)]).tolist()
+        pairs = zip(starts, block, strict=False)
+        by_feature = {start: direct_sums[index] for start, index in pairs if index in direct_sums}
+        return TableMoments([marginals[index] for index in block], features, counts, by_feature)
 
     def mismatch(self, arrays: Totals) -> float:
         """Also compare each column's total, and any class sums, with the class sizes."""
@@ -355,6 +398,11 @@ class TableKind(TableLayout):
     def build(self, parameters: Totals) -> TableGenerator:
         """Return the generator with parameters of the declared :attr:`parameter_shapes`."""
         return TableGenerator(self, parameters)
+
+
+def _max_features(cells: ColumnPartition) -> int:
+    """Return the room that a column needs in a block."""
+    return 2 if isinstance(cells, NumericBins) else cells.size
 
 
 def schema_generator(schema: DataSchema, num_classes: int) -> SchemaGenerator:

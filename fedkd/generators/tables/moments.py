@@ -45,25 +45,25 @@ class Correlations(NamedTuple):
 
 @dataclass(frozen=True)
 class TableMoments:
-    """The first and second moments of a table's features.
+    """The first and second moments of the features of a block of columns.
 
     Attributes:
         marginals: The columns.
         features: For each column, its cells' features in [-1, 1], shape (num_cells, width). The
-            width is 0 if there is no room for the column.
+            width is 0 if the column has too many categories.
         counts: Class sizes, shape (num_classes,).
-        gram: Sum of the features' outer products, shape (num_features, num_features), or None.
-        gram_noise: Standard deviation of the noise in each of its entries, with its shape.
         direct_sums: Class sums of features that were released as such, by the feature's index.
             They have less noise than those that follow from the histograms.
+        gram: Sum of the features' outer products, shape (num_features, num_features), or None.
+        gram_noise: Standard deviation of the noise in each of its entries, with its shape.
     """
 
     marginals: Sequence[Marginal]
     features: Sequence[Float64Array]
     counts: Float64Array
-    gram: Float64Array | None
-    gram_noise: Float64Array
     direct_sums: dict[int, FeatureSums]
+    gram: Float64Array | None = None
+    gram_noise: Float64Array | float = 0.0
 
     @cached_property
     def size(self) -> float:
@@ -85,7 +85,11 @@ class TableMoments:
     @cached_property
     def center(self) -> Float64Array:
         """The mean of each feature, shape (num_features,)."""
-        return self.prior @ self._means
+        center = self.prior @ self._means
+        # In a wide table, noise hides the histograms, and the errors of their means would add up.
+        for index, direct in self.direct_sums.items():
+            center[index] = np.clip(direct.values.sum() / self.size, -1, 1)
+        return center
 
     @cached_property
     def varies(self) -> BoolArray:
@@ -106,17 +110,15 @@ class TableMoments:
         return FeatureSums(values, variances)
 
     @property
-    def signal(self) -> float:
-        """The fraction of the squared differences between the classes' sums that is not noise."""
+    def whitened_sums(self) -> Float64Array:
+        """The noisy class sums in units of their noise, shape (num_classes, num_values)."""
         sums, variances = self.class_sums
         is_noisy = self.varies & (variances > 0)
-        if not self.marginals[0].noise:
-            return 1.0
         whitened = [sums[:, is_noisy] / np.sqrt(variances[is_noisy])]
         for marginal, table, _ in self.columns:
             if not table.size:
                 whitened.append(marginal.histograms[:, marginal.resolved] / marginal.noise)
-        return signal_fraction(np.hstack(whitened), self.counts, 1.0)
+        return np.hstack(whitened)
 
     @cached_property
     def stddevs(self) -> Float64Array:
@@ -156,7 +158,8 @@ class TableMoments:
         ratios = self.stddevs / stddevs
         covariance = pooled * np.outer(ratios, ratios)
         spans = [span for _, table, span in self.columns if table.size]
-        for _ in range(NUM_BALANCING_SWEEPS):
+        num_sweeps = 1 if self.gram is None else NUM_BALANCING_SWEEPS  # Independent ones need one.
+        for _ in range(num_sweeps):
             for span in spans:
                 block = covariance[span, span]
                 slopes = np.linalg.solve(block, covariance[span])
@@ -217,3 +220,11 @@ class TableMoments:
         floor = MIN_WITHIN_SHARE * self.prior @ (self._means - self.center) ** 2
         floor += self._ranges**2 / (4 * self.size) + 1e-12
         return np.asarray(np.sqrt(variances.clip(0) + floor))
+
+
+def estimate_signal(blocks: Sequence[TableMoments]) -> float:
+    """Return the fraction of the squared differences between the classes' sums that is no noise."""
+    if not blocks[0].marginals[0].noise:
+        return 1.0
+    sums = np.hstack([block.whitened_sums for block in blocks])
+    return signal_fraction(sums, blocks[0].counts, 1.0)

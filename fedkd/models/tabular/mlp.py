@@ -12,9 +12,9 @@ from typing import Any, Literal, Self
 
 import numpy as np
 import torch
-from pydantic import Field
+from pydantic import Field, PrivateAttr
 
-from fedkd._utils.arrays import Float32Array
+from fedkd._utils.arrays import BoolArray, Float32Array
 from fedkd._utils.seeds import derive_seed
 from fedkd.columns.cells import row_blocks
 from fedkd.config import PositiveInt
@@ -31,21 +31,24 @@ from fedkd.models.determinism import fork_rng
 from fedkd.models.featurized import LazyRows
 from fedkd.models.frozen_features import FeatureClassifier, Head
 from fedkd.models.serialization import read_metadata, read_weights, save_classifier
+from fedkd.models.tabular.network import BIN_TENSORS, Bins, TableNetwork, hidden_scale
 from fedkd.models.tabular.preprocessing import TableEncoder
 
 OPEN_SET_EPOCHS = 4
 MIN_OPEN_SET_STEPS = 50
 SMALL_CLIENT_STEPS_PER_CLASS = 15
 MAX_SMALL_CLIENT_STEPS = 150
+MAX_BINNED_ROWS = 2000  # suffice to find the range of each column
 
 
 class MLP(TrainableModel):
-    """A multilayer perceptron with ReLU activations, for tables and feature vectors."""
+    """A ReLU network with a linear path and numeric embeddings, for tables and feature vectors."""
 
     input_types = ("table", "array")
     cpu_only = cheap_training = is_portable = cosine_decay = True
     max_epoch_samples = 100_000
     max_small_samples = 500
+    vocab_weight_names = BIN_TENSORS
 
     model: Literal["mlp"] = "mlp"
     learning_rate: LearningRate = 0.01
@@ -54,6 +57,7 @@ class MLP(TrainableModel):
     hidden_sizes: tuple[PositiveInt, ...] = Field(
         (128, 128), description="Sizes of the hidden layers, from input to output."
     )
+    _num_rows: int | None = PrivateAttr(None)  # see `sized_for`
 
     @property
     def feature_dim(self) -> int | None:
@@ -77,35 +81,70 @@ class MLP(TrainableModel):
         """Return the length of an open-set model's schedule, too short to memorize its samples."""
         return max(MIN_OPEN_SET_STEPS, OPEN_SET_EPOCHS * math.ceil(num_samples / self.batch_size))
 
-    def build(self, num_classes: int, *, seed: int, public_inputs: Any, **_: Any) -> MLPClassifier:
-        """Build an untrained MLP.
+    def sized_for(self, num_samples: int) -> Self:
+        """Return settings whose network suits this many labeled rows."""
+        settings = self.model_copy()
+        settings._num_rows = num_samples
+        return settings
+
+    def build(
+        self,
+        num_classes: int,
+        *,
+        seed: int,
+        public_inputs: Any,
+        fit_inputs: Sequence[Any] | None = None,
+        **_: Any,
+    ) -> MLPClassifier:
+        """Build an untrained :mod:`~fedkd.models.tabular.network`, or else a linear model.
 
         Args:
             num_classes: Number of output logits.
             seed: Seed for weight initialization.
             public_inputs: The transfer set. The preprocessing comes from its schema or its rows.
+            fit_inputs: The training samples, by default ``public_inputs``. Only their number is
+                read, unless :meth:`sized_for` has replaced it.
             **_: The other arguments of :meth:`TrainableModel.build`, which are not needed.
         """
         encoder = TableEncoder.fit(public_inputs)
         with fork_rng(derive_seed(seed, "", 0, "initial weights")):
-            head = Head(encoder.dim, self.hidden_sizes, num_classes, layer_norm=False)
-        if head.hidden and encoder.data_schema and len(public_inputs):
+            if not self.hidden_sizes:
+                return MLPClassifier(Head(encoder.dim, (), num_classes, layer_norm=False), encoder)
+            num_rows = self._num_rows or len(public_inputs if fit_inputs is None else fit_inputs)
+            numbers, is_seen = _profile(encoder, public_inputs)
+            scale = hidden_scale(num_rows, int(is_seen.sum()))
+            bins = Bins.fit(numbers, num_rows)
+            network = TableNetwork(encoder.dim, self.hidden_sizes, num_classes, bins, scale)
+        if encoder.data_schema:
             # A student never trains the weights of a declared category or missing value indicator
             # that no public row has. At zero, they add no noise to its predictions.
-            features = encoder.encode(public_inputs)
-            seen = [features[rows].any(axis=0) for rows in row_blocks(len(features))]
-            is_unseen = ~np.any(seen, axis=0)
-            next(head.parameters()).data[:, torch.from_numpy(is_unseen)] = 0
-        return MLPClassifier(head, encoder)
+            next(network.hidden.parameters()).data[:, np.flatnonzero(~is_seen)] = 0
+        return MLPClassifier(network, encoder)
 
     @classmethod
     def load(cls, folder: Path, cache_dir: Path | None = None) -> MLPClassifier:
         """Load a saved MLP with its preprocessing."""
         metadata = read_metadata(folder)
         encoder = TableEncoder.load(metadata.values)
-        sizes = metadata.values["hidden_sizes"]
-        build = partial(Head, encoder.dim, sizes, len(metadata.class_names), layer_norm=False)
-        return MLPClassifier(restore_module(build, read_weights(folder)), encoder)
+        shape = encoder.dim, metadata.values["hidden_sizes"], len(metadata.class_names)
+        weights = read_weights(folder)
+        if metadata.values.get("has_linear_path"):  # Linear models and those of 0.9.0 have none.
+            return MLPClassifier(TableNetwork.restore(*shape, weights), encoder)
+        build = partial(Head, *shape, layer_norm=False)
+        return MLPClassifier(restore_module(build, weights), encoder)
+
+
+def _profile(encoder: TableEncoder, public_inputs: Any) -> tuple[Float32Array, BoolArray]:
+    """Return some public rows' numeric features, and which features occur in any public row.
+
+    The shapes are (num_rows, num_numeric) and (dim,). Without rows, all features could occur.
+    """
+    features = encoder.encode(public_inputs)
+    count = min(len(features), MAX_BINNED_ROWS)
+    rows = np.linspace(0, len(features), count, endpoint=False, dtype=np.int64)
+    seen = [features[block].any(axis=0) for block in row_blocks(len(features))]
+    is_seen = np.any(seen, axis=0) if len(features) else np.ones(encoder.dim, bool)
+    return features[rows][:, : len(encoder.center)], is_seen
 
 
 @dataclass(frozen=True)
@@ -144,4 +183,8 @@ class MLPClassifier(FeatureClassifier):
     def save(self, folder: Path, class_names: Sequence[str]) -> None:
         """Save the weights, preprocessing, class names and a model card."""
         values = {"hidden_sizes": self.module.hidden_sizes, **self.encoder.model_dump()}
-        save_classifier(self, folder, class_names, "mlp", self.module.state_dict(), **values)
+        weights = self.module.state_dict()
+        if isinstance(self.module, TableNetwork):
+            values["has_linear_path"] = True
+            weights = self.module.saved_weights()
+        save_classifier(self, folder, class_names, "mlp", weights, **values)

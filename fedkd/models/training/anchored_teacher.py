@@ -34,6 +34,8 @@ from fedkd.models.featurized import ModelInputs, Subset, take_rows
 from fedkd.models.hardware import computing
 from fedkd.models.head import output_layer
 from fedkd.models.shallow import ShallowModel
+from fedkd.models.tabular.mlp import MLPClassifier
+from fedkd.models.tabular.network import TableNetwork
 from fedkd.models.training.linear import fit_linear
 from fedkd.models.training.minibatches import MinibatchLoop, train_without_noise, training_step
 from fedkd.models.training.trainer import LossFunction, predict_logits
@@ -41,7 +43,7 @@ from fedkd.models.training.trainer import LossFunction, predict_logits
 PRIVATE_WEIGHT = 3.0
 PRIVATE_BATCH_FRACTION = 0.25
 REFINING_PRIVATE_FRACTION = 0.5  # Smaller steps need fewer queries to hold the teacher in place.
-NUM_STEPS = 120
+MIN_STEPS = 120
 WARMUP_STEPS = 5  # The first steps of Adam move every weight, and the server sums all such errors.
 DAMPING = 1e-3  # added to the curvature of a Newton step, which vanishes for a confident student
 
@@ -49,16 +51,17 @@ DAMPING = 1e-3  # added to the curvature of a Newton step, which vanishes for a 
 def anchored_schedule(settings: TrainableModel, num_samples: int) -> tuple[int, tuple[int, int]]:
     """Return the number of steps in a round, and the queries and private samples in each step.
 
+    Unless ``max_steps`` is set, a teacher draws at least as many private samples as one epoch has.
+
     Args:
         settings: The hyperparameters of the model that the round trains.
         num_samples: The number of the client's training samples.
     """
     fraction = REFINING_PRIVATE_FRACTION if settings.is_refining else PRIVATE_BATCH_FRACTION
     num_private = math.ceil(fraction * settings.batch_size)
-    num_steps = settings.max_steps or NUM_STEPS
-    if settings.is_fine_tuned and not settings.max_steps:  # one pass over the private samples
-        epoch_steps = math.ceil(num_samples / num_private)
-        num_steps = max(epoch_steps, min_fine_tuning_steps(epoch_steps))
+    epoch_steps = math.ceil(settings.epoch_size(num_samples) / num_private)
+    min_steps = min_fine_tuning_steps(epoch_steps) if settings.is_fine_tuned else MIN_STEPS
+    num_steps = settings.max_steps or max(epoch_steps, min_steps)
     return num_steps, (max(1, settings.batch_size - num_private), num_private)
 
 
@@ -138,8 +141,10 @@ class AnchoredTask:
         head = [] if layer is None else list(layer.parameters())
         inputs = self._featurize(correction)
         anchor = offsets[: len(self.queries)]
-        # The correction must start at zero. A frozen layer of zeros would block every gradient.
-        if all(weight.requires_grad for weight in head):
+        # The correction must start at zero. Zeros in the output layer would block every gradient if
+        # it is frozen, and those of a table network's linear path, whose weights are zero too.
+        is_trainable = all(weight.requires_grad for weight in head)
+        if is_trainable and not isinstance(correction.module, TableNetwork):
             for weight in head:
                 weight.detach().zero_()
         else:
@@ -257,6 +262,8 @@ class AnchoredTask:
         batches = self._batches(inputs, settings)
         mixed = loss(float(np.mean(batches[0] >= len(self.queries))))
         optimizer = MinibatchLoop(model, inputs, mixed, settings, np.arange(len(inputs))).optimizer
+        if isinstance(model, MLPClassifier):
+            optimizer.damp_rare_inputs(model.as_dense().layers[0].get_parameter("weight"))
         config = settings.step_config
         if settings.batch_size == 1:  # A step needs a query and a private sample, one at a time.
             config = replace(config, num_microbatches=2)

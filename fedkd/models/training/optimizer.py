@@ -13,6 +13,7 @@ from torch.optim.adamw import adamw
 from fedkd.models.bow.sparse_layer import SparseEmbeddingBag
 
 EMBEDDING_LR_SCALE = 100.0
+BETAS = (0.9, 0.999)
 EPSILON = 1e-8
 # In float16, Adam's second moment is zero for gradients below 0.005, so steps are divided by this.
 FLOAT16_EPSILON = 1e-3
@@ -34,6 +35,7 @@ class _AdamW:
         has_float16 = any(p.dtype == torch.float16 for p in self._parameters)
         self._epsilon = FLOAT16_EPSILON if has_float16 else EPSILON
         self._state: dict[Tensor, tuple[Tensor, ...]] = {}
+        self.damped: list[Tensor] = []  # see `Optimizer.damp_rare_inputs`
 
     def state_dict(self) -> list[tuple[Tensor, ...] | None]:
         return [self._state.get(p) for p in self._parameters]
@@ -52,6 +54,11 @@ class _AdamW:
         return self._state[p]
 
     def step(self) -> None:
+        for weight in self.damped:
+            _, second_moment, _ = self._state_of(weight)
+            assert weight.grad is not None
+            norms = torch.linalg.vector_norm(weight.grad, dim=1, keepdim=True)
+            second_moment.addcmul_(norms, norms, value=(1 - BETAS[1]) / weight.shape[1])
         for group in self.param_groups:
             parameters = [p for p in group["params"] if p.grad is not None]
             if not parameters:
@@ -68,8 +75,8 @@ class _AdamW:
                 grad_scale=getattr(self, "grad_scale", None),  # both are set by the scaler
                 found_inf=getattr(self, "found_inf", None),
                 amsgrad=False,
-                beta1=0.9,
-                beta2=0.999,
+                beta1=BETAS[0],
+                beta2=BETAS[1],
                 lr=group["lr"],
                 weight_decay=self._weight_decay,
                 eps=self._epsilon,
@@ -124,6 +131,18 @@ class Optimizer:
         self.scaler.load_state_dict(scaler)
         for table, values in zip(self._tables, tables, strict=True):
             table.sgd_state.squares, table.sgd_state.steps = values
+
+    def damp_rare_inputs(self, weight: Tensor) -> None:
+        """Add each unit's mean squared gradient to the second moments of all of its weights.
+
+        Adam takes equally large steps for a category of five rows and for one of five thousand, so
+        it fits the labels' noise in the rare ones. With a shared term in the denominator, a rare
+        input's step grows with its evidence, as in SGD.
+
+        Args:
+            weight: A trained layer's weight, shape (num_units, num_inputs).
+        """
+        self._adamw.damped.append(weight)
 
     def zero_grad(self) -> None:
         """Reset the gradients."""

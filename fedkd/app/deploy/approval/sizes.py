@@ -9,7 +9,8 @@ from statistics import fmean
 from typing import Any, NamedTuple
 
 from fedkd.data.schema import Column
-from fedkd.data.schema.draft import MAX_INTEGER_CODES, MAX_WORDS, max_categories
+from fedkd.data.schema.draft import MAX_INTEGER_CODES, max_categories
+from fedkd.data.schema.model import MAX_WORDS
 from fedkd.data.types.base import Inputs
 from fedkd.data.types.image import Images
 from fedkd.models.vision.cnn import MAX_CNN_IMAGE_SIZE
