@@ -52,6 +52,10 @@ class SampleWeights:
         """Each sample's weight over all classes, shape (num_samples,)."""
         return self.own + float(self.imputed.sum()) * self.shares
 
+    def select(self, rows: slice) -> SampleWeights:
+        """Return the weights of some samples, whose sums add up to those of all."""
+        return SampleWeights(self.labels[rows], self.own[rows], self.shares[rows], self.imputed)
+
     def sum_by_class(self, features: Any) -> Float64Array:
         """Sum a dense or sparse matrix from shape (num_samples, width) to (num_classes, width).
 

@@ -389,9 +389,9 @@ class TrainableModel(ModelConfig):
         return self.without_validation(num_samples)
 
     def sized_for(self, num_samples: int) -> Self:
-        """Return the settings of a student that stands for this many of the clients' samples.
+        """Return the settings of a model that stands for this many labeled samples.
 
-        :meth:`build` only gets the queries, whose number says nothing about the data behind them.
+        A student's :meth:`build` only gets the queries, whose number says nothing about the data.
         """
         return self
 

@@ -98,7 +98,7 @@ class Parent:
         try:
             if isinstance(student, MLPClassifier) and isinstance(parent, TableNetwork):
                 # The parent keeps its own numeric embeddings, which were sized for other rows.
-                sizes = student.encoder.dim, student.module.hidden_sizes, student.num_classes
+                sizes = student.encoder, student.module.hidden_sizes, student.num_classes
                 student = replace(student, module=parent.restore(*sizes, parent.saved_weights()))
             else:
                 student.module.load_state_dict(parent.state_dict())

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from collections import Counter
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
@@ -21,6 +22,7 @@ from fedkd.app.infer.data_profile import (
     Columns,
     has_few_values,
     infer_column_roles,
+    is_identifier,
     is_metadata,
     matches,
 )
@@ -35,6 +37,7 @@ from fedkd.errors import SEE_MULTI_LABEL, DataError, Notice
 NO_COLUMN = "none"
 _MIN_GROUPS = 10  # Fewer distinct IDs are more likely a category.
 _MIN_UNNAMED_GROUPS = 20
+_MIN_SHARED_CORRELATION = 0.5  # between the log frequencies of a code at one site and at the others
 _MAX_COINCIDENCE = 1e-9  # probability that a column is constant for each ID by chance
 _ID = re.compile(r"\d+|(?=.*\d)(?=.*[^\W\d])[\w-]+")  # integers, or letters with digits
 _MIN_MULTI_LABEL_FRACTION = 0.05  # Fewer rows are annotation conflicts, which are dropped.
@@ -149,6 +152,38 @@ def find_group(
     is_named = bool(people) or matches(name, "id")
     loses_data = counts[name].num_empty or (name in roles.features and not is_named)
     return Question(text, "--group", (*candidates, NO_COLUMN), NO_COLUMN if loses_data else name)
+
+
+def find_shared_codes(tables: Sequence[Columns]) -> list[str]:
+    """Return the columns that are named like IDs, but hold codes that the sites have in common.
+
+    A person's rows are at one site. A product's or a manager's are at many, and those with many
+    rows at one site have many at the others. Sites that each number their own people from 1 share
+    values too, but not their frequencies.
+
+    Args:
+        tables: The columns of each site. A column that is named like a person is never a code.
+    """
+    if len(tables) < 2:
+        return []
+    largest, *others = sorted(tables, key=lambda table: -max(map(len, table.values())))
+    codes = []
+    for name, count in count_values(largest).items():
+        if matches(name, NAMES["person"], "id") or not is_identifier(name, count):
+            continue
+        if count.num_values == count.num_rows:  # Nothing repeats.
+            continue
+        elsewhere: Counter[str] = Counter()
+        for table in others:
+            for other in count_values({name: table.get(name, ())}).values():
+                elsewhere.update(dict(zip(other.names, other.sizes.tolist(), strict=True)))
+        sizes = np.array([count.sizes, [elsewhere[value] for value in count.names]])
+        shared = sizes[:, (sizes[1] > 0) & ~count.is_empty]
+        is_common = 2 * shared[0].sum() > count.num_rows and shared.shape[1] >= _MIN_UNNAMED_GROUPS
+        varies = is_common and np.ptp(shared, axis=1).all()
+        if varies and np.corrcoef(np.log(shared))[0, 1] > _MIN_SHARED_CORRELATION:
+            codes.append(name)
+    return codes
 
 
 def _determines(ids: Sequence[Any], label_codes: Int32Array) -> bool:

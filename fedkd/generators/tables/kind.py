@@ -11,7 +11,7 @@ from typing import Any, ClassVar, Self
 import numpy as np
 import scipy
 
-from fedkd._utils.arrays import Float64Array, Int64Array
+from fedkd._utils.arrays import AnyArray, Float64Array, Int64Array
 from fedkd.columns.cells import row_blocks
 from fedkd.data.schema.model import DataSchema
 from fedkd.generators.base import (
@@ -36,6 +36,7 @@ MIN_NOISY_BINS = 4
 MAX_COLUMNS = 10_000
 MAX_BLOCK_FEATURES = 512  # Only the first block of columns has a Gram matrix.
 MAX_RANK = 64
+ENCODED_ROWS = 4096  # at a time, since all cells of a large, wide table need not fit in memory
 MIN_MOMENT_SHARE = 0.05  # leaves room for the rounding of the largest Gram matrix
 MOMENT_SHARE = 0.3  # of the squared sensitivity, and thus of the privacy budget
 ROW_NOISE = 0.3  # without DP, relative to the norm of one row's counts
@@ -285,7 +286,21 @@ class TableKind(TableLayout):
         }
 
     def _compute(self, inputs: Any, weights: SampleWeights) -> dict[str, Float64Array]:
-        cells = self.encode(inputs)
+        parts = []
+        correlated = []  # each block of rows, with its cells in the columns of the Gram matrix
+        for rows in row_blocks(len(inputs), ENCODED_ROWS):
+            cells = self.encode(inputs[rows])
+            parts.append(self._sum_by_class(cells, weights.select(rows)))
+            correlated.append((cells[:, self._blocks[0]].astype(np.int16), rows))
+        arrays = {name: np.sum([part[name] for part in parts], axis=0) for name in parts[0]}
+        if self.gram.dim:
+            total = weights.total
+            blocks = ((self._expand(cells), total[rows]) for cells, rows in correlated)
+            arrays["moments"] = self.gram.encode_blocks(blocks)
+        return arrays
+
+    def _sum_by_class(self, cells: Int64Array, weights: SampleWeights) -> dict[str, Float64Array]:
+        """Return the histograms and any sums of cells of shape (num_samples, num_columns)."""
         indices = (cells + [span.start for span in self.spans]).ravel()
         one_hot = scipy.sparse.csr_array(
             (np.ones(cells.size), indices, np.arange(len(cells) + 1) * len(self.columns)),
@@ -296,19 +311,16 @@ class TableKind(TableLayout):
             values = [self._positions(index)[cells[:, index]] for index in self._summed]
             terms = np.column_stack([np.ones((len(cells), 2)), *values])
             arrays["sums"] = weights.sum_by_class(np.rint(SUM_SCALE * self.unit * terms))
-        if self.gram.dim:
-            total = weights.total
-            blocks = ((self._expand(cells[rows]), total[rows]) for rows in row_blocks(len(cells)))
-            arrays["moments"] = self.gram.encode_blocks(blocks)
         return arrays
 
     def _positions(self, index: int) -> Float64Array:
         """Return the value in [-1, 1] that each cell of a numeric column adds to a class sum."""
         return self._column_features(index)[:, 0] / FEATURE_SCALE
 
-    def _expand(self, cells: Int64Array) -> Int64Array:
-        """Look up the features of cells, from (num_samples, num_columns) to (num_samples, dim)."""
-        return np.hstack([table[c] for table, c in zip(self.features, cells.T, strict=True)])
+    def _expand(self, cells: AnyArray) -> Int64Array:
+        """Look up the features of the first block's cells, shape (num_samples, dim)."""
+        pairs = zip(self._blocks[0], cells.T, strict=True)
+        return np.hstack([self.features[index][own] for index, own in pairs])
 
     def _compute_noisy(
         self, inputs: Any, labels: Int64Array, perturbation: Perturbation, people: Int64Array

@@ -155,11 +155,12 @@ class TableMoments:
         targets = self._column_covariances(self._balanced_weights) * np.outer(inverse, inverse)
         np.fill_diagonal(targets, 1)
         targets += pooled - self.correlations.matrix
+        if self.gram is None:  # The columns are independent, so their blocks are all there is.
+            return np.asarray(targets)
         ratios = self.stddevs / stddevs
         covariance = pooled * np.outer(ratios, ratios)
         spans = [span for _, table, span in self.columns if table.size]
-        num_sweeps = 1 if self.gram is None else NUM_BALANCING_SWEEPS  # Independent ones need one.
-        for _ in range(num_sweeps):
+        for _ in range(NUM_BALANCING_SWEEPS):
             for span in spans:
                 block = covariance[span, span]
                 slopes = np.linalg.solve(block, covariance[span])

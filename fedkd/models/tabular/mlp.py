@@ -14,7 +14,7 @@ import numpy as np
 import torch
 from pydantic import Field, PrivateAttr
 
-from fedkd._utils.arrays import BoolArray, Float32Array
+from fedkd._utils.arrays import Float32Array, Float64Array
 from fedkd._utils.seeds import derive_seed
 from fedkd.columns.cells import row_blocks
 from fedkd.config import PositiveInt
@@ -31,14 +31,15 @@ from fedkd.models.determinism import fork_rng
 from fedkd.models.featurized import LazyRows
 from fedkd.models.frozen_features import FeatureClassifier, Head
 from fedkd.models.serialization import read_metadata, read_weights, save_classifier
-from fedkd.models.tabular.network import BIN_TENSORS, Bins, TableNetwork, hidden_scale
+from fedkd.models.tabular.input_layer import InputLayer
+from fedkd.models.tabular.network import BIN_TENSORS, TableNetwork, hidden_scale
 from fedkd.models.tabular.preprocessing import TableEncoder
 
 OPEN_SET_EPOCHS = 4
 MIN_OPEN_SET_STEPS = 50
 SMALL_CLIENT_STEPS_PER_CLASS = 15
 MAX_SMALL_CLIENT_STEPS = 150
-MAX_BINNED_ROWS = 2000  # suffice to find the range of each column
+MAX_PROFILED_ROWS = 2000  # suffice to find each feature's median and range
 
 
 class MLP(TrainableModel):
@@ -111,14 +112,14 @@ class MLP(TrainableModel):
             if not self.hidden_sizes:
                 return MLPClassifier(Head(encoder.dim, (), num_classes, layer_norm=False), encoder)
             num_rows = self._num_rows or len(public_inputs if fit_inputs is None else fit_inputs)
-            numbers, is_seen = _profile(encoder, public_inputs)
-            scale = hidden_scale(num_rows, int(is_seen.sum()))
-            bins = Bins.fit(numbers, num_rows)
-            network = TableNetwork(encoder.dim, self.hidden_sizes, num_classes, bins, scale)
+            sample, rates = _profile(encoder, public_inputs)
+            inputs = InputLayer.fit(sample, rates[encoder.dim - encoder.num_words :], num_rows)
+            scale = hidden_scale(num_rows, int(np.count_nonzero(rates)))
+            network = TableNetwork(inputs, self.hidden_sizes, num_classes, scale)
         if encoder.data_schema:
             # A student never trains the weights of a declared category or missing value indicator
             # that no public row has. At zero, they add no noise to its predictions.
-            next(network.hidden.parameters()).data[:, np.flatnonzero(~is_seen)] = 0
+            next(network.hidden.parameters()).data[:, np.flatnonzero(rates == 0)] = 0
         return MLPClassifier(network, encoder)
 
     @classmethod
@@ -126,25 +127,26 @@ class MLP(TrainableModel):
         """Load a saved MLP with its preprocessing."""
         metadata = read_metadata(folder)
         encoder = TableEncoder.load(metadata.values)
-        shape = encoder.dim, metadata.values["hidden_sizes"], len(metadata.class_names)
+        sizes = metadata.values["hidden_sizes"], len(metadata.class_names)
         weights = read_weights(folder)
         if metadata.values.get("has_linear_path"):  # Linear models and those of 0.9.0 have none.
-            return MLPClassifier(TableNetwork.restore(*shape, weights), encoder)
-        build = partial(Head, *shape, layer_norm=False)
+            return MLPClassifier(TableNetwork.restore(encoder, *sizes, weights), encoder)
+        build = partial(Head, encoder.dim, *sizes, layer_norm=False)
         return MLPClassifier(restore_module(build, weights), encoder)
 
 
-def _profile(encoder: TableEncoder, public_inputs: Any) -> tuple[Float32Array, BoolArray]:
-    """Return some public rows' numeric features, and which features occur in any public row.
+def _profile(encoder: TableEncoder, public_inputs: Any) -> tuple[Float32Array, Float64Array]:
+    """Return the features of some public rows, and the fraction of all in which each is not zero.
 
-    The shapes are (num_rows, num_numeric) and (dim,). Without rows, all features could occur.
+    The shapes are (num_rows, dim) and (dim,). Without rows, every feature could occur.
     """
     features = encoder.encode(public_inputs)
-    count = min(len(features), MAX_BINNED_ROWS)
-    rows = np.linspace(0, len(features), count, endpoint=False, dtype=np.int64)
-    seen = [features[block].any(axis=0) for block in row_blocks(len(features))]
-    is_seen = np.any(seen, axis=0) if len(features) else np.ones(encoder.dim, bool)
-    return features[rows][:, : len(encoder.center)], is_seen
+    count = len(features)
+    sample = features[np.linspace(0, count, min(count, MAX_PROFILED_ROWS), False, dtype=np.int64)]
+    if not count:
+        return sample, np.ones(encoder.dim)
+    counts = [np.count_nonzero(features[rows], axis=0) for rows in row_blocks(count)]
+    return sample, np.sum(counts, axis=0) / count
 
 
 @dataclass(frozen=True)

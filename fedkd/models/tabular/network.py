@@ -2,14 +2,15 @@
 
 ::
 
-    features ─┬─► first layer ─┬─► hidden layers × scale ─► + ─► output layer
-    bins ─────┘                └─► linear path ─────────────┘
+    input layer ─► first layer ─┬─► hidden layers × scale ─► + ─► output layer
+                                └─► linear path ─────────────┘
 
 With few rows per feature, a ReLU network memorizes a client's rows in ways that the queries do not
 show, so its teachers teach little. The linear path cannot do that (Wide & Deep, Cheng et al.,
 2016), and the hidden layers count for less, the fewer rows there are. With many rows, piecewise
 linear embeddings of the numbers let the network learn sharp thresholds, as trees do (Gorishniy et
-al., 2022). Both sizes follow from the number of rows, so one network serves every shape of table.
+al., 2022); see :mod:`~fedkd.models.tabular.input_layer`. Both sizes follow from the number of rows,
+so one network serves every shape of table.
 
 The linear path is added to the last hidden layer, and not to the logits. The logits thus remain
 one linear layer of the embeddings, on which calibration, LELP and FedProto rely.
@@ -18,74 +19,28 @@ one linear layer of the embeddings, on which calibration, LELP and FedProto rely
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from functools import partial
 from itertools import pairwise
-from typing import NamedTuple, Self
+from typing import Self
 
-import numpy as np
 import torch
 from torch import Tensor, nn
 from torch.nn import functional as F
 
-from fedkd._utils.arrays import Float32Array
-from fedkd.data.schema.draft import MAX_INTEGER_CODES
 from fedkd.models.allocation import restore_module
 from fedkd.models.frozen_features import Head
+from fedkd.models.tabular.input_layer import MAX_BINS, InputLayer
+from fedkd.models.tabular.preprocessing import TableEncoder
 
 # Adam moves every weight at the same speed, so a path's scale is also how fast it learns.
 MAX_HIDDEN_SCALE = 0.3
 FULL_SCALE_ROWS_PER_FEATURE = 16
 LINEAR_SCALE = 0.3  # undone by the output layer, whose steps would otherwise remix the classes
-BIN_HEIGHT = 0.5
-ROWS_PER_BIN = 40
-MIN_BINS_PER_COLUMN = 8  # Fewer add nothing to the hidden layers.
-MAX_BINS_PER_COLUMN = 32
-MAX_BINS = 512  # over all columns
-BINNED_QUANTILES = (0.005, 0.995)
 MAX_FULL_RANK_FEATURES = 1024
 MIN_RANK = 32
 # The server chooses the number of bins, which is the first dimension of these saved tensors.
-BIN_TENSORS = ("bin_columns", "bin_centers", "bin_slopes", "bin_weights")
+BIN_TENSORS = ("inputs.bin_columns", "inputs.bin_centers", "inputs.bin_slopes", "bin_weights")
 _FIRST_WEIGHT = "hidden.0.weight"
-
-
-class Bins(NamedTuple):
-    """Triangular basis functions, whose weighted sums are piecewise linear functions of a column.
-
-    Attributes:
-        columns: The index of the feature that each one reads, shape (num_bins,).
-        centers: The value at which it peaks, shape (num_bins,).
-        slopes: The inverse of the distance at which it reaches 0, shape (num_bins,).
-    """
-
-    columns: Tensor
-    centers: Tensor
-    slopes: Tensor
-
-    @classmethod
-    def fit(cls, numbers: Float32Array, num_rows: int) -> Self:
-        """Give each continuous column as many evenly spaced bins as the rows support, or none.
-
-        Args:
-            numbers: The numeric features of public samples, shape (num_samples, num_columns).
-            num_rows: The number of labeled rows that the network learns from.
-
-        Example:
-            >>> numbers = np.linspace(0, 1, 50, dtype=np.float32)[:, None]
-            >>> [len(Bins.fit(numbers, num_rows).columns) for num_rows in (100, 400, 100_000)]
-            [0, 10, 32]
-        """
-        num_steps = np.count_nonzero(np.diff(np.sort(numbers, axis=0), axis=0), axis=0)
-        continuous = np.flatnonzero(num_steps >= MAX_INTEGER_CODES)
-        budget = min(num_rows // ROWS_PER_BIN, MAX_BINS)
-        count = min(budget // max(len(continuous), 1), MAX_BINS_PER_COLUMN)
-        rows = []
-        for column in continuous if count >= MIN_BINS_PER_COLUMN else ():
-            low, high = np.quantile(numbers[:, column], BINNED_QUANTILES)
-            if high > low:
-                slope = (count - 1) / (high - low)
-                rows += [(column, center, slope) for center in np.linspace(low, high, count)]
-        columns, centers, slopes = torch.tensor(rows, dtype=torch.float32).reshape(-1, 3).T
-        return cls(columns.long(), centers.contiguous(), slopes.contiguous())
 
 
 def hidden_scale(num_rows: int, num_features: int) -> float:
@@ -115,29 +70,24 @@ class TableNetwork(Head):
     """The network that this module describes.
 
     Args:
-        dim: Number of input features.
+        inputs: Its input layer.
         hidden_sizes: Widths of the hidden layers, of which there is at least one.
         num_classes: Number of output logits.
-        bins: The numeric embeddings' basis functions.
         scale: The result of :func:`hidden_scale`.
     """
 
-    bin_columns: Tensor
-    bin_centers: Tensor
-    bin_slopes: Tensor
-
     def __init__(
-        self, dim: int, hidden_sizes: Sequence[int], num_classes: int, bins: Bins, scale: float
+        self, inputs: InputLayer, hidden_sizes: Sequence[int], num_classes: int, scale: float
     ) -> None:
         super().__init__(hidden_sizes[-1], (), num_classes, layer_norm=False)
         self.hidden_sizes = tuple(hidden_sizes)
-        for name, values in bins._asdict().items():
-            self.register_buffer(f"bin_{name}", values)
+        self.inputs = inputs
+        dim = inputs.dim
         rank = first_layer_rank(dim, hidden_sizes[0])
         num_linear = min(num_classes, hidden_sizes[-1])
         paths = _Paths(rank, hidden_sizes, scale)
         # One layer feeds both paths, which is the form that DP-SGD trains.
-        first = nn.Linear(dim + len(bins.columns), rank + num_linear)
+        first = nn.Linear(dim + inputs.num_bins, rank + num_linear)
         self.hidden = nn.Sequential(first, paths)
         with torch.no_grad():
             first.weight.zero_()
@@ -150,45 +100,44 @@ class TableNetwork(Head):
             self.out.weight /= LINEAR_SCALE
 
     def standardize(self, vectors: Tensor) -> Tensor:
-        """Append the bins, from shape (batch_size, dim) to (batch_size, dim + num_bins)."""
-        if not len(self.bin_columns):
-            return vectors
-        offsets = vectors.index_select(1, self.bin_columns) - self.bin_centers
-        heights = (1 - (offsets * self.bin_slopes).abs()).clamp(min=0)
-        return torch.cat([vectors, BIN_HEIGHT * heights], dim=1)
+        """Map shape (batch_size, dim) to the first layer's input, (batch_size, dim + num_bins)."""
+        prepared: Tensor = self.inputs(vectors)
+        return prepared
 
     def saved_weights(self) -> dict[str, Tensor]:
         """Return the state, in which only :data:`BIN_TENSORS` depend on the number of bins."""
         weights = self.state_dict()
-        first = weights[_FIRST_WEIGHT]
-        dim = first.shape[1] - len(self.bin_columns)
-        weights[_FIRST_WEIGHT] = first[:, :dim].contiguous()
-        return weights | {"bin_weights": first[:, dim:].T.contiguous()}
+        features, bins = weights[_FIRST_WEIGHT].tensor_split([self.inputs.dim], dim=1)
+        return weights | {_FIRST_WEIGHT: features.contiguous(), "bin_weights": bins.T.contiguous()}
 
     @classmethod
     def restore(
-        cls, dim: int, hidden_sizes: Sequence[int], num_classes: int, weights: Mapping[str, Tensor]
+        cls,
+        encoder: TableEncoder,
+        hidden_sizes: Sequence[int],
+        num_classes: int,
+        weights: Mapping[str, Tensor],
     ) -> Self:
         """Invert :meth:`saved_weights`.
 
         Args:
-            dim: Number of input features.
+            encoder: The source of its features.
             hidden_sizes: Widths of the hidden layers.
             num_classes: Number of output logits.
             weights: The saved tensors, which may come from an untrusted peer.
 
         Raises:
             ValueError: If there are too many bins, or one reads no feature.
-            RuntimeError: If the names or shapes of the weights are not this network's.
+            RuntimeError: If the shapes of the weights are not this network's.
         """
-        columns = weights["bin_columns"]
-        if len(columns) > MAX_BINS or not ((columns >= 0) & (columns < dim)).all():
-            raise ValueError("its numeric embeddings are invalid")
+        columns = weights["inputs.bin_columns"]
+        is_valid = len(columns) <= MAX_BINS and ((columns >= 0) & (columns < encoder.dim)).all()
+        if not (is_valid and hidden_sizes):
+            raise ValueError("its bins or hidden layers are invalid")
         state = dict(weights)
         state[_FIRST_WEIGHT] = torch.hstack([state[_FIRST_WEIGHT], state.pop("bin_weights").T])
-        count = len(columns)
-        bins = Bins(torch.zeros(count, dtype=torch.long), torch.zeros(count), torch.zeros(count))
-        return restore_module(lambda: cls(dim, hidden_sizes, num_classes, bins, 0.0), state)
+        inputs = InputLayer(encoder.dim, encoder.num_words, len(columns))
+        return restore_module(partial(cls, inputs, hidden_sizes, num_classes, 0.0), state)
 
 
 class _Paths(nn.Module):

@@ -163,8 +163,13 @@ class TableEncoder(BaseModel, frozen=True):
     @property
     def dim(self) -> int:
         """Number of output features."""
-        lists = (*self.categories.values(), *self.words.values())
-        return len(self.center) + len(self.incomplete) + len(self.codes) + sum(map(len, lists))
+        num_numeric = len(self.center) + len(self.incomplete) + len(self.codes)
+        return num_numeric + sum(map(len, self.categories.values())) + self.num_words
+
+    @property
+    def num_words(self) -> int:
+        """Number of the last output features, which indicate the words of free text."""
+        return sum(map(len, self.words.values()))
 
     @property
     def spec(self) -> InputSpec:

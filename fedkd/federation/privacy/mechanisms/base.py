@@ -108,12 +108,18 @@ class TeacherSetup:
 
     def build(self, public: Sequence[str], *, fit_inputs: Sequence[Any]) -> Classifier:
         """Build an untrained teacher with features fitted on ``fit_inputs``."""
-        return parse_model(self.model, "teacher").build(
-            len(self.class_names),
-            seed=self.seed,
-            public_inputs=public,
-            fit_inputs=fit_inputs,
-            cache_dir=self.cache_dir,
+        # The declared size keeps a private one from deciding how large the network is.
+        num_samples = self.declared_samples or len(fit_inputs)
+        return (
+            parse_model(self.model, "teacher")
+            .sized_for(num_samples)
+            .build(
+                len(self.class_names),
+                seed=self.seed,
+                public_inputs=public,
+                fit_inputs=fit_inputs,
+                cache_dir=self.cache_dir,
+            )
         )
 
 
