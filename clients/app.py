@@ -187,8 +187,6 @@ def step(client: Client, fields: Fields) -> Release | RecordDict:
 _HANDSHAKE: dict[str, Callable[[SecureAggregationClient, Fields], Fields]] = {
     "secagg_keys": lambda session, _: session.advertise_keys(),
     "secagg_shares": lambda session, fields: session.share_secrets(fields),
-    "secagg_verify": lambda session, fields: session.verify_shares(fields),
-    "secagg_open": lambda session, fields: session.open_shares(fields),
     "secagg_confirm": lambda session, fields: session.confirm(fields),
     "secagg_unmask": lambda session, fields: session.reveal_shares(fields),
 }

@@ -185,6 +185,8 @@ class ClientConfig:
         runtime: Device and determinism settings.
         top_k: Number of classes per sample kept by the "top-k" encoding.
         secure_aggregation: Whether predictions are only released in masked form.
+        requires_dp: Whether the job requires DP of all its clients, unlike this client's policy,
+            which binds only itself. Approvals by fedkd 0.9.0 and earlier have None.
         sum_weighting: The only weighting of masked predictions that the client accepts.
         code_version: The scenario's ``run.code_version``, for the cache keys of custom teachers.
         deployed: Whether the privacy noise is random. In simulations it depends on the seed,
@@ -214,6 +216,7 @@ class ClientConfig:
     runtime: RuntimeConfig = field(default_factory=RuntimeConfig)
     top_k: int = 8
     secure_aggregation: bool = False
+    requires_dp: bool | None = None
     sum_weighting: SumWeighting = field(default_factory=SumWeighting)
     code_version: str | None = None
     deployed: bool = False
@@ -234,7 +237,10 @@ class ClientConfig:
         return self.teacher.settings.get("loss") == "transport"
 
     def check_current(self) -> None:
-        """Raise ``DeployError`` for an approval of the votes on text embeddings of fedkd 0.7.0."""
+        """Raise ``DeployError`` for an approval of steps that an upgrade has since changed."""
+        if self.secure_aggregation and self.requires_dp is None:
+            message = "This job was approved for the secure aggregation of fedkd 0.9.0 or earlier."
+            raise DeployError(message, code="outdated_job", hint=RESUBMIT_HINT)
         job = self.algorithm
         has_embeddings = self.sampling and self.sampling.statistic == "embedding_statistics"
         has_kernel = job and job.settings["name"] == "votes" and not job.facts.has_linear_votes

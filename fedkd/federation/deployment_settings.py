@@ -16,7 +16,7 @@ from fedkd.errors import DeployError
 from fedkd.federation.client_settings import ClientSettings, Port, ServiceSettings
 
 # Increase it when machines with the old and the new code can no longer work together.
-PROTOCOL_VERSION = 8
+PROTOCOL_VERSION = 9
 PROTOCOL_HEADER = "fedkd-protocol"
 PROBE_HEADER = "fedkd-probe"  # Marks an upload that only tests the way to the server.
 JOBS_PATH = "/fedkd/jobs"  # For submitters.

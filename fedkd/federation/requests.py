@@ -47,8 +47,7 @@ REQUESTS: Mapping[RequestKind, RequestSpec] = {
     # The handshake of secure aggregation.
     "secagg_keys": RequestSpec(("query.secagg_keys",), (replies.PublicKeys,)),
     "secagg_shares": RequestSpec(
-        ("query.secagg_shares", "query.secagg_verify", "query.secagg_open", "query.secagg_confirm"),
-        (replies.EncryptedShares,),
+        ("query.secagg_shares", "query.secagg_confirm"), (replies.EncryptedShares,)
     ),
     "secagg_unmask": RequestSpec(("query.secagg_unmask",), (replies.RevealedShares,)),
 }

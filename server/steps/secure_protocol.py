@@ -1,13 +1,11 @@
 """The messages of one secure aggregation, and the server's checks of them.
 
 :mod:`server.steps.secure_sums` calls ``set_up`` before the masked upload, and ``unmask`` after it.
-Each client, as a *dealer*, splits two secrets into shares for the *holders* on a committee, and
-publishes *dealings* against which the shares can be verified. To unmask the sum, the server
-recovers the "self" secret of each *survivor*, a client that uploaded, and the "mask" secret of each
-dropout.
+Each client splits two secrets into shares for its peers. To unmask the sum, the server recovers the
+"self" secret of each *survivor*, a client that uploaded, and the "mask" secret of each dropout.
 
-Everything that unmasking depends on is verified before any client uploads, so an invalid message
-only excludes its sender.
+A malformed message or an invalid signature only excludes its sender. A wrong share cannot be traced
+to a client, so it stops the sum.
 :mod:`fedkd.federation.privacy.secure_aggregation` has the protocol and its security argument.
 """
 
@@ -27,11 +25,10 @@ from fedkd._utils.files import read_json, read_json_or_none, write_json
 from fedkd.errors import Notice, QuorumError, ReleaseError
 from fedkd.federation.privacy.secure_aggregation import masking
 from fedkd.federation.privacy.secure_aggregation.masking import SECRET_BYTES, TAG_BYTES
-from fedkd.federation.privacy.secure_aggregation.sharing import Dealing, reconstruct_secret
+from fedkd.federation.privacy.secure_aggregation.sharing import reconstruct_secret
 from fedkd.federation.privacy.secure_aggregation.terms import (
+    CURVE_KEY_NAMES,
     KEY_NAMES,
-    SECRET_NAMES,
-    Committee,
     Terms,
     signed_keys,
 )
@@ -43,7 +40,7 @@ from fedkd.federation.releases.base import FRAMING_BYTES
 from ..requests import Request, RequestDispatcher
 
 _MAX_BYTES_PER_PEER = 1024
-_SETUP_STEPS = ("keys", "shares", "verify", "participants")
+_SETUP_STEPS = ("keys", "shares", "participants")
 Reply = dict[str, Any]
 Parser = Callable[[str, Reply], Any]
 """Validates the fields that a client sent, and returns the JSON value to keep."""
@@ -67,18 +64,13 @@ class SecureProtocol:
     node_keys: Mapping[str, Path]
     require: Callable[[SecureProtocol, str, Collection[str]], None]
 
-    @cached_property
-    def committee(self) -> Committee:
-        """The clients that hold the secret shares."""
-        return self.terms.select_committee(self.node_keys)
-
     @property
     def invalid_clients(self) -> list[str]:
         """The clients that have sent an invalid message, also under earlier terms."""
         return list(read_json_or_none(self.folder / "invalid.json") or [])
 
     def set_up(self) -> list[str]:
-        """Exchange and verify keys and shares, and return the clients that are ready to upload."""
+        """Exchange keys and shares, and return the clients that are ready to upload."""
         return list(self._ready)
 
     def discard_setup(self) -> None:
@@ -86,34 +78,35 @@ class SecureProtocol:
         for step in reversed(_SETUP_STEPS):
             (self.folder / f"{step}.json").unlink(missing_ok=True)
 
-    def unmask(self, survivors: list[str], signers: Collection[str]) -> list[masking.Mask]:
+    def unmask(
+        self, survivors: list[str], signers: Collection[str], min_signers: int
+    ) -> list[masking.Mask]:
         """Return the masks that cancel those in the survivors' sum.
 
         Args:
             survivors: The clients that uploaded.
             signers: The clients to ask for a confirmation of the survivors.
+            min_signers: How many confirmations the clients require before they reveal shares.
 
         Raises:
-            QuorumError: If too few clients reply. A restart only asks the missing ones.
+            QuorumError: If too few clients reply, in which case a restart only asks the missing
+                ones, or if a share is wrong.
         """
-        committee = self.committee
         requests: Reply = {name: {"survivors": survivors} for name in signers}
         parse = partial(self._parse_confirmation, self.terms.list_digest("survivors", survivors))
         confirmed = self._accumulate("survivors", requests, parse)
-        require_survivors("survivors", len(confirmed), self.terms.tolerance.min_survivors)
+        require_survivors("survivors", len(confirmed), min_signers)
         proof = {"participants": self._ready, "survivors": confirmed}
-        requests = {name: proof for name in committee.members if name in confirmed}
-        secrets = {n: "self" if n in survivors else "mask" for n in self._verified["participants"]}
-        revealed = self._accumulate("unmask", requests, partial(self._parse_revealed, secrets))
-        require_survivors("unmask", len(revealed), committee.threshold)
+        revealed = self._accumulate("unmask", dict.fromkeys(confirmed, proof), self._parse_revealed)
+        require_survivors("unmask", len(revealed), self.terms.tolerance.min_survivors)
+        peers = {name: self._keys[name]["mask"] for name in survivors}
         masks = []
-        for owner, name in secrets.items():
-            secret = self._reconstruct(owner, name, revealed)
-            if name == "self":
+        for owner in self._shares:
+            if owner in peers:
+                secret = self._reconstruct(owner, "self", revealed)
                 masks.append(masking.self_mask(secret, add=False))
             else:
-                neighbors = committee.neighbors(owner, survivors)
-                peers = {peer: self._keys[peer]["mask"] for peer in neighbors}
+                secret = self._reconstruct(owner, "mask", revealed)
                 seeds = masking.derive_shared_keys(owner, secret, peers, self.terms.digest)
                 masks += masking.pairwise_masks(owner, seeds)
         return masks
@@ -125,93 +118,45 @@ class SecureProtocol:
 
     @cached_property
     def _shares(self) -> Reply:
-        """Each client's public ``dealings``, and its encrypted ``messages`` by holder."""
-        keys = self._keys
-        neighbors = self.committee.neighbors
-        views = {u: {"keys": {v: keys[v] for v in neighbors(u, keys)}} for u in keys}
-        return self._round("shares", views, self._parse_shares)
-
-    @cached_property
-    def _dealings(self) -> dict[str, dict[str, Dealing]]:
-        return {
-            dealer: {name: Dealing(**reply["dealings"][name]) for name in SECRET_NAMES}
-            for dealer, reply in self._shares.items()
-        }
-
-    @cached_property
-    def _verified(self) -> Reply:
-        """The ``participants``, whose shares are all valid, and their ``opened`` shares."""
-        return dict(checkpoint(self.folder, "verify", self._verify))
+        """Each participant's encrypted shares, by recipient."""
+        requests = {name: {"keys": self._keys} for name in self._keys}
+        return self._round("shares", requests, self._parse_shares)
 
     @cached_property
     def _ready(self) -> Reply:
-        """Each client's signature of the participants."""
-        names = self._verified["participants"]
+        """Each client's signature of the participants, given once it has decrypted their shares."""
+        names = list(self._shares)
+        requests = {name: {"participants": names, "shares": self._inbox(name)} for name in names}
         parse = partial(self._parse_confirmation, self.terms.list_digest("participants", names))
-        return self._round("participants", {name: {"participants": names} for name in names}, parse)
+        return self._round("participants", requests, parse)
 
     @cached_property
     def _indices(self) -> dict[str, int]:
-        return {name: index for index, name in enumerate(self.committee.members)}
+        return {name: index for index, name in enumerate(self.terms.members)}
 
     @cached_property
     def _signing_context(self) -> str:
-        return self.terms.signing_context(self.committee, self.dispatcher.folder.root)
-
-    def _verify(self) -> Reply:
-        """Let the committee check its shares, and settle the complaints."""
-        inboxes = {
-            holder: {"shares": self._inbox(holder)}
-            for holder in self._indices
-            if holder in self._shares
-        }
-        complaints = self._request("verify", inboxes, self._parse_complaints)
-        accusers: dict[str, list[str]] = {}
-        for holder, dealers in complaints.items():
-            for dealer in dealers:
-                accusers.setdefault(dealer, []).append(holder)
-        opened = self._settle(accusers)
-        failed = (inboxes.keys() - complaints.keys()) | (accusers.keys() - opened.keys())
-        participants = [name for name in self._shares if name not in failed]
-        self.require(self, "verify", participants)
-        return {"participants": participants, "opened": opened}
+        return self.terms.signing_context(self.dispatcher.folder.root)
 
     def _inbox(self, holder: str) -> Reply:
-        """Return each dealer's ciphertext for a holder, followed by the checks of its shares."""
-        index = self._indices[holder]
-        return {
-            dealer: [
-                self._shares[dealer]["messages"][holder],
-                *(dealing.check_for(index) for dealing in dealings.values()),
-            ]
-            for dealer, dealings in self._dealings.items()
-        }
-
-    def _settle(self, accusers: Mapping[str, list[str]]) -> Reply:
-        """Ask the accused dealers for the disputed shares, and return the valid ones.
-
-        The server then holds these in place of the accusers, so it need not know who lied.
-        """
-        requests = {}
-        for dealer, names in accusers.items():
-            details = {"client": dealer, "accusers": names}
-            self.dispatcher.folder.log("events", {"event": "disputed shares", **details})
-            if len(names) <= self.committee.max_openings:
-                requests[dealer] = {"accusers": names}
-            elif len(names) > 1:
-                self._exclude(dealer, "shares", f"{', '.join(names)} could not verify them.")
-            else:
-                text = f"{names[0]} rejects the secret shares of {dealer}. One of them is faulty."
-                notice = Notice(text, code="secagg_dispute", shareable=True, **details)
-                self.dispatcher.folder.warn(notice)
-        return self._request("open", requests, partial(self._parse_opened, accusers))
+        """Return the encrypted shares for one client, by their owner."""
+        return {owner: messages[holder] for owner, messages in self._shares.items()}
 
     def _reconstruct(self, owner: str, name: str, revealed: Reply) -> bytes:
-        """Interpolate one of a client's secrets from the revealed and the opened shares."""
-        shares = {holder: reply[owner] for holder, reply in revealed.items() if owner in reply}
-        for holder, pair in self._verified["opened"].get(owner, {}).items():
-            shares[holder] = pair[name]
-        return reconstruct_secret({self._indices[h]: bytes.fromhex(s) for h, s in shares.items()})
+        """Interpolate one of a client's secrets, and check it against the advertised public key."""
+        shares = {self._indices[n]: bytes.fromhex(reply[owner]) for n, reply in revealed.items()}
+        secret = reconstruct_secret(shares)
+        if not masking.is_key_pair(secret, self._keys[owner][name]):
+            # A restart must ask for the shares again, so that it can do without the faulty client.
+            (self.folder / "unmask.json").unlink()
+            raise QuorumError(
+                "The shares of a secret of $value do not match its public key, so the sum was not "
+                "unmasked. Either that client or one that revealed a share is faulty.",
+                code="secagg_wrong_share",
+                value=owner,
+                hint="Stop the faulty client and resume, or submit a new job without it.",
+            )
+        return secret
 
     def _parse_keys(self, client: str, reply: Reply) -> Reply:
         keys = parse_keys(reply)
@@ -222,38 +167,7 @@ class SecureProtocol:
         return keys
 
     def _parse_shares(self, client: str, reply: Reply) -> Reply:
-        committee = self.committee
-        try:
-            values = json.loads(reply["dealings"])
-            dealings = {name: Dealing(**values[name]) for name in SECRET_NAMES}
-        except (KeyError, TypeError, ValueError) as error:
-            raise malformed("dealings", error) from error
-        check_field("mask", dealings["mask"].key, self._keys[client]["mask"])
-        for dealing in dealings.values():
-            if not dealing.is_valid(committee.threshold, len(committee.members)):
-                raise ReleaseError("The proof of the $key is invalid.", key="dealings")
-        holders = [name for name in committee.members if name in self._keys]
-        return {
-            "dealings": {name: dealing.model_dump() for name, dealing in dealings.items()},
-            "messages": parse_messages(holders, 2 * SECRET_BYTES + TAG_BYTES, reply),
-        }
-
-    def _parse_complaints(self, client: str, reply: Reply) -> list[str]:
-        try:
-            dealers = set(json.loads(reply["complaints"]))
-        except (KeyError, TypeError, ValueError) as error:
-            raise malformed("complaints", error) from error
-        if not dealers <= self._shares.keys():
-            raise ReleaseError("The $key name clients that dealt no shares.", key="complaints")
-        return sorted(dealers)
-
-    def _parse_opened(self, accusers: Mapping[str, list[str]], client: str, reply: Reply) -> Reply:
-        opened = {}
-        for holder, pair in parse_messages(accusers[client], 2 * SECRET_BYTES, reply).items():
-            opened[holder] = {"self": pair[: 2 * SECRET_BYTES], "mask": pair[2 * SECRET_BYTES :]}
-            for name, share in opened[holder].items():
-                self._check_share(client, name, holder, share)
-        return opened
+        return parse_messages(self._keys, 2 * SECRET_BYTES + TAG_BYTES, reply)
 
     def _parse_confirmation(self, digest: bytes, client: str, reply: Reply) -> str:
         signature = str(reply.get("signature"))
@@ -261,20 +175,8 @@ class SecureProtocol:
             raise ReleaseError("The $key of the confirmation is invalid.", key="signature")
         return bytes.fromhex(signature).hex()
 
-    def _parse_revealed(self, secrets: Mapping[str, str], client: str, reply: Reply) -> Reply:
-        opened = self._verified["opened"]
-        held = _load_messages(reply)
-        # A holder lacks the shares that it complained about.
-        owners = [name for name in secrets if name in held or client not in opened.get(name, ())]
-        shares = parse_messages(owners, SECRET_BYTES, reply)
-        for owner, share in shares.items():
-            self._check_share(owner, secrets[owner], client, share)
-        return shares
-
-    def _check_share(self, owner: str, name: str, holder: str, share: str) -> None:
-        check = self._dealings[owner][name].check_for(self._indices[holder])
-        if not check.accepts(bytes.fromhex(share)):
-            raise ReleaseError("A secret share does not match its commitment.", key="messages")
+    def _parse_revealed(self, client: str, reply: Reply) -> Reply:
+        return parse_messages(self._shares, SECRET_BYTES, reply)
 
     def _round(self, step: str, fields: Reply, parse: Parser) -> Reply:
         """Run a checkpointed step that enough clients must complete."""
@@ -322,13 +224,13 @@ class SecureProtocol:
         if requests:
             self.dispatcher.send(requests, accept, f"secure aggregation: {step}")
         for client in sorted(rejected - replies.keys()):
-            self._exclude(client, step, "See events.jsonl.")
+            self._exclude(client, step)
         return dict(sorted(replies.items()))
 
-    def _exclude(self, client: str, step: str, reason: str) -> None:
+    def _exclude(self, client: str, step: str) -> None:
         write_json(self.folder / "invalid.json", sorted({*self.invalid_clients, client}))
-        text = f"{client} sent an invalid {step!r} message in secure aggregation: "
-        notice = Notice(text + reason, code="secagg_invalid", client=client, step=step)
+        text = f"{client} sent an invalid {step!r} message in secure aggregation. See events.jsonl."
+        notice = Notice(text, code="secagg_invalid", client=client, step=step)
         self.dispatcher.folder.warn(notice)
 
 
@@ -353,11 +255,11 @@ def require_survivors(step: str, count: int, minimum: int) -> None:
 
 
 def parse_keys(reply: Reply) -> dict[str, str]:
-    """Validate the format of a client's public keys, which its neighbors must be able to use."""
+    """Validate the format of a client's public keys, which its peers must be able to use."""
     check_field("fields", sorted(reply.keys() - {"signature"}), sorted(KEY_NAMES))
     keys = {name: str(value) for name, value in reply.items()}
     _check_hex("keys", [reply["confirm"]], SECRET_BYTES)
-    if not (masking.is_public_key(keys["mask"]) and masking.is_public_key(keys["seal"])):
+    if not all(masking.is_public_key(keys[name]) for name in CURVE_KEY_NAMES):
         raise ReleaseError("The public $key must be points on the curve P-256.", key="keys")
     # The signature is relayed to other clients, so limit its length and characters.
     if not re.fullmatch("[0-9a-f]{0,256}", keys.get("signature", "")):
@@ -367,17 +269,13 @@ def parse_keys(reply: Reply) -> dict[str, str]:
 
 def parse_messages(names: Collection[str], size: int, reply: Reply) -> dict[str, str]:
     """Decode a reply's ``messages``, which has ``size`` bytes in hex for each name, in order."""
-    messages = _load_messages(reply)
+    try:
+        messages = dict(json.loads(reply["messages"]))
+    except (KeyError, TypeError, ValueError) as error:
+        raise malformed("messages", error) from error
     check_field("messages", list(messages), list(names))
     _check_hex("messages", messages.values(), size)
     return messages
-
-
-def _load_messages(reply: Reply) -> Reply:
-    try:
-        return dict(json.loads(reply["messages"]))
-    except (KeyError, TypeError, ValueError) as error:
-        raise malformed("messages", error) from error
 
 
 def _check_hex(key: str, values: Iterable[object], size: int) -> None:

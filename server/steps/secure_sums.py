@@ -92,8 +92,8 @@ class SecureAggregationServer:
         fields: Additional fields of the upload request, such as a projection.
         statistic: Name of the statistic to sum, or "" for predictions.
         num_spare: How many clients the sum must still be able to lose when the upload starts.
-        is_noisy: Whether the clients require distributed noise. Such a sum may have other clients
-            than the job's other sums, since subtracting them exposes nobody.
+        is_noisy: Whether the job requires DP and the terms have distributed noise. Such a sum may
+            have other clients than the job's other sums, since subtracting them exposes no record.
         allows_absentees: Whether the sum may lack clients of earlier sums, because every teacher
             has its own new DP noise.
     """
@@ -139,11 +139,15 @@ class SecureAggregationServer:
     def _node_keys(self) -> Mapping[str, Path]:
         return {} if self.dispatcher.registry is None else self.dispatcher.registry.keys
 
+    @property
+    def _may_differ(self) -> bool:
+        """Whether DP allows this sum to have other clients than the job's other sums."""
+        return self.is_noisy or self.allows_absentees
+
     @cached_property
     def _requires_all(self) -> bool:
         """Whether every member must survive, because the job has already unmasked another sum."""
-        may_differ = self.is_noisy or self.allows_absentees
-        return not may_differ and bool(first_sums(self.dispatcher.folder))
+        return not self._may_differ and bool(first_sums(self.dispatcher.folder))
 
     @cached_property
     def _num_spare(self) -> int:
@@ -182,8 +186,10 @@ class SecureAggregationServer:
         masks = []
         if terms.masked:
             # In a noisy sum, a client that missed the upload may still confirm the survivors, in
-            # place of a survivor that has gone silent.
-            masks = protocol.unmask(survivors, ready if self.is_noisy else survivors)
+            # place of a survivor that has gone silent. Without DP, every survivor must confirm.
+            signers = ready if self.is_noisy else survivors
+            min_signers = terms.tolerance.min_survivors if self._may_differ else len(survivors)
+            masks = protocol.unmask(survivors, signers, min_signers)
         write_array(self._folder / SUM_FILE, store.read_sum(survivors, masks))
         dropped = sorted(set(invited) - set(survivors))
         summary = {"clients": survivors, "left_out": dropped, "masked": terms.masked}
@@ -249,11 +255,9 @@ class SecureAggregationServer:
         # Spare clients insure against faulty ones, so require one fewer for each faulty client that
         # has already been excluded.
         num_spare = max(0, self._num_spare - len(set(protocol.invalid_clients) - set(clients)))
-        committee = protocol.committee
-        num_holders = len(set(clients).intersection(committee.members))
         required = protocol.terms.tolerance.min_survivors + num_spare
-        if len(clients) < required or num_holders < committee.threshold + num_spare:
-            raise _NoSpareError(list(clients), max(required, len(clients) + 1))
+        if len(clients) < required:
+            raise _NoSpareError(list(clients), required)
 
     def _require_unmaskable(
         self, protocol: SecureProtocol, step: str, clients: Collection[str]
@@ -263,8 +267,6 @@ class SecureAggregationServer:
         if self._requires_all:
             require_survivors(step, len(clients), len(terms.members))
         require_survivors(step, len(clients), terms.tolerance.min_survivors)
-        present = set(clients).intersection(protocol.committee.members)
-        require_survivors(f"{step} by the committee", len(present), protocol.committee.threshold)
 
 
 @dataclass

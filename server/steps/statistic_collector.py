@@ -372,7 +372,7 @@ def _collect_masked(
         fields,
         statistic=statistic.name,
         num_spare=max(0, _num_spare(context) - num_dropped) if noise else 0,
-        is_noisy=median_low(demands.values()) > 0,
+        is_noisy=privacy.requires_dp and noise > 0,
     )
     terms = server.terms  # A resumed run keeps its first terms.
     if terms.settings.get("precision") != given.get("precision"):

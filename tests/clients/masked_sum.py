@@ -18,7 +18,7 @@ from clients.client import Client
 from clients.secure_aggregation import SecureAggregationClient
 from clients.simulation.faults import ClientCrashError
 from fedkd._utils.arrays import Int64Array
-from fedkd._utils.files import write_text
+from fedkd._utils.files import write_json, write_text
 from fedkd.app.deploy.certificates import make_node_key
 from fedkd.app.engines.inline import InlineGrid
 from fedkd.federation.client_config import AlgorithmJob, ClientConfig, Facts, write_agreement
@@ -37,12 +37,14 @@ from server.steps.secure_sums import SecureAggregationServer
 RUN = "job/0"
 
 
-def enroll(root: Path, names: Collection[str]) -> dict[str, Client]:
+def enroll(root: Path, names: Collection[str], *, requires_dp: bool = False) -> dict[str, Client]:
     """Create deployed clients that know each other's node keys and have approved a job."""
+    job = {"clients": list(names)}
+    write_json((root / "server" / RUN).with_name(JOB_FILE), job)
     clients = {}
     for name in names:
         folder = root / name / "state" / RUN
-        write_text(folder.parent / JOB_FILE, "{}")
+        write_json(folder.parent / JOB_FILE, job)
         key = make_node_key(root / name / "node.key", name)
         write_text(root / "peers" / f"{name}.pub", key.decode())
         (root / name / "peers").symlink_to(root / "peers")
@@ -56,6 +58,7 @@ def enroll(root: Path, names: Collection[str]) -> dict[str, Client]:
             1,
             "texts",
             secure_aggregation=True,
+            requires_dp=requires_dp,
             deployed=True,
             declared_samples=1,
             algorithm=AlgorithmJob({"name": "one-shot"}, Facts(2, 1), ModelSpec()),
@@ -93,7 +96,6 @@ def check_sum(root: Path, inputs: dict[str, Int64Array], dropped: set[str]) -> N
 
     grid = InlineGrid(DeployedApp(), len(names), {"run-folder": RUN})
     nodes = dict(zip(names, grid.get_node_ids(), strict=True))
-    write_text((root / "server" / RUN).with_name(JOB_FILE), "{}")
     dispatcher = RequestDispatcher(grid, RunDirectory(root / "server" / RUN), 0, 3600, nodes=nodes)
     keys = {name: root / "peers" / f"{name}.pub" for name in names}
     dispatcher.registry = ClientRegistry(keys, root / "server")

@@ -3,7 +3,6 @@
 import json
 
 from fedkd.federation.privacy.config import PrivacyPolicy
-from fedkd.federation.privacy.secure_aggregation.sharing import Dealing
 from fedkd.federation.privacy.secure_aggregation.terms import Terms, plan_tolerance
 
 
@@ -12,15 +11,9 @@ def make_terms(names, **changes):
     return Terms(**values | {"tolerance": plan_tolerance(PrivacyPolicy(), len(names))} | changes)
 
 
-def inbox(holder, index, shares):
-    """Return the verification request for a committee member, given the dealers' replies."""
-    entries = {
-        dealer: [
-            json.loads(reply["messages"])[holder],
-            *(Dealing(**d).check_for(index) for d in json.loads(reply["dealings"]).values()),
-        ]
-        for dealer, reply in shares.items()
-    }
+def inbox(holder, shares):
+    """Return the field with a client's encrypted shares, given its peers' replies."""
+    entries = {owner: json.loads(reply["messages"])[holder] for owner, reply in shares.items()}
     return {"shares": json.dumps(entries)}
 
 

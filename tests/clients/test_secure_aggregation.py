@@ -11,11 +11,11 @@ import pytest
 from clients.secure_aggregation import SecureAggregationClient
 from clients.teachers.classifier_client import ClassifierClient
 from clients.teachers.masked_predictions import mask_probabilities
-from fedkd._utils.files import write_rows
+from fedkd._utils.files import write_json, write_rows
 from fedkd.errors import PolicyError, QuorumError, ReleaseError
 from fedkd.federation.privacy.config import PrivacyPolicy
 from fedkd.federation.privacy.policy import write_policy
-from fedkd.federation.privacy.secure_aggregation import masking, terms
+from fedkd.federation.privacy.secure_aggregation import masking
 from fedkd.federation.privacy.secure_aggregation.terms import Tolerance
 from fedkd.federation.protocol.release import Release
 from tests.clients.masked_sum import check_sum, enroll
@@ -23,20 +23,12 @@ from tests.clients.secagg import inbox, make_terms, signatures
 from tests.errors import raises
 
 NAMES = "abcdefg"  # By default, two may collude and five must survive.
+OWN_DP = PrivacyPolicy(mechanism={"name": "gaussian", "noise_multiplier": 2})
 
 
 @pytest.fixture
 def clients(tmp_path):
     return enroll(tmp_path, NAMES)
-
-
-@pytest.fixture
-def committee(clients, tmp_path, monkeypatch):
-    """Shrink the committee to five members with a threshold of four."""
-    monkeypatch.setattr(terms, "COMMITTEE_SIZE", 5)
-    chosen = make_terms(NAMES).select_committee({n: tmp_path / f"peers/{n}.pub" for n in NAMES})
-    assert (len(chosen.members), chosen.threshold, chosen.max_openings) == (5, 4, 1)
-    return chosen
 
 
 def join(client, names=NAMES, **changes):
@@ -47,29 +39,26 @@ def join(client, names=NAMES, **changes):
 class Server:
     """Exchange keys and shares honestly, and then tell the clients anything."""
 
-    def __init__(self, clients, committee=None, **changes):
+    def __init__(self, clients, **changes):
         self.sessions = {name: join(client, **changes) for name, client in clients.items()}
         keys = {name: session.advertise_keys() for name, session in self.sessions.items()}
         self.sent = {"shares": {}, "participants": {}, "survivors": {}}
         for name, session in self.sessions.items():
-            view = {n: keys[n] for n in committee.neighbors(name, keys)} if committee else keys
-            self.sent["shares"][name] = session.share_secrets({"keys": json.dumps(view)})
-        for index, name in enumerate(committee.members if committee else clients):
-            reply = self.sessions[name].verify_shares(inbox(name, index, self.sent["shares"]))
-            assert reply == {"complaints": "[]"}
+            self.sent["shares"][name] = session.share_secrets({"keys": json.dumps(keys)})
 
     def tell(self, step, names, audience=None):
         for name in audience or names:
-            self.sent[step][name] = self.sessions[name].confirm({step: json.dumps(list(names))})
+            fields = {step: json.dumps(list(names))} | inbox(name, self.sent["shares"])
+            self.sent[step][name] = self.sessions[name].confirm(fields)
 
     def unmask(self, holder, confirmations):
         sent = self.sent | {"survivors": {n: self.sent["survivors"][n] for n in confirmations}}
         return self.sessions[holder].reveal_shares(signatures(sent))
 
 
-def test_sparse_sum_is_exact_if_a_committee_member_and_another_client_drop(committee, tmp_path):
+def test_sum_is_exact_if_two_clients_drop(clients, tmp_path):
     inputs = dict(zip(NAMES, np.random.default_rng(0).integers(-999, 999, (7, 3, 2)), strict=True))
-    check_sum(tmp_path, inputs, {committee.members[0], min(set(NAMES) - set(committee.members))})
+    check_sum(tmp_path, inputs, {"a", "e"})
 
 
 @pytest.mark.parametrize("dropped", [set(), {"a"}])
@@ -81,31 +70,42 @@ def test_server_uses_no_forged_share(dropped, clients, tmp_path, monkeypatch):
         return {"messages": json.dumps(shares | {"a": shares["b"]})}
 
     monkeypatch.setattr(SecureAggregationClient, "reveal_shares", forge)
-    with raises(QuorumError, code="too_few_survivors", value=0):
+    with raises(QuorumError, code="secagg_wrong_share", value="a"):
         check_sum(tmp_path, dict.fromkeys(NAMES, np.ones((1, 1), int)), dropped)
 
 
-def test_server_stops_without_enough_committee_members(committee, tmp_path):
-    with raises(QuorumError, code="too_few_survivors", value=3):
-        check_sum(tmp_path, dict.fromkeys(NAMES, np.ones((1, 1), int)), set(committee.members[:2]))
+def test_server_stops_without_enough_survivors(clients, tmp_path):
+    with raises(QuorumError, code="too_few_survivors", value=4):
+        check_sum(tmp_path, dict.fromkeys(NAMES, np.ones((1, 1), int)), set("abc"))
 
 
-def test_dropping_the_honest_committee_members_cannot_isolate_a_client(clients, committee):
-    server, rest = Server(clients, committee), sorted(set(NAMES) - set(committee.members[:2]))
-    for step in ("participants", "survivors"):
-        with raises(ReleaseError, key=step, code="no_committee"):
-            server.tell(step, rest)
-        server.tell(step, NAMES)
+@pytest.mark.parametrize(
+    ("requires_dp", "settings"), [(False, {}), (False, {"noise_multiplier": 2}), (True, {})]
+)
+def test_own_dp_does_not_let_a_client_vouch_for_a_sum_of_others(tmp_path, requires_dp, settings):
+    """Its shares would unmask a second sum, whose difference from the first is an exact peer."""
+    clients = enroll(tmp_path, NAMES, requires_dp=requires_dp)
+    write_policy(clients["g"].folder, OWN_DP)
+    server = Server(clients, settings=settings)
+    server.tell("participants", NAMES)
+    with raises(ReleaseError, key="survivors"):
+        server.tell("survivors", "abcde", audience="g")
+    server.tell("survivors", NAMES, audience="g")
+    second = Server(clients, settings=settings, session=f"test-{'0' * 12}")
+    second.tell("participants", NAMES)
+    with raises(ReleaseError, key="members"):
+        second.tell("survivors", "bcdefg", audience="g")
 
 
-def test_committee_depends_on_every_node_key_but_not_on_the_job(tmp_path):
-    files = {f"{index:03d}": tmp_path / str(index) for index in range(200)}
-    for name, file in files.items():
-        file.write_text(name)
-    first = make_terms(files).select_committee(files)
-    assert first == make_terms(files, session="test", settings={"a": 1}).select_committee(files)
-    files["007"].write_text("another key")
-    assert len(set(first.members) - set(make_terms(files).select_committee(files).members)) > 20
+def test_without_dp_every_survivor_must_confirm(clients):
+    """Those that were not asked would be free to confirm a second sum over other clients."""
+    server = Server(clients)
+    server.tell("participants", NAMES)
+    server.tell("survivors", NAMES, audience="abcdef")
+    with raises(ReleaseError, key="survivors", code="inconsistent", value="g"):
+        server.unmask("a", "abcdef")
+    server.tell("survivors", NAMES, audience="g")
+    assert server.unmask("a", NAMES)
 
 
 def test_split_views_of_the_survivors_unmask_nothing(clients):
@@ -166,8 +166,8 @@ def test_keys_must_be_signed_by_a_peer_with_the_same_terms(clients):
         with raises(ReleaseError, key="keys", value=name):
             victim.share_secrets({"keys": json.dumps({name: keys})})
     victim.share_secrets({"keys": json.dumps({"b": honest})})
-    with raises(ReleaseError, key="participants"):  # It would mask with only one neighbor.
-        victim.confirm({"participants": json.dumps(list(NAMES))})
+    with raises(ReleaseError, key="participants"):  # It would mask with only one peer.
+        victim.confirm({"participants": json.dumps(list(NAMES)), "shares": "{}"})
 
 
 @pytest.mark.parametrize(
@@ -211,15 +211,12 @@ def test_session_starts_over_with_new_keys_only_before_the_client_commits(client
             join(clients[name], NAMES[:-1], **smaller)
 
 
-def test_invented_complaints_open_too_few_shares_to_help_colluders(clients):
-    """Two colluders and two opened shares stay below the threshold of five."""
-    dealer = Server(clients).sessions["a"]
-    with raises(ReleaseError, key="accusers"):
-        dealer.open_shares({"accusers": json.dumps(list("bcd"))})
-    opened = dealer.open_shares({"accusers": json.dumps(list("bc"))})
-    assert list(json.loads(opened["messages"])) == ["b", "c"]
-    with raises(ReleaseError, key="accusers"):
-        dealer.open_shares({"accusers": json.dumps(["d"])})
+def test_enrolled_peer_from_outside_the_job_is_refused(clients):
+    """It could stand in for a client, and so get around ``min_clients``."""
+    write_json(clients["a"].folder.with_name("job.json"), {"clients": list("abcdef")})
+    with raises(ReleaseError, key="members"):
+        join(clients["a"], "abcdeg")
+    join(clients["a"], "abcdef")
 
 
 def test_overlapping_transfer_and_test_sets_are_refused(clients):

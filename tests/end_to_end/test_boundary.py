@@ -76,9 +76,8 @@ ANCHORED_REPLIES = COMMON_REPLIES | {
     "query.describe": COMMON_REPLIES["query.describe"] | {"student_architecture"}
 }
 MASKED_REPLIES = {
-    "query.secagg_keys": {"mask", "seal", "confirm"},
-    "query.secagg_shares": {"dealings", "messages"},
-    "query.secagg_verify": {"complaints"},
+    "query.secagg_keys": {"mask", "self", "seal", "confirm"},
+    "query.secagg_shares": {"messages"},
     "query.secagg_confirm": {"signature"},
     "validation": {"masked"},
     "query.secagg_unmask": {"messages"},

@@ -162,7 +162,6 @@ def test_secure_aggregation_messages_contain_no_individual_predictions_or_secret
         "query.describe",
         "query.secagg_keys",
         "query.secagg_shares",
-        "query.secagg_verify",
         "query.secagg_confirm",
         "train.step",
         "query.secagg_unmask",

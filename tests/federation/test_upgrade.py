@@ -15,9 +15,10 @@ from fedkd.app.deploy.approval.decisions import check_client
 from fedkd.app.engines.apps import server_app
 from fedkd.app.run.run_files import prepare_run
 from fedkd.errors import DataError, DeployError, ScenarioError
+from fedkd.federation.deployment_settings import check_protocol
 from fedkd.federation.plan import Plan
 from fedkd.federation.privacy.budget import open_budget
-from fedkd.federation.privacy.ledger import metrics_entry, release_entry
+from fedkd.federation.privacy.ledger import metrics_entry, read_ledger, release_entry
 from fedkd.federation.protocol.release import Release
 from fedkd.federation.run_directory import RunDirectory
 from fedkd.methods import METHODS
@@ -28,7 +29,17 @@ from tests.app.deploy.coordinator import forge
 from tests.app.deploy.federation import allow
 from tests.app.deploy.jobs import approve, run_job, server_run, submit
 from tests.app.deploy.reviews import deploy_reviews, reviews, write_csv
-from tests.app.deploy.sequences import ask_statistic
+from tests.app.deploy.sequences import (
+    DP,
+    NOISE,
+    SECURE,
+    STRICT,
+    Session,
+    ask_statistic,
+    deliver,
+    statistics_job,
+    upload_statistic,
+)
 from tests.app.deploy.students import download
 from tests.end_to_end.small import run
 from tests.errors import assert_refused, raises
@@ -171,11 +182,42 @@ def test_job_whose_steps_have_changed_is_refused_by_both_sides(tmp_path, monkeyp
     approve(client, new)
 
 
+@pytest.mark.slow
+def test_secure_job_of_0_9_is_refused_and_its_budget_stays_spent(tmp_path, monkeypatch):
+    root = hospitals.deploy(tmp_path, "epsilon = 20\n" + STRICT)
+    client = root / "clients/a"
+    with monkeypatch.context() as earlier:
+        earlier.setattr(Plan, "revision", 0)
+        old = statistics_job(root, SECURE, DP)
+        assert deliver(root, old) == "".join(hospitals.NAMES)
+    assert "a" in upload_statistic(root, old, hospitals.NAMES, NOISE).active
+    config = read_json(file := client / "state" / old.id / "0/client.json")
+    del config["requires_dp"]
+    write_json(file, config)
+
+    session = Session(root, old, ["a"])
+    assert not session.step("keys")
+    assert session.refusals["a"].code == "outdated_job"
+    with raises(DeployError, code="outdated_job", mentions="Submit it again"):
+        approve(client, old)
+    new = statistics_job(root, SECURE, DP)
+    assert deliver(root, new) == "".join(hospitals.NAMES)
+    upload_statistic(root, new, hospitals.NAMES, NOISE)
+    first, second = (e for e in read_ledger(client / "state/ledger.jsonl") if e["event"])
+    assert 0 < first["epsilon_spent"] < second["epsilon_spent"]
+
+
+def test_machine_with_the_protocol_of_0_9_is_refused():
+    with raises(DeployError, code="version_mismatch", value=8):
+        check_protocol(8)
+
+
 @pytest.mark.parametrize(
     ("settings", "earlier", "is_unchanged"),
     [
         (["privacy.epsilon=0.1"], 0, True),
         (["server.max_samples=50"], 1, True),
+        (["privacy.secure_aggregation=true"], 0, False),
         (["server.max_samples=50", "privacy.epsilon=1", "privacy.statistics_only=true"], 0, True),
         (["server.max_samples=50", "privacy.epsilon=1"], 0, False),
         (["server.max_samples=50", "privacy.epsilon=1"], 1, False),  # as with a chosen encoder

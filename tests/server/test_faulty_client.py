@@ -1,4 +1,4 @@
-"""One client corrupts or drops messages of secure aggregation, and the others lose no budget."""
+"""One client corrupts or drops messages of secure aggregation, which never falsifies the sum."""
 
 from __future__ import annotations
 
@@ -17,12 +17,10 @@ from hypothesis import strategies as st
 from clients.app import app
 from clients.secure_aggregation import SecureAggregationClient as Session
 from clients.simulation.faults import ClientCrashError
-from fedkd._utils.files import write_text
 from fedkd.app.engines.inline import InlineGrid
 from fedkd.errors import QuorumError
 from fedkd.federation.privacy.config import PrivacyPolicy
 from fedkd.federation.privacy.secure_aggregation import masking
-from fedkd.federation.privacy.secure_aggregation.sharing import deal
 from fedkd.federation.protocol.receipts import ClientRegistry
 from fedkd.federation.protocol.release import Release
 from fedkd.federation.run_directory import RunDirectory
@@ -36,13 +34,11 @@ BAD = "b"
 METHODS = {
     "keys": "advertise_keys",
     "shares": "share_secrets",
-    "verify": "verify_shares",
-    "open": "open_shares",
     "participants": "confirm",
     "survivors": "confirm",
     "unmask": "reveal_shares",
 }
-STEPS = ["keys", "shares", "verify", "participants", "upload", "survivors", "unmask"]
+STEPS = ["keys", "shares", "participants", "upload", "survivors", "unmask"]
 
 
 @pytest.fixture(autouse=True, scope="module")
@@ -57,8 +53,7 @@ class Federation:
     def __init__(self, root: Path, count: int):
         self.root, self.names, self.charged = root, list("abcdefg"[:count]), set()
         self.run = RunDirectory(root / "server" / RUN)
-        enroll(root, self.names)
-        write_text(self.run.root.with_name("job.json"), "{}")
+        enroll(root, self.names, requires_dp=True)
 
     def sum(self, faults):
         """Run or resume the sum. ``faults`` maps (client, step) to a function of its reply."""
@@ -102,7 +97,7 @@ class Federation:
         methods = {method: faulty(method) for method in METHODS.values()}
         with (
             patch("clients.app.serve_step", upload),
-            patch.multiple(Session, _adds_noise=True, **methods),
+            patch.multiple(Session, **methods),
         ):
             total, survivors = server.run("", 1)
         assert total.item() == sum(map(bit, survivors))
@@ -111,6 +106,11 @@ class Federation:
     @property
     def blamed(self):
         return {event["client"] for event in events(self.run, code="secagg_invalid")}
+
+    @property
+    def misled(self):
+        """The clients that could not decrypt a share."""
+        return {event["client"] for event in events(self.run, code="forged_message")}
 
 
 def bit(name):
@@ -132,8 +132,6 @@ def flip_digit(field_index, position):
         key = sorted(reply)[field_index % len(reply)]
         text = reply[key]
         digits = [i for run in re.finditer("[0-9a-f]{32,}", text) for i in range(*run.span())]
-        if not digits:  # an empty list of complaints
-            return {key: json.dumps(session.terms.members[position % 3 :: 1 + field_index])}
         i = digits[position % len(digits)]
         return reply | {key: f"{text[:i]}{int(text[i], 16) ^ 1:x}{text[i + 1 :]}"}
 
@@ -148,75 +146,74 @@ def wrong_shares(holders):
     """Return a fault that properly encrypts shares of another secret for some holders."""
 
     def corrupt(session, reply):
-        keys = session.stored("neighbors")["seal"]
+        keys = session.stored("peers")["seal"]
         wrong = {h: masking.encrypt(keys[h], b"\1" * 64, BAD, "shares") for h in holders}
         return reply | {"messages": json.dumps(json.loads(reply["messages"]) | wrong)}
 
     return corrupt
 
 
-def share_another_key(session, reply):
-    dealing, _ = deal(masking.generate_secret(), session.terms.tolerance.min_survivors, 5)
-    dealings = json.loads(reply["dealings"]) | {"mask": dealing.model_dump()}
-    return reply | {"dealings": json.dumps(dealings)}
-
-
 FAULTS = st.one_of(
     st.just(drop),
-    st.builds(flip_digit, st.integers(0, 3), st.integers(0, 10**4)),
-    st.builds(replace_field, st.integers(0, 3), st.sampled_from(["", "[1]", "{}", "null", 7])),
+    st.builds(flip_digit, st.integers(0, 4), st.integers(0, 10**4)),
+    st.builds(replace_field, st.integers(0, 4), st.sampled_from(["", "[1]", "{}", "null", 7])),
 )
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("step", STEPS)
 @settings(max_examples=3, deadline=None)
-@given(count=st.integers(4, 6), fault=FAULTS, absent=st.sampled_from([None, None, *STEPS[:4]]))
+@given(count=st.integers(4, 6), fault=FAULTS, absent=st.sampled_from([None, None, *STEPS[:3]]))
 def test_sum_finishes_or_nobody_is_charged(step, count, fault, absent):
-    """An honest client may also be lost before the upload, which uses up the tolerance."""
+    """An honest client may also be lost before the upload, which uses up the tolerance.
+
+    Only a wrong share can do more harm: it costs its recipient's place, or stops the unmasking.
+    """
     with TemporaryDirectory() as folder:
         federation = Federation(Path(folder), count)
         faults = {(BAD, step): drop if step == "upload" else fault, ("d", absent): drop}
         try:
             survivors = federation.sum(faults)
-        except QuorumError:
-            assert not federation.charged
-            assert absent or count == 4, "five clients can do without one"
+        except QuorumError as error:
+            if error.code == "secagg_wrong_share":
+                assert step == "unmask" and fault is not drop
+            else:
+                assert not federation.charged
+                assert absent or count == 4 or federation.misled, "five can do without one"
         else:
-            assert survivors >= set(federation.names) - {BAD, *("d" if absent else "")}
+            lost = {BAD, *federation.misled, *("d" if absent else "")}
+            assert survivors >= set(federation.names) - lost
         assert federation.blamed <= {BAD}
+        assert step == "shares" or not federation.misled
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("faults", "is_in_sum", "is_blamed"),
+    "faults",
     [
-        pytest.param({"keys": replace_field(1, "04" + "00" * 64)}, False, True, id="invalid point"),
-        pytest.param({"keys": flip_digit(3, 20)}, False, True, id="invalid signature"),
-        pytest.param({"shares": wrong_shares("ac")}, False, True, id="inconsistent shares"),
-        pytest.param({"shares": wrong_shares("a")}, True, False, id="share is opened"),
-        pytest.param(
-            {"shares": wrong_shares("a"), "upload": drop}, False, False, id="opened share is used"
-        ),
-        pytest.param(
-            {"shares": wrong_shares("a"), "open": flip_digit(0, 9)}, False, True, id="bad opening"
-        ),
-        pytest.param({"shares": share_another_key, "upload": drop}, False, True, id="other key"),
-        pytest.param(
-            {"verify": replace_field(0, '["a", "c", "d", "e"]'), "unmask": drop},
-            True,
-            False,
-            id="false accusations",
-        ),
-        pytest.param({"participants": flip_digit(0, 0)}, False, True, id="bad confirmation"),
-        pytest.param({"unmask": flip_digit(0, 0)}, True, True, id="wrong unmasking share"),
+        pytest.param({"keys": replace_field(1, "04" + "00" * 64)}, id="invalid point"),
+        pytest.param({"keys": flip_digit(4, 20)}, id="invalid signature"),
+        pytest.param({"shares": replace_field(0, "{}")}, id="missing shares"),
+        pytest.param({"participants": flip_digit(0, 0)}, id="bad confirmation"),
     ],
 )
-def test_attack_costs_only_the_attackers_contribution(tmp_path, faults, is_in_sum, is_blamed):
+def test_attack_costs_only_the_attackers_contribution(tmp_path, faults):
     federation = Federation(tmp_path, 5)
-    survivors = federation.sum({(BAD, step): fault for step, fault in faults.items()})
-    assert survivors == set("abcde" if is_in_sum else "acde")
-    assert federation.blamed == ({BAD} if is_blamed else set())
+    assert federation.sum({(BAD, step): fault for step, fault in faults.items()}) == set("acde")
+    assert federation.blamed == {BAD}
+
+
+@pytest.mark.parametrize("faults", [{}, {(BAD, "upload"): drop}], ids=["seed", "key"])
+def test_share_of_another_secret_stops_the_sum(tmp_path, faults):
+    with raises(QuorumError, code="secagg_wrong_share", value=BAD):
+        Federation(tmp_path, 4).sum(faults | {(BAD, "shares"): wrong_shares("a")})
+
+
+def test_sum_resumes_without_the_client_that_revealed_a_wrong_share(tmp_path):
+    federation = Federation(tmp_path, 4)
+    with raises(QuorumError, code="secagg_wrong_share", value="a"):
+        federation.sum({(BAD, "unmask"): flip_digit(0, 0)})
+    assert federation.sum({(BAD, "unmask"): drop}) == set("abcd")
 
 
 @pytest.mark.parametrize(("count", "faults"), [(3, {}), (4, {("d", "shares"): drop})])

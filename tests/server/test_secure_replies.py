@@ -20,7 +20,7 @@ from server.steps.secure_sums import MaskedStore
 from tests.errors import raises
 
 KEY, OTHER = (public_key(bytes([byte]) * 32) for byte in (1, 2))
-KEYS = {"mask": KEY, "seal": OTHER, "confirm": "0a" * 32}
+KEYS = {"mask": KEY, "self": OTHER, "seal": OTHER, "confirm": "0a" * 32}
 
 
 def shares_json(*names: str, value: object = "0a0b") -> str:
@@ -47,7 +47,8 @@ def test_deployed_secure_aggregation_reuses_participants_of_first_seed(tmp_path)
     "reply",
     [
         {"mask": KEY},
-        KEYS | {"self": KEY},
+        KEYS | {"other": KEY},
+        KEYS | {"self": "04" + "00" * 64},
         KEYS | {"seal": OTHER[:-2]},
         KEYS | {"seal": "zz" * 65},
         KEYS | {"mask": "04" + "00" * 64},

@@ -42,6 +42,7 @@ from fedkd.federation.privacy.config import PrivacyPolicy
 from fedkd.federation.privacy.description import (
     UNPROTECTED_SERVER_DATA,
     describe_guarantee,
+    describe_secure_sums,
     describe_statistics,
     disclaimers,
 )
@@ -386,12 +387,8 @@ def _describe_uploads(
     for name, text in describe_statistics(scenario.plan.privacy, secure=masked).items():
         yield "statistic", Notice(f"{name}: {text}", code="release", kind=name)
     if masked:
-        yield (
-            "",
-            "With secure aggregation, the server only learns the sum of the releases, not those "
-            f"of a single client, unless over {scenario.plan.privacy.max_colluding:.0%} of the "
-            "clients collude with it.",
-        )
+        for notice in describe_secure_sums(scenario.plan.privacy, scenario.clients.count):
+            yield "secure sums", notice
     rounds = scenario.plan.teacher_rounds
     if rounds.count > 1:
         sampling = describe_client_sampling(scenario.plan.algorithm, scenario.clients.count)

@@ -18,6 +18,7 @@ from fedkd.app.prepare.topic_data import (
 from fedkd.app.report.terminal.dry_run import DryRun, PlanItem, PlannedClient
 from fedkd.app.scenario.config import TopicScenario
 from fedkd.errors import add_seed_to_errors
+from fedkd.federation.privacy.description import describe_secure_sums
 from fedkd.topics.method import parse_topic_methods
 from fedkd.topics.model.settings import student_settings, teacher_settings
 
@@ -57,6 +58,9 @@ def _describe(
     data = [("engine", f"{scenario.run.backend}: {plan_placement(scenario)}")]
     releases: list[PlanItem] = [("sends", notice) for notice in schedule.describe()]
     releases.append(("privacy", "topic models have no differential privacy guarantee"))
+    if scenario.plan.privacy.secure_aggregation:
+        notices = describe_secure_sums(scenario.plan.privacy, scenario.clients.count)
+        releases += [("secure sums", notice) for notice in notices]
     clients = []
     warnings = split.warnings
     if prepared is None:

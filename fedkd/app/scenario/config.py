@@ -133,10 +133,13 @@ class TopicScenario(TopicTables):
         """Return every setting that can change a result, with the chosen algorithm and defaults."""
         algorithms = (experiment.plan.algorithm for experiment in self.experiments)
         tables = {"topics", "methods"}  # An algorithm holds copies of the scenario's.
-        return super().resolved_config() | {
+        config = super().resolved_config() | {
             "algorithm": [one.model_dump(mode="json", exclude=tables) for one in algorithms],
             "method": [one.model_dump(mode="json") for one in parse_topic_methods(self.method)],
         }
+        if self.plan.revision:  # Plans that no upgrade has changed keep their directories.
+            config["revision"] = self.plan.revision
+        return config
 
 
 AnyScenario = Scenario | TopicScenario

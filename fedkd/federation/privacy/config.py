@@ -150,7 +150,9 @@ class BasePolicy(_PerClientLimits):
         "client's people (`data.group_column`, or else records) have. 1 keeps all of them.",
     )
     min_clients: Annotated[int, Field(ge=3)] | None = Field(
-        None, description="Minimum clients in a secure aggregation, besides `max_dropout`."
+        None,
+        description="Minimum clients in a secure sum. Without it, a server that invites only some "
+        "can unmask the sum of two honest clients.",
     )
     max_colluding: Annotated[float, Field(ge=0, lt=1)] = Field(
         1 / 3,
@@ -159,8 +161,8 @@ class BasePolicy(_PerClientLimits):
     )
     max_dropout: Annotated[float, Field(ge=0, lt=1)] = Field(
         1 / 3,
-        description="Fraction of clients that may drop out of secure aggregation. Beyond it, "
-        "nothing is unmasked. Larger values need more noise.",
+        description="Fraction of the clients invited to a secure sum that may drop out. It does "
+        "not limit how few are invited: see `min_clients`. Larger values need more noise.",
     )
 
 
@@ -361,7 +363,9 @@ class BasePrivacyConfig(BasePolicy):
     """A scenario's privacy settings that need no mechanism."""
 
     secure_aggregation: bool = Field(
-        False, description="Reveal only the weighted sum of the clients' predictions to the server."
+        False,
+        description="Mask the clients' replies, so that the server receives only sums of them. "
+        "`min_clients` sets how small a sum can be.",
     )
     override: tuple[BasePrivacyOverride, ...] = ()
 
@@ -403,6 +407,12 @@ class PrivacyConfig(PrivacyPolicy, BasePrivacyConfig):
         """Whether any client has a privacy budget or a DP mechanism."""
         tables: list[PrivacyPolicy | PrivacyOverride] = [self, *self.override]
         return any(t.epsilon or (t.mechanism and t.mechanism.resolve().unit) for t in tables)
+
+    @property
+    def requires_dp(self) -> bool:
+        """Whether every client must use DP, whatever its own policy says."""
+        overrides = (table.mechanism.resolve() for table in self.override if table.mechanism)
+        return all(mechanism.unit for mechanism in (get_mechanism(self), *overrides))
 
     def any_client_allows(self, entry: str) -> bool:
         """Return whether the scenario's ``allow``, or any override of it, covers an entry."""

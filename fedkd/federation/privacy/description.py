@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from typing import Any
 
 from fedkd.errors import Notice
 from fedkd.federation.privacy.config import PrivacyConfig, PrivacyPolicy, get_mechanism
 from fedkd.federation.privacy.mechanisms import MECHANISMS
+from fedkd.federation.privacy.secure_aggregation.terms import smallest_sum
 from fedkd.federation.releases import ARRAY_RELEASES, STATISTICS
 from fedkd.federation.releases.replies import SCALAR_REPLIES
 from fedkd.federation.requests import REQUESTS
@@ -141,6 +142,36 @@ def describe_trust(policy: PrivacyPolicy) -> str:
     shared = get_mechanism(policy.for_statistics()).protection == "noisy-sums"
     loss = "Epsilon no longer holds" if shared else "Replies can be unmasked"
     return f"{loss} if over {policy.max_colluding:.0%} of the clients collude with the server."
+
+
+def describe_secure_sums(
+    privacy: PrivacyConfig, num_clients: int, num_enrolled: int = 0
+) -> Iterator[Notice]:
+    """Say what a server learns from secure sums by choosing who is in them.
+
+    Args:
+        privacy: The job's privacy settings, which bind all of its clients.
+        num_clients: The number of clients in the job.
+        num_enrolled: The number in the roster, if that is larger. Any of them may collude.
+    """
+    smallest = smallest_sum(privacy, max(num_clients, num_enrolled))
+    size = smallest.min_survivors
+    can_omit_clients = size < num_clients
+    text = (
+        f"The server sees sums over at least {size} of the {num_clients} clients. If "
+        f"{privacy.max_colluding:.0%} of all clients collude with it, that leaves a sum of "
+        f"{smallest.num_honest} honest ones."
+    )
+    if can_omit_clients:
+        text += " It chooses which. To require more, raise the job's `privacy.min_clients`."
+    yield Notice(text, code="smallest_sum", size=size, num_honest=smallest.num_honest)
+    if privacy.requires_dp and can_omit_clients:
+        text = (
+            "DP hides records, but not a client's totals, such as its class rates: the server can "
+            f"subtract a sum without that client. `privacy.min_clients = {num_clients}` prevents "
+            "this within the job, but tolerates no dropout."
+        )
+        yield Notice(text, code="exposed_totals", min_clients=num_clients)
 
 
 def describe_collusion(epsilon: float) -> Notice:

@@ -63,7 +63,6 @@ REQUEST_FIELDS: Mapping[str, RequestField] = {
     "terms": RequestField(str, "derived", "see TERM_SETTINGS; all members sign the same terms"),
     "keys": RequestField(str, "authenticated", "signed with the roster's keys"),
     "shares": RequestField(str, "authenticated", "encrypted by their senders"),
-    "accusers": RequestField(str, "pinned", "one list per sum, too short to reveal a secret"),
     "participants": RequestField(str, "authenticated", "confirmed by all who remain"),
     "survivors": RequestField(str, "authenticated", "as for participants"),
 }

@@ -130,15 +130,15 @@ class PublicKeys(ScalarReply):
 
     reveals = "public keys for secure aggregation"
     protected_by = ANY_PROTECTION
-    public_fields = frozenset({"mask", "seal", "confirm", "signature"})
+    public_fields = frozenset({"mask", "self", "seal", "confirm", "signature"})
 
 
 class EncryptedShares(ScalarReply):
-    """The steps of secure aggregation that deal and verify shares, and confirm who takes part."""
+    """The steps of secure aggregation that distribute shares, and confirm who takes part."""
 
-    reveals = "secret shares, complaints or confirmations, independent of private data"
+    reveals = "secret shares or confirmations, independent of private data"
     protected_by = ANY_PROTECTION
-    public_fields = frozenset({"messages", "dealings", "complaints", "signature"})
+    public_fields = frozenset({"messages", "signature"})
 
 
 class RevealedShares(ScalarReply):

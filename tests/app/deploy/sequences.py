@@ -94,8 +94,7 @@ class Session:
         """Run the steps before the upload."""
         keys = self.step("keys")
         shares = self.step("shares", lambda _: {"keys": json.dumps(keys)})
-        self.step("verify", lambda name: inbox(name, self.terms.members.index(name), shares))
-        self._confirm("participants")
+        self._confirm("participants", lambda name: inbox(name, shares))
         return self
 
     def upload(self, **fields) -> list[str]:
@@ -108,6 +107,6 @@ class Session:
         self._confirm("survivors")
         return list(self.step("unmask", lambda _: signatures(self._confirmations)))
 
-    def _confirm(self, key: str) -> None:
+    def _confirm(self, key: str, fields=lambda name: {}) -> None:
         names = json.dumps(self.active)
-        self._confirmations[key] = self.step("confirm", lambda _: {key: names})
+        self._confirmations[key] = self.step("confirm", lambda name: {key: names} | fields(name))

@@ -8,7 +8,7 @@ from dp_accounting import get_epsilon_gaussian, get_sigma_gaussian
 from fedkd.app.deploy.approval.decisions import review_job
 from fedkd.app.run.task_type import make_plan
 from fedkd.errors import BudgetError, PolicyError, QuorumError
-from tests.app.deploy.distributed_dp import JOB, PRIVACY, charges, deploy
+from tests.app.deploy.distributed_dp import JOB, PRIVACY, TRUSTING, charges, deploy
 from tests.app.deploy.jobs import approve, details, run_job, server_run, submit
 from tests.app.deploy.reviews import configure, deploy_reviews
 from tests.cache.tiny import tiny
@@ -51,6 +51,22 @@ def test_review_shows_the_epsilon_under_collusion(one_of_ten, max_dropout, num_h
     policy = "epsilon = 3\nmax_unmasked_epsilon = 10"
     lines = review(one_of_ten, policy, f"privacy.max_dropout={max_dropout}")
     assert [*details(lines, "unmasked_epsilon", "epsilon")] == [worst_case(3, num_honest)]
+
+
+def test_review_shows_the_smallest_sum(one_of_ten):
+    lines = review(one_of_ten, TRUSTING)
+    assert [*details(lines, "smallest_sum", "size")] == [5]
+    assert [*details(lines, "exposed_totals", "min_clients")] == [10]
+
+
+def test_own_min_clients_must_bind_the_peers_too(one_of_ten):
+    """Despite ``max_dropout = 0``, they would unmask a sum of nine if only they were invited."""
+    policy = f"{TRUSTING}\nmin_clients = 10"
+    with raises(PolicyError, key="min_clients"):
+        review(one_of_ten, policy, "privacy.max_dropout=0", "privacy.spare_clients=0")
+    lines = review(one_of_ten, policy, "privacy.min_clients=10", "privacy.spare_clients=0")
+    assert [*details(lines, "smallest_sum", "size")] == [10]
+    assert not details(lines, "exposed_totals", "min_clients")
 
 
 def test_default_limit_accepts_jobs_whose_worst_case_fits_the_budget(one_of_ten):

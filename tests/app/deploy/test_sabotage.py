@@ -54,10 +54,11 @@ def noise_levels(client):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("method", "expected"), [("share_secrets", "acde"), ("reveal_shares", "abcde")]
+    ("method", "code", "num_charges"),
+    [("share_secrets", "too_few_survivors", 0), ("reveal_shares", "secagg_wrong_share", 1)],
 )
-def test_job_finishes_despite_invalid_shares(tmp_path, monkeypatch, method, expected):
-    deploy(root := tmp_path / "d")
+def test_wrong_shares_stop_the_job(tmp_path, monkeypatch, method, code, num_charges):
+    client = deploy(root := tmp_path / "d")
     honest = getattr(SecureAggregationClient, method)
 
     def corrupt(session, fields):
@@ -68,9 +69,9 @@ def test_job_finishes_despite_invalid_shares(tmp_path, monkeypatch, method, expe
         return reply | {"messages": json.dumps(garbage)}
 
     monkeypatch.setattr(SecureAggregationClient, method, corrupt)
-    run = run_job(root, submit(root, *JOB))
-    assert run.done and summed(run) == expected
-    assert [event["client"] for event in events(run, code="secagg_invalid")] == ["b"]
+    with raises(QuorumError, code=code):
+        run_job(root, submit(root, *JOB))
+    assert len(noise_levels(client)) == num_charges
 
 
 @pytest.mark.slow

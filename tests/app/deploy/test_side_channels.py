@@ -183,15 +183,15 @@ def secure_transcript(client: Path, job: Job) -> list[Any]:
         approve(client.with_name(name), job)
     keys = {name: parse_description(step(name, "keys")) for name in job.clients}
     shares = {name: parse_description(step(name, "shares", keys=json.dumps(keys))) for name in keys}
-    complaints = parse_description(step("a", "verify", **inbox("a", 0, shares)))
     sent = {}
     for key in ("participants", "survivors"):
-        sent[key] = {n: parse_description(step(n, "confirm", **{key: names})) for n in keys}
+        replies = {n: step(n, "confirm", **{key: names}, **inbox(n, shares)) for n in keys}
+        sent[key] = {name: parse_description(reply) for name, reply in replies.items()}
     for start in (0, 50, 0):
         reply = step("a", "masked", transfer_id=public_id, start=start, stop=start + 50)
         observed += observe(reply, seen)
     revealed = parse_description(step("a", "unmask", **signatures(sent)))
-    texts = keys["a"] | shares["a"] | complaints | revealed | {"signature": ""}
+    texts = keys["a"] | shares["a"] | revealed | {"signature": ""}
     assert [seen.index(data) for data in seen] == [0, 1, 0]
     return [*observed, {key: len(text) for key, text in texts.items()}]
 

@@ -44,6 +44,8 @@ def test_plan_states_one_collusion_threshold() -> None:
     lines = [text for _, text in plan(clients={"count": 6}, privacy=privacy).releases]
     on_collusion = [line for line in lines if "collude" in line]
     assert on_collusion and all("20%" in line for line in on_collusion)
+    (smallest,) = (line for line in lines if getattr(line, "code", "") == "smallest_sum")
+    assert smallest.details == {"size": 3, "num_honest": 2}
 
 
 @pytest.mark.slow

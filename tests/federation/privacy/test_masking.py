@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from math import comb
-
 import numpy as np
 import pytest
 from scipy import stats
@@ -14,11 +12,11 @@ from fedkd.algorithms import Input, Step
 from fedkd.errors import ReleaseError
 from fedkd.federation.privacy.config import PrivacyPolicy
 from fedkd.federation.privacy.secure_aggregation import fixed_point, masking
-from fedkd.federation.privacy.secure_aggregation.sharing import deal, reconstruct_secret
+from fedkd.federation.privacy.secure_aggregation.sharing import reconstruct_secret, split_secret
 from fedkd.federation.privacy.secure_aggregation.terms import (
-    committee_size,
     extend_history,
     plan_tolerance,
+    smallest_sum,
 )
 from tests.errors import raises
 
@@ -60,35 +58,39 @@ def test_decrypt_rejects_wrong_key_sender_step_or_ciphertext():
 @pytest.mark.parametrize(("threshold", "count"), [(2, 3), (97, 128)])
 def test_shamir_shares_are_uniform_below_the_threshold(threshold, count):
     secret = (1).to_bytes(32)
-    dealing, shares = deal(secret, threshold, count)
-    assert dealing.is_valid(threshold, count) and dealing.key == masking.public_key(secret)
-    assert all(dealing.check_for(index).accepts(share) for index, share in enumerate(shares))
+    shares = split_secret(secret, threshold, count)
     subset = {int(i): shares[i] for i in np.random.default_rng(0).permutation(count)[:threshold]}
     assert reconstruct_secret(subset) == secret
     guesses = b""
     for _ in range(10):
-        shares = deal(secret, threshold, count)[1]
+        shares = split_secret(secret, threshold, count)
         guesses += reconstruct_secret(dict(enumerate(shares[: threshold - 1])))
     assert stats.kstest(np.frombuffer(guesses, "<u2") / 2**16, "uniform").pvalue > 1e-9
 
 
-def test_dealer_cannot_change_the_key_the_threshold_or_a_share():
-    (dealing, shares), (other, others) = (deal(masking.generate_secret(), 3, 5) for _ in range(2))
-    assert not dealing.is_valid(2, 5) and not dealing.is_valid(3, 4)
-    for name, value in other.model_dump().items():
-        assert not type(dealing)(**dealing.model_dump() | {name: value}).is_valid(3, 5)
-    for share in (shares[1], others[0], shares[0] + b"\0", b"\0" + shares[0]):
-        assert not dealing.check_for(0).accepts(share)
+def test_only_the_private_key_matches_a_public_key():
+    secret = masking.generate_secret()
+    public = masking.public_key(secret)
+    assert masking.is_key_pair(secret, public)
+    for wrong in (masking.generate_secret(), bytes(32), b"\xff" * 32):
+        assert not masking.is_key_pair(wrong, public)
 
 
-@pytest.mark.parametrize("count", [10, 128, 129, 1000, 10_000])
+@pytest.mark.parametrize("settings", [{}, {"max_dropout": 0}, {"min_clients": 6}])
+@pytest.mark.parametrize("count", [6, 7, 10, 100])
+def test_smallest_sum_is_the_least_that_any_invitation_unmasks(count, settings):
+    policy = PrivacyPolicy(**settings)
+    needed = {n: plan_tolerance(policy, n, count).min_survivors for n in range(1, count + 1)}
+    feasible = [survivors for invited, survivors in needed.items() if survivors <= invited]
+    assert smallest_sum(policy, count).min_survivors == min(feasible)
+
+
+@pytest.mark.parametrize("count", [10, 129, 10_000])
 @pytest.mark.parametrize("fraction", [0, 1 / 3, 0.6, 0.8])
-def test_colluders_stay_below_the_committee_threshold(count, fraction):
+def test_any_two_groups_of_survivors_share_an_honest_client(count, fraction):
     tolerance = plan_tolerance(PrivacyPolicy(max_colluding=fraction, max_dropout=0.9), count)
-    (size, threshold), bad = committee_size(count, tolerance), tolerance.num_colluding
-    enough = threshold - (size - threshold if size == count else 1)  # with the opened shares
-    unsafe = sum(comb(bad, k) * comb(count - bad, size - k) for k in range(enough, size + 1))
-    assert threshold <= size and unsafe * 2**80 <= comb(count, size)
+    bad = tolerance.num_colluding
+    assert tolerance.min_survivors <= count
     assert 2 * tolerance.min_survivors - count > bad and tolerance.num_honest >= 2
 
 

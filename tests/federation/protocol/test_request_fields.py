@@ -22,7 +22,7 @@ COMPUTED_KEYS = {
     ("step_runner.py", "key"): ["inputs", "history"],
     ("app.py", "GENERATOR_FIELD"): ["generator"],
     ("received_student.py", "GENERATOR_FIELD"): ["generator"],
-    ("secure_aggregation.py", "step"): ["shares", "participants", "survivors"],
+    ("secure_aggregation.py", "step"): ["participants", "survivors"],
     ("teachers/masked_predictions.py", "key"): ["weights", "prior_strength"],
     ("refusals.py", "ROUND"): ["round_number"],
     # A statistic's parameters and their digests, which are pinned on first use.

@@ -71,7 +71,11 @@ from fedkd.federation.privacy.config import (
 from fedkd.federation.privacy.forecast import plan_spending
 from fedkd.federation.privacy.ledger import LEDGER_FILE, read_ledger, release_identity
 from fedkd.federation.privacy.mechanisms.base import SharesBudget
-from fedkd.federation.privacy.secure_aggregation.terms import max_noise_shares, plan_tolerance
+from fedkd.federation.privacy.secure_aggregation.terms import (
+    max_noise_shares,
+    plan_tolerance,
+    smallest_sum,
+)
 from fedkd.federation.protocol.job import Job
 from fedkd.federation.protocol.roster import ROSTER_FILE, read_roster
 from fedkd.federation.protocol.signatures import PEERS_DIR
@@ -90,7 +94,7 @@ _NEGLIGIBLE_SHARE = 1e-9
 # Jobs that differ only in these fields of `ClientConfig` share a teacher and its noisy releases.
 _JOB_FIELDS = {"encoding", "top_k", "bias_estimator", "num_bias_inputs", "secure_aggregation"}
 _JOB_FIELDS |= {"student", "rounds", "algorithm", "runtime", "code_version"}
-_JOB_FIELDS |= {"instance_weights", "sum_weighting"}
+_JOB_FIELDS |= {"instance_weights", "requires_dp", "sum_weighting"}
 
 
 @dataclass(frozen=True)
@@ -196,9 +200,8 @@ class JobPlan:
             check_budget_unit(self.own_policy, self.state)
         limits = self.requested.epsilon, self.own_policy.approval.max_job_epsilon
         was_approved = (self.seeds[0].run_dir / CLIENT_CONFIG_FILE).is_file()
-        num_enrolled = len(self._peers)
         num_shares = (
-            max_noise_shares(self.policy, num_enrolled) if privacy.secure_aggregation else 0
+            max_noise_shares(self.policy, self.num_enrolled) if privacy.secure_aggregation else 0
         )
         spending = plan_spending(
             self.policy,
@@ -218,6 +221,11 @@ class JobPlan:
         self.job_epsilon = spending.job_epsilon
         self.epsilon = spending.total_epsilon
         self.unmasked_epsilon = spending.unmasked_epsilon
+
+    @property
+    def num_enrolled(self) -> int:
+        """The number of clients in the roster, which may have grown since the job was submitted."""
+        return len(self._peers)
 
     @property
     def uses_teacher(self) -> bool:
@@ -396,6 +404,10 @@ class JobPlan:
             raise DataError(message, value=count, code="missing_peer_keys", hint=hint)
         if secure:
             plan_tolerance(self.requested, count).check(self.policy, count)
+            # The peers follow the job's `min_clients`, and not this client's. They would unmask a
+            # smaller sum without it, which the server could subtract from one that includes it.
+            smallest = smallest_sum(self.requested, count)
+            smallest.check(self.policy, smallest.min_survivors, count)
         words = topics and topics.vocabulary
         if words and words.min_client_df < rules.min_client_df:
             message = f"$key is $value, but the client's policy requires {rules.min_client_df}."

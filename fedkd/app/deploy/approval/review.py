@@ -24,6 +24,7 @@ from fedkd.federation.privacy.description import (
     DRAFTED_SCHEMA,
     describe_collusion,
     describe_guarantee,
+    describe_secure_sums,
     describe_trust,
 )
 from fedkd.federation.privacy.forecast import EXHAUSTED_FRACTION
@@ -68,9 +69,7 @@ def describe_plan(plan: JobPlan) -> Iterator[str]:
     if (models := plan.round_models) and (plan.replacements or not is_custom):
         yield Notice(f"On this client, {describe_round_model(*models)}.", code="round_model")
     yield from _describe_demands(plan)
-    yield f"Secure aggregation: {'on' if config.secure_aggregation else 'off'}"
-    if config.secure_aggregation:
-        yield f"  {describe_trust(plan.requested)}"
+    yield from _describe_secure_aggregation(plan)
     yield f"Privacy: {describe_guarantee(policy)}"
     yield from _describe_stricter_privacy(plan)
     yield f"  {describe_budget(plan.state, policy)}"
@@ -121,6 +120,17 @@ def describe_exposure(plan: JobPlan) -> Iterator[str]:
         "  Only `epsilon` in policy.toml bounds this risk. `fedkd audit` measures leakage in a "
         "simulation, but understates what a hostile coordinator learns."
     )
+
+
+def _describe_secure_aggregation(plan: JobPlan) -> Iterator[str]:
+    """Say whether replies are masked, and what the server can still learn from their sums."""
+    privacy = plan.scenario.plan.privacy
+    yield f"Secure aggregation: {'on' if privacy.secure_aggregation else 'off'}"
+    if not privacy.secure_aggregation:
+        return
+    yield f"  {describe_trust(plan.requested)}"
+    for notice in describe_secure_sums(privacy, len(plan.job.clients), plan.num_enrolled):
+        yield Notice(f"  {notice}", code=notice.code, **notice.details)
 
 
 def _describe_steps(plan: JobPlan) -> Iterator[str]:

@@ -5,9 +5,9 @@ Each client u sends its integers x_u, modulo 2^32, as
     y_u = x_u + PRG(b_u) + Σ_{v>u} PRG(s_uv) − Σ_{v<u} PRG(s_uv)
 
 where PRG is a ChaCha20 keystream, b_u is its self-mask seed, and s_uv is a seed agreed with its
-neighbor v (ECDH on P-256). The committee reveals b_u if u stays, or its private key if it drops
-out, but never both. Flower's SecAgg+ is not used: its masks have 32 bits of state, and its server
-chooses the neighbors.
+peer v (ECDH on P-256). The peers reveal b_u if u stays, or its private key if it drops out, but
+never both. Flower's SecAgg+ is not used: its masks have 32 bits of state, and its server chooses
+who masks with whom.
 
 >>> seed, values = generate_secret(), np.array([5], np.uint32)
 >>> apply_masks(values, 0, [(seed, True)]) + apply_masks(values, 0, [(seed, False)])
@@ -52,6 +52,11 @@ def public_key(private: bytes) -> str:
     """Return the uncompressed P-256 public key for a private key, in hex."""
     key = _load_private_key(private).public_key()
     return key.public_bytes(Encoding.X962, PublicFormat.UncompressedPoint).hex()
+
+
+def is_key_pair(private: bytes, public: str) -> bool:
+    """Return whether untrusted bytes are the private key of a :func:`public_key`."""
+    return 0 < int.from_bytes(private) < CURVE_ORDER and public_key(private) == public
 
 
 def is_public_key(text: str) -> bool:
@@ -156,7 +161,7 @@ def decrypt(key: str, ciphertext: str, sender: str, step: str) -> bytes:
 
 
 def pairwise_masks(client: str, seeds: Mapping[str, str]) -> list[Mask]:
-    """Return a client's masks for the hex seeds that it shares with its neighbors."""
+    """Return a client's masks for the hex seeds that it shares with its peers."""
     return [(bytes.fromhex(seed), client < peer) for peer, seed in seeds.items() if peer != client]
 
 

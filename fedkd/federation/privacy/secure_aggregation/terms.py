@@ -1,4 +1,4 @@
-"""The public parameters of a secure aggregation: roster, thresholds and committee.
+"""The public parameters of a secure aggregation: its members, thresholds and settings.
 
 The server proposes them. Each client checks them against its own policy and signs them with its
 keys. The package's docstring has the security argument.
@@ -8,12 +8,11 @@ from __future__ import annotations
 
 import json
 import math
-from collections.abc import Collection, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass
 from functools import cached_property
 from pathlib import Path
 
-import numpy as np
 from pydantic import BaseModel, ConfigDict, ValidationError
 
 from fedkd._utils.files import hash_file
@@ -25,14 +24,11 @@ from fedkd.federation.protocol.request_fields import TERM_SETTINGS, CheckedField
 from fedkd.federation.run_directory import run_name
 
 MIN_CLIENTS = 3
-COMMITTEE_SIZE = 128
 MAX_MASKED_SIMULATION = 100  # Larger simulations add the same integers without masks.
-# Per roster, so it must leave room for a server that tries many names and keys.
-FAILURE_PROBABILITY = 2.0**-80
-_MAX_THRESHOLD_FRACTION = 0.8  # The rest of the committee may drop out.
-_SAMPLED_OPENINGS = 1  # A sampled committee's threshold is raised by this much.
-KEY_NAMES = ("mask", "seal", "confirm")  # for pairwise masks, encryption and confirmations
-SECRET_NAMES = ("self", "mask")  # in the order of a holder's pair of shares
+# A client's keys: for pairwise masks, its self-mask, encryption and confirmations.
+KEY_NAMES = ("mask", "self", "seal", "confirm")
+CURVE_KEY_NAMES = ("mask", "self", "seal")  # These are on P-256, and the last is an Ed25519 key.
+SECRET_NAMES = ("self", "mask")  # The shared ones, in the order of a holder's pair of shares.
 
 
 @dataclass(frozen=True)
@@ -93,6 +89,18 @@ def plan_tolerance(policy: PrivacyPolicy, num_members: int, num_enrolled: int = 
     return Tolerance(colluding, max(remaining, minimum))
 
 
+def smallest_sum(policy: PrivacyPolicy, num_enrolled: int) -> Tolerance:
+    """Return the tolerance of the smallest sum that a policy lets the server unmask.
+
+    The server chooses whom to invite, and dropouts count only from there. ``max_dropout`` thus has
+    no effect on this size, and only ``min_clients`` raises it above two honest clients.
+
+    >>> smallest_sum(PrivacyPolicy(max_dropout=0), 10)
+    Tolerance(num_colluding=3, min_survivors=5)
+    """
+    return plan_tolerance(policy, 0, num_enrolled)
+
+
 def max_noise_shares(policy: PrivacyPolicy, num_enrolled: int) -> int:
     """Return the most clients that can share a secure sum's DP noise, or 0 if each adds its own.
 
@@ -118,26 +126,6 @@ def max_spare_clients(policy: PrivacyPolicy, num_members: int, num_enrolled: int
 def _min_survivors(num_members: int, num_colluding: int) -> int:
     """Return the size at which a group has two honest clients, and shares one with any other."""
     return max(num_colluding + 2, (num_members + num_colluding) // 2 + 1)
-
-
-@dataclass(frozen=True)
-class Committee:
-    """The clients that hold all secret shares.
-
-    Attributes:
-        members: Their sorted names.
-        threshold: Number of shares that give a secret.
-        max_openings: Number of disputed shares that a client may show to the server. Together with
-            those of any coalition that the protocol withstands, they are below the threshold.
-    """
-
-    members: list[str]
-    threshold: int
-    max_openings: int
-
-    def neighbors(self, client: str, names: Collection[str]) -> list[str]:
-        """Return those of ``names`` that a client shares keys with: all, if it is a member."""
-        return list(names) if client in self.members else [n for n in self.members if n in names]
 
 
 class Terms(BaseModel):
@@ -174,26 +162,15 @@ class Terms(BaseModel):
         """Hash of the terms. Masks only cancel between clients with the same one."""
         return fingerprint([self.model_dump_json()])
 
-    def select_committee(self, key_files: Mapping[str, Path]) -> Committee:
-        """Sample the committee by hashing all members' names and node keys (none if simulated)."""
-        count = len(self.members)
-        size, threshold = committee_size(count, self.tolerance)
-        keys = [key_files[name].read_bytes().hex() for name in self.members if key_files]
-        seed = fingerprint([*self.members, *keys])
-        ranked = sorted(self.members, key=lambda name: fingerprint([seed, name]))
-        # Already 2 * threshold - count colluders could get two lists of survivors confirmed.
-        max_openings = count - threshold if size == count else _SAMPLED_OPENINGS
-        return Committee(sorted(ranked[:size]), threshold, max_openings)
-
     def list_digest(self, step: str, names: list[str]) -> bytes:
         """Return the message a client signs to confirm the "participants" or the "survivors"."""
         return bytes.fromhex(fingerprint([self.digest, step, json.dumps(names)]))
 
-    def signing_context(self, committee: Committee, run_dir: Path) -> str:
+    def signing_context(self, run_dir: Path) -> str:
         """Hash what deployed clients sign with their keys, given the caller's own run directory."""
         # The whole job, since a coordinator can search for two jobs with the same ID.
         job = hash_file(run_dir.parent / JOB_FILE)
-        return fingerprint([job, run_name(run_dir), self.digest, *committee.members])
+        return fingerprint([job, run_name(run_dir), self.digest])
 
 
 def signed_keys(context: str, client: str, keys: Mapping[str, str]) -> bytes:
@@ -222,21 +199,3 @@ def session_name(set_name: str, public_id: str, round_index: int) -> str:
     """Name the sum over a public set in a zero-based round. Each session has its own masks."""
     name = f"{set_name}-{public_id[:12]}"
     return f"{name}-round-{round_index}" if round_index else name
-
-
-def committee_size(num_members: int, tolerance: Tolerance) -> tuple[int, int]:
-    """Return the size of a random committee, and a threshold that its colluders stay below.
-
-    >>> committee_size(10, Tolerance(3, 7)), committee_size(1000, Tolerance(333, 667))
-    ((10, 7), (128, 97))
-    """
-    for size in range(COMMITTEE_SIZE, num_members, COMMITTEE_SIZE):
-        from scipy.stats import hypergeom  # noqa: PLC0415  # slow import
-
-        counts = np.arange(size, -1, -1)
-        tail = np.exp(hypergeom.logpmf(counts, num_members, tolerance.num_colluding, size)).cumsum()
-        unreachable = int((tail > FAILURE_PROBABILITY).sum())
-        threshold = max(unreachable + _SAMPLED_OPENINGS, size // 2 + 1)
-        if threshold <= _MAX_THRESHOLD_FRACTION * size:
-            return size, threshold
-    return num_members, tolerance.min_survivors
