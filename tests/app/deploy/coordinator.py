@@ -11,6 +11,7 @@ from flwr.app import RecordDict
 from fedkd.app.engines.inline import InlineGrid
 from fedkd.data.types.storage import fingerprint
 from fedkd.federation._flower.serde import encode_content
+from fedkd.federation.plan import SECURE_AGGREGATION_REVISION
 from fedkd.federation.protocol.job import Job
 from fedkd.federation.protocol.messages import ARRAYS, METADATA, request_content
 from tests.app.deploy.jobs import approve, deployed_client_app, submit
@@ -54,7 +55,10 @@ def offer(client: Path, public: list[tuple[str, str]], *overrides: str) -> tuple
 
 def forge(job: Job, **tables: Any) -> Job:
     """Change a job's scenario without the checks of an honest server."""
-    return Job(**job.model_dump() | {"scenario": job.scenario | tables})
+    changes = {"scenario": job.scenario | tables}
+    if tables.get("privacy", {}).get("secure_aggregation"):
+        changes["revision"] = SECURE_AGGREGATION_REVISION
+    return Job(**job.model_dump() | changes)
 
 
 def observe(reply: RecordDict, seen: list[bytes]) -> list[Any]:
