@@ -20,7 +20,8 @@ FEWER_QUERIES = (
 # Upper bounds on what accompanies the arrays, which `tests/federation/test_limits.py` checks.
 _RECEIPT_BYTES = 1024  # per reply: its privacy cost, and the receipts before it
 _SCALARS_BYTES = 512
-_HANDSHAKE_BYTES = 1024  # per secure sum and peer: keys, shares and signatures
+_HANDSHAKE_BYTES = 2048  # per secure sum: keys and signatures
+_SHARE_BYTES = 384  # per secure sum and peer: its encrypted and revealed shares, with its name
 
 
 @dataclass(frozen=True)
@@ -47,7 +48,7 @@ class Limits:
             num_replies = max(1, math.ceil(step.num_queries / plan.requests.chunk_size))
             total += array_bytes(step) + _RECEIPT_BYTES * num_replies
             if plan.privacy.secure_aggregation and step.num_queries:
-                total += _HANDSHAKE_BYTES * plan.clients.count
+                total += _HANDSHAKE_BYTES + _SHARE_BYTES * plan.clients.count
         return cls(schedule.num_queries, total)
 
     def check(self, policy: PrivacyPolicy, num_seeds: int = 1) -> None:
