@@ -21,7 +21,7 @@ FEWER_QUERIES = (
 _RECEIPT_BYTES = 1024  # per reply: its privacy cost, and the receipts before it
 _SCALARS_BYTES = 512
 _HANDSHAKE_BYTES = 2048  # per secure sum: keys and signatures
-_SHARE_BYTES = 384  # per secure sum and peer: its encrypted and revealed shares, with its name
+_SHARE_BYTES = 448  # per secure sum and peer: its encrypted and revealed shares, with its name
 
 
 @dataclass(frozen=True)
