@@ -66,7 +66,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     worse = compare(by_case(records, "student"), options.against)
     print(f"\nCases that regress (!): {len(worse)}. Results: {file}")
     if options.save:
-        _store(records, STORED / f"{options.save}.json")
+        store(records, STORED / f"{options.save}.json")
     return int(bool(worse))
 
 
@@ -91,7 +91,7 @@ def _read(name: str, *models: str) -> Scores:
     return by_case(read_results(STORED / f"{name}.json"), *models)
 
 
-def _store(records: Sequence[Record], file: Path) -> None:
+def store(records: Sequence[Record], file: Path) -> None:
     """Replace the stored records of the same cases and seeds, and keep the others."""
     merged = {(r["seed"], r["case"]): r for r in (*read_results(file), *records)}
     write_results(file, [merged[key] for key in sorted(merged)])

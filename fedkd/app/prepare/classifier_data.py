@@ -14,7 +14,7 @@ from fedkd.app.prepare.forecast.client_policies import (
     build_policies,
     forecast_signal,
 )
-from fedkd.app.prepare.forecast.data_size import check_data_size
+from fedkd.app.prepare.forecast.data_size import check_data_size, check_table_size
 from fedkd.app.prepare.forecast.expected_steps import simulated_schedule
 from fedkd.app.prepare.forecast.privacy_units import group_privacy_warnings
 from fedkd.app.prepare.forecast.synthetic_queries import (
@@ -241,6 +241,7 @@ def _load_federation(
         assign_client_folds(federation, scenario.data.cv, seed)
     if scenario.plan.sampling:
         federation = draft_missing_domains(federation, scenario)
+    check_table_size(scenario, federation)
     notes = (*schema_warnings(scenario), *check_columns(federation, scenario))
     federation = replace(federation, warnings=(*federation.warnings, *notes))
     return add_placeholders(federation, scenario) if scenario.plan.sampling else federation

@@ -27,7 +27,12 @@ from fedkd.app.report.summary import (
     Summary,
     SummaryRow,
 )
-from fedkd.app.report.summary_text import describe_outliers, local_baseline, overview_metrics
+from fedkd.app.report.summary_text import (
+    describe_loss_to_alone,
+    describe_outliers,
+    local_baseline,
+    overview_metrics,
+)
 from fedkd.app.report.terminal.table import format_field, format_table
 from fedkd.app.report.topics.topic_summary import format_topics
 from fedkd.federation.privacy.description import SEEDED_NOISE
@@ -73,6 +78,7 @@ def format_summary(
     ]
     blocks = [
         "\n".join(format_field("Warning", f"Less than planned: {text}") for text in shortfall),
+        *(format_field("Warning", text) for text in describe_loss_to_alone(summary)),
         *_tables(results, summary),
         "\n".join(format_field(title, text) for title, text in fields if text),
     ]

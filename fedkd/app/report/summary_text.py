@@ -19,6 +19,7 @@ from fedkd.app.report.summary import (
 from fedkd.data.samples import format_truncated
 from fedkd.errors import Notice
 from fedkd.metrics.sharpness import CONTROL_PREFIX
+from fedkd.metrics.site_scores import PERSONALIZED, STUDENT
 from fedkd.results.formatting import (
     format_epsilon,
     format_interval,
@@ -108,6 +109,50 @@ def local_baseline(summary: Summary) -> SummaryRow | None:
         metrics[name] = aggregate_seeds([fmean(values) if values else None for values in known])
     epsilon = max(teacher.epsilon for teacher in teachers)
     return SummaryRow(_MEAN_TEACHER, False, metrics, {}, {}, epsilon)
+
+
+def describe_loss_to_alone(summary: Summary) -> tuple[str, ...]:
+    """Return a warning with the likeliest remedy if the student clearly loses to the sites alone.
+
+    Natural sites are compared on their own test data. Simulated clients are compared on all test
+    data, where the student's margin of error decides what is clear.
+    """
+    if summary.has_topics or not summary.students or not _loses_to_alone(summary):
+        return ()
+    sites = summary.sites
+    if math.isfinite(summary.students[0].epsilon):
+        cause = "noise"
+        remedy = (
+            "The noise is the likeliest cause. Raise `privacy.epsilon`, or set "
+            "`privacy.secure_aggregation` if it is off."
+        )
+    elif sites and sites.mean.verdict(PERSONALIZED, sites.metric) != "loses":
+        cause = "different_sites"
+        remedy = (
+            "The sites probably differ too much for one model. Use their personalized models, in "
+            "`result.client_models`."
+        )
+    else:
+        cause = "queries"
+        remedy = (
+            "The queries probably carry too little of what the teachers know. Add real, unlabeled "
+            "samples in `data.transfer.source`, or raise `algorithm.rounds`."
+        )
+    text = f"The student is clearly worse than the models that the sites train alone. {remedy}"
+    return (Notice(text, code="loses_to_alone", cause=cause),)
+
+
+def _loses_to_alone(summary: Summary) -> bool:
+    if summary.sites:
+        return summary.sites.mean.verdict(STUDENT, summary.sites.metric) == "loses"
+    alone = local_baseline(summary)
+    # If one class is rare, all models have the same accuracy.
+    for metric in summary.titles.keys() & {"accuracy", "auroc"}:
+        score = summary.students[0].metrics[metric].interval
+        rival = alone.mean(metric) if alone else None
+        if score and rival and rival - score.mean > (score.bootstrap_error or math.inf):
+            return True
+    return False
 
 
 def describe_outliers(results: Sequence[SeedResult]) -> tuple[str, ...]:

@@ -113,7 +113,7 @@ class MLP(TrainableModel):
                 return MLPClassifier(Head(encoder.dim, (), num_classes, layer_norm=False), encoder)
             num_rows = self._num_rows or len(public_inputs if fit_inputs is None else fit_inputs)
             sample, rates = _profile(encoder, public_inputs)
-            inputs = InputLayer.fit(sample, rates[encoder.dim - encoder.num_words :], num_rows)
+            inputs = InputLayer.fit(encoder, sample, rates, num_rows)
             scale = hidden_scale(num_rows, int(np.count_nonzero(rates)))
             network = TableNetwork(inputs, self.hidden_sizes, num_classes, scale)
         if encoder.data_schema:

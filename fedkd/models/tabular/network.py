@@ -136,7 +136,7 @@ class TableNetwork(Head):
             raise ValueError("its bins or hidden layers are invalid")
         state = dict(weights)
         state[_FIRST_WEIGHT] = torch.hstack([state[_FIRST_WEIGHT], state.pop("bin_weights").T])
-        inputs = InputLayer(encoder.dim, encoder.num_words, len(columns))
+        inputs = InputLayer(encoder, len(columns))
         return restore_module(partial(cls, inputs, hidden_sizes, num_classes, 0.0), state)
 
 

@@ -13,6 +13,7 @@ from fedkd.data.schema.draft import MAX_INTEGER_CODES, max_categories
 from fedkd.data.schema.model import MAX_WORDS
 from fedkd.data.types.base import Inputs
 from fedkd.data.types.image import Images
+from fedkd.models.tabular.input_layer import MAX_BINS
 from fedkd.models.vision.cnn import MAX_CNN_IMAGE_SIZE
 
 # In bytes, with the copies that exist at the same time.
@@ -80,6 +81,12 @@ def network_size(
     """
     hidden = [size for size in values.get("hidden_sizes", [values.get("hidden_size")]) if size]
     head = dense([width, *hidden, num_classes])
+    if values["model"] == "mlp" and hidden:  # The server may give it any number of bins.
+        extra = (
+            dense([MAX_BINS, hidden[0]]),
+            dense([width + MAX_BINS, min(num_classes, hidden[-1])]),
+        )
+        return Network(*map(sum, zip(head, *extra, strict=True)))
     if values["model"] == "bow":  # A text touches only the rows of its own n-grams.
         return head._replace(weights=dense([values["num_features"], *hidden, num_classes]).weights)
     if values["model"] == "cnn" and isinstance(inputs, Images) and inputs:

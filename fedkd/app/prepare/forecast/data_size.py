@@ -1,6 +1,6 @@
-"""Refuse data that cannot fit in this machine's memory, before it is read or drawn.
+"""Refuse data that cannot fit in this machine's memory, before it is read, drawn or trained on.
 
-The sizes are lower bounds, so a job that passes can still run out of memory.
+The sizes are lower bounds or rough estimates, so a job that passes can still run out of memory.
 """
 
 from __future__ import annotations
@@ -10,11 +10,17 @@ from contextlib import suppress
 
 from fedkd._utils.memory_limit import MEMORY_VARIABLE, memory_limit
 from fedkd.app.scenario.config import AnyScenario, Scenario
+from fedkd.data.federated_data import FederatedData
 from fedkd.data.readers.sources import resolve_sources
+from fedkd.data.types.table import TableRows, to_data_schema
 from fedkd.errors import FedkdError, ScenarioError
 from fedkd.results.formatting import format_bytes
 
 MIN_SAMPLE_BYTES = 128  # for a sample's hash, label, indices and soft labels, without its content
+# Fitted to the peaks of the large tables in benchmarks/reports/performance.md.
+LIBRARY_BYTES = 600_000_000
+CELL_BYTES = 44  # with the copies that exist at the same time
+FEATURE_BYTES = 4
 _LOADED_SUFFIXES = (".csv", ".tsv", ".jsonl", ".parquet")
 
 
@@ -32,6 +38,41 @@ def check_data_size(scenario: AnyScenario) -> None:
         }
         for key, count in counts.items():
             _check_fits(MIN_SAMPLE_BYTES * count, key, count, "Lower it.")
+
+
+def check_table_size(scenario: Scenario, federation: FederatedData) -> None:
+    """Raise :class:`ScenarioError` if a table's rows and queries would exceed the memory.
+
+    A small file can be too wide, since each query has a cell for every column and word, and a
+    feature for every category.
+    """
+    transfer = federation.transfer.inputs
+    if not isinstance(transfer, TableRows):
+        return
+    columns = to_data_schema(transfer.schema).fields
+    num_words = sum(len(column.vocabulary or ()) for column in columns)
+    num_features = len(columns) + num_words + sum(len(column.levels or ()) for column in columns)
+    num_rows = sum(len(client.train) + len(client.test) for client in federation.clients)
+    sampling = scenario.plan.sampling
+    num_queries = sampling.num_samples if sampling else len(transfer)
+    row_bytes = num_rows * CELL_BYTES * len(columns)
+    query_bytes = num_queries * (
+        CELL_BYTES * (len(columns) + num_words) + FEATURE_BYTES * num_features
+    )
+    num_bytes = LIBRARY_BYTES + row_bytes + query_bytes
+    limit = memory_limit()
+    if num_bytes > limit:
+        fewer = "data.max_samples" if row_bytes > query_bytes else "data.transfer.max_samples"
+        raise ScenarioError(
+            f"The table in $key has {num_rows:,} rows and {len(columns):,} columns. With "
+            f"{num_queries:,} queries, a run needs about {format_bytes(num_bytes)} of memory, but "
+            f"this machine allows {format_bytes(limit)}.",
+            key="data.source",
+            value=num_bytes,
+            code="insufficient_memory",
+            hint=f"Lower `{fewer}`, or list fewer columns in `data.input_columns`. To try anyway, "
+            f"set {MEMORY_VARIABLE} to more.",
+        )
 
 
 def _check_fits(num_bytes: int, key: str, value: object, remedy: str) -> None:
