@@ -158,3 +158,21 @@ def test_paths_are_only_the_text_if_named(infer, pattern):
 def test_paths_with_many_words_are_not_a_tables_free_text(infer):
     frame = table(60, 8).assign(file=[f"my own files/dry cough/take {n}.wav" for n in range(60)])
     assert "file" not in infer([frame, frame]).columns
+
+
+@pytest.mark.parametrize(
+    ("name", "is_shared", "is_input"),
+    [("manager_id", True, True), ("manager_id", False, False), ("patient_id", True, False)],
+)
+def test_ids_stay_inputs_if_the_sites_share_their_frequencies(infer, name, is_shared, is_input):
+    rng = np.random.default_rng(0)
+    sites = []
+    for _ in range(2):
+        sizes = np.arange(120) % 9 + 1
+        codes = np.repeat(np.arange(120), sizes if is_shared else rng.permutation(sizes))
+        x, z = rng.normal(size=(2, len(codes)))
+        values = {name: [f"v{code}" for code in codes], "x": x, "z": z}
+        sites.append(pd.DataFrame(values | {"label": rng.integers(2, size=len(codes))}))
+    data = infer(sites).settings["data"]
+    assert (name in data["schema"].names) == is_input
+    assert data.get("group_column") == (None if is_input else name)

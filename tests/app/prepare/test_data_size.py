@@ -48,6 +48,23 @@ def test_file_larger_than_the_memory_is_not_read(task, tmp_path, monkeypatch):
         make_plan(tiny(tmp_path, task))
 
 
+@pytest.mark.parametrize("command", [make_plan, run_scenario])
+def test_small_file_with_too_many_columns_is_refused_before_any_work(
+    command, tmp_path, monkeypatch
+):
+    settings = table(tmp_path) | {"data.transfer.max_samples": 100_000}
+    monkeypatch.setenv("FEDKD_MEMORY_GB", "0.7")
+    make_plan(tiny(tmp_path, settings))
+    values = np.random.default_rng(0).integers(2, size=(100, 40))
+    pd.DataFrame(values).add_prefix("x").assign(label=values[:, 0]).to_csv(
+        tmp_path / "data.csv", index=False
+    )
+    scenario = tiny(tmp_path, settings)
+    with raises(ScenarioError, code="insufficient_memory", key="data.source"):
+        command(scenario)
+    assert not scenario.folder().parent.exists()
+
+
 def test_address_space_limit_counts(monkeypatch):
     limits = {resource.RLIMIT_AS: (12345, resource.RLIM_INFINITY)}
     monkeypatch.setattr(resource, "getrlimit", limits.get)

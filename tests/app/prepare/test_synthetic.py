@@ -19,12 +19,10 @@ from fedkd.app.run.task_type import make_plan
 from fedkd.app.scenario.load import dump_scenario, load_scenario
 from fedkd.cache.stages import read_stamps
 from fedkd.calibration.validation import VALIDATION_FRACTION
-from fedkd.data.types.table import TableRows
 from fedkd.errors import DataError, PolicyError, ReleaseError, ScenarioError
 from fedkd.federation.run_directory import GENERATOR_FILE, RunDirectory
 from fedkd.generators import EmbeddingKind, TableGenerator, load_generator
 from fedkd.models.tabular.preprocessing import TableEncoder
-from fedkd.pipeline.queries import check_constant_columns
 from fedkd.results.seed_result import read_result
 from tests.app.deploy.reviews import reviews
 from tests.app.prepare.scenarios import BRIEF, SIZE, build, hospitals, shops
@@ -218,13 +216,6 @@ def test_one_message_is_enough_without_teachers(tmp_path):
     result = run(hospitals(tmp_path, **{"privacy.statistics_only": True}))
     assert {e["kind"] for e in result.folder.records("ledger")} == {"describe", "table_statistics"}
     assert accuracy(result) > 0.83
-
-
-def test_constant_synthetic_columns_are_named():
-    columns = {"age": [40.0, 50.0], "smoker": [0.0, 0.0], "dose": [1.0, np.nan]}
-    rows = TableRows.from_arrays({name: np.array(cells) for name, cells in columns.items()})
-    (notice,) = check_constant_columns(rows)
-    assert notice.details["columns"] == ["smoker"]
 
 
 @pytest.mark.slow

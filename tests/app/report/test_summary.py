@@ -12,8 +12,9 @@ from scipy import stats
 
 from fedkd.app.report.page import client_tables, compare_with_controls
 from fedkd.app.report.summary import summarize, summary_to_dict
-from fedkd.app.report.summary_text import headline
+from fedkd.app.report.summary_text import describe_loss_to_alone, headline
 from fedkd.errors import DataError
+from fedkd.metrics.bootstrap import BOOTSTRAP_ERROR
 from fedkd.metrics.scores import METRIC_NAMES
 from fedkd.results.seed_result import load_results, mean_bytes_sent
 from tests.errors import raises
@@ -111,6 +112,16 @@ def test_headline_gives_gain_of_first_student_over_local_training(tmp_path, loca
     (sentence,) = headline(summarize(load_results(tmp_path)))
     student, alone = map(float, re.findall(r"\d\.\d+", sentence))
     assert (student, student - alone) == pytest.approx((0.6, gain))
+
+
+@pytest.mark.parametrize("metric", ["accuracy", "auroc"])
+@pytest.mark.parametrize(("alone", "loses"), [(0.5, False), (0.62, False), (0.7, True)])
+def test_clear_loss_to_the_clients_alone_is_reported(tmp_path, metric, alone, loses) -> None:
+    student = scores(None) | {metric: 0.6, BOOTSTRAP_ERROR: {metric: 0.05}}
+    baselines = {"local-only": scores(None) | {metric: alone}}
+    write_seed(tmp_path, 0, {"knot": student}, baselines=baselines)
+    notices = describe_loss_to_alone(summarize(load_results(tmp_path)))
+    assert [notice.code for notice in notices] == ["loses_to_alone"] * loses
 
 
 def test_table_of_a_client_shows_its_own_teacher(tmp_path: Path) -> None:

@@ -1,0 +1,70 @@
+"""Every column of a wide or sparse table takes part in the statistics and in the queries."""
+
+from __future__ import annotations
+
+import numpy as np
+import pytest
+
+from fedkd.data.schema import DataSchema, draft_schema
+from fedkd.data.types.table import TableRows
+from fedkd.generators import Perturbation, TableKind
+from fedkd.generators.base import SENSITIVITY
+from tests.generators.conftest import bounded
+
+WIDTH = 9
+SCHEMA = DataSchema.from_dict({"fields": [bounded(f"x{i}", "number", -4, 4) for i in range(WIDTH)]})
+LABELS = np.arange(400) % 2
+
+
+@pytest.fixture(autouse=True)
+def small_blocks(monkeypatch):
+    monkeypatch.setattr("fedkd.generators.tables.kind.MAX_BLOCK_FEATURES", 6)
+
+
+def rows_with_signal_in(column):
+    values = np.random.default_rng(0).normal(size=(WIDTH, len(LABELS))) / 2
+    values[column] += 2 * LABELS - 1
+    return TableRows.from_arrays({f"x{i}": own for i, own in enumerate(values)}, SCHEMA)
+
+
+@pytest.mark.parametrize("column", [0, 4, WIDTH - 1])
+def test_class_sums_reach_the_classifier_from_any_column(column):
+    kind = TableKind(2, SCHEMA)
+    rows = rows_with_signal_in(column)
+    total = kind.compute(rows, LABELS, Perturbation(b"key"))
+    assert kind.gram.dim == 6 and total["sums"].shape == (2, 2 + WIDTH)
+    total["histograms"] = np.tile(total["histograms"].mean(axis=0), (2, 1))  # as if noise hid them
+    assert (kind.fit(total).predict_proba(rows).argmax(axis=1) == LABELS).mean() > 0.9
+
+
+def test_sums_of_all_columns_stay_within_the_sensitivity():
+    row = TableRows.from_arrays({name: np.array([4.0]) for name in SCHEMA.names}, SCHEMA)
+    arrays = TableKind(2, SCHEMA).compute(row, np.array([0]), None)
+    norm = np.linalg.norm(np.concatenate([array.ravel() for array in arrays.values()]))
+    assert 0.9 * SENSITIVITY < norm <= SENSITIVITY
+
+
+def test_statistics_do_not_depend_on_the_blocks_of_rows(monkeypatch):
+    kind = TableKind(2, SCHEMA)
+    whole = kind.compute(rows_with_signal_in(0), LABELS, None)
+    monkeypatch.setattr("fedkd.generators.tables.kind.ENCODED_ROWS", 77)
+    np.testing.assert_equal(kind.compute(rows_with_signal_in(0), LABELS, None), whole)
+
+
+def test_every_declared_value_occurs_in_the_queries():
+    codes = [f"c{index}" for index in range(300)]
+    fields = [bounded("count", "integer", 0, 3), {"name": "code", "constraints": {"enum": codes}}]
+    schema = DataSchema.from_dict({"fields": fields})
+    arrays = {"count": np.zeros(400), "code": np.full(400, "c0", object)}
+    kind = TableKind(2, schema)
+    total = kind.compute(TableRows.from_arrays(arrays, schema), LABELS, Perturbation(b"key"))
+    drawn = kind.fit(total).sample(12_000, seed=0).arrays()
+    assert set(drawn["count"]) == {0, 1, 2, 3} and set(drawn["code"]) == set(codes)
+    assert (drawn["count"] == 0).mean() > 0.98 and (drawn["code"] == "c0").mean() > 0.5
+
+
+def test_free_text_keeps_every_word_of_five_rows():
+    common = [f"w{index}" for index in range(1200)]
+    notes = [f"{' '.join(common)} own{row}" + " rare" * (row < 4) for row in range(5)]
+    schema = draft_schema([{"note": notes}])
+    assert {cells.word for cells in TableKind(2, schema).columns} == set(common)
