@@ -37,7 +37,7 @@ from fedkd.models.tabular.preprocessing import TableEncoder
 
 OPEN_SET_EPOCHS = 4
 MIN_OPEN_SET_STEPS = 50
-SMALL_CLIENT_STEPS_PER_CLASS = 15
+SMALL_CLIENT_STEPS_PER_CLASS = 45
 MAX_SMALL_CLIENT_STEPS = 150
 MAX_PROFILED_ROWS = 2000  # suffice to find each feature's median and range
 
