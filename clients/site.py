@@ -41,7 +41,7 @@ from fedkd.federation.records import Records
 from fedkd.federation.releases.predictions import Probabilities
 from fedkd.federation.releases.public_features import frozen_features
 from fedkd.federation.releases.statistic import PrivateData
-from fedkd.federation.releases.steps import NORM_SLACK, Predictions, Sums
+from fedkd.federation.releases.steps import NORM_SLACK, Predictions, Sums, VoteSums
 from fedkd.federation.run_directory import MODEL_DIR, STEPS_DIR
 from fedkd.federation.schedule import Input, Step
 from fedkd.models import parse_teacher
@@ -274,8 +274,8 @@ class LocalSite:
 
     @single_thread()
     def clipped_sum(self, data: PrivateData) -> Int64Array:
-        """Call the step on each record alone, and sum the clipped results, shape (num_values,)."""
-        queries = self.queries if self.step.num_query_weights else None
+        """Return the sum of each record's clipped terms, shape (num_values,)."""
+        queries = self.queries if isinstance(self.step.release, VoteSums) else None
         records = Records(to_inputs(data.inputs), data.labels, self.facts, queries, self._embed)
         with self._scope:
             total, failure = records.clipped_sum(self.step, self._load_inputs())

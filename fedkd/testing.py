@@ -181,9 +181,8 @@ class _Contract:
                 was_taken = (client.folder / "steps" / str(step.round) / step.name).is_dir()
                 if was_taken and isinstance(step.release, ClippedSums):
                     for factor in (1, _UNDERSTATEMENT):
-                        sums = ClippedSums(
-                            step.release.shapes, max_norm=factor * step.release.max_norm
-                        )
+                        max_norm = factor * step.release.max_norm
+                        sums = replace(step.release, max_norm=max_norm, precision=None)
                         effect = _effect_of_one_person(client, step, sums)
                         _assert_at_most(
                             f"a person's effect on {step.name!r}", effect, sums.max_norm

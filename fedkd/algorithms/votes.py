@@ -1,9 +1,9 @@
 """Private votes: rounds under differential privacy, in which each record votes on the queries.
 
-A *record* is one private sample, and the *queries* are synthetic samples that all parties have. No
-teacher is trained. Instead, the server keeps a score for each class on some of the queries. The
-scores start from the *generator's classifier*, a simple model fitted to the clients' noisy
-statistics, and the part in brackets improves them in each round:
+A *record* is one private sample, and the *queries* are synthetic samples or a table's public rows,
+which all parties have. No teacher is trained. Instead, the server keeps a score for each class on
+some of the queries. The scores start from the *generator's classifier*, a simple model fitted to
+the clients' noisy statistics, and the part in brackets improves them in each round:
 
 ::
 
@@ -13,6 +13,7 @@ statistics, and the part in brackets improves them in each round:
 Each record has a weight on each query, which measures their similarity. The record's logits are the
 weighted sum of the queries' scores, and its *residual* is its one-hot label minus the softmax of
 these logits. Its *votes* are the clipped residual, spread over the queries with the same weights.
+The runtime computes their sum (:class:`~fedkd.algorithms.VoteSums`).
 
 **The votes are thus a clipped, noisy gradient, not a teacher's probabilities:** this is DP gradient
 descent (Bassily et al., 2014) on a kernel model. Votes add up, so clients can share the noise, and
@@ -50,6 +51,7 @@ from fedkd.algorithms import (
     RoundsResult,
     Step,
     Values,
+    VoteSums,
     softmax,
 )
 from fedkd.callbacks import UNANSWERED, RoundMetrics
@@ -65,12 +67,15 @@ DESCRIPTION = "mean_embedding"
 CALIBRATION = "overconfidence"
 NUM_QUERIES = 500
 MAX_WORDS = 2048
-MAX_WORD_VOTES = 2**16  # words × classes, which each record has to clip
+MAX_WORD_VOTES = 2**16  # words × classes. Rounding so many values costs 6% of their signal.
 # Chosen on six of the quality suite's twelve tables, and checked on the others.
 STATISTICS_SHARE = 0.2
 # The L2 norm to which residuals are clipped. Most are far below their maximum of √2, and would
 # drown in noise that is calibrated to that maximum.
 RESIDUAL_NORM = 0.7
+# At this ratio of the mean class size to the whole budget's noise, the logits keep 1 / √2 of their
+# distance from the prior. It was chosen from three values, on the tables of noisy_votes.md.
+RELIABLE_SIGNAL_RATIO = 10.0
 FULL_RATE_ROUNDS = 5  # More rounds take smaller steps.
 # Statistics of words also select the vocabulary, to which votes cannot add. This share was chosen
 # on the validation splits of AG News and SNIPS.
@@ -87,6 +92,7 @@ LOG_SCALE_STDDEV = 0.3
 MAX_DEVIATIONS = 4.0
 QUERY_ERROR = 0.3  # relative error of the votes, if queries stand in for the records
 MAX_CALIBRATION_QUERIES = 2000
+MAX_FITTED_QUERIES = 10_000  # for the start. Any further ones are only labeled.
 # The shares of the budget with linear votes. The statistics only provide a rough start and any
 # synthetic queries, and verify the clients' encoders before most of the budget is spent.
 LINEAR_STATISTICS_SHARE = 0.05
@@ -129,18 +135,6 @@ class _NoisySum(NamedTuple):
     num_samples: int
 
 
-def vote(record: Record, model: Values) -> Values:
-    """Client step: return one record's votes, shape (num_queries, num_classes), of norm ≤ 1.
-
-    The runtime calls this for each record, sums the results, and adds the noise.
-
-    Args:
-        record: One private sample, with its label and its weights on the queries.
-        model: The server's current "scores", shape (num_queries, num_classes).
-    """
-    return _spread_residual(record.query_weights, record.label, model, RESIDUAL_NORM)
-
-
 def linear_vote(record: Record, model: Values, projection: Values) -> Values:
     """Client step: return a text's votes on its embedding, shape (513, num_classes), of norm ≤ 1.
 
@@ -151,7 +145,10 @@ def linear_vote(record: Record, model: Values, projection: Values) -> Values:
     """
     features = linear.vote_features(linear.rescale(record.embedding), projection)
     weights = np.append(features, np.zeros(1 + linear.DIM - len(features)))
-    return _spread_residual(weights, record.label, model, LINEAR_RESIDUAL_NORM)
+    residual = -softmax(weights @ model["scores"])
+    residual[record.label] += 1
+    residual /= max(math.sqrt(residual @ residual), LINEAR_RESIDUAL_NORM)
+    return {VOTES: weights[:, None] * residual}
 
 
 def describe(record: Record) -> Values:
@@ -174,14 +171,6 @@ def overconfidence(record: Record, head: Values) -> Values:
     logits = head["weight"] @ linear.rescale(record.embedding) + head["bias"]
     confidence = softmax(np.outer(linear.SCALES, logits)).max(axis=1)
     return {"gaps": confidence - (logits.argmax() == record.label)}
-
-
-def _spread_residual(weights: Float64Array, label: int, model: Values, norm: float) -> Values:
-    """Multiply a record's weights by its residual, clipped to ``norm`` and in units of that."""
-    residual = -softmax(weights @ model["scores"])
-    residual[label] += 1
-    residual /= max(math.sqrt(residual @ residual), norm)
-    return {VOTES: weights[:, None] * residual}
 
 
 def clipping_bias(logits: Float64Array) -> Float64Array:
@@ -222,7 +211,7 @@ def bounded_sum(votes: Float64Array, sizes: Sequence[int]) -> Float64Array:
 
 
 class PrivateVotes(BoundedRounds):
-    """Records vote noisy gradients. The DP default for text encoders, and without public data.
+    """Records vote noisy gradients. The DP default, except for some public texts and images.
 
     Example:
         >>> schedule = PrivateVotes(rounds=4).checked_schedule(Facts(3, 8000))
@@ -243,18 +232,19 @@ class PrivateVotes(BoundedRounds):
         if facts.has_linear_votes:
             yield from self._linear_schedule(facts.num_classes)
             return
-        size = self._size(facts)
-        shape = (size, facts.num_classes)
+        shape = (self._size(facts), facts.num_classes)
+        votes = VoteSums(
+            {VOTES: shape}, max_norm=1, content="gradients", residual_norm=RESIDUAL_NORM
+        )
         for index in range(1, self.rounds + 1):
             yield Step(
                 VOTES,
                 index,
-                vote,
-                ClippedSums({VOTES: shape}, max_norm=1, content="gradients"),
+                None,
+                votes,
                 reveals=_REVEALS,
                 inputs={"model": Input("model", index, {"scores": shape})},
                 required=False,
-                num_query_weights=size,
                 statistics_share=_statistics_share(facts),
                 consent=(VOTES,),
             )
@@ -321,23 +311,31 @@ class PrivateVotes(BoundedRounds):
             federation: The server's access to the clients.
             first: The aggregate that holds the generator's classifier.
         """
-        from fedkd.generators.query_weights import query_weights  # noqa: PLC0415  # imports PyTorch
+        from fedkd.generators.query_weights import (  # noqa: PLC0415  # imports PyTorch
+            evenly_spaced,
+            query_weights,
+        )
 
         queries = federation.queries
         weights = query_weights(queries, self._size(federation.facts))
-        basis = weights.basis
-        features = np.array(list(map(weights.of(queries), range(len(queries))))) @ basis
+        rows = evenly_spaced(len(queries), MAX_FITTED_QUERIES)
+        features = np.vstack(list(weights.features(queries[rows])))
         classifier = first.starts["none"]
         assert classifier.class_prior is not None, "the statistics have class sizes"
         log_prior = np.log(classifier.class_prior.clip(_MIN_PROBABILITY))
-        probs = classifier.read(0, slice(0, len(features)))
-        weight = math.sqrt(_statistics_share(federation.facts))
-        start = _fit_classifier(features, probs, log_prior, weight)
-        descent = Descent(start, features[:MAX_CALIBRATION_QUERIES], log_prior, self.rounds)
-        for votes in self._vote_rounds(federation, descent, basis):
+        probs = classifier.read(0, slice(0, len(queries)))[rows]
+        share = _statistics_share(federation.facts)
+        start = _fit_classifier(features, probs, log_prior, math.sqrt(share))
+        calibrating = features[evenly_spaced(len(features), MAX_CALIBRATION_QUERIES)]
+        descent = Descent(start, calibrating, log_prior, self.rounds)
+        trust = 1.0
+        for votes in self._vote_rounds(federation, descent, weights.basis):
             descent.step(votes.arrays[VOTES], votes.stddev, votes.num_samples)
-        logits = features @ descent.coefficients
-        return RoundsResult((), 0, softmax(logits + clipping_bias(logits)).astype(np.float32))
+            noise = votes.stddev * math.sqrt((1 - share) / self.rounds)
+            trust = _reliability(votes.num_samples / len(log_prior), noise)
+        logits = np.vstack([block @ descent.coefficients for block in weights.features(queries)])
+        logits = trust * (logits + clipping_bias(logits)) + (1 - trust) * log_prior
+        return RoundsResult((), 0, softmax(logits).astype(np.float32))
 
     def fit_head(self, federation: Federation, first: Aggregate) -> RoundsResult:
         """Fit a linear head on a frozen text encoder to the votes, and label the transfer set.
@@ -363,6 +361,8 @@ class PrivateVotes(BoundedRounds):
             share=DESCRIPTION_SHARE,
             num_samples=description.num_samples,
         )
+        for notice in space.sizes.warnings(first.space.names):
+            federation.report(notice)
         federation.send("projection", 1, federation.once("projection", space.projection.copy))
         features = linear.vote_features(queries, space.projection)
         descent = self._start_linear(features, probs, space.prior, description)
@@ -481,6 +481,22 @@ def _public_rows(federation: Federation) -> slice:
 def _statistics_share(facts: Facts) -> float:
     """Return the fraction of the budget that the generator's statistics keep."""
     return WORD_STATISTICS_SHARE if facts.queries_are_words else STATISTICS_SHARE
+
+
+def _reliability(class_size: float, noise: float) -> float:
+    """Return the fraction of their distance from the class prior that the final logits keep.
+
+    :class:`Descent` scales its steps by the noise, so pure noise would move a logit by about 1.
+
+    Args:
+        class_size: The mean number of records in a class.
+        noise: The standard deviation of the noise in one sum with the whole budget.
+
+    Example:
+        >>> [round(_reliability(size, noise=10), 2) for size in (20, 100, 1000)]
+        [0.2, 0.71, 1.0]
+    """
+    return class_size / (math.hypot(class_size, RELIABLE_SIGNAL_RATIO * noise) or 1)
 
 
 def _fit_classifier(

@@ -115,11 +115,9 @@ class Record:
     bounds each sample's influence, as differential privacy requires.
 
     Attributes:
-        inputs: One private sample, as inputs of length 1. Empty if it has ``query_weights``.
+        inputs: One private sample, as inputs of length 1.
         label: Its class index.
         facts: The job's public sizes and schema.
-        query_weights: Its similarities to the queries, of norm at most 1 and shape
-            (``num_query_weights``,). See :mod:`fedkd.generators.query_weights`.
         embedding: If the step ``reads_embeddings``, the layer-normalized output of the job's frozen
             encoder for this sample, shape (dim,).
     """
@@ -127,7 +125,6 @@ class Record:
     inputs: Inputs
     label: int
     facts: Facts
-    query_weights: Float64Array = field(default_factory=lambda: np.empty(0))
     embedding: Float64Array = field(default_factory=lambda: np.empty(0))
 
 

@@ -111,7 +111,7 @@ class Facts:
         num_folds: The number of folds, if cross-validation has replaced the run's own validation.
         has_test_set: Whether a test set evaluates the students. If not, the last original queries
             do, so no model may train on them.
-        queries_are_words: Whether a record's ``query_weights`` are on the words of a vocabulary.
+        queries_are_words: Whether records vote on the words of a vocabulary, and not on queries.
         secure_aggregation: Whether releases are masked, so that the server only sees their sum.
         skips_validation: Whether the job allows rounds, but not the release of held-out losses.
         has_linear_votes: Whether private votes are cast on a frozen text encoder's embeddings.
@@ -159,6 +159,8 @@ class AlgorithmJob:
         may_replace_teacher: Whether anchored rounds may train the student in place of a fine-tuned
             teacher of another architecture or precision. Approvals by fedkd 0.6.0 lack this, since
             the predictions of a trained student can reveal more than their review said.
+        has_exact_votes: Whether the approval covers votes on queries as ``VoteSums``. Approvals by
+            fedkd 0.9.0 and earlier lack this, since their votes had other weights.
     """
 
     settings: dict[str, Any]
@@ -166,6 +168,7 @@ class AlgorithmJob:
     student: ModelSpec
     teachers_only: bool = False
     may_replace_teacher: bool = False
+    has_exact_votes: bool = False
 
 
 @dataclass(frozen=True)
@@ -234,12 +237,12 @@ class ClientConfig:
         return self.teacher.settings.get("loss") == "transport"
 
     def check_current(self) -> None:
-        """Raise ``DeployError`` for an approval of the votes on text embeddings of fedkd 0.7.0."""
+        """Raise ``DeployError`` for an approval of the votes on queries up to fedkd 0.9.0."""
         job = self.algorithm
-        has_embeddings = self.sampling and self.sampling.statistic == "embedding_statistics"
-        has_kernel = job and job.settings["name"] == "votes" and not job.facts.has_linear_votes
-        if has_kernel and has_embeddings and self.teacher.model == "encoder":
-            message = "This job was approved with fedkd 0.7.0, in which its votes had other steps."
+        if job is None or job.settings["name"] != "votes":
+            return
+        if not (job.has_exact_votes or job.facts.has_linear_votes):
+            message = "This job was approved with an earlier fedkd, whose votes had other steps."
             raise DeployError(message, code="outdated_job", hint=RESUBMIT_HINT)
 
     def to_dict(self, exclude: set[str]) -> dict[str, Any]:

@@ -1,4 +1,4 @@
-"""Call a step with ``ClippedSums`` on one record at a time, and sum the clipped results.
+"""Sum the clipped terms of a party's records, for a step with ``ClippedSums`` or ``VoteSums``.
 
 Clients do this for their private samples, and the server for any labeled samples of its own. Noise,
 masks and the reaction to a failure are left to the caller.
@@ -6,8 +6,10 @@ masks and the reaction to a failure are left to the caller.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
+from typing import Any
 
 import numpy as np
 
@@ -17,8 +19,9 @@ from fedkd.data.types.embedded import Embedded
 from fedkd.federation.algorithm import Record
 from fedkd.federation.client_config import Facts
 from fedkd.federation.protocol.input_encoding import flatten_arrays
-from fedkd.federation.releases.steps import ClippedSums
+from fedkd.federation.releases.steps import ClippedSums, VoteSums
 from fedkd.federation.schedule import Step
+from fedkd.generators.exact_votes import sum_votes
 from fedkd.generators.query_weights import query_weights
 from fedkd.models.determinism import flush_denormals
 
@@ -31,7 +34,7 @@ class Records:
         inputs: The samples.
         labels: Their class indices, shape (num_samples,).
         facts: The job's public sizes and schema.
-        queries: The transfer set. Only a step with query weights needs it.
+        queries: The transfer set. Only a step that releases ``VoteSums`` needs it.
         embed: Maps samples to their frozen features, shape (num_samples, dim).
     """
 
@@ -42,9 +45,11 @@ class Records:
     embed: Callable[[Inputs], FloatArray]
 
     def clipped_sum(
-        self, step: Step, arguments: Mapping[str, object]
+        self, step: Step, arguments: Mapping[str, Any]
     ) -> tuple[Int64Array, Exception | None]:
         """Call a step's function on each record alone, and sum the clipped results.
+
+        Votes have no such function. They are summed in blocks of records, with the same bound.
 
         Args:
             step: A step that releases ``ClippedSums``.
@@ -55,31 +60,36 @@ class Records:
             if any. A record on which it fails counts as zero.
         """
         release = step.release
+        if isinstance(release, VoteSums):
+            return self._sum_votes(release, arguments["model"]["scores"]), None
         assert isinstance(release, ClippedSums) and step.compute is not None
         inputs = self.inputs
         total = np.zeros(release.num_values, np.int64)
-        weigh = self._weigh(step.num_query_weights)
         embeddings = self.embed(inputs) if step.reads_embeddings else np.empty((len(inputs), 0))
-        empty = inputs[:0]  # Slicing a table takes longer than all else that a record needs.
         failure = None
         # Crafted inputs could cause slow denormal arithmetic for one record, whose presence the
         # response time would then reveal.
         with flush_denormals():
             for row, label in enumerate(self.labels.tolist()):
                 try:
-                    own = empty if step.num_query_weights else inputs[row : row + 1]
                     embedding = embeddings[row].astype(np.float64)  # a copy, without other rows
-                    record = Record(own, label, self.facts, weigh(row), embedding)
+                    record = Record(inputs[row : row + 1], label, self.facts, embedding)
                     terms = step.compute(record, **arguments)
                     total += release.clip(flatten_arrays(terms, release.shapes))
                 except Exception as error:
                     failure = error
         return total, failure
 
-    def _weigh(self, size: int) -> Callable[[int], Float64Array]:
-        """Return a function from a record's index to its weights on ``size`` queries."""
-        if not size:
-            return lambda _: np.empty(0)
+    def _sum_votes(self, release: VoteSums, scores: Float64Array) -> Int64Array:
+        """Return the fixed-point votes on ``scores``, shape (num_values,)."""
         assert self.queries is not None
+        weights = query_weights(self.queries, len(scores))
         points = self.embed(self.inputs) if isinstance(self.queries, Embedded) else self.inputs
-        return query_weights(self.queries, size).of(points)
+        with flush_denormals():
+            return sum_votes(
+                weights.blocks(points),
+                self.labels,
+                scores,
+                residual_norm=release.residual_norm,
+                sensitivity=math.floor(release.scale * release.max_norm),
+            ).ravel()

@@ -58,14 +58,16 @@ from fedkd.federation.releases.steps import (
     Sums,
     TeacherProbabilities,
     Values,
+    VoteSums,
 )
 from fedkd.federation.requests import RequestSpec
+from fedkd.generators.exact_votes import MAX_QUERIES
 from fedkd.models import is_trainable
 from fedkd.models.spec import ModelSpec
 
 # Ledgers record these releases under the kind that they declare, and others under the step's name.
 _DECLARED_KINDS = (Outputs, Scalars, TeacherProbabilities)
-_RELEASE_TYPES = (*_DECLARED_KINDS, Predictions, Sums, ClippedSums)
+_RELEASE_TYPES = (*_DECLARED_KINDS, Predictions, Sums, ClippedSums, VoteSums)
 MAX_STEPS = 10_000  # A few bytes of an untrusted job can ask for any number of rounds.
 _RUNTIME_NAMES = (GENERATOR_FIELD, "masked", "origin", "final_student", "local_evaluation")
 _NAME = re.compile("[a-z][a-z0-9_]{0,39}")  # Names become directories and fields of messages.
@@ -142,7 +144,8 @@ class Step:
             sizes, because a client accepts or declines them together.
         round: The round, for progress and traffic. Any numbering from 0 will do.
         compute: Called as ``compute(site, **inputs)``, and returns the release's arrays by name.
-            The steps that the runtime adds for the job's statistics and final student have none.
+            The steps that the runtime adds for the job's statistics and final student have none,
+            and neither has a step that releases ``VoteSums``.
         release: The type and shapes of what leaves the client, such as ``Sums`` or ``Predictions``.
             With None, the client only confirms that it has taken the step.
         reveals: What the release contains and can reveal, as a noun phrase for the operator.
@@ -164,7 +167,6 @@ class Step:
             ``site.model`` or ``site.state_dir``.
         trains: Whether it trains a model, for estimates of cost and for Ray's resources.
         epochs: The number of epochs that the step trains for, if the job's settings choose it.
-        num_query_weights: The size of ``record.query_weights``, if it reads them.
         reads_embeddings: Whether it reads ``record.embedding``.
         budget_weight: The steps with ``ClippedSums`` divide their DP budget in proportion to this.
         statistics_share: Set this below 1 to share one DP budget with the statistics behind the
@@ -202,7 +204,6 @@ class Step:
     keeps_state: bool = False
     trains: bool = False
     epochs: int = 0
-    num_query_weights: int = 0
     reads_embeddings: bool = False
     budget_weight: float = 1.0
     statistics_share: float = 1.0
@@ -592,7 +593,7 @@ class Schedule:
             yield "needs another name, since ledgers use this one for a release of the runtime"
         if not 0 < step.budget_weight < math.inf:
             yield "needs a positive, finite `budget_weight`"
-        if step.compute is None:
+        if step.compute is None and not isinstance(release, VoteSums):
             yield "has no function"
         if not all(0 <= index < MAX_STEPS for index in (step.round, *(s.round for s in slots))):
             yield f"needs rounds from 0 to {MAX_STEPS - 1}"
@@ -624,11 +625,26 @@ def _release_problems(step: Step, facts: Facts) -> Iterator[str]:
         yield "releases arrays that cannot be summed, so it must be `individual`"
     if isinstance(release, ClippedSums) and (step.keeps_state or step.holds_out):
         yield "sees one record at a time, so it cannot keep state or hold out samples"
+    if isinstance(release, VoteSums):
+        yield from _vote_problems(step, release, facts)
     if isinstance(release, Predictions):
         rows = release.rows
         is_consecutive = isinstance(rows, range) and rows.step == 1
         if not is_consecutive or not 0 <= rows.start < rows.stop <= facts.num_queries:
             yield f"must predict a range of the {facts.num_queries} rows (see `needs_queries`)"
+
+
+def _vote_problems(step: Step, release: VoteSums, facts: Facts) -> Iterator[str]:
+    """Yield why the runtime could not cast a step's votes, as in :func:`_release_problems`."""
+    if step.compute is not None or step.on_teacher:
+        yield "releases votes, which the runtime computes, so it cannot have a function"
+    limit = MAX_QUERIES if facts.queries_are_words else min(MAX_QUERIES, facts.num_queries)
+    shape = release.shape
+    if len(release.shapes) > 1 or shape[1:] != (facts.num_classes,) or shape[0] > limit:
+        yield f"must release one array of votes, of the shape (≤ {limit}, {facts.num_classes})"
+    model = step.inputs.get("model")
+    if model is None or model.shapes != {"scores": shape} or model.at_most:
+        yield "needs an input 'model', with 'scores' of the shape of its votes"
 
 
 def _terms(step: Step) -> object:

@@ -26,6 +26,7 @@ from fedkd._utils.seeds import derive_seed
 from fedkd.data.schema.model import DataSchema
 from fedkd.data.types.table import TableRows
 from fedkd.errors import ArgumentError, Notice
+from fedkd.generators.class_sizes import ClassSizes
 from fedkd.generators.perturbation import Perturbation, SampleWeights
 
 Shapes = Mapping[str, tuple[int, ...]]
@@ -249,13 +250,20 @@ class GeneratorKind(ABC):
             arrays = self._compute_noisy(inputs, labels, perturbation, people)
         return {name: np.rint(arrays[name]).astype(np.int64) for name in self.shapes}
 
-    def fit(self, total: Mapping[str, AnyArray], stddev: float | None = None) -> Generator:
+    def fit(
+        self,
+        total: Mapping[str, AnyArray],
+        stddev: float | None = None,
+        class_sizes: ClassSizes | None = None,
+    ) -> Generator:
         """Fit a generator. Any finite values, even negative counts, give a valid one.
 
         Args:
             total: The sum of the clients' statistics, with the declared :attr:`shapes`.
             stddev: Standard deviation of the noise in each value. For n clients without DP, it is
                 √n times :attr:`perturbation_stddev`. The default is for one such client.
+            class_sizes: Under DP, the result of :meth:`estimate_sizes`. It replaces the noisy
+                sizes, which can be negative.
 
         Raises:
             ArgumentError: If an array is missing, has another shape or is not finite.
@@ -266,9 +274,27 @@ class GeneratorKind(ABC):
             raise ArgumentError(message, key="stddev", value=stddev)
         arrays = _checked(total, self.shapes, limit=np.inf)
         bounded = {name: array.clip(-(2.0**53), 2.0**53) for name, array in arrays.items()}
+        if class_sizes is not None:
+            weights = self.size_weights
+            errors = class_sizes.means - bounded[self.class_array] @ weights
+            bounded[self.class_array] += np.outer(errors, weights / (weights @ weights))
         parameters = self._fit(bounded, min(stddev, 2.0**53))
         limit = MAX_MAGNITUDE / 2
         return self.build({name: array.clip(-limit, limit) for name, array in parameters.items()})
+
+    def estimate_sizes(
+        self, total: Mapping[str, AnyArray], stddev: float, num_samples: int
+    ) -> ClassSizes:
+        """Return the posterior of the class sizes in statistics with DP noise.
+
+        Args:
+            total: The sum of the clients' statistics, with the declared :attr:`shapes`.
+            stddev: Standard deviation of the noise in each value.
+            num_samples: The total size that the clients declare.
+        """
+        weights = self.size_weights
+        noise = stddev * float(np.linalg.norm(weights))
+        return ClassSizes.estimate(total[self.class_array] @ weights, noise, num_samples)
 
     @abstractmethod
     def build(self, parameters: Totals) -> Generator:

@@ -33,9 +33,14 @@ def denoise_exponential(
     """
     if stddev < MIN_STDDEV:
         return observed.clip(0)
-    centers = (observed / stddev - stddev / prior_means).clip(-1e4)
-    mills_ratios = math.sqrt(2 / math.pi) / scipy.special.erfcx(-centers / math.sqrt(2))
-    return np.asarray(stddev * (centers + mills_ratios).clip(0))
+    return stddev * positive_mean(observed / stddev - stddev / prior_means)
+
+
+def positive_mean(centers: Float64Array) -> Float64Array:
+    """Return the means of unit normal distributions with these centers, truncated at zero."""
+    scores = centers.clip(-1e4)
+    mills_ratios = math.sqrt(2 / math.pi) / scipy.special.erfcx(-scores / math.sqrt(2))
+    return np.asarray((scores + mills_ratios).clip(0))
 
 
 def denoise_word_counts(counts: Float64Array, sizes: Float64Array, stddev: float) -> Float64Array:

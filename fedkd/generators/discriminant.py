@@ -67,10 +67,7 @@ class ClassMeans:
     @classmethod
     def estimate(cls, total: Float64Array, stddev: float, sensitivity: float) -> Self:
         """Decode a noisy result of :func:`sum_directions`, shape (num_classes, 1 + dim)."""
-        counts = total[:, 0]
-        if stddev:
-            counts = shrink_counts(counts / stddev) * stddev
-        counts = counts.clip(0) / count_unit(sensitivity)
+        counts = total[:, 0].clip(0) / count_unit(sensitivity)
         unit = sensitivity * math.sqrt(1 - COUNT_FEATURE**2)
         sums = total[:, 1:] / unit
         return cls(counts, sums, stddev / unit, *_shrink_means(sums, counts, stddev / unit))
@@ -110,12 +107,6 @@ class ClassMeans:
         weight = directions / discriminant_temperature(separations, self.counts)
         offsets = (weight * (self.means + self.center)).sum(axis=1) / 2
         return weight, log_prior(self.counts) - offsets
-
-
-def shrink_counts(counts: Float64Array) -> Float64Array:
-    """Shrink class sizes with noise of variance 1 toward their mean, shape (num_classes,)."""
-    counts = counts.mean() + (counts - counts.mean()) * (1 - 1 / max(counts.var(), 1))
-    return counts.clip(0.05 * max(counts.mean(), 1))
 
 
 def _shrink_means(

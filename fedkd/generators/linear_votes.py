@@ -28,6 +28,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from fedkd._utils.arrays import Float64Array, softmax
+from fedkd.generators.class_sizes import ClassSizes
 from fedkd.generators.discriminant import normalize
 
 Values = Mapping[str, Float64Array]
@@ -40,7 +41,6 @@ BIAS = 0.15  # the constant feature, whose coefficients are the intercepts
 FEATURE_NORM = 0.98
 COUNT_WEIGHT = 0.3  # of the number of records, beside the sum of their unit embeddings
 DESCRIPTION_NORM = math.hypot(1, 1, COUNT_WEIGHT)
-MIN_CLASS_SHARE = 0.2  # of an even share. Noise must not rule a class out.
 MIN_VARIANCE = 0.05  # of unit embeddings around their mean
 NAME_WEIGHT = 25.0
 MIN_PUBLIC = 200  # Fewer public texts add more error than they remove noise.
@@ -115,7 +115,7 @@ class EmbeddingSpace:
         center: Their mean, shape (dim,).
         matrix: The projection that follows centering, shape (dim, dim), or (1, 1) for none.
         norm: The typical norm of a projected embedding.
-        prior: The class frequencies, shape (num_classes,).
+        sizes: The class sizes.
         snr: The mean class size, divided by the noise of one sum with the whole budget.
         public: Public embeddings of the same domain, shape (num_public, dim). There may be none.
     """
@@ -123,7 +123,7 @@ class EmbeddingSpace:
     center: Float64Array
     matrix: Float64Array
     norm: float
-    prior: Float64Array
+    sizes: ClassSizes
     snr: float
     public: Float64Array
 
@@ -145,10 +145,8 @@ class EmbeddingSpace:
         size = max(float(total["count"][0]) / COUNT_WEIGHT, 1.0)
         if abs(size - num_samples) < 3 * stddev / COUNT_WEIGHT:
             size = max(num_samples, 1)
-        counts = total["classes"] - total["classes"].mean()
-        even = size / len(counts)
-        counts = (even + _shrink(counts, stddev)).clip(MIN_CLASS_SHARE * even)
-        prior = counts / counts.sum()
+        sizes = ClassSizes.estimate(total["classes"], stddev, size)
+        even = size / len(sizes.means)
         snr = even * DESCRIPTION_NORM / max(stddev * math.sqrt(share), _TINY)
 
         center = total["embedding"][:dim] / size
@@ -156,12 +154,18 @@ class EmbeddingSpace:
         if num_public < MIN_PUBLIC or not _is_related(public, center, error):
             center = _shrink(center, stddev / size)
             norm = math.sqrt(max(1 - float(center @ center), MIN_VARIANCE))
-            return cls(center, np.eye(1), norm, prior, snr, public[:0])
+            return cls(center, np.eye(1), norm, sizes, snr, public[:0])
         public_error = public.var(axis=0).sum() / num_public
         center += error / (error + public_error) * (public.mean(axis=0) - center)
         matrix = _whitening(public, NOISE_RIDGE / snr)
         norm = float(np.linalg.norm((public - center) @ matrix)) / math.sqrt(num_public)
-        return cls(center, matrix, norm, prior, snr, public)
+        return cls(center, matrix, norm, sizes, snr, public)
+
+    @property
+    def prior(self) -> Float64Array:
+        """The class frequencies, shape (num_classes,). None is zero, even without noise."""
+        counts = self.sizes.means.clip(_TINY)
+        return np.asarray(counts / counts.sum())
 
     @property
     def projection(self) -> dict[str, Float64Array]:

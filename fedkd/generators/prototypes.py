@@ -20,7 +20,7 @@ import scipy
 from fedkd._utils.arrays import Float64Array, FloatArray, Int64Array
 from fedkd.errors import ArgumentError, Notice
 from fedkd.generators.base import SENSITIVITY, Generator, PublicFacts, Shapes, Totals
-from fedkd.generators.discriminant import RIDGE, ClassMeans, normalize, shrink_counts
+from fedkd.generators.discriminant import RIDGE, ClassMeans, normalize
 from fedkd.generators.embeddings import EmbeddingKind
 
 MIN_DIM = 32
@@ -249,13 +249,14 @@ def estimate_prior(total: Float64Array | Int64Array, stddev: float) -> tuple[Flo
     Returns:
         The frequencies, shape (num_classes,), and the variance of the noise in each.
     """
-    counts = shrink_counts(total[:, 0] / max(stddev, MIN_STDDEV))  # in units of the noise
+    counts = total[:, 0].clip(MIN_STDDEV) / max(stddev, MIN_STDDEV)  # in units of the noise
     return np.asarray(counts / counts.sum(), np.float64), float(counts.sum() ** -2)
 
 
 def _move_toward_public(classes: ClassMeans, public: Float64Array) -> ClassMeans:
     """Denoise each mean's direction from the center with public unit vectors, shape (n, dim)."""
-    prior = classes.counts / classes.counts.sum()
+    counts = classes.counts.clip(1e-9)  # Noise can leave a class, or all of them, without samples.
+    prior = counts / counts.sum()
     sums = _denoise(classes.sums / classes.stddev, public, prior)
     lengths = np.linalg.norm(classes.means - classes.center, axis=1, keepdims=True)
     axes = normalize(sums - np.outer(prior, sums.sum(axis=0)))

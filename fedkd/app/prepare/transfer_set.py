@@ -82,7 +82,10 @@ def _num_usable(scenario: Scenario, data: FederatedData, augmented: Inputs) -> i
     too small for rounds get none, since a student would only copy their teachers' overconfidence.
     """
     size = sum(len(client.train) for client in data.clients)
-    if not (scenario.plan.skips_validation or can_validate(size, scenario.plan.num_folds)):
+    needs_validation = (
+        scenario.plan.algorithm.validates_student and not scenario.plan.skips_validation
+    )
+    if needs_validation and not can_validate(size, scenario.plan.num_folds):
         return 0
     policies = [scenario.plan.privacy.for_client(i, c.name) for i, c in enumerate(data.clients)]
     limited = {i: p for i, p in enumerate(policies) if p.max_queries or p.max_bytes}

@@ -12,7 +12,7 @@ from fedkd.errors import ScenarioError
 from fedkd.federation.privacy.config import PrivacyConfig, get_mechanism
 from fedkd.federation.privacy.mechanisms.base import SharesBudget
 from fedkd.generators import GENERATORS, EmbeddingKind, GeneratorKind
-from fedkd.models.spec import ModelSpec, TeacherSpec
+from fedkd.models.spec import ModelSpec, TeacherSpec, teacher_tables
 
 SUGGESTED_ENCODER = {"model": "encoder", "name": "sentence-transformers/all-MiniLM-L6-v2"}
 # The end of every refusal of a model under DP, so that none is a dead end.
@@ -63,6 +63,28 @@ def sums_text_embeddings(tables: BaseScenario) -> bool:
     if tables.data.transfer.is_sampled:
         has_encoder = privacy.generator is EmbeddingKind
     return is_noisy and has_encoder and input_type(tables.data, tables.student) == "text"
+
+
+def has_public_rows(tables: BaseScenario) -> bool:
+    """Return whether the queries are a table's public rows, on which records could vote.
+
+    Votes start from class prototypes, so each teacher must encode the rows as an MLP does.
+    Client-level DP rescales the sums, which rules votes out.
+    """
+    if not isinstance(tables, ClassificationTables) or tables.data.transfer.is_sampled:
+        return False
+    models = {teacher.model for teacher in teacher_tables(tables.teacher).values()}
+    return (
+        input_type(tables.data, tables.student) == "table"
+        and models <= {"mlp", "sklearn"}
+        and PrivacyConfig.from_base(tables.privacy).unit != "client"
+    )
+
+
+def sums_public_table(tables: BaseScenario) -> bool:
+    """Return whether clients release noisy class sums beside public rows, so votes can follow."""
+    mechanism = get_mechanism(PrivacyConfig.from_base(tables.privacy))
+    return mechanism.protection == "noisy-sums" and has_public_rows(tables)
 
 
 def choose_generator(

@@ -406,8 +406,16 @@ class PrivacyConfig(PrivacyPolicy, BasePrivacyConfig):
 
     def any_client_allows(self, entry: str) -> bool:
         """Return whether the scenario's ``allow``, or any override of it, covers an entry."""
-        own = (inherit(self.allow, table.allow) for table in self.override if table.allow)
-        return any(is_allowed(entries, entry, deployed=False) for entries in (self.allow, *own))
+        return any(is_allowed(entries, entry, deployed=False) for entries in self._allow_lists)
+
+    def every_client_allows(self, entry: str) -> bool:
+        """Return whether the scenario's ``allow`` and all overrides of it cover an entry."""
+        return all(is_allowed(entries, entry, deployed=False) for entries in self._allow_lists)
+
+    @property
+    def _allow_lists(self) -> list[AllowList]:
+        own = (table.allow for table in self.override if table.allow is not None)
+        return [self.allow, *(inherit(self.allow, entries) for entries in own)]
 
     def with_statistics(self, names: Sequence[str]) -> Self:
         """Return a copy that also releases these statistics, with their default settings."""

@@ -320,6 +320,33 @@ class ClippedSums(Sums):
         return np.asarray(rounded, np.int64)
 
 
+@dataclass(frozen=True, kw_only=True)
+class VoteSums(ClippedSums):
+    """The sum of the records' votes on the queries, which the runtime computes without a function.
+
+    A record's votes are its weights on the queries times its clipped residual, as
+    :mod:`fedkd.algorithms.votes` explains. Their norm is at most ``max_norm``. The step declares
+    one array of shape (num_queries, num_classes), and an input "model" with such "scores".
+    :func:`fedkd.generators.exact_votes.sum_votes` proves the bound on each record.
+
+    Attributes:
+        residual_norm: The L2 norm to which a residual is clipped.
+    """
+
+    residual_norm: float
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        if not 0 < self.residual_norm < math.inf:
+            message = "$key must be positive, got $value."
+            raise ArgumentError(message, key="residual_norm", value=self.residual_norm)
+
+    @property
+    def shape(self) -> tuple[int, ...]:
+        """The shape of the votes and of the scores."""
+        return next(iter(self.shapes.values()))
+
+
 @dataclass(frozen=True)
 class StatisticSums(StepRelease):
     """One of the job's statistics, which the runtime computes for the server's parameters."""

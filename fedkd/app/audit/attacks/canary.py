@@ -11,13 +11,15 @@ import numpy as np
 
 from fedkd._utils.arrays import Float64Array, Int64Array
 from fedkd._utils.fixed_point import scale_to_norm
-from fedkd.algorithms import ClippedSums, Facts, Record
-from fedkd.algorithms.votes import VOTES, PrivateVotes, vote
+from fedkd.algorithms import Facts, VoteSums
+from fedkd.algorithms.votes import VOTES, PrivateVotes
 from fedkd.app.audit.attacks.scoring import AttackResult, evaluate_attack
-from fedkd.data.types.text import Texts
+from fedkd.data.types.table import TableRows
 from fedkd.federation.privacy.discrete_gaussian import NoiseShare
 from fedkd.federation.privacy.keystream import NoiseKey
+from fedkd.federation.records import Records
 from fedkd.generators import SENSITIVITY
+from fedkd.generators.exact_votes import BLOCK_SIZE
 from fedkd.generators.prototypes import ClassSumKind, Projection
 
 NUM_TRIALS = 20_000
@@ -94,12 +96,24 @@ def canary_scores(share: NoiseShare, key: NoiseKey, *, client_level: bool) -> Fl
 
 
 def _vote_scores(share: NoiseShare, key: NoiseKey) -> Float64Array:
-    """Score a record on which the attacker's scores are confidently wrong, as above."""
+    """Score a record on which the attacker's scores are confidently wrong, as above.
+
+    The canary is the difference of two sums that a client's own code computes. It is the first of
+    more than a block of records, so removing it moves all others.
+    """
     facts = Facts(num_classes=2, num_queries=1)
-    sums = next(PrivateVotes().schedule(facts)).release
-    assert isinstance(sums, ClippedSums)
-    votes = vote(Record(Texts([""]), 1, facts, np.ones(1)), {"scores": np.array([[1e9, -1e9]])})
-    canary = sums.clip(votes[VOTES].ravel())
+    step = next(PrivateVotes().schedule(facts))
+    sums = step.release
+    assert isinstance(sums, VoteSums)
+    rows = TableRows.from_columns({"x": np.arange(BLOCK_SIZE + 2.0)}, "canary", None)
+    labels = np.arange(1, len(rows) + 1) % 2
+    arguments = {"model": {"scores": np.array([[1e9, -1e9]])}}
+
+    def total(start: int) -> Int64Array:
+        records = Records(rows[start:], labels[start:], facts, rows[:1], np.asarray)
+        return records.clipped_sum(step, arguments)[0]
+
+    canary = total(0) - total(1)
     return _sum_scores(canary, replace(share, sensitivity=sums.scale * sums.max_norm), key)
 
 

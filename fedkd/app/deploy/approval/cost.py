@@ -40,7 +40,7 @@ from fedkd.federation.privacy.config import ApprovalPolicy, PrivacyPolicy, get_m
 from fedkd.federation.privacy.policy import POLICY_FILE
 from fedkd.federation.protocol.job import Job, PublicData
 from fedkd.federation.protocol.roster import ROSTER_FILE, read_roster
-from fedkd.federation.releases.steps import ClippedSums, Delivery, Outputs, Sums
+from fedkd.federation.releases.steps import ClippedSums, Delivery, Outputs, Sums, VoteSums
 from fedkd.federation.schedule import Admission, Schedule, Step
 from fedkd.models import parse_model
 from fedkd.models.hf.transformer import Transformer
@@ -177,13 +177,7 @@ class _ClassifierJob:
             num_values += sum(map(math.prod, (slot.shapes or {}).values()))
         own = (step for step in steps if step.keeps_state or not step.uses_student)
         seconds = teacher.seconds(sum(map(self._num_passes, own)))
-        for step in steps:  # Each record is compared with the queries, and clipped on its own.
-            if isinstance(step.release, ClippedSums):
-                # An embedding is multiplied by the step's inputs, such as a projection.
-                sent = sum(slot.num_bytes for slot in step.inputs.values()) // 8
-                products = step.num_query_weights**2 + step.reads_embeddings * sent
-                products += CLIPPING_PRODUCTS * step.release.num_values
-                seconds += SECONDS_PER_PRODUCT * self.num_private * products
+        seconds += SECONDS_PER_PRODUCT * self.num_private * sum(map(_products_per_record, steps))
         return CostItem(f"{len(steps):,} steps", "algorithm", OUTPUT_BYTES * num_values, seconds)
 
     @property
@@ -320,3 +314,15 @@ def _topic_demands(
     yield CostItem(
         "the vectors over the words", "topics.vocabulary.max_size", OUTPUT_BYTES * largest
     )
+
+
+def _products_per_record(step: Step) -> int:
+    """Estimate the work of clipping one record's terms in a step, in multiplications."""
+    release = step.release
+    if isinstance(release, VoteSums):  # The record is compared with the queries.
+        return release.shape[0] ** 2 + 2 * release.num_values
+    if not isinstance(release, ClippedSums):
+        return 0
+    # An embedding is multiplied by the step's inputs, such as a projection.
+    sent = sum(slot.num_bytes for slot in step.inputs.values()) // 8
+    return step.reads_embeddings * sent + CLIPPING_PRODUCTS * release.num_values

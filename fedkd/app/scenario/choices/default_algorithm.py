@@ -5,9 +5,10 @@ from __future__ import annotations
 from fedkd.algorithms.anchored import AnchoredRounds
 from fedkd.app.scenario.algorithm import UnnamedRounds, round_settings
 from fedkd.app.scenario.choices.draft import Draft
+from fedkd.app.scenario.choices.releases import can_vote_on_rows
 from fedkd.app.scenario.compatibility import features, keys_ruling_out
 from fedkd.app.scenario.compatibility.base import Settings
-from fedkd.app.scenario.generators import sums_text_embeddings
+from fedkd.app.scenario.generators import sums_public_table, sums_text_embeddings
 from fedkd.app.scenario.sections import ClassificationTables
 from fedkd.federation.multi_round import BoundedRounds, count_rounds
 from fedkd.federation.privacy.allow_list import UNVALIDATED_ROUNDS, skips_validation
@@ -35,10 +36,12 @@ def key_asking_for_rounds(tables: ClassificationTables) -> str:
 
 
 def choose_private_rounds(draft: Draft[ClassificationTables]) -> None:
-    """Let private votes share a DP budget, given synthetic queries or a frozen text encoder."""
+    """Let private votes share a DP budget, given a table, synthetic queries or a text encoder."""
     tables = draft.tables
     is_linear = sums_text_embeddings(tables)
-    if not (is_linear or draft.privacy.has_noisy_generator) or draft.privacy.statistics_only:
+    has_rows = sums_public_table(tables) and can_vote_on_rows(draft)
+    can_vote = is_linear or has_rows or draft.privacy.has_noisy_generator
+    if not can_vote or draft.privacy.statistics_only:
         return
     cause = key_asking_for_rounds(tables)
     is_one_round = count_rounds(draft.algorithm) == 1 and not cause

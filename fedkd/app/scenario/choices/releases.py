@@ -10,12 +10,14 @@ from fedkd.app.scenario.generators import (
     ENCODER_ADVICE,
     choose_generator,
     frozen_encoder,
+    has_public_rows,
     input_type,
 )
 from fedkd.app.scenario.sections import ClassificationTables, TopicTables
 from fedkd.config import changed_settings
 from fedkd.data.config import SAMPLED_ORIGINS
 from fedkd.errors import PolicyError, ScenarioError
+from fedkd.federation.multi_round import count_rounds
 from fedkd.federation.privacy.allow_list import NOISY_STATISTICS
 from fedkd.federation.privacy.config import MechanismSpec, get_mechanism, sends_only_statistics
 from fedkd.federation.privacy.mechanisms.base import SharesBudget
@@ -115,7 +117,9 @@ def choose_mechanism(draft: Draft[ClassificationTables]) -> None:
         "privacy.statistics_only": privacy.statistics_only is False,
     }
     ruling_out = [*keys_ruling_out(features.NO_TEACHERS, draft.tables), *filter(own.get, own)]
-    if _can_vote(draft):  # Asking for rounds must not lead away from the default's own rounds.
+    votes_on_rows = can_vote_on_rows(draft)
+    # Asking for rounds must not lead away from the default's own rounds.
+    if votes_on_rows or _can_vote_on_texts(draft):
         ruling_out = [key for key in ruling_out if key not in _KEYS_FOR_ROUNDS]
     name = "gaussian"
     if privacy.unit == "client":
@@ -129,6 +133,8 @@ def choose_mechanism(draft: Draft[ClassificationTables]) -> None:
     elif ruling_out:
         name = "dp-sgd"
         reason = f"`{ruling_out[0]}` rules out class prototypes"
+    elif votes_on_rows:
+        reason = "records can vote on the public rows"
     elif teacher["model"] == "sklearn":
         reason = "DP-SGD cannot train an estimator, and noisy class sums beat 'pate'"
     elif privacy.secure_aggregation and (is_head or teacher["model"] == "mlp"):
@@ -142,7 +148,24 @@ def choose_mechanism(draft: Draft[ClassificationTables]) -> None:
     draft.explain("privacy.mechanism", name, reason, "privacy.epsilon")
 
 
-def _can_vote(draft: Draft[ClassificationTables]) -> bool:
+def can_vote_on_rows(draft: Draft[ClassificationTables]) -> bool:
+    """Return whether the 'gaussian' mechanism leads to votes on public rows by default.
+
+    Every client must allow them. Otherwise, the mechanism is chosen as if they did not exist.
+    """
+    tables = draft.tables
+    table = draft.algorithm_table
+    rivals = (features.SERVER_OUTSIDE_ROUNDS, features.CLIENT_SAMPLING)
+    return (
+        has_public_rows(tables)
+        and not (table.name or round_settings(table).keys() - {"rounds", "bounded"})
+        and count_rounds(draft.algorithm) > 1
+        and not any(map(Settings(tables, deployed=False).uses, rivals))
+        and all(map(draft.privacy.every_client_allows, ("votes", NOISY_STATISTICS)))
+    )
+
+
+def _can_vote_on_texts(draft: Draft[ClassificationTables]) -> bool:
     """Return whether the 'gaussian' mechanism would lead to linear votes beside public texts."""
     tables = draft.tables
     table = draft.algorithm_table

@@ -8,7 +8,7 @@ whether to top them up. :mod:`fedkd.app.prepare.transfer_set` turns that into a 
 from __future__ import annotations
 
 from fedkd.app.scenario.choices.draft import Draft
-from fedkd.app.scenario.generators import input_type
+from fedkd.app.scenario.generators import input_type, sums_public_table
 from fedkd.app.scenario.sections import ClassificationTables
 from fedkd.data.config import TOP_UP_SIZE
 from fedkd.federation.plan import Choice
@@ -21,8 +21,8 @@ NUM_AUGMENTED = "data.transfer.num_augmented"
 SAME_QUERIES = Choice(
     NUM_AUGMENTED,
     0,
-    "all rows of a comparison get the same queries, and not all have anchored rounds; on their "
-    "own, those rounds would top up a small public set",
+    "all rows of a comparison get the same queries, and not all have anchored rounds or votes; "
+    "on their own, those rounds would top up a small public set",
 )
 
 
@@ -31,9 +31,11 @@ def choose_top_up(draft: Draft[ClassificationTables]) -> None:
     transfer = draft.tables.data.transfer
     if transfer.num_augmented is not None:
         return
-    if transfer.is_sampled or not draft.has_anchored_rounds:  # These rounds rule out DP.
+    # Unlike a teacher's noisy predictions, votes cost the same for any number of queries.
+    has_votes = draft.algorithm_table.name == "votes" and sums_public_table(draft.tables)
+    if transfer.is_sampled or not (has_votes or draft.has_anchored_rounds):
         draft.set(NUM_AUGMENTED, 0)
-    elif obstacle := obstacle_to_top_up(draft.tables):
+    elif not has_votes and (obstacle := obstacle_to_top_up(draft.tables)):
         draft.choose(NUM_AUGMENTED, 0, obstacle)
     else:
         effect = f"is topped up to {TOP_UP_SIZE:,} queries, where possible"

@@ -8,7 +8,7 @@ from typing import get_args
 from fedkd.app.scenario.compatibility import finders
 from fedkd.app.scenario.compatibility.base import Feature, Settings, Use
 from fedkd.app.scenario.compatibility.finders import aggregation, keys, mechanisms, methods, tables
-from fedkd.app.scenario.generators import ENCODER_ADVICE, sums_text_embeddings
+from fedkd.app.scenario.generators import ENCODER_ADVICE, sums_public_table, sums_text_embeddings
 from fedkd.data.config import DEFAULT_TEST_SIZE, SAMPLED_ORIGINS
 from fedkd.federation.multi_round import count_sampled
 from fedkd.federation.privacy.allow_list import is_allowed
@@ -216,7 +216,11 @@ NO_SHARED_BUDGET = Feature(
     "a run without noisy statistics whose budget rounds can share",
     lambda s: (
         ()
-        if (s.privacy.has_noisy_generator or sums_text_embeddings(s.scenario))
+        if (
+            s.privacy.has_noisy_generator
+            or sums_text_embeddings(s.scenario)
+            or sums_public_table(s.scenario)
+        )
         and not s.privacy.statistics_only
         else (Use("privacy.epsilon", s.privacy.epsilon),)
     ),
@@ -228,8 +232,8 @@ UNMET_TEACHERS = Feature(
         where=lambda value: value is False,
         given=lambda settings: settings.algorithm.student_source != "statistics",
     ),
-    remedy="Remove it. Under 'gaussian', rounds need the algorithm 'votes', and a synthetic "
-    "transfer set or a frozen text encoder. Otherwise, use 'dp-sgd'.",
+    remedy="Remove it. Under 'gaussian', rounds need the algorithm 'votes', and a table, a "
+    "synthetic transfer set or a frozen text encoder. Otherwise, use 'dp-sgd'.",
 )
 ANY_MECHANISM = Feature("a privacy mechanism", mechanisms(lambda mechanism: mechanism.protection))
 BOUNDED_ROUNDS = Feature("a strict bound on each client", keys("algorithm.bounded"))

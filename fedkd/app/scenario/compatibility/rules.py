@@ -129,7 +129,8 @@ _ANCHORED = (
     Rule(
         f.PRIVATE_ROUNDS,
         f.NO_SHARED_BUDGET,
-        "they need 'gaussian' noise, and synthetic queries or frozen text encoders as teachers",
+        "they need 'gaussian' noise for records or people, and synthetic queries, public rows with "
+        "'mlp' or 'sklearn' teachers, or frozen text encoders as teachers",
     ),
     Rule(f.PRIVATE_ROUNDS, f.SERVER_OUTSIDE_ROUNDS, "the rounds would unlearn it"),
     Rule(f.PRIVATE_ROUNDS, f.CLIENT_SAMPLING, "each client sets its budget aside for all rounds"),
