@@ -69,8 +69,8 @@ class TransferConfig(BaseTransferConfig):
         None,
         description="Maximum number of samples to derive from the public ones and add to them. "
         "Teachers predict these too, so they count toward uploads, quotas and PATE's budget. By "
-        "default, anchored rounds top up a small public set to 4,000 queries, except with images, "
-        "fine-tuning or pretrained teachers. 0 turns that off.",
+        "default, anchored rounds and a table's private votes top up a small public set to 4,000 "
+        "queries, except with images, fine-tuning or pretrained teachers. 0 turns that off.",
     )
 
     @property

@@ -174,14 +174,15 @@ def test_job_whose_steps_have_changed_is_refused_by_both_sides(tmp_path, monkeyp
 @pytest.mark.parametrize(
     ("settings", "earlier", "is_unchanged"),
     [
-        (["privacy.epsilon=0.1"], 0, True),
+        (["privacy.epsilon=0.1"], 0, False),
         (["server.max_samples=50"], 1, True),
         (["server.max_samples=50", "privacy.epsilon=1", "privacy.statistics_only=true"], 0, True),
         (["server.max_samples=50", "privacy.epsilon=1"], 0, False),
         (["server.max_samples=50", "privacy.epsilon=1"], 1, False),  # as with a chosen encoder
+        (["server.max_samples=50", "privacy.epsilon=1"], 2, False),
     ],
 )
-def test_job_of_0_8_is_refused_only_if_it_gains_steps(settings, earlier, is_unchanged):
+def test_earlier_job_is_refused_only_if_its_steps_change(settings, earlier, is_unchanged):
     plan = fedkd.load_scenario("no-public-data", settings).plan
     with nullcontext() if is_unchanged else raises(DeployError, code="outdated_job"):
         plan.check_revision(earlier)

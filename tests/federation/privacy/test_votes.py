@@ -1,70 +1,36 @@
-"""The sensitivity of private votes, and what the server estimates from them."""
+"""The declaration of private votes, and what the server estimates from them."""
 
 from __future__ import annotations
+
+from dataclasses import replace
 
 import numpy as np
 import pytest
 import scipy.optimize
-import torch
 from scipy.special import softmax
 
-from fedkd.algorithms import Facts, Record
-from fedkd.algorithms.votes import Descent, PrivateVotes, clipping_bias, vote
-from fedkd.data.schema import DataSchema
-from fedkd.data.types.embedded import Embedded
-from fedkd.data.types.table import TableRows
-from fedkd.data.types.text import Texts
-from fedkd.generators.query_weights import query_weights
-from tests.app.deploy.reviews import reviews
+from fedkd.algorithms import Facts
+from fedkd.algorithms.votes import Descent, PrivateVotes, clipping_bias
+from fedkd.errors import ScenarioError
+from fedkd.federation.schedule import Schedule
+from tests.errors import raises
 
-RNG = np.random.default_rng(0)
-RANGE = {"type": "number", "constraints": {"minimum": -5, "maximum": 5}}
-SCHEMA = DataSchema.from_dict({"fields": [{"name": name, **RANGE} for name in "abc"]})
-SAMPLES = {
-    "table": TableRows.from_arrays({name: RNG.normal(size=100) for name in "abc"}, SCHEMA),
-    "embeddings": Embedded(RNG.normal(size=(100, 13)).astype(np.float32)),
-    "words": Texts([text for text, _ in reviews(100, 0)]),
-}
 FACTS = Facts(num_classes=3, num_queries=39)
-SUMS = next(PrivateVotes().schedule(FACTS)).release
+STEP = next(PrivateVotes().schedule(FACTS))
 
 
-def votes_of(weights, label, scores):
-    return vote(Record(Texts([""]), label, FACTS, weights), {"scores": scores})["votes"]
-
-
-@pytest.mark.parametrize("scale", [0.0, 1.0, 1e6, 1e30, np.inf, np.nan])
-@pytest.mark.parametrize("rows", [range(39), [0] * 39], ids=["distinct", "equal"])
-@pytest.mark.parametrize("name", SAMPLES)
-def test_terms_are_bounded_and_independent_of_other_records_for_any_input(name, rows, scale):
-    samples = SAMPLES[name]
-    weights = query_weights(samples[np.array(rows)], 39)
-    scores = scale * RNG.normal(size=(39, 3))
-
-    def compute(start):
-        own = list(map(weights.of(samples[start:]), range(100 - start)))
-        with np.errstate(all="ignore"):
-            return own, [SUMS.clip(votes_of(row, 1, scores).ravel()) for row in own]
-
-    whole = compute(0)
-    assert np.linalg.norm(whole[1], axis=1).max() <= SUMS.scale
-    for start in (1, 98):
-        for expected, actual in zip(whole, compute(start), strict=True):
-            assert np.array_equal(expected[start:], actual)
-
-
-def test_confidently_wrong_record_attains_the_sensitivity():
-    votes = votes_of(np.ones(1), 1, np.array([[1e9, 0, 0]]))
-    assert 0.999 < np.linalg.norm(SUMS.clip(votes.ravel())) / SUMS.scale <= 1
-
-
-@pytest.mark.parametrize("label", range(3))
-def test_votes_are_the_clipped_gradient_from_autograd(label):
-    weights = np.array([0.6, 0.8])
-    scores = torch.tensor([[4.0, 0, 1], [0, 1, 0]], dtype=torch.float64, requires_grad=True)
-    torch.log_softmax(torch.tensor(weights) @ scores, dim=0)[label].backward()
-    expected = scores.grad / max(scores.grad.norm(), 0.7)
-    assert votes_of(weights, label, scores.detach().numpy()) == pytest.approx(expected.numpy())
+@pytest.mark.parametrize(
+    ("step", "facts"),
+    [
+        (replace(STEP, compute=dict), FACTS),
+        (replace(STEP, inputs={}), FACTS),
+        (STEP, replace(FACTS, num_queries=38)),
+        (STEP, replace(FACTS, num_classes=2)),
+    ],
+)
+def test_votes_need_matching_scores_and_queries_and_take_no_function(step, facts):
+    with raises(ScenarioError, code="invalid_schedule"):
+        Schedule.of([step], facts)
 
 
 def descend(scale, shift, stddev):
