@@ -14,7 +14,7 @@ from tests.app.deploy.coordinator import ask
 from tests.app.deploy.jobs import run_job, submit
 from tests.app.prepare.scenarios import hospitals
 from tests.end_to_end.small import run
-from tests.errors import assert_refused, codes, raises
+from tests.errors import assert_refused, events, raises
 from tests.federation.step_requests import STEP, StepRequest
 from tests.patients import patients
 
@@ -59,8 +59,8 @@ def test_public_rows_need_no_schema_and_a_drowned_class_is_reported(tmp_path):
     assert charged(folder, "client-0") == ["class_sums", "votes", "votes"]
     result = read_result(folder)
     assert next(iter(result.methods.values()))["accuracy"] > 0.8
-    notice = result.warnings[codes(result.warnings).index("unreliable_risks")]
-    assert notice.details["classes"] == ["rare"]
+    assert "unreliable_risks" in result.warning_codes.values()
+    assert events(folder, code="unreliable_risks")[0]["classes"] == ["rare"]
 
 
 @pytest.mark.slow
@@ -69,8 +69,9 @@ def test_deployed_client_votes_only_with_its_consent_and_a_current_approval(tmp_
     policy = "epsilon = 20\n" + ("allow = ['defaults', 'votes']\n" if consents else "")
     root = deployment.deploy(tmp_path, policy, size=50)
     patients(40, 9).drop(columns="outcome").to_csv(root / "server/public.csv", index=False)
-    transfer = "data.transfer={source='public.csv', num_augmented=20}"
-    job = submit(root, transfer, "privacy.epsilon=4", "algorithm.rounds=2", "student.epochs=1")
+    transfer = "data.source='public.csv'", "data.labeled=false", "data.transfer.num_augmented=20"
+    settings = "privacy.epsilon=4", "algorithm.rounds=2", "student.epochs=1"
+    job = submit(root, *transfer, *settings, "labels.keep=['ill', 'well']")
     assert charged(run_job(root, job), "a") == ["class_sums", *["votes"] * (2 * consents)]
 
     # The job and its approval as fedkd 0.9.0 would have written them

@@ -34,7 +34,7 @@ SAMPLES = {
 
 
 def total(blocks, labels, scores, sensitivity=BOUND):
-    return sum_votes(blocks, np.array(labels), scores, residual_norm=0.7, sensitivity=sensitivity)
+    return sum_votes(blocks, np.int64(labels), scores, residual_norm=0.7, sensitivity=sensitivity)
 
 
 @pytest.mark.parametrize("rows", [range(39), [0] * 39], ids=["distinct", "equal"])

@@ -279,7 +279,9 @@ def test_renamed_copy_gets_the_plan_of_the_built_in_algorithm(original, stride, 
 def test_earlier_job_is_outdated_if_a_written_key_gave_it_other_steps(
     name, changes, had_other_steps
 ):
-    assert (resolve(name, changes).plan.revision != 0) == had_other_steps
+    plan = resolve(name, changes).plan
+    assert plan.was_read_differently == had_other_steps
+    assert (plan.revision != 0) == (had_other_steps or plan.algorithm.name == "votes")
 
 
 def test_written_values_of_automatic_keys_keep_their_meaning():

@@ -32,7 +32,7 @@ def choose_top_up(draft: Draft[ClassificationTables]) -> None:
     if transfer.num_augmented is not None:
         return
     # Unlike a teacher's noisy predictions, votes cost the same for any number of queries.
-    has_votes = draft.algorithm_table.name == "votes" and sums_public_table(draft.tables)
+    has_votes = draft.algorithm.student_source == "statistics" and sums_public_table(draft.tables)
     if transfer.is_sampled or not (has_votes or draft.has_anchored_rounds):
         draft.set(NUM_AUGMENTED, 0)
     elif not has_votes and (obstacle := obstacle_to_top_up(draft.tables)):
