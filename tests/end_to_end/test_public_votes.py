@@ -68,7 +68,7 @@ def test_public_rows_need_no_schema_and_a_drowned_class_is_reported(tmp_path):
 def test_deployed_client_votes_only_with_its_consent_and_a_current_approval(tmp_path, consents):
     policy = "epsilon = 20\n" + ("allow = ['defaults', 'votes']\n" if consents else "")
     root = deployment.deploy(tmp_path, policy, size=50)
-    patients(40, 9).drop(columns="outcome").to_csv(root / "server/public.csv", index=False)
+    patients(60, 9).drop(columns="outcome").to_csv(root / "server/public.csv", index=False)
     transfer = "data.source='public.csv'", "data.labeled=false", "data.transfer.num_augmented=20"
     settings = "privacy.epsilon=4", "algorithm.rounds=2", "student.epochs=1"
     job = submit(root, *transfer, *settings, "labels.keep=['ill', 'well']")
