@@ -9,7 +9,7 @@ from __future__ import annotations
 import math
 from abc import ABC, abstractmethod
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from functools import lru_cache
 from typing import Any
 
@@ -98,6 +98,7 @@ class KernelWeights(QueryWeights):
 
     def __init__(self, queries: TableRows | Embedded, size: int) -> None:
         fitted = queries[evenly_spaced(len(queries), max(size, MAX_FITTED_QUERIES))]
+        self._vectors: Callable[[Any], Float64Array]
         self._vectors = RowVectors(fitted) if isinstance(fitted, TableRows) else _directions
         vectors = self._vectors(fitted)
         if vectors.shape[1] > _MAX_DIM:
