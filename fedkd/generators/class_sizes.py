@@ -49,8 +49,8 @@ class ClassSizes:
                 where the counts are of people, so it only applies as far as the counts agree.
 
         Example:
-            >>> ClassSizes.estimate(np.array([9950.0, 50, -5]), 10, 10_000).means.round()
-            array([9950.,   50.,    6.])
+            >>> ClassSizes.estimate(np.array([9950.0, 50, -5]), 10, 10_000).means.round().tolist()
+            [9950.0, 50.0, 6.0]
         """
         if stddev < MIN_STDDEV:
             return cls(counts.clip(0), stddev)
