@@ -79,9 +79,9 @@ class ClassSizes:
         if not drowned:
             return []
         text = (
-            f"The predicted risks of {format_truncated(drowned)} are unreliable, and may be "
-            f"several times too high or too low. The DP noise in a class size is "
-            f"±{self.stddev:,.0f} samples, which drowns such rare classes. Raise "
-            "`privacy.epsilon`, set `privacy.secure_aggregation` if it is off, or add samples."
+            "The predicted risks of these classes are unreliable, and may be several times too "
+            f"high or too low: {format_truncated(drowned)}. They drown in the DP noise, which is "
+            f"±{self.stddev:,.0f} samples in a class size. Raise `privacy.epsilon`, set "
+            "`privacy.secure_aggregation` if it is off, or add samples."
         )
         return [Notice(text, code="unreliable_risks", classes=drowned)]
