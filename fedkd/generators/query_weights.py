@@ -98,9 +98,9 @@ class KernelWeights(QueryWeights):
 
     def __init__(self, queries: TableRows | Embedded, size: int) -> None:
         fitted = queries[evenly_spaced(len(queries), max(size, MAX_FITTED_QUERIES))]
-        self._vectors: Callable[[Any], Float64Array] = (
-            RowVectors(fitted) if isinstance(fitted, TableRows) else _directions
-        )
+        self._vectors: Callable[[Any], Float64Array] = _directions
+        if isinstance(fitted, TableRows):
+            self._vectors = RowVectors(fitted).encode
         vectors = self._vectors(fitted)
         if vectors.shape[1] > _MAX_DIM:
             raise OverflowError("The samples have too many features to be compared exactly.")

@@ -33,7 +33,7 @@ class RowVectors:
 
     Example:
         >>> queries = TableRows.from_columns({"age": [20, 60], "ward": ["a", "b"]}, "rows", None)
-        >>> RowVectors(queries)(queries)
+        >>> RowVectors(queries).encode(queries)
         array([[-1. ,  0.6,  0. ],
                [ 1. ,  0. ,  0.6]])
     """
@@ -45,7 +45,7 @@ class RowVectors:
         columns = self._schema.model_columns
         self._partitions = [cells for c in columns for cells in _divide(c, values[c.name])]
 
-    def __call__(self, rows: TableRows) -> Float64Array:
+    def encode(self, rows: TableRows) -> Float64Array:
         """Encode each cell on its own, shape (num_samples, dim). Missing numbers stay NaN."""
         values = self._read(rows)
         parts = [np.empty((len(rows), 0))]
