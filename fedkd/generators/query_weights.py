@@ -97,7 +97,7 @@ class KernelWeights(QueryWeights):
     """
 
     def __init__(self, queries: TableRows | Embedded, size: int) -> None:
-        fitted = queries[evenly_spaced(len(queries), max(size, MAX_FITTED_QUERIES))]
+        fitted: Any = queries[evenly_spaced(len(queries), max(size, MAX_FITTED_QUERIES))]
         self._vectors: Callable[[Any], Float64Array] = _directions
         if isinstance(fitted, TableRows):
             self._vectors = RowVectors(fitted).encode
