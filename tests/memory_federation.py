@@ -305,4 +305,5 @@ class MemoryStudents:
             self.federation.queries,
             student_seed(self.federation.seed, index),
             init_from=start.folder if start else None,
+            num_private=sum(member.num_samples for member in self.federation.members.values()),
         )

@@ -115,10 +115,10 @@ class KernelWeights(QueryWeights):
 
     def blocks(self, samples: Any) -> Iterator[Float64Array]:
         """Yield the samples' weights, scaled so that clipping gives each a norm of 1."""
-        vectors = self._vectors(samples)
         constant = BIAS * self.basis[:, 0]
-        for start in range(0, len(vectors), BLOCK_SIZE):
-            similarities = self._similarities(self._coordinates(vectors[start:][:BLOCK_SIZE]))
+        for start in range(0, len(samples), BLOCK_SIZE):
+            vectors = self._vectors(samples[start : start + BLOCK_SIZE])
+            similarities = self._similarities(self._coordinates(vectors))
             weights = (similarities - self._mean) @ self._whitening * self._gain + constant
             yield weights / np.abs(weights).max(axis=1, keepdims=True).clip(_TINY)
 

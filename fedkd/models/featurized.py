@@ -39,6 +39,11 @@ def isolate_samples() -> AbstractContextManager[None]:
     return set_temporarily(_ISOLATES_SAMPLES, True)
 
 
+def isolates_samples() -> bool:
+    """Return whether this code runs inside :func:`isolate_samples`."""
+    return _ISOLATES_SAMPLES.get()
+
+
 def feature_batch_size(requested: int) -> int:
     """Return the samples or tokens per batch of frozen features: 1 in :func:`isolate_samples`.
 
@@ -49,7 +54,7 @@ def feature_batch_size(requested: int) -> int:
         ...     feature_batch_size(64)
         1
     """
-    return 1 if _ISOLATES_SAMPLES.get() else requested
+    return 1 if isolates_samples() else requested
 
 
 @runtime_checkable

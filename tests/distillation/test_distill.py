@@ -135,7 +135,7 @@ def test_sklearn_teacher_missing_a_class_is_aligned_to_all_classes(labels, colum
 def test_table_columns_are_selected_by_name(tmp_path):
     table = pd.DataFrame(X, columns=list("abcdefgh"))
     teacher = LogisticRegression().fit(table[list("cba")], Y * 5)
-    result = fedkd.distill(teacher, table, input_column=table.columns, epochs=10)
+    result = fedkd.distill(teacher, table, input_column=table.columns, epochs=20)
     result.save(tmp_path)
     assert result.class_names == ("0", "5", "10")
     labels = fedkd.load_student(tmp_path).predict(table.iloc[:, ::-1])

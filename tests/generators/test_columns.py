@@ -86,8 +86,10 @@ def test_noise_in_unused_categories_and_missing_cells_is_not_sampled(noise_multi
     columns = {"code": np.array([f"c{i}" for i in used], object), "x": rng.normal(size=SIZE)}
     fields = [codes_field(1000), bounded("x", "number", -5, 5)]
     _, generator = fit(fields, columns, used % 2, noise_multiplier)
+    assert generator.parameters["probs"][:, :10].sum(axis=1).mean() > 0.98
     drawn = generator.sample(4000, seed=0)
-    assert np.isin(drawn.categories, columns["code"]).mean() > 0.98
+    unused = drawn.categories[~np.isin(drawn.categories, columns["code"])]
+    assert np.unique(unused, return_counts=True)[1].max() < 10  # They only get the even floor.
     assert np.isnan(drawn.numbers).mean() < 0.01
 
 

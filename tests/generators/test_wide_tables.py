@@ -54,13 +54,14 @@ def test_statistics_do_not_depend_on_the_blocks_of_rows(monkeypatch):
 def test_every_declared_value_occurs_in_the_queries():
     codes = [f"c{index}" for index in range(300)]
     fields = [bounded("count", "integer", 0, 3), {"name": "code", "constraints": {"enum": codes}}]
-    schema = DataSchema.from_dict({"fields": fields})
-    arrays = {"count": np.zeros(400), "code": np.full(400, "c0", object)}
+    schema = DataSchema.from_dict({"fields": [*fields, bounded("amount", "number", 0, 1)]})
+    arrays = {"count": np.zeros(400), "code": np.full(400, "c0", object), "amount": np.zeros(400)}
     kind = TableKind(2, schema)
     total = kind.compute(TableRows.from_arrays(arrays, schema), LABELS, Perturbation(b"key"))
     drawn = kind.fit(total).sample(12_000, seed=0).arrays()
     assert set(drawn["count"]) == {0, 1, 2, 3} and set(drawn["code"]) == set(codes)
     assert (drawn["count"] == 0).mean() > 0.98 and (drawn["code"] == "c0").mean() > 0.5
+    assert 0.01 < (drawn["amount"] > 0).mean() < 0.05
 
 
 def test_free_text_keeps_every_word_of_five_rows():

@@ -173,7 +173,7 @@ def trainer(make_predictions):
 
 
 def weights(student) -> dict[str, torch.Tensor]:
-    return {name: value.clone() for name, value in student.module.state_dict().items()}
+    return {name: value.clone() for name, value in student.module.named_parameters()}
 
 
 def distilled(

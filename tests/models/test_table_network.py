@@ -11,6 +11,7 @@ from fedkd.data.schema import DataSchema
 from fedkd.data.types import to_inputs
 from fedkd.data.types.table import TableRows
 from fedkd.errors import ReleaseError
+from fedkd.models.featurized import isolate_samples
 from fedkd.models.frozen_features import Head
 from fedkd.models.safe_load import architecture_hash, load_untrusted_weights, pack_weights
 from fedkd.models.saved_classifier import load_classifier
@@ -144,3 +145,16 @@ def test_student_steps_grow_with_the_data_up_to_a_limit_unless_they_are_set():
     )
     assert unknown == small < large < larger < huge == absurd
     assert steps(MLP(max_steps=7), 100_000) == 7
+
+
+def test_number_of_rows_does_not_choose_how_a_client_with_dp_expands_features(monkeypatch):
+    rows = TableRows.from_columns({"code": [f"c{index}" for index in range(80)]}, "rows", None)
+    encoder = SMALL.build(2, seed=0, public_inputs=rows).encoder
+    monkeypatch.setattr("fedkd.models.tabular.preprocessing.SMALL_TABLE_FLOATS", 10 * encoder.dim)
+
+    def representations():
+        return {type(encoder.encode(rows[:size])) for size in (10, 11)}
+
+    assert len(representations()) == 2
+    with isolate_samples():
+        assert len(representations()) == 1

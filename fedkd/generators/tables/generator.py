@@ -144,7 +144,7 @@ class TableGenerator(Generator):
         for index, (column, span) in enumerate(
             zip(self.kind.columns, self.kind.spans, strict=True)
         ):
-            probs = _with_floor(self.parameters["probs"][:, span])
+            probs = _with_floor(column, self.parameters["probs"][:, span])
             value, missingness = uniforms[2 * index : 2 * index + 2]
             if isinstance(column, NumericBins):
                 bins, positions[:, index] = column.locate(probs[:, :-1], labels, value)
@@ -199,18 +199,21 @@ class TableGenerator(Generator):
         return logits
 
 
-def _with_floor(probs: Float64Array) -> Float64Array:
-    """Let every declared value of a column occur, given probabilities (num_classes, num_cells).
+def _with_floor(cells: ColumnPartition, probs: Float64Array) -> Float64Array:
+    """Let a column's rare values occur, given its probabilities, shape (num_classes, num_cells).
 
     Noise hides rare values from the statistics, but a student only learns about those that occur
-    in the queries. The last cell, which holds missing values, gets no floor.
-
-    >>> _with_floor(np.array([[1.0, 0.0, 0.0]])).round(3)
-    array([[0.998, 0.002, 0.   ]])
+    in the queries. So each category, word and value of a small count gets a minimum probability.
+    A wide range may be far too generous, so its bins only get one if the column would otherwise be
+    nearly constant. The last cell, which holds missing values, gets none.
     """
-    floor = min(MIN_VALUE_PROB, MAX_FLOOR_MASS / (probs.shape[1] - 1))
-    raised = np.column_stack([np.maximum(probs[:, :-1], floor), probs[:, -1]])
-    return np.asarray(raised / raised.sum(axis=1, keepdims=True))
+    values = probs[:, :-1]
+    floors = np.full(len(probs), min(MIN_VALUE_PROB, MAX_FLOOR_MASS / values.shape[1]))
+    if isinstance(cells, NumericBins) and not cells.is_exact.all():
+        varying = values.sum(axis=1) - (values * cells.is_exact).max(axis=1)
+        floors = (floors - varying / values.shape[1]).clip(0)
+    raised = np.column_stack([np.maximum(values, floors[:, None]), probs[:, -1]])
+    return np.asarray(raised / raised.sum(axis=1, keepdims=True).clip(1e-100))
 
 
 class SchemaGenerator(TableGenerator):

@@ -25,15 +25,16 @@ from fedkd.data.types.array import Arrays
 from fedkd.data.types.spec import InputSpec
 from fedkd.data.types.table import TableRows, to_data_schema
 from fedkd.errors import ModelError
+from fedkd.models.featurized import isolates_samples
 from fedkd.models.tabular.wide_features import TableFeatures
 from fedkd.models.tabular.word_graph import WORD_GRAPH, WORD_OPSETS, word_parameters
 from fedkd.text import find_words
 
 MAX_Z_SCORE = 1e6  # keeps extreme values finite in float32
-# So few are expanded at once, for faster batches. A limit that involved the number of rows would
-# let a job under DP make one record change the time of every step.
-MAX_DENSE_INDICATORS = 64
-SMALL_TABLE_FLOATS = 2**21  # Such a table is expanded once, which is faster than in every batch.
+MAX_DENSE_INDICATORS = 64  # So few are expanded at once, for faster batches.
+# So is a table of this size, except at a client with DP. There, a job could choose a width at which
+# one record crosses the limit, and so changes the time of every step.
+SMALL_TABLE_FLOATS = 2**21
 MIN_WORD_COUNT = 3  # in distinct public texts
 TOKENIZER_VERSION = 2  # Increase it whenever `find_words` splits some text differently.
 _MIN_SCALING_ROWS = 100  # to overrule a declared range
@@ -214,7 +215,8 @@ class TableEncoder(BaseModel, frozen=True):
                 words.append(_bag_of_words(cells, self.words[name]))
         features = TableFeatures(scores, flags, active, tuple(words), self.dim)
         is_narrow = self.dim - len(self.center) <= MAX_DENSE_INDICATORS
-        return features[:] if is_narrow or len(rows) * self.dim <= SMALL_TABLE_FLOATS else features
+        is_small = len(rows) * self.dim <= SMALL_TABLE_FLOATS and not isolates_samples()
+        return features[:] if is_narrow or is_small else features
 
     def _encode_numbers(self, numbers: Float64Array, *, squash: bool) -> tuple[AnyArray, AnyArray]:
         """Return the z-scores, and the indicators of missing values and codes."""
