@@ -88,8 +88,8 @@ def test_noise_in_unused_categories_and_missing_cells_is_not_sampled(noise_multi
     _, generator = fit(fields, columns, used % 2, noise_multiplier)
     assert generator.parameters["probs"][:, :10].sum(axis=1).mean() > 0.98
     drawn = generator.sample(4000, seed=0)
-    unused = drawn.categories[~np.isin(drawn.categories, columns["code"])]
-    assert np.unique(unused, return_counts=True)[1].max() < 10  # They only get the even floor.
+    # The others only get the floor that lets every declared category occur.
+    assert np.isin(drawn.categories, columns["code"]).mean() == pytest.approx(2 / 3, abs=0.03)
     assert np.isnan(drawn.numbers).mean() < 0.01
 
 
