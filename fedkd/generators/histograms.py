@@ -14,7 +14,8 @@ from fedkd.generators.column_partitions import ColumnPartition, NumericBins, Wor
 
 FALSE_DISCOVERY_RATE = 0.05
 SPECIAL_DISCOVERY_RATE = 0.005  # for cells that are empty in most columns
-NUM_TILT_STEPS = 5
+MAX_TILT_STEPS = 30
+TILT_TOLERANCE = 1e-3  # in standard deviations of the values
 MIN_PENALTY = 0.01  # keeps a tilt finite if no occupied cell lies beyond the mean
 MIN_STDDEVS = 2.0  # of a difference that is not taken for noise
 MIN_HIDDEN_SHARE = 0.1  # of the rows. Less is not worth samples in cells that may be empty.
@@ -82,11 +83,22 @@ class Marginal:
         penalty = spread * (variance / own_variance + MIN_PENALTY)
         tilts = np.zeros(len(counts))
         probs = self.probs
-        for _ in range(NUM_TILT_STEPS):
+        # In a sparse column, Newton's method can jump from one extreme to the other, and leave a
+        # whole class on a rare value. So it bisects whenever it would leave the known bounds.
+        low = np.full(len(counts), -np.inf)
+        high = -low
+        for _ in range(MAX_TILT_STEPS):
             means = probs @ values
             gradient = (sums / sizes).clip(-1, 1) - means - penalty * tilts
+            is_moving = np.abs(gradient) > TILT_TOLERANCE * spread**0.5
+            if not is_moving.any():
+                break
+            low = np.where(gradient > 0, tilts, low)
+            high = np.where(gradient > 0, high, tilts)
             step = gradient / (probs @ values**2 - means**2 + penalty)
-            tilts += step.clip(-(spread**-0.5), spread**-0.5)
+            newton = tilts + step.clip(-(spread**-0.5), spread**-0.5)
+            safe = np.where((low < newton) & (newton < high), newton, (low + high) / 2)
+            tilts = np.where(is_moving, safe, tilts)
             with np.errstate(divide="ignore"):
                 probs = scipy.special.softmax(np.log(self.probs) + np.outer(tilts, values), axis=1)
         return replace(self, probs=probs)

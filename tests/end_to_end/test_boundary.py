@@ -176,7 +176,7 @@ def spell(sketch: np.ndarray) -> bytes:
 def weight_canaries(folder: Path) -> Iterator[np.ndarray]:
     """Yield the consecutive weights up to the largest one of each tensor below ``folder``."""
     for file in sorted(folder.rglob("*.safetensors")):
-        for tensor in load_file(file).values():
+        for tensor in (tensor for tensor in load_file(file).values() if tensor.size):
             start = max(np.abs(tensor).argmax() + 1 - NUM_WEIGHTS, 0)
             weights = tensor.ravel()[start : start + NUM_WEIGHTS]
             if tensor.dtype.kind == "f" and np.unique(weights).size > NUM_WEIGHTS // 2:

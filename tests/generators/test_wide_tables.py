@@ -9,6 +9,7 @@ from fedkd.data.schema import DataSchema, draft_schema
 from fedkd.data.types.table import TableRows
 from fedkd.generators import Perturbation, TableKind
 from fedkd.generators.base import SENSITIVITY
+from fedkd.generators.histograms import Marginal
 from tests.generators.conftest import bounded
 
 WIDTH = 9
@@ -69,3 +70,13 @@ def test_free_text_keeps_every_word_of_five_rows():
     notes = [f"{' '.join(common)} own{row}" + " rare" * (row < 4) for row in range(5)]
     schema = draft_schema([{"note": notes}])
     assert {cells.word for cells in TableKind(2, schema).columns} == set(common)
+
+
+def test_matching_a_sparse_columns_mean_does_not_overshoot():
+    schema = DataSchema.from_dict({"fields": [bounded("count", "integer", 0, 2)]})
+    (cells,) = TableKind(1, schema).columns
+    probs = np.array([[0.997, 0.003, 0, 0]])
+    marginal = Marginal(cells, 170 * probs, 16.0, probs[0] > 0, probs)
+    values = np.array([-1.0, 0, 1, 0])
+    matched = marginal.match_sums(values, np.array([-0.93 * 170]), 10.0, np.array([170.0]))
+    assert 0.003 < matched.probs[0, 1] <= 0.07

@@ -140,9 +140,10 @@ def test_mlp_hidden_layer_initialization_is_independent_of_output_size():
     plain, wide = (
         MLP_CONFIG.build(count, seed=3, public_inputs=ROWS, fit_inputs=ROWS) for count in (3, 15)
     )
-    for one, other in zip(plain.module.hidden, wide.module.hidden, strict=True):
-        for name, tensor in one.state_dict().items():
-            assert torch.equal(tensor, other.state_dict()[name])
+    # The first layer's further units are the linear path, one per output, and start at zero.
+    pairs = zip(plain.module.hidden.parameters(), wide.module.hidden.parameters(), strict=True)
+    for one, other in pairs:
+        assert torch.equal(one, other[: len(one)]) and not other[len(one) :].any()
 
 
 def test_subset_predictions_match_indexed_predictions():

@@ -341,7 +341,11 @@ class TableKind(TableLayout):
         sums = np.zeros((0, self.num_classes))
         if self._num_sums:
             sums = total["sums"].T / (SUM_SCALE * self.unit)
-            sizes, counts = sums[:2].clip(0)
+            # An error in a class's size shifts its mean in all columns alike, and so looks like a
+            # strong signal. In a wide table, the many histograms give the size more precisely.
+            precisions = [SUM_SCALE**2, 1 / np.square(self.unit * self.size_weights).sum()]
+            counts = np.average([sums[1], counts], axis=0, weights=precisions).clip(0)
+            sizes = sums[0].clip(0)
         marginals = estimate_marginals(self.columns, histograms, counts, noise)
         variance = np.array((noise / SUM_SCALE) ** 2)
         direct_sums = {}

@@ -34,7 +34,8 @@ from fedkd.models.tabular.preprocessing import TableEncoder
 
 # Adam moves every weight at the same speed, so a path's scale is also how fast it learns.
 MAX_HIDDEN_SCALE = 0.3
-FULL_SCALE_ROWS_PER_FEATURE = 16
+MIN_HIDDEN_SCALE = 3e-5  # At 0, the embeddings would hold nothing but the linear path.
+FADING_ROWS_PER_FEATURE = (2, 16)  # The scale grows from its minimum to its maximum in this range.
 LINEAR_SCALE = 0.3  # undone by the output layer, whose steps would otherwise remix the classes
 MAX_FULL_RANK_FEATURES = 1024
 MIN_RANK = 32
@@ -47,11 +48,12 @@ def hidden_scale(num_rows: int, num_features: int) -> float:
     """Return the factor on the hidden layers' output, which vanishes with few rows per feature.
 
     Example:
-        >>> [hidden_scale(num_rows, num_features=100) for num_rows in (160, 800, 100_000)]
-        [0.003, 0.075, 0.3]
+        >>> [hidden_scale(num_rows, num_features=100) for num_rows in (160, 900, 100_000)]
+        [3e-05, 0.075, 0.3]
     """
-    support = min(num_rows / max(num_features, 1) / FULL_SCALE_ROWS_PER_FEATURE, 1)
-    return round(MAX_HIDDEN_SCALE * support**2, 6)
+    low, high = FADING_ROWS_PER_FEATURE
+    support = min(max(num_rows / max(num_features, 1) - low, 0) / (high - low), 1)
+    return max(MAX_HIDDEN_SCALE * support**2, MIN_HIDDEN_SCALE)
 
 
 def first_layer_rank(dim: int, width: int) -> int:
@@ -79,21 +81,23 @@ class TableNetwork(Head):
     def __init__(
         self, inputs: InputLayer, hidden_sizes: Sequence[int], num_classes: int, scale: float
     ) -> None:
-        super().__init__(hidden_sizes[-1], (), num_classes, layer_norm=False)
+        super().__init__(1, (), 1, layer_norm=False)  # Its layers are replaced below.
         self.hidden_sizes = tuple(hidden_sizes)
         self.inputs = inputs
         dim = inputs.dim
         rank = first_layer_rank(dim, hidden_sizes[0])
         num_linear = min(num_classes, hidden_sizes[-1])
         paths = _Paths(rank, hidden_sizes, scale)
+        initial = nn.Linear(dim, rank)
+        self.out = nn.Linear(hidden_sizes[-1], num_classes)  # last, since its size may vary
         # One layer feeds both paths, which is the form that DP-SGD trains.
         first = nn.Linear(dim + inputs.num_bins, rank + num_linear)
         self.hidden = nn.Sequential(first, paths)
         with torch.no_grad():
-            first.weight.zero_()
-            first.bias.zero_()
-            for weights in (first.weight[:rank, :dim], first.bias[:rank]):
-                weights.uniform_(-(dim**-0.5), dim**-0.5)
+            first.weight.zero_()[:rank, :dim] = initial.weight
+            first.bias.zero_()[:rank] = initial.bias
+            self.out.weight.zero_()
+            self.out.bias.zero_()
             # With more classes than units, the classes share them.
             readout = nn.init.eye_ if num_linear == num_classes else nn.init.orthogonal_
             self.out.weight[:, :num_linear] = readout(torch.empty(num_classes, num_linear))

@@ -71,6 +71,7 @@ def test_relabeling_one_unit_moves_the_sum_by_at_most_two_clipping_norms(unit, s
     trainer.max_grad_norm = 0.01
     batch = trainer.batches[0]
     batch.features[:size] = batch.features[0]  # Equal gradients add up, which is the worst case.
+    batch.norms[:size] = batch.norms[0].item()
     sums = []
     for label in (0, 1):
         batch.labels[:size] = label
