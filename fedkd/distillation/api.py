@@ -288,6 +288,8 @@ def distill(
         queries = Queries(_generator_inputs(generator, transfer, samples), generator)
         roles = StudentSamples.of(len(inputs) - num_generated, num_generated)
         setup = StudentSetup(config, len(classes), samples, student_seed(seed), roles)
+        if generator is not None and sizes is not None:  # Otherwise they may be mere weights.
+            setup = replace(setup, num_private=round(sum(sizes)))
         with rescope_error_key("model", "student"), choose_device(device):
             trained, notices = _train(
                 Replies(ensemble), queries, settings, setup, respond=follow_up

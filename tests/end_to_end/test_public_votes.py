@@ -47,7 +47,8 @@ def charged(folder, client):
 def test_votes_are_the_default_only_where_they_are_allowed(tmp_path, changes, algorithm, mechanism):
     plan = hospitals(tmp_path, patients(5), **PUBLIC | changes).plan
     assert (plan.algorithm.name, plan.privacy.mechanism.name) == (algorithm, mechanism)
-    assert plan.tops_up == (plan.revision != 0) == (algorithm == "votes")
+    assert plan.tops_up == (algorithm == "votes")
+    assert plan.revision != 0  # Every job on a table has changed since 0.9.0.
 
 
 @pytest.mark.slow

@@ -114,7 +114,7 @@ class MLP(TrainableModel):
             num_rows = self._num_rows or len(public_inputs if fit_inputs is None else fit_inputs)
             sample, rates = _profile(encoder, public_inputs)
             inputs = InputLayer.fit(encoder, sample, rates, num_rows)
-            scale = hidden_scale(num_rows, int(np.count_nonzero(rates)))
+            scale = hidden_scale(num_rows, int(np.count_nonzero(rates)), len(self.hidden_sizes))
             network = TableNetwork(inputs, self.hidden_sizes, num_classes, scale)
         if encoder.data_schema:
             # A student never trains the weights of a declared category or missing value indicator

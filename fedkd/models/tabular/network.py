@@ -33,7 +33,9 @@ from fedkd.models.tabular.input_layer import MAX_BINS, InputLayer
 from fedkd.models.tabular.preprocessing import TableEncoder
 
 # Adam moves every weight at the same speed, so a path's scale is also how fast it learns.
-MAX_HIDDEN_SCALE = 0.3
+MAX_HIDDEN_SCALE = (
+    0.3  # of several layers, whose steps multiply. A single one keeps its full speed.
+)
 MIN_HIDDEN_SCALE = 3e-5  # At 0, the embeddings would hold nothing but the linear path.
 FADING_ROWS_PER_FEATURE = (2, 16)  # The scale grows from its minimum to its maximum in this range.
 LINEAR_SCALE = 0.3  # undone by the output layer, whose steps would otherwise remix the classes
@@ -44,16 +46,17 @@ BIN_TENSORS = ("inputs.bin_columns", "inputs.bin_centers", "inputs.bin_slopes", 
 _FIRST_WEIGHT = "hidden.0.weight"
 
 
-def hidden_scale(num_rows: int, num_features: int) -> float:
+def hidden_scale(num_rows: int, num_features: int, num_layers: int) -> float:
     """Return the factor on the hidden layers' output, which vanishes with few rows per feature.
 
     Example:
-        >>> [hidden_scale(num_rows, num_features=100) for num_rows in (160, 900, 100_000)]
+        >>> [hidden_scale(num_rows, 100, num_layers=2) for num_rows in (160, 900, 100_000)]
         [3e-05, 0.075, 0.3]
     """
     low, high = FADING_ROWS_PER_FEATURE
     support = min(max(num_rows / max(num_features, 1) - low, 0) / (high - low), 1)
-    return max(MAX_HIDDEN_SCALE * support**2, MIN_HIDDEN_SCALE)
+    full_scale = MAX_HIDDEN_SCALE if num_layers > 1 else 1.0
+    return max(full_scale * support**2, MIN_HIDDEN_SCALE)
 
 
 def first_layer_rank(dim: int, width: int) -> int:

@@ -56,7 +56,8 @@ def offer(client: Path, public: list[tuple[str, str]], *overrides: str) -> tuple
 def forge(job: Job, **tables: Any) -> Job:
     """Change a job's scenario without the checks of an honest server."""
     changes = {"scenario": job.scenario | tables}
-    if tables.get("privacy", {}).get("secure_aggregation"):
+    is_table = tables.get("student", {}).get("model") == "mlp"  # They changed in the same release.
+    if is_table or tables.get("privacy", {}).get("secure_aggregation"):
         changes["revision"] = SECURE_AGGREGATION_REVISION
     return Job(**job.model_dump() | changes)
 
