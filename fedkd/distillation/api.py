@@ -287,9 +287,15 @@ def distill(
         )
         queries = Queries(_generator_inputs(generator, transfer, samples), generator)
         roles = StudentSamples.of(len(inputs) - num_generated, num_generated)
-        setup = StudentSetup(config, len(classes), samples, student_seed(seed), roles)
-        if generator is not None and sizes is not None:  # Otherwise they may be mere weights.
-            setup = replace(setup, num_private=round(sum(sizes)))
+        setup = StudentSetup(
+            config,
+            len(classes),
+            samples,
+            student_seed(seed),
+            roles,
+            # Without statistics of the same samples, the sizes may be mere weights.
+            num_private=round(sum(sizes or ())) if generator else 0,
+        )
         with rescope_error_key("model", "student"), choose_device(device):
             trained, notices = _train(
                 Replies(ensemble), queries, settings, setup, respond=follow_up
