@@ -235,6 +235,8 @@ class TrainableModel(ModelConfig):
         vocab_weight_names: Tensors whose first dimension depends on the training data, as a
             vocabulary's does.
         fixed_outputs: Whether the user, and not the method, determines the number of outputs.
+        has_rare_inputs: Whether its first linear layer reads features that are mostly 0, such as
+            one-hot categories.
         max_epoch_samples: Number of random samples after which an epoch of the default schedule
             ends, so that early stopping need not wait for passes over millions. None means all.
         max_small_samples: Size up to which a client trains on all its data with a fixed schedule,
@@ -249,6 +251,7 @@ class TrainableModel(ModelConfig):
     is_portable: ClassVar[bool] = False
     vocab_weight_names: ClassVar[tuple[str, ...]] = ()
     fixed_outputs: ClassVar[bool] = False
+    has_rare_inputs: ClassVar[bool] = False
     max_epoch_samples: ClassVar[int | None] = None
     max_small_samples: ClassVar[int] = 0
 
@@ -269,6 +272,11 @@ class TrainableModel(ModelConfig):
         "the label under `labels.geometry`, as in KNOT's reference implementation.",
     )
     _phase_epochs: int | None = PrivateAttr(None)  # see `with_default_epochs`
+
+    @property
+    def has_linear_path(self) -> bool:
+        """Whether a linear path, which starts at zero, bypasses the hidden layers."""
+        return False
 
     @property
     def max_epochs(self) -> int:

@@ -46,7 +46,7 @@ class MLP(TrainableModel):
     """A ReLU network with a linear path and numeric embeddings, for tables and feature vectors."""
 
     input_types = ("table", "array")
-    cpu_only = cheap_training = is_portable = cosine_decay = True
+    cpu_only = cheap_training = is_portable = cosine_decay = has_rare_inputs = True
     max_epoch_samples = 100_000
     max_small_samples = 500
     vocab_weight_names = BIN_TENSORS
@@ -59,6 +59,11 @@ class MLP(TrainableModel):
         (128, 128), description="Sizes of the hidden layers, from input to output."
     )
     _num_rows: int | None = PrivateAttr(None)  # see `sized_for`
+
+    @property
+    def has_linear_path(self) -> bool:
+        """Whether it is a table network, and not a plain linear model."""
+        return bool(self.hidden_sizes)
 
     @property
     def feature_dim(self) -> int | None:
@@ -109,7 +114,7 @@ class MLP(TrainableModel):
         """
         encoder = TableEncoder.fit(public_inputs)
         with fork_rng(derive_seed(seed, "", 0, "initial weights")):
-            if not self.hidden_sizes:
+            if not self.has_linear_path:
                 return MLPClassifier(Head(encoder.dim, (), num_classes, layer_norm=False), encoder)
             num_rows = self._num_rows or len(public_inputs if fit_inputs is None else fit_inputs)
             sample, rates = _profile(encoder, public_inputs)

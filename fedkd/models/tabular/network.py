@@ -33,9 +33,7 @@ from fedkd.models.tabular.input_layer import MAX_BINS, InputLayer
 from fedkd.models.tabular.preprocessing import TableEncoder
 
 # Adam moves every weight at the same speed, so a path's scale is also how fast it learns.
-MAX_HIDDEN_SCALE = (
-    0.3  # of several layers, whose steps multiply. A single one keeps its full speed.
-)
+MAX_HIDDEN_SCALE = 0.3  # of several layers, whose steps multiply. A single one has 1.
 MIN_HIDDEN_SCALE = 3e-5  # At 0, the embeddings would hold nothing but the linear path.
 FADING_ROWS_PER_FEATURE = (2, 16)  # The scale grows from its minimum to its maximum in this range.
 LINEAR_SCALE = 0.3  # undone by the output layer, whose steps would otherwise remix the classes

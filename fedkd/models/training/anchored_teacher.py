@@ -33,9 +33,7 @@ from fedkd.models.determinism import fork_rng
 from fedkd.models.featurized import ModelInputs, Subset, take_rows
 from fedkd.models.hardware import computing
 from fedkd.models.head import output_layer
-from fedkd.models.shallow import ShallowModel
-from fedkd.models.tabular.mlp import MLPClassifier
-from fedkd.models.tabular.network import TableNetwork
+from fedkd.models.shallow import DenseClassifier, ShallowModel
 from fedkd.models.training.linear import fit_linear
 from fedkd.models.training.minibatches import MinibatchLoop, train_without_noise, training_step
 from fedkd.models.training.trainer import LossFunction, predict_logits
@@ -144,7 +142,7 @@ class AnchoredTask:
         # The correction must start at zero. Zeros in the output layer would block every gradient if
         # it is frozen, and those of a table network's linear path, whose weights are zero too.
         is_trainable = all(weight.requires_grad for weight in head)
-        if is_trainable and not isinstance(correction.module, TableNetwork):
+        if is_trainable and not settings.has_linear_path:
             for weight in head:
                 weight.detach().zero_()
         else:
@@ -262,7 +260,7 @@ class AnchoredTask:
         batches = self._batches(inputs, settings)
         mixed = loss(float(np.mean(batches[0] >= len(self.queries))))
         optimizer = MinibatchLoop(model, inputs, mixed, settings, np.arange(len(inputs))).optimizer
-        if isinstance(model, MLPClassifier):
+        if settings.has_rare_inputs and isinstance(model, DenseClassifier):
             optimizer.damp_rare_inputs(model.as_dense().layers[0].get_parameter("weight"))
         config = settings.step_config
         if settings.batch_size == 1:  # A step needs a query and a private sample, one at a time.
