@@ -163,6 +163,6 @@ class _Paths(nn.Module):
 
     def forward(self, units: Tensor) -> Tensor:
         """Map shape (batch_size, rank + num_linear) to (batch_size, hidden_sizes[-1])."""
-        hidden, linear = units.split([self.rank, units.shape[1] - self.rank], dim=1)
+        hidden, linear = torch.split(units, [self.rank, units.shape[1] - self.rank], dim=1)
         embeddings: Tensor = self.scale * self.layers(hidden)
         return embeddings + F.pad(LINEAR_SCALE * linear, (0, embeddings.shape[1] - linear.shape[1]))
