@@ -14,7 +14,7 @@ from fedkd.data.schema import DataSchema
 from fedkd.data.schema.draft import draft_schema, infer_type
 from fedkd.data.types.text import Texts
 from fedkd.errors import DataError, ModelError
-from fedkd.generators.column_partitions import word_sets
+from fedkd.generators.column_partitions import word_presence
 from fedkd.models.bow.model import BagOfWords
 from fedkd.models.tabular.preprocessing import TableEncoder
 from fedkd.text import TOKEN, UNSPACED_RUN, find_words, normalize, normalize_text, tokenize
@@ -99,8 +99,8 @@ def test_notes_in_a_table_are_read_as_whole_words(words, separator):
     assert column.vocabulary == tuple(sorted(words))
     features = TableEncoder.from_schema(schema).transform({"notes": notes})
     assert features[:, 1:].tolist() == [[word in note for word in sorted(words)] for note in notes]
-    found = word_sets(column, np.array(notes, object))
-    assert found.tolist() == [{word for word in words if word in note} for note in notes]
+    found = word_presence(column, np.array(notes, object))
+    assert all(found[word].tolist() == [word in note for note in notes] for word in words)
 
 
 @pytest.mark.parametrize("pattern", ["a{}-1f-4c-9e-77", "https://a.org/b/c/{}", "患者{}"])
@@ -110,7 +110,8 @@ def test_identifiers_with_several_parts_are_not_free_text(pattern):
 
 def test_declared_words_are_normalized_and_phrases_refused():
     (column,) = notes_schema(notes=["Fever", "U\u0308bel"]).fields
-    assert word_sets(column, np.array(["FEVER, übel"], object))[0] == {"fever", "übel"}
+    found = word_presence(column, np.array(["FEVER, übel"], object))
+    assert found == {"fever": True, "übel": True}
     with raises(DataError, key="data.schema"):
         notes_schema(notes=["chest pain"])
 

@@ -189,22 +189,25 @@ class Word(ColumnPartition):
         return 2
 
     def encode(self, values: AnyArray) -> Int64Array:
-        """Return the cell of each of the :func:`word_sets`, shape (num_samples,)."""
-        return np.array([self.word not in words for words in values.tolist()], np.int64)
+        """Return the cells for this word's :func:`word_presence`, shape (num_samples,)."""
+        return np.logical_not(values).astype(np.int64)
 
     def decode(self, cells: Int64Array, uniforms: Float64Array) -> AnyArray:
         """Pick a value within each of ``cells`` by ``uniforms``, both of shape (num_samples,)."""
         return np.array([self.word, ""], object)[cells]
 
 
-def word_sets(column: Column, texts: AnyArray) -> AnyArray:
-    """Return each text's set of the column's words. Both arrays have shape (num_samples,).
+def word_presence(column: Column, texts: AnyArray) -> dict[str, BoolArray]:
+    """Return, for each of the column's words, which texts contain it, shape (num_samples,).
 
     Each text is tokenized once, so that the work does not depend on which words it contains.
     """
-    vocabulary = frozenset(column.vocabulary or ())
-    tokens = (find_words(str(text)) for text in texts.tolist())
-    return np.fromiter(map(vocabulary.intersection, tokens), object, len(texts))
+    words = dict.fromkeys((column.vocabulary or ())[:MAX_WORDS])
+    positions = {word: index for index, word in enumerate(words)}
+    presence = np.zeros((len(positions) + 1, len(texts)), bool)  # The last row takes other words.
+    for index, text in enumerate(texts.tolist()):
+        presence[list(map(positions.get, find_words(str(text)), repeat(-1))), index] = True
+    return {word: presence[position] for word, position in positions.items()}
 
 
 def divide_column(column: Column, num_bins: int) -> list[ColumnPartition]:

@@ -8,6 +8,7 @@ from collections.abc import Sequence
 import numpy as np
 
 from fedkd._utils.arrays import Float64Array
+from fedkd.generators.column_partitions import Word
 from fedkd.generators.histograms import Marginal
 from fedkd.generators.moments import clipped_eigh, discriminant_temperature
 from fedkd.generators.tables.moments import TableMoments
@@ -46,6 +47,9 @@ def _fit_block(moments: TableMoments) -> tuple[list[Float64Array], Float64Array]
     separations = ((weights @ covariance) * weights).sum(axis=1)
     logits = []
     for marginal, table, span in moments.columns:
+        if isinstance(marginal.cells, Word) and not table.size:  # It is left to the teachers.
+            logits.append(np.zeros(marginal.probs.shape))
+            continue
         # A tail that the noise hid lies many standard deviations out, so it is not extrapolated.
         occupied = table[marginal.probs.any(axis=0)]
         clipped = table.clip(occupied.min(axis=0), occupied.max(axis=0))

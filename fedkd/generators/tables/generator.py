@@ -27,8 +27,9 @@ from fedkd.generators.base import (
 from fedkd.generators.column_partitions import (
     ColumnPartition,
     NumericBins,
+    Word,
     divide_column,
-    word_sets,
+    word_presence,
 )
 
 DEFAULT_BINS = 12  # without DP. More bins reveal more, and the noise leaves little of them.
@@ -72,8 +73,14 @@ class TableLayout(GeneratorKind):
         rows = rows.conform(self.layout, "The table")
         values = dict(zip(rows.numeric, to_differences(rows.numbers, self.schema).T, strict=True))
         values |= zip(rows.categorical, (cells.to_array() for cells in rows.strings), strict=True)
-        values |= {c.name: word_sets(c, values[c.name]) for c in self.schema.fields if c.free_text}
-        return [values[cells.column.name] for cells in self.columns]
+        texts = (column for column in self.schema.fields if column.free_text)
+        words = {column.name: word_presence(column, values[column.name]) for column in texts}
+        return [
+            words[cells.column.name][cells.word]
+            if isinstance(cells, Word)
+            else values[cells.column.name]
+            for cells in self.columns
+        ]
 
     @property
     def layout(self) -> dict[str, Any]:

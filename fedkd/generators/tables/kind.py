@@ -234,11 +234,15 @@ class TableKind(TableLayout):
 
         A column with more categories than fit into a block has none. The classifier then reads its
         histograms directly, as naive Bayes does.
+
+        Without DP, a word has none either, and the classifier ignores it. Teachers learn words well
+        from scratch, but cannot unlearn the noise in the weights of hundreds of them.
         """
         cells = self.columns[index]
-        if _max_features(cells) > MAX_BLOCK_FEATURES:
+        is_word = isinstance(cells, Word)
+        if _max_features(cells) > MAX_BLOCK_FEATURES or (is_word and self.moments == 2):
             return np.zeros((cells.size, 0), np.int64)
-        return cells.features(missing=self.moments != 1 and not isinstance(cells, Word))
+        return cells.features(missing=self.moments != 1 and not is_word)
 
     @cached_property
     def gram(self) -> GramCode:
