@@ -36,6 +36,7 @@ from fedkd.models.tabular.preprocessing import TableEncoder
 MAX_HIDDEN_SCALE = 0.3  # of several layers, whose steps multiply. A single one has 1.
 MIN_HIDDEN_SCALE = 3e-5  # At 0, the embeddings would hold nothing but the linear path.
 FADING_ROWS_PER_FEATURE = (2, 16)  # The scale grows from its minimum to its maximum in this range.
+NUM_COVERED_FEATURES = 32  # These do not count, since the queries cover a space so small.
 LINEAR_SCALE = 0.3  # undone by the output layer, whose steps would otherwise remix the classes
 MAX_FULL_RANK_FEATURES = 1024
 MIN_RANK = 32
@@ -48,11 +49,12 @@ def hidden_scale(num_rows: int, num_features: int, num_layers: int) -> float:
     """Return the factor on the hidden layers' output, which vanishes with few rows per feature.
 
     Example:
-        >>> [hidden_scale(num_rows, 100, num_layers=2) for num_rows in (160, 900, 100_000)]
+        >>> [hidden_scale(num_rows, 132, num_layers=2) for num_rows in (160, 900, 100_000)]
         [3e-05, 0.075, 0.3]
     """
     low, high = FADING_ROWS_PER_FEATURE
-    support = min(max(num_rows / max(num_features, 1) - low, 0) / (high - low), 1)
+    rows_per_feature = num_rows / max(num_features - NUM_COVERED_FEATURES, 1)
+    support = min(max(rows_per_feature - low, 0) / (high - low), 1)
     full_scale = MAX_HIDDEN_SCALE if num_layers > 1 else 1.0
     return max(full_scale * support**2, MIN_HIDDEN_SCALE)
 

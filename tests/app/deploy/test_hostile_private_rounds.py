@@ -116,12 +116,12 @@ class Coordinator:
         accept_generator(client.folder, client.config, kind.build(parameters).to_bytes())
         return public_fingerprint(client.folder, client.config, "transfer")
 
-    def send_scores(self, name, index, seed=0, class_size=1):
+    def send_scores(self, name, index, seed=0, class_size=1, sign=1):
         """Send huge scores that cancel up to rounding; return the request for the votes on them."""
         queries = self.send_generator(name, class_size)
         samples = self.client(name).public_inputs("transfer")
         basis = query_weights(samples, len(samples)).basis
-        scores = 1e15 * np.random.default_rng(seed).normal(size=(len(basis), 2))
+        scores = sign * 1e15 * np.random.default_rng(seed).normal(size=(len(basis), 2))
         fields = array_fields("model", index, scores - basis @ (basis.T @ scores))
         self.ask(name, SEND, index, **fields)
         return StepRequest("votes", index, queries, [fields["sha256"]])
@@ -184,9 +184,11 @@ def test_amplified_rounding_stays_within_the_sensitivity(tmp_path, monkeypatch, 
 
     monkeypatch.setattr(NoiseShare, "add_to", record)
     for name in "ab":
-        server.ask(name, STEP, 1, **server.send_scores(name, 1).fields)
+        # Scores that predict the patient's label exactly get no vote, so both signs are tried.
+        for index, sign in enumerate((1, -1), 1):
+            server.ask(name, STEP, index, **server.send_scores(name, index, sign=sign).fields)
         server.send_student(name)
-    assert 0 < np.linalg.norm(exact[0] - exact[1]) <= 1
+    assert 0 < np.linalg.norm(np.subtract(exact[:2], exact[2:]), axis=1).max() <= 1
     # The student ignores its input, so only a row's position could change its test prediction.
     num_distinct = len(np.unique(load_test_data(server.client("a")).predictions, axis=0))
     assert num_distinct == 1
