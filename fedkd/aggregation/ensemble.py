@@ -90,6 +90,7 @@ class Ensemble(ABC):
         class_prior: Pooled class counts or frequencies, shape (num_classes,), if they are known
             apart from the teachers. Students are calibrated to them.
         class_prior_variance: Variance of the DP noise in each of these frequencies.
+        is_stratified: Whether the samples were drawn with these frequencies.
         statistics: The totals of the statistics in the method's ``Requirements``, by name. Each has
             its declared arrays, and the standard deviation of their DP noise as "_stddev".
         soft_labels: The result of anchored rounds, shape (num_samples, num_classes), if any. Every
@@ -114,6 +115,7 @@ class Ensemble(ABC):
     instance_weights: Float32Array | None = None
     class_prior: Float64Array | None = None
     class_prior_variance: float = 0.0
+    is_stratified: bool = False
     statistics: dict[str, dict[str, Float64Array]] = field(default_factory=dict)
     soft_labels: Float32Array | None = None
     is_calibrated: bool = True

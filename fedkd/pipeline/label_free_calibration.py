@@ -61,7 +61,12 @@ class Population:
 
         These are the summed instance weights. If they hardly vary, the transfer set resembles the
         pooled data and their variation is mostly error, so they are shrunk toward 1.
+
+        Samples that were drawn by class need none. Weights would even favor the classes that the
+        generator imitates best, and the intercepts would then push the student away from those.
         """
+        if self.predictions.is_stratified:
+            return None
         instance_weights = self._uncorrected.instance_weights
         if instance_weights is None or self.predictions.class_scales is None:
             return None
@@ -138,7 +143,12 @@ def add_class_prior(view: EnsembleT, clients: Ensemble, queries: Queries) -> Ens
     is_incomplete = generator.class_counts.sum() < clients.client_sizes.sum() - 4 * noise
     if is_incomplete and reported.any(axis=1).all():
         prior = clients.client_sizes @ reported
-    return replace(view, class_prior=prior, class_prior_variance=variance)
+    return replace(
+        view,
+        class_prior=prior,
+        class_prior_variance=variance,
+        is_stratified=queries.is_drawn and not is_incomplete,
+    )
 
 
 def fit_calibration(

@@ -26,12 +26,14 @@ class Queries:
         num_private: Total training set size behind those statistics, if it is known.
         featurize: For a generator that ``reads_features``, maps samples to their frozen features.
             By default, the samples are the features.
+        is_drawn: Whether the generator drew the samples, and so with the pooled class frequencies.
     """
 
     samples: Any
     generator: Generator | None = None
     num_private: int | None = None
     featurize: Callable[[Any], AnyArray] | None = field(default=None, repr=False)
+    is_drawn: bool = False
 
     def classify(self, samples: Any) -> Float64Array:
         """Return the generator's probabilities for any samples, (num_samples, num_classes)."""
