@@ -106,7 +106,12 @@ def replace_link(link: Path, target: str | Path) -> None:
 
 
 def suggest_path(path: Path) -> str | None:
-    """Suggest a correction for a missing path: its name in a subdirectory, or a similar name."""
+    """Suggest a correction for a missing path: its name in a subdirectory, or a similar name.
+
+    Raises:
+        FedkdError: If the path only seems to be missing, because a directory is closed.
+    """
+    check_access(path)
     if not path.name:
         return None
     nested = sorted(path.parent.glob(f"*/{glob.escape(path.name)}"))
@@ -220,6 +225,38 @@ def is_file(path: Path) -> bool:
         return False
 
 
+def check_access(path: Path, key: str | None = None) -> None:
+    """Raise :class:`FedkdError` if a directory at or above ``path`` is closed to this user.
+
+    fedkd closes its directories with private data, and they then look missing or empty to others.
+
+    Args:
+        path: A file or directory, which need not exist.
+        key: The setting that chooses it, if any.
+    """
+    if not _is_closed(path):
+        return
+    closed = next(filter(_is_closed, (*reversed(path.absolute().parents), path)))
+    setting = f"`{key}`" if key else "the path (for a run, `run.output_dir`)"
+    raise FedkdError(
+        "The directory $value is closed to you. It probably belongs to another user, or to root "
+        "after a run in a container.",
+        key=key,
+        value=str(closed.absolute()),
+        code="closed_directory",
+        hint=f"To write your own results, change {setting}. To use its student, ask its owner to "
+        "save a copy. If it is yours, take it back with `sudo chown -R $USER`.",
+    )
+
+
+def _is_closed(path: Path) -> bool:
+    try:
+        os.stat(f"{path}/.")  # noqa: PTH116  # `Path` would drop the dot, which enters the directory
+    except (OSError, ValueError) as error:
+        return isinstance(error, PermissionError)
+    return False
+
+
 def can_write(path: Path, *, is_dir: bool = False) -> bool:
     """Return whether ``path`` is writable, assuming that missing parents will be created."""
     try:
@@ -235,6 +272,7 @@ def can_write(path: Path, *, is_dir: bool = False) -> bool:
 
 def check_writable(path: Path, *, is_dir: bool = False) -> None:
     """Raise :class:`FedkdError` if a user-supplied output path is not writable."""
+    check_access(path)
     if not can_write(path, is_dir=is_dir):
         message = f"Cannot write to the {'directory' if is_dir else 'file'} $value."
         raise FedkdError(message, value=str(path), code="not_writable", hint="Choose another path.")
@@ -251,6 +289,7 @@ def check_file_system(folder: Path, key: str, *, needs_links: bool = True) -> No
     Raises:
         FedkdError: If an operation fails.
     """
+    check_access(folder, key)
     feature = "writing files"
     try:
         existing = next(path for path in (folder, *folder.absolute().parents) if path.exists())

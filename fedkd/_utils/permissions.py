@@ -16,7 +16,7 @@ from pathlib import Path
 from uuid import uuid4
 
 from fedkd._utils.disk import raise_if_disk_full
-from fedkd._utils.files import read_text_or_none, write_text
+from fedkd._utils.files import check_access, read_text_or_none, write_text
 
 IGNORE_FILE = ".gitignore"
 _IGNORE_ALL = "# Created by fedkd, because this directory has private data.\n*\n"
@@ -29,7 +29,11 @@ def make_private_dir(folder: Path) -> None:
 
     An existing one is closed, since an older version, a copy or a zip file may have left it open.
     The caller must know that it is fedkd's own. Missing parents follow the umask.
+
+    Raises:
+        FedkdError: If another user has closed it.
     """
+    check_access(folder)
     folder.mkdir(mode=0o700, parents=True, exist_ok=True)
     set_mode(folder, stat.S_IMODE(folder.stat().st_mode) & ~0o077)
     with _if_supported():
@@ -48,6 +52,7 @@ def make_private_store(folder: Path) -> None:
     It has a common name such as ``.data``. If it has other entries or is a link, it is therefore
     taken for the user's, and left as it is.
     """
+    check_access(folder)
     if is_private_dir(folder) or is_store(folder):
         make_private_dir(folder)
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from pathlib import Path
 
+from fedkd._utils.files import check_access
 from fedkd._utils.permissions import is_private_dir, is_store, make_private_dir, make_private_store
 
 SUBDIRECTORIES = (
@@ -27,6 +28,7 @@ def protect_cache(root: Path, subdirectories: Sequence[str] = SUBDIRECTORIES) ->
         root: The cache. The user may have made it, as for ``FEDKD_CACHE`` or ``~/.cache``.
         subdirectories: What to create and close instead of ``root`` in that case.
     """
+    check_access(root)
     if not root.exists() or is_private_dir(root) or _is_unmarked_cache(root):
         make_private_dir(root)
     else:

@@ -1,10 +1,14 @@
-"""The one conversion of pandas, polars and Arrow tables. It imports none of them by itself."""
+"""The one conversion of pandas, polars and Arrow tables, and of lists of dicts.
+
+It imports none of them by itself.
+"""
 
 from __future__ import annotations
 
 import sys
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 from importlib import import_module
+from itertools import chain
 from typing import Any
 
 from fedkd.columns.cells import to_cells
@@ -20,8 +24,48 @@ def to_pandas(table: Any) -> Any:
     if library == "polars" and hasattr(table, "collect"):  # a LazyFrame
         table = table.collect()
     if library in ("polars", "pyarrow") and hasattr(table, "columns"):
-        return import_module("pyarrow").table(table).to_pandas()
+        pa = import_module("pyarrow")
+        arrow = pa.table(table)
+        table = arrow.to_pandas()
+        for name, cells in zip(arrow.column_names, arrow.columns, strict=True):
+            if pa.types.is_integer(cells.type) and cells.null_count and name in table:
+                table[name] = _exact_integers(cells.to_pylist())
     return table
+
+
+def is_records(value: Any) -> bool:
+    """Return whether ``value`` is a list of rows that are dicts, as in a JSON file."""
+    is_filled_list = isinstance(value, list | tuple) and len(value) > 0
+    return is_filled_list and all(isinstance(row, Mapping) for row in value)
+
+
+def from_records(rows: Any) -> Any:
+    """Convert a list of dicts to a DataFrame, and return anything else unchanged.
+
+    A key that a row lacks is a missing value.
+
+    Example:
+        >>> from_records([{"id": 2**60 + 1}, {}])["id"].tolist()
+        [1152921504606846977, <NA>]
+    """
+    if not is_records(rows):
+        return rows
+    names = dict.fromkeys(chain.from_iterable(rows))
+    return from_columns({name: [row.get(name) for row in rows] for name in names})
+
+
+def from_columns(columns: Mapping[Any, list[Any]]) -> Any:
+    """Return a DataFrame of equally long lists of cells, in which None is a missing value."""
+    exact = {name: _exact_integers(cells) for name, cells in columns.items()}
+    return import_module("pandas").DataFrame(exact)
+
+
+def _exact_integers(cells: list[Any]) -> Any:
+    """Keep pandas from making floats of integers beside a missing cell, which rounds long IDs."""
+    if set(map(type, cells)) != {int, type(None)}:
+        return cells
+    fits = all(-(2**63) <= cell < 2**63 for cell in cells if cell is not None)
+    return import_module("pandas").array(cells, "Int64" if fits else object)
 
 
 def is_dataframe(value: Any) -> bool:

@@ -104,7 +104,7 @@ def load_corpus(
     names = filter_class_names(all_names, labels_config.keep)
     if labels_config.keep is None and is_alphabetical:
         _reject_position_lists(labels_config, names)
-    warnings += quality_checks.find_missing_value_markers(sources)
+    warnings += quality_checks.find_missing_value_markers(sources, data.label_column)
     warnings += quality_checks.find_similar_names("classes", names, "Use `labels.rename` to merge.")
     warnings += quality_checks.find_rare_labels(renamed, names)
     warnings += quality_checks.find_disjoint_sources([*renamed, own] if own else renamed)
@@ -179,7 +179,8 @@ def load_unlabeled(
         spec = spec or _input_spec(table.inputs, data)
         samples = Samples.of(spec.conform(table.inputs, table.origin), group=table.group)
         parts.append(samples.with_record_keys())
-        warnings += [*content.warnings, *quality_checks.find_missing_value_markers([content])]
+        warnings += content.warnings
+        warnings += quality_checks.find_missing_value_markers([content], data.label_column)
     return concat_datasets(parts), tuple(warnings)
 
 
@@ -225,7 +226,7 @@ def load_labeled(
         # Dropping the 2s of labels that count from 1 would leave the 1s in the wrong class.
         _check_server_coding(renamed, {"labels.keep": sort_class_names(names)}, data.label_column)
     splits, warnings = _to_datasets(renamed, names, spec, data)
-    warnings += quality_checks.find_missing_value_markers([content])
+    warnings += quality_checks.find_missing_value_markers([content], data.label_column)
     seen = [*names, *sorted(unknown)] if unknown else []
     warnings += quality_checks.find_similar_names("classes", seen, "Use one spelling.")
     return splits["train"], (*content.warnings, *warnings)

@@ -26,6 +26,7 @@ from fedkd._utils.permissions import (
     make_private_store,
 )
 from fedkd.columns.dataframes import INDEX_COLUMNS, is_dataframe, to_pandas, with_index_columns
+from fedkd.columns.names import column_name
 from fedkd.data.datasets.conversion import ClassColumn, class_column, is_image_list, to_storage
 from fedkd.data.partition import numbered_clients
 from fedkd.data.schema import DataSchema
@@ -147,14 +148,14 @@ class FrameWriter:
             columns = list(zip(table.column_names, table.columns, strict=True))
             metadata = frame.features.arrow_schema.metadata  # has the names of a ClassLabel
         names = [str(name) for name, _ in columns]
-        saved = set(names if self.columns is None else self.columns)
+        saved = set(map(column_name, names if self.columns is None else self.columns))
         fields = self.schema.fields if self.schema else ()
         marks = {f.name: f.decimal_char for f in fields if f.kind == "number"}
         if fields:
             columns = [(name, _fix_type(cells, marks.get(str(name)))) for name, cells in columns]
         arrays = [
             _to_arrow(column, name, key, is_table=self.is_table)
-            if name in saved
+            if column_name(name) in saved
             else pa.nulls(len(frame))
             for name, (_, column) in zip(names, columns, strict=True)
         ]

@@ -242,4 +242,4 @@ def _warnings(cost: Float64Array, geometry: Geometry, names: tuple[str, ...]) ->
         "transport penalizes all errors equally. Describe any class similarities in [labels], or "
         "set `labels.geometry = 'onehot'` if there are none."
     )
-    return (Notice(text, code="uniform_ground_cost"),)
+    return (Notice(text, code="uniform_ground_cost", shareable=True),)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from decimal import Decimal, InvalidOperation
 from itertools import chain, combinations
 
@@ -13,10 +13,12 @@ from fedkd.columns.cells import factorize
 from fedkd.data.config import DataConfig, LabelsConfig
 from fedkd.data.readers.cleaning import to_class_name
 from fedkd.data.readers.sources import Source
+from fedkd.data.readers.tables import Table
 from fedkd.data.samples import Samples, format_truncated
+from fedkd.data.schema.draft import infer_type
 from fedkd.data.types.table import TableRows
 from fedkd.errors import Notice
-from fedkd.text import NA_MARKERS, normalize_text
+from fedkd.text import MISSING_SPELLINGS, NA_MARKERS, normalize_text
 
 _RARE_CLASS_SIZE = 3
 _MAX_WARNINGS = 5
@@ -50,24 +52,41 @@ def canonical_name(name: str) -> str | Decimal:
     return number if number.is_finite() else normalized
 
 
-def find_missing_value_markers(sources: Sequence[Source]) -> list[str]:
-    """Warn about values such as "NaN" or "null", unless they are declared class names."""
-    warnings: list[str] = []
-    for source in sources:
-        for table in source.tables.values():
-            labels = () if source.class_names is not None else table.label or ()
-            columns = {"text": table.inputs.as_text(), "label": labels, "domain": table.domain}
-            for key, column in columns.items():
-                hint = "clear them and set `data.on_bad_rows = 'drop'`"
-                if key == "domain":
-                    hint = "replace them with a name such as 'other'"
-                for marker, count in Counter(filter(NA_MARKERS.__contains__, column)).items():
-                    message = (
-                        f"The {key} {marker!r} in {count} row(s) of {table.origin} is treated as "
-                        f"regular data. If these are missing values, {hint}."
-                    )
-                    warnings.append(Notice(message, code="missing_value_marker", count=count))
-    return warnings
+def find_missing_value_markers(sources: Sequence[Source], label: str) -> list[str]:
+    """Apply :func:`find_table_markers` to each split, given the name of the label column."""
+    return [
+        notice
+        for source in sources
+        for table in source.tables.values()
+        for notice in find_table_markers(
+            table, label, has_declared_classes=source.class_names is not None
+        )
+    ]
+
+
+def find_table_markers(table: Table, label: str, *, has_declared_classes: bool) -> Iterator[Notice]:
+    """Warn about labels, domains and texts that would be missing values in an input column.
+
+    Args:
+        table: One split of a file.
+        label: Name of its label column.
+        has_declared_classes: Whether the classes are declared, so that even "NA" may be one.
+    """
+    labels = () if has_declared_classes else table.label or ()
+    # Among numbers, an input column also takes words such as "unknown" for missing.
+    words = infer_type(label, list(set(labels))).missing_values if labels else None
+    drop = "clear them and set `data.on_bad_rows = 'drop'`"
+    for subject, cells, markers, remedy in (
+        ("The text", table.inputs.as_text(), NA_MARKERS, drop),  # "?" can be a whole message.
+        (f"In {label!r}, the label", labels, (*MISSING_SPELLINGS, *(words or ())), drop),
+        ("The domain", table.domain, MISSING_SPELLINGS, "replace them with a name such as 'other'"),
+    ):
+        for marker, count in Counter(filter((set(markers) - {""}).__contains__, cells)).items():
+            message = (
+                f"{subject} {marker!r} in {count} row(s) of {table.origin} is treated as regular "
+                f"data. If these are missing values, {remedy}. If not, there is nothing to fix."
+            )
+            yield Notice(message, code="missing_value_marker", count=count)
 
 
 def find_rare_labels(sources: Sequence[Source], names: Sequence[str]) -> list[str]:

@@ -25,10 +25,13 @@ from fedkd.calibration.scaling import Calibration
 from fedkd.columns.alignment import Axis, align, align_columns, find_labels, is_labeled
 from fedkd.columns.dataframes import has_categoricals
 from fedkd.data.coverage.findings import Summary
+from fedkd.data.label_checks import check_labels
 from fedkd.data.labels import LabelSpec, pos_label_index
+from fedkd.data.samples import Samples
 from fedkd.data.schema import DataSchema
 from fedkd.data.types.base import Inputs
-from fedkd.data.types.spec import column_names
+from fedkd.data.types.spec import InputSpec, column_names
+from fedkd.data.types.table import TableRows
 from fedkd.distillation.augmentation import (
     AugmentedSet,
     augment,
@@ -271,6 +274,7 @@ def distill(
                 has_hidden_layer=config.has_hidden_layer,
             )
         )
+        warn_all(_check_leaks(samples, spec, probs[: len(inputs) - num_generated]))
         ensemble = _build_ensemble(probs, arrays, list(teachers), classes)
         if odds is None:  # with odds, even a one-class teacher is informative
             warn_all(check_variation(ensemble, [f"teachers[{name!r}]" for name in teachers]))
@@ -495,6 +499,22 @@ def _check_transfer(samples: Any, student: TrainableModel) -> Summary | None:
     notices = check_coverage({}, {"transfer": samples}, texts=[use])
     warn_all(notice for notice in notices if notice.code)
     return samples.summarize()
+
+
+def _check_leaks(samples: Any, spec: InputSpec, probs: AnyArray) -> list[Notice]:
+    """Check a table's real rows, with the teachers' most probable class as their label.
+
+    Args:
+        samples: The student's inputs, starting with the real ones.
+        spec: Their specification.
+        probs: The teachers' probabilities, shape (num_real, num_teachers, num_classes).
+    """
+    rows = samples[: len(probs)]
+    if isinstance(rows, np.ndarray) and rows.shape[1:] == (len(spec.columns),):  # for a module
+        rows = TableRows.from_arrays(dict(zip(spec.columns, rows.T, strict=True)))
+    if not isinstance(rows, TableRows):
+        return []
+    return check_labels({"transfer": Samples.of(rows, probs.mean(axis=1).argmax(axis=1))})
 
 
 def _check_trained(trained: TrainedStudent, model: TrainedClassifier, inputs: Any) -> list[str]:

@@ -13,7 +13,7 @@ from torch import Tensor, from_numpy
 from fedkd._utils.array_checks import as_array
 from fedkd._utils.arrays import AnyArray
 from fedkd._utils.logs import warn_all
-from fedkd.columns.dataframes import has_categoricals, to_pandas
+from fedkd.columns.dataframes import from_records, has_categoricals, to_pandas
 from fedkd.data.datasets.classes import match_known_classes, trace_labels
 from fedkd.data.labels import LabelSpec
 from fedkd.data.readers.conforming import describe_inferred_types
@@ -98,7 +98,7 @@ def read_transfer(data: Any) -> Any:
     """Read a Dataset once, with ``(x, y)`` items as a batch of ``x``. Convert tables to pandas."""
     data = read_dataset(data, "transfer")
     if not isinstance(data, Items):
-        return to_pandas(data)
+        return to_pandas(from_records(data))
     if data.is_named:  # Whether a tensor is the sample depends on `input_column`.
         has_arrays = any(is_array(cells[0]) for cells in data.columns.values())
         return data if has_arrays else data.columns

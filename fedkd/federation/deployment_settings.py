@@ -9,6 +9,7 @@ from typing import TypeVar
 
 from pydantic import Field
 
+from fedkd._utils.files import check_access
 from fedkd._utils.format_version import check_version, read_marker
 from fedkd._utils.toml_files import validate_file
 from fedkd.config import BaseConfig, PositiveFloat
@@ -120,6 +121,7 @@ def join_address(host: str, port: int) -> str:
 
 def _check_format(folder: Path) -> None:
     """Refuse a deployment directory that an incompatible version of fedkd created."""
+    check_access(folder)
     if (folder / STATE_DIR).is_dir() or (folder / "environment.sh").is_file():
         hint = (
             "Enroll again in a new directory. The privacy budget spent here still "

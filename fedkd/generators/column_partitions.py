@@ -14,7 +14,7 @@ from fedkd._utils.arrays import AnyArray, BoolArray, Float64Array, Int64Array
 from fedkd.data.schema.model import MAX_CATEGORIES, MAX_WORDS, Column
 from fedkd.errors import DataError
 from fedkd.generators.base import inverse_cdf_by_class
-from fedkd.text import find_words
+from fedkd.text import word_finder
 
 FEATURE_SCALE = 64  # Features are integers of at most this magnitude.
 OTHER = "(other)"  # stands for all values outside a column's frequent ones
@@ -203,7 +203,7 @@ def word_sets(column: Column, texts: AnyArray) -> AnyArray:
     Each text is tokenized once, so that the work does not depend on which words it contains.
     """
     vocabulary = frozenset(column.vocabulary or ())
-    tokens = (find_words(str(text)) for text in texts.tolist())
+    tokens = map(word_finder(vocabulary), map(str, texts.tolist()))
     return np.fromiter(map(vocabulary.intersection, tokens), object, len(texts))
 
 

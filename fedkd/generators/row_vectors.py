@@ -18,7 +18,7 @@ from fedkd.generators.column_partitions import (
     Word,
     divide_column,
 )
-from fedkd.text import find_words
+from fedkd.text import word_finder
 
 # Chosen on six of the quality suite's twelve tables, and checked on the others.
 CATEGORY_SCALE = 0.6  # of an indicator, where a numeric column spans -1 to 1
@@ -65,7 +65,8 @@ class RowVectors:
         for name, cells in zip(rows.categorical, rows.strings, strict=True):
             values[name] = cells.to_array()
             if self._schema[name].free_text:
-                words = (frozenset(find_words(str(text))) for text in values[name].tolist())
+                find = word_finder(self._schema[name].vocabulary)
+                words = (frozenset(find(str(text))) for text in values[name].tolist())
                 values[name] = np.fromiter(words, object, len(rows))
         return values
 

@@ -25,6 +25,8 @@ def build_label_spaces(
     methods: Sequence[Method],
     data: FederatedData | PublicSets | Manifest,
     cache_dir: Path | None = None,
+    *,
+    are_chosen: bool = False,
 ) -> dict[str, LabelSpace]:
     """Build a label space for each geometry named in ``[labels]`` or by a method.
 
@@ -35,6 +37,7 @@ def build_label_spaces(
         methods: Distillation methods, which may each name another geometry.
         data: Source of the class names, and of any ordinal values or coordinates.
         cache_dir: Directory that caches the embeddings of the classes, if an encoder is used.
+        are_chosen: Whether the user is known to have named the methods.
 
     Returns:
         The label spaces, by the name of their geometry.
@@ -71,8 +74,9 @@ def build_label_spaces(
             )
     needs = [method.requirements for method in methods]
     used = {n.geometry or settings.resolved_geometry for n in needs if n.ground_cost or n.geometry}
-    if settings.geometry == "onehot":
-        used.discard("onehot")  # Equal costs were chosen, not overlooked.
+    # Equal costs only surprise someone who asked for optimal transport, and did not ask for them.
+    if settings.geometry == "onehot" or not are_chosen:
+        used.discard("onehot")
     return {
         geometry: space if geometry in used else replace(space, warnings=())
         for geometry, space in spaces.items()

@@ -24,10 +24,10 @@ from fedkd.app.infer.data_profile import (
     infer_column_roles,
     is_identifier,
     is_metadata,
-    matches,
 )
 from fedkd.app.infer.value_counts import ValueCounts, count_values, distinct_pairs, encode_spellings
 from fedkd.columns.cells import chain_cells, representative_rows, to_cells
+from fedkd.columns.names import IDENTIFIER, NUMBERED, matches
 from fedkd.data.readers.cleaning import all_numeric, sort_class_names, to_label, to_target
 from fedkd.data.samples import format_truncated
 from fedkd.data.schema import Column, DataSchema
@@ -137,7 +137,7 @@ def find_group(
         candidates = [
             name
             for name in many
-            if matches(name, TABLE_NAMES["identifier"], TABLE_NAMES["numbered"])
+            if matches(name, IDENTIFIER, NUMBERED)
             or _determines(columns[name], label_codes)
             or name in with_attributes
         ]

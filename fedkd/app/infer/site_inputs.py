@@ -14,7 +14,15 @@ from pandas.api.typing import DataFrameGroupBy
 
 from fedkd._utils.files import suggest_path
 from fedkd.app.infer.pandas_metadata import find_string_codes, split_groups
-from fedkd.columns.dataframes import index_names, to_pandas, with_index_columns
+from fedkd.columns.dataframes import (
+    from_records,
+    index_names,
+    is_dataframe,
+    is_records,
+    to_pandas,
+    with_index_columns,
+)
+from fedkd.columns.names import column_name
 from fedkd.data.datasets.conversion import (
     converted_type,
     is_batch,
@@ -132,7 +140,7 @@ def read_sites(
     pairs = [data for data in (*entries.values(), server) if is_pair(data)]
     if pairs and label is None:
         name = getattr(pairs[0][1], "name", None)
-        label = name if name and isinstance(name, str) else "label"
+        label = column_name(name) if name and isinstance(name, str) else "label"
     names = list(map(str, sites)) if isinstance(sites, Mapping) else _default_names(entries)
     result = [
         _read_site(name, f"sites[{index!r}]", data, str(label))
@@ -246,7 +254,7 @@ def _texts_as_frame(data: Any, key: str) -> Any:
 
 def is_pair(data: Any) -> bool:
     """Return whether a site's data has the form ``(X, y)``."""
-    return isinstance(data, tuple | list) and len(data) == 2
+    return isinstance(data, tuple | list) and len(data) == 2 and not is_records(data)
 
 
 def _read_site(name: str, key: str, data: Any, label: str) -> SiteData:
@@ -261,7 +269,7 @@ def _read_site(name: str, key: str, data: Any, label: str) -> SiteData:
     parts = {}
     for split, part in splits.items():
         has_items = is_dataset(part) or is_labeled_batch(part)
-        read = read_items(part, _split_key(key, split)) if has_items else part
+        read = read_items(part, _split_key(key, split)) if has_items else from_records(part)
         parts[split] = read if isinstance(read, Items) else _check_frame(read, key)
     index = tuple(index_names(parts["train"]))
     parts = {split: with_index_columns(part, index) for split, part in parts.items()}
@@ -292,7 +300,7 @@ def _read_pair(X: Any, y: Any, label: str, key: str) -> tuple[Any, tuple[int, ..
     if is_dataset(y):
         hint = "Pass splits as `{'train': train, 'test': test}`."
         raise ArgumentTypeError("y of $key is a Dataset, rather than labels.", key=key, hint=hint)
-    X = read_dataset(X, key)
+    X = from_records(read_dataset(X, key))
     if isinstance(X, Items):
         column = X.sample_column(["text"])
         if column is not None:
@@ -357,10 +365,14 @@ def _check_frame(data: Any, key: str) -> Any:
     frame = to_pandas(data)
     if not len(frame):
         raise ArgumentError("$key has no rows.", key=key, code="empty_site", hint="Leave it out.")
-    names = pd.Index(map(str, column_names(frame) or ()))
+    names = pd.Index(map(column_name, column_names(frame) or ()))
     if names.has_duplicates:
         message = "$key has several columns named $value."
         raise ArgumentError(message, key=key, value=names[names.duplicated()][0], hint="Keep one.")
+    if is_dataframe(frame):  # Later steps compare its columns with those of files.
+        return frame.rename(
+            columns=lambda name: column_name(name) if isinstance(name, str) else name
+        )
     return frame
 
 

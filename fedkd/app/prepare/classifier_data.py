@@ -35,6 +35,7 @@ from fedkd.app.prepare.run_schema import (
 )
 from fedkd.app.prepare.transfer_set import augment_transfer_set, check_samples_per_round
 from fedkd.app.prepare.unlabeled import build_unlabeled_federation, check_held_out
+from fedkd.app.scenario.algorithm import DEFAULT_METHOD
 from fedkd.app.scenario.config import Scenario
 from fedkd.app.scenario.generators import ENCODER_ADVICE
 from fedkd.app.scenario.requirements import check_sent_student
@@ -112,7 +113,13 @@ def prepare(
     """
     federation = build_federation(scenario, seed, split)
     methods = parse_methods(scenario.method)
-    spaces = build_label_spaces(scenario.labels, methods, federation, _existing_cache(scenario))
+    are_chosen = not any(method is DEFAULT_METHOD for method in scenario.method)
+    cache = _existing_cache(scenario)
+    spaces = build_label_spaces(scenario.labels, methods, federation, cache, are_chosen=are_chosen)
+    if "onehot" in spaces:  # The server cannot tell, since a stored scenario names its methods.
+        federation = replace(
+            federation, warnings=(*federation.warnings, *spaces["onehot"].warnings)
+        )
     resolved = build_policies(scenario, federation)
     if scenario.plan.generator:  # Refuse an impossible one before any work.
         forecast_generator(scenario, federation, exact_size=False)

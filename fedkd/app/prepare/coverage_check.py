@@ -8,6 +8,7 @@ from fedkd.app.scenario.config import Scenario
 from fedkd.data.coverage.findings import REFERENCE
 from fedkd.data.coverage.table_rules import UNDECLARED
 from fedkd.data.federated_data import FederatedData
+from fedkd.data.label_checks import check_labels
 from fedkd.data.types import concat_inputs
 from fedkd.errors import Notice
 from fedkd.generators.texts import MIN_WORD_PEOPLE
@@ -45,7 +46,8 @@ def check_federation(
     sites = dict(data.sites)
     if data.server is not None and scenario.server is not None and scenario.server.source:
         sites["the server's data"] = data.server.samples
-    notices = check_coverage(
+    notices = check_labels(sites, scenario.data.label_column, data.class_names)
+    notices += check_coverage(
         public.summarize(),
         {name: samples.inputs for name, samples in sites.items()},
         labels={name: samples.label for name, samples in sites.items()},

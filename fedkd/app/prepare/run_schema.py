@@ -6,7 +6,6 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 
 from fedkd._utils.arrays import AnyArray
-from fedkd._utils.imports import require
 from fedkd.app.scenario.config import Scenario
 from fedkd.columns.cells import Coded, number_cells
 from fedkd.data.federated_data import FederatedData
@@ -22,7 +21,7 @@ from fedkd.data.types.table import TableRows, to_data_schema
 from fedkd.errors import Notice
 from fedkd.federation.privacy.description import DRAFTED_SCHEMA
 from fedkd.methods import needs_bias, parse_methods
-from fedkd.text import check_splittable
+from fedkd.text import check_splittable, require_icu
 
 MAX_PROFILED_ROWS = 10_000
 
@@ -98,19 +97,20 @@ def check_word_splitting(
     deployment then needs ICU whatever the language, or a refusal would reveal one row's script.
     """
     estimates_bias = needs_bias(parse_methods(scenario.method))
-    columns = []
+    is_deployed = deployed or scenario.run.backend == "remote"
     for inputs in datasets:
+        columns: dict[str, Sequence[str]] = {}
         if isinstance(inputs, TableRows):
-            fields = inputs.data_schema.fields if inputs.data_schema else ()
-            if names := [field.name for field in fields if field.kind == "text"]:
-                cells = inputs.cells()
-                columns += [cells[name] for name in names]
+            for field in inputs.data_schema.fields if inputs.data_schema else ():
+                # A schema whose own words need ICU cannot even be read without it.
+                if field.kind == "text" and (is_deployed or field.vocabulary is None):
+                    columns[field.name] = inputs.cells()[field.name]
         elif estimates_bias and inputs.name in ("text", "pair"):
-            columns.append(inputs.as_text())
-    if columns and (deployed or scenario.run.backend == "remote"):
-        require("icu4py")
-    for texts in columns:
-        check_splittable(texts)
+            columns[scenario.data.text_column] = inputs.as_text()
+        for name, texts in columns.items():
+            if is_deployed:
+                require_icu(name)
+            check_splittable(texts, name)
 
 
 def check_columns(federation: FederatedData, scenario: Scenario) -> Iterator[Notice]:

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import os
+from collections import defaultdict
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
-from itertools import groupby
+from functools import partial
+from itertools import chain, groupby, repeat
 from pathlib import Path
 from typing import Any
 
@@ -14,6 +16,8 @@ import numpy as np
 from fedkd._utils.files import check_writable
 from fedkd.app.run.run_result import find_student_dir
 from fedkd.app.run.task_type import task_from_student
+from fedkd.columns.dataframes import from_columns
+from fedkd.columns.names import column_name
 from fedkd.data.readers.conforming import lenient_columns
 from fedkd.data.readers.images import find_images
 from fedkd.data.readers.sources import read_table
@@ -119,12 +123,14 @@ def write_predictions(
     inputs = concat_inputs(part.inputs for part in parts)
     task = task_from_student(student)
     predicted, notices = task.tabulate_predictions(student, inputs, _by_origin(parts))
-    frames = []
+    copies = []
     for part in parts:
-        position: dict[str, Any] = {"file": part.origin} if len(parts) > 1 else {}
-        position["row"] = np.arange(1, len(part.is_valid) + 1)
-        frames.append(pd.DataFrame(position | _other_columns(part)))
-    table = pd.concat(frames, ignore_index=True)
+        num_rows = len(part.is_valid)
+        position: dict[str, Any] = {"file": [part.origin] * num_rows} if len(parts) > 1 else {}
+        position["row"] = range(1, num_rows + 1)
+        copies.append(defaultdict(partial(repeat, None, num_rows), position | _other_columns(part)))
+    names = dict.fromkeys(chain.from_iterable(copies))
+    table = from_columns({name: [cell for own in copies for cell in own[name]] for name in names})
     for name in predicted.keys() & set(table.columns):  # as when the input is an earlier output
         table = table.rename(columns={name: f"input_{name}"})
     # As objects, integer labels do not become floats beside a missing one.
@@ -177,7 +183,8 @@ def _other_columns(part: InputPart) -> dict[str, Any]:
     if part.origin.lower().endswith(".npz"):
         return {}
     values = read_files([Path(part.origin)], part.origin, AllColumns(counts_blank_rows=True)).values
-    others = {name: cells for name, cells in values.items() if name not in part.columns}
+    inputs = set(map(column_name, part.columns))
+    others = {name: cells for name, cells in values.items() if name not in inputs}
     if not others and part.inputs.name != "table":
         names = iter(_display_names(part.inputs, _valid_rows([part])))
         return {"input": [next(names) if is_valid else None for is_valid in part.is_valid]}

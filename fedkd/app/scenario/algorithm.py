@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from typing import Any, cast
+from typing import Any, cast, get_args
 
 import tomli_w
 from pydantic import ValidationError
@@ -19,9 +19,9 @@ from fedkd.errors import ScenarioError
 from fedkd.federation.algorithm import Algorithm, AlgorithmSpec
 from fedkd.federation.multi_round import BoundedRounds
 from fedkd.methods import feddf_error
-from fedkd.methods.spec import MethodSpec
+from fedkd.methods.spec import BaselineName, MethodSpec
 
-DEFAULT_METHOD = {"name": "knot"}
+DEFAULT_METHOD = MethodSpec(name="knot")  # A scenario that names no method has this very object.
 # These settings are true of an algorithm that lacks the key, so it need not refuse them.
 _ALWAYS_TRUE = (("bounded", False),)
 _TRUE_OF_ONE_SHOT = (*_ALWAYS_TRUE, ("rounds", 1))
@@ -113,13 +113,13 @@ def own_methods(algorithm: Algorithm) -> tuple[MethodSpec, ...]:
     return (MethodSpec.model_validate(method.model_dump() | {"display_name": algorithm.key}),)
 
 
-def default_methods(tables: Sequence[object]) -> list[dict[str, Any]]:
+def default_methods(tables: Sequence[object]) -> list[MethodSpec | dict[str, Any]]:
     """Return the methods of a scenario that lists none, given its unvalidated algorithms."""
     with suppress(ScenarioError, ValidationError):  # The plan reports these, with their location.
         algorithms = [parse_algorithm(AlgorithmSpec.model_validate(table)) for table in tables]
         if algorithms and not any(map(takes_methods, algorithms)):
             return [method.model_dump() for own in map(own_methods, algorithms) for method in own]
-    return [dict(DEFAULT_METHOD)]
+    return [DEFAULT_METHOD]
 
 
 def rounds_table_error(rounds: object) -> ScenarioError:
@@ -151,6 +151,15 @@ def _find(name: str, *, has_topics: bool = False) -> type[Algorithm]:
         raise ScenarioError(message, key="algorithm.name", value=name, code="conflict", hint=hint)
     if kind is None and name == "feddf":
         raise feddf_error("algorithm.name")
+    if kind is None and name in get_args(BaselineName):
+        raise ScenarioError(
+            "$key is $value, which is a baseline to compare with, rather than an algorithm.",
+            key="algorithm.name",
+            value=name,
+            code="baseline_as_algorithm",
+            hint=f"Add a [[baseline]] table with `name = '{name}'` instead. In Python, pass "
+            f"`overrides={{'baseline': [{{'name': '{name}'}}]}}`.",
+        )
     if kind is None:
         known = ALGORITHMS.names()
         raise ScenarioError(

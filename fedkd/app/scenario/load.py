@@ -13,7 +13,7 @@ from typing import Any
 
 import tomli_w
 
-from fedkd._utils.files import bundled_path, suggest_path
+from fedkd._utils.files import bundled_path, check_access, suggest_path
 from fedkd._utils.registry import load_plugins, plugin_hash
 from fedkd._utils.toml_files import _locate, find_line, is_overridden, validate_file
 from fedkd.app.scenario.config import AnyScenario, Scenario, TopicScenario
@@ -129,6 +129,7 @@ def scenario_path(path: str | Path) -> Path:
         ScenarioError: If there is no such file or example.
     """
     file = Path(path)
+    check_access(file)
     if not file.is_file():
         file = example_scenarios().get(str(path), file)
     if not file.is_file():

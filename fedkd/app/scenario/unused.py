@@ -59,7 +59,7 @@ def check_settings_are_used(scenario: AnyScenario, trials: Sequence[AnyScenario]
     if not isinstance(scenario, Scenario):
         _refuse(scenario, _unread_topic_keys(scenario, trials))
         return
-    _check_empty_baselines(scenario)
+    _check_baselines(scenario)
     experiments = scenario.experiments
     for experiment in experiments:
         plan = experiment.plan
@@ -99,9 +99,17 @@ def _unread_topic_keys(scenario: TopicScenario, trials: Sequence[AnyScenario]) -
     return unread | dict.fromkeys(("topics.teacher", *student, *method), reason)
 
 
-def _check_empty_baselines(scenario: Scenario) -> None:
-    """Refuse ``baseline = []`` where it reads as "no baselines", but the default ones would run."""
+def _check_baselines(scenario: Scenario) -> None:
+    """Refuse a named baseline that would not run, and ``baseline = []`` if the default ones would."""
     run = scenario.run
+    if scenario.baseline and not run.has_baselines:
+        raise ScenarioError(
+            f"$key = $value would skip the baseline {scenario.baseline[0].name!r}.",
+            key="run.baselines",
+            value=False,
+            code="conflict",
+            hint="Remove it to train that baseline, or also set `baseline = []` to skip them all.",
+        )
     is_emptied = "baseline" in scenario.model_fields_set and not scenario.baseline
     has_defaults = run.baselines is None and run.backend != "remote" and scenario.plan.has_student
     if is_emptied and has_defaults:

@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-import re
 from collections import Counter
 from dataclasses import dataclass, field
 from typing import Self
 
 import numpy as np
 
-from fedkd._utils.arrays import AnyArray, Float64Array, sorted_quantiles
+from fedkd._utils.arrays import AnyArray, Float64Array, Int64Array, sorted_quantiles
 from fedkd.data.schema.draft import max_categories
 
 MAX_CODES = 12  # distinct numbers up to which a column may hold codes rather than measurements
@@ -17,7 +16,7 @@ MIN_ROWS = 10  # for any statement about a distribution
 LEVELS = (0, 0.05, 0.25, 0.5, 0.75, 0.95, 1)
 IQR_PER_STD = 1.349  # of a normal distribution
 _MIN_SENTINEL_Z_SCORE = 3.5  # the usual threshold for robust z-scores (Iglewicz and Hoaglin, 1993)
-_NINES = re.compile(r"-?9{2,}(\.9+)?|-9|-1")
+_MAX_SENTINELS = 3  # at each end, as in surveys with 97, 98 and 99
 
 
 @dataclass(frozen=True)
@@ -60,7 +59,7 @@ class ColumnSummary:
             return cls(len(cells), 0, 0)
         values, frequencies = np.unique(numbers, return_counts=True)
         few = zip(values, frequencies.tolist(), strict=True) if len(values) <= MAX_CODES else ()
-        sentinels = _find_sentinels(numbers, values)
+        sentinels = _find_sentinels(numbers, values, frequencies)
         ordinary = numbers[~np.isin(numbers, list(sentinels))] if sentinels else numbers
         sizes = np.sort(np.abs(ordinary[ordinary != 0]))
         return cls(
@@ -82,39 +81,66 @@ class ColumnSummary:
         """Return the fraction of the present cells that have one of the values in ``counts``."""
         return self.counts.get(value, 0) / max(1, self.present)
 
+    def is_foreign(self, numbers: AnyArray) -> AnyArray:
+        """Return which numbers no tail of this numeric column explains, shape (num_numbers,).
+
+        They are negative although it never is, or far larger than a column without a long tail.
+        """
+        low, bottom, *_, top, high = self.quantiles
+        size = max(-low, high)
+        has_short_tails = size <= 2 * max(-bottom, top)
+        return ((numbers < 0) & (low >= 0)) | (has_short_tails & (np.abs(numbers) > 2 * size))
+
 
 def value_name(number: float) -> str:
     """Name a number in messages and counts, with "1" for 1.0."""
     return f"{number + 0.0:.12g}"
 
 
-def is_typical_code(number: float) -> bool:
-    """Return whether a number is a usual code for "missing", such as 99, -999 or -1."""
-    return bool(_NINES.fullmatch(value_name(number)))
+def _find_sentinels(
+    numbers: Float64Array, values: Float64Array, counts: Int64Array
+) -> dict[float, int]:
+    """Count the values at either end that lie apart from all others, whatever their digits.
 
-
-def _find_sentinels(numbers: Float64Array, values: Float64Array) -> dict[float, int]:
-    """Count the extremes that are typical codes, such as -999 or 0, and far from other values."""
+    Args:
+        numbers: The sorted cells, shape (num_present,).
+        values: Their distinct values, shape (num_distinct,).
+        counts: The number of cells with each, shape (num_distinct,).
+    """
     found = {}
-    for value in {float(values[0]), float(values[-1])}:
-        if value == 0 or is_typical_code(value):
-            others = numbers[numbers != value]
-            count = len(numbers) - len(others)
-            if len(others) >= MIN_ROWS and _is_sentinel(value, count, others, len(values)):
-                found[value] = count
-    return found if len(found) < len(values) else {}
+    for step in (1, -1):
+        ends = (array[::step][:_MAX_SENTINELS].tolist() for array in (values, counts))
+        codes: dict[float, int] = {}
+        for value, count in zip(*ends, strict=True):
+            codes[value] = count
+            others = numbers[::step][sum(codes.values()) :]
+            # Several codes must each repeat, or they would be the outliers of a long tail.
+            is_plausible = len(codes) == 1 or (min(codes.values()) > 2 and len(values) > MAX_CODES)
+            if is_plausible and _is_sentinel(value, count, others, len(values)):
+                found.update(codes)
+    return found
 
 
 def _is_sentinel(value: float, count: int, others: Float64Array, num_distinct: int) -> bool:
-    is_repeated = count >= max(3, 0.01 * len(others))
-    if abs(value) >= 99 and abs(value) >= 5 * np.abs(others).max():
-        return is_repeated or abs(value) >= 999 or num_distinct <= MAX_CODES
-    if not is_repeated or num_distinct <= MAX_CODES:
+    """Judge a value that has ``count`` cells, given the others sorted from nearest to farthest."""
+    if len(others) < MIN_ROWS or num_distinct < 3:
         return False
-    if value < 0 <= others.min() and (value < -1 or count > np.sum(others == others.min())):
-        return True
+    nearest, tail, lower, median, upper, far_tail, farthest = (
+        others.item(round(level * (len(others) - 1))) for level in LEVELS
+    )
+    size = max(abs(nearest), abs(farthest))
+    if abs(value) >= 5 * size:  # One such cell is enough, unless the column has a long tail.
+        return count >= 3 or size <= 2 * max(abs(tail), abs(far_tail))
+    if count < 3 or num_distinct <= MAX_CODES:
+        return False
+    gap = abs(value - nearest)
+    if count < 0.01 * len(others) and gap < abs(farthest - nearest):
+        return False
+    if value < 0 <= nearest and value.is_integer():  # -1 may just be the lowest step of a scale.
+        return value < -1 or count > np.sum(others == nearest) or gap > abs(upper - lower) > 1
     if value == 0 and count > len(others):  # zero-inflated, like most amounts of money
         return False
-    low, median, high = np.quantile(others, [0.25, 0.5, 0.75])
-    is_far = abs(value - median) > _MIN_SENTINEL_Z_SCORE * (high - low) / IQR_PER_STD
-    return bool(is_far and np.abs(others - value).min() > high - low > 0)
+    spread = abs(upper - lower)
+    is_far = abs(value - median) > _MIN_SENTINEL_Z_SCORE * spread / IQR_PER_STD
+    # In a long tail, gaps wider than the bulk of the values are ordinary.
+    return is_far and spread > 0 and gap > max(spread, abs(nearest - tail))

@@ -22,7 +22,6 @@ from fedkd.data.coverage.column_summaries import (
     MAX_CODES,
     MIN_ROWS,
     ColumnSummary,
-    is_typical_code,
     value_name,
 )
 
@@ -76,8 +75,13 @@ def is_placeholder(own: ColumnSummary, peers: Sequence[ColumnSummary]) -> bool:
     if own.distinct != 1 or not own.is_numeric:
         return False
     value = own.quantiles[0]
-    is_usual = [peer.quantiles[1] <= value <= peer.quantiles[5] for peer in peers if peer.quantiles]
-    return (value == 0 or is_typical_code(value)) and 2 * sum(is_usual) <= len(is_usual)
+    is_code = [
+        peer.is_foreign(np.array(value))
+        or (value == 0 and not peer.quantiles[1] <= 0 <= peer.quantiles[5])
+        for peer in peers
+        if peer.is_numeric
+    ]
+    return 2 * np.count_nonzero(is_code) >= len(is_code) > 0
 
 
 def vary_widely(columns: Sequence[ColumnSummary]) -> bool:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import asdict, replace
 from itertools import filterfalse
 from statistics import median
@@ -17,11 +17,11 @@ from fedkd.data.coverage.column_summaries import (
     MAX_CODES,
     MIN_ROWS,
     ColumnSummary,
-    is_typical_code,
     value_name,
 )
 from fedkd.data.coverage.findings import REFERENCE, Finding, Labels, Problem, Summary
 from fedkd.data.schema import DataSchema
+from fedkd.data.schema.cells import to_datetime
 from fedkd.data.schema.differences import is_outside_range
 
 Columns = Mapping[str, AnyArray]
@@ -63,7 +63,7 @@ CONSTANT = Problem(
 SENTINEL = Problem(
     "missing_value_code",
     "Possibly a code for missing values",
-    f"If so, {_MARK_MISSING}.",
+    f"If so, {_MARK_MISSING}. If it is a real value, there is nothing to fix.",
 )
 MOSTLY_MISSING = Problem(
     "mostly_missing",
@@ -114,11 +114,14 @@ _OF_TRANSFER_SET = (IGNORED, UNKNOWN, TOO_MANY, OUT_OF_RANGE, UNSEEN_MISSING)
 _PROBLEMS_IN_ORDER = (SWAPPED_LABELS, *_OF_SITES, *_OF_TRANSFER_SET, SITES_DIFFER)
 
 
-def summarize_table(columns: Columns, schema: DataSchema | None = None) -> Summary:
-    """Summarize each column, of shape (num_rows,), and their correlations, as JSON."""
+def summarize_table(
+    columns: Columns, schema: DataSchema | None = None, dates: Columns | None = None
+) -> Summary:
+    """Summarize each column and date, of shape (num_rows,), and the columns' correlations."""
     declared = {field.name: len(field.levels or ()) for field in schema.fields} if schema else {}
     summaries = {n: ColumnSummary.of(cells, declared.get(n, 0)) for n, cells in columns.items()}
-    result: dict[str, object] = {"columns": {n: asdict(c) for n, c in summaries.items()}}
+    days = {name: ColumnSummary.of(cells) for name, cells in (dates or {}).items()}
+    result: dict[str, object] = {"columns": {n: asdict(c) for n, c in (summaries | days).items()}}
     if any(column.distinct == 2 for column in summaries.values()):
         features = site_differences.indicator_features(summaries)
         correlations, num_rows = site_differences.correlate(columns, features)
@@ -158,7 +161,7 @@ def check_tables(
             if _is_mostly_missing(column) and not may_be_missing:
                 num_missing = column.total - column.present
                 findings.append(Finding(MOSTLY_MISSING, site, num_missing, column.total, name))
-            findings += _find_sentinels(name, site, column)
+            findings += find_sentinels(name, site, column)
             if public and not differences:
                 cells = tables[site][name]
                 findings += _compare_public(name, site, cells, column, ColumnSummary(**public))
@@ -167,6 +170,20 @@ def check_tables(
     elif "features" in reference:
         findings += _find_swapped_public(reference, tables, summaries, is_site=bool(labels))
     return sorted(findings, key=lambda finding: _PROBLEMS_IN_ORDER.index(finding.problem))
+
+
+def check_dates(reference: Summary, site: str, dates: Columns) -> Iterator[Finding]:
+    """Find dates far outside those of the transfer set. Between sites, they may differ freely.
+
+    Args:
+        reference: The result of :func:`summarize_table` for the transfer set, or empty.
+        site: Name of the site, file or argument.
+        dates: Its columns of days since 1970, shape (num_rows,).
+    """
+    for name, days in dates.items():
+        public = reference.get("columns", {}).get(name)
+        if public and public["distinct"] > 1:
+            yield from _find_out_of_range(name, site, days, ColumnSummary(**public), _date_name)
 
 
 def find_undeclared(schema: DataSchema, site: str, columns: Columns) -> Iterator[Finding]:
@@ -181,7 +198,8 @@ def find_undeclared(schema: DataSchema, site: str, columns: Columns) -> Iterator
         cells = columns[column.name]
         if column.is_numeric:
             low, high = column.bounds
-            found = list(map(value_name, cells[(cells < low) | (cells > high)].tolist()))
+            show = _date_name if column.kind == "date" else value_name
+            found = list(map(show, cells[(cells < low) | (cells > high)].tolist()))
         elif column.is_closed:
             valid = {"", *(column.levels or ())}
             found = list(filterfalse(valid.__contains__, cells.tolist()))
@@ -213,7 +231,8 @@ def _is_mostly_missing(column: ColumnSummary) -> bool:
     return column.total >= MIN_ROWS and 2 * column.present < column.total
 
 
-def _find_sentinels(name: str, site: str, column: ColumnSummary) -> Iterator[Finding]:
+def find_sentinels(name: str, site: str, column: ColumnSummary) -> Iterator[Finding]:
+    """Report each number that looks like a code for "missing" in a site's column."""
     for value, count in column.sentinels.items():
         yield Finding(SENTINEL, site, count, column.total, name, f"the value {value}")
 
@@ -288,15 +307,8 @@ def _compare_public(
 ) -> Iterator[Finding]:
     """Find the values of a column that the transfer set does not cover."""
 
-    # A transfer set of n samples misses what is rarer than a few in n by chance alone.
-    rate = max(MIN_FRACTION, min(0.5, 5 / public.total))
-
     def is_many(count: int) -> bool:
-        return count > rate * own.total
-
-    def is_beyond_chance(count: int) -> bool:  # In a small batch, one rare value exceeds the rate.
-        p_value = float(bdtrc(count - 1, own.total, rate))
-        return 2 * count >= own.total or p_value < FALSE_ALARM_RATE
+        return count > _chance_rate(public) * own.total
 
     if public.distinct <= 1:
         unseen = own.present - sum(own.counts.get(value, 0) for value in public.counts)
@@ -318,44 +330,63 @@ def _compare_public(
         if is_many(unknown.total()) and public.distinct > len(public.counts):
             evidence = f"{public.distinct:,} categories, and the limit is {len(public.counts):,}"
             yield Finding(TOO_MANY, site, unknown.total(), own.total, name, evidence)
-        elif is_beyond_chance(unknown.total()):
+        elif _is_beyond_chance(unknown.total(), own.total, public):
             examples = site_differences.quote([value for value, _ in unknown.most_common(5)])
             yield Finding(UNKNOWN, site, unknown.total(), own.total, name, examples)
     elif public.is_numeric:
-        low, high = public.quantiles[0], public.quantiles[-1]
-        margin = (high - low) / 2
-        # Half of the minimum is far away only for a quantity that stays clear of zero.
-        is_positive = low > public.quantiles[1] - low
-        floor = max(low - margin, low / 2) if is_positive else low - margin
         known = list(map(float, own.sentinels | public.sentinels))
-        outside = cells[((cells < floor) | (cells > high + margin)) & ~np.isin(cells, known)]
-        # One absurd value matters, while a long tail is ordinary.
-        is_absurd = (outside < low - 100 * margin) | (outside > high + 100 * margin)
-        has_absurd = is_absurd.any() and public.quantiles[2] < public.quantiles[4]
-        is_remote = outside < low - 4 * margin
-        _, lower, _, middle, _, upper, _ = public.quantiles
-        has_short_tail = upper - middle <= 3 * (middle - lower)
-        is_remote |= has_short_tail & (outside > high + 4 * margin)
-        if is_positive and public.distinct > MAX_CODES:
-            is_remote |= outside < low / 2
-        if is_beyond_chance(len(outside)) or is_many(is_remote.sum()) or has_absurd:
-            extreme = outside[np.abs(outside - low).argmax()]
-            evidence = f"{_round(extreme)}, not {_round(low)} to {_round(high)}"
-            yield Finding(OUT_OF_RANGE, site, len(outside), own.total, name, evidence)
-        else:
-            yield from _find_stray_codes(name, site, cells, known, public)
+        numbers = np.where(np.isin(cells, known), np.nan, cells) if known else cells
+        outside = _find_out_of_range(name, site, numbers, public, _round)
+        yield from outside or _find_stray_code(name, site, numbers, public)
 
 
-def _find_stray_codes(
-    name: str, site: str, cells: AnyArray, known: Sequence[float], public: ColumnSummary
+def _chance_rate(public: ColumnSummary) -> float:
+    """A transfer set of n samples misses what is rarer than a few in n by chance alone."""
+    return max(MIN_FRACTION, min(0.5, 5 / public.total))
+
+
+def _is_beyond_chance(count: int, total: int, public: ColumnSummary) -> bool:
+    """Test a count against the rate, which one rare value exceeds in a small batch."""
+    p_value = float(bdtrc(count - 1, total, _chance_rate(public)))
+    return 2 * count >= total or p_value < FALSE_ALARM_RATE
+
+
+def _find_out_of_range(
+    name: str, site: str, cells: AnyArray, public: ColumnSummary, show: Callable[[float], str]
+) -> list[Finding]:
+    """Find numbers or dates far outside the transfer set's range, and quote them with ``show``."""
+    low, bottom, lower, middle, upper, top, high = public.quantiles
+    margin = (high - low) / 2
+    # Half of the minimum is far away only for a quantity that stays clear of zero.
+    is_positive = low > bottom - low
+    floor = max(low - margin, low / 2) if is_positive else low - margin
+    outside = cells[(cells < floor) | (cells > high + margin)]
+    # One absurd value matters, while a long tail is ordinary.
+    is_absurd = (outside < low - 100 * margin) | (outside > high + 100 * margin)
+    has_absurd = is_absurd.any() and lower < upper
+    is_remote = outside < low - 4 * margin
+    has_short_tail = top - middle <= 3 * (middle - bottom)
+    is_remote |= has_short_tail & (outside > high + 4 * margin)
+    if is_positive and public.distinct > MAX_CODES:
+        is_remote |= outside < low / 2
+    are_many_remote = is_remote.sum() > _chance_rate(public) * len(cells)
+    if not (_is_beyond_chance(len(outside), len(cells), public) or are_many_remote or has_absurd):
+        return []
+    extreme = outside[np.abs(outside - low).argmax()]
+    evidence = f"{show(extreme)}, not {show(low)} to {show(high)}"
+    return [Finding(OUT_OF_RANGE, site, len(outside), len(cells), name, evidence)]
+
+
+def _find_stray_code(
+    name: str, site: str, cells: AnyArray, public: ColumnSummary
 ) -> Iterator[Finding]:
-    """Find even one -999 in a column without negative numbers, or one 99 far above its range."""
-    low, high = public.quantiles[0], public.quantiles[-1]
-    is_stray = ((cells < 0) & (low >= 0)) | (np.abs(cells) > 2 * max(-low, high))
-    values, counts = np.unique(cells[is_stray], return_counts=True)
-    for value, count in zip(values.tolist(), counts.tolist(), strict=True):
-        if is_typical_code(value) and value not in known:
-            yield Finding(SENTINEL, site, count, len(cells), name, f"the value {value:g}")
+    """Find even one -999 in a column without negative numbers, or one 99 far above its range.
+
+    A code is one whole number, whereas a wider population would have several values there.
+    """
+    stray = cells[public.is_foreign(cells)]
+    if len(stray) and (stray == stray[0].round()).all():
+        yield Finding(SENTINEL, site, len(stray), len(cells), name, f"the value {stray[0]:g}")
 
 
 def _is_inside(own: ColumnSummary, public: ColumnSummary) -> bool:
@@ -457,6 +488,10 @@ def _swap_finding(
             f"{shares[0]:.0%} are {site_differences.quote([value])}, elsewhere {shares[1]:.0%}"
         )
     return Finding(SWAPPED, site, own.present, own.total, name, evidence)
+
+
+def _date_name(days: float) -> str:
+    return to_datetime(days).date().isoformat()
 
 
 def _round(number: float) -> str:

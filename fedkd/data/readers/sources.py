@@ -9,7 +9,7 @@ from dataclasses import dataclass, field, replace
 from itertools import pairwise
 from pathlib import Path
 
-from fedkd._utils.files import list_files, suggest_path
+from fedkd._utils.files import check_access, list_files, suggest_path
 from fedkd.data.bins import bin_names
 from fedkd.data.catalog.download import fetch_dataset
 from fedkd.data.catalog.recipes import (
@@ -275,6 +275,7 @@ def _resolve_source(spec: str) -> ResolvedSource:
     if dataset_name(spec):
         return _resolve_dataset(spec)
     path = Path(spec).expanduser()
+    check_access(path, "data.source")
     path = path if path.exists() else find_dataset(spec) or path
     if path.is_file():
         if path.suffix.lower() not in SUFFIXES:

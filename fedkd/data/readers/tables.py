@@ -12,6 +12,7 @@ from typing import Any, Literal
 from numpy import float64
 
 from fedkd._utils.arrays import Float64Array, GenericArray
+from fedkd.columns.names import column_name
 from fedkd.data.catalog.recipes import unknown_name_error
 from fedkd.data.config import ReaderConfig
 from fedkd.data.schema import DataSchema, ImageSchema
@@ -152,10 +153,12 @@ class ColumnNames:
         Raises:
             DataError: If a required column is missing or its name is not unique.
         """
+        names = list(map(column_name, names))
         indices = {name: index for index, name in enumerate(names)}
         counts = Counter(names)
         positions = {}
-        for key, column in self._selected(names):
+        for key, heading in self._selected(names):
+            column = column_name(heading)
             setting = "data.input_columns" if key.startswith(INPUT_ROLE) else f"data.{key}_column"
             if column in indices:
                 positions[key] = indices[column]
@@ -179,12 +182,14 @@ class ColumnNames:
         columns: dict[str, str | None] = {"text": self.text}
         if self.inputs or self.input_type not in (None, "text"):
             self.check_no_context("a dataset with `data.input_type` or `data.input_columns`")
-            taken = {self.label, self.domain, self.group, *self.ignored}
+            roles = filter(None, (self.label, self.domain, self.group, *self.ignored))
+            taken = set(map(column_name, roles))
             free = [n for n in names if n not in taken and not _PANDAS_INDEX.fullmatch(n)]
             default = get_input_type(self.input_type or "text").default_columns
             inputs = self.inputs or (names and (default(free) or ["an input column"]))
-            if not self.inputs_required and (present := set(inputs) & set(names)):
-                inputs = [name for name in inputs if name in present]
+            if not self.inputs_required:
+                present = set(names)
+                inputs = [name for name in inputs if column_name(name) in present] or inputs
             columns = {INPUT_ROLE + name: name for name in inputs}
         columns |= {"label": self.label, "domain": self.domain, "group": self.group}
         if self.context:
@@ -199,7 +204,8 @@ class AllColumns(ColumnNames):
 
     def find(self, names: Sequence[str], origin: str) -> dict[str, int]:
         """Return the index of every column but a saved pandas index."""
-        return {name: i for i, name in enumerate(names) if not _PANDAS_INDEX.fullmatch(name)}
+        found = enumerate(map(column_name, names))
+        return {name: i for i, name in found if not _PANDAS_INDEX.fullmatch(name)}
 
     @property
     def required(self) -> frozenset[str]:

@@ -7,6 +7,8 @@ import re
 from contextlib import suppress
 from datetime import UTC, date, datetime, timedelta
 
+import regex
+
 from fedkd._utils.arrays import Float64Array
 from fedkd.columns.cells import Cells
 from fedkd.text import to_number
@@ -15,6 +17,9 @@ EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 _WORDS = {"true": 1.0, "false": 0.0} | dict.fromkeys(("?", ".", "n/a"), math.nan)
 _AMOUNT = re.compile(r"([-+]?)\s*([^\d\s.,+-]*)\s*([-+]?)(\d(?:[\d.,'\s]*\d)?|[.,]\d+)\s*(\D*)")
 _MAX_AMOUNT_LENGTH = 64
+# Accountants write negative amounts in parentheses or with a final minus, and zero as a dash.
+_NEGATIVE = re.compile(r"([^\d()]*)\(([^()]*\d[^()]*)\)([^\d()]*)|([^-]*\d)-(\s*[^\w\s-]?)")
+_ZERO = regex.compile(r"[A-Z]{0,2}\p{Sc}\s*-|-\s*\p{Sc}")
 
 
 def parse_number(text: str) -> float | None:
@@ -47,10 +52,17 @@ def split_amount(text: str) -> tuple[str, str] | None:
     Example:
         >>> split_amount("98.5 %"), split_amount("($1,200)")
         (('98.5', '%'), ('-1,200', '$'))
+        >>> split_amount("$(5)"), split_amount("$ -")
+        (('-5', '$'), ('0', '$'))
     """
-    if text.startswith("(") and text.endswith(")"):  # a negative amount in accounting
-        text = f"-{text[1:-1]}"
-    match = len(text) <= _MAX_AMOUNT_LENGTH and _AMOUNT.fullmatch(text.replace("\u2212", "-"))
+    if len(text) > _MAX_AMOUNT_LENGTH:
+        return None
+    text = text.replace("\u2212", "-")
+    if negative := _NEGATIVE.fullmatch(text):
+        text = "-" + "".join(negative.groups(""))
+    elif _ZERO.fullmatch(text):
+        text = text.replace("-", "0")
+    match = _AMOUNT.fullmatch(text)
     if not match:
         return None
     sign, prefix, inner_sign, digits, suffix = match.groups()

@@ -12,7 +12,8 @@ import numpy as np
 
 from fedkd._utils.files import read_json, write_json
 from fedkd.columns.cells import number_cells, to_cells
-from fedkd.columns.dataframes import to_pandas, with_index_columns
+from fedkd.columns.dataframes import from_records, is_records, to_pandas, with_index_columns
+from fedkd.columns.names import column_name
 from fedkd.data.types import get_input_type
 from fedkd.data.types.base import Inputs, Schema
 from fedkd.data.types.dataset_items import Items, from_tensor, is_dataset, is_tensor, read_dataset
@@ -72,6 +73,7 @@ class InputSpec:
             return self.conform(data, key)
         kind = get_input_type(self.input_type)
         data = to_pandas(dataset_inputs(data, self.columns, key))
+        data = from_records(data) if kind is TableRows else data
         names = self.columns or kind.default_columns(column_names(data) or ())
         data = select_samples(data, names, key, columnar=kind is TableRows and len(names) > 1)
         # Unlike the cells of a file, a caller's texts are neither stripped nor converted.
@@ -141,23 +143,26 @@ def select_samples(data: Any, columns: Sequence[str], key: str, *, columnar: boo
         TypeError: If ``data`` is sparse, or not a collection of samples.
     """
     data = with_index_columns(to_pandas(dataset_inputs(data, columns, key)), columns)
+    # Without any of the columns, dicts are samples themselves, such as encoded images.
+    if is_records(data) and set(map(column_name, columns)) & set(map(column_name, data[0])):
+        data = from_records(data)
     if hasattr(data, "toarray"):
         message = "$key is a sparse $value, but must be dense."
         hint = "Convert it with `.toarray()`."
         raise ArgumentTypeError(message, key=key, value=type(data).__name__, hint=hint)
     names = column_names(data)
     if names is not None:
-        counts = Counter(map(str, names))
+        counts = Counter(map(column_name, names))
         wanted = list(map(str, columns))
-        if missing := [name for name in wanted or [""] if counts[name] != 1]:
+        if missing := [name for name in wanted or [""] if counts[column_name(name)] != 1]:
             message = f"$key must have one column named {missing[0]!r}, but its columns are $value."
             hint = (
                 "Rename it, or add it, empty if it is not recorded. In `distill`, `input_column` "
                 "selects the columns."
             )
             raise ArgumentError(message, key=key, value=names, hint=hint)
-        originals = {str(name): name for name in names}
-        selected = {name: data[originals[name]] for name in wanted}
+        originals = {column_name(name): name for name in names}
+        selected = {name: data[originals[column_name(name)]] for name in wanted}
         if columnar and hasattr(data, "iloc"):
             return {name: to_cells(cells) for name, cells in selected.items()}
         return {name: select_samples(cells, (), key) for name, cells in selected.items()}

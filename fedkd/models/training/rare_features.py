@@ -18,12 +18,13 @@ import numpy as np
 
 from fedkd.cache.memory import SizedCache
 from fedkd.columns.cells import Coded
+from fedkd.data.schema import Column
 from fedkd.data.schema.draft import count_words
 from fedkd.data.types.table import TableRows, to_data_schema
 from fedkd.models.base import ModelConfig
 from fedkd.models.bow.model import BagOfWords
 from fedkd.models.bow.ngrams import NgramBag, as_documents, with_prefixes
-from fedkd.text import find_words, tokenize
+from fedkd.text import tokenize, word_finder
 
 RARE_CATEGORY = "<rare>"  # encoded like any unknown category, and unlike a missing one
 MAX_CACHED_CHARACTERS = 2**26
@@ -109,9 +110,9 @@ _cached_ngrams = SizedCache(_common_ngrams, _num_characters, MAX_CACHED_CHARACTE
 
 def _drop_rare_cells(rows: TableRows, min_frequency: int, groups: Sequence[str]) -> TableRows:
     schema = rows.data_schema or to_data_schema(rows.schema)
-    free_text = {column.name for column in schema.fields if column.kind == "text"}
+    columns = {column.name: column for column in schema.fields}
     strings = tuple(
-        _drop_rare_values(cells.coded, min_frequency, groups, is_text=name in free_text)
+        _drop_rare_values(cells.coded, min_frequency, groups, columns[name])
         for name, cells in zip(rows.categorical, rows.strings, strict=True)
     )
     if strings == rows.strings and rows.raw_cells is None:
@@ -136,16 +137,17 @@ def _drop_rare_codes(
 
 
 def _drop_rare_values(
-    cells: Coded, min_frequency: int, groups: Sequence[str], *, is_text: bool
+    cells: Coded, min_frequency: int, groups: Sequence[str], column: Column
 ) -> Coded:
     """Replace rare categories, or reduce rare texts to their common words."""
     is_rare = (cells.counts(groups) < min_frequency) & (cells.values != "")
     if not is_rare.any():
         return cells
     names = cells.values.copy()
-    if is_text:
-        common = {word for word, n in count_words(cells, groups).items() if n >= min_frequency}
-        words = (find_words(text) for text in names[is_rare])
+    if column.kind == "text":
+        counts = count_words(cells, groups, column.vocabulary)
+        common = {word for word, count in counts.items() if count >= min_frequency}
+        words = map(word_finder(column.vocabulary), names[is_rare])
         # The final period keeps a cell from being empty, or from matching a declared category.
         names[is_rare] = [" ".join([*filter(common.__contains__, row), "."]) for row in words]
     else:

@@ -7,15 +7,23 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from contextlib import chdir
+from dataclasses import replace
 from pathlib import Path
+
+import numpy as np
 
 from fedkd.app.deploy.approval.privacy_unit import client_unit
 from fedkd.app.deploy.approval.schema import drop_bad_rows, validate_rows
 from fedkd.app.prepare.deployed.classifier_setup import check_model_loads, read_labeled_file
 from fedkd.app.scenario.consent import check_policy_entries
+from fedkd.columns.cells import factorize
+from fedkd.data.label_checks import check_labels
+from fedkd.data.quality_checks import find_table_markers
+from fedkd.data.readers.tables import Table
+from fedkd.data.samples import Samples
 from fedkd.data.schema import DataSchema
 from fedkd.data.types import get_input_type
-from fedkd.data.types.table import TableRows
+from fedkd.data.types.table import TableRows, infer_schema
 from fedkd.errors import DataError, Notice, PolicyError
 from fedkd.federation.client_settings import ClientDataConfig, ClientSettings, PrivateFile
 from fedkd.federation.privacy.config import (
@@ -27,6 +35,7 @@ from fedkd.federation.privacy.config import (
 from fedkd.federation.privacy.description import describe_guarantee, describe_limit
 from fedkd.federation.privacy.policy import POLICY_FILE, check_policy, check_teacher
 from fedkd.models import is_pretrained, parse_teacher
+from fedkd.models.coverage import check_coverage
 
 
 def size_key(policy: PrivacyPolicy) -> str:
@@ -128,7 +137,7 @@ def _check_data(folder: Path, settings: ClientSettings, policy: PrivacyPolicy) -
     if "data.path" in paths:
         check_declarations(data, policy, labeled=settings.topics is None)
     for file in files:
-        count, warnings = _read(file, settings, uses_dp=policy.protected_unit is not None)
+        count, table, warnings = _read(file, settings, uses_dp=policy.protected_unit is not None)
         text = f"{file.key}: {count:,} samples"
         is_training_set = file.key == "data.path"
         declared = getattr(data, size_key(policy))
@@ -137,7 +146,23 @@ def _check_data(folder: Path, settings: ClientSettings, policy: PrivacyPolicy) -
         yield Notice(text, code="data_file", key=file.key, count=count)
         yield from warnings
         if is_training_set:
+            yield from _check_table(table, data) if table else ()
             yield from _check_size(policy, declared or count)
+
+
+def _check_table(table: Table, data: ClientDataConfig) -> Iterator[str]:
+    """Run the checks of a simulation that need no other site. Only the operator sees them."""
+    has_classes = bool(data.class_names or data.bins)
+    yield from find_table_markers(table, data.label_column, has_declared_classes=has_classes)
+    rows = table.inputs
+    if not isinstance(rows, TableRows):
+        return
+    if not data.schema_:  # Until a job declares the types, all cells are strings.
+        rows, _ = rows.apply(infer_schema([rows]))
+    class_names, label = factorize(table.label or ())
+    samples = Samples(rows, label.astype(np.int64), (), table.group, target=table.target)
+    yield from check_labels({table.origin: samples}, data.label_column, class_names)
+    yield from check_coverage({}, {table.origin: rows})
 
 
 def _check_size(policy: PrivacyPolicy, size: int) -> Iterator[Notice]:
@@ -152,21 +177,21 @@ def _check_size(policy: PrivacyPolicy, size: int) -> Iterator[Notice]:
 
 def _read(
     file: PrivateFile, settings: ClientSettings, *, uses_dp: bool
-) -> tuple[int, Sequence[str]]:
-    """Return the number of usable samples in a file, and its data quality warnings."""
+) -> tuple[int, Table | None, Sequence[str]]:
+    """Return the number of usable samples in a file, its rows if labeled, and any warnings."""
     if settings.topics is not None:
         # This imports the topic models, which other clients do not need.
         from fedkd.app.prepare.deployed.topic_setup import read_documents  # noqa: PLC0415
 
         documents, notices = read_documents(file, settings.data)
-        return len(documents), notices
+        return len(documents), None, notices
     data = drop_bad_rows(settings).data if uses_dp else settings.data
     table, warnings = read_labeled_file(file, data)
     if isinstance(table.inputs, TableRows) and data.schema_:
         schema = DataSchema.read(data.schema_)
         roles = (data.label_column, data.group_column)
         names = [name for name in data.input_columns or schema.names if name not in roles]
-        _, findings = validate_rows(
+        rows, findings = validate_rows(
             table.inputs,
             schema.select([name for name in names if name in schema.names]),
             file.raw_path,
@@ -175,4 +200,5 @@ def _read(
             row_numbers=table.row_numbers,
         )
         warnings = (*warnings, *findings)
-    return len(table.inputs), warnings
+        table = replace(table, inputs=rows)
+    return len(table.inputs), table, warnings

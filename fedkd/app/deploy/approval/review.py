@@ -14,6 +14,7 @@ from fedkd.app.deploy.approval.schema import job_schema, schema_terms
 from fedkd.app.prepare.forecast.signal_to_noise import forecast_utility
 from fedkd.app.scenario.config import Scenario, TopicScenario
 from fedkd.cache.keys import digest
+from fedkd.data.label_checks import check_labels
 from fedkd.data.samples import format_truncated
 from fedkd.errors import FedkdError, Notice
 from fedkd.federation.privacy.budget import describe_budget, open_budget
@@ -303,7 +304,8 @@ def _describe_coverage(plan: JobPlan) -> list[str]:
                 return []
         with chdir(plan.folder):
             teacher = parse_teacher(plan.settings.teacher, "teacher")
-            notices = check_coverage(
+            notices = check_labels({data.path: plan.private}, data.label_column, public.class_names)
+            notices += check_coverage(
                 transfer.summarize(),
                 {data.path: plan.private.inputs},
                 labels={data.path: plan.private.label},

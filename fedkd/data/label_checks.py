@@ -1,0 +1,186 @@
+"""Checks of a table's label: columns that give it away, and codes for "missing" in it.
+
+They only warn. Their findings describe private data, so they must never leave a client.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import replace
+
+import numpy as np
+
+from fedkd._utils.arrays import AnyArray, Float64Array, Int64Array
+from fedkd.columns.cells import Cells, factorize, representative_rows
+from fedkd.data.coverage.column_summaries import MAX_CODES, ColumnSummary
+from fedkd.data.coverage.findings import Finding, Problem, group_findings
+from fedkd.data.coverage.table_rules import SENTINEL, find_sentinels
+from fedkd.data.readers.cleaning import to_target
+from fedkd.data.samples import Samples, concat_datasets
+from fedkd.data.schema.model import MIN_COUNT
+from fedkd.data.types.table import TableRows
+from fedkd.errors import Notice
+
+MAX_ERROR_RATIO = 0.02  # of the errors of a constant prediction
+MIN_ERRORS = 20  # With fewer, an ordinary strong predictor can be perfect by chance.
+MIN_EXPLAINED = 0.1  # of the label's variance, for a warning about a column's order
+_NUM_PROBES = 2000  # rows, which rule out nearly all columns
+_MAX_PROBED_RATIO = 0.2  # far above the limit, so that an unlucky sample hides nothing
+
+LEAK = Problem(
+    "label_leak",
+    "One column nearly determines the label",
+    "If it is unknown at prediction time, such as a copy of the label, a later record or a row "
+    "number, remove it from the inputs, or the scores will be too good. If the task is that easy, "
+    "there is nothing to fix.",
+)
+UNORDERED = Problem(
+    "unordered_numbers",
+    "Read as a quantity, although neighboring values have unrelated labels",
+    "If the numbers are codes, use `.astype('category')`, or list them as the column's `enum` in "
+    "the schema. If they are a quantity, there is nothing to fix.",
+)
+LABEL_SENTINEL = replace(
+    SENTINEL,
+    title="Possibly a code for missing labels",
+    remedy="If so, remove those rows, or the student learns to predict the code. If it is a real "
+    "value, there is nothing to fix.",
+)
+
+
+def check_labels(
+    sites: Mapping[str, Samples], column: str = "", class_names: Sequence[str] = ()
+) -> list[Notice]:
+    """Check the labels of tables, and how each input column alone relates to them.
+
+    Args:
+        sites: The labeled samples of each site or file by name, with the same schema.
+        column: Name of the label column.
+        class_names: The classes. If they are numbers, they are checked like a numeric input.
+
+    Returns:
+        One warning per kind of problem, and none for inputs other than table rows.
+
+    Example:
+        >>> rows = TableRows.from_columns({"age": [50] * 40, "bill": [0, 900] * 20}, "a.csv", None)
+        >>> (warning,) = check_labels({"north": Samples.of(rows, [0, 1] * 20)})
+        >>> warning.code, warning.details["findings"][0]["column"]
+        ('label_leak', 'bill')
+    """
+    tables = {name: s for name, s in sites.items() if isinstance(s.inputs, TableRows) and len(s)}
+    if not tables:
+        return []
+    findings: list[Finding] = []
+    class_values = to_target(class_names)
+    for site, samples in tables.items() if class_names else ():
+        numbers = class_values[samples.label] if samples.target is None else samples.target
+        found = find_sentinels(column, site, ColumnSummary.of(numbers))
+        findings += (replace(finding, problem=LABEL_SENTINEL) for finding in found)
+    # Small sites only have enough evidence together, while one site's leak only shows in its rows.
+    people = {site: _one_row_per_person(samples) for site, samples in tables.items()}
+    name = "all sites" if len(people) > 1 else next(iter(people))
+    pooled = concat_datasets(people.values())
+    findings += _find_leaks(name, pooled)
+    reported = {finding.column for finding in findings}
+    for site, samples in people.items() if len(people) > 1 else ():
+        findings += (leak for leak in _find_leaks(site, samples) if leak.column not in reported)
+    return group_findings([*findings, *_find_unordered(name, pooled)])
+
+
+def _one_row_per_person(samples: Samples) -> Samples:
+    """Drop further visits, in which a constant such as a birth date would seem to predict well."""
+    if not samples.group:
+        return samples
+    return samples.select(representative_rows(factorize(samples.group)[1]))
+
+
+def _columns(samples: Samples) -> dict[str, AnyArray]:
+    """Return each column as floats, or as the integer codes of its strings, shape (num_rows,)."""
+    assert isinstance(samples.inputs, TableRows)
+    cells = samples.inputs.cells()
+    return {name: c.coded.codes if isinstance(c, Cells) else c for name, c in cells.items()}
+
+
+def _find_leaks(site: str, samples: Samples) -> Iterator[Finding]:
+    """Find the columns that alone leave almost none of the errors of a constant prediction."""
+    columns = _columns(samples)
+    num_errors = len(samples) - np.bincount(samples.label).max()
+    if len(columns) < 2 or num_errors < MIN_ERRORS:  # A sole column is meant to give the label.
+        return
+    # Files are often sorted by label, which would also sort the rows that have equal values.
+    shuffled = np.random.default_rng(0).permutation(len(samples))
+    probes = shuffled[:_NUM_PROBES]
+    if samples.target is None:
+        label, error_ratio, errors = samples.label, _class_error_ratio, "errors"
+    else:
+        label, error_ratio, errors = _ranks(samples.target), _rank_error_ratio, "squared rank error"
+    for name, values in columns.items():
+        if error_ratio(values[probes], label[probes]) > _MAX_PROBED_RATIO:
+            continue
+        ratio = error_ratio(values[shuffled], label[shuffled])
+        if ratio <= MAX_ERROR_RATIO:
+            evidence = f"it alone removes {1 - ratio:.1%} of the {errors} of a constant prediction"
+            yield Finding(LEAK, site, len(samples), len(samples), name, evidence)
+
+
+def _class_error_ratio(values: AnyArray, label: AnyArray) -> float:
+    """Return the errors of predicting classes from one column, over those of a constant.
+
+    Args:
+        values: Floats, or the integer codes of categories, shape (num_rows,).
+        label: Class indices, shape (num_rows,).
+    """
+    sizes = np.bincount(label)
+    distinct, codes, counts = np.unique(values, return_inverse=True, return_counts=True)
+    is_quantity = values.dtype.kind == "f" and len(distinct) > MAX_CODES
+    if not is_quantity:  # Strings that occur once only tell that the cell is filled.
+        codes = np.where(counts[codes] == 1, len(distinct), codes)
+    # Each value predicts its most frequent class, which comes last in this order.
+    pairs, frequencies = np.unique(codes * len(sizes) + label, return_counts=True)
+    groups, classes = np.divmod(pairs, len(sizes))
+    order = np.lexsort((frequencies, groups))
+    best = order[np.diff(groups[order], append=-1) != 0]
+    errors = len(label) - frequencies[best].sum()
+    if is_quantity:
+        # Each class may have one interval. A stray row splits an interval in three, so two further
+        # intervals count as one error. Otherwise, any precise measurement would be perfect.
+        num_intervals = 1 + np.count_nonzero(np.diff(classes[best]))
+        errors += max(0, num_intervals - np.count_nonzero(sizes)) / 2
+    return float(errors / max(1, len(label) - sizes.max()))
+
+
+def _rank_error_ratio(values: AnyArray, ranks: AnyArray) -> float:
+    """Like :func:`_class_error_ratio`, for the squared error in the ranks of a continuous label.
+
+    The noise is estimated from the differences between neighboring rows (Rice, 1984).
+    """
+    steps = np.diff(ranks[np.argsort(values, kind="stable")])
+    return float(np.mean(steps**2) / (2 * ranks.var() or 1))
+
+
+def _ranks(target: Float64Array) -> Int64Array:
+    """Return how many values are smaller than each, so that outliers do not decide."""
+    return np.searchsorted(np.sort(target), target)
+
+
+def _find_unordered(site: str, samples: Samples) -> Iterator[Finding]:
+    """Find integers that predict the label by their value, but not by their size, as IDs do."""
+    is_common = samples.label == np.bincount(samples.label).argmax()
+    outcome = (is_common if samples.target is None else _ranks(samples.target)).astype(float)
+    for name, values in _columns(samples).items():
+        if values.dtype.kind != "f" or (values[:_NUM_PROBES] % 1 > 0).any():
+            continue
+        _, codes, counts = np.unique(values, return_inverse=True, return_counts=True)
+        is_frequent = counts >= MIN_COUNT
+        num_values = np.count_nonzero(is_frequent)
+        if num_values <= MAX_CODES or 2 * counts[is_frequent].sum() < len(values):
+            continue
+        means = (np.bincount(codes, outcome) / counts)[is_frequent]
+        # The means differ through sampling noise, and through the column's effect. The differences
+        # between neighbors have the same noise, but little of an effect that is smooth.
+        noise = outcome.var() * np.mean(1 / counts[is_frequent])
+        effect = means.var() - noise
+        roughness = np.mean(np.diff(means) ** 2) / 2 - noise
+        if effect > max(MIN_EXPLAINED * outcome.var(), 2 * noise) and 2 * roughness > effect:
+            evidence = f"{num_values:,} repeated integers, each with its own effect on the label"
+            yield Finding(UNORDERED, site, counts[is_frequent].sum(), len(values), name, evidence)
