@@ -80,10 +80,11 @@ def check_labels(
     people = {site: _one_row_per_person(samples) for site, samples in tables.items()}
     name = "all sites" if len(people) > 1 else next(iter(people))
     pooled = concat_datasets(people.values())
-    findings += _find_leaks(name, pooled)
+    findings += _find_leaks(name, pooled, MAX_ERROR_RATIO)
     reported = {finding.column for finding in findings}
     for site, samples in people.items() if len(people) > 1 else ():
-        findings += (leak for leak in _find_leaks(site, samples) if leak.column not in reported)
+        leaks = _find_leaks(site, samples, MAX_ERROR_RATIO / 2)  # Each site is another chance.
+        findings += (leak for leak in leaks if leak.column not in reported)
     return group_findings([*findings, *_find_unordered(name, pooled)])
 
 
@@ -101,7 +102,7 @@ def _columns(samples: Samples) -> dict[str, AnyArray]:
     return {name: c.coded.codes if isinstance(c, Cells) else c for name, c in cells.items()}
 
 
-def _find_leaks(site: str, samples: Samples) -> Iterator[Finding]:
+def _find_leaks(site: str, samples: Samples, max_ratio: float) -> Iterator[Finding]:
     """Find the columns that alone leave almost none of the errors of a constant prediction."""
     columns = _columns(samples)
     num_errors = len(samples) - np.bincount(samples.label).max()
@@ -118,7 +119,7 @@ def _find_leaks(site: str, samples: Samples) -> Iterator[Finding]:
         if error_ratio(values[probes], label[probes]) > _MAX_PROBED_RATIO:
             continue
         ratio = error_ratio(values[shuffled], label[shuffled])
-        if ratio <= MAX_ERROR_RATIO:
+        if ratio <= max_ratio:
             evidence = f"it alone removes {1 - ratio:.1%} of the {errors} of a constant prediction"
             yield Finding(LEAK, site, len(samples), len(samples), name, evidence)
 

@@ -231,9 +231,7 @@ def distill(
     added = _augment(transfer, num_augmented, teachers, columns, seed=seed, is_fixed=bool(is_fixed))
     transfer = added.samples
     num_generated = num_given + added.num_augmented
-    inputs = read_inputs(transfer, columns, "transfer")
-    if not len(inputs):
-        raise ArgumentError("$key must not be empty.", key="transfer")
+    inputs = _read_transfer_inputs(transfer, columns)
     data = transfer if isinstance(transfer, Inputs) or has_categoricals(transfer) else inputs
     data = data if schema is None else read_declared(transfer, columns, schema, "transfer")
     config, samples, spec = parse_student(
@@ -267,14 +265,12 @@ def distill(
             order_matters=cost is not None,
             batch_size=config.batch_size,
         )
-        warn_all(
-            method.limitations(
-                num_classes=len(classes),
-                num_teachers=len(teachers),
-                has_hidden_layer=config.has_hidden_layer,
-            )
+        limitations = method.limitations(
+            num_classes=len(classes),
+            num_teachers=len(teachers),
+            has_hidden_layer=config.has_hidden_layer,
         )
-        warn_all(_check_leaks(samples, spec, probs[: len(inputs) - num_generated]))
+        warn_all([*_check_leaks(samples, spec, probs[: len(inputs) - num_generated]), *limitations])
         ensemble = _build_ensemble(probs, arrays, list(teachers), classes)
         if odds is None:  # with odds, even a one-class teacher is informative
             warn_all(check_variation(ensemble, [f"teachers[{name!r}]" for name in teachers]))
@@ -349,6 +345,13 @@ def _unwrap_transfer(transfer: Any) -> tuple[Any, int]:
         hint = "Pass unlabeled samples, or let `fedkd.run` generate them from the clients' data."
         raise ArgumentTypeError("$key is required to query teachers.", key="transfer", hint=hint)
     return unwrap(transfer)
+
+
+def _read_transfer_inputs(transfer: Any, columns: Sequence[str]) -> Any:
+    inputs = read_inputs(transfer, columns, "transfer")
+    if not len(inputs):
+        raise ArgumentError("$key must not be empty.", key="transfer")
+    return inputs
 
 
 def _check_arguments(method: Method, values: Mapping[str, Any]) -> None:

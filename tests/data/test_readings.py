@@ -164,3 +164,37 @@ def test_statistics_count_a_declared_category_called_na():
     schema = DataSchema.from_dict({"fields": [{"name": "x", "categories": ["NA", "EU"]}]})
     rows, _ = TableRows.from_columns({"x": ["NA", "EU", None]}, "rows", None).apply(schema)
     assert TableKind(2, schema).encode(rows).ravel().tolist() == [0, 1, 2]
+
+
+@pytest.mark.parametrize(
+    "cells",
+    [
+        ["$1,200.50", "$(5.00)", " $-  "],
+        ["1.200,50 €", "(5,00) €", "- €"],
+        ["1,200.50", "(5.00)", "0"],
+        ["1200.5", "5-", "0"],
+    ],
+)
+def test_accounting_amounts_are_numbers(cells):
+    table = {"x": cells}
+    assert apply_schema(draft_schema([table]), table)[0]["x"].tolist() == [1200.5, -5, 0]
+
+
+@pytest.mark.parametrize(
+    ("name", "repeats", "kind"),
+    [
+        ("ward_id", 5, "category"),
+        ("StoreNo", 5, "category"),
+        ("age", 5, "number"),
+        ("id", 1, "number"),
+    ],
+)
+def test_repeated_ids_are_categories(name, repeats, kind):
+    assert draft_schema([{name: list(range(101, 121)) * repeats}])[name].kind == kind
+
+
+@pytest.mark.parametrize(("count", "is_named"), [(2, True), (20, False)])
+def test_few_cells_that_keep_a_column_from_being_numeric_are_named(count, is_named):
+    table = {"x": [*map(str, range(15))] * 2 + ["#DIV/0!"] * count}
+    notices = describe_readings(draft_schema([table]), [table])
+    assert any(n.code == "stray_text" and "#DIV/0!" in n for n in notices) == is_named

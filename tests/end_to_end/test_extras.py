@@ -79,21 +79,23 @@ def test_readme_scenarios_need_no_extra(uninstall, tmp_path, scenario):
     run_cli("check", scenario, "--set=seeds=[0]", cwd=tmp_path)
 
 
-def test_check_finds_one_cell_that_needs_icu(uninstall, tmp_path):
-    def check(note):
-        rows = [f"{i % 90},{f'cough {i}' if i else note},{i % 2}" for i in range(300)]
-        file = tmp_path / f"{len(note)}.csv"
+def test_check_needs_icu_only_if_a_frequent_word_may_depend_on_it(uninstall, tmp_path):
+    def check(count, notes):
+        rows = [f"{i % 90},{'发烧' if i < count else f'cough {i}'},{i % 2}" for i in range(300)]
+        file = tmp_path / f"{count}.csv"
         file.write_text("\n".join(["age,notes,label", *rows]), encoding="utf-8")
+        schema = tmp_path / f"{len(notes)}.json"
+        schema.write_text(json.dumps({"fields": [wards.AGE, notes]}))
         data = {"source": str(file), "input_type": "table", "schema": str(schema)}
         run = {"output_dir": str(tmp_path)}
         make_plan(parse_scenario({"name": "a", "data": data, "clients": {"count": 2}, "run": run}))
 
-    schema = tmp_path / "schema.json"
-    schema.write_text(json.dumps({"fields": [wards.AGE, NOTES]}))
     uninstall()
-    check("fièvre")
-    with needs("icu"):
-        check("发烧")
+    undeclared = {key: value for key, value in NOTES.items() if key != "vocabulary"}
+    check(30, NOTES)
+    check(1, undeclared)
+    with raises(ModelError, code="missing_package", value="icu", mentions="'notes'"):
+        check(30, undeclared)
 
 
 def assert_cannot_approve(client, job, extra):

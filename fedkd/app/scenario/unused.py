@@ -100,7 +100,7 @@ def _unread_topic_keys(scenario: TopicScenario, trials: Sequence[AnyScenario]) -
 
 
 def _check_baselines(scenario: Scenario) -> None:
-    """Refuse a named baseline that would not run, and ``baseline = []`` if the default ones would."""
+    """Refuse a named baseline that would not run, and ``baseline = []`` if the defaults would."""
     run = scenario.run
     if scenario.baseline and not run.has_baselines:
         raise ScenarioError(

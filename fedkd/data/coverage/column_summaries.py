@@ -16,6 +16,7 @@ MIN_ROWS = 10  # for any statement about a distribution
 LEVELS = (0, 0.05, 0.25, 0.5, 0.75, 0.95, 1)
 IQR_PER_STD = 1.349  # of a normal distribution
 _MIN_SENTINEL_Z_SCORE = 3.5  # the usual threshold for robust z-scores (Iglewicz and Hoaglin, 1993)
+_MIN_REPEATS = 3
 _MAX_SENTINELS = 3  # at each end, as in surveys with 97, 98 and 99
 
 
@@ -115,7 +116,8 @@ def _find_sentinels(
             codes[value] = count
             others = numbers[::step][sum(codes.values()) :]
             # Several codes must each repeat, or they would be the outliers of a long tail.
-            is_plausible = len(codes) == 1 or (min(codes.values()) > 2 and len(values) > MAX_CODES)
+            all_repeat = min(codes.values()) >= _MIN_REPEATS
+            is_plausible = len(codes) == 1 or (all_repeat and len(values) > MAX_CODES)
             if is_plausible and _is_sentinel(value, count, others, len(values)):
                 found.update(codes)
     return found
@@ -129,18 +131,22 @@ def _is_sentinel(value: float, count: int, others: Float64Array, num_distinct: i
         others.item(round(level * (len(others) - 1))) for level in LEVELS
     )
     size = max(abs(nearest), abs(farthest))
-    if abs(value) >= 5 * size:  # One such cell is enough, unless the column has a long tail.
-        return count >= 3 or size <= 2 * max(abs(tail), abs(far_tail))
-    if count < 3 or num_distinct <= MAX_CODES:
-        return False
     gap = abs(value - nearest)
-    if count < 0.01 * len(others) and gap < abs(farthest - nearest):
-        return False
-    if value < 0 <= nearest and value.is_integer():  # -1 may just be the lowest step of a scale.
-        return value < -1 or count > np.sum(others == nearest) or gap > abs(upper - lower) > 1
-    if value == 0 and count > len(others):  # zero-inflated, like most amounts of money
-        return False
     spread = abs(upper - lower)
+    is_only_negative = value < 0 <= nearest and value.is_integer()
+    if count < _MIN_REPEATS:  # Such an outlier is ordinary in a long tail.
+        has_short_tails = size <= 2 * max(abs(tail), abs(far_tail))
+        is_remote = abs(value) > (5 if is_only_negative else 50) * size
+        return is_remote and value.is_integer() and (has_short_tails or is_only_negative)
+    if abs(value) > 5 * size:
+        return True
+    is_frequent = count >= 0.01 * len(others) or gap > abs(farthest - nearest)
+    is_zero_inflated = value == 0 and count > len(others)  # like most amounts of money
+    if num_distinct <= MAX_CODES or is_zero_inflated or not is_frequent:
+        return False
+    # -1 may just be the lowest step of a scale, which is then rarer than the next one.
+    if is_only_negative and (value < -1 or count > np.sum(others == nearest)):
+        return True
     is_far = abs(value - median) > _MIN_SENTINEL_Z_SCORE * spread / IQR_PER_STD
     # In a long tail, gaps wider than the bulk of the values are ordinary.
     return is_far and spread > 0 and gap > max(spread, abs(nearest - tail))

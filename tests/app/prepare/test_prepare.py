@@ -8,10 +8,11 @@ from typing import Any
 
 import pytest
 
+import fedkd
 from fedkd.errors import FedkdError, ModelError, PolicyError
 from fedkd.models.bow.model import BagOfWords
 from fedkd.models.training import trainer
-from tests.app.prepare.scenarios import plan
+from tests.app.prepare.scenarios import make_scenario, plan
 from tests.errors import codes, raises
 
 CALLABLE_TEACHER = {"model": "callable", "function": "tests.custom_teacher:guess_moods"}
@@ -35,6 +36,8 @@ def test_failed_model_smoke_test_reports_model_and_cause(monkeypatch: pytest.Mon
 
 def test_uniform_ground_cost_warning_applies_only_to_optimal_transport_methods() -> None:
     assert "uniform_ground_cost" in codes(plan().warnings)
+    default = {"name": "a", "data": make_scenario().data, "clients": {"count": 2}}
+    assert "uniform_ground_cost" not in codes(fedkd.plan(default).warnings)
     assert "uniform_ground_cost" not in codes(plan(method=[{"name": "cross-entropy"}]).warnings)
     assert "uniform_ground_cost" not in codes(plan(labels={"geometry": "onehot"}).warnings)
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import os
 from pathlib import Path
 from unittest import mock
 
@@ -84,3 +85,32 @@ def test_unusable_cache_directory_is_named(blocked, tmp_path, monkeypatch):
         fedkd.plan(tiny(tmp_path))
     monkeypatch.setenv("FEDKD_CACHE", "cache")
     fedkd.plan(tiny(tmp_path))
+
+
+@pytest.mark.parametrize(
+    ("closed", "command"),
+    [
+        ("{run}", "predict {run}/../.. {data}"),
+        ("{run}", "predict {run}/student {data}"),
+        ("{run}", "report {run}/.."),
+        ("{run}", "init {run}/rows.csv out.toml"),
+        ("runs/.cache", "check quickstart"),
+        ("site", "deploy status site"),
+    ],
+)
+def test_closed_directory_is_called_that(closed, command, run, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.delenv("FEDKD_CACHE", raising=False)
+    folder = Path(closed.format(run=run)).resolve()
+    stat = os.stat
+
+    def deny(path, **options):  # Permissions would not stop a test that runs as root.
+        if f"{os.path.abspath(path)}/".startswith(f"{folder}/") and str(path).endswith("/."):  # noqa: PTH100
+            raise PermissionError(errno.EACCES, "Permission denied", str(path))
+        return stat(path, **options)
+
+    monkeypatch.setattr(os, "stat", deny)
+    arguments = command.format(run=run, data=run.parents[3] / "data.csv").split()
+    error = CliRunner().invoke(app, arguments).exception
+    assert error.code == "closed_directory" and error.key != "FEDKD_CACHE"
+    assert Path(error.value).resolve() == folder

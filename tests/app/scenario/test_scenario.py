@@ -312,3 +312,14 @@ def test_empty_baseline_list_needs_a_choice_about_the_default_baselines():
     with raises(ScenarioError, key="baseline", code="unused_key", mentions="run.baselines"):
         make_plan(load_scenario("no-public-data", ["baseline=[]"]))
     make_plan(load_scenario("no-public-data", ["baseline=[]", "run.baselines=true"]))
+
+
+def test_named_baseline_cannot_be_turned_off_silently():
+    with raises(ScenarioError, key="run.baselines", code="conflict", mentions="local-only"):
+        make_plan(load_scenario("no-public-data", ["run.baselines=false"]))
+    make_plan(load_scenario("no-public-data", ["baseline=[]", "run.baselines=false"]))
+
+
+def test_baseline_is_not_an_algorithm():
+    with raises(ScenarioError, key="algorithm.name", value="fedavg", code="baseline_as_algorithm"):
+        make_plan(load_scenario("no-public-data", ["algorithm.name=fedavg"]))
