@@ -16,6 +16,7 @@ from fedkd.columns.cells import Coded
 from fedkd.data.clients_config import ClientsConfig
 from fedkd.data.config import DataConfig, LabelsConfig
 from fedkd.data.corpus import Corpus, load_corpus
+from fedkd.data.label_checks import LEAK
 from fedkd.data.partition import ClientPartition, partition
 from fedkd.data.quality_checks import find_similar_names
 from fedkd.data.readers.sources import resolve_sources
@@ -118,7 +119,9 @@ class FederatedData:
 
     def with_coverage(self, notes: Sequence[Notice]) -> FederatedData:
         """Add the results of :func:`fedkd.models.coverage.check_coverage`."""
-        warnings = (*self.warnings, *(note for note in notes if note.code))
+        found = (*self.warnings, *(note for note in notes if note.code))
+        # Only the first warnings are shown, and a leak makes all scores meaningless.
+        warnings = tuple(sorted(found, key=lambda text: getattr(text, "code", "") != LEAK.code))
         return replace(self, warnings=warnings, text_loss=tuple(n for n in notes if not n.code))
 
 

@@ -67,7 +67,8 @@ def check_labels(
         >>> warning.code, warning.details["findings"][0]["column"]
         ('label_leak', 'bill')
     """
-    tables = {name: s for name, s in sites.items() if isinstance(s.inputs, TableRows) and len(s)}
+    tables = {name: s for name, s in sites.items() if isinstance(s.inputs, TableRows)}
+    tables = {name: s for name, s in tables.items() if len(s) and s.label.min() >= 0}
     if not tables:
         return []
     findings: list[Finding] = []
@@ -141,22 +142,22 @@ def _class_error_ratio(values: AnyArray, label: AnyArray) -> float:
     groups, classes = np.divmod(pairs, len(sizes))
     order = np.lexsort((frequencies, groups))
     best = order[np.diff(groups[order], append=-1) != 0]
-    errors = len(label) - frequencies[best].sum()
+    errors = float(len(label) - frequencies[best].sum())
     if is_quantity:
         # Each class may have one interval. A stray row splits an interval in three, so two further
         # intervals count as one error. Otherwise, any precise measurement would be perfect.
         num_intervals = 1 + np.count_nonzero(np.diff(classes[best]))
-        errors += max(0, num_intervals - np.count_nonzero(sizes)) / 2
-    return float(errors / max(1, len(label) - sizes.max()))
+        errors += max(0, int(num_intervals - np.count_nonzero(sizes))) / 2
+    return errors / max(1, len(label) - int(sizes.max()))
 
 
-def _rank_error_ratio(values: AnyArray, ranks: AnyArray) -> float:
+def _rank_error_ratio(values: AnyArray, label: AnyArray) -> float:
     """Like :func:`_class_error_ratio`, for the squared error in the ranks of a continuous label.
 
     The noise is estimated from the differences between neighboring rows (Rice, 1984).
     """
-    steps = np.diff(ranks[np.argsort(values, kind="stable")])
-    return float(np.mean(steps**2) / (2 * ranks.var() or 1))
+    steps = np.diff(label[np.argsort(values, kind="stable")])
+    return float(np.mean(steps**2) / (2 * label.var() or 1))
 
 
 def _ranks(target: Float64Array) -> Int64Array:

@@ -369,11 +369,10 @@ def _check_frame(data: Any, key: str) -> Any:
     if names.has_duplicates:
         message = "$key has several columns named $value."
         raise ArgumentError(message, key=key, value=names[names.duplicated()][0], hint="Keep one.")
-    if is_dataframe(frame):  # Later steps compare its columns with those of files.
-        return frame.rename(
-            columns=lambda name: column_name(name) if isinstance(name, str) else name
-        )
-    return frame
+    # Later steps compare a DataFrame's columns with those of files. Renaming would copy it.
+    headings = frame.columns if is_dataframe(frame) else ()
+    padded = {h: column_name(h) for h in headings if isinstance(h, str) and h != column_name(h)}
+    return frame.rename(columns=padded) if padded else frame
 
 
 def _read_inputs(X: Any, key: str) -> tuple[pd.DataFrame, tuple[int, ...] | None]:

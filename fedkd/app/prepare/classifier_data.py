@@ -35,7 +35,7 @@ from fedkd.app.prepare.run_schema import (
 )
 from fedkd.app.prepare.transfer_set import augment_transfer_set, check_samples_per_round
 from fedkd.app.prepare.unlabeled import build_unlabeled_federation, check_held_out
-from fedkd.app.scenario.algorithm import DEFAULT_METHOD
+from fedkd.app.scenario.algorithm import has_default_method
 from fedkd.app.scenario.config import Scenario
 from fedkd.app.scenario.generators import ENCODER_ADVICE
 from fedkd.app.scenario.requirements import check_sent_student
@@ -113,7 +113,7 @@ def prepare(
     """
     federation = build_federation(scenario, seed, split)
     methods = parse_methods(scenario.method)
-    are_chosen = not any(method is DEFAULT_METHOD for method in scenario.method)
+    are_chosen = not has_default_method(scenario.method)
     cache = _existing_cache(scenario)
     spaces = build_label_spaces(scenario.labels, methods, federation, cache, are_chosen=are_chosen)
     if "onehot" in spaces:  # The server cannot tell, since a stored scenario names its methods.

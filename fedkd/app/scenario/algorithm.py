@@ -122,6 +122,11 @@ def default_methods(tables: Sequence[object]) -> list[MethodSpec | dict[str, Any
     return [DEFAULT_METHOD]
 
 
+def has_default_method(methods: Sequence[MethodSpec]) -> bool:
+    """Return whether a scenario's methods are the default, because the user has named none."""
+    return any(method is DEFAULT_METHOD for method in methods)
+
+
 def rounds_table_error(rounds: object) -> ScenarioError:
     """Return the error for the ``[rounds]`` table of fedkd 0.5, with its translation."""
     table = rounds if isinstance(rounds, Mapping) else {"count": rounds}

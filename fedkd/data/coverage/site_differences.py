@@ -76,12 +76,12 @@ def is_placeholder(own: ColumnSummary, peers: Sequence[ColumnSummary]) -> bool:
         return False
     value = own.quantiles[0]
     is_code = [
-        peer.is_foreign(np.array(value))
+        bool(peer.is_foreign(np.array(value)))
         or (value == 0 and not peer.quantiles[1] <= 0 <= peer.quantiles[5])
         for peer in peers
         if peer.is_numeric
     ]
-    return 2 * np.count_nonzero(is_code) >= len(is_code) > 0
+    return 2 * sum(is_code) >= len(is_code) > 0
 
 
 def vary_widely(columns: Sequence[ColumnSummary]) -> bool:

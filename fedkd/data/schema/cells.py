@@ -69,6 +69,13 @@ def split_amount(text: str) -> tuple[str, str] | None:
     return sign + inner_sign + digits, prefix + suffix
 
 
+def has_accounting_sign(cell: object) -> bool:
+    """Return whether a cell is a negative number without a unit, written as "(5)" or "5-"."""
+    text = str(cell).strip()
+    amount = split_amount(text) if text.endswith((")", "-")) else None
+    return amount is not None and not amount[1]
+
+
 def parse_digits(text: str, decimal: str, group: str) -> float | None:
     """Read a number with the given separators, or return None if they are misplaced."""
     whole, _, fraction = re.sub(r"\s", " ", text).partition(decimal)

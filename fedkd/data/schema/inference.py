@@ -11,7 +11,7 @@ import numpy as np
 from fedkd._utils.arrays import Float64Array
 from fedkd.columns.cells import Cells, Renamed, to_cells
 from fedkd.data.schema.categories import category_name
-from fedkd.data.schema.cells import number_name, parse_number
+from fedkd.data.schema.cells import has_accounting_sign, number_name, parse_number
 from fedkd.data.schema.draft import MIN_PARSED_FRACTION, MISSING_WORDS
 from fedkd.data.schema.readings import has_codes
 
@@ -64,7 +64,8 @@ def _are_stray(words: set[str], column: Cells) -> bool:
 
 def _is_notation(text: str) -> bool:
     """Whether text among numbers is for ``infer_schema`` to read, as "unknown" or "1,200"."""
-    return text.lower() in MISSING_WORDS or parse_number(text.replace(",", "")) is not None
+    is_number = has_accounting_sign(text) or parse_number(text.replace(",", "")) is not None
+    return is_number or text.lower() in MISSING_WORDS
 
 
 def _text(cell: object) -> str:

@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 
 import fedkd
+from fedkd.app.scenario.load import parse_scenario
 from fedkd.errors import FedkdError, ModelError, PolicyError
 from fedkd.models.bow.model import BagOfWords
 from fedkd.models.training import trainer
@@ -37,7 +38,8 @@ def test_failed_model_smoke_test_reports_model_and_cause(monkeypatch: pytest.Mon
 def test_uniform_ground_cost_warning_applies_only_to_optimal_transport_methods() -> None:
     assert "uniform_ground_cost" in codes(plan().warnings)
     default = {"name": "a", "data": make_scenario().data, "clients": {"count": 2}}
-    assert "uniform_ground_cost" not in codes(fedkd.plan(default).warnings)
+    for scenario in (default, parse_scenario(default)):
+        assert "uniform_ground_cost" not in codes(fedkd.plan(scenario).warnings)
     assert "uniform_ground_cost" not in codes(plan(method=[{"name": "cross-entropy"}]).warnings)
     assert "uniform_ground_cost" not in codes(plan(labels={"geometry": "onehot"}).warnings)
 

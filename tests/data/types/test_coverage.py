@@ -232,7 +232,10 @@ def test_distill_and_its_saved_student_warn(tmp_path):
     public.loc[100:, "age"] = np.nan
     probs = np.eye(2)[public.male]
     result, notices = warned(fedkd.distill, [probs], public, method="kd", epochs=3)
-    assert found(notices) == {("mostly_missing", "transfer", "age")}
+    assert found(notices) == {
+        ("mostly_missing", "transfer", "age"),
+        ("label_leak", "transfer", "male"),
+    }
     result.save(tmp_path)
     student = fedkd.load_student(tmp_path)
     assert warned(student.predict, public[30:31])[1] == []
