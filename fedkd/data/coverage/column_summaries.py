@@ -135,7 +135,7 @@ def _is_sentinel(value: float, count: int, others: Float64Array, num_distinct: i
     spread = abs(upper - lower)
     is_only_negative = value < 0 <= nearest and value.is_integer()
     if count < _MIN_REPEATS:  # Such an outlier is ordinary in a long tail.
-        has_short_tails = size <= 2 * max(abs(tail), abs(far_tail))
+        has_short_tails = spread > 0 and size <= 2 * max(abs(tail), abs(far_tail))
         is_remote = abs(value) > (5 if is_only_negative else 50) * size
         return is_remote and value.is_integer() and (has_short_tails or is_only_negative)
     if abs(value) > 5 * size:
