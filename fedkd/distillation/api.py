@@ -25,10 +25,13 @@ from fedkd.calibration.scaling import Calibration
 from fedkd.columns.alignment import Axis, align, align_columns, find_labels, is_labeled
 from fedkd.columns.dataframes import has_categoricals
 from fedkd.data.coverage.findings import Summary
+from fedkd.data.label_checks import check_labels
 from fedkd.data.labels import LabelSpec, pos_label_index
+from fedkd.data.samples import Samples
 from fedkd.data.schema import DataSchema
 from fedkd.data.types.base import Inputs
-from fedkd.data.types.spec import column_names
+from fedkd.data.types.spec import InputSpec, column_names
+from fedkd.data.types.table import TableRows
 from fedkd.distillation.augmentation import (
     AugmentedSet,
     augment,
@@ -228,9 +231,7 @@ def distill(
     added = _augment(transfer, num_augmented, teachers, columns, seed=seed, is_fixed=bool(is_fixed))
     transfer = added.samples
     num_generated = num_given + added.num_augmented
-    inputs = read_inputs(transfer, columns, "transfer")
-    if not len(inputs):
-        raise ArgumentError("$key must not be empty.", key="transfer")
+    inputs = _read_transfer_inputs(transfer, columns)
     data = transfer if isinstance(transfer, Inputs) or has_categoricals(transfer) else inputs
     data = data if schema is None else read_declared(transfer, columns, schema, "transfer")
     config, samples, spec = parse_student(
@@ -264,13 +265,12 @@ def distill(
             order_matters=cost is not None,
             batch_size=config.batch_size,
         )
-        warn_all(
-            method.limitations(
-                num_classes=len(classes),
-                num_teachers=len(teachers),
-                has_hidden_layer=config.has_hidden_layer,
-            )
+        limitations = method.limitations(
+            num_classes=len(classes),
+            num_teachers=len(teachers),
+            has_hidden_layer=config.has_hidden_layer,
         )
+        warn_all([*_check_leaks(samples, spec, probs[: len(inputs) - num_generated]), *limitations])
         ensemble = _build_ensemble(probs, arrays, list(teachers), classes)
         if odds is None:  # with odds, even a one-class teacher is informative
             warn_all(check_variation(ensemble, [f"teachers[{name!r}]" for name in teachers]))
@@ -345,6 +345,13 @@ def _unwrap_transfer(transfer: Any) -> tuple[Any, int]:
         hint = "Pass unlabeled samples, or let `fedkd.run` generate them from the clients' data."
         raise ArgumentTypeError("$key is required to query teachers.", key="transfer", hint=hint)
     return unwrap(transfer)
+
+
+def _read_transfer_inputs(transfer: Any, columns: Sequence[str]) -> Any:
+    inputs = read_inputs(transfer, columns, "transfer")
+    if not len(inputs):
+        raise ArgumentError("$key must not be empty.", key="transfer")
+    return inputs
 
 
 def _check_arguments(method: Method, values: Mapping[str, Any]) -> None:
@@ -495,6 +502,22 @@ def _check_transfer(samples: Any, student: TrainableModel) -> Summary | None:
     notices = check_coverage({}, {"transfer": samples}, texts=[use])
     warn_all(notice for notice in notices if notice.code)
     return samples.summarize()
+
+
+def _check_leaks(samples: Any, spec: InputSpec, probs: AnyArray) -> list[Notice]:
+    """Check a table's real rows, with the teachers' most probable class as their label.
+
+    Args:
+        samples: The student's inputs, starting with the real ones.
+        spec: Their specification.
+        probs: The teachers' probabilities, shape (num_real, num_teachers, num_classes).
+    """
+    rows = samples[: len(probs)]
+    if isinstance(rows, np.ndarray) and rows.shape[1:] == (len(spec.columns),):  # for a module
+        rows = TableRows.from_arrays(dict(zip(spec.columns, rows.T, strict=True)))
+    if not isinstance(rows, TableRows):
+        return []
+    return check_labels({"transfer": Samples.of(rows, probs.mean(axis=1).argmax(axis=1))})
 
 
 def _check_trained(trained: TrainedStudent, model: TrainedClassifier, inputs: Any) -> list[str]:

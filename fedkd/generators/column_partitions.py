@@ -14,7 +14,7 @@ from fedkd._utils.arrays import AnyArray, BoolArray, Float64Array, Int64Array
 from fedkd.data.schema.model import MAX_CATEGORIES, MAX_WORDS, Column
 from fedkd.errors import DataError
 from fedkd.generators.base import inverse_cdf_by_class
-from fedkd.text import find_words
+from fedkd.text import word_finder
 
 FEATURE_SCALE = 64  # Features are integers of at most this magnitude.
 OTHER = "(other)"  # stands for all values outside a column's frequent ones
@@ -205,8 +205,8 @@ def word_presence(column: Column, texts: AnyArray) -> dict[str, BoolArray]:
     words = dict.fromkeys((column.vocabulary or ())[:MAX_WORDS])
     positions = {word: index for index, word in enumerate(words)}
     presence = np.zeros((len(positions) + 1, len(texts)), bool)  # The last row takes other words.
-    for index, text in enumerate(texts.tolist()):
-        presence[list(map(positions.get, find_words(str(text)), repeat(-1))), index] = True
+    for index, tokens in enumerate(map(word_finder(words), map(str, texts.tolist()))):
+        presence[list(map(positions.get, tokens, repeat(-1))), index] = True
     return {word: presence[position] for word, position in positions.items()}
 
 
