@@ -1,5 +1,7 @@
 """Students return calibrated probabilities, which survive saving."""
 
+from types import SimpleNamespace
+
 import numpy as np
 import pytest
 import scipy
@@ -25,7 +27,8 @@ from fedkd.models.output_layout import OutputLayout
 from fedkd.models.shallow import DenseNetwork
 from fedkd.models.subclass_head import MarginalizedClassifier
 from fedkd.models.training.trainer import predict_proba
-from fedkd.pipeline.label_free_calibration import Population, fit_calibration
+from fedkd.pipeline.label_free_calibration import Population, add_class_prior, fit_calibration
+from fedkd.pipeline.queries import Queries
 from tests.errors import raises
 from tests.models.conftest import sentences
 
@@ -74,6 +77,25 @@ def test_intercepts_undo_a_large_bias_against_a_rare_class():
     population = Population(ensemble, np.arange(len(probs)))
     calibration = fit_calibration(probs, population, method=KNOT())
     assert calibration.apply(probs)[:, 1].mean() == pytest.approx(rate, rel=0.05)
+
+
+@pytest.mark.parametrize("is_drawn", [True, False])
+def test_queries_that_were_drawn_by_class_are_not_reweighted(is_drawn):
+    """The open-set odds say that the queries of class 1 resemble the real rows far more."""
+    probs = np.eye(2)[np.arange(400) % 2] * 0.96 + 0.02
+    ensemble = ArrayEnsemble(
+        len(probs),
+        2,
+        np.array([100.0]),
+        probs=probs[:, None],
+        odds=np.exp(3 * probs[None, :, 1] - 2),
+        class_counts=np.array([[0.5, 0.5]]),
+        class_scales=np.ones((1, 2)),
+    )
+    generator = SimpleNamespace(class_prior=(np.full(2, 0.5), 0.0), class_counts=np.full(2, 50))
+    view = add_class_prior(ensemble, ensemble, Queries(None, generator, is_drawn=is_drawn))
+    calibration = fit_calibration(probs, Population(view, np.arange(400)), method=KNOT())
+    assert (np.abs(calibration.intercepts).max() < 0.01) == is_drawn
 
 
 def test_student_keeps_the_confidence_of_teachers_that_nobody_validates():

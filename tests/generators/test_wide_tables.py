@@ -72,6 +72,18 @@ def test_free_text_keeps_every_word_of_five_rows():
     assert {cells.word for cells in TableKind(2, schema).columns} == set(common)
 
 
+@pytest.mark.parametrize("has_dp", [False, True])
+def test_classifier_reads_words_only_if_no_teachers_follow(has_dp):
+    notes = np.array(["the patient is well", "the patient is ill"], object)[LABELS]
+    column = {"name": "note", "freeText": True, "vocabulary": ["ill", "well"]}
+    schema = DataSchema.from_dict({"fields": [column]})
+    rows = TableRows.from_arrays({"note": notes}, schema)
+    kind = TableKind(2, schema, moments=1 if has_dp else 2)
+    generator = kind.fit(kind.compute(rows, LABELS, None), 0)
+    assert (np.ptp(generator.predict_proba(rows)[:, 1]) > 0.5) == has_dp
+    assert set(generator.sample(200, seed=0).arrays()["note"]) >= {"ill", "well"}
+
+
 def test_matching_a_sparse_columns_mean_does_not_overshoot():
     schema = DataSchema.from_dict({"fields": [bounded("count", "integer", 0, 2)]})
     (cells,) = TableKind(1, schema).columns

@@ -99,7 +99,9 @@ def test_default_temperature_does_not_make_the_student_overconfident():
     votes = np.eye(3)[(np.log(truth) + noise).argmax(axis=1)]
     errors = []
     for method in (KNOT(), KNOT(temperature=2)):
-        student = train(method, features, votes, epochs=30, learning_rate=0.05).classifier
+        # A linear student cannot fit the noise, so only the temperature changes its confidence.
+        settings = {"hidden_sizes": (), "epochs": 30, "learning_rate": 0.05}
+        student = train(method, features, votes, **settings).classifier
         confidence = predict_proba(student, to_inputs(features)).max(axis=1).mean()
         errors.append(abs(confidence - truth.max(axis=1).mean()))
     assert errors[0] < 0.05 < errors[1]

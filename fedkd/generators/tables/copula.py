@@ -56,7 +56,7 @@ def fit_copula(moments: TableMoments, rank: int) -> tuple[Float64Array, list[Flo
     spreads = np.sqrt(np.einsum("ij,ik,kj->j", scaled, correlation, scaled, optimize=True).clip(0))
     attenuation = products[np.ix_(active, active)]
     # Dividing by a small attenuation, as for a rare category, would blow up errors (Wiener filter).
-    error = 1 / moments.size + np.mean(moments.correlations.errors**2) / len(stddevs)
+    error = 1 / moments.size + np.sum(moments.correlations.errors**2) / max(len(stddevs), 1) ** 2
     penalty = error / TYPICAL_LATENT**2 * np.outer(spreads, spreads) ** 2 + 1e-12
     latent = scaled.T @ correlation @ scaled * attenuation / (attenuation**2 + penalty)
     latent = latent.clip(-MAX_CORRELATION, MAX_CORRELATION)
