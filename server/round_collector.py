@@ -134,13 +134,12 @@ class RoundCollector:
         self.has_teachers = has_teachers
         self.folder.end_stage("clients", time.perf_counter() - self._start, shown=has_teachers)
         # An algorithm's own soft labels are stored as one teacher, which no warning should name.
-        # So is the generator's classifier, which is only a rough start if votes follow.
+        # So is the generator's classifier, which is only a rough start if rounds follow.
         has_votes = BudgetSplit.read(self.context.folder.budget_split).num_rounds > 0
-        if has_teachers or not (self.context.plan.trains_in_steps or has_votes):
-            names = replies.transfer.clients
-        else:
-            names = ()
-        sampling = self.context.plan.sampling
+        plan = self.context.plan
+        has_rounds = has_votes or plan.trains_in_steps or plan.algorithm.validates_student
+        names = replies.transfer.clients if has_teachers or not has_rounds else ()
+        sampling = plan.sampling
         from_schema = sampling is not None and not sampling.statistic
         for notice in check_variation(replies.transfer, names, from_schema=from_schema):
             self.folder.warn(notice)

@@ -21,7 +21,7 @@ from fedkd.data.schema.model import MIN_COUNT
 from fedkd.data.types.table import TableRows
 from fedkd.errors import Notice
 
-MAX_ERROR_RATIO = 0.02  # of the errors of a constant prediction
+MAX_ERROR_RATIO = 0.04  # of the errors of a constant prediction
 MIN_ERRORS = 20  # With fewer, an ordinary strong predictor can be perfect by chance.
 MIN_EXPLAINED = 0.1  # of the label's variance, for a warning about a column's order
 _NUM_PROBES = 2000  # rows, which rule out nearly all columns

@@ -48,7 +48,7 @@ def columns(notices, code="label_leak"):
         (np.arange(SIZE), True),
         (np.where(LABEL, NOISE, np.nan), True),
         ([f"reason {row}" if label else "" for row, label in enumerate(LABEL)], True),
-        (np.where(np.arange(SIZE) % 150 == 70, 1 - LABEL, LABEL) + NOISE / 100, True),
+        (np.where(np.arange(SIZE) % 70 == 30, 1 - LABEL, LABEL) + NOISE / 100, True),
         (3 * LABEL + NOISE, False),
         ([f"id {row}" for row in range(SIZE)], False),
         (np.zeros(SIZE), False),

@@ -287,8 +287,8 @@ def _declared_classes(frame: Any, label: str) -> Collection[str]:
 
 def _describe_strings(name: str, example: str) -> Notice:
     text = (
-        f"In the column {name!r}, the string {example!r} is read as a category. If it is a "
-        "quantity, convert it with `pd.to_numeric`."
+        f"The column {name!r} is read as categories, such as {example!r}. If it is a quantity, "
+        "convert it with `pd.to_numeric`."
     )
     return Notice(text, code="ambiguous_reading", column=name, example=example)
 
