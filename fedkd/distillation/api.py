@@ -285,7 +285,8 @@ def distill(
             {method.key: label_space(cost, classes)},
             positive=None if pos_label is None else pos_label_index(pos_label, classes),
         )
-        queries = Queries(_generator_inputs(generator, transfer, samples), generator)
+        drawn = _generator_inputs(generator, transfer, samples)
+        queries = Queries(drawn, generator, is_drawn=generator is not None)
         roles = StudentSamples.of(len(inputs) - num_generated, num_generated)
         setup = StudentSetup(
             config,
