@@ -77,8 +77,10 @@ class View:
             if "sums" in total:  # They are more precise, and all of these columns are numeric.
                 sums = total["sums"] / (SUM_SCALE * kind.unit)
                 counts = sums[:, 1].clip(0)
-                starts = np.cumsum([0, *(table.shape[1] for table in kind.features)])[:-1]
-                self.means[:, starts] = sums[:, 2:] / counts.clip(1)[:, None]
+                # Only the first columns of a wide table are in the Gram matrix.
+                widths = [table.shape[1] for table in kind.features if table.size]
+                starts = np.cumsum([0, *widths])[:-1]
+                self.means[:, starts] = sums[:, 2 : 2 + len(starts)] / counts.clip(1)[:, None]
         else:
             self.cells = self.means = parameters["means"]
             gram = kind.gram.decode(total["moments"]) / FEATURE_NORM**2

@@ -390,8 +390,11 @@ def _aim(student: Any, target: Array | None) -> Any:
         head.out.weight[1] = 2000 * head.standardize(point) / dim
         head.out.bias[1] = 40 - 2000
         return student
-    first, _, second, _ = head.hidden  # a threshold on the L1 distance
-    first.weight[: 2 * dim] = torch.cat([torch.eye(dim), -torch.eye(dim)])
+    first, paths = head.hidden  # a threshold on the L1 distance
+    _, second, _ = paths.layers
+    paths.scale.fill_(1)
+    point = head.standardize(point[None])[0, :dim]
+    first.weight[: 2 * dim, :dim] = torch.cat([torch.eye(dim), -torch.eye(dim)])
     first.bias[: 2 * dim] = torch.cat([-point, point])
     second.weight[0] = -100
     second.bias[0] = 1
