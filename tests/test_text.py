@@ -99,7 +99,7 @@ def test_notes_in_a_table_are_read_as_whole_words(words, separator):
     assert column.vocabulary == tuple(sorted(words))
     features = TableEncoder.from_schema(schema).transform({"notes": notes})
     assert features[:, 1:].tolist() == [[word in note for word in sorted(words)] for note in notes]
-    found = word_presence(column, np.array(notes, object))
+    found = word_presence(column.vocabulary, np.array(notes, object))
     assert all(found[word].tolist() == [word in note for note in notes] for word in words)
 
 
@@ -110,7 +110,7 @@ def test_identifiers_with_several_parts_are_not_free_text(pattern):
 
 def test_declared_words_are_normalized_and_phrases_refused():
     (column,) = notes_schema(notes=["Fever", "U\u0308bel"]).fields
-    found = word_presence(column, np.array(["FEVER, übel"], object))
+    found = word_presence(column.vocabulary, np.array(["FEVER, übel"], object))
     assert found == {"fever": True, "übel": True}
     with raises(DataError, key="data.schema"):
         notes_schema(notes=["chest pain"])

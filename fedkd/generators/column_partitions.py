@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import math
 from abc import ABC, abstractmethod
+from collections import defaultdict
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property
 from itertools import repeat
@@ -197,12 +199,29 @@ class Word(ColumnPartition):
         return np.array([self.word, ""], object)[cells]
 
 
-def word_presence(column: Column, texts: AnyArray) -> dict[str, BoolArray]:
-    """Return, for each of the column's words, which texts contain it, shape (num_samples,).
+def select_values(
+    partitions: Sequence[ColumnPartition], values: Mapping[str, AnyArray]
+) -> list[AnyArray]:
+    """Return what each partition encodes, given each column's values, shape (num_samples,)."""
+    words = defaultdict(list)
+    for cells in partitions:
+        if isinstance(cells, Word):
+            words[cells.column.name].append(cells.word)
+    presence = {name: word_presence(own, values[name]) for name, own in words.items()}
+    return [
+        presence[cells.column.name][cells.word]
+        if isinstance(cells, Word)
+        else values[cells.column.name]
+        for cells in partitions
+    ]
+
+
+def word_presence(vocabulary: Sequence[str], texts: AnyArray) -> dict[str, BoolArray]:
+    """Return, for each word of the vocabulary, which texts contain it, shape (num_samples,).
 
     Each text is tokenized once, so that the work does not depend on which words it contains.
     """
-    words = dict.fromkeys((column.vocabulary or ())[:MAX_WORDS])
+    words = dict.fromkeys(vocabulary)
     positions = {word: index for index, word in enumerate(words)}
     presence = np.zeros((len(positions) + 1, len(texts)), bool)  # The last row takes other words.
     for index, tokens in enumerate(map(word_finder(words), map(str, texts.tolist()))):

@@ -17,8 +17,9 @@ from fedkd.generators.column_partitions import (
     NumericBins,
     Word,
     divide_column,
+    select_values,
 )
-from fedkd.text import word_finder
+from fedkd.text import find_words
 
 # Chosen on six of the quality suite's twelve tables, and checked on the others.
 CATEGORY_SCALE = 0.6  # of an indicator, where a numeric column spans -1 to 1
@@ -47,10 +48,9 @@ class RowVectors:
 
     def encode(self, rows: TableRows) -> Float64Array:
         """Encode each cell on its own, shape (num_samples, dim). Missing numbers stay NaN."""
-        values = self._read(rows)
+        values = select_values(self._partitions, self._read(rows))
         parts = [np.empty((len(rows), 0))]
-        for cells in self._partitions:
-            own = values[cells.column.name]
+        for cells, own in zip(self._partitions, values, strict=True):
             if isinstance(cells, NumericBins):
                 parts.append(np.interp(own, cells.grid, np.linspace(-1, 1, len(cells.grid))))
             else:
@@ -59,15 +59,11 @@ class RowVectors:
         return np.column_stack(parts)
 
     def _read(self, rows: TableRows) -> dict[str, AnyArray]:
-        """Return each column's numbers, strings or sets of words, shape (num_samples,)."""
+        """Return each column's numbers or strings, shape (num_samples,)."""
         rows = rows.conform(self._layout, "The table")
         values = dict(zip(rows.numeric, to_differences(rows.numbers, self._schema).T, strict=True))
         for name, cells in zip(rows.categorical, rows.strings, strict=True):
             values[name] = cells.to_array()
-            if self._schema[name].free_text:
-                find = word_finder(self._schema[name].vocabulary)
-                words = (frozenset(find(str(text))) for text in values[name].tolist())
-                values[name] = np.fromiter(words, object, len(rows))
         return values
 
 
@@ -81,8 +77,10 @@ def _divide(column: Column, public: AnyArray) -> list[ColumnPartition]:
         numbers = public[np.isfinite(public)]
         grid = np.array([numbers.min(), numbers.max()]) if len(numbers) else np.zeros(2)
         return [NumericBins(column, grid, grid)]
-    # Sorting gives every machine the same order, whatever its hashes of the strings are.
-    found = (word for words in public for word in sorted(words)) if column.free_text else public
+    found = public.tolist()
+    if column.free_text:
+        # Sorting gives every machine the same order, whatever its hashes of the strings are.
+        found = [word for text in found for word in sorted(set(find_words(str(text))))]
     common = [value for value, _ in Counter(filter(None, found)).most_common(MAX_UNDECLARED_VALUES)]
     if column.free_text:
         return [Word(column, word) for word in common]

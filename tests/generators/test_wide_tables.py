@@ -10,6 +10,7 @@ from fedkd.data.types.table import TableRows
 from fedkd.generators import Perturbation, TableKind
 from fedkd.generators.base import SENSITIVITY
 from fedkd.generators.histograms import Marginal
+from fedkd.generators.row_vectors import RowVectors
 from tests.generators.conftest import bounded
 
 WIDTH = 9
@@ -82,6 +83,14 @@ def test_classifier_reads_words_only_if_no_teachers_follow(has_dp):
     generator = kind.fit(kind.compute(rows, LABELS, None), 0)
     assert (np.ptp(generator.predict_proba(rows)[:, 1]) > 0.5) == has_dp
     assert set(generator.sample(200, seed=0).arrays()["note"]) >= {"ill", "well"}
+
+
+@pytest.mark.parametrize("declared", [{"vocabulary": ["cough", "fever"]}, {}])
+def test_votes_read_each_word_of_a_free_text(declared):
+    schema = DataSchema.from_dict({"fields": [{"name": "note", "freeText": True, **declared}]})
+    notes = np.array(["Cough, fever", "cough", ""], object)
+    rows = TableRows.from_arrays({"note": notes}, schema)
+    assert (RowVectors(rows).encode(rows) > 0).tolist() == [[1, 1], [1, 0], [0, 0]]
 
 
 def test_matching_a_sparse_columns_mean_does_not_overshoot():

@@ -27,9 +27,8 @@ from fedkd.generators.base import (
 from fedkd.generators.column_partitions import (
     ColumnPartition,
     NumericBins,
-    Word,
     divide_column,
-    word_presence,
+    select_values,
 )
 
 DEFAULT_BINS = 12  # without DP. More bins reveal more, and the noise leaves little of them.
@@ -73,14 +72,7 @@ class TableLayout(GeneratorKind):
         rows = rows.conform(self.layout, "The table")
         values = dict(zip(rows.numeric, to_differences(rows.numbers, self.schema).T, strict=True))
         values |= zip(rows.categorical, (cells.to_array() for cells in rows.strings), strict=True)
-        texts = (column for column in self.schema.fields if column.free_text)
-        words = {column.name: word_presence(column, values[column.name]) for column in texts}
-        return [
-            words[cells.column.name][cells.word]
-            if isinstance(cells, Word)
-            else values[cells.column.name]
-            for cells in self.columns
-        ]
+        return select_values(self.columns, values)
 
     @property
     def layout(self) -> dict[str, Any]:
