@@ -17,13 +17,11 @@ from fedkd.data.coverage.findings import Finding, Problem, group_findings
 from fedkd.data.coverage.table_rules import SENTINEL, find_sentinels
 from fedkd.data.readers.cleaning import to_target
 from fedkd.data.samples import Samples, concat_datasets
-from fedkd.data.schema.model import MIN_COUNT
 from fedkd.data.types.table import TableRows
 from fedkd.errors import Notice
 
 MAX_ERROR_RATIO = 0.04  # of the errors of a constant prediction
 MIN_ERRORS = 20  # With fewer, an ordinary strong predictor can be perfect by chance.
-MIN_EXPLAINED = 0.1  # of the label's variance, for a warning about a column's order
 _NUM_PROBES = 2000  # rows, which rule out nearly all columns
 _MAX_PROBED_RATIO = 0.2  # far above the limit, so that an unlucky sample hides nothing
 
@@ -33,12 +31,6 @@ LEAK = Problem(
     "If it is unknown at prediction time, such as a copy of the label, a later record or a row "
     "number, remove it from the inputs, or the scores will be too good. If the task is that easy, "
     "there is nothing to fix.",
-)
-UNORDERED = Problem(
-    "unordered_numbers",
-    "Read as a quantity, although neighboring values have unrelated labels",
-    "If the numbers are codes, use `.astype('category')`, or list them as the column's `enum` in "
-    "the schema. If they are a quantity, there is nothing to fix.",
 )
 LABEL_SENTINEL = replace(
     SENTINEL,
@@ -86,7 +78,7 @@ def check_labels(
     for site, samples in people.items() if len(people) > 1 else ():
         leaks = _find_leaks(site, samples, MAX_ERROR_RATIO / 2)  # Each site is another chance.
         findings += (leak for leak in leaks if leak.column not in reported)
-    return group_findings([*findings, *_find_unordered(name, pooled)])
+    return group_findings(findings)
 
 
 def _one_row_per_person(samples: Samples) -> Samples:
@@ -163,26 +155,3 @@ def _rank_error_ratio(values: AnyArray, label: AnyArray) -> float:
 def _ranks(target: Float64Array) -> Int64Array:
     """Return how many values are smaller than each, so that outliers do not decide."""
     return np.searchsorted(np.sort(target), target)
-
-
-def _find_unordered(site: str, samples: Samples) -> Iterator[Finding]:
-    """Find integers that predict the label by their value, but not by their size, as IDs do."""
-    is_common = samples.label == np.bincount(samples.label).argmax()
-    outcome = (is_common if samples.target is None else _ranks(samples.target)).astype(float)
-    for name, values in _columns(samples).items():
-        if values.dtype.kind != "f" or (values[:_NUM_PROBES] % 1 > 0).any():
-            continue
-        _, codes, counts = np.unique(values, return_inverse=True, return_counts=True)
-        is_frequent = counts >= MIN_COUNT
-        num_values = np.count_nonzero(is_frequent)
-        if num_values <= MAX_CODES or 2 * counts[is_frequent].sum() < len(values):
-            continue
-        means = (np.bincount(codes, outcome) / counts)[is_frequent]
-        # The means differ through sampling noise, and through the column's effect. The differences
-        # between neighbors have the same noise, but little of an effect that is smooth.
-        noise = outcome.var() * np.mean(1 / counts[is_frequent])
-        effect = means.var() - noise
-        roughness = np.mean(np.diff(means) ** 2) / 2 - noise
-        if effect > max(MIN_EXPLAINED * outcome.var(), 2 * noise) and 2 * roughness > effect:
-            evidence = f"{num_values:,} repeated integers, each with its own effect on the label"
-            yield Finding(UNORDERED, site, counts[is_frequent].sum(), len(values), name, evidence)

@@ -81,14 +81,6 @@ def test_continuous_label_is_judged_before_binning(noise, expected):
 
 
 @pytest.mark.parametrize(
-    ("effect", "expected"), [(np.resize([-3, 3, 3, -3, 3], 20), {"x"}), (np.arange(20) - 9, set())]
-)
-def test_integers_without_an_order_are_reported(effect, expected):
-    data = samples(WARD, effect[WARD] + 2 * NOISE > 0)
-    assert columns(check_labels({"a": data}), "unordered_numbers") == expected
-
-
-@pytest.mark.parametrize(
     ("ordinary", "code", "expected"),
     [
         (10 * NOISE, [-200] * 5, {"-200"}),
