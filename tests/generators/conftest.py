@@ -65,7 +65,7 @@ def make_case(name, size=600, seed=0):
         "dose": np.where(rng.random(size) < 0.1, np.nan, dose),
         "note": np.where(labels == 2, "Some pain.", "painless").astype(object),
         "income": rng.exponential(100, size),
-        "visit": 18262.0 + rng.integers(366, size=size),
+        "visit": 18262.0 + rng.integers(366, size=size) // 2 + 183 * (labels == 2),
         "constant": np.ones(size),
         "city": rng.choice(np.array(["x", "y", ""], object), size),
     }
