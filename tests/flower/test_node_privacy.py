@@ -224,7 +224,7 @@ def test_model_exception_text_stays_on_the_node(tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("change", "code"), [(lambda t: t / 0, "not_finite"), (lambda t: t[1:], "tensor_shape")]
+    ("change", "code"), [(lambda t: t / 0, "not_finite"), (lambda t: t[None], "tensor_shape")]
 )
 def test_node_refuses_invalid_weights(change, code, app, finished):
     for message_type, sent in finished.requests:
