@@ -429,6 +429,7 @@ class Client:
             holds_out=self.schedule.holds_out,
             earlier=read_arrays(earlier) if earlier.is_file() else None,
             may_replace_teacher=job is not None and job.may_replace_teacher,
+            may_replace_deep_teacher=job is not None and job.may_replace_deep_teacher,
         )
         if self.config.deployed:
             _, held_out = local.split

@@ -22,7 +22,7 @@ from typing import Any
 
 import numpy as np
 
-from fedkd._utils.arrays import Float32Array, Float64Array, Int64Array
+from fedkd._utils.arrays import Float32Array, Float64Array, FloatArray, Int64Array
 from fedkd._utils.disk import is_disk_error
 from fedkd._utils.files import read_json, write_array, write_json
 from fedkd._utils.gradient_steps import UNKNOWN, count_steps, step_counter
@@ -35,6 +35,7 @@ from fedkd.data.types.storage import fingerprint
 from fedkd.errors import DataError, FedkdError, PolicyError, ReleaseError, ScenarioError
 from fedkd.federation.client_config import CLIENT_CONFIG_FILE, Facts
 from fedkd.federation.privacy.secure_aggregation.terms import NO_HISTORY
+from fedkd.federation.protocol.encoding import probability_dtype
 from fedkd.federation.protocol.input_encoding import flatten_arrays
 from fedkd.federation.protocol.messages import DISCLOSED_ERRORS
 from fedkd.federation.records import Records
@@ -261,7 +262,7 @@ class LocalSite:
         if not file.stat().st_size:
             raise out_of_order_error("step", step.name)
         publish_model(self.client, self._folder)
-        return np.asarray(np.load(file, allow_pickle=False), np.float64)
+        return np.asarray(np.load(file, allow_pickle=False), np.float64).ravel()
 
     def _save_step_count(self) -> None:
         """Log the gradient steps, as unknown if the step seems to train without an optimizer."""
@@ -304,7 +305,7 @@ class LocalSite:
         return partial(self.step.compute, **self._load_inputs())
 
     @single_thread()
-    def _compute(self) -> Float64Array:
+    def _compute(self) -> FloatArray:
         release = self.step.release
         # The server knows the run's seed, so it could subtract any noise that a step draws from it.
         is_deployed = self.client.config.deployed
@@ -321,7 +322,9 @@ class LocalSite:
             shape = (len(release.rows), release.width or self.facts.num_classes)
             probs = flatten_arrays(arrays, {"probs": shape})
             Probabilities().check_values({"probs": probs.reshape(shape).astype(np.float32)})
-            return probs
+            # In the shape and precision that the server stores, a simulation needs only one copy.
+            dtype = probability_dtype(self.client.config.encoding)
+            return probs.reshape(shape).astype(np.float32).astype(dtype)
         # Errors of these types are sent to the server, but a step's message may quote private data.
         # Convert them to a type that a deployed client withholds.
         except DISCLOSED_ERRORS as error:

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import logging
 import sys
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
+from typing import Any, Self
 
 from fedkd.errors import ArgumentTypeError
 
@@ -23,8 +24,9 @@ class RoundMetrics:
     or if ``run.eval_every`` skips it.
 
     Attributes:
-        round: Index of the round. Round 0 is the student that anchored rounds start from.
-        max_rounds: Index of the last planned round. Early stopping may end the run sooner.
+        round: Number of the round, as the terminal and the report show it. Round 0 is a student
+            that precedes all teachers, because it comes from statistics or from an earlier job.
+        max_rounds: Number of the last planned round. Early stopping may end the run sooner.
         val_loss: The student's loss on the held-out samples of the clients that replied, in nats
             per sample. None if they sent no loss, as is always the case under differential privacy.
         kept: Whether this round's student replaces the one kept so far.
@@ -37,9 +39,6 @@ class RoundMetrics:
         client_all_accuracy: Their mean accuracy on the test data of all clients.
         client_pooled_accuracy: Like ``client_own_accuracy``, but each test sample counts the same,
             and not each client.
-        offset: What the terminal and the report add to ``round`` and ``max_rounds``, so that the
-            first round with teachers is displayed as round 1. It is 1 if anchored rounds start from
-            independent teachers, and otherwise 0.
 
     Example:
         >>> print(RoundMetrics(2, 5, 0.41237, kept=True, note="best so far"))
@@ -57,12 +56,16 @@ class RoundMetrics:
     client_own_accuracy: float | None = None
     client_all_accuracy: float | None = None
     client_pooled_accuracy: float | None = None
-    offset: int = 0
+
+    @classmethod
+    def from_record(cls, record: Mapping[str, Any]) -> Self:
+        """Read a round from a run's log. Those of fedkd 0.9.0 have an ``offset`` to the numbers."""
+        values = dict(record)
+        offset = values.pop("offset", 0)
+        return cls(**values | {key: values[key] + offset for key in ("round", "max_rounds")})
 
     def __str__(self) -> str:
-        number = self.round + self.offset
-        last = self.max_rounds + self.offset
-        position = f"{number}/{last}" if last else number
+        position = f"{self.round}/{self.max_rounds}" if self.max_rounds else self.round
         scores = {
             "student": self.student_accuracy,
             "clients own": self.client_own_accuracy,

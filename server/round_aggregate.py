@@ -148,7 +148,13 @@ class RoundAggregate:
         return self._collector.queries.embed(samples)
 
     def refit(
-        self, index: int, targets: Ensemble, rows: Int64Array | None, start: RoundStudent | None
+        self,
+        index: int,
+        targets: Ensemble,
+        rows: Int64Array | None,
+        start: RoundStudent | None,
+        *,
+        is_round: bool = True,
     ) -> RoundStudent:
         """Train and save the student of one round, with the arguments of ``Aggregate.refit``."""
         require_one_method(self._settings)
@@ -157,7 +163,9 @@ class RoundAggregate:
             # could not rebuild that model's preprocessing, and the rounds train on those samples.
             self._trainer = replace(self._trainer, init_from=None, calibration_set=None)
         self._students.prune(self._trainer.folder.at_round(index).student(self.method.key))
-        student = self._trainer.refit(self.method, self.space, index, targets, rows, start)
+        student = self._trainer.refit(
+            self.method, self.space, index, targets, rows, start, is_round=is_round
+        )
         return self._students.add(student)
 
     def distill(self, rounds: RoundsResult | None, kept: Path | None) -> RoundOutcome:
@@ -185,8 +193,8 @@ class RoundAggregate:
             targets = {key: view.with_soft_labels(soft_labels) for key, view in self._views.items()}
         trainer = self._trainer
         if rounds is not None and rounds.history:
-            trainer = replace(trainer, only_calibrates=rounds.only_calibrates)
-            kept = rounds.history[rounds.best].student.folder
+            trainer = replace(trainer, only_calibrates=rounds.student is not None)
+            kept = (rounds.student or rounds.history[rounds.best].student).folder
         inherited = None
         if parent is not None and (kept is None or settings.skips_validation):
             # No validation has weighed the parent student against the new data, so pool its
@@ -195,6 +203,7 @@ class RoundAggregate:
                 m.key: parent.pool(queries, m, targets[m.key], spaces[m.key]) for m in methods
             }
             inherited = parent.warm_start(setup)
+            trainer = replace(trainer, only_calibrates=False)
         if settings.skips_validation:
             targets = {key: replace(view, is_validated=False) for key, view in targets.items()}
 

@@ -169,12 +169,13 @@ class GridFederation:
         return self._secure_members(members) if self._is_secure else members
 
     def begin_round(self, index: int, among: Collection[str]) -> None:
-        """Give a round its own clients, quorum and directory."""
+        """Give a round its own clients and quorum, and a directory if each round has students."""
         context = self._context
         self._sampled = frozenset(among)
         required_replies = context.plan.clients.required_replies
         self.quorum = required_replies(len(among), deployed=context.is_deployed)
-        self.folder = context.dispatcher.folder = context.folder.at_round(index)
+        if index or context.plan.teacher_rounds.count > 1:
+            self.folder = context.dispatcher.folder = context.folder.at_round(index)
         context.progress.start()
 
     def present(self, *, sampled_only: bool = True) -> dict[str, Member]:

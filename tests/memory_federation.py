@@ -279,7 +279,7 @@ class MemoryStudents:
             self.starts["independent"] = ArrayEnsemble(*shape, sizes, probs=probs, names=names)
         return self
 
-    def refit(self, index, targets, rows, start):
+    def refit(self, index, targets, rows, start, *, is_round=True):
         folder = self.federation.folder / f"student-{index}"
         if self.model is None:
             logits = np.log(self.method.ensemble(targets, self.space))
@@ -294,8 +294,8 @@ class MemoryStudents:
         if self.model is not None:
             *_, teachers = self.starts.values()
             labels = teachers.with_soft_labels(targets.soft_labels)
-            setup = self._setup(0, targets.history[targets.best].student)
-            setup = replace(setup, is_continued=True, only_calibrates=targets.only_calibrates)
+            setup = self._setup(0, targets.student or targets.history[targets.best].student)
+            setup = replace(setup, is_continued=True, only_calibrates=bool(targets.student))
             self.final = train_student(self.method, labels, self.space, setup).classifier
 
     def _setup(self, index: int, start: RoundStudent | None) -> StudentSetup:

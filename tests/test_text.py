@@ -159,7 +159,7 @@ def test_generated_texts_recombine_words_of_unspaced_scripts():
 
 
 def test_domain_shift_is_detected_in_chinese():
-    food, sport = random_texts("面包黄油米饭", 200), random_texts("足球比赛队员")
+    food, sport = Texts(random_texts("面包黄油米饭", 200)), Texts(random_texts("足球比赛队员"))
     assert domain_auc(food, sport) > 0.95
     assert domain_auc(food[:100], food[100:]) < 0.7
 

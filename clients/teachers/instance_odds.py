@@ -39,7 +39,8 @@ def train_open_set(client: Client) -> None:
     if not client.sends_instance_weights or not (client.folder / "private.jsonl").is_file():
         return
     public = client.public_inputs("transfer")
-    public = public[: len(public) - client.config.num_augmented]
+    if client.config.num_augmented:
+        public = public[: -client.config.num_augmented]
     config = open_set_config(parse_teacher(client.config.teacher, "teacher"), public)
     data = client.load_private_data("private")
     if not data["inputs"]:

@@ -21,8 +21,13 @@ both, student 1 learns from the independent teachers. Round r starts from studen
 student is validated in a further round without teachers.
 
 To validate a student, each client reports its loss on held-out samples for a grid of *blends*:
-weighted sums of the logits of that student and of student 0. The best student's blend gives the
-soft labels from which the final student is distilled.
+weighted sums of the logits of that student and of student 0. If student 0 has little weight in the
+best student's blend, the final student is the best one, with a new scale and intercepts. Otherwise,
+the blend is distilled into one network. The clients validate that too, because a network that fits
+the queries can still fail on real samples.
+
+With ``client_fraction``, each round samples its teachers. One further sample of clients validates
+all students, so that their losses compare.
 
 Before it combines the changes, the server clips any that is much larger than the median, so that
 one dishonest client cannot ruin the student. Under secure aggregation, the server sees only their
@@ -102,12 +107,14 @@ from fedkd.calibration.validation import (
 from fedkd.callbacks import UNANSWERED, RoundMetrics
 from fedkd.data.server_config import SERVER
 from fedkd.errors import ModelError, Notice
+from fedkd.federation.multi_round import sample_names
 from fedkd.generators.perturbation import COUNT_NOISE
 from fedkd.methods.anchored_rule import AggregationRule, Change, Validation
 from fedkd.models import can_anchor
 from fedkd.models.base import EstimatorModel, TrainableModel
 from fedkd.models.training.divergence import check_divergence
 
+Float32Array = NDArray[np.float32]
 Float64Array = NDArray[np.float64]
 FloatArray = NDArray[np.floating[Any]]
 TeacherKind = Literal["none", "independent", "anchored"]
@@ -130,9 +137,11 @@ _DISCARDED = (
 )
 PULL_WEIGHT = 2.0  # At the default step size, an independent teacher then has its usual weight.
 STRONG_CLIPPING = 1 / 3  # A smaller factor gets a warning. Mild clipping is common in honest runs.
-MIN_BLEND_WEIGHT = 0.1  # With less of the final blend, the last student counts as discarded.
+MIN_BLEND_WEIGHT = 0.1  # With less of the final blend, a student counts as discarded.
+STRONG_EVIDENCE = 3.0  # A log Bayes factor, in nats over all samples (Kass and Raftery, 1995)
 LARGE_GAIN = 0.05  # If the last round lowers the held-out loss by this fraction, more may pay.
 _TINY = 1e-300
+_VALIDATORS_DRAW = -1  # It seeds the sample of validating clients, as a round seeds its teachers.
 
 
 def validate(site: Site, student: ReceivedStudent, first: ReceivedStudent) -> Values:
@@ -247,7 +256,8 @@ class AnchoredRounds(BoundedRounds):
         """Yield the independent teachers' steps, and then each round's validation and teaching.
 
         The student that is sent in round r is student r − 1. One extra round therefore validates
-        the last student. With ``rounds = 1``, students are validated, but no teacher is anchored.
+        the last student, and another one any blend that is distilled from it. With ``rounds = 1``,
+        students are validated, but no teacher is anchored.
         """
         yield from teacher_steps(facts)
         validates = not facts.skips_validation
@@ -258,7 +268,7 @@ class AnchoredRounds(BoundedRounds):
             precision=1 / UNITS,
             check=_check_validation,
         )
-        for index in range(1, self.rounds + 2):
+        for index in range(1, self.rounds + 2 + facts.validates_blend):
             student = Input("student", index)
             if validates:
                 yield Step(
@@ -331,6 +341,8 @@ class AnchoredRounds(BoundedRounds):
         )
         for notice in opening.notices:
             federation.report(notice)
+        if opening.runs and opening.asks_teachers:
+            self._sample_independent_teachers(federation)
         first = students.aggregate(federation.teachers.predict() if opening.asks_teachers else None)
         if opening.runs:
             students.distill(self.improve(federation, first))
@@ -344,6 +356,14 @@ class AnchoredRounds(BoundedRounds):
             federation.report(Notice(text, code="unused_validation_samples"))
         students.distill(first)
         federation.report(RoundMetrics(1, 1))
+
+    def _sample_independent_teachers(self, federation: Federation) -> None:
+        """Limit the first teachers to a sample, plus the clients that no later round can ask."""
+        requests = federation.facts.teachers
+        roster = _roster(federation.facts, federation.members)
+        sampled = self.sample_clients(federation, 0, sorted(roster.sizes))
+        if len(sampled) < len(roster.sizes) and not (requests and requests.must_be_independent):
+            federation.begin_round(0, [*sampled, *roster.others])
 
     def improve(self, federation: Federation, first: Aggregate) -> RoundsResult:
         """Run the rounds, and return their students and the final soft labels.
@@ -370,7 +390,8 @@ class AnchoredRounds(BoundedRounds):
                     break
                 student = rounds.distill(change)
                 may_continue = rounds.judge(student, "anchored", asked=teachers)
-        return rounds.result()
+        with label_round(rounds.best + rounds.offset):
+            return rounds.result()
 
 
 def _roster(facts: Facts, members: Mapping[str, Member]) -> Participants:
@@ -467,9 +488,8 @@ class _Rounds:
         # Read the replies twice, first for their norms, to have only one in memory at a time.
         norms = {change.client: change.norm for change in self._changes(total, teachers)}
         if not norms:
-            self.federation.report(
-                RoundMetrics(self.index, self.last, kept=False, note=UNANSWERED, offset=self.offset)
-            )
+            number, last = self.index + self.offset, self.last + self.offset
+            self.federation.report(RoundMetrics(number, last, kept=False, note=UNANSWERED))
             self._interrupt(self.best)
             return None
         pulls = partial(self._pulls, self.roster.fixed_teachers, self._rows)
@@ -499,7 +519,8 @@ class _Rounds:
         """Validate a student, keep it if it is the best, and return whether to go on.
 
         A round without a gain normally ends the run. If only some clients taught in it, the run
-        goes on, because the remaining clients' data could still help.
+        goes on, because the remaining clients' data could still help. If only some validate, a loss
+        that has risen by less than its standard error does not discard what the others have taught.
 
         Args:
             student: The new student.
@@ -528,6 +549,10 @@ class _Rounds:
             goes_on = others_could_help or before - now >= tolerance
             self._report("best so far" if goes_on else "best, by a negligible gain")
             return goes_on
+        if now < before + self._sampling_error(sums, self.validations[self.best]):
+            self.best = index
+            self._report("kept: worse only within the sampling error")
+            return others_could_help
         self._report(
             f"no better than round {self.best + self.offset}"
             if others_could_help
@@ -536,27 +561,78 @@ class _Rounds:
         return others_could_help
 
     def result(self) -> RoundsResult:
-        """Build the final soft labels from the best student and its validation.
+        """Choose the final student, and the soft labels that it is calibrated to.
 
-        The held-out losses give the weights of that student's blend with student 0. Intercepts then
-        shift the blend, so that it predicts the class sizes that the clients reported.
+        The held-out losses give the weights of the best student's blend with student 0. Only a
+        blend that needs both, or the teachers of clients that do not validate, take more training.
         """
         self._warn_of_clipping()
+        kept = self.history[self.best]
+        result = partial(RoundsResult, tuple(self.history), self.best)
+        if not kept.scales:
+            return result(softmax(kept.student.logits).astype(np.float32), student=kept.student)
+        own_weight = kept.scales[0] / sum(kept.scales)
+        if self._takes_every_round and own_weight < MIN_BLEND_WEIGHT:
+            self.federation.report(Notice(_DISCARDED, code="rounds_discarded"))
+        if self._unheard:  # The other clients could not judge what these add.
+            return result(self._with_unheard_clients(self._blend(kept.scales)).astype(np.float32))
+        if self.best == 0 or 1 - own_weight < MIN_BLEND_WEIGHT:
+            scales = self._scales_alone if self.best else kept.scales
+            return result(self._blend(scales), student=kept.student)
+        probs = self._blend(kept.scales)
+        if not self.federation.facts.validates_blend:
+            return result(probs)
+        targets = self._view.with_soft_labels(probs)
+        student = self.first.refit(self.index, targets, None, kept.student, is_round=False)
+        if self._passes_validation(student):
+            return result(probs, student=student)
+        # Leave out the intercepts too, since they rely on the same queries.
+        scale, _ = self._scales_alone
+        return result(softmax(scale * kept.student.logits).astype(np.float32), student=kept.student)
+
+    def _blend(self, scales: Sequence[float]) -> Float32Array:
+        """Return the probabilities of the best student's blend, shape (num_queries, num_classes).
+
+        Intercepts shift it, so that it predicts the class sizes that the clients reported.
+        """
         best = self.history[self.best].student.logits
         first = self.history[0].student.logits
-        probs = softmax(best)
-        if scales := self.history[self.best].scales:
-            total = self._rule.total(self.validations[self.best])
-            if self._takes_every_round and scales[0] < MIN_BLEND_WEIGHT * sum(scales):
-                self.federation.report(Notice(_DISCARDED, code="rounds_discarded"))
-            logits = blend(best, first, scales)
-            # Skip the intercepts if the run guards against single clients. They are fitted to the
-            # reported class sizes, which a dishonest or biased client would distort.
-            if not (self.settings.bounded or self._rule.follows_majority):
-                noise = COUNT_NOISE * len(self._validators) ** 0.5
-                logits = logits + total.intercepts(best, first, scales, noise)
-            probs = self._with_unheard_clients(softmax(logits))
-        return RoundsResult(tuple(self.history), self.best, probs.astype(np.float32))
+        logits = blend(best, first, scales)
+        # Skip the intercepts if the run guards against single clients. They are fitted to the
+        # reported class sizes, which a dishonest or biased client would distort.
+        if not (self.settings.bounded or self._rule.follows_majority):
+            sums = self.validations[self.best]
+            residuals = [part.residuals(scales) for part in sums.values()]
+            variance = COUNT_NOISE**2 * (len(self._sampled_validators) + len(self._server))
+            variance += self._unsampled_share * np.square(residuals).sum(axis=0)
+            logits = logits + self._rule.total(sums).intercepts(best, first, scales, variance**0.5)
+        return softmax(logits).astype(np.float32)
+
+    @property
+    def _scales_alone(self) -> Sequence[float]:
+        """The best student's weights in a blend without student 0."""
+        return self._rule.total(self.validations[self.best]).without_first().scales
+
+    def _passes_validation(self, student: RoundStudent) -> bool:
+        """Validate a distilled blend, and warn if it is clearly worse than the best student."""
+        kept = self.validations[self.best]
+        sums = self._collect_sums(student)
+        shared = [group for group in sums if group in kept]
+        text = "Too few clients replied to validate the final blend"
+        if len(shared) > len(self._server):
+            now, before = (
+                self._rule.total({group: each[group] for group in shared}).without_first()
+                for each in (sums, kept)
+            )
+            if (now.loss - before.loss) * now.count.item() <= STRONG_EVIDENCE:
+                return True
+            text = (
+                f"Distilling the final blend raised the validation loss from {before.loss:.3f} to "
+                f"{now.loss:.3f}"
+            )
+        text += f", so the student of round {self.best + self.offset} is kept as it was validated."
+        self.federation.report(Notice(text, code="blend_discarded"))
+        return False
 
     @property
     def _takes_every_round(self) -> bool:
@@ -608,6 +684,28 @@ class _Rounds:
         """The number of samples of each party that validates students."""
         return self.roster.validators | self._server
 
+    @cached_property
+    def _sampled_validators(self) -> list[str]:
+        """As many clients as teach in a round, or more if these would hold out too few samples."""
+        sizes = self.roster.validators
+        names = self._rule.trusted(sizes)
+        for count in range(self.settings.num_sampled(len(self.federation.clients)), len(names)):
+            sampled = sample_names(sorted(names), count, self.federation.seed, _VALIDATORS_DRAW)
+            if can_validate(sum(sizes[name] for name in sampled), self.roster.num_folds):
+                return sampled
+        return names
+
+    @property
+    def _unsampled_share(self) -> float:
+        """The finite population correction, which scales the variance of the validators' sums."""
+        return 1 - len(self._sampled_validators) / len(self._rule.trusted(self.roster.validators))
+
+    @property
+    def _unheard(self) -> set[str]:
+        """The clients whose independent teacher has predicted, but that do not validate."""
+        silent = self._rule.trusted(set(self.roster.others) - set(self._validators))
+        return set(silent) & set(self._view.teacher_names)
+
     @property
     def _student(self) -> RoundStudent:
         return self.history[-1].student
@@ -618,15 +716,22 @@ class _Rounds:
         return query_range(self.index, self._view.num_samples)
 
     def _validate(self, student: RoundStudent, teachers: TeacherKind) -> Validation:
-        """Have the clients validate a student, add it to the history, and return their sums.
+        """Validate a round's student, add it to the history, and return the clients' sums."""
+        sums = self._collect_sums(student)
+        self.validations.append(sums)
+        loss, scales = self._score(sums) if sums else (None, None)
+        self.history.append(Round(student, loss, teachers, scales, self.clipped))
+        return sums
+
+    def _collect_sums(self, student: RoundStudent) -> Validation:
+        """Have the clients validate the next student, and limit each one's influence if asked to.
 
         The result is empty if too few clients reply now, or did so for student 0.
         """
         sums: Validation = {}
         if self.first_sums or not self.history:
             self.federation.send("student", self.index + 1, student)
-            validators = self._rule.trusted(self.roster.validators)
-            total = self.federation.sum(VALIDATION, self.index + 1, validators)
+            total = self.federation.sum(VALIDATION, self.index + 1, self._sampled_validators)
             sums = {part.clients: ValidationSums(**part.arrays) for part in total.parts}
         site = self.federation.students.server_site
         if site and sums:
@@ -647,10 +752,21 @@ class _Rounds:
                 group: part.consistent_with(earlier.get(group, part))
                 for group, part in sums.items()
             }
-        self.validations.append(sums)
-        loss, scales = self._score(sums) if sums else (None, None)
-        self.history.append(Round(student, loss, teachers, scales, self.clipped))
         return sums
+
+    def _sampling_error(self, sums: Validation, other: Validation) -> float:
+        """Return the standard error of two students' difference in loss, due to client sampling.
+
+        It is 0 if all clients validate. A rule that follows the majority gets none either, since
+        one client could inflate it.
+        """
+        if self._rule.follows_majority:
+            return 0.0
+        shared = [group for group in sums if group in other]
+        counts = np.array([sums[group].count.item() for group in shared])
+        differences = counts * [sums[group].loss - other[group].loss for group in shared]
+        error = self._unsampled_share**0.5 * np.linalg.norm(differences)
+        return float(error / max(counts.sum(), 1))
 
     def _score(self, sums: Validation) -> tuple[float | None, Sequence[float]]:
         """Return the next student's held-out loss, and the weights of its blend with student 0."""
@@ -727,24 +843,22 @@ class _Rounds:
         for client, share, change in self._toward(clients, anchor, rows, self.settings.temperature):
             yield Change(client, share, self._bounded(anchor, PULL_WEIGHT * change, share))
 
-    def _with_unheard_clients(self, probs: Float64Array) -> Float64Array:
+    def _with_unheard_clients(self, blended: Float32Array) -> Float64Array:
         """Mix the teachers of the clients that do not validate into the final soft labels.
 
-        Validation has fitted ``probs``, shape (num_queries, num_classes), to the validating clients
-        alone, which may lack some of the other clients' classes. So ``probs`` counts as the teacher
-        of the validating clients, and is combined with the others' independent teachers.
+        Validation has fitted ``blended``, shape (num_queries, num_classes), to the validating
+        clients alone, which may lack some of the other clients' classes. So it counts as the
+        teacher of the validating clients, and is combined with the others' independent teachers.
         """
+        probs = blended.astype(np.float64)
         validators = self._validators
-        unheard = set(self.roster.others) - set(validators)
         # Under a bound, allow this one change as much as the client could have moved the targets by
         # teaching in every round.
         num_steps = self.settings.step_size * max(self._num_anchored, 1)
         changes = [
             Change(client, share, self._bounded(probs, change, num_steps * share))
-            for client, share, change in self._toward(unheard, probs, range(len(probs)), 1.0)
+            for client, share, change in self._toward(self._unheard, probs, range(len(probs)), 1.0)
         ]
-        if not changes:
-            return probs
         unchanged = np.zeros_like(probs)
         changes += [Change(n, self._share(n), unchanged) for n in self._rule.trusted(validators)]
         mixed = (probs + self._rule.combine(probs, changes)).clip(min=0)
@@ -793,11 +907,8 @@ class _Rounds:
     def _report(self, note: str) -> None:
         index = self.index - 1
         loss = self.history[index].loss
-        self.federation.report(
-            RoundMetrics(
-                index, self.last, loss, kept=index == self.best, note=note, offset=self.offset
-            )
-        )
+        number, last = index + self.offset, self.last + self.offset
+        self.federation.report(RoundMetrics(number, last, loss, kept=index == self.best, note=note))
 
     def _suggest_more_rounds(self, before: float, now: float) -> None:
         """Say if the last allowed round has lowered the held-out loss by much."""
@@ -865,6 +976,10 @@ class _Refit(_Rounds):
     @property
     def _selection(self) -> Selection:
         return self.first.selection
+
+    @property
+    def _scales_alone(self) -> Sequence[float]:
+        return sum(self._selection.scales), 0.0
 
     def _score(self, sums: Validation) -> tuple[float | None, Sequence[float]]:
         selection = self._selection

@@ -27,6 +27,7 @@ MAX_LOSS = 10.0  # in nats per sample, so that one wrong label cannot decide
 MAX_MEAN_DIFFERENCE = 1.0  # the strict bound on a client's loss, in nats per held-out sample
 NEGLIGIBLE_GAIN = 0.02  # in nats per sample of the smallest group
 SUBGROUP_SHARE = 0.05  # of the smallest group that is neither a class nor a client
+NUM_REWEIGHTINGS = 10  # More would concentrate the weights on a few queries.
 UNITS = 16  # per nat and per sample, to which clients round their sums
 _MAX_HELD_OUT_FRACTION = 5 * VALIDATION_FRACTION  # People with many samples can exceed the usual.
 
@@ -184,6 +185,14 @@ class ValidationSums:
         posterior = scipy.special.softmax(_LOG_PRIOR - self.losses)
         return float((posterior * _CURRENT).sum()), float((posterior * _FIRST).sum())
 
+    def without_first(self) -> ValidationSums:
+        """Rule out every blend with student 0, so that :attr:`loss` is the current student's."""
+        return replace(self, losses=np.where(_FIRST > 0, np.inf, self.losses))
+
+    def residuals(self, scales: Sequence[float]) -> Float64Array:
+        """Return the class sizes minus the two students' weighted predictions, (num_classes,)."""
+        return np.asarray(self.observed - np.average(self.expected, axis=0, weights=scales))
+
     def negligible_gain(self, client_sizes: Collection[int]) -> float:
         """Return the decrease of :attr:`loss` below which another round is not worth its cost.
 
@@ -201,30 +210,44 @@ class ValidationSums:
         return NEGLIGIBLE_GAIN * share if is_measurable else 0.0
 
     def intercepts(
-        self, current: FloatArray, first: FloatArray, scales: Sequence[float], noise: float
+        self,
+        current: FloatArray,
+        first: FloatArray,
+        scales: Sequence[float],
+        noise: Float64Array | float,
     ) -> Float64Array:
         """Fit intercepts with which the blend predicts the class sizes of the clients' samples.
 
         Queries only resemble these samples. ``expected`` shows by how much each student's mean
         prediction differs between the two, and the blend is assumed to lie in between.
 
+        Clients measure ``expected`` at scale 1, and another scale moves the mean prediction by an
+        amount that depends on the mix of classes. The queries are therefore first weighted toward
+        the clients' mix, by multiplicative updates as in Saerens et al. (2002).
+
         Args:
             current: The current student's logits on queries, shape (num_samples, num_classes).
             first: Student 0's, of the same shape.
             scales: The weights a and b of the blend.
-            noise: Standard deviation of the noise in each of ``observed``.
+            noise: The standard error of ``observed``, shape (num_classes,) or a scalar.
 
         Returns:
             Offsets for the result of :func:`blend`, shape (num_classes,).
         """
         size = self.expected[0].sum()
-        on_queries = np.stack([softmax(logits).mean(axis=0) for logits in (current, first)])
-        # Half a sample keeps the ratio near 1 for a class that neither student predicts.
-        ratios = (size * on_queries + 0.5) / (self.expected + 0.5)
+        students = np.stack([softmax(logits) for logits in (current, first)])
+        mixed = np.average(students, axis=0, weights=scales)
+        wanted = np.average(self.expected, axis=0, weights=scales)
+        weights = np.full(len(mixed), 1 / len(mixed))
+        # Half a sample keeps each ratio near 1 for a class that neither student predicts.
+        for _ in range(NUM_REWEIGHTINGS):
+            weights *= mixed @ ((wanted + 0.5) / (size * (weights @ mixed) + 0.5))
+            weights /= weights.sum()
+        ratios = (size * (weights @ students) + 0.5) / (self.expected + 0.5)
         correction = np.exp(np.average(np.log(ratios), axis=0, weights=scales))
         prior = np.maximum(self.observed, 0.5) * correction
         probs = softmax(blend(current, first, scales))
-        return match_prior(probs, prior, prior_variance=(noise / max(size, 1)) ** 2)
+        return match_prior(probs, prior, weights, prior_variance=(noise / max(size, 1)) ** 2)
 
 
 def can_validate(num_samples: int, num_folds: int | None = None) -> bool:

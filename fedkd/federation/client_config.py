@@ -115,6 +115,8 @@ class Facts:
         secure_aggregation: Whether releases are masked, so that the server only sees their sum.
         skips_validation: Whether the job allows rounds, but not the release of held-out losses.
         has_linear_votes: Whether private votes are cast on a frozen text encoder's embeddings.
+        validates_blend: Whether clients may validate one more student after the rounds. Jobs that
+            fedkd 0.9.0 approved lack this, since their review did not list that step.
     """
 
     num_classes: int
@@ -130,6 +132,7 @@ class Facts:
     secure_aggregation: bool = False
     skips_validation: bool = False
     has_linear_votes: bool = False
+    validates_blend: bool = False
 
     @classmethod
     def of(cls, class_names: Sequence[str], inputs: object, num_queries: int) -> Self:
@@ -159,6 +162,8 @@ class AlgorithmJob:
         may_replace_teacher: Whether anchored rounds may train the student in place of a fine-tuned
             teacher of another architecture or precision. Approvals by fedkd 0.6.0 lack this, since
             the predictions of a trained student can reveal more than their review said.
+        may_replace_deep_teacher: Likewise for a deep network that is trained from scratch.
+            Approvals by fedkd 0.9.0 and earlier lack this.
         has_exact_votes: Whether the approval covers votes on queries as ``VoteSums``. Approvals by
             fedkd 0.9.0 and earlier lack this, since their votes had other weights.
     """
@@ -168,6 +173,7 @@ class AlgorithmJob:
     student: ModelSpec
     teachers_only: bool = False
     may_replace_teacher: bool = False
+    may_replace_deep_teacher: bool = False
     has_exact_votes: bool = False
 
 

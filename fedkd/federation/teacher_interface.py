@@ -166,7 +166,13 @@ class Aggregate(Protocol):
         """
 
     def refit(
-        self, index: int, targets: Ensemble, rows: Int64Array | None, start: RoundStudent | None
+        self,
+        index: int,
+        targets: Ensemble,
+        rows: Int64Array | None,
+        start: RoundStudent | None,
+        *,
+        is_round: bool = True,
     ) -> RoundStudent:
         """Train and save a round's student, with more control than ``Students.fit`` gives.
 
@@ -175,6 +181,7 @@ class Aggregate(Protocol):
             targets: One of ``starts``, or a copy of it ``with_soft_labels``.
             rows: The queries to train on, shape (count,), or None for all.
             start: The student to continue from, if any.
+            is_round: Whether the run's history gets an entry for it.
         """
 
 

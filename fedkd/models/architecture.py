@@ -37,12 +37,14 @@ def round_model(teacher: TeacherT, student: TrainableModel) -> TeacherT | Traina
     ========================================  ==================================================
     has the student's architecture            the student, with the teacher's hyperparameters
     is another fine-tuned network             the student, with the student's learning rate
+    and the student are other deep networks   likewise, unless only the student is fine-tuned
     is anything else, e.g. a frozen encoder   a new teacher, as a correction to the student
     ========================================  ==================================================
 
     A correction starts from nothing in each round. That is cheap for a head on frozen features. For
     a fine-tuned network, it took several times as long as training a smaller student, and was no
     more accurate (see ``benchmarks/reports/fine_tuning.md``). Such a teacher only predicts once.
+    A CNN's correction was less accurate too (``benchmarks/reports/rounds.md``).
 
     Args:
         teacher: The client's settings.
@@ -61,10 +63,17 @@ def round_model(teacher: TeacherT, student: TrainableModel) -> TeacherT | Traina
     own = dict(teacher)
     if has_same_architecture(teacher, student):
         return teacher.model_copy(update={key: x for key, x in student if key == "dtype"})
-    if not (isinstance(teacher, TrainableModel) and teacher.is_fine_tuned):
+    if not isinstance(teacher, TrainableModel):
+        return teacher
+    if not (teacher.is_fine_tuned or are_deep_from_scratch(teacher, student)):
         return teacher
     shared = own.keys() & dict(student).keys() & {*_BUDGET_KEYS}
     return student.model_copy(update={key: own[key] for key in shared})
+
+
+def are_deep_from_scratch(*models: ModelConfig) -> bool:
+    """Return whether all models are deep networks that fedkd does not know to be pretrained."""
+    return all(isinstance(m, TrainableModel) and m.is_deep and not m.is_fine_tuned for m in models)
 
 
 def describe_round_model(teacher: ModelConfig, student: TrainableModel) -> str:

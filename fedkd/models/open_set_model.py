@@ -29,6 +29,7 @@ from fedkd.models.training.rare_features import drop_rare_features
 MIN_BACKGROUND = 500  # background samples in total
 BACKGROUND_RATIO = 4  # background samples per private sample
 MAX_TABLE_BACKGROUND = 8000
+MAX_BACKGROUND_CELLS = 2**21  # A wide table gets fewer rows, so that its cost stays the same.
 TABLE_NOISE = 0.2  # standard deviation, on standardized and one-hot columns
 
 
@@ -77,8 +78,10 @@ def fit_open_set(
     """
     private = drop_rare_features(model, private, min_document_frequency, groups)
     is_table = isinstance(model, MLP)
-    wanted = MAX_TABLE_BACKGROUND if is_table else MIN_BACKGROUND
-    size = min(len(public), max(wanted, BACKGROUND_RATIO * len(private)))
+    wanted = max(MIN_BACKGROUND, BACKGROUND_RATIO * len(private))
+    if is_table:
+        wanted = max(wanted, min(MAX_TABLE_BACKGROUND, MAX_BACKGROUND_CELLS // np.size(public[0])))
+    size = min(len(public), wanted)
     rows = np.linspace(0, len(public), size, endpoint=False, dtype=int)
     if isinstance(public, Embedded):
         encoder = model.build(

@@ -64,7 +64,7 @@ class StudentSetup:
         calibration_set: Labeled data on which the calibration is refined, if any.
         init_from: Directory of a saved classifier to warm-start from, if any.
         is_continued: Whether that is the student of the method's own rounds.
-        only_calibrates: Whether the targets are that student's own predictions, recalibrated.
+        only_calibrates: Whether that student has learned the targets, and only needs calibration.
         cache_dir: Directory for caching expensive features, such as embeddings.
         positive: Index of the positive class, for the decision rules.
         num_private: The clients' declared total of training samples, or 0 if it is unknown.

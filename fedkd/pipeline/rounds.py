@@ -7,12 +7,9 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Literal
 
-import numpy as np
-
 from fedkd._utils.arrays import Float32Array, Float64Array
 
 TeacherKind = Literal["none", "independent", "anchored"]
-LOGIT_TOLERANCE = 1e-3  # far above the rounding of float32 soft labels
 
 
 @dataclass(frozen=True)
@@ -78,28 +75,12 @@ class RoundsResult:
             (num_queries, num_classes).
         head: If the soft labels are those of a linear layer on ``Aggregate.embed``, its "weight",
             shape (num_classes, dim), and its "bias". A student of that form starts from them.
+        student: The final student, if it needs no more training. Only its temperature and
+            intercepts are then fitted to the soft labels, unless the method has other outputs.
     """
 
     history: tuple[Round, ...]
     best: int
     soft_labels: Float32Array
     head: Mapping[str, Float64Array] | None = None
-
-    @property
-    def only_calibrates(self) -> bool:
-        """Whether the soft labels are the kept student's, up to a temperature and intercepts.
-
-        That is so if student 0 is kept, or if nothing is blended with a later one.
-        """
-        if not self.history or not (self.soft_labels > 0).all():
-            return False
-        own = _centered(self.history[self.best].student.logits)
-        wanted = _centered(np.log(self.soft_labels, dtype=np.float64))
-        scale = np.linalg.norm(wanted) / (np.linalg.norm(own) or 1.0)
-        return bool(np.allclose(scale * own, wanted, atol=LOGIT_TOLERANCE))
-
-
-def _centered(logits: Float64Array) -> Float64Array:
-    """Remove each sample's normalizer and each class's intercept."""
-    logits = logits - logits.mean(axis=1, keepdims=True)
-    return np.asarray(logits - logits.mean(axis=0))
+    student: RoundStudent | None = None

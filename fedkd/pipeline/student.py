@@ -232,8 +232,8 @@ def train_student(
         history = replace(plain.history, warnings=notices)
         return replace(plain, history=history, tuning_scores=scores)
     targets = checked_targets(tuned, predictions, space)
-    # Calibration reaches such targets by itself, so fine-tuning on them would only add noise.
-    is_trained = setup.only_calibrates and setup.model.is_refining and tuned.calibration != "none"
+    # More training on the queries alone could undo what the clients have validated.
+    is_trained = setup.only_calibrates and continues_rounds(tuned)
     if is_trained:
         student = setup.build()
         history = History(val_loss=(), best_epoch=0, num_train=0, num_val=0)

@@ -12,7 +12,7 @@ from fedkd.app.prepare.forecast.expected_steps import Usage
 from fedkd.app.prepare.forecast.privacy_units import seeds_per_budget
 from fedkd.app.scenario.choices.top_up import obstacle_to_top_up
 from fedkd.app.scenario.config import Scenario
-from fedkd.app.scenario.generators import choose_generator
+from fedkd.app.scenario.generators import IMAGE_ADVICE, choose_generator
 from fedkd.calibration.validation import can_validate
 from fedkd.data.config import TOP_UP_SIZE
 from fedkd.data.federated_data import FederatedData, PublicSets
@@ -156,22 +156,25 @@ def _omit_test_inputs(data: _Data, test: Inputs) -> _Data:
 
 
 def _check_domain(scenario: Scenario, transfer: Inputs, labeled: Inputs) -> Iterator[str]:
-    """Warn if a separate transfer set is unlike the test texts, or else the clients' own."""
+    """Warn if a separate transfer set is unlike the test samples, or else the clients' own."""
     if not scenario.plan.data.transfer.source:
         return
     from fedkd.data.domain_shift import domain_auc  # noqa: PLC0415  # imports scikit-learn
 
-    auc = domain_auc(transfer.as_text(), labeled.as_text())
-    if auc > OFF_DOMAIN_AUC:
-        advice = "Add in-domain or more varied texts to `data.transfer.source`"
-        tables = scenario.student, scenario.teacher, *scenario.teacher.override
-        if any(table.model == "bow" for table in tables):
-            advice += ", or give teachers and student `model = 'encoder'` with the same `name`"
-        text = (
-            f"The transfer set is off-domain: a classifier tells it from the labeled texts with "
-            f"AUC {auc:.2f}. This matters if the student trails the teacher ensemble. {advice}."
-        )
-        yield Notice(text, code="off_domain_transfer_set", shareable=True, auc=auc)
+    auc = domain_auc(transfer, labeled)
+    if auc <= OFF_DOMAIN_AUC:
+        return
+    advice = "Add in-domain or more varied samples to `data.transfer.source`"
+    tables = scenario.student, scenario.teacher, *scenario.teacher.override
+    if any(table.model == "bow" for table in tables):
+        advice += ", or give teachers and student `model = 'encoder'` with the same `name`"
+    text = (
+        f"The transfer set is off-domain: a classifier tells it from the labeled samples with "
+        f"AUC {auc:.2f}, which can cost the student much accuracy. {advice}."
+    )
+    if transfer.name == "image":
+        text += f" {IMAGE_ADVICE}"
+    yield Notice(text, code="off_domain_transfer_set", shareable=True, auc=auc)
 
 
 def _suggest_synthetic(scenario: Scenario, size: int, *, is_off_domain: bool) -> Iterator[Notice]:

@@ -16,6 +16,10 @@ from fedkd.models.spec import ModelSpec, TeacherSpec, teacher_tables
 
 SUGGESTED_ENCODER = {"model": "encoder", "name": "sentence-transformers/all-MiniLM-L6-v2"}
 # The end of every refusal of a model under DP, so that none is a dead end.
+IMAGE_ADVICE = (
+    "Images need no public samples with a frozen backbone (`model = 'backbone'` and a `name`, for "
+    "teachers and student), or as a table with one column per pixel of a small thumbnail."
+)
 ENCODER_ADVICE = (
     "For texts under DP, use frozen encoder teachers: `teacher = { model = 'encoder', name = "
     f"'{SUGGESTED_ENCODER['name']}' }}`. Given public texts in `data.transfer.source`, any student "

@@ -62,8 +62,9 @@ def _add_references(numbers: Float64Array, schema: DataSchema | None, sign: int)
         return numbers
     references = reference_indices(schema)
     is_relative = references != np.arange(len(references))
+    result = np.array(numbers, np.float64)
     with np.errstate(over="ignore", invalid="ignore"):
-        result: Float64Array = numbers + sign * np.where(is_relative, numbers[:, references], 0)
+        result[:, is_relative] += sign * numbers[:, references[is_relative]]
     return result
 
 

@@ -185,6 +185,12 @@ class Images(Inputs):
         first = next((part for part in (self, *others) if part.pixel_range), self)
         return first._with_entries([entry for part in (self, *others) for entry in part._entries])
 
+    def as_vectors(self) -> AnyArray:
+        """Return thumbnails of 4 × 4 pixels, and the contrast within each of those pixels."""
+        blocks = self.to_array((32, 32, 3)).reshape(len(self), 4, 8, 4, 8, 3).astype(np.float32)
+        parts = [blocks, *(np.abs(np.diff(blocks, axis=axis)) for axis in (2, 4))]
+        return np.hstack([part.mean(axis=(2, 4)).reshape(len(self), -1) for part in parts])
+
     def display_names(self) -> Sequence[str]:
         """Name image files by their paths."""
         pairs = zip(self._entries, super().display_names(), strict=True)

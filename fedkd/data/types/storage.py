@@ -49,7 +49,12 @@ class StoredDataset(TypedDict):
 
 
 def write_dataset(
-    path: Path, inputs: Inputs, keys: Sequence[str] | None = None, **columns: Sequence[Any]
+    path: Path,
+    inputs: Inputs,
+    keys: Sequence[str] | None = None,
+    *,
+    compact: bool = False,
+    **columns: Sequence[Any],
 ) -> None:
     """Write a dataset for :func:`load_dataset`.
 
@@ -57,6 +62,8 @@ def write_dataset(
         path: The file of rows. Inputs other than texts go into an ``.inputs`` file next to it.
         inputs: The samples.
         keys: One string per sample to store instead of its content key, or instead of its text.
+        compact: Whether to store a table in float32 if that changes no number. It is then copied
+            when it is loaded, instead of being mapped into memory.
         **columns: Further columns, such as ``label``, with one value per sample.
     """
     is_text = type(inputs) is Texts
@@ -64,7 +71,7 @@ def write_dataset(
         with atomic_open(path.with_suffix(INPUTS_SUFFIX)) as file:
             if type(inputs) is TableRows:
                 file.write(_TABLE_HEADER)
-                _write_table(inputs, file)
+                _write_table(inputs, file, compact=compact)
             else:
                 _write(inputs, file)
     write_rows(path, {"text" if is_text else "key": keys or inputs.content_keys(), **columns})
@@ -180,7 +187,7 @@ def fingerprint(items: Iterable[str]) -> str:
     return hasher.hexdigest()
 
 
-def _write_table(rows: TableRows, file: IO[bytes]) -> None:
+def _write_table(rows: TableRows, file: IO[bytes], *, compact: bool) -> None:
     """Write a JSON header with the rows' own categories, then the numbers, codes and row hashes.
 
     Jobs use :meth:`TableRows.write` instead. They are untrusted, and with codes a small one could
@@ -188,24 +195,34 @@ def _write_table(rows: TableRows, file: IO[bytes]) -> None:
     """
     strings = [cells.coded for cells in rows.strings]
     values = [cells.values.tolist() for cells in strings]
-    header = json.dumps({"num_rows": len(rows), "values": values, **rows.schema}).encode()
+    fields = {"num_rows": len(rows), "values": values, **rows.schema}
+    with np.errstate(over="ignore"):
+        numbers = np.asarray(rows.numbers, "<f4" if compact else "<f8")
+    if compact and np.array_equal(numbers, rows.numbers, equal_nan=True):
+        fields["is_compact"] = True
+    else:
+        numbers = np.asarray(rows.numbers, "<f8")
+    header = json.dumps(fields).encode()
     header += b" " * (-len(header) % _WORD)
     file.write(len(header).to_bytes(_WORD, "little") + header)
-    file.write(np.asarray(rows.numbers, "<f8").ravel("F").data)
+    file.write(numbers.ravel("F").data)
     file.writelines(cells.codes.astype("<i4").data for cells in strings)
     file.write(rows.hashes.tobytes())
 
 
 def _read_table(buffer: memoryview) -> TableRows:
-    """Invert :func:`_write_table` without copying. Raise ``ValueError`` if it is truncated."""
+    """Invert :func:`_write_table`, copying only float32. Raise ``ValueError`` if truncated."""
     offset = _WORD + int.from_bytes(buffer[:_WORD], "little")
     header = json.loads(bytes(buffer[_WORD:offset]))
     columns = tuple(header["columns"])
     categorical = tuple(header["categorical"])
     num_rows = header["num_rows"]
     width = len(columns) - len(categorical)
-    numbers = np.frombuffer(buffer, "<f8", num_rows * width, offset).reshape(width, num_rows).T
-    offset += numbers.nbytes
+    stored = np.frombuffer(
+        buffer, "<f4" if "is_compact" in header else "<f8", num_rows * width, offset
+    )
+    numbers = np.asarray(stored, np.float64).reshape(width, num_rows).T
+    offset += stored.nbytes
     strings = []
     for values in header["values"]:
         codes = np.frombuffer(buffer, "<i4", num_rows, offset)

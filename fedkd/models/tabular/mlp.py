@@ -9,6 +9,7 @@ from dataclasses import asdict, dataclass
 from functools import partial
 from pathlib import Path
 from typing import Any, Literal, Self
+from weakref import WeakKeyDictionary
 
 import numpy as np
 import torch
@@ -18,6 +19,9 @@ from fedkd._utils.arrays import Float32Array, Float64Array
 from fedkd._utils.seeds import derive_seed
 from fedkd.columns.cells import row_blocks
 from fedkd.config import PositiveInt
+from fedkd.data.types.array import Arrays
+from fedkd.data.types.base import Inputs
+from fedkd.data.types.table import TableRows
 from fedkd.models.allocation import restore_module
 from fedkd.models.base import (
     SPEC_KEY,
@@ -34,12 +38,17 @@ from fedkd.models.serialization import read_metadata, read_weights, save_classif
 from fedkd.models.tabular.input_layer import InputLayer
 from fedkd.models.tabular.network import BIN_TENSORS, TableNetwork, hidden_scale
 from fedkd.models.tabular.preprocessing import TableEncoder
+from fedkd.models.tabular.wide_features import TableFeatures
 
 OPEN_SET_EPOCHS = 4
 MIN_OPEN_SET_STEPS = 50
 SMALL_CLIENT_STEPS_PER_CLASS = 45
 MAX_SMALL_CLIENT_STEPS = 150
 MAX_PROFILED_ROWS = 2000  # suffice to find each feature's median and range
+# Every model of a run reads the same queries, so they are encoded once for as long as they exist.
+_PUBLIC_ROWS: WeakKeyDictionary[Inputs, tuple[TableEncoder, Float32Array | TableFeatures]] = (
+    WeakKeyDictionary()
+)
 
 
 class MLP(TrainableModel):
@@ -112,12 +121,12 @@ class MLP(TrainableModel):
                 read, unless :meth:`sized_for` has replaced it.
             **_: The other arguments of :meth:`TrainableModel.build`, which are not needed.
         """
-        encoder = TableEncoder.fit(public_inputs)
+        encoder, features = _encode_public(public_inputs)
         with fork_rng(derive_seed(seed, "", 0, "initial weights")):
             if not self.has_linear_path:
                 return MLPClassifier(Head(encoder.dim, (), num_classes, layer_norm=False), encoder)
             num_rows = self._num_rows or len(public_inputs if fit_inputs is None else fit_inputs)
-            sample, rates = _profile(encoder, public_inputs)
+            sample, rates = _profile(features)
             inputs = InputLayer.fit(encoder, sample, rates, num_rows)
             scale = hidden_scale(num_rows, int(np.count_nonzero(rates)), len(self.hidden_sizes))
             network = TableNetwork(inputs, self.hidden_sizes, num_classes, scale)
@@ -140,16 +149,24 @@ class MLP(TrainableModel):
         return MLPClassifier(restore_module(build, weights), encoder)
 
 
-def _profile(encoder: TableEncoder, public_inputs: Any) -> tuple[Float32Array, Float64Array]:
+def _encode_public(rows: Any) -> tuple[TableEncoder, Float32Array | TableFeatures]:
+    """Fit the encoder to public rows, and return it with their features, (num_rows, dim)."""
+    known = _PUBLIC_ROWS.get(rows)
+    if known is None:
+        encoder = TableEncoder.fit(rows)
+        known = _PUBLIC_ROWS[rows] = encoder, encoder.encode(rows)
+    return known
+
+
+def _profile(features: Float32Array | TableFeatures) -> tuple[Float32Array, Float64Array]:
     """Return the features of some public rows, and the fraction of all in which each is not zero.
 
     The shapes are (num_rows, dim) and (dim,). Without rows, every feature could occur.
     """
-    features = encoder.encode(public_inputs)
     count = len(features)
     sample = features[np.linspace(0, count, min(count, MAX_PROFILED_ROWS), False, dtype=np.int64)]
     if not count:
-        return sample, np.ones(encoder.dim)
+        return sample, np.ones(features.shape[1])
     counts = [np.count_nonzero(features[rows], axis=0) for rows in row_blocks(count)]
     return sample, np.sum(counts, axis=0) / count
 
@@ -162,7 +179,8 @@ class MLPClassifier(FeatureClassifier):
 
     def embed(self, samples: Any) -> Float32Array | LazyRows:
         """Standardize, impute and one-hot encode table rows."""
-        return self.encoder.encode(samples)
+        known = _PUBLIC_ROWS.get(samples) if isinstance(samples, TableRows | Arrays) else None
+        return known[1] if known and known[0] == self.encoder else self.encoder.encode(samples)
 
     def export_spec(self) -> ExportSpec:
         """Return the ONNX export specification, which includes the preprocessing."""

@@ -37,6 +37,7 @@ MAX_DENSE_INDICATORS = 64  # So few are expanded at once, for faster batches.
 SMALL_TABLE_FLOATS = 2**21
 MIN_WORD_COUNT = 3  # in distinct public texts
 TOKENIZER_VERSION = 2  # Increase it whenever `find_words` splits some text differently.
+_BLOCK_VALUES = 2**18  # Larger temporary arrays leave the processor's cache.
 _MIN_SCALING_ROWS = 100  # to overrule a declared range
 _MIN_TYPICAL_SHARE = 1 / 3  # of a declared range. A smaller one says little about the scale.
 # Widths in standard deviations of a normal distribution.
@@ -203,9 +204,9 @@ class TableEncoder(BaseModel, frozen=True):
             return np.empty((0, self.dim), np.float32)
         scores = np.empty(rows.numbers.shape, np.float32)
         flags = np.empty((len(rows), len(self.incomplete) + len(self.codes)), bool)
-        for block in row_blocks(len(rows)):
-            numbers = to_differences(rows.numbers[block], rows.data_schema)
-            scores[block], flags[block] = self._encode_numbers(numbers, squash=squash)
+        numbers = to_differences(rows.numbers, rows.data_schema)
+        for block in row_blocks(len(rows), 1 + _BLOCK_VALUES // max(len(self.center), 1)):
+            scores[block], flags[block] = self._encode_numbers(numbers[block], squash=squash)
         start = len(self.center) + flags.shape[1]
         active = np.empty((len(rows), len(self.categories)), np.int32)
         words = []

@@ -147,7 +147,7 @@ def test_consent_from_an_earlier_version_covers_no_new_training(tmp_path, is_ear
     job = submit(root, ", lora_rank=2" * is_lora)
     record_consent(client, job, "Ada")
     if is_earlier:
-        edit_json(client / "state/consent.json", lambda consent: consent.pop("may_replace_teacher"))
+        edit_json(client / "state/consent.json", lambda consent: consent.pop("version"))
     assert decisions.receive_job(client, job.to_bytes()) != is_earlier
 
 

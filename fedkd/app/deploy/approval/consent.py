@@ -21,20 +21,14 @@ from fedkd.federation.protocol.job import Job
 from fedkd.federation.protocol.roster import ROSTER_FILE, read_roster
 
 CONSENT_FILE = "consent.json"
+# Raise this whenever a release asks more of a client for the same job. 0.9.0 and earlier have none.
+CONSENT_VERSION = 1
 
 
 def record_consent(folder: Path, job: Job, by: str) -> None:
     """Store what the operator named ``by`` has been shown and has agreed to."""
     consent = {"job": _hash_job(job), "client": _hash_client(folder), "by": by}
-    write_json(folder / STATE_DIR / CONSENT_FILE, consent | {"may_replace_teacher": True})
-
-
-def covers_replacement(folder: Path) -> bool:
-    """Return whether the operator was told if the rounds train the student in the teacher's place.
-
-    fedkd 0.6.0 did not do that, so the consent that it has stored does not cover it.
-    """
-    return "may_replace_teacher" in read_json(folder / STATE_DIR / CONSENT_FILE)
+    write_json(folder / STATE_DIR / CONSENT_FILE, consent | {"version": CONSENT_VERSION})
 
 
 def find_consent(folder: Path, job: Job) -> str | None:
@@ -54,6 +48,9 @@ def missing_consent_reason(folder: Path, job: Job) -> Notice | None:
     consent = read_json_or_none(state / CONSENT_FILE)
     if not consent or any(read_jsonl(state / DECISIONS_FILE)):
         return Notice("Only an invitation's job is approved in advance, once.", code="no_consent")
+    if consent.get("version") != CONSENT_VERSION:
+        text = "The consent was given under another version of fedkd, whose steps differ."
+        return Notice(text, code="other_job")
     # Starting from an earlier student asks nothing more of a new client, since the coordinator
     # chooses the weights that it sends in any case.
     job = job.model_copy(update={"ancestors": ()})
@@ -71,8 +68,6 @@ def missing_consent_reason(folder: Path, job: Job) -> Notice | None:
 def _hash_job(job: Job) -> str:
     # A client only ever loads its own checkpoints, so their hashes can only make it refuse a job.
     terms = job.model_dump(mode="json", exclude={"submitted", "checkpoints"})
-    if not job.revision:  # Consent from before this field existed still covers an unchanged job.
-        del terms["revision"]
     return fingerprint([json.dumps(terms, sort_keys=True)])
 
 

@@ -22,7 +22,6 @@ from fedkd.app.deploy.approval.classes import check_routine_classes
 from fedkd.app.deploy.approval.client_check import check_setup
 from fedkd.app.deploy.approval.combination import describe_combinations, job_scope
 from fedkd.app.deploy.approval.consent import (
-    covers_replacement,
     find_consent,
     missing_consent_reason,
 )
@@ -204,9 +203,7 @@ def approve_job(
             if in_advance and find_consent(folder, job) is None:  # The operator has just decided.
                 return []
             with coarse_approval_time(folder) if in_advance else nullcontext():
-                plan, decision["scope"] = _prepare_job(
-                    folder, job, automatic=automatic, in_advance=in_advance
-                )
+                plan, decision["scope"] = _prepare_job(folder, job, automatic=automatic)
             policy = plan.policy_text
             _record_policy_change(folder, policy)
             decision["policy_sha256"] = hashlib.sha256((policy or "").encode()).hexdigest()
@@ -283,9 +280,7 @@ def _describe_missing_checkpoints(folder: Path) -> Iterator[Notice]:
             logger.debug("Job %s cannot be read.", job_id, exc_info=True)
 
 
-def _prepare_job(
-    folder: Path, job: Job, *, automatic: bool, in_advance: bool
-) -> tuple[JobPlan, JobScope]:
+def _prepare_job(folder: Path, job: Job, *, automatic: bool) -> tuple[JobPlan, JobScope]:
     """Check a job and write its directories, which are not served yet. Hold the client's lock."""
     # Waiting any later would not help: the server can poll the job, or time the lock.
     with coarse_approval_time(folder) if automatic else nullcontext():
@@ -299,10 +294,6 @@ def _prepare_job(
         if automatic:
             _check_routine(plan)
             check_routine_classes(plan.unknown_classes)
-        if in_advance and not covers_replacement(folder):
-            # In fedkd 0.6.0, clients never received a LoRA student either.
-            is_lora = plan.round_models and dict(plan.round_models[1]).get("lora_rank")
-            _check_known_models(folder, [*plan.replacements, *(plan.models if is_lora else ())])
         # A standing policy looks for no model that an operator has not seen, or the coordinator
         # could probe the disk. `_check_routine` has vouched for a classifier that the run sends.
         is_known = isinstance(plan.scenario, Scenario) and plan.gets_students
@@ -359,9 +350,9 @@ def _check_routine(plan: JobPlan) -> None:
     rounds = plan.scenario.plan.teacher_rounds
     seeds = len(plan.seeds)
     epochs = seeds * sum(step.epochs for step in plan.schedule)
-    # Round 0 has the statistics. Held-out samples judge the last student in a further round.
+    # Round 0 has the statistics. Two further rounds only validate the last student and its blend.
     indices = {step.round for step in plan.schedule.on_samples} - {0}
-    num_rounds = len(indices) - plan.schedule.holds_out
+    num_rounds = len(indices) - 2 * plan.schedule.holds_out
     if num_rounds > DEFAULT_NUM_ROUNDS:
         message = "$value rounds reveal more than the default, so they need approval."
         raise PolicyError(message, value=num_rounds, code="expensive_job")

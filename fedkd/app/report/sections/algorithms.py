@@ -50,7 +50,7 @@ class Comparison:
         for metrics in self.history:
             value = getattr(metrics, score)
             if metrics.name == name and value is not None:
-                seeds.setdefault(metrics.round + metrics.offset, []).append(value)
+                seeds.setdefault(metrics.round, []).append(value)
         return {index: fmean(seeds[index]) for index in sorted(seeds)}
 
 

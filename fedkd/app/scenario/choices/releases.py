@@ -8,6 +8,7 @@ from fedkd.app.scenario.compatibility import features, keys_ruling_out
 from fedkd.app.scenario.compatibility.base import Settings
 from fedkd.app.scenario.generators import (
     ENCODER_ADVICE,
+    IMAGE_ADVICE,
     choose_generator,
     frozen_encoder,
     has_public_rows,
@@ -55,14 +56,17 @@ def choose_transfer_set(draft: Draft[ClassificationTables]) -> None:
             reason = f"it is the first that suits {input_type(data, tables.student)!r} inputs"
             draft.choose("data.transfer.generator", kind.name, f"{reason} and these models")
     elif transfer.from_ is None and data.has_source:
+        advice = "Text pairs need real samples, as does fine-tuning under DP."
+        if input_type(data, tables.student) == "image":
+            advice = IMAGE_ADVICE
+        elif draft.privacy.uses_dp:
+            advice += f" {ENCODER_ADVICE}"
         raise ScenarioError(
             "These inputs have no generator, so $key must say where the transfer set is from.",
             key="data.transfer.from",
             code="missing_key",
             hint="Provide public samples in `data.transfer.source`, or set it to 'train' to treat "
-            "`data.transfer.max_samples` training samples as public. Text pairs need real samples, "
-            "as do images without a frozen backbone and fine-tuning under DP."
-            + (f" {ENCODER_ADVICE}" if draft.privacy.uses_dp else ""),
+            f"`data.transfer.max_samples` training samples as public. {advice}",
         )
 
 
