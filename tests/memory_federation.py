@@ -111,6 +111,7 @@ class MemoryFederation:
         self.totals: dict[tuple[str, int], Total] = {}
         self.events: list[object] = []
         self._clients = clients
+        self._sampled: Collection[str] = self.clients
         self._inputs: dict[tuple[str, int, str], Any] = {}
         self._computed: dict[str, Values] = {}
 
@@ -140,11 +141,14 @@ class MemoryFederation:
             self._computed[key] = compute()
         return self._computed[key]
 
+    def begin_round(self, index, among):
+        self._sampled = among
+
     def report(self, event):
         self.events.append(event)
 
     def predict(self, among=None):
-        names = self.clients if among is None else among
+        names = self._sampled if among is None else among
         return {name: {"probs": self._clients[name].probs} for name in names}
 
     def _describe(self, client: MemoryClient) -> Member:

@@ -104,8 +104,7 @@ def test_warning_blames_queries_that_miss_the_data_and_its_remedies_work(tmp_pat
     values = np.random.default_rng(0).normal(5000, 1, 1000)
     rows = pd.DataFrame({"x0": values, "label": (values > 5000).astype(int)})
     field = number(0, 10**6)
-    # Far from its data, a network's answer varies with its initial weights. These start at zero.
-    overrides = {"teacher": {"model": "mlp", "hidden_sizes": []}}
+    overrides = {"teacher": {"model": "mlp"}}
     if remedy == "public rows":
         overrides["data.transfer"] = rows[800:].drop(columns="label")
     if remedy == "typical range":

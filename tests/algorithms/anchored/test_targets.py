@@ -159,7 +159,8 @@ def test_small_gain_ends_the_rounds_unless_it_could_matter_to_a_few(
     replies = [validation(loss, count=num_held_out) for loss in (1.0, 1.0 - gain)]
     for reply in replies:
         reply["observed"] = 200 * np.array([rarest_class, 1, 1, 1, 1])
-    clients = {"a": scripted(1000, *replies), "b": scripted(smallest_client, None, None)}
+    others = replies if num_asked == 1 else (None, None)  # Either may be sampled to validate.
+    clients = {"a": scripted(1000, *replies), "b": scripted(smallest_client, *others)}
     algorithm = AnchoredRounds(clients_per_round=num_asked)
     federation = run_rounds(algorithm, clients, tmp_path, classifier=distributions(0))
     assert ((TEACHING, 2) in federation.totals) == goes_on

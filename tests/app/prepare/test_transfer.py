@@ -12,10 +12,12 @@ from fedkd.aggregation.ensemble import ArrayEnsemble
 from fedkd.app.check.classifier_check import dry_run
 from fedkd.app.prepare.classifier_data import build_federation
 from fedkd.app.prepare.deployed.classifier_setup import server_setup
-from fedkd.app.prepare.transfer_set import augment_transfer_set
+from fedkd.app.prepare.transfer_set import OFF_DOMAIN_AUC, augment_transfer_set
 from fedkd.app.run.task_type import get_task
+from fedkd.data.domain_shift import domain_auc
 from fedkd.data.federated_data import PublicSets
 from fedkd.data.samples import Samples
+from fedkd.data.types import get_input_type
 from fedkd.data.types.text import Texts
 from fedkd.errors import ScenarioError
 from fedkd.methods.transfer import student_samples
@@ -110,3 +112,18 @@ def test_only_an_unrelated_transfer_set_is_off_domain(tmp_path):
     for file in (related, other):
         warnings = build_federation(scenario(transfer={"source": str(file)}), 0).warnings
         assert ("off_domain_transfer_set" in codes(warnings)) == (file == other)
+
+
+@pytest.mark.parametrize("kind", ["image", "array", "table"])
+def test_foreign_samples_of_every_input_type_are_detected(kind):
+    rng = np.random.default_rng(0)
+
+    def draw(*, is_foreign: bool):
+        """Draw samples with the same means, whose values are correlated only if foreign."""
+        values = rng.integers(256, size=(100, 1 if is_foreign else 64), dtype=np.uint8)
+        values = np.broadcast_to(values, (100, 64))
+        shaped = values if kind == "table" else values.reshape(100, 8, 8)
+        return get_input_type(kind).from_python(shaped.copy(), "samples")
+
+    assert domain_auc(draw(is_foreign=False), draw(is_foreign=True)) > OFF_DOMAIN_AUC
+    assert domain_auc(draw(is_foreign=False), draw(is_foreign=False)) < 0.7
