@@ -504,11 +504,7 @@ class _Rounds:
 
     def distill(self, change: Float64Array) -> RoundStudent:
         """Train the student toward its own predictions plus the result of :meth:`aggregate`."""
-        # The runtime deletes a student once nothing refers to it. The history keeps a mere copy of
-        # each one that can neither be continued nor be the result.
-        for index, entry in enumerate(self.history[:-1]):
-            if index != self.best:
-                self.history[index] = replace(entry, student=replace(entry.student))
+        self._keep_students(self.best, self.index - 1)
         targets = self._move(self._rows, change)
         refit = self.first.refit
         return refit(self.index, targets, np.array(self._rows), self._student)
@@ -567,6 +563,7 @@ class _Rounds:
         blend that needs both, or the teachers of clients that do not validate, take more training.
         """
         self._warn_of_clipping()
+        self._keep_students(self.best)
         kept = self.history[self.best]
         result = partial(RoundsResult, tuple(self.history), self.best)
         if not kept.scales:
@@ -589,6 +586,12 @@ class _Rounds:
         # Leave out the intercepts too, since they rely on the same queries.
         scale, _ = self._scales_alone
         return result(softmax(scale * kept.student.logits).astype(np.float32), student=kept.student)
+
+    def _keep_students(self, *indices: int) -> None:
+        """Let the runtime delete all other students, which it does once nothing refers to them."""
+        for index, entry in enumerate(self.history):
+            if index not in indices:
+                self.history[index] = replace(entry, student=replace(entry.student))
 
     def _blend(self, scales: Sequence[float]) -> Float32Array:
         """Return the probabilities of the best student's blend, shape (num_queries, num_classes).

@@ -12,7 +12,6 @@ from fedkd.algorithms import anchored
 from fedkd.app.check.classifier_check import dry_run
 from fedkd.models.hf.transformer import TransformerClassifier
 from fedkd.models.training import anchored_teacher, minibatches, trainer
-from fedkd.pipeline.rounds import RoundsResult
 from tests.cache.tiny import VALIDATED_SIZE, tiny, write_data
 from tests.end_to_end.small import run
 from tests.tiny_bert import write_tiny_bert
@@ -47,7 +46,7 @@ def test_forecast_and_progress_match_a_run_without_early_stopping(tmp_path, monk
     monkeypatch.setattr(trainer, "RETRY_LR_SCALES", ())
     monkeypatch.setattr(trainer, "MIN_VALIDATION_SAMPLES", 1)  # or unimproved teachers start over
     monkeypatch.setattr(anchored._Rounds, "_takes_every_round", True)
-    monkeypatch.setattr(RoundsResult, "only_calibrates", False)
+    monkeypatch.setattr(anchored, "MIN_BLEND_WEIGHT", 0.0)
     expected = forecast(scenario)
     folder = run(scenario)
 

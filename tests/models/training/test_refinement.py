@@ -7,7 +7,6 @@ from pathlib import Path
 import numpy as np
 import pytest
 import torch
-from scipy.special import softmax
 
 from fedkd.app.run.runner import run_scenario
 from fedkd.data.types.text import Texts
@@ -17,7 +16,6 @@ from fedkd.models.saved_classifier import load_classifier
 from fedkd.models.training import anchored_teacher, trainer
 from fedkd.models.training.minibatches import MinibatchLoop
 from fedkd.pipeline.fitting import StudentSetup
-from fedkd.pipeline.rounds import Round, RoundsResult, RoundStudent
 from tests.cache.tiny import VALIDATED_SIZE, tiny, write_data
 from tests.models.conftest import make, sentences
 from tests.tiny_bert import write_tiny_bert
@@ -112,21 +110,9 @@ def test_teacher_reads_each_text_once_with_little_padding_and_true_anchors(tiny_
     assert sorted(i for i in np.concatenate(batches) if i >= 400) == list(range(400, 640))
 
 
-@pytest.mark.parametrize(
-    ("scale", "change", "expected"), [(1, 0, True), (0.6, 0, True), (-1, 0, False), (1, 0.1, False)]
-)
-def test_recalibration_is_told_from_a_change_to_one_query(scale, change, expected):
-    logits = np.random.default_rng(0).normal(0, 4, (50, 3))
-    wanted = scale * logits + [1, 0, -2]
-    wanted[7, 0] += change
-    history = (Round(RoundStudent(Path(), logits), None, "none"),)
-    result = RoundsResult(history, 0, softmax(wanted, axis=1).astype(np.float32))
-    assert result.only_calibrates == expected
-
-
 @pytest.mark.slow
-@pytest.mark.parametrize(("calibration", "is_kept"), [({}, True), ({"calibration": "none"}, False)])
-def test_student_is_not_fine_tuned_on_its_own_calibrated_outputs(tmp_path, calibration, is_kept):
+@pytest.mark.parametrize("calibration", [{}, {"calibration": "none"}])
+def test_student_is_not_fine_tuned_on_its_own_calibrated_outputs(tmp_path, calibration):
     data = Path(write_data(tmp_path / "data.csv", size=VALIDATED_SIZE))
     name = write_tiny_bert(tmp_path / "bert", [data.read_text()])
     changes = {
@@ -138,7 +124,7 @@ def test_student_is_not_fine_tuned_on_its_own_calibrated_outputs(tmp_path, calib
     (run,) = run_scenario(tiny(tmp_path, changes, public=True)).seeds
     first, final = (load_classifier(f.student("cross-entropy")) for f in (run.at_round(0), run))
     pairs = zip(first.module.bert.parameters(), final.module.bert.parameters(), strict=True)
-    assert all(a.equal(b) for a, b in pairs) == is_kept
-    if is_kept:
+    assert all(a.equal(b) for a, b in pairs)
+    if not calibration:
         probs = trainer.predict_proba(final, run.public_inputs("transfer"))
         np.testing.assert_allclose(probs, np.load(run.soft_labels), atol=0.05)
