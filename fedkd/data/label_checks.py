@@ -12,9 +12,9 @@ import numpy as np
 
 from fedkd._utils.arrays import AnyArray, Float64Array, Int64Array
 from fedkd.columns.cells import Cells, factorize, representative_rows
-from fedkd.data.coverage.column_summaries import MAX_CODES, ColumnSummary
+from fedkd.data.coverage.column_summaries import MAX_CODES
 from fedkd.data.coverage.findings import Finding, Problem, group_findings
-from fedkd.data.coverage.table_rules import SENTINEL, find_sentinels
+from fedkd.data.coverage.table_rules import SENTINEL, count_sentinels, find_sentinels
 from fedkd.data.readers.cleaning import to_target
 from fedkd.data.samples import Samples, concat_datasets
 from fedkd.data.types.table import TableRows
@@ -64,10 +64,10 @@ def check_labels(
     if not tables:
         return []
     findings: list[Finding] = []
-    class_values = to_target(class_names)
-    for site, samples in tables.items() if class_names else ():
-        numbers = class_values[samples.label] if samples.target is None else samples.target
-        found = find_sentinels(column, site, ColumnSummary.of(numbers))
+    if class_names:
+        values = to_target(class_names)
+        numbers = {n: values[s.label] if s.target is None else s.target for n, s in tables.items()}
+        found = count_sentinels(column, numbers, find_sentinels(numbers))
         findings += (replace(finding, problem=LABEL_SENTINEL) for finding in found)
     # Small sites only have enough evidence together, while one site's leak only shows in its rows.
     people = {site: _one_row_per_person(samples) for site, samples in tables.items()}

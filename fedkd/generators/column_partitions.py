@@ -9,11 +9,14 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property
 from itertools import repeat
+from typing import Any
 
 import numpy as np
 
 from fedkd._utils.arrays import AnyArray, BoolArray, Float64Array, Int64Array
-from fedkd.data.schema.model import MAX_CATEGORIES, MAX_WORDS, Column
+from fedkd.data.schema.differences import to_differences
+from fedkd.data.schema.model import MAX_CATEGORIES, MAX_WORDS, Column, DataSchema
+from fedkd.data.types.table import TableRows
 from fedkd.errors import DataError
 from fedkd.generators.base import inverse_cdf_by_class
 from fedkd.text import word_finder
@@ -197,6 +200,20 @@ class Word(ColumnPartition):
     def decode(self, cells: Int64Array, uniforms: Float64Array) -> AnyArray:
         """Pick a value within each of ``cells`` by ``uniforms``, both of shape (num_samples,)."""
         return np.array([self.word, ""], object)[cells]
+
+
+def read_values(rows: TableRows, layout: dict[str, Any], schema: DataSchema) -> dict[str, AnyArray]:
+    """Return each column's numbers or strings, shape (num_samples,).
+
+    Args:
+        rows: The rows to read.
+        layout: The column names and which are categorical, as in ``TableRows.schema``.
+        schema: The columns' declarations. A relative column is read as its difference.
+    """
+    rows = rows.conform(layout, "The table")
+    values = dict(zip(rows.numeric, to_differences(rows.numbers, schema).T, strict=True))
+    values |= zip(rows.categorical, (cells.to_array() for cells in rows.strings), strict=True)
+    return values
 
 
 def select_values(

@@ -7,7 +7,6 @@ from collections import Counter
 import numpy as np
 
 from fedkd._utils.arrays import AnyArray, Float64Array
-from fedkd.data.schema.differences import to_differences
 from fedkd.data.schema.model import Column
 from fedkd.data.types.table import TableRows, to_data_schema
 from fedkd.errors import DataError
@@ -17,6 +16,7 @@ from fedkd.generators.column_partitions import (
     NumericBins,
     Word,
     divide_column,
+    read_values,
     select_values,
 )
 from fedkd.text import find_words
@@ -42,13 +42,13 @@ class RowVectors:
     def __init__(self, queries: TableRows) -> None:
         self._layout = {key: queries.schema[key] for key in ("columns", "categorical")}
         self._schema = to_data_schema(queries.schema)
-        values = self._read(queries)
+        values = read_values(queries, self._layout, self._schema)
         columns = self._schema.model_columns
         self._partitions = [cells for c in columns for cells in _divide(c, values[c.name])]
 
     def encode(self, rows: TableRows) -> Float64Array:
         """Encode each cell on its own, shape (num_samples, dim). Missing numbers stay NaN."""
-        values = select_values(self._partitions, self._read(rows))
+        values = select_values(self._partitions, read_values(rows, self._layout, self._schema))
         parts = [np.empty((len(rows), 0))]
         for cells, own in zip(self._partitions, values, strict=True):
             if isinstance(cells, NumericBins):
@@ -57,14 +57,6 @@ class RowVectors:
                 indicators = np.equal.outer(cells.encode(own), np.arange(cells.size - 1))
                 parts.append(CATEGORY_SCALE * indicators)
         return np.column_stack(parts)
-
-    def _read(self, rows: TableRows) -> dict[str, AnyArray]:
-        """Return each column's numbers or strings, shape (num_samples,)."""
-        rows = rows.conform(self._layout, "The table")
-        values = dict(zip(rows.numeric, to_differences(rows.numbers, self._schema).T, strict=True))
-        for name, cells in zip(rows.categorical, rows.strings, strict=True):
-            values[name] = cells.to_array()
-        return values
 
 
 def _divide(column: Column, public: AnyArray) -> list[ColumnPartition]:

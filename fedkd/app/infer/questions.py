@@ -371,14 +371,27 @@ def refuse_survival(columns: Columns, guess: str | None) -> None:
         raise _survival_error(*pair)
 
 
-def check_censoring(columns: Columns, label: str) -> list[Notice]:
-    """Warn if the columns' names suggest that the label is a censored time."""
+def check_survival(columns: Columns, label: str, inputs: Collection[str]) -> list[Notice]:
+    """Warn if names suggest that the label is a censored time, or the event that ends an input.
+
+    A follow-up time gives only part of the label away, so its values look like any good predictor.
+    """
     time, event = find_survival_columns(columns) or (None, None)
-    text = (
-        f"The label {time!r} is read as an exact value. If {event!r} says whether it is censored, "
-        "the predictions are biased: predict whether the event occurred within a fixed time."
-    )
-    return [Notice(text, code="survival_target", column=label)] if time == label else []
+    if time == label:
+        text = (
+            f"The label {time!r} is read as an exact value. If {event!r} says whether it is "
+            "censored, the predictions are biased: predict whether the event occurred within a "
+            "fixed time."
+        )
+    elif event == label and time in inputs:
+        text = (
+            f"Beside the label {event!r}, the input {time!r} is named like a follow-up time. If it "
+            "ends with the event, remove it from the inputs, or the scores will be too good. If it "
+            "is known at prediction time, there is nothing to fix."
+        )
+    else:
+        return []
+    return [Notice(text, code="survival_target", column=time)]
 
 
 def _survival_error(time: str, event: str) -> DataError:

@@ -16,7 +16,9 @@ from fedkd.data.coverage import site_differences
 from fedkd.data.coverage.column_summaries import (
     MAX_CODES,
     MIN_ROWS,
+    REMOTE_RATIO,
     ColumnSummary,
+    find_isolated_values,
     value_name,
 )
 from fedkd.data.coverage.findings import REFERENCE, Finding, Labels, Problem, Summary
@@ -154,6 +156,10 @@ def check_tables(
         summaries[name] = by_site
         differences = list(_compare_sites(name, by_site))
         findings += differences
+        # A site that has only one value is compared with the others instead.
+        varying = {s: tables[s][name] for s, column in by_site.items() if column.distinct > 1}
+        codes = find_sentinels(varying)
+        findings += count_sentinels(name, varying, codes)
         public = reference.get("columns", {}).get(name)
         # Inputs for predictions may lack what the student has learned to do without.
         may_be_missing = not labels and public and _is_mostly_missing(ColumnSummary(**public))
@@ -161,9 +167,10 @@ def check_tables(
             if _is_mostly_missing(column) and not may_be_missing:
                 num_missing = column.total - column.present
                 findings.append(Finding(MOSTLY_MISSING, site, num_missing, column.total, name))
-            findings += find_sentinels(name, site, column)
             if public and not differences:
                 cells = tables[site][name]
+                if site in varying and codes:  # They have their finding.
+                    cells = np.where(np.isin(cells, codes), np.nan, cells)
                 findings += _compare_public(name, site, cells, column, ColumnSummary(**public))
     if len(tables) > 1:
         findings += _find_swapped_sites(tables, labels, summaries)
@@ -231,10 +238,30 @@ def _is_mostly_missing(column: ColumnSummary) -> bool:
     return column.total >= MIN_ROWS and 2 * column.present < column.total
 
 
-def find_sentinels(name: str, site: str, column: ColumnSummary) -> Iterator[Finding]:
-    """Report each number that looks like a code for "missing" in a site's column."""
-    for value, count in column.sentinels.items():
-        yield Finding(SENTINEL, site, count, column.total, name, f"the value {value}")
+def find_sentinels(sites: Columns) -> list[float]:
+    """Return the numbers that look like codes for "missing" in one column of all sites together.
+
+    A small site alone has gaps by chance, and may have a code only once.
+
+    Args:
+        sites: Each site's cells, shape (num_rows,). Strings are ignored.
+    """
+    numeric = [cells for cells in sites.values() if cells.dtype != object]
+    return list(find_isolated_values(np.concatenate(numeric))) if numeric else []
+
+
+def count_sentinels(name: str, sites: Columns, codes: Sequence[float]) -> Iterator[Finding]:
+    """Report each of the ``codes`` at the sites whose cells of the column ``name`` have it."""
+    if not codes:
+        return
+    pooled = np.concatenate(list(sites.values()))
+    others = pooled[np.isfinite(pooled) & ~np.isin(pooled, codes)]
+    usual = f", otherwise {others.min():g} to {others.max():g}" if len(others) else ""
+    for site, cells in sites.items():
+        for code in codes:
+            if count := int(np.count_nonzero(cells == code)):
+                evidence = f"the value {value_name(code)}{usual}"
+                yield Finding(SENTINEL, site, count, len(cells), name, evidence)
 
 
 def _compare_sites(name: str, by_site: BySite) -> Iterator[Finding]:
@@ -334,7 +361,7 @@ def _compare_public(
             examples = site_differences.quote([value for value, _ in unknown.most_common(5)])
             yield Finding(UNKNOWN, site, unknown.total(), own.total, name, examples)
     elif public.is_numeric:
-        known = list(map(float, own.sentinels | public.sentinels))
+        known = list(map(float, public.sentinels))
         numbers = np.where(np.isin(cells, known), np.nan, cells) if known else cells
         outside = _find_out_of_range(name, site, numbers, public, _round)
         yield from outside or _find_stray_code(name, site, numbers, public)
@@ -380,13 +407,20 @@ def _find_out_of_range(
 def _find_stray_code(
     name: str, site: str, cells: AnyArray, public: ColumnSummary
 ) -> Iterator[Finding]:
-    """Find even one -999 in a column without negative numbers, or one 99 far above its range.
+    """Find even one -999 in a column without negative numbers, or one 999 far above its range.
 
     A code is one whole number, whereas a wider population would have several values there.
     """
-    stray = cells[public.is_foreign(cells)]
-    if len(stray) and (stray == stray[0].round()).all():
-        yield Finding(SENTINEL, site, len(stray), len(cells), name, f"the value {stray[0]:g}")
+    is_stray = public.is_foreign(cells)
+    stray = np.unique(cells[is_stray])
+    if len(stray) != 1 or stray[0] % 1:
+        return
+    code = float(stray[0])
+    low, *_, high = public.quantiles
+    size = np.nanmax(np.abs(cells[~is_stray]), initial=max(-low, high))
+    # A tail that was short in the transfer set may still have one high value.
+    if code < 0 <= low or abs(code) > REMOTE_RATIO * size:
+        yield from count_sentinels(name, {site: cells}, [code])
 
 
 def _is_inside(own: ColumnSummary, public: ColumnSummary) -> bool:

@@ -15,7 +15,7 @@ from fedkd._utils.arrays import AnyArray, Float64Array, Int64Array
 from fedkd.columns.cells import Coded, row_blocks
 from fedkd.data.samples import format_truncated
 from fedkd.data.schema import DataSchema, sparsify_rows
-from fedkd.data.schema.differences import from_differences, to_differences
+from fedkd.data.schema.differences import from_differences
 from fedkd.data.types.table import TableRows
 from fedkd.errors import Notice
 from fedkd.generators.base import (
@@ -28,6 +28,7 @@ from fedkd.generators.column_partitions import (
     ColumnPartition,
     NumericBins,
     divide_column,
+    read_values,
     select_values,
 )
 
@@ -69,10 +70,7 @@ class TableLayout(GeneratorKind):
 
     def read(self, rows: TableRows) -> list[AnyArray]:
         """Return the values of each of :attr:`columns`, with shape (num_samples,)."""
-        rows = rows.conform(self.layout, "The table")
-        values = dict(zip(rows.numeric, to_differences(rows.numbers, self.schema).T, strict=True))
-        values |= zip(rows.categorical, (cells.to_array() for cells in rows.strings), strict=True)
-        return select_values(self.columns, values)
+        return select_values(self.columns, read_values(rows, self.layout, self.schema))
 
     @property
     def layout(self) -> dict[str, Any]:

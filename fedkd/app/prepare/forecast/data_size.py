@@ -60,27 +60,28 @@ def check_table_size(scenario: Scenario, federation: FederatedData) -> None:
         CELL_BYTES * (len(columns) + num_words) + FEATURE_BYTES * num_features
     )
     num_bytes = LIBRARY_BYTES + row_bytes + query_bytes
-    limit = memory_limit()
-    if num_bytes > limit:
-        fewer = "data.max_samples" if row_bytes > query_bytes else "data.transfer.max_samples"
-        raise ScenarioError(
-            f"The table in $key has {num_rows:,} rows and {len(columns):,} columns. With "
-            f"{num_queries:,} queries, a run needs about {format_bytes(num_bytes)} of memory, but "
-            f"this machine allows {format_bytes(limit)}.",
-            key="data.source",
-            value=num_bytes,
-            code="insufficient_memory",
-            hint=f"Lower `{fewer}`, or list fewer columns in `data.input_columns`. To try anyway, "
-            f"set {MEMORY_VARIABLE} to more.",
-        )
+    need = (
+        f"The table in $key has {num_rows:,} rows and {len(columns):,} columns. With "
+        f"{num_queries:,} queries, a run needs about"
+    )
+    fewer = "data.max_samples" if row_bytes > query_bytes else "data.transfer.max_samples"
+    remedy = f"Lower `{fewer}`, or list fewer columns in `data.input_columns`."
+    _check_fits(num_bytes, "data.source", num_bytes, remedy, need)
 
 
-def _check_fits(num_bytes: int, key: str, value: object, remedy: str) -> None:
+def _check_fits(
+    num_bytes: int,
+    key: str,
+    value: object,
+    remedy: str,
+    need: str = "$key is $value, which needs at least",
+) -> None:
+    """Refuse a size beyond the memory. ``need`` starts the message, and the size follows it."""
     limit = memory_limit()
     if num_bytes > limit:
         raise ScenarioError(
-            f"$key is $value, which needs at least {format_bytes(num_bytes)} of memory, but this "
-            f"machine allows {format_bytes(limit)}.",
+            f"{need} {format_bytes(num_bytes)} of memory, but this machine allows "
+            f"{format_bytes(limit)}.",
             key=key,
             value=value,
             code="insufficient_memory",
