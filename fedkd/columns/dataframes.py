@@ -5,10 +5,12 @@ It imports none of them by itself.
 
 from __future__ import annotations
 
+import math
 import sys
 from collections.abc import Collection, Mapping
 from importlib import import_module
 from itertools import chain
+from numbers import Integral
 from typing import Any
 
 from fedkd.columns.cells import to_cells
@@ -55,17 +57,23 @@ def from_records(rows: Any) -> Any:
 
 
 def from_columns(columns: Mapping[Any, list[Any]]) -> Any:
-    """Return a DataFrame of equally long lists of cells, in which None is a missing value."""
+    """Return a DataFrame of equally long lists of cells, in which None and NaN are missing."""
     exact = {name: _exact_integers(cells) for name, cells in columns.items()}
     return import_module("pandas").DataFrame(exact)
 
 
 def _exact_integers(cells: list[Any]) -> Any:
     """Keep pandas from making floats of integers beside a missing cell, which rounds long IDs."""
-    if set(map(type, cells)) != {int, type(None)}:
+    kinds = set(map(type, cells))
+    integer_kinds = {kind for kind in kinds if issubclass(kind, Integral) and kind is not bool}
+    if not integer_kinds or kinds == integer_kinds:
         return cells
-    fits = all(-(2**63) <= cell < 2**63 for cell in cells if cell is not None)
-    return import_module("pandas").array(cells, "Int64" if fits else object)
+    others = (cell for cell in cells if type(cell) not in integer_kinds)
+    if not all(cell is None or (isinstance(cell, float) and math.isnan(cell)) for cell in others):
+        return cells
+    exact = [int(cell) if type(cell) in integer_kinds else None for cell in cells]
+    fits = all(-(2**63) <= cell < 2**63 for cell in exact if cell is not None)
+    return import_module("pandas").array(exact, "Int64" if fits else object)
 
 
 def is_dataframe(value: Any) -> bool:

@@ -273,9 +273,20 @@ def _grid(column: Column, num_bins: int) -> Float64Array:
         width = typical[1] - typical[0]
         low = low if math.isfinite(low) else min(typical[0], high) - width
         high = high if math.isfinite(high) else max(typical[1], low) + width
-    if not max(map(abs, (low, high, *(typical or ())))) <= MAX_BOUND:
+    size = max(map(abs, (low, high, *(typical or ()))))
+    if not math.isfinite(size):
         where = " in `relativeTo`" if column.relative_to else ""
         raise _undeclared(column, f"`minimum` and `maximum`{where}")
+    if size > MAX_BOUND:
+        raise DataError(
+            f"In $key, the range of the column $value reaches {size:g}, but synthetic rows can "
+            f"only have numbers up to {MAX_BOUND:g}.",
+            key="data.schema",
+            value=column.name,
+            code="undeclared_domain",
+            hint="Convert timestamps with `pd.to_datetime`, and other quantities to a larger unit. "
+            "If the column has IDs, remove it from `data.input_columns`.",
+        )
     if column.is_whole:
         low = math.ceil(low)
         high = max(low, math.floor(high)) + 1

@@ -15,8 +15,10 @@ from fedkd.app.deploy.approval.client_check import application_size
 from fedkd.app.deploy.approval.data_version import load_settings
 from fedkd.app.deploy.approval.decisions import check_client, receive_job, review_job
 from fedkd.data.coverage.column_summaries import ColumnSummary
+from fedkd.data.coverage.table_rules import check_tables, summarize_table
 from fedkd.data.label_checks import check_labels
 from fedkd.data.samples import Samples
+from fedkd.data.schema import draft_schema
 from fedkd.data.types.table import TableRows
 from fedkd.federation.privacy.policy import read_client_policy
 from tests.app.deploy import wards
@@ -29,6 +31,7 @@ LABEL = np.sort(RNG.integers(2, size=SIZE))
 AGE = RNG.uniform(20, 90, SIZE).round(1)
 NOISE = RNG.normal(size=SIZE)
 WARD = RNG.integers(20, size=SIZE)
+ROUNDED_INCOMES = 1e3 * np.append(np.repeat(np.arange(20, 100, 5), 20), [150, 200, 300, 500])
 
 
 def samples(column, label=LABEL, **fields):
@@ -92,10 +95,43 @@ def test_continuous_label_is_judged_before_binning(noise, expected):
         (AGE.clip(max=80), [], set()),
         (np.exp(2 * NOISE).clip(max=60), [], set()),
         (255 * LABEL, [], set()),
+        (AGE.clip(max=80).round(), [99] * 20, {"99"}),
+        (WARD % 5 + 1.0, [-9] * 5, {"-9"}),
+        (72 + 12 * NOISE, [0] * 20, {"0"}),
+        (72 + 12 * NOISE, [0] * 300, set()),
+        (np.exp(10 + NOISE / 2), [0] * 80, set()),
+        (ROUNDED_INCOMES, [1_000_000] * 8, set()),
+        (NOISE.clip(max=0.9).round(2), [1] * 60, set()),
     ],
 )
 def test_missing_value_codes_are_found_by_their_distribution(ordinary, code, expected):
     assert ColumnSummary.of(np.append(ordinary, code)).sentinels.keys() == expected
+
+
+def reported_codes(sites, public=None):
+    reference = {} if public is None else summarize_table({"x": public})
+    findings = check_tables(reference, {name: {"x": x} for name, x in sites.items()}, {})
+    return {(f.site, f.count) for f in findings if f.problem.code == "missing_value_code"}
+
+
+def test_codes_are_judged_on_all_sites_together():
+    sites = {str(site): np.append(AGE[site::3], -1) for site in range(3)}
+    assert not reported_codes({"0": sites["0"]})
+    assert reported_codes(sites) == {("0", 1), ("1", 1), ("2", 1)}
+    full_time = np.append(40 + 2 * NOISE, [0] * 20)
+    assert reported_codes({"a": full_time}) == {("a", 20)}
+    assert not reported_codes({"a": full_time, "b": (AGE - 20) / 1.5})
+
+
+@pytest.mark.parametrize(("value", "expected"), [(250, set()), (888, {("new", 1)})])
+def test_one_high_value_is_no_code_unless_it_is_remote(value, expected):
+    assert reported_codes({"new": np.append(AGE[:99], value)}, public=AGE) == expected
+
+
+def test_small_code_is_reported_but_not_masked():
+    ages = np.append(AGE, [-1] * 20)
+    assert reported_codes({"a": ages}) == {("a", 20)}
+    assert draft_schema([{"age": ages}])["age"].bounds[0] <= -1
 
 
 def test_class_that_is_a_missing_value_code_is_reported():

@@ -335,7 +335,9 @@ def _read_strings(
 
     def read(cell: object) -> str | None:
         name = matcher.match(cell)
-        if not name or name in levels or column.type == "string" or name.isdecimal():
+        if not name or name in levels or column.type == "string":
+            return name
+        if name.removeprefix("-").isdecimal():  # A float would round a long ID.
             return name
         number = parse_number(name)  # A numeric type allows any notation, such as "3.0e+00".
         return name if number is None else matcher.match(number)

@@ -140,15 +140,22 @@ def test_site_whose_rows_all_have_an_unreadable_cell_is_still_a_client():
 
 def test_init_lists_what_it_leaves_out_and_drafts_a_schema(capsys):
     frame = patients(120).assign(row=range(120), copy=lambda d: d.outcome == "ill")
-    frame = frame.assign(time=np.arange(120) * 1.5).rename(columns={"outcome": "event"})
+    frame = frame.rename(columns={"outcome": "event"})
     scenario = init_table(frame, label="event")
-    assert left_out(capsys) == {"row", "copy", "time"}
+    assert left_out(capsys) == {"row", "copy"}
     schema = DataSchema.read(scenario.data.schema_)
     assert schema.is_drafted and schema.names == scenario.data.input_columns == FEATURES
     assert "knot" in [method.name for method in scenario.method]
     Path("a.toml").unlink()
     with raises(ScenarioError, key="schema"):  # It may have been reviewed and edited.
         init_table(frame, label="event")
+
+
+def test_possible_follow_up_time_stays_an_input_and_is_named(capsys):
+    frame = patients(120).assign(time=np.arange(120) * 1.5).rename(columns={"outcome": "status"})
+    data = init_table(frame, label="status").data
+    assert DataSchema.read(data.schema_).names == (*FEATURES, "time")
+    assert "'time' is named like a follow-up time" in printed(capsys)
 
 
 @pytest.mark.slow

@@ -12,6 +12,7 @@ import pytest
 
 import fedkd
 from fedkd.app.run.student_predictions import write_predictions
+from fedkd.columns.dataframes import from_records
 from fedkd.data.schema import DataSchema, draft_schema
 from fedkd.errors import ArgumentError
 from tests.errors import raises
@@ -56,6 +57,20 @@ def test_every_route_gives_the_same_predictions(name, tmp_path):
         np.testing.assert_allclose(written.iloc[:, -1], expected, rtol=1e-5)
         assert written.visit.dropna().tolist() == [str(LONG + 7), str(LONG + 9)]
         assert name.strip() not in written
+
+
+@pytest.mark.parametrize("missing", [None, np.nan])
+@pytest.mark.parametrize("integer", [int, np.int64])
+def test_long_ids_in_dicts_are_exact_beside_any_missing_value(integer, missing):
+    ids = from_records([{"id": integer(LONG + 1)}, {"id": missing}])["id"]
+    assert int(ids[0]) == LONG + 1 and ids.isna().tolist() == [False, True]
+
+
+@pytest.mark.parametrize("first", [LONG, -LONG])
+@pytest.mark.parametrize("dtype", ["int64", "Int64", str])
+def test_repeated_long_ids_are_distinct_categories_with_any_dtype(dtype, first):
+    frame = pd.DataFrame({"store": first + np.arange(30) % 3}).astype(dtype)
+    assert set(draft_schema([frame])["store"].levels) == {str(first + i) for i in range(3)}
 
 
 def test_fit_reads_files_frames_and_dicts_as_one_table(tmp_path, monkeypatch):
