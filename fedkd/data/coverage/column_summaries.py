@@ -202,7 +202,7 @@ def _is_isolated(value: float, count: int, distinct: Float64Array) -> bool:
     # In an exponential tail, the gap after the k most extreme cells is exponential with mean
     # scale / k (Renyi, 1953). Since the scale is estimated, the test has a Pareto distribution.
     total = sum(rank * step for rank, step in enumerate(steps, 1))
-    p_value = (1 + count * gap / total) ** -len(steps)
+    p_value = (total / (total + count * gap)) ** len(steps) if total else 0.0
     # Rounding also piles cells onto one value, but leaves similar gaps between its neighbors.
     return bool(p_value < _FALSE_ALARM_RATE and gap > _MIN_GAP_RATIO * max(steps))
 
