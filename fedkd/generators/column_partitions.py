@@ -9,11 +9,14 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property
 from itertools import repeat
+from typing import Any
 
 import numpy as np
 
 from fedkd._utils.arrays import AnyArray, BoolArray, Float64Array, Int64Array
-from fedkd.data.schema.model import MAX_CATEGORIES, MAX_WORDS, Column
+from fedkd.data.schema.differences import to_differences
+from fedkd.data.schema.model import MAX_CATEGORIES, MAX_WORDS, Column, DataSchema
+from fedkd.data.types.table import TableRows
 from fedkd.errors import DataError
 from fedkd.generators.base import inverse_cdf_by_class
 from fedkd.text import word_finder
@@ -199,6 +202,20 @@ class Word(ColumnPartition):
         return np.array([self.word, ""], object)[cells]
 
 
+def read_values(rows: TableRows, layout: dict[str, Any], schema: DataSchema) -> dict[str, AnyArray]:
+    """Return each column's numbers or strings, shape (num_samples,).
+
+    Args:
+        rows: The rows to read.
+        layout: The column names and which are categorical, as in ``TableRows.schema``.
+        schema: The columns' declarations. A relative column is read as its difference.
+    """
+    rows = rows.conform(layout, "The table")
+    values = dict(zip(rows.numeric, to_differences(rows.numbers, schema).T, strict=True))
+    values |= zip(rows.categorical, (cells.to_array() for cells in rows.strings), strict=True)
+    return values
+
+
 def select_values(
     partitions: Sequence[ColumnPartition], values: Mapping[str, AnyArray]
 ) -> list[AnyArray]:
@@ -256,9 +273,20 @@ def _grid(column: Column, num_bins: int) -> Float64Array:
         width = typical[1] - typical[0]
         low = low if math.isfinite(low) else min(typical[0], high) - width
         high = high if math.isfinite(high) else max(typical[1], low) + width
-    if not max(map(abs, (low, high, *(typical or ())))) <= MAX_BOUND:
+    size = max(map(abs, (low, high, *(typical or ()))))
+    if not math.isfinite(size):
         where = " in `relativeTo`" if column.relative_to else ""
         raise _undeclared(column, f"`minimum` and `maximum`{where}")
+    if size > MAX_BOUND:
+        raise DataError(
+            f"In $key, the range of the column $value reaches {size:g}, but synthetic rows can "
+            f"only have numbers up to {MAX_BOUND:g}.",
+            key="data.schema",
+            value=column.name,
+            code="undeclared_domain",
+            hint="Convert timestamps with `pd.to_datetime`, and other quantities to a larger unit. "
+            "If the column has IDs, remove it from `data.input_columns`.",
+        )
     if column.is_whole:
         low = math.ceil(low)
         high = max(low, math.floor(high)) + 1
