@@ -279,10 +279,10 @@ def test_submitter_gets_the_reason_for_a_failed_connection(server, tmp_path):
     valid = vars(JobClient.from_directory(server.folder))
     assert JobClient(**valid).jobs() == []
     for change, fields in (
-        ({"token": other / "control.token"}, {"key": "--token"}),
-        ({"token": other / "missing"}, {"key": "--token"}),
+        ({"token": other / "control.token"}, {"key": "control.token"}),
+        ({"token": other / "missing"}, {"key": "control.token"}),
         ({"ca": other / "ca.crt"}, {"code": "wrong_ca"}),
-        ({"ca": other / "missing"}, {"key": "--ca"}),
+        ({"ca": other / "missing"}, {"key": "ca.crt"}),
         ({"server": "localhost"}, {"key": "server", "code": None}),
         ({"server": "localhost:1"}, {"code": "unreachable"}),
     ):

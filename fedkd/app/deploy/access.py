@@ -34,6 +34,7 @@ from fedkd.federation.deployment_settings import (
     MEMBER_PATH,
     PROBE_HEADER,
     PROTOCOL_HEADER,
+    TOKEN_FILE,
     check_protocol,
 )
 from fedkd.federation.network import WRONG_CLOCK, check_size
@@ -96,7 +97,7 @@ class AccessControl:
             is_valid = hmac.compare_digest(b",".join(bearers), f"Bearer {self.token}".encode())
             if not is_valid or not (path.startswith((JOBS_PATH, "/metrics")) or _is_local(scope)):
                 message = "This request requires the deployment's control token."
-                raise DeployError(message, key="--token", code="invalid_token")
+                raise DeployError(message, key=TOKEN_FILE, code="invalid_token")
             if path.startswith(JOBS_PATH):
                 check_protocol(headers.get(PROTOCOL_HEADER))
         size = "inf" if "transfer-encoding" in headers else headers.get("content-length", "0")

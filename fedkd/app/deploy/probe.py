@@ -96,6 +96,6 @@ def tls_context(ca: Path) -> ssl.SSLContext:
         context.load_verify_locations(ca)
     except OSError as error:  # Includes ssl.SSLError.
         message = "Cannot read a PEM certificate from $value."
-        hint = "Pass the deployment's ca.crt with --ca."
-        raise DeployError(message, key="--ca", value=str(ca), hint=hint) from error
+        hint = "Copy ca.crt from the server's directory."
+        raise DeployError(message, key="ca.crt", value=str(ca), hint=hint) from error
     return context

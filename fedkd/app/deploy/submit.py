@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 from contextlib import ExitStack
 from dataclasses import dataclass
-from pathlib import Path, PurePosixPath
+from pathlib import Path
 from typing import Any
 
 import httpx
@@ -127,7 +127,7 @@ class JobClient:
         token = (read_text_or_none(self.token) or "").strip()
         if not token.isalnum() or not token.isascii():
             message = "Cannot read a control token from $value."
-            raise DeployError(message, key="--token", value=str(self.token))
+            raise DeployError(message, key=TOKEN_FILE, value=str(self.token))
         headers = {"authorization": f"Bearer {token}", PROTOCOL_HEADER: str(PROTOCOL_VERSION)}
         url = JOBS_PATH + path
         limit = httpx.Timeout(30, read=None if body else 30)  # Preparing data can take long.
@@ -141,37 +141,3 @@ class JobClient:
                 error.hint = f"{error.hint} {advice}"
             raise error from cause
         return raise_for_refusal(reply).json()
-
-
-def run_remote(
-    scenario: AnyScenario,
-    server: str,
-    ca: Path,
-    token: Path,
-    *,
-    log: LogFunction = lambda line: None,
-) -> tuple[PurePosixPath, ...]:
-    """Submit a job per experiment and wait for them. Interrupting this call cancels them.
-
-    Args:
-        scenario: The scenario to run.
-        server: Address of the deployment's server, as ``HOST:PORT``.
-        ca: File with the deployment's CA certificate.
-        token: File with the control token.
-        log: Called with a line of text whenever the job's status changes.
-
-    Returns:
-        Each seed's run directory, relative to the server's deployment directory.
-
-    Raises:
-        DeployError: If the server is unreachable or refuses the job, or if the job fails.
-    """
-    client = JobClient(server, ca, token)
-    jobs = client.submit_experiments(scenario)
-    try:
-        log(jobs[0].disclosure)
-        return tuple(PurePosixPath(run) for job in jobs for run in client.wait(job.id, log).runs)
-    except KeyboardInterrupt:
-        for job in jobs:
-            client.cancel(job.id)
-        raise

@@ -14,16 +14,15 @@ from fedkd._utils.registry import parse_config
 from fedkd.algorithms import ALGORITHMS
 from fedkd.algorithms.anchored import AnchoredRounds
 from fedkd.algorithms.consensus import ConsensusRounds
-from fedkd.config import changed_settings
 from fedkd.errors import ScenarioError
 from fedkd.federation.algorithm import Algorithm, AlgorithmSpec
-from fedkd.federation.multi_round import BoundedRounds
+from fedkd.federation.multi_round import BoundedRounds, MultiRound
 from fedkd.methods import feddf_error
 from fedkd.methods.spec import BaselineName, MethodSpec
 
 DEFAULT_METHOD = MethodSpec(name="knot")  # A scenario that names no method has this very object.
 # These settings are true of an algorithm that lacks the key, so it need not refuse them.
-_ALWAYS_TRUE = (("bounded", False),)
+_ALWAYS_TRUE = (("bounded", False), ("client_fraction", 1.0))
 _TRUE_OF_ONE_SHOT = (*_ALWAYS_TRUE, ("rounds", 1))
 
 
@@ -44,12 +43,6 @@ def parse_algorithm(spec: AlgorithmSpec) -> Algorithm:
     if spec.name is None:
         return parse_config(UnnamedRounds, spec.settings, "algorithm")
     kind = _find(spec.name)
-    settings = spec.settings
-    foreign = UnnamedRounds.model_fields.keys() - kind.model_fields.keys()
-    # Teachers predict once, unless the algorithm declares rounds for them or validates students.
-    has_rounds = kind.validates_student or kind.teacher_rounds is not Algorithm.teacher_rounds
-    is_one_shot = kind.student_source == "teachers" and not has_rounds
-    accepted = _TRUE_OF_ONE_SHOT if is_one_shot else _ALWAYS_TRUE
     errors = [
         ScenarioError(
             f"$key = $value has no effect, since the algorithm is {spec.name!r}.",
@@ -58,27 +51,36 @@ def parse_algorithm(spec: AlgorithmSpec) -> Algorithm:
             code="unused_key",
             hint="Remove it, or name an algorithm that has this key.",
         )
-        for key, value in settings.items()
-        if key in foreign and (key, value) not in accepted
+        for key, value in foreign_settings(spec).items()
     ]
     if errors:
         raise ScenarioError.from_errors(errors)
-    own = {key: value for key, value in settings.items() if key not in foreign}
-    return parse_config(kind, {"name": spec.name, **own}, "algorithm")
+    own = {key: value for key, value in spec.settings.items() if key not in _foreign_keys(kind)}
+    algorithm = parse_config(kind, {"name": spec.name, **own}, "algorithm")
+    if isinstance(algorithm, MultiRound) and algorithm.client_fraction == 1:
+        # This is what the unset key means, so both must have the same plan and directory.
+        return algorithm.model_copy(update={"client_fraction": None})
+    return algorithm
 
 
-def round_settings(spec: AlgorithmSpec) -> dict[str, Any]:
-    """Return the settings with which a table asks something of the rounds.
-
-    The plan reads only these, so that a restated default, a name for the results or
-    ``bounded = false``, which is true of a single round too, never selects another algorithm.
+def foreign_settings(spec: AlgorithmSpec) -> dict[str, Any]:
+    """Return the settings of a named table that only other algorithms could follow.
 
     Example:
-        >>> round_settings(AlgorithmSpec(rounds=3, bounded=False, display_name="mine"))
+        >>> foreign_settings(AlgorithmSpec(name="one-shot", rounds=3, bounded=False))
         {'rounds': 3}
     """
-    changed = changed_settings(spec.settings, UnnamedRounds)
-    return {k: v for k, v in changed.items() if k != "display_name" and (k, v) not in _ALWAYS_TRUE}
+    kind = _find(str(spec.name))
+    # Teachers predict once, unless the algorithm declares rounds for them or validates students.
+    has_rounds = kind.validates_student or kind.teacher_rounds is not Algorithm.teacher_rounds
+    is_one_shot = kind.student_source == "teachers" and not has_rounds
+    accepted = _TRUE_OF_ONE_SHOT if is_one_shot else _ALWAYS_TRUE
+    foreign = _foreign_keys(kind)
+    return {k: v for k, v in spec.settings.items() if k in foreign and (k, v) not in accepted}
+
+
+def _foreign_keys(kind: type[Algorithm]) -> set[str]:
+    return UnnamedRounds.model_fields.keys() - kind.model_fields.keys()
 
 
 def parse_topic_algorithm(spec: AlgorithmSpec, tables: Mapping[str, Any]) -> Algorithm:

@@ -84,7 +84,7 @@ class Scenario(ClassificationTables):
         if "bounded" in algorithm:  # If the plan has left it unset, it is off.
             algorithm["bounded"] = bool(algorithm["bounded"])
         # An upgrade can change the steps of a plan. How its scenario was written plays no part.
-        config["revision"] = replace(self.plan, was_read_differently=False).revision
+        config["revision"] = replace(self.plan, wording_revision=0).revision
         del config["listed_methods"]  # A single one is already described above.
         if len(self.method) > 1 or self._split:
             config["listed_methods"] = [m.key for m in parse_methods(self.plan.listed_methods)]

@@ -69,6 +69,8 @@ def check_settings_are_used(scenario: AnyScenario, trials: Sequence[AnyScenario]
                 own = _ANCHORED_KEYS if plan.algorithm.validates_student else ()
                 keys = (*_SEVERAL_ROUNDS_KEYS, *own)
                 reasons = dict.fromkeys(keys, "the clients predict only once")
+                if getattr(plan.algorithm, "client_fraction", None) is None:
+                    del reasons["algorithm.client_fraction"]  # It is unset, or asks for everyone.
                 _refuse(experiment, reasons)
     if scenario.sweep and scenario.sweep.varies_algorithm and not trials:
         return

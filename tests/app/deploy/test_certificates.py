@@ -245,10 +245,10 @@ def test_connection_rejects_malformed_address(address: str, tmp_path: Path) -> N
 
 
 def test_connection_rejects_missing_or_corrupt_ca_file(tmp_path: Path) -> None:
-    with raises(DeployError, key="--ca"):
+    with raises(DeployError, key="ca.crt"):
         check_server("localhost:1", tmp_path / "ca.crt")
     (tmp_path / "ca.crt").write_text("no certificate")
-    with raises(DeployError, key="--ca"):
+    with raises(DeployError, key="ca.crt"):
         check_server("localhost:1", tmp_path / "ca.crt")
 
 

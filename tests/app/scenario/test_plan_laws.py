@@ -26,7 +26,7 @@ from fedkd.app.run.row_key import _used_settings
 from fedkd.app.scenario.algorithm import UnnamedRounds
 from fedkd.app.scenario.compatibility import check_conflicts
 from fedkd.app.scenario.load import example_scenarios, parse_scenario, resolve_plugins
-from fedkd.errors import FedkdError
+from fedkd.errors import FedkdError, ScenarioError
 from fedkd.federation.algorithm import AlgorithmSpec
 from fedkd.federation.plan import Plan
 from fedkd.federation.privacy.config import MechanismSpec, get_mechanism
@@ -35,6 +35,7 @@ from fedkd.methods.spec import MethodSpec
 from fedkd.models import MODELS, parse_teacher
 from fedkd.models.spec import BaseModelSpec, teacher_tables
 from fedkd.topics.method import TopicMethod
+from tests.errors import raises
 
 TABLE = GRID["Table", "no", "no", "no"]
 TEXTS = GRID["Text", "yes", "no", "no"]
@@ -58,7 +59,8 @@ OTHERS = {
 SOURCES = {" ".join(cell): settings for cell, settings in GRID.items()}
 SOURCES |= OTHERS | {name: name for name in example_scenarios()}
 # These explain a plan, or describe work that a finished or interrupted run can still add.
-NOT_COMPARED = {"choices", "was_read_differently", "trains_baselines", "compares_sites"}
+NOT_COMPARED = {"choices", "wording_revision", "trains_baselines", "compares_sites"}
+UNSET_MEANS = {"algorithm.client_fraction": 1.0}
 ROW_NAMES = {"listed_methods", "unread_steps", "row_names", "listed_rows"}
 
 
@@ -175,11 +177,19 @@ def assert_same_plan(name, changes):
     assert other.config_hash == runnable()[name].config_hash, (name, changes)
 
 
-def test_writing_all_defaults_gives_the_same_plan():
+def restatements(name):
+    """Return values that say what an unset key means, although it has no default to write."""
+    unset = dict(keys_of(runnable()[name]))
+    if "algorithm.clients_per_round" not in unset:
+        return {}
+    return {key: value for key, value in UNSET_MEANS.items() if key in unset}
+
+
+def test_writing_all_defaults_and_meanings_of_unset_keys_gives_the_same_plan():
     for name in runnable():
         written = defaults(name)
         assert len(written) > 20
-        assert_same_plan(name, written)
+        assert_same_plan(name, written | restatements(name))
 
 
 @pytest.mark.soak
@@ -197,6 +207,45 @@ def test_writing_a_printed_choice_gives_the_same_plan():
             choices.setdefault("algorithm.bounded", False)
         for key, value in choices.items():
             assert_same_plan(name, {key: value})
+
+
+def _route(scenario):
+    plan = scenario.plan
+    return plan.algorithm.name, get_mechanism(plan.privacy), plan.privacy.statistics
+
+
+@pytest.mark.parametrize("stride", [11, pytest.param(1, marks=pytest.mark.soak)])
+def test_setting_configures_the_default_algorithm_or_is_refused(stride):
+    """With a stride, each scenario tries another part of the settings."""
+    edits = [
+        {f"algorithm.{key}": value}
+        for key, field in UnnamedRounds.model_fields.items()
+        for value in (1, *_values(field.annotation))
+        if key not in ("name", "display_name")
+    ]
+    num_accepted = 0
+    for index, name in enumerate(name for name in runnable() if SOURCES[name] != name):
+        for changes in edits[index % stride :: stride]:
+            with suppress(FedkdError):
+                assert _route(resolve(name, changes)) == _route(runnable()[name]), (name, changes)
+                num_accepted += 1
+    assert num_accepted > 20
+
+
+@pytest.mark.parametrize(
+    ("name", "key", "suggested"),
+    [
+        ("Text yes no yes", "algorithm.rounds", ["consensus"]),
+        ("Text yes no no", "algorithm.digest_epochs", ["consensus"]),
+        ("Table no no yes", "algorithm.digest_epochs", []),  # It would need public data.
+    ],
+)
+def test_refused_setting_names_an_algorithm_that_runs_with_it(name, key, suggested):
+    with raises(ScenarioError, key=key, value=3, code="unused_key") as caught:
+        resolve(name, {key: 3})
+    assert re.findall(r"algorithm\.name = '(\w+)'", caught.value.hint) == suggested
+    for algorithm in suggested:
+        assert resolve(name, {key: 3, "algorithm.name": algorithm}).plan.algorithm.name == algorithm
 
 
 def _values(annotation):
@@ -280,8 +329,25 @@ def test_earlier_job_is_outdated_if_a_written_key_gave_it_other_steps(
     name, changes, had_other_steps
 ):
     plan = resolve(name, changes).plan
-    assert plan.was_read_differently == had_other_steps
+    assert (plan.wording_revision == 2) == had_other_steps
     assert (plan.revision != 0) == (had_other_steps or plan.algorithm.name == "votes")
+
+
+@pytest.mark.parametrize(
+    ("name", "changes", "had_other_steps"),
+    [
+        ("Text yes no yes", {"algorithm.client_fraction": 1.0}, True),
+        ("Text, `encoder` student yes no yes", {"algorithm.rounds": 1}, True),
+        ("Text yes yes no", {"algorithm.rounds": 1}, True),
+        ("pretrained", {"algorithm.client_fraction": 1.0}, True),
+        ("Text yes no no", {"algorithm.client_fraction": 0.5}, False),
+        ("Text yes no yes", {"algorithm.rounds": 1}, False),
+        ("Text, `encoder` student yes no yes", {"algorithm.rounds": 3}, False),
+    ],
+)
+def test_job_of_0_9_is_outdated_if_a_setting_selected_its_steps(name, changes, had_other_steps):
+    """No job of 0.9.0 has revision 3, so an approval cannot carry over to the new steps."""
+    assert (resolve(name, changes).plan.revision == 3) == had_other_steps
 
 
 def test_written_values_of_automatic_keys_keep_their_meaning():

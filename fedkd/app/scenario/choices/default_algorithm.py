@@ -1,15 +1,19 @@
-"""Choose the default algorithm: private votes, anchored rounds, consensus rounds or one round."""
+"""Choose the default algorithm, and then apply the settings of an ``[[algorithm]]`` table to it.
+
+The default is private votes, anchored rounds or one round. Settings never select it, since a value
+as harmless as ``client_fraction = 1.0`` could otherwise change what leaves a client.
+"""
 
 from __future__ import annotations
 
-from fedkd.algorithms.anchored import AnchoredRounds
-from fedkd.app.scenario.algorithm import UnnamedRounds, round_settings
+from fedkd.app.scenario.algorithm import foreign_settings
+from fedkd.app.scenario.choices import releases
 from fedkd.app.scenario.choices.draft import Draft
-from fedkd.app.scenario.choices.releases import can_vote_on_rows
-from fedkd.app.scenario.compatibility import features, keys_ruling_out
+from fedkd.app.scenario.compatibility import features, find_conflicts, keys_ruling_out
 from fedkd.app.scenario.compatibility.base import Settings
 from fedkd.app.scenario.generators import sums_public_table, sums_text_embeddings
 from fedkd.app.scenario.sections import ClassificationTables
+from fedkd.errors import ScenarioError
 from fedkd.federation.multi_round import BoundedRounds, count_rounds
 from fedkd.federation.privacy.allow_list import UNVALIDATED_ROUNDS, skips_validation
 from fedkd.federation.privacy.config import sends_only_statistics
@@ -20,98 +24,143 @@ from fedkd.models.spec import TeacherSpec, teacher_tables
 _CANNOT_ANCHOR = "pretrained, or an estimator without a regressor that takes sample weights"
 
 
-def key_asking_for_rounds(tables: ClassificationTables) -> str:
-    """Return the key with which a scenario rules out learning from the statistics alone, or ""."""
-    if tables.privacy is not None and tables.privacy.statistics_only is False:
-        return "privacy.statistics_only"
-    for table in tables.algorithm:
-        if table.name:
-            return "algorithm.name"
-        if table.settings.get("bounded"):
-            return "algorithm.bounded"
-        if table.settings.get("rounds", 1) != 1:
-            return "algorithm.rounds"
-    methods = enumerate(parse_methods(tables.method))
-    return next((f"method.{i}.name" for i, m in methods if m.requirements.follow_ups), "")
+def choose_route(draft: Draft[ClassificationTables]) -> None:
+    """Choose the transfer set, the mechanism and the algorithm, unless the scenario names them.
+
+    A table without a name is hidden from these choices, and then configures their result.
+
+    Raises:
+        ScenarioError: If the chosen algorithm lacks a key of that table.
+    """
+    scenario = draft.tables
+    table = draft.algorithm_table
+    if table.name:
+        _choose_releases(draft)
+        _choose_num_anchored(draft)
+        return
+    draft.tables = scenario.model_copy(update={"algorithm": ()})
+    _choose_releases(draft)
+    name = _choose_default(draft)
+    table = table.model_copy(update={"name": name})
+    if foreign := foreign_settings(table):
+        hint = _suggest_algorithm(scenario, uses_dp=draft.privacy.uses_dp)
+        raise ScenarioError.from_errors(
+            ScenarioError(
+                f"$key = $value does not apply to {name!r}, the default algorithm for this "
+                "scenario. Settings never select another one.",
+                key=f"algorithm.{key}",
+                value=value,
+                code="unused_key",
+                hint=hint,
+            )
+            for key, value in foreign.items()
+        )
+    draft.tables = draft.tables.model_copy(update={"algorithm": (table,)})
+    if name == "anchored":
+        _choose_num_anchored(draft)
+        _explain_anchored(draft)
 
 
-def choose_private_rounds(draft: Draft[ClassificationTables]) -> None:
+def _choose_releases(draft: Draft[ClassificationTables]) -> None:
+    """Choose the transfer set and the mechanism. Each step may depend on those before it."""
+    releases.choose_transfer_set(draft)
+    releases.check_listed_statistics(draft)
+    releases.choose_mechanism(draft)
+    releases.choose_encoder(draft)
+    releases.choose_statistics_cost(draft)
+
+
+def _choose_default(draft: Draft[ClassificationTables]) -> str:
+    """Return the name of the default algorithm, and record why it is not another one."""
+    if _choose_votes(draft):
+        return "votes"
+    if sends_only_statistics(draft.privacy):
+        return "one-shot"
+    tables = draft.tables
+    obstacle = _obstacle_to_anchoring(draft)
+    if tables.server and not (obstacle or _clients_can_teach(draft)):
+        obstacle = "no client would teach in rounds, so `server` starts and calibrates the student"
+    if not (obstacle or tables.data.labeled):
+        obstacle = "`data.labeled` is false"
+    if not obstacle:
+        return "anchored"
+    draft.explain("teachers", "predict once, without validation", obstacle)
+    return "one-shot"
+
+
+def _choose_votes(draft: Draft[ClassificationTables]) -> bool:
     """Let private votes share a DP budget, given a table, synthetic queries or a text encoder."""
     tables = draft.tables
     is_linear = sums_text_embeddings(tables)
-    has_rows = sums_public_table(tables) and can_vote_on_rows(draft)
+    has_rows = sums_public_table(tables) and releases.can_vote_on_rows(draft)
     can_vote = is_linear or has_rows or draft.privacy.has_noisy_generator
     if not can_vote or draft.privacy.statistics_only:
-        return
-    cause = key_asking_for_rounds(tables)
-    is_one_round = count_rounds(draft.algorithm) == 1 and not cause
-    if is_one_round or draft.algorithm_table.name:
-        return
+        return False
+    cause = _key_asking_for_rounds(tables)
     ruling_out = [] if cause else keys_ruling_out(features.PRIVATE_ROUNDS, tables)
     if ruling_out:
         reason = f"`{ruling_out[0]}` rules out private votes"
         draft.explain("the whole budget", "goes to the statistics", reason)
-        return
+        return False
     reason = "votes can share the budget of the noisy statistics"
     if is_linear:
         reason = "records can vote on the embeddings of the frozen text encoder"
     if cause:
         reason = f"`{cause}` asks for rounds under DP"
-    draft.choose("algorithm.name", "votes", reason, cause)
+    draft.explain("algorithm.name", "votes", reason, cause)
+    return True
 
 
-def choose_rounds(draft: Draft[ClassificationTables]) -> None:
-    """Run anchored rounds if nothing rules them out, and else one round or those on a consensus."""
-    if draft.algorithm_table.name:
-        if draft.has_anchored_rounds:
-            _choose_num_anchored(draft)
-        return
-    tables = draft.tables
+def _key_asking_for_rounds(tables: ClassificationTables) -> str:
+    """Return the key with which a scenario rules out learning from the statistics alone, or ""."""
+    if tables.privacy is not None and tables.privacy.statistics_only is False:
+        return "privacy.statistics_only"
+    methods = enumerate(parse_methods(tables.method))
+    return next((f"method.{i}.name" for i, m in methods if m.requirements.follow_ups), "")
+
+
+def _suggest_algorithm(scenario: ClassificationTables, *, uses_dp: bool) -> str:
+    """Return a hint that names an algorithm which has the table's keys, and suits the scenario."""
+    obstacles = []
+    for name in ("votes" if uses_dp else "anchored", "consensus"):
+        table = scenario.algorithm[0].model_copy(update={"name": name})
+        if foreign_settings(table):
+            continue
+        conflicts = find_conflicts(scenario.model_copy(update={"algorithm": (table,)}))
+        # The scenario may be a job, which needs no dataset.
+        rules = [c.rule for c in conflicts if c.rule.other is not features.SIMULATION]
+        if not rules:
+            return f"Set `algorithm.name = {name!r}`, or remove this key."
+        clash = f"{rules[0].feature.name} cannot be combined with {rules[0].other.name}"
+        obstacles.append(f"{name!r} has this key, but {clash}.")
+    return " ".join(["Remove it.", *obstacles])
+
+
+def _explain_anchored(draft: Draft[ClassificationTables]) -> None:
+    """Record what anchored rounds do as the default, with the settings that they now have."""
     num_rounds = count_rounds(draft.algorithm)
-    # A table without settings only lists the default beside other algorithms.
-    asks_for_several = bool(round_settings(draft.algorithm_table)) and num_rounds > 1
-    if sends_only_statistics(draft.privacy) and not asks_for_several:
-        draft.set("algorithm.name", "one-shot")
-        return
-    obstacle = _obstacle_to_anchoring(draft)
-    if tables.server and not (obstacle or _clients_can_teach(draft)):
-        obstacle = "no client would teach in rounds, so `server` starts and calibrates the student"
-    if asks_for_several and obstacle:
-        draft.choose("algorithm.name", "consensus", obstacle, "algorithm.rounds")
-        return
-    if not (obstacle or tables.data.labeled):
-        obstacle = "`data.labeled` is false"
-    if obstacle and not asks_for_several:
-        draft.set("algorithm.name", "one-shot")
-        draft.explain("teachers", "predict once, without validation", obstacle)
-        return
-    num_rounds = _choose_num_anchored(draft)
     reason = f"up to {num_rounds} rounds can correct the student's errors"
     if skips_validation(draft.privacy.allow):
         reason = f"`privacy.allow` asks for {num_rounds} round(s) without validation"
     elif num_rounds == 1:
         reason = "the clients' held-out loss can calibrate the student of one round"
-    draft.choose("algorithm.name", "anchored", reason, "algorithm.rounds")
-    if num_rounds > 1 and (key := key_for_independent_teachers(tables)):
+    draft.explain("algorithm.name", "anchored", reason)
+    if num_rounds > 1 and (key := key_for_independent_teachers(draft.tables)):
         reason = f"`{key}` needs them"
         draft.explain("independent teachers", "predict in the first round", reason)
 
 
-def _choose_num_anchored(draft: Draft[ClassificationTables]) -> int:
-    """Return the number of anchored rounds, which by default is 1 if no teacher can be anchored."""
-    is_open = round_settings(draft.algorithm_table).keys() <= {"bounded"}
+def _choose_num_anchored(draft: Draft[ClassificationTables]) -> None:
+    """Let anchored rounds default to a single one, if no teacher can be anchored."""
+    is_open = draft.has_anchored_rounds and "rounds" not in draft.algorithm_table.settings
     if is_open and not any(_anchoring_by_table(draft.tables.teacher).values()):
         draft.choose("algorithm.rounds", 1, f"each teacher is {_CANNOT_ANCHOR}")
-    return count_rounds(draft.algorithm)
 
 
 def _clients_can_teach(draft: Draft[ClassificationTables]) -> bool:
     """Return whether the settings would let any client train an anchored teacher."""
-    return (
-        count_rounds(draft.algorithm) > 1
-        and draft.privacy.any_client_allows(UNVALIDATED_ROUNDS)
-        and any(_anchoring_by_table(draft.tables.teacher).values())
-    )
+    can_be_anchored = any(_anchoring_by_table(draft.tables.teacher).values())
+    return can_be_anchored and draft.privacy.any_client_allows(UNVALIDATED_ROUNDS)
 
 
 def _obstacle_to_anchoring(draft: Draft[ClassificationTables]) -> str:
@@ -120,9 +169,6 @@ def _obstacle_to_anchoring(draft: Draft[ClassificationTables]) -> str:
     if draft.tables.server:  # KNOT's own setting keeps its one round, and is not refused.
         settings = Settings(draft.tables, deployed=False)
         ruling_out += [use.key for use in settings.uses(features.MASKED_CONFIDENCE_WEIGHTS)]
-    consensus_keys = UnnamedRounds.model_fields.keys() - AnchoredRounds.model_fields.keys()
-    asked = round_settings(draft.algorithm_table)
-    ruling_out += [f"algorithm.{k}" for k in asked if k in consensus_keys]
     return f"`{ruling_out[0]}` rules out anchored rounds" if ruling_out else ""
 
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from fedkd.app.scenario.algorithm import round_settings
 from fedkd.app.scenario.choices.draft import Draft
 from fedkd.app.scenario.compatibility import features, keys_ruling_out
 from fedkd.app.scenario.compatibility.base import Settings
@@ -17,7 +16,6 @@ from fedkd.app.scenario.sections import ClassificationTables, TopicTables
 from fedkd.config import changed_settings
 from fedkd.data.config import SAMPLED_ORIGINS
 from fedkd.errors import PolicyError, ScenarioError
-from fedkd.federation.multi_round import count_rounds
 from fedkd.federation.privacy.allow_list import NOISY_STATISTICS
 from fedkd.federation.privacy.config import MechanismSpec, get_mechanism, sends_only_statistics
 from fedkd.federation.privacy.mechanisms.base import SharesBudget
@@ -25,8 +23,6 @@ from fedkd.federation.releases import CLASS_SUMS, WORDS
 from fedkd.generators import GENERATORS
 from fedkd.models import MODELS
 from fedkd.models.spec import TeacherSpec
-
-_KEYS_FOR_ROUNDS = ("algorithm.rounds", "privacy.statistics_only")
 
 
 def choose_transfer_set(draft: Draft[ClassificationTables]) -> None:
@@ -120,7 +116,7 @@ def choose_mechanism(draft: Draft[ClassificationTables]) -> None:
     votes_on_rows = can_vote_on_rows(draft)
     # Asking for rounds must not lead away from the default's own rounds.
     if votes_on_rows or _can_vote_on_texts(draft):
-        ruling_out = [key for key in ruling_out if key not in _KEYS_FOR_ROUNDS]
+        ruling_out = [key for key in ruling_out if key != "privacy.statistics_only"]
     name = "gaussian"
     if privacy.unit == "client":
         reason = "no other mechanism gives client-level DP"
@@ -154,13 +150,10 @@ def can_vote_on_rows(draft: Draft[ClassificationTables]) -> bool:
     Every client must allow them. Otherwise, the mechanism is chosen as if they did not exist.
     """
     tables = draft.tables
-    table = draft.algorithm_table
-    rivals = (features.SERVER_OUTSIDE_ROUNDS, features.CLIENT_SAMPLING)
     return (
         has_public_rows(tables)
-        and not (table.name or round_settings(table).keys() - {"rounds", "bounded"})
-        and count_rounds(draft.algorithm) > 1
-        and not any(map(Settings(tables, deployed=False).uses, rivals))
+        and not draft.algorithm_table.name
+        and not Settings(tables, deployed=False).uses(features.SERVER_OUTSIDE_ROUNDS)
         and all(map(draft.privacy.every_client_allows, ("votes", NOISY_STATISTICS)))
     )
 
@@ -168,11 +161,10 @@ def can_vote_on_rows(draft: Draft[ClassificationTables]) -> bool:
 def _can_vote_on_texts(draft: Draft[ClassificationTables]) -> bool:
     """Return whether the 'gaussian' mechanism would lead to linear votes beside public texts."""
     tables = draft.tables
-    table = draft.algorithm_table
     return (
         (tables.teacher.model == "encoder" or _lends_encoder(tables))
         and input_type(tables.data, tables.student) == "text"
-        and not (table.name or round_settings(table).keys() - {"rounds", "bounded"})
+        and not draft.algorithm_table.name
         and not Settings(tables, deployed=False).uses(features.SERVER_OUTSIDE_ROUNDS)
         and draft.privacy.allows("votes", deployed=False)
     )
@@ -210,8 +202,7 @@ def choose_statistics_cost(draft: Draft[ClassificationTables]) -> None:
     if not isinstance(mechanism, SharesBudget):
         return
     key = "privacy.mechanism.statistics_cost"
-    table = draft.algorithm_table
-    has_rounds = (table.name or round_settings(table)) and draft.algorithm.teacher_rounds.count > 1
+    has_rounds = draft.algorithm_table.name and draft.algorithm.teacher_rounds.count > 1
     is_one_shot = not (privacy.statistics_only or has_rounds)
     if not (privacy.generator_statistic and is_one_shot):
         if mechanism.statistics_cost:

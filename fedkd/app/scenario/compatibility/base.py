@@ -8,7 +8,7 @@ from typing import Any
 
 from fedkd.aggregation.config import AggregationConfig
 from fedkd.algorithms.one_shot import OneShot
-from fedkd.app.scenario.algorithm import parse_algorithm, round_settings
+from fedkd.app.scenario.algorithm import parse_algorithm
 from fedkd.app.scenario.sections import BaseScenario, ClassificationTables
 from fedkd.errors import FedkdError
 from fedkd.federation.algorithm import Algorithm
@@ -140,7 +140,7 @@ class Settings:
         methods: The classification methods; none for topic models.
         aggregation: The ``[aggregation]`` table.
         privacy: The ``[privacy]`` table, or its defaults.
-        algorithm: The experiment's algorithm, or the settings for one that is yet to be chosen.
+        algorithm: The experiment's algorithm, or a single round if it is yet to be chosen.
     """
 
     def __init__(self, scenario: BaseScenario, deployed: bool) -> None:
@@ -171,11 +171,11 @@ class Settings:
 
 
 def _algorithm_so_far(scenario: BaseScenario) -> Algorithm:
-    """Return the algorithm of an experiment. Until it asks for anything, that is a single round."""
+    """Return the algorithm of an experiment. Until it has a name, that is a single round."""
     if not isinstance(scenario, ClassificationTables):
         return OneShot()  # No rule depends on the rounds of a topic algorithm.
-    asked = (table for table in scenario.algorithm if table.name or round_settings(table))
-    return next(map(parse_algorithm, asked), OneShot())
+    named = (table for table in scenario.algorithm if table.name)
+    return next(map(parse_algorithm, named), OneShot())
 
 
 def match_keys(node: object, parts: list[str], path: tuple[str, ...]) -> Iterator[Use]:

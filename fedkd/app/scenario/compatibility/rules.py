@@ -133,7 +133,12 @@ _ANCHORED = (
         "'mlp' or 'sklearn' teachers, or frozen text encoders as teachers",
     ),
     Rule(f.PRIVATE_ROUNDS, f.SERVER_OUTSIDE_ROUNDS, "the rounds would unlearn it"),
-    Rule(f.PRIVATE_ROUNDS, f.CLIENT_SAMPLING, "each client sets its budget aside for all rounds"),
+    Rule(
+        f.PRIVATE_ROUNDS,
+        f.CLIENT_SAMPLING,
+        "each client sets its budget aside for all rounds",
+        "Ask all clients. With public data, `algorithm.name = 'consensus'` can sample them.",
+    ),
     Rule(f.BOUNDED_ROUNDS, f.SECURE_AGGREGATION, "no bound can be enforced inside a sum"),
 )
 
