@@ -22,7 +22,7 @@ import lazy_loader
 if TYPE_CHECKING:
     from fedkd._utils.user_code import register
     from fedkd.app.api.fit import fit
-    from fedkd.app.api.scenarios import load_student, plan, redistill, run
+    from fedkd.app.api.scenarios import load_student, plan, run
     from fedkd.app.api.sweep import sweep
     from fedkd.app.report.terminal.dry_run import DryRun
     from fedkd.app.run.run_result import RunResults
@@ -67,17 +67,16 @@ __all__ = [
     "open_set_odds",
     "personalize",
     "plan",
-    "redistill",
     "register",
     "run",
     "sweep",
 ]
 # `attach_stub` would avoid repeating the names, but Flower's app bundle omits .pyi files.
-__getattr__, __dir__, _ = lazy_loader.attach(
+_load_lazily, __dir__, _ = lazy_loader.attach(
     __name__,
     submod_attrs={
         "_utils.user_code": ["register"],
-        "app.api.scenarios": ["load_student", "plan", "redistill", "run"],
+        "app.api.scenarios": ["load_student", "plan", "run"],
         "app.api.fit": ["fit"],
         "app.api.sweep": ["sweep"],
         "app.sweep.results": ["SweepResults"],
@@ -98,6 +97,17 @@ __getattr__, __dir__, _ = lazy_loader.attach(
         "models.student": ["Student"],
     },
 )
+
+
+def __getattr__(name: str) -> object:
+    """Import a public name on first use, or name the replacement of a removed one."""
+    if name == "redistill":
+        from fedkd.errors import REDISTILL_HINT  # noqa: PLC0415  # keeps `import fedkd` fast
+
+        message = f"`fedkd.redistill` was removed. {REDISTILL_HINT}"
+        raise AttributeError(message)
+    return _load_lazily(name)
+
 
 logging.getLogger(__name__).addHandler(logging.NullHandler())
 # Flower reads these when it is first imported.

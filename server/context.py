@@ -48,7 +48,7 @@ class Context(Generic[PlanT_co]):
         self.clients = tuple(self.manifest.clients)
         self.label_id = fingerprint(self.manifest.class_names)
         self.is_deployed = folder.deployment.is_file()
-        if self.is_deployed and not folder.origin.is_file():  # `fedkd redistill` asks no client.
+        if self.is_deployed:
             plan.check_revision(read_json(folder.deployment).get("revision", 0))
         clients = plan.clients
         self.quorum = clients.required_replies(clients.count, deployed=self.is_deployed)

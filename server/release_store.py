@@ -7,21 +7,19 @@ and saves it. It also knows which chunks are missing, so that a resumed run asks
 
 from __future__ import annotations
 
-import shutil
 from abc import ABC, abstractmethod
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
 from pathlib import Path
 from typing import Any
 
-from fedkd._utils.files import append_jsonl, read_json, read_jsonl
+from fedkd._utils.files import append_jsonl, read_jsonl
 from fedkd.data.types.storage import fingerprint
-from fedkd.errors import ReleaseError, ScenarioError
+from fedkd.errors import ReleaseError
 from fedkd.federation.privacy.ledger import hash_release
 from fedkd.federation.protocol.release import Release, RowRange
 from fedkd.federation.releases.base import ArrayRelease
-from fedkd.federation.run_directory import RunDirectory
 
 RECEIVED_FILE = "received.jsonl"
 
@@ -70,29 +68,6 @@ class PublicSet:
         first, last = self.row_range
         starts = range(first, last, self.chunk_size)
         return tuple((start, min(start + self.chunk_size, last)) for start in starts)
-
-
-def drop_excluded_clients(folder: RunDirectory, clients: Iterable[str]) -> list[str]:
-    """Delete the copied releases of clients that ``fedkd redistill`` excludes; list the rest.
-
-    Raises:
-        ScenarioError: If no client would remain.
-    """
-    excluded = read_json(folder.origin)["excluded"]
-    for client in excluded:
-        for directory in (folder.transfer_predictions, folder.test_predictions):
-            shutil.rmtree(directory / client, ignore_errors=True)
-    kept = [client for client in clients if client not in excluded]
-    if kept:
-        return kept
-    raise ScenarioError("$key leaves no client with releases.", key="exclude", value=excluded)
-
-
-def not_stored_error(what: str) -> ScenarioError:
-    """Build the error for a release that ``fedkd redistill`` needs but cannot request."""
-    message = f"These settings need {what}, which the stored releases do not include."
-    hint = "Use `fedkd run`, which queries the clients again."
-    return ScenarioError(message, code="release_not_stored", hint=hint)
 
 
 @dataclass(frozen=True)

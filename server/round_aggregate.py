@@ -17,7 +17,7 @@ from typing import Any
 import numpy as np
 
 from fedkd._utils.arrays import Float32Array, Float64Array, Int64Array
-from fedkd._utils.files import read_arrays, read_json_or_none, write_array, write_arrays
+from fedkd._utils.files import read_json_or_none, write_array
 from fedkd.aggregation.ensemble import Ensemble, smooth_probs
 from fedkd.aggregation.instance_weights import apply_class_scales
 from fedkd.aggregation.robust import AgreementScores
@@ -39,8 +39,6 @@ from fedkd.transport.ground_cost import LabelSpace
 
 from .round_collector import RoundCollector
 from .steps.teacher_replies import ClientReplies
-
-HEAD_FILE = "head.npz"  # the linear result of the rounds, which `fedkd redistill` also starts from
 
 
 @dataclass(frozen=True)
@@ -178,11 +176,11 @@ class RoundAggregate:
         setup = self._trainer.setup
         parent = self._parent
 
-        soft_labels = settings.soft_labels if rounds is None else rounds.soft_labels
-        if soft_labels is None:
+        if rounds is None:
             targets = shrink_small_teachers(self._views, self._replies, queries, settings)
         else:
-            targets = {key: view.with_soft_labels(soft_labels) for key, view in self._views.items()}
+            labels = rounds.soft_labels
+            targets = {key: view.with_soft_labels(labels) for key, view in self._views.items()}
         trainer = self._trainer
         if rounds is not None and rounds.history:
             trainer = replace(trainer, only_calibrates=rounds.only_calibrates)
@@ -204,10 +202,7 @@ class RoundAggregate:
             asked = []
         collector.follow_up(asked)
 
-        head_file = collector.folder.root / HEAD_FILE
-        if rounds is not None and rounds.head:
-            write_arrays(head_file, rounds.head)
-        head = read_arrays(head_file) if head_file.is_file() else None
+        head = rounds.head if rounds is not None and rounds.head else None
         start = kept or inherited or start_from_head(setup, queries, head)
         positive = self._positive()
         students = trainer.train(methods, targets, spaces, positive=positive, start=start)

@@ -18,7 +18,7 @@ from typing import Literal
 import numpy as np
 
 from fedkd._utils.arrays import Float64Array
-from fedkd._utils.files import read_arrays, read_json_or_none
+from fedkd._utils.files import read_arrays
 from fedkd._utils.spool import LazyMapping
 from fedkd.aggregation.chunks import read_teacher
 from fedkd.aggregation.priors import mean_predictions
@@ -43,7 +43,6 @@ from fedkd.pipeline.targets import Replies
 from fedkd.students.server_teacher import ServerTeacher
 
 from .context import RunContext
-from .release_store import not_stored_error
 from .runtime import known_clients
 from .steps.prediction_store import OutputStore, store_aggregate
 from .steps.prediction_sums import read_secure_sum, summed_size
@@ -160,17 +159,10 @@ class RoundCollector:
 
         The answers are stored next to the predictions, where the methods read them.
         """
-        if self._checkpoint and not self.folder.origin.is_file():
+        if self._checkpoint:
             return
-        clients = self.received.transfer.clients
-        # `fedkd redistill` contacts no clients, so the answers must already be stored.
-        if self.folder.origin.is_file():
-            transfer, _ = self.settings.stores(self.folder)
-            for query in queries:
-                if all(map(OutputStore.for_query(transfer, query).missing_chunks, clients)):
-                    raise not_stored_error(f"{query.kind} for this method and set of clients")
-        elif self.has_teachers:
-            self._request_follow_ups(queries, clients)
+        if self.has_teachers:
+            self._request_follow_ups(queries, self.received.transfer.clients)
         write_checkpoint(self.folder, self.received)
 
     @single_thread()
@@ -208,8 +200,7 @@ class RoundCollector:
         is_in_statistics = plan.has_server_site and not self.has_teachers
         server = None if is_in_statistics else self.server_teacher
         teacher = server.predict(name, with_bias=with_bias) if server else None
-        excluded = (read_json_or_none(self.folder.origin) or {}).get("excluded")
-        return Replies(predictions, secure_sum, teacher, has_excluded=bool(excluded))
+        return Replies(predictions, secure_sum, teacher)
 
     @property
     def _index(self) -> int:
@@ -217,7 +208,7 @@ class RoundCollector:
 
     @cached_property
     def _checkpoint(self) -> ClientReplies | None:
-        """The replies that an earlier attempt has completed, or that `fedkd redistill` copied."""
+        """The replies that an earlier attempt has completed."""
         return read_checkpoint(self.folder, self.settings)
 
     def _request(self, among: Collection[str] | None) -> ClientReplies:

@@ -275,7 +275,7 @@ class GridFederation:
         """Record and show the outcome of a round, or a warning."""
         if isinstance(event, Notice):
             self.folder.warn(event)
-        elif not self.folder.origin.is_file():  # `fedkd redistill` has no rounds.
+        else:
             self._context.progress.end_round(event)
 
     def read_step(self, name: str, index: int) -> tuple[Step, dict[str, Values]]:

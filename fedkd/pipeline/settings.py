@@ -4,9 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from pathlib import Path
 
-from fedkd._utils.arrays import Float32Array
 from fedkd.aggregation.config import AggregationConfig
 from fedkd.methods.base import Method
 from fedkd.transport.ground_cost import LabelSpace
@@ -22,9 +20,6 @@ class PipelineSettings:
         spaces: The classes and ground cost of each method, by its key.
         has_teachers: Whether the predictions come from teachers, and not from the generator alone.
         positive: Index of the positive class, or None to derive it from the class frequencies.
-        soft_labels: The result of an earlier run's rounds, which then takes their place, shape
-            (num_samples, num_classes).
-        kept_student: The directory of those rounds' student, if the main method trained it.
         may_shrink: Whether the teachers of a small federation are blended with the generator.
         num_folds: The number of folds that cross-validate the run, if any.
         skips_validation: Whether any rounds run without the clients' held-out loss.
@@ -35,8 +30,6 @@ class PipelineSettings:
     spaces: Mapping[str, LabelSpace]
     has_teachers: bool = True
     positive: int | None = None
-    soft_labels: Float32Array | None = None
-    kept_student: Path | None = None
     may_shrink: bool = False
     num_folds: int | None = None
     skips_validation: bool = False

@@ -53,14 +53,12 @@ class Replies(Generic[EnsembleT]):
         predictions: The clients' predictions, or their secure sum as one teacher.
         secure_sum: The weights behind that sum.
         server_teacher: The predictions of a model trained on the server's data, if it teaches.
-        has_excluded: Whether the user removed clients whose statistics are in the generator.
         agreement: The agreement between the clients, if it is already computed.
     """
 
     predictions: EnsembleT
     secure_sum: SecureSum | None = None
     server_teacher: AddedTeacher | None = None
-    has_excluded: bool = False
     agreement: AgreementScores | None = None
 
 
@@ -147,7 +145,7 @@ def _effective_config(
     is_capped = not np.array_equal(cap_client_sizes(sizes, config.max_client_weight), sizes)
     if replies.secure_sum is not None:
         is_capped = replies.secure_sum.is_capped
-    return config, is_capped or config.robust != "none" or replies.has_excluded
+    return config, is_capped or config.robust != "none"
 
 
 def add_server_teacher(replies: Replies[EnsembleT]) -> EnsembleT:

@@ -12,7 +12,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any, get_args
 
-from fedkd._utils.files import read_json_or_none, replace_link, slugify
+from fedkd._utils.files import replace_link, slugify
 from fedkd.data.samples import format_truncated
 from fedkd.data.types import to_inputs
 from fedkd.data.types.spec import InputSpec
@@ -41,10 +41,9 @@ def write_result(result: SeedResult, context: AnyContext) -> None:
     # A deployed server only learns from the clients that their teachers are pretrained.
     events = (e for e in folder.records("events") if e.get("event") == "unknown_sizes")
     pretrained = {name: {"pretrained": True} for event in events for name in event["clients"]}
-    excluded = (read_json_or_none(folder.origin) or {}).get("excluded", ())
     num_original = manifest.num_transfer - manifest.num_augmented
     split = BudgetSplit.read(folder.budget_split)
-    if context.is_deployed and not folder.origin.is_file():
+    if context.is_deployed:
         _warn_of_missing_clients(folder, context.clients)
     inputs = InputSpec.of(to_inputs(context.transfer.inputs))
     replace(
@@ -64,7 +63,6 @@ def write_result(result: SeedResult, context: AnyContext) -> None:
         clients={
             name: {**info, **result.clients.get(name, {}), **pretrained.get(name, {})}
             for name, info in manifest.clients.items()
-            if name not in excluded
         },
         rounds=[{**r, "bytes": size} for r, size in zip(result.rounds, traffic, strict=True)],
         bytes=traffic_totals(folder),

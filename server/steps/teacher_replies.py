@@ -3,8 +3,6 @@
 Clients that dropped out stay excluded, so that resuming produces the same students.
 
 :mod:`server.round_collector` writes the checkpoint once a round's replies are complete.
-``fedkd redistill``, which trains new students without contacting clients, starts from a copy of it.
-Such a run is recognized by the file ``folder.origin``.
 """
 
 from __future__ import annotations
@@ -14,13 +12,13 @@ from dataclasses import dataclass, field
 
 from fedkd._utils.files import read_json, write_json
 from fedkd.data.types.storage import fingerprint
-from fedkd.errors import DataError, Notice
+from fedkd.errors import Notice
 from fedkd.federation.protocol.fields import Scalar
 from fedkd.federation.protocol.messages import Metrics
 from fedkd.federation.protocol.prediction_reader import TeacherPredictions
 from fedkd.federation.run_directory import RunDirectory
 
-from ..release_store import PublicSet, drop_excluded_clients, not_stored_error
+from ..release_store import PublicSet
 from .prediction_store import PredictionStore
 
 
@@ -87,7 +85,7 @@ def read_checkpoint(folder: RunDirectory, settings: ProtocolSettings) -> ClientR
 
     Corrupted predictions are deleted, so that they are requested again.
     """
-    if not folder.checkpoint.is_file() and not folder.origin.is_file():
+    if not folder.checkpoint.is_file():
         return None
     checkpoint = read_json(folder.checkpoint)
     sizes = checkpoint["sizes"]
@@ -97,16 +95,6 @@ def read_checkpoint(folder: RunDirectory, settings: ProtocolSettings) -> ClientR
         intact = hashes == (checkpoint["transfer"], checkpoint["test"])
     except (OSError, ValueError):  # a file is missing or truncated
         intact = False
-    if folder.origin.is_file():
-        if not intact:
-            message = "The stored releases do not match their checksums."
-            raise DataError(message, code="corrupt_releases", hint="Restore or repeat the run.")
-        if settings.num_bias_inputs and replies.transfer.bias is None:
-            raise not_stored_error("the teachers' bias vectors")
-        sizes = {client: sizes[client] for client in drop_excluded_clients(folder, sizes)}
-        metrics = {c: m for c, m in replies.teacher_metrics.items() if c in sizes}
-        replies = settings.read(folder, sizes, metrics)
-        write_checkpoint(folder, replies)
     if intact:
         return replies
     message = "The stored predictions did not match the checkpoint and were requested again."

@@ -226,7 +226,7 @@ def test_scores_are_those_of_the_saved_models(fd_run):
 
 @pytest.mark.parametrize(
     "line",
-    ["predict text", "export --onnx", "redistill", "audit", "personalize", "calibrate a.csv"],
+    ["predict text", "export --onnx", "audit", "personalize", "calibrate a.csv"],
 )
 @pytest.mark.whole_run
 def test_commands_that_need_a_student_are_refused(fd_run, line):

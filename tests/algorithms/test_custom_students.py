@@ -182,13 +182,6 @@ def test_result_has_both_kinds_of_model_and_says_what_the_student_learned_from(t
 
 
 @pytest.mark.slow
-def test_redistilling_needs_no_clients_and_repeats_the_student(teach):
-    result = teach(lambda students, ones: students.distill(ones.cumsum(axis=1)))
-    again = fedkd.redistill(result.folder)
-    assert np.array_equal(logits_on_queries(again), logits_on_queries(result))
-
-
-@pytest.mark.slow
 def test_weighting_for_another_algorithm_leaves_the_student_unchanged(teach):
     def lesson(students, ones):
         students.distill(np.random.default_rng(0).gamma(ones.cumsum(axis=1)))

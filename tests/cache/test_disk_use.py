@@ -13,7 +13,6 @@ import pytest
 
 from fedkd._utils.files import list_files, read_arrays, read_json
 from fedkd.algorithms import ALGORITHMS, RoundStudent
-from fedkd.app.run.redistill import redistill_run
 from fedkd.errors import ReleaseError
 from fedkd.federation.run_directory import RunDirectory
 from fedkd.models.serialization import WEIGHTS_FILE
@@ -198,9 +197,7 @@ def test_parts_of_a_past_sum_are_read_from_its_first_total_or_refused(tmp_path, 
     assert run(late).done
 
 
-def test_early_kept_student_outlasts_later_rounds_for_resuming_and_redistilling(
-    tmp_path, monkeypatch
-):
+def test_early_kept_student_outlasts_later_rounds_for_resuming(tmp_path, monkeypatch):
     def lowest_in_round_two(rounds, sums, among):
         return abs([past is sums for past in rounds.validations].index(True) - 2)
 
@@ -213,7 +210,3 @@ def test_early_kept_student_outlasts_later_rounds_for_resuming_and_redistilling(
     expected = result(folder)
     (folder.root / "DONE").unlink()
     assert result(run(anchored)) == expected
-
-    redistill_run([folder], anchored, [])
-    (again,) = (tmp_path / "runs").glob("*-distill-*/*/0")
-    assert read_json(again / "result.json")["methods"] == read_json(folder.result)["methods"]

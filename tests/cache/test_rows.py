@@ -155,13 +155,11 @@ def test_reordered_and_renamed_rows_equal_trained_ones(compare, monkeypatch, cap
 
 
 @pytest.mark.slow
-def test_reused_run_of_two_methods_can_be_audited_and_redistilled(compare, monkeypatch):
+def test_reused_run_of_two_methods_can_be_audited(compare, monkeypatch):
     changes = STUDENTS | {"method": ["knot", "cross-entropy"]}
     compare([ONE_SHOT, FD], changes)
     results, trained = compare([ONE_SHOT], changes)
     assert trained == []
-    again = fedkd.redistill(results.folder)
-    assert read_result(again.seeds[0]).hashes == read_result(results.seeds[0]).hashes
     assert_same_as_trained(compare, monkeypatch, results, [ONE_SHOT], changes)
     results, trained = compare([ONE_SHOT], changes | {"name": "audited"})
     assert trained == [] and audit_run(results.seeds[0].root)

@@ -119,14 +119,13 @@ def test_predictions_are_stored_once_and_outlast_the_cache(algorithm, tmp_path):
         assert all(file.samefile(other / file.relative_to(one)) for file in one.glob(pattern))
     shutil.rmtree(one)
     shutil.rmtree(tmp_path / "runs/.cache")
-    fedkd.redistill(other, {"student.epochs": 1})
+    check_shared_weights(other)
+    assert all(np.load(file).size for file in other.glob("teacher_predictions/*/probs.npy"))
 
     expected = pack_weights(other / "student")
     edit_in_place(next(other.glob("teacher_predictions/*/probs.npy")))
     with raises(ModelError, key="predictions"):
         fedkd.run(second)
-    with raises(ModelError, key="predictions"):
-        fedkd.redistill(other, {"student.epochs": 3})
     fedkd.run(second, fresh=True)
     assert pack_weights(other / "student") == expected
     assert Restart.read(RunDirectory(other)).kept == [".gitignore"]

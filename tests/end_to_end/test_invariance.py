@@ -118,7 +118,7 @@ def test_distill_gives_the_servers_student(one_shot):
         list(probs / probs.sum(axis=2, keepdims=True)),
         one_shot.folder.public_inputs("transfer"),
         class_names=one_shot.class_names,
-        sizes=[client.num_samples for client in clients],
+        sizes=np.array([client.num_samples for client in clients]),
         odds=np.exp(log_odds.T),
         class_counts=counts,
         generator=one_shot.generator,

@@ -230,8 +230,6 @@ SEEN = []
     pooled = np.sum([client["label_counts"] for client in clients.values()], axis=0).tolist()
     (module,) = registry.plugin_modules(scenario.plugins)
     assert len(module.SEEN) >= 2 and all(counts == pooled for counts in module.SEEN)
-    with raises(ScenarioError, key="exclude"):
-        fedkd.redistill(folder.root.parent, exclude=["client-0"])
 
 
 def test_loss_that_is_not_a_scalar_names_the_method(tmp_path: Path) -> None:

@@ -13,13 +13,11 @@ from fedkd.app.audit.attacks.canary import audit_canaries
 from fedkd.app.report.leakage import describe_leakage
 from fedkd.app.report.page import render_report
 from fedkd.app.report.summary import summarize
-from fedkd.app.run.redistill import redistill_run
 from fedkd.app.run.run_files import prepare_run
 from fedkd.app.run.task_type import make_plan
 from fedkd.errors import ModelError, PolicyError, ScenarioError
 from fedkd.federation.privacy.discrete_gaussian import NoiseShare
 from fedkd.federation.progress import read_rounds
-from fedkd.federation.run_directory import RunDirectory
 from fedkd.methods.kd import KD
 from fedkd.results.seed_result import read_result
 from tests.algorithms.anchored.skewed_federation import FaultyClient
@@ -148,14 +146,12 @@ def test_interrupted_run_adds_the_charged_noise_once_and_gives_the_same_students
     assert read_result(folder).hashes == read_result(forced[1]).hashes
 
 
-def test_run_can_be_reported_and_redistilled(forced):
-    scenario, folder = forced
+def test_run_can_be_reported(forced):
+    _, folder = forced
     result = read_result(folder)
     assert result.contents == ["statistics", "gradients"]
     assert {"noisy_votes", "dp_rounds"} <= set(codes(describe_leakage([result])))
     assert render_report([result], summarize([result]))
-    again = read_result(RunDirectory(redistill_run([folder], scenario, ()).folder / "0"))
-    assert (again.hashes, again.statistics_share) == (result.hashes, result.statistics_share)
 
 
 @pytest.mark.slow

@@ -23,7 +23,6 @@ from fedkd._utils.processes import wait_for_exit
 from fedkd.app.deploy import daemon
 from fedkd.app.deploy.certificates import renew_certificates
 from fedkd.app.deploy.status import read_status
-from fedkd.app.deploy.submit import run_remote
 from fedkd.app.report.topics.topic_page import write_topic_report
 from fedkd.errors import DeployError
 from fedkd.federation.privacy.ledger_comparison import check_signatures, compare_ledgers
@@ -134,18 +133,13 @@ def run_both(deployment, scenario):
 
 
 @pytest.mark.slow
-def test_unapproved_job_waits_and_an_interrupt_cancels_it(deployment, tmp_path):
-    def interrupt(line):
-        wait_for(lambda: all(read_status(folder).notes for folder in deployment.clients))
-        assert [job.state for job in deployment.queue.jobs()] == ["waiting"]
-        raise KeyboardInterrupt
-
+def test_unapproved_job_waits_until_it_is_canceled(deployment, tmp_path):
     with raises(DeployError, key="clients.count"):
         deployment.queue.submit(small(tmp_path, public=True, clients={"count": 4}))
-    with pytest.raises(KeyboardInterrupt):
-        run_remote(
-            small(tmp_path, public=True, clients=CLIENTS), **vars(deployment.queue), log=interrupt
-        )
+    (job,) = deployment.queue.submit_experiments(small(tmp_path, public=True, clients=CLIENTS))
+    wait_for(lambda: all(read_status(folder).notes for folder in deployment.clients))
+    assert [queued.state for queued in deployment.queue.jobs()] == ["waiting"]
+    deployment.queue.cancel(job.id)
     with raises(DeployError, code="run_failed"):
         deployment.queue.wait(deployment.queue.jobs()[0].id, print)
     assert not list(deployment.server.parent.rglob("ledger.jsonl"))
@@ -187,7 +181,7 @@ def test_rounds_pretraining_and_federated_evaluation_match_inline(deployment, tm
         tmp_path,
         public=True,
         method=[{"name": "cross-entropy"}],
-        algorithm={"rounds": 3},
+        algorithm={"name": "consensus", "rounds": 3},
         clients=CLIENTS | {"evaluate_student": True},
         server=server
         | {"source": str(write_server_csv(tmp_path / "public.csv")), "max_samples": 100},

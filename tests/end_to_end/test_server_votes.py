@@ -88,7 +88,7 @@ def test_check_says_that_epsilon_does_not_cover_the_server(tmp_path, mechanism):
 
 
 @pytest.mark.soak
-def test_resuming_and_distilling_again_give_the_same_student(tmp_path):
+def test_resuming_gives_the_same_student(tmp_path):
     def crash(direction, message, _):
         if direction == "down" and request_stage(message) == (VOTES, 2):
             raise PowerCutError
@@ -97,9 +97,6 @@ def test_resuming_and_distilling_again_give_the_same_student(tmp_path):
     with pytest.raises(PowerCutError):
         run(table(tmp_path / "cut"), tap=crash)
     assert same_result(whole, run(table(tmp_path / "cut")))
-    (again,) = fedkd.redistill(whole.root).seeds
-    losses = [read_result(folder).methods["cross-entropy"]["nll"] for folder in (whole, again)]
-    assert losses[0] == pytest.approx(losses[1])
 
 
 @pytest.mark.slow

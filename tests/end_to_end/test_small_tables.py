@@ -23,7 +23,7 @@ from fedkd.pipeline.targets import Replies, shrink_small_teachers
 from tests.cache.tiny import PATE, tiny
 
 
-def soft_labels(sizes=(40, 80), num_private=None, has_excluded=False, **changes):
+def soft_labels(sizes=(40, 80), num_private=None, **changes):
     teachers = ArrayEnsemble(2, 2, np.array(sizes, float), probs=np.tile([0.9, 0.1], (2, 2, 1)))
     queries = Mock(samples=to_inputs(np.eye(2)), num_private=num_private or sum(sizes))
     queries.classify.return_value = np.array([[0.5, 0.5], [0.1, 0.9]])
@@ -31,7 +31,7 @@ def soft_labels(sizes=(40, 80), num_private=None, has_excluded=False, **changes)
         PipelineSettings([KD()], AggregationConfig(), {}, may_shrink=True), **changes
     )
     key = settings.methods[0].key
-    replies = Replies(teachers, has_excluded=has_excluded)
+    replies = Replies(teachers)
     return shrink_small_teachers({key: teachers}, replies, queries, settings)[key].soft_labels
 
 
@@ -45,7 +45,6 @@ def test_odds_are_the_geometric_mean(case):
     [
         {"sizes": (100, 100)},
         {"num_private": 80},
-        {"has_excluded": True},
         {"aggregation": AggregationConfig(robust="median")},
         {"aggregation": AggregationConfig(max_client_weight=0.5)},
         {"methods": [KD(calibration="none")]},

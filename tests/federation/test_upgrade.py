@@ -42,7 +42,7 @@ from tests.app.deploy.sequences import (
 )
 from tests.app.deploy.students import download
 from tests.end_to_end.small import run
-from tests.errors import assert_refused, raises
+from tests.errors import assert_refused, raises, run_cli
 
 
 def downgrade_config(folder) -> None:
@@ -145,7 +145,7 @@ def test_old_run_is_refused_before_its_scenario_is_read(tmp_path):
     write_json(folder.manifest, read_json(folder.manifest) | {"common_values": {}})
     folder.scenario.write_text(f"rounds.count = 1\n{folder.scenario.read_text()}")
     with raises(DataError, code="outdated_run"):
-        fedkd.redistill(folder.root)
+        run_cli("audit", folder.root)
     config = {"seed": 0, "run-folder": str(folder.root)}
     with raises(DataError, code="outdated_run"):
         server_app()(None, Context(1, 1, {}, RecordDict(), config))

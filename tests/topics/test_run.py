@@ -10,13 +10,12 @@ import pytest
 import fedkd
 from fedkd._utils.files import read_json, read_rows
 from fedkd.app.run.runner import run_scenario
-from fedkd.errors import ScenarioError
 from fedkd.federation.privacy.ledger_comparison import check_ledgers_match, compare_ledgers
 from fedkd.models.hf.sentence_encoder import open_sentence_encoder
 from fedkd.results.seed_result import read_result
 from tests.algorithms.copies import ledger_totals, write_copy
 from tests.end_to_end.small import run
-from tests.errors import codes, raises
+from tests.errors import codes
 from tests.topics.small_run import ALGORITHMS, of_sites, themed_sites, themes_of, trained
 from tests.topics.synthetic import themed_texts
 from tests.wire import expand_bytes
@@ -75,11 +74,6 @@ def test_sizes_count_the_documents_of_each_theme_over_all_sites(tmp_path):
     themes = [words[0][:-1] for words in row["topics"]]
     sizes = dict(zip(themes, row["size_by_topic"], strict=True))
     assert sizes == {"ice": 50, "elk": 50, "sun": 30, "dune": 50}
-
-
-def test_topics_cannot_be_distilled_again(recorded):
-    with raises(ScenarioError, key="topics", code="topic_model"):
-        fedkd.redistill(recorded.run.folder, {"topics.student.num_topics": 3})
 
 
 @pytest.mark.slow

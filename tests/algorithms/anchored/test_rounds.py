@@ -125,9 +125,6 @@ def test_method_without_a_loss_gains_nothing_from_the_first_methods_student(
     first, second = read_result(folder).methods.values()
     assert second["accuracy"] < 0.56 < first["accuracy"]
     assert first["nll"] == read_result(plain).methods["cross-entropy"]["nll"]
-    (again,) = fedkd.redistill(plain.root.parent, {"method": [nothing]}).seeds
-    assert accuracy(again) == second["accuracy"]
-    assert warned(again, "shared_soft_labels")
 
 
 @pytest.mark.slow

@@ -9,7 +9,6 @@ import numpy as np
 import pandas as pd
 import pytest
 
-import fedkd
 from fedkd.algorithms import Facts, softmax
 from fedkd.algorithms.anchored import TEACHING, VALIDATION, AnchoredRounds
 from fedkd.app.run.task_type import make_plan
@@ -115,7 +114,7 @@ def test_class_that_only_the_server_has_is_learned(tmp_path, input_type, public)
 
 
 @pytest.mark.slow
-def test_resuming_and_distilling_again_give_the_same_student(tmp_path):
+def test_resuming_gives_the_same_student(tmp_path):
     def crash(direction, message, _):
         if direction == "down" and request_stage(message) == (VALIDATION, 4):
             raise PowerCutError
@@ -125,6 +124,3 @@ def test_resuming_and_distilling_again_give_the_same_student(tmp_path):
     with pytest.raises(PowerCutError):
         run(skewed(tmp_path / "cut", **tables), tap=crash)
     assert same_result(whole, run(skewed(tmp_path / "cut", **tables)))
-    (again,) = fedkd.redistill(whole.root).seeds
-    losses = [read_result(folder).methods["cross-entropy"]["nll"] for folder in (whole, again)]
-    assert losses[0] == pytest.approx(losses[1])

@@ -13,7 +13,6 @@ from clients.public_sets import accept_generator
 from fedkd._utils.files import read_arrays
 from fedkd.algorithms.anchored import TEACHING
 from fedkd.app.prepare.run_schema import schema_warnings
-from fedkd.app.run.redistill import redistill_run
 from fedkd.app.run.runner import run_scenario
 from fedkd.app.run.task_type import make_plan
 from fedkd.app.scenario.load import dump_scenario, load_scenario
@@ -133,10 +132,15 @@ def test_check_forecasts_the_download_of_the_generator(tmp_path):
 
 
 @pytest.mark.slow
-def test_redistilling_needs_no_client_and_keeps_the_transfer_set(finished):
+def test_another_student_learns_from_the_finished_one_on_the_stored_queries(finished):
+    """This is the route of docs/sweep.md."""
     _, result = finished
-    again = redistill_run([result.folder], load_scenario(result.folder.scenario), ())
-    assert read_result(RunDirectory(again.folder / "0")).hashes == result.hashes
+    student = fedkd.load_student(result.folder.root)
+    queries = result.folder.public_inputs("transfer")
+    options = {"prior_correction": "none", "calibration": "none", "learning_rate": 0.05}
+    linear = fedkd.distill([student], queries, {"hidden_sizes": []}, epochs=10, **options)
+    rows = patients(200, 1)
+    assert np.mean(linear.predict(rows) == student.predict(rows)) > 0.9
 
 
 @pytest.mark.slow

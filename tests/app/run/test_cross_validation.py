@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections import Counter
 from dataclasses import replace
-from unittest.mock import patch
 
 import numpy as np
 import pandas as pd
@@ -14,7 +13,6 @@ from sklearn.metrics import f1_score, log_loss, roc_auc_score
 import fedkd
 from clients.client import load_client
 from fedkd._utils.files import read_arrays, read_json
-from fedkd.aggregation.means import mixture
 from fedkd.app.prepare.folds import reason_to_cross_validate, split_fold
 from fedkd.app.report.sites_text import describe_folds
 from fedkd.app.report.summary import MEAN_BASELINE
@@ -173,17 +171,6 @@ def test_run_is_one_shot_if_its_folds_are_too_small_to_validate(tmp_path):
 
 
 @pytest.mark.slow
-def test_redistilled_student_of_small_folds_is_blended_too(tmp_path):
-    frame = pd.concat([patients(), patients() + np.array([0.1, 0.1, 0, 60])], ignore_index=True)
-    changes = SHORT_TEACHERS | {"run.baselines": False}
-    result = fit(frame.assign(y=frame.y > 0), tmp_path, changes, cv=2)
-    for _ in range(2):  # The second source has no folds of its own.
-        with patch("fedkd.pipeline.targets.mixture", wraps=mixture) as blended:
-            result = fedkd.redistill(result.folder)
-        assert blended.called
-
-
-@pytest.mark.slow
 def test_folds_select_nothing_if_any_client_has_dp(tmp_path):
     write_data(tmp_path / "data.csv", size=780)
     privacy = {"privacy.override": [{"clients": ["x"], "epsilon": 4}], "run.baselines": False}
@@ -297,7 +284,7 @@ def test_interrupted_folds_resume_and_stay_out_of_the_ledger(tmp_path, monkeypat
 
 
 @pytest.mark.slow
-def test_folds_do_not_reach_callbacks_or_redistilled_students(tmp_path):
+def test_folds_do_not_reach_callbacks(tmp_path):
     rounds = []
 
     class Recorder(Callback):
@@ -307,8 +294,6 @@ def test_folds_do_not_reach_callbacks_or_redistilled_students(tmp_path):
     scenario = tiny(tmp_path, TWO_FOLDS, NO_OPEN_SET, {"run.baselines": False})
     result = run_scenario(scenario, callbacks=[Recorder()])
     assert result.num_folds == 2 and len(rounds) == 1
-    other = fedkd.redistill(result.folder, {"method": "kd"})
-    assert other.num_folds is None and "accuracy" not in other.metrics
     assert "centralized" in run_scenario(tiny(tmp_path, TWO_FOLDS, NO_OPEN_SET)).metrics.index
 
 

@@ -97,7 +97,6 @@ def test_runs_are_private_and_closed_again_after_a_copy():
     assert fit().reused_seeds and not leaks()
     shutil.rmtree("runs/.cache")
     embed("runs/.cache")
-    fedkd.redistill(result.folder, {"student.epochs": 2, "run.output_dir": "elsewhere"})
     assert not leaks()
 
 

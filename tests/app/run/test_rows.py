@@ -79,16 +79,13 @@ def test_method_with_zero_loss_stays_at_its_initialization(tmp_path, monkeypatch
 
 
 @pytest.mark.slow
-def test_interrupted_rows_resume_and_each_is_redistilled_from_its_own_rounds(tmp_path):
+def test_interrupted_rows_resume(tmp_path):
     scenario = tiny(tmp_path, [KNOT, PLAIN], **ROUNDS)
     with pytest.raises(PowerCutError):
         run(scenario, tap=power_cut(20))
     result = read_result(run(scenario))
     assert "entropy-matched/knot" in result.methods
     assert len(find_ledger_dirs(result.folder.root)) == 2
-    (again,) = fedkd.redistill(scenario.folder(), {"method": [PLAIN, KNOT]}).seeds
-    for key in ("knot", "cross-entropy"):
-        assert read_result(again).methods[key]["nll"] == pytest.approx(result.methods[key]["nll"])
 
 
 @pytest.mark.parametrize(
@@ -146,8 +143,6 @@ def test_lone_plugin_names_its_students(tmp_path, methods, rows):
     result = read_result(run(tiny(tmp_path, methods, **tables)))
     assert result.row_names == rows
     assert {result.experiment(row).algorithm for row in rows} == {"my-shot"}
-    (again,) = fedkd.redistill(result.folder.root, {"method": [methods[-1], "kd"]}).seeds
-    assert read_result(again).row_names == [rows[-1], "kd"]
 
 
 @pytest.mark.slow

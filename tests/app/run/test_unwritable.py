@@ -41,7 +41,6 @@ def test_fit_names_the_directory_before_it_reads_the_sites(blocked):
         "check quickstart --set run.output_dir=. --set name=blocked",
         "run quickstart --set run.output_dir=. --set name=blocked",
         "sweep quickstart --set run.output_dir=blocked/out --set sweep.grid.clients.count=[6,7]",
-        "redistill {run} --set run.output_dir=blocked/out",
         "export {run} blocked/model.onnx --onnx",
         "export {run} blocked/job --job",
         "predict {run} {data} --output blocked/out.csv",

@@ -43,7 +43,6 @@ WRITERS = {
     "run": "run {run}/scenario.toml --set run.output_dir=out --fresh",
     "sweep": "sweep {run}/scenario.toml --set run.output_dir=out "
     "--set sweep.grid.clients.count=[2]",
-    "redistill": "redistill {run} --set run.output_dir=out --set student.epochs=1",
     "report": "report out/copied-run",
     "invite": "deploy invite out a b --server localhost",
     "demo": "deploy demo out",
