@@ -27,7 +27,8 @@ Rules about privacy follow from what each release
 
 Limits that depend on the data or the model are checked separately. For example, LELP needs teachers
 with a hidden layer, and DP-SGD cannot train a `transformer`. Privacy mechanisms turn off the
-default [instance weights](rounds.md#one-round) instead of refusing them."""
+default [instance weights](rounds.md#one-round) instead of refusing them.
+A cell with † is for `algorithm.name = "consensus"`, since the default there has a single round."""
 Changes = Mapping[str, Any]
 FEATURES: Mapping[str, Changes] = {
     "DP-SGD": {"privacy.mechanism.name": "dp-sgd"},
@@ -109,7 +110,10 @@ def _cell(row: Changes, column: Changes) -> str:
         if "topics" in values and not conflicts:
             get_task(scenario).check(scenario)
             check_settings_are_used(scenario)
-    except (PolicyError, ScenarioError):
+    except (PolicyError, ScenarioError) as error:
+        needs_name = any(leaf.key == "algorithm.rounds" for leaf in error.flatten())
+        if needs_name and "name" not in values["algorithm"]:
+            return _cell({**row, "algorithm.name": "consensus"}, column) + "†"
         if "topics" not in values:
             raise
         return "–"

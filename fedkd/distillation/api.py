@@ -30,6 +30,7 @@ from fedkd.data.labels import LabelSpec, pos_label_index
 from fedkd.data.samples import Samples
 from fedkd.data.schema import DataSchema
 from fedkd.data.types.base import Inputs
+from fedkd.data.types.embedded import Embedded
 from fedkd.data.types.spec import InputSpec, column_names
 from fedkd.data.types.table import TableRows
 from fedkd.distillation.augmentation import (
@@ -345,6 +346,10 @@ def _unwrap_transfer(transfer: Any) -> tuple[Any, int]:
     if transfer is None:
         hint = "Pass unlabeled samples, or let `fedkd.run` generate them from the clients' data."
         raise ArgumentTypeError("$key is required to query teachers.", key="transfer", hint=hint)
+    if isinstance(transfer, Embedded):
+        message = "$key holds a run's synthetic embeddings, but teachers read $value samples."
+        hint = "Pass unlabeled samples of that type, such as a site's own."
+        raise ArgumentTypeError(message, key="transfer", value=transfer.source_type, hint=hint)
     return unwrap(transfer)
 
 

@@ -19,6 +19,7 @@ from torch import nn
 
 import fedkd
 from fedkd._utils import registry
+from fedkd.data.types.embedded import Embedded
 from fedkd.methods.baselines import SharpenedAverage
 from fedkd.methods.knot import KNOT
 from tests.errors import codes, raises
@@ -110,6 +111,11 @@ def test_warns_if_a_guessed_order_contradicts_another_teacher(order, prior, expe
     notices = [warning.message.args[0] for warning in recwarn]
     found = [n.details["outputs"] for n in notices if codes([n]) == ["permuted_classes"]]
     assert found == 2 * expected
+
+
+def test_synthetic_embeddings_are_refused_as_queries():
+    with raises(TypeError, key="transfer", value="text"):
+        fedkd.distill([PROBS], Embedded(X.astype(np.float32)))
 
 
 def test_training_set_sizes_are_matched_by_teacher_name():

@@ -83,8 +83,9 @@ OPTIONS = {
     "one-round": rounds(rounds=1, clients_per_round=1),
     "fraction": rounds(client_fraction=0.5),
     "one-sampled": rounds(clients_per_round=1),
-    "slices": rounds(samples_per_round=50),
-    "patience": rounds(patience=1),
+    "slices": rounds(name="consensus", samples_per_round=50),
+    "unnamed-slices": rounds(samples_per_round=50),
+    "patience": rounds(name="consensus", patience=1),
     "quorum": {"clients.quorum": 5},
     "two-clients": {"clients.count": 2},
     "three-clients": {"clients.count": 3},
@@ -149,6 +150,9 @@ OPTIONS = {
 }
 MECHANISM, SECURE = "privacy.mechanism", "privacy.secure_aggregation"
 METHOD, PATIENCE = "method.0.name", "algorithm.patience"
+WITHOUT_DEFAULT_ROUNDS = [
+    f"{name} rounds" for name in ("dp-sgd", "pate", "hard-labels", "prototypes")
+]
 # The blamed keys, once per reason. Pairs of MAIN and with methods that are not listed must work.
 EXPECTED = {
     # Methods
@@ -206,13 +210,15 @@ EXPECTED = {
     "pate sklearn-teacher": [],
     "pate sklearn-teacher table schema": [],
     "pate sklearn-teacher table synthetic": [],
-    "pate rounds": [MECHANISM],
-    "one-pate rounds quorum": ["privacy.override.0.mechanism"],
+    "pate consensus": [MECHANISM],
+    "one-pate consensus quorum": ["privacy.override.0.mechanism"],
     "pate pretraining": [MECHANISM],
     "pate bias-weights": [MECHANISM],
     "dp-sgd bias-weights": [],
     "dp-sgd pretrained": [MECHANISM],
-    "prototypes rounds": ["algorithm.rounds"],
+    "prototypes consensus": ["algorithm.rounds"],
+    "dp-sgd consensus": [],
+    "hard-labels consensus": [],
     "prototypes median": ["aggregation.robust"],
     "prototypes cap": ["aggregation.max_client_weight"],
     "prototypes bias-weights": [MECHANISM],
@@ -221,7 +227,7 @@ EXPECTED = {
     "prototypes pretraining": ["server.pretrain_teachers"],
     "prototypes one-pate": ["privacy.override"],
     "exact-sums secure": [],
-    "exact-sums rounds": ["algorithm.rounds"],
+    "exact-sums consensus": ["algorithm.rounds"],
     "exact-sums lelp": ["privacy.statistics"],
     "exact-sums dp-sgd": [MECHANISM],
     "one-prototypes": ["privacy.override"],
@@ -244,7 +250,7 @@ EXPECTED = {
     "evaluate transformer checkpoint lora": [],
     "sklearn evaluate": ["student.model"],
     "sklearn knot": [],
-    "sklearn rounds": [],
+    "sklearn consensus": [],
     "sklearn lelp": [METHOD],
     "sklearn embedding-distillation": [METHOD],
     "sklearn server": ["server.warm_start"],
@@ -316,7 +322,7 @@ EXPECTED = {
     "prototypes teachers": ["privacy.statistics_only"],
     "synthetic statistics-only lelp": ["privacy.statistics_only"],
     "synthetic dp-sgd": [],
-    "synthetic dp-sgd rounds": [MECHANISM],
+    "synthetic dp-sgd consensus": [MECHANISM],
     "schema table dp-sgd": [],
     "schema table prototypes": [MECHANISM],
     "synthetic table client-level": ["privacy.unit"],
@@ -385,9 +391,10 @@ def test_listed_combinations_blame_exactly_the_expected_keys():
 @pytest.mark.parametrize(
     ("case", "key"),
     [
-        ("anchored slices", "samples_per_round"),
-        ("synthetic table epsilon slices", "samples_per_round"),
+        ("anchored unnamed-slices", "samples_per_round"),
+        ("synthetic table epsilon unnamed-slices", "samples_per_round"),
         ("consensus bounded", "bounded"),
+        *((case, "rounds") for case in WITHOUT_DEFAULT_ROUNDS),
     ],
 )
 def test_key_of_another_algorithm_is_refused(case, key):
@@ -398,7 +405,7 @@ def test_key_of_another_algorithm_is_refused(case, key):
 @pytest.mark.slow
 def test_all_other_pairs_of_main_features_and_methods_are_accepted():
     assert sorted(ALL_METHODS) == sorted(METHODS.built_in())
-    listed = {frozenset(case.split()) for case in EXPECTED}
+    listed = {frozenset(case.split()) for case in (*EXPECTED, *WITHOUT_DEFAULT_ROUNDS)}
     pairs = (*combinations(MAIN, 2), *product(ALL_METHODS, MAIN))
     cases = [" ".join(pair) for pair in pairs if frozenset(pair) not in listed]
     assert len(cases) > 150
@@ -420,7 +427,7 @@ def test_removing_any_rule_breaks_an_expectation():
 
 def test_every_entry_point_reports_all_conflicts_before_any_work(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    scenario = build("secure median fraction pate")
+    scenario = build("secure median fraction pate consensus")
     expected = {
         "aggregation.robust": "median",
         "algorithm.client_fraction": 0.5,

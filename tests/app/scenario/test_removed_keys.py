@@ -8,8 +8,8 @@ import pytest
 
 import fedkd
 from fedkd._utils.files import bundled_path
-from fedkd.errors import ScenarioError
-from tests.errors import raises
+from fedkd.errors import FedkdError, ScenarioError
+from tests.errors import raises, run_cli
 
 
 @pytest.mark.parametrize(
@@ -100,3 +100,22 @@ def test_error_names_the_changelog_section_that_lists_a_removed_setting(key, val
 def test_setting_of_0_6_is_refused_with_its_replacement(scenario, key, value, replacement):
     with raises(ScenarioError, key=key, suggestion=None, mentions=replacement):
         fedkd.plan(scenario, {key: value})
+
+
+@pytest.mark.parametrize(
+    ("line", "key", "replacement"),
+    [
+        ("redistill runs/reviews", "redistill", "fedkd.distill"),
+        ("run quickstart --server localhost:1", "--server", "deploy submit"),
+        ("run --token=control.token quickstart", "--token", "deploy submit"),
+        ("run quickstart --backend remote", "run.backend", "deploy submit"),
+    ],
+)
+def test_removed_command_or_option_names_its_replacement(line, key, replacement):
+    with raises(FedkdError, key=key, mentions=replacement):
+        run_cli(*line.split())
+
+
+def test_removed_function_names_its_replacement():
+    with pytest.raises(AttributeError, match=r"fedkd\.distill"):
+        _ = fedkd.redistill
