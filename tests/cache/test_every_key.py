@@ -35,6 +35,7 @@ from tests.tiny_bert import write_tiny_bert
 pytestmark = pytest.mark.usefixtures("hard_labels")
 
 ANCHORED = {
+    "algorithm.name": "anchored",
     "algorithm.digest_epochs": None,
     "algorithm.revisit_epochs": None,
     "privacy.allow": ["predictions", "unvalidated_rounds"],
@@ -59,7 +60,9 @@ CONTEXTS: dict[str, dict[str, Any]] = {
     "server.*": {"server.max_samples": 24},
     "server.from": {"data.source": {"train": "data.csv", "validation": "public.csv"}},
     "server.domain": {"data.domain_column": "site"},
-    "algorithm.*": {"algorithm": {"rounds": 2, "digest_epochs": 1, "revisit_epochs": 1}},
+    "algorithm.*": {
+        "algorithm": {"name": "consensus", "rounds": 2, "digest_epochs": 1, "revisit_epochs": 1}
+    },
     "topics*": TOPICS,
     "topics.teacher.override.*": {"topics.teacher.override": [{"clients": [0], "epochs": 4}]},
     "baseline.*": {"baseline": [{"name": "fedprox", "num_rounds": 1, "learning_rate": 0.1}]},

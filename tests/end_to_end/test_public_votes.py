@@ -31,6 +31,7 @@ def charged(folder, client):
     [
         ({}, "votes", "gaussian"),
         ({"privacy.secure_aggregation": True}, "votes", "gaussian"),
+        ({"algorithm.rounds": 1}, "votes", "gaussian"),
         ({"algorithm.rounds": 3}, "votes", "gaussian"),
         ({"algorithm.name": "votes"}, "votes", "gaussian"),
         # The choices of fedkd 0.9.0
@@ -41,7 +42,7 @@ def charged(folder, client):
         ({"privacy.unit": "client"}, "one-shot", "gaussian"),
         ({"privacy.statistics_only": True}, "one-shot", "gaussian"),
         ({"privacy.mechanism": {"name": "dp-sgd"}}, "one-shot", "dp-sgd"),
-        ({"algorithm.rounds": 1}, "one-shot", "dp-sgd"),
+        ({"algorithm.name": "one-shot"}, "one-shot", "dp-sgd"),
     ],
 )
 def test_votes_are_the_default_only_where_they_are_allowed(tmp_path, changes, algorithm, mechanism):

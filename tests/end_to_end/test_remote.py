@@ -181,7 +181,7 @@ def test_rounds_pretraining_and_federated_evaluation_match_inline(deployment, tm
         tmp_path,
         public=True,
         method=[{"name": "cross-entropy"}],
-        algorithm={"name": "consensus", "rounds": 3},
+        algorithm={"rounds": 3},
         clients=CLIENTS | {"evaluate_student": True},
         server=server
         | {"source": str(write_server_csv(tmp_path / "public.csv")), "max_samples": 100},

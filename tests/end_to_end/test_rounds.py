@@ -192,7 +192,7 @@ def test_rounds_match_reference_fedmd_implementation(tmp_path, monkeypatch):
         method=[{"name": "cross-entropy", "weights": "uniform"}],
         aggregation={"prior_correction": "none", "instance_weights": "none"},
         release={"encoding": "float32"},
-        algorithm={"rounds": 3, "digest_epochs": 2, "revisit_epochs": 2},
+        algorithm={"name": "consensus", "rounds": 3, "digest_epochs": 2, "revisit_epochs": 2},
     )
     folder = run(scenario)
     clients = []

@@ -44,7 +44,13 @@ def five_clients(out, **changes):
 
 
 def rounds(count=2, **settings):
-    return {"rounds": count, "digest_epochs": 1, "revisit_epochs": 1, **settings}
+    return {
+        "name": "consensus",
+        "rounds": count,
+        "digest_epochs": 1,
+        "revisit_epochs": 1,
+        **settings,
+    }
 
 
 @pytest.fixture

@@ -86,13 +86,15 @@ def test_every_round_is_scored_on_samples_that_the_consensus_omits(
 
 
 def test_plan_ignores_the_test_split_and_counts_the_held_out_samples_of_a_round(tmp_path):
-    plan = make_plan(scenario(tmp_path, algorithm={"rounds": 2, "samples_per_round": 70}))
+    plan = make_plan(
+        scenario(tmp_path, algorithm={"name": "consensus", "rounds": 2, "samples_per_round": 70})
+    )
     assert plan.num_test == 0
     assert " 14 " in dict(plan.data)["transfer"]
 
 
 def test_interrupted_rounds_resume_to_the_same_result(tmp_path):
-    rounds = {"rounds": 3, "patience": 1}
+    rounds = {"name": "consensus", "rounds": 3, "patience": 1}
     tables = {"algorithm": rounds, "server": {"max_samples": 100}}
     whole, cut = (scenario(tmp_path / name, **tables) for name in ("whole", "cut"))
     with pytest.raises(PowerCutError):
@@ -106,7 +108,7 @@ def test_deployment_with_unlabeled_public_data_runs_rounds_with_server_labels(tm
     deploy_reviews(root, allow(*features), ("a", "b"))
     write_csv(tmp_path / "own.csv", reviews(40, "server"))
     server = f"server.source={tmp_path / 'own.csv'}", "server.pretrain_teachers=true"
-    folder = run_job(root, submit(root, "algorithm.rounds=2", *server))
+    folder = run_job(root, submit(root, "algorithm={name='consensus', rounds=2}", *server))
     result = read_result(folder)
     assert len(result.rounds) == 2
     assert all(client["student"]["num_samples"] == 20 for client in result.clients.values())

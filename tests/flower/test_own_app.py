@@ -38,6 +38,8 @@ from tests.topics.small_run import themed_sites, themes_of
 # Skips the open-set models, in tests that are not about models or about what a node releases.
 UNWEIGHTED = ONE_SHOT | {"aggregation.instance_weights": "none"}
 
+ANCHORED = {"name": "anchored", "rounds": 2, "bounded": True}
+
 
 def failed_clients(result):
     return {event["client"] for event in events(result.seeds[0], event="unusable reply")}
@@ -70,7 +72,7 @@ def test_rounds_without_public_data_and_their_reuse(tmp_path):
 
 @pytest.mark.slow
 def test_trained_model_estimator_and_network_share_the_rounds(tmp_path):
-    app = App(tmp_path, PUBLIC | {"algorithm.rounds": 2, "algorithm.bounded": True})
+    app = App(tmp_path, PUBLIC | {"algorithm": ANCHORED})
     fitted = LogisticRegression().fit(SITES[0][["a", "b"]], SITES[0].label)
     app.change(0, data=None, teacher=fitted, policy=ONE_ROUND)
     app.change(1, teacher=LogisticRegression())
@@ -99,8 +101,7 @@ def test_module_gets_the_students_weights(data, tmp_path):
     student = {"model": module, "max_steps": 40, "learning_rate": 0.05}
     app = App(
         tmp_path,
-        COMMON
-        | {"data": data, "student": student, "algorithm.rounds": 2, "algorithm.bounded": True},
+        COMMON | {"data": data, "student": student, "algorithm": ANCHORED},
     )
     result = app.run()
     assert accuracy(result.student) > 0.9 and not failed_clients(result)
@@ -139,7 +140,7 @@ def test_factories_read_arrays(tmp_path):
 
     student = {"model": build, "max_steps": 40, "learning_rate": 0.05}
     scenario = COMMON | {"data": {"source": arrays(ROWS), "labeled": False}, "student": student}
-    scenario |= {"algorithm.rounds": 2, "algorithm.bounded": True}
+    scenario |= {"algorithm": ANCHORED}
     app = App(tmp_path, scenario, [(arrays(site), site.label) for site in SITES])
     app.change(0, teacher=lambda: build(8))
     result = app.run()
@@ -168,8 +169,7 @@ def test_module_reads_texts(tmp_path):
     scenario = COMMON | {
         "data": data,
         "student": student,
-        "algorithm.rounds": 2,
-        "algorithm.bounded": True,
+        "algorithm": ANCHORED,
     }
     result = App(tmp_path, scenario, map(reviews, range(3))).run()
     assert result.student.predict(["dull", "kind"]).tolist() == CLASSES

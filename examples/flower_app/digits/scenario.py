@@ -20,5 +20,5 @@ def build_scenario(student):
         "labels": {"keep": CLASS_NAMES},
         "clients": {"count": NUM_CLIENTS, "evaluate_student": False},
         "student": {"model": student, "epochs": 30, "learning_rate": 0.01},
-        "algorithm": {"rounds": 2, "bounded": True},
+        "algorithm": {"name": "anchored", "rounds": 2, "bounded": True},
     }

@@ -206,6 +206,9 @@ def _declare_inputs(
 
 def _keep_choices(values: Table, simulated: Scenario) -> None:
     """State the automatic choices that would come out differently without the simulation's data."""
+    if simulated.plan.algorithm.name == "anchored" and values["data"].get("labeled") is False:
+        # The job's default is a single round, which would refuse the settings of the rounds.
+        set_value(values, "algorithm.name", "anchored")
     for key, value in _choices(simulated).items():
         if _choices(parse_scenario(deepcopy(values), SETTINGS_FILE))[key] != value:
             set_value(values, key, value)

@@ -140,7 +140,7 @@ def test_values_out_of_range_are_refused(tmp_path, name, key, value):
 @pytest.mark.slow
 @pytest.mark.usefixtures("small_clusters")
 @pytest.mark.parametrize("key", ["step_size", "temperature"])
-@pytest.mark.parametrize("table", [{"rounds": 1}, {"name": "consensus"}, {"digest_epochs": 1}])
+@pytest.mark.parametrize("table", [{"rounds": 1}, {"name": "consensus"}, {"name": "one-shot"}])
 def test_settings_are_refused_without_anchored_teachers(tmp_path, key, table):
     with pytest.raises(ScenarioError) as caught:
         make_plan(skewed(tmp_path, algorithm=table | {key: 1}))

@@ -170,7 +170,7 @@ def test_job_delivers_pretraining_data_that_only_consenting_clients_use(root):
         root,
         "data={source='labeled.csv', transfer={from='train', max_samples=60}}",
         server,
-        "algorithm.rounds=2",
+        "algorithm={name='consensus', rounds=2}",
     )
     assert events(run_job(root, job), code="pretraining_skipped", clients=["b"])
     assert [path.parents[3] for path in root.rglob("pretrained")] == [client]

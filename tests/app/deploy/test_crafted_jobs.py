@@ -168,7 +168,7 @@ def test_topic_job_does_not_serve_classifier_predictions(topic_deployment):
 def test_expensive_training_needs_the_operator(tmp_path, count, is_routine):
     client = deploy_reviews(tmp_path / "d", f"{AUTOMATIC}allow = ['defaults', 'codistillation']")
     dp = {"privacy": {"mechanism": {"name": "dp-sgd", "noise_multiplier": 99, "steps": count}}}
-    for tables in (dp, ROUNDS | {"algorithm": {"digest_epochs": count}}):
+    for tables in (dp, ROUNDS | {"algorithm": {"name": "consensus", "digest_epochs": count}}):
         job = forge(submit(tmp_path / "d"), **tables)
         assert receive_job(client, job.to_bytes()) == is_routine
         approve(client, job)

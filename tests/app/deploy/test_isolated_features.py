@@ -102,11 +102,11 @@ def serve(models, batch_sizes, tmp_path, monkeypatch):
 @pytest.mark.parametrize(
     ("kind", "overrides", "leaves"),
     [
-        ("encoder", [DP_SGD, "algorithm.rounds=2"], "rounds/1/teacher"),
+        ("encoder", [DP_SGD, "algorithm={name='consensus', rounds=2}"], "rounds/1/teacher"),
         ("encoder", [DP_SGD, PRETRAINING], "pretrained"),
         ("encoder", [PATE], "teacher/0001"),
         ("encoder", [*VOTES, *EVALUATION], "student.npz"),
-        ("backbone", [DP_SGD, "algorithm.rounds=2"], "rounds/1/teacher"),
+        ("backbone", [DP_SGD, "algorithm={name='consensus', rounds=2}"], "rounds/1/teacher"),
         ("backbone", [PATE], "teacher/0001"),
         ("backbone", [SUMS], "releases"),
         ("cnn", [SUMS], "releases"),

@@ -231,7 +231,9 @@ def test_own_classifier_is_loaded_from_a_path_relative_to_the_working_directory(
 def test_checkpoint_next_to_the_job_is_taken_from_the_working_directory(model, checkpoint):
     shutil.copytree(checkpoint, "bert")
     model = model | {"name": "bert"}
-    invite(teacher=model, student=model, algorithm={"rounds": 2, "bounded": False})
+    invite(
+        teacher=model, student=model, algorithm={"name": "anchored", "rounds": 2, "bounded": False}
+    )
     Path("bert").rename("elsewhere")
     with raises(ModelError, key="student.name", value="bert") as caught:
         join()
@@ -307,7 +309,7 @@ def test_export_names_the_checkpoints_that_sites_need(checkpoint, cache):
     assert hub.resolve_model_dir(NAME).is_relative_to(cache)
 
 
-ROUNDS = {"algorithm": {"rounds": 2, "bounded": False}}
+ROUNDS = {"algorithm": {"name": "anchored", "rounds": 2, "bounded": False}}
 
 
 @pytest.mark.slow

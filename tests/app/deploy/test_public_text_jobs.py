@@ -54,7 +54,7 @@ def test_client_teaches_from_the_fine_tuned_student_that_it_receives(client, tmp
     model = {"model": "transformer", "name": name, "max_steps": 5}
     configure(client, teacher=model, data={"path": "private.csv"})
     student = f"student={{ model = 'transformer', name = '{name}', max_steps = 5 }}"
-    job = submit(root, student, "algorithm.rounds=2")
+    job = submit(root, student, "algorithm.name='anchored'", "algorithm.rounds=2")
     assert JobPlan(client, job).models
 
     run = run_job(root, job)

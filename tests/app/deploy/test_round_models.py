@@ -35,7 +35,7 @@ data.labeled = false
 data.transfer = { max_samples = 60, num_augmented = 0 }
 labels.keep = ["bad", "good"]
 privacy.allow = ["predictions", "unvalidated_rounds"]
-algorithm = [{ rounds = 2 }]
+algorithm = [{ name = "anchored", rounds = 2 }]
 method = [{ name = "cross-entropy" }]
 """
 

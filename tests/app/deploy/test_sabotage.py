@@ -232,7 +232,7 @@ def test_job_with_dp_teachers_finishes_without_a_client_that_leaves_between_sums
 
     crash_before_upload(monkeypatch, "b", round_index=1)
     monkeypatch.setattr("server.requests.NODE_WAIT_SECONDS", 0)
-    rounds = "algorithm={rounds=2, digest_epochs=1}"
+    rounds = "algorithm={name='consensus', rounds=2, digest_epochs=1}"
     job = submit(root, *JOB, DP_TEACHERS, rounds, "seeds=[0, 1]")
     runs = [run_job(root, job), run_without(root, job, "b", seed=1)]
     sums = ["".join(e["clients"]) for run in runs for e in events(run, event="secure aggregation")]

@@ -15,7 +15,7 @@ from tests.app.deploy.jobs import approve, submit
 @pytest.mark.parametrize("secure", [False, True])
 def test_early_stopping_cannot_freeze_a_teacher_in_a_secure_sum(tmp_path, secure):
     folder = deploy(root := tmp_path / "d", "allow = ['defaults', 'codistillation']")
-    rounds = "algorithm={rounds=3, revisit_epochs=0}"
+    rounds = "algorithm={name='consensus', rounds=3, revisit_epochs=0}"
     job = submit(root, rounds, f"privacy.secure_aggregation={str(secure).lower()}")
     approve(folder, job)
     client, transfer = load_client(folder / "state" / job.id / "0"), job.public[0].transfer

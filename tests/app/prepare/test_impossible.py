@@ -105,7 +105,11 @@ def test_single_round_refuses_client_and_sample_subsampling() -> None:
     """Noise calibrated to ``samples_per_round`` would exceed the budget on all samples."""
     for key in ("samples_per_round", "clients_per_round"):
         with raises(ScenarioError, key=f"algorithm.{key}", code="unused_key"):
-            plan(privacy=PATE, algorithm={"rounds": 1, key: 1}, clients={"count": 2, "quorum": 2})
+            plan(
+                privacy=PATE,
+                algorithm={"name": "consensus", "rounds": 1, key: 1},
+                clients={"count": 2, "quorum": 2},
+            )
 
 
 def test_missing_epsilon_error_points_to_the_clients_override() -> None:
@@ -144,6 +148,6 @@ def test_privacy_forecast_splits_budget_across_seeds_only_in_deployment(
 @pytest.mark.parametrize("mechanism", ["gaussian", "none"])
 def test_single_round_refuses_early_stopping(mechanism: str) -> None:
     privacy = {"mechanism": {"name": mechanism}, "epsilon": None if mechanism == "none" else 1}
-    rounds = {"rounds": 1, "patience": 1}
+    rounds = {"name": "consensus", "rounds": 1, "patience": 1}
     with raises(ScenarioError, key="algorithm.patience", code="unused_key"):
         plan(privacy=privacy, algorithm=rounds)

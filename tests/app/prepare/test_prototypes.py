@@ -63,7 +63,7 @@ def test_canary_audit_passes_but_catches_a_third_of_the_noise(tmp_path, monkeypa
 @pytest.mark.parametrize(
     ("key", "value"),
     [
-        ("algorithm", {"rounds": 2}),
+        ("algorithm", {"name": "consensus", "rounds": 2}),
         ("aggregation.robust", "median"),
         ("method.0", {"name": "lelp"}),
         ("teacher.override", [{"clients": [0], "num_features": 64}]),

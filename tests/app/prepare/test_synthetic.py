@@ -319,7 +319,7 @@ def test_dp_needs_declared_ranges_and_warns_about_noise(tmp_path):
         },
         {"method": [{"name": "knot", "weights": "bias"}], "baseline": [FEDAVG]},
         {"teacher.model": "sklearn", "teacher.max_steps": None, "clients.evaluate_student": True},
-        {"algorithm.rounds": 2, "algorithm.samples_per_round": 200},
+        {"algorithm.rounds": 2, "algorithm.samples_per_round": 200, "algorithm.name": "consensus"},
         {"server.max_samples": 60, "server.pretrain_teachers": True},
         {"privacy.statistics_only": True, "clients.evaluate_student": True},
     ],

@@ -85,7 +85,11 @@ def test_simulated_top_up_shrinks_to_the_smallest_quota(tmp_path, quota):
 def test_site_verifies_the_top_up_and_its_quota_names_the_remedy(tmp_path):
     policy = allow("unvalidated_rounds")
     client = deploy_reviews(root := tmp_path / "d", policy)
-    rounds = "algorithm.rounds=2", "privacy.allow=['predictions', 'unvalidated_rounds']"
+    rounds = (
+        "algorithm.name='anchored'",
+        "algorithm.rounds=2",
+        "privacy.allow=['predictions', 'unvalidated_rounds']",
+    )
     job = submit(root, *rounds, "data.transfer={}")
     size = len(job.public[0].transfer)
     assert size > 2000

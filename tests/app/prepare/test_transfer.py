@@ -69,7 +69,8 @@ def test_one_shot_transfer_set_is_augmented_only_on_request(model, transfer, exp
 def test_subsampled_rounds_are_refused():
     with raises(ScenarioError, key="data.transfer.num_augmented", value=5):
         config = scenario(
-            transfer={"num_augmented": 5}, algorithm={"rounds": 2, "samples_per_round": 50}
+            transfer={"num_augmented": 5},
+            algorithm={"name": "consensus", "rounds": 2, "samples_per_round": 50},
         )
         get_task(config).check(config)
 

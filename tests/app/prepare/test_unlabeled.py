@@ -133,7 +133,8 @@ def test_pretrained_teacher_is_distilled_in_rounds_with_labeled_server_data():
     labels = ["bad" if "cold" in text else "good" for text in TEXTS]
     own = pd.DataFrame({"review": [f"{text} today" for text in TEXTS], "label": labels})
     own.to_csv("own.csv", index=False)
-    result = fedkd.run("texts.toml", {"server.source": "own.csv", "algorithm.rounds": 2})
+    algorithm = {"name": "consensus", "rounds": 2}
+    result = fedkd.run("texts.toml", {"server.source": "own.csv", "algorithm": algorithm})
     assert len(read_result(result.seeds[0]).rounds) == 2
     held_out = list(result.seeds[0].public_inputs("transfer"))[80:]
     disputed = [text.endswith("7") and "cold" not in text for text in held_out]
@@ -160,7 +161,10 @@ def test_zero_test_size_leaves_all_other_labeled_samples_to_the_clients():
     [
         ({"teacher": None}, "teacher.model"),
         ({"teacher.model": "sklearn", "teacher.function": None}, "teacher.model"),
-        ({"algorithm.samples_per_round": 4}, "algorithm.samples_per_round"),
+        (
+            {"algorithm": {"name": "consensus", "samples_per_round": 4}},
+            "algorithm.samples_per_round",
+        ),
         ({"server.max_samples": 9}, "server.source"),
         ({"labels.keep": ["good", "good"]}, "labels.keep"),
         ({"labels.keep": ["yes", "no"]}, "teacher.label_map"),

@@ -256,7 +256,7 @@ def test_every_experiment_and_baseline_is_cross_validated(tmp_path):
 def test_interrupted_folds_resume_and_stay_out_of_the_ledger(tmp_path, monkeypatch):
     write_data(tmp_path / "data.csv", size=81)
     privacy = {"privacy": {"epsilon": 8.0, "secure_aggregation": True}}
-    scenario = tiny(tmp_path, TWO_FOLDS, privacy)
+    scenario = tiny(tmp_path, TWO_FOLDS, privacy, {"algorithm.name": "one-shot"})
     simulate = runner._simulate
     seeds = []
 

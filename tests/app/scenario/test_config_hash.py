@@ -61,7 +61,7 @@ def test_settings_that_change_results_change_the_hash():
         {"method": [{"name": "knot", "weights": "bias"}]},
         {"privacy": {"mechanism": {"name": "dp-sgd"}}},
         {"algorithm": {"clients_per_round": 1}},
-        {"algorithm": {"client_fraction": 1.0}},
+        {"algorithm": {"client_fraction": 0.9}},
     ]
     assert len(set(map(hash_of, changes))) == len(changes)
 

@@ -66,7 +66,10 @@ def test_run_predict_calibrate_and_audit(scenario, tmp_path):
 @pytest.mark.parametrize(
     "overrides",
     [
-        {"algorithm": {"rounds": 2, "samples_per_round": 30}, "clients.evaluate_student": True},
+        {
+            "algorithm": {"name": "consensus", "rounds": 2, "samples_per_round": 30},
+            "clients.evaluate_student": True,
+        },
         {"server": {"max_samples": 30, "pretrain_teachers": True}, "method.0.weights": "bias"},
         {"privacy.secure_aggregation": True, "baseline": [{"name": "fedavg", "num_rounds": 1}]},
         {"privacy": {"epsilon": 5000.0, "mechanism": {"name": "pate", "num_teachers": 2}}},

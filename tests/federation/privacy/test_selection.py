@@ -28,7 +28,7 @@ BUDGET = {"privacy": {"epsilon": 3}, "teacher.hidden_size": 0}
         ({"privacy.unit": "client"}, "gaussian"),
         ({"teacher.hidden_size": 4}, "dp-sgd"),
         ({"teacher.hidden_size": 4, "privacy.secure_aggregation": True}, "gaussian"),
-        ({"algorithm": {"rounds": 2}}, "dp-sgd"),
+        ({"algorithm": {"name": "consensus", "rounds": 2}}, "dp-sgd"),
         ({"aggregation.robust": "median"}, "dp-sgd"),
         ({"privacy.allowed_mechanisms": ["dp-sgd"]}, "dp-sgd"),
         ({"privacy.override": [{"clients": [1], "mechanism": {"name": "none"}}]}, "dp-sgd"),
