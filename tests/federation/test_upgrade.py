@@ -166,7 +166,7 @@ def test_fetching_a_job_with_a_removed_setting_names_a_remedy_for_the_client(tmp
 def test_job_whose_steps_have_changed_is_refused_by_both_sides(tmp_path, monkeypatch):
     client = deploy_reviews(root := tmp_path / "d")
     write_csv(root / "server/own.csv", reviews(40, "server"))
-    settings = "server.source='own.csv'", "algorithm.rounds=2"
+    settings = "server.source='own.csv'", "algorithm={name='anchored', rounds=2}"
     with monkeypatch.context() as earlier:
         earlier.setattr(Plan, "revision", 0)
         old = submit(root, *settings)
