@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import re
 import tomllib
+from copy import deepcopy
 
 import pytest
 
 from fedkd._utils.files import read_json
+from fedkd.app.run.job_export import _keep_choices
 from fedkd.app.run.run_files import prepare_run
 from fedkd.app.run.task_type import make_plan
 from fedkd.app.scenario.compatibility import check_conflicts
@@ -177,3 +179,12 @@ def test_check_describes_the_rounds_of_a_job_without_data(privacy, algorithm):
     checked = make_plan(parse_scenario(TEXTS | job))
     assert {choice.key: choice.value for choice in checked.choices}["algorithm.name"] == algorithm
     assert any(algorithm in text for title, text in checked.releases if title == "step")
+
+
+def test_exported_job_with_public_data_names_the_rounds_that_were_the_default():
+    rounds = {"name": "job", "algorithm": [{"rounds": 2}], "clients": {"count": 3}}
+    private = {"source": "private.csv", "transfer": {"source": "public.csv"}}
+    job = rounds | {"data": {"source": "public.csv", "labeled": False}}
+    _keep_choices(job, parse_scenario(deepcopy(rounds) | {"data": private}))
+    algorithm = parse_scenario(job).plan.algorithm
+    assert (algorithm.name, algorithm.rounds) == ("anchored", 2)

@@ -31,7 +31,7 @@ from tests.errors import raises, run_cli
 def test_removed_classification_key_points_to_the_changelog(key, value):
     settings = {"student.model": "transformer", "method": [{"name": "kd"}], key: value}
     with raises(ScenarioError, key=key, code="unknown_key", mentions="CHANGELOG.md"):
-        fedkd.plan("generated-emotions", settings | {"algorithm": None})
+        fedkd.plan("generated-emotions", {"algorithm": None} | settings)
 
 
 @pytest.mark.parametrize(
