@@ -42,7 +42,7 @@ from tests.app.deploy.sequences import (
 )
 from tests.app.deploy.students import download
 from tests.end_to_end.small import run
-from tests.errors import assert_refused, raises
+from tests.errors import assert_refused, raises, run_cli
 
 
 def downgrade_config(folder) -> None:
@@ -145,7 +145,7 @@ def test_old_run_is_refused_before_its_scenario_is_read(tmp_path):
     write_json(folder.manifest, read_json(folder.manifest) | {"common_values": {}})
     folder.scenario.write_text(f"rounds.count = 1\n{folder.scenario.read_text()}")
     with raises(DataError, code="outdated_run"):
-        fedkd.redistill(folder.root)
+        run_cli("audit", folder.root)
     config = {"seed": 0, "run-folder": str(folder.root)}
     with raises(DataError, code="outdated_run"):
         server_app()(None, Context(1, 1, {}, RecordDict(), config))
@@ -166,7 +166,7 @@ def test_fetching_a_job_with_a_removed_setting_names_a_remedy_for_the_client(tmp
 def test_job_whose_steps_have_changed_is_refused_by_both_sides(tmp_path, monkeypatch):
     client = deploy_reviews(root := tmp_path / "d")
     write_csv(root / "server/own.csv", reviews(40, "server"))
-    settings = "server.source='own.csv'", "algorithm.rounds=2"
+    settings = "server.source='own.csv'", "algorithm={name='anchored', rounds=2}"
     with monkeypatch.context() as earlier:
         earlier.setattr(Plan, "revision", 0)
         old = submit(root, *settings)
