@@ -24,7 +24,7 @@ from fedkd._utils.compute_settings import use_runtime
 from fedkd._utils.files import unsynced_writes
 from fedkd._utils.heartbeat import ACTIVITY
 from fedkd._utils.progress import label_stages
-from fedkd.app.scenario.load import run_dir_from_run_config
+from fedkd.app.scenario.own_code import open_flower_run
 from fedkd.cache.memory import bypass_memory_caches
 from fedkd.errors import LedgerError, rescope_error_key
 from fedkd.federation.client_config import check_agreement
@@ -56,7 +56,7 @@ from .client import Client, load_client
 from .gate import open_gate
 from .public_sets import accept_generator
 from .received_inputs import receive_input
-from .refusals import check_refusals, refusal_message, step_id
+from .refusals import check_plugins_are_unchanged, check_refusals, refusal_message, step_id
 from .secure_aggregation import SecureAggregationClient
 from .step_runner import requested_step, serve_step
 
@@ -86,7 +86,9 @@ def client_folder(context: Context) -> Path:
 @lru_cache(maxsize=8)
 def _resolve_run_dir(run: int, config: tuple[tuple[str, object], ...]) -> Path:
     """Resolve the run directory from the scenario file, cached per Flower run ID."""
-    return run_dir_from_run_config(dict(config))
+    values = dict(config)
+    with open_flower_run(values, run) as scenario:
+        return scenario.folder(int(str(values["seed"])))
 
 
 def gated(handler: Handler) -> Callable[[Message, Context], Message]:
@@ -100,6 +102,7 @@ def gated(handler: Handler) -> Callable[[Message, Context], Message]:
             client = load_client(client_folder(context))
             asked = step_id(client, message)
             check_refusals(client, asked)
+            check_plugins_are_unchanged(client)
             content = compress_reply(_reply(handler, client, message))
         except Exception as error:  # Flower would send the raw exception text to the server.
             has_data_dir = "data-dir" in context.node_config

@@ -146,7 +146,8 @@ class Client:
         """
         if self.config.deployed or self.folder.parent.name != "clients":
             return StageCache(self.root / "cache", shares_stages=False)
-        return RunDirectory(self.folder.parents[1]).cache
+        # A client's keys have its own `code_version`, which a built-in teacher does not need.
+        return replace(RunDirectory(self.folder.parents[1]).cache, version_file=None)
 
     @property
     def cache_dir(self) -> Path:

@@ -24,9 +24,10 @@ from fedkd._utils.disk import (
     is_disk_error,
     raise_if_disk_full,
 )
-from fedkd._utils.files import append_jsonl, read_jsonl
+from fedkd._utils.files import append_jsonl, read_json, read_jsonl, write_json
+from fedkd._utils.registry import plugin_hash
 from fedkd.data.types.storage import fingerprint
-from fedkd.errors import FedkdError, PolicyError
+from fedkd.errors import DeployError, FedkdError, PolicyError
 from fedkd.federation.client_config import REFUSALS_FILE
 from fedkd.federation.protocol.messages import DISCLOSED_ERRORS, ROUND, Failure, parse_request
 from fedkd.federation.protocol.request_fields import CheckedFields
@@ -37,6 +38,7 @@ from .client import Client
 logger = logging.getLogger(__name__)
 
 ERROR_LOG_FILE = "errors.log"
+_PLUGINS_FILE = "plugins.json"
 MAX_REDACTED_REFUSALS = 100
 # A step gets several attempts, because the cause may be transient, such as a lack of memory.
 MAX_STEP_FAILURES = 10
@@ -63,6 +65,27 @@ def check_refusals(client: Client, step: str = "") -> None:
                 value=count,
                 hint=f"Its operator should read {ERROR_LOG_FILE} and run `fedkd check`.",
             )
+
+
+def check_plugins_are_unchanged(client: Client) -> None:
+    """Raise :class:`DeployError` unless a deployed client has the plugins that began its job.
+
+    After an edit and a restart, new code would otherwise continue from the old code's weights.
+    """
+    if not (client.config.deployed and client.config.plugins):
+        return
+    file = client.folder / _PLUGINS_FILE
+    hashes = [plugin_hash(plugin) for plugin in client.config.plugins]
+    if not file.is_file():
+        write_json(file, hashes)
+    if not set(read_json(file)) <= set(hashes):
+        raise DeployError(
+            "A file in this client's $key has changed since the job began.",
+            key="plugins",
+            code="plugin_changed",
+            hint="Its operator can restore the file and restart the client. To use the new code, "
+            "run `fedkd deploy refresh DIR` and submit another job.",
+        )
 
 
 def step_id(client: Client, message: Message) -> str:

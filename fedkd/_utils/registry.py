@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import hashlib
 import importlib.util
+import re
 import sys
 import traceback
 from collections.abc import Iterable, Mapping
@@ -26,18 +27,27 @@ from pydantic import BaseModel, ValidationError
 from fedkd._utils.config_errors import UPGRADE_HINT, replacement_hint, suggest, translate_errors
 from fedkd._utils.remote_files import fetch_input
 from fedkd._utils.session import current_session
+from fedkd._utils.user_code import registered_functions
 from fedkd.errors import ScenarioError
 
 ConfigT = TypeVar("ConfigT", bound=BaseModel)
 T = TypeVar("T")
+_PATCH = re.compile(rb"^(\w+(\.\w+)+ *=|setattr\()", re.MULTILINE)  # as in `module.function = mine`
 
 
 @dataclass(frozen=True)
 class Plugin:
-    """An imported plugin file and the SHA-256 hash of its contents at import time."""
+    """An imported plugin file.
+
+    Attributes:
+        module: Its module.
+        sha256: The hash of its contents at import time.
+        is_patch: Whether it acts by side effects, and not only where a setting names it.
+    """
 
     module: ModuleType
     sha256: str
+    is_patch: bool
 
 
 _plugins: dict[Path, Plugin] = {}
@@ -70,6 +80,10 @@ class Registry(Generic[T]):
             builtin: type[T] = _import_class(self.builtin_paths[name])
             return builtin
         return self._plugin_classes().get(name) or self._load_entry_point(name)
+
+    def is_third_party(self, name: str) -> bool:
+        """Return whether a name belongs to a plugin, an entry point or a class in memory."""
+        return name not in self.builtin_paths and self.find(name) is not None
 
     def parse(self: Registry[ConfigT], table: Mapping[str, Any], path: str) -> ConfigT:
         """Instantiate the class named in a scenario table. See :func:`parse_config`."""
@@ -252,16 +266,9 @@ def plugin_modules(files: Iterable[str]) -> list[ModuleType]:
     return [_plugins[path].module for path in map(Path, files) if path in _plugins]
 
 
-def patching_plugins() -> list[ModuleType]:
-    """Return the imported plugins that define no configuration class, so act by side effects."""
-    return [
-        plugin.module
-        for plugin in _plugins.values()
-        if not any(
-            isinstance(value, type(BaseModel)) and value.__module__ == plugin.module.__name__
-            for value in vars(plugin.module).values()
-        )
-    ]
+def patching_plugins() -> list[str]:
+    """Return the hashes of the imported plugins that act by side effects, so may affect any row."""
+    return sorted(plugin.sha256 for plugin in _plugins.values() if plugin.is_patch)
 
 
 def _import_file(original: Path, path: Path) -> Plugin:
@@ -273,7 +280,8 @@ def _import_file(original: Path, path: Path) -> Plugin:
         raise ScenarioError(
             "The plugin $value is not a Python file.", key="plugins", value=str(path), hint=hint
         )
-    sha256 = hashlib.sha256(path.read_bytes()).hexdigest()
+    source = path.read_bytes()
+    functions = registered_functions()
     module = importlib.util.module_from_spec(spec)
     sys.modules[name] = module
     try:
@@ -290,4 +298,16 @@ def _import_file(original: Path, path: Path) -> Plugin:
             value=str(path),
             hint="Install that module, or add its directory to PYTHONPATH." if is_missing else None,
         ) from error
-    return Plugin(module, sha256)
+    has_names = registered_functions() != functions or any(
+        map(_extends_fedkd, vars(module).values())
+    )
+    is_patch = not has_names or bool(_PATCH.search(source))
+    return Plugin(module, hashlib.sha256(source).hexdigest(), is_patch)
+
+
+def _extends_fedkd(value: object) -> bool:
+    """Return whether a value is a third-party subclass of one of fedkd's classes."""
+    if not isinstance(value, type):
+        return False
+    is_ours = [kind.__module__.startswith("fedkd.") for kind in value.__mro__]
+    return any(is_ours) and not is_ours[0]

@@ -1,4 +1,4 @@
-"""The Python objects of the current ``fedkd.run`` call, which a scenario refers to by name."""
+"""The current command's code version, and the Python objects that its scenario names."""
 
 from __future__ import annotations
 
@@ -7,21 +7,33 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass, field
 from typing import Any
+from uuid import uuid4
 
 from fedkd._utils.context_variables import set_temporarily
 from fedkd._utils.user_code import RunFunctions
 
 SESSION_MODULE = "__session__"  # pseudo-module in `teacher.function`
+FRESH_PREFIX = "fresh-"  # marks a version that also applies to built-in code
+
+
+def draw_version(*, fresh: bool = False) -> str:
+    """Return a new ``run.code_version``. It starts with a letter, so ``--set`` needs no quotes."""
+    return f"{FRESH_PREFIX if fresh else 'v'}{uuid4().hex[:12]}"
 
 
 @dataclass
 class Session:
-    """Teacher functions, module factories, classes and a partitioner that exist only in memory."""
+    """Teacher functions, module factories, classes and a partitioner that exist only in memory.
+
+    Attributes:
+        version: The ``run.code_version`` that this command uses if it needs one and none is stated.
+    """
 
     functions: dict[str, Callable[..., Any]] = field(default_factory=dict)
     modules: RunFunctions = field(default_factory=RunFunctions)
     classes: dict[str, type] = field(default_factory=dict)
     partition: Callable[..., Any] | None = None
+    version: str = field(default_factory=draw_version)
 
 
 _current: ContextVar[Session | None] = ContextVar("session", default=None)
@@ -33,7 +45,7 @@ def current_session() -> Session:
 
 
 @contextmanager
-def open_session() -> Iterator[Session]:
-    """Activate a new registry of the Python objects passed to ``fedkd.run``."""
-    with set_temporarily(_current, Session()):
+def open_session(*, fresh: bool = False) -> Iterator[Session]:
+    """Start a command, with a new version and no Python objects. ``fresh`` is ``--fresh``."""
+    with set_temporarily(_current, Session(version=draw_version(fresh=fresh))):
         yield current_session()

@@ -1,7 +1,7 @@
 """The module factories and training steps that this machine knows, by name.
 
 Jobs and saved models hold only names, which are looked up here and never imported. A function that
-is passed to ``fedkd.run`` is called "name@fingerprint", so that other code means other settings.
+is passed to ``fedkd.run`` is called "name@tag", so that it does not replace another call's function.
 """
 
 from __future__ import annotations
@@ -16,6 +16,7 @@ from fedkd.errors import ArgumentError, ScenarioError
 Function = Callable[..., Any]
 FunctionT = TypeVar("FunctionT", bound=Function)
 ENTRY_POINT_GROUP = "fedkd.modules"
+STOCK_TAG = "stock-"  # begins the tag of an estimator that consists of scikit-learn's own classes
 
 _functions: dict[str, Function] = {}
 
@@ -49,13 +50,23 @@ def register(function: FunctionT, name: str | None = None) -> FunctionT:
 
 
 def short_name(reference: str) -> str:
-    """Return a function's name without any fingerprint."""
+    """Return a function's name without any tag."""
     return reference.partition("@")[0]
 
 
-def is_fingerprinted(reference: str) -> bool:
-    """Return whether a name has the fingerprint of this process's code, unlike one from a job."""
+def is_tagged_here(reference: str) -> bool:
+    """Return whether this process has given a name its tag, unlike one from a job or a file."""
     return reference != short_name(reference) and reference in _functions
+
+
+def is_stock_estimator(reference: str) -> bool:
+    """Return whether a name stands for an estimator that its tag identifies completely."""
+    return is_tagged_here(reference) and reference.partition("@")[2].startswith(STOCK_TAG)
+
+
+def registered_functions() -> dict[str, Function]:
+    """Return a copy of this process's functions, by name."""
+    return dict(_functions)
 
 
 def find_function(reference: str, key: str) -> Function:

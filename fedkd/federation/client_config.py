@@ -191,7 +191,7 @@ class ClientConfig:
         requires_dp: Whether the job requires DP of all its clients, unlike this client's policy,
             which binds only itself. Approvals by fedkd 0.9.0 and earlier have None.
         sum_weighting: The only weighting of masked predictions that the client accepts.
-        code_version: The scenario's ``run.code_version``, for the cache keys of custom teachers.
+        code_version: For the cache keys of a client that runs the user's own code.
         deployed: Whether the privacy noise is random. In simulations it depends on the seed,
             so that runs are reproducible.
         plugins: Python files to import, chosen by the operator or by a simulated scenario.

@@ -70,12 +70,14 @@ class JobDraft:
         setup: Its public data.
         plugins: This machine's plugin files.
         job: The job without clients, which is the same on all machines.
+        stated_version: The ``run.code_version`` that the user has set, if any.
     """
 
     scenario: AnyScenario
     setup: ServerSetup[Any]
     plugins: list[str]
     job: Job
+    stated_version: str | None
 
     @classmethod
     def load(cls, values: Table) -> Self:
@@ -88,6 +90,7 @@ class JobDraft:
         run = subtable(values, "run")
         run["backend"] = "remote"
         run.setdefault("timeout", DEFAULT_TIMEOUT)
+        stated_version = run.get("code_version")
         if plugins:
             run.setdefault("code_version", digest([plugin_hash(file) for file in plugins]))
         save_frames(values)
@@ -108,7 +111,7 @@ class JobDraft:
             public=public,
             revision=scenario.plan.revision,
         )
-        return cls(scenario, setup, plugins, job)
+        return cls(scenario, setup, plugins, job, stated_version)
 
     @property
     def seed(self) -> int:

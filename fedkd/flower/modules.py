@@ -12,7 +12,7 @@ from torch import nn
 from fedkd._utils.compute_settings import use_runtime
 from fedkd._utils.user_code import Function
 from fedkd.app.infer.python_inputs import ScenarioLike
-from fedkd.app.infer.python_models import try_factory
+from fedkd.app.infer.python_models import TAG_LENGTH, try_factory
 from fedkd.app.prepare.classifier_data import check_student_module
 from fedkd.app.run.run_result import find_student_dir
 from fedkd.app.scenario.config import AnyScenario, Scenario
@@ -25,14 +25,14 @@ from fedkd.models.serialization import read_metadata, read_weights
 
 
 def shared_fingerprint(function: Function) -> str:
-    """Hash source code and layers, which unlike bytecode and weights are equal on all machines."""
+    """Hash source code and layers, so that a node notices if the server has another module."""
     source = ""
     with suppress(OSError, TypeError):  # It is an object, or was typed at a prompt.
         source = inspect.getsource(function)
     module = try_factory(function) or nn.Identity()
     layers = [type(layer).__name__ for layer in module.modules()]
     shapes = [list(p.shape) for p in module.parameters() if not nn.parameter.is_lazy(p)]
-    return digest([source, layers, shapes])
+    return digest([source, layers, shapes])[:TAG_LENGTH]
 
 
 def check_module(scenario: AnyScenario, public: PublicSets) -> None:

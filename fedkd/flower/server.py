@@ -20,6 +20,7 @@ from fedkd.app.infer.python_inputs import ScenarioLike, snapshot_dir
 from fedkd.app.run.run_files import write_scenario
 from fedkd.app.run.run_result import RunResults
 from fedkd.app.run.task_type import get_task
+from fedkd.app.scenario.own_code import runs_own_code
 from fedkd.callbacks import Callback, CallbackList
 from fedkd.errors import DeployError, Notice, QuorumError
 from fedkd.federation.deployment_settings import PROTOCOL_VERSION, WORK_DIR
@@ -50,7 +51,8 @@ def run_server(
     """Run a scenario in your Flower ServerApp, with nodes that run :func:`client_app`.
 
     The first call waits for ``clients.count`` nodes. Another call with the same scenario resumes
-    the run, or returns its results with a warning if it has finished.
+    the run, or returns its results with a warning if it has finished. If the scenario has your own
+    code, such as a module, a finished run is only returned if it states ``run.code_version``.
 
     Args:
         grid: Flower's connection to the nodes.
@@ -91,8 +93,7 @@ def run_server(
         callback = CallbackList(callbacks)
         callback.on_train_begin(draft.seed)
         if reused:
-            text = f"Reused the finished run in {folder.root}. {NEW_RUN_HINT}"
-            warn_all([Notice(text, code="run_reused")])
+            warn_all([_check_reuse(draft, folder)])
             for metrics in read_rounds(folder):
                 callback.on_round_end(metrics)
         else:
@@ -103,6 +104,27 @@ def run_server(
         callback.on_train_end(draft.seed)
         modules.update_module(scenario, folder.root)
         return _load_results(draft, folder, reused)
+
+
+def _check_reuse(draft: JobDraft, folder: RunDirectory) -> Notice:
+    """Return the warning about a reused run, or raise if the user's code may have changed.
+
+    A simulation would draw a new version here. A server must not, because each new job costs the
+    nodes privacy, and they have only consented to the one that their own scenario describes.
+    """
+    version = draft.stated_version
+    if not version and runs_own_code(draft.scenario):
+        raise DeployError(
+            "The run in $value has finished, but your code may have changed, and $key is not set.",
+            key="run.code_version",
+            value=str(folder.root),
+            code="missing_key",
+            hint="To train again, set it on the server and all nodes, and change it along with "
+            "your code. `fedkd.load_student` reads the finished student from that directory.",
+        )
+    stated = f", which has the `run.code_version` {version!r}" if version else ""
+    text = f"Reused the finished run in {folder.root}{stated}. {NEW_RUN_HINT}"
+    return Notice(text, code="run_reused")
 
 
 def _enroll(grid: Grid, draft: JobDraft) -> Roster:

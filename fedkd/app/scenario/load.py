@@ -66,11 +66,6 @@ def scenario_from_run_config(config: Mapping[str, object]) -> AnyScenario:
     return read_scenario(str(config["scenario"]), overrides)
 
 
-def run_dir_from_run_config(config: Mapping[str, object]) -> Path:
-    """Return the run directory that the ServerApp creates for a Flower run config."""
-    return scenario_from_run_config(config).folder(int(str(config["seed"])))
-
-
 def load_trial(path: str | Path, overrides: Sequence[str], changes: Sequence[str]) -> AnyScenario:
     """Load a trial's scenario, treating values swept by the scenario file as set in that file."""
     keys = [override.partition("=")[0].strip().replace('"', "") for override in overrides]

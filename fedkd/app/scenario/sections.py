@@ -268,8 +268,14 @@ class BaseScenario(BaseConfig):
         vars(self).pop("input_hashes", None)
 
     def folder(self, seed: int | None = None) -> Path:
-        """Return the results directory of these settings and input files, or of one seed."""
-        base = Path(self.run.output_dir) / self.name / run_hash(self.config_hash, self.input_hashes)
+        """Return the results directory of these settings and input files, or of one seed.
+
+        A simulation also gets another directory after an upgrade of fedkd or a numerical library.
+        """
+        name = self.config_hash
+        if self.run.backend != "remote":
+            name = run_hash(name, self.input_hashes)
+        base = Path(self.run.output_dir) / self.name / name
         return base if seed is None else base / str(seed)
 
 

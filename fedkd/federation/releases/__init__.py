@@ -51,6 +51,9 @@ class _StatisticRegistry(Registry[Statistic]):
 
         return declare_statistic(kind)  # Its module imports PyTorch.
 
+    def is_third_party(self, name: str) -> bool:
+        return super().is_third_party(name) and name not in self.built_in()
+
     def names(self) -> tuple[str, ...]:
         fitted = (kind.statistic for kind in GENERATORS.classes().values())
         return tuple(sorted({*super().names(), *fitted}))

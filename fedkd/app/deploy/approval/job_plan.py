@@ -56,6 +56,7 @@ from fedkd.federation.client_config import (
     ClientConfig,
     check_teacher_is_isolated,
     is_teacher_paid,
+    read_client_values,
 )
 from fedkd.federation.deployment_settings import STATE_DIR, check_model_section
 from fedkd.federation.privacy import policy as policies
@@ -87,6 +88,7 @@ from fedkd.federation.splits import EARLIER_SPLIT_FILE, Splits
 from fedkd.federation.teacher_rounds import TeacherRounds
 from fedkd.models import ModelConfig, TrainableModel, parse_model, parse_teacher
 from fedkd.models.architecture import describe_round_model, round_model
+from fedkd.models.own_code import is_own_model
 
 TEXTS_DIR = "texts"
 MECHANISM_FILE = "mechanism.json"
@@ -454,8 +456,8 @@ class JobPlan:
         if config.has_transport_loss:
             cost = public.ground_cost or (1 - np.eye(len(public.class_names))).tolist()
             config = replace(config, ground_cost=tuple(map(tuple, cost)))
-        teacher_dir = f"../../{TEACHERS_DIR}/{self._teacher_id(config, setup)}"
         run_dir = self.state / self.job.id / str(seed)
+        teacher_dir = self._teacher_dir(config, setup, run_dir)
         check_earlier_approval(run_dir, teacher_dir)
         if self.policy.protected_unit and get_mechanism(self.policy).trains_teacher:
             check_teacher_is_isolated(config.teacher, (run_dir / teacher_dir).resolve())
@@ -464,6 +466,23 @@ class JobPlan:
             client_admission(config, self.policy)
         )
         return SeedPlan(run_dir, replace(config, teacher_dir=teacher_dir), setup, steps)
+
+    def _teacher_dir(
+        self, config: ClientConfig, setup: ClientSetup[AnyScenario], run_dir: Path
+    ) -> str:
+        """Return the teacher's directory, relative to ``run_dir``. Jobs can share it.
+
+        An operator declares an edit of own code with ``fedkd deploy refresh``. A node of a Flower
+        app has no such command, so each of its jobs trains such a teacher again.
+        """
+        shared = f"../../{TEACHERS_DIR}/{self._teacher_id(config, setup)}"
+        is_flower_node = not self.settings.server
+        if not (is_flower_node and is_own_model(config.teacher.settings)):
+            return shared
+        is_approved = (run_dir / CLIENT_CONFIG_FILE).is_file()
+        if is_approved and read_client_values(run_dir)["teacher_dir"] == shared:
+            return shared  # fedkd 0.9.0 began this job.
+        return f"{shared}-{self.job.id}"
 
     def _teacher_id(self, config: ClientConfig, setup: ClientSetup[AnyScenario]) -> str:
         """Name a teacher after its public inputs and the data version, never the data itself."""
