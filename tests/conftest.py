@@ -215,12 +215,11 @@ def reset_logging() -> Iterator[None]:
 def forget_patching_plugins() -> Iterator[None]:
     """Unload the plugins that act by side effects, once their tests are done.
 
-    Every cache key hashes their sources and imports, which would slow all later runs severalfold.
+    They are part of every cache key of this process.
     """
     yield
-    patching = registry.patching_plugins()
     for path, plugin in list(registry._plugins.items()):
-        if plugin.module in patching:
+        if plugin.is_patch:
             del registry._plugins[path]
 
 

@@ -1,7 +1,7 @@
 """The module factories and training steps that this machine knows, by name.
 
 Jobs and saved models hold only names, which are looked up here and never imported. A function that
-is passed to ``fedkd.run`` is called "name@tag", so that it does not replace another call's function.
+is passed to ``fedkd.run`` is called "name@tag", so that it cannot replace that of another call.
 """
 
 from __future__ import annotations

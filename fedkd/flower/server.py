@@ -113,7 +113,7 @@ def _check_reuse(draft: JobDraft, folder: RunDirectory) -> Notice:
     nodes privacy, and they have only consented to the one that their own scenario describes.
     """
     version = draft.stated_version
-    if not version and runs_own_code(draft.scenario):
+    if not version and (draft.plugins or runs_own_code(draft.scenario)):
         raise DeployError(
             "The run in $value has finished, but your code may have changed, and $key is not set.",
             key="run.code_version",

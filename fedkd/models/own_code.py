@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 from fedkd._utils.files import read_json_or_none
 from fedkd._utils.user_code import is_stock_estimator
-from fedkd.models import MODELS
+from fedkd.cache.stages import StageCache
+from fedkd.config import BaseConfig
+from fedkd.models import MODELS, ModelConfig
 from fedkd.models.serialization import METADATA_FILE
 
 
@@ -39,3 +42,17 @@ def is_own_saved_model(folder: Path) -> bool:
         for part in parts
         if isinstance(part, dict)
     )
+
+
+def cache_for(
+    cache: StageCache, model: ModelConfig, method: BaseConfig | None = None
+) -> StageCache:
+    """Return the cache for a stage that trains this model, perhaps with a distillation method.
+
+    If both are built in, the stage is reused even beside the user's own code.
+    """
+    # A class that is passed in Python is registered through a subclass, so look at the bases too.
+    bases = (kind for part in (model, method) for kind in type(part).__mro__)
+    modules = (kind.__module__ for kind in bases if issubclass(kind, BaseConfig))
+    is_shipped = all(module.startswith("fedkd.") for module in modules)
+    return replace(cache, is_built_in=is_shipped and not is_own_model(dict(model)))

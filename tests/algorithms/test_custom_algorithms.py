@@ -69,13 +69,14 @@ def test_dropout_stops_a_required_step_unless_the_quorum_allows_it(tmp_path):
 def test_author_sees_a_steps_exception_and_can_resume(tmp_path, monkeypatch):
     monkeypatch.setenv("TOY_FAILS", "1")
     with raises(QuorumError, mentions=["ZeroDivisionError", "secret-cell", "toy.py:"]):
-        fedkd.run(toy(tmp_path))
+        fedkd.run(toy(tmp_path), {"run.code_version": "1"})
     survived = fedkd.run(toy(tmp_path, required=False))
     assert any("secret-cell" in warning for warning in survived.warnings)
     assert "secret-cell" not in survived.report.read_text()
     assert "Traceback" in (survived.seeds[0].client(0) / "errors.log").read_text()
     monkeypatch.delenv("TOY_FAILS")
-    assert fedkd.run(toy(tmp_path)).arrays["totals"].tolist() == [4, 12]
+    resumed = fedkd.run(toy(tmp_path), {"run.code_version": "1"})
+    assert resumed.arrays["totals"].tolist() == [4, 12]
 
 
 @pytest.mark.slow

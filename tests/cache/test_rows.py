@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import shutil
 import sys
 from pathlib import Path
 from unittest.mock import Mock
@@ -17,13 +18,12 @@ from fedkd.algorithms import ClientModel
 from fedkd.algorithms.fd import FD as FDAlgorithm  # noqa: N811
 from fedkd.app.audit.run import audit_run
 from fedkd.app.run import row_cache, runner
-from fedkd.app.run.row_key import has_unversioned_teacher
 from fedkd.cache import keys
 from fedkd.federation.privacy.ledger_comparison import check_ledgers_match, compare_ledgers
-from fedkd.federation.run_directory import RESTART_FILE
+from fedkd.methods.baselines import CrossEntropy
 from fedkd.results.seed_result import read_result
 from tests.algorithms.copies import source
-from tests.cache.tiny import TOPICS, VALIDATED_SIZE, tiny, write_data
+from tests.cache.tiny import TOPICS, VALIDATED_SIZE, computed, tiny, write_data
 
 FD = {"name": "fd", "rounds": 2, "epochs": 1}
 PROTO = {"name": "fedproto", "rounds": 1, "epochs": 1, "dim": 4}
@@ -76,7 +76,6 @@ def contents(results):
         if file.is_symlink():
             found[name] = file.resolve(strict=True).relative_to(root.resolve())
         elif ".stages" in name or file.name in (
-            RESTART_FILE,
             "scenario.toml",
             "gradient_steps.jsonl",
         ):
@@ -103,7 +102,8 @@ def assert_same_as_trained(compare, monkeypatch, results, algorithms, changes):
     summary = read_json(results.folder / "summary.json")
     for experiment in (results.seeds[0], *results.seeds[0].other_experiments()):
         check_ledgers_match(compare_ledgers(experiment.root))
-    again, _ = compare(algorithms, changes, fresh=True)
+    shutil.rmtree(results.folder)
+    again, _ = compare(algorithms, changes)
     trained = contents(again)
     assert reused.keys() == trained.keys()
     for name, content in trained.items():
@@ -179,25 +179,33 @@ def test_fresh_trains_again(compare):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("edited", ["mine.py", "row_helper.py", "row_lazy_helper.py"])
-def test_edited_plugin_trains_only_its_own_row(edited, compare, tmp_path, monkeypatch):
+@pytest.mark.parametrize(("version", "edited"), [("1", "mine.py"), (None, "row_helper.py")])
+def test_edited_plugin_trains_only_its_own_row(version, edited, compare, tmp_path, monkeypatch):
     text = re.sub(r"(?m)^    name: .*$", '    name: str = "mine"', source("fd"))
-    text += "\nfrom row_helper import A\ndef later():\n    import row_lazy_helper\n"
-    for name, code in (("mine", text), ("row_helper", "A = 1\n"), ("row_lazy_helper", "")):
+    text += "\nfrom row_helper import A\n"
+    for name, code in (("mine", text), ("row_helper", "A = 1\n")):
         (tmp_path / f"{name}.py").write_text(code, "utf-8")
     monkeypatch.syspath_prepend(tmp_path)
 
     def run_in_new_process():
         monkeypatch.setattr(registry, "_plugins", {})
         monkeypatch.delitem(sys.modules, "row_helper", raising=False)
-        keys._first_hash.cache_clear()
-        plugins = {"plugins": [str(tmp_path / "mine.py")]}
+        plugins = {"plugins": [str(tmp_path / "mine.py")], "run.code_version": version}
         return compare([FD | {"name": "mine"}, PROTO], plugins)[1]
 
     assert run_in_new_process() == ["fedproto", "mine"]
     with (tmp_path / edited).open("a") as file:
         file.write("B = 2\n")
     assert run_in_new_process() == ["mine"]
+
+
+def test_own_method_trains_no_built_in_student_that_shares_its_run(compare):
+    class Mine(CrossEntropy):
+        """Its loss could read anything."""
+
+    changes = STUDENTS | {"method": [Mine, "cross-entropy"]}
+    compare([ONE_SHOT], changes)
+    assert computed(compare([ONE_SHOT], changes)[0].folder) == {"rows": 1, "students": 1}
 
 
 def test_class_in_memory_is_trained_each_time_but_not_the_rows_beside_it(compare):
@@ -230,14 +238,6 @@ def test_row_that_resumed_with_other_code_is_not_cached(compare, monkeypatch):
     monkeypatch.setattr(row_cache, "row_key", lambda *parts: keys.digest([row_key(*parts), "new"]))
     assert compare([FD])[1] == ["fd"]
     assert compare([FD], {"name": "other"})[1] == ["fd"]
-
-
-def test_teacher_function_of_a_single_client_needs_a_version(tmp_path):
-    function = {"model": "callable", "function": "tests.custom_teacher:guess_moods"}
-    changes = {"teacher.override": [{"clients": [1], **function}]}
-    assert has_unversioned_teacher(tiny(tmp_path, changes))
-    assert not has_unversioned_teacher(tiny(tmp_path, changes, {"run.code_version": "1"}))
-    assert not has_unversioned_teacher(tiny(tmp_path))
 
 
 def test_row_that_lost_a_client_to_a_crash_is_not_cached(compare, monkeypatch):

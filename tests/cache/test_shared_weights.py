@@ -15,10 +15,8 @@ from fedkd._utils import shared_weights
 from fedkd._utils.files import hash_file, write_secret, write_text
 from fedkd._utils.shared_weights import check_shared_weights, unseal
 from fedkd.app.run.calibrate import calibrate_student
-from fedkd.app.run.restart import Restart
 from fedkd.cache.stages import StageCache
 from fedkd.errors import ModelError
-from fedkd.federation.run_directory import RunDirectory
 from fedkd.models.safe_load import pack_weights
 from fedkd.models.serialization import WEIGHTS_FILE
 from tests.cache.tiny import VALIDATED_SIZE, complete, computed, tiny, write_data
@@ -127,9 +125,7 @@ def test_predictions_are_stored_once_and_outlast_the_cache(algorithm, tmp_path):
         fedkd.run(second)
     with raises(ModelError, key="predictions"):
         fedkd.redistill(other, {"student.epochs": 3})
-    fedkd.run(second, fresh=True)
-    assert pack_weights(other / "student") == expected
-    assert Restart.read(RunDirectory(other)).kept == [".gitignore"]
+    assert pack_weights(fedkd.run(second, fresh=True).seeds[0].root / "student") == expected
 
 
 @pytest.mark.slow
@@ -153,8 +149,7 @@ def test_runs_share_a_student_until_it_is_saved_or_damaged(tmp_path):
         fedkd.load_student(other)
     with raises(ModelError, code="weights_changed"):
         fedkd.run(second)
-    fedkd.run(second, fresh=True)
-    assert pack_weights(other) == expected
+    assert pack_weights(fedkd.run(second, fresh=True).seeds[0].root / "student") == expected
 
 
 @pytest.mark.slow

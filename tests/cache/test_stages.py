@@ -13,7 +13,6 @@ import pytest
 
 import fedkd
 from fedkd._utils import registry
-from fedkd.app.run import run_result
 from fedkd.cache import keys
 from fedkd.cache.stages import StageCache
 from fedkd.cache.text_embeddings import cached_results
@@ -28,7 +27,7 @@ from tests.cache.tiny import (
     write_data,
 )
 from tests.end_to_end.small import write_scenario
-from tests.errors import codes, run_cli
+from tests.errors import run_cli
 
 PLUGIN = """
 from typing import Literal
@@ -78,18 +77,19 @@ def test_corrupt_row_is_recomputed_alone(tmp_path):
     assert found == {"first": b"new", "second": b"second"}
 
 
-@pytest.mark.parametrize("changed", ["code_hash", "_library_versions"])
-def test_new_code_invalidates_entries_and_interrupted_runs(changed, tmp_path, monkeypatch):
+@pytest.mark.parametrize("changed", ["code_hash", "library_versions"])
+def test_upgrade_invalidates_entries_and_simulations_but_not_deployments(
+    changed, tmp_path, monkeypatch
+):
+    def folders():
+        return [tiny(tmp_path, {"run.backend": name}).folder() for name in ("inline", "remote")]
+
     run_stage(tmp_path / "a", calls := [])
+    simulated, deployed = folders()
     monkeypatch.setattr(keys, changed, lambda: "upgraded")
     run_stage(tmp_path / "a", calls)
     assert len(calls) == 2
-
-
-def test_finished_run_of_another_version_is_flagged(completed_run, monkeypatch):
-    assert "code_changed" not in codes(run_result.run_warnings([completed_run]))
-    monkeypatch.setattr(run_result, "code_hash", lambda: "upgraded")
-    assert "code_changed" in codes(run_result.run_warnings([completed_run]))
+    assert simulated not in folders() and deployed in folders()
 
 
 def test_deleting_the_cache_affects_only_later_runs(tmp_path):
@@ -161,11 +161,12 @@ def test_private_releases_are_identical_after_cache_corruption(tmp_path):
 @pytest.mark.parametrize("version", [None, "1"])
 @pytest.mark.slow
 def test_function_teachers_are_shared_only_with_a_code_version(version, tmp_path):
-    teacher = {"model": "callable", "function": f"{__name__}:guess"}
+    teacher = {"clients": [0], "model": "callable", "function": f"{__name__}:guess"}
     for name in ("first", "second"):
-        changes = {"name": name, "teacher": teacher, "run.code_version": version}
+        changes = {"name": name, "teacher.override": [teacher], "run.code_version": version}
         folder = complete(tiny(tmp_path, changes))
-    assert ("predictions" in computed(folder.root)) == (version is None)
+    assert ("predictions" in computed(folder.client(0))) == (version is None)
+    assert not computed(folder.client(1))  # Its teacher is built in.
 
 
 def guess(texts: list[str]) -> list[dict[str, float]]:
@@ -183,7 +184,5 @@ def test_editing_a_module_imported_by_a_plugin_retrains_only_its_student(tmp_pat
         (tmp_path / "cache_test_helper.py").write_text(f"SCALE = {scale}")
         sys.modules.pop("cache_test_helper", None)
         monkeypatch.setattr(registry, "_plugins", {})  # as in a new process
-        keys._first_hash.cache_clear()
         folders.append(complete(tiny(tmp_path, changes, {"name": scale})))
     assert computed(folders[1].root) == {"students": 3}  # students 0 and 1, and the final one
-    assert tiny(tmp_path, changes, {"name": "1"}).folder(0) != folders[0].root

@@ -28,10 +28,10 @@ def test_embeddings_depend_on_their_own_sources_and_libraries_only(tmp_path, mon
     monkeypatch.setattr(keys, "code_hash", lambda: "upgraded")
     assert count_calls() == 1
     assert count_calls(encoder="b") == 2
-    original = keys._first_hash
-    monkeypatch.setattr(keys, "_first_hash", lambda f: f.name == "errors.py" or original(f))
+    original = keys._hash_once
+    monkeypatch.setattr(keys, "_hash_once", lambda f: f.name == "errors.py" or original(f))
     assert count_calls() == 3
-    monkeypatch.setattr(keys, "_library_versions", lambda: ["upgraded"])
+    monkeypatch.setattr(keys, "library_versions", lambda: ["upgraded"])
     assert count_calls() == 4
 
 

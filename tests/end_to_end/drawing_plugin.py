@@ -49,7 +49,7 @@ def scenario(out: Path, **run):
             {"name": "drawing", "display_name": "long"},
             {"name": "drawing", "display_name": "short", "rounds": 1},
         ],
-        "run": {"output_dir": str(out), **run},
+        "run": {"output_dir": str(out), "code_version": "1", **run},
     }
 
 

@@ -292,15 +292,17 @@ def test_concurrent_sweep_trials_train_each_teacher_once(out, monkeypatch):
     assert sorted(reused) == [False] * 4 + [True] * 8
 
 
-def test_fresh_sweep_replaces_the_workers_stages_and_still_shares_them(out, tmp_path, monkeypatch):
-    def sweep(backend, epochs, **flags):
+def test_sweep_computes_own_code_again_on_the_workers_and_still_shares_it(
+    out, tmp_path, monkeypatch
+):
+    def sweep(backend, epochs):
         changes = {"plugins": [str(out / "plugin.py")], "clients.count": 2}
         changes |= {"teacher.model": "reseeded", "teacher.hidden_size": 4}
         scenario = tiny(out, changes, {"run": options(out, backend, baselines=False)}, public=True)
         plan = plan_sweep(
             write_scenario(out / "s.toml", scenario), grid=[f"student.epochs={epochs}"]
         )
-        run_sweep(plan, **flags)
+        run_sweep(plan)
         return [read_json(trial.folders[0].result)["hashes"] for trial in plan.trials]
 
     monkeypatch.delenv("FEDKD_CACHE")
@@ -310,9 +312,9 @@ def test_fresh_sweep_replaces_the_workers_stages_and_still_shares_them(out, tmp_
     with ray_engine.open_ray(ExecutionConfig(**options(out))):
         stale = sweep("ray", [1])
         (tmp_path / "seed").write_text("2")
-        hashes = sweep("ray", [1, 2], fresh=True) + sweep("ray", [3])
-    assert hashes == sweep("inline", [1, 2, 3]) and hashes[:1] != stale
-    assert computed(out / "ray")["teachers"] == 2
+        hashes = sweep("ray", [1, 2])
+    assert hashes == sweep("inline", [1, 2]) and hashes[:1] != stale
+    assert computed(out / "ray")["teachers"] == 4  # of two clients, once per sweep
 
 
 def test_sweep_with_a_shared_row_and_random_draws_matches_inline_after_a_kill(out, monkeypatch):

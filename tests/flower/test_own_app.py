@@ -108,6 +108,25 @@ def test_module_gets_the_students_weights(data, tmp_path):
     probs = module(torch.tensor(ROWS.to_numpy(np.float32))).softmax(dim=1).detach()
     np.testing.assert_allclose(probs, result.student.predict_proba(ROWS), atol=1e-5)
     torch.testing.assert_close(app.nodes[0].scenario["student"]["model"].state_dict(), untrained)
+    with raises(DeployError, key="run.code_version"):  # The module may have been edited since.
+        app.connect().run()
+
+
+@pytest.mark.slow
+def test_new_code_version_trains_the_nodes_modules_again(tmp_path):
+    def step(module, inputs, loss_fn):
+        return loss_fn(module(sign * inputs))
+
+    teacher = {"model": lambda: nn.Linear(2, 2), "training_step": step}
+    teacher |= {"max_steps": 20, "learning_rate": 0.1}
+    scores = []
+    for sign in (1, -1):
+        changes = {"teacher": teacher, "clients.count": 2, "run.code_version": str(sign)}
+        app = App(tmp_path, UNWEIGHTED | changes, SITES[::2])
+        scores.append(accuracy(app.run().student))
+    assert scores[0] > 0.8 and scores[1] < 0.2
+    with pytest.warns(RuntimeWarning, match="'-1'"):
+        assert app.connect().run().reused_seeds == (0,)
 
 
 @pytest.mark.slow

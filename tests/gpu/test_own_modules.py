@@ -8,8 +8,8 @@ import torch
 from torch import nn
 
 import fedkd
-from fedkd.app.infer.python_models import code_fingerprint
 from fedkd.data.types.array import Arrays
+from fedkd.flower.modules import shared_fingerprint
 from fedkd.models.training import trainer
 from tests.gpu.device import CUDA, as_default_device
 from tests.models.own_modules import Net, X, Y, built, settings_of
@@ -68,7 +68,7 @@ def test_weights_that_are_drawn_on_the_gpu_are_seeded():
     for _ in range(2):
         torch.rand(1, device=CUDA)
         state = torch.cuda.get_rng_state()
-        outcomes.append((code_fingerprint(factory), built(factory).module[1].weight.tolist()))
+        outcomes.append((shared_fingerprint(factory), built(factory).module[1].weight.tolist()))
         assert torch.cuda.get_rng_state().equal(state)
     assert outcomes[0] == outcomes[1]
 

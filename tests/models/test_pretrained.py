@@ -24,6 +24,7 @@ from fedkd.models.hf.sentence_encoder import SentenceEncoder, embed_texts, load_
 from fedkd.models.hf.tokenization import tokenize, train_tokenizer
 from fedkd.models.hf.transformer import Transformer
 from fedkd.models.training import trainer
+from tests.cache.tiny import tiny
 from tests.errors import raises
 from tests.fake_hub import serve_hub
 
@@ -243,6 +244,17 @@ def test_hub_download_fetches_only_required_files_and_caches_them(
     hub.download_model.cache_clear()
     assert resolve_model_dir("owner/bert") == first  # The server has stopped.
     assert not capfd.readouterr().err
+
+
+@pytest.mark.parametrize("key", ["student", "teacher"])
+def test_new_revision_on_the_hub_gives_a_new_run(key, tiny_bert, tmp_path, monkeypatch) -> None:
+    def folder(commit: str) -> Path:
+        snapshot = tmp_path / "models--owner--bert" / "snapshots" / commit
+        shutil.copytree(tiny_bert, snapshot, dirs_exist_ok=True)
+        monkeypatch.setattr(hub, "download_model", lambda *_: snapshot)
+        return tiny(tmp_path, {key: {"model": "encoder", "name": "owner/bert"}}).folder()
+
+    assert folder("old") == folder("old") != folder("new")
 
 
 def test_unreachable_hub_and_missing_directory_raise_distinct_errors(

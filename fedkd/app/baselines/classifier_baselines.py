@@ -46,6 +46,7 @@ from fedkd.metrics.scores import (
 )
 from fedkd.models import parse_model
 from fedkd.models.determinism import single_thread
+from fedkd.models.own_code import cache_for
 from fedkd.models.spec import ModelSpec
 from fedkd.models.training import trainer
 from fedkd.models.training.checkpoints import checkpointing
@@ -245,4 +246,5 @@ def train_baseline(  # noqa: PLR0917 (called as a task)
     # With DP, the clients only send gradients, and the server takes the steps.
     is_local = averaging is not None and privacy is None
     with log_steps(folder.root, "clients" if is_local else "server", output, [key]):
-        folder.cache.run("baselines", inputs, folder.root, [output, f"baselines/{key}.json"], train)
+        cache = cache_for(folder.cache, model)
+        cache.run("baselines", inputs, folder.root, [output, f"baselines/{key}.json"], train)

@@ -20,6 +20,7 @@ from fedkd.metrics.client_accuracy import client_accuracies
 from fedkd.models import is_pretrained, parse_teacher
 from fedkd.models.base import EstimatorModel, TrainableModel
 from fedkd.models.determinism import single_thread
+from fedkd.models.own_code import cache_for
 from fedkd.models.personalization.own_model import OwnModel
 from fedkd.models.spec import ModelSpec
 from fedkd.models.training.checkpoints import checkpointing
@@ -93,4 +94,4 @@ def _train_alone(
 
     inputs = [config, seed, names, data, test]
     with log_steps(folder.root, "clients", output, [LOCAL_BASELINE]):
-        folder.cache.run("baselines", inputs, folder.root, [output], train)
+        cache_for(folder.cache, config).run("baselines", inputs, folder.root, [output], train)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+from functools import partial
 from pathlib import Path
 
 import numpy as np
@@ -75,6 +76,23 @@ def test_changed_step_of_a_pipeline_starts_a_new_run():
             return scenario.folder()
 
     assert folder(3) == folder(3) != folder(4)
+
+
+@pytest.mark.parametrize(
+    "step",
+    [
+        type("Own", (PCA,), {})(),
+        FunctionTransformer(pipeline),
+        FunctionTransformer(lambda rows: rows),
+        FunctionTransformer(partial(np.apply_along_axis, pipeline, 1)),
+    ],
+)
+def test_pipeline_with_own_code_starts_a_new_run_each_time(step):
+    def folder():
+        with open_scenario(BASE, {"teachers": pipeline(step)}) as scenario:
+            return scenario.folder()
+
+    assert folder() != folder()
 
 
 def test_estimator_that_cannot_be_saved_is_refused_before_training():

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
+import os
 import pickle
 import re
-import subprocess
 import sys
 import threading
 from pathlib import Path
@@ -21,7 +21,6 @@ import fedkd
 from clients.received_student import _predict
 from fedkd._utils import registry, user_code
 from fedkd._utils.files import read_json, write_json
-from fedkd.app.infer.python_inputs import open_scenario
 from fedkd.app.run.runner import run_scenario
 from fedkd.calibration import Calibration
 from fedkd.data.types.array import Arrays
@@ -92,11 +91,6 @@ def _isolated(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(user_code, "_functions", {})
     monkeypatch.setattr(registry, "_plugins", {})
-
-
-def folder(**settings):
-    with open_scenario(BASE, settings) as scenario:
-        return scenario.folder()
 
 
 @pytest.mark.slow
@@ -178,9 +172,14 @@ def test_plain_training_step_changes_nothing(method):
 @pytest.mark.parametrize("role", ["student", "teacher"])
 def test_changed_training_step_is_not_served_from_the_cache(role, monkeypatch):
     monkeypatch.delenv("FEDKD_CACHE", raising=False)
+
+    def step(*arguments):
+        return (swapping_step if os.environ["SWAP"] else plain_step)(*arguments)
+
     scores = []
-    for inner in (plain_step, swapping_step):
-        overrides = NO_OPEN_SET | {f"{role}.training_step": lambda *args, f=inner: f(*args)}
+    for swap in ("", "yes"):
+        monkeypatch.setenv("SWAP", swap)
+        overrides = NO_OPEN_SET | {f"{role}.training_step": step}
         scores.append(
             fedkd.run(BASE, overrides, student=linear, teachers=linear).student.score(X, Y)
         )
@@ -208,65 +207,6 @@ def define(cell):
     return namespace["build"]
 
 
-@pytest.mark.parametrize("edit", [("= 2", "= 3"), ("* x", "+ x"), ("(1)", "(1).relu()")])
-def test_only_an_edited_notebook_cell_starts_a_new_run(edit):
-    first = folder(student=define(CELL))
-    assert first == folder(student=define("# a comment\n" + CELL))
-    assert first != folder(student=define(CELL.replace(*edit)))
-
-
-def test_layers_with_hooks_do_not_start_a_new_run():
-    def spectral():
-        return nn.Sequential(nn.Flatten(), nn.utils.spectral_norm(nn.Linear(10, 2)))
-
-    assert folder(student=normalized) == folder(student=normalized)  # Lazy layers have hooks.
-    assert folder(student=spectral) == folder(student=spectral)
-
-
-def test_only_changed_weights_of_a_parametrized_layer_start_a_new_run():
-    layer = nn.utils.parametrizations.weight_norm(nn.Linear(10, 2))
-
-    def build():
-        return nn.Sequential(nn.Flatten(), layer)
-
-    first = folder(student=build)
-    assert folder(student=build) == first
-    layer.weight = 2 * layer.weight.detach()
-    assert folder(student=build) != first
-
-
-def test_only_a_changed_hook_starts_a_new_run():
-    module = linear()
-
-    def scaled(factor):
-        with module.register_forward_hook(lambda _layer, _inputs, logits: factor * logits):
-            return folder(student=lambda: module)
-
-    assert scaled(2) == scaled(2) != scaled(3)
-
-
-def test_weights_that_a_factory_reads_start_a_new_run():
-    def pretrained():
-        module = linear()
-        module.load_state_dict(torch.load("weights.pt"))
-        return module
-
-    torch.save(linear().state_dict(), "weights.pt")
-    first = folder(student=pretrained)
-    assert folder(student=pretrained) == first
-    torch.save(linear().state_dict(), "weights.pt")
-    assert folder(student=pretrained) != first
-
-
-@pytest.mark.slow
-def test_fingerprint_is_the_same_in_a_new_process():
-    from fedkd.cache.fingerprint import fingerprint
-
-    code = "from fedkd.cache.fingerprint import fingerprint; print(fingerprint(build))"
-    output = subprocess.check_output([sys.executable, "-c", CELL + code], text=True, cwd=ROOT)
-    assert output.strip() == fingerprint(define(CELL))
-
-
 def test_client_models_are_not_trained_with_a_factory_that_has_changed():
     def build():
         return nn.Sequential(nn.Flatten(), nn.Linear(10, width), nn.Linear(width, 2))
@@ -280,18 +220,12 @@ def test_client_models_are_not_trained_with_a_factory_that_has_changed():
     assert result.client_models["client-0"].module_[1].out_features == 3
 
 
-def test_cache_key_of_an_exported_name_covers_the_local_source():
-    fedkd.register(linear)
-    assert Path(__file__) in ModuleModel(factory="linear@0123456789ab").files()
-
-
 @pytest.mark.slow
 def test_clients_do_not_share_the_layers_of_a_factory():
     shared = linear()
     before = shared[1].weight.clone()
     fedkd.run(BASE, ONE_SHOT, student=lambda: shared)
     assert torch.equal(shared[1].weight, before)
-    assert fedkd.run(BASE, ONE_SHOT, student=lambda: shared).reused_seeds == (0,)
 
 
 @pytest.mark.slow

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import csv
+import sys
 from dataclasses import replace
 from pathlib import Path
 
 import joblib
 import numpy as np
 import pytest
-from flwr.app import Context, RecordDict
+from flwr.app import Context, Message, RecordDict
 from sklearn.dummy import DummyClassifier
 from typer.testing import CliRunner
 
@@ -20,6 +21,8 @@ from fedkd._utils.files import read_json, read_rows, write_json
 from fedkd.app.cli.app import app
 from fedkd.app.deploy.approval.job_checks import check_deployable
 from fedkd.app.deploy.approval.new_budget import start_new_budget
+from fedkd.app.engines.apps import client_app
+from fedkd.app.engines.inline import InlineGrid
 from fedkd.app.run.run_files import prepare_run
 from fedkd.app.scenario.load import dump_scenario, read_scenario
 from fedkd.data.types.storage import fingerprint
@@ -37,6 +40,7 @@ from fedkd.federation.privacy.description import describe_guarantee
 from fedkd.federation.privacy.ledger import read_ledger
 from fedkd.federation.privacy.policy import read_policy
 from fedkd.federation.protocol.job import Job
+from fedkd.federation.protocol.messages import read_refusal, request_content
 from fedkd.federation.run_directory import RunDirectory
 from tests.app.deploy.conftest import CLIENTS
 from tests.app.deploy.federation import init_deployment, set_policy
@@ -91,10 +95,13 @@ def test_site_serves_a_model_that_its_own_module_loads(tmp_path: Path, monkeypat
     prepared = load_client(seed_dir(client))
     assert prepared.describe()["num_samples"] == prepared.num_samples == 0
     public = fingerprint(prepared.public_inputs("transfer"))
-    probs = (
-        ClassifierClient(prepared).release_predictions("transfer", (0, 5), public).arrays["probs"]
-    )
-    assert probs[:, prepared.config.class_names.index("calm")].tolist() == [1] * 5
+    for rows in ((0, 5), (5, 10)):
+        release = ClassifierClient(prepared).release_predictions("transfer", rows, public)
+        probs = release.arrays["probs"]
+        assert probs[:, prepared.config.class_names.index("calm")].tolist() == [1] * 5
+        # An edit and a restart between two chunks must not change the rest of the reply.
+        (client / "site_teacher.py").write_text("def predict(texts): raise ValueError")
+        monkeypatch.delitem(sys.modules, "site_teacher", raising=False)
 
 
 def test_deployed_client_files_match_simulation(deployment: Path, simulated: RunDirectory) -> None:
@@ -359,6 +366,28 @@ def test_client_loads_only_plugins_listed_in_client_settings(deployment: Path) -
     approve(client)
     assert read_client_config(seed_dir(client)).plugins == (str(client / "mine.py"),)
     assert read_policy(seed_dir(client)).mechanism.name == "mine"
+
+
+def test_client_refuses_a_job_until_its_edited_plugin_is_restored(deployment, monkeypatch) -> None:
+    def describe_after_restart(code: str) -> str | None:
+        (client / "mine.py").write_text(code)
+        monkeypatch.setattr("fedkd._utils.registry._plugins", {})
+        run = {"run-folder": str(seed_dir(client))}
+        grid = InlineGrid(client_app(), 1, run)
+        (node,) = grid.get_node_ids()
+        context = Context(1, node, {"data-dir": str(client / "state")}, RecordDict(), run)
+        reply = client_app()(Message(request_content({}), node, "query.describe"), context)
+        refusal = read_refusal(reply.content)
+        return refusal and refusal.code
+
+    monkeypatch.setattr("fedkd._utils.registry._plugins", {})
+    client = deployment / "clients" / "food"
+    (client / "mine.py").write_text("SCALE = 1")
+    settings = (client / "client.toml").read_text()
+    (client / "client.toml").write_text(f'plugins = ["mine.py"]\n{settings}')
+    approve(client)
+    codes = [describe_after_restart(f"SCALE = {scale}") for scale in (1, 20, 1)]
+    assert codes == [None, "plugin_changed", None]
 
 
 def test_adversary_table_was_removed_from_client_settings(deployment: Path) -> None:

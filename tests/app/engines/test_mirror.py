@@ -89,11 +89,11 @@ def test_plugin_stays_available_to_later_runs_and_child_processes(worker, tmp_pa
     (plugin := tmp_path / "plugin.py").write_text("VALUE = 1")
     with worker("a"):
         (module,) = registry.plugin_modules(registry.load_plugins([plugin]))
-        expected = digest(module)
+        expected = Path(module.__file__).read_text()
     shutil.rmtree(tmp_path / "a")
     with worker("b"):
         registry.load_plugins([plugin])
-        assert digest(module) == expected
+        assert Path(module.__file__).read_text() == expected
     copies = registry.loaded_plugins()
     plugin.unlink()
     registry._plugins.clear()

@@ -19,8 +19,6 @@ import fedkd
 from fedkd._utils.files import read_json
 from fedkd.app.infer.python_inputs import open_scenario
 from fedkd.app.prepare.classifier_data import build_federation
-from fedkd.app.scenario.inputs import input_hashes
-from fedkd.cache import keys
 from fedkd.methods import METHODS
 from fedkd.methods.base import Method, Targets, concat_chunks
 from fedkd.methods.baselines import CrossEntropy
@@ -156,28 +154,13 @@ def test_plugin_edited_after_import_is_refused(monkeypatch):
         resolve(BASE, {"plugins": ["plugin.py"]})
 
 
-def test_results_of_a_modules_earlier_code_are_not_reused_after_a_restart(monkeypatch):
-    monkeypatch.syspath_prepend(Path.cwd())
-    teacher = {"teacher": {"model": "callable", "function": "edited_teacher:predict"}}
-    Path("edited_teacher.py").write_text("def predict(texts): ...")
-    folders = {resolve(BASE, teacher).folder()}
-    Path("edited_teacher.py").write_text("def predict(texts): return []")
-    with pytest.warns(RuntimeWarning):
-        folders.add(resolve(BASE, teacher).folder())
-    keys._first_hash.cache_clear()
-    assert len({*folders, resolve(BASE, teacher).folder()}) == 3
-
-
 def test_setting_code_version_lets_runs_with_custom_code_reuse_cached_results():
-    pinned = {"method": Signed, "run.code_version": "1"}
-    assert resolve(BASE, pinned).folder() == resolve(BASE, pinned).folder()
-    assert resolve(BASE, {"method": Signed}).folder() != resolve(BASE, {"method": Signed}).folder()
+    def folder(version):
+        with open_scenario(BASE, {"method": Signed, "run.code_version": version}) as scenario:
+            return scenario.folder()
 
-
-def test_source_file_of_a_teacher_function_is_a_run_input():
-    teacher = {"model": "callable", "function": "tests.custom_teacher:guess_moods"}
-    files = input_hashes(resolve(BASE, {"teacher": teacher}))
-    assert "custom_teacher.py" in {Path(file).name for file in files}
+    assert folder("1") == folder("1") != folder("2")
+    assert folder(None) != folder(None)
 
 
 @pytest.mark.slow

@@ -23,10 +23,23 @@ from hypothesis.stateful import (
 
 import fedkd
 from fedkd._utils.files import list_files
+from fedkd.methods.baselines import CrossEntropy
 from tests.app.run.project import NAME, predict, run, write_project
 from tests.cache.tiny import write_data
 
+SCALE = "TEST_LOSS_SCALE"
+
+
+class Scaled(CrossEntropy):
+    """Own code, whose edits are in the environment, where no tracer would find them."""
+
+    def loss(self, logits, targets, indices):
+        return super().loss(float(os.environ[SCALE]) * logits, targets, indices)
+
+
+OWN_CODE = {"method": Scaled}
 SETTINGS = (
+    OWN_CODE,
     {},
     {"seeds": [3]},
     {"seeds": [3, 0]},
@@ -37,7 +50,7 @@ SETTINGS = (
 
 
 @cache
-def predict_in_empty_folder(setting: int, data: int):
+def predict_in_empty_folder(setting: int, data: int, scale: str):
     with TemporaryDirectory() as folder, chdir(folder):
         write_project()
         write_data(Path("data.csv"), data, size=90)
@@ -50,7 +63,8 @@ class User(RuleBasedStateMachine):
         self.root = root
         os.chdir(mkdtemp(dir=root))
         write_project()
-        self.history = [(0, 0)]  # the versions of the settings and the data
+        self.history = [(1, 0)]  # the versions of the settings and the data
+        os.environ[SCALE] = "1"
         self.files = {}
         self.seeds = set()
 
@@ -59,10 +73,10 @@ class User(RuleBasedStateMachine):
         self.run(fresh=False)
 
     @rule(fresh=st.booleans())
-    def run(self, fresh):
+    def run(self, fresh, version=None):
         setting, data = self.history[-1]
         write_data(Path("data.csv"), data, size=90)
-        results = run(SETTINGS[setting], fresh=fresh)
+        results = run(SETTINGS[setting] | {"run.code_version": version}, fresh=fresh)
         assert not (fresh and results.reused_seeds)
         self.seed = results.seeds[0].root.relative_to(Path.cwd())
         self.seeds.add(self.seed)
@@ -77,6 +91,12 @@ class User(RuleBasedStateMachine):
         setting, data = self.history[-1]
         self.history.append((setting, (data + 1) % 3))
         self.run(fresh)
+
+    @rule(states_version=st.booleans())
+    def edit_own_code(self, states_version):
+        os.environ[SCALE] = str(-int(os.environ[SCALE]))
+        self.history.append((SETTINGS.index(OWN_CODE), self.history[-1][1]))
+        self.run(fresh=False, version=os.environ[SCALE] if states_version else None)
 
     @precondition(lambda self: len(self.history) > 1)
     @rule(fresh=st.booleans())
@@ -94,8 +114,6 @@ class User(RuleBasedStateMachine):
 
     @rule(how=st.sampled_from(["with links", "following links", "zip"]))
     def copy_folder(self, how):
-        # A fresh run may have restored a link on the way to a file, which a zip file drops again.
-        self.files = {f.resolve().relative_to(Path.cwd()): data for f, data in self.files.items()}
         copy = Path(mkdtemp(dir=self.root)) / "project"
         if how == "zip":
             shutil.unpack_archive(shutil.make_archive(str(copy), "zip"), copy)
@@ -107,7 +125,9 @@ class User(RuleBasedStateMachine):
 
     @invariant()
     def name_is_the_last_run(self):
-        assert predict() == predict_in_empty_folder(*self.history[-1])
+        setting, data = self.history[-1]
+        scale = os.environ[SCALE] if SETTINGS[setting] is OWN_CODE else ""
+        assert predict() == predict_in_empty_folder(setting, data, scale)
 
     @invariant()
     def nothing_is_lost(self):
@@ -122,5 +142,6 @@ class User(RuleBasedStateMachine):
 def test_any_sequence_of_commands_gives_the_requested_run(examples, steps, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     monkeypatch.delenv("FEDKD_CACHE")
+    monkeypatch.setenv(SCALE, "1")
     limits = settings(max_examples=examples, stateful_step_count=steps, phases=[Phase.generate])
     run_state_machine_as_test(lambda: User(tmp_path), settings=limits)

@@ -106,7 +106,7 @@ def test_steps_are_the_same_after_an_interruption(algorithm, share, tmp_path, mo
 
 
 def test_stored_work_of_a_server_function_is_counted_once(tmp_path, monkeypatch):
-    settings = scenario(tmp_path, {"name": "own-loop"})
+    settings = scenario(tmp_path, {"name": "own-loop"}) | {"run.code_version": "1"}
     with monkeypatch.context() as patch, pytest.raises(KeyboardInterrupt):
         patch.setattr("server.algorithm_outputs.write_arrays", Mock(side_effect=KeyboardInterrupt))
         fedkd.run(settings)

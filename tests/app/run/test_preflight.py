@@ -10,7 +10,7 @@ from fedkd.app.prepare import classifier_data
 from fedkd.app.run.runner import run_scenario
 from fedkd.data.schema import DataSchema
 from fedkd.data.types.table import TableRows
-from fedkd.errors import DataError, ScenarioError
+from fedkd.errors import ScenarioError
 from fedkd.federation.releases.drawn_queries import Template
 from tests.cache.tiny import TOPICS, tiny, write_data
 from tests.errors import raises
@@ -47,21 +47,6 @@ def test_run_has_the_warnings_of_check(changes, tmp_path):
     with pytest.raises(TrainingStartedError):
         run_scenario(scenario, on_warnings=warnings.append)
     assert warnings == [fedkd.plan(scenario).warnings]
-
-
-def test_fresh_run_deletes_nothing_if_its_last_row_is_refused(tmp_path, monkeypatch):
-    def files():
-        return {file: file.stat().st_mtime_ns for file in scenario.folder(0).rglob("*")}
-
-    scenario = tiny(tmp_path, {"algorithm": [{"name": "fd"}, {"name": "one-shot"}]})
-    with pytest.raises(TrainingStartedError):
-        run_scenario(scenario)
-    before = files()
-    check = Mock(side_effect=[None, DataError("Refused.", code="refused")])
-    monkeypatch.setattr(classifier_data, "check_held_out", check)
-    with raises(DataError, code="refused"):
-        run_scenario(scenario, fresh=True)
-    assert files() == before
 
 
 def test_placeholders_repeat_a_few_rows_but_refuse_what_cannot_be_drawn():

@@ -4,31 +4,28 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import shutil
 import subprocess
 import sys
 from contextlib import contextmanager
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 from typer.testing import CliRunner
 
 import fedkd
-from fedkd._utils.context_variables import set_temporarily
-from fedkd._utils.files import hash_directory, read_json, write_json, write_text
-from fedkd.app.cli.app import app
-from fedkd.app.run import restart, runner
+from fedkd._utils.files import hash_directory, read_json, write_json
+from fedkd.app.cli.app import app, main
+from fedkd.app.run import runner
 from fedkd.app.run.job_export import export_job
 from fedkd.app.run.run_result import find_ledger_dirs
 from fedkd.app.scenario.load import load_scenario
-from fedkd.cache.scope import CACHE_SCOPE, CacheScope
-from fedkd.cache.text_embeddings import cached_results
 from fedkd.errors import DataError, EngineError, FedkdError
 from fedkd.federation.run_directory import RunDirectory
 from fedkd.federation.run_lookup import LAST_RUN_FILE, completed_seeds
-from fedkd.results.seed_warnings import warning_code
 from tests.app.run.project import NAME, TEXTS, predict, run, write_project
-from tests.cache.tiny import TOPICS, computed, tiny
 from tests.errors import raises
 
 DP = {"privacy": {"epsilon": 50.0, "mechanism": {"name": "pate", "num_teachers": 2}}}
@@ -67,9 +64,9 @@ def interrupted(module=runner, name="_simulate"):
     def interrupt(*_, **__):
         raise KeyboardInterrupt
 
-    with pytest.MonkeyPatch.context() as patch, pytest.raises(KeyboardInterrupt):
+    with pytest.MonkeyPatch.context() as patch, pytest.raises(KeyboardInterrupt) as caught:
         patch.setattr(module, name, interrupt)
-        yield
+        yield caught
 
 
 def test_name_is_the_last_requested_run_and_never_another_one():
@@ -123,123 +120,55 @@ def test_zipped_run_loads_and_runs_again(monkeypatch):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("moment", [(runner, "_simulate"), (restart, "remove_if_empty")])
-def test_interrupted_fresh_run_stays_fresh_and_updates_the_cache(moment):
+def test_fresh_run_overwrites_nothing_and_resumes_by_its_version():
     pinned = use_function("1")
-    stale = predict(run(pinned).folder)
+    first = run(pinned).folder
+    stale = predict()
+    before = hash_directory(first, "")
     answer("b")
-    with interrupted(*moment):
+    with interrupted(runner, "_finish_experiment") as caught:
         run(pinned, fresh=True)
-    assert predict(run(pinned).folder) != stale
-    later = run(pinned | {"name": "later"})
-    assert predict(later.folder) == predict() and not computed(later.folder)
-
-
-def test_interrupted_fresh_sweep_stays_fresh_for_the_trials_that_had_not_started():
-    pinned = use_function("1")
-    stale = predict(run(pinned).folder)
-    answer("b")
-    with interrupted():
-        fedkd.sweep("study.toml", {"student.max_steps": [1, 3]}, pinned, fresh=True)
-    fedkd.sweep("study.toml", {"student.max_steps": [3]}, pinned)
-    assert predict() != stale
+    (advice,) = caught.value.__notes__
+    (student,) = set(NAME.resolve().glob("*/0/students/*")) - set(first.glob("0/students/*"))
+    expected = predict(student)
+    answer("c")
+    resumed = run(json.loads(re.search("{.*}", advice)[0]))
+    assert predict(resumed.folder) == expected != stale
+    assert hash_directory(first, "") == before
 
 
 @pytest.mark.slow
-def test_fresh_keeps_other_seeds_and_the_users_files():
-    pinned = use_function("1")
-    seed, other = (folder.root for folder in run(pinned | {"seeds": [0, 1]}).seeds)
-    models = ["../approved", "student-calibrated", "students/mine"]
-    notes = ["notes.json", "student/scores.json", "student/model.onnx", "clients/0000/notes.md"]
-    for name in [*models, "student"]:
-        fedkd.load_student(NAME).save(seed / name)
-    for name in notes:
-        write_text(seed / name, "mine")
-    before = hash_directory(seed, *models, *notes), hash_directory(other, "result.json", "clients")
-    old = predict()
+@pytest.mark.parametrize("command", ["run --quiet", "sweep --grid student.max_steps=[2,3]"])
+def test_interrupted_command_resumes_as_it_says(command, monkeypatch, capsys):
+    use_function()
+    arguments = [*command.split(), "study.toml"]
+    with monkeypatch.context() as patch, pytest.raises(SystemExit):
+        patch.setattr(runner, "_finish_experiment", Mock(side_effect=KeyboardInterrupt))
+        patch.setattr(sys, "argv", ["fedkd", *arguments])
+        patch.setattr("fedkd.app.cli.app.tune_gc", lambda: None)
+        main()
+    at_start, at_end = re.findall(r"--set (run.code_version=(\w+))", capsys.readouterr().err)
+    assert at_start == at_end
+    (started,) = NAME.glob("*/0")
+    expected = predict(next(started.glob("students/*")))
     answer("b")
-    results = run(pinned, fresh=True)
-    after = hash_directory(seed, *models, *notes), hash_directory(other, "result.json", "clients")
-    assert before == after and predict() != old
-    (replaced,) = seed.glob("kept-*/students/*")
-    assert predict(replaced) == old
-    assert [getattr(text, "code", "") for text in results.warnings].count("outdated_export") == 4
-    assert not list(run(pinned | {"name": "later"}).folder.rglob("notes.*"))
-
-
-@pytest.mark.slow
-def test_refused_fresh_run_deletes_nothing():
-    pinned = use_function("1")
-    (seed,) = run(pinned).seeds
-    before = hash_directory(NAME, "")
-    write_json(Path("answer.json"), {"unknown": 1.0})
-    with raises(FedkdError):
-        run(pinned, fresh=True)
-    assert hash_directory(NAME, "") == before
-    answer("a")
-    write_json(seed.deployment, {})
-    with raises(FedkdError, code="foreign_files"):
-        run(pinned, fresh=True)
-    assert seed.done
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    "changes",
-    [
-        TOPICS,
-        {"privacy": {"epsilon": 8.0, "secure_aggregation": True}},
-        {"server.max_samples": 24, "algorithm": [CONSENSUS, {"name": "fd", "rounds": 1}]},
-    ],
-)
-def test_clearing_recognizes_every_file_of_a_run(changes, tmp_path):
-    Path("data.csv").unlink()
-    (seed,) = runner.run_scenario(tiny(tmp_path, changes)).seeds
-    students = [path.name for path in seed.students.iterdir()]
-    restart.clear_seed(seed, CacheScope.draw(fresh=True), students, is_unversioned=False)
-    left = [path.relative_to(seed.root) for path in seed.root.rglob("*") if not path.is_dir()]
-    assert sorted(left) == [Path(".gitignore"), Path(restart.RESTART_FILE)]
-
-
-def test_fresh_commands_embed_each_text_once():
-    def embed(scope, value):
-        with set_temporarily(CACHE_SCOPE, scope):
-            return cached_results(Path("e.sqlite"), ["text"], lambda _: [value], 1)["text"]
-
-    first, second, third = (CacheScope.draw(fresh=True) for _ in range(3))
-    embed(CacheScope(), b"old")
-    assert embed(first, b"new") == embed(second, b"new") == b"new"
-    assert embed(first, b"unused") == embed(CacheScope(), b"unused") == b"new"
-    assert embed(third, b"newer") == b"newer" and embed(first, b"again") == b"again"
+    result = CliRunner().invoke(app, [*arguments, "--set", at_end[0]], catch_exceptions=False)
+    assert at_end[1] in result.stderr  # A stated version is shown.
+    assert predict(started) == expected
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("command", [None, "run", "sweep --grid student.max_steps=[3]"])
 def test_finished_run_of_a_teacher_function_is_computed_again(command):
     use_function()
-    predictions = []
     for label in "ab":
         answer(label)
         if command:
             CliRunner().invoke(app, f"{command} study.toml", catch_exceptions=False)
         else:
             run()
-        predictions.append(predict())
-    assert predictions[0] != predictions[1]
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("fresh", [False, True])
-def test_seeds_that_may_have_different_teachers_are_pointed_out(fresh):
-    def is_mixed(seeds):
-        result = run({"seeds": seeds}, fresh=fresh)
-        is_printed = "mixed_teachers" in map(warning_code, result.warnings)
-        assert ("run.code_version" in result.report.read_text("utf-8")) == is_printed
-        return is_printed
-
-    use_function()
-    assert not is_mixed([0, 1])
-    assert is_mixed([0])
+    first, second = map(predict, NAME.glob("*/0"))
+    assert first != second
 
 
 @pytest.mark.slow
@@ -250,29 +179,19 @@ def test_any_run_closes_the_rows_that_an_earlier_fit_saved():
 
 
 @pytest.mark.slow
-def test_unfinished_run_of_a_teacher_function_resumes():
-    use_function()
-    with interrupted(runner, "_finish_experiment"):
-        run()
-    (student,) = NAME.glob("*/0/students/*")
-    expected = predict(student)
-    answer("b")
-    assert predict(run().folder) == expected
-
-
-@pytest.mark.slow
 def test_seeds_run_side_by_side_and_share_the_report(monkeypatch):
-    def run_seeds(seeds, **options):
-        scenario = load_scenario(Path("study.toml"), [f"seeds={seeds}"])
-        return runner.run_scenario(scenario, **options)
+    def run_seeds(seeds):
+        scenario = load_scenario(Path("study.toml"), [f"seeds={seeds}", "run.code_version=v1"])
+        return runner.run_scenario(scenario)
 
     def start_other_jobs(*arguments, **options):
         monkeypatch.setattr(runner, "_simulate", simulate)
         with raises(EngineError, code="run_locked", mentions=str(os.getpid())):
-            run_seeds([0], fresh=True)
-        assert read_json(run_seeds([3], fresh=True).folder / "summary.json")["seeds"] == [3]
+            run_seeds([0])
+        assert read_json(run_seeds([3]).folder / "summary.json")["seeds"] == [3]
         simulate(*arguments, **options)
 
+    use_function()
     simulate = runner._simulate
     monkeypatch.setattr(runner, "_simulate", start_other_jobs)
     folder = run_seeds([0]).folder
@@ -281,9 +200,10 @@ def test_seeds_run_side_by_side_and_share_the_report(monkeypatch):
 
 
 @pytest.mark.soak
-def test_job_array_of_fresh_runs():
-    code = "import fedkd\nfor _ in range(6): print(fedkd.run('study.toml', {}, fresh=True))"
-    changes = [{"seeds": [seed], "run.baselines": True} for seed in range(3)]
+def test_job_array_with_one_version_gives_one_report():
+    pinned = use_function("1") | {"run.baselines": True}
+    code = "import fedkd\nfor _ in range(6): print(fedkd.run('study.toml', {}))"
+    changes = [pinned | {"seeds": [seed]} for seed in range(3)]
     jobs = [subprocess.Popen([sys.executable, "-c", code.format(own)]) for own in changes]
     assert [job.wait() for job in jobs] == [0, 0, 0]
     (summary,) = NAME.glob("*/summary.json")

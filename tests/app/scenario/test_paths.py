@@ -131,8 +131,8 @@ def test_sweep_runs_again_after_an_edit_or_on_request():
     data.write_text(data.read_text() + "awful,bad\n")
     both = finish_times()
     assert first < both == finish_times()
-    assert finish_times(fresh=True) & both == first
     assert [file.read_text() for file in Path("runs/s").glob("sweep-*/report.html")] == [report]
+    assert finish_times(fresh=True) > both
 
 
 @pytest.mark.slow
@@ -144,6 +144,7 @@ def test_interrupted_fit_with_a_plugin_and_a_local_model_resumes_after_a_move(mo
     def fit(**options):
         monkeypatch.setattr("fedkd._utils.registry._plugins", {})  # as in a new process
         overrides = {"plugins": ["plugin.py"], "teacher": {"model": "encoder", "name": "./bert"}}
+        overrides["run.code_version"] = "1"
         algorithm = {"name": "fd", "rounds": 2, "epochs": 1}
         return fedkd.fit(
             [rows[:100], rows[100:]], algorithm=algorithm, overrides=overrides, **options
