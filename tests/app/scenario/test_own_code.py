@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import gc
+import sys
 from pathlib import Path
 
 import pytest
@@ -50,7 +50,11 @@ REGISTRIES = {
         "table",
         [{"data.transfer": {"from": "synthetic", "generator": "mine"}}],
     ),
-    "fedkd.inputs": ("fedkd.data.types:INPUT_TYPES", "table", [{"data.input_type": "mine"}]),
+    "fedkd.inputs": (
+        "fedkd.data.types:INPUT_TYPES",
+        "table",
+        [ONE_SHOT | {"data.input_type": "mine"}],
+    ),
 }
 
 
@@ -76,7 +80,9 @@ def is_computed_again(settings, plugin=None):
 
 
 def test_every_registry_has_a_case():
-    found = (value for value in gc.get_objects() if issubclass(type(value), registry.Registry))
+    modules = [module for name, module in sys.modules.items() if name.startswith("fedkd.")]
+    values = (value for module in modules for value in vars(module).values())
+    found = (value for value in values if isinstance(value, registry.Registry))
     assert {one.package for one in found} == set(REGISTRIES)
 
 
