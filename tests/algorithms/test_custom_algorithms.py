@@ -251,7 +251,8 @@ def test_tutorial_runs_and_shows_the_shipped_examples(tmp_path, monkeypatch):
             exec(text, {})
         for line in () if language else text.splitlines():
             run_cli(*line.split()[1:])
-    assert fedkd.run("shares.toml").arrays["shares"].sum() == pytest.approx(1)
+    (arrays,) = Path("runs").glob("*shares/*/0/arrays.npz")
+    assert np.load(arrays)["shares"].sum() == pytest.approx(1)
 
 
 @pytest.mark.parametrize(("name", "encoding"), [("add", "int64"), ("codistill-once", "float16")])
