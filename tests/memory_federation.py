@@ -111,6 +111,7 @@ class MemoryFederation:
         self.totals: dict[tuple[str, int], Total] = {}
         self.events: list[object] = []
         self._clients = clients
+        self._sampled: Collection[str] = self.clients
         self._inputs: dict[tuple[str, int, str], Any] = {}
         self._computed: dict[str, Values] = {}
 
@@ -140,11 +141,14 @@ class MemoryFederation:
             self._computed[key] = compute()
         return self._computed[key]
 
+    def begin_round(self, index, among):
+        self._sampled = among
+
     def report(self, event):
         self.events.append(event)
 
     def predict(self, among=None):
-        names = self.clients if among is None else among
+        names = self._sampled if among is None else among
         return {name: {"probs": self._clients[name].probs} for name in names}
 
     def _describe(self, client: MemoryClient) -> Member:
@@ -279,7 +283,7 @@ class MemoryStudents:
             self.starts["independent"] = ArrayEnsemble(*shape, sizes, probs=probs, names=names)
         return self
 
-    def refit(self, index, targets, rows, start):
+    def refit(self, index, targets, rows, start, *, is_round=True):
         folder = self.federation.folder / f"student-{index}"
         if self.model is None:
             logits = np.log(self.method.ensemble(targets, self.space))
@@ -294,8 +298,8 @@ class MemoryStudents:
         if self.model is not None:
             *_, teachers = self.starts.values()
             labels = teachers.with_soft_labels(targets.soft_labels)
-            setup = self._setup(0, targets.history[targets.best].student)
-            setup = replace(setup, is_continued=True, only_calibrates=targets.only_calibrates)
+            setup = self._setup(0, targets.student or targets.history[targets.best].student)
+            setup = replace(setup, is_continued=True, only_calibrates=bool(targets.student))
             self.final = train_student(self.method, labels, self.space, setup).classifier
 
     def _setup(self, index: int, start: RoundStudent | None) -> StudentSetup:
