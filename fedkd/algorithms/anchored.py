@@ -21,10 +21,9 @@ both, student 1 learns from the independent teachers. Round r starts from studen
 student is validated in a further round without teachers.
 
 To validate a student, each client reports its loss on held-out samples for a grid of *blends*:
-weighted sums of the logits of that student and of student 0. If student 0 has little weight in the
-best student's blend, the final student is the best one, with a new scale and intercepts. Otherwise,
-the blend is distilled into one network. The clients validate that too, because a network that fits
-the queries can still fail on real samples.
+weighted sums of the logits of that student and of student 0. The final student is the best one,
+with a new scale and intercepts, unless these losses favor a blend. That is then distilled into one
+network, which the clients validate too: it can fit the queries and still fail on real samples.
 
 With ``client_fraction``, each round samples its teachers. One further sample of clients validates
 all students, so that their losses compare.
@@ -568,12 +567,11 @@ class _Rounds:
         result = partial(RoundsResult, tuple(self.history), self.best)
         if not kept.scales:
             return result(softmax(kept.student.logits).astype(np.float32), student=kept.student)
-        own_weight = kept.scales[0] / sum(kept.scales)
-        if self._takes_every_round and own_weight < MIN_BLEND_WEIGHT:
+        if self._takes_every_round and kept.scales[0] < MIN_BLEND_WEIGHT * sum(kept.scales):
             self.federation.report(Notice(_DISCARDED, code="rounds_discarded"))
         if self._unheard:  # The other clients could not judge what these add.
             return result(self._with_unheard_clients(self._blend(kept.scales)).astype(np.float32))
-        if self.best == 0 or 1 - own_weight < MIN_BLEND_WEIGHT:
+        if self.best == 0 or not self._needs_first:
             scales = self._scales_alone if self.best else kept.scales
             return result(self._blend(scales), student=kept.student)
         probs = self._blend(kept.scales)
@@ -610,6 +608,11 @@ class _Rounds:
             variance += self._unsampled_share * np.square(residuals).sum(axis=0)
             logits = logits + self._rule.total(sums).intercepts(best, first, scales, variance**0.5)
         return softmax(logits).astype(np.float32)
+
+    @property
+    def _needs_first(self) -> bool:
+        """Whether validation favors a blend with student 0 over the best student alone."""
+        return self._rule.total(self.validations[self.best]).blend_evidence > 0
 
     @property
     def _scales_alone(self) -> Sequence[float]:
@@ -979,6 +982,10 @@ class _Refit(_Rounds):
     @property
     def _selection(self) -> Selection:
         return self.first.selection
+
+    @property
+    def _needs_first(self) -> bool:
+        return self._selection.scales[1] >= MIN_BLEND_WEIGHT * sum(self._selection.scales)
 
     @property
     def _scales_alone(self) -> Sequence[float]:

@@ -189,6 +189,17 @@ class ValidationSums:
         """Rule out every blend with student 0, so that :attr:`loss` is the current student's."""
         return replace(self, losses=np.where(_FIRST > 0, np.inf, self.losses))
 
+    @property
+    def blend_evidence(self) -> float:
+        """The log Bayes factor of all blends against the current student alone, in nats.
+
+        It is negative if student 0 adds too little to pay for the further weight to be fitted.
+        """
+        log_posterior = _LOG_PRIOR - self.losses
+        logsumexp = scipy.special.logsumexp
+        blends = logsumexp(log_posterior) - logsumexp(_LOG_PRIOR)
+        return float(blends - (logsumexp(log_posterior[:, 0]) - logsumexp(_LOG_PRIOR[:, 0])))
+
     def residuals(self, scales: Sequence[float]) -> Float64Array:
         """Return the class sizes minus the two students' weighted predictions, (num_classes,)."""
         return np.asarray(self.observed - np.average(self.expected, axis=0, weights=scales))

@@ -37,7 +37,7 @@ def round_model(teacher: TeacherT, student: TrainableModel) -> TeacherT | Traina
     ========================================  ==================================================
     has the student's architecture            the student, with the teacher's hyperparameters
     is another fine-tuned network             the student, with the student's learning rate
-    and the student are other deep networks   likewise, unless only the student is fine-tuned
+    is another deep network from scratch      likewise, if the student is such a network too
     is anything else, e.g. a frozen encoder   a new teacher, as a correction to the student
     ========================================  ==================================================
 

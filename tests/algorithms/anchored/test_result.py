@@ -96,7 +96,7 @@ def test_refit_that_fits_the_queries_but_fails_on_real_samples_is_not_delivered(
         return student, history
 
     monkeypatch.setattr(student_module, "fit_student", fit_and_plant)
-    monkeypatch.setattr("fedkd.algorithms.anchored.MIN_BLEND_WEIGHT", 0.0)  # Always blend.
+    monkeypatch.setattr(ValidationSums, "blend_evidence", 1.0)  # Always blend.
     clients = {"a": MemoryClient.of(real[:1000], labels[:1000], model)}
     students = {"model": model, "classifier": softmax(np.outer(queries.numbers[:, 0], [0, 0.3]))}
     facts = Facts(2, len(queries), validates_blend=True)

@@ -46,7 +46,7 @@ def test_forecast_and_progress_match_a_run_without_early_stopping(tmp_path, monk
     monkeypatch.setattr(trainer, "RETRY_LR_SCALES", ())
     monkeypatch.setattr(trainer, "MIN_VALIDATION_SAMPLES", 1)  # or unimproved teachers start over
     monkeypatch.setattr(anchored._Rounds, "_takes_every_round", True)
-    monkeypatch.setattr(anchored, "MIN_BLEND_WEIGHT", 0.0)
+    monkeypatch.setattr(anchored._Rounds, "_needs_first", True)
     expected = forecast(scenario)
     folder = run(scenario)
 
