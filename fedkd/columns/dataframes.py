@@ -65,7 +65,7 @@ def from_columns(columns: Mapping[Any, list[Any]]) -> Any:
 def _exact_integers(cells: list[Any]) -> Any:
     """Keep pandas from making floats of integers beside a missing cell, which rounds long IDs."""
     kinds = set(map(type, cells))
-    integer_kinds = {kind for kind in kinds if issubclass(kind, Integral) and kind is not bool}
+    integer_kinds = {kind for kind in kinds - {bool} if issubclass(kind, Integral)}
     if not integer_kinds or kinds == integer_kinds:
         return cells
     others = (cell for cell in cells if type(cell) not in integer_kinds)

@@ -108,7 +108,7 @@ class Samples:
             path: The file of rows.
             keys: One string per sample to store instead of its content key.
         """
-        groups = {"group": self.group} if self.group else {}
+        groups: dict[str, Any] = {"group": self.group} if self.group else {}
         write_dataset(path, self.inputs, keys, label=self.label.tolist(), **groups)
 
     def select(self, indices: Int64Array | Sequence[int]) -> Samples:
