@@ -106,7 +106,6 @@ from fedkd.calibration.validation import (
 from fedkd.callbacks import UNANSWERED, RoundMetrics
 from fedkd.data.server_config import SERVER
 from fedkd.errors import ModelError, Notice
-from fedkd.federation.multi_round import sample_names
 from fedkd.generators.perturbation import COUNT_NOISE
 from fedkd.methods.anchored_rule import AggregationRule, Change, Validation
 from fedkd.models import can_anchor
@@ -695,8 +694,9 @@ class _Rounds:
         """As many clients as teach in a round, or more if these would hold out too few samples."""
         sizes = self.roster.validators
         names = self._rule.trusted(sizes)
+        draw = partial(self.settings.sample_clients, self.federation, _VALIDATORS_DRAW)
         for count in range(self.settings.num_sampled(len(self.federation.clients)), len(names)):
-            sampled = sample_names(sorted(names), count, self.federation.seed, _VALIDATORS_DRAW)
+            sampled = draw(sorted(names), count=count)
             if can_validate(sum(sizes[name] for name in sampled), self.roster.num_folds):
                 return sampled
         return names

@@ -57,7 +57,12 @@ class MultiRound(Algorithm):
         return max(1, round((self.client_fraction or 1.0) * num_clients))
 
     def sample_clients(
-        self, federation: Federation, index: int, among: Sequence[str] | None = None
+        self,
+        federation: Federation,
+        index: int,
+        among: Sequence[str] | None = None,
+        *,
+        count: int | None = None,
     ) -> list[str]:
         """Return the clients of a round. A resumed run gets the same ones.
 
@@ -65,9 +70,10 @@ class MultiRound(Algorithm):
             federation: Provides the clients and the seed.
             index: The round.
             among: The clients to sample from. By default, all of them.
+            count: How many to draw, if not :meth:`num_sampled`. A larger sample has the smaller.
         """
         names = federation.clients if among is None else among
-        count = self.num_sampled(len(federation.clients))
+        count = count or self.num_sampled(len(federation.clients))
         return sample_names(names, count, federation.seed, index)
 
 

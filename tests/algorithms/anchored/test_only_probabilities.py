@@ -82,7 +82,7 @@ def test_rounds_send_only_probabilities(tmp_path, data):
     result = read_result(folder)
     assert result.contents == ["probabilities"]
     reported = read_rounds(folder)
-    assert [metrics.round for metrics in reported] == [0, 1, 2, 3]
+    assert [metrics.round for metrics in reported] == [1, 2, 3, 4]
     assert [str(metrics).split()[1] for metrics in reported] == ["1/4", "2/4", "3/4", "4/4"]
     assert list(learning_curve([result], summarize([result])).rounds) == [1, 2, 3, 4]
     assert result.calibration["cross-entropy"]["temperature_source"] == "none"

@@ -14,6 +14,7 @@ from fedkd.calibration.validation import SCALES, ValidationSums
 from fedkd.callbacks import RoundMetrics
 from fedkd.data.types.table import TableRows
 from fedkd.errors import Notice
+from fedkd.federation import multi_round
 from fedkd.models.tabular.mlp import MLP
 from fedkd.models.training.trainer import predict_logits
 from fedkd.pipeline import student as student_module
@@ -148,7 +149,7 @@ def test_one_sample_of_clients_validates_every_student(tmp_path, size, num_valid
 def test_sampled_validators_discard_a_round_only_if_they_agree(
     tmp_path, monkeypatch, num_asked, changes, is_kept
 ):
-    monkeypatch.setattr("fedkd.algorithms.anchored.sample_names", lambda names, n, *_: names[:n])
+    monkeypatch.setattr(multi_round, "sample_names", lambda names, count, *_: names[:count])
     scripts = {
         name: lambda index, change=changes[number % 2]: favoring((1, 0), 1 + change * (index > 1))
         for number, name in enumerate("abcdefgh")

@@ -169,12 +169,13 @@ def test_client_that_misses_a_round_costs_only_its_contribution_and_rejoins(plai
 
 
 @pytest.mark.slow
-def test_only_sampled_clients_teach_and_all_validate(plain, tmp_path):
+def test_sampled_clients_improve_the_student(plain, tmp_path):
     federation = in_memory(plain, tmp_path, AnchoredRounds(rounds=3, clients_per_round=2))
     federation.run()
     groups = [federation.totals[TEACHING, index].clients for index in (1, 2, 3)]
     assert {len(group) for group in groups} == {2} and len(set(groups)) > 1
-    assert all(list(federation.totals[VALIDATION, i].clients) == NAMES for i in (1, 2, 3, 4))
+    (validators,) = {federation.totals[VALIDATION, index].clients for index in (1, 2, 3, 4)}
+    assert len(validators) < len(NAMES)
     probs = predict_proba(federation.students.final, plain.public_inputs("test"))
     correct = probs.argmax(axis=1) == np.load(plain.test_labels)["test"]
     assert correct.mean() > round_accuracies(plain)[0] + GAIN / 2

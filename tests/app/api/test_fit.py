@@ -266,10 +266,10 @@ def test_bad_input_is_named_before_training(sites, key, value):
 
 @pytest.mark.slow
 def test_example_notebook_runs_and_tabulates_each_sites_gain(monkeypatch):
-    def open_brief(settings, overrides):
+    def open_brief(settings, overrides, **options):
         brief = {"data.transfer.max_samples": 300, "teacher.max_steps": 10, "student.max_steps": 30}
         brief["run.baselines"] = "privacy.epsilon" not in settings
-        return open_scenario(settings | brief, overrides)
+        return open_scenario(settings | brief, overrides, **options)
 
     monkeypatch.setattr("fedkd.app.api.fit.open_scenario", open_brief)
     names = {}
