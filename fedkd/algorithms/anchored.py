@@ -578,11 +578,16 @@ class _Rounds:
             return result(probs)
         targets = self._view.with_soft_labels(probs)
         student = self.first.refit(self.index, targets, None, kept.student, is_round=False)
-        if self._passes_validation(student):
+        objection = self._object_to(student)
+        if not objection:
             return result(probs, student=student)
+        index = self.best if kept.scales[0] >= kept.scales[1] else 0
+        text = f"{objection}, so the student of round {index + self.offset} is delivered instead."
+        self.federation.report(Notice(text, code="blend_discarded"))
         # Leave out the intercepts too, since they rely on the same queries.
-        scale, _ = self._scales_alone
-        return result(softmax(scale * kept.student.logits).astype(np.float32), student=kept.student)
+        scale, _ = self._rule.total(self.validations[index]).without_first().scales
+        student = self.history[index].student
+        return result(softmax(scale * student.logits).astype(np.float32), student=student)
 
     def _keep_students(self, *indices: int) -> None:
         """Let the runtime delete all other students, which it does once nothing refers to them."""
@@ -618,26 +623,21 @@ class _Rounds:
         """The best student's weights in a blend without student 0."""
         return self._rule.total(self.validations[self.best]).without_first().scales
 
-    def _passes_validation(self, student: RoundStudent) -> bool:
-        """Validate a distilled blend, and warn if it is clearly worse than the best student."""
+    def _object_to(self, student: RoundStudent) -> str:
+        """Validate a distilled blend, and return why it must not be delivered, or else ""."""
         kept = self.validations[self.best]
         sums = self._collect_sums(student)
         shared = [group for group in sums if group in kept]
-        text = "Too few clients replied to validate the final blend"
-        if len(shared) > len(self._server):
-            now, before = (
-                self._rule.total({group: each[group] for group in shared}).without_first()
-                for each in (sums, kept)
-            )
-            if (now.loss - before.loss) * now.count.item() <= STRONG_EVIDENCE:
-                return True
-            text = (
-                f"Distilling the final blend raised the validation loss from {before.loss:.3f} to "
-                f"{now.loss:.3f}"
-            )
-        text += f", so the student of round {self.best + self.offset} is kept as it was validated."
-        self.federation.report(Notice(text, code="blend_discarded"))
-        return False
+        if len(shared) <= len(self._server):
+            return "Too few clients validated the final blend"
+        now, before = (
+            self._rule.total({group: each[group] for group in shared}).without_first()
+            for each in (sums, kept)
+        )
+        if (now.loss - before.loss) * now.count.item() <= STRONG_EVIDENCE:
+            return ""
+        change = f"from {before.loss:.3f} to {now.loss:.3f}"
+        return f"Distilling the final blend raised the validation loss {change}"
 
     @property
     def _takes_every_round(self) -> bool:

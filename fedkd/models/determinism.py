@@ -8,7 +8,7 @@ from contextlib import contextmanager
 from functools import lru_cache
 
 import torch
-from threadpoolctl import ThreadpoolController
+from threadpoolctl import OpenBLASController, ThreadpoolController
 
 from fedkd._utils.host_process import runs_beside_owner
 
@@ -41,9 +41,17 @@ def save_thread_limits() -> Callable[[], None]:
         # In a new thread, asking also makes PyTorch set up OpenMP now, and not over a later limit.
         if torch.get_num_threads() != threads:
             torch.set_num_threads(threads)
+        _release_openblas()
         pools.restore_original_limits()
+        _release_openblas()
 
     return restore
+
+
+def _release_openblas() -> None:
+    """Let any thread set OpenBLAS's limit. threadpoolctl 3.8 ignores all but the first to do so."""
+    if hasattr(OpenBLASController, "clear_controlling_thread"):
+        OpenBLASController.clear_controlling_thread(force=True)
 
 
 @contextmanager

@@ -54,8 +54,9 @@ def notices(federation: MemoryFederation) -> set[str]:
         (favoring((0.6, 0.45)), favoring((1, 0)), 2),
         (favoring((0.6, 0.45)), favoring((1, 0), 1.5), 1),
         (favoring((0.6, 0.45)), None, 1),
+        (favoring((0.15, 0.9)), None, 0),
     ],
-    ids=["no blend", "good blend", "bad blend", "no reply"],
+    ids=["no blend", "good blend", "bad blend", "no reply", "no reply, mostly student 0"],
 )
 def test_blend_is_only_distilled_if_needed_and_only_kept_if_it_validates(
     tmp_path, best, check, delivered
@@ -66,7 +67,7 @@ def test_blend_is_only_distilled_if_needed_and_only_kept_if_it_validates(
     assert result.student.folder.name == f"student-{delivered}"
     is_blend = ValidationSums(**best).scales[1] > 0.1
     assert ((VALIDATION, 3) in federation.totals) == is_blend
-    assert ("blend_discarded" in notices(federation)) == (is_blend and delivered == 1)
+    assert ("blend_discarded" in notices(federation)) == (is_blend and delivered < 2)
     assert len(result.history) == 2
 
 

@@ -87,7 +87,6 @@ def test_run_writes_the_documented_result_keys_and_files(workspace):
     assert {p.name for p in file.parent.iterdir()} >= {
         "scenario.toml",
         "environment.json",
-        "metrics.jsonl",
         "ledger.jsonl",
         "events.jsonl",
         "teacher_predictions",

@@ -93,7 +93,8 @@ def test_each_thread_keeps_its_thread_limits():
         with threadpool_limits(count):
             before = threadpool_info()
             ask_workers()
-            return threadpool_info() == before
+            counts = {pool["num_threads"] for pool in before if pool["internal_api"] == "openblas"}
+            return threadpool_info() == before and counts <= {count}
 
     assert overlap(limits) == [True, True]
 

@@ -350,9 +350,12 @@ def _check_routine(plan: JobPlan) -> None:
     rounds = plan.scenario.plan.teacher_rounds
     seeds = len(plan.seeds)
     epochs = seeds * sum(step.epochs for step in plan.schedule)
-    # Round 0 has the statistics. Two further rounds only validate the last student and its blend.
+    # Round 0 has the statistics. Held-out samples judge the last student in a further round.
     indices = {step.round for step in plan.schedule.on_samples} - {0}
-    num_rounds = len(indices) - 2 * plan.schedule.holds_out
+    num_rounds = len(indices) - plan.schedule.holds_out
+    # Anchored rounds end with yet another one, in which the same step judges the final blend.
+    ending = [step for step in plan.schedule.on_samples if step.round in sorted(indices)[-2:]]
+    num_rounds -= all(step.holds_out and not step.has_own_entry for step in ending)
     if num_rounds > DEFAULT_NUM_ROUNDS:
         message = "$value rounds reveal more than the default, so they need approval."
         raise PolicyError(message, value=num_rounds, code="expensive_job")
