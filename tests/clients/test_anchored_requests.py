@@ -15,7 +15,7 @@ from safetensors.numpy import load_file, save_file
 from clients.client import load_client
 from clients.simulation.app import app
 from fedkd import algorithms
-from fedkd._utils.files import hash_file, read_jsonl, read_rows, write_rows
+from fedkd._utils.files import hash_file, read_json, read_jsonl, read_rows, write_json, write_rows
 from fedkd.algorithms.anchored import TEACHING, VALIDATION
 from fedkd.app.engines.inline import InlineGrid
 from fedkd.app.run.run_files import prepare_run
@@ -131,7 +131,7 @@ def test_past_round_replays_its_result_without_its_student_and_accepts_no_other(
     assert_refused(server.validate(2, second, first), PolicyError, key="input", code="out_of_order")
 
 
-@pytest.mark.parametrize("index", [-1, 0, 4, 10**9])
+@pytest.mark.parametrize("index", [-1, 0, 5, 10**9])
 def test_rounds_beyond_the_count_are_refused(server, index):
     assert_refused(server.send(server.student(), index), ReleaseError, key="round")
     assert_refused(server.train(index), ReleaseError, key="round")
@@ -141,6 +141,17 @@ def test_last_student_is_validated_but_gets_no_teacher(server):
     first = server.start(1)
     assert read_refusal(server.validate(3, server.start(3), first)) is None
     assert_refused(server.train(3), ReleaseError, key="round")
+
+
+@pytest.mark.parametrize("is_approved", [True, False])
+def test_blend_is_only_validated_if_the_approval_listed_that_step(server, is_approved):
+    file = server.client.folder / "client.json"
+    if not is_approved:  # as by fedkd 0.9.0
+        config = read_json(file)
+        del config["algorithm"]["facts"]["validates_blend"]
+        write_json(file, config)
+    assert (read_refusal(server.send(server.student(), 4)) is None) == is_approved
+    assert_refused(server.train(4), ReleaseError, key="round")
 
 
 def test_steps_out_of_order_are_refused(server):

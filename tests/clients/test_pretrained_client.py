@@ -94,13 +94,18 @@ def test_dp_mechanism_hides_which_predictions_are_missing(
     assert int((~probs.any(axis=1)).sum()) == absent
 
 
-def test_changing_the_function_invalidates_cached_predictions(
+def test_edited_function_changes_the_predictions_only_with_a_new_code_version(
     run_dir: RunDirectory, teacher_texts: list[str], send_request: SendRequest
 ) -> None:
     first = parse_release(send_request("predict_transfer", "a"), "a").arrays["probs"]
     file = run_dir.root / "partial_teacher.py"
     file.write_text(file.read_text() + "ROW = ROW[::-1]\n")
     del sys.modules["partial_teacher"]
+    assert np.array_equal(
+        parse_release(send_request("predict_transfer", "a"), "a").arrays["probs"], first
+    )
+    config = run_dir.client(0) / "client.json"
+    write_json(config, read_json(config) | {"code_version": "edited"})
     assert np.array_equal(
         parse_release(send_request("predict_transfer", "b"), "b").arrays["probs"], first[:, ::-1]
     )
