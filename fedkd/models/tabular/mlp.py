@@ -180,7 +180,10 @@ class MLPClassifier(FeatureClassifier):
     def embed(self, samples: Any) -> Float32Array | LazyRows:
         """Standardize, impute and one-hot encode table rows."""
         known = _PUBLIC_ROWS.get(samples) if isinstance(samples, TableRows | Arrays) else None
-        return known[1] if known and known[0] == self.encoder else self.encoder.encode(samples)
+        if known is None or known[0] != self.encoder:
+            return self.encoder.encode(samples)
+        _, features = known  # The caller may edit an array, so it gets a copy.
+        return features.copy() if isinstance(features, np.ndarray) else features
 
     def export_spec(self) -> ExportSpec:
         """Return the ONNX export specification, which includes the preprocessing."""
