@@ -50,8 +50,8 @@ CASES = {
 }
 CONSENT = "allow = ['defaults', 'exact_statistics', 'anchored_rounds', 'validation']\n"
 JOB = "algorithm.rounds=2", "clients.evaluate_student=false"
-# The statistics, three validations, and 400 queries for an independent and two anchored teachers.
-JOB_QUERIES = 1 + 3 + 3 * 400
+# The statistics, four validations, and 400 queries for an independent and two anchored teachers.
+JOB_QUERIES = 1 + 4 + 3 * 400
 
 
 def limited(out, case, **limits):
@@ -65,7 +65,7 @@ def demanded(scenario) -> dict[str, int]:
 
 @pytest.mark.usefixtures("small_clusters")
 def test_every_round_counts(tmp_path):
-    assert demanded(skewed(tmp_path, algorithm={"rounds": 5}))["max_queries"] == 1 + 6 + 5 * 300
+    assert demanded(skewed(tmp_path, algorithm={"rounds": 5}))["max_queries"] == 1 + 7 + 5 * 300
 
 
 @pytest.mark.slow
@@ -79,7 +79,8 @@ def test_one_less_than_demanded_is_refused(tmp_path, case):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("case", CASES)
-def test_demanded_limits_cover_all_rounds(tmp_path, case):
+def test_demanded_limits_cover_all_rounds(tmp_path, monkeypatch, case):
+    monkeypatch.setattr("fedkd.algorithms.anchored._Rounds._needs_first", True)  # the longest run
     limits = demanded(limited(tmp_path, case))
     folder = run(limited(tmp_path, case, **limits))
     declined = {"allow.test_predictions", "allow.test_metrics"}  # which only baselines need
@@ -88,6 +89,7 @@ def test_demanded_limits_cover_all_rounds(tmp_path, case):
     ledgers = [Ledger(file).refresh() for file in folder.clients.glob("*/ledger.jsonl")]
     # After independent teachers, the last anchored round of the schedule is not needed.
     unused = 300 if case in ("declining", "only-predictions", "lelp") else 0
+    unused += case in ("declining", "only-predictions")  # Their blend cannot be validated.
     assert max(ledger.samples_released for ledger in ledgers) == limits["max_queries"] - unused
     assert max(ledger.bytes_sent for ledger in ledgers) > limits["max_bytes"] / 2
 

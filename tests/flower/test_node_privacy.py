@@ -224,7 +224,11 @@ def test_model_exception_text_stays_on_the_node(tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("change", "code"), [(lambda t: t / 0, "not_finite"), (lambda t: t[None], "tensor_shape")]
+    ("change", "code"),
+    [
+        (lambda t: t / 0 if t.is_floating_point() else t, "not_finite"),
+        (lambda t: t[None], "tensor_shape"),
+    ],
 )
 def test_node_refuses_invalid_weights(change, code, app, finished):
     for message_type, sent in finished.requests:
