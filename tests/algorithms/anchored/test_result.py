@@ -18,7 +18,7 @@ from fedkd.federation import multi_round
 from fedkd.models.tabular.mlp import MLP
 from fedkd.models.training.trainer import predict_logits
 from fedkd.pipeline import student as student_module
-from tests.algorithms.anchored.test_targets import distributions, scripted
+from tests.algorithms.anchored.scripted_clients import distributions, scripted
 from tests.errors import codes
 from tests.memory_federation import MemoryClient, MemoryFederation
 

@@ -8,16 +8,13 @@ import numpy as np
 import pytest
 
 from fedkd.aggregation.anchored_targets import anchored_targets, bound_change
-from fedkd.algorithms import Facts, softmax
+from fedkd.algorithms import Facts
 from fedkd.algorithms.anchored import TEACHING, VALIDATION, AnchoredRounds
 from fedkd.calibration.validation import SCALES, ValidationSums
 from fedkd.methods.anchored_rule import AggregationRule
 from fedkd.methods.knot import KNOT
-from tests.memory_federation import MemoryClient, MemoryFederation, as_sent
-
-
-def distributions(seed: int, concentration: float = 0.3) -> np.ndarray:
-    return np.random.default_rng(seed).dirichlet(np.full(5, concentration), 300)
+from tests.algorithms.anchored.scripted_clients import distributions, scripted
+from tests.memory_federation import MemoryFederation
 
 
 def test_target_of_one_teacher_is_halfway_between_it_and_the_student():
@@ -67,15 +64,6 @@ def validation(loss: float, gain: float = 0, count: float = 100) -> dict:
     """A reply with student 0's mean loss, which the current student lowers by ``gain``."""
     losses = count * (loss - gain * np.outer(SCALES, np.ones_like(SCALES)))
     return asdict(ValidationSums(np.array([count]), losses, np.ones(5), np.ones((2, 5))))
-
-
-def scripted(num_samples: int, first: dict | None, later: dict | None, **options) -> MemoryClient:
-    """A client with these validations of student 0 and of later ones, which teaches no change."""
-    replies = {
-        VALIDATION: lambda index, **_: first if index == 1 else later,
-        TEACHING: lambda _, student: {"probs": as_sent(softmax(student.logits, 2))},
-    }
-    return MemoryClient(num_samples, replies=replies, **options)
 
 
 def run_rounds(algorithm, clients, folder, **students) -> MemoryFederation:

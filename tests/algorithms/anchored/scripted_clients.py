@@ -1,0 +1,22 @@
+"""Clients of anchored rounds that follow a script instead of training."""
+
+from __future__ import annotations
+
+import numpy as np
+
+from fedkd.algorithms import softmax
+from fedkd.algorithms.anchored import TEACHING, VALIDATION
+from tests.memory_federation import MemoryClient, as_sent
+
+
+def distributions(seed: int, concentration: float = 0.3) -> np.ndarray:
+    return np.random.default_rng(seed).dirichlet(np.full(5, concentration), 300)
+
+
+def scripted(num_samples: int, first: dict | None, later: dict | None, **options) -> MemoryClient:
+    """A client with these validations of student 0 and of later ones, which teaches no change."""
+    replies = {
+        VALIDATION: lambda index, **_: first if index == 1 else later,
+        TEACHING: lambda _, student: {"probs": as_sent(softmax(student.logits, 2))},
+    }
+    return MemoryClient(num_samples, replies=replies, **options)
