@@ -320,11 +320,10 @@ class LocalSite:
             if not isinstance(release, Predictions):
                 return np.empty(0)
             shape = (len(release.rows), release.width or self.facts.num_classes)
-            probs = flatten_arrays(arrays, {"probs": shape})
-            Probabilities().check_values({"probs": probs.reshape(shape).astype(np.float32)})
+            probs = flatten_arrays(arrays, {"probs": shape}).reshape(shape).astype(np.float32)
+            Probabilities().check_values({"probs": probs})
             # In the shape and precision that the server stores, a simulation needs only one copy.
-            dtype = probability_dtype(self.client.config.encoding)
-            return probs.reshape(shape).astype(np.float32).astype(dtype)
+            return probs.astype(probability_dtype(self.client.config.encoding))
         # Errors of these types are sent to the server, but a step's message may quote private data.
         # Convert them to a type that a deployed client withholds.
         except DISCLOSED_ERRORS as error:

@@ -568,7 +568,7 @@ class _Rounds:
             return result(softmax(kept.student.logits).astype(np.float32), student=kept.student)
         if self._takes_every_round and kept.scales[0] < MIN_BLEND_WEIGHT * sum(kept.scales):
             self.federation.report(Notice(_DISCARDED, code="rounds_discarded"))
-        if self._unheard:  # The other clients could not judge what these add.
+        if self._unheard:  # The validators may lack these clients' classes, so they cannot judge.
             return result(self._with_unheard_clients(self._blend(kept.scales)).astype(np.float32))
         if self.best == 0 or not self._needs_first:
             scales = self._scales_alone if self.best else kept.scales

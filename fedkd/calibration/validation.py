@@ -27,7 +27,7 @@ MAX_LOSS = 10.0  # in nats per sample, so that one wrong label cannot decide
 MAX_MEAN_DIFFERENCE = 1.0  # the strict bound on a client's loss, in nats per held-out sample
 NEGLIGIBLE_GAIN = 0.02  # in nats per sample of the smallest group
 SUBGROUP_SHARE = 0.05  # of the smallest group that is neither a class nor a client
-NUM_REWEIGHTINGS = 10  # More would concentrate the weights on a few queries.
+NUM_REWEIGHTINGS = 10  # of the queries, for the intercepts. On images, 5 and 30 did as well.
 UNITS = 16  # per nat and per sample, to which clients round their sums
 _MAX_HELD_OUT_FRACTION = 5 * VALIDATION_FRACTION  # People with many samples can exceed the usual.
 

@@ -17,6 +17,7 @@ from typing import IO, Any, NotRequired, TypedDict
 
 import numpy as np
 
+from fedkd._utils.arrays import AnyArray
 from fedkd._utils.files import atomic_open, read_rows, write_rows
 from fedkd._utils.mapped_files import MappedFile
 from fedkd.cache.memory import SizedCache
@@ -196,12 +197,13 @@ def _write_table(rows: TableRows, file: IO[bytes], *, compact: bool) -> None:
     strings = [cells.coded for cells in rows.strings]
     values = [cells.values.tolist() for cells in strings]
     fields = {"num_rows": len(rows), "values": values, **rows.schema}
-    with np.errstate(over="ignore"):
-        numbers = np.asarray(rows.numbers, "<f4" if compact else "<f8")
-    if compact and np.array_equal(numbers, rows.numbers, equal_nan=True):
-        fields["is_compact"] = True
-    else:
-        numbers = np.asarray(rows.numbers, "<f8")
+    numbers: AnyArray = np.asarray(rows.numbers, "<f8")
+    if compact:
+        with np.errstate(over="ignore"):
+            rounded = numbers.astype("<f4")
+        if np.array_equal(rounded, numbers, equal_nan=True):
+            fields["is_compact"] = True
+            numbers = rounded
     header = json.dumps(fields).encode()
     header += b" " * (-len(header) % _WORD)
     file.write(len(header).to_bytes(_WORD, "little") + header)
