@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
+from statistics import fmean
 from typing import Any
 
 import numpy as np
@@ -122,6 +123,23 @@ def score(probs: FloatArray, y_true: Int64Array) -> Record:
         probs[:, classes[counts.argmin()]].sum() / counts.min(),
     )
     return {name: round(float(value), 4) for name, value in zip(METRICS, values, strict=True)}
+
+
+def score_sites_and_mean(
+    site_probs: Sequence[FloatArray], sizes: Sequence[int], y_true: Int64Array
+) -> Record:
+    """Return the sites' mean :func:`score` as "alone", and that of their mean prediction as "mean".
+
+    Args:
+        site_probs: Each site's probabilities on one test set, shape (num_samples, num_classes).
+        sizes: The sites' numbers of training samples, which weight the mean prediction.
+        y_true: The test labels, shape (num_samples,).
+    """
+    alone = [score(probs, y_true) for probs in site_probs]
+    return {
+        "alone": {name: round(fmean(scores[name] for scores in alone), 4) for name in METRICS},
+        "mean": score(np.average(site_probs, axis=0, weights=sizes), y_true),
+    }
 
 
 def score_fedkd(scenario: Scenario) -> Record:

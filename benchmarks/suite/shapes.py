@@ -1,4 +1,4 @@
-"""Run ``fedkd.fit`` on large, wide, sparse, coded and mixed tables, beside three controls.
+"""Run ``fedkd.fit`` on tables of many shapes, beside three controls.
 
 Run ``python -m benchmarks.suite.shapes [--quick] [--cases PATTERN ...] [--seeds 0 1 2]``. The sites
 pass DataFrames, as users do, so the columns' roles are inferred too. The exit code is 1 if a case
@@ -30,18 +30,19 @@ from benchmarks.evidence import Record, grid, measure_or_exit, read_results
 from benchmarks.suite.__main__ import OUTPUT, SEEDS, STORED, store
 from benchmarks.suite.cases import data_dir
 from benchmarks.suite.report import by_case, regressions
-from benchmarks.suite.scores import score
+from benchmarks.suite.scores import score, score_sites_and_mean
 from fedkd._utils.arrays import Float64Array
 from fedkd.cache.keys import code_hash
 from fedkd.models.tabular.estimator import adapt_penalty
 
 
 class Shape(NamedTuple):
-    """A table in ``$FEDKD_DATA/shapes``, the rows of all sites, and its columns of free text."""
+    """A table in ``$FEDKD_DATA/shapes``, its columns of free text, and the sites that share it."""
 
     table: str
     num_rows: int
     texts: tuple[str, ...] = ()
+    num_sites: int = 4
 
 
 SHAPES = {
@@ -51,16 +52,17 @@ SHAPES = {
     "sparse": Shape("word_counts", 400),
     "text": Shape("clothing", 3000, ("review",)),
     "codes": Shape("access", 20_000),
+    "many": Shape("fielding", 5000, num_sites=100),
 }
 CASES = [f"{shape}/{sites}" for shape in SHAPES for sites in ("equal", "skew")]
 QUICK_CASES = ["medium/skew", "sparse/equal", "codes/equal"]
 RESULTS = STORED.parent / "shapes.json"
 CONTROLS = STORED.parent / "shape_controls.json"
-NUM_SITES = 4
 MAX_TEST_ROWS = 10_000
 DIRICHLET_ALPHA = 0.5
 INVERSE_PENALTIES = (0.01, 0.1, 1.0, 10.0)  # scikit-learn's C
 MAX_BOOSTED_FEATURES = 100  # With more, the tables here favor a linear model.
+MIN_BOOSTED_ROWS = 200  # With fewer, early stopping has too few rows for each class.
 
 
 class Federation(NamedTuple):
@@ -80,14 +82,14 @@ def split(case: str, seed: int) -> Federation:
     rows = rows.sample(frac=1, random_state=seed).reset_index(drop=True)
     rows["label"], classes = pd.factorize(rows["label"], sort=True)
     train = rows[: shape.num_rows]
-    owners = np.arange(len(train)) % NUM_SITES
+    owners = np.arange(len(train)) % shape.num_sites
     if partition == "skew":
         rng = np.random.default_rng(seed)
-        shares = rng.dirichlet(np.full(NUM_SITES, DIRICHLET_ALPHA), len(classes))
+        shares = rng.dirichlet(np.full(shape.num_sites, DIRICHLET_ALPHA), len(classes))
         is_skewed = rng.random(len(train)) < 0.9  # The other rows keep every site from being empty.
-        drawn = [rng.choice(NUM_SITES, p=shares[label]) for label in train["label"]]
+        drawn = [rng.choice(shape.num_sites, p=shares[label]) for label in train["label"]]
         owners = np.where(is_skewed, drawn, owners)
-    sites = [train[owners == site] for site in range(NUM_SITES)]
+    sites = [train[owners == site] for site in range(shape.num_sites)]
     return Federation(sites, rows[shape.num_rows :][-MAX_TEST_ROWS:], len(classes), shape.texts)
 
 
@@ -108,12 +110,8 @@ def score_controls(case: str, seed: int) -> Record:
     data = split(case, seed)
     y_true = data.test["label"].to_numpy()
     own = [predict_tuned(site, data) for site in data.sites]
-    alone = [score(probs, y_true) for probs in own]
-    return {
-        "alone": {name: round(fmean(s[name] for s in alone), 4) for name in alone[0]},
-        "mean": score(np.average(own, axis=0, weights=list(map(len, data.sites))), y_true),
-        "pooled": score(predict_tuned(pd.concat(data.sites), data), y_true),
-    }
+    pooled = score(predict_tuned(pd.concat(data.sites), data), y_true)
+    return score_sites_and_mean(own, list(map(len, data.sites)), y_true) | {"pooled": pooled}
 
 
 def predict_tuned(rows: pd.DataFrame, data: Federation) -> Float64Array:
@@ -145,15 +143,15 @@ def predict_tuned(rows: pd.DataFrame, data: Federation) -> Float64Array:
         return float(-np.log(probs[np.arange(size), labels[:size]]).mean())
 
     with warnings.catch_warnings(action="ignore"):  # The weakest penalty may not converge.
-        best = min(_candidates(x_train.shape[1]), key=validation_loss)
+        best = min(_candidates(*x_train.shape), key=validation_loss)
         return predict(best, slice(None), encoder.transform(data.test.drop(columns="label")))
 
 
-def _candidates(num_features: int) -> Iterator[Any]:
+def _candidates(num_rows: int, num_features: int) -> Iterator[Any]:
     for inverse_penalty in INVERSE_PENALTIES:
         model = LogisticRegression(max_iter=200)
         yield model.set_params(**adapt_penalty(model, {"C": inverse_penalty}))
-    if num_features <= MAX_BOOSTED_FEATURES:
+    if num_rows >= MIN_BOOSTED_ROWS and num_features <= MAX_BOOSTED_FEATURES:
         yield HistGradientBoostingClassifier(
             l2_regularization=1, early_stopping=True, random_state=0
         )

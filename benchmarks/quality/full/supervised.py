@@ -7,19 +7,25 @@ from __future__ import annotations
 
 from benchmarks.evidence import Record
 from benchmarks.suite.scores import PooledData
+from fedkd._utils.arrays import FloatArray
 from fedkd.app.baselines.fedavg import FedAvgTrainer
 from fedkd.app.scenario.baselines import BaselineConfig
 from fedkd.models.determinism import single_thread
 from fedkd.models.training import trainer
 
 
-@single_thread()
 def train_pooled(data: PooledData) -> Record:
     """Train the student's model on all private data."""
+    return {"student": data.score(predict_trained(data))}
+
+
+@single_thread()
+def predict_trained(data: PooledData) -> FloatArray:
+    """Train the student's model, and return test probabilities, (num_samples, num_classes)."""
     model, settings = data.build_student()
     loss = trainer.hard_label_loss(data.train.label)
     trainer.fit(model, data.train.inputs, loss, settings, seed=data.seed)
-    return {"student": data.score(trainer.predict_proba(model, data.test.inputs))}
+    return trainer.predict_proba(model, data.test.inputs)
 
 
 @single_thread()
