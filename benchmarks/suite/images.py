@@ -17,6 +17,7 @@ from PIL import Image
 
 from benchmarks.evidence import Record, find_result, grid, measure_or_exit
 from benchmarks.quality.full import supervised
+from benchmarks.quality.full.records import PUBLIC_IMAGES
 from benchmarks.quality.settings import MLP, PARTITIONS
 from benchmarks.suite.__main__ import SEEDS, STORED
 from benchmarks.suite.cases import NUM_CLIENTS, Case, Tables, data_dir
@@ -26,7 +27,7 @@ from fedkd.data.catalog.download import fetch_dataset
 
 RESULTS = STORED.parent / "images.json"
 # fedkd's runs are named after their public images. The controls train the CNN without any.
-RUNS = ("same", "foreign", "none", "sites", "pooled", "fedavg")
+RUNS = (*PUBLIC_IMAGES, "sites", "pooled", "fedavg")
 NUM_PRIVATE = 4000
 NUM_PUBLIC = 2000
 NUM_TEST = 2000

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 from importlib import import_module
+from itertools import product
 from types import SimpleNamespace
 from unittest.mock import patch
 
@@ -24,6 +25,7 @@ from benchmarks.quality.full import plots, runs, tables
 from benchmarks.quality.full.records import RESULTS, Results
 from benchmarks.quality.round_leakage import __main__ as round_leakage
 from benchmarks.speed import problems, report
+from benchmarks.suite import shapes
 
 
 def test_transport_benchmark_excludes_the_warmup_call(monkeypatch):
@@ -56,7 +58,18 @@ def test_page_and_plots_match_the_committed_results():
     hint = "Run `python -m benchmarks.quality.full --render`."
     for page in tables.PAGES:
         assert page.read_text("utf-8") == tables.render(page, results), hint
-    assert plots.plotted_hash(results) in plots.PLOT.read_text("utf-8"), hint
+    for plot in plots.PLOTS:
+        assert plots.plotted_hash(plot, results) in plot.file.read_text("utf-8"), hint
+
+
+def test_every_shape_has_three_seeds_beside_each_control():
+    results = Results()
+    cells = [
+        *product([*tables.EQUAL_SHAPES, *tables.SKEWED_SHAPES], tables.SHAPE_COLUMNS),
+        *product(tables.IMAGE_ROWS, tables.IMAGE_COLUMNS),
+    ]
+    assert {row.cases[0] for row, _ in cells} >= set(shapes.CASES)
+    assert all(list(column.values(results, row)) == [0, 1, 2] for row, column in cells)
 
 
 def test_speed_report_matches_the_committed_results():

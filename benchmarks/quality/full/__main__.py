@@ -23,11 +23,12 @@ CACHE = Path("runs/suite/cache")
 
 
 def update_pages() -> None:
-    """Write the stored results to the pages and the plot."""
+    """Write the stored results to the pages and the plots."""
     results = Results()
     for page in tables.PAGES:
         write_text(page, tables.render(page, results))
-    plots.write_plot(results)
+    for plot in plots.PLOTS:
+        plots.write_plot(plot, results)
 
 
 def main(arguments: Sequence[str] | None = None) -> None:

@@ -7,7 +7,7 @@ tuned one has the selected ``hyperparameters`` and the validation scores of its 
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from statistics import fmean
 
@@ -21,13 +21,28 @@ SUITE_FILES = {
     "alone": "alone.json",
     "scikit-learn": "pooled.json",
 }
+PUBLIC_IMAGES = ("same", "foreign", "none")
+
+
+def _shapes_and_images(folder: Path) -> Iterator[Record]:
+    """Yield the records of the other shapes, with a ``case`` and a ``run`` like all others."""
+    for record in read_results(folder / "shapes.json"):
+        yield record | {"run": "rounds"}
+    for record in read_results(folder / "shape_controls.json"):
+        yield record | {"run": "sites"}
+        yield record | {"run": "pooled", "student": record["pooled"]}
+    for record in read_results(folder / "images.json"):
+        if record["run"] in PUBLIC_IMAGES:
+            yield record | {"case": f"images/{record['run']}", "run": "rounds"}
+        else:  # The controls use no public images, so all cases share them.
+            yield from (record | {"case": f"images/{public}"} for public in PUBLIC_IMAGES)
 
 
 class Results:
     """The benchmark's records, together with those of the suite in the same directory."""
 
     def __init__(self, file: Path = RESULTS) -> None:
-        self.records = read_results(file)
+        self.records = [*read_results(file), *_shapes_and_images(file.parent)]
         for run, name in SUITE_FILES.items():
             stored = read_results(file.parent / "suite" / name)
             self.records += [record | {"run": run} for record in stored]

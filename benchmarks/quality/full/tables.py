@@ -35,7 +35,7 @@ from fedkd.metrics.intervals import confidence_interval, paired_difference
 from fedkd.results.formatting import DASH, format_interval, format_number
 
 PAGE = Path(__file__).parents[3] / "docs" / "benchmark.md"
-PAGES = (PAGE, REPORTS / "suite.md")
+PAGES = (PAGE, REPORTS / "suite.md", REPORTS / "shapes.md")
 _MARKER = re.compile(r"(<!-- results:(\S+) -->\n).*?(<!-- end -->)", re.DOTALL)
 
 
@@ -70,6 +70,10 @@ POOLED = Column("Pooled", "pooled")
 XGBOOST = Column("Federated XGBoost", "xgboost")
 LOGISTIC = Column("Pooled logistic regression", "scikit-learn", "logistic")
 BOOSTING = Column("Pooled boosted trees", "scikit-learn", "boosting")
+SITE_ON_ALL = Column("A site alone", "sites", "alone")
+MEAN_OF_SITES = Column("Mean of the sites' models", "sites", "mean")
+SHAPE_COLUMNS = (SITE_ON_ALL, MEAN_OF_SITES, ROUNDS, POOLED)
+IMAGE_COLUMNS = (SITE_ON_ALL, MEAN_OF_SITES, ROUNDS, FEDAVG, POOLED)
 MAIN = (STATISTICS, ONE_ROUND, ROUNDS, FEDAVG, POOLED)
 PRIVACY = (Column("No DP", "rounds"), Column("ε = 8", "epsilon-8"), Column("ε = 1", "epsilon-1"))
 METHODS = (
@@ -90,6 +94,25 @@ ROWS = {
     "banking77/bow": Row("Banking77, bag of words", ("banking77/bow",)),
     "ag_news/bow": Row("AG News, bag of words", ("ag_news/bow",)),
 }
+# The title and the metric of each shape in `benchmarks.suite.shapes`
+_SHAPES = {
+    "medium": ("Medium: 5,000 × 6", "accuracy"),
+    "large": ("Large: 100,000 × 6", "accuracy"),
+    "many": ("100 sites: 5,000 × 6", "accuracy"),
+    "wide": ("Wide: 600 × 617", "accuracy"),
+    "sparse": ("Sparse: 400 × 823", "accuracy"),
+    "codes": ("Codes: 20,000 × 8 (AUROC)", "auroc"),
+    "text": ("Text and numbers: 3,000 × 6 (AUROC)", "auroc"),
+}
+EQUAL_SHAPES, SKEWED_SHAPES = (
+    [Row(title, (f"{name}/{sites}",), metric) for name, (title, metric) in _SHAPES.items()]
+    for sites in ("equal", "skew")
+)
+IMAGE_ROWS = (
+    Row("Images, public clothes", ("images/same",)),
+    Row("Images, public digits", ("images/foreign",)),
+    Row("Images, none public", ("images/none",)),
+)
 
 
 def format_mean(values: Mapping[int, float]) -> str:
@@ -166,6 +189,15 @@ def _scores(
     format_cell: Callable[[Mapping[int, float]], str] = format_mean,
 ) -> str:
     lines = [[row.title, *(format_cell(c.values(results, row)) for c in columns)] for row in rows]
+    return _table(["", *(column.title for column in columns)], lines)
+
+
+def _scores_and_log_losses(rows: Iterable[Row], columns: Sequence[Column], results: Results) -> str:
+    def cell(row: Row, column: Column) -> str:
+        scores = (column.values(results, each) for each in (row, row._replace(metric="nll")))
+        return " / ".join(map(format_mean, scores))
+
+    lines = [[row.title, *(cell(row, column) for column in columns)] for row in rows]
     return _table(["", *(column.title for column in columns)], lines)
 
 
@@ -287,6 +319,9 @@ _DETAILS = (Column("0.9.0", "0.9.0"), *MAIN, LOGISTIC, BOOSTING)
 _OTHER_MODELS = (ROUNDS, ALONE, XGBOOST, LOGISTIC, BOOSTING)
 TABLES: dict[str, Callable[[Results], str]] = {
     "main": partial(_scores, ROWS.values(), MAIN),
+    "equal-shapes": partial(_scores_and_log_losses, EQUAL_SHAPES, SHAPE_COLUMNS),
+    "skewed-shapes": partial(_scores_and_log_losses, SKEWED_SHAPES, SHAPE_COLUMNS),
+    "images": partial(_scores_and_log_losses, IMAGE_ROWS, IMAGE_COLUMNS),
     "other-models": partial(
         _scores, _rows([*CLINICAL, "amazon/bow", "natural", "small", "tables"]), _OTHER_MODELS
     ),
