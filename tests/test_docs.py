@@ -83,6 +83,17 @@ def test_generated_docs_page_is_up_to_date(generator: ModuleType) -> None:
     assert up_to_date, f"{generator.PAGE.name} is stale. Run `python -m docs`."
 
 
+def test_changelog_stays_short() -> None:
+    """If this fails, shorten the oldest releases to their privacy warnings. Git has the rest."""
+    assert len((ROOT / "CHANGELOG.md").read_text("utf-8").split()) <= 4000
+
+
+def test_release_files_have_the_same_version() -> None:
+    version = tomllib.loads((ROOT / "pyproject.toml").read_text("utf-8"))["project"]["version"]
+    assert fedkd.__version__ == version
+    assert f"\nversion: {version}\n" in (ROOT / "CITATION.cff").read_text("utf-8")
+
+
 @pytest.mark.slow
 def test_site_builds_without_warnings_or_remote_assets(tmp_path: Path) -> None:
     build = [sys.executable, "-m", "mkdocs", "build", "--strict", "-d", str(tmp_path)]

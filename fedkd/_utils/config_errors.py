@@ -18,9 +18,8 @@ from fedkd.errors import ScenarioError, StructuredError, closest
 NAME_PATTERN = r"^[A-Za-z0-9][A-Za-z0-9._-]*$"
 FolderName = Annotated[str, Field(pattern=NAME_PATTERN, max_length=MAX_NAME_LENGTH)]
 UPGRADE_HINT = (
-    'If an earlier version accepted it, see the upgrade tables "Upgrading", "What you '
-    'must change" and "Removed" in CHANGELOG.md (in the installed fedkd package, and in the '
-    "documentation)."
+    'If an earlier version accepted it, see the upgrade tables under "Upgrading" in CHANGELOG.md '
+    "(in the installed fedkd package, and in the documentation)."
 )
 _LIST = "a list"
 _TABLE = "a table"

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import re
+import tomllib
+from importlib.resources import files
 
 import pytest
 
@@ -82,6 +84,14 @@ def test_error_names_the_changelog_section_that_lists_a_removed_setting(key, val
     titles = tuple(re.findall('"(.*?)"', caught.value.hint))
     sections = bundled_path("CHANGELOG.md").read_text("utf-8").split("\n### ")
     assert any(f"`{name}`" in section for section in sections if section.startswith(titles))
+
+
+def test_upgrade_tables_list_each_setting_whose_error_points_to_them():
+    sections = bundled_path("CHANGELOG.md").read_text("utf-8").split("\n### ")
+    tables = "".join(section for section in sections if section.startswith("Upgrading"))
+    removed = files("fedkd._utils").joinpath("removed_settings.toml").read_text("utf-8")
+    for setting in (setting for table in tomllib.loads(removed).values() for setting in table):
+        assert any(f"`{part}`" in tables for part in setting.split("=")), setting
 
 
 @pytest.mark.parametrize(
