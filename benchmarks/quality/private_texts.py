@@ -1,7 +1,8 @@
 """What differential privacy costs on real texts, for each choice of model, data and trust.
 
 A fifth of each training set, but at most 2,000 texts, is set aside as public. The rest is divided
-evenly among ten clients. The defaults measure the table in ``docs/privacy.md``.
+evenly among ten clients. The defaults measure the Banking77 table in
+``benchmarks/reports/private_texts.md``.
 """
 
 from __future__ import annotations

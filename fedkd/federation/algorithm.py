@@ -499,13 +499,13 @@ class Algorithm(BaseConfig):
             ``students.aggregate``, so that methods can weight the clients. With "soft_labels", it
             combines the clients itself. With "statistics", it improves on the generator's
             classifier with noisy steps, which declare a ``statistics_share``, and are skipped if
-            the budget is too small to divide.
+            a client declines them.
         has_student: Whether it trains a global model. This is derived, so do not set it.
         needs_queries: Whether it needs the public or synthetic transfer set even without a student.
         depends_on_method: Whether a method can affect its releases or soft labels, so that each
             method needs its own run.
         validates_student: Whether clients validate and correct the student on their samples. That
-            needs enough samples, and rules out DP and labeled data on the server.
+            needs enough samples, and rules out DP.
         replaces_head: Whether a step calls ``site.model.predict_with``, for which each client's
             own module must end in a linear layer.
         uses_server_site: Whether its rounds also ask ``students.server_site``. If not, an

@@ -32,8 +32,8 @@ class MultiRound(Algorithm):
 
     rounds: PositiveInt = automatic(
         DEFAULT_NUM_ROUNDS,
-        f"Largest number of rounds. If unset, it is {DEFAULT_NUM_ROUNDS}, or 1 where neither "
-        "anchored rounds nor votes can run. `fedkd check` says which.",
+        f"Largest number of rounds. If unset, it is {DEFAULT_NUM_ROUNDS}, or 1 in anchored "
+        "rounds if no teacher can be anchored. `fedkd check` says which.",
     )
     clients_per_round: Annotated[int, Field(ge=1, strict=True)] | None = Field(
         None,
