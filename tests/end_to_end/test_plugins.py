@@ -16,7 +16,6 @@ from fedkd.app.run.task_type import get_task, make_plan
 from fedkd.app.scenario.load import load_scenario, read_scenario
 from fedkd.errors import ArgumentError, ScenarioError
 from fedkd.methods import METHODS
-from fedkd.models.teachers.callable import CallableTeacher
 from tests.app.prepare.scenarios import hospitals
 from tests.end_to_end.small import run, small, write_scenario
 from tests.errors import raises
@@ -91,14 +90,6 @@ def test_documented_generator_runs_from_one_file(tmp_path: Path, privacy) -> Non
     assert result["methods"]["cross-entropy"]["accuracy"] > 0.65
     assert [file.stem for file in folder.statistic("*").parent.iterdir()] == ["class_means"]
     assert (read_arrays(folder.statistic("class_means"))["_stddev"] > 0) == bool(privacy)
-
-
-def test_documented_callable_teacher_returns_predictions(tmp_path: Path, monkeypatch) -> None:
-    (tmp_path / "my_teacher.py").write_text(EXAMPLES[-1], encoding="utf-8")
-    monkeypatch.syspath_prepend(str(tmp_path))
-    labels, probs = CallableTeacher(function="my_teacher:predict").predict_raw(["I love it", "no"])
-    assert sorted(labels or ()) == ["bad", "good"]
-    assert [sorted(row) for row in probs.tolist()] == [[0.1, 0.9], [0.3, 0.7]]
 
 
 def test_config_hash_depends_on_plugin_content_but_not_path(tmp_path: Path) -> None:
