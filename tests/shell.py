@@ -6,6 +6,7 @@ import os
 import re
 import subprocess
 from collections.abc import Callable
+from contextlib import chdir
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
@@ -15,11 +16,11 @@ from typer.testing import CliRunner
 from fedkd.app.cli.app import app
 
 _BLOCK = re.compile(r'^```(\w*)(?: title="(Append to )?([^"]+)")?\n(.*?)^```', re.S | re.M)
-# `fedkd` sends its arguments on descriptor 3, then waits for this process to save the output.
+# `fedkd` sends its directory and arguments on descriptor 3, then waits for the saved output.
 # `sleep` ends a polling loop that would never finish.
 _PRELUDE = r"""
 exec 3>&1 4<&0 1>&2 0</dev/null
-fedkd() { (IFS=$'\t'; echo "$*" >&3); read -r <&4; cat "$FEDKD_OUTPUT"; }
+fedkd() { (IFS=$'\t'; echo "$PWD$IFS$*" >&3); read -r <&4; cat "$FEDKD_OUTPUT"; }
 sleep() { test $SECONDS -lt 1200; command sleep 0.2; }
 """
 
@@ -59,8 +60,9 @@ def run_script(script: str, adapt: Callable[[list[str]], list[str]] = list) -> d
             ) as shell,
         ):
             for line in shell.stdout:
-                arguments = line.rstrip("\n").split("\t")
-                result = CliRunner().invoke(app, adapt(arguments), catch_exceptions=False)
+                directory, *arguments = line.rstrip("\n").split("\t")
+                with chdir(directory):
+                    result = CliRunner().invoke(app, adapt(arguments), catch_exceptions=False)
                 assert result.exit_code == 0, f"{arguments}\n{result.output}"
                 outputs[" ".join(arguments)] = result.output
                 Path(folder, "output").write_text(result.stdout, encoding="utf-8")

@@ -3,6 +3,17 @@
 Start at :mod:`.scores`, which scores predictions on a test set. :mod:`.additive` computes metrics
 from sums, for test data that stays at the clients. Intervals come from :mod:`.bootstrap` for one
 seed, and from :mod:`.intervals` for several.
+
+To add a metric of classifiers:
+
+1. Compute it in :func:`.scores.compute_scores`, as a new field of :class:`.scores.Scores`. That
+   puts it into ``result.json``.
+2. Give it a title and a direction in ``METRIC_SPECS`` of :mod:`fedkd.app.report.summary`. That puts
+   it into the report and ``result.metrics``, and lets a scenario list it in ``metrics``.
+3. Compute it again from weighted samples in :meth:`.bootstrap.BayesianBootstrap.replicate`, which
+   gives it a confidence interval.
+4. Add its value for a perfect classifier to ``tests/metrics/test_metric_laws.py``. That file also
+   checks that steps 1 and 3 agree.
 """
 
 from fedkd.metrics.risk import RiskScores, compute_risk_scores

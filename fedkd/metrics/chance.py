@@ -78,7 +78,7 @@ def _constant_notice(key: str, better: Sequence[str], *, is_miscalibrated: bool)
         text += (
             "Do not rely on it without more evidence. There may be too little signal, too few "
             "training or test samples, or too much noise. Check the columns, compare any "
-            "centralized baselines, or add data."
+            "baseline on the pooled data, or add data."
         )
     details = {"method": key, "better": list(better), "is_miscalibrated": is_miscalibrated}
     return Notice(text, code="no_better_than_constant", shareable=True, **details)

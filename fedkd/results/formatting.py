@@ -7,13 +7,23 @@ from collections.abc import Iterable
 
 from rich.cells import cell_len
 
-from fedkd.data.server_config import GENERATOR_BASELINE
+from fedkd.data.server_config import GENERATOR_BASELINE, SERVER_MODEL
 from fedkd.metrics.intervals import ROUNDING_TOLERANCE, Interval
 
 MINUS = "\N{MINUS SIGN}"
 DASH = "\N{EN DASH}"
 ELLIPSIS = "\N{HORIZONTAL ELLIPSIS}"
 NOT_ESTIMABLE = "not estimable"
+ONLY_STUDENT = "federated student"  # in place of the method's name, if a run compares no methods
+_MODEL_NAMES = {
+    "centralized": "pooled data",
+    "centralized+site": "pooled data + site",
+    "local-only": "each client alone",
+    "single-teacher": "each client alone",
+    GENERATOR_BASELINE: "statistics alone",
+    "statistics-alone": "statistics alone",  # a sweep's run that trains no teachers
+    SERVER_MODEL: "server alone",
+}
 
 
 def format_number(value: float, decimals: int = 3, *, signed: bool = False) -> str:
@@ -69,9 +79,9 @@ def format_model(name: str, note: str = "") -> str:
         >>> format_model("generator-classifier")
         'statistics alone'
         >>> format_model("centralized", "boosted trees")
-        'centralized (boosted trees)'
+        'pooled data (boosted trees)'
     """
-    title = "statistics alone" if name == GENERATOR_BASELINE else name
+    title = _MODEL_NAMES.get(name, name)
     return f"{title} ({note})" if note else title
 
 

@@ -7,11 +7,12 @@ import re
 import pytest
 
 from clients.client import load_client
-from fedkd._utils.files import read_rows, write_rows
+from fedkd._utils.files import file_lock, read_rows, write_rows
+from fedkd.app.deploy.spending import read_spending
 from fedkd.errors import BudgetError, LedgerError, PolicyError
 from fedkd.federation._flower.serde import encode_content
 from fedkd.federation.privacy.accountant import PrivacyEvent, compute_epsilon
-from fedkd.federation.privacy.budget import describe_budget, start_new_budget
+from fedkd.federation.privacy.budget import LOCK_FILE, describe_budget, start_new_budget
 from fedkd.federation.privacy.config import PrivacyPolicy
 from fedkd.federation.privacy.ledger import open_ledger, read_ledger
 from fedkd.federation.privacy.policy import write_policy
@@ -144,6 +145,28 @@ def test_budget_summary_shows_usage_and_suggests_reset_after_non_dp_release(clie
     client.request(RUN_B, "predict_transfer", "b", stop=20)
     assert "new-budget" in describe_budget(client.state, policy)
     assert "new-budget" not in describe_budget(client.state, PrivacyPolicy())
+
+
+def test_status_shows_a_total_only_while_it_holds_and_is_known(client):
+    folder = client.state.parent
+    (folder / "client.toml").touch()
+    client.request(RUN_A, "predict_transfer", "a", stop=20)
+    (folder / "policy.toml").write_text("epsilon = 5\nmechanism = { name = 'of-a-plugin' }")
+    with file_lock(client.state / LOCK_FILE):
+        (spending,) = read_spending(folder)
+    assert (spending.epsilon, spending.remaining) == pytest.approx((cost(20), 5 - cost(20)))
+
+    (folder / "policy.toml").write_text("allow_without_dp = true")
+    write_policy(client.directory(RUN_B), PrivacyPolicy())
+    client.request(RUN_B, "predict_transfer", "b", stop=20)
+    (spending,) = read_spending(folder)
+    assert (spending.epsilon, spending.remaining, spending.error) == (None, None, None)
+
+    (client.state / "ledger.jsonl").unlink()
+    assert read_spending(folder)[0].error
+    (client.state / "spent.json").unlink()
+    client.request(RUN_A, "predict_transfer", "c", ledger_number=1, ledger_hash="0" * 64)
+    assert read_spending(folder)[0].error
 
 
 def test_privacy_budget_is_not_reset_if_sample_hashing_key_is_lost(client):

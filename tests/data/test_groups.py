@@ -11,8 +11,8 @@ import pytest
 import tomli_w
 
 import fedkd
+from fedkd.app.deploy.approval.decisions import review_plan
 from fedkd.app.deploy.approval.job_plan import JobPlan
-from fedkd.app.deploy.approval.review import describe_plan
 from fedkd.app.prepare.classifier_data import build_federation
 from fedkd.data.federated_data import split_federation
 from fedkd.data.types.storage import load_dataset
@@ -171,7 +171,7 @@ def test_deployed_client_stores_its_own_groups_and_bins_its_own_target(tmp_path)
     assert stored["group"] == own.patient_id.tolist()
     assert stored["label"] == (own.outcome >= 0).tolist()
     assert plan.policy.protected_unit == "person"
-    assert "person_not_covered" not in {getattr(line, "code", "") for line in describe_plan(plan)}
+    assert "person_not_covered" not in {getattr(line, "code", "") for line in review_plan(plan)}
 
 
 def test_rows_that_are_equal_by_chance_are_different_people():

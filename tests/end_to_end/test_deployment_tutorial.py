@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 
 from fedkd.app.deploy import daemon
+from fedkd.app.deploy.spending import read_spending
 from fedkd.app.deploy.status import read_status
 from tests.app.deploy.reviews import configure
 from tests.end_to_end.deployment import free_ports
@@ -49,3 +50,9 @@ def test_tutorial_completes_its_job_and_predicts_at_a_site(tmp_path, monkeypatch
     label, probability, *_ = outputs["predict north 72 140"].splitlines()[-1].split()
     assert label == "ill"
     assert float(probability) > 0.8
+    assert [(s.client, s.epsilon) for s in read_spending(tmp_path / "server")] == [
+        (site, None) for site in sorted(SITES)
+    ]
+    for site in SITES:  # They have joined the private job of the last step.
+        (spending,) = read_spending(tmp_path / "private" / site)
+        assert (spending.epsilon, spending.remaining) == (0, 3)

@@ -10,6 +10,7 @@ import sys
 import tempfile
 import time
 from pathlib import Path
+from unittest.mock import Mock
 
 import psutil
 import pytest
@@ -171,6 +172,16 @@ def test_unusable_cluster_address_raises_engine_error(tmp_path, monkeypatch, no_
         run_scenario(cluster_scenario(tmp_path, address))
     with raises(EngineError, code="invalid_address"):
         run_scenario(cluster_scenario(tmp_path, "ray://head"))
+
+
+@pytest.mark.parametrize("kind", [Exception, RuntimeError, TimeoutError])
+def test_local_instance_that_does_not_start_raises_engine_error(kind, monkeypatch):
+    monkeypatch.setattr(ray_cluster.ray, "is_initialized", lambda: False)
+    monkeypatch.setattr(ray_cluster.ray, "shutdown", Mock())
+    monkeypatch.setattr(ray_cluster.ray, "init", Mock(side_effect=kind("Timed out.\nA log")))
+    error = raises(EngineError, code="ray_not_started", value="Timed out")
+    with error, ray_cluster.connect("local"):
+        pass
 
 
 def cluster_scenario(out: Path, address: str) -> Scenario:

@@ -188,6 +188,41 @@ def test_full_disks_are_reported_and_refuse_work_until_they_are_freed(server, cl
     assert "arrays" in exchange(server, client, SMALL)
 
 
+def test_missing_student_is_noted_and_retried_ever_later_without_holding_up_another(
+    client, monkeypatch
+):
+    older, blocked = "a" * 12, "b" * 12
+    state = client.folder / "state"
+    attempts = []
+    now = 0
+
+    def download(app, function, folder, job):
+        attempts.append((job, now))
+        if job == blocked and now < 1000:
+            raise DeployError(key="server", code="unreachable")
+        (state / job / node.DELIVERED_FILE).touch()
+        return Mock()
+
+    def noted():
+        client.send_heartbeat()
+        client._server.completed = [older, blocked]
+        return {job for job in (older, blocked) if job in " ".join(client.monitor.status.notes)}
+
+    monkeypatch.setattr(node, "ForkedCall", download)
+    monkeypatch.setattr(node, "time", Mock(monotonic=lambda: now))
+    monkeypatch.setattr(node.logger, "disabled", True)
+    for job in (older, blocked):
+        (state / job).mkdir()
+    assert not noted()
+    for now in range(1500):
+        client.update_students()
+        if now == 999:
+            assert noted() == {blocked}
+    assert not noted()
+    assert attempts.pop(1) == (older, 0)
+    assert [time for _, time in attempts] == [0, 2, 6, 14, 30, 62, 126, 254, 510, 810, 1110]
+
+
 def test_members_get_only_the_students_of_completed_jobs(server, client, monkeypatch):
     (student := server.folder / "work/0/student").mkdir(parents=True)
     (student / "fedkd.json").write_text("{}")

@@ -106,8 +106,9 @@ def up(
 
 @app.command()
 def status(folder: Folder, *, as_json: AsJson = False) -> None:
-    """Show the status. Exit with code 3 if the service is down, not connected or cannot write."""
+    """Show the status and spent epsilon. Exit with code 3 unless the service is ready."""
     state = deploy.status.read_status(folder)
+    state.privacy = deploy.spending.read_spending(folder)
     if as_json:
         typer.echo(state.model_dump_json(indent=1))
     else:

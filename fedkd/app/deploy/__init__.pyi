@@ -4,5 +4,6 @@ from . import demo as demo
 from . import enrollment as enrollment
 from . import node as node
 from . import server as server
+from . import spending as spending
 from . import status as status
 from . import submit as submit

@@ -160,7 +160,7 @@ def set_up_client(
         raise
     with chdir(folder):
         plan.notes += plan.seeds[0].setup.check_teacher()
-    review = [*describe_changes(job, None), *review_plan(plan)]
+    review = review_plan(plan, describe_changes(job, None))
     size = plan.seeds[0].config.declared_samples or len(plan.private)
     if not confirm([*review, *_describe_client(plan, values, size)]):
         message = "You did not consent, so nothing was created."

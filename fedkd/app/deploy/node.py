@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import logging
+import math
 import time
 from contextlib import suppress
-from dataclasses import asdict
+from dataclasses import asdict, dataclass
 from pathlib import Path
 
 import httpx
@@ -42,6 +43,8 @@ from fedkd.federation.protocol.roster import ROSTER_FILE, read_roster
 logger = logging.getLogger(__name__)
 
 HEARTBEAT_SECONDS = 2.0
+FIRST_RETRY_SECONDS = 2.0
+MAX_RETRY_SECONDS = 300.0
 MAX_OPEN_JOBS = 100
 APPROVED = "approved"
 PENDING = "not approved"
@@ -69,6 +72,21 @@ class HeartbeatReply(BaseModel):
     roster: str = ""
     jobs: list[JobId] = Field([], max_length=MAX_OPEN_JOBS)
     completed: list[JobId] = Field([], max_length=MAX_OPEN_JOBS)
+
+
+@dataclass
+class _Download:
+    """The attempts to download the student of one job.
+
+    Attributes:
+        note: What ``deploy status`` says about it, if anything. The server never gets this text.
+        due: The ``time.monotonic()`` of the next attempt, or infinity if there is none.
+        delay: The seconds to wait after the next outage.
+    """
+
+    note: str = "The student has not arrived yet."
+    due: float = 0
+    delay: float = FIRST_RETRY_SECONDS
 
 
 def read_decision(folder: Path, job: str) -> str:
@@ -101,7 +119,7 @@ class ClientService:
         self._state = Heartbeat()
         self._server = HeartbeatReply()
         self._inputs: list[str | None] = []
-        self._fetched: dict[str, str] = {}  # by job: why its student was refused, if it was
+        self._downloads: dict[str, _Download] = {}  # by job
         blocked = read_json_or_none(folder / BLOCKED_UPLOAD_FILE)
         self._blocked = BlockedUpload(**blocked) if blocked else None
 
@@ -142,7 +160,9 @@ class ClientService:
             logger.info("%s", error or f"Connected to {self.settings.server}.")
         status.ready, status.error, status.error_code = state
         status.notes = [f"job {job}: {text}" for job, text in self._state.jobs.items()]
-        status.notes += [f"job {job}: {text}" for job, text in self._fetched.copy().items() if text]
+        for job, download in self._downloads.copy().items():
+            if download.note and self._lacks_student(job):  # The operator may have fetched it.
+                status.notes.append(f"job {job}: {download.note}")
         if status.ready and self._server.roster != status.roster:
             status.notes.append("The server has another roster. See `fedkd deploy trust --help`.")
         self.monitor.publish()
@@ -181,22 +201,32 @@ class ClientService:
 
     def update_students(self) -> None:
         """Download the students of the approved jobs that have completed."""
-        # Newest first, so that an old download that keeps failing cannot hold up a new one.
-        for job in reversed(self._server.completed):
-            state = self.folder / STATE_DIR / job
-            is_due = state.is_dir() and not (state / DELIVERED_FILE).is_file()
-            if job in self._fetched or not (is_due and self.monitor.status.ready):
-                continue
-            reason = ""
-            try:
-                ForkedCall("clients", _receive_students, self.folder, job).result()
-            except FedkdError as error:
-                if error.key == "server" or error.code == WRONG_CLOCK or is_disk_error(error):
-                    raise  # The next call tries again.
-                if error.code != "no_student":
-                    reason = f"{printable(str(error))} `fedkd deploy fetch` tries again."
-                    logger.warning("job %s: %s", job, reason)
-            self._fetched[job] = reason
+        for job in filter(self._lacks_student, reversed(self._server.completed)):  # newest first
+            download = self._downloads.setdefault(job, _Download())
+            if self.monitor.status.ready and time.monotonic() >= download.due:
+                self._download_student(job, download)
+
+    def _lacks_student(self, job: str) -> bool:
+        state = self.folder / STATE_DIR / job
+        return state.is_dir() and not (state / DELIVERED_FILE).is_file()
+
+    def _download_student(self, job: str, download: _Download) -> None:
+        """Try once. An outage is retried with exponential backoff, and a refusal is not."""
+        note = ""
+        due = math.inf
+        try:
+            ForkedCall("clients", _receive_students, self.folder, job).result()
+        except FedkdError as error:
+            remedy = "`fedkd deploy fetch` tries again."
+            if error.key == "server" or error.code == WRONG_CLOCK or is_disk_error(error):
+                remedy = "The service keeps trying, and `fedkd deploy fetch` tries at once."
+                due = time.monotonic() + download.delay
+                download.delay = min(2 * download.delay, MAX_RETRY_SECONDS)
+            if error.code != "no_student":
+                note = f"The student has not arrived. {printable(str(error))} {remedy}"
+                logger.warning("job %s: %s", job, note)
+        download.note = note
+        download.due = due
 
     def handle_request(self) -> None:
         """Wait for the next request and send the reply or a refusal."""

@@ -135,6 +135,48 @@ class JobStatus(BaseModel):
         return "\n  ".join([title, *self.shortfall_lines, *lines])
 
 
+class Spending(BaseModel):
+    """A client's total privacy cost over all jobs. Only the client itself knows its limits.
+
+    Attributes:
+        client: On the server, the client that reported this total.
+        job: On the server, the job in which it did.
+        error: Why the total is unknown. All other fields are then empty.
+        epsilon: The total at ``delta`` for one ``unit``, or None after a release without DP.
+        budget: The client's limit on ``epsilon``, which may still rise by ``remaining``.
+        unmasked_epsilon: With shared noise, the total if all other clients collude.
+        unmasked_budget: The client's limit on that.
+    """
+
+    client: str | None = None
+    job: str | None = None
+    error: str | None = None
+    epsilon: float | None = None
+    delta: float | None = None
+    unit: str | None = None
+    budget: float | None = None
+    remaining: float | None = None
+    unmasked_epsilon: float | None = None
+    unmasked_budget: float | None = None
+
+    def __str__(self) -> str:
+        title = f"privacy of {self.client}, as of job {self.job}" if self.client else "privacy"
+        if self.error:
+            return f"{title}: unknown. {self.error}"
+        if self.epsilon is None:
+            return f"{title}: no epsilon holds, because a release had no DP"
+        text = f"{title}: epsilon {self.epsilon:.3g} spent"
+        if self.budget is not None:
+            text += f", {self.remaining:.3g} of {self.budget:g} left"
+        if self.unit:
+            text += f" (per {self.unit}, delta {self.delta:g})"
+        if self.unmasked_epsilon is not None:
+            text += f"\n  if all other clients collude: {self.unmasked_epsilon:.3g} spent"
+        if self.unmasked_budget is not None:
+            text += f", of at most {self.unmasked_budget:g}"
+        return text
+
+
 class Status(BaseModel):
     """The state of a server or client.
 
@@ -148,6 +190,7 @@ class Status(BaseModel):
         disk_bytes: Size of the state and results.
         free_bytes: Space left on the directory's file system.
         can_write: Whether the disk has space and accepts writes, and a client is within its quota.
+        privacy: The spent budgets. The command adds them from the ledgers, and not the service.
     """
 
     pid: int | None = None
@@ -166,6 +209,7 @@ class Status(BaseModel):
     can_write: bool = True
     certificate_days: float = 0
     notes: list[str] = []
+    privacy: list[Spending] = []
 
 
 class Monitor:
@@ -302,7 +346,7 @@ def describe_status(status: Status) -> Iterator[str]:
     yield f"disk: {status.free_bytes // 10**6:,} MB free, {status.disk_bytes // 10**6:,} MB used"
     for name, online in status.clients.items():
         yield f"  {name}: {'online' if online else 'offline'}"
-    yield from map(str, [*status.jobs[-5:], *status.notes])
+    yield from map(str, [*status.privacy, *status.jobs[-5:], *status.notes])
 
 
 def _student_metrics(folder: Path) -> Iterator[str]:

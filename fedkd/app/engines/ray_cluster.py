@@ -21,6 +21,7 @@ import ray
 from fedkd._utils.files import BUNDLED_DIR
 from fedkd._utils.processes import wait_or_kill
 from fedkd.app.engines.placement import address_error, cluster_address
+from fedkd.errors import EngineError
 
 CONNECT_TIMEOUT = 30.0
 EXIT_TIMEOUT = 5.0
@@ -32,7 +33,7 @@ def connect(configured: str | None) -> Iterator[None]:
     """Use the caller's Ray connection, the configured cluster, ``RAY_ADDRESS`` or a local Ray.
 
     Raises:
-        EngineError: If the cluster is unreachable.
+        EngineError: If the cluster is unreachable, or the local instance does not start.
     """
     if ray.is_initialized():
         yield
@@ -56,10 +57,24 @@ def connect(configured: str | None) -> Iterator[None]:
         with chdir(folder), warnings.catch_warnings(action="ignore", category=FutureWarning):
             try:
                 ray.init(address or "local", **options)
-            except (RuntimeError, ValueError, ConnectionError) as error:
+            except Exception as error:  # If a node starts too slowly, Ray raises this very class.
+                if address is None:
+                    raise _start_error(error) from error
                 problem = f"Ray cannot connect to it ({error})"
                 raise address_error(configured, problem, "not_ray") from error
         yield
+
+
+def _start_error(cause: Exception) -> EngineError:
+    """Explain that the local instance did not start, without the logs that Ray appends."""
+    reason = str(cause).partition("\n")[0].partition(". ")[0].rstrip(". ") or type(cause).__name__
+    return EngineError(
+        "Ray did not start on this machine: $value.",
+        value=reason,
+        code="ray_not_started",
+        hint="A timeout usually means that the machine is busy or short of memory. Try again when "
+        'it is less loaded, or run without Ray by setting `run.backend = "inline"`.',
+    )
 
 
 def _worker_import_path() -> str:

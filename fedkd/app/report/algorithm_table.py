@@ -94,15 +94,6 @@ class TableRow:
         return record | {"note": self.note} if self.note else record
 
 
-def compares_algorithms(results: Sequence[SeedResult]) -> bool:
-    """Return whether a run's main result is this table, and not just the metrics of students."""
-    first = results[0]
-    if first.num_held_out:  # Nothing has an accuracy.
-        return False
-    has_client_models = any(name.startswith(CLIENTS_PREFIX) for name in first.other_models)
-    return has_client_models or len(first.listed_algorithms) > 1 or not first.has_student
-
-
 def build_table(results: Sequence[SeedResult]) -> list[TableRow]:
     """Return the rows of local training, of each algorithm, and of the other baselines."""
     first = results[0]

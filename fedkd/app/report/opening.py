@@ -17,7 +17,7 @@ from fedkd.app.report.summary_text import headline, local_baseline, overview_met
 from fedkd.data.server_config import GENERATOR_BASELINE, SERVER_MODEL
 from fedkd.metrics.intervals import Interval
 from fedkd.metrics.site_scores import STUDENT
-from fedkd.results.formatting import format_interval, format_number
+from fedkd.results.formatting import ONLY_STUDENT, format_interval, format_model, format_number
 from fedkd.results.seed_result import SeedResult, kept_round
 
 MAX_ROUND_LABELS = 7
@@ -95,7 +95,12 @@ def opening_html(results: Sequence[SeedResult], summary: Summary) -> str:
         if not (plots and curve):
             plots += filter(None, [_model_scores(results, summary)])
     return render_template(
-        "opening.html", sentence=sentence, caveats=caveats, plots=plots, curve=curve
+        "opening.html",
+        sentence=sentence,
+        caveats=caveats,
+        plots=plots,
+        curve=curve,
+        pooled_name=format_model(CENTRALIZED_BASELINE),
     )
 
 
@@ -158,22 +163,20 @@ def _model_scores(results: Sequence[SeedResult], summary: Summary) -> ForestPlot
     """Plot the student's main metric between those of the baselines, if there are any."""
     metric = next(iter(overview_metrics(summary)))
     student = summary.students[0]
-    models = {
+    models = (
         # On other sites' samples, a site's model says nothing about what that site gains.
-        "Average client": None if summary.sites else local_baseline(summary),
-        "Server alone": summary.row(SERVER_MODEL),
-        "Statistics alone": summary.row(GENERATOR_BASELINE),
-        "Federated": student,
-        "FedAvg with DP": summary.row("dp-fedavg"),
-        "FedAvg, no DP": summary.row("fedavg"),
-        "FedProx, no DP": summary.row("fedprox"),
-        "Pooled training": summary.row(CENTRALIZED_BASELINE),
-    }
+        None if summary.sites else local_baseline(summary),
+        *map(summary.row, (SERVER_MODEL, GENERATOR_BASELINE)),
+        student,
+        *map(summary.row, ("dp-fedavg", "fedavg", "fedprox", CENTRALIZED_BASELINE)),
+    )
     has_seeds = len(results) > 1
     rows = []
-    for name, model in models.items():
-        score = model.metrics[metric].interval if model else None
-        if score:
+    for model in filter(None, models):
+        if score := model.metrics[metric].interval:
+            name = ONLY_STUDENT if model is student else model.display_name
+            if math.isfinite(student.epsilon) and math.isinf(model.epsilon):
+                name += ", no DP"
             score = replace(score, half_width=score.std if has_seeds else score.bootstrap_error)
             text = format_interval(score, summary.titles[metric].decimals)
             rows.append(Estimate(name, score, text, "federated main" if model is student else ""))
@@ -198,6 +201,6 @@ def _describe_pooled(summary: Summary) -> list[str]:
     row = summary.row(CENTRALIZED_BASELINE)
     if row is None:
         return []
-    text = "Pooled training has all data in one place, without privacy."
+    text = f"“{row.display_name}” is trained on all data in one place, without privacy."
     chose = "most often chose" if summary.num_folds else "chose"
     return [f"{text} Validation {chose} the {row.note} for it." if row.note else text]

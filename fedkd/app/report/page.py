@@ -8,7 +8,7 @@ from pathlib import Path
 from statistics import fmean
 from typing import Any
 
-from fedkd.app.report.algorithm_table import build_table, compares_algorithms, table_to_dict
+from fedkd.app.report.algorithm_table import build_table, table_to_dict
 from fedkd.app.report.charts.clients import (
     MAX_CLIENTS,
     draw_labels,
@@ -36,6 +36,7 @@ from fedkd.app.report.summary import (
     TEACHER_PREFIX,
     Summary,
     SummaryRow,
+    compares_algorithms,
     summarize,
     write_summary,
 )
@@ -48,7 +49,7 @@ from fedkd.data.server_config import SERVER_MODEL
 from fedkd.metrics.calibration import calibration_curve
 from fedkd.metrics.scores import GAP_METRICS, METRIC_NAMES
 from fedkd.metrics.sharpness import CONTROL_PREFIX
-from fedkd.results.formatting import format_bytes, format_epsilon, format_model, format_number
+from fedkd.results.formatting import format_bytes, format_epsilon, format_number
 from fedkd.results.seed_result import SeedResult, load_labels, load_results, mean_bytes_sent
 
 _SPECS = REGRESSION_SPECS | METRIC_SPECS
@@ -94,7 +95,7 @@ def render_report(results: Sequence[SeedResult], summary: Summary) -> str:
             "pages/agreement.html", results, classes=classes, client_rows=rows, rounds=rounds
         )
     predictions = predictions_to_plot(results, summary, labels)
-    per_class = _per_class_tables(results)
+    per_class = _per_class_tables(results, summary)
     label_header, label_scores = _per_class_f1(per_class)
     return render(
         "pages/classification.html",
@@ -162,7 +163,7 @@ def _score_row(
     gains = compare_rows(stats, control.metrics) if control else {}
     cells = tuple(score_cell(_SPECS[name], stats[name], gains.get(name)) for name in names)
     kind = "control" if row.is_control else ""
-    return ScoreRow(format_model(row.name), cells, kind, epsilon=format_epsilon(row.epsilon))
+    return ScoreRow(row.display_name, cells, kind, epsilon=format_epsilon(row.epsilon))
 
 
 def _distillation_gaps(summary: Summary) -> ScoreGroup | None:
@@ -246,13 +247,15 @@ def _per_class_f1(
     return ["Class", "Support", *names], rows
 
 
-def _per_class_tables(results: Sequence[SeedResult]) -> dict[str, list[tuple[str, ...]]]:
+def _per_class_tables(
+    results: Sequence[SeedResult], summary: Summary
+) -> dict[str, list[tuple[str, ...]]]:
     """Tabulate seed-averaged per-class metrics of students and the model fit on server data."""
     names = [name for name in results[0].per_class if name in {*results[0].methods, SERVER_MODEL}]
     tables = {}
     for name in names:
         seeds = [result.per_class[name] for result in results if name in result.per_class]
-        tables[name] = [
+        tables[summary.display_name(name)] = [
             (
                 label,
                 *(

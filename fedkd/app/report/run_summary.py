@@ -9,7 +9,7 @@ from __future__ import annotations
 import math
 from collections.abc import Iterator, Sequence
 
-from fedkd.app.report.algorithm_table import build_table, compares_algorithms, format_comparison
+from fedkd.app.report.algorithm_table import build_table, format_comparison
 from fedkd.app.report.federated_scores import federated_headline
 from fedkd.app.report.leakage import describe_caveats, describe_guarantee, describe_sent
 from fedkd.app.report.sites_text import (
@@ -20,12 +20,12 @@ from fedkd.app.report.sites_text import (
 )
 from fedkd.app.report.summary import (
     AGREEMENT_CAVEAT,
-    CENTRALIZED_BASELINE,
     MEAN_BASELINE,
     OWN_ACCURACY,
     SHARED_BASELINES,
     Summary,
     SummaryRow,
+    compares_algorithms,
 )
 from fedkd.app.report.summary_text import (
     describe_loss_to_alone,
@@ -132,11 +132,7 @@ def _columns(summary: Summary) -> tuple[str, dict[str, str]]:
 
 
 def _rows(summary: Summary) -> dict[str, SummaryRow]:
-    """Select the students and the baselines that put them in context, by their labels.
-
-    A run with one student describes its three main rows in words. A comparison keeps the names
-    that its scenario and ``result.metrics`` use.
-    """
+    """Select the students and the baselines that put them in context, by their labels."""
     if summary.has_topics:
         return {row.label: row for row in summary.models}
     methods: Sequence[SummaryRow] = summary.students
@@ -151,12 +147,7 @@ def _rows(summary: Summary) -> dict[str, SummaryRow]:
     elif summary.sites:
         alone = None  # The table of sites scores each one's own model where it would be used.
     rows = filter(None, (alone, *methods, *map(summary.row, references)))
-    if len(methods) > 1:
-        return {row.label: row for row in rows}
-    words = {methods[0].name: "federated student", CENTRALIZED_BASELINE: "pooled data"}
-    if alone:
-        words[alone.name] = "each client alone"
-    return {row.label.replace(row.name, words.get(row.name, row.name), 1): row for row in rows}
+    return {row.label: row for row in rows}
 
 
 def _describe_scores(results: Sequence[SeedResult], summary: Summary) -> Iterator[str]:

@@ -20,8 +20,8 @@ from fedkd.metrics.intervals import Interval, PairedDifference
 from fedkd.metrics.scores import get_baseline_method
 from fedkd.metrics.sharpness import CONTROL_PREFIX
 from fedkd.metrics.site_scores import STUDENT
-from fedkd.results.formatting import format_model
-from fedkd.results.seed_result import SeedResult, describe_fallback
+from fedkd.results.formatting import ONLY_STUDENT, format_model
+from fedkd.results.seed_result import CLIENTS_PREFIX, SeedResult, describe_fallback
 
 TEACHER_PREFIX = "teacher/"
 MAX_TEACHERS = 8
@@ -79,12 +79,14 @@ class SummaryRow:
     """The metrics of one method or baseline over all seeds.
 
     Attributes:
+        name: Its key in result files and DataFrames.
         is_method: False for baselines and entropy-matched controls, which are not ranked.
         metrics: Metrics on the pooled test set, including the distillation gap.
         clients: The same metrics on each client's local test set.
         paired: Paired differences from the baseline method. Empty for that method itself.
         epsilon: The privacy cost for the clients: infinite without DP, and NaN if it is unknown.
         note: What a reader must know about the model behind the name, if anything.
+        is_only_student: Whether this is the student of a run that compares no methods.
     """
 
     name: str
@@ -94,11 +96,17 @@ class SummaryRow:
     paired: Mapping[str, PairedDifference]
     epsilon: float
     note: str = ""
+    is_only_student: bool = False
+
+    @property
+    def display_name(self) -> str:
+        """What the terminal and the report call this row."""
+        return ONLY_STUDENT if self.is_only_student else format_model(self.name)
 
     @property
     def label(self) -> str:
         """The name for display, followed by any note."""
-        return format_model(self.name, self.note)
+        return format_model(self.display_name, self.note)
 
     @property
     def is_control(self) -> bool:
@@ -143,6 +151,11 @@ class Summary:
         """Return the method or baseline with this name, or None."""
         return next((r for r in (*self.methods, *self.baselines) if r.name == name), None)
 
+    def display_name(self, name: str) -> str:
+        """Return what the terminal and the report call a method or baseline."""
+        row = self.row(name)
+        return row.display_name if row else format_model(name)
+
     @property
     def has_topics(self) -> bool:
         """Whether the models are topic models, and not classifiers."""
@@ -182,6 +195,15 @@ class Summary:
             choose = max if self.titles[metric].higher_is_better else min
             teachers = [choose(teachers, key=lambda row: row.mean(metric) or 0.0)]
         return (*teachers, *others)
+
+
+def compares_algorithms(results: Sequence[SeedResult]) -> bool:
+    """Return whether a run's main result is the table of algorithms, and not its students."""
+    first = results[0]
+    if first.num_held_out:  # Nothing has an accuracy.
+        return False
+    has_client_models = any(name.startswith(CLIENTS_PREFIX) for name in first.other_models)
+    return has_client_models or len(first.listed_algorithms) > 1 or not first.has_student
 
 
 def summarize(results: Sequence[SeedResult]) -> Summary:
@@ -228,6 +250,7 @@ def summarize_metrics(
     requested = (name for name in results[0].table_metrics if name in titles)
     table_metrics = tuple(name for name in requested if baseline_metrics[name].interval)
     costs = PrivacyCosts(results)
+    has_one_student = len(methods) == 1 and not ("npmi" in titles or compares_algorithms(results))
 
     def row(name: str, seeds: Sequence[Mapping[str, Any]]) -> SummaryRow:
         metrics = _aggregate(seeds, titles)
@@ -241,6 +264,7 @@ def summarize_metrics(
             paired={} if name == baseline else compare_rows(metrics, baseline_metrics, errors),
             epsilon=costs.epsilon(name),
             note=describe_model(results, name),
+            is_only_student=has_one_student and name in methods,
         )
 
     return Summary(

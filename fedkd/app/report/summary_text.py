@@ -88,7 +88,7 @@ def _rivals(summary: Summary) -> dict[str, SummaryRow | None]:
     return {
         # A local model's score on the other sites' samples would inflate the gain.
         "the average client’s model": None if summary.sites else local_baseline(summary),
-        "pooled training": summary.row(CENTRALIZED_BASELINE),
+        "training on the pooled data": summary.row(CENTRALIZED_BASELINE),
     }
 
 

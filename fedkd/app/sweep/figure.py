@@ -22,7 +22,7 @@ from fedkd.app.report.charts.svg import BACKGROUND_COLOR, GRID_COLOR, MUTED_COLO
 from fedkd.app.report.metrics import Metric
 from fedkd.app.report.summary import CENTRALIZED_BASELINE
 from fedkd.app.sweep.curves import PRIVATE_VOTES, STATISTICS_ALONE, CurvePoint, PrivacyCurves
-from fedkd.results.formatting import format_epsilon, shorten
+from fedkd.results.formatting import format_epsilon, format_model, shorten
 
 FIGURE_NAME = "privacy-utility"
 FORMATS = ("png", "pdf", "svg")
@@ -53,10 +53,10 @@ _BASELINE_STYLES: dict[str, dict[str, Any]] = {
 }
 _LABELS = {
     PRIVATE_VOTES: "Private votes",
-    STATISTICS_ALONE: "Statistics alone",
+    STATISTICS_ALONE: format_model(STATISTICS_ALONE).capitalize(),
     DP_FEDAVG: "DP-FedAvg",
     "fedavg": "FedAvg (no DP)",
-    CENTRALIZED_BASELINE: "Centralized (no DP)",
+    CENTRALIZED_BASELINE: f"{format_model(CENTRALIZED_BASELINE).capitalize()} (no DP)",
     **{"knot": "KNOT", "kd": "KD", "lelp": "LELP"},
     **{"fedmd": "FedMD", "ds-fl": "DS-FL", "cross-entropy": "Cross-entropy"},
 }

@@ -27,7 +27,7 @@ from fedkd.errors import Notice
 from fedkd.federation.privacy.guarantee import Guarantee, weakest_guarantee
 from fedkd.federation.run_lookup import seed_guarantee
 from fedkd.metrics.intervals import Interval
-from fedkd.results.formatting import DASH, format_epsilon, format_interval, join_words
+from fedkd.results.formatting import DASH, format_epsilon, format_interval, format_model, join_words
 from fedkd.results.seed_result import SeedResult, read_result
 
 LEAKAGE_TITLES = {"label_tv": "Label inference TV", "member_auc": "Membership AUC"}
@@ -68,7 +68,7 @@ def tabulate_curves(curves: PrivacyCurves, setting: str) -> tuple[list[str], lis
             cells[point.epsilon] = format_interval(point.stats.interval, curves.metric.decimals)
             if point.kind == "method" and not point.has_teachers:
                 cells[point.epsilon] = "no votes" if model == PRIVATE_VOTES else "no teachers"
-        rows.append([model, *cells.values()])
+        rows.append([format_model(model), *cells.values()])
     title = curves.metric.noun or curves.metric.title
     return [title, *(f"ε = {format_epsilon(epsilon)}" for epsilon in epsilons)], rows
 
@@ -98,7 +98,7 @@ def describe_curves(curves: PrivacyCurves) -> list[str]:
         lacking = "votes" if has_votes else "teachers"
         text = (
             f"At ε = {join_words(map(format_epsilon, epsilons))}, the scenario has no {lacking}, "
-            f"and gives the student of {STATISTICS_ALONE}."
+            f"and gives the student of “{format_model(STATISTICS_ALONE)}”."
         )
         notes.append(Notice(text, code="no_teachers", epsilons=epsilons))
     if len(curves.seeds) < _MIN_SEEDS:
@@ -108,11 +108,12 @@ def describe_curves(curves: PrivacyCurves) -> list[str]:
         notes.append(Notice(text, code="few_seeds"))
     models = {point.model for point in curves.points if math.isfinite(point.epsilon)}
     for name, note in _BASELINE_NOTES.items():
+        label = f"“{format_model(name)}”"
         if name in models:
-            notes.append(f"{name} {note}.")
+            notes.append(f"{label} {note}.")
         else:
             text = (
-                f"{name} is missing: it needs `run.baselines = true`, or cannot use these models."
+                f"{label} is missing: it needs `run.baselines = true`, or cannot use these models."
             )
             notes.append(Notice(text, code="missing_baseline", baseline=name))
     return notes

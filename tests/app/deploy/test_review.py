@@ -81,6 +81,14 @@ def test_review_warns_of_membership_inference_and_leaves_no_trace(tmp_path, poli
     assert hash_directory(client, "state") == before
 
 
+def test_review_states_the_cost_of_the_job_before_its_settings(tmp_path):
+    client = deploy_reviews(tmp_path / "d", DP_SGD)
+    lines = review(client, "privacy.epsilon=0.25")
+    found = [getattr(line, "code", "") for line in lines]
+    assert found.index("job_epsilon") < found.index("forecast") < found.index("change")
+    assert [*details(lines, "job_epsilon", "epsilon")] == [pytest.approx(0.25, rel=0.01)]
+
+
 def test_review_names_a_teacher_that_cannot_read_the_inputs(tmp_path):
     client = hospitals.deploy(tmp_path) / "clients/a"
     configure(client, teacher={"model": "bow"})

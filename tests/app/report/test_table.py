@@ -87,7 +87,7 @@ def test_table_truncates_long_names_but_not_numbers(
 def test_results_table_lists_students_between_baselines_in_80_columns(five_seeds, capsys) -> None:
     print_results(five_seeds)
     _, *lines = capsys.readouterr().out.split("\n\n")[0].splitlines()
-    assert [line.split()[0] for line in lines] == ["single-teacher", *METHODS, "centralized"]
+    assert [line.split("  ")[0] for line in lines] == ["each client alone", *METHODS, "pooled data"]
     assert max(map(cell_len, lines)) <= 80
 
 
@@ -107,7 +107,7 @@ def test_results_show_what_the_server_achieves_without_clients(tmp_path: Path, c
     result["baselines"]["server-model"] = result["baselines"]["centralized"] | {"accuracy": 0.987}
     write_json(file, result)
     print_results(tmp_path)
-    assert re.search(r"server-model +0\.987", capsys.readouterr().out)
+    assert re.search(r"server alone +0\.987", capsys.readouterr().out)
 
 
 def test_metrics_table_shows_one_teacher_if_there_are_many(tmp_path: Path) -> None:

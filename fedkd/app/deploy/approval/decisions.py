@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import logging
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import nullcontext
 from datetime import UTC, datetime
 from pathlib import Path
@@ -28,7 +28,7 @@ from fedkd.app.deploy.approval.consent import (
 from fedkd.app.deploy.approval.data_version import current_version, load_settings
 from fedkd.app.deploy.approval.job_checks import check_student_loads, parse_job, student_models
 from fedkd.app.deploy.approval.job_plan import JobPlan
-from fedkd.app.deploy.approval.review import describe_changes, describe_exposure, describe_plan
+from fedkd.app.deploy.approval.review import describe_changes, describe_cost, describe_plan
 from fedkd.app.deploy.approval.schema import check_routine_schema, job_schema
 from fedkd.app.deploy.reply_times import coarse_approval_time
 from fedkd.app.scenario.config import Scenario
@@ -152,22 +152,24 @@ def review_job(folder: Path, job_id: str) -> list[str]:
     lines += [f"  Its public data is in {STATE_DIR}/{job_id}/{JOB_FILE}."]
     if job.ancestors:
         lines += [f"  It starts from the student of job {job.ancestors[0]}."]
-    lines += describe_changes(job, _read_job(folder, earlier[-1]) if earlier else None)
+    changes = list(describe_changes(job, _read_job(folder, earlier[-1]) if earlier else None))
+    review = changes
     try:
         plan = JobPlan(folder, job)
-        lines.extend(review_plan(plan))
+        review = list(review_plan(plan, changes))
         check_student_loads(job, plan.scenario, folder)
     except Exception as error:  # A crafted job must not hide the others.
         key = getattr(error, "key", None)
-        return [*lines, Notice(f"Cannot be approved: {error}", code="refused", key=key)]
-    return lines
+        return [*lines, *review, Notice(f"Cannot be approved: {error}", code="refused", key=key)]
+    return [*lines, *review]
 
 
-def review_plan(plan: JobPlan) -> Iterator[str]:
-    """Describe a job's releases and risks."""
+def review_plan(plan: JobPlan, settings: Iterable[str] = ()) -> Iterator[str]:
+    """Describe a job's cost, then any lines on its ``settings``, then its releases and risks."""
+    yield from describe_cost(plan)
+    yield from settings
     yield from describe_plan(plan)
     yield from describe_combinations(plan)
-    yield from describe_exposure(plan)
 
 
 def approve_job(

@@ -37,6 +37,7 @@ from fedkd.federation.run_directory import MODEL_DIR
 from fedkd.models import parse_teacher
 from fedkd.models.architecture import describe_round_model
 from fedkd.models.coverage import TextUse, check_coverage
+from fedkd.results.formatting import format_epsilon
 from fedkd.results.stored_settings import flatten_keys
 
 _CALIBRATION_TOLERANCE = 0.99  # Calibrated noise spends slightly less than its target.
@@ -44,8 +45,27 @@ _CALIBRATION_TOLERANCE = 0.99  # Calibrated noise spends slightly less than its 
 _UNUSED_KEYS = ("teacher.", "topics.teacher.")
 
 
+def describe_cost(plan: JobPlan) -> Iterator[str]:
+    """Open a review with what the job costs the client, in privacy and in computation."""
+    yield "What this job costs:"
+    if plan.mechanism.unit:
+        yield from _describe_job_budget(plan)
+        yield from _describe_stricter_privacy(plan)
+        if plan.schema and plan.schema.is_drafted:
+            yield Notice(f"  {DRAFTED_SCHEMA}", code="drafted_schema")
+    else:
+        yield from _describe_exposure(plan)
+    yield from describe_unit(plan.policy, plan.state, plan.private.group)
+    cost = plan.cost
+    text = (
+        f"  It needs roughly {cost.memory_gb:.2f} GB of memory and {60 * cost.cpu_hours:,.1f} CPU "
+        "minutes, apart from the size of your teacher and of pretrained models."
+    )
+    yield Notice(text, code="cost", memory_gb=cost.memory_gb, cpu_hours=cost.cpu_hours)
+
+
 def describe_plan(plan: JobPlan) -> Iterator[str]:
-    """List every reply that a job can obtain, its privacy cost and any warnings."""
+    """List every reply that a job can obtain, how it is protected, and any warnings."""
     policy = plan.policy
     config = plan.seeds[0].config
     yield from _describe_steps(plan)
@@ -69,19 +89,12 @@ def describe_plan(plan: JobPlan) -> Iterator[str]:
     is_custom = any(step.trains and step.has_own_entry for step in plan.schedule)
     if (models := plan.round_models) and (plan.replacements or not is_custom):
         yield Notice(f"On this client, {describe_round_model(*models)}.", code="round_model")
-    yield from _describe_demands(plan)
+    yield from _describe_new_classes(plan)
     yield from _describe_secure_aggregation(plan)
-    yield f"Privacy: {describe_guarantee(policy)}"
-    yield from _describe_stricter_privacy(plan)
+    title = "Privacy limit for all jobs together" if plan.mechanism.unit else "Privacy"
+    yield f"{title}: {describe_guarantee(policy)}"
     yield f"  {describe_budget(plan.state, policy)}"
-    if plan.mechanism.unit and plan.schema and plan.schema.is_drafted:
-        yield Notice(f"  {DRAFTED_SCHEMA}", code="drafted_schema")
-    if plan.epsilon is not None:
-        text = f"  total epsilon after this job: {plan.epsilon:.4g}"
-        yield Notice(text, code="forecast", epsilon=plan.epsilon)
-    yield from _describe_job_budget(plan)
     yield from _forecast_utility(plan)
-    yield from describe_unit(policy, plan.state, plan.private.group)
     sizes = f"{len(plan.private)} training and {len(plan.test)} test samples"
     yield f"Data version {plan.version[0]}: {sizes}"
     if config.declared_samples and not plan.mechanism.unit:
@@ -101,16 +114,20 @@ def describe_plan(plan: JobPlan) -> Iterator[str]:
         yield from _describe_coverage(plan)
 
 
-def describe_exposure(plan: JobPlan) -> Iterator[str]:
+def _describe_exposure(plan: JobPlan) -> Iterator[str]:
     """Say how a coordinator could find a record in the releases of a job without DP."""
-    if plan.mechanism.unit:
-        return
     text = (
-        "Without DP, assume that the coordinator can tell whether a record is in your data. "
-        "Statistics and predictions can both reveal this, above all if it chooses the queries or "
-        "forges their generator."
+        "  This job has no differential privacy (DP). Assume that the coordinator can tell whether "
+        "a record is in your data. Statistics and predictions can both reveal this, above all if "
+        "it chooses the queries or forges their generator."
     )
     yield Notice(text, code="membership_exposed")
+    if open_budget(plan.state, "").ledger.events:
+        text = (
+            "  Once this job releases anything, the epsilon of earlier jobs no longer holds for "
+            "this data, and jobs with a budget are refused."
+        )
+        yield Notice(text, code="voids_guarantee")
     if any(step.uses_student and step.release for step in plan.schedule):
         text = (
             "  This client would run the coordinator's students on your data. A crafted student "
@@ -149,14 +166,8 @@ def _describe_steps(plan: JobPlan) -> Iterator[str]:
             yield Notice(text, code="step_declined", kind=name, key=error.key)
 
 
-def _describe_demands(plan: JobPlan) -> Iterator[str]:
-    """Give the job's estimated cost, and name the classes that are new to the client."""
-    cost = plan.cost
-    text = (
-        f"Rough cost, apart from the size of your teacher and of pretrained models: "
-        f"{cost.memory_gb:.2f} GB of memory and {60 * cost.cpu_hours:,.1f} CPU minutes"
-    )
-    yield Notice(text, code="cost", memory_gb=cost.memory_gb, cpu_hours=cost.cpu_hours)
+def _describe_new_classes(plan: JobPlan) -> Iterator[str]:
+    """Name the classes that are new to the client."""
     if unknown := plan.unknown_classes:
         text = (
             f"{len(unknown):,} of the job's classes are new to this client: "
@@ -211,7 +222,7 @@ def _check_teacher_inputs(plan: JobPlan) -> Iterator[str]:
 
 def _describe_stricter_privacy(plan: JobPlan) -> Iterator[str]:
     """Say if the client gives the job less than it asks for, instead of refusing it."""
-    if plan.mechanism.unit and not plan.requested.protected_unit:
+    if not plan.requested.protected_unit:
         text = "  The job asks for no DP, but this client's policy applies it."
         yield Notice(text, code="dp_added")
     asked = plan.requested.epsilon
@@ -226,33 +237,39 @@ def _describe_stricter_privacy(plan: JobPlan) -> Iterator[str]:
 
 
 def _describe_job_budget(plan: JobPlan) -> Iterator[str]:
-    """Say how much of the budget the job spends, and what other clients could do to it."""
-    if plan.job_epsilon is not None and plan.epsilon is None:
+    """Say what the job spends under DP, the new total, and what other clients could do to it."""
+    budget = plan.policy.epsilon
+    spent = plan.job_epsilon
+    total = plan.epsilon
+    if spent is None:
+        yield "  The epsilon of this job's mechanism cannot be forecast."
+    elif total is None:
         text = "  No epsilon holds for this data, because earlier releases had no DP."
         yield Notice(text, code="unprotected_releases")
-    if not plan.mechanism.unit and open_budget(plan.state, "").ledger.events:
+    elif spent:
+        is_last = budget is not None and total > EXHAUSTED_FRACTION * budget
         text = (
-            "  This job has no DP. Once it releases anything, the epsilon of earlier jobs no "
-            "longer holds for this data, and jobs with a budget are refused."
+            f"  This job spends epsilon {format_epsilon(spent)} per {plan.policy.protected_unit} "
+            f"at delta {plan.policy.delta:g}, even if it fails later."
         )
-        yield Notice(text, code="voids_guarantee")
+        if is_last:
+            text += (
+                " That uses up the budget, so no later job can train on this data. To keep some, "
+                "set `approval.max_job_epsilon` in policy.toml."
+            )
+        yield Notice(text, code="job_epsilon", epsilon=spent, exhausts_budget=is_last)
+    else:
+        yield "  This job spends no further epsilon."
+    if total is not None:
+        limit = "" if budget is None else f", out of a budget of {budget:g}"
+        text = f"  Your total for all jobs is then {format_epsilon(total)}{limit}."
+        yield Notice(text, code="forecast", epsilon=total)
     if plan.unmasked_epsilon is not None:
         worst = describe_collusion(plan.unmasked_epsilon)
         yield Notice(f"  {worst}", code=worst.code, **worst.details)
-    if not plan.job_epsilon or plan.epsilon is None:
-        return
-    budget = plan.policy.epsilon
-    is_last = budget is not None and plan.epsilon > EXHAUSTED_FRACTION * budget
-    text = f"  This job alone spends epsilon {plan.job_epsilon:.4g}, even if it fails later."
-    if is_last:
-        text += (
-            " That uses up the budget, so no later job can train on this data. To keep some, set "
-            "`approval.max_job_epsilon` in policy.toml."
-        )
-    yield Notice(text, code="job_epsilon", epsilon=plan.job_epsilon, exhausts_budget=is_last)
     privacy = plan.scenario.plan.privacy
     is_shared = privacy.secure_aggregation and plan.mechanism.protection == "noisy-sums"
-    if is_shared and not privacy.spare_clients:
+    if spent and is_shared and not privacy.spare_clients:
         text = "  The job has no spare clients: any one can stop it after this budget is spent."
         yield Notice(text, code="no_spare_client")
 

@@ -20,6 +20,7 @@ from fedkd.app.report.layout import SvgFigure
 from fedkd.app.report.parts import render_template
 from fedkd.app.report.summary import LOCAL_BASELINE
 from fedkd.callbacks import RoundMetrics
+from fedkd.results.formatting import format_model
 from fedkd.results.seed_result import SeedResult
 
 _COLORS = (BLUE, ORANGE, "#2a9d6f", "#cc5599", "#8a6fd1", "#3fb0cf", "#a0793d", "#d04040")
@@ -105,11 +106,12 @@ def _draw_panel(
     for row in comparison.rows:
         points = comparison.curve(row.name, score)
         final = row.scores[score].interval
+        label = format_model(row.name)
         if points:
             options = {"ms": 3.5, "markevery": 1 + len(points) // _MAX_MARKERS, **styles[row.name]}
-            panel.plot(list(points), list(points.values()), label=row.name, **options)
+            panel.plot(list(points), list(points.values()), label=label, **options)
         elif final and row.name == LOCAL_BASELINE:
-            panel.axhline(final.mean, color=GREY, linestyle="--", label=row.name)
+            panel.axhline(final.mean, color=GREY, linestyle="--", label=label)
     panel.set(title=SCORES[score].title, xlabel="round")
     panel.xaxis.set_major_locator(MaxNLocator(5, integer=True, min_n_ticks=1))
     panel.grid(axis="y")

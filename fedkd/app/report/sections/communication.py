@@ -9,7 +9,7 @@ from matplotlib.figure import Figure
 
 from fedkd.app.report.charts.svg import BLUE, GREY, ORANGE, PANEL_SIZE, TEXT_COLOR, draw_svg
 from fedkd.app.report.layout import SvgFigure
-from fedkd.app.report.summary import Summary
+from fedkd.app.report.summary import CENTRALIZED_BASELINE, Summary
 from fedkd.app.report.summary_text import local_baseline, rounds_to_match
 from fedkd.results.formatting import format_bytes
 from fedkd.results.seed_result import SeedResult
@@ -32,20 +32,22 @@ def draw_communication(results: Sequence[SeedResult], summary: Summary) -> SvgFi
     accuracy = {row.name: row.mean("accuracy") or 0.0 for row in summary.models}
     local = local_baseline(summary)
     students = [row.name for row in summary.students]
+    label = summary.display_name
 
     def draw(figure: Figure) -> None:
         ax = figure.subplots()
         ax.set(xscale="log", xlabel="bytes uploaded and downloaded", ylabel="test accuracy")
         ax.tick_params(which="minor", labelbottom=False)
         ax.xaxis.set_major_formatter(lambda x, _: format_bytes(x))
-        ax.axhline(accuracy["centralized"], color=TEXT_COLOR, lw=1, ls="--", label="centralized")
+        pooled = CENTRALIZED_BASELINE
+        ax.axhline(accuracy[pooled], color=TEXT_COLOR, lw=1, ls="--", label=label(pooled))
         for name, marker in zip(students, "osD^vP*X" * len(students), strict=False):
             traffic = np.mean([sum(result.student_cost(name)[1:]) for result in results])
-            ax.plot(traffic, accuracy[name], marker, color=BLUE, zorder=3, label=name)
+            ax.plot(traffic, accuracy[name], marker, color=BLUE, zorder=3, label=label(name))
         for (name, curve), style in zip(curves.items(), (".-", "x:"), strict=False):
-            ax.plot(curve[:, 1:].sum(axis=1), curve[:, 0], style, color=ORANGE, label=name)
+            ax.plot(curve[:, 1:].sum(axis=1), curve[:, 0], style, color=ORANGE, label=label(name))
         if local:
-            ax.axhline(local.mean("accuracy") or 0.0, color=GREY, ls=":", label=local.name)
+            ax.axhline(local.mean("accuracy") or 0.0, color=GREY, ls=":", label=local.display_name)
         bottom, top = ax.get_ylim()
         padding = max(0, MIN_ACCURACY_SPAN - (top - bottom)) / 2
         ax.set_ylim(bottom - padding, top + padding)
@@ -59,8 +61,8 @@ def draw_communication(results: Sequence[SeedResult], summary: Summary) -> SvgFi
         count = rounds_to_match(curve[:, 0].tolist(), accuracy[students[0]])
         reached, upload, download = curve[count - 1]
         notes += (
-            f" Against {accuracy[students[0]]:.3f} for {students[0]}, {name} reaches {reached:.3f} "
-            f"in round {count}, after {format_bytes(upload + download)}."
+            f" Against {accuracy[students[0]]:.3f} for {label(students[0])}, {label(name)} reaches "
+            f"{reached:.3f} in round {count}, after {format_bytes(upload + download)}."
         )
     svg = draw_svg("communication", title, (2 * PANEL_SIZE, 4), draw)
     return SvgFigure(f"{title}.{notes}", svg)

@@ -14,8 +14,8 @@ from fedkd._utils.arrays import AnyArray, BoolArray, Float64Array
 from fedkd.app.report.charts.svg import BLUE, GREY, ORANGE, TEXT_COLOR, draw_svg
 from fedkd.app.report.layout import SvgFigure
 from fedkd.app.report.parts import render_template
-from fedkd.app.report.summary import Summary
-from fedkd.results.formatting import format_number, shorten
+from fedkd.app.report.summary import CENTRALIZED_BASELINE, Summary
+from fedkd.results.formatting import format_model, format_number, shorten
 from fedkd.results.seed_result import PooledPredictions, SeedResult, load_predictions
 
 THRESHOLDS = (0.01, 0.02, 0.05, 0.1, 0.2, 0.3, 0.5, 0.7, 0.9)
@@ -24,7 +24,7 @@ MAX_CURVE_POINTS = 200
 MAX_RISK_GROUPS = 10
 MIN_GROUP_SIZE = 25
 _PANEL_SIZE = (3.15, 3.3)  # inches; three fit side by side
-_REFERENCE = "centralized"
+_REFERENCE = format_model(CENTRALIZED_BASELINE)
 
 Curve = tuple[AnyArray, AnyArray]
 
@@ -34,8 +34,10 @@ def risk_section(results: Sequence[SeedResult], summary: Summary) -> str:
     class_names = results[0].class_names
     if len(class_names) != 2:
         return ""
-    names = [row.name for row in summary.students][:MAX_STUDENTS]
-    loaded = {name: load_predictions(results, name) for name in (*names, _REFERENCE)}
+    students = summary.students[:MAX_STUDENTS]
+    names = [row.display_name for row in students]
+    loaded = {row.display_name: load_predictions(results, row.name) for row in students}
+    loaded[_REFERENCE] = load_predictions(results, CENTRALIZED_BASELINE)
     models = {name: p for name, p in loaded.items() if p is not None and p.probs.shape[1] == 2}
     if not names or names[0] not in models:
         return ""

@@ -9,7 +9,7 @@ from fedkd.app.report.metrics import Metric, ScoreGroup, ScoreRow, bootstrap_err
 from fedkd.app.report.parts import render_template
 from fedkd.app.report.summary import MAX_TEACHERS, Summary, SummaryRow
 from fedkd.metrics.scores import GAP_METRICS
-from fedkd.results.formatting import format_epsilon, format_model
+from fedkd.results.formatting import format_epsilon
 
 
 def scores_section(summary: Summary) -> str:
@@ -77,5 +77,6 @@ def _score_row(row: SummaryRow, summary: Summary) -> ScoreRow:
     if row.is_control:
         return ScoreRow(row.name, cells, "control", "CE^γ control", epsilon)
     if row.name == summary.baseline:
-        return ScoreRow(row.name, cells, "baseline", row.note or "reference", epsilon)
-    return ScoreRow(format_model(row.name), cells, tag=row.note, epsilon=epsilon)
+        tag = row.name if row.is_only_student else "reference"
+        return ScoreRow(row.display_name, cells, "baseline", row.note or tag, epsilon)
+    return ScoreRow(row.display_name, cells, tag=row.note, epsilon=epsilon)

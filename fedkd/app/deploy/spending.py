@@ -1,0 +1,68 @@
+"""Read the spent privacy budget from a directory's ledgers, for ``fedkd deploy status``.
+
+This takes no lock, loads no plugin and sends nothing, so it also works while a client trains or
+its service is down. The result is kept out of the status file, ``/health`` and ``/metrics``.
+"""
+
+from __future__ import annotations
+
+import tomllib
+from pathlib import Path
+
+from fedkd._utils.files import read_json_or_none, read_text_or_none
+from fedkd.app.deploy.status import Spending
+from fedkd.errors import FedkdError
+from fedkd.federation.deployment_settings import STATE_DIR, WORK_DIR, is_server
+from fedkd.federation.privacy.accountant import compute_epsilon, compute_unmasked_epsilon
+from fedkd.federation.privacy.budget import SEEN_FILE, open_budget
+from fedkd.federation.privacy.guarantee import get_privacy_unit, guarantees_by_client, weakest_unit
+from fedkd.federation.privacy.ledger import LEDGER_FILE, read_ledger
+from fedkd.federation.privacy.policy import POLICY_FILE, parse_policy
+
+# The other keys of a policy may name a plugin's mechanism.
+_LIMIT_KEYS = {"epsilon", "delta", "max_unmasked_epsilon"}
+
+
+def read_spending(folder: Path) -> list[Spending]:
+    """Return a client's own total, or the totals that the clients last reported to a server."""
+    try:
+        return _reported_totals(folder) if is_server(folder) else [_own_total(folder)]
+    except (FedkdError, OSError, ValueError) as error:  # The rest of the status is still of use.
+        return [Spending(error=str(error))]
+
+
+def _own_total(folder: Path) -> Spending:
+    """Compose the current budget's releases, at the δ of the client's policy."""
+    state = folder / STATE_DIR
+    ledger = open_budget(state, "").ledger
+    seen = read_json_or_none(state / SEEN_FILE)
+    if isinstance(seen, int) and seen > ledger.head[0]:
+        return Spending(error=f"The server reports entry {seen}, which {LEDGER_FILE} lacks.")
+    values = tomllib.loads(read_text_or_none(folder / POLICY_FILE) or "")
+    policy = parse_policy({key: values[key] for key in _LIMIT_KEYS & values.keys()})
+    spending = Spending(budget=policy.epsilon)
+    unit = weakest_unit(ledger.units)
+    if unit is None:
+        return spending
+    spending.epsilon = compute_epsilon(ledger.events, policy.delta)
+    spending.delta = policy.delta
+    spending.unit = unit if ledger.events else None
+    if policy.epsilon is not None:
+        spending.remaining = max(0.0, policy.epsilon - spending.epsilon)
+    if any(event.num_honest for event in ledger.events):
+        spending.unmasked_epsilon = compute_unmasked_epsilon(ledger.events, policy.delta)
+        spending.unmasked_budget = policy.max_unmasked_epsilon or policy.epsilon
+    return spending
+
+
+def _reported_totals(folder: Path) -> list[Spending]:
+    """Read the last run with a release. Each release states its client's total over all jobs."""
+    files = (folder / WORK_DIR).glob(f"runs/*/*/*/{LEDGER_FILE}")
+    for file in sorted(files, key=lambda file: file.stat().st_mtime_ns, reverse=True):
+        releases = [entry for entry in read_ledger(file) if get_privacy_unit(entry)]
+        if releases:
+            return [
+                Spending(client=name, job=file.parents[1].name, **vars(guarantee))
+                for name, guarantee in sorted(guarantees_by_client(releases).items())
+            ]
+    return []
