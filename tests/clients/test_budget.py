@@ -147,9 +147,9 @@ def test_budget_summary_shows_usage_and_suggests_reset_after_non_dp_release(clie
     assert "new-budget" not in describe_budget(client.state, PrivacyPolicy())
 
 
-def test_status_shows_a_total_only_while_it_holds_and_is_known(client):
+def test_status_shows_a_total_only_while_it_holds_and_is_known(client, monkeypatch):
     folder = client.state.parent
-    (folder / "client.toml").touch()
+    monkeypatch.setattr("fedkd.app.deploy.spending.is_server", lambda _: False)
     client.request(RUN_A, "predict_transfer", "a", stop=20)
     (folder / "policy.toml").write_text("epsilon = 5\nmechanism = { name = 'of-a-plugin' }")
     with file_lock(client.state / LOCK_FILE):

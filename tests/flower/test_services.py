@@ -212,7 +212,7 @@ def test_missing_student_is_noted_and_retried_ever_later_without_holding_up_anot
     monkeypatch.setattr(node, "time", Mock(monotonic=lambda: now))
     monkeypatch.setattr(node.logger, "disabled", True)
     for job in (older, blocked):
-        (state / job).mkdir()
+        (state / job).mkdir(parents=True)
     assert not noted()
     for now in range(1500):
         client.update_students()

@@ -9,18 +9,28 @@ from __future__ import annotations
 import tomllib
 from pathlib import Path
 
+from pydantic import BaseModel
+
 from fedkd._utils.files import read_json_or_none, read_text_or_none
+from fedkd._utils.toml_files import validate_file
 from fedkd.app.deploy.status import Spending
-from fedkd.errors import FedkdError
+from fedkd.config import Fraction, PositiveFloat
+from fedkd.errors import FedkdError, PolicyError
 from fedkd.federation.deployment_settings import STATE_DIR, WORK_DIR, is_server
 from fedkd.federation.privacy.accountant import compute_epsilon, compute_unmasked_epsilon
 from fedkd.federation.privacy.budget import SEEN_FILE, open_budget
+from fedkd.federation.privacy.config import PrivacyPolicy
 from fedkd.federation.privacy.guarantee import get_privacy_unit, guarantees_by_client, weakest_unit
 from fedkd.federation.privacy.ledger import LEDGER_FILE, read_ledger
-from fedkd.federation.privacy.policy import POLICY_FILE, parse_policy
+from fedkd.federation.privacy.policy import POLICY_FILE
 
-# The other keys of a policy may name a plugin's mechanism.
-_LIMIT_KEYS = {"epsilon", "delta", "max_unmasked_epsilon"}
+
+class _Limits(BaseModel):
+    """The budget in a policy. Validating its mechanisms too would import PyTorch and plugins."""
+
+    epsilon: PositiveFloat | None = None
+    delta: Fraction = PrivacyPolicy.model_fields["delta"].default
+    max_unmasked_epsilon: PositiveFloat | None = None
 
 
 def read_spending(folder: Path) -> list[Spending]:
@@ -38,8 +48,9 @@ def _own_total(folder: Path) -> Spending:
     seen = read_json_or_none(state / SEEN_FILE)
     if isinstance(seen, int) and seen > ledger.head[0]:
         return Spending(error=f"The server reports entry {seen}, which {LEDGER_FILE} lacks.")
-    values = tomllib.loads(read_text_or_none(folder / POLICY_FILE) or "")
-    policy = parse_policy({key: values[key] for key in _LIMIT_KEYS & values.keys()})
+    text = read_text_or_none(folder / POLICY_FILE) or ""
+    values = tomllib.loads(text)
+    policy = validate_file(_Limits, values, POLICY_FILE, text, error_type=PolicyError)
     spending = Spending(budget=policy.epsilon)
     unit = weakest_unit(ledger.units)
     if unit is None:

@@ -83,10 +83,10 @@ def test_review_warns_of_membership_inference_and_leaves_no_trace(tmp_path, poli
 
 def test_review_states_the_cost_of_the_job_before_its_settings(tmp_path):
     client = deploy_reviews(tmp_path / "d", DP_SGD)
-    lines = review(client, "privacy.epsilon=0.25")
+    lines = review(client)
     found = [getattr(line, "code", "") for line in lines]
     assert found.index("job_epsilon") < found.index("forecast") < found.index("change")
-    assert [*details(lines, "job_epsilon", "epsilon")] == [pytest.approx(0.25, rel=0.01)]
+    assert [*details(lines, "job_epsilon", "epsilon")] == [pytest.approx(0.5, rel=0.01)]  # half
 
 
 def test_review_names_a_teacher_that_cannot_read_the_inputs(tmp_path):

@@ -16,6 +16,7 @@ from fedkd.app.report.layout import write_page
 from fedkd.app.report.page import write_report
 from fedkd.app.report.parts import mark_code
 from fedkd.app.report.summary_text import describe_outliers
+from fedkd.results.formatting import format_model
 from fedkd.results.seed_result import load_labels, load_predictions, load_results
 from fedkd.transport.ground_cost import LabelSpace
 from tests.app.report.fake_run import CONTROL, METHODS, write_fake_run
@@ -51,7 +52,7 @@ def test_report_includes_models_metrics_warnings_and_environment(
     for name in (
         *METHODS,
         CONTROL,
-        *result["baselines"],
+        *map(format_model, result["baselines"]),
         *result["clients"],
         *result["class_names"],
     ):

@@ -129,7 +129,7 @@ def test_table_of_a_client_shows_its_own_teacher(tmp_path: Path) -> None:
     write_seed(tmp_path, 0, {"knot": row}, baselines={"teacher/a": row, "teacher/b": row})
     tables = client_tables(summarize(load_results(tmp_path)))
     names = {table.title: [row.name for row in table.rows] for table in tables}
-    assert names == {"a": ["knot", "teacher/a"], "b": ["knot", "teacher/b"]}
+    assert names == {name: ["federated student", f"teacher/{name}"] for name in "ab"}
 
 
 def test_load_results_rejects_corrupt_or_incomplete_run(tmp_path: Path) -> None:

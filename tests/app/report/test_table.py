@@ -150,7 +150,7 @@ def test_scenario_metrics_choose_the_columns_the_primary_metric_and_add_controls
     distances = {name: row["semantic_distance"] for name, row in scores.items()}
     print_results(tmp_path)
     _, *lines = capsys.readouterr().out.split("\n\n")[0].splitlines()
-    printed = {name: float(value) for name, value in map(str.split, lines)}
+    printed = {name: float(value) for name, value in (line.rsplit(None, 1) for line in lines)}
     assert {name: printed[name] for name in distances} == pytest.approx(distances, abs=1e-3)
     assert summarize(load_results(tmp_path)).primary_metric == "semantic_distance"
 
@@ -169,6 +169,9 @@ def test_ordinary_summary_is_short_and_compares_three_models_on_two_test_sets(tm
     cells = [float(cell) for line in lines[1:4] for cell in line.split()[-2:]]
     assert cells == [0.5, 0.6, 0.7, 0.8, 0.9, 1.0]
     assert len(lines) <= 12 and lines[-1].endswith("report.html")
+    table = scores_section(summarize(load_results(tmp_path)))
+    printed = {line.split("  ")[0] for line in lines[1:4]}
+    assert printed <= set(re.findall(r'<tr class="\w*" data-row="(.*?)"', table))
 
 
 def test_shortfall_of_one_seed_comes_first_and_once_among_many_warnings(tmp_path, capsys):

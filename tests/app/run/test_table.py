@@ -16,6 +16,7 @@ from fedkd._utils.files import read_json
 from fedkd.app.sweep.page import print_sweep_table
 from fedkd.data.types.storage import load_dataset
 from fedkd.errors import ArgumentError, ScenarioError
+from fedkd.results.formatting import format_model
 from tests.app.run.scores import CLIENT_COLUMNS, CNN, accuracies, left_models, skewed_digits
 from tests.callbacks import History
 from tests.errors import raises, run_cli
@@ -204,7 +205,9 @@ def test_bundled_sweep_gives_one_table_and_one_plot(tmp_path, capsys):
     names |= {"local-only", "no-exchange"}
     assert set(results.table.name) == names | {"centralized"}
     panels = results.plot().axes
-    assert {line.get_label() for panel in panels for line in panel.lines} == names
+    assert {line.get_label() for panel in panels for line in panel.lines} == set(
+        map(format_model, names)
+    )
     (line,) = (line for line in panels[3].lines if line.get_label() == "fd")
     means = results.history.query("name == 'fd'").groupby("round").client_all_accuracy.mean()
     np.testing.assert_allclose(line.get_ydata(), means)
