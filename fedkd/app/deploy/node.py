@@ -75,7 +75,7 @@ class HeartbeatReply(BaseModel):
 
 
 @dataclass
-class _Download:
+class _StudentDelivery:
     """The attempts to download the student of one job.
 
     Attributes:
@@ -119,7 +119,7 @@ class ClientService:
         self._state = Heartbeat()
         self._server = HeartbeatReply()
         self._inputs: list[str | None] = []
-        self._downloads: dict[str, _Download] = {}  # by job
+        self._downloads: dict[str, _StudentDelivery] = {}  # by job
         blocked = read_json_or_none(folder / BLOCKED_UPLOAD_FILE)
         self._blocked = BlockedUpload(**blocked) if blocked else None
 
@@ -202,7 +202,7 @@ class ClientService:
     def update_students(self) -> None:
         """Download the students of the approved jobs that have completed."""
         for job in filter(self._lacks_student, reversed(self._server.completed)):  # newest first
-            download = self._downloads.setdefault(job, _Download())
+            download = self._downloads.setdefault(job, _StudentDelivery())
             if self.monitor.status.ready and time.monotonic() >= download.due:
                 self._download_student(job, download)
 
@@ -210,7 +210,7 @@ class ClientService:
         state = self.folder / STATE_DIR / job
         return state.is_dir() and not (state / DELIVERED_FILE).is_file()
 
-    def _download_student(self, job: str, download: _Download) -> None:
+    def _download_student(self, job: str, download: _StudentDelivery) -> None:
         """Try once. An outage is retried with exponential backoff, and a refusal is not."""
         note = ""
         due = math.inf

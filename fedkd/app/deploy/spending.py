@@ -13,7 +13,7 @@ from pydantic import BaseModel
 
 from fedkd._utils.files import read_json_or_none, read_text_or_none
 from fedkd._utils.toml_files import validate_file
-from fedkd.app.deploy.status import Spending
+from fedkd.app.deploy.status import BudgetStatus
 from fedkd.config import Fraction, PositiveFloat
 from fedkd.errors import FedkdError, PolicyError
 from fedkd.federation.deployment_settings import STATE_DIR, WORK_DIR, is_server
@@ -25,7 +25,7 @@ from fedkd.federation.privacy.ledger import LEDGER_FILE, read_ledger
 from fedkd.federation.privacy.policy import POLICY_FILE
 
 
-class _Limits(BaseModel):
+class _PolicyBudget(BaseModel):
     """The budget in a policy. Validating its mechanisms too would import PyTorch and plugins."""
 
     epsilon: PositiveFloat | None = None
@@ -33,25 +33,25 @@ class _Limits(BaseModel):
     max_unmasked_epsilon: PositiveFloat | None = None
 
 
-def read_spending(folder: Path) -> list[Spending]:
+def read_spending(folder: Path) -> list[BudgetStatus]:
     """Return a client's own total, or the totals that the clients last reported to a server."""
     try:
         return _reported_totals(folder) if is_server(folder) else [_own_total(folder)]
     except (FedkdError, OSError, ValueError) as error:  # The rest of the status is still of use.
-        return [Spending(error=str(error))]
+        return [BudgetStatus(error=str(error))]
 
 
-def _own_total(folder: Path) -> Spending:
+def _own_total(folder: Path) -> BudgetStatus:
     """Compose the current budget's releases, at the δ of the client's policy."""
     state = folder / STATE_DIR
     ledger = open_budget(state, "").ledger
     seen = read_json_or_none(state / SEEN_FILE)
     if isinstance(seen, int) and seen > ledger.head[0]:
-        return Spending(error=f"The server reports entry {seen}, which {LEDGER_FILE} lacks.")
+        return BudgetStatus(error=f"The server reports entry {seen}, which {LEDGER_FILE} lacks.")
     text = read_text_or_none(folder / POLICY_FILE) or ""
     values = tomllib.loads(text)
-    policy = validate_file(_Limits, values, POLICY_FILE, text, error_type=PolicyError)
-    spending = Spending(budget=policy.epsilon)
+    policy = validate_file(_PolicyBudget, values, POLICY_FILE, text, error_type=PolicyError)
+    spending = BudgetStatus(budget=policy.epsilon)
     unit = weakest_unit(ledger.units)
     if unit is None:
         return spending
@@ -66,14 +66,14 @@ def _own_total(folder: Path) -> Spending:
     return spending
 
 
-def _reported_totals(folder: Path) -> list[Spending]:
+def _reported_totals(folder: Path) -> list[BudgetStatus]:
     """Read the last run with a release. Each release states its client's total over all jobs."""
     files = (folder / WORK_DIR).glob(f"runs/*/*/*/{LEDGER_FILE}")
     for file in sorted(files, key=lambda file: file.stat().st_mtime_ns, reverse=True):
         releases = [entry for entry in read_ledger(file) if get_privacy_unit(entry)]
         if releases:
             return [
-                Spending(client=name, job=file.parents[1].name, **vars(guarantee))
+                BudgetStatus(client=name, job=file.parents[1].name, **vars(guarantee))
                 for name, guarantee in sorted(guarantees_by_client(releases).items())
             ]
     return []

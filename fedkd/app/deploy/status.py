@@ -135,7 +135,7 @@ class JobStatus(BaseModel):
         return "\n  ".join([title, *self.shortfall_lines, *lines])
 
 
-class Spending(BaseModel):
+class BudgetStatus(BaseModel):
     """A client's total privacy cost over all jobs. Only the client itself knows its limits.
 
     Attributes:
@@ -209,7 +209,7 @@ class Status(BaseModel):
     can_write: bool = True
     certificate_days: float = 0
     notes: list[str] = []
-    privacy: list[Spending] = []
+    privacy: list[BudgetStatus] = []
 
 
 class Monitor:

@@ -100,6 +100,7 @@ def opening_html(results: Sequence[SeedResult], summary: Summary) -> str:
         caveats=caveats,
         plots=plots,
         curve=curve,
+        student_name=ONLY_STUDENT,
         pooled_name=format_model(CENTRALIZED_BASELINE),
     )
 
@@ -201,6 +202,6 @@ def _describe_pooled(summary: Summary) -> list[str]:
     row = summary.row(CENTRALIZED_BASELINE)
     if row is None:
         return []
-    text = f"“{row.display_name}” is trained on all data in one place, without privacy."
+    text = f"The model “{row.display_name}” has all data in one place, without privacy."
     chose = "most often chose" if summary.num_folds else "chose"
     return [f"{text} Validation {chose} the {row.note} for it." if row.note else text]
