@@ -87,7 +87,7 @@ def test_table_truncates_long_names_but_not_numbers(
 def test_results_table_lists_students_between_baselines_in_80_columns(five_seeds, capsys) -> None:
     print_results(five_seeds)
     _, *lines = capsys.readouterr().out.split("\n\n")[0].splitlines()
-    assert [line.split()[0] for line in lines] == ["single-teacher", *METHODS, "centralized"]
+    assert [line.split("  ")[0] for line in lines] == ["each client alone", *METHODS, "pooled data"]
     assert max(map(cell_len, lines)) <= 80
 
 
@@ -107,7 +107,7 @@ def test_results_show_what_the_server_achieves_without_clients(tmp_path: Path, c
     result["baselines"]["server-model"] = result["baselines"]["centralized"] | {"accuracy": 0.987}
     write_json(file, result)
     print_results(tmp_path)
-    assert re.search(r"server-model +0\.987", capsys.readouterr().out)
+    assert re.search(r"server alone +0\.987", capsys.readouterr().out)
 
 
 def test_metrics_table_shows_one_teacher_if_there_are_many(tmp_path: Path) -> None:
@@ -150,7 +150,7 @@ def test_scenario_metrics_choose_the_columns_the_primary_metric_and_add_controls
     distances = {name: row["semantic_distance"] for name, row in scores.items()}
     print_results(tmp_path)
     _, *lines = capsys.readouterr().out.split("\n\n")[0].splitlines()
-    printed = {name: float(value) for name, value in map(str.split, lines)}
+    printed = {name: float(value) for name, value in (line.rsplit(None, 1) for line in lines)}
     assert {name: printed[name] for name in distances} == pytest.approx(distances, abs=1e-3)
     assert summarize(load_results(tmp_path)).primary_metric == "semantic_distance"
 
@@ -169,6 +169,9 @@ def test_ordinary_summary_is_short_and_compares_three_models_on_two_test_sets(tm
     cells = [float(cell) for line in lines[1:4] for cell in line.split()[-2:]]
     assert cells == [0.5, 0.6, 0.7, 0.8, 0.9, 1.0]
     assert len(lines) <= 12 and lines[-1].endswith("report.html")
+    table = scores_section(summarize(load_results(tmp_path)))
+    printed = {line.split("  ")[0] for line in lines[1:4]}
+    assert printed <= set(re.findall(r'<tr class="\w*" data-row="(.*?)"', table))
 
 
 def test_shortfall_of_one_seed_comes_first_and_once_among_many_warnings(tmp_path, capsys):
