@@ -65,10 +65,10 @@ def test_page_and_plots_match_the_committed_results():
 def test_every_shape_has_three_seeds_beside_each_control():
     results = Results()
     cells = [
-        *product([*tables.EQUAL_SHAPES, *tables.SKEWED_SHAPES], tables.SHAPE_COLUMNS),
+        *product(tables.SHAPE_ROWS, tables.SHAPE_COLUMNS),
         *product(tables.IMAGE_ROWS, tables.IMAGE_COLUMNS),
     ]
-    assert {row.cases[0] for row, _ in cells} >= set(shapes.CASES)
+    assert {row.cases[0] for row, _ in cells} >= {f"{name}/equal" for name in shapes.SHAPES}
     assert all(list(column.values(results, row)) == [0, 1, 2] for row, column in cells)
 
 

@@ -56,8 +56,8 @@ PLOTS = (
     ),
     Plot(
         ASSETS / "shapes.svg",
-        "Test accuracy or AUROC, with equal sites. Each dot is a seed.",
-        tables.EQUAL_SHAPES,
+        "Test accuracy or AUROC, on tables of other shapes. Each dot is a seed.",
+        tables.SHAPE_ROWS,
         tables.SHAPE_COLUMNS,
     ),
 )

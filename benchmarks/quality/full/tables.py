@@ -35,7 +35,7 @@ from fedkd.metrics.intervals import confidence_interval, paired_difference
 from fedkd.results.formatting import DASH, format_interval, format_number
 
 PAGE = Path(__file__).parents[3] / "docs" / "benchmark.md"
-PAGES = (PAGE, REPORTS / "suite.md", REPORTS / "shapes.md")
+PAGES = (PAGE, REPORTS / "suite.md")
 _MARKER = re.compile(r"(<!-- results:(\S+) -->\n).*?(<!-- end -->)", re.DOTALL)
 
 
@@ -94,19 +94,14 @@ ROWS = {
     "banking77/bow": Row("Banking77, bag of words", ("banking77/bow",)),
     "ag_news/bow": Row("AG News, bag of words", ("ag_news/bow",)),
 }
-# The title and the metric of each shape in `benchmarks.suite.shapes`
-_SHAPES = {
-    "medium": ("Medium: 5,000 × 6", "accuracy"),
-    "large": ("Large: 100,000 × 6", "accuracy"),
-    "many": ("100 sites: 5,000 × 6", "accuracy"),
-    "wide": ("Wide: 600 × 617", "accuracy"),
-    "sparse": ("Sparse: 400 × 823", "accuracy"),
-    "codes": ("Codes: 20,000 × 8 (AUROC)", "auroc"),
-    "text": ("Text and numbers: 3,000 × 6 (AUROC)", "auroc"),
-}
-EQUAL_SHAPES, SKEWED_SHAPES = (
-    [Row(title, (f"{name}/{sites}",), metric) for name, (title, metric) in _SHAPES.items()]
-    for sites in ("equal", "skew")
+SHAPE_ROWS = (
+    Row("Medium: 5,000 × 6", ("medium/equal",)),
+    Row("Large: 100,000 × 6", ("large/equal",)),
+    Row("100 sites: 5,000 × 6", ("many/equal",)),
+    Row("Wide: 600 × 617", ("wide/equal",)),
+    Row("Sparse: 400 × 823", ("sparse/equal",)),
+    Row("Codes: 20,000 × 8 (AUROC)", ("codes/equal",), "auroc"),
+    Row("Text and numbers: 3,000 × 6 (AUROC)", ("text/equal",), "auroc"),
 )
 IMAGE_ROWS = (
     Row("Images, public clothes", ("images/same",)),
@@ -319,8 +314,7 @@ _DETAILS = (Column("0.9.0", "0.9.0"), *MAIN, LOGISTIC, BOOSTING)
 _OTHER_MODELS = (ROUNDS, ALONE, XGBOOST, LOGISTIC, BOOSTING)
 TABLES: dict[str, Callable[[Results], str]] = {
     "main": partial(_scores, ROWS.values(), MAIN),
-    "equal-shapes": partial(_scores_and_log_losses, EQUAL_SHAPES, SHAPE_COLUMNS),
-    "skewed-shapes": partial(_scores_and_log_losses, SKEWED_SHAPES, SHAPE_COLUMNS),
+    "shapes": partial(_scores_and_log_losses, SHAPE_ROWS, SHAPE_COLUMNS),
     "images": partial(_scores_and_log_losses, IMAGE_ROWS, IMAGE_COLUMNS),
     "other-models": partial(
         _scores, _rows([*CLINICAL, "amazon/bow", "natural", "small", "tables"]), _OTHER_MODELS
