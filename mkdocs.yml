@@ -36,7 +36,7 @@ nav:
           - Your own models: own-models.md
           - Pretrained teachers: teachers.md
       - Experiments and results:
-          - Methods and sweeps: sweep.md
+          - Sweeps: sweep.md
           - Per-site results and calibration: sites.md
           - Serving and sharing: serving.md
           - Ray, GPUs and memory: cluster.md
