@@ -21,6 +21,7 @@ from fedkd.app.infer.data_profile import (
     ColumnRoles,
     Columns,
     has_few_values,
+    has_titles,
     infer_column_roles,
     is_identifier,
     is_metadata,
@@ -123,7 +124,8 @@ def find_group(
     repeating = {}  # the number of distinct values of each column in which some repeat
     for name in (name for name in counts if name not in taken):
         count = counts[name]
-        if _MIN_GROUPS <= count.num_values < count.num_rows - count.num_empty:
+        repeats = _MIN_GROUPS <= count.num_values < count.num_rows - count.num_empty
+        if repeats and not has_titles(name, count):
             repeating[name] = count.num_values
     people = [name for name in repeating if matches(name, NAMES["person"])]
     if len(people) == 1 and not counts[people[0]].num_empty:  # Rows without an ID would be dropped.

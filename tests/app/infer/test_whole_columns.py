@@ -20,6 +20,7 @@ from fedkd.data.corpus import load_corpus
 from fedkd.data.frames import FrameWriter
 from fedkd.data.readers.sources import resolve_sources
 from fedkd.data.schema import Column, DataSchema, apply_schema, draft_schema
+from fedkd.data.schema.draft import frequent_words
 from fedkd.data.types.spec import InputSpec
 from fedkd.errors import DataError, StructuredError
 from tests.errors import raises
@@ -153,6 +154,27 @@ def test_paths_are_only_the_text_if_named(infer, pattern):
         with raises(StructuredError, code="file_paths"):
             fedkd.fit([site, site], **options)
     assert infer([frame, frame], text="file").settings["data"]["text_column"] == "file"
+
+
+@pytest.mark.parametrize(
+    ("name", "num_words", "is_text"),
+    [("name", 6, True), ("name", 4, False), ("patient_name", 6, False), ("address", 6, False)],
+)
+def test_long_names_of_things_are_free_text_and_no_group(infer, name, num_words, is_text):
+    words = np.random.default_rng(0).choice(list("abcdefghij"), (100, num_words))
+    cells = [" ".join(f"word{letter}" for letter in row) for row in words]
+    frame = table(120, 8).assign(**{name: cells + cells[:20]})
+    inferred = infer([frame], text="")
+    columns = {column.name: column.kind for column in inferred.settings["data"]["schema"].fields}
+    assert columns.get(name) == ("text" if is_text else None)
+    asks_for_group = any(n.details.get("option") == "--group" for n in inferred.notices)
+    assert not (is_text and asks_for_group)
+
+
+@pytest.mark.parametrize(("num_rows", "is_listed"), [(100, True), (1000, False)])
+def test_few_texts_without_spaces_stay_out_of_a_vocabulary(num_rows, is_listed):
+    texts = ["足球 match"] * 5 + ["tennis match"] * (num_rows - 5)
+    assert ("足球" in frequent_words("note", texts, 5)) == is_listed
 
 
 def test_paths_with_many_words_are_not_a_tables_free_text(infer):
