@@ -161,10 +161,11 @@ def test_paths_are_only_the_text_if_named(infer, pattern):
     [("name", 6, True), ("name", 4, False), ("patient_name", 6, False), ("address", 6, False)],
 )
 def test_long_names_of_things_are_free_text_and_no_group(infer, name, num_words, is_text):
-    words = np.random.default_rng(0).choice(list("abcdefghij"), (100, num_words))
-    cells = [" ".join(f"word{letter}" for letter in row) for row in words]
-    frame = table(120, 8).assign(**{name: cells + cells[:20]})
-    inferred = infer([frame], text="")
+    sites = []
+    for words in np.random.default_rng(0).choice(list("abcdefghij"), (2, 110, num_words)):
+        cells = [" ".join(f"word{letter}" for letter in row) for row in words]
+        sites.append(table(120, 8).assign(**{name: cells + cells[:10]}))
+    inferred = infer(sites, text="")
     columns = {column.name: column.kind for column in inferred.settings["data"]["schema"].fields}
     assert columns.get(name) == ("text" if is_text else None)
     asks_for_group = any(n.details.get("option") == "--group" for n in inferred.notices)
