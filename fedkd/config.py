@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
-from typing import Annotated, Any, Self, TypeVar, get_args
+from typing import Annotated, Any, ClassVar, Self, TypeVar, get_args
 
 from pydantic import (
     BaseModel,
@@ -49,6 +49,7 @@ class BaseConfig(BaseModel):
     """Immutable configuration that rejects unknown keys."""
 
     model_config = ConfigDict(extra="forbid", frozen=True, populate_by_name=True, strict=False)
+    unknown_key_hint: ClassVar[str] = ""  # begins the hint for a key that resembles no valid one
 
     @classmethod
     def from_base(cls, table: BaseConfig | None) -> Self:

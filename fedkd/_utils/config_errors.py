@@ -13,6 +13,7 @@ from pydantic import BaseModel, Field
 from pydantic_core import ErrorDetails
 
 from fedkd._utils.files import MAX_NAME_LENGTH
+from fedkd.config import BaseConfig
 from fedkd.errors import ScenarioError, StructuredError, closest
 
 NAME_PATTERN = r"^[A-Za-z0-9][A-Za-z0-9._-]*$"
@@ -138,6 +139,8 @@ def _translate(
     if detail["type"] == "extra_forbidden":
         unknown = _unknown_key(key, detail["input"], valid_keys_at(model, location[:-1]))
         unknown.suggestion = _find_in_tables(model, key, detail["input"]) or unknown.suggestion
+        if issubclass(model, BaseConfig) and not unknown.suggestion:
+            unknown.hint = f"{model.unknown_key_hint} {unknown.hint}".lstrip()
         return _with_replacement(unknown, model, location)
     cause = detail.get("ctx", {}).get("error")
     if isinstance(cause, StructuredError):

@@ -64,6 +64,11 @@ def is_stock_estimator(reference: str) -> bool:
     return is_tagged_here(reference) and reference.partition("@")[2].startswith(STOCK_TAG)
 
 
+def is_installed(name: str) -> bool:
+    """Return whether an installed package provides a function of this name."""
+    return bool(metadata.entry_points(group=ENTRY_POINT_GROUP, name=name))
+
+
 def registered_functions() -> dict[str, Function]:
     """Return a copy of this process's functions, by name."""
     return dict(_functions)

@@ -24,7 +24,7 @@ from fedkd.models.modules.adapter import ModuleClassifier
 from fedkd.models.serialization import read_metadata, read_weights
 
 
-def shared_fingerprint(function: Function) -> str:
+def shared_fingerprint(function: Function, _key: str = "") -> str:
     """Hash source code and layers, so that a node notices if the server has another module."""
     source = ""
     with suppress(OSError, TypeError):  # It is an object, or was typed at a prompt.

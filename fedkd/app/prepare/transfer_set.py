@@ -54,7 +54,7 @@ def augment_transfer_set(data: _Data, test: Inputs, scenario: Scenario, seed: in
     if not test and isinstance(data, FederatedData):
         labeled = concat_inputs(client.train.inputs for client in data.clients)
     notices: list[str] = [*_check_domain(scenario, inputs, labeled)]
-    notices += _suggest_synthetic(scenario, len(inputs), is_off_domain=bool(notices))
+    notices += _suggest_synthetic(scenario, inputs, is_off_domain=bool(notices))
     data = replace(data, warnings=(*data.warnings, *notices))
     if scenario.run.backend == "remote":  # Clients repeat the draw, and lack the test set.
         test = test[:0]
@@ -177,16 +177,21 @@ def _check_domain(scenario: Scenario, transfer: Inputs, labeled: Inputs) -> Iter
     yield Notice(text, code="off_domain_transfer_set", shareable=True, auc=auc)
 
 
-def _suggest_synthetic(scenario: Scenario, size: int, *, is_off_domain: bool) -> Iterator[Notice]:
+def _suggest_synthetic(
+    scenario: Scenario, inputs: Inputs, *, is_off_domain: bool
+) -> Iterator[Notice]:
     """Warn of few or unrelated public samples, if the same rounds could use synthetic ones."""
     plan = scenario.plan
+    size = len(inputs)
     is_weak = is_off_domain or size < SMALL_TRANSFER_SIZE
     has_rounds = plan.algorithm.validates_student and count_rounds(plan.algorithm) > 1
     is_allowed = plan.privacy.allows("exact_statistics", deployed=False)
     # Models that are too expensive to top up also need real samples.
     if not (is_weak and has_rounds and is_allowed) or obstacle_to_top_up(scenario):
         return
-    kind = choose_generator(plan.data, plan.teacher, plan.student, plan.privacy)
+    # The settings do not tell what a user's module reads, but the samples do.
+    data = plan.data.model_copy(update={"input_type": inputs.name})
+    kind = choose_generator(data, plan.teacher, plan.student, plan.privacy)
     if kind is not None and plan.data.labeled:
         text = (
             f"{'Unrelated' if is_off_domain else f'Only {size}'} public samples probably give a "

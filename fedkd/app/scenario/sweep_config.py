@@ -30,7 +30,7 @@ class SweepConfig(BaseConfig):
     @classmethod
     def _join_keys(cls, table: dict[str, Any]) -> dict[str, Any]:
         """Flatten unquoted dotted keys, which TOML parses as nested tables."""
-        return dict(_flatten(table))
+        return dict(flatten_grid(table))
 
     @property
     def varies_algorithm(self) -> bool:
@@ -60,9 +60,10 @@ def _check_choices(key: str, choices: Any) -> None:
     raise ScenarioError(message, key="grid", value={key: choices}, hint=hint)
 
 
-def _flatten(table: Mapping[str, Any], prefix: str = "") -> Iterator[tuple[str, Any]]:
+def flatten_grid(table: Mapping[str, Any], prefix: str = "") -> Iterator[tuple[str, Any]]:
+    """Yield the dotted key and the values of each axis of a grid with nested tables."""
     for key, value in table.items():
         if isinstance(value, dict):
-            yield from _flatten(value, f"{prefix}{key}.")
+            yield from flatten_grid(value, f"{prefix}{key}.")
         else:
             yield f"{prefix}{key}", value

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+from abc import ABC, abstractmethod
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, field
 from itertools import product
 from math import prod
@@ -43,17 +45,20 @@ class Trial:
         return [RunDirectory(self.working_dir / scenario.folder(seed)) for seed in scenario.seeds]
 
 
-@dataclass(frozen=True)
-class SweepFile:
-    """A scenario file with a ``[sweep]`` table, and its command-line overrides."""
+class TrialSource(ABC):
+    """What the trials of a sweep are built from: a scenario file, or the arguments in Python."""
 
-    file: str | Path
-    overrides: tuple[str, ...] = ()
+    @abstractmethod
+    def load(self, values: TrialParams) -> AnyScenario:
+        """Return the scenario with these parameter values."""
+
+    def locate_errors(self, values: TrialParams) -> AbstractContextManager[None]:
+        """Return a context that adds the file and line, if there are any, to a trial's errors."""
+        return nullcontext()
 
     def make_trial(self, values: TrialParams) -> Trial:
         """Create a trial from parameter values; raise :class:`ScenarioError` if it is invalid."""
-        changes = [f"{key}={to_toml(value)}" for key, value in values.items()]
-        scenario = load_trial(self.file, self.overrides, changes)
+        scenario = self.load(values)
         if scenario.sweep and scenario.sweep.varies_algorithm:  # See `check_settings_are_used`.
             return Trial(values, scenario)
         return Trial(values, scenario.model_copy(update={"sweep": None}))
@@ -68,7 +73,7 @@ class SweepFile:
         errors: dict[str, tuple[FedkdError, list[str]]] = {}
         for values in settings:
             try:
-                with add_error_locations(self.file, [*self.overrides, *values]):
+                with self.locate_errors(values):
                     trial = self.make_trial(values)
                     get_task(trial.scenario).check(trial.scenario)
                     if data:
@@ -79,6 +84,23 @@ class SweepFile:
         if errors:
             raise _combine_errors(list(errors.values()))
         return tuple(trials)
+
+
+@dataclass(frozen=True)
+class SweepFile(TrialSource):
+    """A scenario file with a ``[sweep]`` table, and its command-line overrides."""
+
+    file: str | Path
+    overrides: tuple[str, ...] = ()
+
+    def load(self, values: TrialParams) -> AnyScenario:
+        """Load the file with these parameter values."""
+        changes = [f"{key}={to_toml(value)}" for key, value in values.items()]
+        return load_trial(self.file, self.overrides, changes)
+
+    def locate_errors(self, values: TrialParams) -> AbstractContextManager[None]:
+        """Return a context that adds the file and line to the errors of keys that the file sets."""
+        return add_error_locations(self.file, [*self.overrides, *values])
 
 
 def _combine_errors(errors: Sequence[tuple[FedkdError, list[str]]]) -> ScenarioError:

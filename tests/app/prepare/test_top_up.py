@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import numpy as np
 import pytest
+from torch import nn
 
+from fedkd import register
 from fedkd.app.prepare.classifier_data import build_federation
 from fedkd.app.run.task_type import make_plan
 from fedkd.app.scenario.load import load_scenario
@@ -119,3 +122,13 @@ def test_many_public_samples_are_flagged_only_if_unrelated(tmp_path):
         )
         warnings = build_federation(config, 0).warnings
         assert ("weak_public_set" in codes(warnings)) == (file == str(other))
+
+
+def test_few_public_images_are_not_flagged_if_a_module_cannot_do_without_them(tmp_path):
+    images = np.random.default_rng(0).random((VALIDATED_SIZE, 8, 8))
+    np.savez(tmp_path / "images.npz", x_train=images, y_train=np.arange(VALIDATED_SIZE) % 2)
+    register(lambda: nn.Sequential(nn.Flatten(), nn.Linear(64, 2)), "reads_images")
+    module = {"model": "module", "factory": "reads_images"}
+    changes = {"data.source": str(tmp_path / "images.npz"), "teacher": None, "student": None}
+    config = scenario(tmp_path, changes, {"teacher": module, "student": module})
+    assert "weak_public_set" not in codes(build_federation(config, 0).warnings)
