@@ -33,6 +33,9 @@ NUM_PUBLIC = 2000
 NUM_TEST = 2000
 THUMBNAIL_SIZE = (14, 14)
 FEDAVG_ROUNDS = 100  # about as many gradient steps as fedkd takes
+POOLED_SETTINGS = grid(
+    learning_rate=(0.002, 0.004, 0.008), epochs=(12, 24), validation_fraction=[0]
+)
 
 
 def write_images(run: str, folder: Path) -> Tables:
@@ -72,7 +75,7 @@ def measure(seed: int, run: str) -> Record:
         if run == "sites":
             return score_own_networks(data)
         if run == "pooled":
-            return supervised.train_pooled(data)
+            return score_tuned_pooled(data)
         if run == "fedavg":
             # Tuning is expensive, so later seeds reuse the learning rate of the first.
             first = find_result(RESULTS, {"seed": SEEDS[0], "run": run}) or {}
@@ -85,8 +88,29 @@ def score_own_networks(data: PooledData) -> Record:
     """Train the student's model at each site alone, and score it on the test images of all."""
     sites = owners(data.train)
     parts = [data.train.select(np.flatnonzero(sites == site)) for site in np.unique(sites)]
-    probs = [supervised.predict_trained(replace(data, train=part)) for part in parts]
-    return score_sites_and_mean(probs, [len(part) for part in parts], data.test.label)
+    site_probs = []
+    for part in parts:
+        probs = supervised.predict_trained(replace(data, train=part))
+        # As for tables, a class that the site has never seen gets its add-one rate.
+        is_unseen = np.bincount(part.label, minlength=data.num_classes) == 0
+        probs[:, is_unseen] = 1 / (len(part) + data.num_classes)
+        site_probs.append(probs / probs.sum(axis=1, keepdims=True))
+    return score_sites_and_mean(site_probs, [len(part) for part in parts], data.test.label)
+
+
+def score_tuned_pooled(data: PooledData) -> Record:
+    """Select the training settings on a fifth of the pooled images, and then train on all."""
+    order = np.random.default_rng(data.seed).permutation(len(data.train))
+    validation, rest = map(data.train.select, np.split(order, [len(order) // 5]))
+    held_out = replace(data, train=rest, test=validation)
+
+    def brier_score(settings: Record) -> float:
+        probs = supervised.predict_trained(held_out, **settings)
+        return float(np.square(probs - np.eye(data.num_classes)[validation.label]).sum(1).mean())
+
+    best = min(POOLED_SETTINGS, key=brier_score)
+    probs = supervised.predict_trained(data, **best)
+    return {"student": data.score(probs), "hyperparameters": best}
 
 
 if __name__ == "__main__":

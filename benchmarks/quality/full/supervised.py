@@ -20,9 +20,14 @@ def train_pooled(data: PooledData) -> Record:
 
 
 @single_thread()
-def predict_trained(data: PooledData) -> FloatArray:
-    """Train the student's model, and return test probabilities, (num_samples, num_classes)."""
+def predict_trained(data: PooledData, **changes: float) -> FloatArray:
+    """Train the student's model, with any ``changes`` to its training settings.
+
+    Returns:
+        Test probabilities of shape (num_samples, num_classes).
+    """
     model, settings = data.build_student()
+    settings = settings.model_copy(update=changes)
     loss = trainer.hard_label_loss(data.train.label)
     trainer.fit(model, data.train.inputs, loss, settings, seed=data.seed)
     return trainer.predict_proba(model, data.test.inputs)
