@@ -33,9 +33,8 @@ NUM_PUBLIC = 2000
 NUM_TEST = 2000
 THUMBNAIL_SIZE = (14, 14)
 FEDAVG_ROUNDS = 100  # about as many gradient steps as fedkd takes
-POOLED_SETTINGS = grid(
-    learning_rate=(0.002, 0.004, 0.008), epochs=(12, 24), validation_fraction=[0]
-)
+# With `max_steps`, the learning rate decays to zero, and no samples are held out.
+POOLED_SETTINGS = grid(learning_rate=(0.002, 0.004, 0.008), max_steps=(750, 1500))
 
 
 def write_images(run: str, folder: Path) -> Tables:
