@@ -123,14 +123,7 @@ class StepState:
 
     def _read_latest(self) -> _Latest:
         file = fetch(self._root / _LATEST_FILE)
-        if file.is_file():
-            return _Latest(**read_json(file))
-        # State without this record comes from an older fedkd. Treating the client as new would let
-        # the server ask for the steps in another order.
-        if any(fetch(self._root).glob(f"*/*/{STATE_DIR}")):
-            message = "This client's steps were begun by an earlier version of fedkd."
-            raise PolicyError(message, code="outdated_job", hint="Start a new run or job.")
-        return _Latest()
+        return _Latest(**read_json(file)) if file.is_file() else _Latest()
 
     def _last_finished(self, latest: _Latest) -> tuple[str, str]:
         """Return the directory of the last finished step, or "", and the history including it."""

@@ -135,10 +135,9 @@ def _open_session(site: LocalSite, fields: Fields) -> SecureAggregationClient | 
     if session is None:
         return None
     settings = session.terms.settings
-    inputs = site.digest
     if isinstance(step.release, Sums):
-        inputs = _encoding(site, step.release, session).signed_inputs(inputs)
-    for key, own in (("inputs", inputs), ("history", site.history)):
+        _encoding(site, step.release, session)  # Refuse a wrong precision before the step runs.
+    for key, own in (("inputs", site.digest), ("history", site.history)):
         if settings.get(key) != own:
             raise ReleaseError("This client has other $key than its peers.", key=key)
     if isinstance(step.release, Predictions) and "noise_multiplier" in settings:

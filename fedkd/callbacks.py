@@ -4,10 +4,9 @@ from __future__ import annotations
 
 import logging
 import sys
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import Any, Self
 
 from fedkd.errors import ArgumentTypeError
 
@@ -56,13 +55,6 @@ class RoundMetrics:
     client_own_accuracy: float | None = None
     client_all_accuracy: float | None = None
     client_pooled_accuracy: float | None = None
-
-    @classmethod
-    def from_record(cls, record: Mapping[str, Any]) -> Self:
-        """Read a round from a run's log. Those of fedkd 0.9.0 have an ``offset`` to the numbers."""
-        values = dict(record)
-        offset = values.pop("offset", 0)
-        return cls(**values | {key: values[key] + offset for key in ("round", "max_rounds")})
 
     def __str__(self) -> str:
         position = f"{self.round}/{self.max_rounds}" if self.max_rounds else self.round

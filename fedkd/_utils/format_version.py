@@ -16,15 +16,15 @@ VERSION_KEY = "format_version"
 MARKER_FILE = "format.json"
 
 
-def write_marker(folder: Path) -> None:
-    """Record the current format version in a directory."""
-    write_json(folder / MARKER_FILE, {VERSION_KEY: FORMAT_VERSION})
+def write_marker(folder: Path, **versions: int) -> None:
+    """Record the current format version in a directory, and any other ``versions``."""
+    write_json(folder / MARKER_FILE, {VERSION_KEY: FORMAT_VERSION, **versions})
 
 
-def read_marker(folder: Path) -> object:
-    """Return the format version of a directory, or None if it has none."""
+def read_marker(folder: Path, key: str = VERSION_KEY) -> object:
+    """Return a version of a directory, by default that of its format, or None if it has none."""
     marker = read_json_or_none(folder / MARKER_FILE)
-    return marker.get(VERSION_KEY) if isinstance(marker, dict) else None
+    return marker.get(key) if isinstance(marker, dict) else None
 
 
 def check_version(version: object, source: Path | str, error: type[FedkdError], hint: str) -> None:

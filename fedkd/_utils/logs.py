@@ -7,8 +7,7 @@ import logging
 import re
 import traceback
 import warnings
-from collections.abc import Iterable, Iterator
-from contextlib import contextmanager
+from collections.abc import Iterable
 
 # In a source checkout, the two Flower apps are top-level packages.
 _PACKAGES = ("fedkd", "clients", "server")
@@ -40,17 +39,6 @@ def printable(text: str, max_length: int = 1000) -> str:
     """
     inert = _MARKUP.sub(r"\g<0> ", text[:max_length])
     return "".join(c if c.isprintable() else " " for c in inert[:max_length])
-
-
-@contextmanager
-def keep_root_logger() -> Iterator[None]:
-    """Make ``logging.basicConfig`` do nothing in a block, so that the user's later call works."""
-    placeholder = logging.NullHandler()
-    logging.root.addHandler(placeholder)
-    try:
-        yield
-    finally:
-        logging.root.removeHandler(placeholder)
 
 
 def warn_all(notices: Iterable[str]) -> None:

@@ -27,7 +27,7 @@ _GENERATED_NAME = re.compile(r"[0-9a-f]{16}.*|tmp\w{8}|\..*")
 def make_private_dir(folder: Path) -> None:
     """Create a directory that only its owner can enter and that Git ignores.
 
-    An existing one is closed, since an older version, a copy or a zip file may have left it open.
+    An existing one is closed, since a copy or a zip file may have left it open.
     The caller must know that it is fedkd's own. Missing parents follow the umask.
 
     Raises:

@@ -44,7 +44,7 @@ class ClientDataConfig(ReaderConfig):
 
     @model_serializer(mode="wrap")
     def _keep_order(self, serialize: SerializerFunctionWrapHandler) -> dict[str, Any]:
-        """Keep the keys in the order of fedkd 0.6.0. Data versions and consent hash this text."""
+        """Keep the keys in a fixed order, because stored data versions hash this text."""
         values = serialize(self)
         order = [name for name in type(self).model_fields if name != "group_column"]
         order.insert(order.index("on_bad_cells"), "group_column")

@@ -63,7 +63,7 @@ def read_rounds(folder: RunDirectory) -> list[RoundMetrics]:
     with suppress(OSError, KeyError, TypeError):  # Watching must not stop a server's job queue.
         for event in folder.records("events"):
             if event["event"] == "round":
-                metrics = RoundMetrics.from_record(event["metrics"])
+                metrics = RoundMetrics(**event["metrics"])
                 rounds[metrics.round] = metrics
     return list(rounds.values())
 

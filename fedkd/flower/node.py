@@ -124,7 +124,8 @@ class NodeDirectory:
         """Approve the node's own job with an untrusted roster, and return the name of its run.
 
         Raises:
-            JoinError: If the server has another job, or the roster is unacceptable.
+            JoinError: If the server has another job, the roster is unacceptable, or the node has
+                joined this scenario under another protocol version.
             FedkdError: If the node's settings, policy or data rule the job out.
         """
         if roster.active.get(self.node.name) != self.enroll():
@@ -132,6 +133,10 @@ class NodeDirectory:
             raise JoinError(message, code="not_in_roster", hint=NEW_RUN_HINT)
         with open_settings(self.node.scenario, {"run.output_dir": self.root}) as values:
             draft = JobDraft.load(values)
+            try:
+                draft.check_stored_jobs(self.state)
+            except DeployError as error:
+                raise JoinError(str(error), code=error.code) from None
             job = draft.for_roster(roster)
             if job.id != job_id:
                 message = "The server's settings, plugins or public data differ from this node's."

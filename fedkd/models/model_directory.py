@@ -171,7 +171,7 @@ def model_files(folder: Path) -> set[Path]:
     listed = read_json_or_none(folder / MANIFEST_FILE)
     if isinstance(listed, list) and _find(folder, *_MARKERS):  # The list alone outlasts `rm *`.
         files = {Path(str(name)) for name in listed}
-    else:  # A run's students have no list, and neither have those that fedkd 0.7.0 saved.
+    else:  # A run's students have no list.
         files = _standard_files(folder, folder)
     if files:
         files.add(Path(PRIVATE_FILE))

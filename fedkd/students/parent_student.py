@@ -80,7 +80,7 @@ class Parent:
         independent = (job for job in older if weakest_guarantee(job.guarantees.values()).unit)
         inherited = parent.num_samples + sum(job.num_samples for job in independent)
         logits = np.log([smooth_probs(self.predict(queries.samples)), smooth_probs(probs)])
-        weights = [inherited or num_samples, num_samples]  # fedkd 0.4 recorded no size.
+        weights = [inherited, num_samples]
         pooled = softmax(np.average(logits, axis=0, weights=weights))
         return view.with_soft_labels(pooled.astype(np.float32))
 

@@ -198,8 +198,7 @@ class AdditiveStep:
         precision = sums.masked_precision(self.num_samples, step.name) if self.is_secure else None
         encoded = EncodedSums(name=step.name, sums=sums, masked_precision=precision)
         if precision:
-            inputs = encoded.signed_inputs(str(terms["inputs"]))
-            terms = {**terms, "inputs": inputs, "precision": precision}
+            terms = {**terms, "precision": precision}
         total = collect(
             self.context,
             encoded,

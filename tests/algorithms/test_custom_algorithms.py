@@ -291,18 +291,9 @@ def test_class_attribute_that_would_be_ignored_is_refused(attribute, value):
     assert type("New", (Add,), {"__module__": __name__, "student_source": "teachers"}).has_student
 
 
-@pytest.mark.parametrize(
-    ("flag", "source"),
-    [
-        ("has_student", "soft_labels"),
-        ("uses_teachers", "teachers"),
-        ("aggregates_predictions", "predictions"),
-        ("shares_budget", "statistics"),
-    ],
-)
-def test_replaced_flag_is_refused_with_its_student_source(flag, source):
-    with raises(ScenarioError, key=flag, mentions=f"student_source = '{source}'"):
-        type("Old", (Add,), {"__module__": __name__, "has_student": True, flag: True})
+def test_algorithm_cannot_set_a_derived_flag():
+    with raises(ScenarioError, key="has_student"):
+        type("Flagged", (Add,), {"__module__": __name__, "has_student": True})
 
 
 def test_reference_lists_the_reserved_names():

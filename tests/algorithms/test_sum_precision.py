@@ -121,7 +121,6 @@ def test_values_beyond_their_encoding_are_refused(tmp_path, settings):
 @pytest.mark.slow
 @pytest.mark.parametrize("precision", [None, 1.0, 2**-40, -(2**-20)])
 def test_clients_refuse_a_precision_that_could_single_one_out(tmp_path, monkeypatch, precision):
-    """None is what a server of 0.6.0 sends, which would decode the sum with another scale."""
     monkeypatch.setattr(Sums, "masked_precision", lambda *_: precision)
     monkeypatch.setattr(NoiseShare, "check_range", lambda *_: None)
     with raises(QuorumError, mentions="precision"):

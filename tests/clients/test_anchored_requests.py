@@ -15,7 +15,7 @@ from safetensors.numpy import load_file, save_file
 from clients.client import load_client
 from clients.simulation.app import app
 from fedkd import algorithms
-from fedkd._utils.files import hash_file, read_json, read_jsonl, read_rows, write_json, write_rows
+from fedkd._utils.files import hash_file, read_jsonl, read_rows, write_rows
 from fedkd.algorithms.anchored import TEACHING, VALIDATION
 from fedkd.app.engines.inline import InlineGrid
 from fedkd.app.run.run_files import prepare_run
@@ -143,14 +143,8 @@ def test_last_student_is_validated_but_gets_no_teacher(server):
     assert_refused(server.train(3), ReleaseError, key="round")
 
 
-@pytest.mark.parametrize("is_approved", [True, False])
-def test_blend_is_only_validated_if_the_approval_listed_that_step(server, is_approved):
-    file = server.client.folder / "client.json"
-    if not is_approved:  # as by fedkd 0.9.0
-        config = read_json(file)
-        del config["algorithm"]["facts"]["validates_blend"]
-        write_json(file, config)
-    assert (read_refusal(server.send(server.student(), 4)) is None) == is_approved
+def test_blend_is_accepted_for_validation_but_not_for_training(server):
+    assert read_refusal(server.send(server.student(), 4)) is None
     assert_refused(server.train(4), ReleaseError, key="round")
 
 

@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 from sklearn.datasets import load_digits
 
-from fedkd.data.readers.sources import read_source, resolve_sources
+from fedkd.data.readers.sources import resolve_sources
 from fedkd.data.readers.tables import ColumnNames
 from fedkd.data.readers.vectors import SOURCES, generate_vectors, read_vectors
 from fedkd.errors import DataError
@@ -33,13 +33,6 @@ def test_digit_images_are_those_of_scikit_learn():
     labels = [int(label) for table in tables for label in table.label]
     actual = np.column_stack([np.rint(pixels / 255 * 16), labels])
     assert sorted(actual.tolist()) == sorted(np.column_stack(load_digits(return_X_y=True)).tolist())
-
-
-@pytest.mark.parametrize("name", ["digits", "digit-images"])
-def test_digits_still_load_under_their_former_name(name):
-    sources = resolve_sources([f"sklearn:{name}"]) + resolve_sources([f"generated:{name}"])
-    new, old = (read_source(source, ALL, ["train"]).tables["train"] for source in sources)
-    assert new.label == old.label and new.origin == old.origin == f"sklearn:{name} train"
 
 
 def test_generated_data_cannot_be_named_as_real_data():

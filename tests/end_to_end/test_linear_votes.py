@@ -11,25 +11,21 @@ import pytest
 import fedkd
 from clients.client import load_client
 from clients.site import LocalSite
-from fedkd._utils.files import read_json, write_json
 from fedkd.app.deploy.approval.job_plan import JobPlan
 from fedkd.app.deploy.approval.review import describe_plan
 from fedkd.app.prepare.forecast.signal_to_noise import forecast_utility
 from fedkd.app.run.task_type import make_plan
 from fedkd.data.types.text import Texts
-from fedkd.errors import DeployError, ModelError, PolicyError
+from fedkd.errors import ModelError, PolicyError
 from fedkd.federation.privacy.accountant import compute_epsilon
 from fedkd.federation.privacy.budget import open_budget
-from fedkd.federation.protocol.job import Job
 from fedkd.federation.releases.statistic import PrivateData
 from fedkd.results.seed_result import read_result
-from tests.app.deploy.coordinator import ask
 from tests.app.deploy.jobs import details, run_job, submit
 from tests.app.deploy.reviews import configure, deploy_reviews, reviews
 from tests.app.prepare.scenarios import shops
 from tests.end_to_end.small import run
-from tests.errors import assert_refused, codes, raises
-from tests.federation.step_requests import STEP, StepRequest
+from tests.errors import codes, raises
 
 pytestmark = pytest.mark.slow
 
@@ -137,20 +133,11 @@ def test_deployed_job_lists_its_releases_and_costs_what_was_approved(encoder, tm
     with raises(PolicyError, code="encoder_mismatch"):
         JobPlan(client, job)
     configure(client, teacher=encoder)
-    with raises(DeployError, code="outdated_job"):  # as fedkd 0.7.0 would have written it
-        JobPlan(client, Job(**{k: getattr(job, k) for k in Job.model_fields if k != "revision"}))
     assert details(describe_plan(JobPlan(client, job)), "release", "kind") >= set(STEPS)
     assert [entry["kind"] for entry in charges(run_job(root, job), "a")][1:] == STEPS
     assert not list(client.rglob("*errors*")), "a failed record would silently count as zero"
     spent = compute_epsilon(open_budget(client / "state", "").ledger.events, 1e-5)
     assert spent == pytest.approx(4, rel=1e-3)
-    if not has_public:  # An approval of 0.7.0 lacks this fact.
-        file = client / "state" / job.id / "0/client.json"
-        values = read_json(file)
-        del values["algorithm"]["facts"]["has_linear_votes"]
-        write_json(file, values)
-        reply = ask(client, job.runs[0], STEP, **StepRequest("votes", 1).fields)
-        assert_refused(reply, DeployError, code="outdated_job")
 
 
 def test_fine_tuned_student_can_stay_once_the_teachers_are_frozen(encoder, tmp_path):

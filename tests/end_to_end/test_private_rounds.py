@@ -221,9 +221,9 @@ def test_client_can_decline_votes_that_the_scenario_names(tmp_path):
 
 
 @pytest.mark.slow
-def test_resumed_run_keeps_the_split_that_fedkd_0_8_stored(tmp_path):
+def test_resumed_run_keeps_its_stored_split(tmp_path):
     scenario = hospitals(tmp_path, **QUICK, **{"privacy.epsilon": 1})
-    stored = {"num_rounds": 0, "reason": "of the noise", "snr": 11.0, "statistics_share": 1.0}
+    stored = {"num_rounds": 0, "reason": "of the noise", "statistics_share": 1.0}
     write_json(prepare_run(scenario, 0).budget_split, stored)
     (entry,) = charges(run(scenario))
     assert entry["epsilon_spent"] == pytest.approx(1, rel=1e-3)

@@ -4,18 +4,12 @@ from __future__ import annotations
 
 import pytest
 
-from fedkd._utils.files import read_json, write_json
-from fedkd.app.deploy.approval.job_plan import JobPlan
-from fedkd.errors import DeployError
-from fedkd.federation.privacy.budget import open_budget
 from fedkd.results.seed_result import read_result
 from tests.app.deploy import hospitals as deployment
-from tests.app.deploy.coordinator import ask
 from tests.app.deploy.jobs import run_job, submit
 from tests.app.prepare.scenarios import hospitals
 from tests.end_to_end.small import run
-from tests.errors import assert_refused, events, raises
-from tests.federation.step_requests import STEP, StepRequest
+from tests.errors import events
 from tests.patients import patients
 
 PUBLIC = {"data.transfer.from": "train", "data.transfer.max_samples": 60, "privacy.epsilon": 8}
@@ -34,7 +28,6 @@ def charged(folder, client):
         ({"algorithm.rounds": 1}, "votes", "gaussian"),
         ({"algorithm.rounds": 3}, "votes", "gaussian"),
         ({"algorithm.name": "votes"}, "votes", "gaussian"),
-        # The choices of fedkd 0.9.0
         ({"privacy.allow": NO_VOTES}, "one-shot", "dp-sgd"),
         ({"privacy.allow": ["predictions"]}, "one-shot", "dp-sgd"),
         ({"privacy.override": [{"clients": [1], "allow": NO_VOTES}]}, "one-shot", "dp-sgd"),
@@ -49,7 +42,6 @@ def test_votes_are_the_default_only_where_they_are_allowed(tmp_path, changes, al
     plan = hospitals(tmp_path, patients(5), **PUBLIC | changes).plan
     assert (plan.algorithm.name, plan.privacy.mechanism.name) == (algorithm, mechanism)
     assert plan.tops_up == (algorithm == "votes")
-    assert plan.revision != 0  # Every job on a table has changed since 0.9.0.
 
 
 @pytest.mark.slow
@@ -67,7 +59,7 @@ def test_public_rows_need_no_schema_and_a_drowned_class_is_reported(tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("consents", [False, True])
-def test_deployed_client_votes_only_with_its_consent_and_a_current_approval(tmp_path, consents):
+def test_deployed_client_votes_only_with_its_consent(tmp_path, consents):
     policy = "epsilon = 20\n" + ("allow = ['defaults', 'votes']\n" if consents else "")
     root = deployment.deploy(tmp_path, policy, size=50)
     patients(60, 9).drop(columns="outcome").to_csv(root / "server/public.csv", index=False)
@@ -75,16 +67,3 @@ def test_deployed_client_votes_only_with_its_consent_and_a_current_approval(tmp_
     settings = "privacy.epsilon=4", "algorithm.rounds=2", "student.epochs=1"
     job = submit(root, *transfer, *settings, "labels.keep=['ill', 'well']")
     assert charged(run_job(root, job), "a") == ["class_sums", *["votes"] * (2 * consents)]
-
-    # The job and its approval as fedkd 0.9.0 would have written them
-    client = root / "clients/a"
-    spent = open_budget(client / "state", "").ledger.events
-    with raises(DeployError, code="outdated_job"):
-        JobPlan(client, job.model_copy(update={"revision": 0}))
-    file = client / "state" / job.id / "0/client.json"
-    config = read_json(file)
-    del config["algorithm"]["has_exact_votes"]
-    write_json(file, config)
-    reply = ask(client, job.runs[0], STEP, **StepRequest("votes", 1).fields)
-    assert_refused(reply, DeployError, code="outdated_job")
-    assert spent and open_budget(client / "state", "").ledger.events == spent

@@ -11,12 +11,10 @@ import pytest
 import fedkd
 from fedkd._utils.files import read_arrays
 from fedkd.algorithms.votes import VOTES, PrivateVotes
-from fedkd.app.deploy.approval.job_plan import JobPlan
 from fedkd.app.report.leakage import describe_caveats
 from fedkd.app.run.task_type import make_plan
-from fedkd.errors import DataError, DeployError
+from fedkd.errors import DataError
 from fedkd.federation.algorithm import Member, Part, Total
-from fedkd.federation.protocol.job import Job
 from fedkd.results.seed_result import read_result
 from fedkd.students.server_site import LocalServerSite
 from tests.app.deploy.jobs import run_job, submit
@@ -136,7 +134,7 @@ def test_class_that_only_the_server_has_is_learned(tmp_path, monkeypatch, model,
 
 @pytest.mark.soak
 def test_deployed_job_checks_the_labels_and_votes(tmp_path):
-    client = deploy_reviews(root := tmp_path / "d", "epsilon = 9\nallow = ['defaults', 'votes']\n")
+    deploy_reviews(root := tmp_path / "d", "epsilon = 9\nallow = ['defaults', 'votes']\n")
     settings = (
         "data={transfer={from='synthetic', max_samples=60}}",
         f"server.source='{tmp_path / 'own.csv'}'",
@@ -148,6 +146,4 @@ def test_deployed_job_checks_the_labels_and_votes(tmp_path):
         submit(root, *settings)
     write_csv(tmp_path / "own.csv", own)
     job = submit(root, *settings)
-    with raises(DeployError, code="outdated_job"):  # as fedkd 0.8.0 would have written it
-        JobPlan(client, Job(**{k: getattr(job, k) for k in Job.model_fields if k != "revision"}))
     assert read_result(run_job(root, job)).algorithm == "votes"

@@ -198,16 +198,6 @@ def test_server_cannot_predict_the_random_numbers_of_a_deployed_step(root, monke
 
 
 @pytest.mark.whole_run
-def test_state_of_an_earlier_version_is_not_started_over(root):
-    server = Server(root)
-    server.send(1, 1)
-    server.send(2, 2)
-    server.step(2)
-    (server.client / "state" / server.job.id / "0/steps/latest.json").unlink()
-    assert_refused(server.step(1), PolicyError, code="outdated_job")
-
-
-@pytest.mark.whole_run
 def test_skipped_stateful_step_cannot_be_taken_later(root):
     server = Server(root)
     server.send(1, 1)

@@ -19,7 +19,7 @@ from clients.site import LocalSite
 from fedkd.algorithms.anchored import TEACHING
 from fedkd.app.deploy.approval.decisions import reject_job
 from fedkd.app.deploy.approval.job_plan import JobPlan
-from fedkd.errors import DataError, PolicyError, QuorumError, ReleaseError
+from fedkd.errors import DataError, DeployError, PolicyError, QuorumError, ReleaseError
 from fedkd.federation.protocol.compression import decompress_reply
 from fedkd.federation.protocol.input_encoding import iter_chunks
 from fedkd.federation.protocol.job import Job
@@ -27,6 +27,7 @@ from fedkd.federation.protocol.messages import ARRAYS, ROUND, read_refusal
 from fedkd.flower.job import JOIN
 from tests.errors import assert_refused, raises
 from tests.flower.apps import ONE_SHOT, ROWS, SCHEMA, SITES, SYNTHETIC, App, accuracy, table
+from tests.protocol_version import other_protocol
 
 PRIVATE = SYNTHETIC | {"privacy": {"epsilon": 3.0, "delta": 1e-5}, "algorithm": None}
 BUDGET = {"epsilon": 4.0, "delta": 1e-5}
@@ -77,7 +78,23 @@ def with_weights(fields, change):
     return fields | next(iter_chunks(data, len(data)))
 
 
-def test_nodes_refuse_a_server_of_0_7_before_any_release(tmp_path, monkeypatch):
+@pytest.mark.slow
+def test_scenario_is_approved_only_under_the_protocol_that_first_ran_it(tmp_path):
+    app = App(tmp_path, ONE_SHOT)
+    with other_protocol():
+        app.run()
+    ledger = app.ledger()
+    with raises(DeployError, code="outdated_job"):
+        app.connect().run()
+    shutil.rmtree(tmp_path / "server")  # The nodes must not rely on the server's check.
+    with raises(QuorumError, key="clients.quorum"):
+        app.connect().run()
+    assert_refused(app.ask(JOIN, app.request(JOIN)), PolicyError, code="outdated_job")
+    assert app.ledger() == ledger
+    assert App(tmp_path, ONE_SHOT | {"name": "again"}).run().student
+
+
+def test_nodes_refuse_a_server_of_another_protocol_before_any_release(tmp_path, monkeypatch):
     monkeypatch.setattr("fedkd.flower.server.PROTOCOL_VERSION", 6)
     app = App(tmp_path, SYNTHETIC)
     with raises(QuorumError, value=3):

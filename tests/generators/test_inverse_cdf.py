@@ -1,4 +1,4 @@
-"""Drawing all classes at once gives the samples of fedkd 0.8.0, which drew one class at a time."""
+"""Drawing all classes at once gives the same samples as drawing one class at a time."""
 
 import numpy as np
 import pytest

@@ -9,6 +9,7 @@ import pytest
 
 from fedkd._utils.files import write_json
 from fedkd.errors import QuorumError, ReleaseError
+from fedkd.federation.deployment_settings import PROTOCOL_VERSION
 from fedkd.federation.privacy.secure_aggregation.masking import public_key
 from fedkd.federation.protocol.release import Release
 from fedkd.federation.run_directory import RunDirectory
@@ -37,7 +38,7 @@ def test_deployed_secure_aggregation_reuses_participants_of_first_seed(tmp_path)
     sizes = {"a": 3, "b": 4, "c": 5, "d": 6}
     write_json(first.root / "secure" / "transfer-0" / "opened.json", {"clients": ["a", "b", "c"]})
     assert eligible_members(later, sizes) == sizes, "simulated seeds are independent"
-    write_json(later.deployment, {})
+    write_json(later.deployment, {"revision": PROTOCOL_VERSION})
     assert eligible_members(later, sizes) == {"a": 3, "b": 4, "c": 5}
     with raises(QuorumError, code="secagg_members_missing", value=["c"]):
         eligible_members(later, {"a": 3, "b": 4, "d": 6})

@@ -11,6 +11,7 @@ from fedkd._utils.files import read_jsonl, write_json
 from fedkd.app.deploy.certificates import make_node_key
 from fedkd.errors import LedgerError, QuorumError
 from fedkd.federation._flower.serde import encode_content
+from fedkd.federation.deployment_settings import PROTOCOL_VERSION
 from fedkd.federation.privacy.ledger import (
     CHAIN_KEYS,
     Ledger,
@@ -41,7 +42,10 @@ def run(tmp_path: Path) -> RunDirectory:
         public = make_node_key(tmp_path / "clients" / name / "node.key", name)
         folder.client_key(name).write_bytes(public)
     clients = {name: {} for name in CLIENTS}
-    write_json(folder.deployment, {"clients": clients, "memory": "../../memory"})
+    write_json(
+        folder.deployment,
+        {"clients": clients, "memory": "../../memory", "revision": PROTOCOL_VERSION},
+    )
     return folder
 
 

@@ -21,7 +21,6 @@ from tests.tiny_bert import write_tiny_bert
 from tests.topics.small_run import ALGORITHMS
 
 TEXTS = ["The ICEA, iceb and icec!", "suna sunb", "elka dunea"]
-OLD_MODELS = Path(__file__).with_name("models_0_6")
 
 
 @pytest.fixture(params=ALGORITHMS)
@@ -96,13 +95,6 @@ def test_predict_command_prints_and_tabulates_the_topics(recorded, tmp_path, cap
     assert len(predict_arguments(folder, TEXTS, "topic-distillation/paper")) == 9
     with raises(ModelError, key="method", value="knot"):
         predict_arguments(folder, TEXTS, "knot")
-
-
-@pytest.mark.parametrize("kind", ["lda", "neural"])
-def test_model_of_version_0_6_is_refused(kind):
-    with raises(ModelError, code="outdated_model") as caught:
-        fedkd.load_student(OLD_MODELS / kind)
-    assert caught.value.hint
 
 
 @pytest.mark.parametrize("damage", ["words", "topics", "markup"])

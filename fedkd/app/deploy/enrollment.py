@@ -418,7 +418,7 @@ def _new_directory(folder: Path, templates: list[str], **context: object) -> Ite
     context |= {"python": sys.executable, "user": f"{os.getuid()}:{os.getgid()}"}
     try:
         make_private_dir(new)
-        write_marker(new)
+        write_marker(new, protocol=PROTOCOL_VERSION)
         for name in (*templates, "fedkd.service", "image/Dockerfile"):
             _render(new / name, context)
         shutil.copy(bundled_path("constraints.txt"), new / "image")

@@ -1,7 +1,8 @@
 """The server's durable job queue. It runs one job at a time and resumes it after any fault.
 
 Once a client may have released anything for a job, that job ends only by completing or by being
-canceled: submitting it again would cost another privacy budget.
+canceled: submitting it again would cost another privacy budget. The exception is an upgrade to
+another protocol version, under which its approvals no longer hold.
 """
 
 from __future__ import annotations
@@ -81,6 +82,9 @@ class Scheduler:
         self.jobs = {job.id: job for job in _read_queue(folder)}
         self._saved = {job.id: job.model_dump_json() for job in self.jobs.values()}
         self._running: tuple[JobStatus, ForkedCall[None]] | None = None
+        for job in self.jobs.values():
+            if job.is_open:
+                self._fail_if_outdated(job)
 
     def find(self, job: str) -> JobStatus:
         """Return a job by its ID, or raise :class:`DeployError`."""
@@ -125,13 +129,15 @@ class Scheduler:
             start: Whether to go ahead with any quorum, without undecided or absent clients.
 
         Raises:
-            DeployError: If the job is running or complete, or its directory was deleted.
+            DeployError: If the job is running, complete or of another protocol version, or if its
+                directory was deleted.
         """
         if job.state in ("running", "completed"):
             message = f"Job $value is {job.state}, so there is nothing to resume."
             hint = "`fedkd deploy jobs` shows its progress or results."
             raise DeployError(message, key="JOB", value=job.id, code="not_resumable", hint=hint)
         for run in job.runs:
+            RunDirectory(self.folder / run).check_job_version()
             if not RunDirectory(self.folder / run).manifest.is_file():
                 message = "The job's directory $value is missing."
                 hint = "Restore it from a backup, or submit a new job."
@@ -166,6 +172,15 @@ class Scheduler:
                 self._start_if_ready(job, clients)
             else:
                 self.update(job, "waiting", f"server: {disk_full_error()}")
+
+    def _fail_if_outdated(self, job: JobStatus) -> None:
+        """End a job of another protocol version, which would wait for approvals forever."""
+        try:
+            for run in job.runs:
+                RunDirectory(self.folder / run).check_job_version()
+        except DeployError as error:
+            job.error = str(error)
+            self.update(job, "failed", job.error)
 
     def _stop(self, job: JobStatus) -> None:
         if self._running and self._running[0] is job:

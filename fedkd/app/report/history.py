@@ -32,7 +32,7 @@ CLIENT_SCORES = {
 
 def read_history(folder: RunDirectory) -> list[RoundMetrics]:
     """Return one experiment's rounds so far. They lack scores if no scorer has followed it."""
-    rounds = map(RoundMetrics.from_record, folder.records(HISTORY_LOG))
+    rounds = (RoundMetrics(**record) for record in folder.records(HISTORY_LOG))
     latest = {(metrics.name, metrics.round): metrics for metrics in rounds}
     return list(latest.values()) or read_rounds(folder)
 

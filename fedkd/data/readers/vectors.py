@@ -27,11 +27,8 @@ CLASS_NAMES = {
 # What `data.source` calls each dataset. The prefix tells real data from made-up data.
 SOURCES = {name: f"{'sklearn' if 'digit' in name else 'generated'}:{name}" for name in CLASS_NAMES}
 BUILT_IN_PREFIXES = ("generated:", "sklearn:")
-# Until 0.7.0, the digits had the prefix "generated:" too, which stored scenarios still use.
 BUILT_IN_INPUT_TYPES = {
-    spec: "image" if name == "digit-images" else "table"
-    for name, source in SOURCES.items()
-    for spec in (source, f"generated:{name}")
+    source: "image" if name == "digit-images" else "table" for name, source in SOURCES.items()
 }
 NUM_CLUSTERS = 20
 NUM_FEATURES = 20

@@ -16,11 +16,11 @@ AllowList = tuple[str, ...]
 DEFAULTS = "defaults"
 NOISY_STATISTICS = "noisy_statistics"
 VALIDATED_ROUNDS = ("anchored_rounds", "validation")
-# Rounds without validation have their own entry. A list with only "anchored_rounds" has always
-# meant one round, and an upgrade must not turn it into consent to several.
+# Rounds without validation have their own entry. A list with only "anchored_rounds" consents to
+# one round.
 UNVALIDATED_ROUNDS = "unvalidated_rounds"
-# Up to fedkd 0.6.0, a pretrained teacher released no embeddings or subclasses, whatever the list
-# said. A deployed client with such a teacher therefore needs this entry as well as "embeddings".
+# A deployed client with a pretrained teacher releases embeddings or subclasses only if it has this
+# entry as well as "embeddings".
 PRETRAINED_EMBEDDINGS = "pretrained_embeddings"
 # What "defaults" stands for in a deployment. In a scenario, it stands for everything.
 DEFAULT_ENTRIES = (

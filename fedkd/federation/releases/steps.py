@@ -414,14 +414,6 @@ class EncodedSums(AdditiveRelease):
         """Whether the sums are codes, which must never be scaled."""
         return self.sums.is_modular
 
-    def signed_inputs(self, digest: str) -> str:
-        """Return the "inputs" in the terms of a secure sum, for a step with this ``digest``.
-
-        They include the precision. A client of fedkd 0.6.0, which ignores that setting, therefore
-        refuses the terms, and does not add integers of another scale to the sum.
-        """
-        return f"{digest}/{self.masked_precision!r}" if self.masked_precision else digest
-
     def shapes(self, query: Query) -> Shapes:
         """Return the declared shapes, which no request can change."""
         return self.sums.shapes

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import multiprocessing
 import signal
 import threading
@@ -19,7 +18,6 @@ from torch.optim.optimizer import _global_optimizer_post_hooks
 
 import fedkd
 from fedkd._utils.host_process import own_process
-from fedkd._utils.logs import keep_root_logger
 from fedkd.federation._flower.process_state import set_identity
 from fedkd.models.determinism import single_thread
 from tests.patients import patients
@@ -189,14 +187,6 @@ def test_progress_can_be_hidden(tmp_path, capsys):
     assert " s  " not in capsys.readouterr().err
     fit(tmp_path / "shown")
     assert " s  " in capsys.readouterr().err
-
-
-def test_dependency_cannot_configure_the_root_logger():
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(logging.root, "handlers", [])
-        with keep_root_logger():
-            logging.basicConfig()
-        assert not logging.root.handlers
 
 
 def test_warnings_point_to_the_callers_line(reference):

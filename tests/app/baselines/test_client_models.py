@@ -111,7 +111,7 @@ def test_selection_is_reused_only_for_the_same_recipe_and_samples():
         recipe.select(replace(data, label=1 - data.label))
         replace(recipe, seed=1).select(data)
         replace(recipe, config=mlp).select(data)
-        replace(recipe, selection={"out_of_fold": probs}).select(data)  # as 0.8.0 saved it
+        replace(recipe, selection={"out_of_fold": probs}).select(data)  # an incomplete record
     assert rank.call_count == 4
 
 

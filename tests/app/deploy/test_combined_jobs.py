@@ -196,7 +196,7 @@ def test_first_of_two_approved_jobs_to_be_answered_sends_the_other_to_the_operat
     both = agreement.read_text()
     assert ARRAYS in ask_statistic(root, second, "a")
     assert pending_jobs(client) == [first.id]
-    agreement.write_text(both)  # An earlier version leaves this state behind.
+    agreement.write_text(both)  # The ledger alone must suffice.
     assert_refused(ask_statistic(root, first, "a"), PolicyError, code="combinable_jobs")
     assert sum(bool(e["arrays"]) for e in read_ledger(client / "state/ledger.jsonl")) == 1
     assert details(approve_job(client, first.id), "combinable_job", "job") == {second.id}

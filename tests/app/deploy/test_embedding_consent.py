@@ -8,7 +8,6 @@ import numpy as np
 import pytest
 from transformers import AutoModelForSequenceClassification
 
-from fedkd._utils.files import read_json, write_json
 from fedkd.data.types.storage import fingerprint
 from fedkd.federation.protocol.messages import ARRAYS
 from tests.app.deploy.coordinator import ask, send_labels
@@ -60,20 +59,3 @@ def test_pretrained_teacher_teaches_with_lelp_once_its_policy_says_so(tmp_path):
     run = run_job(tmp_path / "d", job)
     assert "subclasses" in {entry["kind"] for entry in run.records("ledger")}
     assert run.student("lelp").is_dir()
-
-
-@pytest.mark.parametrize("method", STEPS)
-def test_request_that_an_earlier_version_approved_needs_a_new_approval(tmp_path, method):
-    """With `split_at = "server"`, an operator agreed to projected embeddings, not to full ones."""
-    client = deploy_reviews(tmp_path / "d")
-    configure(client, teacher={"num_features": 64, "hidden_size": 32, "epochs": 2})
-    job = submit_method(tmp_path / "d", method)
-    approve(client, job)
-    file = client / "state" / job.id / "0/client.json"
-    config = read_json(file)
-    ((_, split),) = config["algorithm"]["facts"]["teachers"]["follow_ups"]
-    split |= {"null_projection": True, "rotation": "none"}
-    write_json(file, config)
-    assert not is_released(client, job, STEPS[method])
-    approve(client, job)
-    assert is_released(client, job, STEPS[method])

@@ -64,7 +64,7 @@ def test_link_only_moves_forward_in_any_order_of_arrival(client, order):
     assert len(list(client.glob("students/*"))) == 3
 
 
-def test_student_from_version_0_8_is_not_replaced_by_an_older_one(client):
+def test_student_without_recorded_times_is_not_replaced_by_an_older_one(client):
     (client / f"students/{NEW}-0").mkdir(parents=True)
     (client / "student").symlink_to(f"students/{NEW}-0")
     fetch.receive_students(client, OLD)

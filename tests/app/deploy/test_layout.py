@@ -17,7 +17,7 @@ from typer.testing import CliRunner
 from clients.app import client_folder
 from clients.client import load_client
 from clients.teachers.classifier_client import ClassifierClient
-from fedkd._utils.files import read_json, read_rows, write_json
+from fedkd._utils.files import read_json, read_rows
 from fedkd.app.cli.app import app
 from fedkd.app.deploy.approval.job_checks import check_deployable
 from fedkd.app.deploy.approval.new_budget import start_new_budget
@@ -230,21 +230,6 @@ def test_starting_a_new_privacy_budget_warns_if_ledger_is_lost(
     # The client writes this file when the server has seen entries that its ledger lacks.
     (client / "state" / "seen.json").write_text("7")
     assert start_new_budget(client, "disk failure", print).code == "ledger_lost"
-
-
-def test_client_still_operates_if_its_approved_job_has_removed_round_settings(
-    deployment: Path,
-) -> None:
-    client = deployment / "clients" / CLIENTS[0]
-    approve(client)
-    rounds = {"count": 2, "consensus": "personalized", "early_stopping": {"metric": "agreement"}}
-    job_file, config_file = seed_dir(client).parent / "job.json", seed_dir(client) / "client.json"
-    job = read_json(job_file)
-    job["scenario"]["rounds"] = rounds
-    write_json(job_file, job)
-    write_json(config_file, read_json(config_file) | {"rounds": rounds})
-    assert load_client(seed_dir(client)).config.rounds.count == 2
-    assert start_new_budget(client, "new dataset", print).code == "budget_started"
 
 
 def resolve_run(client: Path, run_folder: str) -> Path:

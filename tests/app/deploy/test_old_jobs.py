@@ -32,7 +32,7 @@ def test_stored_job_keeps_its_id(approved_run, label_sets):
     assert Job.from_bytes(stored).id == hashlib.sha256(stored).hexdigest()[:16]
 
 
-def test_settings_that_data_versions_and_consent_hash_keep_the_text_of_0_6():
+def test_settings_that_data_versions_hash_keep_their_text():
     data = ClientDataConfig(input_type="table", group_column="patient", on_bad_rows="drop")
     expected = '{"on_bad_rows":"drop","input_type":"table","group_column":"patient"}'
     assert data.model_dump_json(exclude_defaults=True) == expected

@@ -6,18 +6,15 @@ import pytest
 
 from fedkd._utils.files import hash_directory
 from fedkd.app.deploy.approval.decisions import receive_job, review_job
-from fedkd.errors import FedkdError
-from fedkd.federation.client_config import write_agreement
 from fedkd.federation.privacy.description import describe_statistics
 from fedkd.federation.privacy.policy import parse_policy
-from fedkd.federation.protocol.messages import read_refusal
 from fedkd.federation.releases.class_sums import ClassSums
 from tests.app.deploy import hospitals
 from tests.app.deploy.coordinator import ask
 from tests.app.deploy.federation import set_policy
 from tests.app.deploy.jobs import approve, details, review, submit
 from tests.app.deploy.reviews import DP_SGD, configure, deploy_reviews
-from tests.errors import codes, raises, run_cli
+from tests.errors import codes, run_cli
 
 
 def test_review_omits_the_jobs_teacher_and_says_if_none_is_trained(tmp_path):
@@ -93,18 +90,3 @@ def test_review_names_a_teacher_that_cannot_read_the_inputs(tmp_path):
     client = hospitals.deploy(tmp_path) / "clients/a"
     configure(client, teacher={"model": "bow"})
     assert details(review(client), "unusable_teacher", "key") == {"teacher.model"}
-
-
-def test_policy_with_the_membership_limit_of_0_5_approves_and_serves_nothing(tmp_path):
-    client = deploy_reviews(root := tmp_path / "d")
-    approve(client, approved := submit(root))
-    assert read_refusal(ask(client, approved.runs[0], "train")) is None
-    set_policy(client, "approval = { automatic = true, max_membership_auc = 0.8 }")
-    # As after an upgrade, the approval was given under this very policy.
-    write_agreement(client / "state", (client / "policy.toml").read_text(), approved.runs)
-    assert read_refusal(ask(client, approved.runs[0], "train")) is not None
-
-    job = submit(root, "student.epochs=3")
-    assert not receive_job(client, job.to_bytes())
-    with raises(FedkdError, key="approval.max_membership_auc", code="unknown_key"):
-        approve(client, job)

@@ -10,7 +10,6 @@ import pytest
 
 import fedkd
 from fedkd.app.deploy.approval import decisions
-from fedkd.app.deploy.approval.consent import record_consent
 from fedkd.app.deploy.students import fetch
 from fedkd.errors import ReleaseError
 from fedkd.models.safe_load import pack_weights
@@ -104,29 +103,19 @@ def test_lora_student_reaches_all_sites_without_its_base_model(tmp_path, trained
         download(root / "clients/a", run)
 
 
-@pytest.mark.parametrize("is_earlier", [False, True])
-def test_client_trains_the_model_that_its_approval_described(
-    tmp_path, trained, monkeypatch, is_earlier
-):
+def test_client_trains_the_model_that_its_approval_described(tmp_path, trained):
     root = deploy(tmp_path)
-    approve = jobs.approve
-
-    def approve_in_either_version(client, job):
-        assert "round_model" in codes(approve(client, job))
-        if is_earlier:
-            file = client / "state" / job.id / "0/client.json"
-            edit_json(file, lambda config: config["algorithm"].pop("may_replace_teacher"))
-
-    monkeypatch.setattr(jobs, "approve", approve_in_either_version)
-    jobs.run_job(root, submit(root))
-    assert trained == ["teach_correction" if is_earlier else "teach_from_student"]
+    job = submit(root)
+    assert "round_model" in codes(jobs.approve(root / "clients/a", job))
+    jobs.run_job(root, job)
+    assert trained == ["teach_from_student"]
 
 
 def test_standing_policy_replaces_the_teacher_only_after_an_operator_has_agreed(tmp_path):
     root = deploy(tmp_path, policy=f"{POLICY}approval.automatic = true\n")
     client = root / "clients/a"
     own = tomllib.loads((client / "client.toml").read_text())["teacher"]
-    configure(client, teacher={"model": "bow"})  # It learns a correction, as in fedkd 0.6.0.
+    configure(client, teacher={"model": "bow"})  # It learns a correction.
     jobs.approve(client, submit(root))
     assert decisions.receive_job(client, submit(root).to_bytes())
 
@@ -135,20 +124,6 @@ def test_standing_policy_replaces_the_teacher_only_after_an_operator_has_agreed(
     assert not decisions.receive_job(client, job.to_bytes())
     decisions.approve_job(client, job.id)
     assert decisions.receive_job(client, submit(root).to_bytes())
-
-
-@pytest.mark.parametrize("is_lora", [False, True])
-@pytest.mark.parametrize("is_earlier", [False, True])
-def test_consent_from_an_earlier_version_covers_no_new_training(tmp_path, is_earlier, is_lora):
-    root = deploy(tmp_path)
-    client = root / "clients/a"
-    if is_lora:  # This teacher is not replaced, but a LoRA student used to have no rounds.
-        configure(client, teacher={"model": "bow"})
-    job = submit(root, ", lora_rank=2" * is_lora)
-    record_consent(client, job, "Ada")
-    if is_earlier:
-        edit_json(client / "state/consent.json", lambda consent: consent.pop("version"))
-    assert decisions.receive_job(client, job.to_bytes()) != is_earlier
 
 
 def test_clients_teach_at_the_temperature_that_they_have_reviewed(tmp_path, monkeypatch):

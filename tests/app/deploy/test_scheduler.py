@@ -196,7 +196,7 @@ def test_server_with_a_full_disk_keeps_its_jobs_and_saves_them_later(
     assert scheduler.Scheduler(queue.folder, lambda: None).jobs == queue.jobs
 
 
-def test_job_that_an_earlier_version_gave_up_can_be_resumed(queue, task, run):
+def test_failed_job_can_be_resumed(queue, task, run):
     old = {"id": FIRST, "name": "x", "submitted": "2020-01-01T00:00:00Z", "state": "failed"}
     old |= {"detail": "The worker process died.", "runs": ["work/0"], "clients": [*ALL]}
     write_text(queue.folder / f"state/queue/{FIRST}.json", json.dumps(old | {"crashes": 3}))

@@ -132,7 +132,7 @@ def test_hostile_requests_are_refused_or_replayed(tmp_path):
     assert server.num_charges == 1
 
 
-def test_projection_keeps_the_digest_that_clients_of_0_7_signed():
+def test_projection_is_hashed_in_base64():
     text = "A" * 22 + "=="  # how that version sent 16 zero bytes
     query = Query(2, (), {"num_features": 1, "projection": bytes(16)})
     assert ClassSums().parameter_digests(query)["projection"] == fingerprint([f'"{text}"'])

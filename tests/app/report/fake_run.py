@@ -135,7 +135,7 @@ def _write_seed(  # noqa: PLR0917
     )
     _write_json(
         folder / "environment.json",
-        {"python": "3.11.9", "system": "Linux", "packages": {"fedkd": "0.1.0", "torch": "2.13.0"}},
+        {"python": "3.11.9", "system": "Linux", "packages": {"fedkd": "1.0.0", "torch": "2.13.0"}},
     )
     (folder / "public").mkdir()
     (folder / "public" / "transfer.jsonl").write_text('{"text": "a public text"}\n')

@@ -91,7 +91,7 @@ def test_runs_are_private_and_closed_again_after_a_copy():
     result = fit()
     assert not leaks()
     assert result.report.relative_to(Path.cwd()) in exposed()
-    for path in list(Path("runs").rglob("*")):  # as fedkd 0.8 or a zip file leaves them
+    for path in list(Path("runs").rglob("*")):  # as a zip file leaves them
         path.unlink() if path.name == ".gitignore" else path.chmod(0o755)
     assert leaks()
     assert fit().reused_seeds and not leaks()

@@ -59,7 +59,7 @@ OTHERS = {
 SOURCES = {" ".join(cell): settings for cell, settings in GRID.items()}
 SOURCES |= OTHERS | {name: name for name in example_scenarios()}
 # These explain a plan, or describe work that a finished or interrupted run can still add.
-NOT_COMPARED = {"choices", "wording_revision", "trains_baselines", "compares_sites"}
+NOT_COMPARED = {"choices", "trains_baselines", "compares_sites"}
 UNSET_MEANS = {"algorithm.client_fraction": 1.0}
 ROW_NAMES = {"listed_methods", "unread_steps", "row_names", "listed_rows"}
 
@@ -311,43 +311,6 @@ def test_renamed_copy_gets_the_plan_of_the_built_in_algorithm(original, stride, 
         assert _outcome(name, plugins | {"algorithm.name": renamed}) == expected, name
         num_planned += isinstance(expected, dict)
     assert num_planned
-
-
-@pytest.mark.parametrize(
-    ("name", "changes", "had_other_steps"),
-    [
-        ("Text yes no yes", {"algorithm.bounded": False}, True),
-        ("Text yes no no", {"teacher.loss": "cross-entropy"}, True),
-        ("pretrained", {"algorithm.name": "anchored"}, True),
-        ("Text yes no no", {"algorithm.bounded": False}, False),
-        ("Text yes no no", {"teacher.loss": "transport"}, False),
-        ("Text yes no yes", {"algorithm.name": "one-shot", "algorithm.bounded": False}, False),
-        ("Table no no yes", {"algorithm.bounded": False}, False),
-    ],
-)
-def test_earlier_job_is_outdated_if_a_written_key_gave_it_other_steps(
-    name, changes, had_other_steps
-):
-    plan = resolve(name, changes).plan
-    assert (plan.wording_revision == 2) == had_other_steps
-    assert (plan.revision != 0) == (had_other_steps or plan.algorithm.name == "votes")
-
-
-@pytest.mark.parametrize(
-    ("name", "changes", "had_other_steps"),
-    [
-        ("Text yes no yes", {"algorithm.client_fraction": 1.0}, True),
-        ("Text, `encoder` student yes no yes", {"algorithm.rounds": 1}, True),
-        ("Text yes yes no", {"algorithm.rounds": 1}, True),
-        ("pretrained", {"algorithm.client_fraction": 1.0}, True),
-        ("Text yes no no", {"algorithm.client_fraction": 0.5}, False),
-        ("Text yes no yes", {"algorithm.rounds": 1}, False),
-        ("Text, `encoder` student yes no yes", {"algorithm.rounds": 3}, False),
-    ],
-)
-def test_job_of_0_9_is_outdated_if_a_setting_selected_its_steps(name, changes, had_other_steps):
-    """No job of 0.9.0 has revision 3, so an approval cannot carry over to the new steps."""
-    assert (resolve(name, changes).plan.revision == 3) == had_other_steps
 
 
 def test_written_values_of_automatic_keys_keep_their_meaning():

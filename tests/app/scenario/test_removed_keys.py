@@ -112,20 +112,6 @@ def test_setting_of_0_6_is_refused_with_its_replacement(scenario, key, value, re
         fedkd.plan(scenario, {key: value})
 
 
-@pytest.mark.parametrize(
-    ("line", "key", "replacement"),
-    [
-        ("redistill runs/reviews", "redistill", "fedkd.distill"),
-        ("run quickstart --server localhost:1", "--server", "deploy submit"),
-        ("run --token=control.token quickstart", "--token", "deploy submit"),
-        ("run quickstart --backend remote", "run.backend", "deploy submit"),
-    ],
-)
-def test_removed_command_or_option_names_its_replacement(line, key, replacement):
-    with raises(FedkdError, key=key, mentions=replacement):
-        run_cli(*line.split())
-
-
-def test_removed_function_names_its_replacement():
-    with pytest.raises(AttributeError, match=r"fedkd\.distill"):
-        _ = fedkd.redistill
+def test_remote_backend_names_the_command_that_submits_a_job():
+    with raises(FedkdError, key="run.backend", mentions="deploy submit"):
+        run_cli("run", "quickstart", "--backend", "remote")

@@ -23,7 +23,7 @@ from fedkd.methods.kd import KD
 from tests.errors import raises
 
 BASE = {
-    "data": {"source": "generated:digits", "max_samples": 60},
+    "data": {"source": "sklearn:digits", "max_samples": 60},
     "data.transfer": {"from": "train", "max_samples": 20},
     "clients.count": 2,
     "algorithm": "one-shot",
@@ -40,7 +40,7 @@ FILE = """
 name = "s"
 plugins = ["plugin.py"]
 run.code_version = "1"
-data = { source = "generated:digits", max_samples = 60, input_type = "table" }
+data = { source = "sklearn:digits", max_samples = 60, input_type = "table" }
 clients.count = 2
 teacher = { model = "module", factory = "first" }
 student = { model = "module", factory = "first" }

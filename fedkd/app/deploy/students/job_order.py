@@ -54,7 +54,7 @@ def read_student_times(folder: Path, job: str) -> StudentTimes:
     """Return the times with which to compare a ``job`` whose student is about to arrive."""
     with suppress(ValidationError):
         return StudentTimes.model_validate(read_json_or_none(folder / _TIMES_FILE))
-    # Version 0.8 recorded no times, so derive them from the stored students.
+    # Without a valid record, derive the times from the stored students.
     others = {student_job(student) for student in folder.glob(f"{STUDENTS_DIR}/*-*")} - {job}
     return StudentTimes(
         current=submission_time(folder, student_job(folder / STUDENT_LINK)),
