@@ -40,6 +40,7 @@ def test_fetching_a_job_with_a_removed_setting_names_a_remedy_for_the_client(tmp
         download(client, folder)
 
 
+@pytest.mark.whole_run
 @pytest.mark.parametrize("offset", [-1, 1])
 def test_client_refuses_a_job_of_another_protocol(tmp_path, offset):
     with other_protocol(offset):

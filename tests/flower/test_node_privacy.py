@@ -80,7 +80,8 @@ def with_weights(fields, change):
 
 @pytest.mark.slow
 def test_scenario_is_approved_only_under_the_protocol_that_first_ran_it(tmp_path):
-    app = App(tmp_path, ONE_SHOT)
+    scenario = ONE_SHOT | {"method": [{"name": "cross-entropy"}]}
+    app = App(tmp_path, scenario)
     with other_protocol():
         app.run()
     ledger = app.ledger()
@@ -91,7 +92,7 @@ def test_scenario_is_approved_only_under_the_protocol_that_first_ran_it(tmp_path
         app.connect().run()
     assert_refused(app.ask(JOIN, app.request(JOIN)), PolicyError, code="outdated_job")
     assert app.ledger() == ledger
-    assert App(tmp_path, ONE_SHOT | {"name": "again"}).run().student
+    assert App(tmp_path, scenario | {"name": "again"}).run().student
 
 
 def test_nodes_refuse_a_server_of_another_protocol_before_any_release(tmp_path, monkeypatch):

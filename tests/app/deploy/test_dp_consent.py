@@ -4,13 +4,17 @@ from __future__ import annotations
 
 import pytest
 
+from fedkd._utils.files import hash_directory
 from fedkd.app.deploy.approval.decisions import check_client, receive_job, review_job
 from fedkd.app.deploy.demo import demo_job, demo_policy, run_demo
 from fedkd.app.run.run_files import prepare_run
 from fedkd.app.scenario.bound import check_bound_choice
+from fedkd.data.types.storage import fingerprint
 from fedkd.errors import BudgetError, PolicyError
+from fedkd.federation.client_config import write_agreement
 from fedkd.federation.protocol.messages import read_refusal
 from tests.app.deploy.coordinator import ask
+from tests.app.deploy.federation import set_policy
 from tests.app.deploy.jobs import approve, submit
 from tests.app.deploy.reviews import configure, deploy_reviews, reviews, write_csv
 from tests.end_to_end.small import small, write_scenario
@@ -50,6 +54,24 @@ def test_budget_or_consent_admits_the_job(tmp_path, policy):
     (client / "policy.toml").write_text(AUTOMATIC + policy)
     assert receive_job(client, submit(root).to_bytes())
     assert "no_dp_consent" not in codes(check_client(client))
+
+
+def test_gate_refuses_a_job_that_was_approved_without_consent(tmp_path):
+    """The gate does not rely on the checks of the approval."""
+    client = deploy_reviews(root := tmp_path / "d")
+    approve(client, job := submit(root))
+    (client / "policy.toml").write_text("")
+    write_agreement(client / "state", "", [f"{job.id}/0"])
+    public_id = fingerprint(job.public[0].transfer)
+    before = hash_directory(client / "state", "teachers")
+    for message_type in ("query.describe", "train", "predict_transfer"):
+        reply = ask(client, job.runs[0], message_type, transfer_id=public_id)
+        assert read_refusal(reply).key == "allow_without_dp"
+    assert hash_directory(client / "state", "teachers") == before
+    assert not (client / "state/refusals.jsonl").exists(), "the client is not paused"
+    set_policy(client)
+    approve(client, job)
+    assert not read_refusal(ask(client, job.runs[0], "predict_transfer", transfer_id=public_id))
 
 
 @pytest.mark.parametrize(
