@@ -283,7 +283,7 @@ def test_plan_names_an_experiment_without_a_student(tmp_path):
 
 @pytest.mark.parametrize(
     ("attribute", "value"),
-    [("has_student", True), ("has_student", True), ("student_source", "teacher")],
+    [("has_student", True), ("student_source", "teacher")],
 )
 def test_class_attribute_that_would_be_ignored_is_refused(attribute, value):
     with raises(ScenarioError, key=attribute):
