@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -22,8 +21,7 @@ from fedkd.federation.releases.public_features import frozen_features
 from fedkd.generators import SENSITIVITY, GeneratorKind, Perturbation, PublicFacts
 from fedkd.generators.discriminant import normalize
 from fedkd.generators.registry import find_by_statistic
-from fedkd.generators.texts import is_word
-from fedkd.text import tokenize
+from fedkd.generators.texts import list_terms
 
 MAX_TEXT_VOCABULARY = 8000
 
@@ -87,11 +85,10 @@ def plan_statistic(
     assert kind is not None
     schema = public.schema if isinstance(public, Template) else None
     facts = PublicFacts(len(config.class_names), len(trial.train), noise, schema)
-    if kind.needs_vocabulary:  # The server may ask for the candidates' words.
-        texts = (*known, *trial.challenge.inputs)
-        counts = Counter(word for text in texts for word in set(tokenize(text)))
-        words = sorted(filter(is_word, counts), key=lambda word: (-counts[word], word))
-        facts = replace(facts, vocabulary=words[:MAX_TEXT_VOCABULARY])
+    if kind.needs_vocabulary:  # The server has the client's list, and may add candidates' words.
+        listed = list_terms(trial.train.inputs, trial.train.group)
+        words = dict.fromkeys([*listed, *list_terms([*known, *trial.challenge.inputs])])
+        facts = replace(facts, vocabulary=list(words)[:MAX_TEXT_VOCABULARY])
     if not kind.reads_features:
         return PlannedStatistic(kind.from_facts(facts), lambda inputs: inputs, config, noise)
     samples = public.inputs if isinstance(public, Template) else public

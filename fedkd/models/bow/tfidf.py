@@ -1,4 +1,4 @@
-"""Sparse TF-IDF features of hashed tokens, word prefixes and bigrams."""
+"""Sparse TF-IDF features of the hashed n-grams of :mod:`fedkd.models.bow.ngrams`."""
 
 from __future__ import annotations
 
@@ -15,12 +15,18 @@ from torch import Tensor
 
 from fedkd._utils.arrays import AnyArray, Float32Array, Float64Array, Int32Array, Int64Array
 from fedkd.cache.memory import SizedCache
-from fedkd.models.bow.ngrams import MAX_CACHED_NGRAMS, as_documents, count_ngrams, word_buckets
+from fedkd.models.bow.ngrams import (
+    MAX_CACHED_NGRAMS,
+    NUM_RANGES,
+    as_documents,
+    count_ngrams,
+    word_buckets,
+)
 from fedkd.models.serialization import corrupt_model_error
 
-MAX_FEATURES = 2**26  # Selecting columns allocates four bytes per bucket, used or not.
+MAX_FEATURES = 2**26  # Selecting columns allocates eight bytes per feature, used or not.
 IDF_POWER = 1.5
-BIGRAM_WEIGHT = 0.5
+NGRAM_WEIGHT = 0.5  # of bigrams and character trigrams
 
 
 @dataclass(frozen=True)
@@ -63,7 +69,7 @@ class TfIdf:
     """L2-normalized sublinear TF-IDF, (1 + ln tf) · idf, over hash buckets.
 
     Attributes:
-        num_features: Total number of hash buckets.
+        num_features: Number of hash buckets in each range.
         buckets: Sorted buckets selected during fitting. Only these get a feature column.
         idf: IDF weight of each selected bucket.
     """
@@ -91,7 +97,7 @@ class TfIdf:
 
         Args:
             folder: The model's directory, for error messages.
-            num_features: Number of hash buckets.
+            num_features: Number of hash buckets in each range.
             buckets: The buckets that have a column, in increasing order, shape (num_columns,).
             idf: Their IDF weights, shape (num_columns,).
 
@@ -103,16 +109,17 @@ class TfIdf:
         if buckets.ndim != 1 or idf.shape != buckets.shape:
             raise corrupt_model_error("weights", folder, "each bucket needs one IDF weight")
         is_sorted = (buckets[1:] > buckets[:-1]).all()  # np.diff could overflow
-        if not len(buckets) or buckets[0] < 0 or buckets[-1] >= num_features or not is_sorted:
+        end = NUM_RANGES * num_features
+        if not len(buckets) or buckets[0] < 0 or buckets[-1] >= end or not is_sorted:
             raise corrupt_model_error("buckets", folder, "buckets are unsorted or out of range")
         return cls(num_features, buckets, idf)
 
     @classmethod
     def fit(cls, texts: Sequence[str], num_features: int) -> TfIdf:
-        """Fit IDF weights for all tokens and prefixes, and for bigrams found in at least two texts.
+        """Fit IDF weights for all tokens and prefixes, and for other n-grams of at least two texts.
 
         The weight is (ln((1 + n)/(1 + df)) + 1)^1.5. The exponent boosts rare words, which SGD
-        learns slowly. Bigram weights are halved so that they do not dominate the norm.
+        learns slowly. The other n-grams are many, so their weights are halved.
         """
         texts = as_documents(texts)
         seen, frequency = np.unique(count_ngrams(texts, num_features).indices, return_counts=True)
@@ -121,7 +128,7 @@ class TfIdf:
             frequency = np.zeros(1, np.intp)
         is_word = np.isin(seen, word_buckets(texts, num_features), kind="table")
         idf = (np.log((1 + len(texts)) / (1 + frequency)) + 1) ** IDF_POWER
-        idf[~is_word] *= BIGRAM_WEIGHT
+        idf[~is_word] *= NGRAM_WEIGHT
         keep = is_word | (frequency != 1)  # A frequency of 0 is the placeholder for empty texts.
         buckets = seen[keep]
         idf = idf[keep]

@@ -13,10 +13,10 @@ from scipy.sparse import csr_array
 
 from fedkd._utils.arrays import Float32Array, FloatArray, GenericArray
 from fedkd.errors import DataError, Notice, ReleaseError
+from fedkd.text import MAX_WORD_BYTES
 from fedkd.topics.config import TOP_WORDS, VocabularyConfig
 from fedkd.topics.data.words import Documents
 
-MAX_WORD_BYTES = 60  # in UTF-8, which takes three bytes per letter in some scripts
 MIN_OVERLAP = 0.5  # Two samples of one corpus share more, even if one has only 100 short texts.
 MIN_SHARED_WORDS = 1 / 3  # of the vocabulary that the pooled documents would have
 # Reports and terminals show the topics' words. fedkd's tokenizer never returns these characters,

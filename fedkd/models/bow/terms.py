@@ -1,0 +1,125 @@
+"""The terms of a text, and how a word that too few people use is reduced to a shared stem.
+
+A client's word list, its statistics and its bag-of-words teacher all read private texts through
+:func:`generalize`. Every term that it returns is used by enough people, and a rare word leaves at
+most one of them. Keeping all of a word's common character n-grams would be more accurate, but a
+server could chain their overlaps, and so spell a name that only one person uses.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from collections.abc import Container, Hashable, Iterable, Mapping, Sequence
+from itertools import pairwise
+
+import regex
+
+from fedkd.text import MAX_WORD_BYTES, UNSPACED, UNSPACED_RUN, tokenize
+
+# Only a word of letters has parts. Those of a number or an ID would say nothing about its meaning.
+LETTERS = regex.compile(rf"[\p{{L}}--{UNSPACED}][^\p{{N}}_]*", regex.V1)
+MAX_LETTERS = 32  # of a word that are split into parts, which bounds the work on a long one
+STEM_LENGTHS = range(8, 1, -1)  # in characters, the most specific first
+
+
+def find_terms(text: str) -> list[str]:
+    """Return a text's tokens, and the pairs of characters in scripts without spaces.
+
+    A token that would not fit into a word list is cut off.
+
+    >>> find_terms("Goal! 足球赛")
+    ['goal', '!', '足', '球', '足球', '赛', '球赛']
+    """
+    terms = []
+    for before, token in pairwise([" ", *tokenize(text)]):
+        terms.append(_truncate(token))
+        if not before.isascii() and UNSPACED_RUN.fullmatch(before + token):
+            terms.append(_truncate(before + token))
+    return terms
+
+
+def generalize(
+    documents: Sequence[Iterable[str]], min_people: int, people: Sequence[Hashable] = ()
+) -> dict[str, str]:
+    """Map each term to itself if enough people use it, and a rarer word to a stem that they share.
+
+    A stem is any part of a word, since languages inflect at either end. The longest ones are tried
+    first. This is generalization and suppression, as for k-anonymity (Sweeney, 2002).
+
+    Args:
+        documents: The terms of each text.
+        min_people: The number of people whose texts must have a term after the mapping.
+        people: Each text's person. By default, each text is another person's.
+
+    Returns:
+        What each term becomes. One that is too rare, and has no shared stem, is missing.
+
+    Example:
+        >>> generalize([["card", "declined"], ["card", "declining", "ada"]], min_people=2)
+        {'card': 'card', 'declined': 'declin', 'declining': 'declin'}
+    """
+    users: dict[str, set[Hashable]] = defaultdict(set)
+    for person, terms in zip(people or range(len(documents)), documents, strict=True):
+        for term in terms:
+            users[term].add(person)
+    common = {term: term for term, own in users.items() if len(own) >= min_people}
+    stems: dict[str, str] = {}
+    rare = {w: own for w, own in users.items() if w not in common and LETTERS.fullmatch(w)}
+    for length in STEM_LENGTHS:
+        stems |= _shared_stems(rare, length, min_people, common)
+        rare = {word: own for word, own in rare.items() if word not in stems}
+    return common | stems
+
+
+def match_term(term: str, vocabulary: Container[str]) -> str:
+    """Return a term if a vocabulary has it, or else its longest stem in the vocabulary, or "".
+
+    >>> match_term("undeclined", {"declin", "line"})
+    'declin'
+    """
+    if term in vocabulary:
+        return term
+    lengths = STEM_LENGTHS if LETTERS.fullmatch(term) else ()
+    stems = (stem for length in lengths for stem in _parts(term, length))
+    return next(filter(vocabulary.__contains__, stems), "")
+
+
+def _shared_stems(
+    rare: Mapping[str, set[Hashable]], length: int, min_people: int, common: Container[str]
+) -> dict[str, str]:
+    """Give as many rare words as possible a stem of this length that enough people end up with.
+
+    Args:
+        rare: The people who use each word.
+        length: The number of characters in a stem.
+        min_people: The number of people who must share it.
+        common: The words that enough people use as they are, and that may be stems too.
+    """
+    candidates = {word: _parts(word, length) for word in rare if len(word) >= length}
+    votes = Counter(stem for word, own in candidates.items() for stem in own * len(rare[word]))
+    chosen = {}
+    users: dict[str, set[Hashable]] = defaultdict(set)
+    for word, own in candidates.items():
+        stem = next(filter(common.__contains__, own), "") or max(
+            own, key=votes.__getitem__, default=""
+        )
+        if stem:
+            chosen[word] = stem
+            users[stem] |= rare[word]
+    # Count only the people who chose a stem. If others merely have it inside their words, its
+    # presence in a list would be due to one person.
+    return {
+        w: stem for w, stem in chosen.items() if stem in common or len(users[stem]) >= min_people
+    }
+
+
+def _parts(word: str, length: int) -> list[str]:
+    """Return the parts of a word that could be words themselves, since they start with a letter."""
+    starts = range(min(len(word), MAX_LETTERS) - length + 1)
+    return [word[start : start + length] for start in starts if word[start].isalpha()]
+
+
+def _truncate(term: str) -> str:
+    if 4 * len(term) <= MAX_WORD_BYTES:  # No character takes more than four bytes.
+        return term
+    return term.encode(errors="ignore")[:MAX_WORD_BYTES].decode(errors="ignore")
