@@ -12,7 +12,7 @@ import importlib.util
 import re
 import sys
 import traceback
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import cache, lru_cache
@@ -28,7 +28,7 @@ from fedkd._utils.config_errors import UPGRADE_HINT, replacement_hint, suggest, 
 from fedkd._utils.remote_files import fetch_input
 from fedkd._utils.session import current_session
 from fedkd._utils.user_code import registered_functions
-from fedkd.errors import ScenarioError
+from fedkd.errors import ArgumentError, ScenarioError
 
 ConfigT = TypeVar("ConfigT", bound=BaseModel)
 T = TypeVar("T")
@@ -149,6 +149,16 @@ class Registry(Generic[T]):
                         hint=f"Rename it: `{self.key}: Literal['my-{name}'] = 'my-{name}'`.",
                     )
 
+    def has_own_name(self, value: BaseModel) -> bool:
+        """Return whether a third-party instance has a name that no built-in or base class has."""
+        if not isinstance(value, self.base):
+            return False
+        name = str(getattr(value, self.key))
+        parents = (kind for kind in type(value).__mro__[1:] if issubclass(kind, self.base))
+        is_inherited = any(name in self._declared_names(kind) for kind in parents)
+        is_declared = name in self._declared_names(type(value))
+        return is_declared and not is_inherited and name not in self.builtin_paths
+
     def names(self) -> tuple[str, ...]:
         """Return all registered names, sorted."""
         installed = _entry_points(self.package).names
@@ -226,6 +236,44 @@ def parse_config(kind: type[ConfigT], table: Mapping[str, Any], path: str) -> Co
         return kind(**table)
     except ValidationError as error:
         raise translate_errors(error.errors(), kind, path) from error
+
+
+def check_survives_as_table(value: object, key: str, named: Sequence[Registry[Any]] = ()) -> None:
+    """Refuse a settings object that would lose its class, and so its code, as a plain table.
+
+    A table keeps only the values. An instance of the user's subclass would therefore run as the
+    built-in class, unless its name selects it again.
+
+    Args:
+        value: Any setting. The objects within it are checked too.
+        key: Its dotted key, for the error.
+        named: The registries in which the table's name will be looked up.
+
+    Raises:
+        ArgumentError: If it holds an instance of such a subclass.
+    """
+    items: Iterable[tuple[object, object]] = ()
+    if isinstance(value, BaseModel):
+        items = value
+        ours = [kind for kind in type(value).__mro__ if kind.__module__.startswith("fedkd.")]
+        # `BaseConfig` itself has no keys, and plugins derive their own nested tables from it.
+        extends_table = any(issubclass(kind, BaseModel) and kind.model_fields for kind in ours)
+        is_subclass = extends_table and type(value) not in ours
+        if is_subclass and not any(registry.has_own_name(value) for registry in named):
+            raise ArgumentError(
+                "$key is an instance of your class $value, whose code would not run.",
+                key=key or "scenario",
+                value=type(value).__name__,
+                code="own_subclass",
+                hint="Give a model, mechanism or statistic a name of its own, and list its file in "
+                "`plugins`. For other settings, pass a dict.",
+            )
+    elif isinstance(value, dict):
+        items = value.items()
+    elif isinstance(value, list | tuple):
+        items = enumerate(value)
+    for name, item in items:
+        check_survives_as_table(item, f"{key}.{name}".removeprefix("."), named)
 
 
 def load_plugins(files: Iterable[str | Path], copies: Mapping[str, str] = {}) -> tuple[str, ...]:

@@ -12,7 +12,7 @@ import numpy as np
 from fedkd._utils.array_checks import as_array, as_cost
 from fedkd._utils.arrays import AnyArray
 from fedkd._utils.config_errors import suggest
-from fedkd._utils.registry import load_plugins, parse_config
+from fedkd._utils.registry import check_survives_as_table, load_plugins, parse_config
 from fedkd.aggregation.config import AggregationConfig
 from fedkd.columns.alignment import align_cost
 from fedkd.data.config import LabelsConfig
@@ -61,6 +61,7 @@ def parse_method(
         own = {key: value for key, value in options.items() if key in kind.model_fields}
         shared = {key: value for key, value in options.items() if key not in own}
         parsed = parse_config(kind, settings | own, "")
+        check_survives_as_table(parsed.aggregation, "aggregation")
         aggregation = parse_config(AggregationConfig, shared, "").for_method(parsed.aggregation)
         if parsed.requirements.predictions != "individual":  # Those are refused below.
             check_custom_method(parsed, "method", robust=aggregation.robust, is_summed=False)

@@ -19,9 +19,13 @@ from fedkd._utils.files import hash_file, read_jsonl, read_rows, write_rows
 from fedkd.algorithms.anchored import TEACHING, VALIDATION
 from fedkd.app.engines.inline import InlineGrid
 from fedkd.app.run.run_files import prepare_run
+from fedkd.calibration.validation import UNITS
 from fedkd.data.types.storage import fingerprint
-from fedkd.errors import PolicyError, ReleaseError
+from fedkd.data.types.text import Texts
+from fedkd.errors import BudgetError, PolicyError, ReleaseError
+from fedkd.federation._flower.serde import encode_content
 from fedkd.federation.privacy.config import PrivacyPolicy
+from fedkd.federation.privacy.guarantee import UNPROTECTED, get_privacy_unit
 from fedkd.federation.privacy.policy import write_policy
 from fedkd.federation.protocol.messages import ARRAYS, read_refusal, request_content
 from fedkd.federation.run_directory import RunDirectory
@@ -35,6 +39,7 @@ from tests.federation.step_requests import SEND, STEP, StepRequest, addressed, s
 from tests.wire import expand
 
 MODEL = {"model": "bow", "num_features": 512, "hidden_size": 4, "max_steps": 2}
+NAMES = "xqzjvk", "jwyxpu"  # They share no three letters with any other word.
 
 
 class Server:
@@ -86,10 +91,20 @@ class Server:
 
     def validate(self, index: int, current: str, first: str) -> RecordDict:
         request = StepRequest(VALIDATION, index, self.transfer_id, [current, first])
-        return self.ask(STEP, index, **request.fields)
+        return self.ask(STEP, index, stop=0, **request.fields)
+
+    def reply(self, step: str, index: int = 1) -> RecordDict:
+        """Ask for a step of a round whose student has been sent."""
+        if step == TEACHING:
+            return self.train(index)
+        return self.validate(index, self.students[index], self.students[1])
 
     def require_secure_aggregation(self) -> None:
         replace(self.client.config, secure_aggregation=True).write(self.client.folder)
+
+
+def ledger(server: Server) -> list[dict[str, Any]]:
+    return list(read_jsonl(server.client.folder / "ledger.jsonl"))
 
 
 @pytest.fixture(scope="module")
@@ -252,6 +267,8 @@ def test_client_with_one_sample_holds_out_none_and_still_teaches(server):
     [
         {"allow": ["defaults", "-anchored_rounds", "-validation"]},
         {"mechanism": {"name": "hard-labels"}},
+        {"epsilon": 3, "mechanism": {"name": "gaussian"}},
+        {"epsilon": 3, "mechanism": {"name": "dp-sgd"}},
     ],
 )
 @pytest.mark.usefixtures("hard_labels")
@@ -264,6 +281,78 @@ def test_client_that_declines_or_has_a_mechanism_refuses_every_step(server, poli
     assert_refused(server.validate(1, digest, digest), PolicyError)
     client = load_client(server.client.folder)
     assert len(client.load_private_data("private")["label"]) == client.num_samples
+
+
+@pytest.mark.parametrize("step", [VALIDATION, TEACHING])
+def test_reply_is_recorded_once_as_unprotected_and_voids_a_later_budget(server, step):
+    server.start(1)
+    before = ledger(server)
+    first, second = (encode_content(server.reply(step)) for _ in range(2))
+    assert first == second
+    (entry,) = ledger(server)[len(before) :]
+    assert entry["event"] is None and get_privacy_unit(entry) == UNPROTECTED
+    assert entry["wire_bytes"] > 0
+    write_policy(server.client.folder, PrivacyPolicy(epsilon=3, mechanism={"name": "dp-sgd"}))
+    assert_refused(server.ask("train", 0), BudgetError, code="unprotected_releases")
+
+
+@pytest.mark.parametrize(
+    ("step", "policy", "key"),
+    [
+        (VALIDATION, {"allow": ["defaults", "-validation"]}, "allow.validation"),
+        (TEACHING, {"allow": ["defaults", "-validation"]}, "allow.validation"),
+        (TEACHING, {"allow": ["defaults", "-anchored_rounds"]}, "allow.anchored_rounds"),
+        (VALIDATION, {"max_bytes": 100}, "max_bytes"),
+        (TEACHING, {"max_bytes": 100}, "max_bytes"),
+        (VALIDATION, {"min_train_samples": 10_000}, "min_train_samples"),
+        (TEACHING, {"min_train_samples": 10_000}, "min_train_samples"),
+    ],
+)
+def test_reply_that_the_policy_forbids_is_neither_sent_nor_recorded(server, step, policy, key):
+    server.start(1)
+    before = ledger(server)
+    write_policy(server.client.folder, PrivacyPolicy(**policy))
+    reply = server.reply(step)
+    assert_refused(reply, PolicyError, key=key)
+    assert list(reply) == ["refusal"] and ledger(server) == before
+
+
+@pytest.mark.parametrize(("step", "num_queries"), [(VALIDATION, 1), (TEACHING, 50)])
+def test_each_round_counts_toward_max_queries(server, step, num_queries):
+    write_policy(server.client.folder, PrivacyPolicy(max_queries=2 * num_queries - 1))
+    server.start(1)
+    assert read_refusal(server.reply(step)) is None
+    server.start(2)
+    assert_refused(server.reply(step, 2), PolicyError, key="max_queries")
+
+
+@pytest.mark.parametrize(
+    ("people", "minimum", "is_hidden"), [("aa", 2, True), ("ab", 2, False), ("ab", 3, True)]
+)
+def test_replies_ignore_a_name_that_too_few_people_have(server, people, minimum, is_hidden):
+    write_policy(server.client.folder, PrivacyPolicy(min_document_frequency=minimum))
+    file = server.client.folder / "private.jsonl"
+    rows = read_rows(file)
+    rows["group"] = [*people * 30, *map(str, range(60, len(rows["label"])))]
+    server.queries = Texts([*server.queries, *NAMES * 5])  # The student has weights for both.
+    arrays = []
+    for name in NAMES:
+        write_rows(file, rows | {"text": [*[name] * 60, *rows["text"][60:]]})
+        shutil.rmtree(server.client.folder / "steps", ignore_errors=True)
+        server.start(1)
+        replies = [server.reply(step)[ARRAYS] for step in (VALIDATION, TEACHING)]
+        arrays.append([[array.data for array in reply.values()] for reply in replies])
+    assert [first == second for first, second in zip(*arrays, strict=True)] == [is_hidden] * 2
+
+
+def test_class_sizes_are_sent_with_the_same_noise_in_every_round(server):
+    sizes = []
+    for index in (1, 2):
+        server.start(index)
+        sizes.append(server.reply(VALIDATION, index)[ARRAYS]["observed"].numpy() / UNITS)
+    exact = np.bincount(server.client.local_data().training_labels, minlength=len(sizes[0]))
+    np.testing.assert_array_equal(*sizes)
+    assert 0.5 < np.abs(sizes[0] - exact).max() < 6
 
 
 def test_secure_client_replies_only_in_a_sum_over_the_same_student_total_and_round(server):

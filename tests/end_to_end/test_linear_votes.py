@@ -91,10 +91,13 @@ def test_no_inputs_let_one_record_change_a_sum_by_more_than_its_bound(finished, 
     values = {}
     monkeypatch.setattr("clients.site.load_input", hostile)
     data = PrivateData(texts, np.arange(12) % 2, client.config.teacher)
-    neighbor = replace(data, inputs=texts[1:], labels=data.labels[1:])
+    neighbors = [replace(data, inputs=texts[i:], labels=data.labels[i:]) for i in range(5)]
     for step in client.schedule.kinds.values():
-        whole, part = map(LocalSite(client, step).clipped_sum, (data, neighbor))
-        assert np.linalg.norm(whole - part) <= 4096
+        sums = list(map(LocalSite(client, step).clipped_sum, neighbors))
+        whole = sums[0]
+        largest = np.linalg.norm(np.diff(sums, axis=0), axis=1).max()
+        assert largest <= 4096
+        assert largest > 0.98 * 4096 or scale != 1e12  # Confident errors attain the bound.
         assert whole.any() or scale > 1
 
 

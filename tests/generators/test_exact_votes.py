@@ -11,9 +11,12 @@ from fedkd.data.types.embedded import Embedded
 from fedkd.data.types.table import TableRows
 from fedkd.data.types.text import Texts
 from fedkd.generators import exact_votes
+from fedkd.generators.column_partitions import divide_column
 from fedkd.generators.exact_votes import clip_rows, sum_votes
 from fedkd.generators.query_weights import query_weights
+from fedkd.generators.row_vectors import NUM_BINS, RowVectors
 from tests.app.deploy.reviews import reviews
+from tests.generators.conftest import bounded
 
 RNG = np.random.default_rng(0)
 SIZE = 270  # more than one block
@@ -53,12 +56,32 @@ def test_terms_are_bounded_and_independent_of_other_records_for_any_input(name, 
     scores = RNG.normal(size=(39, 3))
     canceling = scores - weights.basis @ (weights.basis.T @ scores)
     hostile = [scale * scores for scale in (0, 1, 1e6, 1e30, np.inf, np.nan)] + [1e15 * canceling]
+    changes = []
     for scores in hostile:
         whole, neighbor, shuffled, _ = (
             total(own, labels[order], scores) for order, own in zip(orders, blocks, strict=True)
         )
         assert np.array_equal(whole, shuffled)
-        assert np.linalg.norm(whole - neighbor) <= BOUND
+        changes.append(np.linalg.norm(whole - neighbor))
+    attainable = min(1, np.linalg.norm(blocks[0][0][0]))  # A text's weights can be shorter.
+    assert 0.98 * attainable * BOUND < max(changes) <= BOUND
+
+
+@pytest.mark.parametrize("steps", [3, 8, 23])
+def test_subnormal_bounds_leave_records_independent_without_flushing_denormals(steps):
+    """These bounds once gave an unsorted grid, on which a row's result depends on the last."""
+    bound = steps * 5e-324 * 2.5e14
+    field = bounded("x", "number", -bound, bound) | {"skewed": True, "typicalRange": [1e-320, 1e15]}
+    schema = DataSchema.from_dict({"fields": [field]})
+    (cells,) = divide_column(schema.fields[0], NUM_BINS)
+    assert (np.diff(cells.grid) >= 0).all() and (np.diff(cells.edges) >= 0).all()
+
+    def encode(*values):
+        rows = TableRows.from_arrays({"x": np.array(values)}, schema)
+        return RowVectors(rows).encode(rows)
+
+    for first in (-bound, -bound / steps, bound / steps, bound):
+        assert np.array_equal(encode(first, 0.0)[1:], encode(0.0))
 
 
 def test_products_at_the_limits_equal_those_of_python_integers():

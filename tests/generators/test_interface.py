@@ -23,7 +23,7 @@ from fedkd.generators import (
 )
 from tests.errors import codes, raises
 from tests.generators.assertions import assert_sensitivity, assert_valid, flat
-from tests.generators.conftest import WORDS, bounded
+from tests.generators.conftest import bounded
 
 EXTREMES = [0.0, 1.0, -1.0, 1e-300, 1e300, -1e300, np.inf, np.nan]
 
@@ -52,8 +52,10 @@ def test_embedding_sensitivity_holds_for_any_plan_and_values(dim, fraction, seed
 @settings(max_examples=25, deadline=None)
 @given(st.integers(1, 128), st.lists(st.text("w012 .é\n\0"), max_size=3))
 def test_text_sensitivity_holds_for_any_plan_and_texts(max_words, texts):
-    inputs = np.array([*texts, " ".join(WORDS * 3), ""], object)
-    assert_sensitivity(TextKind(2, tuple(WORDS), max_words), inputs, np.arange(len(inputs)) % 2)
+    words = tuple(f"w{index}" for index in range(128))
+    inputs = np.array([*texts, " ".join(words * 3), ""], object)
+    kind = TextKind(2, words, max_words)
+    assert assert_sensitivity(kind, inputs, np.arange(len(inputs)) % 2) > 0.95 * SENSITIVITY
 
 
 def test_sensitivity_holds_for_mixed_columns_and_ordinary_samples(case):

@@ -153,9 +153,13 @@ def test_removing_a_sample_stays_within_the_sensitivity(num_classes):
     probs, y_true = predictions(60, num_classes)
     probs[:12] = np.eye(num_classes)[np.arange(12) % num_classes]
     full = sum_scores(probs, y_true)
+    changes = []
     for index in range(60):
         rest = sum_scores(np.delete(probs, index, 0), np.delete(y_true, index))
-        assert np.sqrt(sum(np.square(full[n] - rest[n]).sum() for n in full)) <= SENSITIVITY
+        changes.append(np.sqrt(sum(np.square(full[n] - rest[n]).sum() for n in full)))
+    # A sample is right or wrong, so it fills at most 7 of the 9 entries, or 5 without risks.
+    attainable = np.sqrt((7 if num_classes == 2 else 5) / 9) * SENSITIVITY
+    assert 0.99 * attainable < max(changes) <= SENSITIVITY
 
 
 @pytest.mark.parametrize("num_classes", [2, 30])

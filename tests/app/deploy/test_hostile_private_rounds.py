@@ -168,8 +168,8 @@ def test_amplified_rounding_stays_within_the_sensitivity(tmp_path, monkeypatch, 
     data = {"path": "train.csv", "test": "test.csv", "input_type": "table", "num_samples": 200}
     data |= {"label_column": "outcome", "class_names": ["ill", "well"]}
     if num_records > 1:
+        rows.iloc[:num_records] = rows.iloc[[0] * num_records]  # Equal votes add up the most.
         rows["person"] = np.maximum(rows.index, num_records - 1)
-        rows.loc[: num_records - 1, "outcome"] = "ill"
         data |= {"group_column": "person", "num_people": 180}
     for name, start in (("a", 0), ("b", num_records)):
         configure(root / "clients" / name, data=data)
@@ -188,7 +188,7 @@ def test_amplified_rounding_stays_within_the_sensitivity(tmp_path, monkeypatch, 
         for index, sign in enumerate((1, -1), 1):
             server.ask(name, STEP, index, **server.send_scores(name, index, sign=sign).fields)
         server.send_student(name)
-    assert 0 < np.linalg.norm(np.subtract(exact[:2], exact[2:]), axis=1).max() <= 1
+    assert 0.9 < np.linalg.norm(np.subtract(exact[:2], exact[2:]), axis=1).max() <= 1
     # The student ignores its input, so only a row's position could change its test prediction.
     num_distinct = len(np.unique(load_test_data(server.client("a")).predictions, axis=0))
     assert num_distinct == 1

@@ -11,6 +11,8 @@ import pytest
 from clients.client import load_client
 from fedkd.algorithms.anchored import TEACHING, VALIDATION
 from fedkd.data.types.storage import fingerprint
+from fedkd.errors import LedgerError, PolicyError
+from fedkd.federation.privacy.ledger import open_ledger
 from fedkd.federation.privacy.secure_aggregation.fixed_point import SumWeighting
 from fedkd.federation.privacy.secure_aggregation.sizes import size_settings
 from fedkd.federation.privacy.secure_aggregation.terms import (
@@ -23,9 +25,11 @@ from tests.app.deploy.coordinator import ask
 from tests.app.deploy.jobs import approve, submit
 from tests.app.deploy.reviews import configure, deploy_reviews
 from tests.app.deploy.sequences import SECURE, Session
-from tests.federation.step_requests import SEND, StepRequest, student_fields
+from tests.errors import assert_refused
+from tests.federation.step_requests import SEND, STEP, StepRequest, student_fields
 
 NAMES = "abcd"
+CONSENT = "allow = ['defaults', 'anchored_rounds', 'validation']"
 SIZES = dict.fromkeys(NAMES, 50)
 MODEL = {"model": "bow", "num_features": 64, "hidden_size": 4, "max_steps": 2}
 ROUNDS = "algorithm={rounds=2, name='anchored'}", "student.num_features=64", "student.hidden_size=4"
@@ -82,7 +86,7 @@ def new_job(root):
 @pytest.fixture(scope="module")
 def template(tmp_path_factory):
     root = tmp_path_factory.mktemp("rounds") / "d"
-    deploy_reviews(root, "allow = ['defaults', 'anchored_rounds', 'validation']", NAMES)
+    deploy_reviews(root, CONSENT, NAMES)
     for name in NAMES:
         configure(root / "clients" / name, teacher=MODEL)
     return root, new_job(root)
@@ -157,3 +161,25 @@ def test_signed_keys_cannot_be_replayed_in_another_round_or_job(server):
         keys = session.step("keys") | {"d": signed["d"]}
         assert not session.step("shares", lambda _, keys=keys: {"keys": json.dumps(keys)})
         assert set(refused_keys(session).values()) == {"keys"}
+
+
+@pytest.mark.parametrize(
+    ("file", "text", "error"),
+    [
+        ("policy.toml", f"{CONSENT}\nmax_queries = 9999", PolicyError),
+        ("policy.toml", "allow = ", PolicyError),
+        ("state/ledger.jsonl", "", LedgerError),
+    ],
+    ids=["edited policy", "invalid policy", "truncated ledger"],
+)
+def test_client_sends_no_reply_of_a_round_without_its_approval_or_ledger(server, file, text, error):
+    student = server.send_student(1)
+    assert not server.validate(student).refusals
+    (server.root / "clients/a" / file).write_text(text)
+    open_ledger.cache_clear()  # as after a restart
+    for request in (
+        StepRequest(VALIDATION, 1, server.transfer_id, [student, student]),
+        StepRequest(TEACHING, 1, server.transfer_id, [student], 200),
+    ):
+        reply = ask(server.root / "clients/a", server.job.runs[0], STEP, **request.fields)
+        assert_refused(reply, error)

@@ -8,7 +8,7 @@ from dataclasses import replace
 
 import numpy as np
 import pytest
-from hypothesis import example, given, settings
+from hypothesis import given, settings
 
 from fedkd.app.run.task_type import make_plan
 from fedkd.errors import ModelError, ScenarioError
@@ -42,14 +42,17 @@ def count_votes(folder, model, records, **changes):
 def test_person_changes_at_most_one_vote_per_query(tmp_path):
     folders = (tmp_path / str(index) for index in itertools.count())
 
+    def squared_change(pair):
+        first, second = (count_votes(next(folders), TREE, records) for records in pair)
+        return np.square(first - second).sum(axis=1).max()
+
     @settings(max_examples=8, deadline=None, database=None)
     @given(neighbors())
-    @example(HEAVY_PERSON)
     def check(pair):
-        first, second = (count_votes(next(folders), TREE, records) for records in pair)
-        assert np.square(first - second).sum(axis=1).max() <= 2
+        assert squared_change(pair) <= 2
 
     check()
+    assert squared_change(HEAVY_PERSON) == 2
 
 
 def test_empty_shards_abstain_and_a_shard_of_one_class_votes_for_it(tmp_path):

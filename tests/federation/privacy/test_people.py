@@ -126,7 +126,8 @@ def test_person_changes_the_integers_of_a_statistic_by_at_most_its_sensitivity(
         assert change(pair) <= 1
 
     check()
-    assert change(HEAVY_PERSON) > 0.6  # The bound is not met by discarding the data.
+    # No record attains the sensitivity of the metrics, and these few buckets make words collide.
+    assert change(HEAVY_PERSON) > (0.8 if name in ("evaluation", "hashed_words") else 0.9)
 
 
 def test_people_count_equally_and_all_of_a_few_records_are_used():
@@ -142,7 +143,6 @@ def test_people_count_equally_and_all_of_a_few_records_are_used():
         sum_over_people(count_labels, replace(data, groups=()), 4096)
 
 
-@pytest.mark.slow
 def test_person_changes_each_sum_of_dp_sgd_by_at_most_its_sensitivity(tmp_path, monkeypatch):
     # With this learning rate, both datasets are evaluated at the same weights.
     mechanism = DPSGD(steps=10, noise_multiplier=1, max_grad_norm=0.01, learning_rate=1e-30)
@@ -160,6 +160,9 @@ def test_person_changes_each_sum_of_dp_sgd_by_at_most_its_sensitivity(tmp_path, 
 
     spy("_clipped_sum")
     spy("_residual_sum")
+    # A residual is largest if the model is sure of another class than the person's.
+    sure = torch.tensor([1.0, 0.0], dtype=torch.float64)
+    monkeypatch.setattr(dp_sgd_training, "_predict", lambda _, rows: sure.expand(len(rows), 2))
 
     def sums(records):
         seen.clear()
@@ -180,7 +183,7 @@ def test_person_changes_each_sum_of_dp_sgd_by_at_most_its_sensitivity(tmp_path, 
         assert max(changes(pair)) <= 1 + 1e-4
 
     check()
-    assert changes(HEAVY_PERSON)[0] == pytest.approx(1, abs=1e-3)
+    assert changes(HEAVY_PERSON) == pytest.approx([1, 1], abs=1e-3)
     with raises(PolicyError, key="data.group_column"):
         mechanism.fit_teacher(setup, ROWS, np.zeros(4, int), ROWS)
 
