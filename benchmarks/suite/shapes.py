@@ -8,6 +8,7 @@ regresses against the stored run, or loses to the sites alone.
 from __future__ import annotations
 
 import argparse
+import time
 import warnings
 from collections.abc import Iterator, Sequence
 from fnmatch import fnmatch
@@ -34,6 +35,7 @@ from benchmarks.suite.scores import score, score_sites_and_mean
 from fedkd._utils.arrays import Float64Array
 from fedkd.cache.keys import code_hash
 from fedkd.models.tabular.estimator import adapt_penalty
+from fedkd.results.seed_result import read_result
 
 
 class Shape(NamedTuple):
@@ -93,16 +95,32 @@ def split(case: str, seed: int) -> Federation:
     return Federation(sites, rows[shape.num_rows :][-MAX_TEST_ROWS:], len(classes), shape.texts)
 
 
-def score_student(case: str, seed: int) -> Record:
-    """Score the student of ``fit`` with its default settings."""
-    data = split(case, seed)
+def fit_and_predict(data: Federation, seed: int) -> tuple[Float64Array, Record]:
+    """Call ``fit`` with its default settings, on all rows of the sites and without baselines.
+
+    Returns:
+        The student's probabilities of shape (num_test_rows, num_classes), and the run's costs:
+        its CPU seconds, its bytes up and down, and its rounds.
+    """
     with TemporaryDirectory() as folder, warnings.catch_warnings(action="ignore"):
         overrides = {"run.baselines": False, "run.output_dir": folder, "data.test_size": 0}
         overrides |= {"seeds": [seed]}
-        student = fedkd.fit(data.sites, label="label", overrides=overrides, progress=False).student
-        probs = student.predict_proba(data.test.drop(columns="label"))
-    by_class = probs[:, np.argsort(student.classes_)]
-    return {"student": score(by_class, data.test["label"].to_numpy())}
+        start = time.process_time()
+        run = fedkd.fit(data.sites, label="label", overrides=overrides, progress=False)
+        seconds = time.process_time() - start
+        probs = run.student.predict_proba(data.test.drop(columns="label"))
+        result = read_result(run.seeds[0])
+        up, down = result.training_bytes
+        costs = {"fit_seconds": round(seconds, 1), "up": up, "down": down}
+        costs |= {"num_rounds": result.num_rounds}
+        return probs[:, np.argsort(run.student.classes_)], costs
+
+
+def score_student(case: str, seed: int) -> Record:
+    """Score the student of ``fit`` with its default settings."""
+    data = split(case, seed)
+    probs, _ = fit_and_predict(data, seed)
+    return {"student": score(probs, data.test["label"].to_numpy())}
 
 
 def score_controls(case: str, seed: int) -> Record:

@@ -1,0 +1,230 @@
+"""Run ``fedkd.fit`` on short and long texts in three scripts, beside tuned TF-IDF controls.
+
+Run ``python -m benchmarks.suite.texts [--cases PATTERN ...] [--seeds 0 1 2]``. It resumes after an
+interruption, and several processes can share the work. The exit code is 1 if a case regresses
+against the stored run, or loses to the sites alone.
+"""
+
+from __future__ import annotations
+
+import argparse
+from collections.abc import Mapping, Sequence
+from fnmatch import fnmatch
+from functools import cache
+from itertools import pairwise
+from statistics import fmean
+from typing import Any, NamedTuple
+
+import numpy as np
+import pandas as pd
+from scipy import sparse
+from sklearn.feature_extraction.text import CountVectorizer, TfidfTransformer
+from sklearn.linear_model import LogisticRegression
+
+from benchmarks.evidence import Record, grid, measure_or_exit, read_results
+from benchmarks.suite.__main__ import OUTPUT, SEEDS, STORED, store
+from benchmarks.suite.cases import data_dir
+from benchmarks.suite.report import by_case, regressions
+from benchmarks.suite.scores import score, score_sites_and_mean
+from benchmarks.suite.shapes import Federation, fit_and_predict
+from fedkd._utils.arrays import Float64Array, Int64Array
+from fedkd.cache.keys import code_hash
+from fedkd.metrics.calibration import expected_calibration_error
+from fedkd.models.tabular.estimator import adapt_penalty
+from fedkd.text import tokenize
+
+
+class Corpus(NamedTuple):
+    """How many texts of a folder in ``$FEDKD_DATA`` are used, and how many equal sites share them.
+
+    With ``num_test_rows``, both files are shuffled together and split anew for each seed.
+    """
+
+    num_rows: int | None = None
+    num_sites: int = 4
+    num_test_rows: int | None = None
+
+
+CASES = {
+    "marathi_news": Corpus(),
+    "chinese_titles": Corpus(),
+    "ag_news": Corpus(),
+    "sst5": Corpus(),
+    "imdb_sample": Corpus(),
+    "medical_abstracts": Corpus(),
+    "goemotions": Corpus(8000),
+    "banking77": Corpus(3000, num_sites=30, num_test_rows=5000),
+}
+RESULTS = STORED.parent / "texts"
+CONTROLS = RESULTS / "controls.json"
+INVERSE_PENALTIES = (0.5, 2.0, 8.0, 32.0, 128.0)  # scikit-learn's C
+MAX_FEATURES = 50_000  # of words with their pairs, and as many character n-grams
+UNSEEN_CLASS_RATE = 1e-4  # keeps the log loss finite
+
+
+def split(case: str, seed: int) -> Federation:
+    """Deal random texts out to equal sites."""
+    corpus = CASES[case]
+    train, test = (
+        pd.read_csv(data_dir() / case / name, usecols=["text", "label"]).dropna()
+        for name in ("train.csv", "test.csv")
+    )
+    if corpus.num_test_rows:
+        train = pd.concat([test, train])
+    train = train.sample(frac=1, random_state=seed)
+    if corpus.num_test_rows:
+        test = train[-corpus.num_test_rows :]
+    train = train[: corpus.num_rows]
+    labels, classes = pd.factorize(train["label"], sort=True)
+    train = train.assign(label=labels)
+    test = test.assign(label=classes.get_indexer(test["label"]))
+    sites = [train[site :: corpus.num_sites] for site in range(corpus.num_sites)]
+    return Federation(sites, test[test["label"] >= 0], len(classes), ("text",))
+
+
+@cache
+def warm_up() -> None:
+    """Fit a tiny federation once, so that no case's time includes the first imports."""
+    texts = [f"a {word} text, number {i}" for i in range(120) for word in ("good", "bad")]
+    rows = pd.DataFrame({"text": texts, "label": [0, 1] * 120})
+    fit_and_predict(Federation([rows[:120], rows[120:]], rows, 2, ("text",)), seed=0)
+
+
+def score_student(case: str, seed: int) -> Record:
+    """Score the student of ``fit`` with its default settings, and record what it cost."""
+    warm_up()
+    data = split(case, seed)
+    probs, costs = fit_and_predict(data, seed)
+    y_true = data.test["label"].to_numpy()
+    ece = round(float(expected_calibration_error(probs, y_true)), 4)
+    return {"student": score(probs, y_true) | {"ece": ece}} | costs
+
+
+def score_controls(case: str, seed: int) -> Record:
+    """Score each site's own TF-IDF model, the mean of those models, and one of the pooled texts."""
+    data = split(case, seed)
+    rows = pd.concat([*data.sites, data.test])
+    counts = count_terms(rows["text"])
+    labels = rows["label"].to_numpy()
+    sizes = list(map(len, data.sites))
+    *sites, test = np.split(np.arange(len(rows)), np.cumsum(sizes))
+    pooled = np.random.default_rng(0).permutation(sum(sizes))
+    *own, pooled_probs = (
+        predict_tuned(*tf_idf(counts, train, test), labels[train], data.num_classes)
+        for train in (*sites, pooled)
+    )
+    y_true = labels[test]
+    return score_sites_and_mean(own, sizes, y_true) | {"pooled": score(pooled_probs, y_true)}
+
+
+def count_terms(texts: Sequence[str]) -> list[Any]:
+    """Count the words with their pairs, and the character 2- to 5-grams within words.
+
+    Returns:
+        Two sparse matrices of shape (num_texts, num_terms).
+    """
+    tokens = list(map(tokenize, texts))
+    words = CountVectorizer(analyzer=list, dtype=np.float32)
+    word_counts = words.fit_transform(tokens)
+    pairs = CountVectorizer(analyzer=lambda text: map(" ".join, pairwise(text)), dtype=np.float32)
+    letters = CountVectorizer(analyzer="char_wb", ngram_range=(2, 5), dtype=np.float32)
+    return [
+        sparse.hstack([word_counts, pairs.fit_transform(tokens)], format="csr"),
+        word_counts @ letters.fit_transform(words.get_feature_names_out()),
+    ]
+
+
+def tf_idf(counts: Sequence[Any], train: Int64Array, test: Int64Array) -> tuple[Any, Any]:
+    """Return both splits' TF-IDF of the commonest terms that at least two training texts have."""
+    blocks = []
+    for block in counts:
+        frequency = block[train].getnnz(axis=0)
+        common = np.argsort(-frequency, kind="stable")[: min(MAX_FEATURES, (frequency >= 2).sum())]
+        kept = block[np.r_[train, test]][:, np.sort(common)]
+        blocks.append(TfidfTransformer(sublinear_tf=True).fit(kept[: len(train)]).transform(kept))
+    features = sparse.hstack(blocks, format="csr")
+    return features[: len(train)], features[len(train) :]
+
+
+def predict_tuned(x_train: Any, x_test: Any, labels: Int64Array, num_classes: int) -> Float64Array:
+    """Weaken a logistic regression's penalty while that helps on a fifth of the texts, and refit.
+
+    Returns:
+        Probabilities of shape (num_test_rows, num_classes).
+    """
+    model = LogisticRegression(solver="newton-cg", tol=3e-4, max_iter=15)
+
+    def predict(inverse_penalty: float, num_rows: int, inputs: Any) -> Float64Array:
+        model.set_params(**adapt_penalty(model, {"C": inverse_penalty}))
+        model.fit(x_train[:num_rows], labels[:num_rows])
+        probs = np.full((inputs.shape[0], num_classes), UNSEEN_CLASS_RATE)
+        probs[:, model.classes_] += model.predict_proba(inputs)
+        return np.asarray(probs / probs.sum(axis=1, keepdims=True))
+
+    cut = len(labels) * 4 // 5
+    best, best_loss = INVERSE_PENALTIES[0], np.inf
+    for inverse_penalty in INVERSE_PENALTIES:
+        probs = predict(inverse_penalty, cut, x_train[cut:])
+        loss = -np.log(probs[np.arange(len(probs)), labels[cut:]]).mean()
+        if loss >= best_loss:
+            break
+        best, best_loss = inverse_penalty, loss
+    return predict(best, len(labels), x_test)
+
+
+def format_row(name: str, records: Sequence[Record], model: str) -> str:
+    """Format the means of one model over some seeds. The controls have no costs."""
+    cells = f"{name:20}{len(records):6}"
+    for metric in ("accuracy", "nll", "ece"):
+        if metric in records[0][model]:
+            cells += f"{fmean(record[model][metric] for record in records):9.3f}"
+    for cost, unit in {"fit_seconds": 1, "up": 1e6, "down": 1e6, "num_rounds": 1}.items():
+        if cost in records[0]:
+            cells += f"{fmean(record[cost] for record in records) / unit:8.1f}"
+    return cells
+
+
+def compare(records: Sequence[Record], rivals: Mapping[str, tuple[list[Record], str]]) -> None:
+    """Print each case's means beside those of ``rivals``, which are records and their model."""
+    print(f"{'':20} seeds accuracy      NLL      ECE   CPU s   MB up MB down  rounds")
+    for case in CASES:
+        seeds = {record["seed"] for record in records if record["case"] == case}
+        for name, (run, model) in {case: (records, "student"), **rivals}.items():
+            if same := [r for r in run if r["case"] == case and r["seed"] in seeds]:
+                print(format_row(name if name == case else f"  {name}", same, model))
+
+
+def main() -> int:
+    """Measure what is missing for this version of the code, print it and return the exit code."""
+    parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
+    parser.add_argument("--cases", nargs="+", default=CASES, help="patterns such as '*_news'")
+    parser.add_argument("--seeds", nargs="+", type=int, default=SEEDS)
+    parser.add_argument("--against", default="0.10.0", metavar="NAME", help="a stored run")
+    parser.add_argument("--controls", action="store_true", help="also measure missing controls")
+    parser.add_argument("--save", metavar="NAME", help="store this run, such as '0.11.0'")
+    options = parser.parse_args()
+    cases = [name for name in CASES if any(fnmatch(name, pattern) for pattern in options.cases)]
+    keys = grid(seed=options.seeds, case=cases)
+    file = OUTPUT / f"{code_hash()[:12]}-texts.json"
+    measure_or_exit(file, keys, score_student)
+    records = [r for r in read_results(file) if {"seed": r["seed"], "case": r["case"]} in keys]
+    if options.save:
+        store(records, RESULTS / f"{options.save}.json")
+    if options.controls:
+        measure_or_exit(CONTROLS, keys, score_controls)
+
+    rivals = {options.against: (read_results(RESULTS / f"{options.against}.json"), "student")}
+    rivals |= {name: (read_results(CONTROLS), name) for name in ("alone", "mean", "pooled")}
+    compare(records, rivals)
+    findings = [
+        f"! {case}: {metric} is {loss:.3f} worse than {name}"
+        for case, scores in sorted(by_case(records, "student").items())
+        for name in (options.against, "alone")
+        for metric, loss in regressions(scores, by_case(*rivals[name]).get(case, {})).items()
+    ]
+    print(*findings, sep="\n")
+    return int(bool(findings))
+
+
+if __name__ == "__main__":
+    raise SystemExit(main())
