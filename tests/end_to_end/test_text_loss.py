@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import shutil
+from string import ascii_lowercase
 
 import numpy as np
 import pytest
 from transformers import BertConfig, BertForSequenceClassification, BertTokenizer, pipeline
 
 import fedkd
+from fedkd.app.deploy.approval.decisions import check_client, receive_job, review_job
 from fedkd.app.prepare.deployed.classifier_setup import server_setup
 from fedkd.app.prepare.topic_data import check_encoders
 from fedkd.app.run.task_type import make_plan
@@ -16,11 +18,14 @@ from fedkd.app.scenario.load import parse_scenario
 from fedkd.errors import ModelError
 from fedkd.federation.run_directory import RunDirectory
 from fedkd.models.bow.model import BagOfWords
-from fedkd.models.coverage.text_loss import MULTILINGUAL, measure_text_loss
+from fedkd.models.coverage.suggestion import MULTILINGUAL, suggest_encoder
+from fedkd.models.coverage.text_loss import measure_text_loss
 from fedkd.models.determinism import fork_rng
 from fedkd.models.hf.encoder import EncoderModel
 from fedkd.models.hf.transformer import Transformer
 from fedkd.models.teachers.frozen import FrozenTeacher
+from tests.app.deploy.jobs import submit
+from tests.app.deploy.reviews import configure, deploy_reviews
 from tests.errors import codes, raises
 from tests.scripts import FOOD, SPORT, random_texts
 
@@ -41,13 +46,12 @@ def bert(tmp_path_factory):
     return str(folder)
 
 
-def scenario(folder, classes, separator, **tables):
+def scenario(folder, classes, separator, *, public=True, **tables):
     rows = [f"{t},{y}" for y, c in enumerate(classes) for t in random_texts(c, 90, 8, separator)]
     (folder / "a.csv").write_text("\n".join(["text,label", *rows]), encoding="utf-8")
-    data = {
-        "source": str(folder / "a.csv"),
-        "transfer": {"from": "train", "max_samples": 40, "num_augmented": 0},
-    }
+    data = {"source": str(folder / "a.csv")}
+    if public:
+        data["transfer"] = {"from": "train", "max_samples": 40, "num_augmented": 0}
     tables |= {"run": {"output_dir": str(folder)}, "method": [{"name": "cross-entropy"}]}
     return parse_scenario({"name": "a", "data": data, "clients": {"count": 2}, **tables})
 
@@ -109,6 +113,66 @@ def test_check_warns_about_a_script_that_the_encoder_lacks(bert, tmp_path):
     assert codes(server_setup(config, 0).prepare(RunDirectory(config.folder() / "0"))) == [
         "text_loss"
     ]
+
+
+def text_loss(lines):
+    return [line for line in lines if getattr(line, "code", "") == "text_loss"]
+
+
+@pytest.mark.parametrize("route", ["public", "synthetic", "dp"])
+def test_shared_encoder_gets_one_warning_whose_figures_are_not_shared(bert, tmp_path, route):
+    encoder = {"model": "encoder", "name": bert}
+    tables = {"student": encoder, "teacher": encoder}
+    if route == "dp":
+        tables["privacy"] = {"epsilon": 8}
+    plan = make_plan(scenario(tmp_path, (FOOD, SPORT), "", public=route == "public", **tables))
+    (warning,) = text_loss(plan.warnings)
+    assert (warning.details["role"], warning.details["unknown"]) == ("teacher and student", 1)
+    assert not any(map(str.isdigit, warning.shareable))
+
+
+def test_deployed_client_checks_its_teacher_and_the_jobs_student(bert, tmp_path):
+    client = deploy_reviews(tmp_path / "deployment")
+    assert not text_loss(check_client(client))
+    job = submit(client.parents[1], f"student={{ model = 'encoder', name = '{bert}' }}")
+    receive_job(client, job.to_bytes())
+    assert [line.details["role"] for line in text_loss(review_job(client, job.id))] == ["student"]
+    configure(client, teacher={"model": "encoder", "name": bert})
+    for lines in (check_client(client), review_job(client, job.id)):
+        assert [line.details["role"] for line in text_loss(lines)] == ["teacher"]
+
+
+def pretrained_with(bert, folder, vocab_size):
+    """Return a model whose tokenizer knows "word" and "pieces", and spells other Latin words."""
+    known = ["[PAD]", "[UNK]", "[CLS]", "[SEP]", "[MASK]", "word", "pieces", "##pieces"]
+    known += [prefix + letter for prefix in ("", "##") for letter in ascii_lowercase]
+    known += [f"unused{index}" for index in range(vocab_size - len(known))]
+    shutil.copytree(bert, folder, dirs_exist_ok=True)
+    BertTokenizer(vocab={word: i for i, word in enumerate(known)}).save_pretrained(folder)
+    return Transformer(name=str(folder))
+
+
+def test_shattered_words_suggest_another_language(bert, tmp_path):
+    model = pretrained_with(bert, tmp_path, 1000)
+    (note,) = measure_text_loss("", model, ["word, haus"] * 100, ())
+    assert (note.code, note.details["pieces_per_word"]) == ("text_loss", 2.5)
+    assert MULTILINGUAL in note
+    long_words, no_words, few_words = ["wordpieces"] * 200, ["word @haus a/b"] * 200, ["haus"] * 9
+    for texts in (long_words, no_words, few_words):
+        assert "pieces_per_word" not in next(measure_text_loss("", model, texts, ())).details
+
+
+def test_multilingual_model_is_not_told_to_become_one(bert, tmp_path, monkeypatch):
+    monkeypatch.setattr("fedkd.models.coverage.text_loss.MIN_MULTILINGUAL_VOCABULARY", 1000)
+    model = pretrained_with(bert, tmp_path, 1000)
+    (latin,), (thai,) = (measure_text_loss("", model, [x] * 200, ()) for x in ("haus", "ข้าว"))
+    assert (latin.code, thai.code) == ("", "text_loss")
+    assert MULTILINGUAL not in thai
+
+
+def test_suggested_encoder_knows_the_script_and_reads_the_whole_text():
+    assert suggest_encoder(["चाय और पानी"]) == suggest_encoder(["足球" * 50]) == MULTILINGUAL
+    assert not any(map(suggest_encoder, ([], ["ሰላም ዓለም"], ["足球" * 300], ["word " * 300])))
 
 
 def test_advice_on_truncation_names_only_settings_that_help(bert, tmp_path):

@@ -30,7 +30,7 @@ from fedkd.app.deploy.approval.job_checks import (
     relative_checkpoints,
 )
 from fedkd.app.deploy.approval.job_plan import JobPlan
-from fedkd.app.deploy.approval.review import describe_changes
+from fedkd.app.deploy.approval.review import describe_changes, describe_student_coverage
 from fedkd.app.deploy.approval.schema import check_categories, job_schema
 from fedkd.app.deploy.enrollment import Invitation
 from fedkd.app.prepare.deployed.classifier_setup import read_labeled_file
@@ -160,7 +160,8 @@ def set_up_client(
         raise
     with chdir(folder):
         plan.notes += plan.seeds[0].setup.check_teacher()
-    review = review_plan(plan, describe_changes(job, None))
+    review = list(review_plan(plan, describe_changes(job, None)))
+    review += [line for line in describe_student_coverage(plan) if line not in review]
     size = plan.seeds[0].config.declared_samples or len(plan.private)
     if not confirm([*review, *_describe_client(plan, values, size)]):
         message = "You did not consent, so nothing was created."

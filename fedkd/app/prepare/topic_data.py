@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
-from typing import cast
+from typing import Any, cast
 
 import numpy as np
 
@@ -189,14 +189,15 @@ def build_topic_federation(scenario: TopicScenario, split: CorpusSplit, seed: in
     federation = FederatedData(
         split.class_names, None, None, tuple(datasets), split.public, warnings=tuple(warnings)
     )
-    texts = raw_texts(private.inputs)
-    return federation.with_coverage(list(check_encoders(encoder_names(scenario.topics), texts)))
+    notices = check_encoders(encoder_names(scenario.topics), private.inputs)
+    return federation.with_coverage(list(notices))
 
 
-def check_encoders(names: Sequence[str], texts: Sequence[str]) -> Iterator[Notice]:
+def check_encoders(names: Sequence[str], documents: Sequence[Any]) -> Iterator[Notice]:
     """Load sentence encoders or raise ``ModelError``, and yield how much of the texts they lose."""
     for name in names:
         with rescope_error_key("model.name", "topics.encoder"):
+            texts = raw_texts(documents)
             yield from measure_text_loss("encoder", EncoderModel(name=name), texts, ())
 
 

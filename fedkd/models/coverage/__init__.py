@@ -8,7 +8,7 @@ for those on tokenizers, which depend on the model. :mod:`fedkd.data.label_check
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 from fedkd._utils.files import read_json_or_none, write_json
@@ -36,6 +36,25 @@ class TextUse:
     train: Sequence[str] = ()
     other: Sequence[str] = ()
 
+    @property
+    def can_lose_text(self) -> bool:
+        """Whether there is anything to measure. Any real text counts, whether private or public.
+
+        A tokenizer can lose a part of any text. A bag of words reads all of those that it trains
+        on, so it needs others to compare them with.
+        """
+        if isinstance(self.model, ModelConfig) and self.model.model == "bow":
+            return bool(self.train and self.other)
+        return bool(self.train or self.other)
+
+    @property
+    def checkpoint(self) -> tuple[object, ...] | None:
+        """The settings that decide how a pretrained model reads texts, or None for other models."""
+        settings = dict(self.model) if isinstance(self.model, ModelConfig) else {}
+        if not settings.get("name"):
+            return None
+        return tuple(map(settings.get, ("model", "name", "max_length")))
+
 
 def check_coverage(
     reference: Summary,
@@ -54,7 +73,8 @@ def check_coverage(
         sites: The inputs of each site or file by name, which must have the same schema.
         labels: Their class indices, shape (num_samples,), which help to detect swapped codes.
         others: Datasets that are not compared with the sites, such as the transfer set itself.
-        texts: The models whose loss of text to measure.
+        texts: The models whose loss of text to measure. Those that share a checkpoint get one
+            notice.
 
     Returns:
         One warning per kind of problem. Notices without a ``code`` only report that a model loses
@@ -77,14 +97,29 @@ def check_coverage(
                 reference, datasets, known
             )
     notices = group_findings(findings)
-    for use in texts:
-        if use.train or use.other:
-            from fedkd.models.coverage.text_loss import (  # noqa: PLC0415  # slow import
-                measure_text_loss,
-            )
+    for use in _merge_uses(use for use in texts if use.can_lose_text):
+        from fedkd.models.coverage.text_loss import (  # noqa: PLC0415  # slow import
+            measure_text_loss,
+        )
 
-            notices += measure_text_loss(use.role, use.model, use.train, use.other)
+        notices += measure_text_loss(use.role, use.model, use.train, use.other)
     return notices
+
+
+def _merge_uses(uses: Iterable[TextUse]) -> list[TextUse]:
+    """Pool the texts of the models that share a checkpoint, under a role that names them all."""
+    groups: dict[object, list[TextUse]] = {}
+    for index, use in enumerate(uses):
+        groups.setdefault(use.checkpoint or index, []).append(use)
+    return [
+        replace(
+            group[0],
+            role=" and ".join(dict.fromkeys(use.role for use in group)),
+            train=[text for use in group for text in use.train],
+            other=[text for use in group for text in use.other],
+        )
+        for group in groups.values()
+    ]
 
 
 def save_reference(folder: Path, reference: Summary) -> None:

@@ -1,26 +1,56 @@
-"""Estimates of how much text a model loses to truncation and unknown tokens."""
+"""Estimates of how much text a model loses to truncation, unknown tokens and split words."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+import unicodedata
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass
+from functools import partial
 from statistics import fmean
 from typing import Any
 
+import regex
 from tokenizers import Tokenizer
 
 from fedkd.data.readers.cleaning import SEPARATOR
-from fedkd.errors import Notice
+from fedkd.errors import SEE_CHECK, Notice
 from fedkd.models.base import Classifier, ModelConfig
+from fedkd.models.coverage.suggestion import MULTILINGUAL, sample_texts
 from fedkd.models.hf.loading import load_config, load_tokenizer, token_limit
 from fedkd.models.hf.sentence_encoder import open_sentence_encoder
 from fedkd.models.saved_classifier import find_tokenizer, load_classifier
 from fedkd.models.serialization import METADATA_FILE
-from fedkd.text import tokenize
+from fedkd.text import has_unspaced_script, tokenize
 
-MAX_TEXTS = 500
 MAX_LOSS = 0.05
 MAX_BOW_LOSS = 0.5  # Some words are always new to a bag of words.
-MULTILINGUAL = "sentence-transformers/paraphrase-multilingual-MiniLM-L12-v2"
+# An English tokenizer splits English words, also medical ones, into at most 1.3 pieces of at least
+# 3.6 letters. The words of 11 other languages get at least 1.5 pieces, of at most 3 letters.
+MAX_PIECES_PER_WORD = 1.4
+MIN_LETTERS_PER_PIECE = 3.3
+MIN_WORDS = 200  # Fewer could be a handful of names.
+# A smaller vocabulary spells out words by design. A multilingual one has few pieces for each
+# language, so it splits those that the model knows as finely as those that it does not.
+MIN_SUBWORD_VOCABULARY = 1000
+MIN_MULTILINGUAL_VOCABULARY = 100_000
+_WORD = regex.compile(r"\p{P}*(?<![@#])([\p{L}\p{M}]+)\p{P}*")  # not a handle or a hashtag
+
+
+@dataclass(frozen=True)
+class _Tokenizer:
+    """A model's tokenizer, without truncation, padding or special tokens.
+
+    Attributes:
+        encode: Returns the token IDs of each text.
+        unk_token_id: ID of the unknown token, if there is one.
+        limit: The number of a text's tokens that the model reads.
+        vocab_size: The number of distinct tokens.
+    """
+
+    encode: Callable[[list[str]], list[list[int]]]
+    unk_token_id: int | None
+    limit: int
+    vocab_size: int
 
 
 def measure_text_loss(
@@ -36,39 +66,71 @@ def measure_text_loss(
 
     Yields:
         At most one notice, with the code ``text_loss`` if it is a warning. Its details are the
-        fractions of texts ``truncated``, tokens ``dropped`` and tokens per text ``unknown``.
+        fractions of texts ``truncated``, tokens ``dropped`` and tokens per text ``unknown``, and
+        ``pieces_per_word`` if those suggest another language. Its shareable form has none of them.
     """
     kind = model.model if isinstance(model, ModelConfig) else "trained"
     is_bow = kind == "bow"
-    texts = other if is_bow else [*train, *other]
-    texts = list(texts[:: len(texts) // MAX_TEXTS + 1])
+    texts = sample_texts(other if is_bow else [*train, *other])
     if not texts:
         return
+    limit: int | None = None
+    pieces: float | None = None
+    is_multilingual = False
     # Each row tells for each token of a text whether it is unknown.
     if is_bow:
         known = set(tokenize(" ".join({word for text in train for word in text.split()})))
         rows = [[token not in known for token in tokenize(text)] for text in texts]
-        limit = None
-    elif found := _find_unknown_tokens(model, texts):
-        rows, limit = found
+    elif tokenizer := _open_tokenizer(model, texts):
+        rows = [[token == tokenizer.unk_token_id for token in x] for x in tokenizer.encode(texts)]
+        limit = tokenizer.limit
+        is_multilingual = tokenizer.vocab_size >= MIN_MULTILINGUAL_VOCABULARY
+        if tokenizer.vocab_size >= MIN_SUBWORD_VOCABULARY and not is_multilingual:
+            pieces = _excess_pieces_per_word(tokenizer, texts)
     else:
         return
     cut = [len(row) - len(row[:limit]) for row in rows]
     truncated = fmean(count > 0 for count in cut)
     dropped = sum(cut) / max(1, sum(map(len, rows)))
     unknown = fmean(fmean(row) if row else 1.0 for row in rows)
+    details: dict[str, Any] = {
+        "role": role,
+        "truncated": truncated,
+        "dropped": dropped,
+        "unknown": unknown,
+    }
     hint = ""
     if max(truncated, dropped) > MAX_LOSS:
         hint = f" Only {limit} text tokens fit. {_truncation_remedy(role, model, texts)}"
-    if unknown > (MAX_BOW_LOSS if is_bow else MAX_LOSS):
-        hint += f" Try an encoder that knows this language, such as {MULTILINGUAL!r}."
-    loss = (
-        f"{truncated:.0%} of texts truncated, {dropped:.0%} of tokens dropped, "
-        f"{unknown:.0%} unknown.{hint}"
+    if pieces:
+        details["pieces_per_word"] = pieces
+        hint += f" It splits a word into {pieces:.1f} pieces, as if it were of another language."
+    if pieces or unknown > (MAX_BOW_LOSS if is_bow else MAX_LOSS):
+        example = "" if is_multilingual else f", such as {MULTILINGUAL!r}"
+        hint += f" Try an encoder that knows this language{example}."
+    text = (
+        f"{role} ({getattr(model, 'name', None) or kind}): {truncated:.0%} of texts truncated, "
+        f"{dropped:.0%} of tokens dropped, {unknown:.0%} unknown.{hint}"
     )
-    text = f"{role} ({getattr(model, 'name', None) or kind}): {loss}"
-    details = {"role": role, "truncated": truncated, "dropped": dropped, "unknown": unknown}
-    yield Notice(text, "text_loss" if hint else "", shareable=f"{role}: {loss}", **details)
+    shareable = f"{role}: Some of the text is truncated, or foreign to the model. {SEE_CHECK}"
+    yield Notice(text, "text_loss" if hint else "", shareable=shareable, **details)
+
+
+def _excess_pieces_per_word(tokenizer: _Tokenizer, texts: list[str]) -> float | None:
+    """Return the mean number of tokens per word if they are both many and short, or else None.
+
+    Many tokens alone could be due to long words. Numbers, links and scripts without spaces do not
+    count, and a Korean syllable counts as its letters.
+    """
+    matches = (_WORD.fullmatch(word) for text in texts for word in text.split()[:MIN_WORDS])
+    words = [match[1] for match in matches if match and not has_unspaced_script(match[1])]
+    if len(words) < MIN_WORDS:
+        return None
+    num_pieces = len(tokenizer.encode([" ".join(words)])[0])
+    num_letters = len(unicodedata.normalize("NFD", "".join(words)))
+    are_many = num_pieces > MAX_PIECES_PER_WORD * len(words)
+    are_short = num_letters < MIN_LETTERS_PER_PIECE * num_pieces
+    return num_pieces / len(words) if are_many and are_short else None
 
 
 def _truncation_remedy(role: str, model: ModelConfig | Classifier, texts: list[str]) -> str:
@@ -86,8 +148,8 @@ def _truncation_remedy(role: str, model: ModelConfig | Classifier, texts: list[s
     return "Raise any `max_length`, or use another model."
 
 
-def _find_unknown_tokens(model: Any, texts: list[str]) -> tuple[list[list[bool]], int] | None:
-    """Tell for each token of each text whether it is unknown, and how many tokens of a text fit."""
+def _open_tokenizer(model: Any, texts: list[str]) -> _Tokenizer | None:
+    """Return the tokenizer of a model or its settings, if it has one."""
     is_config = isinstance(model, ModelConfig)
     if is_config and model.model == "encoder":
         encoder = open_sentence_encoder(model.name, model.max_length)
@@ -95,17 +157,23 @@ def _find_unknown_tokens(model: Any, texts: list[str]) -> tuple[list[list[bool]]
             backend = Tokenizer.from_str(info.definition)
             backend.no_truncation()
             backend.no_padding()
-            encodings = backend.encode_batch(texts, add_special_tokens=False)
-            rows = [[token == info.unk_token_id for token in row.ids] for row in encodings]
-            return rows, encoder.max_tokens - info.num_special_tokens
+            encode = partial(backend.encode_batch, add_special_tokens=False)
+            return _Tokenizer(
+                lambda batch: [encoding.ids for encoding in encode(batch)],
+                info.unk_token_id,
+                encoder.max_tokens - info.num_special_tokens,
+                backend.get_vocab_size(),
+            )
     loaded = _load_tokenizer(model, texts) if is_config else find_tokenizer(model)
     if loaded is None:
         return None
     tokenizer, max_tokens = loaded
-    unk_id = tokenizer.unk_token_id
-    ids = tokenizer(texts, add_special_tokens=False, verbose=False)["input_ids"]
-    rows = [[token == unk_id for token in row] for row in ids]
-    return rows, max_tokens - tokenizer.num_special_tokens_to_add()
+    return _Tokenizer(
+        lambda batch: tokenizer(batch, add_special_tokens=False, verbose=False)["input_ids"],
+        tokenizer.unk_token_id,
+        max_tokens - tokenizer.num_special_tokens_to_add(),
+        len(tokenizer),
+    )
 
 
 def _load_tokenizer(model: Any, texts: Sequence[str]) -> tuple[Any, int] | None:

@@ -12,6 +12,7 @@ import torch
 
 import fedkd
 from fedkd._utils.files import read_json, read_rows, write_json
+from fedkd.app.deploy.approval.decisions import receive_job, review_job
 from fedkd.app.deploy.approval.job_checks import parse_job
 from fedkd.app.deploy.students.download_checks import ApprovedJob, check_student
 from fedkd.calibration import DecisionRule
@@ -30,7 +31,7 @@ from tests.app.deploy.jobs import approve, run_job, submit
 from tests.app.deploy.reviews import WORDS, deploy_reviews, reviews, write_csv
 from tests.app.deploy.students import download, edit_json
 from tests.app.deploy.topic_deployment import seed_dir
-from tests.errors import raises
+from tests.errors import codes, raises
 from tests.models.tiny_backbone import save_checkpoint
 from tests.models.tiny_model2vec import save_model2vec
 from tests.tiny_bert import write_tiny_bert
@@ -206,3 +207,11 @@ def test_approval_runs_the_jobs_encoder_on_no_private_document(topic_deployment)
     (name,), texts = check.call_args.args
     private = read_rows(seed_dir(client) / "private.jsonl")["text"]
     assert name.endswith("bert") and texts and not set(texts) & set(private)
+
+
+def test_review_warns_of_documents_that_the_jobs_encoder_cannot_read(topic_deployment):
+    client = topic_deployment / "clients/client-0"
+    bert = write_tiny_bert(topic_deployment / "bert", ["a made-up document"])
+    job = submit(topic_deployment, f"topics.encoder={bert}")
+    receive_job(client, job.to_bytes())
+    assert "text_loss" in codes(review_job(client, job.id))

@@ -23,6 +23,7 @@ from fedkd.data.readers.tables import Table
 from fedkd.data.samples import Samples
 from fedkd.data.schema import DataSchema
 from fedkd.data.types import get_input_type
+from fedkd.data.types.base import Inputs
 from fedkd.data.types.table import TableRows, infer_schema
 from fedkd.errors import DataError, Notice, PolicyError
 from fedkd.federation.client_settings import ClientDataConfig, ClientSettings, PrivateFile
@@ -35,7 +36,7 @@ from fedkd.federation.privacy.config import (
 from fedkd.federation.privacy.description import describe_guarantee, describe_limit
 from fedkd.federation.privacy.policy import POLICY_FILE, check_policy, check_teacher
 from fedkd.models import is_pretrained, parse_teacher
-from fedkd.models.coverage import check_coverage
+from fedkd.models.coverage import TextUse, check_coverage
 
 
 def size_key(policy: PrivacyPolicy) -> str:
@@ -59,7 +60,8 @@ def application_size(folder: Path, settings: ClientSettings, own: ClientPolicy) 
     if declared or own.epsilon or own.protected_unit or not own.allow_without_dp:
         return declared
     try:
-        return _read(PrivateFile.find(folder, "data.path", data.path), settings, uses_dp=False)[0]
+        file = PrivateFile.find(folder, "data.path", data.path)
+        return len(_read(file, settings, uses_dp=False)[0])
     except DataError:  # The operator may have erased the data. `fedkd check` reports other causes.
         return None
 
@@ -137,7 +139,9 @@ def _check_data(folder: Path, settings: ClientSettings, policy: PrivacyPolicy) -
     if "data.path" in paths:
         check_declarations(data, policy, labeled=settings.topics is None)
     for file in files:
-        count, table, warnings = _read(file, settings, uses_dp=policy.protected_unit is not None)
+        uses_dp = policy.protected_unit is not None
+        inputs, table, warnings = _read(file, settings, uses_dp=uses_dp)
+        count = len(inputs)
         text = f"{file.key}: {count:,} samples"
         is_training_set = file.key == "data.path"
         declared = getattr(data, size_key(policy))
@@ -147,7 +151,22 @@ def _check_data(folder: Path, settings: ClientSettings, policy: PrivacyPolicy) -
         yield from warnings
         if is_training_set:
             yield from _check_table(table, data) if table else ()
+            yield from _check_texts(folder, settings, inputs)
             yield from _check_size(policy, declared or count)
+
+
+def _check_texts(folder: Path, settings: ClientSettings, inputs: Inputs) -> list[Notice]:
+    """Warn the operator if the client's own model loses much of its texts."""
+    with chdir(folder):
+        if settings.topics is None:
+            use = TextUse("teacher", parse_teacher(settings.teacher, "teacher"), inputs.as_text())
+            notices = check_coverage({}, {}, texts=[use])
+        else:  # This imports the topic models, which other clients do not need.
+            from fedkd.app.prepare.topic_data import check_encoders  # noqa: PLC0415
+
+            names = [settings.topics.encoder] if settings.topics.encoder else []
+            notices = list(check_encoders(names, inputs))
+    return [notice for notice in notices if notice.code]
 
 
 def _check_table(table: Table, data: ClientDataConfig) -> Iterator[str]:
@@ -177,14 +196,14 @@ def _check_size(policy: PrivacyPolicy, size: int) -> Iterator[Notice]:
 
 def _read(
     file: PrivateFile, settings: ClientSettings, *, uses_dp: bool
-) -> tuple[int, Table | None, Sequence[str]]:
-    """Return the number of usable samples in a file, its rows if labeled, and any warnings."""
+) -> tuple[Inputs, Table | None, Sequence[str]]:
+    """Return the usable samples of a file, its rows if labeled, and any warnings."""
     if settings.topics is not None:
         # This imports the topic models, which other clients do not need.
         from fedkd.app.prepare.deployed.topic_setup import read_documents  # noqa: PLC0415
 
         documents, notices = read_documents(file, settings.data)
-        return len(documents), None, notices
+        return documents.inputs, None, notices
     data = drop_bad_rows(settings).data if uses_dp else settings.data
     table, warnings = read_labeled_file(file, data)
     if isinstance(table.inputs, TableRows) and data.schema_:
@@ -201,4 +220,4 @@ def _read(
         )
         warnings = (*warnings, *findings)
         table = replace(table, inputs=rows)
-    return len(table.inputs), table, warnings
+    return table.inputs, table, warnings

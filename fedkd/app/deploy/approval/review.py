@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import math
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import chdir
 
 from fedkd.algorithms import client_admission, client_schedule, full_job_schedule
@@ -34,7 +34,7 @@ from fedkd.federation.protocol.job import Job
 from fedkd.federation.releases.drawn_queries import Template
 from fedkd.federation.releases.replies import Description
 from fedkd.federation.run_directory import MODEL_DIR
-from fedkd.models import parse_teacher
+from fedkd.models import parse_model, parse_teacher
 from fedkd.models.architecture import describe_round_model
 from fedkd.models.coverage import TextUse, check_coverage
 from fedkd.results.formatting import format_epsilon
@@ -315,8 +315,10 @@ def _describe_coverage(plan: JobPlan) -> list[str]:
     public, data = plan.job.public[plan.scenario.seeds[0]], plan.settings.data
     try:
         transfer = public.transfer[: len(public.transfer) - public.num_augmented]
+        texts = transfer.as_text()
         if plan.scenario.plan.sampling:  # The job has no samples, so the data is its own reference.
             transfer = plan.private.inputs
+            texts = ()
             if not transfer:
                 return []
         with chdir(plan.folder):
@@ -327,10 +329,48 @@ def _describe_coverage(plan: JobPlan) -> list[str]:
                 {data.path: plan.private.inputs},
                 labels={data.path: plan.private.label},
                 others={data.test: plan.test.inputs} if data.test else {},
-                texts=[TextUse("teacher", teacher, plan.private.text, transfer.as_text())],
+                texts=[TextUse("teacher", teacher, plan.private.text, texts)],
             )
     except Exception as error:  # The job's data is untrusted, and the teacher not yet validated.
-        return [Notice(f"The coverage check failed: {error}", code="coverage_failed")]
+        return [_coverage_failure(error)]
+    return _list_findings(plan, notices)
+
+
+def describe_student_coverage(plan: JobPlan) -> list[str]:
+    """Warn if the job's pretrained student or encoder would lose much of the private texts.
+
+    Call this only for an operator's review, never on the way to an approval. The coordinator chose
+    the tokenizer, and a crafted one could take longer on a chosen text.
+    """
+    scenario = plan.scenario
+    notices: list[Notice] = []
+    try:
+        with chdir(plan.folder):
+            if isinstance(scenario, TopicScenario):
+                # This imports the topic models, which other clients do not need.
+                from fedkd.app.prepare.topic_data import check_encoders  # noqa: PLC0415
+
+                own = plan.settings.topics.encoder if plan.settings.topics else None
+                names = (scenario.topics.encoder, scenario.topics.student.encoder, own)
+                distinct = [name for name in dict.fromkeys(names) if name]
+                notices += check_encoders(distinct, plan.private.inputs)
+            else:
+                model = parse_model(scenario.student, "student")
+                student = TextUse("student", model, plan.private.text)
+                teacher = TextUse("teacher", parse_teacher(plan.settings.teacher, "teacher"))
+                if student.checkpoint not in (None, teacher.checkpoint):
+                    notices += check_coverage({}, {}, texts=[student])
+    except Exception as error:  # The job's models are untrusted.
+        return [_coverage_failure(error)]
+    return _list_findings(plan, notices)
+
+
+def _coverage_failure(error: Exception) -> Notice:
+    return Notice(f"The coverage check failed: {error}", code="coverage_failed")
+
+
+def _list_findings(plan: JobPlan, notices: Iterable[Notice]) -> list[str]:
+    """Return the warnings about private data, and under DP say that epsilon does not cover them."""
     lines: list[str] = [notice for notice in notices if notice.code]
     if lines and plan.mechanism.unit:
         text = (

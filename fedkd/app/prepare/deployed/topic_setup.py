@@ -104,7 +104,7 @@ class TopicClientSetup(ClientSetup[TopicScenario]):
         return partial(step_bytes, self.scenario)
 
     def check_teacher(self) -> Sequence[str]:
-        """Check that the encoders load. Private documents are only embedded in the job's steps."""
+        """Check that the encoders load. No private document may affect an approval."""
         return [notice for notice in check_encoders(self._encoders, _PROBE) if notice.code]
 
     @property
@@ -124,11 +124,13 @@ class TopicServerSetup(ServerSetup[TopicScenario]):
         return {}
 
     def prepare(self, folder: RunDirectory) -> Sequence[str]:
-        """Check that the server's encoders load, and write the evaluation data."""
+        """Check that the server's encoders read its documents, and write the evaluation data."""
         topics = self.scenario.topics
         self.split.write_reference(folder, topics)
         names = [name for name in (topics.encoder, topics.student.encoder) if name]
-        return [notice for notice in check_encoders(names, _PROBE) if notice.code]
+        documents = [*self.split.public.inputs, *self.split.test.inputs]
+        notices = check_encoders(list(dict.fromkeys(names)), documents or _PROBE)
+        return [notice for notice in notices if notice.code]
 
 
 def server_setup(scenario: TopicScenario, seed: int) -> TopicServerSetup:
