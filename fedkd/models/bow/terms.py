@@ -95,17 +95,14 @@ def _shared_stems(
         min_people: The number of people who must share it.
         common: The words that enough people use as they are, and that may be stems too.
     """
-    candidates = {word: _parts(word, length) for word in rare if len(word) >= length}
+    candidates = {word: parts for word in rare if (parts := _parts(word, length))}
     votes = Counter(stem for word, own in candidates.items() for stem in own * len(rare[word]))
     chosen = {}
     users: dict[str, set[Hashable]] = defaultdict(set)
     for word, own in candidates.items():
-        stem = next(filter(common.__contains__, own), "") or max(
-            own, key=votes.__getitem__, default=""
-        )
-        if stem:
-            chosen[word] = stem
-            users[stem] |= rare[word]
+        known = next(filter(common.__contains__, own), "")
+        chosen[word] = known or max(own, key=votes.__getitem__)
+        users[chosen[word]] |= rare[word]
     # Count only the people who chose a stem. If others merely have it inside their words, its
     # presence in a list would be due to one person.
     return {
