@@ -77,8 +77,8 @@ def match_term(term: str, vocabulary: Container[str]) -> str:
     >>> match_term("undeclined", {"declin", "line"})
     'declin'
     """
-    if term in vocabulary:
-        return term
+    if _truncate(term) in vocabulary:
+        return _truncate(term)
     lengths = STEM_LENGTHS if LETTERS.fullmatch(term) else ()
     stems = (stem for length in lengths for stem in _parts(term, length))
     return next(filter(vocabulary.__contains__, stems), "")
