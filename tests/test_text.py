@@ -63,9 +63,12 @@ def test_onnx_graph_and_snippet_reproduce_the_features():
     model = BagOfWords().build(2, seed=0, public_inputs=MIXED, fit_inputs=MIXED * 2)
     spec, names = model.export_spec(), {"np": np}
     exec(spec.snippet.replace('["a text"]', repr(MIXED)), names)
-    (actual,) = InferenceSession(spec.preprocessor().SerializeToString()).run(None, names["inputs"])
-    expected = model.as_dense().features(model.featurize(MIXED), np.arange(len(MIXED)))
-    np.testing.assert_allclose(actual[:, :-1], expected.to_dense(), atol=1e-6)
+    session = InferenceSession(spec.preprocessor().SerializeToString())
+    expected = model.as_dense().features(model.featurize(MIXED), np.arange(len(MIXED))).to_dense()
+    # Alone, a text may have no token, or no word with trigrams, which leaves tensors empty.
+    for rows in (slice(None), *(slice(row, row + 1) for row in range(len(MIXED)))):
+        (actual,) = session.run(None, {"text": names["inputs"]["text"][rows]})
+        np.testing.assert_allclose(actual[:, :-1], expected[rows], atol=1e-6)
 
 
 def topic_words(text, **settings):

@@ -54,7 +54,8 @@ def test_bag_of_words_counts_a_pseudo_word_as_the_real_one():
     substitutes = pseudo_words(hash_ngrams(words))
     for num_features in (NUM_HASHES, 1024):
         real, pseudo = (count_ngrams(texts, num_features) for texts in (words, substitutes))
-        assert real.nnz == 3
+        assert real[:, :num_features].nnz == 3
+        assert not pseudo[:, num_features:].nnz  # so the student ignores character trigrams
         assert real.multiply(pseudo).nnz == 3
 
 

@@ -97,6 +97,12 @@ def test_class_with_three_people_per_site_is_learned(name):
     if name == "text":
         kind = TextKind(2, tuple(f"w{index}" for index in range(40)))
         inputs = np.array([" ".join(f"w{i}" for i in np.flatnonzero(row > 1)) for row in shifted])
-    generator = fit_over_sites(Dataset(kind, inputs, labels), np.split(np.arange(960), 16), 0)
-    assert generator.class_counts[1] == pytest.approx(48, abs=20)
-    assert roc_auc_score(labels, generator.predict_proba(inputs)[:, 1]) > 0.95
+    aurocs = []
+    for seed in range(5):
+        generator = fit_over_sites(
+            Dataset(kind, inputs, labels), np.split(np.arange(960), 16), seed
+        )
+        assert generator.class_counts[1] == pytest.approx(48, abs=20)
+        aurocs.append(roc_auc_score(labels, generator.predict_proba(inputs)[:, 1]))
+    # Words keep only whether a value exceeds 1. Their AUROC is .946 ± .011, depending on the noise.
+    assert np.mean(aurocs) > (0.93 if name == "text" else 0.95)

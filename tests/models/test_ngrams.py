@@ -12,7 +12,7 @@ from sklearn.feature_extraction.text import HashingVectorizer
 from fedkd.models.bow import ngrams
 from fedkd.models.bow.ngrams import count_ngrams, word_buckets
 from fedkd.models.bow.tfidf import TfIdf
-from tests.models.ngrams import reference_ngrams
+from tests.models.ngrams import reference_ngrams, reference_trigrams
 
 TEXTS = [
     "The cat, the cat sat.",
@@ -26,19 +26,16 @@ TEXTS = [
 @pytest.mark.parametrize("buckets", [1, 1000, 2**18])
 def test_ngram_counts_match_sklearn_hashing_vectorizer(buckets: int):
     counts = count_ngrams(TEXTS, buckets)
-    for table, max_n in ((counts, 2), (None, 1)):
-        expected = HashingVectorizer(
-            n_features=buckets, analyzer=list, alternate_sign=False, norm=None
-        ).transform([reference_ngrams(text, max_n) for text in TEXTS])
-        if table is None:
-            assert word_buckets(TEXTS, buckets).tolist() == np.unique(expected.indices).tolist()
-        else:
-            assert (table != expected).nnz == 0
+    hasher = HashingVectorizer(n_features=buckets, analyzer=list, alternate_sign=False, norm=None)
+    assert (counts[:, :buckets] != hasher.transform(map(reference_ngrams, TEXTS))).nnz == 0
+    assert (counts[:, buckets:] != hasher.transform(map(reference_trigrams, TEXTS))).nnz == 0
+    words = hasher.transform([reference_ngrams(text, max_n=1) for text in TEXTS])
+    assert word_buckets(TEXTS, buckets).tolist() == np.unique(words.indices).tolist()
 
 
 def test_count_ngrams_handles_empty_input():
     counts = count_ngrams([], 16)
-    assert counts.shape == (0, 16)
+    assert counts.shape == (0, 32)
     assert not len(word_buckets([], 16))
 
 

@@ -25,12 +25,25 @@ def features(inputs, groups=(), num_features=2**18):
 
 
 @pytest.mark.parametrize("num_features", [4, 2**18], ids=["collisions", "default"])
-@pytest.mark.parametrize("rare", ["okonkwo", "feverish", "declining", "mild"])
-def test_rare_word_prefix_or_bigram_leaves_no_trace(rare, num_features):
-    # "mild" is common, so only its new bigram is rare.
-    without = "mild . cough" if rare == "mild" else "cough"
-    first, second = (Texts([*COMMON, text]) for text in (f"cough {rare}", without))
+@pytest.mark.parametrize(
+    ("rare", "without"),
+    [
+        ("cough okonkwo", "cough"),
+        ("cough mild", "mild . cough"),  # Only the bigram is rare.
+        ("cough feverish", "fever . cough"),
+        ("cough fevertoday", "fever . cough"),  # A word leaves one stem, and not all of its parts.
+        ("cough fever7", "cough"),  # An ID has no stem.
+    ],
+)
+def test_rare_word_or_bigram_leaves_at_most_one_shared_stem(rare, without, num_features):
+    first, second = (Texts([*COMMON, text]) for text in (rare, without))
     assert features(first, num_features=num_features) == features(second, num_features=num_features)
+
+
+def test_rare_words_of_two_people_count_through_their_stem():
+    first, second = (Texts(texts) for texts in (["declined", "declining"], ["declin"] * 2))
+    assert features(first) == features(second)
+    assert features(first, "aa") == features(Texts(["", ""]))
 
 
 def test_frequency_counts_people():

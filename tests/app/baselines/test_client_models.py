@@ -126,7 +126,8 @@ def test_own_network_learns_a_class_that_only_the_student_knows():
     assert (predict_proba(model, rows).argmax(axis=1) == label).all()
 
 
-@pytest.mark.parametrize(("period", "fractions"), [(200, [0.25]), (2, [])])
+# Of the 8.5 letters and 3.45 characters of an ID in an average text, the ID is lost.
+@pytest.mark.parametrize(("period", "fractions"), [(200, [pytest.approx(0.29, abs=0.01)]), (2, [])])
 def test_check_says_how_much_text_a_bag_of_words_withholds(period, fractions, tmp_path):
     texts = [f"a {'good' if i % 2 else 'bad'} film w{i % period}" for i in range(200)]
     frame = pd.DataFrame({"text": texts, "label": np.arange(200) % 2})
@@ -135,3 +136,11 @@ def test_check_says_how_much_text_a_bag_of_words_withholds(period, fractions, tm
     frame.to_csv(file := tmp_path / "texts.csv", index=False)
     plan = fedkd.plan({"data.source": str(file), "clients.count": 2, "method": "cross-entropy"})
     assert [w.details["fraction"] for w in plan.warnings if w.code == "rare_words"] == fractions
+
+
+@pytest.mark.parametrize(("num_ids", "fractions"), [(160, [pytest.approx(0.8, abs=0.1)]), (40, [])])
+def test_check_warns_if_most_texts_have_no_usable_term(num_ids, fractions, tmp_path):
+    texts = [f"id{i}" if i < num_ids else f"a good film id{i}" for i in range(200)]
+    pd.DataFrame({"text": texts, "label": np.arange(200) % 2}).to_csv(file := tmp_path / "a.csv")
+    plan = fedkd.plan({"data.source": str(file), "clients.count": 2, "method": "cross-entropy"})
+    assert [w.details["fraction"] for w in plan.warnings if w.code == "unusable_texts"] == fractions
