@@ -15,7 +15,7 @@ import numpy as np
 from fedkd._utils.arrays import Float32Array
 from fedkd._utils.files import write_array, write_arrays
 from fedkd._utils.random_state import own_random_state
-from fedkd.errors import ReleaseError, ScenarioError
+from fedkd.errors import Notice, QuorumError, ReleaseError, ScenarioError
 from fedkd.federation.privacy.secure_aggregation.masking import AGGREGATE_NAME
 from fedkd.federation.releases.steps import Values
 from fedkd.federation.run_directory import PRIVATE_LOG, RunDirectory
@@ -37,7 +37,11 @@ def call_server_function(federation: GridFederation) -> object:
         secret = {"seed": np.array(secrets.randbits(63))}
         seed = int(federation.once("seed of the global generators", secret.copy)["seed"])
     with own_random_state(seed):
-        result = federation.algorithm.run(federation)
+        try:
+            result = federation.algorithm.run(federation)
+        except QuorumError:
+            federation.samples.redraw()
+            raise
     # The run can survive an exception in a step or a teacher, but its author must still see it.
     is_built_in = not federation.has_own_steps
     if not (is_built_in and folder.deployment.is_file()):  # Deployed clients withhold theirs.
@@ -67,6 +71,15 @@ def call_algorithm(context: RunContext, federation: GridFederation) -> None:
             hint="Return {} if models are the only result.",
         )
     write_arrays(folder.arrays, {str(name): np.asarray(array) for name, array in arrays.items()})
+
+
+def early_end_notice(num_rounds: int) -> Notice:
+    """Return the warning of a run that has ended with its result so far."""
+    text = (
+        f"The job ended after round {num_rounds}, because clients that it needs stayed away. "
+        "It keeps the result of that round."
+    )
+    return Notice(text, code="rounds_interrupted", num_rounds=num_rounds)
 
 
 def store_soft_labels(

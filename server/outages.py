@@ -2,18 +2,22 @@
 
 An *outage* means that a client is offline, has a full disk, cannot upload or has lost its process.
 Unlike a refusal, it can pass. :mod:`server.requests` therefore repeats the request for a while. If
-too few clients remain, the run stops so that it can resume when they return.
+too few clients remain, the run stops so that it can resume when they return. If they stay away, the
+job queue starts a *finishing* attempt, in which the run ends with its result so far.
+
+:mod:`server.samples` replaces the absent clients of a sampled round.
 """
 
 from __future__ import annotations
 
 import time
-from collections.abc import Collection, Mapping
+from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, field
 from itertools import islice
 from operator import itemgetter
 
 from fedkd._utils.disk import DISK_FULL
+from fedkd._utils.files import read_json, write_json
 from fedkd.errors import BudgetError, DeployError
 from fedkd.federation.network import BODY_LIMIT, UPLOAD_FAILED
 from fedkd.federation.protocol.messages import DISCLOSED_ERRORS, Failure
@@ -58,12 +62,47 @@ class Availability:
         clients: Names of the run's clients.
         minimum: With fewer available clients the run stops, to be resumed when they return. This
             includes stages that it could skip, such as a round, since skipping them is final.
+        is_finishing: Whether a run that cannot go on ends with its result so far.
+        waives_quorum: Whether a run that has no such result goes on with the clients that are left.
+        has_ended: Whether an earlier attempt has ended the algorithm early. Until it has done so
+            again, all clients count as offline, because some may have that attempt's student.
         away: The Flower nodes that are not waited for again until they have replied.
     """
 
     clients: Collection[str]
     minimum: int
+    is_finishing: bool = False
+    waives_quorum: bool = False
+    has_ended: bool = False
     away: set[int] = field(default_factory=set)
+
+    @classmethod
+    def read(cls, folder: RunDirectory, clients: Collection[str]) -> Availability:
+        """Return the terms of the current attempt, which the job queue has recorded."""
+        attempt = read_json(folder.deployment)
+        has_ended = attempt.get("has_ended", False)
+        return cls(
+            clients,
+            minimum=0 if has_ended else attempt.get("min_available", 0),
+            is_finishing=has_ended or attempt.get("min_available") == 0,
+            waives_quorum=attempt.get("waives_quorum", False),
+            has_ended=has_ended,
+        )
+
+    def end(self, folder: RunDirectory) -> None:
+        """Record that the algorithm has ended early. Clients may still evaluate its student."""
+        write_json(folder.deployment, read_json(folder.deployment) | {"has_ended": True})
+        self.has_ended = False
+
+    def wait(self, nodes: Collection[int], online: Callable[[], set[int]], seconds: float) -> None:
+        """Give the nodes that have just gone offline some time to return, or note them as away."""
+        patience = Patience(seconds)
+        offline = set(nodes) - self.away
+        while offline:
+            offline -= online()
+            if offline and not patience.wait():
+                break
+        self.away |= offline
 
     def require(self, nodes: Mapping[str, int]) -> None:
         """Raise ``DeployError`` if an outage leaves fewer than ``minimum`` clients.

@@ -52,8 +52,11 @@ def discover_clients(
     if dispatcher.sizes.keys() == set(names) and not may_have_changed:
         return dict(sorted(dispatcher.sizes.items()))
     sizes: dict[str, int] = {}
-    reports_outage = dispatcher.availability is not None and dispatcher.availability.minimum > 0
-    connected = wait_for_nodes(dispatcher.grid, len(names), 0 if reports_outage else quorum)
+    if dispatcher.availability is None:
+        connected = wait_for_nodes(dispatcher.grid, len(names), quorum)
+    else:  # A job has waited for its clients before it started or resumed.
+        dispatcher.wait_for_offline(names)
+        connected = sorted(dispatcher.online_nodes())
     nodes = {f"node-{node}": node for node in connected}
     dispatcher.nodes.update(nodes)
 

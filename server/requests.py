@@ -12,7 +12,7 @@ import logging
 import re
 import time
 import traceback
-from collections.abc import Callable, Collection, Generator, Sequence
+from collections.abc import Callable, Collection, Generator, Iterable, Sequence
 from dataclasses import asdict, dataclass, field, replace
 from functools import partial
 
@@ -23,7 +23,6 @@ from fedkd._utils.disk import (
     raise_if_text_says_disk_full,
     report_full_disk,
 )
-from fedkd._utils.files import read_json
 from fedkd._utils.logs import printable
 from fedkd._utils.progress import Progress
 from fedkd.errors import (
@@ -36,6 +35,7 @@ from fedkd.errors import (
     ReleaseError,
 )
 from fedkd.federation._flower.serde import content_bytes, encode_content
+from fedkd.federation.deployment_settings import MAX_OFFLINE_SECONDS
 from fedkd.federation.network import UPLOAD_FAILED
 from fedkd.federation.privacy.accountant import PrivacyEvent
 from fedkd.federation.privacy.ledger import (
@@ -132,6 +132,8 @@ class RequestDispatcher:
         retries: Maximum number of retries per request.
         timeout: Time limit of each attempt in seconds.
         nodes: Flower node IDs by client name.
+        is_secure: Whether the run has secure aggregation. A dropout can then end its sums or waste
+            privacy budget, so a client that goes offline gets all attempts in full.
         sizes: The capped size of each client, as it last described itself.
         noise_multipliers: The DP noise that each client requires of a masked sum.
         outgrown: The reported size of each client that exceeds its agreed size. Its replies are
@@ -153,6 +155,7 @@ class RequestDispatcher:
     retries: int
     timeout: float
     nodes: dict[str, int] = field(default_factory=dict)
+    is_secure: bool = False
     sizes: dict[str, int] = field(default_factory=dict, init=False)
     noise_multipliers: dict[str, float] = field(default_factory=dict, init=False)
     outgrown: dict[str, int] = field(default_factory=dict, init=False)
@@ -169,8 +172,7 @@ class RequestDispatcher:
     def __post_init__(self) -> None:
         self.registry = read_client_registry(self.folder)
         if self.registry is not None:
-            minimum = read_json(self.folder.deployment).get("min_available", 0)
-            self.availability = Availability(self.registry.keys, minimum)
+            self.availability = Availability.read(self.folder, self.registry.keys)
 
     def send(
         self, requests: Sequence[Request], accept: ReplyHandler, title: str | None = None
@@ -189,7 +191,7 @@ class RequestDispatcher:
         succeeded: list[str] = []
         requests = [request.at_round(self.folder.round or 0) for request in requests]
         waiting = [request for request in requests if not self._would_overspend(request)]
-        reachable = self._reachable_clients()
+        reachable = self._reachable_clients(waiting, MAX_OFFLINE_SECONDS)
         for request in waiting:
             self.refusals.pop(request.client, None)
             if request.client not in reachable:
@@ -212,6 +214,9 @@ class RequestDispatcher:
                 succeeded += [r.client for r in waiting if r.request_id not in failures]
                 failed = [r for r in waiting if r.request_id in failures]
                 waiting = [r for r in failed if not self._is_final(r, failures[r.request_id])]
+                # The attempt has already waited for any client that went offline during it.
+                reachable = self._reachable_clients(waiting, 0)
+                waiting = [request for request in waiting if request.client in reachable]
         if self.availability is not None:
             unable = (r for r in waiting if _is_absence(failures[r.request_id]))
             self.availability.away -= {self.nodes[client] for client in succeeded}
@@ -242,6 +247,29 @@ class RequestDispatcher:
             if row_range not in store.received_chunks(request.client)
         ]
         self.send(missing, accept, title)
+
+    def online_nodes(self) -> set[int]:
+        """Return the Flower nodes that are connected."""
+        has_ended = self.availability is not None and self.availability.has_ended
+        return set() if has_ended else set(self.grid.get_node_ids())
+
+    def wait_for_offline(
+        self, clients: Iterable[str], seconds: float = MAX_OFFLINE_SECONDS
+    ) -> None:
+        """Wait for the deployed clients that have just gone offline, but only once per outage."""
+        if self.availability is not None:
+            nodes = [self.nodes[client] for client in clients if client in self.nodes]
+            self.availability.wait(nodes, self.online_nodes, min(seconds, self.timeout))
+
+    def absent(self, clients: Iterable[str]) -> set[str]:
+        """Return the deployed clients that are undiscovered, or have not replied since an outage.
+
+        In a simulation, there are none.
+        """
+        if self.availability is None:
+            return set()
+        away = self.availability.away
+        return {c for c in clients if c not in self.nodes or self.nodes[c] in away}
 
     def declined_by_policy(self) -> set[str]:
         """Return the clients whose policy or budget has ruled out their latest request."""
@@ -293,10 +321,15 @@ class RequestDispatcher:
             self.folder.warn(Notice(text, code="budget_exhausted"))
         return failure.error in _POLICY_ERRORS
 
-    def _reachable_clients(self) -> set[str]:
-        """Return the discovered clients, except for those that went away and are still offline."""
+    def _reachable_clients(self, requests: Sequence[Request], seconds: float) -> set[str]:
+        """Return the discovered clients, except for those that went away and are still offline.
+
+        The recipients of the ``requests`` that have just gone offline get ``seconds`` to return.
+        """
+        if not self.is_secure:
+            self.wait_for_offline([request.client for request in requests], seconds)
         away = self.availability.away if self.availability else set()
-        offline = away.difference(self.grid.get_node_ids()) if away else set()
+        offline = away - self.online_nodes() if away else set()
         return {client for client, node in self.nodes.items() if node not in offline}
 
     def _patient_attempt(

@@ -144,6 +144,9 @@ class MemoryFederation:
     def begin_round(self, index, among):
         self._sampled = among
 
+    def replace_absent(self, index, sampled, names):
+        return sampled
+
     def report(self, event):
         self.events.append(event)
 

@@ -79,17 +79,18 @@ def evaluate_on_clients(
             the student's preprocessing from its samples.
     """
     dispatcher = context.dispatcher
-    if not dispatcher.nodes:  # a resumed run may not have contacted any client yet
-        try:
-            discover_clients(dispatcher, context.clients, 1, context.label_id)
-        except QuorumError as error:
-            message = f"No client is available to evaluate the student. {error}"
-            dispatcher.folder.warn(Notice(message, code="client_evaluation_skipped"))
+    try:
+        context.find_clients()
+    except QuorumError as error:
+        message = f"No client is available to evaluate the student. {error}"
+        dispatcher.folder.warn(Notice(message, code="client_evaluation_skipped"))
     connected = [client for client in context.clients if client in dispatcher.nodes]
     received = _send_student(dispatcher, student, connected, generator or {})
     dispatcher.check_student_is_accepted(connected)
     absent = tuple(client for client in context.clients if client not in received)
     total = _collect_sums(context, student, _covered_clients(context, received))
+    lacking = set(context.clients).difference(total.clients if total else ())
+    context.warn_of_absent("The student's evaluation", dispatcher.absent(lacking))
     if total is None:
         return ClientEvaluation(tuple(received), absent)
     positive = DecisionRule.load(student).positive

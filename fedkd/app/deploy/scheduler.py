@@ -8,11 +8,13 @@ another protocol version, under which its approvals no longer hold.
 from __future__ import annotations
 
 import logging
+import math
 import tomllib
 from collections import Counter
 from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
+from functools import partial
 from pathlib import Path
 
 from flwr.app import Context, RecordDict, UserConfig
@@ -24,11 +26,12 @@ from fedkd.app.deploy.node import APPROVED, PENDING, REJECTED, Heartbeat
 from fedkd.app.deploy.status import JobState, JobStatus
 from fedkd.app.deploy.worker import ForkedCall
 from fedkd.app.engines.apps import server_app
-from fedkd.app.scenario.load import parse_scenario, resolve_plugins
+from fedkd.app.scenario.load import parse_scenario, read_scenario, resolve_plugins
 from fedkd.app.scenario.paths import resolve_paths
 from fedkd.errors import BudgetError, DeployError, FedkdError, PolicyError, QuorumError, closest
 from fedkd.federation._flower.executor import open_run
 from fedkd.federation.deployment_settings import (
+    MAX_OFFLINE_SECONDS,
     MAX_OUTAGE_HOURS,
     PROTOCOL_VERSION,
     STATE_DIR,
@@ -82,6 +85,9 @@ class Scheduler:
         self.jobs = {job.id: job for job in _read_queue(folder)}
         self._saved = {job.id: job.model_dump_json() for job in self.jobs.values()}
         self._running: tuple[JobStatus, ForkedCall[None]] | None = None
+        self._offline_since: dict[str, datetime] = {}  # by client
+        # By job, the absent clients without which its attempts fail, and when the first one did
+        self._blocked: dict[str, tuple[set[str], datetime]] = {}
         for job in self.jobs.values():
             if job.is_open:
                 self._fail_if_outdated(job)
@@ -125,7 +131,8 @@ class Scheduler:
         Args:
             job: The job, which keeps all replies that it has stored.
             members: The names in the roster. The job goes on without clients that have left it.
-            finish: Whether to stop waiting for a quorum, and keep the best student so far.
+            finish: Whether to stop waiting for a quorum, and keep the best student so far. A job
+                that has none goes on with the clients that are left, if a quorum has started it.
             start: Whether to go ahead with any quorum, without undecided or absent clients.
 
         Raises:
@@ -147,6 +154,7 @@ class Scheduler:
         job.failures = 0
         job.error = ""
         job.finish = finish
+        job.waives_quorum = finish and len(job.participants) >= job.quorum
         job.start = start
         return self.update(job, "waiting")
 
@@ -157,6 +165,8 @@ class Scheduler:
             clients: Each roster member's heartbeat, or None if it is offline.
             can_write: Whether the server's disk has space. No job starts without it.
         """
+        offline = [name for name, heartbeat in clients.items() if heartbeat is None]
+        self._offline_since = {name: self._offline_since.get(name, _now()) for name in offline}
         for job in list(self.jobs.values()):
             _note_rejections(job, clients)
             if not job.is_open:
@@ -203,24 +213,44 @@ class Scheduler:
         waited = _now() - max(job.stopped or job.submitted, self._started)
         # A job that has run before does not wait again for the clients that it started without.
         awaited = set(job.participants or states).intersection(states) - {*ready, *job.rejected}
+        if job.participants and not job.is_secure:
+            limit = _now() - timedelta(seconds=MAX_OFFLINE_SECONDS)
+            awaited -= {name for name, since in self._offline_since.items() if since < limit}
         # The timeout is for faults. People take days, so it does not apply to the first start.
         is_overdue = bool(job.participants) and waited.total_seconds() > job.timeout
         has_quorum = len(ready) >= job.quorum and (not awaited or job.start or is_overdue)
         is_outage = sum(state in (APPROVED, _BUSY) for state in states.values()) < job.quorum
         is_abandoned = bool(job.participants) and is_outage and waited > self._max_outage
-        finish = job.finish or is_abandoned
+        finish = job.finish or is_abandoned or self._is_blocked_too_long(job, clients)
         if (has_quorum or finish) and not _is_pausing(job):
             job.participants = sorted({*job.participants, *ready})
             job.shortfall = _describe_missing(job)
             job.start = False
             job.finish = finish
             quorum = 0 if finish else job.quorum
-            self._running = job, ForkedCall("server", run_job, self.folder, job.runs, quorum)
+            run = partial(run_job, waives_quorum=job.waives_quorum)
+            self._running = job, ForkedCall("server", run, self.folder, job.runs, quorum)
             self.update(job, "running")
         else:
             reasons = (f"{name}: {state}" for name, state in states.items() if name not in ready)
             lines = ["; ".join(reasons), *_describe_options(job, len(ready))]
             self.update(job, "waiting", _describe_wait(job, "\n".join(lines)))
+
+    def _is_blocked_too_long(self, job: JobStatus, clients: Heartbeats) -> bool:
+        """Return whether the same absent clients have held up a job for ``max_outage_hours``.
+
+        That can happen despite a quorum, as when a secure sum needs all of its members.
+        """
+        if job.id not in self._blocked:
+            return False
+        absent, since = self._blocked[job.id]
+        return absent == _absent_participants(job, clients) and _now() - since > self._max_outage
+
+    def _note_blocking_clients(self, job: JobStatus, absent: set[str]) -> None:
+        if not absent:
+            self._blocked.pop(job.id, None)
+        elif job.id not in self._blocked or self._blocked[job.id][0] != absent:
+            self._blocked[job.id] = absent, _now()
 
     def _watch(self, job: JobStatus, task: ForkedCall[None], clients: Heartbeats) -> None:
         is_done = task.done()  # before reading, or the last round could be missed
@@ -238,8 +268,12 @@ class Scheduler:
             job.failures += 1
             job.error = str(error)
             job.finish = False
+            job.waives_quorum = False
             self._stop(job)
-            if self._can_retry(job, error, clients):
+            lacks_clients = isinstance(error, QuorumError)
+            absent = _absent_participants(job, clients) if lacks_clients else set()
+            self._note_blocking_clients(job, absent)
+            if absent or self._can_retry(job, error):
                 self.update(job, "waiting", _describe_wait(job, ""))
             else:
                 self.update(job, "failed", job.error)
@@ -252,16 +286,20 @@ class Scheduler:
             job.comparisons = [text for result in results if (text := result.get("comparison"))]
             self.update(job, "completed")
 
-    def _can_retry(self, job: JobStatus, error: FedkdError, clients: Heartbeats) -> bool:
+    def _can_retry(self, job: JobStatus, error: FedkdError) -> bool:
         """Return whether a failure may pass, or else the job is too valuable to give up."""
-        heartbeats = [clients[name] for name in job.participants if name in clients]
-        is_anyone_away = not all(beat and beat.can_write for beat in heartbeats)
         return (
             error.code in (DISK_FULL, "outage")
-            or (isinstance(error, QuorumError) and is_anyone_away)
             or (error.code == "process_died" and job.crashes < MAX_CRASHES)
             or any(may_have_releases(RunDirectory(self.folder / run)) for run in job.runs)
         )
+
+
+def _absent_participants(job: JobStatus, clients: Heartbeats) -> set[str]:
+    """Return the participants that are offline, have a full disk or report an obstacle."""
+    states = {name: _readiness(job.id, beat) for name, beat in clients.items()}
+    available = (APPROVED, _BUSY, _LOADING, PENDING, REJECTED)
+    return {name for name in job.participants if states.get(name, APPROVED) not in available}
 
 
 def may_have_releases(run: RunDirectory) -> bool:
@@ -400,12 +438,13 @@ def prepare_job(folder: Path, text: str, parent: JobStatus | None = None) -> Job
         clients=clients,
         quorum=scenario.clients.required_replies(len(clients), deployed=True),
         timeout=scenario.run.timeout,
+        is_secure=scenario.plan.privacy.secure_aggregation,
         shared=job_creation.count_shared_samples(job, scenario),
         indirect=job_creation.find_indirect_disclosures(job, scenario),
     )
 
 
-def run_job(folder: Path, runs: list[str], quorum: int) -> None:
+def run_job(folder: Path, runs: list[str], quorum: int, *, waives_quorum: bool = False) -> None:
     """Run the installed ServerApp in each of a job's unfinished run directories.
 
     The students' model cards then get their results and privacy guarantees.
@@ -413,7 +452,9 @@ def run_job(folder: Path, runs: list[str], quorum: int) -> None:
     Args:
         folder: The server directory.
         runs: The run directories, relative to it.
-        quorum: With fewer available clients, a run stops even at a stage that it could skip.
+        quorum: With fewer available clients, a run stops even at a stage that it could skip. With
+            0, a run that cannot go on ends with its result so far.
+        waives_quorum: Whether a run without such a result goes on with the clients that are left.
     """
     settings = read_server_settings(folder)
     for name in runs:
@@ -421,11 +462,14 @@ def run_job(folder: Path, runs: list[str], quorum: int) -> None:
         if run.done:
             continue
         read_roster(folder).write_keys(run.root / "nodes")
-        write_json(run.deployment, read_json(run.deployment) | {"min_available": quorum})
+        attempt = {"min_available": quorum, "waives_quorum": waives_quorum}
+        write_json(run.deployment, read_json(run.deployment) | attempt)
+        is_secure = read_scenario(run.scenario).plan.privacy.secure_aggregation
         seed = int(run.root.name)
         config: UserConfig = {"seed": seed, "run-folder": name, "protocol": PROTOCOL_VERSION}
         with open_run(settings.local_address, folder, config, max_reply_bytes) as grid:
             grid.max_training_seconds = settings.max_training_hours * 3600
+            grid.max_offline_seconds = math.inf if is_secure else MAX_OFFLINE_SECONDS
             local = config | {"run-folder": str(run.root)}
             server_app()(grid, Context(grid.run.run_id, 1, {}, RecordDict(), local))
     _complete_model_cards((folder / runs[0]).parent)

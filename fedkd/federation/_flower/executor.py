@@ -74,6 +74,7 @@ class _Pending:
     since: float  # Start of the timeout.
     reply: IncomingMessage | None = None
     is_dropped: bool = False  # Flower discards the requests of a node that goes offline.
+    offline_since: float = math.inf
 
     @property
     def is_training(self) -> bool:
@@ -91,6 +92,7 @@ class LongPollingGrid(HttpGrid):
     """
 
     max_training_seconds = 12 * 3600.0
+    max_offline_seconds = math.inf
 
     def __init__(self, server: str, ca: bytes, token: str, max_reply_bytes: ReplyLimit) -> None:
         super().__init__(server, root_certificates=ca, token=token)
@@ -109,7 +111,8 @@ class LongPollingGrid(HttpGrid):
 
         For a training request, ``timeout`` only limits the time that the client is offline. A
         client that reconnects in time receives its request again. A malformed or incomplete reply
-        does not affect the other replies.
+        does not affect the other replies. The wait also ends once all clients that have not replied
+        have been offline for ``max_offline_seconds``.
         """
         sent = list(messages)
         start = time.monotonic()
@@ -130,6 +133,8 @@ class LongPollingGrid(HttpGrid):
                     del waiting[key]
                 if reply is not None:
                     yield reply
+            if all(polled - p.offline_since > self.max_offline_seconds for p in waiting.values()):
+                return
             if any(pending.reply or pending.is_dropped for pending in waiting.values()):
                 backoff(start)
 
@@ -146,9 +151,14 @@ class LongPollingGrid(HttpGrid):
             else:
                 limit = self._reply_limit(pending.request.content) + FRAMING_BYTES
                 pending.reply = IncomingMessage(header, tree, limit)
+                pending.offline_since = math.inf
         watched = [p for p in waiting.values() if p.is_dropped or (p.is_training and not p.reply)]
         online = set(self.get_node_ids()) if watched else set()
-        for pending in (p for p in watched if p.request.metadata.dst_node_id in online):
+        for pending in watched:
+            if pending.request.metadata.dst_node_id not in online:
+                pending.offline_since = min(pending.offline_since, time.monotonic())
+                continue
+            pending.offline_since = math.inf
             if pending.is_dropped:
                 self._send([pending.request])
                 pending.is_dropped = False

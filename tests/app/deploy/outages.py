@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 import io
+import math
 import re
 from collections.abc import Callable
 from contextlib import contextmanager, suppress
@@ -52,6 +53,13 @@ class Killed(BaseException):
     """Stands in for SIGKILL, which no ``except Exception`` sees."""
 
 
+def deploy_hospitals(folder: Path, policy: str) -> Path:
+    root = hospitals.deploy(folder, policy)
+    for client in (root / "clients").iterdir():
+        configure(client, teacher={"model": "mlp", "hidden_sizes": [8], "max_steps": 5})
+    return root
+
+
 class Federation:
     """Four hospitals that have approved one of the ``JOBS``.
 
@@ -62,12 +70,13 @@ class Federation:
         stage: The kind and round of the latest request, such as "masked/transfer-1".
     """
 
-    def __init__(self, folder: Path, monkeypatch, kind: str, timeout: float = 600) -> None:
+    def __init__(
+        self, folder: Path, monkeypatch, kind: str, timeout: float = 600, deploy=deploy_hospitals
+    ) -> None:
         policy, *settings = JOBS[kind]
-        overrides = [*SMALL, *settings, f"run.timeout={timeout}"]
-        self.root = root = hospitals.deploy(folder, policy)
-        for client in (root / "clients").iterdir():
-            configure(client, teacher={"model": "mlp", "hidden_sizes": [8], "max_steps": 5})
+        self.root = root = deploy(folder, policy)
+        small = SMALL if deploy is deploy_hospitals else ()
+        overrides = [*small, *settings, f"run.timeout={timeout}"]
         self.fault: Fault = lambda host, file: None
         self.on_request: Callable[[str, str], None] = lambda name, request: None
         self.offline: set[str] = set()
@@ -199,6 +208,7 @@ class InlineCall(worker.ForkedCall):
 
 class _Grid(InlineGrid):
     run = SimpleNamespace(run_id=1)
+    max_offline_seconds = math.inf
 
     def __init__(self, federation: Federation, config) -> None:
         app = deployed_client_app(federation.root, federation.names)
@@ -228,5 +238,5 @@ class _Grid(InlineGrid):
                 reply = Message(Error(PROCESS_DIED, "killed"), reply_to=message)
             replies.append(reply)
         if len(replies) < len(messages):
-            federation.sleep(timeout)
+            federation.sleep(min(timeout, self.max_offline_seconds))
         return replies

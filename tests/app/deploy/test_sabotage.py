@@ -91,7 +91,6 @@ def test_crashed_job_resumes_without_an_absent_client(tmp_path, monkeypatch, ste
     with monkeypatch.context() as patch, pytest.raises(KeyboardInterrupt):
         patch.setattr(RequestDispatcher, "send", crash)
         run_job(root, job)
-    monkeypatch.setattr("server.requests.NODE_WAIT_SECONDS", 0)
     run = server_run(root, job)
     config = {"seed": 0, "run-folder": str(run.root)}
     grid = InlineGrid(deployed_client_app(root, "abcd"), 4, config)
@@ -231,7 +230,6 @@ def test_job_with_dp_teachers_finishes_without_a_client_that_leaves_between_sums
     deploy(root := tmp_path / "d", "abcd", policy)
 
     crash_before_upload(monkeypatch, "b", round_index=1)
-    monkeypatch.setattr("server.requests.NODE_WAIT_SECONDS", 0)
     rounds = "algorithm={name='consensus', rounds=2, digest_epochs=1}"
     job = submit(root, *JOB, DP_TEACHERS, rounds, "seeds=[0, 1]")
     runs = [run_job(root, job), run_without(root, job, "b", seed=1)]
@@ -252,7 +250,6 @@ def test_sums_that_could_be_subtracted_stop_before_anyone_pays_for_the_next(
 ):
     client = deploy(root := tmp_path / "d", "abcd", policy)
     (client / "policy.toml").write_text(DP_SGD)  # Its own DP does not protect the others.
-    monkeypatch.setattr("server.requests.NODE_WAIT_SECONDS", 0)
     run_job(root, job := submit(root, *JOB, *privacy, "seeds=[0, 1]"))
     with raises(QuorumError, code="secagg_members_missing", value=["b"]):
         run_without(root, job, "b", seed=1)
