@@ -86,8 +86,8 @@ class Scheduler:
         self._saved = {job.id: job.model_dump_json() for job in self.jobs.values()}
         self._running: tuple[JobStatus, ForkedCall[None]] | None = None
         self._offline_since: dict[str, datetime] = {}  # by client
-        # By job, the absent clients without which its attempts fail, and when the first one did
-        self._blocked: dict[str, tuple[set[str], datetime]] = {}
+        # For each job whose attempts fail for lack of clients: who is absent, and since when
+        self._blocked: dict[str, tuple[set[str] | None, datetime]] = {}
         for job in self.jobs.values():
             if job.is_open:
                 self._fail_if_outdated(job)
@@ -243,14 +243,12 @@ class Scheduler:
         """
         if job.id not in self._blocked:
             return False
-        absent, since = self._blocked[job.id]
-        return absent == _absent_participants(job, clients) and _now() - since > self._max_outage
-
-    def _note_blocking_clients(self, job: JobStatus, absent: set[str]) -> None:
-        if not absent:
-            self._blocked.pop(job.id, None)
-        elif job.id not in self._blocked or self._blocked[job.id][0] != absent:
-            self._blocked[job.id] = absent, _now()
+        absent = _absent_participants(job, clients)
+        earlier, since = self._blocked[job.id]
+        if earlier is not None and earlier != absent:
+            since = _now()
+        self._blocked[job.id] = absent, since
+        return bool(absent) and _now() - since > self._max_outage
 
     def _watch(self, job: JobStatus, task: ForkedCall[None], clients: Heartbeats) -> None:
         is_done = task.done()  # before reading, or the last round could be missed
@@ -270,10 +268,11 @@ class Scheduler:
             job.finish = False
             job.waives_quorum = False
             self._stop(job)
-            lacks_clients = isinstance(error, QuorumError)
-            absent = _absent_participants(job, clients) if lacks_clients else set()
-            self._note_blocking_clients(job, absent)
-            if absent or self._can_retry(job, error):
+            if isinstance(error, QuorumError):
+                self._blocked.setdefault(job.id, (None, _now()))
+            else:
+                self._blocked.pop(job.id, None)
+            if self._can_retry(job, error, clients):
                 self.update(job, "waiting", _describe_wait(job, ""))
             else:
                 self.update(job, "failed", job.error)
@@ -286,20 +285,20 @@ class Scheduler:
             job.comparisons = [text for result in results if (text := result.get("comparison"))]
             self.update(job, "completed")
 
-    def _can_retry(self, job: JobStatus, error: FedkdError) -> bool:
+    def _can_retry(self, job: JobStatus, error: FedkdError, clients: Heartbeats) -> bool:
         """Return whether a failure may pass, or else the job is too valuable to give up."""
         return (
             error.code in (DISK_FULL, "outage")
+            or (isinstance(error, QuorumError) and bool(_absent_participants(job, clients)))
             or (error.code == "process_died" and job.crashes < MAX_CRASHES)
             or any(may_have_releases(RunDirectory(self.folder / run)) for run in job.runs)
         )
 
 
 def _absent_participants(job: JobStatus, clients: Heartbeats) -> set[str]:
-    """Return the participants that are offline, have a full disk or report an obstacle."""
-    states = {name: _readiness(job.id, beat) for name, beat in clients.items()}
-    available = (APPROVED, _BUSY, _LOADING, PENDING, REJECTED)
-    return {name for name in job.participants if states.get(name, APPROVED) not in available}
+    """Return the participants that are offline or have a full disk."""
+    heartbeats = {name: clients[name] for name in job.participants if name in clients}
+    return {name for name, beat in heartbeats.items() if not (beat and beat.can_write)}
 
 
 def may_have_releases(run: RunDirectory) -> bool:

@@ -40,7 +40,7 @@ SETTINGS = {
     "anchored": ["algorithm.bounded=false"],
     "votes": ["privacy.epsilon=1"],
     "topic-distillation": [
-        "data={source='public.csv', labeled=false}",
+        "data.transfer.source='public.csv'",
         "topics.student={num_topics=2, hidden_sizes=[4], epochs=1}",
     ],
 }
@@ -49,7 +49,7 @@ SETTINGS = {
 def deploy_topics(folder, policy):
     (file := folder / "topics.toml").write_text(TOPICS)
     init_deployment(root := folder / "deployment", hospitals.NAMES, "localhost", 8443, file)
-    themed_texts({"ice": 20, "sun": 20}, seed=9).to_csv(root / "server/public.csv", index=False)
+    themed_texts({"ice": 30, "sun": 30}, seed=9).to_csv(root / "server/public.csv", index=False)
     for seed, name in enumerate(hospitals.NAMES):
         client = root / "clients" / name
         themed_texts({"ice": 15, "sun": 15}, seed=seed).to_csv(client / "texts.csv", index=False)
@@ -68,7 +68,7 @@ def deploy(tmp_path, monkeypatch):
         kind = ALGORITHMS.find(name)
         settings = [f"algorithm.name='{name}'", *SETTINGS.get(name, ()), *overrides]
         if kind.trains_topics:
-            policy = allow("cluster_sums", "topic_teachers")
+            policy = allow("cluster_sums")
             monkeypatch.setitem(JOBS, name, (policy, *settings))
             return Federation(tmp_path, monkeypatch, name, TIMEOUT, deploy_topics)
         if issubclass(kind, MultiRound):
@@ -98,7 +98,7 @@ def leave(federation, names, pattern):
 
 def named_absent(federation):
     """Return the clients that the first lines of the job's status name as missing."""
-    warnings = events(federation.run, event="warning")
+    warnings = events(federation.run, code="missing_replies")
     shown = [event for event in warnings if event["warning"] in federation.job.shortfall]
     return {client for event in shown for client in event.get("clients", ())}
 
