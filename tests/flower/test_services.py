@@ -141,6 +141,16 @@ def test_only_online_training_may_exceed_the_timeout(server, client, kind, onlin
 
 
 @pytest.mark.slow
+def test_offline_client_is_not_awaited_for_the_whole_timeout(server, client, monkeypatch):
+    monkeypatch.setattr("fedkd.federation._flower.executor.SERVER_POLL_SECONDS", 1)
+    monkeypatch.setattr("fedkd.federation._flower.executor.LongPollingGrid.max_offline_seconds", 0)
+    start = time.monotonic()
+    with requesting(server, client, SMALL, timeout=60) as replies:
+        client.connection.close()
+    assert replies.result() == [] and time.monotonic() - start < 60
+
+
+@pytest.mark.slow
 def test_client_refuses_bad_requests_logs_them_and_keeps_serving(server, client, monkeypatch):
     monkeypatch.setattr(node, "logger", logger := Mock())
     for large in (random_content(800_000), RecordDict({"a": ConfigRecord({"a": "a" * 7_000_000})})):

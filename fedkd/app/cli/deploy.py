@@ -171,7 +171,11 @@ def resume(
     ] = False,
     finish: Annotated[
         bool,
-        typer.Option("--finish", help="Do not wait for a quorum. Keep the best student so far."),
+        typer.Option(
+            "--finish",
+            help="Do not wait for a quorum. Keep the best student so far, or without one, go on "
+            "with the clients that are left.",
+        ),
     ] = False,
 ) -> None:
     """Continue a failed, canceled or waiting job. No client is charged again."""

@@ -390,7 +390,10 @@ def _describe_absent(job: JobStatus, clients: Heartbeats) -> Iterator[str]:
     for name, heartbeat in clients.items():
         if name in job.participants and not (heartbeat and heartbeat.can_write):
             state = _readiness(job.id, heartbeat)
-            yield f"{name}: {state}. A pending request waits up to {job.timeout:g} s per attempt."
+            wait = f"A pending request waits up to {job.timeout:g} s per attempt."
+            if heartbeat is None and not job.is_secure:
+                wait = f"The job waits {MAX_OFFLINE_SECONDS:g} s for it, then goes on if it can."
+            yield f"{name}: {state}. {wait}"
     yield from _describe_refusals(job, clients)
 
 

@@ -97,6 +97,24 @@ def test_interrupted_job_waits_for_its_participants_until_the_timeout(queue, run
     assert step(queue, {"a": READY, "b": absent})[0] == "running"
 
 
+@pytest.mark.parametrize(("is_secure", "state"), [(False, "running"), (True, "waiting")])
+def test_only_a_secure_job_waits_long_for_an_offline_client(queue, run, sleep, is_secure, state):
+    job = queue.find(FIRST)
+    job.is_secure = is_secure
+    queue.step(ALL)
+    queue.update(job, "waiting")
+    queue.step({"a": READY, "b": None})
+    sleep(61)
+    assert step(queue, {"a": READY, "b": None})[0] == state
+
+
+def test_finish_cannot_waive_the_quorum_of_a_job_that_never_had_one(queue, run):
+    job = queue.find(FIRST)
+    job.quorum = 2
+    job.participants = ["a"]
+    assert not queue.resume(job, ALL, finish=True).waives_quorum
+
+
 @pytest.mark.parametrize(("quorum", "state"), [(1, "running"), (2, "waiting")])
 def test_rejection_is_a_decision_that_outlasts_the_connection(queue, run, quorum, state):
     queue.find(FIRST).quorum = quorum
