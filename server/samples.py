@@ -31,7 +31,7 @@ class SampleChangedError(Exception):
 
 
 @dataclass
-class Samples:
+class ClientSamples:
     """The samples of clients that an algorithm has drawn in one attempt."""
 
     context: AnyContext
@@ -49,7 +49,7 @@ class Samples:
             members: The clients that can take part at all. Any other counts as absent.
         """
         context = self.context
-        if not context.is_deployed or len(sampled) == len(names):
+        if not context.is_deployed:
             return list(sampled)
         self.close()
         stored = checkpoint(context.folder.root / _SAMPLES_DIR, str(index), self._find_absent)
