@@ -81,8 +81,9 @@ def _clip(kind: GeneratorKind, arrays: Totals, size: float | None, dp_stddev: fl
         max_sizes = counts.clip(0) + margin if is_by_class else max_total
         signal = max_sizes * kind.sample_norms[name]
         # Noise in many values is nearly orthogonal to the signal.
-        limits = np.hypot(signal, stddev * math.sqrt(rows.shape[1]))
-        limits += _max_deviation(len(rows)) * stddev
+        noise = dp_stddev or kind.max_perturbation_stddev(name)
+        limits = np.hypot(signal, noise * math.sqrt(rows.shape[1]))
+        limits += _max_deviation(len(rows)) * noise
         factors.append(_shrink(np.linalg.norm(rows, axis=1), limits).min())
     # The noise margins are for honest clients. One that exceeds them should not get their use.
     return float(np.min(factors)) ** 2

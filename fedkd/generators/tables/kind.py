@@ -28,6 +28,7 @@ from fedkd.generators.moments import GramCode
 from fedkd.generators.perturbation import COUNT_NOISE, Perturbation, SampleWeights
 from fedkd.generators.tables.classifier import fit_classifier
 from fedkd.generators.tables.copula import fit_copula
+from fedkd.generators.tables.gaps import MAX_GAP, largest_gap
 from fedkd.generators.tables.generator import SchemaGenerator, TableGenerator, TableLayout
 from fedkd.generators.tables.moments import FeatureSums, TableMoments, estimate_signal
 
@@ -77,6 +78,11 @@ class TableKind(TableLayout):
     reveals: ClassVar[str] = (
         "class sizes, per-class histograms and missing rates of each column, and, if requested, "
         "correlations between columns"
+    )
+    exact_note: ClassVar[str] = (
+        "no rare value, category or word of the schema is left out; noise of about one person or "
+        "more blurs each count, however its column is coded, but is no formal guarantee, and the "
+        "values can still show whether a known person took part"
     )
     noun: ClassVar[str] = "rows"
     input_types: ClassVar[tuple[str, ...]] = ("table",)
@@ -190,9 +196,54 @@ class TableKind(TableLayout):
     def perturbation_stddev(self) -> float:
         """The standard deviation of the noise that a client without DP adds to each value.
 
-        It grows in a wide table, where an attacker can add up the evidence of many columns.
+        It grows in a wide table, where an attacker can add up the evidence of many columns. Sums
+        and second moments can get more; see :meth:`_stddevs`.
         """
         return self.unit * max(COUNT_NOISE, ROW_NOISE * math.sqrt(len(self.columns)))
+
+    def max_perturbation_stddev(self, name: str) -> float:
+        """Allow for the widest gaps, and for the shift of the second moments."""
+        if not self._num_sums or name == "histograms":
+            return self.perturbation_stddev
+        widest = self._stddevs(dict.fromkeys(self._summed, MAX_GAP), 1)[name]
+        return float(widest.max()) * (math.sqrt(2) if name == "moments" else 1)
+
+    def _gaps(self, counts: Float64Array) -> dict[int, float]:
+        """Return each numeric column's gap by its index, given counts of shape (num_cells,)."""
+        return {
+            index: largest_gap(self._positions(index)[:-1], counts[self.spans[index]])
+            for index in self._summed
+        }
+
+    def _feature_gaps(self, gaps: Mapping[int, float]) -> Float64Array:
+        """Return the gap of each feature in the Gram matrix, shape (dim,)."""
+        by_column = [np.ptp(table, axis=0) / FEATURE_SCALE for table in self.features]
+        for index, gap in gaps.items():
+            by_column[index][:1] = gap
+        return np.concatenate(by_column)
+
+    def _stddevs(self, gaps: Mapping[int, float], site_weight: float) -> dict[str, Float64Array]:
+        """Return the noise in each of a class's sums and in each second moment, without DP.
+
+        It is at least ``COUNT_NOISE`` times what one person adds by crossing the gap of a column,
+        or those of two columns. A count is thus as hard to read as from a histogram.
+
+        Args:
+            gaps: The result of :meth:`_gaps`.
+            site_weight: How much a person counts at the site.
+        """
+        features = self._feature_gaps(gaps)
+        # The other factor of a product is at most 1, unless the person crosses its gap too.
+        products = np.outer(features, features.clip(1))
+        products = FEATURE_SCALE**2 * np.maximum(products, products.T) / self.gram.resolution
+        moves = {
+            "sums": SUM_SCALE * self.unit * np.array([0, 0, *gaps.values()]),
+            "moments": products[np.triu_indices(self.gram.dim)],
+        }
+        return {
+            name: (COUNT_NOISE * site_weight * move).clip(self.perturbation_stddev)
+            for name, move in moves.items()
+        }
 
     @property
     def size_weights(self) -> Float64Array:
@@ -333,16 +384,46 @@ class TableKind(TableLayout):
         arrays = self._compute(inputs, perturbation.weights(labels, people, self.num_classes))
         site_weight = min(len(np.unique(people)) / FULL_WEIGHT_SIZE, 1)
         weighted = {name: site_weight * array for name, array in arrays.items()}
-        if self._num_sums:
-            weighted["sums"][:, 0] = arrays["sums"][:, 0]
-        return self._add_noise(weighted, perturbation)
+        if not self._num_sums:
+            return self._add_noise(weighted, perturbation)
+        weighted["sums"][:, 0] = arrays["sums"][:, 0]
+        noisy = self._add_noise(weighted, perturbation)
+        counts = np.rint(arrays["histograms"].sum(axis=0)).clip(0)
+        gaps = self._gaps(counts)
+        for name, stddevs in self._stddevs(gaps, site_weight).items():
+            if name in noisy:
+                extra = np.sqrt(np.square(stddevs) - np.square(self.perturbation_stddev))
+                noisy[name] += perturbation.scaled(f"gaps in {name}", weighted[name], extra)
+        if self.gram.dim:
+            noisy["moments"] += site_weight * self._shift(counts, gaps, perturbation)
+        return noisy
+
+    def _shift(
+        self, counts: Float64Array, gaps: Mapping[int, float], perturbation: Perturbation
+    ) -> Float64Array:
+        """Return the change in the second moments if each feature's total were off by its noise.
+
+        A feature's products with all others repeat its total, times their means. Independent noise
+        would average out over them, most of all if they are nearly constant, as rare flags are.
+
+        Args:
+            counts: The site's histograms over all classes, shape (num_cells,).
+            gaps: The result of :meth:`_gaps`.
+            perturbation: The client's source of noise.
+        """
+        pairs = zip(self.spans, self.features, strict=True)
+        totals = np.concatenate([counts[span] @ table for span, table in pairs])
+        stddevs = COUNT_NOISE * FEATURE_SCALE * self._feature_gaps(gaps)
+        errors = perturbation.scaled("totals", totals, stddevs)
+        products = np.outer(errors, totals / (counts[self.spans[0]].sum() or 1))
+        shift = (products + products.T) / self.gram.resolution
+        return np.asarray(shift[np.triu_indices(self.gram.dim)])
 
     def _fit(self, total: Totals, stddev: float) -> dict[str, Float64Array]:
         histograms = total["histograms"] / self.unit
         noise = stddev / self.unit
         counts = (total["histograms"] @ self.size_weights).clip(0)
         sizes = counts  # without the sites' weights
-        sums = np.zeros((0, self.num_classes))
         if self._num_sums:
             sums = total["sums"].T / (SUM_SCALE * self.unit)
             # An error in a class's size shifts its mean in all columns alike, and so looks like a
@@ -351,18 +432,29 @@ class TableKind(TableLayout):
             counts = np.average([sums[1], counts], axis=0, weights=precisions).clip(0)
             sizes = sums[0].clip(0)
         marginals = estimate_marginals(self.columns, histograms, counts, noise)
-        variance = np.array((noise / SUM_SCALE) ** 2)
         direct_sums = {}
-        for index, own in zip(self._summed, sums[2:], strict=False):
-            values = self._positions(index)
-            marginals[index] = marginals[index].match_sums(values, own, float(variance), counts)
-            direct_sums[index] = FeatureSums(own, variance)
+        gram_noise = stddev * self.gram.resolution
+        if self._num_sums:
+            # The sites do not send their gaps and weights, so those of all rows stand in for them.
+            gaps = self._gaps(np.concatenate([counts @ marginal.probs for marginal in marginals]))
+            stddevs = self._stddevs(gaps, min(counts.sum() / max(sizes.sum(), 1), 1))
+            gram_noise = stddev * self.gram.decode(stddevs["moments"] / self.perturbation_stddev)
+            errors = stddevs["sums"] / self.perturbation_stddev / SUM_SCALE  # relative to `noise`
+            for index, own, error in zip(self._summed, sums[2:], errors[2:], strict=True):
+                values = self._positions(index)
+                marginal = marginals[index]
+                marginals[index] = marginal.match_sums(values, own, (noise * error) ** 2, counts)
+                # A column of few values has about as precise a sum in its histogram.
+                share = error**2 / (error**2 + values @ values)
+                combined = (1 - share) * own + share * marginal.histograms @ values
+                variance = (1 - share) * (noise * error) ** 2
+                direct_sums[index] = FeatureSums(combined, np.array(variance))
         blocks = [self._moments(block, marginals, counts, direct_sums) for block in self._blocks]
         if self.gram.dim:
             blocks[0] = replace(
                 blocks[0],
                 gram=self.gram.decode(total["moments"]) / FEATURE_SCALE**2,
-                gram_noise=stddev * self.gram.resolution / FEATURE_SCALE**2,
+                gram_noise=gram_noise / FEATURE_SCALE**2,
             )
         loadings = np.zeros(self.parameter_shapes["loadings"])
         orders = [np.arange(cells.size, dtype=np.float64) for cells in self.columns]
