@@ -80,9 +80,9 @@ class TableKind(TableLayout):
         "correlations between columns"
     )
     exact_note: ClassVar[str] = (
-        "no rare value, category or word of the schema is left out; noise of about one person or "
-        "more blurs each count, however its column is coded, but is no formal guarantee, and the "
-        "values can still show whether a known person took part"
+        "rare values, categories and words of the schema are counted too; noise blurs small counts "
+        "by about one person, however a column is coded, but is no formal guarantee: a count can "
+        "often be guessed, and the values can still show whether a known person took part"
     )
     noun: ClassVar[str] = "rows"
     input_types: ClassVar[tuple[str, ...]] = ("table",)
@@ -206,6 +206,7 @@ class TableKind(TableLayout):
         if not self._num_sums or name == "histograms":
             return self.perturbation_stddev
         widest = self._stddevs(dict.fromkeys(self._summed, MAX_GAP), 1)[name]
+        # The shift of a product is about as large as its own noise.
         return float(widest.max()) * (math.sqrt(2) if name == "moments" else 1)
 
     def _gaps(self, counts: Float64Array) -> dict[int, float]:
@@ -226,7 +227,7 @@ class TableKind(TableLayout):
         """Return the noise in each of a class's sums and in each second moment, without DP.
 
         It is at least ``COUNT_NOISE`` times what one person adds by crossing the gap of a column,
-        or those of two columns. A count is thus as hard to read as from a histogram.
+        or those of two columns. A count is thus about as hard to read as from a histogram.
 
         Args:
             gaps: The result of :meth:`_gaps`.
