@@ -40,7 +40,7 @@ def traffic(tmp_path_factory):
     """The run directory, and the type and decoded fields of every reply of the small site."""
     root = tmp_path_factory.mktemp("counts")
     (root / "data").mkdir()
-    write_split(root / "data/train.csv", SIZES["private"], 0)
+    write_split(root / "data/train.csv", SIZES["private"], 4)
     write_split(root / "data/test.csv", SIZES["test"], 2)
     (root / "schema.json").write_text(json.dumps(PATIENT_SCHEMA))
     data = {"source": str(root / "data"), "schema": str(root / "schema.json")}
