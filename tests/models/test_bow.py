@@ -19,7 +19,7 @@ from fedkd.models.bow.tfidf import TfIdf
 from fedkd.models.serialization import METADATA_FILE, read_weights, write_weights
 from fedkd.models.training import trainer
 from tests.errors import raises
-from tests.models.ngrams import reference_ngrams
+from tests.models.ngrams import reference_ngrams, reference_trigrams
 
 from .conftest import LABELS, make, sentences
 
@@ -27,9 +27,13 @@ TEXTS, Y_TRUE = sentences(80)
 SHORT = BagOfWords(epochs=4)
 
 
-def test_tfidf_matches_sklearn_with_downweighted_bigrams():
+def test_tfidf_matches_sklearn_with_downweighted_bigrams_and_trigrams():
     features = TfIdf.fit(TEXTS, 2**20)
-    reference = TfidfVectorizer(analyzer=reference_ngrams, sublinear_tf=True, norm=None)
+
+    def analyze(text):
+        return reference_ngrams(text) + [f" {trigram}" for trigram in reference_trigrams(text)]
+
+    reference = TfidfVectorizer(analyzer=analyze, sublinear_tf=True, norm=None)
     counts = reference.fit_transform(TEXTS).toarray()
     bigram = np.array([" " in name for name in reference.get_feature_names_out()])
     mask = ~bigram | ((counts > 0).sum(axis=0) >= 2)
@@ -96,7 +100,7 @@ def test_bow_predictions_are_independent_of_order_and_batch_size():
 
 
 def test_tfidf_vectors_have_unit_or_zero_norm():
-    rows = TfIdf.fit(TEXTS, 2**18).transform([*TEXTS, "", "unheard-of"])
+    rows = TfIdf.fit(TEXTS, 2**18).transform([*TEXTS, "", "qxz9"])
     norms = np.linalg.norm(rows.matrix.toarray(), axis=1)
     np.testing.assert_allclose(norms, [1] * len(TEXTS) + [0, 0], atol=1e-6)
 
