@@ -162,7 +162,7 @@ def server_view(traffic: Traffic) -> bytes:
         arrays += read_arrays(file).values()
     parts += [array.astype(np.float64).tobytes() for array in arrays if array.dtype.kind == "f"]
     parts += [array.astype(np.uint8).tobytes() for array in arrays if array.dtype.kind in "iu"]
-    parts += [spell(array) for array in arrays if array.shape[1:] == (10,)]
+    parts += [spell(array) for array in arrays if array.shape[1:] == (26,)]
     return b"\0".join(parts)
 
 

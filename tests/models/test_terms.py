@@ -105,3 +105,12 @@ def test_rounds_start_from_the_same_class_frequencies_with_less_evidence():
     generator = kind.fit(kind.compute(texts, labels, None), stddev=0)
     full, start = (f(["bad", ""])[:, 1] for f in (generator.predict_proba, generator.start_proba))
     assert full[0] > start[0] > start[1] == pytest.approx(full[1])
+
+
+def test_long_documents_are_weakened_less():
+    def start_weight(length):
+        words = [f"w{index}" for index in range(length)]
+        kind = TextKind.plan(words, num_classes=1)
+        return kind.fit(kind.compute([" ".join(words)] * 5, np.zeros(5), None), 0).start_weight
+
+    assert start_weight(4) == start_weight(32) < start_weight(128) < 1

@@ -17,7 +17,7 @@ from fedkd.topics.encoder import vectorize
 from tests.errors import raises
 from tests.topics.synthetic import themed_texts
 
-SKETCH = WordSketch(200, 600, word_bytes=60)
+SKETCH = WordSketch(200, 600)
 NO_DOCUMENTS = Documents([], [])
 
 

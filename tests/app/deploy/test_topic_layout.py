@@ -154,7 +154,7 @@ def test_client_with_a_group_column_counts_people(topic_deployment: Path) -> Non
     set_data(client, "local.csv", 'group_column = "patient"')
     approve(client)
     table = take(seed_dir(client), "common_words").arrays["sketch"]
-    assert WordSketch(2000, 6000, word_bytes=60).decode(table) == ({"flu": 20}, True)
+    assert WordSketch(2000, 6000).decode(table) == ({"flu": 20}, True)
 
 
 def test_client_reads_private_data_from_octis_directory(topic_deployment: Path) -> None:
@@ -240,7 +240,7 @@ def test_job_only_reads_a_column_that_the_client_offers(tmp_path: Path) -> None:
     assert check_client(client)
     approve(client)
     table = take(seed_dir(client), "common_words").arrays["sketch"]
-    assert "ICEA" in WordSketch(2000, 6000, word_bytes=60).decode(table)[0]
+    assert "ICEA" in WordSketch(2000, 6000).decode(table)[0]
     open_budget(client / "state", "").bind_dataset(seed_dir(client) / "private.jsonl")
     assert start_new_budget(client, "the same documents", print).code == "budget_carried_over"
 
