@@ -34,7 +34,13 @@ TOKENS = {
 }
 
 
-MIXED = [*TOKENS, *random_texts([*"".join(TOKENS), *FOOD, *"1_\n\x1c\x85½´𠮷ຳ"], 300)]
+MIXED = [
+    *TOKENS,
+    "",
+    "123",
+    "足球赛",
+    *random_texts([*"".join(TOKENS), *FOOD, *"1_\n\x1c\x85½´𠮷ຳ"], 300),
+]
 
 
 @pytest.mark.parametrize("form", ["NFC", "NFD", "NFKD"])

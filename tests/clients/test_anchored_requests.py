@@ -329,7 +329,11 @@ def test_each_round_counts_toward_max_queries(server, step, num_queries):
 @pytest.mark.parametrize(
     ("people", "minimum", "is_hidden"), [("aa", 2, True), ("ab", 2, False), ("ab", 3, True)]
 )
-def test_replies_ignore_a_name_that_too_few_people_have(server, people, minimum, is_hidden):
+def test_replies_ignore_a_name_that_too_few_people_have(
+    server, people, minimum, is_hidden, monkeypatch
+):
+    # With small weights, the rounding of the validation sums could hide a name by chance.
+    monkeypatch.setattr("fedkd.models.bow.model.HIDDEN_INIT_STD", 2.0)
     write_policy(server.client.folder, PrivacyPolicy(min_document_frequency=minimum))
     file = server.client.folder / "private.jsonl"
     rows = read_rows(file)

@@ -242,6 +242,7 @@ def test_nan_student_predictions_are_scored_as_uniform(student, send_request, ru
     arrays = {name: 0 * array for name, array in load_file(student / WEIGHTS_FILE).items()}
     arrays["features.buckets"] = load_file(student / WEIGHTS_FILE)["features.buckets"]
     arrays["features.idf"] += 1
+    arrays["features.idf"][word] = 100  # It dominates the text, so that the sum below overflows.
     arrays["weight"][word, 0] = arrays["bias"][0] = 3e38
     arrays["out.weight"][:, 0] = 1e-38
     save_file(arrays, student / WEIGHTS_FILE)

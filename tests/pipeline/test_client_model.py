@@ -27,7 +27,7 @@ QUERIES = Texts(["bad", "good"])
 def make(folder, name="ada", hidden_size=32):
     texts = Texts([f"bad {name}", "good", *["bad", "good"] * 5])
     data = LocalData(texts, np.arange(12) % 2, Perturbation(), (), 2, holds_out=False)
-    settings = BagOfWords(hidden_size=hidden_size, learning_rate=0.02)
+    settings = BagOfWords(hidden_size=hidden_size, learning_rate=0.01)
     return ClientModel(settings, data, ["no", "yes"], folder / "model", 0)
 
 
