@@ -26,6 +26,8 @@ RESULTS = Path(__file__).parents[1] / "results" / "leakage.json"
 PAGE = REPORTS / "leakage.md"
 NUM_CLIENTS = 5
 CLIENT_SIZE = 800
+SMALL_CLIENT_SIZE = 200
+SMALL_SITES = f"regenerated queries, {SMALL_CLIENT_SIZE} texts per site"
 NUM_TRANSFER = 1500
 MAX_MEMBERS = 300
 ONE_SHOT = {"algorithm": {"name": "one-shot"}}
@@ -34,6 +36,7 @@ SETTINGS: Mapping[str, tuple[str, dict[str, Any]]] = {
     "rare words kept": ("train", {"min_document_frequency": 1}),
     "default, with public texts": ("train", {}),
     "regenerated queries": ("synthetic", {}),
+    SMALL_SITES: ("synthetic", {}),
     "secure aggregation": ("train", {"secure_aggregation": True}),
     "statistics only": ("synthetic", {"statistics_only": True}),
     **{f"ε = {epsilon}": ("train", {"epsilon": epsilon}) for epsilon in (8, 3, 1)},
@@ -43,7 +46,8 @@ SETTINGS: Mapping[str, tuple[str, dict[str, Any]]] = {
 def build_scenario(setting: str, seed: int, folder: Path) -> Scenario:
     """Return five IID clients with the default models and method, which reply at most once."""
     origin, privacy = SETTINGS[setting]
-    data = {"source": "ag_news", "max_samples": NUM_CLIENTS * CLIENT_SIZE}
+    size = SMALL_CLIENT_SIZE if setting == SMALL_SITES else CLIENT_SIZE
+    data = {"source": "ag_news", "max_samples": NUM_CLIENTS * size}
     return parse_scenario(
         {
             "name": "leakage",
