@@ -107,10 +107,10 @@ def test_rounds_start_from_the_same_class_frequencies_with_less_evidence():
     assert full[0] > start[0] > start[1] == pytest.approx(full[1])
 
 
-def test_long_documents_are_weakened_less():
-    def start_weight(length):
-        words = [f"w{index}" for index in range(length)]
-        kind = TextKind.plan(words, num_classes=1)
-        return kind.fit(kind.compute([" ".join(words)] * 5, np.zeros(5), None), 0).start_weight
-
-    assert start_weight(4) == start_weight(32) < start_weight(128) < 1
+def test_rare_word_counts_half_as_much_through_its_stem():
+    kind = TextKind.plan(["paid"], num_classes=1)
+    whole, stems = (
+        kind.compute(texts, np.zeros(3), None)["counts"][0, 1]
+        for texts in (["paid"] * 3, ["prepaid", "repaid", "unpaid"])
+    )
+    assert stems == pytest.approx(whole / 2, rel=0.01)
