@@ -9,8 +9,8 @@ server could chain their overlaps, and so spell a name that only one person uses
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from collections.abc import Container, Hashable, Iterable, Mapping, Sequence
-from itertools import pairwise
+from collections.abc import Collection, Container, Hashable, Iterable, Mapping, Sequence
+from itertools import chain, pairwise
 
 import regex
 
@@ -36,6 +36,21 @@ def find_terms(text: str) -> list[str]:
         if not before.isascii() and UNSPACED_RUN.fullmatch(before + token):
             terms.append(_truncate(before + token))
     return terms
+
+
+def common_terms(
+    documents: Sequence[Collection[str]], min_frequency: int, groups: Sequence[Hashable] = ()
+) -> set[str]:
+    """Return the terms in the documents of at least ``min_frequency`` people.
+
+    >>> common_terms([["a", "b"], ["b", "c"], ["c"]], 2, groups=["ann", "ann", "bo"])
+    {'c'}
+    """
+    by_person: dict[Hashable, set[str]] = defaultdict(set)
+    for person, terms in zip(groups or range(len(documents)), documents, strict=True):
+        by_person[person].update(terms)
+    counts = Counter(chain.from_iterable(by_person.values()))
+    return {term for term, count in counts.items() if count >= min_frequency}
 
 
 def generalize(

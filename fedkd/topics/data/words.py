@@ -12,7 +12,7 @@ from typing import Any, Self
 
 from fedkd.data.samples import format_truncated
 from fedkd.errors import Notice
-from fedkd.models.training.rare_features import common_terms
+from fedkd.models.bow.terms import common_terms
 from fedkd.text import find_words
 from fedkd.topics.config import PreprocessingConfig
 

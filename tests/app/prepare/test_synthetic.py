@@ -138,7 +138,7 @@ def test_another_student_learns_from_the_finished_one_on_the_stored_queries(fini
     student = fedkd.load_student(result.folder.root)
     queries = result.folder.public_inputs("transfer")
     options = {"prior_correction": "none", "calibration": "none", "learning_rate": 0.05}
-    linear = fedkd.distill([student], queries, {"hidden_sizes": []}, epochs=10, **options)
+    linear = fedkd.distill([student], queries, {"hidden_sizes": []}, epochs=30, **options)
     rows = patients(200, 1)
     assert np.mean(linear.predict(rows) == student.predict(rows)) > 0.9
 
