@@ -223,6 +223,7 @@ def test_client_with_negated_sums_does_not_steer_the_classifier(tmp_path, monkey
         return reply if int(client.folder.name) else replace(reply, arrays=forged)
 
     monkeypatch.setattr(app, "serve_step", release)
-    run = complete(tiny(tmp_path, PRIVATE, public=True))
+    # With more noise, the accuracy of the two honest clients' few texts would be a matter of luck.
+    run = complete(tiny(tmp_path, {"privacy": PRIVATE["privacy"] | {"epsilon": 16}}, public=True))
     assert outcome(run)["baselines"]["generator-classifier"]["accuracy"] > 0.7
     assert "clipped_statistic" in codes(run.warnings())
