@@ -24,15 +24,15 @@ from tests.tiny_bert import write_tiny_bert
 QUERIES = Texts(["bad", "good"])
 
 
-def make(folder, name="ada", hidden_size=32):
+def make(folder, name="ada", hidden_size=32, learning_rate=0.02):
     texts = Texts([f"bad {name}", "good", *["bad", "good"] * 5])
     data = LocalData(texts, np.arange(12) % 2, Perturbation(), (), 2, holds_out=False)
-    settings = BagOfWords(hidden_size=hidden_size, learning_rate=0.01)
+    settings = BagOfWords(hidden_size=hidden_size, learning_rate=learning_rate)
     return ClientModel(settings, data, ["no", "yes"], folder / "model", 0)
 
 
 def test_added_loss_trains_the_features_of_each_class(tmp_path):
-    model = make(tmp_path)
+    model = make(tmp_path, learning_rate=0.01)  # Larger steps can switch off all ReLUs of a class.
     model.train(150, lambda b: 50 * (b.features.mean(dim=1) - 2 - b.labels).square().mean())
     assert model.embeddings().mean(axis=1) == pytest.approx(2 + model.labels, abs=0.1)
 
