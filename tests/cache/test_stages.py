@@ -185,4 +185,7 @@ def test_editing_a_module_imported_by_a_plugin_retrains_only_its_student(tmp_pat
         sys.modules.pop("cache_test_helper", None)
         monkeypatch.setattr(registry, "_plugins", {})  # as in a new process
         folders.append(complete(tiny(tmp_path, changes, {"name": scale})))
-    assert computed(folders[1].root) == {"students": 3}  # students 0 and 1, and the final one
+    # Students 0 and 1, their blend if validation favors one, and the final student
+    num_rounds = len(list(folders[1].root.glob("rounds/*/students")))
+    assert num_rounds in (2, 3)
+    assert computed(folders[1].root) == {"students": num_rounds + 1}
