@@ -10,7 +10,7 @@ hash. A bag-of-words student cannot tell the two apart, but no other model can r
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cache, cached_property
 from itertools import count
@@ -35,7 +35,7 @@ from fedkd.generators.base import (
 from fedkd.generators.denoising import denoise_exponential
 from fedkd.generators.perturbation import Perturbation, SampleWeights
 from fedkd.generators.texts import draw_texts, naive_bayes_logits
-from fedkd.models.bow.ngrams import PREFIX_LENGTH, prefix, with_prefixes
+from fedkd.models.bow.ngrams import PREFIX_LENGTH, hash_ngrams, prefix, with_prefixes
 from fedkd.text import tokenize
 
 NUM_HASHES = 2**18  # the default `num_features` of a bag of words
@@ -241,15 +241,6 @@ class HashedTextGenerator(Generator):
         return naive_bayes_logits(words, sharpness * log_probs, self.class_counts)
 
 
-def hash_ngrams(ngrams: Iterable[str]) -> Int32Array:
-    """Return the buckets in which a default bag of words counts n-grams, shape (num_ngrams,)."""
-    from sklearn.utils import murmurhash3_32  # noqa: PLC0415  # slow to import
-
-    encoded = (ngram.encode(errors="surrogatepass") for ngram in ngrams)
-    signed = np.fromiter(map(murmurhash3_32, encoded), np.int64)
-    return (np.abs(signed) % NUM_HASHES).astype(np.int32)
-
-
 def pseudo_words(hashes: Int64Array) -> list[str]:
     """Return the first pseudo-word with each of ``hashes``, which have shape (num_words,)."""
     numbers = np.full(NUM_HASHES, -1)
@@ -263,7 +254,7 @@ def pseudo_words(hashes: Int64Array) -> list[str]:
 
 @cache  # Finding all hashes takes a few million words.
 def _hash_pseudo_words(start: int) -> Int32Array:
-    return hash_ngrams(map(PSEUDO_WORD.format, range(start, start + SEARCH_CHUNK)))
+    return hash_ngrams(map(PSEUDO_WORD.format, range(start, start + SEARCH_CHUNK)), NUM_HASHES)
 
 
 def _unit(share: float) -> int:
@@ -288,7 +279,8 @@ def _hash_rows(
     ngrams = [ngram for row in rows for ngram in row]
     weights = np.array([min(len(ngram), PREFIX_LENGTH) for ngram in ngrams], np.float64)
     starts = np.cumsum([0, *map(len, rows)])
-    return scipy.sparse.csr_array((weights, hash_ngrams(ngrams), starts), (len(rows), NUM_HASHES))
+    hashes = hash_ngrams(ngrams, NUM_HASHES)
+    return scipy.sparse.csr_array((weights, hashes, starts), (len(rows), NUM_HASHES))
 
 
 def _unit_rows(rows: scipy.sparse.csr_array, num_buckets: int) -> scipy.sparse.csr_array:

@@ -20,8 +20,9 @@ from fedkd.data.types.base import Inputs
 from fedkd.data.types.embedded import Embedded
 from fedkd.data.types.table import TableRows
 from fedkd.generators.exact_votes import BLOCK_SIZE, UNIT, clip_rows, decay, to_integers
-from fedkd.generators.hashed_texts import NUM_HASHES, hash_ngrams
+from fedkd.generators.hashed_texts import NUM_HASHES
 from fedkd.generators.row_vectors import RowVectors
+from fedkd.models.bow.ngrams import hash_ngrams
 from fedkd.models.bow.tfidf import TfIdf
 from fedkd.models.determinism import single_thread
 from fedkd.text import tokenize
@@ -179,7 +180,7 @@ class WordWeights(QueryWeights):
     def __init__(self, queries: Inputs, size: int) -> None:
         self._tfidf = TfIdf.fit(queries, NUM_HASHES)
         counts = Counter(word for text in queries for word in tokenize(text))
-        words = hash_ngrams(word for word, _ in counts.most_common(size - 1))
+        words = hash_ngrams((word for word, _ in counts.most_common(size - 1)), NUM_HASHES)
         self._columns = np.flatnonzero(np.isin(self._tfidf.buckets, words))
         self.basis = np.eye(size, 1 + len(self._columns))
 

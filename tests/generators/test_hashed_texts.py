@@ -12,8 +12,8 @@ from fedkd.app.audit.attacks.statistics import statistic_scores
 from fedkd.errors import ArgumentError, ReleaseError
 from fedkd.generators import SENSITIVITY, HashedTextKind, load_generator
 from fedkd.generators.clipping import clipping_weights
-from fedkd.generators.hashed_texts import NUM_HASHES, hash_ngrams, pseudo_words
-from fedkd.models.bow.ngrams import count_ngrams
+from fedkd.generators.hashed_texts import NUM_HASHES, pseudo_words
+from fedkd.models.bow.ngrams import count_ngrams, hash_ngrams
 from tests.errors import codes, raises
 from tests.generators.assertions import assert_sensitivity, assert_valid
 from tests.generators.conftest import make_case
@@ -51,7 +51,7 @@ def test_statistics_are_not_computed_for_an_exact_release():
 
 def test_bag_of_words_counts_a_pseudo_word_as_the_real_one():
     words = ["bad", "ça", "?"]
-    substitutes = pseudo_words(hash_ngrams(words))
+    substitutes = pseudo_words(hash_ngrams(words, NUM_HASHES))
     for num_features in (NUM_HASHES, 1024):
         real, pseudo = (count_ngrams(texts, num_features) for texts in (words, substitutes))
         assert real[:, :num_features].nnz == 3

@@ -30,12 +30,29 @@ def find_terms(text: str) -> list[str]:
     >>> find_terms("Goal! 足球赛")
     ['goal', '!', '足', '球', '足球', '赛', '球赛']
     """
+    tokens = tokenize(text)
+    if text.isascii():
+        return [token[:MAX_WORD_BYTES] for token in tokens]
     terms = []
-    for before, token in pairwise([" ", *tokenize(text)]):
+    for before, token in pairwise([" ", *tokens]):
         terms.append(_truncate(token))
         if not before.isascii() and UNSPACED_RUN.fullmatch(before + token):
             terms.append(_truncate(before + token))
     return terms
+
+
+def count_people(
+    documents: Sequence[Iterable[str]], groups: Sequence[Hashable] = ()
+) -> Counter[str]:
+    """Count the people whose documents have each term. By default, each document is a person's.
+
+    >>> count_people([["a", "a"], ["a"], ["a"]], groups=["ann", "ann", "bo"])
+    Counter({'a': 2})
+    """
+    by_person: dict[Hashable, set[str]] = defaultdict(set)
+    for person, terms in zip(groups or range(len(documents)), documents, strict=True):
+        by_person[person].update(terms)
+    return Counter(chain.from_iterable(by_person.values()))
 
 
 def common_terms(
@@ -46,10 +63,7 @@ def common_terms(
     >>> common_terms([["a", "b"], ["b", "c"], ["c"]], 2, groups=["ann", "ann", "bo"])
     {'c'}
     """
-    by_person: dict[Hashable, set[str]] = defaultdict(set)
-    for person, terms in zip(groups or range(len(documents)), documents, strict=True):
-        by_person[person].update(terms)
-    counts = Counter(chain.from_iterable(by_person.values()))
+    counts = count_people(documents, groups)
     return {term for term, count in counts.items() if count >= min_frequency}
 
 
@@ -110,8 +124,8 @@ def _shared_stems(
         min_people: The number of people who must share it.
         common: The words that enough people use as they are, and that may be stems too.
     """
-    candidates = {word: parts for word in rare if (parts := _parts(word, length))}
-    votes = Counter(stem for word, own in candidates.items() for stem in own * len(rare[word]))
+    candidates = {w: own for w in rare if len(w) >= length and (own := _parts(w, length))}
+    votes = Counter(chain.from_iterable(own * len(rare[w]) for w, own in candidates.items()))
     chosen = {}
     users: dict[str, set[Hashable]] = defaultdict(set)
     for word, own in candidates.items():
