@@ -12,7 +12,7 @@ client refuses those rounds, so that the shares sum to at most 1.
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 
@@ -22,7 +22,9 @@ from fedkd._utils.arrays import Int64Array
 from fedkd._utils.files import read_json, read_json_or_none, write_json
 from fedkd.errors import DataError, PolicyError, ReleaseError
 from fedkd.federation.privacy.config import get_mechanism
+from fedkd.federation.privacy.keystream import NoiseStream
 from fedkd.federation.privacy.people import sum_over_people
+from fedkd.federation.privacy.secure_aggregation.shared_noise import SHARED_PROCESSING
 from fedkd.federation.protocol.fields import Fields
 from fedkd.federation.protocol.release import Release, check_field
 from fedkd.federation.releases import EVALUATION
@@ -34,6 +36,7 @@ from fedkd.federation.releases.statistic import (
     Statistic,
 )
 from fedkd.federation.schedule import Step
+from fedkd.generators.perturbation import SiteShare
 
 from .client import Client
 from .declarations import check_layout
@@ -101,7 +104,14 @@ class StatisticRequest:
             if digest != session.terms.settings.get(name):
                 raise ReleaseError("$key differs from the one that the peers agreed on.", key=name)
         self._admit()
-        return term.masked(session, share, statistic.name)
+        kind = statistic.generator
+        site_share = session.site_share() if kind and kind.shares_noise else None
+        if site_share is None:
+            return term.masked(session, share, statistic.name)
+        term = replace(term, compute=partial(self.compute, site_share))
+        # Values that were stored for any other sum must not be replayed in this one.
+        subject = f"{statistic.name} {NoiseStream(site_share.key).name}"
+        return term.masked(session, share, subject, processing=SHARED_PROCESSING)
 
     def _draw_once(self, header: Release, draw: Draw) -> Drawn:
         """Compute the release or replay it: across jobs under DP, and otherwise within the run."""
@@ -127,16 +137,20 @@ class StatisticRequest:
             if self.statistic.name == EVALUATION:
                 bind_test_set(client)
 
-    def compute(self) -> Int64Array:
+    def compute(self, site_share: SiteShare | None = None) -> Int64Array:
         """Return the values of an admitted query before DP noise, shape (num_values,).
 
         Masked values get the same protection as plain ones, because a server that knows the peers'
-        values can subtract them from the sum. Call this only for a new release. If replays called
+        values can subtract them from the sum. The exception is a ``site_share``, with which the
+        peers' noise completes this client's. Call this only for a new release. If replays called
         it, the server could time the computation repeatedly without spending any budget.
         """
         client = self.client
         unit = client.policy.protected_unit
         data = self._read_data()
+        if site_share is not None:
+            assert data.perturbation is not None, "a client with DP refuses to share this noise"
+            data = replace(data, perturbation=replace(data.perturbation, share=site_share))
         encode = partial(self._encode, client_level=unit == "client")
         if unit == "person":
             return sum_over_people(encode, data, self.statistic.sent_sensitivity(self.query))

@@ -86,6 +86,7 @@ class Term:
         subject: str,
         *,
         is_stored: bool = False,
+        processing: str = "exact",
     ) -> Release:
         """Release the term with masks and a noise share, drawn once per ``subject`` and run.
 
@@ -95,6 +96,7 @@ class Term:
             subject: Public values that identify the term within the run.
             is_stored: Whether ``compute`` reads values that are already stored. Without noise,
                 they need no second copy, which would outlast their round.
+            processing: What the ledger says of the values, unless they have DP noise.
         """
         client = self.client.at_round(0)
         terms = session.terms
@@ -108,7 +110,7 @@ class Term:
         # If two uploads had the same masks but different noise, the server could subtract them to
         # cancel the masks, and learn the difference.
         session.pin("noise", origin)
-        header = replace(self.header, mechanism="exact", origin=origin or self.header.origin)
+        header = replace(self.header, mechanism=processing, origin=origin or self.header.origin)
         if share.noise_multiplier:
             trust = asdict(terms.tolerance) | {"num_honest": share.num_honest}
             cost = PrivacyCost(parameters=trust, event=share.event.to_dict())

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
+from statistics import median_low
 from typing import Any
 
 import numpy as np
@@ -12,8 +13,12 @@ from fedkd._utils.arrays import AnyArray, Float64Array
 from fedkd.data.samples import format_truncated
 from fedkd.errors import Notice
 from fedkd.generators.base import Generator
+from fedkd.generators.tables.kind import TableKind
+from fedkd.generators.tables.shares import divide_noise, summed_scales
 
 MIN_PEOPLE_PER_CLIENT = 2  # With Poisson counts, a seventh of a class is then alone at a client.
+MIN_SHARING_GAIN = 2  # Masks cost too much to recommend, unless they at least halve the noise.
+NOISE_SYMPTOMS = ("weak_signal", "thin_columns", "absent_classes")  # `site_noise` replaces them.
 
 
 @dataclass(frozen=True)
@@ -45,6 +50,57 @@ class Queries:
     def embed(self, samples: Any) -> AnyArray:
         """Return the frozen features that the generator reads, shape (num_samples, dim)."""
         return np.asarray(self.featurize(samples) if self.featurize else samples)
+
+
+def check_site_noise(
+    generator: Generator,
+    total: Mapping[str, AnyArray],
+    stddev: float,
+    sizes: Mapping[str, int],
+    *,
+    num_sharing: int,
+    declining: Sequence[str] = (),
+) -> Notice | None:
+    """Warn if the clients' own noise drowns a typical class, and sharing would remove most of it.
+
+    Args:
+        generator: A table's generator.
+        total: The statistics that it was fitted to, in which each client has added all of its noise
+            and none has DP.
+        stddev: Standard deviation of the noise in each of these values.
+        sizes: Each client's number of samples, by name.
+        num_sharing: How many of them would together add the noise of one, in a masked sum.
+        declining: The clients that declined to share it, although the sum was masked.
+    """
+    kind = generator.kind
+    assert isinstance(kind, TableKind)
+    if num_sharing == 1:
+        return None
+    num_people, weighted = kind.count_people(total)
+    noise = stddev / kind.unit * num_people / weighted  # in people
+    weight, scale = summed_scales(divide_noise(sizes, num_sharing).values(), num_people)
+    shared = scale * kind.perturbation_stddev / kind.unit / weight
+    class_size = float(median_low(generator.class_counts.tolist()))
+    if class_size >= kind.samples_per_noise * noise or noise < MIN_SHARING_GAIN * shared:
+        return None
+    remedy = "With `privacy.secure_aggregation = true`, the clients can share that noise"
+    if declining:
+        remedy = (
+            f"If {format_truncated(declining)} added 'shared_noise' to `allow`, the clients would "
+            "share that noise"
+        )
+    text = (
+        f"The noise of the {len(sizes)} clients limits this run: each count in their summed "
+        f"statistics is off by about {noise:.0f} people, and a typical class has {class_size:.0f}. "
+        f"{remedy}, which leaves about {shared:.0f}. Public rows in `data.transfer.source` need no "
+        "statistics at all."
+    )
+    if not declining:
+        text += (
+            " Secure aggregation gives up the defenses against dishonest clients (clipping, robust "
+            "rules and `algorithm.bounded`), and needs the same clients in every round."
+        )
+    return Notice(text, code="site_noise", noise=noise, shared_noise=shared, clients=[*declining])
 
 
 def check_scattered_classes(

@@ -293,14 +293,14 @@ def unmasked_sums(folder: RunDirectory) -> Iterator[tuple[Path, dict[str, Any]]]
     This reads a file per sum. Code that runs in every step should use :func:`first_sums`, which
     reads an index.
     """
-    for run in _runs_of_job(folder):
+    for run in runs_of_job(folder):
         yield from _read_unmasked(run)
 
 
 def first_sums(folder: RunDirectory) -> dict[SumKind, Path]:
     """Return the directory of the job's first unmasked sum of each kind, by seed and name."""
     sums: dict[SumKind, Path] = {}
-    for run in _runs_of_job(folder):
+    for run in runs_of_job(folder):
         for kind, name in _read_index(run).items():
             sums.setdefault(kind, run / "secure" / name)
     return sums
@@ -335,7 +335,7 @@ def _kind_of(session: Path, summary: Mapping[str, Any]) -> SumKind:
     return "noisy" if summary.get("noisy") else "exact"
 
 
-def _runs_of_job(folder: RunDirectory) -> list[Path]:
+def runs_of_job(folder: RunDirectory) -> list[Path]:
     """Return the seeds whose sums could be subtracted. Simulated seeds are independent."""
     return sorted(folder.root.parent.glob("*")) if folder.deployment.is_file() else [folder.root]
 

@@ -161,7 +161,7 @@ class _Attacker:
             known = self.trial.reference
             scores |= statistic_scores(
                 statistic.kind,
-                statistic.total(self._client_data),
+                statistic.total(self._client_data, job.policy),
                 (statistic.encode(known.inputs), known.label),
                 (statistic.encode(self._candidates.inputs), self._candidates.label),
             )
@@ -244,7 +244,7 @@ class _Attacker:
         if config.sampling.statistic:
             statistic = self._plan_statistic(config.sampling.statistic)
             if self.job.policy.generator_statistic:
-                total = statistic.total(self._client_data)
+                total = statistic.total(self._client_data, self.job.policy)
             else:  # The known samples stand in for those of the clients that send statistics.
                 total = statistic.compute(self.trial.reference)
             generator = statistic.kind.fit(total)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
@@ -16,11 +16,14 @@ from fedkd.data.samples import Samples
 from fedkd.data.types.base import Inputs
 from fedkd.federation.client_config import ClientConfig
 from fedkd.federation.privacy.config import PrivacyPolicy, get_mechanism
+from fedkd.federation.privacy.secure_aggregation.shared_noise import planned_sharing
 from fedkd.federation.releases.drawn_queries import Template
 from fedkd.federation.releases.public_features import frozen_features
 from fedkd.generators import SENSITIVITY, GeneratorKind, Perturbation, PublicFacts
 from fedkd.generators.discriminant import normalize
+from fedkd.generators.perturbation import SiteShare
 from fedkd.generators.registry import find_by_statistic
+from fedkd.generators.tables.shares import divide_noise
 from fedkd.generators.texts import list_terms
 
 MAX_TEXT_VOCABULARY = 8000
@@ -42,18 +45,23 @@ class PlannedStatistic:
     config: ClientConfig
     noise: float
 
-    def compute(self, samples: Samples) -> dict[str, AnyArray]:
+    def compute(self, samples: Samples, share: SiteShare | None = None) -> dict[str, AnyArray]:
         """Return one client's arrays, before any DP noise."""
         labels = samples.label
         # The same key for every client is fine, since other values get other noise.
         key = seed_material(str(self.config.seed), "noise of a rehearsal")
-        perturbation = None if self.noise else Perturbation(key)
+        perturbation = None if self.noise else Perturbation(key, share and replace(share, key=key))
         inputs = self.encode(samples.inputs)
         return dict(self.kind.compute(inputs, labels, perturbation, samples.group))
 
-    def total(self, clients: Sequence[Samples]) -> dict[str, AnyArray]:
-        """Return the sum that the server receives."""
-        parts = list(map(self.compute, clients))
+    def total(self, clients: Sequence[Samples], policy: PrivacyPolicy) -> dict[str, AnyArray]:
+        """Return the sum that the server receives from one client, or from several with masks."""
+        count = planned_sharing(policy, len(clients))
+        sizes = {str(index): len(samples) for index, samples in enumerate(clients)}
+        shares: Iterable[SiteShare | None] = [None] * len(clients)
+        if count > 1:
+            shares = divide_noise(sizes, count).values()
+        parts = list(map(self.compute, clients, shares))
         rng = make_rng(self.config.seed, self.config.name, 0, "noise of a rehearsal")
         stddev = self.noise * SENSITIVITY
         return {n: rng.normal(sum(part[n] for part in parts), stddev) for n in self.kind.shapes}

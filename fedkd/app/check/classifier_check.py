@@ -43,6 +43,7 @@ from fedkd.federation.privacy.description import (
     UNPROTECTED_SERVER_DATA,
     describe_guarantee,
     describe_secure_sums,
+    describe_shared_noise,
     describe_statistics,
     disclaimers,
 )
@@ -388,6 +389,8 @@ def _describe_uploads(
         yield "statistic", Notice(f"{name}: {text}", code="release", kind=name)
     if masked:
         for notice in describe_secure_sums(scenario.plan.privacy, scenario.clients.count):
+            yield "secure sums", notice
+        for notice in describe_shared_noise(scenario.plan.privacy, scenario.clients.count):
             yield "secure sums", notice
     rounds = scenario.plan.teacher_rounds
     if rounds.count > 1:

@@ -27,8 +27,9 @@ from fedkd.errors import PolicyError
 from fedkd.federation.algorithm import AlgorithmSpec
 from fedkd.federation.client_config import read_client_config
 from fedkd.federation.deployment_settings import CLIENT_FILE, read_client_settings
-from fedkd.federation.privacy.allow_list import DEFAULT_ENTRIES, DEFAULTS
+from fedkd.federation.privacy.allow_list import DEFAULT_ENTRIES, DEFAULTS, SHARED_NOISE
 from fedkd.federation.privacy.policy import POLICY_FILE
+from fedkd.federation.privacy.secure_aggregation.shared_noise import planned_sharing
 from fedkd.federation.protocol.job import JOB_FILE
 from fedkd.federation.protocol.roster import ROSTER_FILE, read_roster
 from fedkd.federation.run_directory import RunDirectory
@@ -123,6 +124,8 @@ def demo_policy(
     entries = schedule.allow_entries - set(DEFAULT_ENTRIES)
     if config.pretrain_teacher:
         entries.add("pretraining")
+    if privacy.secure_aggregation and planned_sharing(policy, scenario.clients.count) > 1:
+        entries.add(SHARED_NOISE)
     opt_ins = sorted(entry for entry in entries if policy.allows(entry, deployed=False))
     consents = {"allow": [DEFAULTS, *opt_ins]} if opt_ins else {}
     if policy.epsilon is None:

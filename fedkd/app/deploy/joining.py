@@ -43,7 +43,9 @@ from fedkd.data.types.table import TableRows
 from fedkd.errors import BudgetError, DeployError, Notice, PolicyError
 from fedkd.federation.client_settings import ClientSettings, PrivateFile
 from fedkd.federation.deployment_settings import CLIENT_FILE
+from fedkd.federation.privacy.allow_list import SHARED_NOISE
 from fedkd.federation.privacy.policy import POLICY_FILE, read_client_policy
+from fedkd.federation.privacy.secure_aggregation.shared_noise import planned_sharing
 from fedkd.federation.protocol.job import Job
 from fedkd.models import filter_settings
 
@@ -293,6 +295,9 @@ def _write_policy(
             entries.add("pretraining")
         if isinstance(scenario, Scenario) and scenario.plan.instance_weights:
             entries.add("instance_weights")  # They travel with the predictions, and have no step.
+        is_secure = scenario.plan.privacy.secure_aggregation
+        if is_secure and not choices.epsilon and planned_sharing(requested, len(job.clients)) > 1:
+            entries.add(SHARED_NOISE)
         values = {
             "epsilon": choices.epsilon,
             "max_unmasked_epsilon": choices.max_unmasked_epsilon,

@@ -22,6 +22,8 @@ UNVALIDATED_ROUNDS = "unvalidated_rounds"
 # A deployed client with a pretrained teacher releases embeddings or subclasses only if it has this
 # entry as well as "embeddings".
 PRETRAINED_EMBEDDINGS = "pretrained_embeddings"
+# A client with this entry adds only a share of a table's noise to a masked sum without DP.
+SHARED_NOISE = "shared_noise"
 # What "defaults" stands for in a deployment. In a scenario, it stands for everything.
 DEFAULT_ENTRIES = (
     "predictions",
@@ -45,6 +47,7 @@ SHARED_ENTRIES = (
     "student_evaluation",
     "cluster_sums",
     PRETRAINED_EMBEDDINGS,
+    SHARED_NOISE,
 )
 
 

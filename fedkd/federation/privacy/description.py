@@ -8,6 +8,10 @@ from typing import Any
 from fedkd.errors import Notice
 from fedkd.federation.privacy.config import PrivacyConfig, PrivacyPolicy, get_mechanism
 from fedkd.federation.privacy.mechanisms import MECHANISMS
+from fedkd.federation.privacy.secure_aggregation.shared_noise import (
+    SHARED_PROCESSING,
+    planned_sharing,
+)
 from fedkd.federation.privacy.secure_aggregation.terms import smallest_sum
 from fedkd.federation.releases import ARRAY_RELEASES, STATISTICS
 from fedkd.federation.releases.replies import SCALAR_REPLIES
@@ -58,6 +62,8 @@ def describe_entry(entry: Mapping[str, Any], reveals: str = "") -> str:
     if parameters.get("epsilon_unmasked"):
         trust += "; epsilon {epsilon_unmasked:.4g} if the server unmasks this client's replies"
     processing = getattr(MECHANISMS.find(entry["mechanism"]), "description", entry["mechanism"])
+    if str(entry.get("processing")).startswith(SHARED_PROCESSING):
+        processing = "with only a share of that noise, which the sum's other clients complete"
     if entry["epsilon_spent"] is None:
         return f"{subject} ({count}), {processing}; no privacy guarantee"
     cost = "no additional privacy cost" if entry["event"] is None else "spends privacy budget"
@@ -172,6 +178,27 @@ def describe_secure_sums(
             "this within the job, but tolerates no dropout."
         )
         yield Notice(text, code="exposed_totals", min_clients=num_clients)
+
+
+def describe_shared_noise(
+    policy: PrivacyPolicy, num_clients: int, num_enrolled: int = 0
+) -> Iterator[Notice]:
+    """Say what a client relies on if a job's masked statistics share their noise without DP.
+
+    Args:
+        policy: The job's privacy settings for the client.
+        num_clients: The number of clients in the job.
+        num_enrolled: The number in the roster, if that is larger.
+    """
+    count = planned_sharing(policy, num_clients, num_enrolled)
+    if count > 1:
+        text = (
+            "If all clients allow 'shared_noise', each adds only a share of the noise that hides "
+            "small counts in the table's statistics, and a small one keeps more weight. Any "
+            f"{count} of them are protected like one client with all their people. If the server "
+            "unmasks a client's reply, that share hides little."
+        )
+        yield Notice(text, code="shared_noise", num_honest=count)
 
 
 def describe_collusion(epsilon: float) -> Notice:

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, NotRequired
 
 from typing_extensions import TypedDict  # Required by pydantic before Python 3.12.
 
@@ -31,6 +31,7 @@ class JobScope(TypedDict):
         clients: The invited clients.
         data_version: Number of the client's data version.
         combined_with: The other jobs that the operator was warned of. Empty if automatic.
+        shares_noise: Present if the client may add only a share of a table's noise without DP.
     """
 
     has_dp: bool
@@ -38,6 +39,7 @@ class JobScope(TypedDict):
     clients: list[str]
     data_version: int
     combined_with: list[str]
+    shares_noise: NotRequired[bool]
 
 
 @dataclass
@@ -48,6 +50,7 @@ class JobRecord:
         scope: That of its latest approval, or None if fedkd 0.3 or earlier approved it.
         has_dp: False if an approval or a reply shows otherwise.
         secure: Whether the job has secure aggregation.
+        shares_noise: Whether any of its approvals has let the client share a table's noise.
         participants: The clients that masked its latest secure sum.
         survivors: Those whose sum this client agreed to unmask. The server need not ask it to.
     """
@@ -55,6 +58,7 @@ class JobRecord:
     scope: JobScope | None = None
     has_dp: bool = True
     secure: bool = False
+    shares_noise: bool = False
     participants: list[str] = field(default_factory=list)
     survivors: list[str] = field(default_factory=list)
 
@@ -118,6 +122,7 @@ class JobHistory:
         record.scope = scope
         record.has_dp = scope["has_dp"] and not was_exact
         record.secure = scope["secure"]
+        record.shares_noise |= scope.get("shares_noise", False)
 
     def _answer(self, job: str, entry: Mapping[str, Any]) -> None:
         self.answered.add(job)

@@ -54,7 +54,7 @@ class Description(ScalarReply):
     protected_by = ANY_PROTECTION
     public_fields = frozenset(
         {"client", "num_samples", "label_id", "teacher"}
-        | {"pretrains", "noise_multiplier", "sends_statistics"}
+        | {"pretrains", "noise_multiplier", "sends_statistics", "shares_noise"}
         | {"steps", "student_architecture"}
     )
 

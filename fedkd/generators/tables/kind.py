@@ -31,6 +31,7 @@ from fedkd.generators.tables.copula import fit_copula
 from fedkd.generators.tables.gaps import MAX_GAP, largest_gap
 from fedkd.generators.tables.generator import SchemaGenerator, TableGenerator, TableLayout
 from fedkd.generators.tables.moments import FeatureSums, TableMoments, estimate_signal
+from fedkd.generators.tables.shares import FULL_WEIGHT_SIZE, SiteScales
 
 MAX_BINS = 48
 MIN_NOISY_BINS = 4
@@ -44,7 +45,6 @@ ROW_NOISE = 0.3  # without DP, relative to the norm of one row's counts
 # Without DP, these weigh a numeric column's half range and its square against a count.
 SUM_SCALE = 5
 MOMENT_SCALE = 1.5
-FULL_WEIGHT_SIZE = 100  # people. The noise hides little in a smaller site, unless it weighs less.
 MAX_MOMENT_NOISE = 0.03  # in a covariance of two features in [-1, 1]
 
 
@@ -87,6 +87,7 @@ class TableKind(TableLayout):
     noun: ClassVar[str] = "rows"
     input_types: ClassVar[tuple[str, ...]] = ("table",)
     planned_fields: ClassVar[tuple[str, ...]] = ("num_bins", "moments")
+    shares_noise: ClassVar[bool] = True
     class_array: ClassVar[str] = "histograms"
     has_only_counts: ClassVar[bool] = True
 
@@ -223,7 +224,9 @@ class TableKind(TableLayout):
             by_column[index][:1] = gap
         return np.concatenate(by_column)
 
-    def _stddevs(self, gaps: Mapping[int, float], site_weight: float) -> dict[str, Float64Array]:
+    def _stddevs(
+        self, gaps: Mapping[int, float], gap_scale: float, cell_scale: float = 1.0
+    ) -> dict[str, Float64Array]:
         """Return the noise in each of a class's sums and in each second moment, without DP.
 
         It is at least ``COUNT_NOISE`` times what one person adds by crossing the gap of a column,
@@ -231,7 +234,8 @@ class TableKind(TableLayout):
 
         Args:
             gaps: The result of :meth:`_gaps`.
-            site_weight: How much a person counts at the site.
+            gap_scale: How much a person counts at the site, or its ``SiteScales.gaps``.
+            cell_scale: Its ``SiteScales.cells``.
         """
         features = self._feature_gaps(gaps)
         # The other factor of a product is at most 1, unless the person crosses its gap too.
@@ -242,7 +246,7 @@ class TableKind(TableLayout):
             "moments": products[np.triu_indices(self.gram.dim)],
         }
         return {
-            name: (COUNT_NOISE * site_weight * move).clip(self.perturbation_stddev)
+            name: (COUNT_NOISE * gap_scale * move).clip(cell_scale * self.perturbation_stddev)
             for name, move in moves.items()
         }
 
@@ -383,20 +387,22 @@ class TableKind(TableLayout):
     ) -> dict[str, Float64Array]:
         """Give a tiny site less weight, equally in all classes, except in the class sizes."""
         arrays = self._compute(inputs, perturbation.weights(labels, people, self.num_classes))
-        site_weight = min(len(np.unique(people)) / FULL_WEIGHT_SIZE, 1)
-        weighted = {name: site_weight * array for name, array in arrays.items()}
+        scales = SiteScales.of(len(np.unique(people)), perturbation.share)
+        source = perturbation.for_share
+        weighted = {name: scales.weight * array for name, array in arrays.items()}
         if not self._num_sums:
-            return self._add_noise(weighted, perturbation)
+            return self._add_noise(weighted, source, scales.cells)
         weighted["sums"][:, 0] = arrays["sums"][:, 0]
-        noisy = self._add_noise(weighted, perturbation)
+        noisy = self._add_noise(weighted, source, scales.cells)
         counts = np.rint(arrays["histograms"].sum(axis=0)).clip(0)
         gaps = self._gaps(counts)
-        for name, stddevs in self._stddevs(gaps, site_weight).items():
+        cell_stddev = scales.cells * self.perturbation_stddev
+        for name, stddevs in self._stddevs(gaps, scales.gaps, scales.cells).items():
             if name in noisy:
-                extra = np.sqrt(np.square(stddevs) - np.square(self.perturbation_stddev))
-                noisy[name] += perturbation.scaled(f"gaps in {name}", weighted[name], extra)
+                extra = np.sqrt(np.square(stddevs) - np.square(cell_stddev))
+                noisy[name] += source.scaled(f"gaps in {name}", weighted[name], extra)
         if self.gram.dim:
-            noisy["moments"] += site_weight * self._shift(counts, gaps, perturbation)
+            noisy["moments"] += scales.gaps * self._shift(counts, gaps, source)
         return noisy
 
     def _shift(
@@ -419,6 +425,17 @@ class TableKind(TableLayout):
         products = np.outer(errors, totals / (counts[self.spans[0]].sum() or 1))
         shift = (products + products.T) / self.gram.resolution
         return np.asarray(shift[np.triu_indices(self.gram.dim)])
+
+    def count_people(self, total: Mapping[str, AnyArray]) -> tuple[float, float]:
+        """Return the people in statistics without DP, before and after the sites' weights.
+
+        Noise can make either negative, so both are at least 1.
+        """
+        if self._num_sums:
+            full, weighted = total["sums"][:, :2].sum(axis=0) / (SUM_SCALE * self.unit)
+        else:
+            full = weighted = (total["histograms"] @ self.size_weights).sum()
+        return max(float(full), 1), max(float(weighted), 1)
 
     def _fit(self, total: Totals, stddev: float) -> dict[str, Float64Array]:
         histograms = total["histograms"] / self.unit

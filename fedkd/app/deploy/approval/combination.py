@@ -32,13 +32,16 @@ def job_scope(plan: JobPlan, *, automatic: bool) -> JobScope:
             value=list(plan.job.public),
             hint="Run `fedkd deploy review DIR JOB`, and then `approve`.",
         )
-    return JobScope(
+    scope = JobScope(
         has_dp=has_dp,
         secure=plan.seeds[0].config.secure_aggregation,
         clients=sorted(plan.job.clients),
         data_version=plan.version[0],
         combined_with=[] if automatic else _combinable_jobs(plan),
     )
+    if plan.shares_noise:
+        scope["shares_noise"] = True
+    return scope
 
 
 def describe_combinations(plan: JobPlan) -> Iterator[str]:
@@ -51,6 +54,14 @@ def describe_combinations(plan: JobPlan) -> Iterator[str]:
         yield Notice(text, code="combinable_job", job=job)
         yield _describe_own_risk(plan, record)
         yield from _describe_peers(plan, job, record)
+        if plan.shares_noise or record.shares_noise:
+            text = (
+                "  In at least one of the two, the clients share the noise in their statistics. "
+                "That protects one sum only: the difference of the two jobs can show one client's "
+                "counts with less noise than it would add alone, most of all if it is small. Each "
+                "such job also has new noise, so averaging several jobs removes much of it."
+            )
+            yield Notice(text, code="exposed_shares", job=job)
     if plan.seeds[0].config.secure_aggregation and not _has_dp(plan):
         text = (
             "Without DP, the sum hides this client only if the others use their data in no other "

@@ -26,6 +26,7 @@ from fedkd.federation.privacy.description import (
     describe_collusion,
     describe_guarantee,
     describe_secure_sums,
+    describe_shared_noise,
     describe_trust,
 )
 from fedkd.federation.privacy.forecast import EXHAUSTED_FRACTION
@@ -149,6 +150,11 @@ def _describe_secure_aggregation(plan: JobPlan) -> Iterator[str]:
     yield f"  {describe_trust(plan.requested)}"
     for notice in describe_secure_sums(privacy, len(plan.job.clients), plan.num_enrolled):
         yield Notice(f"  {notice}", code=notice.code, **notice.details)
+    policy = plan.policy if plan.shares_noise else plan.requested
+    for notice in describe_shared_noise(policy, len(plan.job.clients), plan.num_enrolled):
+        state = "allows it" if plan.shares_noise else "declines, so each adds all of its noise"
+        text = f"  {notice} This client {state}."
+        yield Notice(text, code=notice.code, **notice.details, allowed=plan.shares_noise)
 
 
 def _describe_steps(plan: JobPlan) -> Iterator[str]:

@@ -5,7 +5,8 @@ Every client exchanges keys, masks and Shamir shares with every other.
 
 For N invited clients, the policy gives c colluders and at least m survivors, where m is raised if
 necessary so that 2m − N > c and m ≥ c + 2. The threshold of the shares is m. Every sum thus has
-h = m − c honest clients, which is what each share of distributed noise assumes.
+h = m − c honest clients, which is what each share of distributed noise assumes, as does each share
+of a table's noise without DP (:mod:`.shared_noise`).
 
 1. Keys. Clients check the terms (members, c, m, and weights or noise) and sign them with new public
    keys.

@@ -50,6 +50,17 @@ def size_settings(
     }
 
 
+def parse_sizes(settings: Fields, members: Collection[str]) -> dict[str, int]:
+    """Read the sizes in a sum's untrusted settings. Raise ``ReleaseError`` if a member has none."""
+    try:
+        sizes = _SIZES.validate_json(str(settings.get("sizes")))
+    except ValidationError as error:
+        raise ReleaseError("The sum's terms lack valid $key.", key="sizes") from error
+    if missing := set(members) - set(sizes):
+        raise _invalid_size(min(missing))
+    return sizes
+
+
 def verify_sizes(
     settings: Fields, weighting: SumWeighting, members: Collection[str], agreed: Mapping[str, int]
 ) -> dict[str, int]:
@@ -64,17 +75,18 @@ def verify_sizes(
     Raises:
         ReleaseError: If a size is missing or exceeds the roster's, or if the total differs.
     """
-    try:
-        sizes = _SIZES.validate_json(str(settings.get("sizes")))
-    except ValidationError as error:
-        raise ReleaseError("The sum's terms lack valid $key.", key="sizes") from error
-    for name in sorted({*sizes, *members}):
-        if not 0 < sizes.get(name, 0) <= agreed.get(name, 0):
-            message = "The size of $value in $key is missing, or exceeds the one in the roster."
-            raise ReleaseError(message, key="sizes", value=name[:100])
+    sizes = parse_sizes(settings, members)
+    for name in sorted(sizes):
+        if sizes[name] > agreed.get(name, 0):
+            raise _invalid_size(name)
     derived = size_settings(weighting, sizes, int(settings.get("server_size", 0)))
     for key in ("server_size", "total_samples"):
         if settings.get(key, 0) != derived[key]:
             message = "The job and the clients' sizes give $key = $value, but the terms differ."
             raise ReleaseError(message, key=key, value=derived[key])
     return sizes
+
+
+def _invalid_size(name: str) -> ReleaseError:
+    message = "The size of $value in $key is missing, or exceeds the one in the roster."
+    return ReleaseError(message, key="sizes", value=name[:100])
