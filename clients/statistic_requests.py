@@ -22,7 +22,6 @@ from fedkd._utils.arrays import Int64Array
 from fedkd._utils.files import read_json, read_json_or_none, write_json
 from fedkd.errors import DataError, PolicyError, ReleaseError
 from fedkd.federation.privacy.config import get_mechanism
-from fedkd.federation.privacy.keystream import NoiseStream
 from fedkd.federation.privacy.people import sum_over_people
 from fedkd.federation.privacy.secure_aggregation.shared_noise import SHARED_PROCESSING
 from fedkd.federation.protocol.fields import Fields
@@ -109,8 +108,7 @@ class StatisticRequest:
         if site_share is None:
             return term.masked(session, share, statistic.name)
         term = replace(term, compute=partial(self.compute, site_share))
-        # Values that were stored for any other sum must not be replayed in this one.
-        subject = f"{statistic.name} {NoiseStream(site_share.key).name}"
+        subject = f"{statistic.name} {session.terms.digest}"  # Replay it in no other sum.
         return term.masked(session, share, subject, processing=SHARED_PROCESSING)
 
     def _draw_once(self, header: Release, draw: Draw) -> Drawn:

@@ -24,15 +24,15 @@ transfer.max_samples = 400
 """
 
 
-def deploy(root, policy=CONSENT, size=200):
+def deploy(root, policy=CONSENT, size=200, names=NAMES):
     file = root / "hospitals.toml"
-    file.write_text(SCENARIO)
+    file.write_text(SCENARIO.replace("count = 4", f"count = {len(names)}"))
     root = root / "deployment"
-    init_deployment(root, NAMES, "localhost", 8443, file)
+    init_deployment(root, names, "localhost", 8443, file)
     (root / "server/schema.json").write_text(json.dumps(PATIENT_SCHEMA))
     data = {"path": "train.csv", "test": "test.csv", "input_type": "table", "num_samples": size}
     data |= {"label_column": "outcome", "class_names": ["ill", "well"]}
-    for index, name in enumerate(NAMES):
+    for index, name in enumerate(names):
         client = root / "clients" / name
         patients(size, index).to_csv(client / "train.csv", index=False)
         patients(50, 10 + index).to_csv(client / "test.csv", index=False)

@@ -67,9 +67,10 @@ class Session:
         refusals: The refusal of each such client.
     """
 
-    def __init__(self, root: Path, job: Job, members: Sequence[str], **terms) -> None:
+    def __init__(self, root: Path, job: Job, members: Sequence[str], seed=0, **terms) -> None:
         self.root = root
         self.job = job
+        self.seed = seed
         self.terms = make_terms(members, **terms)
         self.active = list(members)
         self.refusals = {}
@@ -82,7 +83,7 @@ class Session:
             values = {"terms": self.terms.model_dump_json(), **fields(name)}
             client = self.root / "clients" / name
             message_type = STEP if "step" in values else f"query.secagg_{kind}"
-            reply = ask(client, self.job.runs[0], message_type, **values)
+            reply = ask(client, self.job.runs[self.seed], message_type, **values)
             if refusal := read_refusal(reply):
                 self.refusals[name] = refusal
             else:

@@ -295,6 +295,24 @@ def test_budget_goes_to_the_statistics_and_no_prediction_follows(tmp_path, secur
 
 
 @pytest.mark.slow
+def test_real_and_emulated_masks_share_the_noise_of_small_sites(tmp_path, monkeypatch):
+    small = {"clients.count": 9, "privacy.statistics_only": True, "student.epochs": 1}
+
+    def summed(name, *, secure):
+        (root := tmp_path / name).mkdir()
+        changes = small | NO_BASELINES | {"privacy.secure_aggregation": secure}
+        result = run(hospitals(root, patients(200), **changes))
+        assert ("site_noise" in codes(result)) != secure
+        return read_arrays(result.folder.statistic("table_statistics"))
+
+    plain = summed("plain", secure=False)
+    masked = summed("masked", secure=True)
+    assert masked["_noise"] / plain["_noise"] == pytest.approx(3**-0.5, rel=0.1)
+    monkeypatch.setattr("server.steps.secure_sums.MAX_MASKED_SIMULATION", 8)
+    np.testing.assert_equal(summed("emulated", secure=True), masked)
+
+
+@pytest.mark.slow
 def test_dp_needs_declared_ranges_and_warns_about_noise(tmp_path):
     with raises(DataError, code="undeclared_domain"):
         make_plan(hospitals(tmp_path, **{"privacy.epsilon": 1, "data.schema": None}))
