@@ -34,6 +34,7 @@ from benchmarks.suite.report import by_case, regressions
 from benchmarks.suite.scores import score, score_sites_and_mean
 from fedkd._utils.arrays import Float64Array
 from fedkd.cache.keys import code_hash
+from fedkd.metrics.calibration import expected_calibration_error
 from fedkd.models.tabular.estimator import adapt_penalty
 from fedkd.results.seed_result import read_result
 
@@ -95,16 +96,23 @@ def split(case: str, seed: int) -> Federation:
     return Federation(sites, rows[shape.num_rows :][-MAX_TEST_ROWS:], len(classes), shape.texts)
 
 
-def fit_and_predict(data: Federation, seed: int) -> tuple[Float64Array, Record]:
+def fit_and_score(data: Federation, seed: int, *, is_masked: bool = False) -> Record:
     """Call ``fit`` with its default settings, on all rows of the sites and without baselines.
 
+    Args:
+        data: The sites and the test set.
+        seed: The run's seed.
+        is_masked: Whether to turn on secure aggregation.
+
     Returns:
-        The student's probabilities of shape (num_test_rows, num_classes), and the run's costs:
-        its CPU seconds, its bytes up and down, and its rounds.
+        The student's scores as "student", and the run's costs: its CPU seconds, its bytes up and
+        down, and its rounds.
     """
     with TemporaryDirectory() as folder, warnings.catch_warnings(action="ignore"):
         overrides = {"run.baselines": False, "run.output_dir": folder, "data.test_size": 0}
         overrides |= {"seeds": [seed]}
+        if is_masked:
+            overrides["privacy.secure_aggregation"] = True
         start = time.process_time()
         run = fedkd.fit(data.sites, label="label", overrides=overrides, progress=False)
         seconds = time.process_time() - start
@@ -113,14 +121,15 @@ def fit_and_predict(data: Federation, seed: int) -> tuple[Float64Array, Record]:
         up, down = result.training_bytes
         costs = {"fit_seconds": round(seconds, 1), "up": up, "down": down}
         costs |= {"num_rounds": result.num_rounds}
-        return probs[:, np.argsort(run.student.classes_)], costs
+        probs = probs[:, np.argsort(run.student.classes_)]
+    y_true = data.test["label"].to_numpy()
+    ece = round(float(expected_calibration_error(probs, y_true)), 4)
+    return {"student": score(probs, y_true) | {"ece": ece}} | costs
 
 
 def score_student(case: str, seed: int) -> Record:
     """Score the student of ``fit`` with its default settings."""
-    data = split(case, seed)
-    probs, _ = fit_and_predict(data, seed)
-    return {"student": score(probs, data.test["label"].to_numpy())}
+    return fit_and_score(split(case, seed), seed)
 
 
 def score_controls(case: str, seed: int) -> Record:

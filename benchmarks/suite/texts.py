@@ -26,10 +26,9 @@ from benchmarks.suite.__main__ import OUTPUT, SEEDS, STORED, store
 from benchmarks.suite.cases import data_dir
 from benchmarks.suite.report import by_case, regressions
 from benchmarks.suite.scores import score, score_sites_and_mean
-from benchmarks.suite.shapes import Federation, fit_and_predict
+from benchmarks.suite.shapes import Federation, fit_and_score
 from fedkd._utils.arrays import Float64Array, Int64Array
 from fedkd.cache.keys import code_hash
-from fedkd.metrics.calibration import expected_calibration_error
 from fedkd.models.tabular.estimator import adapt_penalty
 from fedkd.text import tokenize
 
@@ -87,17 +86,13 @@ def warm_up() -> None:
     """Fit a tiny federation once, so that no case's time includes the first imports."""
     texts = [f"a {word} text, number {i}" for i in range(120) for word in ("good", "bad")]
     rows = pd.DataFrame({"text": texts, "label": [0, 1] * 120})
-    fit_and_predict(Federation([rows[:120], rows[120:]], rows, 2, ("text",)), seed=0)
+    fit_and_score(Federation([rows[:120], rows[120:]], rows, 2, ("text",)), seed=0)
 
 
 def score_student(case: str, seed: int) -> Record:
     """Score the student of ``fit`` with its default settings, and record what it cost."""
     warm_up()
-    data = split(case, seed)
-    probs, costs = fit_and_predict(data, seed)
-    y_true = data.test["label"].to_numpy()
-    ece = round(float(expected_calibration_error(probs, y_true)), 4)
-    return {"student": score(probs, y_true) | {"ece": ece}} | costs
+    return fit_and_score(split(case, seed), seed)
 
 
 def score_controls(case: str, seed: int) -> Record:

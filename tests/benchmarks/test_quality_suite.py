@@ -8,6 +8,7 @@ import pytest
 
 from benchmarks.evidence import grid, read_results, write_results
 from benchmarks.suite import __main__ as command
+from benchmarks.suite import splitting
 from benchmarks.suite.cases import ADDED_DATA, CASES, DEFAULT_CASES, OWN_MODEL_CASES
 from benchmarks.suite.report import by_case, format_report, regressions
 from benchmarks.suite.scores import PooledData, owners, score, score_alone
@@ -128,3 +129,24 @@ def test_command_scores_classes_in_the_order_of_the_labels_and_stores_the_run(
     (record,) = read_results(tmp_path / "stored" / "previous.json")
     (pooled,) = read_results(tmp_path / "stored" / "pooled.json")
     assert record["student"]["accuracy"] > 0.9 and pooled["boosting"]["accuracy"] > 0.95
+
+
+def test_skewed_sites_keep_one_size():
+    labels = np.arange(300) % 3
+    counts = pd.crosstab(splitting.skew_owners(labels, 10, seed=0), labels)
+    assert counts.sum(axis=1).tolist() == [30] * 10
+    assert counts.max(axis=1).mean() > 16  # about 13 without skew
+
+
+def test_cost_of_splitting_pairs_the_seeds_and_fits_80_columns(capsys):
+    def record(sites, seed, auroc):
+        scores = SCORES | {"auroc": auroc, "ece": 0.1}
+        costs = {"num_rounds": 5, "fit_seconds": 100.0}
+        return {"case": f"gusto/equal/{sites}", "seed": seed, "student": scores} | costs
+
+    few = [record("few", 0, 0.9), record("few", 1, 0.8)]
+    many = [record("many", 1, 0.75)]
+    assert splitting.gap(many, few + many) == pytest.approx(-0.05)
+    assert splitting.gap(many, few[:1] + many) is None
+    splitting.compare(few + many, few + many, {"0.10.0": many})
+    assert [len(line) for line in capsys.readouterr().out.splitlines()] == [80] * 4
