@@ -18,6 +18,7 @@ from fedkd.federation.run_directory import RunDirectory
 from fedkd.metrics.intervals import NORMAL_QUANTILE
 from fedkd.metrics.risk import squared_errors
 from fedkd.models import Classifier, TrainableModel
+from fedkd.models.determinism import single_thread
 from fedkd.models.personalization.blend import MIN_SAMPLES, fit_blend
 from fedkd.models.personalization.own_model import TREES, OwnModel
 from fedkd.models.training import trainer
@@ -37,6 +38,7 @@ def read_private_data(folder: RunDirectory, num_clients: int) -> Samples:
     return pooled.select(np.lexsort((Coded.of_strings(owners).codes, pooled.label, keys)))
 
 
+@single_thread()
 def add_site_effect(
     model: Classifier, data: Samples, probs: Float64Array, owner: Int64Array
 ) -> Float64Array:

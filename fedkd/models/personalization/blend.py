@@ -3,6 +3,10 @@
 The intercept corrects for the site's class frequencies (recalibration in the large; Steyerberg et
 al., Statistics in Medicine 23(16), 2004). The weight of the site's own model is selected on its
 out-of-fold predictions, as in stacking (Wolpert, Neural Networks 5(2), 1992).
+
+A small site's labels differ from the student's predictions by chance, and adapting to that would
+only add noise. Both steps therefore start from even odds that the site needs no change, and leave
+the student as far as the site's evidence says (Kass and Raftery, JASA 90(430), 1995).
 """
 
 from __future__ import annotations
@@ -20,7 +24,9 @@ from fedkd.metrics.checks import check_predictions
 MIN_SAMPLES = 20
 NUM_FOLDS = 5
 WEIGHTS = (0.0, 0.25, 0.5, 0.75, 1.0)
-INTERCEPT_STDDEV = 2.0  # of the Gaussian prior, which keeps the logit of an absent class finite
+# Standard deviations of the intercept's Gaussian priors, for a site that differs a little or a lot.
+# Even the wider one keeps the logit of an absent class finite.
+PRIOR_SCALES = (0.5, 2.0)
 MIN_PROBABILITY = 1e-6  # No model can veto a class.
 
 
@@ -129,25 +135,64 @@ def fit_blend(
 
 
 def fit_intercept(probs: FloatArray, y_true: Int64Array) -> tuple[float, ...]:
-    """Return the most probable offset of each class's logit, given the labels.
+    """Return the offset of each class's logit, shrunk as far as the labels leave it in doubt.
+
+    This averages no offset and the best one under each of ``PRIOR_SCALES``, weighted by their
+    posterior probabilities (Bayesian model averaging).
 
     Args:
         probs: Predicted probabilities, shape (num_samples, num_classes).
         y_true: True labels, shape (num_samples,).
     """
-    logits = np.asfortranarray(_log(probs))  # NumPy is slow to reduce a short contiguous axis.
+    floored = np.maximum(probs.astype(np.float64), MIN_PROBABILITY)
+    floored /= floored.sum(axis=1, keepdims=True)
     counts = np.bincount(y_true, minlength=probs.shape[1])
+    fits = [_fit_under_prior(floored, counts, scale) for scale in PRIOR_SCALES]
+    intercepts, log_bayes_factors = map(np.array, zip(*fits, strict=True))
+    return tuple((_posterior(log_bayes_factors) @ intercepts).tolist())
+
+
+def _fit_under_prior(
+    probs: Float64Array, counts: Int64Array, scale: float
+) -> tuple[Float64Array, float]:
+    """Return the most probable intercept, and the prior's log Bayes factor against no intercept.
+
+    The evidence is Laplace's approximation (Bishop, Pattern Recognition and Machine Learning, 2006,
+    equation 4.137).
+
+    Args:
+        probs: Positive probabilities, shape (num_samples, num_classes).
+        counts: The number of labels of each class, shape (num_classes,).
+        scale: The standard deviation of the Gaussian prior.
+    """
 
     def loss(intercept: Float64Array) -> tuple[float, Float64Array]:
-        shifted = logits + intercept
-        peak = shifted.max(axis=1, keepdims=True)  # SciPy's `logsumexp` is slow on small arrays.
-        normalizer = peak + np.log(np.exp(shifted - peak).sum(axis=1, keepdims=True))
-        penalty = intercept / INTERCEPT_STDDEV**2
-        value = normalizer.sum() - counts @ intercept + penalty @ intercept / 2
-        return value, np.exp(shifted - normalizer).sum(axis=0) - counts + penalty
+        # Scaling the probabilities takes one exponential per class, where logits take one per cell.
+        shifted = intercept - intercept.max()
+        factors = np.exp(shifted)
+        normalizer = probs @ factors
+        penalty = intercept / scale**2
+        value = np.log(normalizer).sum() - counts @ shifted + penalty @ intercept / 2
+        return value, factors * ((1 / normalizer) @ probs) - counts + penalty
 
     result = scipy.optimize.minimize(loss, np.zeros(len(counts)), jac=True, method="L-BFGS-B")
-    return tuple(result.x.tolist())
+    fitted = probs * np.exp(result.x - result.x.max())
+    fitted /= fitted.sum(axis=1, keepdims=True)
+    hessian = np.diag(fitted.sum(axis=0)) - fitted.T @ fitted
+    _, log_determinant = np.linalg.slogdet(np.eye(len(counts)) + scale**2 * hessian)
+    return result.x, float(-result.fun - log_determinant / 2)
+
+
+def _posterior(log_bayes_factors: Float64Array) -> Float64Array:
+    """Return the probability of each change to the student. The rest is that of no change.
+
+    Args:
+        log_bayes_factors: The evidence for each change against none, shape (num_changes,). The
+            changes share one half of the prior equally.
+    """
+    log_odds = log_bayes_factors - np.log(len(log_bayes_factors))
+    posterior: Float64Array = scipy.special.softmax(np.append(log_odds, 0.0))
+    return posterior[:-1]
 
 
 def assign_folds(
@@ -183,7 +228,9 @@ def _select_weight(
         for index, weight in enumerate(WEIGHTS):
             probs = Blend(intercept, weight).apply(student[rows], own[rows])
             errors[index] -= _log(probs[np.arange(len(probs)), y_true[rows]]).sum()
-    return max(WEIGHTS[int(errors.argmin())], min_weight)
+    # Select instead of averaging: any weight above 0 makes the site keep and run a second model.
+    own_model_helps = _posterior(errors[0] - errors[1:]).sum() > 0.5
+    return max(WEIGHTS[int(errors.argmin())] if own_model_helps else 0.0, min_weight)
 
 
 def _log(probs: FloatArray) -> Float64Array:

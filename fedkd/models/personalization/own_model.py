@@ -256,6 +256,7 @@ class OwnModel:
         return probs
 
 
+@single_thread()
 def blend_with_own_model(
     student: Classifier, data: Samples, out_of_fold: FloatArray | None
 ) -> Blend:
@@ -273,8 +274,7 @@ def blend_with_own_model(
     """
     if not len(data):
         return Blend()
-    with single_thread():
-        probs = trainer.predict_proba(student, data.inputs)
+    probs = trainer.predict_proba(student, data.inputs)
     folds = assign_folds(data.label, data.group)
     min_weight = classifier_option(student, "min_own_weight") or 0.0
     return fit_blend(probs, data.label, out_of_fold, folds, min_weight=min_weight)

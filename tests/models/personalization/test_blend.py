@@ -3,12 +3,13 @@
 import numpy as np
 import pytest
 from scipy.special import expit
+from scipy.stats import norm
 
 from fedkd.app.report.opening import site_gains
 from fedkd.app.report.site_summary import summarize_sites
 from fedkd.app.report.sites_text import format_sites, print_site, site_findings, site_headline
 from fedkd.metrics.site_scores import compare_on_site
-from fedkd.models.personalization.blend import assign_folds, fit_blend
+from fedkd.models.personalization.blend import assign_folds, fit_blend, fit_intercept
 
 RNG = np.random.default_rng(0)
 SIGNAL, NOISE, OTHER_NOISE = RNG.normal(0, 1.5, (3, 3000))
@@ -28,6 +29,36 @@ def test_intercept_recovers_a_shifted_base_rate():
     blend = fit_blend(probs(SIGNAL + 1), Y)
     assert blend.intercept[1] - blend.intercept[0] == pytest.approx(-2, abs=0.1)
     assert blend.apply(probs(SIGNAL + 1))[:, 1].mean() == pytest.approx(Y.mean(), abs=1e-3)
+
+
+@pytest.mark.parametrize("shift", [0, 1, 3])
+def test_intercept_is_the_posterior_mean_by_numerical_integration(shift):
+    logits, y_true = SIGNAL[:100] - 1 + shift, Y[:100]
+    offsets = np.linspace(-8, 8, 801)  # the difference of two intercepts
+    likelihood = expit((2 * y_true - 1) * (logits + offsets[:, None])).prod(axis=1)
+    prior = sum(norm.pdf(offsets, scale=2**0.5 * scale) * 0.02 / 4 for scale in (0.5, 2))
+    prior[400] += 0.5
+    expected = np.average(offsets, weights=prior * likelihood)
+    assert np.diff(fit_intercept(probs(logits), y_true)) == pytest.approx([expected], abs=0.04)
+
+
+def test_small_sites_that_are_alike_keep_the_student():
+    rng = np.random.default_rng(0)
+    divergences = []
+    for student in rng.dirichlet(np.ones(10), (20, 50)):
+        y_true = rng.multinomial(1, student).argmax(axis=1)
+        personalized = fit_blend(student, y_true).apply(student)
+        divergences.append((student * np.log(student / personalized)).sum(axis=1).mean())
+    assert np.mean(divergences) < 0.01  # A fixed, wide prior loses about 0.09.
+
+
+@pytest.mark.parametrize(("size", "weight"), [(50, 0), (1000, 0.25)])
+def test_own_model_needs_evidence_and_not_just_a_lower_loss(size, weight):
+    # Each fold has 60% positives in one group and 40% in the other. Only the own model sees that.
+    y_true = np.resize([1, 1, 1, 0, 0, 0, 0, 0, 1, 1], size)
+    own = probs(np.resize(np.repeat([1.6, -1.6], 5), size))
+    folds = np.arange(size) // 10 % 5
+    assert fit_blend(np.full((size, 2), 0.5), y_true, own, folds).weight == weight
 
 
 @pytest.mark.parametrize(
