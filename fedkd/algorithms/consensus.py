@@ -76,7 +76,7 @@ class ConsensusRounds(RepeatedDistillation):
         None,
         ge=1,
         description="Maximum teacher epochs on aggregated predictions per round (FedMD's digest). "
-        "The default is 5, or as many as make the model's minimum of steps.",
+        "The default is 5, or as many as make a deep model's minimum of steps.",
     )
     revisit_epochs: int | None = Field(
         None,

@@ -23,7 +23,7 @@ class TeacherRounds:
         samples_per_round: The number of new queries in each round, or None to reuse all of them.
         digest_epochs: The epochs that a teacher trains on the server's soft labels between rounds.
         revisit_epochs: The epochs that it then trains on its private data. For both phases, None
-            stands for five epochs, or as many as make the model's minimum of steps.
+            stands for five epochs, or as many as make a deep model's minimum of steps.
 
     Example:
         >>> TeacherRounds(count=3, samples_per_round=10).queries(2, num_transfer=50)

@@ -53,9 +53,16 @@ DEFAULT_BATCH_SIZE = 64
 Precision = Literal["float32", "bfloat16", "float16"]
 
 SCHEDULE_KEYS = ("epochs", "patience", "validation_fraction", "max_steps")
+DEFAULT_MIN_STEPS = 200
 MIN_OPEN_SET_EPOCHS = 8
 MIN_STEPS_PER_EPOCH = 25
 MAX_PASSES_PER_EPOCH = 2
+
+
+def epochs_field(default_epochs: int, min_steps: int = DEFAULT_MIN_STEPS) -> Any:
+    """Return a model's ``epochs`` setting, whose description gives these defaults."""
+    defaults = f"The default is {default_epochs}, or as many as make {min_steps} steps."
+    return Field(None, description=f"Maximum training epochs. {defaults}")
 
 
 def min_fine_tuning_steps(epoch_steps: int, epochs: int = 1) -> int:
@@ -223,8 +230,8 @@ class TrainableModel(ModelConfig):
 
     Attributes:
         default_epochs: The maximum number of epochs if ``epochs`` is not set.
-        default_min_steps: If ``epochs`` is not set, training takes at least this many optimizer
-            steps, because the epochs of a small dataset are too short to train a deep network.
+        default_min_steps: The defaults of ``epochs`` and ``patience`` do not end training before
+            this many optimizer steps; see :meth:`required_steps`.
         cosine_decay: Whether to use a cosine learning rate schedule even without ``max_steps``.
         uses_gradients: Whether it can minimize any loss. If not, it is a
             :class:`SoftLabelClassifier`.
@@ -244,7 +251,7 @@ class TrainableModel(ModelConfig):
     """
 
     default_epochs: ClassVar[int] = 60
-    default_min_steps: ClassVar[int] = 0
+    default_min_steps: ClassVar[int] = DEFAULT_MIN_STEPS
     cosine_decay: ClassVar[bool] = False
     uses_gradients: ClassVar[bool] = True
     needs_smoke_test: ClassVar[bool] = True
@@ -255,7 +262,7 @@ class TrainableModel(ModelConfig):
     max_epoch_samples: ClassVar[int | None] = None
     max_small_samples: ClassVar[int] = 0
 
-    epochs: Epochs = Field(None, description=f"Maximum training epochs (default {default_epochs}).")
+    epochs: Epochs = epochs_field(default_epochs)
     learning_rate: LearningRate = 0.001
     weight_decay: WeightDecay = 0.01
     batch_size: BatchSize = DEFAULT_BATCH_SIZE
@@ -286,12 +293,25 @@ class TrainableModel(ModelConfig):
     def required_steps(self, epoch_steps: int) -> int:
         """Return the steps before which neither ``max_epochs`` nor ``patience`` ends training.
 
-        It is 0 if ``epochs`` is set, even to the default number: a user's limit is never exceeded.
+        An epoch of a small dataset has only a step or two. A few epochs without a gain then mean
+        nothing, and all of them together are too short to train a model or to settle the running
+        statistics of BatchNorm. If ``epochs`` is set, even to the default number, it is never
+        exceeded. For a ``patience`` that is set, see :attr:`has_strict_patience`.
 
         Args:
             epoch_steps: The number of steps in one pass over the data.
         """
-        return self.default_min_steps if self.epochs is None else 0
+        is_brief_phase = self._phase_epochs is not None and not self.is_deep
+        if self.is_fine_tuned or is_brief_phase:  # Both only adjust weights that are trained.
+            return 0
+        if self.epochs is None:
+            return self.default_min_steps
+        return min(self.default_min_steps, self.epochs * epoch_steps)
+
+    @property
+    def has_strict_patience(self) -> bool:
+        """Whether the user has set ``patience``, which may then end training at any step."""
+        return bool(self.changed_keys(["patience"]))
 
     @property
     def has_hidden_layer(self) -> bool:
@@ -342,7 +362,7 @@ class TrainableModel(ModelConfig):
     def with_default_epochs(self, epochs: int) -> Self:
         """Return settings for a training phase whose number of epochs is one of fedkd's defaults.
 
-        Unlike :meth:`with_epochs`, this keeps the model's minimum number of steps.
+        Unlike :meth:`with_epochs`, this keeps a deep model's minimum number of steps.
         """
         settings = self.model_copy(update={"epochs": None, "max_steps": None})
         settings._phase_epochs = epochs
@@ -375,7 +395,9 @@ class TrainableModel(ModelConfig):
     def fixed_steps(self, num_samples: int) -> int:
         """Return the length of a fixed schedule that fits ``num_samples`` samples."""
         epoch_steps = math.ceil(num_samples / self.batch_size)
-        return max(self.required_steps(epoch_steps), self.max_epochs * epoch_steps)
+        # No validation set picks the checkpoint here, so more steps could overfit a shallow model.
+        min_steps = self.required_steps(epoch_steps) if self.is_deep else 0
+        return max(min_steps, self.max_epochs * epoch_steps)
 
     def open_set_steps(self, num_samples: int) -> int:
         """Return the length of an open-set model's schedule, too short to memorize its samples."""

@@ -44,7 +44,6 @@ from fedkd.models.training.trainer import (
 )
 from fedkd.transport.ground_cost import LabelSpace
 
-MIN_STEPS = 120  # on a few hundred samples, the default epochs and patience are too few steps
 ROUND_STEPS = 200  # of a student in an anchored round, and twice as many for student 0
 ROUND_SAMPLES = 6000  # With more private samples, those steps grow with their square root.
 MAX_STEP_GROWTH = 10  # Clients declare their sizes, so one could otherwise set the server's work.
@@ -85,15 +84,6 @@ class StudentSetup:
     positive: int = 1
     num_private: int = 0
     features: dict[str, ModelInputs] = field(default_factory=dict, repr=False)
-
-    @property
-    def settings(self) -> TrainableModel:
-        """The hyperparameters, with ``bow``'s default epochs extended on a small transfer set."""
-        model = self.model
-        if model.model != "bow" or model.changed_keys(["epochs"]):
-            return model
-        epochs = max(model.max_epochs, min_epochs(len(self.transfer), model.batch_size))
-        return model.model_copy(update={"epochs": epochs})
 
     def for_round(self) -> StudentSetup:
         """Return a copy with the short, fixed schedule of anchored rounds, unless one is set.
@@ -139,11 +129,6 @@ class StudentSetup:
         return inputs if len(indices) == len(inputs) else Subset(inputs, indices)
 
 
-def min_epochs(num_samples: int, batch_size: int) -> int:
-    """Return the number of epochs that make about ``MIN_STEPS`` optimizer steps."""
-    return MIN_STEPS // max(1, math.ceil(num_samples / batch_size))
-
-
 @single_thread()
 @torch.enable_grad()
 def fit_student(
@@ -180,7 +165,7 @@ def fit_student(
     train, val = setup.samples.split(predictions) if subset is None else (subset, subset[:0])
     data = setup.transfer_inputs(student, train)
     loss = _checked_loss(method, targets)
-    settings = setup.settings
+    settings = setup.model
 
     def fit_stage(
         trained: Classifier,

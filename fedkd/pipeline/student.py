@@ -298,7 +298,7 @@ def _match_confidence(
     """
     train, val = setup.samples.split(predictions)
     if not len(val):
-        val = train[validation_indices(len(train), setup.settings, setup.seed)]
+        val = train[validation_indices(len(train), setup.model, setup.seed)]
     # The user sums the subclass outputs of their own module, at the temperature that they expect.
     has_fixed_layout = setup.model.fixed_outputs and targets.layout != DEFAULT_LAYOUT
     if not len(val) or has_fixed_layout:

@@ -28,6 +28,7 @@ from fedkd.models.base import (
     MaxLength,
     Precision,
     ValidationFraction,
+    epochs_field,
 )
 from fedkd.models.determinism import fork_rng
 from fedkd.models.frozen_features import FeatureClassifier, Head
@@ -59,7 +60,7 @@ class EncoderModel(ShallowModel):
     default_epochs = 20
 
     model: Literal["encoder"] = "encoder"
-    epochs: Epochs = Field(None, description=f"Maximum training epochs (default {default_epochs}).")
+    epochs: Epochs = epochs_field(default_epochs)
     learning_rate: LearningRate = automatic(
         0.002,
         "Initial learning rate of `sgd`. If unset, 0.002, or 0.005 with a hidden layer.",

@@ -79,8 +79,9 @@ class MinibatchLoop:
             lr_scales=lr_scales,
         )
         self.epoch_steps = math.ceil(settings.epoch_size(len(self.indices)) / settings.batch_size)
-        self.min_epochs = math.ceil(settings.required_steps(self.epoch_steps) / self.epoch_steps)
-        num_epochs = max(settings.max_epochs, self.min_epochs)
+        required_epochs = math.ceil(settings.required_steps(self.epoch_steps) / self.epoch_steps)
+        self.min_epochs = 0 if settings.has_strict_patience else required_epochs
+        num_epochs = max(settings.max_epochs, required_epochs)
         self.steps = settings.max_steps or num_epochs * self.epoch_steps
 
     def run(

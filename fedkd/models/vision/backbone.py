@@ -73,7 +73,11 @@ class BackboneModel(TrainableModel):
         None, le=MAX_IMAGE_SIZE, description="Input size, if not the model's own."
     )
     hidden_size: int = Field(0, ge=0, description="Hidden size of the head, or 0 if it is linear.")
-    epochs: Epochs = Field(None, description="Maximum epochs (default 20, or 4 if fine-tuning).")
+    epochs: Epochs = Field(
+        None,
+        description="Maximum epochs. The default is 4 if fine-tuning, and otherwise 20, or as many "
+        f"as make {TrainableModel.default_min_steps} steps.",
+    )
     learning_rate: LearningRate = automatic(
         0.003, "Initial learning rate. If unset, 0.003, or 1e-5 in fine-tuning."
     )

@@ -19,7 +19,7 @@ from fedkd._utils.seeds import derive_seed
 from fedkd.config import PositiveInt
 from fedkd.models import serialization as files
 from fedkd.models.allocation import limit_to
-from fedkd.models.base import Epochs, LearningRate, StepConfig, TrainableModel
+from fedkd.models.base import Epochs, LearningRate, StepConfig, TrainableModel, epochs_field
 from fedkd.models.determinism import fork_rng
 from fedkd.models.featurized import ModelInputs
 from fedkd.models.prefetch import to_device
@@ -40,11 +40,7 @@ class CNN(TrainableModel):
     default_min_steps = 100
 
     model: Literal["cnn"] = "cnn"
-    epochs: Epochs = Field(
-        None,
-        description=f"Maximum training epochs. The default is {default_epochs}, or as many as make "
-        f"{default_min_steps} steps.",
-    )
+    epochs: Epochs = epochs_field(default_epochs, default_min_steps)
     learning_rate: LearningRate = 0.004
     channels: tuple[PositiveInt, ...] = Field(
         (16, 32), description="Output channels of each convolution, or [] for an MLP on pixels."

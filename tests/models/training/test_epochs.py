@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from types import SimpleNamespace
+
 import numpy as np
 import pytest
 from torch import nn
@@ -9,7 +11,9 @@ from torch import nn
 import fedkd
 from fedkd.app.scenario.load import load_scenario
 from fedkd.cache.keys import digest
+from fedkd.distillation.students import ModuleConfig
 from fedkd.models import MODELS, parse_model
+from fedkd.models.featurized import VectorInputs
 from fedkd.models.training.minibatches import MinibatchLoop
 
 IMAGES = np.random.default_rng(0).integers(256, size=(150, 8, 8), dtype=np.uint8)
@@ -70,6 +74,49 @@ def test_default_epochs_keep_the_minimum_of_steps(tmp_path, schedules, model, mi
     run_fedmd(tmp_path, model, **{"algorithm.revisit_epochs": 2})
     assert [steps for title, _, steps in schedules if title == "phase"] == [minimum, 2] * 2
     assert min(steps for title, _, steps in schedules if title != "phase") == minimum
+
+
+def steps_without_a_gain(monkeypatch, settings):
+    """Count the steps of training with ten per epoch, if the validation loss never falls."""
+    steps = []
+    monkeypatch.setattr(MinibatchLoop, "step", lambda _, index, batch: steps.append(index))
+    inputs = VectorInputs(np.zeros((10 * settings.batch_size, 1), np.float32))
+    classifier = SimpleNamespace(module=nn.Linear(1, 2))
+    loop = MinibatchLoop(classifier, inputs, None, settings, np.arange(len(inputs)))
+    loop.run(lambda: 1.0, 0, None)
+    return len(steps)
+
+
+@pytest.mark.parametrize(
+    ("settings", "expected"),
+    [({}, 200), ({"epochs": 99}, 200), ({"epochs": 15}, 150), ({"patience": 2}, 20)],
+)
+@pytest.mark.parametrize(
+    "model",
+    [
+        {"model": "mlp"},
+        {"model": "bow", "solver": "sgd"},
+        {"model": "encoder", "name": "any", "solver": "sgd"},
+        {"model": "backbone", "name": "any"},
+        {"model": "module", "factory": "any"},
+        None,  # a module that is passed to `distill`
+    ],
+)
+def test_only_written_limits_stop_training_before_the_minimum_of_steps(
+    monkeypatch, model, settings, expected
+):
+    config = (
+        MODELS.parse(model | settings, "student") if model else ModuleConfig(model=None, **settings)
+    )
+    assert steps_without_a_gain(monkeypatch, config) == expected
+
+
+def test_minimum_of_steps_leaves_short_schedules_of_shallow_and_pretrained_models():
+    bow = MODELS.parse({"model": "bow", "batch_size": 50}, "teacher")
+    assert bow.for_client(100, 2).max_steps == 8 * 2
+    assert bow.with_default_epochs(5).required_steps(2) == 0
+    tuned = MODELS.parse({"model": "backbone", "name": "any", "fine_tune": True}, "student")
+    assert tuned.with_default_epochs(1).required_steps(2) == 0
 
 
 def test_exported_job_keeps_the_minimum_of_steps(tmp_path, schedules):
