@@ -265,6 +265,7 @@ def distill(
             label_maps=label_maps or {},
             order_matters=cost is not None,
             batch_size=config.batch_size,
+            num_generated=num_generated,
         )
         limitations = method.limitations(
             num_classes=len(classes),

@@ -11,7 +11,12 @@ from fedkd._utils.arrays import Float32Array
 from fedkd._utils.logs import warn_all
 from fedkd._utils.progress import track
 from fedkd.data.samples import format_truncated
-from fedkd.distillation.teachers import check_numbering, infer_classes, predict_teacher
+from fedkd.distillation.teachers import (
+    check_numbering,
+    check_tokenizers,
+    infer_classes,
+    predict_teacher,
+)
 from fedkd.errors import ArgumentError, ArgumentTypeError, Notice
 from fedkd.models.teachers.base import NamedProbs
 from fedkd.models.teachers.class_names import Names, are_placeholders, as_names, match_classes
@@ -27,6 +32,7 @@ def query_teachers(
     label_maps: Mapping[Any, Any],
     order_matters: bool,
     batch_size: int,
+    num_generated: int = 0,
 ) -> tuple[Names, Float32Array]:
     """Run all teachers on the transfer set, and align their classes.
 
@@ -38,6 +44,7 @@ def query_teachers(
         label_maps: As in ``distill``.
         order_matters: Whether the classes must have an unambiguous order.
         batch_size: The most samples that a teacher that is an ``nn.Module`` gets at once.
+        num_generated: The number of augmented samples, which come last.
 
     Returns:
         The classes, and probabilities of shape (num_samples, num_teachers, num_classes).
@@ -55,6 +62,7 @@ def query_teachers(
         name: predict_teacher(teacher, inputs, transfer, keys[name], batch_size)
         for name, teacher in track(teachers.items(), "teachers")
     }
+    warn_all(check_tokenizers(teachers, inputs[: len(inputs) - num_generated]))
     unmapped = {keys[name]: output for name, output in outputs.items() if not maps[name]}
     warn_all(check_numbering(unmapped))
     classes = classes or infer_classes(unmapped, order_matters=order_matters)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import shutil
+import warnings
 from string import ascii_lowercase
 
 import numpy as np
@@ -129,6 +130,20 @@ def test_shared_encoder_gets_one_warning_whose_figures_are_not_shared(bert, tmp_
     (warning,) = text_loss(plan.warnings)
     assert (warning.details["role"], warning.details["unknown"]) == ("teacher and student", 1)
     assert not any(map(str.isdigit, warning.shareable))
+
+
+@pytest.mark.parametrize("route", ["folder", "pipeline", "zero-shot"])
+def test_distill_checks_the_tokenizers_of_its_teachers(bert, route):
+    teacher = bert
+    if route == "pipeline":
+        teacher = pipeline("text-classification", bert)
+    elif route == "zero-shot":
+        teacher = pipeline("zero-shot-classification", bert, candidate_labels=["a", "b"])
+    for texts, expected in ((TEXTS, [LOSS | {"role": "teachers['x']"}]), (["a b", "b"] * 2, [])):
+        with warnings.catch_warnings(record=True, action="always") as caught:
+            fedkd.distill({"x": teacher}, texts, {"max_steps": 1}, method="cross-entropy")
+        notices = text_loss(warning.message.args[0] for warning in caught)
+        assert [notice.details for notice in notices] == expected
 
 
 def test_deployed_client_checks_its_teacher_and_the_jobs_student(bert, tmp_path):

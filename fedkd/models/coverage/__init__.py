@@ -73,8 +73,7 @@ def check_coverage(
         sites: The inputs of each site or file by name, which must have the same schema.
         labels: Their class indices, shape (num_samples,), which help to detect swapped codes.
         others: Datasets that are not compared with the sites, such as the transfer set itself.
-        texts: The models whose loss of text to measure. Those that share a checkpoint get one
-            notice.
+        texts: The models for :func:`check_texts`.
 
     Returns:
         One warning per kind of problem. Notices without a ``code`` only report that a model loses
@@ -96,8 +95,16 @@ def check_coverage(
             findings += type(next(iter(datasets.values()))).check_coverage(
                 reference, datasets, known
             )
-    notices = group_findings(findings)
-    for use in _merge_uses(use for use in texts if use.can_lose_text):
+    return group_findings(findings) + check_texts(texts)
+
+
+def check_texts(uses: Iterable[TextUse]) -> list[Notice]:
+    """Measure how much text each model loses. Those that share a checkpoint get one notice.
+
+    The result describes the texts, as that of :func:`check_coverage` does.
+    """
+    notices: list[Notice] = []
+    for use in _merge_uses(use for use in uses if use.can_lose_text):
         from fedkd.models.coverage.text_loss import (  # noqa: PLC0415  # slow import
             measure_text_loss,
         )

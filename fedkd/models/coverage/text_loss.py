@@ -137,7 +137,8 @@ def _truncation_remedy(role: str, model: ModelConfig | Classifier, texts: list[s
     if role == "encoder":  # Topic models have no setting for the length.
         return "Split the documents into shorter ones, or use an encoder that reads more."
     if not isinstance(model, ModelConfig):
-        return "Shorten the texts, or train a student with a higher `max_length`."
+        remedy = "train a student" if role == "student" else "use a model"
+        return f"Shorten the texts, or {remedy} with a higher `max_length`."
     # `data.context_turns` puts the utterance first, and its context after it.
     loaded = any(SEPARATOR in text for text in texts) and _load_tokenizer(model, texts)
     if loaded and loaded[0].truncation_side == "left":

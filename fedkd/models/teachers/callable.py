@@ -131,6 +131,14 @@ def as_function(model: Any) -> Any:
     return getattr(model, "predict_proba", model)
 
 
+def find_text_classifier(model: Any) -> text_classifier.TextClassifier | None:
+    """Return the network and tokenizer with which a pipeline or an adapter reads texts, if any."""
+    function = as_function(model)
+    if isinstance(function, partial) and function.func is text_classifier.predict_zero_shot:
+        return text_classifier.from_pipeline(model, {})
+    return function if type(function) is text_classifier.TextClassifier else None
+
+
 def _is_stock(pipeline: Any) -> bool:
     """Whether a pipeline is no more than a PyTorch model and its tokenizer."""
     is_subclass = not type(pipeline).__module__.startswith("transformers.")

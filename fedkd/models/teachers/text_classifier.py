@@ -43,6 +43,11 @@ class TextClassifier:
     options: Mapping[str, Any] = field(default_factory=dict)
     device: torch.device | None = None
 
+    @property
+    def max_tokens(self) -> int:
+        """The number of tokens after which a text is truncated."""
+        return token_limit(self.tokenizer, self.module.config, self.options.get("max_length"))
+
     def logits(self, texts: Sequence[Any]) -> Tensor:
         """Return the float64 logits of texts or text pairs, shape (num_samples, num_outputs)."""
         return self._run(texts, self.module.config.num_labels, lambda logits: logits)
@@ -85,8 +90,7 @@ class TextClassifier:
 
     def _batches(self, samples: Sequence[Any]) -> Iterator[tuple[Any, dict[str, Any]]]:
         """Yield the positions of each batch's samples, and the model's arguments for them."""
-        limit = token_limit(self.tokenizer, self.module.config, self.options.get("max_length"))
-        options = {**self.options, "max_length": limit, "padding": False}
+        options = {**self.options, "max_length": self.max_tokens, "padding": False}
         options.pop("truncation", None)  # `unpadded_batches` always truncates.
         return unpadded_batches(self.tokenizer, samples, self.batch_size, **options)
 

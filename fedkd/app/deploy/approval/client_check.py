@@ -36,7 +36,7 @@ from fedkd.federation.privacy.config import (
 from fedkd.federation.privacy.description import describe_guarantee, describe_limit
 from fedkd.federation.privacy.policy import POLICY_FILE, check_policy, check_teacher
 from fedkd.models import is_pretrained, parse_teacher
-from fedkd.models.coverage import TextUse, check_coverage
+from fedkd.models.coverage import TextUse, check_coverage, check_texts
 
 
 def size_key(policy: PrivacyPolicy) -> str:
@@ -160,7 +160,7 @@ def _check_texts(folder: Path, settings: ClientSettings, inputs: Inputs) -> list
     with chdir(folder):
         if settings.topics is None:
             use = TextUse("teacher", parse_teacher(settings.teacher, "teacher"), inputs.as_text())
-            notices = check_coverage({}, {}, texts=[use])
+            notices = check_texts([use])
         else:  # This imports the topic models, which other clients do not need.
             from fedkd.app.prepare.topic_data import check_encoders  # noqa: PLC0415
 

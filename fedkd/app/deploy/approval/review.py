@@ -36,7 +36,7 @@ from fedkd.federation.releases.replies import Description
 from fedkd.federation.run_directory import MODEL_DIR
 from fedkd.models import parse_model, parse_teacher
 from fedkd.models.architecture import describe_round_model
-from fedkd.models.coverage import TextUse, check_coverage
+from fedkd.models.coverage import TextUse, check_coverage, check_texts
 from fedkd.results.formatting import format_epsilon
 from fedkd.results.stored_settings import flatten_keys
 
@@ -359,7 +359,7 @@ def describe_student_coverage(plan: JobPlan) -> list[str]:
                 student = TextUse("student", model, plan.private.text)
                 teacher = TextUse("teacher", parse_teacher(plan.settings.teacher, "teacher"))
                 if student.checkpoint not in (None, teacher.checkpoint):
-                    notices += check_coverage({}, {}, texts=[student])
+                    notices += check_texts([student])
     except Exception as error:  # The job's models are untrusted.
         return [_coverage_failure(error)]
     return _list_findings(plan, notices)
