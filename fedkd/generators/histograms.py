@@ -17,6 +17,7 @@ SPECIAL_DISCOVERY_RATE = 0.005  # for cells that are empty in most columns
 MAX_TILT_STEPS = 30
 TILT_TOLERANCE = 1e-3  # in standard deviations of the values
 MIN_PENALTY = 0.01  # keeps a tilt finite if no occupied cell lies beyond the mean
+MAX_NARROWING = 8.0  # of a tilt, which then leaves a quarter of a normal distribution's width
 MIN_STDDEVS = 2.0  # of a difference that is not taken for noise
 MIN_HIDDEN_SHARE = 0.1  # of the rows. Less is not worth samples in cells that may be empty.
 MIN_NOISE = 1e-3  # keeps the scores of exact counts finite
@@ -78,6 +79,8 @@ class Marginal:
         pooled = np.average(self.probs, axis=0, weights=sizes)
         spread = pooled @ np.square(values - pooled @ values) + 1e-12
         own_variance = self.sum_features(values[:, None], counts)[1].item()
+        # Rows that no resolved cell accounts for are spread evenly, but could lie anywhere.
+        own_variance += spread * np.square(sizes * self.probs[:, ~self.resolved].sum(axis=1))
         own_variance = np.minimum(own_variance, spread * sizes**2) + 1e-12
         # This penalty gives each of the two estimates the weight of its precision.
         penalty = spread * (variance / own_variance + MIN_PENALTY)
@@ -102,6 +105,44 @@ class Marginal:
             with np.errstate(divide="ignore"):
                 probs = scipy.special.softmax(np.log(self.probs) + np.outer(tilts, values), axis=1)
         return replace(self, probs=probs)
+
+    def limit_variance(
+        self, values: Float64Array, squares: float, stddev: float, counts: Float64Array
+    ) -> Marginal:
+        """Narrow all classes alike, if they are wider than the column's second moment allows.
+
+        Noise flattens a histogram, so that its classes seem to fill the column's whole range. The
+        second moment is one sum over all classes and cells, and is far more precise.
+
+        Args:
+            values: The value of each cell, in [-1, 1], shape (num_cells,).
+            squares: The noisy sum of their squares over all classes.
+            stddev: The standard deviation of that noise.
+            counts: Class sizes, shape (num_classes,).
+        """
+        present = self.probs[:, :-1]  # Missing values are no tail.
+        means = self.probs @ values
+        distances = np.square(values - means[:, None])
+        within = squares - counts @ (means**2 + self.probs[:, -1] * distances[:, -1])
+        limit = max(within, 0) + stddev  # Too narrow queries would do more harm than too wide ones.
+        distances = distances[:, :-1]
+        scores = distances / ((present * distances).sum(axis=1, keepdims=True) + 1e-12)
+        with np.errstate(divide="ignore"):
+            logits = np.log(present + 1e-100 * ~present.any(axis=1, keepdims=True))
+
+        def narrow(tilt: float) -> Float64Array:
+            shares = scipy.special.softmax(logits - tilt * scores, axis=1)
+            return np.asarray(shares * present.sum(axis=1, keepdims=True))
+
+        def excess(tilt: float) -> float:
+            return float(counts @ (narrow(tilt) * distances).sum(axis=1) - limit)
+
+        if excess(0) <= 0:
+            return self
+        tilt = MAX_NARROWING
+        if excess(tilt) < 0:
+            tilt = scipy.optimize.brentq(excess, 0, tilt, rtol=TILT_TOLERANCE)
+        return replace(self, probs=np.column_stack([narrow(tilt), self.probs[:, -1]]))
 
 
 def estimate_marginals(

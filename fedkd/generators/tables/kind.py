@@ -451,17 +451,30 @@ class TableKind(TableLayout):
             sizes = sums[0].clip(0)
         marginals = estimate_marginals(self.columns, histograms, counts, noise)
         direct_sums = {}
-        gram_noise = stddev * self.gram.resolution
+        gram = np.zeros((0, 0))
+        if self.gram.dim:
+            gram = self.gram.decode(total["moments"]) / FEATURE_SCALE**2
+        gram_noise = stddev * self.gram.resolution / FEATURE_SCALE**2
         if self._num_sums:
             # The sites do not send their gaps and weights, so those of all rows stand in for them.
             gaps = self._gaps(np.concatenate([counts @ marginal.probs for marginal in marginals]))
             stddevs = self._stddevs(gaps, min(counts.sum() / max(sizes.sum(), 1), 1))
             gram_noise = stddev * self.gram.decode(stddevs["moments"] / self.perturbation_stddev)
+            gram_noise /= FEATURE_SCALE**2
             errors = stddevs["sums"] / self.perturbation_stddev / SUM_SCALE  # relative to `noise`
+            starts = np.cumsum([0, *(table.shape[1] for table in self.features)])
             for index, own, error in zip(self._summed, sums[2:], errors[2:], strict=True):
                 values = self._positions(index)
                 marginal = marginals[index]
-                marginals[index] = marginal.match_sums(values, own, (noise * error) ** 2, counts)
+                matched = marginal.match_sums(values, own, (noise * error) ** 2, counts)
+                if self.features[index].size:
+                    square = starts[index], starts[index]
+                    from_means = 2 * noise * error * np.linalg.norm(matched.probs @ values)
+                    uncertainty = math.hypot(gram_noise[square], from_means)
+                    narrow = matched.limit_variance(values, gram[square], uncertainty, counts)
+                    if narrow is not matched:  # That has moved the means of skewed classes.
+                        matched = narrow.match_sums(values, own, (noise * error) ** 2, counts)
+                marginals[index] = matched
                 # A column of few values has about as precise a sum in its histogram.
                 share = error**2 / (error**2 + values @ values)
                 combined = (1 - share) * own + share * marginal.histograms @ values
@@ -469,11 +482,7 @@ class TableKind(TableLayout):
                 direct_sums[index] = FeatureSums(combined, np.array(variance))
         blocks = [self._moments(block, marginals, counts, direct_sums) for block in self._blocks]
         if self.gram.dim:
-            blocks[0] = replace(
-                blocks[0],
-                gram=self.gram.decode(total["moments"]) / FEATURE_SCALE**2,
-                gram_noise=gram_noise / FEATURE_SCALE**2,
-            )
+            blocks[0] = replace(blocks[0], gram=gram, gram_noise=gram_noise)
         loadings = np.zeros(self.parameter_shapes["loadings"])
         orders = [np.arange(cells.size, dtype=np.float64) for cells in self.columns]
         latents = np.add.outer(2 * np.array(self._blocks[0]), [0, 1]).ravel()

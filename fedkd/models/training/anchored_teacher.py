@@ -3,9 +3,10 @@
 With the student's probabilities f at the temperature T, and the client's share s of all training
 samples, the teacher minimizes::
 
-    T² · mean over queries of CE(f, teacher at T)  +  3 s · mean over its own samples of CE
+    T² · mean over anchors of CE(f, teacher at T)  +  3 s · mean over its own samples of CE
 
-The first term, the anchor, stands in for the other clients' data. See
+The first term, the anchor, stands in for the other clients' data. Its samples are the queries and,
+if the client is one of many, its own samples too; see :func:`own_anchor_weight`. See
 :mod:`fedkd.aggregation.anchored_targets` for how the server combines the teachers.
 """
 
@@ -39,10 +40,12 @@ from fedkd.models.training.minibatches import MinibatchLoop, train_without_noise
 from fedkd.models.training.trainer import LossFunction, predict_logits
 
 PRIVATE_WEIGHT = 3.0
+MAX_OWN_ANCHOR_WEIGHT = float(__import__('os').environ.get('OWN',0.3))
 PRIVATE_BATCH_FRACTION = 0.25
 REFINING_PRIVATE_FRACTION = 0.5  # Smaller steps need fewer queries to hold the teacher in place.
 MIN_STEPS = 120
 WARMUP_STEPS = 5  # The first steps of Adam move every weight, and the server sums all such errors.
+NO_LABEL = -100  # of a query. PyTorch's cross-entropy ignores it.
 DAMPING = 1e-3  # added to the curvature of a Newton step, which vanishes for a confident student
 
 
@@ -61,6 +64,20 @@ def anchored_schedule(settings: TrainableModel, num_samples: int) -> tuple[int, 
     min_steps = min_fine_tuning_steps(epoch_steps) if settings.is_fine_tuned else MIN_STEPS
     num_steps = settings.max_steps or max(epoch_steps, min_steps)
     return num_steps, (max(1, settings.batch_size - num_private), num_private)
+
+
+def own_anchor_weight(share: float) -> float:
+    """Return the part of the anchor that lies on a client's own samples, and not on the queries.
+
+    Where real samples differ from the queries, only this part restrains a teacher. Without it, each
+    of K teachers would correct the whole error there, and their sum would overshoot K-fold. A
+    client with a third of the data needs none. Compare the safe sum of CoCoA+ (Ma et al., 2015).
+
+    Example:
+        >>> [round(own_anchor_weight(share), 2) for share in (0.5, 0.1, 0.001)]
+        [0.0, 0.21, 0.3]
+    """
+    return MAX_OWN_ANCHOR_WEIGHT * max(0.0, 1 - PRIVATE_WEIGHT * share)
 
 
 @dataclass(frozen=True)
@@ -95,13 +112,12 @@ class AnchoredTask:
         """
         inputs = self._featurize(student)
         settings = settings.for_refinement()
-        if settings.is_refining:  # Its few steps read only some queries, so the rest are skipped.
+        if settings.is_refining:  # Its few steps read only some samples, so the rest are skipped.
             drawn = np.unique(self._batches(inputs, settings))
-            drawn = drawn[drawn < len(self.queries)]
-            anchor = np.zeros((len(self.queries), student.num_classes))
+            anchor = np.zeros((len(inputs), student.num_classes))
             anchor[drawn] = predict_logits(student, Subset(inputs, drawn))
         else:
-            anchor = predict_logits(student, self._queries(inputs))
+            anchor = predict_logits(student, inputs)
         self._fit(student, inputs, settings, anchor, offsets=None)
         return softmax(predict_logits(student, self._queries(inputs)), self.temperature)
 
@@ -138,7 +154,7 @@ class AnchoredTask:
         layer = output_layer(correction.module)
         head = [] if layer is None else list(layer.parameters())
         inputs = self._featurize(correction)
-        anchor = offsets[: len(self.queries)]
+        anchor = offsets
         # The correction must start at zero. Zeros in the output layer would block every gradient if
         # it is frozen, and those of a table network's linear path, whose weights are zero too.
         is_trainable = all(weight.requires_grad for weight in head)
@@ -211,22 +227,26 @@ class AnchoredTask:
     def _loss(
         self, anchor: Float64Array, offsets: Float64Array | None, private_fraction: float
     ) -> LossFunction:
-        """Return the objective for batches in which this fraction of the samples is private."""
+        """Return the objective for batches in which this fraction of the samples is private.
+
+        ``anchor`` has the student's logits on the queries and then on the private samples.
+        """
         counts = len(self.queries), len(self.labels)
-        one_hot = np.equal.outer(self.labels, np.arange(anchor.shape[1]))
-        targets = np.concatenate([softmax(anchor, self.temperature), one_hot])
-        anchor_weight = self.temperature**2 / (1 - private_fraction)
-        private_weight = PRIVATE_WEIGHT * self.share / private_fraction
-        targets *= np.repeat([anchor_weight, private_weight], counts)[:, None]
-        temperatures = np.repeat([self.temperature, 1.0], counts)[:, None]
-        weighted, divisors = (torch.from_numpy(array).float() for array in (targets, temperatures))
+        own = own_anchor_weight(self.share)
+        weights = np.repeat([(1 - own) / (1 - private_fraction), own / private_fraction], counts)
+        targets = self.temperature**2 * weights[:, None] * softmax(anchor, self.temperature)
+        soft_labels = torch.from_numpy(targets).float()
+        labels = torch.from_numpy(np.pad(self.labels, (counts[0], 0), constant_values=NO_LABEL))
+        label_weight = PRIVATE_WEIGHT * self.share / private_fraction
         base = None if offsets is None else torch.from_numpy(offsets).float()
 
         def loss(logits: Tensor, indices: Tensor) -> Tensor:
             if base is not None:
                 logits = logits + take_rows(base, indices, logits.device)
-            logits = logits / take_rows(divisors, indices, logits.device)
-            return functional.cross_entropy(logits, take_rows(weighted, indices, logits.device))
+            soft, hard = (take_rows(all_, indices, logits.device) for all_ in (soft_labels, labels))
+            on_labels = functional.cross_entropy(logits, hard, reduction="sum") / len(logits)
+            on_anchors = functional.cross_entropy(logits / self.temperature, soft)
+            return on_anchors + label_weight * on_labels
 
         return loss
 

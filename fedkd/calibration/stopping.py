@@ -1,0 +1,64 @@
+"""Decide from the held-out loss whether the rounds go on, and with how large a step."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+PATIENCE = 2  # rounds in a row without a gain
+
+
+@dataclass
+class EarlyStopping:
+    """Stop once validation shows that little is left to gain, and slow down after each setback.
+
+    One worse round shows little: it may have overshot, or the few held-out samples may dislike it
+    by chance. So the rounds go on, and stop after ``PATIENCE`` in a row without a gain. A round
+    whose change is measurably close to zero is evidence enough on its own.
+
+    A client that lies about its loss can end the rounds or shorten their steps. It cannot lengthen
+    a step, or add a round to those that the others approved.
+
+    Attributes:
+        num_setbacks: The rounds that raised the loss.
+        num_stalled: The rounds since the last gain, each counted by the share of its teachers.
+
+    Example:
+        >>> rule = EarlyStopping()
+        >>> rule.update(gain=-0.1, negligible=0.001)
+        >>> rule.should_stop, rule.step_factor
+        (False, 0.5)
+        >>> rule.update(gain=0.0005, negligible=0.001)
+        >>> rule.should_stop
+        True
+    """
+
+    num_setbacks: int = 0
+    num_stalled: float = 0.0
+
+    def update(
+        self, gain: float, negligible: float, *, error: float = 0.0, share: float = 1.0
+    ) -> None:
+        """Record a round.
+
+        Args:
+            gain: The previous student's held-out loss minus this one's, in nats per sample.
+            negligible: A smaller gain is not worth a round. It is 0 if too few samples are held out
+                to measure so small a one.
+            error: The standard error of ``gain``, if only a sample of the clients validates.
+            share: The fraction of the clients that taught. The others' data could still help.
+        """
+        self.num_setbacks += gain < -error
+        if gain > negligible:
+            self.num_stalled = 0.0
+        else:
+            self.num_stalled += share * (PATIENCE if abs(gain) + error < negligible else 1)
+
+    @property
+    def should_stop(self) -> bool:
+        """Whether another round is unlikely to pay."""
+        return self.num_stalled >= PATIENCE
+
+    @property
+    def step_factor(self) -> float:
+        """Multiplies the step size. Unlike halving, this decay never freezes (Kesten, 1958)."""
+        return 1 / (1 + self.num_setbacks)
