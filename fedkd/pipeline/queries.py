@@ -78,7 +78,8 @@ def check_site_noise(
         return None
     num_people, weighted = kind.count_people(total)
     noise = stddev / kind.unit * num_people / weighted  # in people
-    weight, scale = summed_scales(divide_noise(sizes, num_sharing).values(), num_people)
+    shares = divide_noise(sizes, num_sharing).values()
+    weight, scale = summed_scales(shares, num_people, kind.num_classes)
     shared = scale * kind.perturbation_stddev / kind.unit / weight
     class_size = float(median_low(generator.class_counts.tolist()))
     if class_size >= kind.samples_per_noise * noise or noise < MIN_SHARING_GAIN * shared:

@@ -9,7 +9,7 @@ from fedkd.data.schema import DataSchema
 from fedkd.data.types.table import TableRows
 from fedkd.generators import Perturbation, TableKind
 from fedkd.generators.perturbation import SiteShare
-from fedkd.generators.tables.shares import SiteScales, divide_noise, summed_scales
+from fedkd.generators.tables.shares import MAX_REPEATS, SiteScales, divide_noise, summed_scales
 from fedkd.pipeline.queries import check_site_noise
 from tests.generators.conftest import bounded
 
@@ -32,7 +32,7 @@ def test_any_honest_group_is_protected_like_one_site_whatever_colluders_state():
         lies = rng.choice([1, 30, 10**6], rng.integers(6))
         people = np.ceil(honest * rng.choice([0.1, 0.9, 1, 3], len(honest)))
         shares = divide_noise(dict(enumerate([*honest, *lies])), count)
-        scales = np.array([SiteScales.of(own, shares[i]) for i, own in enumerate(people)])
+        scales = np.array([SiteScales.of(own, 2, shares[i]) for i, own in enumerate(people)])
         weight = scales[:, 0].max()
         cells = np.linalg.norm(scales[:, 1]) / weight * min(people.sum() / 100, 1)
         gaps = (scales[:, 2] / weight / np.sqrt(honest / honest.sum())).min()
@@ -56,9 +56,22 @@ def test_sum_of_the_shares_has_the_noise_that_the_server_assumes(rows_per_person
     totals = [total(draw) for draw in range(20)]
     noise = np.var([own["histograms"] for own in totals], axis=0, ddof=1).mean() ** 0.5
     assert noise / KIND.unit == pytest.approx(1.5 * expected, rel=0.1)
-    assert summed_scales(shares.values(), 100 / rows_per_person) == pytest.approx((1, expected))
+    assumed = summed_scales(shares.values(), 100 / rows_per_person, 2)
+    assert assumed == pytest.approx((1, expected), rel=0.02)
     flags = np.var([own["sums"][:, 2] for own in totals], axis=0, ddof=1).mean() ** 0.5
     assert flags / (5 * KIND.unit) == pytest.approx(1.5 * 2, rel=0.3)  # A flag moves by 2.
+
+
+@pytest.mark.parametrize(("num_classes", "num_single"), [(10, 8), (200, 0)])
+def test_classes_of_one_person_or_nobody_do_not_multiply_the_others(num_classes, num_single):
+    kind = TableKind(num_classes, KIND.schema)
+    labels = np.concatenate([[0, 0], 1 + np.arange(num_single)])
+    rows, _ = site(len(labels))  # Of the two who are described, one has the flag.
+    share = SiteShare(len(labels), 10**6, b"sum")
+    sources = (Perturbation(bytes([key]), share) for key in range(40))
+    flag = kind.spans[0].stop - 2
+    counts = [kind.compute(rows, labels, source)["histograms"][:, flag].sum() for source in sources]
+    assert np.mean(np.square(counts)) ** 0.5 / kind.unit == pytest.approx(MAX_REPEATS, rel=0.25)
 
 
 def test_two_levels_of_noise_do_not_cancel():

@@ -387,7 +387,7 @@ class TableKind(TableLayout):
     ) -> dict[str, Float64Array]:
         """Give a tiny site less weight, equally in all classes, except in the class sizes."""
         arrays = self._compute(inputs, perturbation.weights(labels, people, self.num_classes))
-        scales = SiteScales.of(len(np.unique(people)), perturbation.share)
+        scales = SiteScales.of(len(np.unique(people)), self.num_classes, perturbation.share)
         source = perturbation.for_share
         weighted = {name: scales.weight * array for name, array in arrays.items()}
         if not self._num_sums:

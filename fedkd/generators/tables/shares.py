@@ -22,6 +22,11 @@ D_j ≤ S whatever colluders state, and no person weighs more than f(S).
   least that of the pooled rows. This step needs the stated sizes to be proportional to the rows.
   It is approximate for a product of two columns that both have gaps of over half their range.
 
+**A small site with many classes gets less than f(D_j).** It fills each class of one person or
+nobody with the mean of its other people, who thus count several times, whereas the one site would
+have few such classes. Its weight is lowered until they count at most ``MAX_REPEATS`` times f(D_j),
+but not below its weight alone. This assumes the worst labels, since the server can read the weight.
+
 The noise in the class sizes is not shared. They are sent with and without the weight, so the server
 could cancel the noise of all sites that have the same weight. A validation also repeats them, and
 a second draw could be averaged with the first.
@@ -33,9 +38,11 @@ import math
 from collections.abc import Iterable, Mapping
 from typing import NamedTuple
 
-from fedkd.generators.perturbation import SiteShare
+from fedkd.generators.perturbation import COUNT_NOISE, SiteShare
 
 FULL_WEIGHT_SIZE = 100  # people. The noise hides little in a smaller site, unless it weighs less.
+# The root mean square weight that the noise in its size gives each person in a class of two.
+MAX_REPEATS = math.hypot(1, COUNT_NOISE / 2)
 
 
 class SiteScales(NamedTuple):
@@ -52,13 +59,13 @@ class SiteScales(NamedTuple):
     gaps: float
 
     @classmethod
-    def of(cls, num_people: float, share: SiteShare | None = None) -> SiteScales:
+    def of(cls, num_people: float, num_classes: int, share: SiteShare | None = None) -> SiteScales:
         """Return the factors of a site that has a ``share`` of the noise, or else adds all of it.
 
         Example:
-            >>> SiteScales.of(25)
+            >>> SiteScales.of(25, 2)
             SiteScales(weight=0.25, cells=1.0, gaps=0.25)
-            >>> SiteScales.of(25, SiteShare(size=25, pooled_size=100))
+            >>> SiteScales.of(25, 2, SiteShare(size=25, pooled_size=100))
             SiteScales(weight=1.0, cells=0.5, gaps=0.5)
         """
         if share is None:
@@ -67,7 +74,8 @@ class SiteScales(NamedTuple):
         weight = _weight(share.pooled_size)
         pooled_people = min(max(num_people, 1), share.size) / fraction
         cells = math.sqrt(fraction) * weight / _weight(pooled_people)
-        return cls(weight, cells, math.sqrt(fraction * weight))
+        limit = max(weight * MAX_REPEATS / _repeats(num_people, num_classes), _weight(num_people))
+        return cls(min(weight, limit), cells, math.sqrt(fraction * weight))
 
 
 def divide_noise(sizes: Mapping[str, int], num_honest: int) -> dict[str, SiteShare]:
@@ -83,18 +91,29 @@ def divide_noise(sizes: Mapping[str, int], num_honest: int) -> dict[str, SiteSha
     return {name: SiteShare(size, others + max(size, last)) for name, size in sizes.items()}
 
 
-def summed_scales(shares: Iterable[SiteShare], num_people: float) -> tuple[float, float]:
+def summed_scales(
+    shares: Iterable[SiteShare], num_people: float, num_classes: int
+) -> tuple[float, float]:
     """Return the mean weight of a person in a sum, and its noise in multiples of one site's.
 
     Args:
         shares: Those of the sites in the sum.
         num_people: Their total. No site tells its own number, so all get the same people per row.
+        num_classes: Number of classes.
     """
     shares = list(shares)
     total = sum(share.size for share in shares)
-    scales = [SiteScales.of(num_people * share.size / total, share) for share in shares]
+    scales = [
+        SiteScales.of(num_people * share.size / total, num_classes, share) for share in shares
+    ]
     weighted = sum(share.size * own.weight for share, own in zip(shares, scales, strict=True))
     return weighted / total, math.hypot(*(own.cells for own in scales))
+
+
+def _repeats(num_people: float, num_classes: int) -> float:
+    """Return a person's root mean square weight if all other classes have at most one person."""
+    num_described = max(num_people - num_classes + 1, 2)
+    return math.hypot(num_people, COUNT_NOISE * math.sqrt(num_classes)) / num_described
 
 
 def _weight(num_people: float) -> float:
