@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 PATIENCE = 2  # rounds in a row without a gain
+MOMENTUM = 0.5
 
 
 @dataclass
@@ -15,12 +16,14 @@ class EarlyStopping:
     by chance. So the rounds go on, and stop after ``PATIENCE`` in a row without a gain. A round
     whose change is measurably close to zero is evidence enough on its own.
 
-    A client that lies about its loss can end the rounds or shorten their steps. It cannot lengthen
-    a step, or add a round to those that the others approved.
+    A client that lies about its loss can end the rounds, or slow them down. It cannot make them go
+    faster or further than those of honest clients who gain in every round.
 
     Attributes:
         num_setbacks: The rounds that raised the loss.
         num_stalled: The rounds since the last gain, each counted by the share of its teachers.
+        momentum: The part of the student's last change that the next round repeats. As in adaptive
+            restarts (O'Donoghue and Candès, 2015), it is 0 unless that change was a gain.
 
     Example:
         >>> rule = EarlyStopping()
@@ -34,6 +37,7 @@ class EarlyStopping:
 
     num_setbacks: int = 0
     num_stalled: float = 0.0
+    momentum: float = 0.0
 
     def update(
         self, gain: float, negligible: float, *, error: float = 0.0, share: float = 1.0
@@ -48,6 +52,7 @@ class EarlyStopping:
             share: The fraction of the clients that taught. The others' data could still help.
         """
         self.num_setbacks += gain < -error
+        self.momentum = MOMENTUM if gain > 0 else 0.0
         if gain > negligible:
             self.num_stalled = 0.0
         else:

@@ -25,7 +25,8 @@ SCALES = np.linspace(0, 1.8, 13)  # the values of a and of b
 TOTAL_SCALE_STD = 0.25  # Gaussian prior that keeps a + b near 1 on small samples
 MAX_LOSS = 10.0  # in nats per sample, so that one wrong label cannot decide
 MAX_MEAN_DIFFERENCE = 1.0  # the strict bound on a client's loss, in nats per held-out sample
-NEGLIGIBLE_GAIN = 0.02  # in nats per sample of the smallest group
+NEGLIGIBLE_FRACTION = 0.01  # of the loss
+NEGLIGIBLE_GAIN = 0.05  # in nats per sample of the smallest group
 SUBGROUP_SHARE = 0.05  # of the smallest group that is neither a class nor a client
 NUM_REWEIGHTINGS = 10  # of the queries, for the intercepts. On images, 5 and 30 did as well.
 UNITS = 16  # per nat and per sample, to which clients round their sums
@@ -207,9 +208,10 @@ class ValidationSums:
     def negligible_gain(self, client_sizes: Collection[int]) -> float:
         """Return the decrease of :attr:`loss` below which another round is not worth its cost.
 
-        A mean hides what a few samples gain. So this is at most ``NEGLIGIBLE_GAIN`` even if all of
-        it belongs to the rarest class, the smallest client, or any ``SUBGROUP_SHARE`` of the data.
-        It is 0 if too few samples of such a group are held out to show what it gains.
+        That is ``NEGLIGIBLE_FRACTION`` of the loss. But a mean hides what a few samples gain, so it
+        is at most ``NEGLIGIBLE_GAIN`` even if all of it belongs to the rarest class, the smallest
+        client, or any ``SUBGROUP_SHARE`` of the data. It is 0 if too few samples of such a group
+        are held out to show what it gains.
 
         Args:
             client_sizes: The number of samples of each client.
@@ -218,7 +220,7 @@ class ValidationSums:
         shares = class_sizes.min() / class_sizes.sum(), min(client_sizes) / sum(client_sizes)
         share = float(min(SUBGROUP_SHARE, *shares))
         is_measurable = share * self.count.item() >= MIN_HELD_OUT_SAMPLES
-        return NEGLIGIBLE_GAIN * share if is_measurable else 0.0
+        return is_measurable * min(NEGLIGIBLE_FRACTION * self.loss, NEGLIGIBLE_GAIN * share)
 
     def intercepts(
         self,

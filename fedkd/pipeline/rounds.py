@@ -57,11 +57,13 @@ class Selection:
         best: Index of the student to keep.
         scales: The weights of its logits and of student 0's.
         loss: The mean held-out loss of the students that the folds kept, in nats.
+        gains: By how much each round up to the kept one lowered the folds' loss, on average.
     """
 
     best: int = 1
     scales: Sequence[float] = (0.5, 0.5)
     loss: float | None = None
+    gains: Sequence[float] = ()
 
 
 @dataclass(frozen=True)

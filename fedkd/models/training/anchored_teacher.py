@@ -40,28 +40,36 @@ from fedkd.models.training.minibatches import MinibatchLoop, train_without_noise
 from fedkd.models.training.trainer import LossFunction, predict_logits
 
 PRIVATE_WEIGHT = 3.0
-MAX_OWN_ANCHOR_WEIGHT = float(__import__('os').environ.get('OWN',0.3))
+MAX_OWN_ANCHOR_WEIGHT = 0.15  # Twice as much slows the rounds; see benchmarks/reports/splitting.md
 PRIVATE_BATCH_FRACTION = 0.25
 REFINING_PRIVATE_FRACTION = 0.5  # Smaller steps need fewer queries to hold the teacher in place.
 MIN_STEPS = 120
+FULL_STEPS_SHARE = 0.1  # A smaller client takes fewer of them, down to half.
 WARMUP_STEPS = 5  # The first steps of Adam move every weight, and the server sums all such errors.
 NO_LABEL = -100  # of a query. PyTorch's cross-entropy ignores it.
 DAMPING = 1e-3  # added to the curvature of a Newton step, which vanishes for a confident student
 
 
-def anchored_schedule(settings: TrainableModel, num_samples: int) -> tuple[int, tuple[int, int]]:
+def anchored_schedule(
+    settings: TrainableModel, num_samples: int, share: float = 1.0
+) -> tuple[int, tuple[int, int]]:
     """Return the number of steps in a round, and the queries and private samples in each step.
 
     Unless ``max_steps`` is set, a teacher draws at least as many private samples as one epoch has.
+    A teacher with a small share stays close to the student. Further steps would mostly let it drift
+    where nothing anchors it, and the server would add up that drift over many such clients.
 
     Args:
         settings: The hyperparameters of the model that the round trains.
         num_samples: The number of the client's training samples.
+        share: Their fraction of the samples of all clients in the round.
     """
     fraction = REFINING_PRIVATE_FRACTION if settings.is_refining else PRIVATE_BATCH_FRACTION
     num_private = math.ceil(fraction * settings.batch_size)
     epoch_steps = math.ceil(settings.epoch_size(num_samples) / num_private)
-    min_steps = min_fine_tuning_steps(epoch_steps) if settings.is_fine_tuned else MIN_STEPS
+    min_steps = round(MIN_STEPS * min(max(share / FULL_STEPS_SHARE, 0.5), 1))
+    if settings.is_fine_tuned:
+        min_steps = min_fine_tuning_steps(epoch_steps)
     num_steps = settings.max_steps or max(epoch_steps, min_steps)
     return num_steps, (max(1, settings.batch_size - num_private), num_private)
 
@@ -74,8 +82,8 @@ def own_anchor_weight(share: float) -> float:
     client with a third of the data needs none. Compare the safe sum of CoCoA+ (Ma et al., 2015).
 
     Example:
-        >>> [round(own_anchor_weight(share), 2) for share in (0.5, 0.1, 0.001)]
-        [0.0, 0.21, 0.3]
+        >>> [round(own_anchor_weight(share), 2) for share in (0.5, 1 / 9, 0.001)]
+        [0.0, 0.1, 0.15]
     """
     return MAX_OWN_ANCHOR_WEIGHT * max(0.0, 1 - PRIVATE_WEIGHT * share)
 
@@ -294,7 +302,7 @@ class AnchoredTask:
 
     def _batches(self, inputs: ModelInputs, settings: TrainableModel) -> list[Int64Array]:
         """Return each step's indices into ``inputs``: some queries, then some private samples."""
-        num_steps, sizes = anchored_schedule(settings, len(self.labels))
+        num_steps, sizes = anchored_schedule(settings, len(self.labels), self.share)
         rng = make_rng(self.seed, "", 0, "batches")
         parts = list(zip(np.split(np.arange(len(inputs)), [len(self.queries)]), sizes, strict=True))
         lengths = inputs.lengths
