@@ -106,3 +106,18 @@ def test_class_with_three_people_per_site_is_learned(name):
         aurocs.append(roc_auc_score(labels, generator.predict_proba(inputs)[:, 1]))
     # Words keep only whether a value exceeds 1. Their AUROC is .946 ± .011, depending on the noise.
     assert np.mean(aurocs) > (0.93 if name == "text" else 0.95)
+
+
+def test_queries_of_many_small_sites_keep_the_classes_means_and_widths():
+    """No cell of a histogram stands out from this noise, but the sums and second moments do."""
+    rng = np.random.default_rng(0)
+    labels = np.arange(600) % 6
+    centers = rng.uniform(-3, 3, (6, 8))
+    values = centers[labels] + rng.normal(0, 0.8, (600, 8))
+    fields = [bounded(f"x{index}", "number", -5, 5) for index in range(8)]
+    kind = TableKind(6, DataSchema.from_dict({"fields": fields}))
+    data = Dataset(kind, TableRows.from_python(values, "rows"), labels)
+    generator = fit_over_sites(data, np.array_split(np.arange(600), 20), seed=0)
+    drawn = generator._sample(labels, rng).numbers.reshape(100, 6, 8)
+    assert np.abs(drawn.mean(axis=0) - centers).mean() < 0.4
+    assert drawn.std(axis=0).mean() < 1.6  # An even spread has 2.9.

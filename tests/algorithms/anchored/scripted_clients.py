@@ -2,15 +2,24 @@
 
 from __future__ import annotations
 
+from dataclasses import asdict
+
 import numpy as np
 
 from fedkd.algorithms import softmax
 from fedkd.algorithms.anchored import TEACHING, VALIDATION
+from fedkd.calibration.validation import SCALES, ValidationSums
 from tests.memory_federation import MemoryClient, as_sent
 
 
 def distributions(seed: int, concentration: float = 0.3) -> np.ndarray:
     return np.random.default_rng(seed).dirichlet(np.full(5, concentration), 300)
+
+
+def validation(loss: float, gain: float = 0, count: float = 100) -> dict:
+    """A reply with student 0's mean loss, which the current student lowers by ``gain``."""
+    losses = count * (loss - gain * np.outer(SCALES, np.ones_like(SCALES)))
+    return asdict(ValidationSums(np.array([count]), losses, np.ones(5), np.ones((2, 5))))
 
 
 def scripted(num_samples: int, first: dict | None, later: dict | None, **options) -> MemoryClient:

@@ -2,18 +2,15 @@
 
 from __future__ import annotations
 
-from dataclasses import asdict
-
 import numpy as np
 import pytest
 
 from fedkd.aggregation.anchored_targets import anchored_targets, bound_change
 from fedkd.algorithms import Facts
 from fedkd.algorithms.anchored import TEACHING, VALIDATION, AnchoredRounds
-from fedkd.calibration.validation import SCALES, ValidationSums
 from fedkd.methods.anchored_rule import AggregationRule
 from fedkd.methods.knot import KNOT
-from tests.algorithms.anchored.scripted_clients import distributions, scripted
+from tests.algorithms.anchored.scripted_clients import distributions, scripted, validation
 from tests.memory_federation import MemoryFederation
 
 
@@ -58,12 +55,6 @@ def test_bound_leaves_a_small_change_alone():
 def test_bounded_client_cannot_move_mass_to_a_class_that_the_student_rules_out():
     student = np.array([[1.0, 0.0]])
     np.testing.assert_array_equal(bound_change(student, np.array([[-1.0, 1.0]]), 0.5), 0)
-
-
-def validation(loss: float, gain: float = 0, count: float = 100) -> dict:
-    """A reply with student 0's mean loss, which the current student lowers by ``gain``."""
-    losses = count * (loss - gain * np.outer(SCALES, np.ones_like(SCALES)))
-    return asdict(ValidationSums(np.array([count]), losses, np.ones(5), np.ones((2, 5))))
 
 
 def run_rounds(algorithm, clients, folder, **students) -> MemoryFederation:
@@ -123,7 +114,7 @@ def test_liar_cannot_overrule_a_unanimous_validation(
     students = {"classifier": distributions(0), "method": KNOT(objective="barycenter")}
     federation = run_rounds(AnchoredRounds(bounded=bounded), clients, tmp_path, **students)
     assert federation.totals[VALIDATION, 2]
-    assert ((TEACHING, 2) in federation.totals) == (gain > 0)
+    assert (federation.students.result.best > 0) == (gain > 0)
 
 
 @pytest.mark.parametrize(
@@ -152,4 +143,4 @@ def test_small_gain_ends_the_rounds_unless_it_could_matter_to_a_few(
     algorithm = AnchoredRounds(clients_per_round=num_asked)
     federation = run_rounds(algorithm, clients, tmp_path, classifier=distributions(0))
     assert ((TEACHING, 2) in federation.totals) == goes_on
-    assert federation.students.result.best == 1
+    assert federation.students.result.best == (gain * num_held_out > 1)

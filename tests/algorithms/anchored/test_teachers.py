@@ -89,3 +89,19 @@ def test_correction_changes_the_student_like_a_teacher_that_starts_from_it(model
     continued = own.teach_from_student(deepcopy(student), LBFGS) - anchor(student)
     assert np.corrcoef(correction.ravel(), continued.ravel())[0, 1] > 0.9
     assert np.abs(correction).mean() == pytest.approx(np.abs(continued).mean(), rel=0.2)
+
+
+def test_many_small_clients_do_not_each_correct_an_error_that_the_queries_hardly_show():
+    """The private samples vary 30 times as much as the queries in the one column that matters."""
+    rng = np.random.default_rng(0)
+    queries = QUERY_X * [0.03, 1, 1, 1]
+    queries[:2, 0] = -1, 1
+    inputs = to_inputs(queries)
+    labels = (rng.random(600) < 0.5 + 0.1 * X[:, 0]).astype(int)
+    student = LINEAR.build(2, seed=0, public_inputs=inputs)
+    for weight in student.module.parameters():
+        weight.data.zero_()
+    task = AnchoredTask(inputs, to_inputs(X), labels, share=0.01, seed=0)
+    change = task.teach_from_student(student, LBFGS)[1, 1] - 0.5
+    # The student is off by about 0.05 there. A hundred such teachers would add up to 100 × this.
+    assert 0 < 100 * change < 0.8
