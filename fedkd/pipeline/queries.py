@@ -119,9 +119,9 @@ def check_scattered_classes(
     if names:
         text = (
             f"These classes average fewer than {MIN_PEOPLE_PER_CLIENT} people per client: "
-            f"{format_truncated(names)}. A client's statistics do not describe its only person of "
-            "a class, so they may understate effects, or reflect only how the clients differ. "
-            "Merge small clients, or set `privacy.epsilon` and `privacy.secure_aggregation`, "
-            "which count every person."
+            f"{format_truncated([f'“{name}”' for name in names])}. A client's statistics do not "
+            "describe its only person of a class, so they may understate effects, or reflect only "
+            "how the clients differ. Merge small clients, or set `privacy.epsilon` and "
+            "`privacy.secure_aggregation`, which count every person."
         )
         yield Notice(text, code="scattered_classes", classes=names)
