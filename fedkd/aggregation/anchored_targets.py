@@ -2,7 +2,7 @@
 
 An anchored teacher (:mod:`fedkd.models.training.anchored_teacher`) departs from the student f by
 about its client's share of a Newton step on the pooled loss. The changes p_k − f therefore cancel
-exactly where the pooled gradient is zero, whatever the partition. Compare DANE (Shamir et al.,
+near where the pooled gradient is zero, whatever the partition. Compare DANE (Shamir et al.,
 2014) and federated functional gradient boosting (Shen et al., 2022).
 
 All probabilities here are softened by the rounds' temperature.

@@ -93,7 +93,7 @@ def test_harmful_useless_or_diverged_teachers_leave_student_0_in_place(
     assert not events(folder, event="unusable reply")
     assert (folder.client(0) / "errors.log").is_file() == (learning_rate == 1e30)
     if learning_rate == 10:
-        assert kept_round(folder) == 0 and len(held_out_losses(folder)) == 2
+        assert kept_round(folder) == 0 and len(held_out_losses(folder)) == 3
         assert ">discarded<" in write_report(folder.root.parent).read_text()
 
 

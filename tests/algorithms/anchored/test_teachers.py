@@ -59,10 +59,12 @@ def remainder(parts: np.ndarray) -> float:
 
 
 @pytest.mark.slow
-def test_small_changes_of_skewed_clients_cancel_only_at_the_pooled_optimum():
-    """The residual is of second order in the step, and the solver's tolerance."""
-    assert remainder(changes(distill(POOLED), step=0.05)) < 0.1
+def test_small_changes_of_skewed_clients_cancel_only_at_the_pooled_optimum(monkeypatch):
+    """The residual is of second order in the step and the own anchor, which differs by client."""
+    assert remainder(changes(distill(POOLED), step=0.05)) < 0.3
     assert remainder(changes(distill(-POOLED), step=0.05)) > 1
+    monkeypatch.setattr("fedkd.models.training.anchored_teacher.MAX_OWN_ANCHOR_WEIGHT", 0)
+    assert remainder(changes(distill(POOLED), step=0.05)) < 0.1
 
 
 @pytest.mark.slow

@@ -62,7 +62,7 @@ def test_interrupted_resumed_and_reused_runs_report_each_round_once(tmp_path, ca
 def test_round_that_does_not_lower_the_loss_is_not_kept(tmp_path, monkeypatch):
     monkeypatch.setattr(ValidationSums, "loss", 0.5)
     rounds = read_rounds(run(skewed(tmp_path, clients={"count": 2})))
-    assert [(m.round, m.max_rounds, m.kept) for m in rounds] == [(0, 2, True), (1, 2, False)]
+    assert [(m.round, m.max_rounds, m.kept) for m in rounds] == [(n, 2, n == 0) for n in range(3)]
 
 
 @pytest.mark.slow
