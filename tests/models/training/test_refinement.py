@@ -29,7 +29,7 @@ TEXTS, LABEL = sentences(240)
 )
 def test_only_a_continued_student_takes_fewer_smaller_steps(tiny_bert, start, epochs, rate, steps):
     model = Transformer(name=tiny_bert, learning_rate=1e-4, epochs=epochs)
-    settings = StudentSetup(model, 3, TEXTS, 0, init_from=start).for_round().settings
+    settings = StudentSetup(model, 3, TEXTS, 0, init_from=start).for_round().model
     assert settings.peak_learning_rate == pytest.approx(rate)
     assert MinibatchLoop(make(model, TEXTS), None, None, settings, np.arange(950)).steps == steps
 
@@ -38,7 +38,7 @@ def test_only_a_continued_student_takes_fewer_smaller_steps(tiny_bert, start, ep
 def test_minimum_steps_at_most_double_the_passes(tiny_bert, monkeypatch, size, first, later):
     model = Transformer(name=tiny_bert)
     assert model.for_client(size, 3).max_steps == first
-    refining = StudentSetup(model, 3, TEXTS, 0, init_from=Path()).for_round().settings
+    refining = StudentSetup(model, 3, TEXTS, 0, init_from=Path()).for_round().model
     assert refining.fixed_steps(size) == later
     steps = []
     monkeypatch.setattr(anchored_teacher, "training_step", lambda *_, **__: steps.append(1))
