@@ -6,7 +6,7 @@ samples, the teacher minimizes::
     T² · mean over anchors of CE(f, teacher at T)  +  3 s · mean over its own samples of CE
 
 The first term, the anchor, stands in for the other clients' data. Its samples are the queries and,
-if the client is one of many, its own samples too; see :func:`own_anchor_weight`. See
+for a network at one of many clients, its own samples; see :func:`own_anchor_weight`. See
 :mod:`fedkd.aggregation.anchored_targets` for how the server combines the teachers.
 """
 
@@ -15,6 +15,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable
 from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 
 import numpy as np
@@ -224,23 +225,25 @@ class AnchoredTask:
         anchor: Float64Array,
         offsets: Float64Array | None,
     ) -> None:
-        def loss(private_fraction: float) -> LossFunction:
-            return self._loss(anchor, offsets, private_fraction)
-
+        loss = partial(self._loss, anchor, offsets)
         dropout_seed = derive_seed(self.seed, "", 0, "dropout")
         with computing(model, "model.batch_size") as device, fork_rng(dropout_seed, device):
             if not self._fit_linear(model, inputs, settings, loss):
                 self._fit_minibatches(model, inputs, settings.with_sgd(), loss)
 
     def _loss(
-        self, anchor: Float64Array, offsets: Float64Array | None, private_fraction: float
+        self,
+        anchor: Float64Array,
+        offsets: Float64Array | None,
+        private_fraction: float,
+        own: float,
     ) -> LossFunction:
         """Return the objective for batches in which this fraction of the samples is private.
 
-        ``anchor`` has the student's logits on the queries and then on the private samples.
+        ``anchor`` has the student's logits on the queries and then on the private samples, which
+        get the part ``own`` of its weight.
         """
         counts = len(self.queries), len(self.labels)
-        own = own_anchor_weight(self.share)
         weights = np.repeat([(1 - own) / (1 - private_fraction), own / private_fraction], counts)
         targets = self.temperature**2 * weights[:, None] * softmax(anchor, self.temperature)
         soft_labels = torch.from_numpy(targets).float()
@@ -263,16 +266,17 @@ class AnchoredTask:
         model: Classifier,
         inputs: ModelInputs,
         settings: TrainableModel,
-        loss: Callable[[float], LossFunction],
+        loss: Callable[[float, float], LossFunction],
     ) -> bool:
         """Fit a linear model with L-BFGS, or return False if that does not apply."""
         if not (isinstance(settings, ShallowModel) and settings.uses_lbfgs):
             return False
         # The penalty pulls toward the student, as strongly as pooled training would toward zero.
+        # It restrains every direction, so an anchor on the private samples would only slow it down.
         l2_strength = settings.l2_strength * len(inputs) * self.share / len(self.labels)
         max_steps = settings.max_steps or settings.anchored_iterations
         short = settings.model_copy(update={"max_steps": max_steps, "l2_strength": l2_strength})
-        full_batch = loss(len(self.labels) / len(inputs))
+        full_batch = loss(len(self.labels) / len(inputs), 0.0)
         rows = np.arange(len(inputs))
         with torch.autocast("cpu", enabled=False):  # a line search needs precise losses
             return bool(fit_linear(model, inputs, full_batch, rows, short, val_loss_fn=float))
@@ -282,11 +286,11 @@ class AnchoredTask:
         model: Classifier,
         inputs: ModelInputs,
         settings: TrainableModel,
-        loss: Callable[[float], LossFunction],
+        loss: Callable[[float, float], LossFunction],
     ) -> None:
         """Take steps on batches that always mix queries and private samples in one proportion."""
         batches = self._batches(inputs, settings)
-        mixed = loss(float(np.mean(batches[0] >= len(self.queries))))
+        mixed = loss(float(np.mean(batches[0] >= len(self.queries))), own_anchor_weight(self.share))
         optimizer = MinibatchLoop(model, inputs, mixed, settings, np.arange(len(inputs))).optimizer
         if settings.has_rare_inputs and isinstance(model, DenseClassifier):
             optimizer.damp_rare_inputs(model.as_dense().layers[0].get_parameter("weight"))

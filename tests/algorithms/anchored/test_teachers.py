@@ -59,12 +59,10 @@ def remainder(parts: np.ndarray) -> float:
 
 
 @pytest.mark.slow
-def test_small_changes_of_skewed_clients_cancel_only_at_the_pooled_optimum(monkeypatch):
-    """The residual is of second order in the step and the own anchor, which differs by client."""
-    assert remainder(changes(distill(POOLED), step=0.05)) < 0.3
-    assert remainder(changes(distill(-POOLED), step=0.05)) > 1
-    monkeypatch.setattr("fedkd.models.training.anchored_teacher.MAX_OWN_ANCHOR_WEIGHT", 0)
+def test_small_changes_of_skewed_clients_cancel_only_at_the_pooled_optimum():
+    """The residual is of second order in the step, and the solver's tolerance."""
     assert remainder(changes(distill(POOLED), step=0.05)) < 0.1
+    assert remainder(changes(distill(-POOLED), step=0.05)) > 1
 
 
 @pytest.mark.slow
@@ -104,6 +102,6 @@ def test_many_small_clients_do_not_each_correct_an_error_that_the_queries_hardly
     for weight in student.module.parameters():
         weight.data.zero_()
     task = AnchoredTask(inputs, to_inputs(X), labels, share=0.01, seed=0)
-    change = task.teach_from_student(student, LBFGS)[1, 1] - 0.5
+    change = task.teach_from_student(student, MLP(hidden_sizes=(), max_steps=200))[1, 1] - 0.5
     # The student is off by about 0.05 there. A hundred such teachers would add up to 100 × this.
     assert 0 < 100 * change < 0.8
