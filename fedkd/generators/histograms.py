@@ -124,7 +124,7 @@ class Marginal:
         means = self.probs @ values
         distances = np.square(values - means[:, None])
         within = squares - counts @ (means**2 + self.probs[:, -1] * distances[:, -1])
-        limit = max(within, 0) + stddev  # Too narrow queries would do more harm than too wide ones.
+        limit = max(float(within), 0) + stddev  # Too narrow queries do more harm than too wide.
         distances = distances[:, :-1]
         scores = distances / ((present * distances).sum(axis=1, keepdims=True) + 1e-12)
         with np.errstate(divide="ignore"):

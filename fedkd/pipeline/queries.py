@@ -91,8 +91,9 @@ def check_site_noise(
             "share that noise"
         )
     text = (
-        f"The noise of the {len(sizes)} clients limits this run: each count in their summed "
-        f"statistics is off by about {noise:.0f} people, and a typical class has {class_size:.0f}. "
+        f"The noise of the {len(sizes)} clients limits the statistics: each count in their sum is "
+        f"off by about {noise:.0f} people, and a typical class has {class_size:.0f}. The rounds "
+        "often make up for most of that, so compare the scores before you change anything. "
         f"{remedy}, which leaves about {shared:.0f}. Public rows in `data.transfer.source` need no "
         "statistics at all."
     )
