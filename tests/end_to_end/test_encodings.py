@@ -34,4 +34,4 @@ def test_quantized_encoding_reduces_traffic_and_preserves_accuracy(
     assert max(upload_sizes(folder)) < min(upload_sizes(completed_run))
     for method, scores in baseline["methods"].items():
         accuracy = quantized["methods"][method]["accuracy"]
-        assert accuracy == pytest.approx(scores["accuracy"], abs=0.05)
+        assert accuracy > scores["accuracy"] - 0.05  # By chance, it may also get further rounds.
