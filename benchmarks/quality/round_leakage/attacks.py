@@ -149,8 +149,11 @@ class Game:
         return Samples.of(**load_dataset(self.run.client(index) / f"{part}.jsonl"))
 
 
-def attack_transcript(game: Game) -> float:
-    """Return the best AUC from the statistics, predictions and students of an honest run."""
+def attack_transcript(game: Game, site_weights: Sequence[float] = (1.0,)) -> float:
+    """Return the best AUC from the statistics, predictions and students of an honest run.
+
+    Small sites scale their statistics down, so each of ``site_weights`` is tried as that factor.
+    """
     candidates = game.candidates
     features = game.features(candidates.inputs)
     known = _join(game.known)
@@ -162,7 +165,8 @@ def attack_transcript(game: Game) -> float:
     (final,) = game.run.students.iterdir()
     logits = predict_logits(load_classifier(final, game.run.cache.root), candidates.inputs)
     difficulty = _margin(expected, candidates.label)
-    scores = [difficulty, _margin(logits, candidates.label) - difficulty, _statistic_scores(game)]
+    scores = [difficulty, _margin(logits, candidates.label) - difficulty]
+    scores += [_statistic_scores(game, weight) for weight in site_weights]
     if not game.is_table:
         scores += _vote_scores(game, features)
 
@@ -177,7 +181,7 @@ def attack_transcript(game: Game) -> float:
     return game.best_auc(scores)
 
 
-def _statistic_scores(game: Game) -> Array:
+def _statistic_scores(game: Game, site_weight: float) -> Array:
     """Correlate each candidate with the part of its class's sum that the known samples leave."""
     kind = game.generator.kind
     encode = (lambda inputs: inputs) if game.is_table else game.features
@@ -193,7 +197,7 @@ def _statistic_scores(game: Game) -> Array:
         received = _received_sums(game, index)
         if not game.is_secure:
             sums = kind.compute(encode(samples.inputs), samples.label, None)[kind.class_array]
-        rest = received - sums
+        rest = received - site_weight * sums
         excess = rest - (rest @ kind.size_weights)[:, None] * _class_means(kind, sums)
         rows = game.owners == index
         scores[rows] = (directions[rows] * excess[candidates.label[rows]]).sum(axis=1)

@@ -466,20 +466,20 @@ class TableKind(TableLayout):
             for index, own, error in zip(self._summed, sums[2:], errors[2:], strict=True):
                 values = self._positions(index)
                 marginal = marginals[index]
-                matched = marginal.match_sums(values, own, (noise * error) ** 2, counts)
+                sum_variance = (noise * error) ** 2
+                matched = marginal.match_sums(values, own, sum_variance, counts)
                 if self.features[index].size:
                     square = starts[index], starts[index]
                     from_means = 2 * noise * error * np.linalg.norm(matched.probs @ values)
                     uncertainty = math.hypot(gram_noise[square], from_means)
                     narrow = matched.limit_variance(values, gram[square], uncertainty, counts)
                     if narrow is not matched:  # That has moved the means of skewed classes.
-                        matched = narrow.match_sums(values, own, (noise * error) ** 2, counts)
+                        matched = narrow.match_sums(values, own, sum_variance, counts)
                 marginals[index] = matched
                 # A column of few values has about as precise a sum in its histogram.
                 share = error**2 / (error**2 + values @ values)
                 combined = (1 - share) * own + share * marginal.histograms @ values
-                variance = (1 - share) * (noise * error) ** 2
-                direct_sums[index] = FeatureSums(combined, np.array(variance))
+                direct_sums[index] = FeatureSums(combined, np.array((1 - share) * sum_variance))
         blocks = [self._moments(block, marginals, counts, direct_sums) for block in self._blocks]
         if self.gram.dim:
             blocks[0] = replace(blocks[0], gram=gram, gram_noise=gram_noise)
