@@ -102,6 +102,27 @@ def clipping_norm(norms: Iterable[float]) -> float:
     return max(CLIP_FACTOR * median_low(norms), MIN_CLIP_NORM)
 
 
+def clip_to_median(change: FloatArray) -> Float64Array:
+    """Limit the change of each query's logits to the median norm over the queries.
+
+    A backdoor moves a few queries far, whereas honest teachers move most of them a little. Momentum
+    that repeats only the clipped change therefore does little for the former.
+
+    Args:
+        change: The difference of two students' logits, shape (num_queries, num_classes).
+
+    Returns:
+        The clipped change, with each row centered, since a common shift moves no probability.
+
+    Example:
+        >>> clip_to_median(np.array([[0.0, 0.0], [2.0, 0.0], [-9.0, 9.0]])).round(2).tolist()
+        [[0.0, 0.0], [1.0, -1.0], [-1.0, 1.0]]
+    """
+    centered = np.asarray(change - change.mean(axis=1, keepdims=True), np.float64)
+    norms = np.linalg.norm(centered, axis=1, keepdims=True)
+    return np.asarray(centered * np.minimum(norms, np.median(norms)) / norms.clip(_TINY))
+
+
 def describe_clipping(factors: Mapping[str, float]) -> str:
     """Say how much was left of each clipped client's change, beginning with the least.
 

@@ -13,11 +13,11 @@ from tests.memory_federation import MemoryClient, MemoryFederation
 PUSH = np.array([0.02, -0.02, 0, 0, 0])  # what the only teacher adds to the student's probabilities
 
 
-def run(losses, folder, count=100, **settings):
+def run(losses, folder, count=100, push=PUSH, **settings):
     """Return the result of five rounds whose students have these held-out losses."""
     replies = {
         VALIDATION: lambda index, **_: validation(losses[index - 1], count=count),
-        TEACHING: lambda _, student: {"probs": softmax(student.logits, 2) + PUSH},
+        TEACHING: lambda _, student: {"probs": softmax(student.logits, 2) + push},
     }
     clients = {"a": MemoryClient(10 * count, replies=replies)}
     classifier = distributions(0, concentration=1e4)
@@ -58,3 +58,12 @@ def test_gain_adds_momentum_and_setback_shortens_the_steps(losses, bounded, step
     history = run(losses, tmp_path, rounds=3, bounded=bounded).history
     probs = [softmax(entry.student.logits, 2)[:, 0].mean() for entry in history]
     np.testing.assert_allclose(np.diff(probs) / (0.5 * PUSH[0]), steps, atol=0.1)
+
+
+def test_change_of_few_queries_gets_no_momentum(tmp_path):
+    is_triggered = np.arange(300) < 6
+    history = run(
+        [1.0, 0.9, 0.8, 0.7], tmp_path, push=np.outer(is_triggered, PUSH), rounds=3
+    ).history
+    probs = [softmax(entry.student.logits[is_triggered], 2)[:, 0].mean() for entry in history]
+    np.testing.assert_allclose(np.diff(probs) / (0.5 * PUSH[0]), 1, atol=0.1)
