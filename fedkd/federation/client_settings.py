@@ -104,6 +104,6 @@ class PrivateFile:
 
     def check_suffix(self, suffixes: Collection[str]) -> None:
         """Raise :class:`DataError` unless the file has one of these formats."""
-        if self.path.suffix not in suffixes and not self.path.is_dir():
+        if self.path.suffix.lower() not in suffixes and not self.path.is_dir():
             message = f"$key is $value, but it must end in one of {', '.join(suffixes)}."
             raise DataError(message, key=self.key, value=self.raw_path)

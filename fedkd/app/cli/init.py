@@ -45,7 +45,7 @@ def init(
         str | None, typer.Option(help="Column that assigns samples to clients, or 'none'.")
     ] = None,
     group: Annotated[
-        str | None, typer.Option(help="Column that identifies a person's rows, or 'none'.")
+        str | None, typer.Option(help="Column with a person's or ticket's ID, or 'none'.")
     ] = None,
     bins: Annotated[
         int | None,

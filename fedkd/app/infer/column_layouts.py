@@ -32,11 +32,12 @@ def read_layouts(scenario: Scenario) -> dict[str, Layout]:
         return {}
     sources = [source for source in resolve_sources(scenario.data.source) if source.files]
     files = {source.name: source.files["train"][0] for source in sources}
-    return {name: _read_layout(file) for name, file in files.items() if file.suffix != NPZ_SUFFIX}
+    tables = {name: file for name, file in files.items() if file.suffix.lower() != NPZ_SUFFIX}
+    return {name: _read_layout(file) for name, file in tables.items()}
 
 
 def _read_layout(file: Path) -> Layout:
-    if file.suffix != ".parquet":
+    if file.suffix.lower() != ".parquet":
         return dict.fromkeys(read_files([file], file.name, AllColumns(input_type="table")).values)
     table = pq.read_table(file)
     num_index_columns = int((table.schema.metadata or {}).get(INDEX_COLUMNS.encode(), 0))

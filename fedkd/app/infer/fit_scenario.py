@@ -18,11 +18,12 @@ from fedkd.app.infer.data_profile import (
     profile_sources,
     read_columns,
 )
+from fedkd.app.infer.groups import describe_repeats
 from fedkd.app.infer.interview import IS_CONSTANT, NAMES_THE_SITE
 from fedkd.app.infer.pandas_metadata import declared_order, label_dtypes
 from fedkd.app.infer.scaffold import TransferChoice, draft_data_schema, scaffold_scenario
 from fedkd.app.infer.site_inputs import SERVER_KEY, SiteData
-from fedkd.app.infer.value_counts import count_values
+from fedkd.app.infer.value_counts import ValueCounts, count_values
 from fedkd.columns.cells import chain_cells
 from fedkd.data.bins import Bins
 from fedkd.data.datasets.conversion import class_column
@@ -33,7 +34,7 @@ from fedkd.data.readers.sources import ResolvedSource
 from fedkd.data.samples import format_truncated
 from fedkd.data.schema import DataSchema
 from fedkd.data.schema.readings import describe_readings
-from fedkd.errors import ArgumentError, Notice, closest
+from fedkd.errors import JOIN_TEXTS, ArgumentError, Notice, closest
 
 
 @dataclass(frozen=True)
@@ -133,7 +134,7 @@ def infer_scenario(
     if not bins:
         settings["labels"]["original"] = _original_labels(sites, cells, label, class_names)
     used = list(filterfalse(set(profile.unused).__contains__, columns))
-    notices += _describe_choices(given, roles, left_out, bins)
+    notices += _describe_choices(given, roles, left_out, bins, client_tables)
     if draft:
         notices += describe_readings(draft, list(tables.values()))
         notices += [
@@ -199,7 +200,7 @@ def _choose_roles(
         if name is None:
             shared = [column for column in columns if all(column in t for t in tables.values())]
             message = f"Cannot tell which column is the {key}. All sites have $value."
-            hint = f"Name it with `{key}=`."
+            hint = f"Name it with `{key}=`." + (f" {JOIN_TEXTS}" if key == "text" else "")
             raise ArgumentError(message, key=key, value=shared, code="undetected_column", hint=hint)
     has_rows = any(len(table[str(roles.label)]) for table in tables.values())  # unlike npz files
     if has_rows and not (roles.text or roles.features or given.features):
@@ -293,15 +294,28 @@ def _describe_strings(name: str, example: str) -> Notice:
     return Notice(text, code="ambiguous_reading", column=name, example=example)
 
 
+def _describe_group(name: str, tables: interview.Tables) -> Notice:
+    count = ValueCounts(merge_columns(list(tables.values()))[name])
+    text = (
+        f"{describe_repeats(name, count)}, which look like IDs, so it is the group: rows with the "
+        "same ID stay in one split, and share a privacy budget. If it is a category, pass "
+        "`--group none`."
+    )
+    return Notice(text, "inferred_group")
+
+
 def _describe_choices(
-    given: ColumnRoles, roles: ColumnRoles, left_out: Mapping[str, str], bins: Bins | None
+    given: ColumnRoles,
+    roles: ColumnRoles,
+    left_out: Mapping[str, str],
+    bins: Bins | None,
+    tables: interview.Tables,
 ) -> list[Notice]:
     notices = []
     if given.label is None and roles.label != "label":
         notices.append(Notice(f"Took the column {roles.label!r} as the label.", "inferred_label"))
     if given.group is None and roles.group:
-        text = f"The column {roles.group!r} identifies people, whose rows stay in one split."
-        notices.append(Notice(text, "inferred_group"))
+        notices.append(_describe_group(roles.group, tables))
     if bins:
         text = f"{roles.label!r} is continuous: `predict` gives a bin, `predict_expected` a number."
         notices.append(Notice(text, "binned_label"))

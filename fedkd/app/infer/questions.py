@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 import re
-from collections import Counter
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
 import numpy as np
 
-from fedkd._utils.arrays import Float64Array, Int32Array, Int64Array
+from fedkd._utils.arrays import Float64Array
 from fedkd.app.infer.data_profile import (
     MAX_CLASSES,
     MAX_GUESSED_CLASSES,
@@ -21,29 +20,25 @@ from fedkd.app.infer.data_profile import (
     ColumnRoles,
     Columns,
     has_few_values,
-    has_titles,
     infer_column_roles,
-    is_identifier,
     is_metadata,
 )
-from fedkd.app.infer.value_counts import ValueCounts, count_values, distinct_pairs, encode_spellings
-from fedkd.columns.cells import chain_cells, representative_rows, to_cells
-from fedkd.columns.names import IDENTIFIER, NUMBERED, matches
-from fedkd.data.readers.cleaning import all_numeric, sort_class_names, to_label, to_target
+from fedkd.app.infer.value_counts import count_values
+from fedkd.columns.cells import chain_cells, to_cells
+from fedkd.columns.names import matches
+from fedkd.data.readers.cleaning import to_target
 from fedkd.data.samples import format_truncated
 from fedkd.data.schema import Column, DataSchema
 from fedkd.data.schema.draft import find_missing_codes, infer_type
 from fedkd.errors import SEE_MULTI_LABEL, DataError, Notice
 
 NO_COLUMN = "none"
-_MIN_GROUPS = 10  # Fewer distinct IDs are more likely a category.
-_MIN_UNNAMED_GROUPS = 20
-_MIN_SHARED_CORRELATION = 0.5  # between the log frequencies of a code at one site and at the others
-_MAX_COINCIDENCE = 1e-9  # probability that a column is constant for each ID by chance
-_ID = re.compile(r"\d+|(?=.*\d)(?=.*[^\W\d])[\w-]+")  # integers, or letters with digits
 _MIN_MULTI_LABEL_FRACTION = 0.05  # Fewer rows are annotation conflicts, which are dropped.
 _MIN_NUMERIC_FRACTION = 0.9
-_LABEL_SEPARATOR = re.compile(r"[|;,]")
+# Any run of spaces or symbols, except those within words. The lookahead finds both runs in "c##r".
+_LABEL_SEPARATOR = re.compile(r"(?=([^\w.'-]+))")
+_LABEL_LIST = re.compile(r'(\{"\w+": ?)?\[.*,.*\]\}?')  # as pandas and Label Studio write to CSV
+_NUMBER_PAIR = re.compile(r"[-\d. ]+[,/:][-\d. ]+|\[[-\d. ]+,[-\d. ]+\]")  # 1,5 or 1/2 or [0, 5]
 _ONE_LABEL = "fedkd predicts one class or number per sample."
 
 
@@ -66,7 +61,8 @@ class Question:
 
 def text_question(columns: Columns, roles: ColumnRoles, known: ColumnRoles) -> Question | None:
     """Ask whether a file that was taken for texts is a table, if it has several other features."""
-    if known.text is not None or not roles.text or roles.text == "text":
+    is_settled = known.text is not None or known.input_type == "text"
+    if is_settled or not roles.text or roles.text == "text":
         return None
     table = infer_column_roles(columns, replace(known, text=""))
     counts = count_values(columns)
@@ -105,151 +101,6 @@ def label_question(columns: Columns, roles: ColumnRoles) -> Question | None:
         return None
     text = f"Which column is the label? It could be {' or '.join(map(repr, [label, *rivals]))}."
     return Question(text, "--label", (label, *rivals))
-
-
-def find_group(
-    columns: Columns, roles: ColumnRoles, index: Collection[str] = ()
-) -> str | Question | None:
-    """Return the column that clearly identifies people with several rows, or ask about others.
-
-    Args:
-        columns: The cells of each column.
-        roles: The other roles. A guess never takes an input away, unless it is named like a person.
-        index: The columns that are levels of a DataFrame's index, and so identify something.
-    """
-    counts = count_values(columns)
-    taken = {roles.text, roles.label, roles.domain}
-    if roles.input_type != "table":
-        taken.update(roles.features)
-    repeating = {}  # the number of distinct values of each column in which some repeat
-    for name in (name for name in counts if name not in taken):
-        count = counts[name]
-        repeats = _MIN_GROUPS <= count.num_values < count.num_rows - count.num_empty
-        if repeats and not has_titles(name, count):
-            repeating[name] = count.num_values
-    people = [name for name in repeating if matches(name, NAMES["person"])]
-    if len(people) == 1 and not counts[people[0]].num_empty:  # Rows without an ID would be dropped.
-        return people[0]
-    levels = [n for n in repeating if n in index and infer_type(n, columns[n]).kind != "date"]
-    candidates = people or levels
-    if not candidates and not roles.text:
-        many = [name for name, size in repeating.items() if size >= _MIN_UNNAMED_GROUPS]
-        _, label_codes = encode_spellings(columns.get(str(roles.label), ()))
-        with_attributes = _find_ids_with_attributes(many, counts)
-        candidates = [
-            name
-            for name in many
-            if matches(name, IDENTIFIER, NUMBERED)
-            or _determines(columns[name], label_codes)
-            or name in with_attributes
-        ]
-    if not candidates:
-        return None
-    name = candidates[0]
-    text = (
-        f"The column {name!r} has {repeating[name]} distinct values in {counts[name].num_rows} "
-        "rows. If it identifies a person, their rows must stay in one split, or the scores are too "
-        f"high. Which column identifies a person, or {NO_COLUMN}?"
-    )
-    is_named = bool(people) or matches(name, "id")
-    loses_data = counts[name].num_empty or (name in roles.features and not is_named)
-    return Question(text, "--group", (*candidates, NO_COLUMN), NO_COLUMN if loses_data else name)
-
-
-def find_shared_codes(tables: Sequence[Columns]) -> list[str]:
-    """Return the columns that are named like IDs, but hold codes that the sites have in common.
-
-    A person's rows are at one site. A product's or a manager's are at many, and those with many
-    rows at one site have many at the others. Sites that each number their own people from 1 share
-    values too, but not their frequencies.
-
-    Args:
-        tables: The columns of each site. A column that is named like a person is never a code.
-    """
-    if len(tables) < 2:
-        return []
-    largest, *others = sorted(tables, key=lambda table: -max(map(len, table.values())))
-    codes = []
-    for name, count in count_values(largest).items():
-        if matches(name, NAMES["person"], "id") or not is_identifier(name, count):
-            continue
-        if count.num_values == count.num_rows:  # Nothing repeats.
-            continue
-        elsewhere: Counter[str] = Counter()
-        for table in others:
-            for other in count_values({name: table.get(name, ())}).values():
-                elsewhere.update(dict(zip(other.names, other.sizes.tolist(), strict=True)))
-        sizes = np.array([count.sizes, [elsewhere[value] for value in count.names]])
-        shared = sizes[:, (sizes[1] > 0) & ~count.is_empty]
-        is_common = 2 * shared[0].sum() > count.num_rows and shared.shape[1] >= _MIN_UNNAMED_GROUPS
-        varies = is_common and np.ptp(shared, axis=1).all()
-        if varies and np.corrcoef(np.log(shared))[0, 1] > _MIN_SHARED_CORRELATION:
-            codes.append(name)
-    return codes
-
-
-def _determines(ids: Sequence[Any], label_codes: Int32Array) -> bool:
-    """Return whether strings that mostly repeat have one label each, as a person's ID would."""
-    num_ids, codes = encode_spellings(ids)
-    if 2 * num_ids > len(ids) or len(distinct_pairs(codes, label_codes)) != num_ids:
-        return False
-    return not all_numeric(set(map(str, to_cells(ids).coded.values)) - {""})
-
-
-def _find_ids_with_attributes(names: Iterable[str], counts: Mapping[str, ValueCounts]) -> set[str]:
-    """Return the columns that look like IDs, each with a fixed value elsewhere, such as a sex.
-
-    A column that follows ranges of the values, as an age group follows the age, is no evidence.
-    """
-    candidates = {name: counts[name] for name in names if _are_repeated_ids(counts[name])}
-    if not candidates:
-        return set()
-    codes = np.column_stack([count.codes for count in counts.values()])
-    num_distinct = np.array([len(count) for count in counts.values()])
-    # The probability that two rows agree by chance, in each column.
-    chances = np.array([np.square(c.sizes / c.num_rows).sum() for c in counts.values()])
-    found = set()
-    for name, ids in candidates.items():
-        num_repeats = ids.num_rows - ids.num_empty - ids.num_values
-        is_evidence = chances <= _MAX_COINCIDENCE ** (1 / num_repeats)
-        # Only a column with fewer values can change often enough, which excludes the IDs' own.
-        is_evidence &= 2 * num_distinct < ids.num_values
-        fixed = _fixed_columns(ids, codes, np.flatnonzero(is_evidence))
-        if not len(fixed):
-            continue
-        rows = dict(zip(ids.names, representative_rows(ids.codes), strict=True))
-        in_order = [rows[key] for key in sort_class_names(filter(None, rows))]
-        num_changes = np.count_nonzero(np.diff(codes[np.ix_(in_order, fixed)], axis=0), axis=0)
-        expected = (1 - chances[fixed]) * (ids.num_values - 1)  # if the IDs are arbitrary
-        if (num_changes > np.maximum(expected / 2, 2 * num_distinct[fixed])).any():
-            found.add(name)
-    return found
-
-
-def _are_repeated_ids(count: ValueCounts) -> bool:
-    """Return whether all values are spelled like IDs, and have two rows or more on average."""
-    if count.num_rows - count.num_empty < 2 * count.num_values:
-        return False
-    return all(map(_ID.fullmatch, filter(None, map(to_label, count.values))))
-
-
-def _fixed_columns(ids: ValueCounts, codes: Int32Array, columns: Int64Array) -> Int64Array:
-    """Return those of the ``columns`` that have a single value for each ID.
-
-    Args:
-        ids: The IDs. Rows without one are ignored.
-        codes: The table's encoded values, shape (num_rows, num_columns).
-        columns: Indices into its columns, shape (num_candidates,).
-    """
-    peers = representative_rows(ids.codes)[ids.codes]
-    rows = np.flatnonzero(~ids.is_empty[ids.codes])
-    start = 0
-    # A few rows rule out nearly all columns, so the blocks start small and double in size.
-    while len(columns) and start < len(rows):
-        block = rows[start : 2 * start + 1, None]
-        columns = columns[(codes[block, columns] == codes[peers[block], columns]).all(axis=0)]
-        start += len(block)
-    return columns
 
 
 def target_schema(tables: Iterable[Columns], roles: ColumnRoles) -> DataSchema | None:
@@ -324,34 +175,52 @@ def check_label_lists(label: str, cells: Sequence[Any], *, is_chosen: bool) -> l
 
     Strings may also be the names of classes, so they only warn if the user chose the column.
     """
-    singles = {cell.strip() for cell in cells if isinstance(cell, str)}
+    names = {cell.strip() for cell in cells if isinstance(cell, str)} - {""}
+    plain = {name for name in names if not _NUMBER_PAIR.fullmatch(name)}
+    separators = {name: found for name in plain if (found := _find_separator(name, names))}
+    combined = {*separators, *filter(_LABEL_LIST.fullmatch, plain)}
 
     def has_several(cell: object) -> bool:
-        if not isinstance(cell, str):
-            return isinstance(cell, list) and len(cell) > 1
-        if cell.startswith("[") and cell.endswith("]"):  # a list that pandas wrote to a CSV file
-            return "," in cell and not re.fullmatch(r"\[[-\d. ]+,[-\d. ]+\]", cell)
-        parts = [part.strip() for part in _LABEL_SEPARATOR.split(cell)]
-        is_decimal = len(parts) == 2 and "," in cell and all_numeric(parts)
-        return len(parts) > 1 and singles.issuperset(parts) and not is_decimal
+        if isinstance(cell, str):
+            return cell.strip() in combined
+        return isinstance(cell, list) and len(cell) > 1
 
-    count = sum(map(has_several, cells))
-    if count <= _MIN_MULTI_LABEL_FRACTION * len(cells):
+    several = list(filter(has_several, cells))
+    if len(several) <= _MIN_MULTI_LABEL_FRACTION * len(cells):
         return []
-    if is_chosen and singles:
+    example = several[0]
+    column = f"df[{label!r}]"
+    separator = separators.get(str(example).strip())
+    if isinstance(example, list):
+        first = f"{column}.str[0]"
+    elif separator and not any(separator in name for name in names - combined):
+        first = f"{column}.str.split({separator!r}, regex=False).str[0]"
+    else:
+        first = f"{column}.replace({example!r}, CLASS)"
+    found = f"{len(several)} of {len(cells)} rows seem to have several labels in"
+    remedy = f"{SEE_MULTI_LABEL} To keep one label, write `{column} = {first}`."
+    if is_chosen and names:
         text = (
-            f"{count} of {len(cells)} rows seem to have several labels in {label!r}, such as "
-            f"{next(filter(has_several, cells))!r}. Each combination is read as one class. "
-            f"{SEE_MULTI_LABEL}"
+            f"{found} {label!r}, such as {example!r}. Each combination is read as one class. "
+            f"{remedy} If the combinations are classes of their own, there is nothing to fix."
         )
         return [Notice(text, code="multi_label_target", column=label)]
+    if names:
+        remedy += f" If the combinations are classes of their own, pass `--label {label}`."
     message = (
-        f"{count} of {len(cells)} rows have several labels in the column $value, but "
-        f"multi-label targets are not supported: {_ONE_LABEL}"
+        f"{found} the column $value, such as {example!r}, but multi-label targets are not "
+        f"supported: {_ONE_LABEL}"
     )
-    raise DataError(
-        message, key="--label", value=label, code="multi_label_target", hint=SEE_MULTI_LABEL
-    )
+    raise DataError(message, key="--label", value=label, code="multi_label_target", hint=remedy)
+
+
+def _find_separator(cell: str, classes: Collection[str]) -> str | None:
+    """Return what follows the first class in a cell that names several, and otherwise None."""
+    for match in _LABEL_SEPARATOR.finditer(cell):
+        rest = cell[match.end(1) :]
+        if cell[: match.start()] in classes and (rest in classes or _find_separator(rest, classes)):
+            return match[1]
+    return None
 
 
 def find_survival_columns(columns: Columns) -> tuple[str, str] | None:

@@ -49,9 +49,12 @@ from fedkd.errors import (
 SERVER_KEY = "server.source"
 _SPLITS = {"train", "validation", "test"}
 _LABEL_NAMES = ("label", "labels", "target", "y")
-_SPLIT_HINT = (
+_SITES_HINT = (
     "Pass a list or dict with one entry per site, such as `[df1, df2]` or `[(X1, y1), (X2, y2)]`. "
     "To split one DataFrame by a column, pass `df.groupby('hospital')`."
+)
+_SPLITS_HINT = (
+    "Pass a site's splits as `{'train': train, 'test': test}`, and a DataLoader as its `.dataset`."
 )
 
 
@@ -137,7 +140,8 @@ def read_sites(
     entries = _list_entries(sites)
     if not needs_labels:
         entries = {i: _texts_as_frame(data, f"sites[{i!r}]") for i, data in entries.items()}
-    pairs = [data for data in (*entries.values(), server) if is_pair(data)]
+    given = (part for data in (*entries.values(), server) for part in _by_split(data).values())
+    pairs = list(filter(is_pair, given))
     if pairs and label is None:
         name = getattr(pairs[0][1], "name", None)
         label = column_name(name) if name and isinstance(name, str) else "label"
@@ -209,14 +213,14 @@ def _list_entries(sites: Any) -> dict[Any, Any]:
     is_one_site = is_frame(sites) or is_dataset(sites) or isinstance(sites, np.ndarray)
     if is_one_site or not isinstance(sites, Iterable):
         message = "$key must hold several sites, but it is a single $value."
-        raise ArgumentTypeError(message, key="sites", value=type(sites).__name__, hint=_SPLIT_HINT)
+        raise ArgumentTypeError(message, key="sites", value=type(sites).__name__, hint=_SITES_HINT)
     entries = dict(sites) if isinstance(sites, Mapping) else dict(enumerate(sites))
     if len(entries) < 2:
         message = "$key must hold at least two sites, but it has $value."
-        raise ArgumentError(message, key="sites", value=len(entries), hint=_SPLIT_HINT)
+        raise ArgumentError(message, key="sites", value=len(entries), hint=_SITES_HINT)
     if entries.keys() <= _SPLITS:
         message = "$key holds the splits $value of one dataset, rather than sites."
-        raise ArgumentError(message, key="sites", value=list(entries), hint=_SPLIT_HINT)
+        raise ArgumentError(message, key="sites", value=list(entries), hint=_SITES_HINT)
     return entries
 
 
@@ -257,23 +261,38 @@ def is_pair(data: Any) -> bool:
     return isinstance(data, tuple | list) and len(data) == 2 and not is_records(data)
 
 
+def _by_split(data: Any) -> Mapping[str, Any]:
+    """Return a site's data by the names of its splits."""
+    return data if isinstance(data, Mapping) and "train" in data else {"train": data}
+
+
 def _read_site(name: str, key: str, data: Any, label: str) -> SiteData:
-    if isinstance(data, str | os.PathLike):
-        with rescope_error_key("data.source", key):
-            (source,) = resolve_sources(str(_existing_path(data, key)))
-        return SiteData(name, key, source)
+    splits = _by_split(data)
+    if all(isinstance(part, str | os.PathLike) for part in splits.values()):
+        return SiteData(name, key, _resolve_files(data, key))
     shape = None
-    if is_pair(data):
-        data, shape = _read_pair(data[0], data[1], label, key)
-    splits = data if isinstance(data, Mapping) and "train" in data else {"train": data}
     parts = {}
-    for split, part in splits.items():
-        has_items = is_dataset(part) or is_labeled_batch(part)
-        read = read_items(part, _split_key(key, split)) if has_items else from_records(part)
+    for split, given in splits.items():
+        part = given
+        if is_pair(given):
+            part, shape = _read_pair(given[0], given[1], label, _split_key(key, split))
+        read = from_records(read_dataset(part, _split_key(key, split)))
         parts[split] = read if isinstance(read, Items) else _check_frame(read, key)
     index = tuple(index_names(parts["train"]))
     parts = {split: with_index_columns(part, index) for split, part in parts.items()}
     return SiteData(name, key, parts, shape, index)
+
+
+def _resolve_files(data: Any, key: str) -> ResolvedSource:
+    """Locate a site's file or directory, or its one file per split."""
+    with rescope_error_key("data.source", key):
+        if not isinstance(data, Mapping):
+            return resolve_sources(str(_existing_path(data, key)))[0]
+        paths = {split: _existing_path(file, key) for split, file in data.items()}
+        if any(path.is_dir() for path in paths.values()):
+            hint = "Put the directories into one, as train and test, and pass that."
+            raise ArgumentError("Each split of $key must be one file.", key=key, hint=hint)
+        return resolve_sources({split: str(path) for split, path in paths.items()})[0]
 
 
 def read_server_pair(pair: Any, *, text: str, label: str) -> Any:
@@ -297,9 +316,9 @@ def _read_pair(X: Any, y: Any, label: str, key: str) -> tuple[Any, tuple[int, ..
         label: The name of the label column.
         key: The name of the site in errors.
     """
-    if is_dataset(y):
-        hint = "Pass splits as `{'train': train, 'test': test}`."
-        raise ArgumentTypeError("y of $key is a Dataset, rather than labels.", key=key, hint=hint)
+    if _holds_samples(y, X):
+        message = "$key is read as (X, y), but its second item holds samples, rather than labels."
+        raise ArgumentTypeError(message, key=key, code="splits_as_pair", hint=_SPLITS_HINT)
     X = from_records(read_dataset(X, key))
     if isinstance(X, Items):
         column = X.sample_column(["text"])
@@ -310,6 +329,17 @@ def _read_pair(X: Any, y: Any, label: str, key: str) -> tuple[Any, tuple[int, ..
         return read_items((X, y), key), None
     inputs, shape = _read_inputs(X, key)
     return _add_labels(inputs, y, label, key), shape
+
+
+def _holds_samples(y: Any, X: Any) -> bool:
+    """Return whether a pair is two splits, such as ``(train, test)``, instead of ``(X, y)``."""
+    if is_frame(y) and not is_dataset(y):
+        names = set(column_names(y) or ())
+        return len(names) > 1 and names <= set(column_names(X) or ())
+    is_loader = hasattr(y, "batch_sampler")
+    is_file = isinstance(y, str | os.PathLike)
+    is_labeled = is_pair(y) and not np.isscalar(y[0])
+    return is_dataset(y) or is_records(y) or is_loader or is_file or is_labeled
 
 
 def _find_label(items: Items) -> str:
@@ -361,7 +391,8 @@ def _check_frame(data: Any, key: str) -> Any:
     """Return a DataFrame or Dataset that has rows and distinct column names."""
     if not is_frame(data):
         message = "$key must be a DataFrame, a Dataset, a file or an (X, y) pair, not $value."
-        raise ArgumentTypeError(message, key=key, value=type(data).__name__, hint=_SPLIT_HINT)
+        hint = f"{_SITES_HINT} {_SPLITS_HINT}"
+        raise ArgumentTypeError(message, key=key, value=type(data).__name__, hint=hint)
     frame = to_pandas(data)
     if not len(frame):
         raise ArgumentError("$key has no rows.", key=key, code="empty_site", hint="Leave it out.")

@@ -43,6 +43,9 @@ _SPLIT_DIR = re.compile(r"(?:.*[_-])?(train|test)(ing)?([_-]?(set|data|images))?
 _DATASET_DICT_MARKER = "dataset_dict.json"
 _DATASET_MARKER = "state.json"
 _COMPRESSED = (".gz", ".zip", ".bz2", ".xz", ".zst")
+_METADATA_NAME = re.compile(r"labels(_.*)?|metadata")
+_RECORDS = re.compile(r"\s*(\[\s*\{|\{.*\}\s*\n\s*\{)")
+_NUM_PROBED_BYTES = 2**20  # must cover the first line of JSON Lines
 
 
 @dataclass(frozen=True)
@@ -167,9 +170,27 @@ def find_client_files(folder: Path) -> list[Path]:
 
 
 def _data_files(folder: Path) -> list[Path]:
-    suffixes = set(SUFFIXES) - {".json"}  # usually metadata, such as labels.json
+    """Return the files with samples. A JSON file may instead describe or repeat the other data."""
     paths = (path for path in folder.glob("[!.]*") if path.name not in METADATA_FILES)
-    return sorted(path for path in paths if path.suffix.lower() in suffixes and path.is_file())
+    files = sorted(path for path in paths if path.suffix.lower() in SUFFIXES and path.is_file())
+    others = {path.stem for path in files if path.suffix.lower() != ".json"}
+
+    def has_samples(path: Path) -> bool:
+        if path.suffix.lower() != ".json":
+            return True
+        if path.stem in others or _METADATA_NAME.fullmatch(path.stem):
+            return False
+        is_split = path.stem in ("train", "validation", "test")  # Its reader explains any fault.
+        return is_split or (_has_records(path) and not any(find_images(folder)))
+
+    return list(filter(has_samples, files))
+
+
+def _has_records(file: Path) -> bool:
+    """Return whether a JSON file starts like an array of objects, or has one object per line."""
+    with file.open("rb") as stream:
+        start = stream.read(_NUM_PROBED_BYTES)
+    return bool(_RECORDS.match(start.decode(json.detect_encoding(start), errors="ignore")))
 
 
 def read_source(

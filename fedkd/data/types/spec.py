@@ -21,6 +21,7 @@ from fedkd.data.types.embedded import Embedded
 from fedkd.data.types.table import TableRows
 from fedkd.data.types.text import TextPairs, Texts
 from fedkd.errors import ArgumentError, ArgumentTypeError, DataError
+from fedkd.text import to_text
 
 SPEC_FILE = "inputs.json"
 
@@ -75,13 +76,14 @@ class InputSpec:
         data = to_pandas(dataset_inputs(data, self.columns, key))
         data = from_records(data) if kind is TableRows else data
         names = self.columns or kind.default_columns(column_names(data) or ())
+        is_text = kind in (Texts, TextPairs)
+        has_objects = getattr(getattr(data, "dtype", None), "kind", None) == "O"
         data = select_samples(data, names, key, columnar=kind is TableRows and len(names) > 1)
-        # Unlike the cells of a file, a caller's texts are neither stripped nor converted.
-        if kind in (Texts, TextPairs) or not isinstance(data, dict):
-            inputs = kind.from_python(
-                _fill_missing_texts(as_rows(data)) if kind in (Texts, TextPairs) else as_rows(data),
-                key,
-            )
+        if is_text or not isinstance(data, dict):
+            rows = as_rows(data)
+            if is_text:
+                rows = _read_texts(rows, are_cells=has_objects or isinstance(data, dict))
+            inputs = kind.from_python(rows, key)
             if len(inputs.schema.get("columns", ())) != len(names) or not names:
                 return self.conform(inputs, key)
             data = dict(zip(names, _split_columns(data), strict=True))  # by position
@@ -99,11 +101,28 @@ def _split_columns(rows: Any) -> Iterable[Any]:
     return np.asarray(rows, object).T
 
 
-def _fill_missing_texts(rows: Any) -> list[Any]:
-    """Replace None, NaN and ``pd.NA`` among texts with "", since pandas reads a blank cell so."""
-    rows = [_fill_missing_texts(row) if isinstance(row, tuple | list) else row for row in rows]
-    missing = ("None", "nan", "<NA>") if any(isinstance(row, str) for row in rows) else ()
-    return ["" if not isinstance(row, str) and str(row) in missing else row for row in rows]
+def _read_texts(rows: Any, *, are_cells: bool) -> list[Any]:
+    """Convert what pandas and spreadsheets put among texts. Strings are not even stripped.
+
+    Args:
+        rows: Texts or pairs of them, shape (num_samples,), (num_samples, 1) or (num_samples, 2).
+        are_cells: Whether they come from a column, whose numbers and dates are texts as they were
+            in training. Otherwise, only missing values are converted, and only beside a text.
+    """
+    if getattr(rows, "shape", ())[1:] == (1,):
+        rows = rows[:, 0]
+    may_be_missing = are_cells or any(isinstance(row, str) for row in rows)
+
+    def convert(row: Any) -> Any:
+        if isinstance(row, str | Mapping):
+            return row
+        if isinstance(row, tuple | list | np.ndarray):
+            return _read_texts(row, are_cells=are_cells)
+        if may_be_missing and str(row) in ("None", "nan", "<NA>", "NaT"):
+            return ""
+        return to_text(row) if are_cells else row
+
+    return list(map(convert, rows))
 
 
 def dataset_inputs(data: Any, columns: Sequence[str], key: str) -> Any:

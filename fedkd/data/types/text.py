@@ -78,7 +78,7 @@ class Texts(_TextInputs):
                     message,
                     key=f"{origin}[{index}]",
                     value=text,
-                    hint="Replace missing texts with empty ones, as with `fillna('')`.",
+                    hint="Convert it with `str`, and replace a missing text with an empty one.",
                 )
         return cls(map(str, data))
 

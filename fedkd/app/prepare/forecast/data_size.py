@@ -21,7 +21,7 @@ MIN_SAMPLE_BYTES = 128  # for a sample's hash, label, indices and soft labels, w
 LIBRARY_BYTES = 600_000_000
 CELL_BYTES = 44  # with the copies that exist at the same time
 FEATURE_BYTES = 4
-_LOADED_SUFFIXES = (".csv", ".tsv", ".jsonl", ".parquet")
+_LOADED_SUFFIXES = (".csv", ".tsv", ".jsonl", ".json", ".parquet")
 
 
 def check_data_size(scenario: AnyScenario) -> None:
@@ -93,5 +93,5 @@ def _file_sizes(scenario: AnyScenario) -> Iterator[int]:
     with suppress(FedkdError, OSError):  # The reader explains these.
         for source in resolve_sources(scenario.data.source):
             for file in source.input_files(("train", "test")).values():
-                if file.suffix in _LOADED_SUFFIXES:
+                if file.suffix.lower() in _LOADED_SUFFIXES:
                     yield file.stat().st_size

@@ -1,0 +1,225 @@
+"""Every file format works at every entry point, and other exports get advice that works."""
+
+import json
+from pathlib import Path
+
+import numpy as np
+import pandas as pd
+import pytest
+from torch.utils.data import DataLoader
+
+import fedkd
+from fedkd.app.cli.init import init
+from fedkd.app.infer.questions import check_label_lists
+from fedkd.app.prepare.deployed.classifier_setup import read_labeled_file
+from fedkd.app.prepare.deployed.topic_setup import read_documents
+from fedkd.app.run.student_predictions import write_predictions
+from fedkd.app.scenario.load import load_scenario, parse_scenario
+from fedkd.data.corpus import load_corpus
+from fedkd.data.readers.sources import find_client_files
+from fedkd.data.readers.tables import SUFFIXES
+from fedkd.data.types.spec import InputSpec
+from fedkd.errors import JOIN_TEXTS, DataError, StructuredError
+from fedkd.federation.client_settings import ClientDataConfig, PrivateFile
+from fedkd.topics.data import corpus as topics
+from tests.errors import raises
+
+LABELS = ["bad", "good"] * 20
+TEXTS = [f"my order {row} was really {label}" for row, label in enumerate(LABELS)]
+ROWS = pd.DataFrame({"text": TEXTS, "label": LABELS})
+VECTORS = np.random.default_rng(0).normal(size=(len(LABELS), 2))
+
+
+def write_records(convert):
+    return lambda file: file.write_text(json.dumps(list(map(convert, TEXTS, LABELS)), indent=1))
+
+
+def label_studio(text, label):
+    result = {"from_name": "label", "value": {"choices": [label]}}
+    return {"data": {"text": text}, "annotations": [{"result": [result]}]}
+
+
+WRITERS = {
+    ".csv": lambda file: ROWS.to_csv(file, index=False),
+    ".CSV": lambda file: ROWS.to_csv(file, index=False),
+    ".tsv": lambda file: ROWS.to_csv(file, index=False, sep="\t"),
+    ".parquet": ROWS.to_parquet,
+    ".json": lambda file: ROWS.to_json(file, orient="records"),
+    ".jsonl": lambda file: ROWS.to_json(file, orient="records", lines=True),
+    ".npz": lambda file: np.savez(file, x=VECTORS, y=LABELS),
+    "lines.json": lambda file: ROWS.to_json(file, orient="records", lines=True),
+    "label_studio.json": write_records(label_studio),
+    "doccano.json": write_records(lambda text, label: {"text": text, "label": [label]}),
+    "prodigy.json": write_records(lambda x, y: {"text": x, "label": y, "answer": "accept"}),
+}
+
+
+def read_inputs(scenario):
+    """Return all samples that a run of a scenario would read."""
+    splits = load_corpus(scenario.data, scenario.labels, 0).splits
+    return [sample for split in splits.values() for sample in split.inputs]
+
+
+def read_topic_inputs(scenario):
+    return topics.load_corpus(scenario.data.source, scenario.data, scenario.topics).samples.inputs
+
+
+def run_init(folder, monkeypatch):
+    """Return the samples of the scenario that ``init`` writes. Planning it would take too long."""
+    monkeypatch.setattr("fedkd.app.cli.init._plan_draft", lambda *_: None)
+    monkeypatch.setattr("fedkd.app.cli.init._print_summary", lambda *_, **__: None)
+    monkeypatch.setattr(
+        "fedkd.app.cli.init._write_scenario", lambda file, text, *_: file.write_text(text)
+    )
+    init(Path(folder), [Path("mine.toml")], label="label")
+    return read_inputs(load_scenario("mine.toml"))
+
+
+def run_source(source, kind):
+    data = {"source": source, "input_type": kind}
+    return read_inputs(parse_scenario({"name": "a", "data": data, "clients": {"count": 2}}))
+
+
+@pytest.fixture(scope="module")
+def students(tmp_path_factory):
+    """Return a directory with a saved student for each input type."""
+    folder = tmp_path_factory.mktemp("students")
+    for kind, inputs, model in (("text", TEXTS, "bow"), ("table", VECTORS, "mlp")):
+        student = fedkd.distill(
+            [np.tile(np.eye(2), (20, 1))], inputs, {"model": model, "epochs": 1}
+        )
+        student.save(folder / kind)
+    return folder
+
+
+def run_predict(student, files):
+    write_predictions(student, files, Path("out.csv"))
+    return pd.read_csv("out.csv").prediction.dropna()
+
+
+def read_as_client(files, read, kind):
+    found = [PrivateFile.find(Path(), "data.path", file) for file in files]
+    return [x for file in found for x in read(file, ClientDataConfig(input_type=kind))[0].inputs]
+
+
+def test_every_suffix_has_a_writer():
+    assert WRITERS.keys() >= set(SUFFIXES)
+
+
+@pytest.mark.slow
+@pytest.mark.filterwarnings("ignore:Training ended")
+@pytest.mark.parametrize("ending", WRITERS)
+def test_every_format_is_read_at_every_entry_point(dry_fit, students, monkeypatch, ending):
+    kind = "table" if ending == ".npz" else "text"
+    suffix = Path(f"a{ending}").suffix
+    files = [f"sites/north{suffix}", f"sites/south{suffix}"]
+    splits = {split: f"splits/{split}{suffix}" for split in ("train", "test")}
+    for file in map(Path, [*files, *splits.values()]):
+        file.parent.mkdir(exist_ok=True)
+        WRITERS[ending](file)
+    routes = {
+        "fit files": lambda: read_inputs(dry_fit(files)[0]),
+        "fit directory": lambda: read_inputs(dry_fit("sites")[0]),
+        "init": lambda: run_init("sites", monkeypatch),
+        "source files": lambda: run_source(files, kind),
+        "source directory": lambda: run_source("splits", kind),
+        "source splits": lambda: run_source(splits, kind),
+        "predict": lambda: run_predict(students / kind, files),
+        "client": lambda: read_as_client(files, read_labeled_file, kind),
+    }
+    if kind == "text":
+        routes["topics"] = lambda: read_topic_inputs(dry_fit(files, topics=2)[0])
+        routes["topic client"] = lambda: read_as_client(files, read_documents, kind)
+    counts = {name: len(route()) for name, route in routes.items()}
+    assert counts == dict.fromkeys(routes, 2 * len(ROWS))
+
+
+def test_json_files_in_a_directory_are_data_only_if_they_hold_records(tmp_path):
+    for name in ("north.csv", "north.json", "south.json", "labels_mood.json"):
+        WRITERS[Path(name).suffix](tmp_path / name)
+    (tmp_path / "mine.schema.json").write_text('{"fields": [\n{"name": "a"}\n]}')
+    (tmp_path / "classes.json").write_text('["bad", "good"]')
+    assert [file.name for file in find_client_files(tmp_path)] == ["north.csv", "south.json"]
+    (tmp_path / "cat.png").touch()  # A list of objects now annotates the images.
+    assert [file.name for file in find_client_files(tmp_path)] == ["north.csv"]
+
+
+@pytest.mark.parametrize("indent", [None, 2])
+def test_records_inside_an_object_are_refused_with_their_key(dry_fit, indent):
+    response = {"tickets": ROWS.to_dict("records"), "next_page": None}
+    Path("a.json").write_text(json.dumps(response, indent=indent))
+    with raises(StructuredError, code="wrapped_records", value="tickets"):
+        dry_fit(["a.json", ROWS])
+
+
+@pytest.mark.parametrize("model", [{"student": "bow"}, {"teachers": ["bow", "bow"]}])
+def test_named_text_model_makes_an_export_a_text(dry_fit, model):
+    others = {f"field{size}": np.arange(len(ROWS)) % size for size in range(3, 11)}
+    export = ROWS.rename(columns={"text": "summary"}).assign(**others)
+    assert dry_fit([export, export])[0].data.input_type == "table"
+    assert dry_fit([export, export], **model)[0].data.text_column == "summary"
+
+
+@pytest.mark.parametrize("text", [["a", "b"], "a,b", "a,b,c", None])
+def test_several_text_columns_are_told_to_join(dry_fit, text):
+    frame = pd.DataFrame({"a": TEXTS, "b": TEXTS, "c": TEXTS, "label": LABELS})
+    with pytest.raises(StructuredError) as caught:
+        dry_fit([frame, frame], text=text, student="bow")
+    assert JOIN_TEXTS in caught.value.hint
+
+
+@pytest.mark.parametrize(
+    "convert",
+    [
+        lambda rows, _: rows,
+        lambda rows, _: rows.to_dict("records"),
+        lambda rows, _: (rows.text, rows.label),
+        lambda rows, _: (VECTORS[rows.index], rows.label),
+        lambda rows, file: rows.to_csv(file, index=False) or file,
+    ],
+    ids=["frames", "records", "texts", "arrays", "files"],
+)
+def test_pair_of_splits_is_refused_and_works_as_a_dict(dry_fit, convert):
+    splits = {"train": convert(ROWS[:30], "a.csv"), "test": convert(ROWS[30:], "b.csv")}
+    with raises(TypeError, key="sites[0]", code="splits_as_pair"):
+        dry_fit([tuple(splits.values())] * 2)
+    scenario, _ = dry_fit([splits] * 2)
+    assert len(load_corpus(scenario.data, scenario.labels, 0).splits["test"]) == 2 * 10
+
+
+def test_pair_of_loaders_is_refused_as_splits(dry_fit):
+    with raises(TypeError, code="splits_as_pair"):
+        dry_fit([(DataLoader(TEXTS), DataLoader(TEXTS))] * 2)
+
+
+@pytest.mark.parametrize(
+    "cell", ["c##r", "r#c#", "r | c#", "r/go/c#", "r go", ["r", "go"], "['r', 'go']"]
+)
+def test_cell_with_several_classes_is_refused_with_code_that_keeps_one(cell):
+    singles = ["c#", "r", "go"]
+    if isinstance(cell, list):
+        singles = [[name] for name in singles]
+    frame = pd.DataFrame({"tag": [*singles, cell]})
+    with pytest.raises(DataError) as caught:
+        check_label_lists("tag", list(frame.tag), is_chosen=False)
+    (code,) = (part for part in caught.value.hint.split("`") if part.startswith("df["))
+    exec(code, {"df": frame, "CLASS": "r"})
+    assert set(frame.tag) == {"c#", "r", "go"}
+
+
+@pytest.mark.parametrize(
+    "classes",
+    [["1", "5", "1,5", "1.5", "1/5", "1-5"], ["north", "east", "north-east"], ["A", "A+", "A/V"]],
+)
+def test_symbols_within_a_class_are_no_separators(classes):
+    assert not check_label_lists("label", classes, is_chosen=False)
+
+
+@pytest.mark.parametrize("cells", [["fine", 404, 2.5, None], [404], [np.nan]])
+def test_student_reads_a_column_of_texts_as_fit_does(cells):
+    frame = pd.DataFrame({"text": cells}, dtype=object)
+    expected = ["" if pd.isna(cell) else str(cell) for cell in cells]
+    for data in (frame, frame.text, frame.to_numpy(), frame.to_dict("records")):
+        assert list(InputSpec().read(data, "inputs")) == expected
+    pairs = InputSpec("pair").read(frame.assign(text_pair="b"), "inputs")
+    assert [first for first, _ in pairs] == expected
