@@ -416,8 +416,10 @@ def _read_inputs(X: Any, key: str) -> tuple[pd.DataFrame, tuple[int, ...] | None
     array = np.asarray(X, None if hasattr(X, "shape") else object)
     if array.ndim == 1:
         refuse_guessed_paths(array, key, "pass DataFrames and name their column with `text=`")
-    if array.ndim == 1 and all(isinstance(cell, str) for cell in array[~pd.isna(array)]):
-        return pd.DataFrame({"text": array}), ()
+        cells = array[~pd.isna(array)]
+        # A spreadsheet turns the odd text into a number, as in a DataFrame's column.
+        if 2 * sum(isinstance(cell, str) for cell in cells) >= len(cells):
+            return pd.DataFrame({"text": array}), ()
     if array.ndim != 2 or not array.shape[1]:
         message = "X of $key must be texts or have shape (num_samples, num_features), not $value."
         hint = "Reshape it with `X.reshape(len(X), -1)`, or pass a numeric array of any shape."

@@ -107,20 +107,20 @@ def _read_texts(rows: Any, *, are_cells: bool) -> list[Any]:
     Args:
         rows: Texts or pairs of them, shape (num_samples,), (num_samples, 1) or (num_samples, 2).
         are_cells: Whether they come from a column, whose numbers and dates are texts as they were
-            in training. Otherwise, only missing values are converted, and only beside a text.
+            in training. Otherwise, they are only converted beside a text.
     """
     if getattr(rows, "shape", ())[1:] == (1,):
         rows = rows[:, 0]
-    may_be_missing = are_cells or any(isinstance(row, str) for row in rows)
+    are_texts = are_cells or any(isinstance(row, str) for row in rows)
 
     def convert(row: Any) -> Any:
         if isinstance(row, str | Mapping):
             return row
         if isinstance(row, tuple | list | np.ndarray):
             return _read_texts(row, are_cells=are_cells)
-        if may_be_missing and str(row) in ("None", "nan", "<NA>", "NaT"):
-            return ""
-        return to_text(row) if are_cells else row
+        if not are_texts:
+            return row
+        return "" if str(row) in ("None", "nan", "<NA>", "NaT") else to_text(row)
 
     return list(map(convert, rows))
 

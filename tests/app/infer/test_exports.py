@@ -13,9 +13,11 @@ from fedkd.app.cli.init import init
 from fedkd.app.infer.questions import check_label_lists
 from fedkd.app.prepare.deployed.classifier_setup import read_labeled_file
 from fedkd.app.prepare.deployed.topic_setup import read_documents
+from fedkd.app.run.calibrate import calibrate_student
 from fedkd.app.run.student_predictions import write_predictions
 from fedkd.app.scenario.load import load_scenario, parse_scenario
-from fedkd.data.corpus import load_corpus
+from fedkd.data.config import DataConfig
+from fedkd.data.corpus import load_corpus, load_unlabeled
 from fedkd.data.readers.sources import find_client_files
 from fedkd.data.readers.tables import SUFFIXES
 from fedkd.data.types.spec import InputSpec
@@ -85,8 +87,9 @@ def students(tmp_path_factory):
     """Return a directory with a saved student for each input type."""
     folder = tmp_path_factory.mktemp("students")
     for kind, inputs, model in (("text", TEXTS, "bow"), ("table", VECTORS, "mlp")):
+        teacher = np.tile(np.eye(2), (20, 1))
         student = fedkd.distill(
-            [np.tile(np.eye(2), (20, 1))], inputs, {"model": model, "epochs": 1}
+            [teacher], inputs, {"model": model, "epochs": 1}, class_names=LABELS[:2]
         )
         student.save(folder / kind)
     return folder
@@ -95,6 +98,15 @@ def students(tmp_path_factory):
 def run_predict(student, files):
     write_predictions(student, files, Path("out.csv"))
     return pd.read_csv("out.csv").prediction.dropna()
+
+
+def run_calibrate(student, files):
+    results = [calibrate_student(student, file, Path("calibrated"))[0] for file in files]
+    return range(sum(result.num_samples for result in results))
+
+
+def read_transfer(files, kind):
+    return load_unlabeled(files, DataConfig(source=files, input_type=kind))[0]
 
 
 def read_as_client(files, read, kind):
@@ -125,6 +137,8 @@ def test_every_format_is_read_at_every_entry_point(dry_fit, students, monkeypatc
         "source directory": lambda: run_source("splits", kind),
         "source splits": lambda: run_source(splits, kind),
         "predict": lambda: run_predict(students / kind, files),
+        "calibrate": lambda: run_calibrate(students / kind, files),
+        "transfer": lambda: read_transfer(files, kind),
         "client": lambda: read_as_client(files, read_labeled_file, kind),
     }
     if kind == "text":
@@ -223,3 +237,10 @@ def test_student_reads_a_column_of_texts_as_fit_does(cells):
         assert list(InputSpec().read(data, "inputs")) == expected
     pairs = InputSpec("pair").read(frame.assign(text_pair="b"), "inputs")
     assert [first for first, _ in pairs] == expected
+
+
+def test_number_in_a_list_of_texts_is_a_text_for_fit_and_the_student(dry_fit):
+    texts = [404, *TEXTS[1:]]
+    expected = ["404", *TEXTS[1:]]
+    assert set(read_inputs(dry_fit([(texts, LABELS)] * 2)[0])) == set(expected)
+    assert list(InputSpec().read(texts, "inputs")) == expected
