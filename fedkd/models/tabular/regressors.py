@@ -7,6 +7,7 @@ from typing import Any
 
 import numpy as np
 from sklearn import base, ensemble, linear_model, tree
+from sklearn.preprocessing import OneHotEncoder
 
 from fedkd._utils.arrays import Float32Array, Float64Array
 from fedkd.models.determinism import single_thread
@@ -67,6 +68,8 @@ def fitted_values(
 ) -> Float64Array:
     """Fit a copy of the regressor to each column of targets, and predict the same rows.
 
+    The columns share the splits of a forest, so that its cost hardly grows with their number.
+
     Args:
         regressor: A scikit-learn regressor that takes ``sample_weight``.
         features: Encoded rows, shape (num_samples, num_features).
@@ -76,6 +79,9 @@ def fitted_values(
     Returns:
         Predictions with the shape of ``targets``.
     """
+    is_forest = isinstance(regressor, ensemble.RandomForestRegressor | ensemble.ExtraTreesRegressor)
+    if is_forest and targets.shape[1] > 1:
+        return _shared_forest_values(regressor, features, targets, weights)
     if isinstance(regressor, ensemble.HistGradientBoostingRegressor):
         features = _to_bins(features, regressor.max_bins)
     columns = [
@@ -83,6 +89,24 @@ def fitted_values(
         for target, weight in zip(targets.T, weights.T, strict=True)
     ]
     return np.column_stack(columns).astype(np.float64)
+
+
+def _shared_forest_values(
+    forest: Any, features: Float32Array, targets: Float64Array, weights: Float64Array
+) -> Float64Array:
+    """Grow one forest for all columns, and give each leaf the weighted mean of each column.
+
+    scikit-learn takes only one weight per row. The splits therefore use the sum of a row's weights,
+    and the leaves are then filled with the exact ones, as in SketchBoost (Iosipoi and Vakhrushev,
+    2022). The arguments and the result are those of :func:`fitted_values`.
+    """
+    weighted = weights * targets
+    row_weights = weights.sum(axis=1)
+    forest = base.clone(forest)
+    forest.fit(features, weighted / row_weights[:, None], sample_weight=row_weights)
+    is_in_leaf = OneHotEncoder().fit_transform(forest.apply(features))  # sparse, for all trees
+    leaf_means = (is_in_leaf.T @ weighted) / (is_in_leaf.T @ weights)
+    return np.asarray(is_in_leaf @ leaf_means / forest.n_estimators)
 
 
 def _to_bins(features: Float32Array, max_bins: int) -> Float32Array:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from copy import deepcopy
+from unittest import mock
 
 import numpy as np
 import pytest
@@ -87,6 +88,30 @@ def test_binning_keeps_a_rare_category_and_cuts_numbers_at_their_quantiles():
     regressor = make_regressor("HistGradientBoostingClassifier", {}, seed=0)
     fitted = fitted_values(regressor, features, targets, np.ones_like(targets))
     np.testing.assert_allclose(fitted, targets, atol=0.02)
+
+
+@pytest.mark.parametrize("name", ["RandomForestClassifier", "ExtraTreesClassifier"])
+def test_one_forest_fits_the_weighted_mean_of_every_class(name):
+    rng = np.random.default_rng(0)
+    groups = np.arange(200) % 2
+    targets = rng.normal(size=(200, 5))
+    weights = rng.lognormal(size=(200, 5))
+    regressor = make_regressor(name, {}, seed=0)
+    kind = type(regressor)
+    with mock.patch.object(kind, "fit", autospec=True, side_effect=kind.fit) as fit:
+        fitted = fitted_values(regressor, groups[:, None].astype(np.float32), targets, weights)
+    means = [np.average(targets[group::2], axis=0, weights=weights[group::2]) for group in (0, 1)]
+    np.testing.assert_allclose(fitted, np.array(means)[groups])
+    assert fit.call_count == 1
+
+
+def test_forest_repeats_its_correction_bit_for_bit():
+    rng = np.random.default_rng(0)
+    queries, private = (to_inputs(rng.normal(size=(100, 4))) for _ in range(2))
+    task = AnchoredTask(queries, private, np.arange(100) % 3, share=0.5, seed=0)
+    offsets = rng.normal(size=(200, 3))
+    forest = SklearnModel(estimator="RandomForestClassifier")
+    np.testing.assert_array_equal(*(task.teach_correction(offsets, forest) for _ in range(2)))
 
 
 def test_dropout_and_batch_statistics_do_not_move_an_anchored_teacher():
