@@ -65,6 +65,17 @@ def test_honest_estimator_predicts_the_same_after_loading(name, params, tmp_path
         np.testing.assert_array_equal(predict_proba(loaded, ROWS), predict_proba(model, ROWS))
 
 
+def test_teacher_is_read_again_only_if_its_file_changes(tmp_path):
+    first = load_classifier(save(fit_estimator(TREE), tmp_path))
+    assert load_classifier(tmp_path).estimator is first.estimator
+    retrained = load_classifier(save(fit_estimator(TREE, 2 - LABEL), tmp_path))
+    expected = predict_proba(first, ROWS)[:, ::-1]
+    np.testing.assert_allclose(predict_proba(retrained, ROWS), expected)
+    (tmp_path / "estimator.skops").unlink()
+    with raises(ModelError, key="estimator"):
+        load_classifier(tmp_path)
+
+
 def first_tree(estimator):
     return np.ravel(getattr(estimator, "estimators_", [estimator]))[0].tree_
 

@@ -23,11 +23,14 @@ from sklearn import dummy, ensemble, linear_model, naive_bayes, neighbors, tree
 from sklearn.exceptions import InconsistentVersionWarning
 
 from fedkd._utils.arrays import AnyArray
+from fedkd.cache.keys import digest
+from fedkd.cache.memory import SizedCache
 from fedkd.models.determinism import single_thread
 from fedkd.models.serialization import check_library_version, corrupt_model_error
 
 SCHEMA_FILE = "schema.json"
 MAX_EXPANSION = 16  # bytes read per byte of the file, since nodes can share an array
+MAX_CACHED_BYTES = 2**26  # of files, for all clients of a process together
 _LEAF = -1
 _NUMERIC_SPLIT = 0
 _NO_CATEGORIES = -1
@@ -75,6 +78,23 @@ def read_estimator(file: Path, num_features: int, num_classes: int) -> Any:
         check_saved_versions(file)
         raise corrupt_model_error("estimator", file, str(error)[:200].rstrip(".")) from error
     return estimator
+
+
+def read_shared_estimator(file: Path, num_features: int, num_classes: int) -> Any:
+    """Like :func:`read_estimator`, but reuse the result while the file has the same content.
+
+    A client loads its teacher for every request, and reading a forest takes as long as fitting it.
+    Callers must not modify the result.
+    """
+    estimator, _ = _cached_estimators(file, num_features, num_classes, digest(file))
+    return estimator
+
+
+def _read_with_size(file: Path, num_features: int, num_classes: int, _: str) -> tuple[Any, int]:
+    return read_estimator(file, num_features, num_classes), file.stat().st_size
+
+
+_cached_estimators = SizedCache(_read_with_size, lambda result: result[1], MAX_CACHED_BYTES)
 
 
 def check_saved_versions(file: Path) -> None:
