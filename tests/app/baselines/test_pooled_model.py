@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 import shlex
 from dataclasses import replace
+from unittest import mock
 
 import numpy as np
 import pytest
@@ -75,8 +76,47 @@ def test_stock_trees_win_where_shallow_ones_underfit():
 @pytest.mark.slow
 @pytest.mark.parametrize("label", [STRIPE[:200], X.sum(axis=1) > 0], ids=["small", "linear"])
 def test_stock_trees_are_not_fitted_where_they_are_unlikely_to_win(label):
-    tried = OwnModel(WEAK, 2).rank(table(label))
-    assert [m.config.params.get("max_depth") for m, _ in tried if m.name == TREES] == [3]
+    with mock.patch.object(OwnModel, "fit", autospec=True, side_effect=OwnModel.fit) as fit:
+        OwnModel(WEAK, 2).rank(table(label))
+    tried = [call.args[0] for call in fit.call_args_list]
+    assert {m.config.params.get("max_depth") for m in tried if m.name == TREES} == {3}
+
+
+@pytest.mark.parametrize(
+    ("regression", "trees", "num_fits", "winner"),
+    [
+        ([0.1] * 5, [0.3] * 5, 1, "logistic regression"),
+        ([0.1] * 5, [0.11] * 5, 4, "logistic regression"),
+        ([0.1] * 5, [0.15, *[0.08] * 4], 5, TREES),
+        # Only the last fold has the hard samples, so being ten times worse before means nothing.
+        ([*[0.001] * 4, 0.3], [*[0.01] * 4, 0.1], 5, TREES),
+        ([0.01] * 5, [np.repeat([1, 0], [1, 39]), *[0.0] * 4], 5, TREES),
+        ([0.01] * 5, [np.repeat([1, 0], [20, 20]), *[0.0] * 4], 1, "logistic regression"),
+    ],
+    ids=["far behind", "slightly behind", "unlucky first fold", "rare class", "slip", "blunders"],
+)
+def test_candidate_is_dropped_only_if_it_cannot_catch_up(
+    monkeypatch, regression, trees, num_fits, winner
+):
+    """Each model is scripted by its squared errors in each of the five folds."""
+    label = np.arange(200) % 2
+    scores = {"teacher’s model": [0.5] * 5, "logistic regression": regression, TREES: trees}
+    fitted = []
+
+    def fit(recipe, _):
+        fitted.append(recipe)
+        return scores[recipe.name][fitted.count(recipe) - 1]
+
+    def predict(score, inputs):
+        return np.abs(np.eye(2)[label[: len(inputs)]] - np.sqrt(score).reshape(-1, 1))
+
+    monkeypatch.setattr(own_model, "assign_folds", lambda *_: np.arange(200) // 40)
+    monkeypatch.setattr(OwnModel, "fit", fit)
+    monkeypatch.setattr(own_model.trainer, "predict_proba", predict)
+    selected, out_of_fold = OwnModel(WEAK, 2).select(table(label))
+    names = [recipe.name for recipe in fitted]
+    assert (names.count(TREES), names.count("teacher’s model")) == (num_fits, 1)
+    assert selected.name == winner and np.isfinite(out_of_fold).all()
 
 
 def test_large_table_keeps_the_trees_despite_a_class_with_one_row(monkeypatch):
