@@ -7,6 +7,7 @@ students' topics, which are counted here so that no client has to release more.
 from __future__ import annotations
 
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -91,11 +92,15 @@ def has_baselines(scenario: TopicScenario, folder: RunDirectory) -> bool:
     return (folder.root / _MARKER).is_file()
 
 
-def _private_inputs(folder: RunDirectory, site: int | None = None) -> list[Any]:
-    """Return the training documents of one ``site`` or, with None, of all."""
+def _private_documents(
+    scenario: TopicScenario, folder: RunDirectory, site: int | None = None
+) -> Documents:
+    """Return the training documents of one ``site`` or, with None, of all, as each reads them."""
     indices = range(len(folder.read_manifest().clients)) if site is None else [site]
-    parts = (load_dataset(folder.client(index) / "private.jsonl")["inputs"] for index in indices)
-    return [item for part in parts for item in part]
+    datasets = (load_dataset(folder.client(index) / "private.jsonl") for index in indices)
+    read = partial(Documents.read, settings=scenario.topics.preprocessing)
+    parts = [read(data["inputs"], people=data.get("group", ())) for data in datasets]
+    return Documents.concat(parts)
 
 
 @single_thread()
@@ -104,7 +109,7 @@ def _count_documents(scenario: TopicScenario, folder: RunDirectory, student: Pat
 
     The counts go into shareable files, so they are totals: they do not say which site has a theme.
     """
-    documents = Documents.read(_private_inputs(folder), scenario.topics.preprocessing)
+    documents = _private_documents(scenario, folder)
     proportions = load_topic_model(student).proportions(documents, folder.cache.root)
     # A document without a known word has equal proportions, and would count for the first topic.
     largest = proportions[np.ptp(proportions, axis=1) > 0].argmax(axis=1)
@@ -124,11 +129,11 @@ def _score_control(
     elif scenario.topics.centralized:  # The student already has all documents.
         return {}
     public = folder.public_inputs("transfer") if site is None else ()
-    inputs = [*_private_inputs(folder, site), *public]
+    parts = [_private_documents(scenario, folder, site), algorithm.read(public)]
     saved = load_topic_model(student)
     # With this seed, a site's own model is the teacher that it has trained in the run.
     seed = derive_seed(seed, "" if site is None else names[site], 0, "topic teacher")
-    documents = algorithm.read(inputs)
+    documents = Documents.concat(parts)
     vocabulary = Vocabulary(saved.vocabulary, saved.idf)
     if site is None:  # The student's vocabulary would hide what withholding rare words costs.
         vocabulary = pooled_vocabulary(documents, scenario.topics.vocabulary, vocabulary)

@@ -21,6 +21,7 @@ from fedkd.data.config import BaseReaderConfig
 from fedkd.data.federated_data import ClientDataset, FederatedData, source_names
 from fedkd.data.partition import partition
 from fedkd.data.samples import Samples, format_truncated
+from fedkd.data.types import concat_inputs
 from fedkd.data.types.text import Texts
 from fedkd.errors import DataError, Notice, ScenarioError, rescope_error_key
 from fedkd.federation.privacy.config import PrivacyPolicy
@@ -75,12 +76,23 @@ class CorpusSplit:
     class_names: tuple[str, ...]
     warnings: tuple[str, ...]
 
-    def write_reference(self, folder: RunDirectory, topics: TopicsConfig) -> None:
-        """Store the words of all documents, on which the server computes coherence."""
-        parts = (self.public,) if topics.centralized else (self.public, self.private, self.test)
-        words = (Documents.read(part.inputs, topics.preprocessing).words for part in parts)
-        texts = [" ".join(row) for rows in words for row in rows]
-        write_rows(folder.root / REFERENCE_FILE, {"text": texts})
+
+def write_reference(
+    folder: RunDirectory, topics: TopicsConfig, public: Samples, others: Sequence[Samples]
+) -> None:
+    """Store the words of all documents, on which the server computes coherence.
+
+    Args:
+        folder: Run directory of one seed.
+        topics: The scenario's ``[topics]`` table.
+        public: The public documents.
+        others: The test documents and, in a simulation, those of each client.
+    """
+    parts = [Documents.read(public.inputs, topics.preprocessing)]
+    if not topics.centralized:
+        parts += [Documents.read(part.inputs, topics.preprocessing, part.group) for part in others]
+    texts = list(map(" ".join, Documents.concat(parts).words))
+    write_rows(folder.root / REFERENCE_FILE, {"text": texts})
 
 
 def split_corpus(scenario: TopicScenario, seed: int) -> CorpusSplit:
@@ -214,8 +226,8 @@ def check_documents(
     check_summable(None if algorithm.trains_networks else topics.encoder)
     counts: Counter[str] = Counter()
     capacity = {}  # the number of groups, or of a teacher's topics, that a client has enough for
-    for index, client in enumerate(federation.clients):
-        documents = algorithm.read(client.train.inputs, client.train.group)
+    sites = [algorithm.read(c.train.inputs, c.train.group) for c in federation.clients]
+    for index, (client, documents) in enumerate(zip(federation.clients, sites, strict=True)):
         policy = scenario.plan.privacy.for_client(index, client.name)
         minimum = policy.min_document_frequency
         common = documents.without_rare_words(max(topics.vocabulary.min_client_df, minimum))
@@ -251,10 +263,7 @@ def check_documents(
     text = f"These clients have {reason}, and add nothing: {format_truncated(small)}."
     notice = Notice(text, code="small_topic_clients", shareable=True, clients=small)
     unlike = check_overlap(counts if algorithm.needs_queries else {}, public)
-    private = (item for client in federation.clients for item in client.train.inputs)
-    pooled = (
-        public if topics.centralized else algorithm.read([*private, *federation.transfer.inputs])
-    )
+    pooled = public if topics.centralized else Documents.concat([*sites, public])
     withheld = check_withheld_words(pooled, topics.vocabulary, vocabulary)
     return vocabulary, [*withheld, *([notice] if small else []), *unlike]
 
@@ -346,7 +355,10 @@ class TopicData:
         """Write the policies and the evaluation data."""
         for index, policy in enumerate(self.policies):
             write_policy(folder.client(index), policy)
-        self.split.write_reference(folder, self.topics)
+        clients = self.federation.clients
+        test = Samples.of(concat_inputs(client.test.inputs for client in clients))
+        others = [test, *(client.train for client in clients)]
+        write_reference(folder, self.topics, self.split.public, others)
 
 
 def prepare(scenario: TopicScenario, seed: int) -> TopicData:

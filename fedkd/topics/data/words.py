@@ -7,9 +7,11 @@ import re
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from functools import cache
 from itertools import chain
 from typing import Any, Self
 
+from fedkd.cache.memory import SizedCache
 from fedkd.data.samples import format_truncated
 from fedkd.errors import Notice
 from fedkd.models.bow.terms import common_terms
@@ -27,6 +29,7 @@ MIN_ENGLISH_WORD_LENGTH = 3
 MIN_ENGLISH_SHARE = 0.05  # of such words; in English prose, about a third are stop words
 MIN_CHECKED_WORDS = 500
 MAX_CHECKED_TEXTS = 1000  # per source
+MAX_CACHED_CHARACTERS = 2**28
 
 
 @dataclass(frozen=True)
@@ -52,14 +55,14 @@ class Documents:
         cls, inputs: Sequence[Any], settings: PreprocessingConfig, people: Sequence[str] = ()
     ) -> Self:
         """Split raw texts into words. A preprocessed document is a pair of its text and words."""
-        stop_words = _stop_words(settings)
+        documents = _cached_documents(tuple(inputs), settings, tuple(people))
+        return cls(list(documents.texts), list(map(list, documents.words)), people)
 
-        def split(text: str) -> list[str]:
-            words = (word for word in split_text(text) if word not in stop_words)
-            return [word for word in words if _is_word(word, settings.min_word_length)]
-
-        words = [split(item) if isinstance(item, str) else item[1].split() for item in inputs]
-        return cls(raw_texts(inputs), words, people)
+    @classmethod
+    def concat(cls, parts: Sequence[Documents]) -> Self:
+        """Pool the documents of several parties. Each document then counts as another person's."""
+        texts = [text for part in parts for text in part.texts]
+        return cls(texts, [words for part in parts for words in part.words])
 
     def __len__(self) -> int:
         return len(self.texts)
@@ -75,6 +78,28 @@ class Documents:
         common = common_terms(self.words, min_people, self.people)
         words = [[word for word in row if word in common] for row in self.words]
         return type(self)(self.texts, words, self.people)
+
+
+def _read_documents(
+    inputs: Sequence[Any], settings: PreprocessingConfig, people: Sequence[str]
+) -> Documents:
+    stop_words = _stop_words(settings)
+
+    @cache  # This also makes all occurrences of a word share one string.
+    def kept(word: str) -> str:
+        return word if word not in stop_words and _is_word(word, settings.min_word_length) else ""
+
+    def split(text: str) -> list[str]:
+        return list(filter(None, map(kept, split_text(text))))
+
+    words = [split(item) if isinstance(item, str) else item[1].split() for item in inputs]
+    return Documents(raw_texts(inputs), words, people)
+
+
+# A run's checks, each of a client's steps and the controls all read the same documents.
+_cached_documents = SizedCache(
+    _read_documents, lambda documents: sum(map(len, documents.texts)), MAX_CACHED_CHARACTERS
+)
 
 
 def raw_texts(inputs: Sequence[Any]) -> list[str]:

@@ -18,6 +18,7 @@ from fedkd.app.prepare.topic_data import (
     split_corpus,
     step_bytes,
     topic_algorithm,
+    write_reference,
 )
 from fedkd.app.scenario.config import TopicScenario
 from fedkd.data.federated_data import PublicSets
@@ -126,7 +127,7 @@ class TopicServerSetup(ServerSetup[TopicScenario]):
     def prepare(self, folder: RunDirectory) -> Sequence[str]:
         """Check that the server's encoders read its documents, and write the evaluation data."""
         topics = self.scenario.topics
-        self.split.write_reference(folder, topics)
+        write_reference(folder, topics, self.split.public, [Samples.of(self.split.test.inputs)])
         names = [name for name in (topics.encoder, topics.student.encoder) if name]
         documents = [*self.split.public.inputs, *self.split.test.inputs]
         notices = check_encoders(list(dict.fromkeys(names)), documents or _PROBE)
