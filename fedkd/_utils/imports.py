@@ -12,7 +12,6 @@ from fedkd.errors import ModelError
 EXTRAS = {
     "bitsandbytes": ("quantization", "Quantization"),
     "datasets": ("datasets", "Reading a Hugging Face dataset"),
-    "icu4py": ("icu", "Splitting text that may be Chinese, Japanese or Thai into words"),
     "onnx": ("export", "ONNX export"),
     "onnxruntime": ("export", "ONNX export"),
     "onnxscript": ("export", "ONNX export"),

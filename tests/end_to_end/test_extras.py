@@ -2,23 +2,17 @@
 
 from __future__ import annotations
 
-import json
 import sys
 
 import pytest
 
 from fedkd._utils import imports
 from fedkd.app.deploy.approval.decisions import approve_job, receive_job, review_job
-from fedkd.app.run.task_type import make_plan
-from fedkd.app.scenario.load import parse_scenario
 from fedkd.errors import ModelError
-from fedkd.text import find_words, split_words, tokenize
-from tests.app.deploy import wards
 from tests.app.deploy.jobs import submit
-from tests.app.deploy.reviews import DP_SGD, configure, deploy_reviews
+from tests.app.deploy.reviews import configure, deploy_reviews
 from tests.errors import codes, raises, run_cli
 
-NOTES = {"name": "notes", "type": "string", "freeText": True, "vocabulary": ["cough"]}
 UNKNOWN = "nobody/nothing"  # Trying to download it would raise another error.
 
 
@@ -38,15 +32,6 @@ def test_directory_is_not_mistaken_for_a_package(tmp_path, monkeypatch):
         patch.setattr(sys, "path", [str(tmp_path)])
         patch.delitem(sys.modules, "datasets", raising=False)
         imports.require("datasets")
-
-
-def test_only_words_of_unspaced_scripts_need_icu_and_have_no_fallback(uninstall):
-    uninstall()
-    assert find_words("Café किताब") == ["café", "किताब"]
-    assert tokenize("足球") == ["足", "球"]
-    for split in (find_words, split_words):
-        with needs("icu"):
-            split("足球比赛")
 
 
 @pytest.mark.slow
@@ -79,41 +64,12 @@ def test_readme_scenarios_need_no_extra(uninstall, tmp_path, scenario):
     run_cli("check", scenario, "--set=seeds=[0]", cwd=tmp_path)
 
 
-def test_check_needs_icu_only_if_a_frequent_word_may_depend_on_it(uninstall, tmp_path):
-    def check(count, notes):
-        rows = [f"{i % 90},{'发烧' if i < count else f'cough {i}'},{i % 2}" for i in range(300)]
-        file = tmp_path / f"{count}.csv"
-        file.write_text("\n".join(["age,notes,label", *rows]), encoding="utf-8")
-        schema = tmp_path / f"{len(notes)}.json"
-        schema.write_text(json.dumps({"fields": [wards.AGE, notes]}))
-        data = {"source": str(file), "input_type": "table", "schema": str(schema)}
-        run = {"output_dir": str(tmp_path)}
-        make_plan(parse_scenario({"name": "a", "data": data, "clients": {"count": 2}, "run": run}))
-
-    uninstall()
-    undeclared = {key: value for key, value in NOTES.items() if key != "vocabulary"}
-    check(30, NOTES)
-    check(1, undeclared)
-    with raises(ModelError, code="missing_package", value="icu", mentions="'notes'"):
-        check(30, undeclared)
-
-
 def assert_cannot_approve(client, job, extra):
     assert not receive_job(client, job.to_bytes())
     review = review_job(client, job.id)
     assert "refused" in codes(review) and f"fedkd[{extra}]" in review[-1]
     with needs(extra):
         approve_job(client, job.id)
-
-
-def test_site_needs_icu_for_free_text_whatever_its_rows(uninstall, tmp_path):
-    root = tmp_path / "deployment"
-    client = wards.deploy(root, DP_SGD)
-    for file in (client / "a.csv", root / "server/public.csv"):
-        file.write_text(file.read_text().replace("ward", "notes"))
-    job = wards.offer(client, wards.AGE, NOTES)
-    uninstall()
-    assert_cannot_approve(client, job, "icu")
 
 
 def test_site_needs_the_extra_of_its_teacher(uninstall, tmp_path):

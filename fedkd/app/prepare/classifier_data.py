@@ -29,7 +29,6 @@ from fedkd.app.prepare.pretrained_checks import (
 )
 from fedkd.app.prepare.run_schema import (
     check_columns,
-    check_word_splitting,
     draft_missing_domains,
     schema_warnings,
 )
@@ -148,7 +147,6 @@ def build_federation(
     check_held_out(scenario, len(federation.transfer))
     check_samples_per_round(scenario.plan.teacher_rounds, len(federation.transfer))
     datasets = _all_inputs(federation)
-    check_word_splitting(scenario, datasets)
     inputs = concat_inputs(map(longest_samples, datasets))
     test = concat_inputs(client.test.inputs for client in federation.clients)
     federation = augment_transfer_set(federation, test, scenario, seed)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping
 from dataclasses import replace
 
 from fedkd._utils.arrays import AnyArray
@@ -16,12 +16,9 @@ from fedkd.data.schema.draft import are_codes, complete_schema, has_domain, inte
 from fedkd.data.schema.model import MAX_CATEGORIES
 from fedkd.data.schema.validation import parse_columns
 from fedkd.data.types import concat_inputs
-from fedkd.data.types.base import Inputs
 from fedkd.data.types.table import TableRows, to_data_schema
 from fedkd.errors import Notice
 from fedkd.federation.privacy.description import DRAFTED_SCHEMA
-from fedkd.methods import needs_bias, parse_methods
-from fedkd.text import check_splittable, require_icu
 
 MAX_PROFILED_ROWS = 10_000
 
@@ -86,31 +83,6 @@ def _describe_decisions(given: DataSchema, drafted: DataSchema) -> Iterator[Noti
             continue
         text = f"The column {column.name!r} is read as {reading}. To change that, declare it in a "
         yield Notice(f"{text}schema.", code="inferred_type", shareable=True, column=column.name)
-
-
-def check_word_splitting(
-    scenario: Scenario, datasets: Sequence[Inputs], *, deployed: bool = False
-) -> None:
-    """Raise :class:`ModelError` if ICU is missing but needed to split these datasets into words.
-
-    Words are needed for a table's free text, and for the random texts of a bias estimate. A
-    deployment then needs ICU whatever the language, or a refusal would reveal one row's script.
-    """
-    estimates_bias = needs_bias(parse_methods(scenario.method))
-    is_deployed = deployed or scenario.run.backend == "remote"
-    for inputs in datasets:
-        columns: dict[str, Sequence[str]] = {}
-        if isinstance(inputs, TableRows):
-            for field in inputs.data_schema.fields if inputs.data_schema else ():
-                # A schema whose own words need ICU cannot even be read without it.
-                if field.kind == "text" and (is_deployed or field.vocabulary is None):
-                    columns[field.name] = inputs.cells()[field.name]
-        elif estimates_bias and inputs.name in ("text", "pair"):
-            columns[scenario.data.text_column] = inputs.as_text()
-        for name, texts in columns.items():
-            if is_deployed:
-                require_icu(name)
-            check_splittable(texts, name)
 
 
 def check_columns(federation: FederatedData, scenario: Scenario) -> Iterator[Notice]:

@@ -28,7 +28,7 @@ from fedkd.errors import ModelError
 from fedkd.models.featurized import isolates_samples
 from fedkd.models.tabular.wide_features import TableFeatures
 from fedkd.models.tabular.word_graph import WORD_GRAPH, WORD_OPSETS, word_parameters
-from fedkd.text import word_finder
+from fedkd.text import find_words
 
 MAX_Z_SCORE = 1e6  # keeps extreme values finite in float32
 MAX_DENSE_INDICATORS = 64  # So few are expanded at once, for faster batches.
@@ -137,9 +137,7 @@ class TableEncoder(BaseModel, frozen=True):
             if columns[name].kind == "text":
                 declared = columns[name].vocabulary
                 texts = cells.coded.values
-                found = (
-                    frequent_words(name, texts, MIN_WORD_COUNT) if declared is None else declared
-                )
+                found = frequent_words(texts, MIN_WORD_COUNT) if declared is None else declared
                 words[name] = list(found)
         state |= {"categories": categories, "words": words, "tokenizer_version": TOKENIZER_VERSION}
         return cls(columns=list(rows.columns), data_schema=rows.schema.get("data_schema"), **state)
@@ -391,5 +389,5 @@ def _bag_of_words(texts: Coded, words: list[str]) -> Any:
     """Return the texts' binary bag of words, as a sparse matrix (num_samples, len(words))."""
     from sklearn.feature_extraction.text import CountVectorizer  # noqa: PLC0415  # slow import
 
-    bag = CountVectorizer(vocabulary=words, analyzer=word_finder(words), binary=True, dtype=np.int8)
+    bag = CountVectorizer(vocabulary=words, analyzer=find_words, binary=True, dtype=np.int8)
     return bag.transform(texts.values)[texts.codes]

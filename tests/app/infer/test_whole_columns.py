@@ -175,7 +175,7 @@ def test_long_names_of_things_are_free_text_and_no_group(infer, name, num_words,
 @pytest.mark.parametrize(("num_rows", "is_listed"), [(100, True), (1000, False)])
 def test_few_texts_without_spaces_stay_out_of_a_vocabulary(num_rows, is_listed):
     texts = ["足球 match"] * 5 + ["tennis match"] * (num_rows - 5)
-    assert ("足球" in frequent_words("note", texts, 5)) == is_listed
+    assert ("足球" in frequent_words(texts, 5)) == is_listed
 
 
 def test_paths_with_many_words_are_not_a_tables_free_text(infer):

@@ -2,7 +2,7 @@
 FROM python:3.11-slim
 WORKDIR /packages
 COPY fedkd-*.whl constraints.txt ./
-RUN pip install --no-cache-dir --constraint constraints.txt "$(echo fedkd-*.whl)[datasets,encoders,icu]"
+RUN pip install --no-cache-dir --constraint constraints.txt "$(echo fedkd-*.whl)[datasets,encoders]"
 WORKDIR /fedkd
 ENV HOME=/fedkd/home USER=fedkd
 USER 1000:1000
