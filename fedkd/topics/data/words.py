@@ -143,14 +143,16 @@ def check_stop_words(
     unfiltered = []
     for name, texts in sources.items():
         sampled = [t for t in texts[:: len(texts) // MAX_CHECKED_TEXTS + 1] if isinstance(t, str)]
-        words = [w for text in sampled for w in find_words(text) if _is_word(w, min_length)]
-        num_matches = sum(word in stop_words for word in words)
-        if len(words) >= MIN_CHECKED_WORDS and num_matches <= min_share * len(words):
+        counts = Counter(chain.from_iterable(map(find_words, sampled)))
+        words = {word: count for word, count in counts.items() if _is_word(word, min_length)}
+        num_words = sum(words.values())
+        num_matches = sum(words.get(word, 0) for word in stop_words)
+        if num_words >= MIN_CHECKED_WORDS and num_matches <= min_share * num_words:
             unmatched.append(name)
-        found = [w for w in words if w in english and len(w) >= MIN_ENGLISH_WORD_LENGTH]
-        num_kept = sum(word not in stop_words for word in found)
+        found = {w: words.get(w, 0) for w in english if len(w) >= MIN_ENGLISH_WORD_LENGTH}
+        num_kept = sum(count for word, count in found.items() if word not in stop_words)
         # Another English list, such as NLTK's, differs from ours but removes most of the same text.
-        if num_kept > max(MIN_ENGLISH_SHARE * len(words), len(found) / 2):
+        if num_kept > max(MIN_ENGLISH_SHARE * num_words, sum(found.values()) / 2):
             unfiltered.append(name)
     if stop_words and unfiltered:
         text = (
