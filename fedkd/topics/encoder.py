@@ -19,7 +19,7 @@ MAX_EMBEDDING_DIM = 1024
 
 
 def embed_texts(encoder: str, texts: Sequence[str], cache_dir: Path | None = None) -> Float64Array:
-    """Embed raw texts with a sentence encoder.
+    """Embed texts with a sentence encoder.
 
     Args:
         encoder: Its Hub ID or directory.
@@ -28,7 +28,8 @@ def embed_texts(encoder: str, texts: Sequence[str], cache_dir: Path | None = Non
 
     Returns:
         Vectors of length 1, shape (num_texts, dim). An encoder with more than 1,024 dimensions is
-        reduced to that many, by adding every 1,024th value.
+        reduced to that many, by adding every 1,024th value. An empty text, such as one that only
+        had boilerplate, gets zeros, since it would fill a group without hiding the others.
 
     Raises:
         ModelError: If the encoder cannot be loaded.
@@ -38,6 +39,7 @@ def embed_texts(encoder: str, texts: Sequence[str], cache_dir: Path | None = Non
     )
 
     vectors = open_sentence_encoder(encoder).encode(texts, cache_dir).astype(np.float64)
+    vectors[[not text for text in texts]] = 0
     width = vectors.shape[1]
     if width > MAX_EMBEDDING_DIM:
         vectors = vectors @ np.eye(MAX_EMBEDDING_DIM)[np.arange(width) % MAX_EMBEDDING_DIM]

@@ -39,11 +39,12 @@ from fedkd.topics.data.corpus import load_corpus
 from fedkd.topics.data.documents import TopicCorpus
 from fedkd.topics.data.vocabulary import (
     Vocabulary,
+    check_languages,
     check_overlap,
     check_withheld_words,
     select_vocabulary,
 )
-from fedkd.topics.data.words import Documents, raw_texts
+from fedkd.topics.data.words import Documents, check_boilerplate, raw_texts
 from fedkd.topics.encoder import check_summable
 from fedkd.topics.method import parse_topic_methods
 from fedkd.topics.model.settings import teacher_settings
@@ -226,19 +227,19 @@ def check_documents(
     check_summable(None if algorithm.trains_networks else topics.encoder)
     counts: Counter[str] = Counter()
     capacity = {}  # the number of groups, or of a teacher's topics, that a client has enough for
-    sites = [algorithm.read(c.train.inputs, c.train.group) for c in federation.clients]
-    for index, (client, documents) in enumerate(zip(federation.clients, sites, strict=True)):
-        policy = scenario.plan.privacy.for_client(index, client.name)
+    sites = {c.name: algorithm.read(c.train.inputs, c.train.group) for c in federation.clients}
+    for index, (name, documents) in enumerate(sites.items()):
+        policy = scenario.plan.privacy.for_client(index, name)
         minimum = policy.min_document_frequency
         common = documents.without_rare_words(max(topics.vocabulary.min_client_df, minimum))
         counts.update(common.frequencies())
         has_people = len(set(documents.people or range(len(documents)))) >= MIN_GROUP_SIZE
-        capacity[client.name] = has_people * (sum(map(bool, common.words)) // MIN_GROUP_SIZE)
+        capacity[name] = has_people * (sum(map(bool, common.words)) // MIN_GROUP_SIZE)
         if algorithm.trains_networks:
-            teacher = topics.teacher.for_client(index, client.name)
+            teacher = topics.teacher.for_client(index, name)
             usable = documents.without_rare_words(minimum)
             size = min(sum(map(bool, usable.words)), len(usable.frequencies()))
-            capacity[client.name] = int(size >= check_teacher(scenario, teacher))
+            capacity[name] = int(size >= check_teacher(scenario, teacher))
     num_private = sum(len(client.train) for client in federation.clients)
     if topics.vocabulary.strategy == "public":
         counts.clear()
@@ -263,9 +264,15 @@ def check_documents(
     text = f"These clients have {reason}, and add nothing: {format_truncated(small)}."
     notice = Notice(text, code="small_topic_clients", shareable=True, clients=small)
     unlike = check_overlap(counts if algorithm.needs_queries else {}, public)
-    pooled = public if topics.centralized else Documents.concat([*sites, public])
+    pooled = public if topics.centralized else Documents.concat([*sites.values(), public])
     withheld = check_withheld_words(pooled, topics.vocabulary, vocabulary)
-    return vocabulary, [*withheld, *([notice] if small else []), *unlike]
+    shared = [
+        found
+        for client in federation.clients
+        for found in check_boilerplate(client.name, client.train.inputs, sites[client.name])
+    ]
+    separate = check_languages({} if topics.encoder or topics.student.encoder else sites)
+    return vocabulary, [*shared, *withheld, *([notice] if small else []), *unlike, *separate]
 
 
 def check_teacher(scenario: TopicScenario, model: TopicModelConfig) -> int:

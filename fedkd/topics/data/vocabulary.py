@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from math import fsum
 from typing import Any, Self
 
 import numpy as np
@@ -12,12 +13,17 @@ import regex
 from scipy.sparse import csr_array
 
 from fedkd._utils.arrays import Float32Array, FloatArray, GenericArray
+from fedkd.data.samples import format_truncated
 from fedkd.errors import DataError, Notice, ReleaseError
+from fedkd.models.coverage.suggestion import MULTILINGUAL
 from fedkd.text import MAX_WORD_BYTES
 from fedkd.topics.config import TOP_WORDS, VocabularyConfig
-from fedkd.topics.data.words import Documents
+from fedkd.topics.data.words import MIN_CHECKED_WORDS, Documents
 
 MIN_OVERLAP = 0.5  # Two samples of one corpus share more, even if one has only 100 short texts.
+# Tweets in two of eight languages overlap by less in 25 of 28 pairs, with a median of 0.07. Sites
+# that each have one intent of SNIPS, in one language, have a median of 0.2.
+MIN_LANGUAGE_OVERLAP = 0.15
 MIN_SHARED_WORDS = 1 / 3  # of the vocabulary that the pooled documents would have
 # Reports and terminals show the topics' words. fedkd's tokenizer never returns these characters,
 # which HTML or Markdown would interpret, or which reorder or separate the text.
@@ -166,19 +172,64 @@ def check_withheld_words(
         )
 
 
+def check_languages(sites: Mapping[str, Documents]) -> Iterator[Notice]:
+    """Warn if the sites fall into groups that share almost no words, as with different languages.
+
+    Stop words count here, because sites with different themes in one language still share those.
+    Only a simulation can know this, since a server may only get the sum of the sites' counts.
+    """
+    unvisited = {
+        name: documents.token_counts
+        for name, documents in sites.items()
+        if sum(documents.token_counts.values()) >= MIN_CHECKED_WORDS
+    }
+    # Collect the first site and all that are linked to it, directly or through others.
+    linked = list(unvisited)[:1]
+    counts = [unvisited.pop(name) for name in linked]
+    while counts:
+        own = counts.pop()
+        for name in list(unvisited):
+            if _overlap(own, unvisited[name]) >= MIN_LANGUAGE_OVERLAP:
+                linked.append(name)
+                counts.append(unvisited.pop(name))
+    if unvisited:
+        largest = max(
+            _overlap(sites[name].token_counts, other)
+            for name in linked
+            for other in unvisited.values()
+        )
+        advice = (
+            "If their languages differ, the topics will follow the language and not the theme, so "
+            f"set `topics.encoder = {MULTILINGUAL!r}`. If only their themes differ, ignore this."
+        )
+        yield Notice(
+            f"The texts of {format_truncated(linked)} share at most {largest:.0%} of their word "
+            f"distribution with those of {format_truncated(list(unvisited))}. {advice}",
+            code="different_languages",
+            shareable=f"Some sites share almost no words. {advice}",
+            groups=[linked, list(unvisited)],
+        )
+
+
+def _overlap(first: Mapping[str, int], second: Mapping[str, int]) -> float:
+    """Return the mass that two word distributions share: 1 minus their total variation distance."""
+    first_total = max(1, sum(first.values()))
+    second_total = max(1, sum(second.values()))
+    shared = first.keys() & second.keys()
+    return fsum(min(first[word] / first_total, second[word] / second_total) for word in shared)
+
+
 def check_overlap(private: Mapping[str, int], public: Documents) -> Iterator[Notice]:
     """Warn if the public documents use the clients' words too differently to distill on them.
 
-    The overlap is the mass that the two distributions over the clients' common words share, which
-    is 1 minus their total variation distance.
+    Both distributions are taken over the clients' common words.
 
     Args:
         private: The number of private documents with each word. If it is empty, nothing is known.
         public: The public documents.
     """
     frequencies = public.frequencies()
-    counts = np.array([(count, frequencies.get(word, 0)) for word, count in private.items()])
-    overlap = (counts / np.maximum(counts.sum(axis=0), 1)).min(axis=1).sum() if private else 1
+    overlap = _overlap(private, {w: frequencies.get(w, 0) for w in private}) if private else 1
     if overlap < MIN_OVERLAP:
         text = (
             f"The public documents share only {overlap:.0%} of the clients' word distribution, so "

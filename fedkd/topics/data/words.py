@@ -6,22 +6,24 @@ import html
 import re
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import cache
 from itertools import chain
 from typing import Any, Self
 
 from fedkd.cache.memory import SizedCache
+from fedkd.data.boilerplate import report_boilerplate, separate_boilerplate
 from fedkd.data.samples import format_truncated
 from fedkd.errors import Notice
 from fedkd.models.bow.terms import common_terms
-from fedkd.text import find_words
+from fedkd.models.coverage.suggestion import MULTILINGUAL
+from fedkd.text import HTML_TAG, find_words
 from fedkd.topics.config import PreprocessingConfig
 
 # Splitting "won't" at its apostrophe would leave "won", which is also a real word. Contractions are
 # therefore removed before a text is split. The stop list covers those typed without an apostrophe.
 _CONTRACTION = re.compile(r"\b\w+n['’´` ]t\b|(?<=\w)['’´`](?:s|d|m|ll|re|ve)\b", re.IGNORECASE)
-_WEB_MARKUP = re.compile(r"https?://\S+|</?[A-Za-z][^<>]{0,200}>")
+_WEB_MARKUP = re.compile(rf"https?://\S+|{HTML_TAG.pattern}")
 _LONG_ENTITY = re.compile(r"&#\d{8,};?")  # no character, and `html.unescape` can fail on it
 _STUMPS = "aren couldn didn doesn hadn hasn isn shouldn wasn weren wouldn"
 _BARE_CONTRACTIONS = "didnt doesnt dont im isnt ive ll thats ve wasnt wont youre"
@@ -37,9 +39,11 @@ class Documents:
     """Documents in the two forms that topic models read.
 
     Attributes:
-        texts: The raw texts, for a sentence encoder.
+        texts: The texts without their boilerplate, for a sentence encoder.
         words: The words of each text in order, without stop words.
         people: The ID of each document's person. If empty, each document is another person's.
+        boilerplate: The passages that :meth:`read` found in each text, or "" if it has none.
+        token_counts: How often :meth:`read` met each word of the raw texts, with stop words.
 
     Example:
         >>> Documents.read(["The EU didn't vote."], PreprocessingConfig()).words
@@ -49,14 +53,21 @@ class Documents:
     texts: Sequence[str]
     words: Sequence[Sequence[str]]
     people: Sequence[str] = ()
+    boilerplate: Sequence[str] = ()
+    token_counts: Mapping[str, int] = field(default_factory=dict)
 
     @classmethod
     def read(
         cls, inputs: Sequence[Any], settings: PreprocessingConfig, people: Sequence[str] = ()
     ) -> Self:
-        """Split raw texts into words. A preprocessed document is a pair of its text and words."""
+        """Remove the boilerplate of one party's raw texts, and split the rest into words.
+
+        A preprocessed document is a pair of its text and words, and is taken as it is.
+        """
         documents = _cached_documents(tuple(inputs), settings, tuple(people))
-        return cls(list(documents.texts), list(map(list, documents.words)), people)
+        words = list(map(list, documents.words))  # Editing them must not affect other readers.
+        counts = dict(documents.token_counts)
+        return cls(list(documents.texts), words, people, documents.boilerplate, counts)
 
     @classmethod
     def concat(cls, parts: Sequence[Documents]) -> Self:
@@ -84,16 +95,26 @@ def _read_documents(
     inputs: Sequence[Any], settings: PreprocessingConfig, people: Sequence[str]
 ) -> Documents:
     stop_words = _stop_words(settings)
+    counts: Counter[str] = Counter()
 
     @cache  # This also makes all occurrences of a word share one string.
     def kept(word: str) -> str:
         return word if word not in stop_words and _is_word(word, settings.min_word_length) else ""
 
     def split(text: str) -> list[str]:
-        return list(filter(None, map(kept, split_text(text))))
+        tokens = split_text(text)
+        counts.update(tokens)
+        return list(filter(None, map(kept, tokens)))
 
-    words = [split(item) if isinstance(item, str) else item[1].split() for item in inputs]
-    return Documents(raw_texts(inputs), words, people)
+    separated = separate_boilerplate(raw_texts(inputs), people)
+    texts = []
+    words = []
+    for item, (content, _) in zip(inputs, separated, strict=True):
+        texts.append(content if isinstance(item, str) else item[0])
+        words.append(split(content) if isinstance(item, str) else item[1].split())
+    boilerplate = tuple(text.boilerplate for text in separated)
+    token_counts = {token: count for token, count in counts.items() if _is_word(token, 1)}
+    return Documents(texts, words, people, boilerplate, token_counts)
 
 
 # A run's checks, each of a client's steps and the controls all read the same documents.
@@ -121,6 +142,20 @@ def split_text(text: str) -> list[str]:
     """
     text = html.unescape(_LONG_ENTITY.sub(" ", text))
     return find_words(_CONTRACTION.sub(" ", _WEB_MARKUP.sub(" ", text)))
+
+
+def check_boilerplate(source: str, inputs: Sequence[Any], documents: Documents) -> Iterator[Notice]:
+    """Say which passages :meth:`Documents.read` has found in the ``inputs`` of a ``source``."""
+    advice = (
+        "Preprocessed documents are read as they are, so these may become topics. Unless they "
+        "are content, delete them from the texts and their words."
+    )
+    if all(isinstance(item, str) for item in inputs):
+        advice = (
+            "Topics ignore them, so that footers and forms do not become topics. If they are "
+            "content, give each text's words in `topics.words_column`, which is read as it is."
+        )
+    return report_boilerplate(source, documents.boilerplate, advice)
 
 
 def check_stop_words(
@@ -165,7 +200,8 @@ def check_stop_words(
         text = (
             f"The {'English' if is_english else 'listed'} stop words match almost no word of "
             f"{format_truncated(unmatched)}, so function words may fill the topics. List those of "
-            "the texts' language in `topics.preprocessing.stop_words`, or set it to false."
+            "the texts' language in `topics.preprocessing.stop_words`, or set it to false. If the "
+            f"sites differ in language, also set `topics.encoder = {MULTILINGUAL!r}`."
         )
         yield Notice(text, code="stop_words_mismatch", sources=unmatched)
 

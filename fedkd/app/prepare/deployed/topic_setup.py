@@ -34,7 +34,7 @@ from fedkd.federation.schedule import Step
 from fedkd.topics.config import TopicModelConfig
 from fedkd.topics.data.corpus import blame_columns, document_columns
 from fedkd.topics.data.documents import is_octis, read_octis
-from fedkd.topics.data.words import check_stop_words
+from fedkd.topics.data.words import Documents, check_boilerplate, check_stop_words
 
 _PROBE = ("a made-up document",)  # tries an encoder without showing it a private text
 
@@ -87,6 +87,8 @@ class TopicClientSetup(ClientSetup[TopicScenario]):
             )
         samples, warnings = read_documents(file, self.settings.data, topics.words_column)
         warnings += check_stop_words(topics.preprocessing, {file.raw_path: samples.inputs})
+        documents = Documents.read(samples.inputs, topics.preprocessing, samples.group)
+        warnings += check_boilerplate(file.raw_path, samples.inputs, documents)
         return samples, warnings, ()
 
     def check(self, policy: PrivacyPolicy) -> None:
