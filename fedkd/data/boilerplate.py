@@ -13,7 +13,7 @@ from collections import Counter
 from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import partial
-from itertools import accumulate, chain, compress, pairwise
+from itertools import accumulate, chain, compress, pairwise, starmap
 from typing import Any, NamedTuple, Self
 from zlib import crc32
 
@@ -41,7 +41,7 @@ def separate_boilerplate(texts: Sequence[str], people: Sequence[str] = ()) -> li
     """Separate each text's own content from the passages that it shares with many of the others.
 
     The shorter a passage, the more of the distinct texts must have it: 2% for 16 words, 10% for
-    eight, and a quarter for a shorter line, or for a first or last sentence of four words. They
+    eight, and a quarter for a shorter line, or for a first or last clause of four words. They
     must also come from five people. Duplicates and near-duplicates are content, and are kept.
 
     Args:
@@ -106,9 +106,14 @@ class _Words:
         lines = [[t for t in line if t.isalpha() or any(map(str.isalpha, t))] for line in tokens]
         return cls(list(chain(*lines)), [0, *accumulate(map(len, filter(None, lines)))])
 
-    def may_start_sentence(self, index: int) -> bool:
+    def starts_clause(self, index: int) -> bool:
         """Return whether a word follows punctuation, or does not start in lowercase."""
         return not (self.words[index - 1][-1].isalnum() and self.words[index][0].islower())
+
+    def clauses(self) -> Iterator[range]:
+        """Yield the indices of each clause's words. A clause also ends with its line."""
+        starts = filter(self.starts_clause, range(1, len(self.words)))
+        return starmap(range, pairwise(sorted({*self.line_breaks, *starts})))
 
 
 # Lists a text's possible passages, given which of its words are common enough to be in one. The
@@ -127,11 +132,11 @@ def _runs(
 def _lines_and_edges(
     text: _Words, common: set[str], items: Sequence[Any]
 ) -> Iterator[tuple[Any, ...]]:
-    """List a short first and last sentence, and each line that has mostly common words."""
+    """List a short first and last clause, and each line that has mostly common words."""
     for length in range(MIN_EDGE_WORDS, min(RUN_WORDS, len(items))):
-        if text.may_start_sentence(length):
+        if text.starts_clause(length):
             yield tuple(items[:length])
-        if text.may_start_sentence(-length):
+        if text.starts_clause(-length):
             yield tuple(items[-length:])
     has_several_lines = len(text.line_breaks) > 2
     for start, stop in pairwise(text.line_breaks if has_several_lines else ()):
@@ -190,6 +195,11 @@ def _covered(text: _Words, found: Sequence[_Passages]) -> set[int]:
     for shingler, common, shingles in found:
         is_shared = map(shingles.__contains__, shingler(text, common, text.words))
         covered.update(*compress(shingler(text, common, range(len(text.words))), is_shared))
+    # A run also picks up the common words that happen to stand near a footer, such as "my card".
+    for clause in text.clauses() if covered else ():
+        count = len(covered.intersection(clause))
+        if count < RUN_WORDS and 2 * count <= len(clause):
+            covered.difference_update(clause)
     return covered
 
 
