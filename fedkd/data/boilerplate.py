@@ -17,6 +17,8 @@ from itertools import accumulate, chain, compress, pairwise, starmap
 from typing import Any, NamedTuple, Self
 from zlib import crc32
 
+from fedkd.data.samples import Samples
+from fedkd.data.types.text import Texts
 from fedkd.errors import Notice
 from fedkd.text import HTML_TAG, approximate_words, sanitize
 
@@ -91,6 +93,19 @@ def report_boilerplate(source: str, passages: Sequence[str], advice: str) -> Ite
             source=source,
             count=counts.total(),
         )
+
+
+def check_dp_boilerplate(source: str, samples: Samples) -> Iterator[Notice]:
+    """Warn about the boilerplate in texts under DP, which only their owner can safely delete."""
+    if not isinstance(samples.inputs, Texts):
+        return
+    passages = [text.boilerplate for text in separate_boilerplate(samples.inputs, samples.group)]
+    advice = (
+        "Under differential privacy, they weaken the signal of the other words. If they are "
+        "footers or forms, delete them by a fixed rule, also from the texts to predict. If they "
+        "are content, ignore this."
+    )
+    yield from report_boilerplate(source, passages, advice)
 
 
 @dataclass(frozen=True)
@@ -168,18 +183,20 @@ def _find_passages(sample: Sequence[tuple[_Words, str]], num_texts: int) -> list
     for shingler, share in _MIN_SHARES.items():
         minimum = max(MIN_PEOPLE, share * num_texts)
         common = {word for word, count in word_counts.items() if count >= minimum}
-        counts = _count(shingler(text, common, text.words) for text, _ in sample)
-        # Skipping can leave little but "the of the of", which any long text has.
-        frequent = {s for s, n in counts.items() if n >= minimum and 2 * len(set(s)) > len(s)}
+        # Most texts have no passage, and counting hashes finds that out faster.
+        counts = _count(map(hash, shingler(text, common, text.words)) for text, _ in sample)
+        frequent = {key for key, count in counts.items() if count >= minimum}
         if not frequent:
             continue
         uses = {
             (shingle, person)
             for text, person in sample
-            for shingle in frequent.intersection(shingler(text, common, text.words))
+            for shingle in shingler(text, common, text.words)
+            # Skipping can leave little but "the of the of", which any long text has.
+            if hash(shingle) in frequent and 2 * len(set(shingle)) > len(shingle)
         }
         num_people = Counter(shingle for shingle, _ in uses)
-        if shingles := {shingle for shingle in frequent if num_people[shingle] >= MIN_PEOPLE}:
+        if shingles := {shingle for shingle, count in num_people.items() if count >= MIN_PEOPLE}:
             found.append(_Passages(shingler, common, shingles))
     return found
 

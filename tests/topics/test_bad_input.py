@@ -214,3 +214,26 @@ def test_check_validates_every_seed_of_a_small_corpus(tmp_path):
     good = next(seed for seed in errors if not errors[seed])
     bad = next(seed for seed in errors if errors[seed])
     assert plan_errors(good, bad) == errors[bad]
+
+
+@pytest.mark.parametrize(
+    ("articles", "has_encoder", "groups"),
+    [
+        ("the the the the", False, []),
+        ("the les the les", False, [["ice", "sun"], ["elk", "dune"]]),
+        ("the les the les", True, []),
+    ],
+)
+def test_sites_in_different_languages_warn_without_an_encoder(
+    tmp_path, request, articles, has_encoder, groups
+):
+    """Sites with their own themes only share function words, and those only within a language."""
+    sites = {}
+    for theme, article in zip(("ice", "elk", "sun", "dune"), articles.split(), strict=True):
+        frame = themed_texts({theme: 60})
+        texts = frame["text"].str.replace("The", " ".join([article] * 3))
+        sites[theme] = frame.assign(text=texts)
+    changes = {"topics.encoder": str(request.getfixturevalue("tiny_bert"))} if has_encoder else {}
+    warnings = make_plan(of_sites(tmp_path, changes, sites=sites)).warnings
+    found = [w.details["groups"] for w in warnings if w.code == "different_languages"]
+    assert found == ([groups] if groups else [])

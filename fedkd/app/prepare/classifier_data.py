@@ -16,7 +16,7 @@ from fedkd.app.prepare.forecast.client_policies import (
 )
 from fedkd.app.prepare.forecast.data_size import check_data_size, check_table_size
 from fedkd.app.prepare.forecast.expected_steps import simulated_schedule
-from fedkd.app.prepare.forecast.privacy_units import group_privacy_warnings
+from fedkd.app.prepare.forecast.privacy_units import client_policy, group_privacy_warnings
 from fedkd.app.prepare.forecast.synthetic_queries import (
     add_placeholders,
     build_empty_federation,
@@ -41,6 +41,7 @@ from fedkd.app.scenario.requirements import check_sent_student
 from fedkd.cache.keys import digest
 from fedkd.cache.stages import shared_cache_dir
 from fedkd.config import client_key_path
+from fedkd.data.boilerplate import check_dp_boilerplate
 from fedkd.data.federated_data import FederatedData, split_federation
 from fedkd.data.types import concat_inputs
 from fedkd.data.types.base import Inputs
@@ -153,6 +154,9 @@ def build_federation(
     names = [client.name for client in federation.clients]
     scenario.check_clients(names)
     notes: list[str] = [*group_privacy_warnings(scenario, federation)]
+    for index, client in enumerate(federation.clients):
+        if client_policy(scenario, index, client.name).protected_unit:
+            notes += check_dp_boilerplate(client.name, client.train)
     teachers = parse_teachers(scenario.plan.teacher, names)
     student = parse_model(scenario.student, "student")
     if scenario.server is not None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 import numpy as np
+import pandas as pd
 import pytest
 
 from fedkd._utils.files import hash_directory, read_json, read_jsonl
@@ -13,8 +14,9 @@ from fedkd.app.report.federated_scores import federated_headline
 from fedkd.app.report.page import write_report
 from fedkd.app.run.task_type import make_plan
 from fedkd.app.scenario.load import read_scenario
-from fedkd.data.types.storage import fingerprint
+from fedkd.data.types.storage import fingerprint, load_dataset
 from fedkd.errors import BudgetError, DataError, DeployError, ModelError, ScenarioError
+from fedkd.federation.deployment_settings import read_client_settings
 from fedkd.federation.privacy.accountant import compute_epsilon
 from fedkd.federation.privacy.budget import open_budget
 from fedkd.federation.privacy.ledger import read_ledger
@@ -184,6 +186,17 @@ def test_check_refuses_a_teacher_for_another_input_type(root):
     configure(client, data={"path": "table.csv", "input_type": "table"})
     with raises(ModelError, key="teacher.model", code="wrong_input_type"):
         check_client(client)
+
+
+def test_client_under_dp_is_told_of_its_footer_and_keeps_it(root):
+    client = deploy_reviews(root)
+    file = client / read_client_settings(client).data.path
+    rows = pd.read_csv(file)
+    rows["text"] += [f" order{index}x.\nSent from my phone" for index in rows.index]
+    rows.to_csv(file, index=False)
+    assert "boilerplate" in codes(approve(client, job := submit(root, "privacy.epsilon=3")))
+    stored = load_dataset(client / "state" / job.runs[0] / "private.jsonl")["inputs"]
+    assert list(stored) == list(rows["text"])
 
 
 def test_no_epsilon_is_forecast_after_a_release_without_dp(root):

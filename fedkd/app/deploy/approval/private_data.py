@@ -19,6 +19,7 @@ from fedkd.app.deploy.approval.schema import (
 from fedkd.app.prepare.deployed.job_setup import ClientSetup
 from fedkd.app.scenario.config import AnyScenario, Scenario
 from fedkd.cache.keys import digest
+from fedkd.data.boilerplate import check_dp_boilerplate
 from fedkd.data.samples import Samples
 from fedkd.data.schema import DataSchema
 from fedkd.data.types.spec import InputSpec
@@ -77,6 +78,8 @@ class JobData:
             file = PrivateFile.find(folder, "data.path", data.path)
             self.private = self._read_file(setup, file, "private")
             size = size or len(self.private)
+            if self._uses_dp:
+                self.notes += check_dp_boilerplate(file.raw_path, self.private)
         policies.check_policy(policy, size)
         if data.test is not None:
             file = PrivateFile.find(folder, "data.test", data.test)
