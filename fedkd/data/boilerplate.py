@@ -59,7 +59,7 @@ def separate_boilerplate(texts: Sequence[str], people: Sequence[str] = ()) -> li
     person_of = dict(zip(texts, people or texts, strict=True))
     # An order by hash gives a sample that does not depend on the order of the rows.
     ordered = sorted(person_of, key=lambda text: crc32(text.encode(errors="replace")))
-    sample = [(_Words.of(text), person_of[text]) for text in ordered[:MAX_SEARCHED_TEXTS]]
+    sample = [(_SplitText.of(text), person_of[text]) for text in ordered[:MAX_SEARCHED_TEXTS]]
     size = len(sample)
     found = _find_passages(sample, size)
     if found:
@@ -109,7 +109,7 @@ def check_dp_boilerplate(source: str, samples: Samples) -> Iterator[Notice]:
 
 
 @dataclass(frozen=True)
-class _Words:
+class _SplitText:
     """A text's words as they are written, and the index at which each line's words begin or end."""
 
     words: list[str]
@@ -133,11 +133,11 @@ class _Words:
 
 # Lists a text's possible passages, given which of its words are common enough to be in one. The
 # last argument has an item for each word, and the passages consist of these items.
-_Shingler = Callable[[_Words, set[str], Sequence[Any]], Iterable[tuple[Any, ...]]]
+_Shingler = Callable[[_SplitText, set[str], Sequence[Any]], Iterable[tuple[Any, ...]]]
 
 
 def _runs(
-    length: int, text: _Words, common: set[str], items: Sequence[Any]
+    length: int, text: _SplitText, common: set[str], items: Sequence[Any]
 ) -> Iterable[tuple[Any, ...]]:
     """List each run of ``length`` common words."""
     kept = list(compress(items, map(common.__contains__, text.words)))
@@ -145,7 +145,7 @@ def _runs(
 
 
 def _lines_and_edges(
-    text: _Words, common: set[str], items: Sequence[Any]
+    text: _SplitText, common: set[str], items: Sequence[Any]
 ) -> Iterator[tuple[Any, ...]]:
     """List a short first and last clause, and each line that has mostly common words."""
     for length in range(MIN_EDGE_WORDS, min(RUN_WORDS, len(items))):
@@ -176,7 +176,7 @@ class _Passages(NamedTuple):
     shingles: set[tuple[str, ...]]
 
 
-def _find_passages(sample: Sequence[tuple[_Words, str]], num_texts: int) -> list[_Passages]:
+def _find_passages(sample: Sequence[tuple[_SplitText, str]], num_texts: int) -> list[_Passages]:
     """Return the passages that enough of ``num_texts`` texts have, given some and their people."""
     word_counts = _count(text.words for text, _ in sample)
     found = []
@@ -206,7 +206,7 @@ def _count(texts: Iterable[Iterable[Hashable]]) -> Counter[Any]:
     return Counter(chain.from_iterable(map(set, texts)))
 
 
-def _covered(text: _Words, found: Sequence[_Passages]) -> set[int]:
+def _covered(text: _SplitText, found: Sequence[_Passages]) -> set[int]:
     """Return the indices of the words that belong to any of the passages."""
     covered: set[int] = set()
     for shingler, common, shingles in found:
@@ -222,7 +222,7 @@ def _covered(text: _Words, found: Sequence[_Passages]) -> set[int]:
 
 def _separate(text: str, found: Sequence[_Passages]) -> SeparatedText:
     """Cut the passages out of a text. Numbers, symbols and tags go with the word before them."""
-    parsed = _Words.of(text)
+    parsed = _SplitText.of(text)
     covered = _covered(parsed, found)
     if not covered:
         return SeparatedText(text, "")

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 from pathlib import Path
+from unittest import mock
 
 import numpy as np
 import pytest
 
 import fedkd
 from fedkd.errors import ArgumentError, ArgumentTypeError, ScenarioError
+from fedkd.topics.data import words
 from tests.errors import raises, run_cli
 from tests.topics.small_run import DISTILLED, themed_sites, themes_of
 
@@ -106,6 +108,14 @@ def test_fit_refuses_the_arguments_of_classifiers(arguments):
 def test_fit_explains_a_list_without_strings(texts, error_type, code):
     with raises(error_type, key="sites['odd']", code=code):
         fedkd.fit(themed_sites() | {"odd": texts}, topics=4)
+
+
+@pytest.mark.slow
+def test_run_and_controls_split_each_document_once():
+    sites = [list(frame["text"] + " Once.") for frame in themed_sites().values()]  # not yet cached
+    with mock.patch.object(words, "split_text", wraps=words.split_text) as split:
+        fedkd.fit(sites, topics=4, overrides={"topics.vocabulary.max_size": 100})
+    assert split.call_count == sum(map(len, sites))
 
 
 @pytest.mark.slow

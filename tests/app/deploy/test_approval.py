@@ -194,8 +194,9 @@ def test_client_under_dp_is_told_of_its_footer_and_keeps_it(root):
     rows = pd.read_csv(file)
     rows["text"] += [f" order{index}x.\nSent from my phone" for index in rows.index]
     rows.to_csv(file, index=False)
-    assert "boilerplate" in codes(approve(client, job := submit(root, "privacy.epsilon=3")))
-    stored = load_dataset(client / "state" / job.runs[0] / "private.jsonl")["inputs"]
+    job = submit(root, "privacy.epsilon=3")
+    assert "boilerplate" in codes(approve(client, job))
+    stored = load_dataset(client / "state" / job.id / "0/private.jsonl")["inputs"]
     assert list(stored) == list(rows["text"])
 
 
