@@ -6,20 +6,24 @@ import html
 import re
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
+from functools import cache
 from itertools import chain
 from typing import Any, Self
 
+from fedkd.cache.memory import SizedCache
+from fedkd.data.boilerplate import report_boilerplate, separate_boilerplate
 from fedkd.data.samples import format_truncated
 from fedkd.errors import Notice
 from fedkd.models.bow.terms import common_terms
-from fedkd.text import find_words
+from fedkd.models.coverage.suggestion import MULTILINGUAL
+from fedkd.text import HTML_TAG, find_words
 from fedkd.topics.config import PreprocessingConfig
 
 # Splitting "won't" at its apostrophe would leave "won", which is also a real word. Contractions are
 # therefore removed before a text is split. The stop list covers those typed without an apostrophe.
 _CONTRACTION = re.compile(r"\b\w+n['’´` ]t\b|(?<=\w)['’´`](?:s|d|m|ll|re|ve)\b", re.IGNORECASE)
-_WEB_MARKUP = re.compile(r"https?://\S+|</?[A-Za-z][^<>]{0,200}>")
+_WEB_MARKUP = re.compile(rf"https?://\S+|{HTML_TAG.pattern}")
 _LONG_ENTITY = re.compile(r"&#\d{8,};?")  # no character, and `html.unescape` can fail on it
 _STUMPS = "aren couldn didn doesn hadn hasn isn shouldn wasn weren wouldn"
 _BARE_CONTRACTIONS = "didnt doesnt dont im isnt ive ll thats ve wasnt wont youre"
@@ -27,6 +31,7 @@ MIN_ENGLISH_WORD_LENGTH = 3
 MIN_ENGLISH_SHARE = 0.05  # of such words; in English prose, about a third are stop words
 MIN_CHECKED_WORDS = 500
 MAX_CHECKED_TEXTS = 1000  # per source
+MAX_CACHED_CHARACTERS = 2**28
 
 
 @dataclass(frozen=True)
@@ -34,9 +39,11 @@ class Documents:
     """Documents in the two forms that topic models read.
 
     Attributes:
-        texts: The raw texts, for a sentence encoder.
+        texts: The texts without their boilerplate, for a sentence encoder.
         words: The words of each text in order, without stop words.
         people: The ID of each document's person. If empty, each document is another person's.
+        boilerplate: The passages that :meth:`read` found in each text, or "" if it has none.
+        token_counts: How often :meth:`read` met each word of the raw texts, with stop words.
 
     Example:
         >>> Documents.read(["The EU didn't vote."], PreprocessingConfig()).words
@@ -46,20 +53,27 @@ class Documents:
     texts: Sequence[str]
     words: Sequence[Sequence[str]]
     people: Sequence[str] = ()
+    boilerplate: Sequence[str] = ()
+    token_counts: Mapping[str, int] = field(default_factory=dict)
 
     @classmethod
     def read(
         cls, inputs: Sequence[Any], settings: PreprocessingConfig, people: Sequence[str] = ()
     ) -> Self:
-        """Split raw texts into words. A preprocessed document is a pair of its text and words."""
-        stop_words = _stop_words(settings)
+        """Remove the boilerplate of one party's raw texts, and split the rest into words.
 
-        def split(text: str) -> list[str]:
-            words = (word for word in split_text(text) if word not in stop_words)
-            return [word for word in words if _is_word(word, settings.min_word_length)]
+        A preprocessed document is a pair of its text and words, and is taken as it is.
+        """
+        documents = _cached_documents(tuple(inputs), settings, tuple(people))
+        words = list(map(list, documents.words))  # Editing them must not affect other readers.
+        counts = dict(documents.token_counts)
+        return cls(list(documents.texts), words, people, documents.boilerplate, counts)
 
-        words = [split(item) if isinstance(item, str) else item[1].split() for item in inputs]
-        return cls(raw_texts(inputs), words, people)
+    @classmethod
+    def concat(cls, parts: Sequence[Documents]) -> Self:
+        """Pool the documents of several parties. Each document then counts as another person's."""
+        texts = [text for part in parts for text in part.texts]
+        return cls(texts, [words for part in parts for words in part.words])
 
     def __len__(self) -> int:
         return len(self.texts)
@@ -75,6 +89,38 @@ class Documents:
         common = common_terms(self.words, min_people, self.people)
         words = [[word for word in row if word in common] for row in self.words]
         return type(self)(self.texts, words, self.people)
+
+
+def _read_documents(
+    inputs: Sequence[Any], settings: PreprocessingConfig, people: Sequence[str]
+) -> Documents:
+    stop_words = _stop_words(settings)
+    counts: Counter[str] = Counter()
+
+    @cache  # This also makes all occurrences of a word share one string.
+    def kept(word: str) -> str:
+        return word if word not in stop_words and _is_word(word, settings.min_word_length) else ""
+
+    def split(text: str) -> list[str]:
+        tokens = split_text(text)
+        counts.update(tokens)
+        return list(filter(None, map(kept, tokens)))
+
+    separated = separate_boilerplate(raw_texts(inputs), people)
+    texts = []
+    words = []
+    for item, (content, _) in zip(inputs, separated, strict=True):
+        texts.append(content if isinstance(item, str) else item[0])
+        words.append(split(content) if isinstance(item, str) else item[1].split())
+    boilerplate = tuple(text.boilerplate for text in separated)
+    token_counts = {token: count for token, count in counts.items() if _is_word(token, 1)}
+    return Documents(texts, words, people, boilerplate, token_counts)
+
+
+# A run's checks, each of a client's steps and the controls all read the same documents.
+_cached_documents = SizedCache(
+    _read_documents, lambda documents: sum(map(len, documents.texts)), MAX_CACHED_CHARACTERS
+)
 
 
 def raw_texts(inputs: Sequence[Any]) -> list[str]:
@@ -98,6 +144,20 @@ def split_text(text: str) -> list[str]:
     return find_words(_CONTRACTION.sub(" ", _WEB_MARKUP.sub(" ", text)))
 
 
+def check_boilerplate(source: str, inputs: Sequence[Any], documents: Documents) -> Iterator[Notice]:
+    """Say which passages :meth:`Documents.read` has found in the ``inputs`` of a ``source``."""
+    advice = (
+        "Preprocessed documents are read as they are, so these may become topics. Unless they "
+        "are content, delete them from the texts and their words."
+    )
+    if all(isinstance(item, str) for item in inputs):
+        advice = (
+            "Topics ignore them, so that footers and forms do not become topics. If they are "
+            "content, give each text's words in `topics.words_column`, which is read as it is."
+        )
+    return report_boilerplate(source, documents.boilerplate, advice)
+
+
 def check_stop_words(
     settings: PreprocessingConfig, sources: Mapping[str, Sequence[Any]]
 ) -> Iterator[Notice]:
@@ -118,14 +178,16 @@ def check_stop_words(
     unfiltered = []
     for name, texts in sources.items():
         sampled = [t for t in texts[:: len(texts) // MAX_CHECKED_TEXTS + 1] if isinstance(t, str)]
-        words = [w for text in sampled for w in find_words(text) if _is_word(w, min_length)]
-        num_matches = sum(word in stop_words for word in words)
-        if len(words) >= MIN_CHECKED_WORDS and num_matches <= min_share * len(words):
+        counts = Counter(chain.from_iterable(map(find_words, sampled)))
+        words = {word: count for word, count in counts.items() if _is_word(word, min_length)}
+        num_words = sum(words.values())
+        num_matches = sum(words.get(word, 0) for word in stop_words)
+        if num_words >= MIN_CHECKED_WORDS and num_matches <= min_share * num_words:
             unmatched.append(name)
-        found = [w for w in words if w in english and len(w) >= MIN_ENGLISH_WORD_LENGTH]
-        num_kept = sum(word not in stop_words for word in found)
+        found = {w: words.get(w, 0) for w in english if len(w) >= MIN_ENGLISH_WORD_LENGTH}
+        num_kept = sum(count for word, count in found.items() if word not in stop_words)
         # Another English list, such as NLTK's, differs from ours but removes most of the same text.
-        if num_kept > max(MIN_ENGLISH_SHARE * len(words), len(found) / 2):
+        if num_kept > max(MIN_ENGLISH_SHARE * num_words, sum(found.values()) / 2):
             unfiltered.append(name)
     if stop_words and unfiltered:
         text = (
@@ -138,7 +200,8 @@ def check_stop_words(
         text = (
             f"The {'English' if is_english else 'listed'} stop words match almost no word of "
             f"{format_truncated(unmatched)}, so function words may fill the topics. List those of "
-            "the texts' language in `topics.preprocessing.stop_words`, or set it to false."
+            "the texts' language in `topics.preprocessing.stop_words`, or set it to false. If the "
+            f"sites differ in language, also set `topics.encoder = {MULTILINGUAL!r}`."
         )
         yield Notice(text, code="stop_words_mismatch", sources=unmatched)
 

@@ -18,6 +18,7 @@ from fedkd.app.prepare.topic_data import (
     split_corpus,
     step_bytes,
     topic_algorithm,
+    write_reference,
 )
 from fedkd.app.scenario.config import TopicScenario
 from fedkd.data.federated_data import PublicSets
@@ -33,7 +34,7 @@ from fedkd.federation.schedule import Step
 from fedkd.topics.config import TopicModelConfig
 from fedkd.topics.data.corpus import blame_columns, document_columns
 from fedkd.topics.data.documents import is_octis, read_octis
-from fedkd.topics.data.words import check_stop_words
+from fedkd.topics.data.words import Documents, check_boilerplate, check_stop_words
 
 _PROBE = ("a made-up document",)  # tries an encoder without showing it a private text
 
@@ -86,6 +87,8 @@ class TopicClientSetup(ClientSetup[TopicScenario]):
             )
         samples, warnings = read_documents(file, self.settings.data, topics.words_column)
         warnings += check_stop_words(topics.preprocessing, {file.raw_path: samples.inputs})
+        documents = Documents.read(samples.inputs, topics.preprocessing, samples.group)
+        warnings += check_boilerplate(file.raw_path, samples.inputs, documents)
         return samples, warnings, ()
 
     def check(self, policy: PrivacyPolicy) -> None:
@@ -126,7 +129,7 @@ class TopicServerSetup(ServerSetup[TopicScenario]):
     def prepare(self, folder: RunDirectory) -> Sequence[str]:
         """Check that the server's encoders read its documents, and write the evaluation data."""
         topics = self.scenario.topics
-        self.split.write_reference(folder, topics)
+        write_reference(folder, topics, self.split.public, [Samples.of(self.split.test.inputs)])
         names = [name for name in (topics.encoder, topics.student.encoder) if name]
         documents = [*self.split.public.inputs, *self.split.test.inputs]
         notices = check_encoders(list(dict.fromkeys(names)), documents or _PROBE)
