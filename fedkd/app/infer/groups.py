@@ -103,7 +103,7 @@ def _group_question(
     name = candidates[0]
     count = counts[name]
     evidence = describe_repeats(name, count)
-    if label in counts:
+    if label and label in counts:
         labels = counts[label]
         agreement = _compare_labels(count, labels.codes, np.arange(count.num_rows)).mean()
         evidence += (
@@ -248,10 +248,10 @@ def _chance_agreement(count: ValueCounts) -> float:
     return float(np.square(count.sizes / count.num_rows).sum())
 
 
-def _rows_in_order(ids: ValueCounts) -> list[int]:
-    """Return one row for each ID, in the order of the IDs."""
+def _rows_in_order(ids: ValueCounts) -> Int64Array:
+    """Return one row for each ID, in the order of the IDs, shape (num_ids,)."""
     rows = dict(zip(ids.names, representative_rows(ids.codes), strict=True))
-    return [rows[key] for key in sort_class_names(filter(None, rows))]
+    return np.array([rows[key] for key in sort_class_names(filter(None, rows))], np.int64)
 
 
 def find_shared_codes(tables: Sequence[Columns]) -> list[str]:
