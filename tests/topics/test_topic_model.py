@@ -76,6 +76,23 @@ def test_saved_copy_keeps_the_predictions_and_the_card(student, tmp_path):
     assert (tmp_path / "copy/README.md").read_text() == "Trained without DP."
 
 
+def test_saved_copy_reads_the_same_column(student, tmp_path):
+    original = replace(fedkd.load_student(student), text_column="body")
+    original.save(tmp_path / "copy")
+    frame = pd.DataFrame({"body": TEXTS, "text": ""})
+    copy = fedkd.load_student(tmp_path / "copy")
+    np.testing.assert_array_equal(copy.transform(frame), original.transform(TEXTS))
+
+
+def test_message_keeps_its_topic_beside_the_replies_that_quote_it(student):
+    model = fedkd.load_student(student)
+    message = " ".join(model.vocabulary[:16])
+    replies = [f"{word} {word} {word} {word}\n{message}" for word in model.vocabulary[-5:]]
+    together = model.transform([message, *replies])
+    np.testing.assert_allclose(together[:1], model.transform([message]), atol=1e-5)
+    assert not np.allclose(together[1:2], model.transform(replies[:1]), atol=1e-5)
+
+
 def test_model_card_example_runs(student):
     code = (student / "README.md").read_text(encoding="utf-8").split("```")[1]
     names: dict[str, Any] = {}
