@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import cProfile
 import doctest
 import os
 import re
@@ -15,6 +16,7 @@ from types import ModuleType
 
 import pytest
 import typer
+from sklearn.datasets import load_breast_cancer
 from typer.testing import CliRunner
 
 import fedkd
@@ -212,6 +214,25 @@ def test_links_to_functions_lead_to_their_definitions() -> None:
         assert re.match(rf" *(def|class) {link['name'].rpartition('.')[2]}\b", line)
     with pytest.raises(KeyError):
         source_links.definition_line("clients/gate.py", "Gate.open_gate")
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("blank_charts")
+def test_default_run_calls_the_functions_of_its_tour(tmp_path: Path) -> None:
+    rows = load_breast_cancer(as_frame=True).frame.iloc[:, -4:]
+    overrides = {"run.output_dir": str(tmp_path), "run.baselines": False, "student.max_steps": 5}
+    overrides |= {"teacher.max_steps": 5}
+    with cProfile.Profile() as profile:
+        fedkd.fit([rows[::2], rows[1::2]], label="target", overrides=overrides, progress=False)
+    codes = (entry.code for entry in profile.getstats() if not isinstance(entry.code, str))
+    called = {(Path(code.co_filename), code.co_qualname) for code in codes}
+
+    def named(text: str) -> set[tuple[Path, str]]:
+        return {(ROOT / link["file"], link["name"]) for link in source_links.LINK.finditer(text)}
+
+    _, tour, other_protocol, *_ = re.split(r"(?m)^##+ ", page_text("architecture"))
+    assert named(tour) and not named(tour) - called
+    assert (ROOT / "fedkd/algorithms/one_shot.py", "OneShot.run") in named(other_protocol) - called
 
 
 @pytest.mark.slow
