@@ -55,7 +55,7 @@ def test_loaded_student_predicts_labels_and_probabilities(completed_run: RunDire
 
 @pytest.mark.parametrize(
     ("texts", "key"),
-    [("so glad", "inputs"), ([None], "inputs[0]"), (["so glad", 1.0], "inputs[1]")],
+    [("so glad", "inputs"), ([None], "inputs[0]"), (["so glad", {"a": 1}], "inputs[1]")],
 )
 def test_predict_requires_a_list_of_strings(completed_run: RunDirectory, texts, key):
     with raises(TypeError, key=key):
