@@ -36,6 +36,24 @@ def measure(
         return scorer(CASES[case].scenario(seed, Path(folder), epsilon))
 
 
+def measure_this_version(
+    part: str, keys: Sequence[Record], scorer: Callable[..., Record]
+) -> list[Record]:
+    """Measure the ``keys`` that one part of the suite lacks for this version of the code.
+
+    Returns:
+        All of that part's records, including those of earlier calls with other keys.
+    """
+    file = OUTPUT / f"{code_hash()[:12]}-{part}.json"
+    measure_or_exit(file, keys, scorer)
+    return read_results(file)
+
+
+def select(records: Sequence[Record], keys: Sequence[Record]) -> list[Record]:
+    """Return the records whose ``seed`` and ``case`` are among ``keys``."""
+    return [r for r in records if {"seed": r["seed"], "case": r["case"]} in keys]
+
+
 def parse_arguments(arguments: Sequence[str] | None) -> argparse.Namespace:
     """Read the command line, and replace the patterns of cases by their names."""
     stored = sorted({file.stem for file in STORED.glob("*.json")} - {"pooled", "alone"})
@@ -57,14 +75,13 @@ def main(arguments: Sequence[str] | None = None) -> int:
     options = parse_arguments(arguments)
     data_dir()
     keys = grid(seed=options.seeds, case=options.cases)
-    file = OUTPUT / f"{code_hash()[:12]}-epsilon-{options.epsilon}.json"
-    measure_or_exit(file, keys, partial(measure, score_fedkd, options.epsilon))
+    scorer = partial(measure, score_fedkd, options.epsilon)
+    records = select(measure_this_version(f"epsilon-{options.epsilon}", keys, scorer), keys)
     measure_or_exit(STORED / "pooled.json", keys, partial(measure, score_pooled, None))
     own_keys = [key for key in keys if key["case"] in OWN_MODEL_CASES]
     measure_or_exit(STORED / "alone.json", own_keys, partial(measure, score_alone, None))
-    records = [r for r in read_results(file) if {"seed": r["seed"], "case": r["case"]} in keys]
     worse = compare(by_case(records, "student"), options.against)
-    print(f"\nCases that regress (!): {len(worse)}. Results: {file}")
+    print(f"\nCases that regress (!): {len(worse)}. Results: {OUTPUT}")
     if options.save:
         store(records, STORED / f"{options.save}.json")
     return int(bool(worse))

@@ -52,6 +52,18 @@ def regressions(current: Mapping[int, Record], earlier: Mapping[int, Record]) ->
     return found
 
 
+def print_regressions(current: Scores, references: Mapping[str, Scores]) -> int:
+    """Print each of the :func:`regressions` against each named run, and return their number."""
+    findings = [
+        f"! {case}: {metric} is {loss:.3f} worse than {name}"
+        for case in sorted(current)
+        for name, run in references.items()
+        for metric, loss in regressions(current[case], run.get(case, {})).items()
+    ]
+    print(*findings, sep="\n")
+    return len(findings)
+
+
 def format_report(
     current: Scores, previous: Scores, pooled: Scores, alone: Scores, regressed: Collection[str]
 ) -> str:

@@ -28,12 +28,11 @@ from sklearn.preprocessing import OneHotEncoder, StandardScaler
 
 import fedkd
 from benchmarks.evidence import Record, grid, measure_or_exit, read_results
-from benchmarks.suite.__main__ import OUTPUT, SEEDS, STORED, store
+from benchmarks.suite.__main__ import SEEDS, STORED, measure_this_version, select, store
 from benchmarks.suite.cases import data_dir
-from benchmarks.suite.report import by_case, regressions
+from benchmarks.suite.report import by_case, print_regressions
 from benchmarks.suite.scores import score, score_sites_and_mean
 from fedkd._utils.arrays import Float64Array
-from fedkd.cache.keys import code_hash
 from fedkd.metrics.calibration import expected_calibration_error
 from fedkd.models.tabular.estimator import adapt_penalty
 from fedkd.results.seed_result import read_result
@@ -132,9 +131,8 @@ def score_student(case: str, seed: int) -> Record:
     return fit_and_score(split(case, seed), seed)
 
 
-def score_controls(case: str, seed: int) -> Record:
+def score_controls(data: Federation) -> Record:
     """Score each site's own tuned model, the mean of those models, and one of the pooled rows."""
-    data = split(case, seed)
     y_true = data.test["label"].to_numpy()
     own = [predict_tuned(site, data) for site in data.sites]
     pooled = score(predict_tuned(pd.concat(data.sites), data), y_true)
@@ -190,7 +188,6 @@ def compare(records: Sequence[Record], stored: Sequence[Record], controls: Seque
     rivals = {"stored run": by_case(stored, "student")}
     rivals |= {name: by_case(controls, name) for name in ("alone", "mean", "pooled")}
     print(f"{'':26}{'accuracy':>10}{'NLL':>8}{'AUROC':>8}{'CPU s':>8}")
-    findings = []
     for case in (case for case in CASES if case in students):
         seconds = fmean(record["cpu_seconds"] for record in records if record["case"] == case)
         for name, run in {case: students, **rivals}.items():
@@ -201,11 +198,7 @@ def compare(records: Sequence[Record], stored: Sequence[Record], controls: Seque
                 )
                 cells = "".join(f"{mean:8.3f}" for mean in means)
                 print(f"{name:28}{cells}{seconds:8.0f}" if name == case else f"  {name:26}{cells}")
-        for name in ("stored run", "alone"):
-            for metric, loss in regressions(students[case], rivals[name].get(case, {})).items():
-                findings.append(f"! {case}: {metric} is {loss:.3f} worse than {name}")
-    print(*findings, sep="\n")
-    return len(findings)
+    return print_regressions(students, {name: rivals[name] for name in ("stored run", "alone")})
 
 
 def main() -> int:
@@ -220,10 +213,8 @@ def main() -> int:
     keys = (
         grid(seed=[0], case=QUICK_CASES) if options.quick else grid(seed=options.seeds, case=cases)
     )
-    file = OUTPUT / f"{code_hash()[:12]}-shapes.json"
-    measure_or_exit(file, keys, score_student)
-    measure_or_exit(CONTROLS, keys, score_controls)
-    records = [r for r in read_results(file) if {"seed": r["seed"], "case": r["case"]} in keys]
+    records = select(measure_this_version("shapes", keys, score_student), keys)
+    measure_or_exit(CONTROLS, keys, lambda case, seed: score_controls(split(case, seed)))
     num_findings = compare(records, read_results(RESULTS), read_results(CONTROLS))
     if options.save:
         store(records, RESULTS)

@@ -16,14 +16,13 @@ from typing import NamedTuple
 import numpy as np
 import pandas as pd
 
-from benchmarks.evidence import Record, grid, measure_or_exit, read_results
-from benchmarks.suite.__main__ import OUTPUT, SEEDS, STORED, store
+from benchmarks.evidence import Record, grid, read_results
+from benchmarks.suite.__main__ import SEEDS, STORED, measure_this_version, select, store
 from benchmarks.suite.cases import data_dir
-from benchmarks.suite.report import by_case, regressions
+from benchmarks.suite.report import by_case, print_regressions
 from benchmarks.suite.shapes import DIRICHLET_ALPHA, Federation, fit_and_score
 from benchmarks.suite.texts import warm_up
 from fedkd._utils.arrays import Int64Array
-from fedkd.cache.keys import code_hash
 
 
 class Table(NamedTuple):
@@ -146,23 +145,15 @@ def main() -> int:
     options = parser.parse_args()
     cases = [name for name in CASES if any(fnmatch(name, pattern) for pattern in options.cases)]
     keys = grid(seed=options.seeds, case=cases)
-    file = OUTPUT / f"{code_hash()[:12]}-splitting.json"
-    measure_or_exit(file, keys, score_student)
-    run = read_results(file)
-    records = [r for r in run if {"seed": r["seed"], "case": r["case"]} in keys]
+    run = measure_this_version("splitting", keys, score_student)
+    records = select(run, keys)
     stored = {name: read_results(RESULTS / f"{name}.json") for name in options.against}
     if options.save:
         store(records, RESULTS / f"{options.save}.json")
 
     compare(records, run, stored)
-    findings = [
-        f"! {case}: {metric} is {loss:.3f} worse than {name}"
-        for case, scores in sorted(by_case(records, "student").items())
-        for name, earlier in stored.items()
-        for metric, loss in regressions(scores, by_case(earlier, "student").get(case, {})).items()
-    ]
-    print(*findings, sep="\n")
-    return int(bool(findings))
+    references = {name: by_case(earlier, "student") for name, earlier in stored.items()}
+    return int(bool(print_regressions(by_case(records, "student"), references)))
 
 
 if __name__ == "__main__":

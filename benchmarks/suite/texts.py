@@ -22,13 +22,12 @@ from sklearn.feature_extraction.text import CountVectorizer, TfidfTransformer
 from sklearn.linear_model import LogisticRegression
 
 from benchmarks.evidence import Record, grid, measure_or_exit, read_results
-from benchmarks.suite.__main__ import OUTPUT, SEEDS, STORED, store
+from benchmarks.suite.__main__ import SEEDS, STORED, measure_this_version, select, store
 from benchmarks.suite.cases import data_dir
-from benchmarks.suite.report import by_case, regressions
+from benchmarks.suite.report import by_case, print_regressions
 from benchmarks.suite.scores import score, score_sites_and_mean
 from benchmarks.suite.shapes import Federation, fit_and_score
 from fedkd._utils.arrays import Float64Array, Int64Array
-from fedkd.cache.keys import code_hash
 from fedkd.models.tabular.estimator import adapt_penalty
 from fedkd.text import tokenize
 
@@ -95,9 +94,8 @@ def score_student(case: str, seed: int) -> Record:
     return fit_and_score(split(case, seed), seed)
 
 
-def score_controls(case: str, seed: int) -> Record:
+def score_controls(data: Federation) -> Record:
     """Score each site's own TF-IDF model, the mean of those models, and one of the pooled texts."""
-    data = split(case, seed)
     rows = pd.concat([*data.sites, data.test])
     counts = count_terms(rows["text"])
     labels = rows["label"].to_numpy()
@@ -194,31 +192,23 @@ def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("--cases", nargs="+", default=CASES, help="patterns such as '*_news'")
     parser.add_argument("--seeds", nargs="+", type=int, default=SEEDS)
-    parser.add_argument("--against", default="0.10.0", metavar="NAME", help="a stored run")
+    parser.add_argument("--against", default="0.11.0", metavar="NAME", help="a stored run")
     parser.add_argument("--controls", action="store_true", help="also measure missing controls")
     parser.add_argument("--save", metavar="NAME", help="store this run, such as '0.11.0'")
     options = parser.parse_args()
     cases = [name for name in CASES if any(fnmatch(name, pattern) for pattern in options.cases)]
     keys = grid(seed=options.seeds, case=cases)
-    file = OUTPUT / f"{code_hash()[:12]}-texts.json"
-    measure_or_exit(file, keys, score_student)
-    records = [r for r in read_results(file) if {"seed": r["seed"], "case": r["case"]} in keys]
+    records = select(measure_this_version("texts", keys, score_student), keys)
     if options.save:
         store(records, RESULTS / f"{options.save}.json")
     if options.controls:
-        measure_or_exit(CONTROLS, keys, score_controls)
+        measure_or_exit(CONTROLS, keys, lambda case, seed: score_controls(split(case, seed)))
 
     rivals = {options.against: (read_results(RESULTS / f"{options.against}.json"), "student")}
     rivals |= {name: (read_results(CONTROLS), name) for name in ("alone", "mean", "pooled")}
     compare(records, rivals)
-    findings = [
-        f"! {case}: {metric} is {loss:.3f} worse than {name}"
-        for case, scores in sorted(by_case(records, "student").items())
-        for name in (options.against, "alone")
-        for metric, loss in regressions(scores, by_case(*rivals[name]).get(case, {})).items()
-    ]
-    print(*findings, sep="\n")
-    return int(bool(findings))
+    references = {name: by_case(*rivals[name]) for name in (options.against, "alone")}
+    return int(bool(print_regressions(by_case(records, "student"), references)))
 
 
 if __name__ == "__main__":
