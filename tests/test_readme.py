@@ -1,8 +1,11 @@
-"""Run the README's Python examples, and the one-file algorithm to which it links."""
+"""Run the README's examples, and the one-file algorithm to which it links."""
 
 from __future__ import annotations
 
 import re
+import subprocess
+import sys
+import tomllib
 from ast import literal_eval
 from pathlib import Path
 
@@ -11,6 +14,9 @@ import pandas as pd
 import pytest
 
 import fedkd
+from fedkd.federation.run_directory import RunDirectory
+from fedkd.results.seed_result import read_result
+from tests.end_to_end.small import COMMAND
 from tests.hub import DISTILBERT, MINILM
 from tests.shell import assert_ends_with_table
 from tests.tiny_bert import write_tiny_bert
@@ -77,6 +83,21 @@ def test_transformer_example_serves_the_students_probabilities(tmp_path, monkeyp
     assert (served.label == frame.label).mean() > 0.9
     expected = names["result"].student.predict_proba(texts).max(axis=1)
     np.testing.assert_allclose(served.score, expected, atol=1e-3)
+
+
+def test_knot_command_runs_the_setting_of_its_paper(tmp_path):
+    (line,) = re.findall(r"(?m)^fedkd run .*", README)
+    command = [sys.executable, "-c", COMMAND, *line.split()[1:], "--set=seeds=[0]"]
+    subprocess.run(command, cwd=tmp_path, check=True)
+    run = RunDirectory(next(tmp_path.glob("runs/*/*/0")))
+    scenario = tomllib.loads((run.root / "scenario.toml").read_text("utf-8"))
+    assert scenario["run"]["backend"] == "ray"
+    assert {"weights": "bias", "objective": "sum"}.items() <= scenario["method"][0].items()
+    result = read_result(run)
+    assert result.algorithm == "one-shot" and list(result.contents) == ["probabilities"]
+    assert [entry["kind"] for entry in run.records("ledger")].count("bias") == len(result.clients)
+    # Optimal transport outvotes the biased rater, who pulls the mean of the same teachers upward.
+    assert result.methods["knot"]["accuracy"] > result.methods["mean"]["accuracy"] + 0.02
 
 
 def test_one_file_algorithm_trains_a_student(tmp_path, monkeypatch):

@@ -73,6 +73,7 @@ class Bias(ArrayRelease):
     """The teacher's class distribution on random inputs. Noisy voting does not apply to it."""
 
     kind = "bias"
+    content = "probabilities"
     reveals = "bias vector on random inputs, which reflects the client's class distribution"
     protected_by = frozenset({None, "heuristic", "dp-training"})
     specs: Mapping[str, ArraySpec] = {
