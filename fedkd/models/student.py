@@ -2,22 +2,10 @@
 
 from __future__ import annotations
 
-import tomllib
 from pathlib import Path
 from typing import Any, Protocol
 
 from fedkd._utils.arrays import AnyArray, Float64Array
-from fedkd._utils.files import read_text_or_none
-
-
-def find_text_column(student: Path) -> str:
-    """Return ``data.text_column`` of the run that contains a student, or else "text"."""
-    for folder in student.resolve().parents:
-        is_run = (folder / "federation.json").is_file()
-        text = read_text_or_none(folder / "scenario.toml") if is_run else None
-        if text:
-            return str(tomllib.loads(text).get("data", {}).get("text_column", "text"))
-    return "text"
 
 
 class Student(Protocol):

@@ -9,9 +9,14 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from fedkd.data.types.text import Texts
 from fedkd.generators import Perturbation, TextKind, WordSketch
 from fedkd.generators.texts import list_terms
+from fedkd.models.bow.model import BagOfWords
 from fedkd.models.bow.terms import generalize
+from fedkd.models.training.rare_features import drop_rare_features
+from fedkd.topics.config import PreprocessingConfig
+from fedkd.topics.data.words import Documents
 
 WORDS = [
     "ஆராய்ச்சியாளர்கள்",  # Tamil, 51 bytes
@@ -45,9 +50,35 @@ def test_word_of_three_people_is_listed_and_learned_in_every_script(word):
     assert any(word in text for text in generator.sample(20, seed=0))
 
 
+def read_by_teacher(texts):
+    bags = drop_rare_features(BagOfWords(), Texts(texts), 3)
+    return " ".join(f"{bag.words} {bag.bigrams}" for bag in bags).split()
+
+
+def counted_in_statistics(texts):
+    kind = TextKind.plan(["zq7", "call"], num_classes=1)
+    marks = kind._encode_common(texts, np.arange(len(texts))).sum(axis=0)
+    return [word for word, count in zip(kind.vocabulary, marks, strict=True) if count]
+
+
+def counted_for_topics(texts):
+    return Documents.read(texts, PreprocessingConfig(stop_words=False)).frequencies(3)
+
+
+@pytest.mark.parametrize(
+    "read", [receive, read_by_teacher, counted_in_statistics, counted_for_topics]
+)
+def test_copies_of_a_text_are_one_person_unless_it_is_a_stock_phrase(read):
+    others = ["call me", "call us", "call them"]
+    copies = ["call zq7", "Call ZQ7", "call  zq7"]
+    assert {"call", "zq7"} & set(read(others + copies * 3)) == {"call"}
+    assert "zq7" in read(others + copies * 4)
+    assert "zq7" in read([f"{text} zq7" for text in others])
+
+
 def test_word_that_exceeds_the_byte_limit_keeps_its_beginning():
     word = "ആ" * 25
-    kind = TextKind.plan(receive([word] * 3), num_classes=1)
+    kind = TextKind.plan(receive([word] * 30), num_classes=1)
     assert kind.vocabulary == (word[:20],)
     assert kind.encode([word]).nnz == 1
 
@@ -78,17 +109,17 @@ def test_every_remaining_term_is_part_of_its_word_and_has_enough_people(rows, mi
 )
 def test_list_and_statistics_do_not_tell_apart_names_of_common_parts(others, names):
     def release(name):
-        texts = [others] * 9 + [f"{name} !"] * 3
-        groups = [*"abcdefghi", *"zzz"]
+        texts = [others] * 10 + [f"{name} !"] * 3
+        groups = [*"abcdefghij", *"zzz"]
         kind = TextKind.plan(sorted({*receive(texts, groups), *names, "王伟", "伟王"}), 2)
-        counts = kind.compute(texts, np.arange(12) % 2, Perturbation(b"key"), groups)["counts"]
+        counts = kind.compute(texts, np.arange(13) % 2, Perturbation(b"key"), groups)["counts"]
         return receive(texts, groups), counts.tolist()
 
     assert release(names[0]) == release(names[1]) != release("")
 
 
 def test_stem_is_not_listed_because_of_one_person():
-    common = ["declined"] * 5
+    common = ["declined"] * 10
     assert receive([*common, "declining"]) == receive(common) == ["declined"]
     assert set(receive([*common, "declining", "declines", "declinable"])) == {"declined", "declin"}
 

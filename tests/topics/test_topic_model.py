@@ -82,6 +82,10 @@ def test_saved_copy_reads_the_same_column(student, tmp_path):
     frame = pd.DataFrame({"body": TEXTS, "text": ""})
     copy = fedkd.load_student(tmp_path / "copy")
     np.testing.assert_array_equal(copy.transform(frame), original.transform(TEXTS))
+    frame.to_csv(tmp_path / "new.csv", index=False)
+    run_cli("predict", "copy", "new.csv", "--output=topics.csv", cwd=tmp_path)
+    written = pd.read_csv(tmp_path / "topics.csv").filter(regex=r"^topic_\d")
+    np.testing.assert_allclose(written, original.transform(TEXTS), atol=1e-3)
 
 
 def test_message_keeps_its_topic_beside_the_replies_that_quote_it(student):

@@ -111,6 +111,13 @@ def site_warnings(results: Sequence[SeedResult]) -> list[Notice]:
             f"{_recommend_model(losing, sites)}"
         )
         notices.append(Notice(text, code="sites_need_personalization", sites=losing))
+    misled = sites.names(PERSONALIZED, "loses") if sites else []
+    if misled := [name for name in misled if name not in losing]:
+        text = (
+            f"The personalized model is clearly worse than the site’s own at {join_words(misled)}. "
+            "Use the shared student or the site’s own model there."
+        )
+        notices.append(Notice(text, code="personalization_loses", sites=misled))
     return notices
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import tomllib
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence, Set
 from dataclasses import asdict, dataclass, field
@@ -10,7 +11,7 @@ from typing import Any
 
 import numpy as np
 
-from fedkd._utils.files import read_json, write_json
+from fedkd._utils.files import read_json, read_text_or_none, write_json
 from fedkd.columns.cells import number_cells, to_cells
 from fedkd.columns.dataframes import from_records, is_records, to_pandas, with_index_columns
 from fedkd.columns.names import column_name
@@ -43,8 +44,18 @@ class InputSpec:
 
     @classmethod
     def load(cls, folder: Path) -> InputSpec:
-        """Read the specification of a saved student. Models without one take texts."""
-        return cls(**read_json(folder / SPEC_FILE)) if (folder / SPEC_FILE).is_file() else cls()
+        """Read the specification of a saved student.
+
+        A model without one takes texts. Within a run, they are in that run's ``data.text_column``.
+        """
+        if (folder / SPEC_FILE).is_file():
+            return cls(**read_json(folder / SPEC_FILE))
+        for run in folder.resolve().parents:
+            is_run = (run / "federation.json").is_file()
+            if text := read_text_or_none(run / "scenario.toml") if is_run else None:
+                column = tomllib.loads(text).get("data", {}).get("text_column")
+                return cls(columns=(column,) if column else ())
+        return cls()
 
     def save(self, folder: Path) -> None:
         """Write the specification to a student's directory."""

@@ -20,6 +20,7 @@ from fedkd.text import MAX_WORD_BYTES, UNSPACED, UNSPACED_RUN, tokenize
 LETTERS = regex.compile(rf"[\p{{L}}--{UNSPACED}][^\p{{N}}_]*", regex.V1)
 MAX_LETTERS = 32  # of a word that are split into parts, which bounds the work on a long one
 STEM_LENGTHS = range(8, 1, -1)  # in characters, the most specific first
+MIN_STOCK_PHRASE_COPIES = 10
 
 
 def find_terms(text: str) -> list[str]:
@@ -39,6 +40,32 @@ def find_terms(text: str) -> list[str]:
         if not before.isascii() and UNSPACED_RUN.fullmatch(before + token):
             terms.append(_truncate(before + token))
     return terms
+
+
+def merge_copies(
+    documents: Sequence[Iterable[str]], people: Sequence[Hashable] = ()
+) -> list[Hashable]:
+    """Return each text's person, where all copies of a text are the person of its first copy.
+
+    Exports repeat rows, and people resubmit or forward texts. Counted as several people, the copies
+    would carry a name past every threshold. Only a stock phrase such as "no complaints" has ten
+    copies or more. Those keep their people, because its words may be all that a model can learn.
+
+    Args:
+        documents: The terms of each text, before any rare ones are removed.
+        people: Each text's person. By default, each text is another person's.
+
+    Example:
+        >>> merge_copies([["call", "ada"], ["call", "bo"], ["call", "ada"]])
+        [0, 1, 0]
+    """
+    keys = list(map(tuple, documents))
+    copies = Counter(keys)
+    first: dict[tuple[str, ...], Hashable] = {}
+    return [
+        first.setdefault(key, person) if copies[key] < MIN_STOCK_PHRASE_COPIES else person
+        for key, person in zip(keys, people or range(len(keys)), strict=True)
+    ]
 
 
 def count_people(
@@ -68,7 +95,7 @@ def common_terms(
 
 
 def generalize(
-    documents: Sequence[Iterable[str]], min_people: int, people: Sequence[Hashable] = ()
+    documents: Sequence[Collection[str]], min_people: int, people: Sequence[Hashable] = ()
 ) -> dict[str, str]:
     """Map each term to itself if enough people use it, and a rarer word to a stem that they share.
 
@@ -78,7 +105,7 @@ def generalize(
     Args:
         documents: The terms of each text.
         min_people: The number of people whose texts must have a term after the mapping.
-        people: Each text's person. By default, each text is another person's.
+        people: Each text's person, as in :func:`merge_copies`.
 
     Returns:
         What each term becomes. One that is too rare, and has no shared stem, is missing.
@@ -88,7 +115,7 @@ def generalize(
         {'card': 'card', 'declined': 'declin', 'declining': 'declin'}
     """
     users: dict[str, set[Hashable]] = defaultdict(set)
-    for person, terms in zip(people or range(len(documents)), documents, strict=True):
+    for person, terms in zip(merge_copies(documents, people), documents, strict=True):
         for term in terms:
             users[term].add(person)
     common = {term: term for term, own in users.items() if len(own) >= min_people}

@@ -15,7 +15,7 @@ from fedkd.cache.memory import SizedCache
 from fedkd.data.boilerplate import report_boilerplate, separate_boilerplate
 from fedkd.data.samples import format_truncated
 from fedkd.errors import Notice
-from fedkd.models.bow.terms import common_terms
+from fedkd.models.bow.terms import common_terms, merge_copies
 from fedkd.models.coverage.suggestion import MULTILINGUAL
 from fedkd.text import HTML_TAG, find_words
 from fedkd.topics.config import PreprocessingConfig
@@ -67,7 +67,7 @@ class Documents:
         documents = _cached_documents(tuple(inputs), settings, tuple(people))
         words = list(map(list, documents.words))  # Editing them must not affect other readers.
         counts = dict(documents.token_counts)
-        return cls(list(documents.texts), words, people, documents.boilerplate, counts)
+        return cls(list(documents.texts), words, documents.people, documents.boilerplate, counts)
 
     @classmethod
     def concat(cls, parts: Sequence[Documents]) -> Self:
@@ -114,7 +114,8 @@ def _read_documents(
         words.append(split(content) if isinstance(item, str) else item[1].split())
     boilerplate = tuple(text.boilerplate for text in separated)
     token_counts = {token: count for token, count in counts.items() if _is_word(token, 1)}
-    return Documents(texts, words, people, boilerplate, token_counts)
+    authors = tuple(map(str, merge_copies(words, people)))
+    return Documents(texts, words, authors, boilerplate, token_counts)
 
 
 # A run's checks, each of a client's steps and the controls all read the same documents.

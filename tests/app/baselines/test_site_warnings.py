@@ -57,6 +57,17 @@ def test_personalization_does_not_hide_the_sites_where_the_student_loses(tmp_pat
     assert site_gains(summary).rows[0].interval.mean == pytest.approx(0.1**2 - 0.5**2)
 
 
+@pytest.mark.parametrize(("confidence", "expected"), [(0.0, [["site"]]), (0.9, [])])
+def test_site_is_named_if_only_its_personalized_model_loses(tmp_path, confidence, expected):
+    labels = np.arange(60) % 2
+    signs = np.eye(2)[labels] - 0.5
+    models = {"own": 0.8, "student": 0.9, "personalized": confidence}
+    site = compare_on_site({name: 0.5 + each * signs for name, each in models.items()}, labels)
+    sites = {"positive": 1, "clients": {"site": vars(site) | {"weight": 0.5}}}
+    result = SeedResult(RunDirectory(tmp_path), 0, {}, class_names=["no", "yes"], sites=sites)
+    assert [notice.details["sites"] for notice in site_warnings([result])] == expected
+
+
 @pytest.mark.slow
 @pytest.mark.usefixtures("blank_charts")
 def test_fit_without_baselines_names_the_site_without_events(tmp_path):
