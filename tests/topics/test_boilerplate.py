@@ -13,6 +13,8 @@ from fedkd.app.run.run_files import prepare_run
 from fedkd.data.boilerplate import separate_boilerplate
 from fedkd.federation.run_directory import PRIVATE_LOG
 from fedkd.generators.word_sketch import WordSketch
+from fedkd.topics.config import PreprocessingConfig
+from fedkd.topics.data.words import Documents
 from fedkd.topics.encoder import embed_texts
 from tests.app.deploy.federation import allow, set_policy
 from tests.app.deploy.jobs import run_job, submit
@@ -91,6 +93,11 @@ def test_common_end_of_a_sentence_is_content(footer):
 def test_near_duplicates_are_content():
     alerts = [f"{SIXTEEN_WORDS} host{index}" for index in range(20)]
     assert contents([*alerts, *own_texts(20)]) == [*alerts, *own_texts(20)]
+
+
+def test_mails_with_only_a_footer_do_not_release_its_words():
+    texts = [f"{text}\n{SIXTEEN_WORDS}" for text in [*own_texts(20), *map(str, range(5))]]
+    assert "firm" not in Documents.read(texts, PreprocessingConfig()).frequencies()
 
 
 def test_text_with_nothing_left_cannot_fill_a_group(tiny_bert):

@@ -12,9 +12,10 @@ import pandas as pd
 import pytest
 
 import fedkd
+from fedkd._utils.files import read_json, write_json
 from fedkd.app.run.student_predictions import predict_arguments
 from fedkd.errors import ModelError
-from fedkd.models.serialization import read_weights, write_weights
+from fedkd.models.serialization import METADATA_FILE, read_weights, write_weights
 from fedkd.topics.topic_model import TopicModel
 from tests.errors import raises, run_cli
 from tests.tiny_bert import write_tiny_bert
@@ -91,6 +92,18 @@ def test_message_keeps_its_topic_beside_the_replies_that_quote_it(student):
     together = model.transform([message, *replies])
     np.testing.assert_allclose(together[:1], model.transform([message]), atol=1e-5)
     assert not np.allclose(together[1:2], model.transform(replies[:1]), atol=1e-5)
+
+
+def test_model_of_the_previous_release_keeps_reading_shared_passages(student, tmp_path):
+    old = shutil.copytree(student, tmp_path / "old")
+    metadata = read_json(old / METADATA_FILE)
+    del metadata["ignores_boilerplate"]
+    write_json(old / METADATA_FILE, metadata)
+    fedkd.load_student(old).save(tmp_path / "saved-again")
+    model = fedkd.load_student(tmp_path / "saved-again")
+    footer = " ".join(model.vocabulary[:16])
+    texts = [f"{word} {word} {word} {word}\n{footer}" for word in model.vocabulary[-5:]]
+    np.testing.assert_allclose(model.transform(texts)[:1], model.transform(texts[:1]), atol=1e-5)
 
 
 def test_model_card_example_runs(student):
