@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence, Set
 from dataclasses import asdict, dataclass, field
+from datetime import date, time, timedelta
+from numbers import Number
 from pathlib import Path
 from typing import Any
 
@@ -24,6 +26,7 @@ from fedkd.errors import ArgumentError, ArgumentTypeError, DataError
 from fedkd.text import to_text
 
 SPEC_FILE = "inputs.json"
+_SCALARS = (Number, date, time, timedelta, bytes, np.generic)  # that a column of texts can hold
 
 
 @dataclass(frozen=True)
@@ -107,20 +110,23 @@ def _read_texts(rows: Any, *, are_cells: bool) -> list[Any]:
     Args:
         rows: Texts or pairs of them, shape (num_samples,), (num_samples, 1) or (num_samples, 2).
         are_cells: Whether they come from a column, whose numbers and dates are texts as they were
-            in training. Otherwise, they are only converted beside a text.
+            in training. Otherwise, they are only converted beside a text. Other objects, such as
+            sets, are left for the input type to refuse.
     """
     if getattr(rows, "shape", ())[1:] == (1,):
         rows = rows[:, 0]
     are_texts = are_cells or any(isinstance(row, str) for row in rows)
 
     def convert(row: Any) -> Any:
-        if isinstance(row, str | Mapping):
+        if isinstance(row, str):
             return row
         if isinstance(row, tuple | list | np.ndarray):
             return _read_texts(row, are_cells=are_cells)
         if not are_texts:
             return row
-        return "" if str(row) in ("None", "nan", "<NA>", "NaT") else to_text(row)
+        if str(row) in ("None", "nan", "<NA>", "NaT"):
+            return ""
+        return to_text(row) if isinstance(row, _SCALARS) else row
 
     return list(map(convert, rows))
 

@@ -1,6 +1,7 @@
 """Every file format works at every entry point, and other exports get advice that works."""
 
 import json
+from decimal import Decimal
 from pathlib import Path
 
 import numpy as np
@@ -41,6 +42,7 @@ def label_studio(text, label):
     return {"data": {"text": text}, "annotations": [{"result": [result]}]}
 
 
+SCALARS = [True, np.True_, Decimal("1.5"), pd.Timestamp(0), pd.Timedelta(1), pd.NaT, pd.NA]
 WRITERS = {
     ".csv": lambda file: ROWS.to_csv(file, index=False),
     ".CSV": lambda file: ROWS.to_csv(file, index=False),
@@ -229,7 +231,7 @@ def test_symbols_within_a_class_are_no_separators(classes):
     assert not check_label_lists("label", classes, is_chosen=False)
 
 
-@pytest.mark.parametrize("cells", [["fine", 404, 2.5, None], [404], [np.nan]])
+@pytest.mark.parametrize("cells", [["fine", 404, 2.5, None], [404], [np.nan], SCALARS])
 def test_student_reads_a_column_of_texts_as_fit_does(cells):
     frame = pd.DataFrame({"text": cells}, dtype=object)
     expected = ["" if pd.isna(cell) else str(cell) for cell in cells]
@@ -237,6 +239,13 @@ def test_student_reads_a_column_of_texts_as_fit_does(cells):
         assert list(InputSpec().read(data, "inputs")) == expected
     pairs = InputSpec("pair").read(frame.assign(text_pair="b"), "inputs")
     assert [first for first, _ in pairs] == expected
+
+
+@pytest.mark.parametrize("cell", [{"a"}, range(2), Path("a.txt"), object()])
+def test_other_object_among_texts_is_refused(cell):
+    for data in (["fine", cell], pd.Series(["fine", cell]), pd.DataFrame({"text": ["fine", cell]})):
+        with raises(TypeError, key="inputs[1]"):
+            InputSpec().read(data, "inputs")
 
 
 def test_number_in_a_list_of_texts_is_a_text_for_fit_and_the_student(dry_fit):
