@@ -185,10 +185,11 @@ def _read_matrix(labels_config: LabelsConfig, names: tuple[str, ...]) -> Float64
             hint="Apply the power to the entries of the file instead.",
         )
     file = Path(labels_config.matrix)
+    suffix = file.suffix.lower()
     try:
-        if file.suffix.lower() not in (".csv", ".tsv", ".npy"):
+        if suffix not in (".csv", ".tsv", ".npy"):
             raise ValueError("it is not a .csv, .tsv or .npy file")
-        raw = np.load(file) if file.suffix == ".npy" else _read_costs(file, names)
+        raw = np.load(file) if suffix == ".npy" else _read_costs(file, names)
         if raw.dtype.kind not in "biuf":
             raise ValueError(f"unsupported dtype {raw.dtype}")
         return np.asarray(raw, np.float64)

@@ -81,14 +81,15 @@ def test_embeddings_are_scaled_to_unit_length() -> None:
     np.testing.assert_allclose(np.linalg.norm(result.coordinates, axis=1), 1)
 
 
-@pytest.mark.parametrize("suffix", ["csv", "npy"])
+@pytest.mark.parametrize("suffix", ["csv", "npy", "NPY"])
 def test_cost_matrix_is_read_relative_to_the_current_directory(
     suffix: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)
     cost = np.array([[0, 1, 2.0], [1, 0, 4], [2, 4, 0]])
-    if suffix == "npy":
+    if suffix != "csv":
         np.save("cost.npy", cost)
+        Path("cost.npy").rename(f"cost.{suffix}")
     else:
         np.savetxt("cost.csv", cost, delimiter=",")
     result = space(geometry="matrix", matrix=f"cost.{suffix}", values=(0, 1, 2))

@@ -70,9 +70,9 @@ def find_group(
         return _group_question(people or levels, counts, roles.label, is_assumed=is_assumed)
     many = [name for name in repeating if counts[name].num_values >= _MIN_UNNAMED_GROUPS]
     if text and roles.label in counts:
-        candidates = _find_threads(many, columns, text, str(roles.label))
+        candidates = _find_threads(many, columns, counts, text, str(roles.label))
     else:
-        candidates = _find_ids(many, columns, str(roles.label))
+        candidates = _find_ids(many, columns, counts, str(roles.label))
     # The remaining "subjects" could be people's names as well as short subject lines.
     candidates += [
         name
@@ -153,10 +153,12 @@ def _is_local(name: str, sites: Sequence[Columns]) -> bool:
     return len(sites) > 1 and 2 * Counter(num_sites.values())[1] > len(num_sites)
 
 
-def _find_ids(names: Sequence[str], columns: Columns, label: str) -> list[str]:
+def _find_ids(
+    names: Sequence[str], columns: Columns, counts: Mapping[str, ValueCounts], label: str
+) -> list[str]:
     """Return the columns that are named like IDs, or that fix the label or another column."""
     _, label_codes = encode_spellings(columns.get(label, ()))
-    with_attributes = _find_ids_with_attributes(names, count_values(columns))
+    with_attributes = _find_ids_with_attributes(names, counts)
     return [
         name
         for name in names
@@ -166,12 +168,13 @@ def _find_ids(names: Sequence[str], columns: Columns, label: str) -> list[str]:
     ]
 
 
-def _find_threads(names: Sequence[str], columns: Columns, text: str, label: str) -> list[str]:
+def _find_threads(
+    names: Sequence[str], columns: Columns, counts: Mapping[str, ValueCounts], text: str, label: str
+) -> list[str]:
     """Return the columns that could tie texts to a ticket or a document, the likeliest first.
 
     Exports also have agents, categories and dates, which repeat and may be named like IDs.
     """
-    counts = count_values(columns)
     labels = counts[label]
     # Copies of a text agree in every column, and stay in one split anyway.
     rows = representative_rows(counts[text].codes) if text in counts else np.arange(labels.num_rows)
@@ -181,7 +184,7 @@ def _find_threads(names: Sequence[str], columns: Columns, text: str, label: str)
         if _has_small_groups(counts[name], rows) and counts[name].num_values != labels.num_values
     }
     names = [name for name in kinds if kinds[name] != "date"]
-    ids = _find_ids(names, columns, label)
+    ids = _find_ids(names, columns, counts, label)
     codes = [name for name in names if _are_codes(counts[name])]
     leaking = [name for name in codes if _shares_labels(counts[name], labels, rows)]
     spelled = [name for name in codes if kinds[name] == "category" and _has_letters(counts[name])]

@@ -12,6 +12,7 @@ from fedkd._utils.memory_limit import MEMORY_VARIABLE, memory_limit
 from fedkd.app.scenario.config import AnyScenario, Scenario
 from fedkd.data.federated_data import FederatedData
 from fedkd.data.readers.sources import resolve_sources
+from fedkd.data.readers.tables import NPZ_SUFFIX, SUFFIXES
 from fedkd.data.types.table import TableRows, to_data_schema
 from fedkd.errors import FedkdError, ScenarioError
 from fedkd.results.formatting import format_bytes
@@ -21,7 +22,7 @@ MIN_SAMPLE_BYTES = 128  # for a sample's hash, label, indices and soft labels, w
 LIBRARY_BYTES = 600_000_000
 CELL_BYTES = 44  # with the copies that exist at the same time
 FEATURE_BYTES = 4
-_LOADED_SUFFIXES = (".csv", ".tsv", ".jsonl", ".json", ".parquet")
+_LOADED_SUFFIXES = frozenset(SUFFIXES) - {NPZ_SUFFIX}
 
 
 def check_data_size(scenario: AnyScenario) -> None:
