@@ -104,6 +104,14 @@ def test_thousand_categories_are_learned_or_named(rows_per_code, is_resolved):
         assert (generator.predict_proba(rows).argmax(axis=1) == indices % 2).mean() > 0.99
 
 
+def test_text_column_is_named_once_however_many_words_are_thin():
+    words = ["cough", "fever", "rash"]
+    field = {"name": "note", "freeText": True, "vocabulary": words}
+    notes = np.array([" ".join(words), "."] * 6, object)
+    _, generator = fit([field], {"note": notes}, np.arange(12) % 2, noise_multiplier=50)
+    assert named_columns(generator)["thin_columns"] == ["note"]
+
+
 @pytest.mark.slow
 def test_more_columns_than_rows_score_like_the_class_means():
     rng = np.random.default_rng(0)
