@@ -258,6 +258,8 @@ def test_rejects_unknown_data_source() -> None:
         resolve_sources("nosuch")
     with raises(DataError, key="data.source", value="generated:dreams"):
         resolve_sources("generated:dreams")
+    with raises(DataError, key="data.source", suggestion="sklearn:digits"):
+        resolve_sources("generated:digits")
 
 
 def test_directory_requires_exactly_one_training_file(tmp_path: Path, write) -> None:

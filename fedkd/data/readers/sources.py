@@ -289,7 +289,10 @@ def _resolve_source(spec: str) -> ResolvedSource:
     if spec.startswith(BUILT_IN_PREFIXES):
         if spec not in ("generated:moods", *BUILT_IN_INPUT_TYPES):
             names = ["generated:moods", *SOURCES.values()]
-            raise unknown_name_error("built-in dataset", "data.source", spec, names)
+            error = unknown_name_error("built-in dataset", "data.source", spec, names)
+            # By spelling alone, a wrong prefix would outweigh the right name.
+            error.suggestion = SOURCES.get(spec.partition(":")[2], error.suggestion)
+            raise error
         return ResolvedSource(spec.partition(":")[2], spec)
     if spec.startswith("hub:"):
         return ResolvedSource(re.split("[/:]", spec.partition("@")[0])[-1], spec)
