@@ -7,11 +7,14 @@ from pathlib import Path
 from typing import Any, Protocol
 
 from fedkd._utils.arrays import AnyArray, Float64Array
-from fedkd._utils.files import read_text_or_none
+from fedkd._utils.files import read_json_or_none, read_text_or_none
 
 
 def find_text_column(student: Path) -> str:
-    """Return ``data.text_column`` of the run that contains a student, or else "text"."""
+    """Return a student's saved text column, or that of the run that contains it, or "text"."""
+    metadata = read_json_or_none(student / "fedkd.json")  # Its constant would import PyTorch.
+    if isinstance(metadata, dict) and metadata.get("text_column"):
+        return str(metadata["text_column"])
     for folder in student.resolve().parents:
         is_run = (folder / "federation.json").is_file()
         text = read_text_or_none(folder / "scenario.toml") if is_run else None

@@ -83,6 +83,8 @@ def test_saved_copy_reads_the_same_column(student, tmp_path):
     frame = pd.DataFrame({"body": TEXTS, "text": ""})
     copy = fedkd.load_student(tmp_path / "copy")
     np.testing.assert_array_equal(copy.transform(frame), original.transform(TEXTS))
+    frame.to_csv(file := tmp_path / "new.csv", index=False)
+    assert predict_arguments(tmp_path / "copy", [str(file)]) == predict_arguments(student, TEXTS)
 
 
 def test_message_keeps_its_topic_beside_the_replies_that_quote_it(student):

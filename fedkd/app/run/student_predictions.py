@@ -27,6 +27,7 @@ from fedkd.data.types.base import Inputs
 from fedkd.data.types.spec import InputSpec
 from fedkd.data.types.text import Texts
 from fedkd.errors import DataError, Notice, rescope_error_key
+from fedkd.models.student import find_text_column
 
 OUTPUT_SUFFIXES = (".csv", ".parquet")
 _ARGUMENTS = "the arguments"
@@ -195,6 +196,8 @@ def _read_arguments(student: Path, arguments: Sequence[str], text: str | None) -
     spec = InputSpec.load(student)
     kind = get_input_type(spec.input_type)
     names = spec.columns or kind.default_columns(["x"])
+    if kind is Texts and not spec.columns:  # A topic model has no specification.
+        names = [find_text_column(student)]
     inputs = () if kind is Texts else spec.columns
     columns = ColumnNames(text or names[0], input_type=kind.name, inputs=inputs)
     columns = lenient_columns(
