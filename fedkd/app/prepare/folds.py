@@ -71,7 +71,7 @@ def reason_to_cross_validate(scenario: Scenario, data: FederatedData) -> str:
         return ""
     compared = data.clients if scenario.plan.compares_sites else ()
     if names := [client.name for client in compared if _needs_folds(client)]:
-        return f"The test set is too small to judge {format_truncated(names)}."
+        return f"With more test samples, {format_truncated(names)} could be judged."
     num_test = sum(len(client.test) for client in data.clients)
     return f"The test set has only {num_test} samples." if num_test < SMALL_TEST_SET else ""
 

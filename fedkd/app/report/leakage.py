@@ -118,9 +118,13 @@ def describe_sent(results: Sequence[SeedResult]) -> Iterator[str]:
     """Say what left the clients, in a phrase for each group of rows that released the same."""
     groups: dict[str, list[str]] = {}
     for name in results[0].row_names:
-        sent = [content for result in results for content in result.experiment(name).contents]
-        if sent:
-            groups.setdefault(join_words(dict.fromkeys(sent)), []).append(name)
+        runs = [result.experiment(name) for result in results]
+        if sent := join_words(dict.fromkeys(content for run in runs for content in run.contents)):
+            is_masked = any(
+                "masked" in entry["arrays"] for entry in runs[0].folder.records("ledger")
+            )
+            sent += " under secure aggregation" if is_masked else ""
+            groups.setdefault(sent, []).append(name)
     for contents, names in groups.items():
         size = format_bytes(mean_bytes_sent(result.experiment(names[0]) for result in results))
         if results[0].is_one_of_several and len(names) > 1:

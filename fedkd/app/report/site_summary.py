@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from statistics import fmean, stdev
 from typing import TYPE_CHECKING, Any, Literal
 
@@ -85,6 +85,8 @@ class SiteSummary:
         event: Name of the positive class, or None unless there are two classes.
         is_continuous: Whether the classes are bins of a continuous target.
         class_names: The classes, in index order.
+        small_sites: One row for the joint test set of the sites whose own gains are not estimable.
+        num_small_sites: The number of sites for which that row stands.
     """
 
     rows: tuple[SiteRow, ...]
@@ -92,6 +94,8 @@ class SiteSummary:
     event: str | None
     is_continuous: bool = False
     class_names: Sequence[str] = ()
+    small_sites: SiteRow | None = None
+    num_small_sites: int = 0
 
     @property
     def metric(self) -> str:
@@ -109,12 +113,28 @@ class SiteSummary:
 
     @property
     def mean(self) -> SiteRow:
-        """The unweighted mean over the sites with an estimable gain."""
+        """The mean over the sites with an estimable gain, alone or together. Each counts once."""
+        rows, weights = self._averaged
+        scores = _mean_over_sites([row.scores for row in rows], weights)
+        gains = _mean_over_sites([row.gains for row in rows], weights)
+        count = self.num_averaged
+        name = "mean" if count == len(self.rows) else f"mean of {count}"
+        return SiteRow(name, sum(row.num_samples for row in rows) / (count or 1), scores, gains)
+
+    @property
+    def num_averaged(self) -> int:
+        """The number of sites that :attr:`mean` covers."""
+        return sum(self._averaged[1])
+
+    @property
+    def _averaged(self) -> tuple[list[SiteRow], list[int]]:
+        """The rows with an estimable gain, and the number of sites for which each stands."""
         rows = [row for row in self.rows if row.gain(STUDENT, self.metric)]
-        scores = _mean_over_sites([row.scores for row in rows])
-        gains = _mean_over_sites([row.gains for row in rows])
-        name = "mean" if len(rows) == len(self.rows) else f"mean of {len(rows)}"
-        return SiteRow(name, fmean([row.num_samples for row in rows] or [0]), scores, gains)
+        weights = [1] * len(rows)
+        small = self.small_sites
+        if small and self.num_small_sites and small.gain(STUDENT, self.metric):
+            return [*rows, small], [*weights, self.num_small_sites]
+        return rows, weights
 
     def names(self, model: str, *verdicts: Verdict) -> list[str]:
         """Return the sites at which a model has one of these verdicts."""
@@ -150,7 +170,13 @@ def summarize_sites(
     is_continuous = any(row.score(STUDENT, "mae") for row in rows)
     is_binary = len(class_names) == 2 and not is_continuous
     event = class_names[seeds[0]["positive"]] if is_binary else None
-    return SiteSummary(rows, seeds[0].get("method", ""), event, is_continuous, class_names)
+    summary = SiteSummary(rows, seeds[0].get("method", ""), event, is_continuous, class_names)
+    joint = [seed["small_sites"] for seed in seeds if "small_sites" in seed]
+    if not joint:
+        return summary
+    small = {name for seed in joint for name in seed["names"]}
+    count = sum(row.name in small for row in rows if row.limitation)
+    return replace(summary, small_sites=_site_row("small sites", joint), num_small_sites=count)
 
 
 def sites_frame(sites: SiteSummary | None) -> pd.DataFrame:
@@ -220,13 +246,14 @@ def _over_seeds(values: Sequence[float], errors: Sequence[float]) -> Interval:
     return Interval(fmean(values), max(fmean(errors), between), len(values))
 
 
-def _mean_over_sites(sites: Sequence[Intervals]) -> Intervals:
+def _mean_over_sites(sites: Sequence[Intervals], weights: Sequence[int]) -> Intervals:
     """Average over sites, whose test sets are independent."""
     means: dict[str, dict[str, Interval]] = {}
     for model, metric in _shared_keys(sites):
         intervals = [site[model][metric] for site in sites]
-        error = math.hypot(*(interval.half_width or 0.0 for interval in intervals)) / len(sites)
-        mean = fmean(interval.mean for interval in intervals)
+        errors = (w * (each.half_width or 0.0) for w, each in zip(weights, intervals, strict=True))
+        error = math.hypot(*errors) / sum(weights)
+        mean = fmean((interval.mean for interval in intervals), weights)
         means.setdefault(model, {})[metric] = Interval(mean, error, intervals[0].num_seeds)
     return means
 

@@ -63,11 +63,10 @@ def site_headline(sites: SiteSummary) -> tuple[str, ...]:
         "unclear": ", which may be chance",
         "doubtful": ", perhaps only by predicting the base rate",
     }.get(verdict, "")
-    num_averaged = sum(row.gain(STUDENT, sites.metric) is not None for row in sites.rows)
     scope = ""
-    if num_averaged < len(sites.rows):
-        scope = f" over {num_averaged} of {len(sites.rows)} sites"
-    elif verdict == "gains" and not losing:
+    if sites.num_averaged < len(sites.rows):
+        scope = f" over {sites.num_averaged} of {len(sites.rows)} sites"
+    elif verdict == "gains" and not sites.names(STUDENT, "loses", "not estimable"):
         losses = ", and no site clearly loses"
     spec = SITE_SPECS[sites.metric]
     amount = format_interval(replace(gain, mean=abs(gain.mean)), spec.decimals)
@@ -162,7 +161,8 @@ def site_findings(sites: SiteSummary) -> tuple[str, ...]:
     names = [row.name for row in sites.rows if row.weight is None]
     if names:
         text = (
-            f"With too few samples, the student is not personalized at {format_truncated(names)}."
+            f"With too few training samples, the student that was tested at "
+            f"{format_truncated(names)} is not personalized."
         )
         notices.append(Notice(text, code="not_personalized", sites=names))
     return (*notices, *describe_miscalibration(sites))
@@ -267,9 +267,7 @@ def format_sites(sites: SiteSummary) -> str:
     note = ""
     if len(rows) > MAX_TERMINAL_ROWS:
         note = f"\nThese {MAX_TERMINAL_ROWS} of {len(rows)} sites gain least. The report has all."
-        gains = {row.name: row.gain(STUDENT, metric) for row in rows}
-        order = {name: gain.mean if gain else float("inf") for name, gain in gains.items()}
-        rows = sorted(rows, key=lambda row: order[row.name])[:MAX_TERMINAL_ROWS]
+        rows = sorted(rows, key=lambda row: _observed_gain(row, metric))[:MAX_TERMINAL_ROWS]
     if sites.mean.gains:
         rows.append(sites.mean)
     lines = []
@@ -285,6 +283,14 @@ def format_sites(sites: SiteSummary) -> str:
         "student’s gain (95%)",
     ]
     return format_table(header, lines) + note
+
+
+def _observed_gain(row: SiteRow, metric: str) -> float:
+    """Return the student's gain even without an interval, and infinity if a score is missing."""
+    own, student = (row.score(model, metric) for model in (OWN, STUDENT))
+    if own is None or student is None:
+        return float("inf")
+    return (student.mean - own.mean) * (-1 if metric in LOWER_IS_BETTER else 1)
 
 
 def print_site(sites: SiteSummary) -> None:

@@ -39,7 +39,6 @@ _HEADER = "# A job for `fedkd deploy`. Every site receives these settings.\n"
 _SIMULATION_KEYS = (
     "data.source",
     "data.test_size",
-    "data.cv",
     "data.domain_column",
     "clients.partition",
     "clients.names",
@@ -48,7 +47,13 @@ _SIMULATION_KEYS = (
     "sweep",
 )
 # These shaped the simulation's student, so their removal is reported.
-_SIMULATED_CONDITIONS = ("data.max_samples", "clients.label_shifts", "adversary", "faults")
+_SIMULATED_CONDITIONS = (
+    "data.cv",
+    "data.max_samples",
+    "clients.label_shifts",
+    "adversary",
+    "faults",
+)
 # The other keys of [run] describe this machine.
 _RUN_KEYS = ("chunk_size", "deterministic", "max_retries", "timeout")
 

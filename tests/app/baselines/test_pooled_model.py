@@ -51,6 +51,13 @@ def test_validation_chooses_the_model_that_suits_the_data(settings, label, expec
     assert (own.rank(data)[0][0] is not own) == expected
 
 
+def test_site_that_is_too_small_to_cross_validate_gets_a_regression():
+    own = OwnModel(WEAK, 2)
+    data = Samples.of(TableRows.from_python(X[:19], "X"), X[:19, 0] > 0)
+    assert own.select(data)[0].name == "logistic regression"
+    assert own.select(data.select(np.flatnonzero(data.label)))[0] is own  # It needs two classes.
+
+
 @pytest.mark.slow
 def test_own_model_is_about_as_good_as_the_base_rate_without_signal():
     inputs = np.random.default_rng(0).normal(size=(2000, 25))

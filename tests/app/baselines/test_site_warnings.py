@@ -6,9 +6,10 @@ import pytest
 from scipy.stats import binom
 
 import fedkd
+from fedkd.app.baselines import site_comparison
 from fedkd.app.report.opening import site_gains
 from fedkd.app.report.site_summary import significant_errors, summarize_sites
-from fedkd.app.report.sites_text import site_headline, site_warnings
+from fedkd.app.report.sites_text import format_sites, site_headline, site_warnings
 from fedkd.federation.run_directory import RunDirectory
 from fedkd.metrics.site_scores import compare_on_site, find_count_error, find_limitation
 from fedkd.results.seed_result import SeedResult
@@ -66,6 +67,26 @@ def test_site_is_named_if_only_its_personalized_model_loses(tmp_path, confidence
     sites = {"positive": 1, "clients": {"site": vars(site) | {"weight": 0.5}}}
     result = SeedResult(RunDirectory(tmp_path), 0, {}, class_names=["no", "yes"], sites=sites)
     assert [notice.details["sites"] for notice in site_warnings([result])] == expected
+
+
+def test_sites_that_are_too_small_for_an_interval_are_judged_together(tmp_path, monkeypatch):
+    def site(size, confidence):
+        """Return outcomes with a Brier score of 0.25 alone, and the student's ``confidence``."""
+        labels = np.arange(size) % 2
+        student = np.where(np.eye(2)[labels], confidence, 1 - confidence)
+        models = {"own": np.full((size, 2), 0.5), "student": student, "personalized": student}
+        return [models | {"label": labels, "group": np.empty(0), "weight": np.empty(0)}]
+
+    outcomes = {"large": site(100, 0.6)} | {f"small-{n}": site(4, 0.9) for n in range(11)}
+    outcomes["loser"] = site(4, 0.4)
+    monkeypatch.setattr(site_comparison, "_read_outcomes", lambda _: outcomes)
+    result = SeedResult(RunDirectory(tmp_path), 0, {"knot": {}}, class_names=["no", "yes"])
+    sites = summarize_sites([site_comparison.compare_sites(result)], result.class_names)
+    assert sites.num_averaged == 13 and len(sites.names("student", "not estimable")) == 12
+    verdict = site_headline(sites)[0].details
+    assert verdict["gain"] == pytest.approx(0.25 - (0.4**2 + 11 * 0.1**2 + 0.6**2) / 13)
+    assert verdict["verdict"] == "gains"
+    assert [line.split()[0] for line in format_sites(sites).splitlines()[1:3]] == ["loser", "large"]
 
 
 @pytest.mark.slow

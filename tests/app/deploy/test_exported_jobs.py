@@ -22,6 +22,7 @@ from fedkd.app.deploy.enrollment import Invitation
 from fedkd.app.deploy.node import PENDING, REJECTED, read_decision
 from fedkd.app.deploy.scheduler import prepare_job
 from fedkd.app.engines.inline import InlineGrid
+from fedkd.app.report.leakage import describe_sent
 from fedkd.app.report.page import write_report
 from fedkd.app.run.job_export import export_job
 from fedkd.app.scenario.load import dump_scenario, read_scenario
@@ -38,6 +39,7 @@ from fedkd.federation.privacy.budget import open_budget
 from fedkd.federation.privacy.policy import read_client_policy
 from fedkd.federation.protocol.job import Job
 from fedkd.federation.protocol.roster import read_roster
+from fedkd.results.seed_result import load_results
 from fedkd.results.seed_warnings import describe_shortfall
 from server.run import run_seed
 from tests.app.deploy.jobs import deployed_client_app, details, server_run
@@ -267,6 +269,7 @@ def test_sites_with_any_budget_complete_a_job_that_is_exported_again_with_dp(sec
         settings |= {"privacy.secure_aggregation": True, "privacy.spare_clients": 0}
     private = fedkd.fit(SITES, "outcome", epsilon=3, schema=PATIENT_SCHEMA, overrides=settings)
     shutil.rmtree("job")
+    assert ("secure aggregation" in " ".join(describe_sent(load_results(private.folder)))) == secure
     private.export_job("job")
     invite()
     for name, epsilon in zip(SITES, (1, 3, 8), strict=True):
