@@ -194,9 +194,10 @@ def describe_shared_noise(
     if count > 1:
         text = (
             "If all clients allow 'shared_noise', each adds only a share of the noise that hides "
-            "small counts in the table's statistics, and a small one keeps more weight. Any "
-            f"{count} of them are protected like one client with all their people. If the server "
-            "unmasks a client's reply, that share hides little."
+            "small counts in the table's statistics, and a small one keeps more weight. In a sum "
+            f"over all clients, any {count} are protected like one client with all their people. A "
+            "smaller sum has larger shares. If the server unmasks a client's reply, its share "
+            "hides little."
         )
         yield Notice(text, code="shared_noise", num_honest=count)
 
