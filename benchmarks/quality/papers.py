@@ -1,24 +1,28 @@
 """Run the command for each of the three papers, and update their page's tables and topics.
 
 Run ``python -m benchmarks.quality.papers``. The bundled scenarios run unchanged, so the page
-shows what a reader's own command prints. Delete ``results/papers.json`` to measure them again.
+shows what a reader's own command prints. Controls that do better with another length of training
+run a second time. Delete ``results/papers.json`` to measure them again.
 """
 
 from __future__ import annotations
 
 import hashlib
 import re
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from statistics import fmean
+from typing import Any
 
 import matplotlib as mpl
+import pandas as pd
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 
 import fedkd
 from benchmarks.evidence import Record, grid, measure_or_exit, read_results
 from benchmarks.quality.full.plots import GRAY, STYLE, TEAL, widen_x_axis
+from benchmarks.quality.settings import method
 from fedkd._utils.files import write_text
 from fedkd.metrics.intervals import confidence_interval
 from fedkd.results.formatting import format_interval
@@ -39,11 +43,14 @@ class Paper:
         title: The heading of its panel in the plot.
         metrics: The heading of each metric's column. The first metric is plotted.
         rows: A description of each row of the results. The first is the paper's method.
+        retrained: The overrides of a second run, which adds rows. All students of one run share
+            their schedule, and the one that suits the method need not suit its controls.
     """
 
     title: str
     metrics: dict[str, str]
     rows: dict[str, str]
+    retrained: dict[str, Any] = field(default_factory=dict)
 
 
 PAPERS = {
@@ -64,6 +71,15 @@ PAPERS = {
             "lelp": "LELP",
             "embedding-distillation": "Imitating the teacher's whole embeddings",
             "kd": "Distillation with a tuned temperature",
+            "embeddings/longer": "Imitating the embeddings, five times as long",
+            "kd/longer": "Distillation, five times as long",
+        },
+        {
+            "student.max_steps": 3000,
+            "method": [
+                method("embedding-distillation", "embeddings/longer"),
+                method("kd", "kd/longer", temperature=2),  # Tuning chooses 2 in the first seed.
+            ],
         },
     ),
     "topics-federated-m10": Paper(
@@ -73,8 +89,14 @@ PAPERS = {
             "topic-distillation": "Distillation with fedkd's loss",
             "paper-loss": "Distillation with the paper's loss",
             "uniform-labels": "Flat soft labels, without teachers",
+            "uniform/shorter": "The same, stopped after 300 of 1,000 steps",
             "undistilled": "The public titles alone",
             "topic-clusters": "Federated clustering",
+        },
+        {
+            "topics.student.epochs": 50,
+            "algorithm": [{"name": "topic-distillation"}],
+            "method": [method("topics", "uniform/shorter", control="uniform")],
         },
     ),
 }
@@ -84,12 +106,15 @@ def measure(scenario: str) -> Record:
     """Return each row's scores in every seed, and a topic model's words in the first seed."""
     paper = PAPERS[scenario]
     result = fedkd.run(scenario)
-    scores = result.seed_metrics[list(paper.metrics)].round(6)
-    record = {"scores": {row: scores.loc[row].to_dict("list") for row in paper.rows}}
+    record: Record = {}
     if "npmi" in paper.metrics:
         topics = result.experiment(next(iter(paper.rows))).student.top_words(NUM_WORDS_SHOWN)
         record["topics"] = [" ".join(word for word, _ in topic) for topic in topics]
-    return record
+    tables = [result.seed_metrics]
+    if paper.retrained:
+        tables.append(fedkd.run(scenario, paper.retrained | {"run.baselines": False}).seed_metrics)
+    scores = pd.concat(tables)[list(paper.metrics)].round(6)
+    return {"scores": {row: scores.loc[row].to_dict("list") for row in paper.rows}} | record
 
 
 def format_table(record: Record) -> str:
