@@ -9,6 +9,7 @@ from fedkd.data.schema import DataSchema
 from fedkd.data.types.table import TableRows
 from fedkd.data.types.text import TextPairs, Texts
 from fedkd.models.bow.model import BagOfWords
+from fedkd.models.bow.terms import MIN_STOCK_PHRASE_COPIES
 from fedkd.models.tabular.preprocessing import TableEncoder
 from fedkd.models.training.rare_features import drop_rare_features
 
@@ -41,13 +42,16 @@ def test_rare_word_or_bigram_leaves_at_most_one_shared_stem(rare, without, num_f
 
 
 def test_rare_words_of_two_people_count_through_their_stem():
-    first, second = (Texts(texts) for texts in (["declined", "declining"], ["declin"] * 2))
+    first, second = (Texts(texts) for texts in (["declined", "declining"], ["declin", "declin 1"]))
     assert features(first) == features(second)
     assert features(first, "aa") == features(Texts(["", ""]))
 
 
 def test_frequency_counts_people():
-    first, second = (Texts([*COMMON, *[f"cough {name}"] * 3]) for name in ("okonkwo", "ivanova"))
+    first, second = (
+        Texts([*COMMON, *(f"cough {name} {visit}" for visit in range(3))])
+        for name in ("okonkwo", "ivanova")
+    )
     assert features(first, "abcdeee") == features(second, "abcdeee")
     assert features(first, "abcdeef") != features(second, "abcdeef")
 
@@ -59,7 +63,7 @@ def test_text_pairs_lose_their_rare_words():
 
 
 def test_nothing_is_lost_if_every_ngram_is_common():
-    texts = Texts(COMMON * 2)
+    texts = Texts(COMMON * MIN_STOCK_PHRASE_COPIES)
     built = BagOfWords().build(2, seed=0, fit_inputs=texts)
     assert features(texts)[2] == built.featurize(texts).matrix.toarray().tolist()
 

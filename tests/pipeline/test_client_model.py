@@ -25,7 +25,7 @@ QUERIES = Texts(["bad", "good"])
 
 
 def make(folder, name="ada", hidden_size=32, learning_rate=0.02):
-    texts = Texts([f"bad {name}", "good", *["bad", "good"] * 5])
+    texts = Texts([f"bad {name}", *(f"{('bad', 'good')[row % 2]} {row}" for row in range(1, 12))])
     data = LocalData(texts, np.arange(12) % 2, Perturbation(), (), 2, holds_out=False)
     settings = BagOfWords(hidden_size=hidden_size, learning_rate=learning_rate)
     return ClientModel(settings, data, ["no", "yes"], folder / "model", 0)

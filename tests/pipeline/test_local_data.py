@@ -27,7 +27,8 @@ NETWORK = MLP(hidden_sizes=(4,), max_steps=3)
 
 
 def texts(words):
-    return Texts([f"{word} film" for word in words])
+    """The numbers keep two texts from being copies, which would count as one person."""
+    return Texts([f"{word} film {row}" for row, word in enumerate(words)])
 
 
 def table(**declaration):

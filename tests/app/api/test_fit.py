@@ -297,7 +297,7 @@ def test_placeholder_date_does_not_set_the_scale_of_its_column(last, typical):
 
 def test_named_label_may_have_a_class_of_its_own_name(tmp_path):
     files = [tmp_path / "north.csv", tmp_path / "south.csv"]
-    for size, file in enumerate(files, 30):
+    for size, file in enumerate(files, 80):
         rows = (f"{'abcdefgh'[row % 8]},{'ill' if row % 3 else 'well'}\n" for row in range(size))
         file.write_text("ward,ill\n" + "".join(rows))
     assert inferred(files).data.label_column == "ill"
