@@ -8,6 +8,7 @@ from itertools import product
 from types import SimpleNamespace
 from unittest.mock import patch
 
+import pandas as pd
 import pytest
 import torch
 
@@ -19,13 +20,14 @@ from benchmarks.quality import (
     leakage,
     methods,
     papers,
+    site_counts,
     statistic_attacks,
 )
 from benchmarks.quality.full import plots, runs, tables
 from benchmarks.quality.full.records import RESULTS, Results
 from benchmarks.quality.round_leakage import __main__ as round_leakage
 from benchmarks.speed import problems, report
-from benchmarks.suite import shapes
+from benchmarks.suite import shapes, texts
 
 
 def test_transport_benchmark_excludes_the_warmup_call(monkeypatch):
@@ -66,10 +68,30 @@ def test_every_shape_has_three_seeds_beside_each_control():
     results = Results()
     cells = [
         *product(tables.SHAPE_ROWS, tables.SHAPE_COLUMNS),
+        *product(tables.TEXT_ROWS, tables.SHAPE_COLUMNS),
+        *product(tables.SITE_COUNT_ROWS, tables.SITE_COUNT_COLUMNS),
         *product(tables.IMAGE_ROWS, tables.IMAGE_COLUMNS),
     ]
-    assert {row.cases[0] for row, _ in cells} >= {f"{name}/equal" for name in shapes.SHAPES}
+    cases = {*(f"{name}/equal" for name in shapes.SHAPES), *texts.CASES, *site_counts.CASES}
+    assert {row.cases[0] for row, _ in cells} >= cases
     assert all(list(column.values(results, row)) == [0, 1, 2] for row, column in cells)
+
+
+def test_every_site_count_and_its_controls_get_the_same_rows(tmp_path, monkeypatch):
+    (tmp_path / "marathi_news").mkdir()
+    rows = pd.DataFrame({"text": [f"text {n}" for n in range(60)], "label": [0, 1, 2] * 20})
+    rows[:48].to_csv(tmp_path / "marathi_news" / "train.csv")
+    rows[48:].to_csv(tmp_path / "marathi_news" / "test.csv")
+    monkeypatch.setenv("FEDKD_DATA", str(tmp_path))
+    for count in (3, 8):
+        data = site_counts.split(f"marathi_news/{count}", seed=1)
+        assert list(map(len, data.sites)) == [48 // count] * count
+        (folder := tmp_path / str(count)).mkdir()
+        pooled = site_counts.pool(data, 1, folder)
+        by_site = pd.Series(pooled.train.text).groupby(list(pooled.train.domain))
+        assert {frozenset(own) for _, own in by_site} == {frozenset(s.text) for s in data.sites}
+        assert set(pooled.train.text) == set(rows.text[:48])
+        assert set(pooled.test.text) == set(data.test.text) == set(rows.text[48:])
 
 
 def test_speed_report_matches_the_committed_results():

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import math
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from statistics import fmean
 from typing import NamedTuple
@@ -13,6 +13,7 @@ import matplotlib as mpl
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 
+from benchmarks.quality import site_counts
 from benchmarks.quality.full import tables
 from benchmarks.quality.full.records import Results
 
@@ -33,34 +34,19 @@ STYLE = {
     "axes.spines.right": False,
 }
 NUM_COLUMNS = 3
-PANEL_HEIGHT = 1.75  # inches
+WIDTH = 9.5  # inches
+PANEL_HEIGHT = 1.75
 MIN_AXIS_RANGE = 0.05  # so that a negligible difference looks small
 
 
 class Plot(NamedTuple):
-    """A figure with one panel for each row of a table, and in it one line for each column."""
+    """A figure of a table's rows and columns, with the function that draws them."""
 
     file: Path
     title: str
     rows: Sequence[tables.Row]
     columns: Sequence[tables.Column]
-
-
-ASSETS = tables.PAGE.parent / "assets"
-PLOTS = (
-    Plot(
-        ASSETS / "benchmark.svg",
-        "Test accuracy or AUROC, without public data. Each dot is a seed.",
-        list(tables.ROWS.values()),
-        tables.MAIN,
-    ),
-    Plot(
-        ASSETS / "shapes.svg",
-        "Test accuracy or AUROC, on tables of other shapes. Each dot is a seed.",
-        tables.SHAPE_ROWS,
-        tables.SHAPE_COLUMNS,
-    ),
-)
+    draw: Callable[[Figure, Plot, Results], None]
 
 
 def plotted_hash(plot: Plot, results: Results) -> str:
@@ -70,13 +56,11 @@ def plotted_hash(plot: Plot, results: Results) -> str:
 
 
 def write_plot(plot: Plot, results: Results) -> None:
-    """Draw one panel per case."""
-    num_rows = math.ceil(len(plot.rows) / NUM_COLUMNS)
+    """Draw a plot, and save it with the hash of its results."""
     with mpl.rc_context(STYLE):
-        figure = Figure(figsize=(9.5, PANEL_HEIGHT * num_rows), layout="constrained")
+        figure = Figure(layout="constrained")
         figure.suptitle(plot.title)
-        for index, row in enumerate(plot.rows, 1):
-            _draw(figure.add_subplot(num_rows, NUM_COLUMNS, index), results, row, plot.columns)
+        plot.draw(figure, plot, results)
         metadata = {"Date": None, "Title": plot.title, "Identifier": plotted_hash(plot, results)}
         figure.savefig(plot.file, metadata=metadata)
 
@@ -104,3 +88,62 @@ def _draw(ax: Axes, results: Results, row: tables.Row, columns: Sequence[tables.
     widen_x_axis(ax)  # last, since a new locator rescales the axis
     ax.grid(axis="y", color="#eeeeee")
     ax.tick_params(left=False, labelleft=ax.get_subplotspec().is_first_col())
+
+
+def _draw_panels(figure: Figure, plot: Plot, results: Results) -> None:
+    """Draw one panel for each row, and in it one line of dots for each column."""
+    num_rows = math.ceil(len(plot.rows) / NUM_COLUMNS)
+    figure.set_size_inches(WIDTH, PANEL_HEIGHT * num_rows)
+    for index, row in enumerate(plot.rows, 1):
+        _draw(figure.add_subplot(num_rows, NUM_COLUMNS, index), results, row, plot.columns)
+
+
+def _draw_curves(figure: Figure, plot: Plot, results: Results) -> None:
+    """Draw one panel for each dataset, and in it each column against the number of sites."""
+    figure.set_size_inches(WIDTH, 2 * PANEL_HEIGHT)
+    counts = site_counts.NUM_SITES
+    for ax, (dataset, title) in zip(figure.subplots(1, 2), site_counts.TITLES.items(), strict=True):
+        rows = [row for row in plot.rows if row.cases[0].startswith(dataset)]
+        for column in plot.columns:
+            seeds = [list(column.values(results, row).values()) for row in rows]
+            low, mean, high = ([reduce(each) for each in seeds] for reduce in (min, fmean, max))
+            ax.plot(counts, mean, "o-", color=COLORS[column], markersize=4, label=column.title)
+            ax.fill_between(counts, low, high, color=COLORS[column], alpha=0.15, linewidth=0)
+        ax.set(title=title, xscale="log", xlabel="Number of sites", ylabel="Test accuracy")
+        ax.set_xticks(counts, map(str, counts))
+        ax.minorticks_off()
+        ax.grid(axis="y", color="#eeeeee")
+        ax.legend(frameon=False, loc="lower left")
+
+
+ASSETS = tables.PAGE.parent / "assets"
+PLOTS = (
+    Plot(
+        ASSETS / "benchmark.svg",
+        "Test accuracy or AUROC, without public data. Each dot is a seed.",
+        list(tables.ROWS.values()),
+        tables.MAIN,
+        _draw_panels,
+    ),
+    Plot(
+        ASSETS / "shapes.svg",
+        "Test accuracy or AUROC, on tables of other shapes. Each dot is a seed.",
+        tables.SHAPE_ROWS,
+        tables.SHAPE_COLUMNS,
+        _draw_panels,
+    ),
+    Plot(
+        ASSETS / "texts.svg",
+        "Test accuracy, on texts of every shape. Each dot is a seed.",
+        tables.TEXT_ROWS,
+        tables.SHAPE_COLUMNS,
+        _draw_panels,
+    ),
+    Plot(
+        ASSETS / "site-counts.svg",
+        "The same rows, split over more and more sites. Bands span three seeds.",
+        tables.SITE_COUNT_ROWS,
+        tables.SITE_COUNT_COLUMNS,
+        _draw_curves,
+    ),
+)

@@ -16,21 +16,23 @@ from benchmarks.evidence import Record, read_results
 RESULTS = Path(__file__).parents[2] / "results" / "full.json"
 # The runs that the quality suite stores.
 SUITE_FILES = {
-    "rounds": "0.10.0.json",
-    "0.9.0": "0.8.0.json",  # Both releases have the same scores.
+    "rounds": "0.11.0.json",
+    "0.10.0": "0.10.0.json",
     "alone": "alone.json",
     "scikit-learn": "pooled.json",
 }
 PUBLIC_IMAGES = ("same", "foreign", "none")
 
 
-def _shapes_and_images(folder: Path) -> Iterator[Record]:
-    """Yield the records of the other shapes, with a ``case`` and a ``run`` like all others."""
-    for record in read_results(folder / "shapes.json"):
-        yield record | {"run": "rounds"}
-    for record in read_results(folder / "shape_controls.json"):
-        yield record | {"run": "sites"}
-        yield record | {"run": "pooled", "student": record["pooled"]}
+def _other_shapes(folder: Path) -> Iterator[Record]:
+    """Yield the records of other tables, texts and images, each with a ``case`` and a ``run``."""
+    for name in ("shapes.json", f"texts/{SUITE_FILES['rounds']}"):
+        yield from (record | {"run": "rounds"} for record in read_results(folder / name))
+    for name in ("shape_controls.json", "texts/controls.json"):
+        for record in read_results(folder / name):
+            yield record | {"run": "sites"}
+            yield record | {"run": "pooled", "student": record["pooled"]}
+    yield from read_results(folder / "site_counts.json")
     for record in read_results(folder / "images.json"):
         if record["run"] in PUBLIC_IMAGES:
             yield record | {"case": f"images/{record['run']}", "run": "rounds"}
@@ -42,7 +44,7 @@ class Results:
     """The benchmark's records, together with those of the suite in the same directory."""
 
     def __init__(self, file: Path = RESULTS) -> None:
-        self.records = [*read_results(file), *_shapes_and_images(file.parent)]
+        self.records = [*read_results(file), *_other_shapes(file.parent)]
         for run, name in SUITE_FILES.items():
             stored = read_results(file.parent / "suite" / name)
             self.records += [record | {"run": run} for record in stored]

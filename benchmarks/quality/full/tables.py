@@ -15,7 +15,7 @@ from statistics import fmean
 from typing import NamedTuple
 
 from benchmarks.evidence import REPORTS, Record, format_accuracy_and_loss, read_results
-from benchmarks.quality import fine_tuning, mixed_teachers, probabilities_only
+from benchmarks.quality import fine_tuning, mixed_teachers, probabilities_only, site_counts
 from benchmarks.quality.full import flamby
 from benchmarks.quality.full.records import RESULTS, Results
 from benchmarks.quality.full.runs import (
@@ -74,6 +74,7 @@ SITE_ON_ALL = Column("A site alone", "sites", "alone")
 MEAN_OF_SITES = Column("Mean of the sites' models", "sites", "mean")
 SHAPE_COLUMNS = (SITE_ON_ALL, MEAN_OF_SITES, ROUNDS, POOLED)
 IMAGE_COLUMNS = (SITE_ON_ALL, MEAN_OF_SITES, ROUNDS, FEDAVG, POOLED)
+SITE_COUNT_COLUMNS = (SITE_ON_ALL, ROUNDS, FEDAVG, POOLED)
 MAIN = (STATISTICS, ONE_ROUND, ROUNDS, FEDAVG, POOLED)
 PRIVACY = (Column("No DP", "rounds"), Column("ε = 8", "epsilon-8"), Column("ε = 1", "epsilon-1"))
 METHODS = (
@@ -103,10 +104,25 @@ SHAPE_ROWS = (
     Row("Codes: 20,000 × 8 (AUROC)", ("codes/equal",), "auroc"),
     Row("Text and numbers: 3,000 × 6 (AUROC)", ("text/equal",), "auroc"),
 )
+TEXT_ROWS = (
+    Row("Marathi headlines: 3,225", ("marathi_news",)),
+    Row("Chinese headlines: 10,000", ("chinese_titles",)),
+    Row("News summaries: 8,987", ("ag_news",)),
+    Row("Sentences in five ratings: 8,540", ("sst5",)),
+    Row("Long reviews: 2,500", ("imdb_sample",)),
+    Row("Medical abstracts: 1,970", ("medical_abstracts",)),
+    Row("Comments in 28 emotions: 8,000", ("goemotions",)),
+    Row("77 intents at 30 sites: 3,000", ("banking77",)),
+)
 IMAGE_ROWS = (
     Row("Images, public clothes", ("images/same",)),
     Row("Images, public digits", ("images/foreign",)),
     Row("Images, none public", ("images/none",)),
+)
+SITE_COUNT_ROWS = tuple(
+    Row(f"{title}, {num_sites} sites", (f"{dataset}/{num_sites}",))
+    for dataset, title in site_counts.TITLES.items()
+    for num_sites in site_counts.NUM_SITES
 )
 
 
@@ -266,7 +282,7 @@ def _backdoors(_: Results) -> str:
 
     def success(defense: str, dataset: str) -> str:
         runs = [r for r in records if (r["defense"], r["dataset"]) == (defense, dataset)]
-        return f"{fmean(run['success'] for run in runs):.2f}"
+        return _with_seeds(f"{fmean(run['success'] for run in runs):.2f}", len(runs))
 
     defenses = ("default rounds", "bounded rounds", "one round")
     lines = [[defense, *(success(defense, name) for name in datasets)] for defense in defenses]
@@ -310,11 +326,13 @@ _NATURAL_LOSSES = [
     *(Row(f"`{name}`", (name,), "nll") for name in NATURAL),
     Row("Mean", NATURAL, "nll"),
 ]
-_DETAILS = (Column("0.9.0", "0.9.0"), *MAIN, LOGISTIC, BOOSTING)
+_DETAILS = (Column("0.10.0", "0.10.0"), *MAIN, LOGISTIC, BOOSTING)
 _OTHER_MODELS = (ROUNDS, ALONE, XGBOOST, LOGISTIC, BOOSTING)
 TABLES: dict[str, Callable[[Results], str]] = {
     "main": partial(_scores, ROWS.values(), MAIN),
     "shapes": partial(_scores_and_log_losses, SHAPE_ROWS, SHAPE_COLUMNS),
+    "texts": partial(_scores_and_log_losses, TEXT_ROWS, SHAPE_COLUMNS),
+    "site-counts": partial(_scores_and_log_losses, SITE_COUNT_ROWS, SITE_COUNT_COLUMNS),
     "images": partial(_scores_and_log_losses, IMAGE_ROWS, IMAGE_COLUMNS),
     "other-models": partial(
         _scores, _rows([*CLINICAL, "amazon/bow", "natural", "small", "tables"]), _OTHER_MODELS
