@@ -57,7 +57,8 @@ def open_set_odds(
         TypeError: If ``model`` is not a built-in network.
 
     Example:
-        >>> odds = open_set_odds(["good film"] * 5, [0] * 5, ["fine film", "rainy day"])
+        >>> private = ["good film", "long film", "sad film", "old film", "dull film"]
+        >>> odds = open_set_odds(private, [0] * 5, ["fine film", "rainy day"])
         >>> bool(odds[0] > odds[1])
         True
     """
