@@ -198,9 +198,9 @@ def test_texts_in_other_scripts_give_topics_of_whole_words(tmp_path, separator, 
 def test_check_validates_every_seed_of_a_small_corpus(tmp_path):
     # The vocabulary needs the words of "elk", which are too rare if a test document has them.
     texts = [" ".join(theme + end for end in "abcdef") for theme in ["ice"] * 15 + ["elk"] * 5]
-    sites = {
-        "a": pd.DataFrame({"text": [f"{text} {n}" for n, text in enumerate(texts)], "label": "x"})
-    }
+    # Copies would count as one person, so each text gets a word of its own.
+    texts = [f"{text} {chr(ord('a') + n) * 4}" for n, text in enumerate(texts)]
+    sites = {"a": pd.DataFrame({"text": texts, "label": "x"})}
 
     def plan_errors(*seeds):
         changes = {"seeds": seeds, "topics.vocabulary.max_df": 1.0, "data.test_size": 0.1}
