@@ -1,4 +1,4 @@
-"""Run ``fedkd.fit`` on short and long texts in three scripts, beside tuned TF-IDF controls.
+"""Run ``fedkd.fit`` on short and long texts in three scripts, beside tuned controls.
 
 Run ``python -m benchmarks.suite.texts [--cases PATTERN ...] [--seeds 0 1 2]``. It resumes after an
 interruption, and several processes can share the work. The exit code is 1 if a case regresses
@@ -20,6 +20,7 @@ import pandas as pd
 from scipy import sparse
 from sklearn.feature_extraction.text import CountVectorizer, TfidfTransformer
 from sklearn.linear_model import LogisticRegression
+from sklearn.metrics import log_loss
 
 from benchmarks.evidence import Record, grid, measure_or_exit, read_results
 from benchmarks.suite.__main__ import SEEDS, STORED, measure_this_version, select, store
@@ -27,8 +28,11 @@ from benchmarks.suite.cases import data_dir
 from benchmarks.suite.report import by_case, print_regressions
 from benchmarks.suite.scores import score, score_sites_and_mean
 from benchmarks.suite.shapes import Federation, fit_and_score
-from fedkd._utils.arrays import Float64Array, Int64Array
+from fedkd._utils.arrays import Float64Array, FloatArray, Int64Array
+from fedkd.models.bow.model import BagOfWords
+from fedkd.models.determinism import single_thread
 from fedkd.models.tabular.estimator import adapt_penalty
+from fedkd.models.training import trainer
 from fedkd.text import tokenize
 
 
@@ -95,19 +99,42 @@ def score_student(case: str, seed: int) -> Record:
 
 
 def score_controls(data: Federation) -> Record:
-    """Score each site's own TF-IDF model, the mean of those models, and one of the pooled texts."""
+    """Score each site's own model, the mean of those models, and a model of the pooled texts.
+
+    Each is a tuned TF-IDF regression or our bag of words, whichever validates better.
+    """
     rows = pd.concat([*data.sites, data.test])
     counts = count_terms(rows["text"])
     labels = rows["label"].to_numpy()
     sizes = list(map(len, data.sites))
     *sites, test = np.split(np.arange(len(rows)), np.cumsum(sizes))
     pooled = np.random.default_rng(0).permutation(sum(sizes))
-    *own, pooled_probs = (
-        predict_tuned(*tf_idf(counts, train, test), labels[train], data.num_classes)
-        for train in (*sites, pooled)
-    )
+
+    def predict(train: Int64Array) -> FloatArray:
+        probs, loss = predict_tuned(*tf_idf(counts, train, test), labels[train], data.num_classes)
+        fitted, held_out = (rows.iloc[part] for part in np.split(train, [len(train) * 4 // 5]))
+        rival = predict_bag_of_words(fitted, held_out, data.num_classes)
+        if log_loss(held_out["label"], rival, labels=range(data.num_classes)) < loss:
+            return predict_bag_of_words(rows.iloc[train], data.test, data.num_classes)
+        return probs
+
+    *own, pooled_probs = map(predict, (*sites, pooled))
     y_true = labels[test]
     return score_sites_and_mean(own, sizes, y_true) | {"pooled": score(pooled_probs, y_true)}
+
+
+@single_thread()
+def predict_bag_of_words(train: pd.DataFrame, test: pd.DataFrame, num_classes: int) -> FloatArray:
+    """Train the default bag of words on all words of ``train``, and predict ``test``.
+
+    Returns:
+        Probabilities of shape (num_test_rows, num_classes).
+    """
+    texts = train["text"].tolist()
+    settings = BagOfWords()
+    model = settings.build(num_classes, seed=0, public_inputs=texts, fit_inputs=texts)
+    trainer.fit(model, texts, trainer.hard_label_loss(train["label"].to_numpy()), settings, seed=0)
+    return trainer.predict_proba(model, test["text"].tolist())
 
 
 def count_terms(texts: Sequence[str]) -> list[Any]:
@@ -139,11 +166,13 @@ def tf_idf(counts: Sequence[Any], train: Int64Array, test: Int64Array) -> tuple[
     return features[: len(train)], features[len(train) :]
 
 
-def predict_tuned(x_train: Any, x_test: Any, labels: Int64Array, num_classes: int) -> Float64Array:
+def predict_tuned(
+    x_train: Any, x_test: Any, labels: Int64Array, num_classes: int
+) -> tuple[Float64Array, float]:
     """Weaken a logistic regression's penalty while that helps on a fifth of the texts, and refit.
 
     Returns:
-        Probabilities of shape (num_test_rows, num_classes).
+        Probabilities of shape (num_test_rows, num_classes), and the log loss on that last fifth.
     """
     model = LogisticRegression(solver="newton-cg", tol=3e-4, max_iter=15)
 
@@ -162,7 +191,7 @@ def predict_tuned(x_train: Any, x_test: Any, labels: Int64Array, num_classes: in
         if loss >= best_loss:
             break
         best, best_loss = inverse_penalty, loss
-    return predict(best, len(labels), x_test)
+    return predict(best, len(labels), x_test), best_loss
 
 
 def format_row(name: str, records: Sequence[Record], model: str) -> str:
