@@ -239,16 +239,26 @@ def test_setting_that_one_row_reads_is_accepted(tmp_path):
     assert biased.clients[0].sent_bytes > plan.clients[0].sent_bytes
 
 
+def run_offline_example(name, num_methods, folder):
+    scenario = fedkd.load_scenario(f"{name}-synthetic", [f"run.output_dir={folder}"])
+    scenario = scenario.model_copy(update={"method": scenario.method[:num_methods]})
+    return [read_result(seed) for seed in fedkd.run(scenario).seeds]
+
+
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    ("name", "metric", "sign"), [("knot", "min_cost", -1), ("lelp", "accuracy", 1)]
-)
-def test_offline_paper_example_beats_its_control(tmp_path, name, metric, sign):
-    scenario = fedkd.load_scenario(f"{name}-synthetic", [f"run.output_dir={tmp_path}"])
-    scenario = scenario.model_copy(update={"method": scenario.method[:2]})
-    results = [read_result(folder) for folder in fedkd.run(scenario).seeds]
+def test_offline_knot_example_beats_its_control(tmp_path):
+    for result in run_offline_example("knot", 2, tmp_path):
+        knot, control = result.methods.values()
+        assert knot["min_cost"] < control["min_cost"]
+
+
+@pytest.mark.slow
+def test_offline_lelp_example_matches_kd_and_beats_random_subclasses(tmp_path):
+    """Its page claims no gain over kd: the sign of their difference depends on the CPU."""
+    results = run_offline_example("lelp", 3, tmp_path)
     assert not all(result.fallbacks for result in results)
     for result in results:
-        paper, control, *_ = result.methods.values()
-        gain = sign * (paper[metric] - control[metric])
-        assert gain == 0 if result.fallbacks else gain > 0  # LELP may deliver the control itself.
+        lelp, kd, random = (scores["accuracy"] for scores in result.methods.values())
+        margin_of_error = 0.012
+        assert lelp == kd if result.fallbacks else lelp > kd - margin_of_error
+        assert lelp > random + margin_of_error
