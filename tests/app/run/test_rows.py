@@ -248,7 +248,7 @@ def run_offline_example(name, num_methods, folder):
 @pytest.mark.slow
 def test_offline_knot_example_beats_its_control(tmp_path):
     for result in run_offline_example("knot", 2, tmp_path):
-        knot, control = result.methods.values()
+        knot, control, *_ = result.methods.values()
         assert knot["min_cost"] < control["min_cost"]
 
 
