@@ -8,7 +8,7 @@ against the stored run, or loses to the sites alone.
 from __future__ import annotations
 
 import argparse
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping, Sequence, Sized
 from fnmatch import fnmatch
 from functools import cache
 from itertools import pairwise
@@ -112,7 +112,7 @@ def score_controls(data: Federation) -> Record:
 
     def predict(train: Int64Array) -> FloatArray:
         probs, loss = predict_tuned(*tf_idf(counts, train, test), labels[train], data.num_classes)
-        fitted, held_out = (rows.iloc[part] for part in np.split(train, [len(train) * 4 // 5]))
+        fitted, held_out = (rows.iloc[part] for part in np.split(train, [validation_start(train)]))
         rival = predict_bag_of_words(fitted, held_out, data.num_classes)
         if log_loss(held_out["label"], rival, labels=range(data.num_classes)) < loss:
             return predict_bag_of_words(rows.iloc[train], data.test, data.num_classes)
@@ -121,6 +121,11 @@ def score_controls(data: Federation) -> Record:
     *own, pooled_probs = map(predict, (*sites, pooled))
     y_true = labels[test]
     return score_sites_and_mean(own, sizes, y_true) | {"pooled": score(pooled_probs, y_true)}
+
+
+def validation_start(rows: Sized) -> int:
+    """Return the first row of the last fifth, on which all candidates are compared."""
+    return len(rows) * 4 // 5
 
 
 @single_thread()
@@ -183,7 +188,7 @@ def predict_tuned(
         probs[:, model.classes_] += model.predict_proba(inputs)
         return np.asarray(probs / probs.sum(axis=1, keepdims=True))
 
-    cut = len(labels) * 4 // 5
+    cut = validation_start(labels)
     best, best_loss = INVERSE_PENALTIES[0], np.inf
     for inverse_penalty in INVERSE_PENALTIES:
         probs = predict(inverse_penalty, cut, x_train[cut:])
