@@ -85,11 +85,14 @@ def test_save_load_and_pickle_preserve_predictions(model: TrainableModel, tmp_pa
     assert loaded.num_classes == len(LABELS)
     assert saved.load_class_names(tmp_path / "model") == LABELS
     assert torch.equal(weights(built), weights(loaded))
-    # Memory-mapped weights are not aligned, so some CPUs multiply them with other rounding.
-    for restored in (loaded, pickle.loads(pickle.dumps(loaded))):
-        np.testing.assert_allclose(
-            trainer.predict_proba(restored, TEXTS), trainer.predict_proba(built, TEXTS), atol=1e-6
-        )
+    # Some CPUs round differently with unaligned, memory-mapped weights. Copies are aligned.
+    for parameter in (*built.module.parameters(), *loaded.module.parameters()):
+        parameter.data = parameter.data.clone()
+    assert np.array_equal(trainer.predict_proba(built, TEXTS), trainer.predict_proba(loaded, TEXTS))
+    unpickled = pickle.loads(pickle.dumps(loaded))
+    np.testing.assert_allclose(
+        trainer.predict_proba(unpickled, TEXTS), trainer.predict_proba(built, TEXTS), atol=1e-6
+    )
     suffixes = {file.suffix for file in (tmp_path / "model").rglob("*") if file.is_file()}
     assert suffixes <= {".json", ".safetensors", ".md", ".txt"}
 
