@@ -25,7 +25,6 @@ from typing import Any
 import numpy as np
 
 from fedkd._utils.seeds import derive_seed
-from fedkd.aggregation.config import AggregationConfig
 from fedkd.aggregation.ensemble import ArrayEnsemble
 from fedkd.algorithms import Algorithm, ClientModel, Facts, Predictions, Step, Sums, Values
 from fedkd.data.config import LabelsConfig
@@ -269,7 +268,6 @@ class MemoryStudents:
     def __post_init__(self) -> None:
         self.methods = [self.method]
         self.server_site = None
-        self.aggregation = AggregationConfig()
         self.has_generator = self.classifier is not None
         self.space = build_label_space(LabelsConfig(), self.federation.class_names)
         self.starts: dict[str, ArrayEnsemble] = {}

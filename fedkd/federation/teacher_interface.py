@@ -19,7 +19,6 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any, Literal, Protocol
 
 from fedkd._utils.arrays import Float32Array, Float64Array, FloatArray, GenericArray, Int64Array
-from fedkd.aggregation.config import AggregationConfig
 from fedkd.aggregation.ensemble import Ensemble
 from fedkd.calibration.validation import ValidationSums
 from fedkd.data.types.base import Inputs
@@ -238,10 +237,6 @@ class Students(Protocol):
     @property
     def methods(self) -> Sequence[Method]:
         """The distillation methods, the main one first."""
-
-    @property
-    def aggregation(self) -> AggregationConfig:
-        """The ``[aggregation]`` settings, which say how independent teachers are combined."""
 
     @property
     def has_generator(self) -> bool:

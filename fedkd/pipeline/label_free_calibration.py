@@ -114,7 +114,7 @@ class Population:
 
     @property
     def _shares(self) -> Float64Array:
-        """Each teacher's capped and trusted fraction of the data, shape (num_teachers,)."""
+        """Each teacher's trusted fraction of the data, shape (num_teachers,)."""
         sizes = self.predictions.client_sizes
         if self.predictions.trust_weights is not None:
             sizes = sizes * self.predictions.trust_weights

@@ -173,7 +173,7 @@ def test_functional_aggregation_api_matches_aggregation_config(make_predictions,
     logits[:, 0] *= -1
     probs = special.softmax(logits, axis=2).astype(np.float16).astype(np.float32)
     sizes, bias = np.arange(1.0, 6.0), rng.dirichlet(np.ones(3), 5)
-    options = {"robust": robust, "max_client_weight": 0.25}
+    options = {"robust": robust}
     stored = make_predictions(probs.swapaxes(0, 1).copy(), sizes, bias)
     expected = mixture(fit_ensemble(stored, AggregationConfig(**options)), weighting)
     options |= {"sizes": sizes, "bias": bias, "weighting": weighting}
@@ -220,7 +220,6 @@ def test_invalid_probabilities_are_rejected(function):
         (soft_labels, {"weighting": "other"}, "weighting"),
         (soft_labels, {"sizes": [2, -1]}, "sizes"),
         (soft_labels, {"robust": True}, "robust"),
-        (soft_labels, {"max_client_weight": 0}, "max_client_weight"),
     ],
 )
 def test_aggregation_error_names_the_invalid_option(function, options, key):

@@ -1,15 +1,13 @@
-"""Prior correction and client weight caps."""
+"""Prior correction."""
 
 from __future__ import annotations
 
 import numpy as np
-import pytest
 
 from fedkd.aggregation.config import AggregationConfig
 from fedkd.aggregation.priors import (
     MAX_ACCURACY_DROP,
     MIN_STRENGTH_STEP,
-    cap_client_sizes,
     fit_ensemble,
     mean_predictions,
     prior_correction_factors,
@@ -147,20 +145,3 @@ def test_tuned_prior_correction_strength_is_one_for_balanced_classes(make_predic
     balanced = np.concatenate([np.roll(probs, shift, axis=2) for shift in range(3)], axis=1)
     predictions = make_predictions(balanced)
     assert tune_prior_strength(predictions, mean_predictions(predictions)) == 1
-
-
-@pytest.mark.parametrize(
-    ("sizes", "max_weight", "expected"),
-    [
-        ([1, 1, 2], 0.5, [1, 1, 2]),
-        ([1e9, 1, 1], 0.5, [0.5, 0.25, 0.25]),
-        ([8, 8, 3, 1], 0.3, [0.3, 0.3, 0.3, 0.1]),
-        ([5, 1], 0.1, [0.5, 0.5]),
-        ([7, 0, 0], 0.5, [0.5, 0.25, 0.25]),
-    ],
-)
-def test_cap_client_sizes_limits_each_client_weight(sizes, max_weight, expected) -> None:
-    limited = cap_client_sizes(np.array(sizes, float), max_weight)
-    np.testing.assert_allclose(
-        limited / limited.sum(), np.array(expected) / np.sum(expected), atol=1e-6
-    )

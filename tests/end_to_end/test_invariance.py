@@ -95,18 +95,6 @@ def test_secure_aggregation_leaves_the_student_nearly_unchanged(reference, tmp_p
     assert reference.distance(student) <= TOLERANCE
 
 
-def test_cap_that_binds_no_client_changes_nothing(reference, tmp_path):
-    sizes = np.array([client.num_samples for client in reference.clients])
-    cap = sizes.max() / sizes.sum() + 0.01
-    student = student_with(reference, tmp_path, aggregation={"max_client_weight": cap})
-    assert reference.distance(student) == 0
-
-
-def test_cap_that_binds_changes_the_student(reference, tmp_path):
-    student = student_with(reference, tmp_path, aggregation={"max_client_weight": 1 / NUM_CLIENTS})
-    assert reference.distance(student) > TOLERANCE
-
-
 def test_distill_gives_the_servers_student(one_shot):
     clients = one_shot.clients
     folders = [one_shot.folder.transfer_predictions / client.config.name for client in clients]

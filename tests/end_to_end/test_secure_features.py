@@ -1,4 +1,4 @@
-"""Secure aggregation with rounds, weight caps and a server teacher, against unmasked runs."""
+"""Secure aggregation with rounds and a server teacher, against unmasked runs."""
 
 from __future__ import annotations
 
@@ -25,7 +25,6 @@ pytestmark = pytest.mark.slow
 SECURE = {"secure_aggregation": True}
 # Tuning the correction on the sum would differ from tuning it on each teacher.
 UNTUNED = {"prior_correction": "none"}
-CAPPED = UNTUNED | {"max_client_weight": 0.22}
 
 
 def five_clients(out, **changes):
@@ -100,17 +99,9 @@ def test_secure_rounds_with_a_server_teacher_need_no_test_set(soft_labels, tmp_p
     np.testing.assert_allclose(actual, expected, atol=1e-4)
 
 
-def test_capped_secure_sum_matches_capped_unmasked_run(soft_labels, tmp_path):
-    plain, expected = soft_labels(five_clients(tmp_path, aggregation=CAPPED))
-    sizes = [client["num_samples"] for client in read_json(plain.result)["clients"].values()]
-    assert max(sizes) > 0.25 * sum(sizes), "the cap must bind"
-    _, actual = soft_labels(five_clients(tmp_path, aggregation=CAPPED, privacy=SECURE))
-    np.testing.assert_allclose(actual, expected, atol=1e-4)
-
-
 @pytest.mark.parametrize(
     ("weights", "aggregation"),
-    [("size", CAPPED), ("bias", {"instance_weights": "none", "prior_strength": 0.5})],
+    [("size", UNTUNED), ("bias", {"instance_weights": "none", "prior_strength": 0.5})],
 )
 def test_server_teacher_is_added_after_the_sum(weights, aggregation, soft_labels, tmp_path):
     changes = {
@@ -129,7 +120,7 @@ def test_server_teacher_is_added_after_the_sum(weights, aggregation, soft_labels
 
 
 def test_rounds_keep_the_first_survivors_and_wait_for_them(tmp_path):
-    aggregation = CAPPED | {"instance_weights": "none"}
+    aggregation = UNTUNED | {"instance_weights": "none"}
     scenario = five_clients(tmp_path, algorithm=rounds(), privacy=SECURE, aggregation=aggregation)
     # Client 0 misses the first sum. Client 1 uploads both sets, and then fails in the next round.
     app = DropoutClients({(0, "predict_transfer"): 0, (1, "predict_transfer"): 1})
@@ -201,11 +192,11 @@ def test_server_cannot_leave_a_client_out_of_a_later_round(tmp_path, monkeypatch
         (0, {"total_samples": 2**40}, "total_samples"),  # rounds the smaller clients to zero
         (0, {"weights": "uniform"}, "weights"),
         (0, {"prior_strength": 1.0}, "prior_strength"),
-        (1, {"total_samples": 10_000}, "weights-transfer"),  # lifts the cap of the largest client
+        (1, {"total_samples": 10_000}, "weights-transfer"),
     ],
 )
 def test_server_cannot_choose_the_weights(round_index, settings, key, tmp_path, monkeypatch):
     change_terms(monkeypatch, round_index, lambda server: {"settings": server.settings | settings})
-    aggregation = CAPPED | {"instance_weights": "none"}
+    aggregation = UNTUNED | {"instance_weights": "none"}
     scenario = five_clients(tmp_path, algorithm=rounds(), privacy=SECURE, aggregation=aggregation)
     assert list(refusals(scenario, num_opened=round_index).values()) == [key] * 5

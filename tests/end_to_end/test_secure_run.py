@@ -302,7 +302,6 @@ def test_secure_aggregation_accepts_methods_that_need_only_weighted_mean(tmp_pat
         parse_methods(scenario.method),
         scenario.aggregation,
         scenario.privacy,
-        scenario.clients.count,
     ) == SecureAggregationPlan(scenario.privacy, SumWeighting("size"))
     without = ten_clients(tmp_path, method=[{"name": "knot", "objective": "sum"}])
     assert (
@@ -310,7 +309,6 @@ def test_secure_aggregation_accepts_methods_that_need_only_weighted_mean(tmp_pat
             parse_methods(without.method),
             without.aggregation,
             without.privacy,
-            without.clients.count,
         )
         is None
     )

@@ -46,7 +46,6 @@ def test_odds_are_the_geometric_mean(case):
         {"sizes": (100, 100)},
         {"num_private": 80},
         {"aggregation": AggregationConfig(robust="median")},
-        {"aggregation": AggregationConfig(max_client_weight=0.5)},
         {"methods": [KD(calibration="none")]},
         {"methods": [CrossEntropy(normalize_weights=False)]},
         {"may_shrink": False},

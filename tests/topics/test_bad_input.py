@@ -46,7 +46,6 @@ MISTAKES = [
     ({}, {"topics.encoder": "lsa:16"}, "topics.encoder", None),
     ({}, {"algorithm.rounds": 3}, "algorithm.rounds", None),
     ({}, {"algorithm.name": "fedmd"}, "algorithm.name", CLUSTERS),
-    ({}, {"aggregation.max_client_weight": 0.5}, "aggregation.max_client_weight", None),
     ({}, {"data.transfer.max_samples": 50}, "data.transfer.max_samples", None),
     ({}, {"data.transfer.from": "synthetic"}, "data.transfer.from", None),
     ({}, {"data.transfer.from": "train"}, "data.transfer.from", DISTILLED),

@@ -40,7 +40,7 @@ from fedkd.app.audit.retraining import attack_clients
 from fedkd.app.audit.trials import Scores
 from fedkd.app.engines.apps import import_app_module
 from fedkd.app.scenario.config import Scenario
-from fedkd.app.scenario.load import load_scenario
+from fedkd.app.scenario.load import load_stored_scenario
 from fedkd.data.types.storage import load_dataset
 from fedkd.errors import AuditError, DataError, Notice
 from fedkd.federation.privacy.config import sends_only_statistics
@@ -170,7 +170,7 @@ def audit_seed(
         DataError: If the run trained topic models, or has neither canaries nor a test set.
     """
     entries = list(folder.records("ledger"))
-    scenario = load_scenario(folder.scenario)
+    scenario = load_stored_scenario(folder.scenario)
     if not isinstance(scenario, Scenario):
         message = "Only classification runs can be audited, but $value is a topic modeling run."
         raise DataError(message, key="run", value=str(folder.root))

@@ -60,6 +60,26 @@ def read_scenario(path: str | Path, overrides: Sequence[str] = ()) -> AnyScenari
     return _load(path, overrides, import_plugins=False)
 
 
+def load_stored_scenario(file: Path) -> AnyScenario:
+    """Load the scenario that a finished run has stored, possibly under an earlier release.
+
+    A setting that has been removed since is ignored if it had its default, and thus no effect.
+
+    Raises:
+        ScenarioError: If the scenario is invalid, as when the run depended on a removed setting.
+    """
+    values, text = read_values(file)
+    aggregation = values.get("aggregation", {})
+    if aggregation.get("max_client_weight") == 1:  # removed after 0.11.0
+        del aggregation["max_client_weight"]
+        if not aggregation:  # A topic scenario no longer has this table.
+            del values["aggregation"]
+    with add_error_locations(file):
+        resolve_paths(values, file.parent)
+    resolve_plugins(values, import_plugins=True)
+    return parse_scenario(values, str(file), text)
+
+
 def scenario_from_run_config(config: Mapping[str, object]) -> AnyScenario:
     """Load a scenario from a Flower run config's ``scenario`` and JSON-encoded ``overrides``."""
     overrides = json.loads(str(config.get("overrides") or "[]"))

@@ -66,7 +66,6 @@ def test_deployed_secure_rounds_need_every_clients_consent(tmp_path: Path) -> No
         public=True,
         privacy={"secure_aggregation": True},
         algorithm={"rounds": 2, "digest_epochs": 1, "revisit_epochs": 1},
-        aggregation={"max_client_weight": 0.26},
         teacher=model,
         student=model,
         method=[{"name": "cross-entropy"}],

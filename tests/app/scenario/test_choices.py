@@ -60,7 +60,6 @@ def test_writing_out_the_choices_changes_nothing(tmp_path):
         ({}, 5, 1),
         ({"data.transfer.from": "train"}, 5, 1),
         ({"privacy.secure_aggregation": True}, 5, 1),
-        ({"aggregation.max_client_weight": 0.9}, 5, 1),
         ({"aggregation.instance_weights": "open-set"}, 5, 1),
         ({"algorithm.rounds": 1}, 1, 1),
         ({"aggregation.robust": "median"}, 5, 1),

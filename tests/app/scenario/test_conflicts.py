@@ -51,7 +51,7 @@ MAIN = {
     "secure": {"privacy.secure_aggregation": True},
     "rounds": rounds(),
     "median": {"aggregation.robust": "median"},
-    "cap": {"aggregation.max_client_weight": 0.3},
+    "agreement": {"aggregation.robust": "agreement"},
     "server": {"server.source": "labeled.csv"},
     "no-test": {"data.test_size": 0},
     "evaluate": {"clients.evaluate_student": True},
@@ -73,11 +73,10 @@ OPTIONS = {
     "one-shot": {"algorithm.name": "one-shot"},
     "lelp-second": {"method": [{"name": "knot"}, {"name": "lelp"}]},
     "two-weights": {"method": [{"name": "knot"}, {"name": "kd", "weights": "uniform"}]},
-    "two-caps": {
-        "method": [{"name": "knot"}, {"name": "kd", "aggregation": {"max_client_weight": 0.5}}]
+    "two-strengths": {
+        "method": [{"name": "knot"}, {"name": "kd", "aggregation": {"prior_strength": 0.0}}]
     },
     "own-median": knot(aggregation={"robust": "median"}),
-    "agreement": {"aggregation.robust": "agreement"},
     "fixed-prior": {"aggregation.prior_strength": 0.5},
     "open-set": {"aggregation.instance_weights": "open-set"},
     "one-round": rounds(rounds=1, clients_per_round=1),
@@ -185,7 +184,7 @@ EXPECTED = {
     "secure unnormalized": ["method.0.normalize_weights"],
     "one-shot secure bias-weights": [],
     "secure two-weights": [],  # Each has its own run.
-    "secure two-caps": [],
+    "secure two-strengths": [],
     "secure two-clients": ["clients.count"],
     "secure min-clients": ["privacy.min_clients"],
     "secure colluding": ["privacy.max_colluding"],
@@ -220,7 +219,7 @@ EXPECTED = {
     "dp-sgd consensus": [],
     "hard-labels consensus": [],
     "prototypes median": ["aggregation.robust"],
-    "prototypes cap": ["aggregation.max_client_weight"],
+    "prototypes agreement": ["aggregation.robust"],
     "prototypes bias-weights": [MECHANISM],
     "prototypes own-teacher": ["teacher.override"],
     "prototypes adversary": ["adversary"],

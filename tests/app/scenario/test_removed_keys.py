@@ -10,7 +10,9 @@ import pytest
 
 import fedkd
 from fedkd._utils.files import bundled_path
-from fedkd.errors import FedkdError, ScenarioError
+from fedkd.app.scenario.load import dump_scenario, load_stored_scenario
+from fedkd.distillation.options import parse_method
+from fedkd.errors import ArgumentTypeError, FedkdError, ScenarioError
 from tests.errors import raises, run_cli
 
 
@@ -110,6 +112,27 @@ def test_upgrade_tables_list_each_setting_whose_error_points_to_them():
 def test_setting_of_0_6_is_refused_with_its_replacement(scenario, key, value, replacement):
     with raises(ScenarioError, key=key, suggestion=None, mentions=replacement):
         fedkd.plan(scenario, {key: value})
+
+
+@pytest.mark.parametrize("value", [0.5, 1.0])
+@pytest.mark.parametrize("table", ["aggregation", "method.0.aggregation"])
+def test_weight_cap_is_refused_with_the_check_at_admission(table, value):
+    key = f"{table}.max_client_weight"
+    with raises(ScenarioError, key=key, suggestion=None, mentions="admit --num-samples"):
+        fedkd.plan("lelp-synthetic", {key: value})
+    with raises(ArgumentTypeError, key="max_client_weight", mentions="admit --num-samples"):
+        parse_method("kd", {"max_client_weight": value})
+
+
+@pytest.mark.parametrize("name", ["quickstart", "topics-synthetic"])
+def test_stored_scenario_loads_unless_its_weight_cap_had_an_effect(tmp_path, name):
+    scenario = fedkd.load_scenario(name)
+    file = tmp_path / "scenario.toml"
+    file.write_text(dump_scenario(scenario) + "[aggregation]\nmax_client_weight = 1.0\n")
+    assert load_stored_scenario(file).plan == scenario.plan
+    file.write_text(dump_scenario(scenario) + "[aggregation]\nmax_client_weight = 0.5\n")
+    with raises(ScenarioError, value={"max_client_weight": 0.5} if "topics" in name else 0.5):
+        load_stored_scenario(file)
 
 
 def test_remote_backend_names_the_command_that_submits_a_job():

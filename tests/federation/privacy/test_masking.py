@@ -137,20 +137,6 @@ def test_weighted_mean_is_uniform_if_total_weight_is_zero():
     )
 
 
-@pytest.mark.parametrize(
-    ("cap", "expected"),
-    [(1.0, [0.8, 0.15, 0.05]), (0.5, [0.5, 0.375, 0.125]), (0.4, [0.4, 0.4, 0.2])],
-)
-def test_no_claimed_total_concentrates_capped_weights(cap, expected):
-    weighting, sizes = fixed_point.SumWeighting(max_client_weight=cap), [800, 150, 50]
-    honest = weighting.total_samples(sizes)
-    assert [weighting.size_weight(size, honest) for size in sizes] == pytest.approx(expected)
-    for total in np.geomspace(1, 1e9, 50):
-        weights = np.array([weighting.size_weight(size, total) for size in sizes])
-        assert weights.max() / weights.sum() <= 0.8 + 1e-12
-        assert weights.min() / weights.sum() >= 0.05 - 1e-12
-
-
 def test_teacher_history_covers_earlier_rounds_the_queries_and_the_soft_labels():
     def history(previous="", index=2, queries="q", labels="a"):
         step = Step("learn", index, print, inputs={"labels": Input("labels", index, {"p": (2,)})})
