@@ -2,16 +2,22 @@
 
 from __future__ import annotations
 
+import fcntl
 import os
+import subprocess
 import sys
+import time
+from unittest.mock import Mock
 
 import psutil
 import pytest
 
-from fedkd._utils.files import write_json
+from fedkd._utils.files import file_lock, read_json, write_json
 from fedkd._utils.processes import is_alive
 from fedkd.app.deploy import daemon
+from fedkd.app.deploy.status import read_status
 from fedkd.errors import DeployError
+from tests.app.deploy import hospitals
 from tests.errors import raises
 
 SERVICE = """
@@ -54,6 +60,42 @@ def test_stale_status_file_is_ignored(tmp_path, monkeypatch, pid):
     monkeypatch.chdir(tmp_path)
     write_json(tmp_path / daemon.STATUS_FILE, {"pid": pid or os.getpid(), "command": ["fedkd"]})
     assert daemon.find_process(tmp_path) is None
+
+
+def test_service_in_another_pid_namespace_is_seen_and_its_namesake_is_spared(tmp_path, use_service):
+    folder = hospitals.deploy(tmp_path, "") / "server"
+    use_service("raise SystemExit('A second service was started.')")
+    # Here, the ID that the service has in its container belongs to another process.
+    with psutil.Popen(["cat"], stdin=subprocess.PIPE, cwd=folder) as namesake:
+        record = {"pid": namesake.pid, "command": ["fedkd"], "ready": True, "updated": time.time()}
+        write_json(folder / daemon.STATUS_FILE, record)
+        with file_lock(folder / daemon.LOCK_FILE):
+            assert not daemon.up(folder)
+            with raises(DeployError, code="still_running"):
+                daemon.down(folder)
+            status = read_status(folder)
+            assert (status.running, status.ready, status.pid) == (True, True, None)
+        (folder / daemon.LOCK_FILE).touch()  # A killed service leaves the file behind.
+        status = read_status(folder)
+        assert not (status.running or status.ready or daemon.down(folder))
+        assert is_alive(namesake)
+
+
+def test_starting_service_outlasts_a_status_check_and_is_not_ready_yet(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(os, "environ", os.environ.copy())
+    monkeypatch.setattr(daemon.signal, "signal", Mock())
+    monkeypatch.setattr(daemon, "configure_logging", Mock())
+    write_json(tmp_path / daemon.STATUS_FILE, {"pid": 1, "ready": True})
+    with (tmp_path / daemon.LOCK_FILE).open("w") as check:
+        fcntl.flock(check, fcntl.LOCK_SH)
+        monkeypatch.setattr(daemon.time, "sleep", lambda _: check.close())
+        with daemon.service_process(tmp_path):
+            assert daemon.find_process(tmp_path) == psutil.Process()
+            assert not read_json(tmp_path / daemon.STATUS_FILE).get("ready")
+            monkeypatch.setattr(daemon, "LOCK_WAIT_SECONDS", 0)
+            with raises(DeployError, key="DIR"), daemon.service_process(tmp_path):
+                pass
 
 
 def test_rotation_keeps_the_latest_logs_while_the_file_is_open(tmp_path, monkeypatch):
