@@ -47,7 +47,7 @@ def engine():
     init = ray.init
     with pytest.MonkeyPatch.context() as patch:
         sizes = {"num_cpus": NUM_SLOTS, "num_gpus": NUM_SLOTS, "object_store_memory": 10**8}
-        patch.setattr(ray, "init", lambda *args, **options: init(*args, **options, **sizes))
+        patch.setattr(ray, "init", lambda *args, **options: init(*args, **options | sizes))
         with connect("local"), open_ray(ExecutionConfig(resources=ON_GPU)):
             yield ENGINE.get()
 

@@ -15,7 +15,7 @@ import torch
 from flwr.app import Message
 
 from fedkd._utils.files import hash_directory
-from fedkd._utils.memory_limit import memory_limit
+from fedkd._utils.resource_limits import granted_cores, memory_limit
 from fedkd.algorithms import job_schedule
 from fedkd.app.scenario.config import AnyScenario, Scenario, TopicScenario
 from fedkd.app.scenario.execution import ExecutionConfig
@@ -60,11 +60,9 @@ class Demand(NamedTuple):
 
 def detect_resources() -> MachineResources:
     """Detect the resources available to this process, respecting a container's limits."""
-    import joblib  # noqa: PLC0415  # slow to import
-
     count = torch.cuda.device_count() if any(Path(file).exists() for file in _GPU_DRIVERS) else 0
     return MachineResources(
-        cores=joblib.cpu_count(),
+        cores=granted_cores(),
         gpus=tuple(torch.cuda.get_device_name(index) for index in range(count)),
         memory=memory_limit(),
     )

@@ -20,6 +20,7 @@ import ray
 
 from fedkd._utils.files import BUNDLED_DIR
 from fedkd._utils.processes import wait_or_kill
+from fedkd._utils.resource_limits import granted_cores
 from fedkd.app.engines.placement import address_error, cluster_address
 from fedkd.errors import EngineError
 
@@ -51,6 +52,8 @@ def connect(configured: str | None) -> Iterator[None]:
             # At Ray's default priority, other programs on this machine would starve the workers.
             os.environ.setdefault("RAY_worker_niceness", "0")
             options |= {"include_dashboard": False, "_temp_dir": folder}
+            # Ray ignores the CPU affinity, so under Slurm it would start workers for a whole node.
+            options["num_cpus"] = granted_cores()
         else:
             _check_reachable(address, configured)
         # Ray puts the working directory first on the import path, where it could shadow fedkd.

@@ -15,7 +15,7 @@ from safetensors import safe_open
 
 from fedkd._utils.files import read_json_or_none
 from fedkd._utils.imports import import_optional, require
-from fedkd._utils.memory_limit import memory_limit
+from fedkd._utils.resource_limits import memory_limit
 from fedkd.errors import ModelError
 from fedkd.models.allocation import AllocationLimit
 from fedkd.models.hardware import explain_out_of_memory

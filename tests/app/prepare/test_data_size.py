@@ -8,7 +8,7 @@ import numpy as np
 import pandas as pd
 import pytest
 
-from fedkd._utils.memory_limit import cgroup_limits, memory_limit
+from fedkd._utils.resource_limits import memory_limit
 from fedkd.app.run.runner import run_scenario
 from fedkd.app.run.task_type import make_plan
 from fedkd.errors import ScenarioError
@@ -69,22 +69,6 @@ def test_address_space_limit_counts(monkeypatch):
     limits = {resource.RLIMIT_AS: (12345, resource.RLIM_INFINITY)}
     monkeypatch.setattr(resource, "getrlimit", limits.get)
     assert memory_limit() == 12345
-
-
-@pytest.mark.parametrize(
-    ("membership", "files", "expected"),
-    [
-        ("0::/", {"memory.max": "max"}, []),
-        ("0::/job/step", {"job/memory.max": "500", "job/step/memory.max": "900"}, [900, 500]),
-        ("5:cpu:/\n4:memory:/docker/abc", {"memory/memory.limit_in_bytes": "700"}, [700]),
-    ],
-)
-def test_cgroup_limits_include_those_of_ancestors(membership, files, expected, tmp_path):
-    contents = {f"sys/fs/cgroup/{name}": text for name, text in files.items()}
-    for name, text in (contents | {"proc/self/cgroup": membership}).items():
-        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
-        (tmp_path / name).write_text(f"{text}\n")
-    assert list(cgroup_limits(tmp_path)) == expected
 
 
 @pytest.mark.parametrize("value", ["16G", "0", "nan"])

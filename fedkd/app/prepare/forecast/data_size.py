@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import suppress
 
-from fedkd._utils.memory_limit import MEMORY_VARIABLE, memory_limit
+from fedkd._utils.resource_limits import MEMORY_VARIABLE, memory_limit
 from fedkd.app.scenario.config import AnyScenario, Scenario
 from fedkd.data.federated_data import FederatedData
 from fedkd.data.readers.sources import resolve_sources
