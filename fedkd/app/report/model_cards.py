@@ -83,6 +83,9 @@ def write_model_cards(results: Sequence[SeedResult], summary: Summary) -> None:
             worst_epsilon = None
         local = mask.placeholders.values()
         sources = [name for name in source_names(scenario) if name not in local]
+        known = result.train_sizes
+        sizes = [known[name] for name in result.contributors if name in known]
+        contributors = {"sizes": sizes, "pretrained": len(result.contributors) - len(sizes)}
         render = partial(render_template, "model_card.md.jinja", result=result, index=index)
         for key, tables in students.items():
             metrics = by_method.get(key, {})
@@ -96,7 +99,7 @@ def write_model_cards(results: Sequence[SeedResult], summary: Summary) -> None:
                 caveats += [SEEDED_NOISE, _SIMULATION_CAVEAT]
             private_values = find_private_values(result, result.folder.student(key))
             values: dict[str, dict[str, Any]] = {
-                "Data": {"sources": sources, "server": scenario.get("server")},
+                "Data": {"sources": sources, "server": scenario.get("server"), **contributors},
                 "Training": {"method": key, "settings": tomli_w.dumps(tables)},
                 "Evaluation": {
                     "method": key,

@@ -131,6 +131,22 @@ def test_every_algorithm_survives_an_outage(deploy, name, absent):
     assert (federation.run.root / "student" if kind.has_student else federation.run.arrays).exists()
 
 
+@pytest.mark.parametrize(
+    ("absent", "pattern", "numbers"),
+    [("bcd", ".", ["1", "200"]), ("bc", "^predict", ["4"])],
+    ids=["never-came", "left-after-statistics"],
+)
+def test_model_card_counts_the_clients_that_contributed(deploy, absent, pattern, numbers):
+    federation = deploy("one-shot")
+    leave(federation, absent, pattern)
+    federation.work(steps=2)
+    federation.queue.resume(federation.job, federation.names, finish=True)
+    assert federation.work(steps=2) == "completed"
+    card = (federation.run.root / "student/README.md").read_text()
+    (line,) = (line for line in card.splitlines() if "private samples" in line)
+    assert re.findall(r"\d+", line) == numbers
+
+
 def teachers_by_round(federation):
     ledger = federation.run.records("ledger")
     requests = {e["request"] for e in ledger if re.match("predict|class_means", e["request"])}

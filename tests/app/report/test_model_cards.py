@@ -12,8 +12,9 @@ from fedkd.app.run.task_type import task_from_results
 from fedkd.federation.privacy.guarantee import Guarantee
 from fedkd.federation.privacy.ledger import LEDGER_FILE
 from fedkd.federation.privacy.ledger_comparison import ClientTotals
+from fedkd.federation.run_directory import RunDirectory
 from fedkd.models.serialization import update_readme
-from fedkd.results.seed_result import load_results
+from fedkd.results.seed_result import SeedResult, load_results
 
 
 def stated_privacy(run: Path) -> object:
@@ -37,6 +38,17 @@ def test_card_drops_its_guarantee_if_the_ledgers_were_lost(stored_run: Path) -> 
         ledger.unlink()
     write_model_cards(results, summary)
     assert stated_privacy(stored_run) is None
+
+
+def test_client_contributes_neither_by_evaluating_nor_by_a_discarded_upload(tmp_path: Path) -> None:
+    folder = RunDirectory(tmp_path)
+    requests = {"a": "masked/words/a", "b": "masked/evaluation-1/b", "c": "masked/words/c"}
+    for client, request in requests.items():
+        folder.log("ledger", {"client": client, "request": request, "arrays": {"masked": {}}})
+    folder.log("ledger", {"client": "d", "request": "describe/3", "arrays": {}})
+    folder.log("events", {"event": "secure aggregation", "clients": ["a", "b"]})
+    result = SeedResult(folder, 0, {}, clients={name: {} for name in "abcd"})
+    assert result.contributors == ["a"]
 
 
 def test_privacy_metadata_covers_all_clients_of_a_large_federation() -> None:
