@@ -230,3 +230,10 @@ def test_each_seed_counts_as_a_job_for_automatic_approval(tmp_path, policy, allo
     assert receive_job(client, submit(root, f"seeds={[*range(allowed)]}").to_bytes())
     if allowed == 2:
         assert not receive_job(client, submit(root).to_bytes())
+
+
+def test_review_of_a_tiny_job_counts_the_memory_of_the_service(client):
+    job = submit(client.parents[1])
+    receive_job(client, job.to_bytes())
+    (stated,) = details(review_job(client, job.id), "cost", "memory_gb")
+    assert stated > 0.4 + JobPlan(client, job).cost.memory_gb  # An idle worker holds that much.

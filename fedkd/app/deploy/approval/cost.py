@@ -49,6 +49,9 @@ from fedkd.topics.clusters import MAX_BLOCK_SIZE, MIN_GROUP_SIZE
 from fedkd.topics.config import encoder_names
 from fedkd.topics.encoder import MAX_EMBEDDING_DIM
 
+# A client's processes before any job, mostly for PyTorch, as measured with its CPU build. No job
+# can change this, so `max_memory_gb` does not count it.
+SERVICE_MEMORY_GB = 0.6
 _TYPICAL_BACKBONE_IMAGE_SIZE = 224
 _BATCH_PIXEL_BYTES = 100  # three float copies of an RGB pixel, and the first layer's activations
 _TYPICAL_MAX_TOKENS = 512

@@ -8,6 +8,7 @@ from collections.abc import Iterable, Iterator
 from contextlib import chdir
 
 from fedkd.algorithms import client_admission, client_schedule, full_job_schedule
+from fedkd.app.deploy.approval.cost import SERVICE_MEMORY_GB
 from fedkd.app.deploy.approval.job_plan import JobPlan
 from fedkd.app.deploy.approval.privacy_unit import describe_unit
 from fedkd.app.deploy.approval.schema import job_schema, schema_terms
@@ -58,11 +59,13 @@ def describe_cost(plan: JobPlan) -> Iterator[str]:
         yield from _describe_exposure(plan)
     yield from describe_unit(plan.policy, plan.state, plan.private.group)
     cost = plan.cost
+    memory_gb = SERVICE_MEMORY_GB + cost.memory_gb
     text = (
-        f"  It needs roughly {cost.memory_gb:.2f} GB of memory and {60 * cost.cpu_hours:,.1f} CPU "
-        "minutes, apart from the size of your teacher and of pretrained models."
+        f"  It needs roughly {memory_gb:.1f} GB of memory, with the service itself, and "
+        f"{60 * cost.cpu_hours:,.1f} CPU minutes, apart from the size of your teacher and of "
+        "pretrained models."
     )
-    yield Notice(text, code="cost", memory_gb=cost.memory_gb, cpu_hours=cost.cpu_hours)
+    yield Notice(text, code="cost", memory_gb=memory_gb, cpu_hours=cost.cpu_hours)
 
 
 def describe_plan(plan: JobPlan) -> Iterator[str]:
