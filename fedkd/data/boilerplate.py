@@ -11,13 +11,15 @@ from __future__ import annotations
 import re
 from collections import Counter
 from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 from itertools import accumulate, chain, compress, pairwise, starmap
 from typing import Any, NamedTuple, Self
 from zlib import crc32
 
+from fedkd._utils.arrays import check_shape
 from fedkd.data.samples import Samples
+from fedkd.data.types.spec import InputSpec
 from fedkd.data.types.text import Texts
 from fedkd.errors import Notice
 from fedkd.text import HTML_TAG, approximate_words, sanitize
@@ -39,12 +41,68 @@ class SeparatedText(NamedTuple):
     boilerplate: str
 
 
-def separate_boilerplate(texts: Sequence[str], people: Sequence[str] = ()) -> list[SeparatedText]:
-    """Separate each text's own content from the passages that it shares with many of the others.
+@dataclass(frozen=True, eq=False)
+class Boilerplate:
+    """The footers, disclaimers and forms of one site, to remove from texts before a prediction.
 
-    The shorter a passage, the more of the distinct texts must have it: 2% for 16 words, 10% for
-    eight, and a quarter for a shorter line, or for a first or last clause of four words. They
-    must also come from five people. Duplicates and near-duplicates are content, and are kept.
+    A topic model is trained without each site's boilerplate, but does not store it, and reads a new
+    text as it is given. So :meth:`find` the passages once in the texts that the site has, and
+    :meth:`remove` them from new ones. Nothing is sent or saved. The object quotes the site's texts,
+    so keep it as private as those. It can be pickled for a service at the site.
+
+    ``Boilerplate.find(texts, groups=None)`` applies the same rule as training. ``groups`` has the
+    ID of each text's person, since a passage must come from five people.
+
+    Example:
+        >>> fruit = ["figs", "dates", "limes", "pears", "plums"]
+        >>> texts = [f"{name} and more {name}\\nSent from my phone" for name in fruit]
+        >>> Boilerplate.find(texts).remove(["Are the kiwis ripe?\\nSent from my phone"])
+        ['Are the kiwis ripe?']
+    """
+
+    _passages: Sequence[_Passages] = field(repr=False)
+
+    @classmethod
+    def find(cls, texts: Iterable[Any], groups: Iterable[Any] | None = None) -> Self:
+        """Find the passages that many of a site's texts share, by the same rule as in training.
+
+        The shorter a passage, the more of the distinct texts must have it: 2% for 16 words, 10% for
+        eight, and a quarter for a shorter line, or for a first or last clause of four words. They
+        must also come from five people. Duplicates and near-duplicates are content, and are kept.
+
+        Args:
+            texts: The site's texts, such as its training set, shape (num_texts,).
+            groups: The ID of each text's person, shape (num_texts,). By default, each distinct text
+                is another person's.
+
+        Raises:
+            TypeError: If ``texts`` is one string, or has other objects than strings.
+            ValueError: If ``groups`` has another length.
+        """
+        known = InputSpec().read(texts, "texts")
+        people = list(map(str, known if groups is None else groups))
+        check_shape("groups", (len(people),), (len(known),))
+        return cls(_search(known, people))
+
+    def remove(self, texts: Iterable[Any]) -> list[str]:
+        """Return each text without the passages. No text affects the result for another.
+
+        A text that has nothing else is returned unchanged, such as a message that many replies
+        quote.
+
+        Args:
+            texts: Any number of strings, shape (num_texts,).
+
+        Raises:
+            TypeError: If ``texts`` is one string, or has other objects than strings.
+        """
+        # Training must not keep such a text: mails with only a footer would release its words.
+        given = InputSpec().read(texts, "texts")
+        return [_separate(text, self._passages).content or text for text in given]
+
+
+def separate_boilerplate(texts: Sequence[str], people: Sequence[str] = ()) -> list[SeparatedText]:
+    """Separate each text's own content from the passages that :meth:`Boilerplate.find` finds.
 
     Args:
         texts: The texts of one site.
@@ -56,7 +114,15 @@ def separate_boilerplate(texts: Sequence[str], people: Sequence[str] = ()) -> li
         >>> separate_boilerplate(texts)[0]
         SeparatedText(content='figs and more figs', boilerplate='Sent from my phone')
     """
-    person_of = dict(zip(texts, people or texts, strict=True))
+    found = _search(texts, people or texts)
+    if not found:
+        return [SeparatedText(text, "") for text in texts]
+    return [_separate(text, found) for text in texts]
+
+
+def _search(texts: Sequence[str], people: Sequence[str]) -> list[_Passages]:
+    """Return the passages that enough of the texts and of their people share."""
+    person_of = dict(zip(texts, people, strict=True))
     # An order by hash gives a sample that does not depend on the order of the rows.
     ordered = sorted(person_of, key=lambda text: crc32(text.encode(errors="replace")))
     sample = [(_SplitText.of(text), person_of[text]) for text in ordered[:MAX_SEARCHED_TEXTS]]
@@ -70,9 +136,7 @@ def separate_boilerplate(texts: Sequence[str], people: Sequence[str] = ()) -> li
             if len(text.words) - len(_covered(text, found)) >= MIN_OWN_WORDS
         ]
         found = _find_passages(sample, size)
-    if not found:
-        return [SeparatedText(text, "") for text in texts]
-    return [_separate(text, found) for text in texts]
+    return found
 
 
 def report_boilerplate(source: str, passages: Sequence[str], advice: str) -> Iterator[Notice]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pickle
 from pathlib import Path
 
 import numpy as np
@@ -19,7 +20,7 @@ from fedkd.topics.encoder import embed_texts
 from tests.app.deploy.federation import allow, set_policy
 from tests.app.deploy.jobs import run_job, submit
 from tests.app.deploy.topic_deployment import NAMES, make_topic_deployment, set_data
-from tests.errors import codes
+from tests.errors import codes, raises
 from tests.topics.requests import take
 from tests.topics.small_run import ALGORITHMS, of_sites, themed_sites, themes_of
 from tests.topics.synthetic import themed_texts
@@ -95,6 +96,31 @@ def test_near_duplicates_are_content():
     assert contents([*alerts, *own_texts(20)]) == [*alerts, *own_texts(20)]
 
 
+def test_passages_of_a_site_are_removed_from_each_new_text_on_its_own():
+    *known, new = own_texts(21)
+    found = fedkd.Boilerplate.find(f"{text}\n{SIXTEEN_WORDS}" for text in known)
+    for footers in (found, pickle.loads(pickle.dumps(found))):
+        assert footers.remove([f"{new}\n{SIXTEEN_WORDS}"]) == [new]
+        others = [f"{text}\nSent from my phone" for text in known]
+        assert footers.remove(others) == others
+    assert "firm" not in repr(found)
+
+
+def test_message_is_kept_although_many_replies_quote_it():
+    replies = [f"{text}\n{SIXTEEN_WORDS}" for text in own_texts(20)]
+    assert fedkd.Boilerplate.find(replies).remove([SIXTEEN_WORDS, None]) == [SIXTEEN_WORDS, ""]
+
+
+def test_boilerplate_counts_people_and_refuses_other_inputs():
+    texts = [f"{text} {SIXTEEN_WORDS}" for text in own_texts(20)]
+    assert fedkd.Boilerplate.find(texts, np.arange(20) % 4).remove(texts) == texts
+    assert fedkd.Boilerplate.find(texts, np.arange(20) % 5).remove(texts) == own_texts(20)
+    with raises(ValueError, key="groups"):
+        fedkd.Boilerplate.find(texts, ["ann"])
+    with raises(TypeError, key="texts"):
+        fedkd.Boilerplate.find(texts).remove(texts[0])
+
+
 def test_mails_with_only_a_footer_do_not_release_its_words():
     texts = [f"{text}\n{SIXTEEN_WORDS}" for text in [*own_texts(20), *map(str, range(5))]]
     assert "firm" not in Documents.read(texts, PreprocessingConfig()).frequencies()
@@ -126,7 +152,9 @@ def test_footers_change_neither_topics_nor_controls_nor_assignments(tmp_path, na
     assert signed.student.top_words() == plain.student.top_words()
     assert len(signed.table) == 3 and signed.table.equals(plain.table)
     new = sites["plain"][NAMES[1]]["text"]
-    proportions = signed.student.transform(new + "\nIcea iceb icec iced")  # words of a topic
+    signed_texts = new + "\nIcea iceb icec iced"  # words of a topic
+    cleaned = fedkd.Boilerplate.find(signed_texts).remove(signed_texts)
+    proportions = signed.student.transform(cleaned)
     np.testing.assert_array_equal(proportions, plain.student.transform(new))
     assert "boilerplate" not in codes(plain.warnings)
     assert any("Zqxa Zqxb" in warning for warning in signed.warnings)

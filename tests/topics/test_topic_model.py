@@ -12,12 +12,12 @@ import pandas as pd
 import pytest
 
 import fedkd
-from fedkd._utils.files import read_json, write_json
+from fedkd._utils.files import hash_directory, read_json, write_json
 from fedkd.app.run.student_predictions import predict_arguments
-from fedkd.errors import ModelError
+from fedkd.errors import DataError, ModelError
 from fedkd.models.serialization import METADATA_FILE, read_weights, write_weights
 from fedkd.topics.topic_model import TopicModel
-from tests.errors import raises, run_cli
+from tests.errors import codes, raises, run_cli
 from tests.tiny_bert import write_tiny_bert
 from tests.topics.small_run import ALGORITHMS
 
@@ -87,25 +87,38 @@ def test_saved_copy_reads_the_same_column(student, tmp_path):
     assert predict_arguments(tmp_path / "copy", [str(file)]) == predict_arguments(student, TEXTS)
 
 
-def test_message_keeps_its_topic_beside_the_replies_that_quote_it(student):
-    model = fedkd.load_student(student)
-    message = " ".join(model.vocabulary[:16])
-    replies = [f"{word} {word} {word} {word}\n{message}" for word in model.vocabulary[-5:]]
-    together = model.transform([message, *replies])
-    np.testing.assert_allclose(together[:1], model.transform([message]), atol=1e-5)
-    assert not np.allclose(together[1:2], model.transform(replies[:1]), atol=1e-5)
-
-
-def test_model_of_the_previous_release_keeps_reading_shared_passages(student, tmp_path):
+def test_model_of_the_previous_release_no_longer_learns_from_its_batch(student, tmp_path):
     old = shutil.copytree(student, tmp_path / "old")
-    metadata = read_json(old / METADATA_FILE)
-    del metadata["ignores_boilerplate"]
-    write_json(old / METADATA_FILE, metadata)
-    fedkd.load_student(old).save(tmp_path / "saved-again")
-    model = fedkd.load_student(tmp_path / "saved-again")
+    write_json(old / METADATA_FILE, read_json(old / METADATA_FILE) | {"ignores_boilerplate": True})
+    model = fedkd.load_student(old)
     footer = " ".join(model.vocabulary[:16])
     texts = [f"{word} {word} {word} {word}\n{footer}" for word in model.vocabulary[-5:]]
-    np.testing.assert_allclose(model.transform(texts)[:1], model.transform(texts[:1]), atol=1e-5)
+    with pytest.warns(RuntimeWarning) as caught:
+        together = model.transform(texts)
+    assert caught[-1].message.args[0].code == "boilerplate"
+    np.testing.assert_allclose(together[:1], model.transform(texts[:1]), atol=1e-5)
+
+
+def test_predict_command_removes_the_footers_of_a_sites_file(student, tmp_path, capsys):
+    model = fedkd.load_student(student)
+    footer = " ".join(model.vocabulary[:16])
+    plain = [f"{word} {word} {word} {word}." for word in model.vocabulary[-6:]]
+    new, *known = (f"{text}\n{footer}" for text in plain)
+    pd.DataFrame({"text": known}).to_csv(file := tmp_path / "site.csv", index=False)
+    before = hash_directory(student, "")
+    run_cli("predict", student, new, "--boilerplate-from", file, "-o", tmp_path / "out.csv")
+    columns = pd.read_csv(tmp_path / "out.csv").filter(like="topic_")
+    np.testing.assert_allclose(columns, model.transform(plain[:1]), atol=1e-4)
+    assert not np.allclose(columns, model.transform([new]), atol=1e-4)
+    run_cli("predict", student, new, "--boilerplate-from", file)
+    assert capsys.readouterr().out.splitlines()[-3:] == predict_arguments(student, plain[:1])
+    assert hash_directory(student, "") == before
+    assert "boilerplate" in codes(predict_arguments(student, [str(file)]))
+    assert "boilerplate" not in codes(
+        predict_arguments(student, [str(file)], boilerplate_from=file)
+    )
+    with raises(DataError, key="--boilerplate-from"):
+        predict_arguments(student, [new], boilerplate_from=tmp_path / "missing.csv")
 
 
 def test_model_card_example_runs(student):

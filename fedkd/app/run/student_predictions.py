@@ -18,6 +18,7 @@ from fedkd.app.run.run_result import find_student_dir
 from fedkd.app.run.task_type import task_from_student
 from fedkd.columns.dataframes import from_columns
 from fedkd.columns.names import column_name
+from fedkd.data.boilerplate import Boilerplate
 from fedkd.data.readers.conforming import lenient_columns
 from fedkd.data.readers.images import find_images
 from fedkd.data.readers.sources import read_table
@@ -58,6 +59,7 @@ def predict_arguments(
     text: str | None = None,
     *,
     header: bool = False,
+    boilerplate_from: Path | None = None,
 ) -> list[str]:
     """Format a student's predictions for data files, or for one value per input column.
 
@@ -67,6 +69,7 @@ def predict_arguments(
         method: Name of the method whose student predicts, or None for the first method.
         text: Name of the files' text column, if it differs from the student's.
         header: Whether a classifier's lines start with the column titles.
+        boilerplate_from: A data file of the site's texts, whose shared passages are removed first.
 
     Returns:
         The lines to print, followed by the coverage check's warnings as ``Notice`` objects.
@@ -77,6 +80,7 @@ def predict_arguments(
     student = find_student_dir(run, method)
     parts = _read_arguments(student, arguments, text)
     inputs = concat_inputs(part.inputs for part in parts)
+    inputs = _without_boilerplate(inputs, student, boilerplate_from, text)
     task = task_from_student(student)
     lines = task.format_predictions(
         student,
@@ -95,6 +99,7 @@ def write_predictions(
     *,
     method: str | None = None,
     text: str | None = None,
+    boilerplate_from: Path | None = None,
 ) -> list[str]:
     """Write one row per sample, in input order, with its IDs, prediction and all probabilities.
 
@@ -108,6 +113,7 @@ def write_predictions(
         output: The CSV or Parquet file to write.
         method: Name of the method whose student predicts, or None for the first method.
         text: Name of the files' text column, if it differs from the student's.
+        boilerplate_from: A data file of the site's texts, whose shared passages are removed first.
 
     Returns:
         A line to print, followed by the coverage check's warnings as ``Notice`` objects.
@@ -121,6 +127,7 @@ def write_predictions(
     student = find_student_dir(run, method)
     parts = _read_arguments(student, arguments, text)
     inputs = concat_inputs(part.inputs for part in parts)
+    inputs = _without_boilerplate(inputs, student, boilerplate_from, text)
     task = task_from_student(student)
     predicted, notices = task.tabulate_predictions(student, inputs, _by_origin(parts))
     copies = []
@@ -149,6 +156,22 @@ def write_predictions(
         *notices,
         *(notice for part in parts for notice in part.skipped),
     ]
+
+
+def _without_boilerplate(
+    inputs: Inputs, student: Path, file: Path | None, text: str | None
+) -> Inputs:
+    """Remove the passages that the texts of a site's ``file`` share, if there is such a file."""
+    if file is None:
+        return inputs
+    if not isinstance(inputs, Texts):
+        message = "$key only applies to texts, but the student has $value inputs."
+        raise DataError(message, key="--boilerplate-from", value=inputs.name, hint="Omit it.")
+    if file.suffix.lower() not in SUFFIXES or not file.is_file():
+        message = f"$key must be a data file that ends in {', '.join(SUFFIXES)}, but it is $value."
+        raise DataError(message, key="--boilerplate-from", value=str(file))
+    (known,) = _read_arguments(student, [str(file)], text)
+    return Texts(Boilerplate.find(known.inputs).remove(inputs))
 
 
 def _valid_rows(parts: Sequence[InputPart]) -> list[int]:
@@ -201,6 +224,7 @@ def _read_arguments(student: Path, arguments: Sequence[str], text: str | None) -
         replace(
             columns,
             infer_types=not spec.has_declared_types,
+            infer_images=False,
             on_bad_rows="drop",
             counts_blank_rows=True,
         )

@@ -21,7 +21,7 @@ from fedkd.app.scenario.consent import check_scenario_entries
 from fedkd.errors import ModelError, PolicyError
 from fedkd.federation.client_config import MIN_TRANSFER_SAMPLES
 from fedkd.topics.model.settings import student_settings
-from fedkd.topics.topic_model import format_predictions, load_topic_model
+from fedkd.topics.topic_model import check_new_texts, format_predictions, load_topic_model
 
 
 class TopicTask:
@@ -76,17 +76,19 @@ class TopicTask:
     def format_predictions(
         self, student: Path, texts: Sequence[str], _: object, **_options: object
     ) -> list[str]:
-        """Format the largest topics of each text for the terminal."""
-        return format_predictions(load_topic_model(student), texts)
+        """Format the largest topics of each text for the terminal, followed by any warning."""
+        lines = format_predictions(load_topic_model(student), texts)
+        return [*lines, *check_new_texts("the input", texts)]
 
     def tabulate_predictions(
         self, student: Path, texts: Sequence[str], _: object
     ) -> tuple[dict[str, AnyArray], Sequence[str]]:
         """Return the largest topic's words and each topic's proportion, numbered from 1."""
         model = load_topic_model(student)
-        proportions = model.transform(texts)
+        proportions = model.text_proportions(texts)
         columns = {f"topic_{number}": column for number, column in enumerate(proportions.T, 1)}
-        return {"prediction": model.name_largest(proportions), **columns}, ()
+        notices = check_new_texts("the input", texts)
+        return {"prediction": model.name_largest(proportions), **columns}, notices
 
     def export_student(self, student: Path, file: Path) -> str:
         """Raise :class:`ModelError`, since only classifiers can be exported to ONNX."""

@@ -151,6 +151,10 @@ class Images(Inputs):
         """Return these images with nothing but a declared format, so each is read on its own."""
         return type(self)(self._entries, declared)
 
+    def without_inferred_schema(self) -> Self:
+        """Forget the pixel range that was inferred from all of these images."""
+        return self.with_declared(self.declared)
+
     def draft_schema(self) -> ImageSchema:
         """Propose the typical size and channels, and a range in which deep images have contrast."""
         height, width, channels = self.typical_shape(2**16)

@@ -83,7 +83,11 @@ class InputSpec:
         return inputs.conform(self.schema, origin) if self.schema else inputs
 
     def read(self, data: Any, key: str) -> Inputs:
-        """Convert a list, array, DataFrame or Dataset. ``key`` names the argument in errors."""
+        """Convert a list, array, DataFrame or Dataset. ``key`` names the argument in errors.
+
+        Column types and pixel ranges come from the schema, and are not inferred again from
+        ``data``. A sample's prediction would otherwise depend on the other samples.
+        """
         if isinstance(data, Inputs):
             return self.conform(data, key)
         kind = get_input_type(self.input_type)
@@ -97,11 +101,11 @@ class InputSpec:
             rows = as_rows(data)
             if is_text:
                 rows = _read_texts(rows, are_cells=has_objects or isinstance(data, dict))
-            inputs = kind.from_python(rows, key)
+            inputs = kind.from_python(rows, key).without_inferred_schema()
             if len(inputs.schema.get("columns", ())) != len(names) or not names:
                 return self.conform(inputs, key)
             data = dict(zip(names, _split_columns(data), strict=True))  # by position
-        options = {"infer": False} if self.has_declared_types else {}
+        options = {"infer": False} if kind is TableRows and self.schema else {}
         inputs = kind.from_columns(data, key, None, **options)
         for index, reason in inputs.invalid_samples().items():
             raise ArgumentError(f"Sample $value of $key has {reason}.", key=key, value=index)
