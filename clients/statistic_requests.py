@@ -86,13 +86,18 @@ class StatisticRequest:
         """
         client = self.client
         statistic = self.statistic
+        mechanism = get_mechanism(client.policy)
+        reveals = statistic.describe_content(
+            uses_dp=mechanism.unit is not None, min_document_frequency=client.min_document_frequency
+        )
         header = Release(
             statistic.name,
             {},
             self.public_id,
             client.label_id,
             STATISTIC_ROWS,
-            applied_mechanism=get_mechanism(client.policy).name,
+            applied_mechanism=mechanism.name,
+            reveals=reveals,
         )
         term = Term(client, header, statistic, self.query, self.budget_share, self.compute)
         if session is None:

@@ -192,7 +192,7 @@ def _header(site: LocalSite) -> Release:
         mechanism=f"step {step.name} of round {step.round}",
         origin=site.digest,
         applied_mechanism=get_mechanism(site.client.policy).name,
-        reveals=step.reveals,
+        reveals=step.describe(site.client.min_document_frequency),
     )
 
 

@@ -44,7 +44,7 @@ from fedkd.federation.protocol.input_encoding import (
     unpack_shapes,
 )
 from fedkd.federation.releases import STATISTICS
-from fedkd.federation.releases.base import WITHOUT_MECHANISM, Protections
+from fedkd.federation.releases.base import WITHOUT_MECHANISM, Protections, describe_threshold
 from fedkd.federation.releases.replies import StepReceipt
 from fedkd.federation.releases.statistic import Shapes
 from fedkd.federation.releases.steps import (
@@ -149,6 +149,9 @@ class Step:
         release: The type and shapes of what leaves the client, such as ``Sums`` or ``Predictions``.
             With None, the client only confirms that it has taken the step.
         reveals: What the release contains and can reveal, as a noun phrase for the operator.
+        min_people: The number of people who must use a word for the release to have it, if the
+            step has such a threshold. The operator is told the larger of this and the client's
+            ``min_document_frequency``, so ``compute`` must also obey ``site.data.min_frequency``.
         inputs: The values from the server that ``compute`` gets, by the name of its argument.
         check: Takes the same inputs as ``compute``, without the site, and raises ``ReleaseError``
             if they do not fit together.
@@ -193,6 +196,7 @@ class Step:
     release: StepRelease | None = None
     _: KW_ONLY
     reveals: str = ""
+    min_people: int | None = None
     inputs: Mapping[str, Input] = field(default_factory=dict)
     check: Callable[..., None] | None = None
     after: str = ""
@@ -209,6 +213,10 @@ class Step:
     statistics_share: float = 1.0
     consent: tuple[str, ...] = ()
     supports: Callable[[ModelSpec], bool] | None = None
+
+    def describe(self, min_document_frequency: int) -> str:
+        """Say what the release ``reveals`` at a client with this setting in its policy."""
+        return describe_threshold(self.reveals, self.min_people, min_document_frequency)
 
     @property
     def function(self) -> object:
@@ -567,14 +575,15 @@ class Schedule:
         self._derived.append((key, schedule))
         return schedule
 
-    def describe(self) -> Iterator[Notice]:
-        """Say how often each release can be asked for, and what it reveals."""
+    def describe(self, policy: PrivacyPolicy) -> Iterator[Notice]:
+        """Say how often each release can be asked for, and what it reveals under a policy."""
         for name, first in self.kinds.items():
             steps = self.by_name[name].values()
             extent = f"up to {len(steps)} times" if len(steps) > 1 else "once"
             if first.num_queries > 1:
                 extent += f", for up to {max(step.num_queries for step in steps)} queries"
-            text = f"{name}, {extent}: {first.reveals or 'only a receipt'}"
+            reveals = first.describe(policy.min_document_frequency)
+            text = f"{name}, {extent}: {reveals or 'only a receipt'}"
             if isinstance(first.release, Outputs) and first.release.processing != "none":
                 text += f"; {first.release.processing}"
             yield Notice(text, code="release", kind=name, count=len(steps))
@@ -652,6 +661,7 @@ def _terms(step: Step) -> object:
     return (
         type(step.release),
         step.reveals,
+        step.min_people,
         step.consent,
         step.individual,
         step.required,

@@ -28,14 +28,16 @@ LOCAL_EVALUATION = Step(
 )
 
 
-def statistic_step(statistic: Statistic, *, uses_dp: bool) -> Step:
+def statistic_step(statistic: Statistic, policy: PrivacyPolicy) -> Step:
     """Return the step that releases a statistic, which has its name and is in round 0."""
+    uses_dp = policy.protected_unit is not None
+    minimum = policy.min_document_frequency
     step = Step(
         statistic.name,
         0,
         None,
         StatisticSums(statistic),
-        reveals=statistic.describe_content(uses_dp=uses_dp),
+        reveals=statistic.describe_content(uses_dp=uses_dp, min_document_frequency=minimum),
         consent=("noisy_statistics" if uses_dp else "exact_statistics",),
     )
     if statistic.name != EVALUATION:
@@ -59,10 +61,8 @@ def full_schedule(
         policy: The client's policy for the job, which lists its statistics.
         evaluates_student: Whether clients evaluate the final student.
     """
-    uses_dp = policy.protected_unit is not None
     statistics = [
-        statistic_step(statistic, uses_dp=uses_dp)
-        for statistic in policy.served_statistics.values()
+        statistic_step(statistic, policy) for statistic in policy.served_statistics.values()
     ]
     before = [step for step in statistics if not step.uses_student]
     evaluation = [LOCAL_EVALUATION, *(step for step in statistics if step.uses_student)]

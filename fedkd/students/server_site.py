@@ -47,12 +47,13 @@ def load_server_rows(plan: Plan, folder: RunDirectory) -> LocalData:
     # The samples are shuffled, and the first are unseen by the server's independent teacher.
     num_held_out = whole_groups(rows, range(len(rows)), round(VALIDATION_FRACTION * len(rows)))
     is_validated = plan.algorithm.validates_student and not plan.skips_validation
+    # Clients receive the generator, so these statistics get the same noise and word threshold as
+    # theirs. Only someone who has all of the samples can derive the key.
+    key = fingerprint(sorted(rows.inputs.content_keys())).encode()
     return LocalData(
         rows.inputs,
         rows.label,
-        # Clients receive the generator, so these statistics get the same noise as theirs. Only
-        # someone who has all of the samples can derive its key.
-        Perturbation(fingerprint(sorted(rows.inputs.content_keys())).encode()),
+        Perturbation(key, min_document_frequency=plan.privacy.min_document_frequency),
         rows.group,
         min_frequency=1,  # Nobody else chooses the queries, and so could probe for a rare word.
         holds_out=is_validated and not plan.num_folds,

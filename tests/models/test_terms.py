@@ -57,7 +57,7 @@ def read_by_teacher(texts):
 
 def counted_in_statistics(texts):
     kind = TextKind.plan(["zq7", "call"], num_classes=1)
-    marks = kind._encode_common(texts, np.arange(len(texts))).sum(axis=0)
+    marks = kind._encode_common(texts, np.arange(len(texts)), 3).sum(axis=0)
     return [word for word, count in zip(kind.vocabulary, marks, strict=True) if count]
 
 

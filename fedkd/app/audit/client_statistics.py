@@ -38,19 +38,22 @@ class PlannedStatistic:
         encode: Converts samples to the kind's inputs.
         config: The client's settings for the job.
         noise: The DP noise multiplier, or 0.
+        min_document_frequency: The setting in the client's policy.
     """
 
     kind: GeneratorKind
     encode: Callable[[Inputs], Any]
     config: ClientConfig
     noise: float
+    min_document_frequency: int
 
     def compute(self, samples: Samples, share: SiteShare | None = None) -> dict[str, AnyArray]:
         """Return one client's arrays, before any DP noise."""
         labels = samples.label
         # The same key for every client is fine, since other values get other noise.
         key = seed_material(str(self.config.seed), "noise of a rehearsal")
-        perturbation = None if self.noise else Perturbation(key, share and replace(share, key=key))
+        share = share and replace(share, key=key)
+        perturbation = None if self.noise else Perturbation(key, share, self.min_document_frequency)
         inputs = self.encode(samples.inputs)
         return dict(self.kind.compute(inputs, labels, perturbation, samples.group))
 
@@ -88,17 +91,20 @@ def plan_statistic(
     """
     mechanism = get_mechanism(policy.for_statistics())
     noise = mechanism.scale if mechanism.protection == "noisy-sums" else 0.0
+    minimum = policy.min_document_frequency
     known = trial.reference.inputs
     kind = find_by_statistic(name)
     assert kind is not None
     schema = public.schema if isinstance(public, Template) else None
     facts = PublicFacts(len(config.class_names), len(trial.train), noise, schema)
     if kind.needs_vocabulary:  # The server has the client's list, and may add candidates' words.
-        listed = list_terms(trial.train.inputs, trial.train.group)
+        listed = list_terms(trial.train.inputs, trial.train.group, minimum)
         words = dict.fromkeys([*listed, *list_terms([*known, *trial.challenge.inputs])])
         facts = replace(facts, vocabulary=list(words)[:MAX_TEXT_VOCABULARY])
     if not kind.reads_features:
-        return PlannedStatistic(kind.from_facts(facts), lambda inputs: inputs, config, noise)
+        return PlannedStatistic(
+            kind.from_facts(facts), lambda inputs: inputs, config, noise, minimum
+        )
     samples = public.inputs if isinstance(public, Template) else public
     encoder = (config.sampling and config.sampling.encoder) or config.teacher
 
@@ -109,4 +115,4 @@ def plan_statistic(
     # The attacker of class sums is given all dimensions, instead of a projection.
     planned_noise = noise if kind.has_sampler else 0.0
     facts = replace(facts, features=embed(known[:1]), noise_multiplier=planned_noise)
-    return PlannedStatistic(kind.from_facts(facts), embed, config, noise)
+    return PlannedStatistic(kind.from_facts(facts), embed, config, noise, minimum)

@@ -56,7 +56,8 @@ def _describe(
     schedule = scenario.plan.schedule(split.class_names, split.public)
     sizes = f"{len(split.public):,} public, {len(split.test):,} labeled for testing"
     data = [("engine", f"{scenario.run.backend}: {plan_placement(scenario)}")]
-    releases: list[PlanItem] = [("sends", notice) for notice in schedule.describe()]
+    sent = schedule.describe(scenario.plan.privacy)
+    releases: list[PlanItem] = [("sends", notice) for notice in sent]
     releases.append(("privacy", "topic models have no differential privacy guarantee"))
     if scenario.plan.privacy.secure_aggregation:
         notices = describe_secure_sums(scenario.plan.privacy, scenario.clients.count)

@@ -64,6 +64,7 @@ def infer_scenario(
     labels: Mapping[str, Any],
     codes: Mapping[str, str],
     keeps_constants: bool,
+    min_document_frequency: int = 1,
 ) -> InferredScenario:
     """Infer the columns' roles, the classes and the schema, without asking questions.
 
@@ -77,6 +78,7 @@ def infer_scenario(
         labels: The overrides of the ``labels`` table.
         codes: An example from each column of strings that was made categorical.
         keeps_constants: Whether constant columns stay inputs, since a user's model may need them.
+        min_document_frequency: The privacy setting, which a drafted schema obeys.
 
     Raises:
         DataError: If a role is ambiguous or a file is invalid.
@@ -128,7 +130,9 @@ def infer_scenario(
     names = [site.name for site in clients]
     text = scaffold_scenario("fit", names, profile, order or {}, None, transfer=TransferChoice())
     settings = tomllib.loads(text)
-    draft = None if schema else draft_data_schema(profile, list(tables.values()))
+    draft = (
+        None if schema else draft_data_schema(profile, [*tables.values()], min_document_frequency)
+    )
     if schema or draft:
         settings["data"]["schema"] = schema or draft
     if not bins:

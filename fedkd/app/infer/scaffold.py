@@ -57,13 +57,17 @@ class TransferChoice:
         return replace(self, source=locate(self.source), backbone=locate(self.backbone))
 
 
-def draft_data_schema(profile: DataProfile, tables: Sequence[Columns]) -> DataSchema | None:
+def draft_data_schema(
+    profile: DataProfile, tables: Sequence[Columns], min_document_frequency: int = 1
+) -> DataSchema | None:
     """Draft the schema of tables or images from the private data. Other inputs have none."""
     if isinstance(profile.inputs, Images):
         return DataSchema(origin="drafted", image=profile.inputs.draft_schema())
     if profile.inputs.name != "table" or not profile.features:
         return None
-    schema = draft_schema(tables, profile.features, group=profile.group)
+    schema = draft_schema(
+        tables, profile.features, group=profile.group, min_document_frequency=min_document_frequency
+    )
     if profile.label_schema:
         fields = (*schema.fields, *profile.label_schema.fields)
         schema = schema.model_copy(update={"fields": fields})

@@ -57,7 +57,8 @@ def draft_missing_domains(federation: FederatedData, scenario: Scenario) -> Fede
         for samples in _training_sets(federation):
             # The server's file needs no IDs, and then has one row per person.
             groups += samples.group or [f"server row {row}" for row in range(len(samples))]
-    schema = complete_schema(given, rows.arrays(), groups)
+    minimum = scenario.plan.privacy.min_document_frequency
+    schema = complete_schema(given, rows.arrays(), groups, minimum)
     text = (
         f"The ranges and categories of {format_truncated(undeclared)} were drafted from the "
         "private data. A deployment or DP needs them in `data.schema`."

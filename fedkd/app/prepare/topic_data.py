@@ -33,6 +33,7 @@ from fedkd.models.coverage.text_loss import measure_text_loss
 from fedkd.models.hf.encoder import EncoderModel
 from fedkd.models.spec import ModelSpec
 from fedkd.students.topic_scores import REFERENCE_FILE
+from fedkd.text import word_threshold
 from fedkd.topics.clusters import MIN_GROUP_SIZE
 from fedkd.topics.config import TopicModelConfig, TopicsConfig, encoder_names
 from fedkd.topics.data.corpus import load_corpus
@@ -231,7 +232,9 @@ def check_documents(
     for index, (name, documents) in enumerate(sites.items()):
         policy = scenario.plan.privacy.for_client(index, name)
         minimum = policy.min_document_frequency
-        common = documents.without_rare_words(max(topics.vocabulary.min_client_df, minimum))
+        common = documents.without_rare_words(
+            word_threshold(topics.vocabulary.min_client_df, minimum)
+        )
         counts.update(common.frequencies())
         has_people = len(set(documents.people or range(len(documents)))) >= MIN_GROUP_SIZE
         capacity[name] = has_people * (sum(map(bool, common.words)) // MIN_GROUP_SIZE)

@@ -53,8 +53,9 @@ _UNQUOTED = {
     "difference_out_of_range": "its reference is outside the range",
 }
 _CATEGORY_LIMIT = (
-    f"A draft lists at most {MAX_CATEGORIES:,} categories, each in at least {MIN_COUNT} rows. If "
-    "the others matter, merge them into broader ones."
+    f"A draft lists at most {MAX_CATEGORIES:,} categories, each in at least {MIN_COUNT} rows, or "
+    "`privacy.min_document_frequency` if that is higher. If the others matter, merge them into "
+    "broader ones."
 )
 
 

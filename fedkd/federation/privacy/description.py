@@ -85,8 +85,9 @@ def _describe_content(kind: str, arrays: Collection[str], *, uses_dp: bool) -> s
     statistic = STATISTICS.find(kind)
     if statistic is None:
         return kind
-    content = statistic.describe_content(uses_dp=uses_dp)
-    return f"masked {content}" if "masked" in arrays else content
+    # A server does not know a client's setting, so its ledger states what holds for any client.
+    content = statistic.describe_content(uses_dp=uses_dp, min_document_frequency=1)
+    return f"masked: {content}" if "masked" in arrays else content
 
 
 def describe_statistics(policy: PrivacyPolicy, *, secure: bool) -> dict[str, str]:
@@ -95,10 +96,12 @@ def describe_statistics(policy: PrivacyPolicy, *, secure: bool) -> dict[str, str
     uses_dp = get_mechanism(policy).unit is not None
     noise = get_mechanism(policy).description if uses_dp else "with no privacy guarantee"
     receiver = "masked, so that the server sees their sum" if secure else "sent individually"
-    return {
-        name: f"{statistic.describe_content(uses_dp=uses_dp)}, {noise}; {receiver}"
+    minimum = policy.min_document_frequency
+    contents = {
+        name: statistic.describe_content(uses_dp=uses_dp, min_document_frequency=minimum)
         for name, statistic in policy.released_statistics.items()
     }
+    return {name: f"{content}, {noise}; {receiver}" for name, content in contents.items()}
 
 
 def mechanism_label(name: str) -> str:

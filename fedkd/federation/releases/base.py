@@ -13,6 +13,7 @@ from fedkd._utils.array_checks import SIMPLEX_TOLERANCE
 from fedkd._utils.arrays import AnyArray, GenericArray
 from fedkd.errors import ReleaseError
 from fedkd.federation.protocol.release import Release, RowRange, check_field, check_header
+from fedkd.text import word_threshold
 
 Protection = Literal["dp-training", "noisy-labels", "noisy-sums", "heuristic"]
 Protections = frozenset[Protection | None]  # None stands for no privacy mechanism.
@@ -40,6 +41,20 @@ class Declaration:
     reveals: ClassVar[str]
     protected_by: ClassVar[Protections] = frozenset()
     additive: ClassVar[bool] = False
+
+
+def describe_threshold(reveals: str, min_people: int | None, min_document_frequency: int) -> str:
+    """Add to the description of a release how many people must use a word for it to be included.
+
+    Args:
+        reveals: What the release contains.
+        min_people: Its own threshold, or None if it has none.
+        min_document_frequency: The client's setting, which can raise that threshold.
+    """
+    if min_people is None:
+        return reveals
+    threshold = word_threshold(min_people, min_document_frequency)
+    return f"{reveals}; only terms that at least {threshold} of the client's people use"
 
 
 @dataclass(frozen=True)

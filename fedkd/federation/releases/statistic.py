@@ -23,7 +23,13 @@ from fedkd.config import BaseConfig
 from fedkd.data.schema import DataSchema
 from fedkd.data.types.storage import fingerprint
 from fedkd.federation.protocol.fields import Fields
-from fedkd.federation.releases.base import ArrayRelease, Arrays, ArraySpec, Declaration
+from fedkd.federation.releases.base import (
+    ArrayRelease,
+    Arrays,
+    ArraySpec,
+    Declaration,
+    describe_threshold,
+)
 from fedkd.generators.base import GeneratorKind
 from fedkd.generators.perturbation import Perturbation
 from fedkd.models.spec import ModelSpec
@@ -60,8 +66,9 @@ class PrivateData:
         cache_dir: Directory for the features of private samples.
         public_cache_dir: Directory for the features of public samples.
         groups: The ID of each sample's person, or () if each sample is another person.
-        perturbation: The source of the noise that hides small cells, or None if DP noise will
-            protect the values. By default, it has a random key.
+        perturbation: The source of the noise that hides small cells, with the client's threshold
+            for rare words, or None if DP noise will protect the values. By default, it has a
+            random key.
         predictions: Only for the student's evaluation, which is on the test set: its
             probabilities, shape (num_samples, num_classes). For validation under DP, its logits.
     """
@@ -81,6 +88,9 @@ class AdditiveRelease(BaseConfig, Declaration):
 
     Attributes:
         exact_note: What descriptions add to ``reveals`` if the statistic is sent without DP.
+        min_people: The number of people who must use a word for it to be included without DP, if
+            :meth:`compute` has such a threshold. Descriptions state it, or the client's
+            ``min_document_frequency`` if that is larger.
         parameter_names: The keys of ``Query.parameters``. Clients ignore all other values.
         allows_query_per_seed: Whether each seed of a job may get exact values for another query.
             By default they share one, since the difference of two releases could isolate a person.
@@ -89,6 +99,7 @@ class AdditiveRelease(BaseConfig, Declaration):
 
     additive: ClassVar[bool] = True
     exact_note: ClassVar[str] = ""
+    min_people: ClassVar[int | None] = None
     parameter_names: ClassVar[tuple[str, ...]] = ()
     allows_query_per_seed: ClassVar[bool] = False
     generator: ClassVar[type[GeneratorKind] | None] = None
@@ -96,11 +107,12 @@ class AdditiveRelease(BaseConfig, Declaration):
     name: str
 
     @classmethod
-    def describe_content(cls, *, uses_dp: bool) -> str:
-        """Say what the statistic contains, as a noun phrase for ledgers and job reviews."""
-        if uses_dp or not cls.exact_note:
+    def describe_content(cls, *, uses_dp: bool, min_document_frequency: int) -> str:
+        """Say what a client's statistic contains, as a noun phrase for ledgers and job reviews."""
+        if uses_dp:
             return cls.reveals
-        return f"{cls.reveals} (without DP, {cls.exact_note})"
+        content = f"{cls.reveals} (without DP, {cls.exact_note})" if cls.exact_note else cls.reveals
+        return describe_threshold(content, cls.min_people, min_document_frequency)
 
     @property
     def dtype(self) -> str:

@@ -163,7 +163,8 @@ def _describe_steps(plan: JobPlan) -> Iterator[str]:
     seeds = f", in each of {len(plan.seeds)} seeds" if plan.seeds[1:] else ""
     yield f"The server can ask for{seeds}:"
     yield Notice(f"  describe: {Description.reveals}", code="release", kind="describe")
-    for notice in dict.fromkeys(n for seed in plan.seeds for n in seed.schedule.describe()):
+    notices = (notice for seed in plan.seeds for notice in seed.schedule.describe(plan.policy))
+    for notice in dict.fromkeys(notices):
         yield Notice(f"  {notice}", code=notice.code, **notice.details)
     admission = client_admission(config, plan.policy)
     for name, step in full_job_schedule(config, plan.policy).kinds.items():

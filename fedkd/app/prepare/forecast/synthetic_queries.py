@@ -42,7 +42,7 @@ from fedkd.federation.public_facts import (
 from fedkd.federation.releases import WORDS
 from fedkd.federation.releases.drawn_queries import Template
 from fedkd.federation.releases.generators import GeneratorStatistic, Words
-from fedkd.federation.releases.statistic import PrivateData, Query
+from fedkd.federation.releases.statistic import Query
 from fedkd.federation.schedule import Admission
 from fedkd.generators import (
     GENERATORS,
@@ -53,6 +53,7 @@ from fedkd.generators import (
 from fedkd.generators.base import SENSITIVITY
 from fedkd.generators.clipping import clipping_weights
 from fedkd.generators.registry import load_generator
+from fedkd.generators.texts import list_terms
 from fedkd.results.formatting import format_bytes
 
 ASSUMED_CLIENT_SIZE = 1000  # for forecasts, where only the deployed clients know their data
@@ -293,12 +294,11 @@ def _plain_query(plan: Plan, data: FederatedData) -> Query:
 def _forecast_vocabulary(
     scenario: Scenario, data: FederatedData, query: Query, *, complete: bool
 ) -> list[str]:
-    words = Words()
-    sketch = words.sketch(query)
+    sketch = Words().sketch(query)
     total = np.zeros(sketch.shape, np.int64)
-    for train in (client.train for client in data.clients):
-        private = PrivateData(train.inputs, train.label, scenario.student, groups=train.group)
-        total += words.compute(private, query)["sketch"]
+    minimum = scenario.plan.privacy.min_document_frequency
+    for client in data.clients:
+        total += sketch.encode(list_terms(client.train.text, client.train.group, minimum))
         if not complete and total.any():
             break
     return list(sketch.decode(total)[0])
