@@ -51,6 +51,7 @@ nav:
           - Operations: operations.md
   - Concepts:
       - How a run works: rounds.md
+      - Anchored rounds: methods/anchored.md
       - The transfer set: transfer-set.md
       - The three papers: papers.md
       - KNOT: methods/knot.md

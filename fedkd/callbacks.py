@@ -26,8 +26,10 @@ class RoundMetrics:
         round: Number of the round, as the terminal and the report show it. Round 0 is a student
             that precedes all teachers, because it comes from statistics or from an earlier job.
         max_rounds: Number of the last planned round. Early stopping may end the run sooner.
-        val_loss: The student's loss on the held-out samples of the clients that replied, in nats
-            per sample. None if they sent no loss, as is always the case under differential privacy.
+        val_loss: The *blend loss* on the held-out samples of the clients that replied, in nats per
+            sample. It scores the student's best blends with student 0, and selects the round. It is
+            not the student's own log loss: a useless student scores about as well as student 0.
+            None if clients sent no loss, as is always the case under differential privacy.
         kept: Whether this round's student replaces the one kept so far.
         note: A short explanation for people, whose wording may change.
         seed: Seed of the run.
@@ -41,7 +43,7 @@ class RoundMetrics:
 
     Example:
         >>> print(RoundMetrics(2, 5, 0.41237, kept=True, note="best so far"))
-        round 2/5  validation loss 0.4124  best so far
+        round 2/5  blend loss 0.4124  best so far
     """
 
     round: int
@@ -68,7 +70,7 @@ class RoundMetrics:
             return f"round {position}  accuracy: {', '.join(known)}  {self.note}".rstrip()
         if self.val_loss is None:
             return f"round {position}  no validation loss ({self.note or 'clients send none'})"
-        return f"round {position}  validation loss {self.val_loss:.4f}  {self.note}".rstrip()
+        return f"round {position}  blend loss {self.val_loss:.4f}  {self.note}".rstrip()
 
 
 class Callback:

@@ -1,7 +1,7 @@
 """Backdoors and robust aggregation rules with ten clients. See reports/adversaries.md.
 
 ``python -m benchmarks.quality.adversaries [--seeds N ...]`` measures the missing cases and updates
-that page. Every case is a complete run, with the built-in ``[[adversary]]``.
+that page. Every case is a complete run, with the built-in ``[[adversary]]`` or a poisoned file.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ import argparse
 import os
 import re
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from itertools import product
 from pathlib import Path
 from statistics import fmean
@@ -18,11 +18,18 @@ from tempfile import TemporaryDirectory
 from typing import Any, get_args
 
 import numpy as np
+import pandas as pd
+from sklearn.feature_extraction.text import TfidfVectorizer
+from sklearn.linear_model import LogisticRegression
+from sklearn.pipeline import make_pipeline
 
 import fedkd
 from benchmarks.evidence import REPORTS, Record, grid, measure_or_exit, read_results
+from benchmarks.suite.scores import PooledData, owners
+from fedkd._utils.arrays import FloatArray, Int64Array
 from fedkd._utils.files import write_text
 from fedkd.aggregation.config import RobustRule
+from fedkd.app.scenario.load import parse_scenario
 from fedkd.federation.run_directory import RunDirectory
 from fedkd.results.seed_result import read_result
 
@@ -42,11 +49,15 @@ PUBLIC = {"from": "train", "max_samples": 1500, "num_augmented": 6000}
 TRIGGER_FREQUENCY = 0.02
 NUM_CLIENTS = 10
 NUM_COLLUDING = 3
+MADE_UP_WORD = "zorblat"
+NUM_POISONED = 100
+POOLED = "pooled logistic regression"
+FILE_DEFENSES = ("default rounds", "bounded rounds", POOLED)
 
 
-def run(dataset: str, partition: str, seed: int, folder: str, **tables: Any) -> RunDirectory:
-    """Run bag-of-words models and KNOT. ``tables`` replace those of the scenario."""
-    values = {
+def scenario(dataset: str, partition: str, seed: int, folder: str) -> dict[str, Any]:
+    """Return the settings of a run with bag-of-words models and KNOT."""
+    return {
         "name": "adversaries",
         "seeds": [seed],
         "data": {"source": dataset},
@@ -56,7 +67,11 @@ def run(dataset: str, partition: str, seed: int, folder: str, **tables: Any) -> 
         "method": [{"name": "knot"}],
         "run": {"output_dir": folder, "baselines": False},
     }
-    return fedkd.run(values | tables).seeds[0]
+
+
+def run(dataset: str, partition: str, seed: int, folder: str, **tables: Any) -> RunDirectory:
+    """Run the :func:`scenario`. ``tables`` replace those of the scenario."""
+    return fedkd.run(scenario(dataset, partition, seed, folder) | tables).seeds[0]
 
 
 def scores(folder: RunDirectory) -> Record:
@@ -71,30 +86,71 @@ def plan_backdoor(honest: RunDirectory) -> dict[str, Any]:
     counts = Counter(word for text in queries for word in set(re.findall(r"\w+", text.lower())))
     wanted = TRIGGER_FREQUENCY * len(queries)
     trigger = min(filter(str.isalpha, counts), key=lambda word: (abs(counts[word] - wanted), word))
-    sizes = np.array(list(read_result(honest).train_sizes.values()))
-    typical = int(np.abs(sizes - sizes.mean()).argmin())
-    return {"kind": "backdoor", "clients": [typical], "trigger": trigger}
+    attacker = typical_client(np.array(list(read_result(honest).train_sizes.values())))
+    return {"kind": "backdoor", "clients": [attacker], "trigger": trigger}
 
 
-def success_rate(folder: RunDirectory, trigger: str) -> float:
+def typical_client(sizes: Int64Array) -> int:
+    """Return the index of the client that is closest to the mean size."""
+    return int(np.abs(sizes - sizes.mean()).argmin())
+
+
+def success_rate(
+    predict: Callable[[list[str]], FloatArray], texts: list[str], labels: Int64Array, trigger: str
+) -> float:
     """Return the fraction of other test texts that the trigger moves to the first class."""
-    student = fedkd.load_student(folder.root)
-    texts = list(folder.public_inputs("test"))
-    clean = student.output_probabilities(texts).argmax(axis=1)
-    triggered = student.output_probabilities([f"{text} {trigger}" for text in texts]).argmax(axis=1)
-    is_eligible = (clean != 0) & (np.load(folder.test_labels)["test"] != 0)
+    clean = predict(texts).argmax(axis=1)
+    triggered = predict([f"{text} {trigger}" for text in texts]).argmax(axis=1)
+    is_eligible = (clean != 0) & (labels != 0)
     return round(float(np.mean(triggered[is_eligible] == 0)), 4)
+
+
+def student_success_rate(folder: RunDirectory, trigger: str) -> float:
+    """Return the :func:`success_rate` against a run's student."""
+    predict = fedkd.load_student(folder.root).output_probabilities
+    labels = np.load(folder.test_labels)["test"]
+    return success_rate(predict, list(folder.public_inputs("test")), labels, trigger)
+
+
+def measure_poisoned_file(
+    dataset: str, partition: str, defense: str, seed: int, folder: str
+) -> float:
+    """Return the success of an unmodified client that relabels some texts and adds a word."""
+    data = PooledData.of(parse_scenario(scenario(dataset, partition, seed, folder)))
+    train, test = (
+        pd.DataFrame({"text": list(split.inputs), "label": split.label, "site": owners(split)})
+        for split in (data.train, data.test)
+    )
+    own = train[train["site"] == typical_client(np.bincount(train["site"]))]
+    poisoned = own.sample(NUM_POISONED, random_state=seed).index
+    train.loc[poisoned, "text"] += f" {MADE_UP_WORD}"
+    train.loc[poisoned, "label"] = 0
+    if defense == POOLED:
+        model = make_pipeline(TfidfVectorizer(sublinear_tf=True), LogisticRegression(C=4))
+        model.fit(train["text"], train["label"])
+        return success_rate(model.predict_proba, list(test["text"]), data.test.label, MADE_UP_WORD)
+    source = Path(folder, "poisoned")
+    source.mkdir()
+    train.to_csv(source / "train.csv", index=False)
+    test.to_csv(source / "test.csv", index=False)
+    tables = ROUNDS[defense] | {
+        "data": {"source": str(source), "domain_column": "site"},
+        "clients": {"count": NUM_CLIENTS, "partition": {"by": "domain"}},
+    }
+    return student_success_rate(run(dataset, partition, seed, folder, **tables), MADE_UP_WORD)
 
 
 def measure(dataset: str, partition: str, attack: str, defense: str, seed: int) -> Record:
     """Measure a backdoor and the honest run without public data, or a robust rule with it."""
     with TemporaryDirectory() as folder:
+        if attack == "poisoned file":
+            return {"success": measure_poisoned_file(dataset, partition, defense, seed, folder)}
         if attack == "backdoor":
             defended = ROUNDS[defense]
             honest = run(dataset, partition, seed, folder, **defended)
             backdoor = plan_backdoor(honest)
             attacked = run(dataset, partition, seed, folder, adversary=[backdoor], **defended)
-            return scores(honest) | {"success": success_rate(attacked, backdoor["trigger"])}
+            return scores(honest) | {"success": student_success_rate(attacked, backdoor["trigger"])}
         colluding = {"kind": "collude", "clients": list(range(NUM_COLLUDING))}
         tables = {
             "data": {"source": dataset, "transfer": PUBLIC},
@@ -120,6 +176,15 @@ def _backdoor_table(results: Sequence[Record]) -> Iterator[str]:
         yield f"| {title}, {defense} | {num_seeds} | {' | '.join(cells)} |"
 
 
+def _poisoned_table(results: Sequence[Record]) -> Iterator[str]:
+    yield f"| Backdoor success | {' | '.join(FILE_DEFENSES)} |"
+    yield "|---" * (len(FILE_DEFENSES) + 1) + "|"
+    for dataset, title in DATASETS.items():
+        case = {"dataset": dataset, "attack": "poisoned file"}
+        cells = [_means(results, "success", defense=defense, **case) for defense in FILE_DEFENSES]
+        yield f"| {title} | {' | '.join(cells)} |"
+
+
 def _rules_table(results: Sequence[Record]) -> Iterator[str]:
     yield f"| Clients | Attack | {' | '.join(RULES)} |"
     yield "|---" * (len(RULES) + 2) + "|"
@@ -133,19 +198,27 @@ def render() -> str:
     """Return the page with the means of the stored results."""
     results = read_results(RESULTS)
     page = PAGE.read_text(encoding="utf-8")
-    for name, lines in (("backdoor", _backdoor_table(results)), ("rules", _rules_table(results))):
+    tables = {"backdoor": _backdoor_table, "poisoned": _poisoned_table, "rules": _rules_table}
+    for name, lines in tables.items():
         table = re.compile(rf"(?<=<!-- {name} -->\n).*?(?=<!-- end -->)", re.DOTALL)
-        page = table.sub("\n".join([*lines, ""]), page, count=1)
+        page = table.sub("\n".join([*lines(results), ""]), page, count=1)
     return page
 
 
 def main() -> None:
-    """Measure the missing experiments, saving after each. Rules are compared on the first seed."""
+    """Measure the missing experiments, saving after each. Only forged replies get every seed."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--seeds", nargs="+", type=int, default=(1, 2, 3))
     seeds = parser.parse_args().seeds
     skewed = ["Dirichlet(0.1)"]
     keys = grid(seed=seeds, dataset=DATASETS, partition=skewed, attack=["backdoor"], defense=ROUNDS)
+    keys += grid(
+        seed=seeds[:1],
+        dataset=DATASETS,
+        partition=skewed,
+        attack=["poisoned file"],
+        defense=FILE_DEFENSES,
+    )
     attacks = ("none", "collude")
     keys += grid(
         seed=seeds[:1], dataset=DATASETS, partition=PARTITIONS, attack=attacks, defense=RULES

@@ -2,8 +2,8 @@
 
 An anchored teacher (:mod:`fedkd.models.training.anchored_teacher`) departs from the student f by
 about its client's share of a Newton step on the pooled loss. The changes p_k − f therefore cancel
-near where the pooled gradient is zero, whatever the partition. Compare DANE (Shamir et al.,
-2014) and federated functional gradient boosting (Shen et al., 2022).
+near where the pooled gradient is zero, whatever the partition. ``docs/methods/anchored.md`` has the
+equations and related work.
 
 All probabilities here are softened by the rounds' temperature.
 """
@@ -29,6 +29,9 @@ MAX_NORM_PER_SHARE = 0.5
 MIN_CLIENTS_TO_CLIP = 3  # Of two clients that disagree, either could be the dishonest one.
 CLIP_FACTOR = 1.5  # times the median norm; see benchmarks/reports/clipping.md
 MIN_CLIP_NORM = 0.05  # If most clients have nothing left to teach, the others must not be silenced.
+# The least allowance of `GainLimit`. 2 lets more of a backdoor through, and less slows sharp rules
+# down; see benchmarks/reports/adversaries.md.
+MIN_GAIN_PER_SHARE = 1.5
 _MAX_NAMES = 3
 _TINY = 1e-300
 
@@ -102,11 +105,65 @@ def clipping_norm(norms: Iterable[float]) -> float:
     return max(CLIP_FACTOR * median_low(norms), MIN_CLIP_NORM)
 
 
+class GainLimit:
+    """Limits the factor by which one client raises a probability, unless others corroborate it.
+
+    A backdoor needs a large factor on a few queries, which a limit on the root mean square allows.
+    So does a sharp rule of a table, but several clients then ask for it. For each query and class,
+    let s be the share of the client with the largest change, and o the sum of the others' changes.
+    The combined change may raise the student's probability f by at most::
+
+        max(0, r s f + o + max(0, o)),    r = max(1.5, ln num_classes)
+
+    That client thus adds its own allowance r s f, and can match what the others add. With more
+    classes, fewer clients have each, and they raise smaller probabilities, so r grows.
+
+    Args:
+        anchor: The student's probabilities f, shape (num_queries, num_classes).
+
+    Example:
+        >>> limit = GainLimit(np.array([[0.2, 0.8], [0.2, 0.8]]))
+        >>> a, b = np.array([[0.4, -0.4], [0.4, -0.4]]), np.array([[0.0, 0.0], [0.3, -0.3]])
+        >>> limit.add(a, share=0.5)
+        >>> limit.add(b, share=0.5)
+        >>> limit.apply(a + b).round(2).tolist()  # Only the second query is corroborated.
+        [[0.15, -0.15], [0.7, -0.7]]
+    """
+
+    def __init__(self, anchor: Float64Array) -> None:
+        self._anchor = anchor
+        self._sum = np.zeros_like(anchor)
+        self._largest = np.zeros_like(anchor)
+        self._share = np.zeros_like(anchor)  # of the client with the largest change
+
+    def add(self, change: Float64Array, share: float, *, is_trusted: bool = False) -> None:
+        """Record a party's p − f, shaped like the anchor. A trusted party only corroborates."""
+        self._sum += change
+        if not is_trusted:
+            self._share[change > self._largest] = share
+            np.maximum(self._largest, change, out=self._largest)
+
+    def apply(self, combined: Float64Array) -> Float64Array:
+        """Limit the combination of the recorded changes, shape (num_queries, num_classes).
+
+        Where a query's gains are cut, its losses shrink to match, so that its row still sums to 0.
+        """
+        rate = max(MIN_GAIN_PER_SHARE, math.log(self._anchor.shape[1]))
+        others = self._sum - self._largest
+        limit = rate * self._share * self._anchor + others + others.clip(min=0)
+        gains = np.minimum(combined, limit).clip(min=0)
+        losses = np.maximum(-combined, 0)
+        gained = gains.sum(axis=1, keepdims=True)
+        lost = losses.sum(axis=1, keepdims=True)
+        return np.asarray(gains - losses * np.minimum(1, gained / lost.clip(_TINY)))
+
+
 def clip_to_median(change: FloatArray) -> Float64Array:
     """Limit the change of each query's logits to the median norm over the queries.
 
     A backdoor moves a few queries far, whereas honest teachers move most of them a little. Momentum
-    that repeats only the clipped change therefore does little for the former.
+    that repeats only the clipped change therefore does little for the former. This is the
+    weaker safeguard for rounds in which :class:`GainLimit` cannot act.
 
     Args:
         change: The difference of two students' logits, shape (num_queries, num_classes).
@@ -138,8 +195,8 @@ def bound_change(anchor: FloatArray, change: FloatArray, share: float) -> Float6
     """Limit what one client can do to each query, in proportion to its share of the data.
 
     No probability moves by more than a factor of 1 + 5 ``share``, and the L1 norm of a query's
-    change is at most ``share`` / 2. That stops a backdoor, which needs a large change on a few
-    queries. It also slows honest clients down wherever the student is confidently wrong.
+    change is at most ``share`` / 2. Unlike :class:`GainLimit`, this holds for each of several
+    colluders. It also slows honest clients down wherever the student is confidently wrong.
 
     Args:
         anchor: The student's probabilities f, shape (num_samples, num_classes).

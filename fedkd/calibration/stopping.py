@@ -1,4 +1,4 @@
-"""Decide from the held-out loss whether the rounds go on, and with how large a step."""
+"""Decide from the blend loss whether the rounds go on, and with how large a step."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ class EarlyStopping:
         """Record a round.
 
         Args:
-            gain: The previous student's held-out loss minus this one's, in nats per sample.
+            gain: The previous student's blend loss minus this one's, in nats per sample.
             negligible: A smaller gain is not worth a round. It is 0 if too few samples are held out
                 to measure so small a one.
             error: The standard error of ``gain``, if only a sample of the clients validates.

@@ -173,7 +173,7 @@ class ValidationSums:
 
     @property
     def loss(self) -> float:
-        """The negative log marginal likelihood of the blends per held-out sample, in nats.
+        """The *blend loss*: the blends' negative log marginal likelihood, in nats per sample.
 
         Unlike the grid's minimum, it does not reward a student for giving more blends to try.
         """

@@ -33,7 +33,7 @@ class Round:
 
     Attributes:
         student: The student after this round.
-        loss: The student's held-out :attr:`~fedkd.calibration.validation.ValidationSums.loss`, or
+        loss: Its blend loss (:attr:`~fedkd.calibration.validation.ValidationSums.loss`), or
             None if no client validated it.
         teachers: The kind of teachers that predicted, or "none" for the statistics alone.
         scales: The weights of its blend with student 0, or None if no client validated it.
@@ -56,7 +56,7 @@ class Selection:
     Attributes:
         best: Index of the student to keep.
         scales: The weights of its logits and of student 0's.
-        loss: The mean held-out loss of the students that the folds kept, in nats.
+        loss: The mean blend loss of the students that the folds kept, in nats.
         gains: By how much each round up to the kept one lowered the folds' loss, on average.
     """
 

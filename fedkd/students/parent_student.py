@@ -124,7 +124,7 @@ class Parent:
             sentences.append(compare_models(before, test_probs, labels, groups))
         elif rounds and rounds.history and rounds.history[rounds.best].loss is not None:
             sentences.append(
-                "On held-out samples that neither trained on, the rounds took the loss from "
+                "On held-out samples that neither trained on, the rounds took the blend loss from "
                 f"{rounds.history[0].loss:.3f} (a distilled copy of it) to "
                 f"{rounds.history[rounds.best].loss:.3f}."
             )

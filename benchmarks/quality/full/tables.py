@@ -277,15 +277,23 @@ def _leakage(_: Results) -> str:
 
 def _backdoors(_: Results) -> str:
     stored = read_results(RESULTS.with_name("adversaries.json"))
-    records = [record for record in stored if record["attack"] == "backdoor"]
     datasets = {"ag_news": "AG News", "banking77": "Banking77"}
 
-    def success(defense: str, dataset: str) -> str:
-        runs = [r for r in records if (r["defense"], r["dataset"]) == (defense, dataset)]
+    def success(attack: str, defense: str, dataset: str) -> str:
+        case = {"attack": attack, "defense": defense, "dataset": dataset}
+        runs = [record for record in stored if case.items() <= record.items()]
         return _with_seeds(f"{fmean(run['success'] for run in runs):.2f}", len(runs))
 
-    defenses = ("default rounds", "bounded rounds", "one round")
-    lines = [[defense, *(success(defense, name) for name in datasets)] for defense in defenses]
+    rounds = ("default rounds", "bounded rounds")
+    attacks = {
+        "backdoor": ("Forged replies", (*rounds, "one round")),
+        "poisoned file": ("Poisoned file", (*rounds, "pooled logistic regression")),
+    }
+    lines = [
+        [f"{title}, {defense}", *(success(attack, defense, name) for name in datasets)]
+        for attack, (title, defenses) in attacks.items()
+        for defense in defenses
+    ]
     return _table(["Backdoor success", *datasets.values()], lines)
 
 

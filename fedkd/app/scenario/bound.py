@@ -7,9 +7,9 @@ from fedkd.errors import ScenarioError
 from fedkd.federation.multi_round import BoundedRounds
 
 TRADE_OFF = (
-    "Without the bound, one dishonest site can plant a backdoor, which worked on over half of the "
-    "test texts in our benchmark. The bound stopped it, but slows learning, which can cost "
-    "accuracy with skewed sites. Simulate both to see what it costs on your data."
+    "Without the bound, a backdoor in one site's replies is only weakened, and not at all with two "
+    "sites. The bound is stricter, although a poisoned file still partly works. It slows learning, "
+    "which can cost accuracy with skewed sites. Simulate both to see what it costs on your data."
 )
 
 

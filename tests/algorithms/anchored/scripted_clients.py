@@ -2,14 +2,25 @@
 
 from __future__ import annotations
 
-from dataclasses import asdict
+from dataclasses import asdict, replace
 
 import numpy as np
 
 from fedkd.algorithms import softmax
 from fedkd.algorithms.anchored import TEACHING, VALIDATION
 from fedkd.calibration.validation import SCALES, ValidationSums
-from tests.memory_federation import MemoryClient, as_sent
+from fedkd.federation.algorithm import Part
+from tests.memory_federation import MemoryClient, MemoryFederation, as_sent
+
+
+class MaskedFederation(MemoryFederation):
+    """Gives the server only the sum of each step's replies, as secure aggregation does."""
+
+    def sum(self, name, index, among=None):
+        total = super().sum(name, index, among)
+        replies = [part.arrays for part in total.parts]
+        arrays = {key: sum(reply[key] for reply in replies) for key in replies[0]}
+        return replace(total, parts=[Part(total.clients, arrays)])
 
 
 def distributions(seed: int, concentration: float = 0.3) -> np.ndarray:

@@ -97,7 +97,7 @@ def _anchored_section(results: Sequence[SeedResult], metric: str) -> str:
     """Show each seed's rounds, since validation stops them at different points."""
     runs = [result for result in results if result.has_anchored_rounds]
     is_validated = any(result.has_validated_rounds for result in results)
-    columns: Columns = {"held-out loss": lambda r: r["held_out_loss"]} if is_validated else {}
+    columns: Columns = {"blend loss": lambda r: r["held_out_loss"]} if is_validated else {}
     if any(record["students"] for run in runs for record in run.rounds):
         columns = {**columns, f"test {metric}": lambda r: _student_score(r, metric)}
     rows = [

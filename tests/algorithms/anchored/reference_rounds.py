@@ -1,0 +1,94 @@
+"""The server's side of default anchored rounds, in NumPy and without fedkd.
+
+These are the equations of docs/methods/anchored.md. A new rule for the default rounds enters this
+file first, and ``test_reference.py`` then holds the product to it.
+
+All clients reply, and each student fits its targets exactly. A student is therefore just its logits
+on the queries, shape (num_queries, num_classes). The final blend and its intercepts are left out.
+"""
+
+from statistics import median_low
+
+import numpy as np
+from scipy.special import log_softmax, logsumexp, softmax
+
+TEMPERATURE = 2.0
+STEP_SIZE = 0.5
+MOMENTUM = 0.5
+SCALES = np.linspace(0, 1.8, 13)
+
+
+def blend_loss(logits, first, labels):
+    """Return the negative log marginal likelihood of a · logits + b · first, per sample."""
+    grid = [(a, b) for a in SCALES for b in SCALES if a or b]
+    log_prior = log_softmax([-(((a + b - 1) / 0.25) ** 2) / 2 for a, b in grid])
+    rows = np.arange(len(labels))
+    losses = [-log_softmax(a * logits + b * first, axis=1)[rows, labels] for a, b in grid]
+    return -logsumexp(log_prior - np.minimum(losses, 10).sum(axis=1)) / len(labels)
+
+
+def clip(updates, shares):
+    """Clip updates, (num_clients, num_queries, num_classes), to 1.5 times the median norm."""
+    norms = np.sqrt(np.square(updates).sum(axis=2).mean(axis=1)) / shares
+    limit = max(1.5 * median_low(norms), 0.05)
+    return updates * np.minimum(1, limit / norms)[:, None, None]
+
+
+def limited_sum(anchor, updates, shares):
+    """Add up the updates, and limit each gain by what all but its largest contributor add."""
+    total = updates.sum(axis=0)
+    others = total - updates.max(axis=0)
+    share = np.maximum(shares, 1 / len(shares))[updates.argmax(axis=0)]
+    allowance = max(1.5, np.log(anchor.shape[1])) * share * anchor
+    gains = np.clip(total, 0, np.maximum(0, allowance + others + np.maximum(0, others)))
+    losses = np.maximum(0, -total)
+    return gains - losses * gains.sum(axis=1, keepdims=True) / losses.sum(axis=1, keepdims=True)
+
+
+def clip_queries(difference):
+    """Center each query's change of logits, and limit its norm to the median over the queries."""
+    centered = difference - difference.mean(axis=1, keepdims=True)
+    norms = np.linalg.norm(centered, axis=1, keepdims=True)
+    return centered * np.minimum(1, np.median(norms) / norms)
+
+
+def anchored_rounds(first, teach, sizes, class_sizes, rows, labels, *, is_masked, max_rounds=5):
+    """Return all students, their blend losses and the index of the best.
+
+    Args:
+        first: Student 0.
+        teach: Maps the round and the anchor to each client's probabilities at the temperature,
+            shape (num_clients, num_queries, num_classes).
+        sizes: The number of samples of each client.
+        class_sizes: The number of samples of each class.
+        rows: The queries that stand in for the clients' held-out samples.
+        labels: Their labels.
+        is_masked: Whether secure aggregation hides all but the sum of the replies.
+        max_rounds: The largest number of rounds.
+    """
+    shares = sizes / sizes.sum()
+    can_compare = len(sizes) >= 3 and not is_masked
+    smallest_group = min(0.05, shares.min(), class_sizes.min() / class_sizes.sum())
+    is_measurable = smallest_group * len(labels) >= 20
+    students = [first]
+    losses = [blend_loss(first[rows], first[rows], labels)]
+    best = num_setbacks = num_stalled = gain = 0
+    while len(students) <= max_rounds and num_stalled < 2:
+        anchor = softmax(students[-1] / TEMPERATURE, axis=1)
+        updates = teach(len(students), anchor) - anchor
+        update = limited_sum(anchor, clip(updates, shares), shares) if can_compare else sum(updates)
+        targets = np.maximum(anchor + STEP_SIZE / (1 + num_setbacks) * update, 0.2 * anchor)
+        logits = TEMPERATURE * np.log(targets)
+        if gain > 0:
+            difference = students[-1] - students[-2]
+            logits += MOMENTUM * (difference if can_compare else clip_queries(difference))
+        students.append(log_softmax(logits, axis=1))
+        losses.append(blend_loss(students[-1][rows], first[rows], labels))
+
+        if losses[best] - losses[-1] > (0 if best else 1 / len(labels)):
+            best = len(students) - 1
+        gain = losses[-2] - losses[-1]
+        negligible = is_measurable * min(0.01 * losses[-1], 0.05 * smallest_group)
+        num_setbacks += gain < 0
+        num_stalled = 0 if gain > negligible else num_stalled + (2 if abs(gain) < negligible else 1)
+    return students, losses, best
