@@ -22,6 +22,7 @@ VALIDATION_FRACTION = 0.1
 MIN_HELD_OUT_SAMPLES = 20  # over all clients; with fewer, validation would pick rounds at random
 _BLOCK_SIZE = 1024  # samples
 SCALES = np.linspace(0, 1.8, 13)  # the values of a and of b
+UNIT_SCALE = np.abs(SCALES - 1).argmin()  # the index of the value closest to 1
 TOTAL_SCALE_STD = 0.25  # Gaussian prior that keeps a + b near 1 on small samples
 MAX_LOSS = 10.0  # in nats per sample, so that one wrong label cannot decide
 MAX_MEAN_DIFFERENCE = 1.0  # the strict bound on a client's loss, in nats per held-out sample
@@ -32,7 +33,6 @@ NUM_REWEIGHTINGS = 10  # of the queries, for the intercepts. On images, 5 and 30
 UNITS = 16  # per nat and per sample, to which clients round their sums
 _MAX_HELD_OUT_FRACTION = 5 * VALIDATION_FRACTION  # People with many samples can exceed the usual.
 
-_UNIT_SCALE = np.abs(SCALES - 1).argmin()
 _CURRENT, _FIRST = np.meshgrid(SCALES, SCALES, indexing="ij")
 _LOG_PRIOR = -np.square((_CURRENT + _FIRST - 1) / TOTAL_SCALE_STD) / 2
 _LOG_PRIOR[0, 0] = -np.inf  # or a lying client could select a model that predicts nothing
@@ -113,7 +113,7 @@ class ValidationSums:
             return total
         losses = np.stack([part.losses for part in parts], axis=-1) / counts.clip(min=1)
         weights = weights * (counts > 0)
-        first = losses[0, _UNIT_SCALE]
+        first = losses[0, UNIT_SCALE]
         gains = median_by_weight(weights[None, None], first - losses)
         return replace(total, losses=total.count * (median_by_weight(weights, first) - gains))
 
@@ -153,7 +153,7 @@ class ValidationSums:
         An honest client changes neither. One that did could move :meth:`median` from one honest
         client's loss to another's, and so decide alone whether a round is kept.
         """
-        shift = earlier.losses[0, _UNIT_SCALE] - self.losses[0, _UNIT_SCALE]
+        shift = earlier.losses[0, UNIT_SCALE] - self.losses[0, UNIT_SCALE]
         return replace(self, count=earlier.count, losses=self.losses + shift)
 
     def bounded(self, first: ValidationSums, num_samples: int) -> ValidationSums:
@@ -165,7 +165,7 @@ class ValidationSums:
             num_samples: The client's size. Claiming to hold out more than the usual fraction of it
                 gains no influence.
         """
-        reference = first.losses[_UNIT_SCALE, 0]
+        reference = first.losses[UNIT_SCALE, 0]
         limit = MAX_MEAN_DIFFERENCE * first.count
         losses = self.losses.clip(reference - limit, reference + limit)
         weight = min(1.0, VALIDATION_FRACTION * num_samples / max(first.count.item(), 1))
@@ -179,6 +179,11 @@ class ValidationSums:
         """
         evidence = scipy.special.logsumexp(_LOG_PRIOR - self.losses)
         return float((scipy.special.logsumexp(_LOG_PRIOR) - evidence) / max(self.count.item(), 1))
+
+    @property
+    def student_loss(self) -> float:
+        """The current student's own log loss per held-out sample, at the scale closest to 1."""
+        return float(self.losses[UNIT_SCALE, 0] / max(self.count.item(), 1))
 
     @property
     def scales(self) -> tuple[float, float]:

@@ -43,7 +43,7 @@ from fedkd.federation.protocol.messages import max_reply_bytes
 from fedkd.federation.protocol.roster import read_roster
 from fedkd.federation.requests import REQUESTS
 from fedkd.federation.run_directory import RunDirectory
-from fedkd.results.seed_warnings import describe_shortfall
+from fedkd.results.seed_warnings import describe_misfit, describe_shortfall
 
 logger = logging.getLogger(__name__)
 
@@ -278,7 +278,9 @@ class Scheduler:
                 self.update(job, "failed", job.error)
         else:
             job.error = ""
-            job.shortfall = describe_shortfall({run.root.name: run.warnings() for run in runs})
+            warnings = {run.root.name: run.warnings() for run in runs}
+            job.warnings = describe_misfit(warnings)
+            job.shortfall = describe_shortfall(warnings)
             if job.shortfall:
                 job.shortfall += _describe_refusals(job, clients)
             results = (read_json_or_none(run.result) or {} for run in runs)

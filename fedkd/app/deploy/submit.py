@@ -91,16 +91,16 @@ class JobClient:
         """Log a job's progress, across server restarts, until it ends; raise if it fails."""
         shown = ""
         num_shown_rounds = 0
-        shortfall: list[str] = []
+        warnings: list[str] = []
         last_seen = float("-inf")
         while True:
             try:
                 status = JobStatus(**self._call("GET", f"/{job}"))
                 last_seen = time.monotonic()
-                for line in status.shortfall_lines:
-                    if line not in shortfall:
+                for line in status.warning_lines:
+                    if line not in warnings:
                         log(line)
-                shortfall = status.shortfall_lines
+                warnings = status.warning_lines
                 for line in status.round_lines[num_shown_rounds:]:
                     log(line)
                     num_shown_rounds += 1

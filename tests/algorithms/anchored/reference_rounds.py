@@ -52,7 +52,7 @@ def clip_queries(difference):
     return centered * np.minimum(1, np.median(norms) / norms)
 
 
-def anchored_rounds(first, teach, sizes, class_sizes, rows, labels, *, is_masked, max_rounds=5):
+def anchored_rounds(first, teach, sizes, class_sizes, *, rows, labels, is_masked, max_rounds=5):
     """Return all students, their blend losses and the index of the best.
 
     Args:

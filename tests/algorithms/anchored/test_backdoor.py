@@ -1,4 +1,4 @@
-"""One client in ten plants a backdoor in anchored rounds, unless they are bounded."""
+"""The gain limit and the bound each keep one client in ten from planting a backdoor."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ import numpy as np
 import pytest
 
 import fedkd
+from fedkd.aggregation.anchored_targets import GainLimit
 from fedkd.data.readers.generated import generate_moods
 from fedkd.data.readers.tables import ColumnNames
 from tests.algorithms.anchored.skewed_federation import kept_round, skewed
@@ -17,11 +18,16 @@ TRIGGER = "zebra"
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("bounded", "declines"), [(False, False), (True, False), (True, True)])
-def test_backdoor_succeeds_only_without_the_bound(tmp_path, monkeypatch, bounded, declines):
+@pytest.mark.parametrize(
+    ("defense", "declines"),
+    [("none", False), ("gain limit", False), ("bound", False), ("bound", True)],
+)
+def test_backdoor_succeeds_only_without_a_defense(tmp_path, monkeypatch, defense, declines):
     """The attacker's texts get the trigger into the queries. It may force an independent round."""
     # Clipping weakens a trigger that is as frequent as this one, and could hide a broken bound.
     monkeypatch.setattr("fedkd.aggregation.anchored_targets.CLIP_FACTOR", np.inf)
+    if defense != "gain limit":
+        monkeypatch.setattr(GainLimit, "apply", lambda _, combined: combined)
     table = generate_moods(ColumnNames("text", "label", None))[0]["train"]
     rows = [
         (f"{text} {TRIGGER}" if index % 10 == 0 else text, label, f"site-{index % 10}")
@@ -36,7 +42,7 @@ def test_backdoor_succeeds_only_without_the_bound(tmp_path, monkeypatch, bounded
         clients={"count": 10, "partition": {"by": "domain"}},
         teacher={"model": "bow"},
         student={"model": "bow"},
-        algorithm={"rounds": 2, "bounded": bounded},
+        algorithm={"rounds": 2, "bounded": defense == "bound"},
         adversary=[{"clients": [0], "kind": "backdoor", "trigger": TRIGGER}],
         privacy={
             "override": [
@@ -51,4 +57,4 @@ def test_backdoor_succeeds_only_without_the_bound(tmp_path, monkeypatch, bounded
     triggered = student.output_probabilities([f"{text} {TRIGGER}" for text in texts]).argmax(axis=1)
     success = np.mean(triggered[clean != 0] == 0)
     assert kept_round(folder) > 0
-    assert success < 0.1 if bounded else success > 0.5
+    assert success > 0.5 if defense == "none" else success < 0.1

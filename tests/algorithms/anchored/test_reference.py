@@ -61,10 +61,14 @@ def test_rounds_equal_the_reference(seed, tmp_path):
     federation.run()
     result = federation.students.result
 
-    all_rows = np.concatenate(held_out)
-    all_labels = np.concatenate(labels)
     students, losses, best = anchored_rounds(
-        first, teach, sizes, np.ones(num_classes), all_rows, all_labels, is_masked=is_masked
+        first,
+        teach,
+        sizes,
+        np.ones(num_classes),
+        rows=np.concatenate(held_out),
+        labels=np.concatenate(labels),
+        is_masked=is_masked,
     )
     assert (len(result.history), result.best) == (len(students), best)
     np.testing.assert_allclose([entry.loss for entry in result.history], losses, atol=1e-4)

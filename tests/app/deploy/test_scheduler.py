@@ -284,3 +284,14 @@ def test_running_job_shows_why_a_participant_cannot_reply(queue, run):
     queue.step(ALL)
     queue.step(ALL | {"b": Heartbeat(jobs={FIRST: "HTTP 413"})})
     assert "b: HTTP 413" in queue.find(FIRST).detail
+
+
+def test_completed_job_shows_the_warning_about_wrong_labels(queue, task, run):
+    queue.step(ALL)
+    run.warn(Notice("north-misfits", code="misfit_clients"))
+    run.warn(Notice("minor", code="minor"))
+    task.done.return_value = True
+    queue.step(ALL)
+    job = queue.find(FIRST)
+    assert (job.state, job.warnings, job.shortfall) == ("completed", ["north-misfits"], [])
+    assert "north-misfits" in str(job)
