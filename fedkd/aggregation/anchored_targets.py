@@ -113,21 +113,21 @@ class GainLimit:
     let s be the share of the client with the largest change, and o the sum of the others' changes.
     The combined change may raise the student's probability f by at most::
 
-        max(0, r s f + o + max(0, o)),    r = max(1.5, ln num_classes)
+        max(0, r s f + o + max(0, o)),    r = max(1.5, −ln π)
 
-    That client thus adds its own allowance r s f, and can match what the others add. With more
-    classes, fewer clients have each, and they raise smaller probabilities, so r grows.
+    That client thus adds its own allowance r s f, and can match what the others add. π is the
+    mean of f over the queries. A rare class gets a larger r, since few clients can corroborate it.
 
     Args:
         anchor: The student's probabilities f, shape (num_queries, num_classes).
 
     Example:
-        >>> limit = GainLimit(np.array([[0.2, 0.8], [0.2, 0.8]]))
+        >>> limit = GainLimit(np.array([[0.4, 0.6], [0.4, 0.6]]))
         >>> a, b = np.array([[0.4, -0.4], [0.4, -0.4]]), np.array([[0.0, 0.0], [0.3, -0.3]])
         >>> limit.add(a, share=0.5)
         >>> limit.add(b, share=0.5)
         >>> limit.apply(a + b).round(2).tolist()  # Only the second query is corroborated.
-        [[0.15, -0.15], [0.7, -0.7]]
+        [[0.3, -0.3], [0.7, -0.7]]
     """
 
     def __init__(self, anchor: Float64Array) -> None:
@@ -148,7 +148,7 @@ class GainLimit:
 
         Where a query's gains are cut, its losses shrink to match, so that its row still sums to 0.
         """
-        rate = max(MIN_GAIN_PER_SHARE, math.log(self._anchor.shape[1]))
+        rate = np.maximum(MIN_GAIN_PER_SHARE, -np.log(self._anchor.mean(axis=0).clip(_TINY)))
         others = self._sum - self._largest
         limit = rate * self._share * self._anchor + others + others.clip(min=0)
         gains = np.minimum(combined, limit).clip(min=0)

@@ -39,7 +39,7 @@ def limited_sum(anchor, updates, shares):
     total = updates.sum(axis=0)
     others = total - updates.max(axis=0)
     share = np.maximum(shares, 1 / len(shares))[updates.argmax(axis=0)]
-    allowance = max(1.5, np.log(anchor.shape[1])) * share * anchor
+    allowance = np.maximum(1.5, -np.log(anchor.mean(axis=0))) * share * anchor
     gains = np.clip(total, 0, np.maximum(0, allowance + others + np.maximum(0, others)))
     losses = np.maximum(0, -total)
     return gains - losses * gains.sum(axis=1, keepdims=True) / losses.sum(axis=1, keepdims=True)

@@ -37,20 +37,28 @@ def test_targets_of_many_extreme_teachers_are_positive_distributions():
 @pytest.mark.parametrize(
     ("other", "is_trusted", "expected"),
     [
-        (0.0, False, 0.015),  # alone: 1.5 × its share of 0.1 × the probability of 0.1
-        (0.05, False, 0.115),  # It may match the other party,
+        (0.0, False, 0.045),  # alone: 1.5 × its share of 0.1 × the probability of 0.3
+        (0.05, False, 0.145),  # It may match the other party,
         (0.39, False, 0.79),  # and is not limited if that adds nearly as much.
-        (-0.01, False, 0.005),  # It cannot first cancel an objection,
+        (-0.01, False, 0.035),  # It cannot first cancel an objection,
         (-0.05, False, 0.0),
-        (0.85, True, 1.25),  # and the server's own gain is never the one that is limited.
+        (0.65, True, 1.05),  # and the server's own gain is never the one that is limited.
     ],
 )
 def test_gain_of_one_client_is_limited_unless_others_corroborate_it(other, is_trusted, expected):
     direction = np.array([[1.0, -1.0]])
-    limit = GainLimit(np.array([[0.1, 0.9]]))
+    limit = GainLimit(np.array([[0.3, 0.7]]))
     limit.add(0.4 * direction, share=0.1)
     limit.add(other * direction, share=0.2, is_trusted=is_trusted)
     np.testing.assert_allclose(limit.apply((0.4 + other) * direction), expected * direction)
+
+
+def test_rare_class_has_a_larger_allowance():
+    rare = np.exp(-4)
+    change = np.array([[0.4, -0.4]])
+    limit = GainLimit(np.array([[rare, 1 - rare]]))
+    limit.add(change, share=0.1)
+    np.testing.assert_allclose(limit.apply(change), 4 * 0.1 * rare * np.array([[1, -1]]))
 
 
 @pytest.mark.parametrize("share", [0.01, 0.1, 1.0])
