@@ -65,7 +65,6 @@ TESTS_OF_CHARTS = (
     "tests/distillation/test_personalize.py",
     "tests/app/baselines/test_client_models.py",
     "tests/app/baselines/test_site_warnings.py",
-    "tests/end_to_end/test_small_tables.py",
     "tests/end_to_end/test_rounds.py",
     "tests/end_to_end/test_without_test_set.py",
     "tests/topics/test_report.py",

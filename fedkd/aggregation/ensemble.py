@@ -95,7 +95,6 @@ class Ensemble(ABC):
             its declared arrays, and the standard deviation of their DP noise as "_stddev".
         soft_labels: The result of anchored rounds, shape (num_samples, num_classes), if any. Every
             teacher is then read as predicting these, so that any method can distill them.
-        is_calibrated: Whether a student should match those, instead of the class frequencies.
         is_validated: Whether the clients' labels have checked the confidence of those.
     """
 
@@ -118,7 +117,6 @@ class Ensemble(ABC):
     is_stratified: bool = False
     statistics: dict[str, dict[str, Float64Array]] = field(default_factory=dict)
     soft_labels: Float32Array | None = None
-    is_calibrated: bool = True
     is_validated: bool = True
 
     @property

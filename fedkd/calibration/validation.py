@@ -19,7 +19,7 @@ from fedkd.columns.cells import row_blocks
 from fedkd.errors import ReleaseError
 
 VALIDATION_FRACTION = 0.1
-MIN_HELD_OUT_SAMPLES = 20  # over all clients; with fewer, validation would pick rounds at random
+MIN_HELD_OUT_SAMPLES = 20  # of a group, or of sampled clients, to measure a small gain
 _BLOCK_SIZE = 1024  # samples
 SCALES = np.linspace(0, 1.8, 13)  # the values of a and of b
 UNIT_SCALE = np.abs(SCALES - 1).argmin()  # the index of the value closest to 1
@@ -266,9 +266,3 @@ class ValidationSums:
         prior = np.maximum(self.observed, 0.5) * correction
         probs = softmax(blend(current, first, scales))
         return match_prior(probs, prior, weights, prior_variance=(noise / max(size, 1)) ** 2)
-
-
-def can_validate(num_samples: int, num_folds: int | None = None) -> bool:
-    """Return whether clients with this total, or any folds of it, hold out enough to judge."""
-    num_train = num_samples - num_samples / num_folds if num_folds else num_samples
-    return VALIDATION_FRACTION * num_train >= MIN_HELD_OUT_SAMPLES

@@ -152,8 +152,7 @@ class Method(BaseConfig):
         "auto",
         description="Whether to fit the student's temperature and intercepts to what the clients' "
         "validation selected. Without validation, the intercepts match the pooled class "
-        "frequencies, and the student keeps the teachers' confidence, except that those of a very "
-        "small table are blended with the generator's classifier.",
+        "frequencies, and the student keeps the teachers' confidence.",
     )
     display_name: str | None = Field(
         None, description="Name of this method in results. By default, derived from its settings."

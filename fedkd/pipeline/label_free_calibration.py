@@ -163,7 +163,7 @@ def fit_calibration(
         keep_temperature: Whether to fit only intercepts in any case.
     """
     predictions = population.predictions
-    if predictions.soft_labels is not None and predictions.is_calibrated and not keep_temperature:
+    if predictions.soft_labels is not None and not keep_temperature:
         fitted = fit_to_labels(probs, predictions.soft_labels[population.rows])
         if not predictions.is_validated:
             return replace(fitted, prior_source="estimated", temperature_source="none")

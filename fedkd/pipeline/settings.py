@@ -20,8 +20,6 @@ class PipelineSettings:
         spaces: The classes and ground cost of each method, by its key.
         has_teachers: Whether the predictions come from teachers, and not from the generator alone.
         positive: Index of the positive class, or None to derive it from the class frequencies.
-        may_shrink: Whether the teachers of a small federation are blended with the generator.
-        num_folds: The number of folds that cross-validate the run, if any.
         skips_validation: Whether any rounds run without the clients' held-out loss.
     """
 
@@ -30,6 +28,4 @@ class PipelineSettings:
     spaces: Mapping[str, LabelSpace]
     has_teachers: bool = True
     positive: int | None = None
-    may_shrink: bool = False
-    num_folds: int | None = None
     skips_validation: bool = False

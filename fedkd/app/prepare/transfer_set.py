@@ -13,7 +13,6 @@ from fedkd.app.prepare.forecast.privacy_units import seeds_per_budget
 from fedkd.app.scenario.choices.top_up import obstacle_to_top_up
 from fedkd.app.scenario.config import Scenario
 from fedkd.app.scenario.generators import IMAGE_ADVICE, choose_generator
-from fedkd.calibration.validation import can_validate
 from fedkd.data.config import TOP_UP_SIZE
 from fedkd.data.federated_data import FederatedData, PublicSets
 from fedkd.data.samples import Samples, concat_datasets
@@ -78,15 +77,8 @@ def _append(data: _Data, augmented: Inputs) -> _Data:
 def _num_usable(scenario: Scenario, data: FederatedData, augmented: Inputs) -> int:
     """Return how many samples of a top-up the simulated clients' sizes and quotas allow.
 
-    A default must not make a client refuse a run that it would otherwise serve. Clients that are
-    too small for rounds get none, since a student would only copy their teachers' overconfidence.
+    A default must not make a client refuse a run that it would otherwise serve.
     """
-    size = sum(len(client.train) for client in data.clients)
-    needs_validation = (
-        scenario.plan.algorithm.validates_student and not scenario.plan.skips_validation
-    )
-    if needs_validation and not can_validate(size, scenario.plan.num_folds):
-        return 0
     policies = [scenario.plan.privacy.for_client(i, c.name) for i, c in enumerate(data.clients)]
     limited = {i: p for i, p in enumerate(policies) if p.max_queries or p.max_bytes}
     if not limited:
