@@ -6,6 +6,9 @@ from dataclasses import dataclass
 
 PATIENCE = 2  # rounds in a row without a gain
 MOMENTUM = 0.5
+# The log prior odds that a round helps, in nats over all held-out samples. A dozen of those then
+# need clear evidence to end the rounds, while hundreds hardly notice it.
+EXPECTED_GAIN = 1.0
 
 
 @dataclass
@@ -45,7 +48,8 @@ class EarlyStopping:
         """Record a round.
 
         Args:
-            gain: The previous student's blend loss minus this one's, in nats per sample.
+            gain: The previous student's blend loss minus this one's, in nats per sample. It
+                includes ``EXPECTED_GAIN``.
             negligible: A smaller gain is not worth a round. It is 0 if too few samples are held out
                 to measure so small a one.
             error: The standard error of ``gain``, if only a sample of the clients validates.

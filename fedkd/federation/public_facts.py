@@ -7,7 +7,7 @@ sizes and the noise level. ``fedkd check`` uses the same functions to forecast a
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -15,16 +15,18 @@ from fedkd._utils.arrays import Float32Array
 from fedkd.data.samples import format_truncated
 from fedkd.data.types import to_inputs
 from fedkd.data.types.base import Inputs
-from fedkd.errors import PolicyError
+from fedkd.errors import Notice, PolicyError
 from fedkd.federation.plan import Plan
 from fedkd.federation.privacy.budget_split import BudgetSplit
 from fedkd.federation.privacy.config import PrivacyConfig
 from fedkd.federation.privacy.discrete_gaussian import NoiseShare
+from fedkd.federation.privacy.secure_aggregation.shared_noise import num_sharing
 from fedkd.federation.privacy.secure_aggregation.terms import plan_tolerance
 from fedkd.federation.releases.drawn_queries import Template
 from fedkd.federation.releases.public_features import frozen_features
 from fedkd.federation.schedule import Schedule
 from fedkd.generators import SENSITIVITY, PublicFacts
+from fedkd.generators.tables.kind import MAX_CENTER_NOISE, TableKind
 from fedkd.models.spec import ModelSpec
 
 
@@ -90,6 +92,42 @@ def choose_split(plan: Plan, schedule: Schedule, declining: Collection[str]) -> 
         return BudgetSplit(reason=f"{format_truncated(names)} decline the rounds", declining=names)
     num_rounds = len({step.round for step in schedule})
     return BudgetSplit(num_rounds, "no client declines the rounds", schedule.statistics_share)
+
+
+def check_statistics_noise(
+    plan: Plan, public: Inputs, num_classes: int, sizes: Mapping[str, int], *, can_share: bool
+) -> Notice | None:
+    """Return the reason not to request a table's statistics without DP, if they would be noise.
+
+    The queries then come from the schema. Only anchored rounds can do without the statistics, since
+    they learn as well from a student that knows nothing.
+
+    Args:
+        plan: A plan with a generator.
+        public: The public samples, of which only the schema counts.
+        num_classes: Number of classes.
+        sizes: The public training set size of each client that would send statistics.
+        can_share: Whether all of them would agree to share the noise of a masked sum.
+    """
+    is_optional = plan.generator is TableKind and plan.algorithm.validates_student
+    is_read = any(TableKind.statistic in method.requirements.statistics for method in plan.methods)
+    # The server's own statistics have little noise, and may describe classes that no client has.
+    if not (is_optional and plan.sampling) or is_read or plan.has_server_site:
+        return None
+    schema = Template.of(public).schema
+    assert schema is not None, "tables have a schema"
+    is_shared = can_share and plan.privacy.secure_aggregation
+    count = num_sharing(plan_tolerance(plan.privacy, len(sizes)), len(sizes)) if is_shared else 1
+    positive = {name: max(size, 1) for name, size in sizes.items()}
+    noise = TableKind(num_classes, schema).center_noise(positive, count)
+    if noise <= MAX_CENTER_NOISE:
+        return None
+    text = (
+        f"With {len(schema.model_columns):,} columns and {sum(sizes.values()):,} rows at "
+        f"{len(sizes)} clients, the statistics would be mostly noise. No client is asked for them, "
+        "and the queries are drawn from the schema."
+    )
+    return Notice(text, code="statistics_skipped", noise=noise)
 
 
 def public_facts(

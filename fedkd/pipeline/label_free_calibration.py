@@ -134,7 +134,7 @@ def add_class_prior(view: EnsembleT, clients: Ensemble, queries: Queries) -> Ens
         queries: The samples that they predict, and any generator.
     """
     generator = queries.generator
-    if generator is None or view.class_prior is not None:
+    if generator is None or not generator.has_classifier or view.class_prior is not None:
         return view
     prior, variance = generator.class_prior
     reported = reported_priors(clients)

@@ -31,7 +31,7 @@ from fedkd.generators.tables.copula import fit_copula
 from fedkd.generators.tables.gaps import MAX_GAP, largest_gap
 from fedkd.generators.tables.generator import SchemaGenerator, TableGenerator, TableLayout
 from fedkd.generators.tables.moments import FeatureSums, TableMoments, estimate_signal
-from fedkd.generators.tables.shares import FULL_WEIGHT_SIZE, SiteScales
+from fedkd.generators.tables.shares import FULL_WEIGHT_SIZE, SiteScales, divide_noise, summed_scales
 
 MAX_BINS = 48
 MIN_NOISY_BINS = 4
@@ -45,6 +45,9 @@ ROW_NOISE = 0.3  # without DP, relative to the norm of one row's counts
 # Without DP, these weigh a numeric column's half range and its square against a count.
 SUM_SCALE = 5
 MOMENT_SCALE = 1.5
+# Of `center_noise`. The queries would miss the real rows by more than the schema's do, so nobody is
+# asked for such statistics. benchmarks/reports/cohorts.md has runs on both sides.
+MAX_CENTER_NOISE = 1.0
 MAX_MOMENT_NOISE = 0.03  # in a covariance of two features in [-1, 1]
 
 
@@ -201,6 +204,22 @@ class TableKind(TableLayout):
         and second moments can get more; see :meth:`_stddevs`.
         """
         return self.unit * max(COUNT_NOISE, ROW_NOISE * math.sqrt(len(self.columns)))
+
+    def center_noise(self, sizes: Mapping[str, int], num_sharing: int = 1) -> float:
+        """Forecast how far the noise of statistics without DP moves the table's mean row.
+
+        The result is a Euclidean distance over all columns, in halves of a column's range. It grows
+        with the columns and classes, and falls with the square of a tiny site's size.
+
+        Args:
+            sizes: The public number of rows of each site.
+            num_sharing: How many of the sites together add the noise of one, in a masked sum.
+        """
+        num_rows = sum(sizes.values())
+        shares = divide_noise(sizes, num_sharing).values()
+        weight, scale = summed_scales(shares, num_rows, self.num_classes)
+        per_sum = scale * self.perturbation_stddev / (SUM_SCALE * self.unit)
+        return per_sum * math.sqrt(self.num_classes * len(self.columns)) / (weight * num_rows)
 
     def max_perturbation_stddev(self, name: str) -> float:
         """Allow for the widest gaps, and for the shift of the second moments."""
@@ -536,7 +555,8 @@ class TableKind(TableLayout):
 
     def build(self, parameters: Totals) -> TableGenerator:
         """Return the generator with parameters of the declared :attr:`parameter_shapes`."""
-        return TableGenerator(self, parameters)
+        is_from_schema = not (self.moments or parameters["class_counts"].any())
+        return (SchemaGenerator if is_from_schema else TableGenerator)(self, parameters)
 
 
 def _max_features(cells: ColumnPartition) -> int:

@@ -6,8 +6,9 @@ samples, the teacher minimizes::
     T² · mean over anchors of CE(f, teacher at T)  +  3 s · mean over its own samples of CE
 
 The first term, the anchor, stands in for the other clients' data. Its samples are the queries and,
-for a network at one of many clients, its own samples; see :func:`own_anchor_weight`. See
-:mod:`fedkd.aggregation.anchored_targets` for how the server combines the teachers.
+for a network at one of many clients, its own samples; see :func:`own_anchor_weight`. The
+labels of a small cohort weigh less; see :func:`label_weight`. For how the server combines the
+teachers, see :mod:`fedkd.aggregation.anchored_targets`.
 """
 
 from __future__ import annotations
@@ -41,6 +42,7 @@ from fedkd.models.training.minibatches import MinibatchLoop, train_without_noise
 from fedkd.models.training.trainer import LossFunction, predict_logits
 
 PRIVATE_WEIGHT = 3.0
+MIN_ANCHOR_BITS = 120  # See `label_weight`, and benchmarks/reports/cohorts.md for the trade-off.
 MAX_OWN_ANCHOR_WEIGHT = 0.15  # Twice as much slows the rounds; see benchmarks/reports/splitting.md
 PRIVATE_BATCH_FRACTION = 0.25
 REFINING_PRIVATE_FRACTION = 0.5  # Smaller steps need fewer queries to hold the teacher in place.
@@ -73,6 +75,20 @@ def anchored_schedule(
         min_steps = min_fine_tuning_steps(epoch_steps)
     num_steps = settings.max_steps or max(epoch_steps, min_steps)
     return num_steps, (max(1, settings.batch_size - num_private), num_private)
+
+
+def label_weight(share: float, num_samples: int, num_classes: int) -> float:
+    """Return the weight of the mean loss on a client's own samples, where the anchor has 1.
+
+    The anchor counts as much as a third of all clients' samples. In a small cohort, that is too
+    little to keep the teachers from memorizing theirs. So it counts as at least
+    ``MIN_ANCHOR_BITS`` of labels, just as a ridge penalty does not shrink with the data.
+
+    Example:
+        >>> [label_weight(0.25, num_samples, num_classes=2) for num_samples in (30, 500)]
+        [0.25, 0.75]
+    """
+    return min(PRIVATE_WEIGHT * share, num_samples * math.log2(num_classes) / MIN_ANCHOR_BITS)
 
 
 def own_anchor_weight(share: float) -> float:
@@ -189,7 +205,7 @@ class AnchoredTask:
         probs = np.concatenate([anchor, own])
         curvature = probs * (1 - probs) + DAMPING
         weights = curvature.copy()
-        weights[num_queries:] *= PRIVATE_WEIGHT * self.share * num_queries / len(own)
+        weights[num_queries:] *= label_weight(self.share, *own.shape) * num_queries / len(own)
 
         is_binary = own.shape[1] == 2  # The second step is then the negative of the first.
         columns = slice(1 if is_binary else None)
@@ -237,18 +253,18 @@ class AnchoredTask:
         offsets: Float64Array | None,
         private_fraction: float,
         own: float,
+        weight: float,
     ) -> LossFunction:
         """Return the objective for batches in which this fraction of the samples is private.
 
         ``anchor`` has the student's logits on the queries and then on the private samples, which
-        get the part ``own`` of its weight.
+        get the part ``own`` of its weight. Their labels get ``weight``.
         """
         counts = len(self.queries), len(self.labels)
         weights = np.repeat([(1 - own) / (1 - private_fraction), own / private_fraction], counts)
         targets = self.temperature**2 * weights[:, None] * softmax(anchor, self.temperature)
         soft_labels = torch.from_numpy(targets).float()
         labels = torch.from_numpy(np.pad(self.labels, (counts[0], 0), constant_values=NO_LABEL))
-        label_weight = PRIVATE_WEIGHT * self.share / private_fraction
         base = None if offsets is None else torch.from_numpy(offsets).float()
 
         def loss(logits: Tensor, indices: Tensor) -> Tensor:
@@ -257,7 +273,7 @@ class AnchoredTask:
             soft, hard = (take_rows(all_, indices, logits.device) for all_ in (soft_labels, labels))
             on_labels = functional.cross_entropy(logits, hard, reduction="sum") / len(logits)
             on_anchors = functional.cross_entropy(logits / self.temperature, soft)
-            return on_anchors + label_weight * on_labels
+            return on_anchors + weight / private_fraction * on_labels
 
         return loss
 
@@ -266,17 +282,18 @@ class AnchoredTask:
         model: Classifier,
         inputs: ModelInputs,
         settings: TrainableModel,
-        loss: Callable[[float, float], LossFunction],
+        loss: Callable[[float, float, float], LossFunction],
     ) -> bool:
         """Fit a linear model with L-BFGS, or return False if that does not apply."""
         if not (isinstance(settings, ShallowModel) and settings.uses_lbfgs):
             return False
         # The penalty pulls toward the student, as strongly as pooled training would toward zero.
-        # It restrains every direction, so an anchor on the private samples would only slow it down.
+        # It restrains every direction, so anchoring the private samples, or giving few labels less
+        # weight, would only slow it down.
         l2_strength = settings.l2_strength * len(inputs) * self.share / len(self.labels)
         max_steps = settings.max_steps or settings.anchored_iterations
         short = settings.model_copy(update={"max_steps": max_steps, "l2_strength": l2_strength})
-        full_batch = loss(len(self.labels) / len(inputs), 0.0)
+        full_batch = loss(len(self.labels) / len(inputs), 0.0, PRIVATE_WEIGHT * self.share)
         rows = np.arange(len(inputs))
         with torch.autocast("cpu", enabled=False):  # a line search needs precise losses
             return bool(fit_linear(model, inputs, full_batch, rows, short, val_loss_fn=float))
@@ -286,11 +303,13 @@ class AnchoredTask:
         model: Classifier,
         inputs: ModelInputs,
         settings: TrainableModel,
-        loss: Callable[[float, float], LossFunction],
+        loss: Callable[[float, float, float], LossFunction],
     ) -> None:
         """Take steps on batches that always mix queries and private samples in one proportion."""
         batches = self._batches(inputs, settings)
-        mixed = loss(float(np.mean(batches[0] >= len(self.queries))), own_anchor_weight(self.share))
+        private_fraction = float(np.mean(batches[0] >= len(self.queries)))
+        weight = label_weight(self.share, len(self.labels), model.num_classes)
+        mixed = loss(private_fraction, own_anchor_weight(self.share), weight)
         optimizer = MinibatchLoop(model, inputs, mixed, settings, np.arange(len(inputs))).optimizer
         if settings.has_rare_inputs and isinstance(model, DenseClassifier):
             optimizer.damp_rare_inputs(model.as_dense().layers[0].get_parameter("weight"))
