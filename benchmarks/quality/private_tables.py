@@ -1,201 +1,298 @@
-"""What differential privacy costs on tables, against plain DP gradient descent.
+"""What differential privacy costs on tables of 1,000 to 100,000 rows, against a trusted curator.
 
-A fifth of each training set, but at most 2,000 rows, is set aside. Without their labels, these are
-the public rows. With them, they select the controls' hyperparameters. Ten sites share the rest.
+Up to 2,000 rows of each table are set aside. Without their labels, these are the public rows. With
+them, they tune the curator's DP-SGD. Run ``python -m benchmarks.quality.private_tables measure
+FILE --seeds 3``, or ``report FILE`` to only print the table and plot the curves.
 ``benchmarks/reports/private_tables.md`` discusses the results.
 """
 
 from __future__ import annotations
 
-import itertools
+import time
+import warnings
 from collections.abc import Sequence
+from functools import cache
 from pathlib import Path
+from statistics import fmean
 from tempfile import TemporaryDirectory
+from typing import NamedTuple
 
+import matplotlib as mpl
 import numpy as np
 import pandas as pd
-from dp_accounting import get_sigma_gaussian
+import torch
+from matplotlib.figure import Figure
+from opacus import GradSampleModule
+from opacus.accountants.utils import get_noise_multiplier
+from opacus.optimizers import DPOptimizer
 from scipy.special import softmax
-from sklearn.preprocessing import normalize
+from sklearn.compose import make_column_transformer
+from sklearn.preprocessing import OneHotEncoder, QuantileTransformer
+from torch import nn
 
 import fedkd
 from benchmarks.evidence import (
+    REPORTS,
     Record,
     command_line,
     format_accuracy_and_loss,
-    grid,
     measure_or_exit,
     read_results,
 )
+from benchmarks.quality.full.plots import GRAY, STYLE, TEAL
 from benchmarks.quality.noisy_votes import describe_column
 from benchmarks.quality.private_texts import score
 from benchmarks.suite.cases import data_dir
+from fedkd.results.seed_result import read_result
 
-TABLES = ("car", "waveform", "splice", "wine_quality", "optdigits")
-ROUTES = {
-    "votes": "Votes on synthetic rows",
-    "votes+public": "Votes on public rows",
-    "descent": "Federated DP descent, tuned",
-    "votes+masks": "With masks: votes on synthetic rows",
-    "votes+masks+public": "With masks: votes on public rows",
-    "descent+masks": "With masks: federated DP descent, tuned",
-    "descent+central": "Central DP descent, tuned",
-}
-NUM_SITES = 10
-NUM_HONEST = 4  # of the ten sites, among which secure aggregation divides the noise by default
-MAX_PUBLIC = 2000
+SMALL_TABLES = ("car", "waveform", "splice", "wine_quality", "optdigits")
+LARGE_TABLE = "fielding/40000"  # A large table's name has its number of private rows.
+ROW_CURVE = [(f"fielding/{rows}", 8.0) for rows in (1000, 4000, 10_000, 40_000, 100_000)]
+EPSILON_CURVE = [(LARGE_TABLE, epsilon) for epsilon in (0.5, 1.0, 2.0, 4.0, 8.0)]
+# "+4" adds four columns of random categories.
+LARGE_CASES = [(LARGE_TABLE, 1.0), ("fielding/4000", 8.0), ("fielding+4/40000", 8.0)]
+OPTIONS = ("masks", "skew", "public", "many", "people")
+CASES = [
+    *((table, epsilon, "votes") for table, epsilon in (*ROW_CURVE, *EPSILON_CURVE, *LARGE_CASES)),
+    *((table, epsilon, "votes+masks") for table, epsilon in LARGE_CASES),
+    *((LARGE_TABLE, 8.0, f"votes+{option}") for option in OPTIONS),
+    *((LARGE_TABLE, 8.0, route) for route in ("dp-sgd", "dp-sgd+skew", "without-dp")),
+    *((table, epsilon, "votes") for table in SMALL_TABLES for epsilon in (1.0, 8.0)),
+]
+MAX_ASIDE = 2000
+NUM_TEST = 10_000  # of a large table
 SKEW = 0.3  # the concentration of the Dirichlet distribution of each class over the sites
-CENTER_SHARE = 0.1  # of the controls' budget, for the columns' means
-CONSTANT_FEATURE = 0.3
-MOMENTUM = 0.9
-# The controls' numbers of steps, with their learning rates. The votes also have five rounds.
-FEDERATED_RATES = {5: (1, 2, 4, 8, 16, 32)}
-CENTRAL_RATES = FEDERATED_RATES | {40: (0.3, 1, 3, 10)}
-CLIPPING_NORMS = (0.5, 1.0)
+ROWS_PER_PERSON = 4
+DELTA = 1e-5
+MAX_BATCH_SIZE = 2048
 
 
-def split(table: str, seed: int) -> tuple[pd.DataFrame, pd.DataFrame, pd.DataFrame, Record]:
-    """Return the private, the set-aside and the test rows, and a schema of the training set."""
-    files = (data_dir() / "tables" / table / f"{name}.csv" for name in ("train", "test"))
-    train, test = (pd.read_csv(file, dtype={"label": str}) for file in files)
-    columns = [train[name] for name in train if name != "label" and train[name].nunique() > 1]
-    schema = {"fields": list(map(describe_column, columns))}
-    train = train.sample(frac=1, random_state=seed, ignore_index=True)
-    size = min(len(train) // 5, MAX_PUBLIC)
-    private = train[size:]
-    aside, test = (rows[rows.label.isin(private.label)] for rows in (train[:size], test))
-    return private, aside, test, schema
+class Split(NamedTuple):
+    """A table's rows, and a schema with its ranges and categories, which count as public."""
+
+    private: pd.DataFrame
+    aside: pd.DataFrame
+    test: pd.DataFrame
+    schema: Record
 
 
-def divide(rows: pd.DataFrame, seed: int, *, is_skewed: bool) -> list[pd.DataFrame]:
+class Setting(NamedTuple):
+    """Hyperparameters of the curator. Without hidden units, its model is a logistic regression."""
+
+    hidden_size: int
+    num_steps: int
+    learning_rate: float
+
+
+SETTINGS = [Setting(0, 100, 0.05), Setting(64, 100, 0.02), Setting(64, 600, 0.02)]
+SETTINGS += [Setting(64, 600, 0.05)]
+
+
+def split(table: str, seed: int) -> Split:
+    """Split one of the suite's tables, or a large one that is named like ``LARGE_TABLE``."""
+    name, _, size = table.partition("/")
+    if size:
+        name, _, num_random = name.partition("+")
+        (file,) = (data_dir() / "shapes" / name).glob("data.csv*")
+        rows = pd.read_csv(file, dtype={"label": str})
+        rows = rows.sample(frac=1, random_state=seed, ignore_index=True)
+        for index in range(int(num_random or 0)):
+            rows[f"random{index}"] = np.random.default_rng(index).choice([*"abcdefgh"], len(rows))
+        private = rows[: int(size)]
+        aside = rows[:-NUM_TEST][-MAX_ASIDE:]  # These are also private rows of the largest size.
+        test = rows[-NUM_TEST:]
+    else:
+        files = (data_dir() / "tables" / name / f"{part}.csv" for part in ("train", "test"))
+        rows, test = (pd.read_csv(file, dtype={"label": str}) for file in files)
+        rows = rows.sample(frac=1, random_state=seed, ignore_index=True)
+        aside = rows[: min(len(rows) // 5, MAX_ASIDE)]
+        private = rows[len(aside) :]
+    columns = [rows[name] for name in rows if name != "label" and rows[name].nunique() > 1]
+    aside, test = (part[part.label.isin(private.label)] for part in (aside, test))
+    return Split(private, aside, test, {"fields": list(map(describe_column, columns))})
+
+
+def divide(rows: pd.DataFrame, num_sites: int, seed: int, *, is_skewed: bool) -> list[pd.DataFrame]:
     """Divide rows among the sites, evenly or with label skew. Each site gets at least five."""
-    sites = np.arange(len(rows)) % NUM_SITES
+    sites = np.arange(len(rows)) % num_sites
     if is_skewed:
         rng = np.random.default_rng(seed)
-        is_movable = np.arange(len(rows)) >= 5 * NUM_SITES
+        is_movable = np.arange(len(rows)) >= 5 * num_sites
         for label in rows.label.unique():
             own = is_movable & (rows.label == label).to_numpy()
-            sites[own] = rng.choice(NUM_SITES, own.sum(), p=rng.dirichlet([SKEW] * NUM_SITES))
-    return [rows[sites == index] for index in range(NUM_SITES)]
+            sites[own] = rng.choice(num_sites, own.sum(), p=rng.dirichlet([SKEW] * num_sites))
+    return [rows[sites == index] for index in range(num_sites)]
 
 
-def encode(rows: pd.DataFrame, schema: Record) -> np.ndarray:
-    """Scale numbers to the range from -1 to 1, and categories to indicators, (num_rows, dim)."""
-    parts = []
-    for field in schema["fields"]:
-        values = rows[field["name"]].to_numpy()
-        limits = field["constraints"]
-        if "enum" in limits:
-            parts.append(np.equal.outer(values, np.array(limits["enum"], object)))
-        else:
-            parts.append(np.interp(values, [limits["minimum"], limits["maximum"]], [-1, 1]))
-    return np.nan_to_num(np.column_stack(parts))
-
-
-def descend(
-    inputs: np.ndarray, labels: np.ndarray, noise: np.ndarray, rate: float, max_norm: float
-) -> np.ndarray:
-    """Run full-batch DP gradient descent with Nesterov momentum on a linear model.
-
-    Args:
-        inputs: The features, shape (num_rows, dim).
-        labels: Their class indices, shape (num_rows,).
-        noise: The noise in each step's sum, shape (num_steps, dim, num_classes).
-        rate: The learning rate.
-        max_norm: The L2 norm to which each row's gradient is clipped.
-
-    Returns:
-        The weights, shape (dim, num_classes).
-    """
-    targets = np.eye(noise.shape[2])[labels]
-    lengths = np.linalg.norm(inputs, axis=1, keepdims=True)
-    weights = np.zeros(noise.shape[1:])
-    velocity = np.zeros_like(weights)
-    for step_noise in noise:
-        residuals = targets - softmax(inputs @ weights, axis=1)
-        residuals /= (lengths * np.linalg.norm(residuals, axis=1, keepdims=True)).clip(max_norm)
-        gradient = (inputs.T @ residuals + step_noise) / len(inputs)
-        velocity = MOMENTUM * velocity + gradient
-        weights += rate * (gradient + MOMENTUM * velocity)
-    return weights
-
-
-def control(table: str, options: Sequence[str], epsilon: float, seed: int) -> Record:
-    """Score DP gradient descent with the noise of ten sites, of their masked sum or of a curator.
-
-    The control is favored: labeled rows select its steps and its temperature, at no privacy cost.
-    """
-    private, aside, test, schema = split(table, seed)
-    classes, labels = np.unique(private.label, return_inverse=True)
-    num_noises = NUM_SITES / NUM_HONEST if "masks" in options else NUM_SITES
-    stddev = get_sigma_gaussian(epsilon, 1e-5) * (1 if "central" in options else num_noises**0.5)
-    rng = np.random.default_rng(seed)
-    encoded = [encode(rows, schema) for rows in (private, aside, test)]
-    center_noise = stddev * (len(schema["fields"]) / CENTER_SHARE) ** 0.5 / len(private)
-    center = rng.normal(encoded[0].mean(axis=0), center_noise).clip(-1, 1)
-    inputs, aside_inputs, test_inputs = (
-        np.insert(normalize(rows - center), 0, CONSTANT_FEATURE, axis=1) for rows in encoded
+@cache
+def noise_multiplier(epsilon: float, sample_rate: float, num_steps: int) -> float:
+    """Return the noise with which DP-SGD spends ``epsilon``, by Opacus's PRV accountant."""
+    return get_noise_multiplier(
+        target_epsilon=epsilon,
+        target_delta=DELTA,
+        sample_rate=sample_rate,
+        steps=num_steps,
+        accountant="prv",
     )
-    models = []
-    for num_steps, rates in (CENTRAL_RATES if "central" in options else FEDERATED_RATES).items():
-        each = stddev * (num_steps / (1 - CENTER_SHARE)) ** 0.5
-        noise = rng.normal(0, each, (num_steps, inputs.shape[1], len(classes)))
-        settings = itertools.product(rates, CLIPPING_NORMS)
-        models += [descend(inputs, labels, noise, *setting) for setting in settings]
 
-    def loss(weights: np.ndarray) -> float:
-        return score(softmax(aside_inputs @ weights, axis=1), classes, aside.label)["log_loss"]
 
-    best = min((scale * m for m in models for scale in np.geomspace(0.125, 8, 13)), key=loss)
-    return score(softmax(test_inputs @ best, axis=1), classes, test.label)
+def train_dp_sgd(
+    inputs: torch.Tensor, labels: torch.Tensor, epsilon: float, setting: Setting
+) -> nn.Module:
+    """Train on pooled ``inputs``, shape (num_rows, dim), with Poisson sampling and Adam."""
+    hidden = setting.hidden_size
+    layers = [nn.Linear(inputs.shape[1], hidden), nn.ReLU()] if hidden else []
+    output = nn.Linear(hidden or inputs.shape[1], int(labels.max()) + 1)
+    model = GradSampleModule(nn.Sequential(*layers, output))
+    sample_rate = min(MAX_BATCH_SIZE / len(inputs), 0.5)
+    optimizer = DPOptimizer(
+        torch.optim.Adam(model.parameters(), setting.learning_rate),
+        noise_multiplier=noise_multiplier(epsilon, sample_rate, setting.num_steps),
+        max_grad_norm=2.0,
+        expected_batch_size=round(sample_rate * len(inputs)),
+    )
+    for step in range(setting.num_steps):
+        decay = min(1, 2 - 2 * step / setting.num_steps)
+        optimizer.param_groups[0]["lr"] = decay * setting.learning_rate
+        rows = torch.rand(len(inputs)) < sample_rate
+        optimizer.zero_grad()
+        nn.functional.cross_entropy(model(inputs[rows]), labels[rows]).backward()
+        optimizer.step()
+    return model.eval()
+
+
+def score_curator(data: Split, epsilon: float, seed: int) -> Record:
+    """Score DP-SGD by a curator who sees all rows, and adds noise only once.
+
+    The curator is favored: at no cost in privacy, the rows that are set aside give the columns'
+    quantiles, and select one of the ``SETTINGS`` and a temperature.
+    """
+    torch.manual_seed(seed)
+    transformers = []
+    for field in data.schema["fields"]:
+        levels = field["constraints"].get("enum")
+        transformer = QuantileTransformer(n_quantiles=100)
+        if levels:
+            transformer = OneHotEncoder(categories=[levels], handle_unknown="ignore")
+        transformers.append((transformer, [field["name"]]))
+    encoder = make_column_transformer(*transformers, sparse_threshold=0).fit(data.aside)
+    center = encoder.transform(data.aside).mean(axis=0)
+    is_number = [name.startswith("quantile") for name in encoder.get_feature_names_out()]
+    scale = np.where(is_number, 12**0.5, 1)  # for a variance of 1
+    private, aside, test = (
+        torch.tensor(scale * (encoder.transform(rows) - center), dtype=torch.float32)
+        for rows in data[:3]
+    )
+    classes, labels = np.unique(data.private.label, return_inverse=True)
+    candidates = []
+    for setting in SETTINGS:
+        model = train_dp_sgd(private, torch.tensor(labels), epsilon, setting)
+        aside_logits, test_logits = (model(x).detach().double().numpy() for x in (aside, test))
+        for factor in np.geomspace(0.25, 2, 13):
+            found = score(softmax(factor * aside_logits, axis=1), classes, data.aside.label)
+            candidates.append((found["log_loss"], factor * test_logits, setting))
+    _, logits, setting = min(candidates, key=lambda candidate: candidate[0])
+    return score(softmax(logits, axis=1), classes, data.test.label) | setting._asdict()
 
 
 def measure(table: str, route: str, epsilon: float, seed: int) -> Record:
-    """Score one student of ``fit``, or a control. The ``route`` joins options with plus signs."""
+    """Score one student of ``fit``, or the curator. A ``route`` joins options with plus signs."""
+    data = split(table, seed)
+    if route == "curator":
+        return score_curator(data, epsilon, seed)
     options = route.split("+")
-    if "descent" in options:
-        return control(table, options, epsilon, seed)
-    private, aside, test, schema = split(table, seed)
-    sites = divide(private, seed, is_skewed="skew" in options)
+    num_sites = 20 if "many" in options else 4 if "/" in table else 10
+    sites = divide(data.private, num_sites, seed, is_skewed="skew" in options)
+    arguments: Record = {"schema": data.schema, "progress": False}
+    if route != "without-dp":
+        arguments["epsilon"] = epsilon
+    if "people" in options:
+        arguments["group"] = "person"
+        sites = [s.assign(person=s.index[::ROWS_PER_PERSON].repeat(ROWS_PER_PERSON)) for s in sites]
     with TemporaryDirectory() as output:
         overrides = {"seeds": [seed], "run.baselines": False, "run.output_dir": output}
         overrides |= {"data.test_size": 0, "privacy.secure_aggregation": "masks" in options}
+        if "dp-sgd" in options:
+            overrides["privacy.mechanism"] = {"name": "dp-sgd"}
         if "public" in options:
-            file = Path(output) / "public.csv"
-            aside.drop(columns="label").to_csv(file, index=False)
-            overrides["data.transfer.source"] = str(file)
-        student = fedkd.fit(
-            sites, "label", epsilon=epsilon, schema=schema, overrides=overrides, progress=False
-        ).student
-        return score(student.predict_proba(test), list(map(str, student.classes_)), test.label)
+            overrides["data.transfer.source"] = data.aside.drop(columns="label")
+        start = time.process_time()
+        run = fedkd.fit(sites, "label", overrides=overrides, **arguments)
+        costs = {"fit_seconds": round(time.process_time() - start, 1)}
+        result = read_result(run.seeds[0])
+        costs |= {"num_rounds": result.num_rounds, "bytes": sum(result.training_bytes)}
+        classes = list(map(str, run.student.classes_))
+        return score(run.student.predict_proba(data.test), classes, data.test.label) | costs
+
+
+def select(records: Sequence[Record], table: str, epsilon: float, route: str) -> list[Record]:
+    """Return the seeds of one case."""
+    key = {"table": table, "epsilon": epsilon, "route": route}
+    return [record for record in records if key.items() <= record.items()]
 
 
 def format_table(records: Sequence[Record]) -> str:
-    """Return a Markdown table of the mean accuracy and log loss over tables and seeds."""
-    epsilons = sorted({record["epsilon"] for record in records})
-    lines = [["Accuracy / log loss", *(f"ε = {epsilon:g}" for epsilon in epsilons)]]
+    """Return a Markdown table of the means over seeds, each beside the curator's."""
+    lines = [["Table", "ε", "Route", "Student", "Curator", "Rounds", "CPU s", "MB", "Seeds"]]
     lines.append(["---"] * len(lines[0]))
-    for route in dict.fromkeys([*ROUTES, *(record["route"] for record in records)]):
-        runs = [[r for r in records if (r["route"], r["epsilon"]) == (route, e)] for e in epsilons]
-        if any(runs):
-            cells = (format_accuracy_and_loss(found) if found else "–" for found in runs)
-            lines.append([ROUTES.get(route, route), *cells])
+    cases = [*CASES, *((r["table"], r["epsilon"], r["route"]) for r in records)]
+    for table, epsilon, route in dict.fromkeys(cases):
+        runs = select(records, table, epsilon, route)
+        if runs and route != "curator":
+            curator = select(records, table, epsilon, "curator")
+            scores = [format_accuracy_and_loss(r) if r else "–" for r in (runs, curator)]
+            rounds, seconds, size = (
+                fmean(run[name] for run in runs) for name in ("num_rounds", "fit_seconds", "bytes")
+            )
+            costs = [f"{rounds:.0f}", f"{seconds:.0f}", f"{size / 1e6:.1f}", str(len(runs))]
+            lines.append([f"`{table}`", f"{epsilon:g}", route, *scores, *costs])
     return "\n".join(f"| {' | '.join(cells)} |" for cells in lines)
 
 
+def plot_curves(records: Sequence[Record], file: Path) -> None:
+    """Plot the accuracy over the rows and over ε, with the range of the seeds."""
+    panels = {
+        "Private rows, at ε = 8": {int(case[0].split("/")[1]): case for case in ROW_CURVE},
+        "ε, with 40,000 rows": {case[1]: case for case in EPSILON_CURVE},
+    }
+    routes = {"votes": ("fedkd, four sites", TEAL), "curator": ("Trusted curator", GRAY)}
+    with mpl.rc_context(STYLE):
+        figure = Figure(figsize=(8, 2.8), layout="constrained")
+        for axes, (title, cases) in zip(figure.subplots(1, 2), panels.items(), strict=True):
+            for route, (label, color) in routes.items():
+                runs = {x: select(records, *case, route) for x, case in cases.items()}
+                scores = {x: [r["accuracy"] for r in found] for x, found in runs.items() if found}
+                x = list(scores)
+                low, mean, high = (list(map(f, scores.values())) for f in (min, fmean, max))
+                axes.plot(x, mean, "o-", color=color, label=label)
+                axes.fill_between(x, low, high, color=color, alpha=0.2, linewidth=0)
+            axes.set(xscale="log", xlabel=title, ylabel="Accuracy on fielding")
+            axes.set_xticks(list(cases), [f"{x:,g}" for x in cases])
+            axes.minorticks_off()
+        axes.legend(frameon=False)
+        figure.savefig(file, metadata={"Date": None})
+
+
 def main() -> None:
-    """Measure the missing records, or only print their table."""
-    parser = command_line(__doc__, "table")
-    parser.add_argument("--tables", nargs="+", default=TABLES)
-    parser.add_argument("--routes", nargs="+", default=list(ROUTES), help="such as 'votes+skew'")
-    parser.add_argument("--epsilons", nargs="+", type=float, default=[1.0, 8.0])
+    """Measure the missing records, or only report the stored ones."""
+    parser = command_line(__doc__, "report")
+    parser.add_argument("--cases", nargs="+", help="such as 'fielding/4000:8:votes+skew'")
     options = parser.parse_args()
-    seeds = range(options.seeds)
-    keys = grid(seed=seeds, table=options.tables, route=options.routes, epsilon=options.epsilons)
+    warnings.simplefilter("ignore")
+    cases = [*CASES, *((table, epsilon, "curator") for table, epsilon, _ in CASES)]
+    if options.cases:
+        cases = [(t, float(e), route) for t, e, route in (c.split(":") for c in options.cases)]
     if options.command == "measure":
+        keys = [
+            {"seed": seed, "table": table, "route": route, "epsilon": epsilon}
+            for seed in range(options.seeds)
+            for table, epsilon, route in dict.fromkeys(cases)
+        ]
         measure_or_exit(options.file, keys, measure)
-    stored = read_results(options.file)
-    print(format_table([r for r in stored if any(key.items() <= r.items() for key in keys)]))
+    records = read_results(options.file)
+    print(format_table(records))
+    if options.command == "report":
+        plot_curves(records, REPORTS / "private_tables.svg")
 
 
 if __name__ == "__main__":

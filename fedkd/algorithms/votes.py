@@ -20,8 +20,9 @@ descent (Bassily et al., 2014) on a kernel model. Votes add up, so clients can s
 the sum of the votes does not depend on which client has which record.
 
 Every round's privacy budget is set aside in advance, and no samples are held out for early
-stopping. The optimizer, :class:`Descent`, shrinks its own steps instead. Start reading at
-:meth:`PrivateVotes.improve`.
+stopping. The optimizer, :class:`Descent`, shrinks its own steps instead. With more records or less
+noise, there are more rounds, larger steps and a finer kernel; see :func:`capacity`. The kernel of a
+table also learns which columns matter. Start reading at :meth:`PrivateVotes.improve`.
 
 Texts with a frozen encoder cast *linear votes* instead, with or without public texts. A record's
 weights are then its centered embedding, so the scores are a linear head on that encoder. See
@@ -34,12 +35,14 @@ import math
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 import scipy
 from numpy.typing import NDArray
+from pydantic import Field
 
+from fedkd._utils.arrays import evenly_spaced
 from fedkd.algorithms import (
     Aggregate,
     BoundedRounds,
@@ -55,9 +58,15 @@ from fedkd.algorithms import (
     softmax,
 )
 from fedkd.callbacks import UNANSWERED, RoundMetrics
+from fedkd.config import PositiveInt
 from fedkd.data.class_names import names_as_words
 from fedkd.errors import Notice
+from fedkd.federation.multi_round import DEFAULT_NUM_ROUNDS, MultiRound
 from fedkd.generators import linear_votes as linear
+from fedkd.generators.exact_votes import WHITENING_RIDGE
+
+if TYPE_CHECKING:
+    from fedkd.generators.query_weights import QueryWeights
 
 Float64Array = NDArray[np.float64]
 FloatArray = NDArray[np.floating[Any]]
@@ -76,7 +85,13 @@ RESIDUAL_NORM = 0.7
 # At this ratio of the mean class size to the whole budget's noise, the logits keep 1 / √2 of their
 # distance from the prior. It was chosen from three values, on the tables of noisy_votes.md.
 RELIABLE_SIGNAL_RATIO = 10.0
-FULL_RATE_ROUNDS = 5  # More rounds take smaller steps.
+# Up to this ratio, five rounds extract about all that the noise leaves. See private_tables.md.
+SMALL_SIGNAL_RATIO = 100.0
+MAX_CAPACITY = 6.0  # It limits the time. Each round compares every record with the queries.
+# A table's columns are weighted anew after these fractions of the rounds. The last half of the
+# rounds has one kernel, in which it can converge.
+REWEIGHTING_TIMES = (0.0, 0.25, 0.5)
+AVERAGED_FRACTION = 0.25  # of the rounds, at their end
 # Statistics of words also select the vocabulary, to which votes cannot add. This share was chosen
 # on the validation splits of AG News and SNIPS.
 WORD_STATISTICS_SHARE = 0.7
@@ -101,6 +116,7 @@ CALIBRATION_SHARE = 0.02
 LINEAR_VOTES_SHARE = 1 - LINEAR_STATISTICS_SHARE - DESCRIPTION_SHARE - CALIBRATION_SHARE
 LINEAR_RESIDUAL_NORM = 0.3
 _START_RIDGE = 0.1
+_TRANSFER_RIDGE = 0.01
 _MIN_PROBABILITY = 1e-6
 _REVEALS = (
     "the sum of each record's clipped residual on the queries, which is a noisy gradient and not a "
@@ -123,6 +139,19 @@ class StepSizes(NamedTuple):
     size_damping: float = 0.02
     momentum: float = 0.9
 
+    def scaled(self, num_rounds: int, capacity: float) -> StepSizes:
+        """Adapt the sizes for five rounds to a longer run, and to a larger :func:`capacity`.
+
+        Over more rounds, momentum adds up more noise, so that is damped more. The other two limits
+        keep a few steps from overshooting, and would keep a large table from converging.
+        """
+        length = max(num_rounds / DEFAULT_NUM_ROUNDS, 1)
+        return self._replace(
+            max_step=self.max_step * capacity**0.4,
+            noise_damping=self.noise_damping * length**0.4,
+            size_damping=self.size_damping / capacity,
+        )
+
 
 LINEAR_STEP_SIZES = StepSizes(max_step=16.0, noise_damping=1.1, size_damping=0.015, momentum=0.5)
 
@@ -133,6 +162,21 @@ class _NoisySum(NamedTuple):
     arrays: Values
     stddev: float
     num_samples: int
+
+
+def capacity(facts: Facts) -> float:
+    """Return the factor by which a job has more rounds, and a finer kernel, than a small one.
+
+    It grows with the square root of the public ``signal_to_noise``. While that is unknown, it has
+    its maximum, so that an operator approves the longest schedule.
+
+    Example:
+        >>> [capacity(Facts(3, 8000, signal_to_noise=ratio)) for ratio in (10, 400, 1e6, None)]
+        [1.0, 2.0, 6.0, 6.0]
+    """
+    if facts.signal_to_noise is None:
+        return MAX_CAPACITY
+    return min(max(math.sqrt(facts.signal_to_noise / SMALL_SIGNAL_RATIO), 1.0), MAX_CAPACITY)
 
 
 def linear_vote(record: Record, model: Values, projection: Values) -> Values:
@@ -226,30 +270,46 @@ class PrivateVotes(BoundedRounds):
     uses_server_site = True
 
     name: str = "votes"
+    # Unlike the other algorithms, this one cannot fill in a number before it knows the sizes.
+    rounds: PositiveInt | None = Field(  # type: ignore[assignment]
+        None, description=MultiRound.model_fields["rounds"].description
+    )
+
+    def num_rounds(self, facts: Facts) -> int:
+        """Return ``rounds``, or else five times the job's :func:`capacity`."""
+        return self.rounds or round(DEFAULT_NUM_ROUNDS * capacity(facts))
 
     def schedule(self, facts: Facts) -> Iterator[Step]:
         """Ask for the votes on the current scores, once per round."""
         if facts.has_linear_votes:
-            yield from self._linear_schedule(facts.num_classes)
+            yield from self._linear_schedule(facts.num_classes, self.num_rounds(facts))
             return
         shape = (self._size(facts), facts.num_classes)
         votes = VoteSums(
-            {VOTES: shape}, max_norm=1, content="gradients", residual_norm=RESIDUAL_NORM
+            {VOTES: shape},
+            max_norm=1,
+            content="gradients",
+            residual_norm=RESIDUAL_NORM,
+            ridge=_ridge(facts),
         )
-        for index in range(1, self.rounds + 1):
+        columns = {}
+        for index in range(1, self.num_rounds(facts) + 1):
+            if facts.schema and index in self._reweighting_rounds(facts):
+                weights = {"weights": (len(facts.schema.fields),)}
+                columns = {"columns": Input("columns", index, weights)}
             yield Step(
                 VOTES,
                 index,
                 None,
                 votes,
                 reveals=_REVEALS,
-                inputs={"model": Input("model", index, {"scores": shape})},
+                inputs={"model": Input("model", index, {"scores": shape}), **columns},
                 required=False,
                 statistics_share=_statistics_share(facts),
                 consent=(VOTES,),
             )
 
-    def _linear_schedule(self, num_classes: int) -> Iterator[Step]:
+    def _linear_schedule(self, num_classes: int, num_rounds: int) -> Iterator[Step]:
         """Ask for the embeddings' mean, for the votes on them, and for the model's confidence."""
         dim = linear.DIM
         step = partial(
@@ -270,7 +330,7 @@ class PrivateVotes(BoundedRounds):
         )
         projection = Input("projection", 1, {"center": (dim,), "matrix": (dim, dim)}, at_most=True)
         shape = (1 + dim, num_classes)
-        for index in range(1, self.rounds + 1):
+        for index in range(1, num_rounds + 1):
             yield step(
                 VOTES,
                 index,
@@ -281,17 +341,17 @@ class PrivateVotes(BoundedRounds):
                     "model": Input("model", index, {"scores": shape}),
                     "projection": projection,
                 },
-                budget_weight=LINEAR_VOTES_SHARE / self.rounds,
+                budget_weight=LINEAR_VOTES_SHARE / num_rounds,
             )
         head = {"weight": (num_classes, dim), "bias": (num_classes,)}
         yield step(
             CALIBRATION,
-            self.rounds,
+            num_rounds,
             overconfidence,
             ClippedSums({"gaps": linear.SCALES.shape}, max_norm=math.sqrt(len(linear.SCALES))),
             reveals="the noisy gap between the model's confidence and its accuracy on the training "
             "samples, which sets its temperature",
-            inputs={"head": Input("head", self.rounds, head, at_most=True)},
+            inputs={"head": Input("head", num_rounds, head, at_most=True)},
             budget_weight=CALIBRATION_SHARE,
         )
 
@@ -311,31 +371,55 @@ class PrivateVotes(BoundedRounds):
             federation: The server's access to the clients.
             first: The aggregate that holds the generator's classifier.
         """
-        from fedkd.generators.query_weights import (  # noqa: PLC0415  # imports PyTorch
-            evenly_spaced,
-            query_weights,
-        )
-
-        queries = federation.queries
-        weights = query_weights(queries, self._size(federation.facts))
-        rows = evenly_spaced(len(queries), MAX_FITTED_QUERIES)
-        features = np.vstack(list(weights.features(queries[rows])))
+        facts = federation.facts
+        num_rounds = self.num_rounds(facts)
         classifier = first.starts["none"]
         assert classifier.class_prior is not None, "the statistics have class sizes"
         log_prior = np.log(classifier.class_prior.clip(_MIN_PROBABILITY))
-        probs = classifier.read(0, slice(0, len(queries)))[rows]
-        share = _statistics_share(federation.facts)
-        start = _fit_classifier(features, probs, log_prior, math.sqrt(share))
-        calibrating = features[evenly_spaced(len(features), MAX_CALIBRATION_QUERIES)]
-        descent = Descent(start, calibrating, log_prior, self.rounds)
+        probs = classifier.read(0, slice(0, len(federation.queries)))
+        share = _statistics_share(facts)
+        kernel = _Kernel.fit(federation.queries, self._size(facts), _ridge(facts))
+        start = _fit_classifier(kernel.features, kernel.thin(probs), log_prior, math.sqrt(share))
+        sizes = StepSizes().scaled(num_rounds, capacity(facts))
+        descent = Descent(start, kernel.calibrating, log_prior, num_rounds, sizes)
         trust = 1.0
-        for votes in self._vote_rounds(federation, descent, weights.basis):
+        for index in range(1, num_rounds + 1):
+            if index in self._reweighting_rounds(facts):
+                kernel = self._reweight(federation, index, kernel, descent)
+            votes = self._collect_votes(federation, index, descent, kernel.weights.basis)
+            if votes is None:
+                break
             descent.step(votes.arrays[VOTES], votes.stddev, votes.num_samples)
-            noise = votes.stddev * math.sqrt((1 - share) / self.rounds)
+            noise = votes.stddev * math.sqrt((1 - share) / num_rounds)
             trust = _reliability(votes.num_samples / len(log_prior), noise)
-        logits = np.vstack([block @ descent.coefficients for block in weights.features(queries)])
+        blocks = kernel.weights.features(federation.queries)
+        coefficients = descent.average()
+        logits = np.vstack([block @ coefficients for block in blocks])
         logits = trust * (logits + clipping_bias(logits)) + (1 - trust) * log_prior
         return RoundsResult((), 0, softmax(logits).astype(np.float32))
+
+    def _reweighting_rounds(self, facts: Facts) -> set[int]:
+        """Return the rounds that begin with new weights for the columns, if there is a table."""
+        if facts.schema is None:
+            return set()
+        return {1 + int(time * self.num_rounds(facts)) for time in REWEIGHTING_TIMES}
+
+    def _reweight(
+        self, federation: Federation, index: int, kernel: _Kernel, descent: Descent
+    ) -> _Kernel:
+        """Weight the columns by their effect on the current model, and move it to that kernel."""
+        facts = federation.facts
+        queries = federation.queries
+        weights: Any = kernel.weights  # Those of a table are `KernelWeights`.
+        scores = weights.basis @ descent.coefficients
+        columns = federation.once(
+            f"columns {index}", lambda: {"weights": weights.column_weights(queries, scores)}
+        )
+        federation.send("columns", index, columns)
+        new = _Kernel.fit(queries, len(scores), _ridge(facts), np.asarray(columns["weights"]))
+        descent.change_features(kernel.features, new.features)
+        descent.features = new.calibrating
+        return new
 
     def fit_head(self, federation: Federation, first: Aggregate) -> RoundsResult:
         """Fit a linear head on a frozen text encoder to the votes, and label the transfer set.
@@ -347,6 +431,7 @@ class PrivateVotes(BoundedRounds):
             federation: The server's access to the clients.
             first: The aggregate that holds the generator's classifier.
         """
+        num_rounds = self.num_rounds(federation.facts)
         embeddings = first.embed(federation.queries)
         queries = linear.rescale(embeddings)
         probs = first.starts["none"].read(0, slice(0, len(queries)))
@@ -365,20 +450,23 @@ class PrivateVotes(BoundedRounds):
             federation.report(notice)
         federation.send("projection", 1, federation.once("projection", space.projection.copy))
         features = linear.vote_features(queries, space.projection)
-        descent = self._start_linear(features, probs, space.prior, description)
+        descent = self._start_linear(federation.facts, features, probs, space.prior, description)
         basis = np.eye(1 + linear.DIM, features.shape[1])
         names = linear.rescale(first.embed(names_as_words(first.space.names)))
-        for index, votes in enumerate(self._vote_rounds(federation, descent, basis)):
+        for index in range(1, num_rounds + 1):
+            votes = self._collect_votes(federation, index, descent, basis)
+            if votes is None:
+                break
             descent.step(votes.arrays[VOTES], votes.stddev, votes.num_samples)
-            if index == 0:
+            if index == 1:
                 mean_votes = votes.arrays[VOTES][1:] / votes.num_samples
                 descent.coefficients[1:] += space.from_names(names, mean_votes)
         if len(space.public):
             descent.coefficients[1:] = space.from_public(descent.coefficients)
 
         head = space.head(descent.coefficients)
-        federation.send("head", self.rounds, federation.once("head", head.copy))
-        gaps = self._sum(federation, CALIBRATION, self.rounds)
+        federation.send("head", num_rounds, federation.once("head", head.copy))
+        gaps = self._sum(federation, CALIBRATION, num_rounds)
         scale = 1.0
         if gaps is not None:
             scale = linear.calibrated_scale(gaps.arrays["gaps"], gaps.stddev / gaps.num_samples)
@@ -388,11 +476,17 @@ class PrivateVotes(BoundedRounds):
         return RoundsResult((), 0, soft_labels, head={"weight": weight, "bias": bias})
 
     def _start_linear(
-        self, features: Float64Array, probs: FloatArray, prior: Float64Array, description: _NoisySum
+        self,
+        facts: Facts,
+        features: Float64Array,
+        probs: FloatArray,
+        prior: Float64Array,
+        description: _NoisySum,
     ) -> Descent:
         """Take a free first step, in which the queries vote with the generator's soft labels.
 
         Args:
+            facts: The job's public facts.
             features: The queries' features, shape (num_queries, rank).
             probs: Their soft labels, shape (num_queries, num_classes).
             prior: The class frequencies, shape (num_classes,).
@@ -400,29 +494,31 @@ class PrivateVotes(BoundedRounds):
         """
         start = np.zeros((features.shape[1], len(prior)))
         start[0] = np.log(prior) / linear.BIAS
-        descent = Descent(start, features[:0], np.log(prior), self.rounds + 1, LINEAR_STEP_SIZES)
+        num_rounds = self.num_rounds(facts)
+        sizes = LINEAR_STEP_SIZES.scaled(num_rounds, capacity(facts))
+        descent = Descent(start, features[:0], np.log(prior), num_rounds + 1, sizes)
         size = description.num_samples
         # A handful of queries must not vote with the weight of all records.
         votes = size * features.T @ (probs - probs.mean(axis=0)) / max(len(probs), NUM_QUERIES)
-        factor = math.sqrt(self.rounds * DESCRIPTION_SHARE / LINEAR_VOTES_SHARE)
+        factor = math.sqrt(num_rounds * DESCRIPTION_SHARE / LINEAR_VOTES_SHARE)
         descent.step(votes, factor * description.stddev / linear.DESCRIPTION_NORM, size)
         return descent
 
-    def _vote_rounds(
-        self, federation: Federation, descent: Descent, basis: Float64Array
-    ) -> Iterator[_NoisySum]:
-        """Yield each round's votes on the descent's current model, shape (rank, num_classes)."""
-        for index in range(1, self.rounds + 1):
-            # Store the scores with `once`, because a client refuses a second value for a round. A
-            # run that resumes on another machine could compute slightly different numbers.
-            model = {"scores": basis @ descent.coefficients}
-            federation.send("model", index, federation.once(f"model {index}", model.copy))
-            votes = self._sum(federation, VOTES, index, partial(np.matmul, basis.T))
-            if votes is None:
-                self._interrupt(federation, index)
-                return
-            yield votes
-            federation.report(RoundMetrics(index, self.rounds, note="noisy votes"))
+    def _collect_votes(
+        self, federation: Federation, index: int, descent: Descent, basis: Float64Array
+    ) -> _NoisySum | None:
+        """Return a round's votes on the current model, shape (rank, num_classes), if any arrive."""
+        # Store the scores with `once`, because a client refuses a second value for a round. A run
+        # that resumes on another machine could compute slightly different numbers.
+        model = {"scores": basis @ descent.coefficients}
+        federation.send("model", index, federation.once(f"model {index}", model.copy))
+        votes = self._sum(federation, VOTES, index, partial(np.matmul, basis.T))
+        if votes is None:
+            self._interrupt(federation, index)
+        else:
+            num_rounds = self.num_rounds(federation.facts)
+            federation.report(RoundMetrics(index, num_rounds, note="noisy votes"))
+        return votes
 
     def _sum(
         self,
@@ -460,8 +556,9 @@ class PrivateVotes(BoundedRounds):
         return _NoisySum(arrays, total.stddev, sum(sizes))
 
     def _interrupt(self, federation: Federation, index: int) -> None:
-        federation.report(RoundMetrics(index, self.rounds, kept=False, note=UNANSWERED))
-        text = f"Too few clients voted, so only {index - 1} of {self.rounds} rounds count."
+        num_rounds = self.num_rounds(federation.facts)
+        federation.report(RoundMetrics(index, num_rounds, kept=False, note=UNANSWERED))
+        text = f"Too few clients voted, so only {index - 1} of {num_rounds} rounds count."
         federation.report(Notice(text, code="rounds_interrupted", num_rounds=index - 1))
 
     def _size(self, facts: Facts) -> int:
@@ -469,6 +566,38 @@ class PrivateVotes(BoundedRounds):
         if facts.queries_are_words:
             return max(NUM_QUERIES, min(MAX_WORDS, MAX_WORD_VOTES // facts.num_classes))
         return min(NUM_QUERIES, facts.num_queries)
+
+
+class _Kernel(NamedTuple):
+    """The records' ``weights``, and the ``features`` of evenly spaced queries, (count, rank)."""
+
+    weights: QueryWeights
+    features: Float64Array
+
+    @classmethod
+    def fit(
+        cls, queries: Any, size: int, ridge: float, column_weights: Float64Array | None = None
+    ) -> _Kernel:
+        """Build the weights as a client does, with the arguments of ``query_weights``."""
+        from fedkd.generators.query_weights import query_weights  # noqa: PLC0415  # imports PyTorch
+
+        weights = query_weights(queries, size, ridge=ridge, column_weights=column_weights)
+        return cls(weights, np.vstack(list(weights.features(cls.thin(queries)))))
+
+    @staticmethod
+    def thin(rows: Any) -> Any:
+        """Select those of the queries, or of their labels, that have :attr:`features`."""
+        return rows[evenly_spaced(len(rows), MAX_FITTED_QUERIES)]
+
+    @property
+    def calibrating(self) -> Float64Array:
+        """The features with which :class:`Descent` calibrates."""
+        return self.features[evenly_spaced(len(self.features), MAX_CALIBRATION_QUERIES)]
+
+
+def _ridge(facts: Facts) -> float:
+    """Return the ridge of the kernel's whitening. A stronger signal resolves finer directions."""
+    return WHITENING_RIDGE / capacity(facts)
 
 
 def _public_rows(federation: Federation) -> slice:
@@ -512,8 +641,13 @@ def _fit_classifier(
     logits = weight * np.log(probs.clip(_MIN_PROBABILITY)) + (1 - weight) * log_prior
     logits -= clipping_bias(log_prior)
     logits -= logits.mean(axis=1, keepdims=True)
-    gram = features.T @ features + _START_RIDGE * np.eye(features.shape[1])
-    return np.asarray(np.linalg.solve(gram, features.T @ logits), np.float64)
+    return _solve_ridge(features, features.T @ logits, _START_RIDGE)
+
+
+def _solve_ridge(features: Float64Array, products: Float64Array, ridge: float) -> Float64Array:
+    """Regress targets on ``features``, given their ``products``, shape (rank, num_targets)."""
+    gram = features.T @ features + ridge * np.eye(features.shape[1])
+    return np.asarray(np.linalg.solve(gram, products), np.float64)
 
 
 class _Votes(NamedTuple):
@@ -571,12 +705,34 @@ class Descent:
         self._velocity = self.sizes.momentum * self._velocity + step
         # The intercepts get no momentum, with which they would overshoot.
         self._velocity[0] = 0
-        # A long run takes smaller steps, because many full steps would overfit.
-        rate = min(1.0, math.sqrt(FULL_RATE_ROUNDS / self.num_rounds))
-        self.coefficients = self.coefficients + rate * (step + self.sizes.momentum * self._velocity)
+        self.coefficients = self.coefficients + step + self.sizes.momentum * self._velocity
         is_late = len(self._history) >= min(FIRST_CALIBRATED_ROUND, self.num_rounds)
         if is_late and len(self.features):
             self.coefficients = self._calibrated()
+
+    def average(self) -> Float64Array:
+        """Return the mean of the last models, which has less of the momentum's oscillation."""
+        count = int(AVERAGED_FRACTION * len(self._history))
+        models = [*(votes.coefficients for votes in self._history), self.coefficients]
+        return np.asarray(np.mean(models[-max(count, 1) :], axis=0))
+
+    def change_features(self, old: Float64Array, new: Float64Array) -> None:
+        """Express the model, its momentum and the earlier votes in other features.
+
+        Both maps are ridge regressions between the same queries' ``old`` and ``new`` features, each
+        of shape (num_queries, rank). The ranks may differ.
+        """
+        products = new.T @ old
+        forward = _solve_ridge(new, products, _TRANSFER_RIDGE)
+        self.coefficients = forward @ self.coefficients
+        if not self._history:
+            return
+        backward = _solve_ridge(old, products.T, _TRANSFER_RIDGE)
+        self._velocity = forward @ self._velocity
+        self._history = [
+            v._replace(coefficients=forward @ v.coefficients, gradient=backward.T @ v.gradient)
+            for v in self._history
+        ]
 
     def _calibrated(self) -> Float64Array:
         """Fit the model's scale and intercepts to the latest votes, at no cost in privacy.

@@ -46,6 +46,7 @@ class PublicSets:
     warnings: tuple[str, ...]
     num_augmented: int = 0
     is_sampled: bool = False
+    signal_to_noise: float | None = 0.0
 
 
 @dataclass(frozen=True)
@@ -76,6 +77,7 @@ class FederatedData:
             ``transfer`` then has as many placeholders, for checks and forecasts only.
         has_drafted_schema: Whether the run completed the schema from the clients' training sets.
         has_given_test_set: Whether a source has its own test split, rather than a random one.
+        signal_to_noise: What the clients' sizes and budgets give as ``Facts.signal_to_noise``.
     """
 
     class_names: tuple[str, ...]
@@ -91,6 +93,7 @@ class FederatedData:
     is_sampled: bool = False
     has_drafted_schema: bool = False
     has_given_test_set: bool = False
+    signal_to_noise: float | None = 0.0
 
     def with_drafted_schema(self, schema: DataSchema) -> FederatedData:
         """Read all tables with a schema that was drafted from the clients' training sets.

@@ -7,7 +7,9 @@ sizes and the noise level. ``fedkd check`` uses the same functions to forecast a
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+import math
+from collections import Counter
+from collections.abc import Collection, Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -16,10 +18,11 @@ from fedkd.data.samples import format_truncated
 from fedkd.data.types import to_inputs
 from fedkd.data.types.base import Inputs
 from fedkd.errors import PolicyError
-from fedkd.federation.plan import Plan
+from fedkd.federation.plan import BasePlan, Plan
 from fedkd.federation.privacy.budget_split import BudgetSplit
-from fedkd.federation.privacy.config import PrivacyConfig
+from fedkd.federation.privacy.config import PrivacyConfig, get_mechanism
 from fedkd.federation.privacy.discrete_gaussian import NoiseShare
+from fedkd.federation.privacy.policy import calibrate_policy
 from fedkd.federation.privacy.secure_aggregation.terms import plan_tolerance
 from fedkd.federation.releases.drawn_queries import Template
 from fedkd.federation.releases.public_features import frozen_features
@@ -65,6 +68,29 @@ def take_census(privacy: PrivacyConfig, sizes: Sequence[int], noise_multiplier: 
         share.check_range(num_units * SENSITIVITY, len(sizes))
         noise /= num_honest**0.5
     return Census(len(sizes), sum(sizes), float(noise))
+
+
+def signal_to_noise(plan: BasePlan, sizes: Mapping[str, int], num_classes: int) -> float | None:
+    """Return ``Facts.signal_to_noise``, from which private votes derive their number of rounds.
+
+    It has two significant digits, so that all machines agree on it.
+
+    Args:
+        plan: Its budgets count, and not any smaller ones that deployed clients have left.
+        sizes: The declared training set size of each client, by name.
+        num_classes: The number of classes.
+    """
+    if not (isinstance(plan, Plan) and plan.shares_budget):
+        return 0.0
+    policies = Counter(plan.privacy.for_client(index, name) for index, name in enumerate(sizes))
+    variance = 0.0
+    for policy, count in policies.items():
+        mechanism = get_mechanism(calibrate_policy(policy, plan.num_budget_parts, num_classes))
+        variance += count * mechanism.scale**2 if mechanism.unit else 0
+    if not (variance and any(sizes.values())):
+        return None
+    census = take_census(plan.privacy, list(sizes.values()), math.sqrt(variance / len(sizes)))
+    return float(f"{census.num_samples / num_classes / census.noise_multiplier:.2g}")
 
 
 def choose_split(plan: Plan, schedule: Schedule, declining: Collection[str]) -> BudgetSplit:

@@ -13,7 +13,7 @@ from typing import Any
 
 import numpy as np
 
-from fedkd._utils.arrays import Float64Array, FloatArray, Int64Array
+from fedkd._utils.arrays import FloatArray, Int64Array
 from fedkd.data.types.base import Inputs
 from fedkd.data.types.embedded import Embedded
 from fedkd.federation.algorithm import Record
@@ -61,7 +61,7 @@ class Records:
         """
         release = step.release
         if isinstance(release, VoteSums):
-            return self._sum_votes(release, arguments["model"]["scores"]), None
+            return self._sum_votes(release, arguments), None
         assert isinstance(release, ClippedSums) and step.compute is not None
         inputs = self.inputs
         total = np.zeros(release.num_values, np.int64)
@@ -80,10 +80,14 @@ class Records:
                     failure = error
         return total, failure
 
-    def _sum_votes(self, release: VoteSums, scores: Float64Array) -> Int64Array:
-        """Return the fixed-point votes on ``scores``, shape (num_values,)."""
+    def _sum_votes(self, release: VoteSums, arguments: Mapping[str, Any]) -> Int64Array:
+        """Return the fixed-point votes on the server's model, shape (num_values,)."""
         assert self.queries is not None
-        weights = query_weights(self.queries, len(scores))
+        scores = arguments["model"]["scores"]
+        columns = arguments["columns"]["weights"] if "columns" in arguments else None
+        weights = query_weights(
+            self.queries, len(scores), ridge=release.ridge, column_weights=columns
+        )
         points = self.embed(self.inputs) if isinstance(self.queries, Embedded) else self.inputs
         with flush_denormals():
             return sum_votes(

@@ -654,6 +654,10 @@ def _vote_problems(step: Step, release: VoteSums, facts: Facts) -> Iterator[str]
     model = step.inputs.get("model")
     if model is None or model.shapes != {"scores": shape} or model.at_most:
         yield "needs an input 'model', with 'scores' of the shape of its votes"
+    if columns := step.inputs.get("columns"):
+        shapes = {"weights": (len(facts.schema.fields),)} if facts.schema else None
+        if shapes is None or columns.shapes != shapes or columns.at_most:
+            yield "has an input 'columns', which needs 'weights' for each column of a table"
 
 
 def _terms(step: Step) -> object:

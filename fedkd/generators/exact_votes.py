@@ -23,6 +23,9 @@ BLOCK_SIZE = 256  # records
 MAX_QUERIES = 2**12
 MAX_CLASSES = 2**15
 MAX_SENSITIVITY = 2**32
+# The default for the kernel behind a record's weights, relative to its total variance. A lower one
+# amplifies finer directions, at the price of more noise in the coarse ones.
+WHITENING_RIDGE = 0.05
 _ROW_BITS = 19  # of a value from -1 to 1, before its row is clipped
 _SCORE_BITS = 12
 _MAX_SCORE = 2**12

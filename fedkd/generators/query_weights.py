@@ -1,7 +1,8 @@
 """Express any sample as weights on the queries, so that a client can vote on them.
 
-The map depends on the queries alone. A sample's weights must not depend on the other samples, even
-in their rounding, which a hostile server could amplify; see :mod:`fedkd.generators.exact_votes`.
+The map depends only on the queries and, for a table, on the server's weights of its columns. A
+sample's weights must not depend on the other samples, even in their rounding, which a hostile
+server could amplify; see :mod:`fedkd.generators.exact_votes`.
 """
 
 from __future__ import annotations
@@ -15,11 +16,19 @@ from typing import Any
 
 import numpy as np
 
-from fedkd._utils.arrays import Float64Array, Int64Array
+from fedkd._utils.arrays import Float64Array, evenly_spaced, softmax
+from fedkd.columns.cells import row_blocks
 from fedkd.data.types.base import Inputs
 from fedkd.data.types.embedded import Embedded
 from fedkd.data.types.table import TableRows
-from fedkd.generators.exact_votes import BLOCK_SIZE, UNIT, clip_rows, decay, to_integers
+from fedkd.generators.exact_votes import (
+    BLOCK_SIZE,
+    UNIT,
+    WHITENING_RIDGE,
+    clip_rows,
+    decay,
+    to_integers,
+)
 from fedkd.generators.hashed_texts import NUM_HASHES
 from fedkd.generators.row_vectors import RowVectors
 from fedkd.models.bow.ngrams import hash_ngrams
@@ -29,9 +38,16 @@ from fedkd.text import tokenize
 
 # Chosen on six of the quality suite's twelve tables, and checked on the others.
 RBF_WEIGHT = 2.0
+# The kernel also subtracts this multiple of the distance. Unlike an RBF, that has no length scale,
+# and so resolves the fine differences between strongly correlated columns.
+DISTANCE_WEIGHT = 0.5
 BIAS = 0.3  # the weight that all samples share, relative to the typical norm of the others
-WHITENING_RIDGE = 0.05  # relative to the total variance
-MIN_EIGENVALUE = 1e-4  # likewise
+MIN_EIGENVALUE = 0.002  # relative to the ridge
+# A column's weight is (its relative relevance + floor) ^ power. The floor keeps a column learnable
+# that matters only together with another. At the power 0.5, such columns were lost.
+RELEVANCE_FLOOR = 0.1
+RELEVANCE_POWER = 0.35
+MAX_RELEVANCE_QUERIES = 1000
 MAX_FITTED_QUERIES = 4000  # Each client fits the map in each round, so more are thinned out.
 # The ranges of the integers in `KernelWeights`, on which the exactness of its products rests.
 _MAX_DIM = 2**17
@@ -39,6 +55,9 @@ _BITS = 12
 _MAX_COORDINATE = 2**5
 _MAX_SIMILARITY = 2**9
 _WHITENING_BITS = 18
+_MAX_COLUMN_WEIGHT = 2**8
+_ENCODED_ROWS = 8 * BLOCK_SIZE  # at a time, since each column of a table costs several calls
+_SMOOTHING = 1e-3  # added to a squared distance, whose root has no gradient at 0
 _TINY = 1e-12
 
 
@@ -63,8 +82,21 @@ class QueryWeights(ABC):
         return (clip_rows(block, 1) @ self.basis / UNIT for block in self.blocks(samples))
 
 
-def query_weights(queries: Inputs, size: int) -> QueryWeights:
+def query_weights(
+    queries: Inputs,
+    size: int,
+    *,
+    ridge: float = WHITENING_RIDGE,
+    column_weights: Float64Array | None = None,
+) -> QueryWeights:
     """Return the weights on ``size`` queries, for table rows, embeddings or texts.
+
+    Args:
+        queries: The public or synthetic samples.
+        size: How many of them, or of their words, get a weight.
+        ridge: The ridge with which the kernel of rows or embeddings is whitened.
+        column_weights: A factor for each column of a table, shape (num_columns,). They may come
+            from a hostile server. By default, all are 1.
 
     Example:
         >>> from fedkd.data.types.text import Texts
@@ -73,65 +105,125 @@ def query_weights(queries: Inputs, size: int) -> QueryWeights:
         2
     """
     if isinstance(queries, TableRows | Embedded):
-        return KernelWeights(queries, size)
+        return KernelWeights(queries, size, ridge, column_weights)
     return WordWeights(queries, size)
 
 
-def evenly_spaced(total: int, limit: int) -> Int64Array:
-    """Return at most ``limit`` of ``total`` indices. A public file may be sorted, as by class."""
-    count = min(total, limit)
-    return np.arange(count) * total // count
-
-
 class KernelWeights(QueryWeights):
-    """Whitened Nyström features (Williams and Seeger, 2001) of a linear plus an RBF kernel.
+    """Whitened Nyström features (Williams and Seeger, 2001) of a sum of three kernels.
 
-    They are rotated back onto ``size`` of the queries, so that they do not depend on the signs and
-    rotations that a machine chooses for the eigenvectors. Embeddings are passed as an array.
+    For the standardized vectors x and y, that is x · y + 2 exp(−‖x − y‖² / 2) − ‖x − y‖ / 2.
+
+    The features are rotated back onto ``size`` of the queries, so that they do not depend on the
+    signs and rotations that a machine chooses for the eigenvectors. Embeddings are passed as an
+    array. :func:`query_weights` describes the arguments.
 
     Proof that samples are independent, continuing that of
     :func:`~fedkd.generators.exact_votes.sum_votes`. A sample's vector is computed cell by cell, or
-    from the encoder's output for that sample. It is rounded to at most 2¹⁷ integers of at most 2¹⁷,
-    so its products with itself and with a query total at most 2⁵¹. Its at most 2¹² centered
-    similarities are integers of at most 2²², and the whitening's are at most 2¹⁸, so their products
-    total at most 2⁵². All these sums are exact, and all else is elementwise or a row's maximum.
+    from the encoder's output for that sample. After any column weights, it is clipped and rounded
+    to at most 2¹⁷ integers of at most 2¹⁷, so its products with itself and with a query total at
+    most 2⁵¹. Its at most 2¹² centered similarities are integers of at most 2²², and the whitening's
+    are at most 2¹⁸, so their products total at most 2⁵². All these sums are exact, and all else is
+    elementwise or a row's maximum.
     """
 
-    def __init__(self, queries: TableRows | Embedded, size: int) -> None:
+    def __init__(
+        self,
+        queries: TableRows | Embedded,
+        size: int,
+        ridge: float,
+        column_weights: Float64Array | None,
+    ) -> None:
         fitted: Any = queries[evenly_spaced(len(queries), max(size, MAX_FITTED_QUERIES))]
         self._vectors: Callable[[Any], Float64Array] = _directions
+        factors = np.ones(1)
         if isinstance(fitted, TableRows):
-            self._vectors = RowVectors(fitted).encode
+            rows = RowVectors(fitted)
+            self._vectors = rows.encode
+            self._columns = rows.columns
+            if column_weights is not None:
+                factors = to_integers(column_weights, _BITS, _MAX_COLUMN_WEIGHT)[rows.columns]
         vectors = self._vectors(fitted)
         if vectors.shape[1] > _MAX_DIM:
             raise OverflowError("The samples have too many features to be compared exactly.")
         self._center = np.nansum(vectors, axis=0) / np.isfinite(vectors).sum(axis=0).clip(1)
-        centered = np.nan_to_num(vectors - self._center)
-        self._scale = math.sqrt(np.square(centered).sum(axis=1).mean()) + _TINY
+        self._variances = np.square(np.nan_to_num(vectors - self._center)).mean(axis=0)
+        self._factors = factors / (math.sqrt(np.sum(factors**2 * self._variances)) + _TINY)
         self._queries = self._coordinates(vectors[evenly_spaced(len(vectors), size)])
         self._squares = np.square(self._queries).sum(axis=1)
         gram = self._similarities(self._queries)
         self._mean = np.rint(gram.mean(axis=0))
-        self.basis, self._whitening, self._gain = _fit_whitening(gram.tobytes(), size)
+        self.basis, self._whitening, self._gain = _fit_whitening(gram.tobytes(), size, ridge)
 
     def blocks(self, samples: Any) -> Iterator[Float64Array]:
         """Yield the samples' weights, scaled so that clipping gives each a norm of 1."""
-        constant = BIAS * self.basis[:, 0]
-        for start in range(0, len(samples), BLOCK_SIZE):
-            vectors = self._vectors(samples[start : start + BLOCK_SIZE])
-            similarities = self._similarities(self._coordinates(vectors))
-            weights = (similarities - self._mean) @ self._whitening * self._gain + constant
-            yield weights / np.abs(weights).max(axis=1, keepdims=True).clip(_TINY)
+        for rows in row_blocks(len(samples), _ENCODED_ROWS):
+            coordinates = self._coordinates(self._vectors(samples[rows]))
+            for block in row_blocks(len(coordinates), BLOCK_SIZE):
+                weights = self._whiten(coordinates[block])
+                weights /= np.abs(weights).max(axis=1, keepdims=True).clip(_TINY)
+                yield weights
+
+    def column_weights(self, queries: TableRows, scores: Float64Array) -> Float64Array:
+        """Weight a table's columns by how much a model's predictions change along each.
+
+        A column's relevance is the mean squared gradient of the logits, in the Fisher metric. This
+        is the diagonal form of a recursive feature machine (Radhakrishnan et al., 2024). It reads
+        only the model and the queries, and so costs no privacy.
+
+        Args:
+            queries: The rows at which the gradients are taken.
+            scores: The model, shape (size, num_classes).
+
+        Returns:
+            Positive weights for :func:`query_weights`, shape (num_columns,).
+        """
+        rows = queries[evenly_spaced(len(queries), MAX_RELEVANCE_QUERIES)]
+        coordinates = self._coordinates(self._vectors(rows))
+        weights = self._whiten(coordinates)
+        norms = np.linalg.norm(weights, axis=1, keepdims=True).clip(_TINY)
+        probs = softmax(weights @ scores / norms)
+        points = coordinates / 2**_BITS
+        centers = self._queries / 2**_BITS
+        squares = np.square(points).sum(axis=1)[:, None] + self._squares / 4**_BITS
+        squares = (squares - 2 * points @ centers.T).clip(0)
+        # The kernel's gradient at x is y + slope · (y − x).
+        slopes = RBF_WEIGHT * np.exp(-squares / 2) + DISTANCE_WEIGHT / np.sqrt(squares + _SMOOTHING)
+        dual = self._whitening @ scores * (self._gain * 2**_BITS)
+        mean = np.zeros(points.shape)
+        mean_square = np.zeros(points.shape)
+        for own, prob in zip(dual.T, probs.T, strict=True):  # one class at a time, to save memory
+            gradient = ((1 + slopes) * own) @ centers - (slopes @ own)[:, None] * points
+            gradient *= self._factors / norms
+            mean += prob[:, None] * gradient
+            mean_square += prob[:, None] * gradient**2
+        by_feature = (mean_square - mean**2).mean(axis=0).clip(0) * self._variances
+        totals, variances = (
+            np.bincount(self._columns, values, minlength=len(queries.columns))
+            for values in (by_feature, self._variances)
+        )
+        typical = totals.sum() / (variances.sum() + _TINY)
+        relevance = totals / (variances * typical + _TINY)
+        return np.asarray((relevance + RELEVANCE_FLOOR) ** RELEVANCE_POWER)
+
+    def _whiten(self, coordinates: Float64Array) -> Float64Array:
+        """Return weights whose squared norm is about 1 on average, shape (num_samples, size)."""
+        weights = (self._similarities(coordinates) - self._mean) @ self._whitening
+        weights *= self._gain
+        weights += BIAS * self.basis[:, 0]
+        return np.asarray(weights)
 
     def _coordinates(self, vectors: Float64Array) -> Float64Array:
         """Standardize vectors as integers, shape (num_samples, dim). A missing value becomes 0."""
-        return to_integers((vectors - self._center) / self._scale, _BITS, _MAX_COORDINATE)
+        return to_integers((vectors - self._center) * self._factors, _BITS, _MAX_COORDINATE)
 
     def _similarities(self, coordinates: Float64Array) -> Float64Array:
         """Return the kernel as integers, shape (num_samples, size)."""
-        dots = coordinates @ self._queries.T
-        halves = (np.square(coordinates).sum(axis=1)[:, None] + self._squares) / 2
-        kernel = dots / 4**_BITS + RBF_WEIGHT * decay((halves - dots) / 4**_BITS)
+        kernel = coordinates @ (self._queries.T / 4**_BITS)  # A power of two does not round.
+        squares = np.square(coordinates).sum(axis=1)[:, None] / 4**_BITS + self._squares / 4**_BITS
+        squares -= 2 * kernel
+        kernel += RBF_WEIGHT * decay(squares / 2)
+        kernel -= DISTANCE_WEIGHT * np.sqrt(squares + _SMOOTHING)
         return to_integers(kernel, _BITS, _MAX_SIMILARITY)
 
 
@@ -146,7 +238,9 @@ def _directions(embeddings: Any) -> Float64Array:
 
 @lru_cache(maxsize=1)  # All rounds, and all simulated clients, have the same queries.
 @single_thread()  # The cached result must not depend on who asked first.
-def _fit_whitening(gram: bytes, size: int) -> tuple[Float64Array, Float64Array, float]:
+def _fit_whitening(
+    gram: bytes, size: int, ridge: float
+) -> tuple[Float64Array, Float64Array, float]:
     """Whiten the queries' integer similarities, shape (size, size).
 
     Returns:
@@ -156,10 +250,10 @@ def _fit_whitening(gram: bytes, size: int) -> tuple[Float64Array, Float64Array, 
     kernel = np.frombuffer(gram).reshape(size, size) / 2**_BITS
     mean = kernel.mean(axis=0)
     values, directions = np.linalg.eigh(kernel - mean - mean[:, None] + mean.mean())
-    is_kept = values > MIN_EIGENVALUE * max(values.sum(), 1)
+    is_kept = values > MIN_EIGENVALUE * ridge * max(values.sum(), 1)
     values = values[is_kept]
     directions = directions[:, is_kept]
-    damped = values + WHITENING_RIDGE * values.sum()
+    damped = values + ridge * values.sum()
     gains = (values * damped * (values / damped).sum() / size) ** -0.5
     whitening = (directions * gains) @ directions.T
     largest = float(np.abs(whitening).max()) + _TINY

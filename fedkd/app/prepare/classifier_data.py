@@ -16,7 +16,11 @@ from fedkd.app.prepare.forecast.client_policies import (
 )
 from fedkd.app.prepare.forecast.data_size import check_data_size, check_table_size
 from fedkd.app.prepare.forecast.expected_steps import simulated_schedule
-from fedkd.app.prepare.forecast.privacy_units import client_policy, group_privacy_warnings
+from fedkd.app.prepare.forecast.privacy_units import (
+    client_policy,
+    group_privacy_warnings,
+    public_sizes,
+)
 from fedkd.app.prepare.forecast.synthetic_queries import (
     add_placeholders,
     build_empty_federation,
@@ -51,6 +55,7 @@ from fedkd.federation.client_config import LABELED_FILE
 from fedkd.federation.privacy.allow_list import PRETRAINED_EMBEDDINGS
 from fedkd.federation.privacy.config import PrivacyConfig, get_mechanism
 from fedkd.federation.privacy.policy import write_policy
+from fedkd.federation.public_facts import signal_to_noise
 from fedkd.federation.run_directory import RunDirectory
 from fedkd.losses.subclass.assignment import SubclassConfig
 from fedkd.methods import Method, parse_methods
@@ -111,7 +116,7 @@ def prepare(
         seed: Seed of the run.
         split: The datasets of a cross-validation fold, to use instead of the seed's own.
     """
-    federation = build_federation(scenario, seed, split)
+    federation = _with_signal_to_noise(scenario, build_federation(scenario, seed, split))
     methods = parse_methods(scenario.method)
     are_chosen = not has_default_method(scenario.method)
     cache = _existing_cache(scenario)
@@ -222,6 +227,13 @@ def build_federation(
         )
     coverage = check_federation(scenario, federation, teachers, student)
     return replace(federation, warnings=(*federation.warnings, *notes)).with_coverage(coverage)
+
+
+def _with_signal_to_noise(scenario: Scenario, federation: FederatedData) -> FederatedData:
+    names = [client.name for client in federation.clients]
+    sizes = dict(zip(names, public_sizes(scenario, federation), strict=True))
+    ratio = signal_to_noise(scenario.plan, sizes, len(federation.class_names))
+    return replace(federation, signal_to_noise=ratio)
 
 
 def _all_inputs(federation: FederatedData) -> list[Inputs]:

@@ -35,6 +35,7 @@ from fedkd.federation.releases.statistic import (
     Shapes,
     Statistic,
 )
+from fedkd.generators.exact_votes import WHITENING_RIDGE
 
 Values = Mapping[str, Float64Array]
 _CLIPPING_MARGIN = 1 - 1e-9  # for the rounding error of a norm
@@ -326,20 +327,23 @@ class VoteSums(ClippedSums):
 
     A record's votes are its weights on the queries times its clipped residual, as
     :mod:`fedkd.algorithms.votes` explains. Their norm is at most ``max_norm``. The step declares
-    one array of shape (num_queries, num_classes), and an input "model" with such "scores".
+    one array of shape (num_queries, num_classes), and an input "model" with such "scores". For a
+    table, it may add an input "columns" with "weights" of shape (num_columns,).
     :func:`fedkd.generators.exact_votes.sum_votes` proves the bound on each record.
 
     Attributes:
         residual_norm: The L2 norm to which a residual is clipped.
+        ridge: The ridge with which the kernel is whitened, relative to its total variance.
     """
 
     residual_norm: float
+    ridge: float = WHITENING_RIDGE
 
     def __post_init__(self) -> None:
         super().__post_init__()
-        if not 0 < self.residual_norm < math.inf:
-            message = "$key must be positive, got $value."
-            raise ArgumentError(message, key="residual_norm", value=self.residual_norm)
+        for key, value in (("residual_norm", self.residual_norm), ("ridge", self.ridge)):
+            if not 0 < value < math.inf:
+                raise ArgumentError("$key must be positive, got $value.", key=key, value=value)
 
     @property
     def shape(self) -> tuple[int, ...]:

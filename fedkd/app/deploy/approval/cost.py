@@ -108,7 +108,9 @@ def estimate_cost(
         else:
             secure = scenario.plan.privacy.secure_aggregation
             admission = Admission(policy, settings.teacher, deployed=True, secure=secure)
-            schedule = scenario.plan.full_schedule(policy, public.class_names, public.transfer)
+            schedule = scenario.plan.full_schedule(
+                policy, public.class_names, public.transfer, signal_to_noise=job.signal_to_noise
+            )
             steps = schedule.admitted(admission)
             seeds.append([*_ClassifierJob(scenario, public, policy, size, steps).demands()])
     return JobCost(seeds)

@@ -77,7 +77,11 @@ def build_policies(scenario: Scenario, federation: FederatedData) -> ClientPolic
             clients would participate to reach the quorum.
     """
     resolved = ClientPolicies({}, {}, {})
-    schedule = scenario.plan.schedule(federation.class_names, federation.transfer.inputs)
+    schedule = scenario.plan.schedule(
+        federation.class_names,
+        federation.transfer.inputs,
+        signal_to_noise=federation.signal_to_noise,
+    )
     if scenario.plan.privacy.is_default and not _has_required_own_step(schedule):
         return resolved
     _check_evaluation_share(scenario)

@@ -137,7 +137,9 @@ def forecast_split(scenario: Scenario, data: FederatedData) -> BudgetSplit:
     plan = scenario.plan
     if not plan.shares_budget:
         return BudgetSplit()
-    schedule = plan.schedule(data.class_names, data.transfer.inputs)
+    schedule = plan.schedule(
+        data.class_names, data.transfer.inputs, signal_to_noise=data.signal_to_noise
+    )
     secure = plan.privacy.secure_aggregation
     declining = []
     for index, client in enumerate(data.clients):
