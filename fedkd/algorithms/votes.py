@@ -87,6 +87,8 @@ RESIDUAL_NORM = 0.7
 RELIABLE_SIGNAL_RATIO = 10.0
 # Up to this ratio, five rounds extract about all that the noise leaves. See private_tables.md.
 SMALL_SIGNAL_RATIO = 100.0
+# Votes on words get less of the budget, and have thousands of directions in which to fit noise.
+SMALL_WORD_SIGNAL_RATIO = 1000.0
 MAX_CAPACITY = 6.0  # It limits the time. Each round compares every record with the queries.
 # A table's columns are weighted anew after these fractions of the rounds. The last half of the
 # rounds has one kernel, in which it can converge.
@@ -176,7 +178,8 @@ def capacity(facts: Facts) -> float:
     """
     if facts.signal_to_noise is None:
         return MAX_CAPACITY
-    return min(max(math.sqrt(facts.signal_to_noise / SMALL_SIGNAL_RATIO), 1.0), MAX_CAPACITY)
+    small = SMALL_WORD_SIGNAL_RATIO if facts.queries_are_words else SMALL_SIGNAL_RATIO
+    return min(max(math.sqrt(facts.signal_to_noise / small), 1.0), MAX_CAPACITY)
 
 
 def linear_vote(record: Record, model: Values, projection: Values) -> Values:

@@ -116,7 +116,7 @@ def prepare(
         seed: Seed of the run.
         split: The datasets of a cross-validation fold, to use instead of the seed's own.
     """
-    federation = _with_signal_to_noise(scenario, build_federation(scenario, seed, split))
+    federation = build_federation(scenario, seed, split)
     methods = parse_methods(scenario.method)
     are_chosen = not has_default_method(scenario.method)
     cache = _existing_cache(scenario)
@@ -172,7 +172,6 @@ def build_federation(
             client_evaluation=bool(scenario.plan.clients.evaluate_student),
         )
     num_classes = len(federation.class_names)
-    quorum = scenario.clients.quorum or len(names)
     # After private votes, a first student stands in for the teachers.
     key = "student" if scenario.plan.shares_budget else "teacher"
     table = TeacherSpec(**scenario.student.settings) if key == "student" else scenario.plan.teacher
@@ -184,7 +183,7 @@ def build_federation(
             student,
             privacy=scenario.plan.privacy,
             num_classes=num_classes,
-            quorum=quorum,
+            quorum=scenario.clients.quorum or len(names),
             samples=longest_samples(inputs),
         )
     trainable = {i: t for i, t in enumerate(teachers) if isinstance(t, TrainableModel)}
@@ -226,7 +225,8 @@ def build_federation(
             has_hidden_layer=student.has_hidden_layer,
         )
     coverage = check_federation(scenario, federation, teachers, student)
-    return replace(federation, warnings=(*federation.warnings, *notes)).with_coverage(coverage)
+    checked = replace(federation, warnings=(*federation.warnings, *notes))
+    return _with_signal_to_noise(scenario, checked).with_coverage(coverage)
 
 
 def _with_signal_to_noise(scenario: Scenario, federation: FederatedData) -> FederatedData:

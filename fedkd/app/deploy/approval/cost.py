@@ -18,7 +18,6 @@ from fedkd.app.deploy.approval.sizes import (
     FEATURE_BYTES,
     OUTPUT_BYTES,
     PIXEL_BYTES,
-    SECONDS_PER_PRODUCT,
     TYPICAL_EPOCHS,
     TYPICAL_HIDDEN_SIZE,
     TYPICAL_IMAGE_SIZE,
@@ -31,6 +30,7 @@ from fedkd.app.deploy.approval.sizes import (
     network_size,
     text_length,
 )
+from fedkd.app.prepare.forecast.noisy_rounds import seconds_per_record
 from fedkd.app.scenario.config import AnyScenario, Scenario, TopicScenario
 from fedkd.data.types.image import Images
 from fedkd.data.types.table import TableRows, to_data_schema
@@ -40,7 +40,7 @@ from fedkd.federation.privacy.config import ApprovalPolicy, PrivacyPolicy, get_m
 from fedkd.federation.privacy.policy import POLICY_FILE
 from fedkd.federation.protocol.job import Job, PublicData
 from fedkd.federation.protocol.roster import ROSTER_FILE, read_roster
-from fedkd.federation.releases.steps import ClippedSums, Delivery, Outputs, Sums, VoteSums
+from fedkd.federation.releases.steps import Delivery, Outputs, Sums
 from fedkd.federation.schedule import Admission, Schedule, Step
 from fedkd.models import parse_model
 from fedkd.models.hf.transformer import Transformer
@@ -56,7 +56,6 @@ _TYPICAL_BACKBONE_IMAGE_SIZE = 224
 _BATCH_PIXEL_BYTES = 100  # three float copies of an RGB pixel, and the first layer's activations
 _TYPICAL_MAX_TOKENS = 512
 _BATCH_TOKEN_BYTES = 32_000  # the activations of one layer of BERT-base, which has 3,072 units
-CLIPPING_PRODUCTS = 100  # Clipping and rounding a value takes as long as so many products.
 
 
 @dataclass(frozen=True)
@@ -182,7 +181,7 @@ class _ClassifierJob:
             num_values += sum(map(math.prod, (slot.shapes or {}).values()))
         own = (step for step in steps if step.keeps_state or not step.uses_student)
         seconds = teacher.seconds(sum(map(self._num_passes, own)))
-        seconds += SECONDS_PER_PRODUCT * self.num_private * sum(map(_products_per_record, steps))
+        seconds += self.num_private * sum(map(seconds_per_record, steps))
         return CostItem(f"{len(steps):,} steps", "algorithm", OUTPUT_BYTES * num_values, seconds)
 
     @property
@@ -319,15 +318,3 @@ def _topic_demands(
     yield CostItem(
         "the vectors over the words", "topics.vocabulary.max_size", OUTPUT_BYTES * largest
     )
-
-
-def _products_per_record(step: Step) -> int:
-    """Estimate the work of clipping one record's terms in a step, in multiplications."""
-    release = step.release
-    if isinstance(release, VoteSums):  # The record is compared with the queries.
-        return release.shape[0] ** 2 + 2 * release.num_values
-    if not isinstance(release, ClippedSums):
-        return 0
-    # An embedding is multiplied by the step's inputs, such as a projection.
-    sent = sum(slot.num_bytes for slot in step.inputs.values()) // 8
-    return step.reads_embeddings * sent + CLIPPING_PRODUCTS * release.num_values

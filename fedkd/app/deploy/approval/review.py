@@ -12,6 +12,7 @@ from fedkd.app.deploy.approval.cost import SERVICE_MEMORY_GB
 from fedkd.app.deploy.approval.job_plan import JobPlan
 from fedkd.app.deploy.approval.privacy_unit import describe_unit
 from fedkd.app.deploy.approval.schema import job_schema, schema_terms
+from fedkd.app.prepare.forecast.noisy_rounds import describe_num_rounds
 from fedkd.app.prepare.forecast.signal_to_noise import forecast_utility
 from fedkd.app.scenario.config import Scenario, TopicScenario
 from fedkd.cache.keys import digest
@@ -200,6 +201,9 @@ def _describe_budget_split(plan: JobPlan) -> Iterator[str]:
             "needs them, as LELP does, it fails before it spends any"
         )
     yield Notice(text, code="budget_split", allowed=plan.shares_budget)
+    if plan.shares_budget:
+        rounds = describe_num_rounds(plan.scenario.plan, plan.schedule, plan.job.signal_to_noise)
+        yield Notice(f"  {rounds}", code=rounds.code, **rounds.details)
 
 
 def _describe_teachers(plan: JobPlan) -> Iterator[str]:

@@ -10,6 +10,7 @@ from typing import Any
 
 import numpy as np
 
+from fedkd.app.prepare.forecast.noisy_rounds import describe_num_rounds
 from fedkd.app.prepare.forecast.privacy_units import public_sizes, seeds_per_budget
 from fedkd.app.prepare.forecast.uploads import release_bytes
 from fedkd.app.prepare.unlabeled import check_classes, load_server_data
@@ -43,7 +44,7 @@ from fedkd.federation.releases import WORDS
 from fedkd.federation.releases.drawn_queries import Template
 from fedkd.federation.releases.generators import GeneratorStatistic, Words
 from fedkd.federation.releases.statistic import Query
-from fedkd.federation.schedule import Admission
+from fedkd.federation.schedule import Admission, Schedule
 from fedkd.generators import (
     GENERATORS,
     GeneratorKind,
@@ -128,6 +129,11 @@ def _forecast_noise(scenario: Scenario, num_queries: int, num_classes: int) -> f
     return mechanism.scale if mechanism.unit else 0.0
 
 
+def _schedule(scenario: Scenario, data: FederatedData) -> Schedule:
+    ratio = data.signal_to_noise
+    return scenario.plan.schedule(data.class_names, data.transfer.inputs, signal_to_noise=ratio)
+
+
 def forecast_split(scenario: Scenario, data: FederatedData) -> BudgetSplit:
     """Decide as the server would whether votes share the budget. Deployed clients may decline.
 
@@ -137,9 +143,7 @@ def forecast_split(scenario: Scenario, data: FederatedData) -> BudgetSplit:
     plan = scenario.plan
     if not plan.shares_budget:
         return BudgetSplit()
-    schedule = plan.schedule(
-        data.class_names, data.transfer.inputs, signal_to_noise=data.signal_to_noise
-    )
+    schedule = _schedule(scenario, data)
     secure = plan.privacy.secure_aggregation
     declining = []
     for index, client in enumerate(data.clients):
@@ -340,6 +344,11 @@ def describe_sampling(
     split = forecast_split(scenario, data)
     if split.reason:
         yield "rounds", split.describe()
+    if split.num_rounds:
+        yield (
+            "",
+            describe_num_rounds(scenario.plan, _schedule(scenario, data), data.signal_to_noise),
+        )
     if sampling is None:
         return
     size = 0

@@ -1,0 +1,58 @@
+"""Explain the number of rounds that share a DP budget, and what they cost a client."""
+
+from __future__ import annotations
+
+from fedkd.errors import Notice
+from fedkd.federation.plan import BasePlan
+from fedkd.federation.releases.steps import ClippedSums, Sums, VoteSums
+from fedkd.federation.schedule import Schedule, Step
+from fedkd.results.formatting import format_bytes
+
+SECONDS_PER_PRODUCT = 1e-10  # of a matrix product on one core, without a backward pass
+CLIPPING_PRODUCTS = 300  # Clipping and rounding a value takes as long as so many products.
+
+
+def seconds_per_record(step: Step) -> float:
+    """Estimate the CPU time for computing and clipping one record's terms in a step."""
+    release = step.release
+    num_products = 0
+    if isinstance(release, VoteSums):  # The record is compared with the queries.
+        num_products = release.shape[0] ** 2 + 2 * release.num_values
+    elif isinstance(release, ClippedSums):
+        # An embedding is multiplied by the step's inputs, such as a projection.
+        num_sent = sum(slot.num_bytes for slot in step.inputs.values()) // 8
+        num_products = step.reads_embeddings * num_sent + CLIPPING_PRODUCTS * release.num_values
+    return SECONDS_PER_PRODUCT * num_products
+
+
+def describe_num_rounds(
+    plan: BasePlan, schedule: Schedule, signal_to_noise: float | None
+) -> Notice:
+    """Say why there are so many rounds, and how much time and traffic they take.
+
+    Args:
+        plan: A plan that ``shares_budget``.
+        schedule: Its steps.
+        signal_to_noise: The ``Facts.signal_to_noise`` from which they were derived.
+    """
+    steps = [step for step in schedule if isinstance(step.release, ClippedSums)]
+    num_rounds = len({step.round for step in steps})
+    if dict(plan.algorithm).get("rounds"):
+        reason = "as `algorithm.rounds` says"
+    elif signal_to_noise is None:
+        reason = "or fewer, once the clients have declared their sizes"
+    else:
+        reason = (
+            f"because the mean class has {signal_to_noise:,g} times as many samples as the noise "
+            "hides. `algorithm.rounds` sets another number"
+        )
+    seconds = 10_000 * sum(map(seconds_per_record, steps))
+    value_bytes = 4 if plan.privacy.secure_aggregation else 8
+    up = value_bytes * sum(s.release.num_values for s in steps if isinstance(s.release, Sums))
+    down = sum(slot.num_bytes for slot in Schedule(tuple(steps)).inputs.values())
+    text = (
+        f"{num_rounds} rounds, {reason}. Their number does not change ε. They take a client about "
+        f"{seconds:,.0f} CPU seconds per 10,000 samples, {format_bytes(up)} up and "
+        f"{format_bytes(down)} down"
+    )
+    return Notice(text, code="num_rounds", num_rounds=num_rounds, seconds=seconds, bytes=up + down)
