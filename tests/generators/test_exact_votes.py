@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from itertools import product
+
 import numpy as np
 import pytest
 import torch
@@ -40,11 +42,20 @@ def total(blocks, labels, scores, sensitivity=BOUND):
     return sum_votes(blocks, np.int64(labels), scores, residual_norm=0.7, sensitivity=sensitivity)
 
 
+HOSTILE_COLUMNS = [(0, 0, 0), (1e300, -1e300, 5e-324), (np.nan, np.inf, 1), (2**-12, 0, 0)]
+
+
 @pytest.mark.parametrize("rows", [range(39), [0] * 39], ids=["distinct", "equal"])
-@pytest.mark.parametrize("name", SAMPLES)
-def test_terms_are_bounded_and_independent_of_other_records_for_any_input(name, rows):
+@pytest.mark.parametrize(
+    ("name", "columns"),
+    [*product(SAMPLES, [None]), *product(["table", "table without a schema"], HOSTILE_COLUMNS)],
+    ids=str,
+)
+def test_terms_are_bounded_and_independent_of_other_records_for_any_input(name, columns, rows):
     samples = SAMPLES[name]
-    weights = query_weights(samples[np.array(rows)], 39)
+    weights = query_weights(
+        samples[np.array(rows)], 39, column_weights=columns and np.array(columns)
+    )
     labels = np.arange(SIZE) % 3
     everyone = np.arange(SIZE)
     orders = [everyone, everyone[1:], RNG.permutation(SIZE), everyone[-1:]]
@@ -76,9 +87,10 @@ def test_subnormal_bounds_leave_records_independent_without_flushing_denormals(s
     (cells,) = divide_column(schema.fields[0], NUM_BINS)
     assert (np.diff(cells.grid) >= 0).all() and (np.diff(cells.edges) >= 0).all()
 
+    vectors = RowVectors(TableRows.from_arrays({"x": np.linspace(-bound, bound, 7)}, schema))
+
     def encode(*values):
-        rows = TableRows.from_arrays({"x": np.array(values)}, schema)
-        return RowVectors(rows).encode(rows)
+        return vectors.encode(TableRows.from_arrays({"x": np.array(values)}, schema))
 
     for first in (-bound, -bound / steps, bound / steps, bound):
         assert np.array_equal(encode(first, 0.0)[1:], encode(0.0))

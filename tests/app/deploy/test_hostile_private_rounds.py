@@ -124,7 +124,14 @@ class Coordinator:
         scores = sign * 1e15 * np.random.default_rng(seed).normal(size=(len(basis), 2))
         fields = array_fields("model", index, scores - basis @ (basis.T @ scores))
         self.ask(name, SEND, index, **fields)
-        return StepRequest("votes", index, queries, [fields["sha256"]])
+        columns = self.send_columns(name, index)
+        return StepRequest("votes", index, queries, [fields["sha256"], columns])
+
+    def send_columns(self, name, index):
+        """Send weights of the columns that are far too large, and return their hash."""
+        fields = array_fields("columns", index, np.full(len(self.template.schema.fields), 1e300))
+        self.ask(name, SEND, index, **fields)
+        return fields["sha256"]
 
     def send_student(self, name, seed=0):
         client = self.client(name)
@@ -213,7 +220,8 @@ def released_values(approved, name, root):
     for index in (1, 2):  # At equal scores, every residual is clipped.
         scores = array_fields("model", index, np.zeros((50, 2)))
         server.ask(name, SEND, index, **scores)
-        request = StepRequest("votes", index, queries, [scores["sha256"]])
+        hashes = [scores["sha256"], server.send_columns(name, index)]
+        request = StepRequest("votes", index, queries, hashes)
         replies.append(server.ask(name, STEP, index, **request.fields))
     return [np.hstack([a.numpy().ravel() for a in reply[ARRAYS].values()]) for reply in replies]
 

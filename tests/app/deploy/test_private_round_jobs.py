@@ -6,6 +6,7 @@ import pytest
 
 from fedkd._utils.files import read_arrays
 from fedkd.algorithms.votes import STATISTICS_SHARE
+from fedkd.app.deploy.approval.consent import find_consent, record_consent
 from fedkd.app.deploy.approval.job_plan import JobPlan
 from fedkd.app.report.leakage import describe_leakage
 from fedkd.data.types.storage import fingerprint
@@ -13,6 +14,7 @@ from fedkd.errors import PolicyError, ReleaseError
 from fedkd.federation.privacy.accountant import compute_epsilon
 from fedkd.federation.privacy.budget import open_budget
 from fedkd.federation.protocol.messages import ARRAYS, read_refusal
+from fedkd.federation.protocol.roster import ROSTER_FILE, read_roster
 from fedkd.federation.releases.drawn_queries import Template
 from fedkd.models.safe_load import weights_hash
 from fedkd.results.seed_result import read_result
@@ -51,6 +53,16 @@ def finished(request, tmp_path_factory):
     return root, job, run_job(root, job), forecast
 
 
+@pytest.fixture(scope="module")
+def large(tmp_path_factory):
+    """A deployment whose roster has 5,000 samples for each of its four clients."""
+    root = deploy(tmp_path_factory.mktemp("large"), POLICY)
+    roster = read_roster(root / "server")
+    members = tuple(member.model_copy(update={"num_samples": 5000}) for member in roster.members)
+    roster.model_copy(update={"members": members}).write(root / "server" / ROSTER_FILE)
+    return root
+
+
 def test_job_with_votes_costs_what_the_client_forecast(finished):
     root, _, run, forecast = finished
     assert read_result(run).num_rounds == 2
@@ -65,7 +77,8 @@ def test_no_further_request_gets_new_noise_or_another_charge(finished):
     (transfer_id,) = {e["set"] for e in run.records("ledger") if e["kind"] == "votes"}
     scores = read_arrays(run.root / "rounds/once" / f"{fingerprint(['model 1'])}.npz")["scores"]
     assert not list(client.glob("state/*/*/inputs/1/model/*.bin")), "the second round deletes it"
-    hashes = [array_fields("model", 1, scores)["sha256"]]
+    columns = read_arrays(run.root / "rounds/once" / f"{fingerprint(['columns 1'])}.npz")["weights"]
+    hashes = [array_fields("any", 1, values)["sha256"] for values in (scores, columns)]
 
     def request(index, **fields):
         fields |= StepRequest("votes", index, transfer_id, hashes).fields
@@ -135,6 +148,29 @@ def test_review_forecasts_with_the_share_that_the_server_would_choose(tmp_path):
 
     with_votes = required("privacy.statistics_only=false")
     assert required() == with_votes > required("privacy.statistics_only=true")
+
+
+@pytest.mark.parametrize(
+    ("changes", "expected"),
+    [
+        # The mean class has 4 · 5,000 / 2 samples, and the noise is 1.08 √4 at ε = 4.
+        (["privacy.epsilon=4"], 30),
+        (["privacy.epsilon=1"], 18),  # 5 √(10,000 / (3.73 √4) / 100)
+        (["privacy.epsilon=1", "privacy.secure_aggregation=true"], 22),  # with half the variance
+        (["privacy.epsilon=1", "algorithm.rounds=3"], 3),
+    ],
+)
+def test_client_derives_the_rounds_from_the_sizes_in_the_job(large, changes, expected):
+    assert details(review(large / "clients/a", *changes), "num_rounds", "num_rounds") == {expected}
+
+
+def test_invitation_shows_the_longest_schedule_and_its_consent_covers_a_shorter_one(large):
+    job = submit(large, "privacy.epsilon=1")
+    invited = job.model_copy(update={"signal_to_noise": None})
+    client = large / "clients/a"
+    assert [len(JobPlan(client, j).schedule.by_name["votes"]) for j in (invited, job)] == [30, 18]
+    record_consent(client, invited, "operator")
+    assert find_consent(client, job)
 
 
 def test_refusal_of_a_secure_job_without_dp_names_the_missing_epsilon(tmp_path):

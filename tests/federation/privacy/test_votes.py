@@ -4,12 +4,14 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+import dp_accounting
 import numpy as np
 import pytest
+import scipy.linalg
 import scipy.optimize
 from scipy.special import softmax
 
-from fedkd.algorithms import Facts
+from fedkd.algorithms import Facts, Input
 from fedkd.algorithms.votes import Descent, PrivateVotes, clipping_bias
 from fedkd.errors import ScenarioError
 from fedkd.federation.schedule import Schedule
@@ -26,11 +28,43 @@ STEP = next(PrivateVotes().schedule(FACTS))
         (replace(STEP, inputs={}), FACTS),
         (STEP, replace(FACTS, num_queries=38)),
         (STEP, replace(FACTS, num_classes=2)),
+        (
+            replace(STEP, inputs={**STEP.inputs, "columns": Input("c", 1, {"weights": (2,)})}),
+            FACTS,
+        ),
     ],
 )
 def test_votes_need_matching_scores_and_queries_and_take_no_function(step, facts):
     with raises(ScenarioError, code="invalid_schedule"):
         Schedule.of([step], facts)
+
+
+@pytest.mark.parametrize(
+    ("ratio", "written", "expected"),
+    [(3, None, 5), (900, None, 15), (1e9, None, 30), (None, None, 30), (1e9, 5, 5), (3, 40, 40)],
+)
+def test_any_number_of_rounds_composes_to_the_same_epsilon(ratio, written, expected):
+    schedule = PrivateVotes(rounds=written).checked_schedule(replace(FACTS, signal_to_noise=ratio))
+    assert len(schedule) == expected
+    noise = dp_accounting.get_sigma_gaussian(1.0, 1e-5)
+    accountant = dp_accounting.pld.PLDAccountant(value_discretization_interval=1e-3)
+    for share in (schedule.statistics_share, *map(schedule.budget_share, schedule)):
+        accountant.compose(dp_accounting.GaussianDpEvent(noise / share**0.5))
+    assert accountant.get_epsilon(1e-5) == pytest.approx(1, rel=2e-3)
+
+
+def test_descent_takes_the_same_steps_after_a_rotation_of_its_features():
+    rng = np.random.default_rng(0)
+    features = np.insert(rng.normal(size=(500, 3)), 0, 0.3, axis=1)
+    rotation = scipy.linalg.block_diag(1, np.linalg.qr(rng.normal(size=(3, 3)))[0])
+    plain, rotated = (Descent(np.zeros((4, 2)), features[:0], np.zeros(2), 5) for _ in range(2))
+    first, second = rng.normal(0, 50, (2, 4, 2))
+    plain.step(first, 1, 100)
+    plain.step(second, 1, 100)
+    rotated.step(first, 1, 100)
+    rotated.change_features(features, features @ rotation)
+    rotated.step(rotation.T @ second, 1, 100)
+    assert rotation @ rotated.coefficients == pytest.approx(plain.coefficients, abs=0.01)
 
 
 def descend(scale, shift, stddev):

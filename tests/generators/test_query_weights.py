@@ -1,0 +1,62 @@
+"""The features of a table's rows, and the weights of its columns."""
+
+from __future__ import annotations
+
+import numpy as np
+import pytest
+from scipy.special import softmax
+
+from fedkd.data.types.table import TableRows
+from fedkd.generators.query_weights import query_weights
+from fedkd.generators.row_vectors import RowVectors
+
+SIZE = 200
+
+
+def table(**columns):
+    return TableRows.from_columns(columns, "rows", None)
+
+
+def features(weights, rows):
+    return np.vstack(list(weights.features(rows)))
+
+
+def fit_scores(weights, rows, logits):
+    coefficients = np.linalg.lstsq(features(weights, rows), logits, rcond=1e-3)[0]
+    return weights.basis @ coefficients
+
+
+def test_outlier_does_not_squeeze_a_skewed_column_into_one_point():
+    rows = table(x=np.append(np.arange(99.0), 1e6))
+    encoded = RowVectors(rows).encode(rows)[:, 0]
+    assert encoded[75] - encoded[25] > 0.5
+    assert encoded[-1] - encoded[-2] > 0.5, "and the outlier stays apart"
+
+
+def test_missing_number_differs_from_a_typical_one_if_the_queries_have_any():
+    queries = table(x=np.append(np.linspace(-1, 1, 41), [np.nan] * 10))
+    missing, typical = features(query_weights(queries, 51), table(x=[np.nan, 0.0]))
+    assert missing @ typical < 0.5
+
+
+def test_columns_of_an_interaction_outweigh_an_idle_one_which_keeps_a_weight():
+    rng = np.random.default_rng(0)
+    a, b, idle = rng.uniform(-1, 1, (3, 600))
+    rows = table(a=a, idle=idle, b=b, code=rng.choice([*"xyz"], 600))
+    weights = query_weights(rows, SIZE)
+    logits = np.column_stack([4 * a * b, np.zeros(600)])
+    found = weights.column_weights(rows, fit_scores(weights, rows, logits))
+    assert min(found[[0, 2]]) > 2 * max(found[[1, 3]])
+    assert min(found) > 0.2 * max(found)
+
+    def error(kernel):
+        predicted = features(kernel, rows) @ kernel.basis.T @ fit_scores(kernel, rows, logits)
+        return np.abs(softmax(predicted, axis=1) - softmax(logits, axis=1)).mean()
+
+    assert error(query_weights(rows, SIZE, column_weights=found)) < 0.8 * error(weights)
+
+
+def test_model_that_ignores_its_input_weights_all_columns_alike():
+    rows = table(a=np.arange(50.0), constant=np.ones(50), code=["x", "y"] * 25)
+    found = query_weights(rows, 50).column_weights(rows, np.zeros((50, 2)))
+    assert found == pytest.approx(found[0]) and found[0] > 0
