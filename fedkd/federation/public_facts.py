@@ -30,6 +30,10 @@ from fedkd.federation.schedule import Schedule
 from fedkd.generators import SENSITIVITY, PublicFacts
 from fedkd.models.spec import ModelSpec
 
+# Even without DP noise, a long run overfits a few hundred samples. So the signal-to-noise ratio is
+# at most the number of samples divided by this. See benchmarks/reports/private_tables.md.
+SAMPLING_NOISE = 10.0
+
 
 class Census(NamedTuple):
     """The number, total size and total noise of the clients that will send statistics.
@@ -90,7 +94,8 @@ def signal_to_noise(plan: BasePlan, sizes: Mapping[str, int], num_classes: int) 
     if not (variance and any(sizes.values())):
         return None
     census = take_census(plan.privacy, list(sizes.values()), math.sqrt(variance / len(sizes)))
-    return float(f"{census.num_samples / num_classes / census.noise_multiplier:.2g}")
+    noise = max(num_classes * census.noise_multiplier, SAMPLING_NOISE)
+    return float(f"{census.num_samples / noise:.2g}")
 
 
 def choose_split(plan: Plan, schedule: Schedule, declining: Collection[str]) -> BudgetSplit:

@@ -43,8 +43,8 @@ def describe_num_rounds(
         reason = "or fewer, once the clients have declared their sizes"
     else:
         reason = (
-            f"because the mean class has {signal_to_noise:,g} times as many samples as the noise "
-            "hides. `algorithm.rounds` sets another number"
+            "because the sizes, the classes and the noise give a signal-to-noise ratio of "
+            f"{signal_to_noise:,g}. `algorithm.rounds` sets another number"
         )
     seconds = 10_000 * sum(map(seconds_per_record, steps))
     value_bytes = 4 if plan.privacy.secure_aggregation else 8
