@@ -16,7 +16,11 @@ from fedkd.app.prepare.forecast.client_policies import (
 )
 from fedkd.app.prepare.forecast.data_size import check_data_size, check_table_size
 from fedkd.app.prepare.forecast.expected_steps import simulated_schedule
-from fedkd.app.prepare.forecast.privacy_units import client_policy, group_privacy_warnings
+from fedkd.app.prepare.forecast.privacy_units import (
+    client_policy,
+    group_privacy_warnings,
+    public_sizes,
+)
 from fedkd.app.prepare.forecast.synthetic_queries import (
     add_placeholders,
     build_empty_federation,
@@ -51,6 +55,7 @@ from fedkd.federation.client_config import LABELED_FILE
 from fedkd.federation.privacy.allow_list import PRETRAINED_EMBEDDINGS
 from fedkd.federation.privacy.config import PrivacyConfig, get_mechanism
 from fedkd.federation.privacy.policy import write_policy
+from fedkd.federation.public_facts import signal_to_noise
 from fedkd.federation.run_directory import RunDirectory
 from fedkd.losses.subclass.assignment import SubclassConfig
 from fedkd.methods import Method, parse_methods
@@ -167,7 +172,6 @@ def build_federation(
             client_evaluation=bool(scenario.plan.clients.evaluate_student),
         )
     num_classes = len(federation.class_names)
-    quorum = scenario.clients.quorum or len(names)
     # After private votes, a first student stands in for the teachers.
     key = "student" if scenario.plan.shares_budget else "teacher"
     table = TeacherSpec(**scenario.student.settings) if key == "student" else scenario.plan.teacher
@@ -179,7 +183,7 @@ def build_federation(
             student,
             privacy=scenario.plan.privacy,
             num_classes=num_classes,
-            quorum=quorum,
+            quorum=scenario.clients.quorum or len(names),
             samples=longest_samples(inputs),
         )
     trainable = {i: t for i, t in enumerate(teachers) if isinstance(t, TrainableModel)}
@@ -221,7 +225,15 @@ def build_federation(
             has_hidden_layer=student.has_hidden_layer,
         )
     coverage = check_federation(scenario, federation, teachers, student)
-    return replace(federation, warnings=(*federation.warnings, *notes)).with_coverage(coverage)
+    checked = replace(federation, warnings=(*federation.warnings, *notes))
+    return _with_signal_to_noise(scenario, checked).with_coverage(coverage)
+
+
+def _with_signal_to_noise(scenario: Scenario, federation: FederatedData) -> FederatedData:
+    names = [client.name for client in federation.clients]
+    sizes = dict(zip(names, public_sizes(scenario, federation), strict=True))
+    ratio = signal_to_noise(scenario.plan, sizes, len(federation.class_names))
+    return replace(federation, signal_to_noise=ratio)
 
 
 def _all_inputs(federation: FederatedData) -> list[Inputs]:
