@@ -150,7 +150,7 @@ def check_statistics_noise(
     is_shared = can_share and plan.privacy.secure_aggregation
     count = num_sharing(plan_tolerance(plan.privacy, len(sizes)), len(sizes)) if is_shared else 1
     positive = {name: max(size, 1) for name, size in sizes.items()}
-    noise = TableKind(num_classes, schema).center_noise(positive, count)
+    noise = TableKind(num_classes, schema, moments=0).center_noise(positive, count)
     if noise <= MAX_CENTER_NOISE:
         return None
     text = (

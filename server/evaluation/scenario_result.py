@@ -17,7 +17,7 @@ from fedkd.federation.plan import Plan, TopicPlan
 from fedkd.federation.privacy.budget_split import BudgetSplit
 from fedkd.methods import parse_methods
 from fedkd.results.seed_result import SeedResult, read_result
-from fedkd.results.seed_warnings import revise_choices, warning_code, with_codes
+from fedkd.results.seed_warnings import warning_code, with_codes
 
 from .classifier_scores import compare_students
 
@@ -39,8 +39,7 @@ def complete_result(result: SeedResult, plan: Plan | TopicPlan) -> SeedResult:
     known = {*manifest.warnings, *folder.warnings(), *own}
     warnings = [*own, *_further_warnings(others, known), *folder.warnings()]
     split = BudgetSplit.read(folder.budget_split)
-    planned = revise_choices(plan.choices, warnings)
-    choices = [*planned, *([split.describe()] if split.reason else [])]
+    choices = [*plan.choices, *([split.describe()] if split.reason else [])]
     # This searches the other experiments' directories too, so they must have finished.
     used = sorted({(s["stage"], d) for s in read_stamps(folder.root) for d in s.get("devices", ())})
     return replace(

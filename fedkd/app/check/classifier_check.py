@@ -147,7 +147,7 @@ def dry_run(scenario: Scenario) -> DryRun:
         data=(
             ("engine", f"{run.backend}: {plan_placement(scenario)}"),
             ("classes", describe_labels(space, with_cost=bool(methods))),
-            ("transfer", f"{num_original} {describe_samples(scenario)}; {evaluation}"),
+            ("transfer", f"{num_original} {describe_samples(scenario, federation)}; {evaluation}"),
             *(
                 _describe_queries(federation, byte_counts[PREDICT] + byte_counts[TEACHING])
                 if is_independent

@@ -52,7 +52,10 @@ def site_headline(sites: SiteSummary) -> tuple[str, ...]:
         losses = f", {conjunction} {join_words(losing)} clearly {verb} better alone"
     if gain is None:
         reasons = join_words(dict.fromkeys(row.limitation for row in sites.rows))
-        text = f"What the sites gain over their own models is not estimable ({reasons}){losses}."
+        text = (
+            "The data cannot tell whether joining pays: what the sites gain over their own models "
+            f"is not estimable ({reasons}){losses}."
+        )
         return (Notice(text, code="site_gain", gain=None, losing=losing),)
 
     doubts = tuple(_describe_chance(sites, STUDENT))
@@ -60,7 +63,7 @@ def site_headline(sites: SiteSummary) -> tuple[str, ...]:
     if doubts and verdict == "gains":
         verdict = "doubtful"
     caveat = {
-        "unclear": ", which may be chance",
+        "unclear": ", so the data cannot tell whether joining pays",
         "doubtful": ", perhaps only by predicting the base rate",
     }.get(verdict, "")
     scope = ""

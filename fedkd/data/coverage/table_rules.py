@@ -9,6 +9,7 @@ from itertools import filterfalse
 from statistics import median
 
 import numpy as np
+import scipy
 from scipy.special import bdtrc
 
 from fedkd._utils.arrays import AnyArray
@@ -33,6 +34,9 @@ MAX_PEERS = 15  # the largest other sites, which keeps the time linear in their 
 MIN_CONSTANT_ROWS = 20
 MIN_FRACTION = 0.02  # of the rows, for values that the transfer set lacks
 FALSE_ALARM_RATE = 0.001  # per column, of finding more such values than that
+TABLE_ALARM_RATE = 0.05  # of finding by chance that some number differs at a site
+# Of the measurements that have a value, the fraction in which it may lie apart by chance
+CHANCE_ISOLATION_RATE = 0.02
 _LABEL_KEY = "\0label"  # cannot clash with an input column
 # A schema also selects the columns, so one written only to declare a code would drop the others.
 _MARK_MISSING = "empty those cells or, if you already have a schema, add it to `missingValues`"
@@ -151,14 +155,19 @@ def check_tables(
     """
     findings: list[Finding] = []
     summaries = {}
-    for name in next(iter(tables.values())):
+    names = list(next(iter(tables.values())))
+    sentinels = _find_table_sentinels(tables)
+    for name in names:
         by_site = {site: ColumnSummary.of(table[name]) for site, table in tables.items()}
         summaries[name] = by_site
-        differences = list(_compare_sites(name, by_site))
+        differences = [
+            found
+            for found in _compare_sites(name, by_site)
+            if _p_value(found, tables) <= TABLE_ALARM_RATE / len(names)  # Bonferroni
+        ]
         findings += differences
-        # A site that has only one value is compared with the others instead.
-        varying = {s: tables[s][name] for s, column in by_site.items() if column.distinct > 1}
-        codes = find_sentinels(varying)
+        varying = _varying(tables, name)
+        codes = sentinels[name]
         findings += count_sentinels(name, varying, codes)
         public = reference.get("columns", {}).get(name)
         # Inputs for predictions may lack what the student has learned to do without.
@@ -250,6 +259,33 @@ def find_sentinels(sites: Columns) -> list[float]:
     return list(find_isolated_values(np.concatenate(numeric))) if numeric else []
 
 
+def _varying(tables: Mapping[str, Columns], name: str) -> Columns:
+    """Return a numeric column by site. One with a single value is compared with others instead."""
+    numeric = {site: table[name] for site, table in tables.items() if table[name].dtype != object}
+    present = {site: cells[np.isfinite(cells)] for site, cells in numeric.items()}
+    return {site: numeric[site] for site, own in present.items() if (own != own[:1]).any()}
+
+
+def _find_table_sentinels(tables: Mapping[str, Columns]) -> dict[str, list[float]]:
+    """Apply :func:`find_sentinels` to each column, and drop what so many columns show by chance.
+
+    A detector's floor, such as 0, is an ordinary value of hundreds of columns, and in a few of them
+    lies apart from the rest.
+    """
+    columns = {name: _varying(tables, name) for name in next(iter(tables.values()))}
+    found = {name: find_sentinels(sites) for name, sites in columns.items()}
+    num_isolated = Counter(code for codes in found.values() for code in codes)
+    num_present: Counter[float] = Counter()
+    for sites in filter(None, columns.values() if num_isolated else ()):
+        values = np.unique(np.concatenate(list(sites.values())))
+        if len(values) > MAX_CODES:
+            num_present.update(np.intersect1d(values, list(num_isolated)).tolist())
+    return {
+        name: [c for c in codes if num_isolated[c] > CHANCE_ISOLATION_RATE * num_present[c]]
+        for name, codes in found.items()
+    }
+
+
 def count_sentinels(name: str, sites: Columns, codes: Sequence[float]) -> Iterator[Finding]:
     """Report each of the ``codes`` at the sites whose cells of the column ``name`` have it."""
     if not codes:
@@ -281,6 +317,18 @@ def _compare_sites(name: str, by_site: BySite) -> Iterator[Finding]:
             spellings = [*variants], [*variants.values()]
             evidence = " beside ".join(map(site_differences.quote, spellings))
             yield Finding(OTHER_SPELLING, site, count, own.total, name, evidence)
+
+
+def _p_value(found: Finding, tables: Mapping[str, Columns]) -> float:
+    """Test whether a site's numbers differ from the others' at all. Other findings get 0."""
+    cells = {site: table[found.column] for site, table in tables.items()}
+    if found.problem == OTHER_SPELLING or any(own.dtype == object for own in cells.values()):
+        return 0.0
+    samples = [cells.pop(found.site), np.concatenate(list(cells.values()))]
+    samples = [numbers[np.isfinite(numbers)] for numbers in samples]
+    if np.ptp(samples[0]):  # It is not constant, so its unit is in question.
+        samples = [np.abs(numbers[numbers != 0]) for numbers in samples]
+    return float(scipy.stats.mannwhitneyu(*samples).pvalue)
 
 
 def _is_population(found: Finding, own: ColumnSummary, peers: Sequence[ColumnSummary]) -> bool:

@@ -15,6 +15,7 @@ from scipy.special import log_softmax, logsumexp, softmax
 TEMPERATURE = 2.0
 STEP_SIZE = 0.5
 MOMENTUM = 0.5
+EXPECTED_GAIN = 1.0  # of a round, in nats over all held-out samples
 SCALES = np.linspace(0, 1.8, 13)
 
 
@@ -85,9 +86,10 @@ def anchored_rounds(first, teach, sizes, class_sizes, *, rows, labels, is_masked
         students.append(log_softmax(logits, axis=1))
         losses.append(blend_loss(students[-1][rows], first[rows], labels))
 
-        if losses[best] - losses[-1] > (0 if best else 1 / len(labels)):
+        scores = np.array(losses) - EXPECTED_GAIN * np.arange(len(losses)) / len(labels)
+        if scores[best] - scores[-1] > (0 if best else 1 / len(labels)):
             best = len(students) - 1
-        gain = losses[-2] - losses[-1]
+        gain = scores[-2] - scores[-1]
         negligible = is_measurable * min(0.01 * losses[-1], 0.05 * smallest_group)
         num_setbacks += gain < 0
         num_stalled = 0 if gain > negligible else num_stalled + (2 if abs(gain) < negligible else 1)

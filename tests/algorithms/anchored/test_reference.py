@@ -25,7 +25,7 @@ def test_rounds_equal_the_reference(seed, tmp_path):
     num_classes = rng.choice([3, 6])  # on both sides of the gain limit's least allowance
     truth = rng.normal(size=(NUM_QUERIES, num_classes))
     first = log_softmax(truth + rng.choice([0.2, 1]) * rng.normal(size=truth.shape), axis=1)
-    sizes = rng.choice([100, 600]) * rng.integers(1, 5, rng.integers(2, 6))
+    sizes = rng.choice([20, 100, 600]) * rng.integers(1, 5, rng.integers(2, 6))
     held_out = [rng.integers(NUM_QUERIES, size=size // 10) for size in sizes]
     labels = [(truth[rows] + rng.gumbel(size=truth[rows].shape)).argmax(1) for rows in held_out]
     noise = rng.choice([0.1, 0.3, 2], (6, len(sizes), 1, 1))

@@ -28,6 +28,7 @@ from fedkd.data.types.table import TableRows
 from fedkd.data.types.text import Texts
 from fedkd.errors import ArgumentError, DataError, Notice, ScenarioError
 from fedkd.federation.plan import Plan
+from fedkd.federation.privacy.allow_list import SHARED_NOISE
 from fedkd.federation.privacy.budget_split import BudgetSplit, share_noise
 from fedkd.federation.privacy.config import (
     PrivacyPolicy,
@@ -35,6 +36,7 @@ from fedkd.federation.privacy.config import (
 )
 from fedkd.federation.privacy.policy import calibrate_policy
 from fedkd.federation.public_facts import (
+    check_statistics_noise,
     choose_split,
     generator_features,
     public_facts,
@@ -154,6 +156,22 @@ def forecast_split(scenario: Scenario, data: FederatedData) -> BudgetSplit:
     return choose_split(plan, schedule, declining)
 
 
+def forecast_skipped_statistics(scenario: Scenario, data: FederatedData) -> Notice | None:
+    """Decide as the server would whether the statistics are too noisy to request, and say why."""
+    plan = scenario.plan
+    if plan.generator is None or plan.privacy.uses_dp or not plan.data.has_source:
+        return None
+    policies = {c.name: plan.privacy.for_client(i, c.name) for i, c in enumerate(data.clients)}
+    sizes = dict(zip(policies, public_sizes(scenario, data), strict=True))
+    willing = {name: size for name, size in sizes.items() if policies[name].generator_statistic}
+    if not willing:
+        return None
+    can_share = all(policies[name].allows(SHARED_NOISE, deployed=False) for name in willing)
+    return check_statistics_noise(
+        plan, data.transfer.inputs, len(data.class_names), willing, can_share=can_share
+    )
+
+
 def forecast_generator(
     scenario: Scenario, data: FederatedData, *, exact_size: bool = True
 ) -> tuple[GeneratorKind, dict[str, Query]]:
@@ -251,7 +269,10 @@ def statistic_bytes(scenario: Scenario, data: FederatedData) -> dict[str, int]:
     """Return the size of one client's upload of each statistic, by name."""
     plan = scenario.plan
     queries = forecast_generator(scenario, data)[1] if plan.generator else {}
-    return _query_bytes(plan, queries, _plain_query(plan, data))
+    sizes = _query_bytes(plan, queries, _plain_query(plan, data))
+    if plan.generator and forecast_skipped_statistics(scenario, data):
+        del sizes[plan.generator.statistic]
+    return sizes
 
 
 def job_statistic_bytes(
@@ -310,14 +331,14 @@ def _forecast_vocabulary(
     return list(sketch.decode(total)[0])
 
 
-def describe_samples(scenario: Scenario) -> str:
+def describe_samples(scenario: Scenario, data: FederatedData) -> str:
     """Say what the transfer samples are, as a plural noun phrase."""
     sampling = scenario.plan.sampling
     if sampling is None:
         return "public unlabeled samples"
     if not sampling.num_samples:
         return "samples, since the algorithm needs no queries"
-    if scenario.plan.generator is None:
+    if scenario.plan.generator is None or forecast_skipped_statistics(scenario, data):
         return "rows drawn from the schema alone"
     noun = scenario.plan.generator.noun
     return f"synthetic {noun} from the clients' summed statistics; no private sample is public"
@@ -367,6 +388,8 @@ def describe_sampling(
                 share = f"The statistics' budget is {split.statistics_share:.0%} of the total."
                 explanation = f"{share} {explanation}"
             yield "budget", Notice(explanation, code="budget_split")
+        if skipped := forecast_skipped_statistics(scenario, data):
+            yield "statistics", skipped
         declining = [name for name, policy in policies.items() if not policy.generator_statistic]
         if declining:
             note = f"{format_truncated(declining)}: predictions, but no statistics"

@@ -104,7 +104,7 @@ def _anchored_section(results: Sequence[SeedResult], metric: str) -> str:
         (
             str(run.seed),
             str(run.first_round + record["round"]),
-            _SOURCES[record["teachers"]],
+            _source(record, run),
             _verdict(record, run.rounds),
             *(_format_score(value(record)) for value in columns.values()),
             format_bytes(record.get("bytes", 0)),
@@ -121,6 +121,11 @@ def _anchored_section(results: Sequence[SeedResult], metric: str) -> str:
         header=[*header, "Sent and received", "Clipped"],
         rows=rows,
     )
+
+
+def _source(record: Record, run: SeedResult) -> str:
+    is_blank = record["teachers"] == "none" and "statistics_skipped" in run.warning_codes.values()
+    return "no statistics" if is_blank else _SOURCES[record["teachers"]]
 
 
 def _verdict(record: Record, records: Sequence[Record]) -> str:

@@ -17,7 +17,6 @@ from fedkd.federation.multi_round import count_sampled
 from fedkd.federation.plan import Choice
 from fedkd.federation.privacy.description import describe_disclosure
 from fedkd.results.formatting import format_bytes, shorten
-from fedkd.results.seed_warnings import revise_choices
 from fedkd.text import sanitize
 from fedkd.transport.ground_cost import LabelSpace
 
@@ -98,7 +97,7 @@ class DryRun:
     @property
     def choices(self) -> tuple[Choice, ...]:
         """The automatic choices of the scenario's plan, with their reasons."""
-        return revise_choices(self.scenario.plan.choices, self.warnings)
+        return tuple(self.scenario.plan.choices)
 
     @property
     def num_disclosed(self) -> int:
