@@ -6,9 +6,22 @@ from dataclasses import dataclass
 
 PATIENCE = 2  # rounds in a row without a gain
 MOMENTUM = 0.5
-# The log prior odds that a round helps, in nats over all held-out samples. A dozen of those then
-# need clear evidence to end the rounds, while hundreds hardly notice it.
-EXPECTED_GAIN = 1.0
+# With so many held-out samples, the rounds must prove themselves; see `benefit_of_doubt`.
+DECISIVE_SAMPLES = 50
+
+
+def benefit_of_doubt(num_held_out: float) -> float:
+    """Return the log prior odds that a round helps, in nats over all held-out samples.
+
+    A dozen samples dislike a good round by chance, so they need clear evidence to reject it. The
+    odds must fade as the samples grow, because the evidence against a round does not grow with
+    them: a useless student's blends can ignore it, which costs only about two nats.
+
+    Example:
+        >>> [benefit_of_doubt(count) for count in (10, 25, 500)]
+        [0.8, 0.5, 0.0]
+    """
+    return max(0.0, 1 - num_held_out / DECISIVE_SAMPLES)
 
 
 @dataclass
@@ -49,7 +62,7 @@ class EarlyStopping:
 
         Args:
             gain: The previous student's blend loss minus this one's, in nats per sample. It
-                includes ``EXPECTED_GAIN``.
+                includes any :func:`benefit_of_doubt`.
             negligible: A smaller gain is not worth a round. It is 0 if too few samples are held out
                 to measure so small a one.
             error: The standard error of ``gain``, if only a sample of the clients validates.

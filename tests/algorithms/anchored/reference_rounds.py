@@ -15,7 +15,6 @@ from scipy.special import log_softmax, logsumexp, softmax
 TEMPERATURE = 2.0
 STEP_SIZE = 0.5
 MOMENTUM = 0.5
-EXPECTED_GAIN = 1.0  # of a round, in nats over all held-out samples
 SCALES = np.linspace(0, 1.8, 13)
 
 
@@ -71,6 +70,7 @@ def anchored_rounds(first, teach, sizes, class_sizes, *, rows, labels, is_masked
     can_compare = len(sizes) >= 3 and not is_masked
     smallest_group = min(0.05, shares.min(), class_sizes.min() / class_sizes.sum())
     is_measurable = smallest_group * len(labels) >= 20
+    doubt = max(0, 1 - len(labels) / 50)
     students = [first]
     losses = [blend_loss(first[rows], first[rows], labels)]
     best = num_setbacks = num_stalled = gain = 0
@@ -86,8 +86,8 @@ def anchored_rounds(first, teach, sizes, class_sizes, *, rows, labels, is_masked
         students.append(log_softmax(logits, axis=1))
         losses.append(blend_loss(students[-1][rows], first[rows], labels))
 
-        scores = np.array(losses) - EXPECTED_GAIN * np.arange(len(losses)) / len(labels)
-        if scores[best] - scores[-1] > (0 if best else 1 / len(labels)):
+        scores = np.array(losses) - doubt * np.arange(len(losses)) / len(labels)
+        if scores[best] - scores[-1] > (0 if best else (1 - doubt) / len(labels)):
             best = len(students) - 1
         gain = scores[-2] - scores[-1]
         negligible = is_measurable * min(0.01 * losses[-1], 0.05 * smallest_group)
