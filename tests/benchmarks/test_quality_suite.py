@@ -8,7 +8,7 @@ import pytest
 
 from benchmarks.evidence import grid, read_results, write_results
 from benchmarks.suite import __main__ as command
-from benchmarks.suite import splitting
+from benchmarks.suite import cohorts, splitting
 from benchmarks.suite.cases import ADDED_DATA, CASES, DEFAULT_CASES, OWN_MODEL_CASES
 from benchmarks.suite.report import by_case, format_report, regressions
 from benchmarks.suite.scores import PooledData, owners, score, score_alone
@@ -151,3 +151,15 @@ def test_cost_of_splitting_pairs_the_seeds_and_fits_80_columns(capsys):
     assert splitting.gap(many, few[:1] + many) is None
     splitting.compare(few + many, few + many, {"0.10.0": many})
     assert [len(line) for line in capsys.readouterr().out.splitlines()] == [80] * 4
+
+
+@pytest.mark.parametrize("partition", ["equal", "skew"])
+def test_cohorts_share_no_row_with_their_test_set(partition, tmp_path, monkeypatch):
+    folder = tmp_path / "shapes" / "sorlie"
+    folder.mkdir(parents=True)
+    rows = pd.DataFrame({"x": range(85), "label": np.arange(85) % 5})
+    rows.to_csv(folder / "data.csv", index=False)
+    monkeypatch.setenv("FEDKD_DATA", str(tmp_path))
+    data = cohorts.split(f"sorlie/{partition}", seed=0)
+    assert list(map(len, data.sites)) == [20, 20, 20]
+    assert sorted(pd.concat([*data.sites, data.test])["x"]) == list(range(85))

@@ -114,6 +114,23 @@ def reported_codes(sites, public=None):
     return {(f.site, f.count) for f in findings if f.problem.code == "missing_value_code"}
 
 
+@pytest.mark.parametrize(("num_others", "is_reported"), [(3, True), (100, False)])
+def test_floor_of_many_measurements_is_no_code_where_it_lies_apart(num_others, is_reported):
+    table = {f"x{index}": NOISE.clip(0) for index in range(num_others)}
+    table["apart"] = np.append(72 + 12 * NOISE[20:], [0] * 20)
+    table["coded"] = np.append(72 + 12 * NOISE[20:], [-999] * 20)
+    columns = {finding.column for finding in check_tables({}, {"a": table}, {})}
+    assert columns == ({"apart", "coded"} if is_reported else {"coded"})
+
+
+@pytest.mark.parametrize(("num_others", "expected"), [(3, {"dose"}), (500, set())])
+def test_difference_between_small_sites_must_stand_out_among_all_columns(num_others, expected):
+    others = {f"x{index}": np.arange(10.0) for index in range(num_others)}
+    dose = np.arange(20.0, 30)
+    tables = {"a": others | {"dose": dose}, "b": others | {"dose": 1000 * dose}}
+    assert {finding.column for finding in check_tables({}, tables, {})} == expected
+
+
 def test_codes_are_judged_on_all_sites_together():
     sites = {str(site): np.append(AGE[site::3], -1) for site in range(3)}
     assert not reported_codes({"0": sites["0"]})

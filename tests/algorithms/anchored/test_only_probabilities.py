@@ -148,7 +148,7 @@ def test_sums_cannot_pass_for_probabilities():
 def test_deployed_clients_send_only_probabilities_and_keep_their_consent(tmp_path, monkeypatch):
     recorder = Recorder()
     monkeypatch.setattr(jobs, "InlineGrid", partial(InlineGrid, on_message=recorder))
-    root = hospitals.deploy(tmp_path, size=40)  # too few samples for validation
+    root = hospitals.deploy(tmp_path, size=40)
     policies = {
         "a": ROUNDS,
         "b": ["defaults", "exact_statistics", "anchored_rounds", "validation"],

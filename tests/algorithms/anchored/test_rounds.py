@@ -100,18 +100,12 @@ def test_harmful_useless_or_diverged_teachers_leave_student_0_in_place(
 @pytest.mark.slow
 @pytest.mark.parametrize("privacy", [{}, SECURE], ids=str)
 @pytest.mark.usefixtures("small_clusters")
-def test_too_little_validation_data_gives_the_one_shot_student(tmp_path, privacy):
+def test_rounds_run_with_a_dozen_held_out_samples(tmp_path, privacy):
     tables = {"data": DATA | {"max_samples": 120}, "clients": {"count": 3}, "privacy": privacy}
     tables["teacher"] = FAST | {"max_steps": 10}
-    scenario = skewed(tmp_path, **tables)
-    one_shot = skewed(tmp_path, algorithm={"name": "one-shot"}, **tables)
-    forecast = make_plan(scenario)
-    assert [c.value for c in forecast.choices if c.key.startswith("algorithm.")] == ["one-shot"]
-    assert forecast.releases == make_plan(one_shot).releases
-    folder = run(scenario)
-    assert warned(folder, "too_little_validation")
-    assert str(forecast.choices[0]) in read_result(folder).choices
-    assert same_result(folder, run(one_shot))
+    folder = run(skewed(tmp_path, **tables))
+    assert len(anchoring_clients(folder)) == 3
+    assert None not in held_out_losses(folder)
 
 
 @pytest.mark.slow

@@ -4,13 +4,12 @@ from __future__ import annotations
 
 import pytest
 
-from clients.client import load_client
 from fedkd.algorithms.anchored import TEACHING, VALIDATION
 from fedkd.app.deploy.approval.decisions import receive_job
 from fedkd.app.scenario.load import read_scenario
 from fedkd.errors import PolicyError
 from tests.algorithms.anchored.skewed_federation import anchoring_clients, held_out_losses, warned
-from tests.app.deploy import federation, hospitals
+from tests.app.deploy import hospitals
 from tests.app.deploy.coordinator import ask
 from tests.app.deploy.federation import allow
 from tests.app.deploy.jobs import approve, details, review, run_job, submit
@@ -45,21 +44,27 @@ def test_consenting_clients_run_rounds_that_are_bounded_unless_they_are_masked(t
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("agreed_size", [40, 5000])
-def test_small_deployment_trains_one_shot_teachers(tmp_path, monkeypatch, agreed_size):
-    monkeypatch.setattr(federation, "AGREED_SIZE", agreed_size)
-    root = hospitals.deploy(tmp_path, CONSENT, size=40)
-    job = submit(root, "student.epochs=1", "clients.evaluate_student=false")
+@pytest.mark.parametrize(("rounds", "size"), [(2, 40), (2, 6), (1, 40)])
+def test_three_tiny_sites_take_the_steps_of_the_job(tmp_path, rounds, size):
+    names = hospitals.NAMES[:3]
+    root = hospitals.deploy(tmp_path, CONSENT, size=size, names=names)
+    job = submit(root, f"algorithm.rounds={rounds}", "clients.evaluate_student=false")
     run = run_job(root, job)
-    assert warned(run, "too_little_validation") and not held_out_losses(run)
-    assert len(list(run.transfer_predictions.glob("*/probs.npy"))) == 4
-    client = load_client(root / "clients/a/state" / job.id / "0")
-    uses_all = len(client.load_private_data("private")["label"]) == 40
-    assert uses_all == (agreed_size == 40) != bool(warned(run, "unused_validation_samples"))
+    assert anchoring_clients(run) == (set(names) if rounds > 1 else set())
+    assert None not in held_out_losses(run)
+    assert bool(warned(run, "statistics_skipped")) == (size == 6)
 
 
-def test_small_deployment_that_forbids_independent_teachers_gives_no_student(tmp_path):
-    policy = allow("exact_statistics", "anchored_rounds", "validation", "-predictions")
+@pytest.mark.slow
+def test_tiny_sites_take_no_rounds_without_consent(tmp_path):
+    root = hospitals.deploy(tmp_path, size=40)
+    run = run_job(root, submit(root, "student.epochs=1", "clients.evaluate_student=false"))
+    assert warned(run, "no_validation")
+    assert not {VALIDATION, TEACHING} & {entry["kind"] for entry in run.records("ledger")}
+
+
+def test_deployment_that_forbids_both_teachers_and_validation_gives_no_student(tmp_path):
+    policy = allow("exact_statistics", "anchored_rounds", "-predictions")
     root = hospitals.deploy(tmp_path, policy, size=40)
     with raises(PolicyError, key="allow.predictions"):
         run_job(root, submit(root))

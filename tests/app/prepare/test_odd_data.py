@@ -113,7 +113,7 @@ ORDINAL = {"geometry": "ordinal", "values": {"a": 0, "b": 0, "c": 1}}
 def test_plan_warns_about_suspicious_data(
     tmp_path: Path, files: Files, tables, code: str, mentions: list[str]
 ) -> None:
-    about_size = ["weak_public_set", "too_little_validation", "small_transfer_set"]
+    about_size = ["weak_public_set", "small_transfer_set"]
     assert codes(plan(tmp_path, CLEAN, {}).warnings) == about_size
     (warning,) = (w for w in plan(tmp_path, files, tables).warnings if w.code == code)
     assert all(value in warning for value in mentions), warning

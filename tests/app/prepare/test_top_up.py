@@ -60,8 +60,8 @@ def test_rows_of_a_comparison_get_the_same_queries(tmp_path):
         assert len(build_federation(stored, 0).transfer) == 30
 
 
-def test_clients_that_are_too_small_for_rounds_get_no_top_up(tmp_path):
-    assert not build_federation(scenario(tmp_path, {"data.max_samples": 100}), 0).num_augmented
+def test_small_clients_get_the_top_up_too(tmp_path):
+    assert build_federation(scenario(tmp_path, {"data.max_samples": 100}), 0).num_augmented
 
 
 def test_inputs_without_augmentation_are_used_as_they_are(tmp_path, monkeypatch):

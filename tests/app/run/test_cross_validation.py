@@ -153,21 +153,11 @@ def test_scores_are_those_of_the_students_that_did_not_see_the_rows(tmp_path, mo
 
 
 @pytest.mark.slow
-def test_card_says_that_the_folds_ran_another_protocol(tmp_path):
-    write_data(tmp_path / "data.csv", size=399)  # Only one fold has enough for validation.
-    changes = {"algorithm.rounds": 2, "run.baselines": False}
-    result = run_scenario(tiny(tmp_path, TWO_FOLDS, changes))
-    (warning,) = (text for text in result.warnings if "of the folds" in text)
-    assert warning in (result.seeds[0].root / "student" / "README.md").read_text()
-
-
-def test_run_is_one_shot_if_its_folds_are_too_small_to_validate(tmp_path):
-    write_data(tmp_path / "data.csv", size=240)
+def test_tiny_folds_select_the_rounds_of_the_refit(tmp_path):
+    write_data(tmp_path / "data.csv", size=120)
     scenario = tiny(tmp_path, TWO_FOLDS, {"algorithm.rounds": 2, "run.baselines": False})
-    assert "too_little_validation" in [warning.code for warning in fedkd.plan(scenario).warnings]
     result = read_result(run_scenario(scenario).seeds[0])
-    assert result.algorithm == "one-shot"
-    assert not {"folds_differ", "unused_validation_samples"} & {*result.warning_codes.values()}
+    assert result.has_anchored_rounds and result.is_refit
 
 
 @pytest.mark.slow

@@ -1,0 +1,102 @@
+"""Tiny cohorts run the rounds, and send no statistics where those would be noise."""
+
+from __future__ import annotations
+
+import numpy as np
+import pandas as pd
+import pytest
+
+import fedkd
+from fedkd.app.run.task_type import make_plan
+from fedkd.app.scenario.load import parse_scenario
+from fedkd.data.schema import DataSchema
+from fedkd.generators import Perturbation, TableKind, load_generator, schema_generator
+from fedkd.generators.tables.kind import SUM_SCALE
+from fedkd.models.training.anchored_teacher import label_weight
+from fedkd.results.seed_result import read_result
+from tests.generators.conftest import bounded
+
+SHORT = {"data.transfer.max_samples": 400, "teacher.max_steps": 15, "student.max_steps": 30}
+
+
+def cohort(num_rows, num_columns, seed=0):
+    labels = np.arange(num_rows) // 3 % 2
+    values = np.random.default_rng(seed).normal(size=(num_rows, num_columns)) + labels[:, None]
+    return pd.DataFrame(values).add_prefix("x").assign(label=labels)
+
+
+def schema(num_columns):
+    fields = [bounded(f"x{index}", "number", -4, 4) for index in range(num_columns)]
+    return DataSchema.from_dict({"fields": fields})
+
+
+def fit(sites, folder):
+    overrides = SHORT | {"algorithm.rounds": 2, "run.baselines": False, "data.test_size": 0}
+    return fedkd.fit(sites, label="label", overrides=overrides | {"run.output_dir": str(folder)})
+
+
+def test_forecast_of_the_noise_matches_the_difference_of_two_releases():
+    kind = TableKind(2, schema(200))
+    rows = schema_generator(kind.schema, 2).draw(40, seed=0)[0]
+    labels = np.arange(40) % 2
+    sums = [kind.compute(rows, labels, Perturbation(key))["sums"][:, 2:] for key in (b"a", b"b")]
+    noise = (sums[0] - sums[1]).sum(axis=0) / np.sqrt(2) / (SUM_SCALE * kind.unit)
+    distance = np.linalg.norm(noise) / 16  # Forty people count as 16.
+    assert kind.center_noise({"a": 40}) == pytest.approx(distance, rel=0.25)
+
+
+def test_shared_noise_can_make_the_statistics_of_tiny_sites_worth_sending():
+    kind = TableKind(2, schema(50))
+    sizes = {str(site): 5 for site in range(30)}
+    assert kind.center_noise(sizes, num_sharing=10) < 1 < kind.center_noise(sizes)
+
+
+def test_client_draws_the_same_rows_from_a_generator_without_statistics():
+    generator = schema_generator(schema(3), 2)
+    (rows, name), (copies, same) = (
+        each.draw(20, seed=0) for each in (generator, load_generator(generator.to_bytes()))
+    )
+    assert name == same
+    np.testing.assert_array_equal(rows.numbers, copies.numbers)
+
+
+def test_labels_weigh_less_only_in_a_small_cohort():
+    assert label_weight(1 / 3, 40, num_classes=2) == pytest.approx(1 / 3)
+    assert label_weight(1 / 3, 40, num_classes=4) == pytest.approx(2 / 3)
+    assert label_weight(1 / 3, 400, num_classes=2) == pytest.approx(1)
+
+
+@pytest.mark.parametrize(("num_rows", "is_skipped"), [(36, True), (300, False)])
+def test_check_says_if_no_statistics_would_be_requested(tmp_path, num_rows, is_skipped):
+    cohort(num_rows, 40).to_csv(tmp_path / "rows.csv", index=False)
+    data = {"source": str(tmp_path / "rows.csv"), "label_column": "label", "input_type": "table"}
+    values = {"name": "cohort", "data": data, "clients": {"count": 3}}
+    values |= {"teacher": {"model": "mlp"}, "student": {"model": "mlp"}}
+    found = [getattr(text, "code", "") for _, text in make_plan(parse_scenario(values)).releases]
+    assert ("statistics_skipped" in found) == is_skipped
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("blank_charts")
+@pytest.mark.parametrize(("num_columns", "is_skipped"), [(60, True), (4, False)])
+def test_tiny_cohort_learns_in_rounds_with_or_without_statistics(tmp_path, num_columns, is_skipped):
+    rows = cohort(48, num_columns)
+    result = fit([rows[start::3] for start in range(3)], tmp_path)
+    run = result.seeds[0]
+    assert [record["teachers"] for record in read_result(run).rounds[1:]] == ["anchored"] * 2
+    released = {entry["kind"] for entry in run.records("ledger")}
+    assert (TableKind.statistic not in released) == is_skipped
+    test = cohort(200, num_columns, seed=1)
+    assert np.mean(result.student.predict(test.drop(columns="label")) == test["label"]) > 0.7
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("blank_charts")
+@pytest.mark.parametrize("sizes", [(3, 3, 3), (3, 20, 20)], ids=str)
+def test_site_of_three_rows_and_class_of_one_give_a_student(tmp_path, sizes):
+    rows = cohort(sum(sizes), 4).sample(frac=1, random_state=0)
+    rows.iloc[0, -1] = 2
+    stops = np.cumsum(sizes)
+    student = fit([rows[a:b] for a, b in zip(stops - sizes, stops, strict=True)], tmp_path).student
+    probs = student.predict_proba(rows.drop(columns="label"))
+    assert probs.shape == (len(rows), 3) and np.isfinite(probs).all()
