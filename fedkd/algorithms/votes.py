@@ -33,7 +33,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -383,12 +383,13 @@ class PrivateVotes(BoundedRounds):
         share = _statistics_share(facts)
         kernel = _Kernel.fit(federation.queries, self._size(facts), _ridge(facts))
         start = _fit_classifier(kernel.features, kernel.thin(probs), log_prior, math.sqrt(share))
-        sizes = StepSizes().scaled(num_rounds, capacity(facts))
+        ratio = (facts.signal_to_noise or 0) * _balance(classifier.class_prior)
+        sizes = StepSizes().scaled(num_rounds, capacity(replace(facts, signal_to_noise=ratio)))
         descent = Descent(start, kernel.calibrating, log_prior, num_rounds, sizes)
         trust = 1.0
         for index in range(1, num_rounds + 1):
             if index in self._reweighting_rounds(facts):
-                kernel = self._reweight(federation, index, kernel, descent)
+                kernel = self._reweight(federation, index, kernel, descent, ratio)
             votes = self._collect_votes(federation, index, descent, kernel.weights.basis)
             if votes is None:
                 break
@@ -408,16 +409,15 @@ class PrivateVotes(BoundedRounds):
         return {1 + int(time * self.num_rounds(facts)) for time in REWEIGHTING_TIMES}
 
     def _reweight(
-        self, federation: Federation, index: int, kernel: _Kernel, descent: Descent
+        self, federation: Federation, index: int, kernel: _Kernel, descent: Descent, ratio: float
     ) -> _Kernel:
         """Weight the columns by their effect on the current model, and move it to that kernel."""
         facts = federation.facts
         queries = federation.queries
         weights: Any = kernel.weights  # Those of a table are `KernelWeights`.
         scores = weights.basis @ descent.coefficients
-        columns = federation.once(
-            f"columns {index}", lambda: {"weights": weights.column_weights(queries, scores)}
-        )
+        compute = partial(weights.column_weights, queries, scores, ratio)
+        columns = federation.once(f"columns {index}", lambda: {"weights": compute()})
         federation.send("columns", index, columns)
         new = _Kernel.fit(queries, len(scores), _ridge(facts), np.asarray(columns["weights"]))
         descent.change_features(kernel.features, new.features)
@@ -596,6 +596,19 @@ class _Kernel(NamedTuple):
     def calibrating(self) -> Float64Array:
         """The features with which :class:`Descent` calibrates."""
         return self.features[evenly_spaced(len(self.features), MAX_CALIBRATION_QUERIES)]
+
+
+def _balance(prior: FloatArray) -> float:
+    """Return the labels' variance relative to that of equal classes, given their frequencies.
+
+    The schedule has to assume equal classes. The statistics then show if a rare outcome leaves less
+    signal than that, and the server can still take smaller steps.
+
+    Example:
+        >>> [round(_balance(np.array(prior)), 2) for prior in ([0.5, 0.5], [0.95, 0.05])]
+        [1.0, 0.19]
+    """
+    return float((1 - prior @ prior) * len(prior) / max(len(prior) - 1, 1))
 
 
 def _ridge(facts: Facts) -> float:

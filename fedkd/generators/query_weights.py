@@ -46,6 +46,9 @@ MIN_EIGENVALUE = 0.002  # relative to the ridge
 # A column's weight is (its relative relevance + floor) ^ power. The floor keeps a column learnable
 # that matters only together with another. At the power 0.5, such columns were lost.
 RELEVANCE_FLOOR = 0.1
+# The floor also has this over the signal-to-noise ratio. Otherwise, a column that noise has made
+# look relevant would get more weight, and then fit more noise.
+RELEVANCE_NOISE = 150.0
 RELEVANCE_POWER = 0.35
 MAX_RELEVANCE_QUERIES = 1000
 MAX_FITTED_QUERIES = 4000  # Each client fits the map in each round, so more are thinned out.
@@ -164,7 +167,9 @@ class KernelWeights(QueryWeights):
                 weights /= np.abs(weights).max(axis=1, keepdims=True).clip(_TINY)
                 yield weights
 
-    def column_weights(self, queries: TableRows, scores: Float64Array) -> Float64Array:
+    def column_weights(
+        self, queries: TableRows, scores: Float64Array, signal_to_noise: float
+    ) -> Float64Array:
         """Weight a table's columns by how much a model's predictions change along each.
 
         A column's relevance is the mean squared gradient of the logits, in the Fisher metric. This
@@ -174,6 +179,8 @@ class KernelWeights(QueryWeights):
         Args:
             queries: The rows at which the gradients are taken.
             scores: The model, shape (size, num_classes).
+            signal_to_noise: How far its classes stand out from the noise. The lower it is, the
+                more equal the weights stay.
 
         Returns:
             Positive weights for :func:`query_weights`, shape (num_columns,).
@@ -204,7 +211,8 @@ class KernelWeights(QueryWeights):
         )
         typical = totals.sum() / (variances.sum() + _TINY)
         relevance = totals / (variances * typical + _TINY)
-        return np.asarray((relevance + RELEVANCE_FLOOR) ** RELEVANCE_POWER)
+        floor = RELEVANCE_FLOOR + RELEVANCE_NOISE / max(signal_to_noise, 1)
+        return np.asarray((relevance + floor) ** RELEVANCE_POWER)
 
     def _whiten(self, coordinates: Float64Array) -> Float64Array:
         """Return weights whose squared norm is about 1 on average, shape (num_samples, size)."""

@@ -29,7 +29,7 @@ NUM_BINS = 48  # of the grid along which a numeric column is scaled
 MAX_UNDECLARED_VALUES = 64  # categories or words of a column
 # A number's feature mixes its quantile among the queries with its position in the declared range.
 # The quantile spreads out a skewed column, and the position keeps its rare, extreme values apart.
-QUANTILE_WEIGHT = 0.7
+QUANTILE_WEIGHT = 0.5
 NUM_QUANTILES = 32
 _QUANTILE_BITS = 20
 

@@ -29,7 +29,7 @@ def fit_scores(weights, rows, logits):
 def test_outlier_does_not_squeeze_a_skewed_column_into_one_point():
     rows = table(x=np.append(np.arange(99.0), 1e6))
     encoded = RowVectors(rows).encode(rows)[:, 0]
-    assert encoded[75] - encoded[25] > 0.5
+    assert encoded[75] - encoded[25] > 0.4
     assert encoded[-1] - encoded[-2] > 0.5, "and the outlier stays apart"
 
 
@@ -45,7 +45,10 @@ def test_columns_of_an_interaction_outweigh_an_idle_one_which_keeps_a_weight():
     rows = table(a=a, idle=idle, b=b, code=rng.choice([*"xyz"], 600))
     weights = query_weights(rows, SIZE)
     logits = np.column_stack([4 * a * b, np.zeros(600)])
-    found = weights.column_weights(rows, fit_scores(weights, rows, logits))
+    scores = fit_scores(weights, rows, logits)
+    found = weights.column_weights(rows, scores, signal_to_noise=1e4)
+    noisy = weights.column_weights(rows, scores, signal_to_noise=10)
+    assert max(noisy) < 1.1 * min(noisy)
     assert min(found[[0, 2]]) > 2 * max(found[[1, 3]])
     assert min(found) > 0.2 * max(found)
 
@@ -58,5 +61,5 @@ def test_columns_of_an_interaction_outweigh_an_idle_one_which_keeps_a_weight():
 
 def test_model_that_ignores_its_input_weights_all_columns_alike():
     rows = table(a=np.arange(50.0), constant=np.ones(50), code=["x", "y"] * 25)
-    found = query_weights(rows, 50).column_weights(rows, np.zeros((50, 2)))
+    found = query_weights(rows, 50).column_weights(rows, np.zeros((50, 2)), 1e4)
     assert found == pytest.approx(found[0]) and found[0] > 0
