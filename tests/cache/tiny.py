@@ -19,7 +19,7 @@ from fedkd.federation.privacy.ledger_comparison import check_ledgers_match, comp
 from fedkd.federation.run_directory import RunDirectory
 from tests.end_to_end.small import run
 
-VALIDATED_SIZE = 300  # rows of data; with the default size, runs are one-shot
+VALIDATED_SIZE = 300  # rows of data; with fewer, `tiny` asks for one-shot runs, which are faster
 MODEL = {"model": "bow", "epochs": 2, "num_features": 256}
 TOPIC_MODEL = {"num_topics": 3, "hidden_sizes": [4], "epochs": 1}
 TOPICS = {
@@ -69,7 +69,17 @@ def tiny(folder: Path, *changes: dict[str, Any], public: bool = False) -> Scenar
     for key, value in (item for change in deepcopy(changes) for item in change.items()):
         set_value(values, key, value)
     resolve_plugins(values, import_plugins=True)
-    return parse_scenario(values)
+    scenario = parse_scenario(deepcopy(values))
+    is_short = len(data.read_bytes().splitlines()) < VALIDATED_SIZE
+    if is_short and "algorithm" not in values and _has_default_rounds(scenario):
+        return parse_scenario(values | {"algorithm": {"name": "one-shot"}})
+    return scenario
+
+
+def _has_default_rounds(scenario: Scenario) -> bool:
+    if not isinstance(scenario, Scenario):
+        return False
+    return scenario.plan.algorithm.validates_student and not scenario.plan.skips_validation
 
 
 def complete(scenario: Scenario) -> RunDirectory:

@@ -92,7 +92,9 @@ def test_queries_that_were_drawn_by_class_are_not_reweighted(is_drawn):
         class_counts=np.array([[0.5, 0.5]]),
         class_scales=np.ones((1, 2)),
     )
-    generator = SimpleNamespace(class_prior=(np.full(2, 0.5), 0.0), class_counts=np.full(2, 50))
+    generator = SimpleNamespace(
+        class_prior=(np.full(2, 0.5), 0.0), class_counts=np.full(2, 50), has_classifier=True
+    )
     view = add_class_prior(ensemble, ensemble, Queries(None, generator, is_drawn=is_drawn))
     calibration = fit_calibration(probs, Population(view, np.arange(400)), method=KNOT())
     assert (np.abs(calibration.intercepts).max() < 0.01) == is_drawn

@@ -12,7 +12,7 @@ import pytest
 import fedkd
 from fedkd.data.schema import DataSchema
 from fedkd.federation.run_directory import RunDirectory
-from fedkd.generators import schema_generator
+from fedkd.generators import TableGenerator, schema_generator
 from tests.errors import events
 
 WIDTH = 60
@@ -82,7 +82,7 @@ def test_sparse_rows_satisfy_the_schema():
 
 def test_party_that_draws_no_sparse_rows_gets_another_id():
     generator = schema_generator(schema_of(number(0, 1), number(0, 1)), 2)
-    dense = generator.kind.build(generator.parameters)
+    dense = TableGenerator(generator.kind, generator.parameters)
     assert generator.draw(10, seed=0)[1] != dense.draw(10, seed=0)[1]
 
 

@@ -38,7 +38,12 @@ def run(losses, folder, count=100, push=PUSH, **settings):
         ([1.0, 0.8, 0.8001, 0.7, 0.8, 0.9], 100, 5, 3),  # These few do not.
         ([1.0, 0.995, 1.1, 1.2], 100, 3, 0),  # Half a nat in total is no evidence.
         ([1.0, 0.98, 1.1, 1.2], 100, 3, 1),
-        ([1.0, 1.01, 1.02, 1.03, 1.04, 1.05], 12, 5, 5),  # A dozen samples may dislike any round,
+        (
+            [1.0, 1.01, 1.02, 1.03, 1.04, 1.05, 1.05],
+            12,
+            5,
+            5,
+        ),  # A dozen samples may dislike any round,
         ([1.0, 1.01, 1.02, 1.03, 1.04, 1.05], 50, 2, 0),
         ([1.0, 1.2, 1.4, 0.1], 12, 2, 0),  # but clear evidence counts.
     ],
