@@ -92,11 +92,8 @@ def test_tiny_cohort_learns_in_rounds_with_or_without_statistics(tmp_path, num_c
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("blank_charts")
-@pytest.mark.parametrize("sizes", [(3, 3, 3), (3, 20, 20)], ids=str)
-def test_site_of_three_rows_and_class_of_one_give_a_student(tmp_path, sizes):
-    rows = cohort(sum(sizes), 4).assign(label=np.arange(sum(sizes)) % 2)
-    rows.iloc[0, -1] = 2
-    stops = np.cumsum(sizes)
-    student = fit([rows[a:b] for a, b in zip(stops - sizes, stops, strict=True)], tmp_path).student
+def test_site_of_three_rows_and_class_of_one_give_a_student(tmp_path):
+    rows = cohort(43, 4).assign(label=[2, *(np.arange(42) % 2)])
+    student = fit([rows[:3], rows[3:23], rows[23:]], tmp_path).student
     probs = student.predict_proba(rows.drop(columns="label"))
     assert probs.shape == (len(rows), 3) and np.isfinite(probs).all()

@@ -43,7 +43,7 @@ def run(losses, folder, count=100, push=PUSH, **settings):
             12,
             5,
             5,
-        ),  # A dozen samples may dislike any round,
+        ),  # A dozen may dislike any round,
         ([1.0, 1.01, 1.02, 1.03, 1.04, 1.05], 50, 2, 0),
         ([1.0, 1.2, 1.4, 0.1], 12, 2, 0),  # but clear evidence counts.
     ],

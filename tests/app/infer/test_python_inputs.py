@@ -166,7 +166,7 @@ def test_setting_code_version_lets_runs_with_custom_code_reuse_cached_results():
 @pytest.mark.slow
 def test_method_subclass_does_not_resolve_to_its_built_in_parent():
     methods = [Signed, Signed(sign=-1, display_name="flipped"), CrossEntropy()]
-    accuracy = fedkd.run(BASE, {"method": methods}).metrics.accuracy
+    accuracy = fedkd.run(BASE, {"method": methods, "algorithm.name": "one-shot"}).metrics.accuracy
     assert accuracy["Signed"] == accuracy["cross-entropy"] > accuracy["flipped"]
     assert METHODS.find("Signed") is None
 

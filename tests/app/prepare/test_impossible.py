@@ -82,6 +82,7 @@ DP_SGD = {"epsilon": 9, "mechanism": {"name": "dp-sgd"}}
         (
             {
                 "privacy": {"max_queries": 20},
+                "algorithm": {"name": "one-shot"},
                 "method": [{"name": "knot", "weights": "bias"}],
                 "release": {"num_bias_inputs": 12},
             },

@@ -283,7 +283,7 @@ def test_folds_do_not_reach_callbacks(tmp_path):
 
     scenario = tiny(tmp_path, TWO_FOLDS, NO_OPEN_SET, {"run.baselines": False})
     result = run_scenario(scenario, callbacks=[Recorder()])
-    assert result.num_folds == 2 and len(rounds) == 1
+    assert result.num_folds == 2 and [metrics.round for metrics in rounds] == [0, 1]
     assert "centralized" in run_scenario(tiny(tmp_path, TWO_FOLDS, NO_OPEN_SET)).metrics.index
 
 
