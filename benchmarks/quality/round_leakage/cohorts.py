@@ -14,7 +14,6 @@ import pandas as pd
 import fedkd
 from benchmarks.quality.round_leakage import attacks
 from benchmarks.suite.cohorts import split
-from fedkd.app.audit.run import audit_seed
 from fedkd.generators import TableKind
 
 NUM_SITES = 3
@@ -22,8 +21,8 @@ NUM_MEMBERS = 120
 NUM_ROWS = 200  # The others are the non-members.
 
 
-def measure(cohort: str, seed: int) -> dict[str, float]:
-    """Return the AUC of each attack of ``fedkd audit``, and of one on what the server received."""
+def measure(cohort: str, seed: int) -> float:
+    """Return the AUC of an honest server's attack. ``fedkd audit`` needs larger sites."""
     data = split(f"{cohort}/equal", seed)
     rows = pd.concat([*data.sites, data.test]).sort_index()[:NUM_ROWS]
     with TemporaryDirectory() as folder:
@@ -37,8 +36,7 @@ def measure(cohort: str, seed: int) -> dict[str, float]:
         (run,) = fedkd.fit(sites, label="label", overrides=overrides, progress=False).seeds
         has_statistics = run.statistic(TableKind.statistic).is_file()
         site_weights = [NUM_MEMBERS / NUM_SITES / 100] if has_statistics else []
-        aucs = {"transcript": attacks.attack_transcript(attacks.Game(run, NUM_ROWS), site_weights)}
-        return aucs | {attack: result.auc for attack, result in audit_seed(run).pooled.items()}
+        return attacks.attack_transcript(attacks.Game(run, NUM_ROWS), site_weights)
 
 
 def main() -> None:
@@ -49,8 +47,7 @@ def main() -> None:
     options = parser.parse_args()
     for cohort in options.cohorts:
         for seed in options.seeds:
-            aucs = ", ".join(f"{name} {auc:.3f}" for name, auc in measure(cohort, seed).items())
-            print(f"{cohort}, seed {seed}: {aucs}", flush=True)
+            print(f"{cohort}, seed {seed}: AUC {measure(cohort, seed):.3f}", flush=True)
 
 
 if __name__ == "__main__":
