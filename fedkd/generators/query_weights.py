@@ -59,7 +59,7 @@ _MAX_COORDINATE = 2**5
 _MAX_SIMILARITY = 2**9
 _WHITENING_BITS = 18
 _MAX_COLUMN_WEIGHT = 2**8
-_ENCODED_ROWS = 8 * BLOCK_SIZE  # at a time, since each column of a table costs several calls
+_ENCODED_VALUES = 2**17  # at a time, since each column of a table costs several calls
 _SMOOTHING = 1e-3  # added to a squared distance, whose root has no gradient at 0
 _TINY = 1e-12
 
@@ -160,7 +160,8 @@ class KernelWeights(QueryWeights):
 
     def blocks(self, samples: Any) -> Iterator[Float64Array]:
         """Yield the samples' weights, scaled so that clipping gives each a norm of 1."""
-        for rows in row_blocks(len(samples), _ENCODED_ROWS):
+        num_rows = max(BLOCK_SIZE, _ENCODED_VALUES // max(len(self._center), 1))
+        for rows in row_blocks(len(samples), num_rows):
             coordinates = self._coordinates(self._vectors(samples[rows]))
             for block in row_blocks(len(coordinates), BLOCK_SIZE):
                 weights = self._whiten(coordinates[block])

@@ -105,7 +105,8 @@ class _NumberScaler:
         return np.column_stack([scaled, CATEGORY_SCALE * np.isnan(values)])
 
     def _positions(self, values: Float64Array) -> Float64Array:
-        return np.asarray(np.interp(values, self._grid, np.linspace(-1, 1, len(self._grid))))
+        positions = np.interp(values, self._grid, np.linspace(-1, 1, len(self._grid)))
+        return np.asarray(positions.clip(-1, 1))  # On a subnormal grid, the slope overflows.
 
 
 def _divide(column: Column, public: AnyArray) -> list[ColumnPartition]:

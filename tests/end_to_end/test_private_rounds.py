@@ -77,7 +77,7 @@ def chosen(tmp_path_factory):
     return changes, run(hospitals(tmp_path_factory.mktemp("chosen"), interaction(3000), **changes))
 
 
-@pytest.mark.parametrize(("name", "epsilon", "num_rounds"), [("forced", 1, 2), ("chosen", 8, 20)])
+@pytest.mark.parametrize(("name", "epsilon", "num_rounds"), [("forced", 1, 2), ("chosen", 8, 8)])
 def test_total_epsilon_equals_an_independent_composition(request, name, epsilon, num_rounds):
     _, folder = request.getfixturevalue(name)
     entries = charges(folder)
@@ -170,7 +170,7 @@ def test_votes_restore_most_of_the_rate_of_a_rare_class_of_texts(tmp_path):
     folder = run(build(tmp_path, **changes, **{"data.transfer.max_samples": 1000}))
     assert [entry["kind"] for entry in charges(folder)] == [
         "hashed_words",
-        *["votes"] * 11,
+        *["votes"] * 5,
     ]
     assert charges(folder)[-1]["epsilon_spent"] == pytest.approx(8, rel=1e-3)
     probs = fedkd.load_student(folder.root / "student").predict_proba(texts)
@@ -195,7 +195,7 @@ def test_lelp_runs_per_person_in_a_secure_sum_that_loses_a_client(tmp_path):
 @pytest.mark.parametrize(
     ("changes", "num_rounds"),
     [
-        ({"privacy.epsilon": 8}, 9),
+        ({"privacy.epsilon": 8}, 5),
         ({"privacy.epsilon": 0.1}, 5),
         ({"privacy.epsilon": 0.1, "algorithm.rounds": 3}, 3),
         ({"privacy.epsilon": 0.5, "clients.count": 30}, 5),

@@ -153,8 +153,8 @@ def test_review_forecasts_with_the_share_that_the_server_would_choose(tmp_path):
 @pytest.mark.parametrize(
     ("changes", "expected"),
     [
-        # The mean class has 4 · 5,000 / 2 samples, and the noise is 1.08 √4 at ε = 4.
-        (["privacy.epsilon=4"], 30),
+        # There are 20,000 samples in two classes, and a client's noise is 3.73 at ε = 1.
+        (["privacy.epsilon=4"], 22),  # 5 √(2,000 / 100), since a tenth of the samples is the limit
         (["privacy.epsilon=1"], 18),  # 5 √(10,000 / (3.73 √4) / 100)
         (["privacy.epsilon=1", "privacy.secure_aggregation=true"], 22),  # with half the variance
         (["privacy.epsilon=1", "algorithm.rounds=3"], 3),
@@ -171,6 +171,8 @@ def test_invitation_shows_the_longest_schedule_and_its_consent_covers_a_shorter_
     assert [len(JobPlan(client, j).schedule.by_name["votes"]) for j in (invited, job)] == [30, 18]
     record_consent(client, invited, "operator")
     assert find_consent(client, job)
+    record_consent(client, job.model_copy(update={"signal_to_noise": 0.0}), "operator")
+    assert not find_consent(client, job), "an invitation that showed five rounds"
 
 
 def test_refusal_of_a_secure_job_without_dp_names_the_missing_epsilon(tmp_path):
