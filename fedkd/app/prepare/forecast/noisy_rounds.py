@@ -43,16 +43,16 @@ def describe_num_rounds(
         reason = "or fewer, once the clients have declared their sizes"
     else:
         reason = (
-            "because the sizes, the classes and the noise give a signal-to-noise ratio of "
-            f"{signal_to_noise:,g}. `algorithm.rounds` sets another number"
+            f"because the signal-to-noise ratio is {signal_to_noise:,g}: the mean class size over "
+            "the noise, but at most a tenth of all samples. `algorithm.rounds` sets another number"
         )
     seconds = 10_000 * sum(map(seconds_per_record, steps))
     value_bytes = 4 if plan.privacy.secure_aggregation else 8
     up = value_bytes * sum(s.release.num_values for s in steps if isinstance(s.release, Sums))
     down = sum(slot.num_bytes for slot in Schedule(tuple(steps)).inputs.values())
     text = (
-        f"{num_rounds} rounds, {reason}. Their number does not change ε. They take a client about "
-        f"{seconds:,.0f} CPU seconds per 10,000 samples, {format_bytes(up)} up and "
-        f"{format_bytes(down)} down"
+        f"{num_rounds} rounds, {reason}. Their number does not change ε. In all, a client sends "
+        f"about {format_bytes(up)} and receives {format_bytes(down)}, and computes for about "
+        f"{seconds:,.1f} CPU seconds per 10,000 of its samples"
     )
     return Notice(text, code="num_rounds", num_rounds=num_rounds, seconds=seconds, bytes=up + down)
