@@ -328,7 +328,7 @@ def _p_value(found: Finding, tables: Mapping[str, Columns]) -> float:
     samples = [numbers[np.isfinite(numbers)] for numbers in samples]
     if np.ptp(samples[0]):  # It is not constant, so its unit is in question.
         samples = [np.abs(numbers[numbers != 0]) for numbers in samples]
-    return float(scipy.stats.mannwhitneyu(*samples).pvalue)
+    return float(scipy.stats.mannwhitneyu(samples[0], samples[1]).pvalue)
 
 
 def _is_population(found: Finding, own: ColumnSummary, peers: Sequence[ColumnSummary]) -> bool:
