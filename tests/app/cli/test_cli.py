@@ -140,6 +140,8 @@ def test_sweep_prints_the_warnings_of_its_trials(tmp_path):
         "--set",
         "student.learning_rate=1e-30",  # leaves the student untrained
         "--set",
+        "algorithm={name='one-shot'}",
+        "--set",
         "data.max_samples=100",
         "--set",
         "aggregation.instance_weights=none",
