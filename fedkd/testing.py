@@ -19,6 +19,7 @@ from flwr.app import Message
 
 from fedkd._utils.arrays import AnyArray
 from fedkd._utils.files import read_arrays
+from fedkd.algorithms import anchored
 from fedkd.app.engines.apps import import_app_module
 from fedkd.app.engines.inline import MessageHook, simulating
 from fedkd.app.infer.python_inputs import ScenarioLike, open_scenario
@@ -65,7 +66,8 @@ def check_algorithm(
     """Simulate a scenario's first seed several times, and check the runtime's promises.
 
     - "ledger": no client sends or spends more than the schedule and its budget allow.
-    - "masked": without noise, secure aggregation gives the same result as plain sums.
+    - "masked": without noise, secure aggregation gives the same result as plain sums. The limits
+      of anchored rounds on single clients are turned off for this.
     - "resumed": a server that keeps crashing gives exactly the uninterrupted result.
     - "ray": Ray gives exactly the inline result.
     - "bound": removing a person moves each ``ClippedSums`` by at most its bound, even if that is
@@ -147,8 +149,12 @@ class _Contract:
         has_individual = any(s.individual and (s.has_own_entry or is_fixed) for s in steps)
         if has_individual or find_conflicts(masked):
             return "skipped: the steps or settings rule out secure aggregation"
-        # A run with the settings of the reference is already in `root`.
-        return _compare(_simulate(masked, self.root), _simulate(plain, self.root), self.atol)
+        # A run with the settings of the reference is already in `root`. Anchored rounds need
+        # another one, since their limits on single clients cannot act under masks.
+        is_anchored = isinstance(plain.plan.algorithm, anchored.AnchoredRounds)
+        with patch.object(anchored, "MIN_CLIENTS_TO_CLIP", math.inf):
+            expected = _simulate(plain, self.root / "unlimited" if is_anchored else self.root)
+        return _compare(_simulate(masked, self.root), expected, self.atol)
 
     def resumed(self) -> str:
         pending: set[object] = set()

@@ -91,9 +91,3 @@ def median_by_weight(weights: FloatArray, values: FloatArray) -> Float64Array:
     trim = 0.5 - 1e-9
     kept = np.diff(shares.cumsum(axis=-1).clip(trim, 1 - trim), axis=-1, prepend=trim)
     return np.asarray((kept * np.sort(values, axis=-1)).sum(axis=-1) / kept.sum(axis=-1))
-
-
-def evenly_spaced(total: int, limit: int) -> Int64Array:
-    """Return at most ``limit`` of ``total`` indices. A public file may be sorted, as by class."""
-    count = min(total, limit)
-    return np.arange(count) * total // count

@@ -35,14 +35,13 @@ import math
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Annotated, Any, NamedTuple
 
 import numpy as np
 import scipy
 from numpy.typing import NDArray
 from pydantic import Field
 
-from fedkd._utils.arrays import evenly_spaced
 from fedkd.algorithms import (
     Aggregate,
     BoundedRounds,
@@ -50,6 +49,7 @@ from fedkd.algorithms import (
     Facts,
     Federation,
     Input,
+    MultiRound,
     Record,
     RoundsResult,
     Step,
@@ -58,11 +58,10 @@ from fedkd.algorithms import (
     softmax,
 )
 from fedkd.callbacks import UNANSWERED, RoundMetrics
-from fedkd.config import PositiveInt
 from fedkd.data.class_names import names_as_words
 from fedkd.errors import Notice
-from fedkd.federation.multi_round import DEFAULT_NUM_ROUNDS, MultiRound
 from fedkd.generators import linear_votes as linear
+from fedkd.generators.base import evenly_spaced
 from fedkd.generators.exact_votes import WHITENING_RIDGE
 
 if TYPE_CHECKING:
@@ -85,6 +84,7 @@ RESIDUAL_NORM = 0.7
 # At this ratio of the mean class size to the whole budget's noise, the logits keep 1 / √2 of their
 # distance from the prior. It was chosen from three values, on the tables of noisy_votes.md.
 RELIABLE_SIGNAL_RATIO = 10.0
+MIN_ROUNDS = 5
 # Up to this ratio, five rounds extract about all that the noise leaves. See private_tables.md.
 SMALL_SIGNAL_RATIO = 100.0
 # Votes on words get less of the budget, and have thousands of directions in which to fit noise.
@@ -147,7 +147,7 @@ class StepSizes(NamedTuple):
         Over more rounds, momentum adds up more noise, so that is damped more. The other two limits
         keep a few steps from overshooting, and would keep a large table from converging.
         """
-        length = max(num_rounds / DEFAULT_NUM_ROUNDS, 1)
+        length = max(num_rounds / MIN_ROUNDS, 1)
         return self._replace(
             max_step=self.max_step * capacity**0.4,
             noise_damping=self.noise_damping * length**0.4,
@@ -274,13 +274,13 @@ class PrivateVotes(BoundedRounds):
 
     name: str = "votes"
     # Unlike the other algorithms, this one cannot fill in a number before it knows the sizes.
-    rounds: PositiveInt | None = Field(  # type: ignore[assignment]
+    rounds: Annotated[int, Field(ge=1)] | None = Field(  # type: ignore[assignment]
         None, description=MultiRound.model_fields["rounds"].description
     )
 
     def num_rounds(self, facts: Facts) -> int:
         """Return ``rounds``, or else five times the job's :func:`capacity`."""
-        return self.rounds or round(DEFAULT_NUM_ROUNDS * capacity(facts))
+        return self.rounds or round(MIN_ROUNDS * capacity(facts))
 
     def schedule(self, facts: Facts) -> Iterator[Step]:
         """Ask for the votes on the current scores, once per round."""

@@ -16,11 +16,12 @@ from typing import Any
 
 import numpy as np
 
-from fedkd._utils.arrays import Float64Array, evenly_spaced, softmax
+from fedkd._utils.arrays import Float64Array, softmax
 from fedkd.columns.cells import row_blocks
 from fedkd.data.types.base import Inputs
 from fedkd.data.types.embedded import Embedded
 from fedkd.data.types.table import TableRows
+from fedkd.generators.base import evenly_spaced
 from fedkd.generators.exact_votes import (
     BLOCK_SIZE,
     UNIT,

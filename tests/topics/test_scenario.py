@@ -64,7 +64,8 @@ def test_topics_table_selects_the_class(file):
 
 @pytest.mark.parametrize(("key", "value"), CLASSIFICATION_KEYS.items())
 def test_classification_keys_are_refused(file, key, value):
-    with raises(ScenarioError, key=key, code="classification_only", line=None):
+    refused = "aggregation" if key.startswith("aggregation.") else key  # as a whole table
+    with raises(ScenarioError, key=refused, code="classification_only", line=None):
         fedkd.load_scenario(file, [f"{key}={value}"])
 
 

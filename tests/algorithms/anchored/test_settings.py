@@ -47,18 +47,19 @@ def test_server_moves_the_softened_student_by_the_step_size(tmp_path, step_size,
 
 
 @pytest.mark.parametrize("temperature", [1, 4])
-def test_teacher_minimizes_the_objective_at_the_temperature(temperature):
+@pytest.mark.parametrize(("size", "weight"), [(40, 40 / 120), (200, 3 * 0.5)])
+def test_teacher_minimizes_the_objective_at_the_temperature(temperature, size, weight):
     """All samples are alike, so the teacher has one free logit. The student's is 2."""
 
     def objective(logit):
         anchor = expit(np.array([2, -2]) / temperature)
         on_queries = -anchor @ log_expit(np.array([logit, -logit]) / temperature)
-        return temperature**2 * on_queries - 3 * 0.5 * log_expit(-logit)
+        return temperature**2 * on_queries - weight * log_expit(-logit)
 
-    samples = to_inputs(np.ones((40, 1)))
-    task = AnchoredTask(samples, samples, np.ones(40, np.int64), 0.5, 0, temperature)
+    samples = to_inputs(np.ones((size, 1)))
+    task = AnchoredTask(samples, samples, np.ones(size, np.int64), 0.5, 0, temperature)
     probs = task.teach_correction(
-        np.tile([2.0, 0], (80, 1)), MLP(hidden_sizes=(), learning_rate=0.1)
+        np.tile([2.0, 0], (2 * size, 1)), MLP(hidden_sizes=(), learning_rate=0.1)
     )
     np.testing.assert_allclose(
         probs[:, 0], expit(minimize_scalar(objective).x / temperature), atol=0.003
