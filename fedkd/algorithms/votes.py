@@ -274,7 +274,7 @@ class PrivateVotes(BoundedRounds):
 
     name: str = "votes"
     # Unlike the other algorithms, this one cannot fill in a number before it knows the sizes.
-    rounds: Annotated[int, Field(ge=1)] | None = Field(  # type: ignore[assignment]
+    rounds: Annotated[int, Field(ge=1)] | None = Field(  # type: ignore[assignment]  # may be None
         None, description=MultiRound.model_fields["rounds"].description
     )
 
