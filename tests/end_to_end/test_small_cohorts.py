@@ -7,6 +7,8 @@ import pandas as pd
 import pytest
 
 import fedkd
+from fedkd.app.audit.run import audit_seed
+from fedkd.app.infer.data_profile import ColumnRoles, infer_column_roles
 from fedkd.app.run.task_type import make_plan
 from fedkd.app.scenario.load import parse_scenario
 from fedkd.data.schema import DataSchema
@@ -30,9 +32,10 @@ def schema(num_columns):
     return DataSchema.from_dict({"fields": fields})
 
 
-def fit(sites, folder):
+def fit(sites, folder, changes={}):
     overrides = SHORT | {"algorithm.rounds": 2, "run.baselines": False, "data.test_size": 0}
-    return fedkd.fit(sites, label="label", overrides=overrides | {"run.output_dir": str(folder)})
+    overrides |= changes | {"run.output_dir": str(folder)}
+    return fedkd.fit(sites, label="label", overrides=overrides)
 
 
 def test_forecast_of_the_noise_matches_the_difference_of_two_releases():
@@ -97,3 +100,22 @@ def test_site_of_three_rows_and_class_of_one_give_a_student(tmp_path):
     student = fit([rows[:3], rows[3:23], rows[23:]], tmp_path).student
     probs = student.predict_proba(rows.drop(columns="label"))
     assert probs.shape == (len(rows), 3) and np.isfinite(probs).all()
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("blank_charts")
+def test_audit_attacks_no_statistics_that_were_skipped(tmp_path, monkeypatch):
+    monkeypatch.setattr("fedkd.app.audit.trials.MIN_CANDIDATES", 2)
+    rows = cohort(72, 60)
+    sites = [rows[start::3] for start in range(3)]
+    (run,) = fit(sites, tmp_path, {"data.test_size": 0.4, "algorithm.rounds": 1}).seeds
+    attacks = set(audit_seed(run).membership["site-0"])
+    assert "reference-model" in attacks
+    assert not {"class-sums", "counts", "second-moments"} & attacks
+
+
+def test_columns_are_no_copies_of_a_label_that_never_repeats():
+    columns = {"x": [0.3, 0.1, 0.7], "y": [5.0, 9.0, 2.0]}
+    for labels in (["a", "b", "c"], [1, 2, 3]):
+        roles = infer_column_roles(columns | {"label": labels}, ColumnRoles("", "label", ""))
+        assert roles.features == ("x", "y")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from dataclasses import replace
 from pathlib import Path
 
 import numpy as np
@@ -21,6 +22,7 @@ from fedkd.federation.privacy.policy import read_policy
 from fedkd.federation.releases.drawn_queries import Template
 from fedkd.federation.run_directory import RunDirectory
 from fedkd.methods import parse_methods
+from fedkd.results.seed_result import read_result
 
 MAX_CLIENTS = 5  # Each one needs a reference model.
 
@@ -84,9 +86,16 @@ def _client_audit(
     path = client_dirs[name]
     is_secure = scenario.plan.privacy.secure_aggregation
     methods = parse_methods(scenario.plan.method)
+    config = read_client_config(path)
+    policy = read_policy(path) or PrivacyPolicy()
+    if config.sampling and "statistics_skipped" in read_result(folder).warning_codes.values():
+        # Attack what was sent: no statistics of the table, and answers to the schema's queries.
+        sent = [spec for spec in policy.statistics or () if spec.name != config.sampling.statistic]
+        policy = policy.model_copy(update={"statistics": tuple(sent)})
+        config = replace(config, sampling=replace(config.sampling, statistic=""))
     return ClientAudit(
-        read_client_config(path),
-        read_policy(path) or PrivacyPolicy(),
+        config,
+        policy,
         Template.read(folder.public)
         if scenario.plan.sampling
         else folder.public_inputs("transfer"),

@@ -104,7 +104,7 @@ def write_model_cards(results: Sequence[SeedResult], summary: Summary) -> None:
                 "Evaluation": {
                     "method": key,
                     "lead": lead,
-                    "folds": _fold_notes(result),
+                    "folds": list(describe_folds([result])) if result.num_folds else [],
                     "metrics": metrics,
                 },
                 "Privacy": {
@@ -132,14 +132,6 @@ def _experiments(results: Sequence[SeedResult]) -> Iterator[tuple[int, SeedResul
     for index, result in enumerate(results):
         yield index, result
         yield from ((index, read_result(other)) for other in result.folder.other_experiments())
-
-
-def _fold_notes(result: SeedResult) -> list[str]:
-    """Say that the scores are out-of-fold, and whether the folds ran another protocol."""
-    if not result.num_folds:
-        return []
-    doubts = [text for text, code in result.warning_codes.items() if code == "folds_differ"]
-    return [*describe_folds([result]), *doubts]
 
 
 def _caveats(

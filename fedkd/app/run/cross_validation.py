@@ -30,7 +30,7 @@ from fedkd.app.scenario.config import Scenario
 from fedkd.calibration.decisions import DecisionRule
 from fedkd.data.clients_config import NATURAL_PARTITIONS
 from fedkd.data.federated_data import split_federation
-from fedkd.errors import FedkdError, Notice
+from fedkd.errors import FedkdError
 from fedkd.federation.run_directory import RunDirectory
 from fedkd.metrics.bootstrap import BOOTSTRAP_ERROR, PAIRED_BOOTSTRAP_ERROR
 from fedkd.metrics.chance import check_against_constant
@@ -132,7 +132,6 @@ def score_out_of_fold(
     students = {key: probs[key] for key in result.methods}
     others = {key: probs[key] for key in baselines if key in probs}
     notices = check_against_constant(students, others, rows, scorer.bootstrap)
-    notices += _check_algorithms(result, folds)
     if scenario.clients.partition.by in NATURAL_PARTITIONS:
         first = next(iter(students.values()))
         truth = arrays | {"test": arrays["y_true"]}
@@ -195,15 +194,3 @@ def _average(folds: Sequence[Any]) -> Any:
         return None
     is_number = not isinstance(first, bool | str)
     return fmean(folds) if is_number and len(set(folds)) > 1 else mode(folds)
-
-
-def _check_algorithms(result: SeedResult, folds: Sequence[SeedResult]) -> list[Notice]:
-    """Warn if the folds, which are smaller, trained their students in another way than the run."""
-    others = [fold.algorithm for fold in folds if fold.algorithm != result.algorithm]
-    if not others:
-        return []
-    text = (
-        f"The student comes from the protocol {result.algorithm!r}, but {len(others)} of the folds "
-        f"ran {mode(others)!r}, so their scores may not describe it. Try more folds."
-    )
-    return [Notice(text, code="folds_differ")]

@@ -200,7 +200,6 @@ def test_student_learns_from_all_rows_with_the_folds_selection(best, secure, tmp
     result = read_result(run)
     assert [record["kept"] for record in result.rounds] == [False] * best + [True]
     assert result.rounds[best]["held_out_loss"] > 0
-    assert "folds_differ" not in result.warning_codes.values()
     last, first = (read_arrays(run.at_round(n).round_dir / ROUND_OUTPUTS_FILE) for n in (best, 0))
     rest = np.log(np.load(run.soft_labels)) - 0.25 * last["transfer"] - 1.25 * first["transfer"]
     assert np.diff(rest).std(axis=0).max() < 1e-3  # only intercepts
