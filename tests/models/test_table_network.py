@@ -46,7 +46,7 @@ def test_enough_rows_give_numeric_embeddings_that_learn_sharp_thresholds():
     assert accuracy(trained(100)) < 0.75
 
 
-@pytest.mark.parametrize(("num_rows", "is_linear"), [(1, True), (100, False)])
+@pytest.mark.parametrize(("num_rows", "is_linear"), [(1, True), (20, True), (100, False)])
 def test_hidden_layers_count_only_with_enough_rows_per_feature(num_rows, is_linear):
     xor = (X[:, 0] * X[:, 1] > 0).astype(np.int64)
     model = trained(num_rows, MLP(hidden_sizes=(16, 16), max_steps=100), labels=xor)

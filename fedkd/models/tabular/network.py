@@ -35,8 +35,12 @@ from fedkd.models.tabular.preprocessing import TableEncoder
 # Adam moves every weight at the same speed, so a path's scale is also how fast it learns.
 MAX_HIDDEN_SCALE = 0.3  # of several layers, whose steps multiply. A single one has 1.
 MIN_HIDDEN_SCALE = 3e-5  # At 0, the embeddings would hold nothing but the linear path.
-FADING_ROWS_PER_FEATURE = (2, 16)  # The scale grows from its minimum to its maximum in this range.
-NUM_COVERED_FEATURES = 32  # These do not count, since the queries cover a space so small.
+# The scale grows from its minimum to its maximum in these ranges of rows per feature. The first
+# features need enough rows to show an interaction, or a small cohort's network fits their noise
+# (benchmarks/reports/cohorts.md). The further ones also make a space that no queries cover.
+NUM_FIRST_FEATURES = 32
+ROWS_PER_FIRST_FEATURE = (12, 24)
+ROWS_PER_FURTHER_FEATURE = (2, 16)
 LINEAR_SCALE = 0.3  # undone by the output layer, whose steps would otherwise remix the classes
 MAX_FULL_RANK_FEATURES = 1024
 MIN_RANK = 32
@@ -51,10 +55,13 @@ def hidden_scale(num_rows: int, num_features: int, num_layers: int) -> float:
     Example:
         >>> [hidden_scale(num_rows, 132, num_layers=2) for num_rows in (160, 900, 100_000)]
         [3e-05, 0.075, 0.3]
+        >>> [hidden_scale(150, num_features, num_layers=2) for num_features in (4, 18)]
+        [0.3, 3e-05]
     """
-    low, high = FADING_ROWS_PER_FEATURE
-    rows_per_feature = num_rows / max(num_features - NUM_COVERED_FEATURES, 1)
-    support = min(max(rows_per_feature - low, 0) / (high - low), 1)
+    first = min(num_features, NUM_FIRST_FEATURES)
+    groups = (first, ROWS_PER_FIRST_FEATURE), (num_features - first, ROWS_PER_FURTHER_FEATURE)
+    supports = [(num_rows / max(count, 1) - low) / (high - low) for count, (low, high) in groups]
+    support = max(min(*supports, 1), 0)
     full_scale = MAX_HIDDEN_SCALE if num_layers > 1 else 1.0
     return max(full_scale * support**2, MIN_HIDDEN_SCALE)
 
