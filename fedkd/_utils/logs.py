@@ -8,11 +8,17 @@ import re
 import traceback
 import warnings
 from collections.abc import Iterable
+from contextlib import AbstractContextManager
+from contextvars import ContextVar
+from typing import Any
+
+from fedkd._utils.context_variables import set_temporarily
 
 # In a source checkout, the two Flower apps are top-level packages.
 _PACKAGES = ("fedkd", "clients", "server")
 # Finds the start of an HTML tag, the middle of a Markdown link, and a Rich link or closing tag.
 _MARKUP = re.compile(r"<(?=[A-Za-z/!?])|\](?=\()|\[(?=/|@|link\b)")
+_collected: ContextVar[list[Any] | None] = ContextVar("collected_warnings", default=None)
 
 
 def configure_logging(level: int = logging.INFO, time_format: str = "%H:%M:%S") -> None:
@@ -41,8 +47,16 @@ def printable(text: str, max_length: int = 1000) -> str:
     return "".join(c if c.isprintable() else " " for c in inert[:max_length])
 
 
+def collect_warnings(notices: list[Any]) -> AbstractContextManager[None]:
+    """Make :func:`warn_all` append to ``notices`` in a ``with`` block, for a command to print."""
+    return set_temporarily(_collected, notices)
+
+
 def warn_all(notices: Iterable[str]) -> None:
     """Issue each notice as a ``RuntimeWarning`` that points to the line that called fedkd."""
+    if (collected := _collected.get()) is not None:
+        collected += notices
+        return
     stacklevel = 1
     for frame, _ in traceback.walk_stack(inspect.currentframe()):
         if not frame.f_globals.get("__name__", "").startswith(("fedkd.", "contextlib")):

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import repeat
 
 import numpy as np
@@ -39,6 +39,8 @@ from fedkd.data.types.image_paths import refuse_image_paths
 from fedkd.data.types.spec import InputSpec
 from fedkd.errors import DataError, Notice, ScenarioError
 
+_TESTED = "\0"  # stands in for an ID, and matches no other
+
 
 @dataclass(frozen=True)
 class Corpus:
@@ -59,6 +61,16 @@ class Corpus:
     coordinates: dict[str, tuple[float, ...]] | None
     warnings: tuple[str, ...]
     has_given_test_set: bool = False
+
+    @property
+    def reserved(self) -> Samples:
+        """The test set, as far as the transfer set and the server's data must not overlap with it.
+
+        If a person is also in the training split, only their test records are reserved.
+        """
+        test = self.splits["test"]
+        trained = set(self.splits["train"].group)
+        return replace(test, group=tuple(_TESTED if g in trained else g for g in test.group))
 
 
 def load_corpus(
@@ -125,8 +137,6 @@ def load_corpus(
                 value=data.context_turns,
                 hint="Provide a test file, since a random split would break up dialogues.",
             )
-        if data.group_column and "test" in datasets:
-            _check_disjoint_groups(datasets, source, data.group_column)
         parts.append(datasets)
     parts = _add_test_splits(parts, data.test_size, seed)
     if labels_config.keep is None:
@@ -137,6 +147,8 @@ def load_corpus(
     }
     all_splits = sorted({split for source in sources for split in source.splits})
     _check_splits(splits, data, all_splits)
+    splits["test"] = splits["test"].for_scoring()
+    warnings += quality_checks.find_known_people(splits["train"], splits["test"])
     warnings += quality_checks.find_duplicates(splits["train"])
     if data.test_size:
         warnings += quality_checks.find_test_imbalance(splits["train"], splits["test"], names)
@@ -213,8 +225,9 @@ def load_labeled(
             if the server's labels seem to be ``names`` in another coding.
     """
     domains = server is not None and server.domain is not None
-    content = _read_labeled(source, data, labels_config, spec, domains=domains)
-    (content,) = conform_sources([content], data, spec)
+    is_scored = server is None  # Calibration must see the probabilities that `predict` gives.
+    content = _read_labeled(source, data, labels_config, spec, domains=domains, infer=not is_scored)
+    (content,) = conform_sources([content], data, spec, test_split="train" if is_scored else "test")
     rename = {to_class_name(old): new for old, new in labels_config.rename.items()}
     renamed = rename_classes(content, {**rename, **labels_config.rename})
     unknown = set(renamed.tables["train"].label or ()) - set(names)
@@ -268,7 +281,13 @@ def _all_classes(
 
 
 def _read_labeled(
-    source: str, data: DataConfig, labels_config: LabelsConfig, spec: InputSpec, *, domains: bool
+    source: str,
+    data: DataConfig,
+    labels_config: LabelsConfig,
+    spec: InputSpec,
+    *,
+    domains: bool,
+    infer: bool = True,
 ) -> Source:
     """Read the training split of a separate source, for the arguments of :func:`load_labeled`."""
     (resolved,) = resolve_sources(source)
@@ -279,6 +298,7 @@ def _read_labeled(
     columns = ColumnNames.of(
         data, text=text, label=label, domain=domain, group_required=False, bins=labels_config.bins
     )
+    columns = replace(columns, infer_types=infer and columns.infer_types)
     return read_source(resolved, lenient_columns(columns, spec), ("train",))
 
 
@@ -378,18 +398,6 @@ def _hold_out(keys: Sequence[str], label: Int64Array, fraction: float, seed: int
     for members, quota in zip(strata, quotas, strict=True):
         held_out[members[:-1][:quota]] = True  # keep one group for training
     return held_out[group]
-
-
-def _check_disjoint_groups(splits: dict[str, Samples], source: Source, column: str) -> None:
-    if shared := set(splits["train"].group) & set(splits["test"].group):
-        raise DataError(
-            f"{len(shared)} IDs in the column $value of {source.tables['test'].origin} also occur "
-            f"in {source.tables['train'].origin}, so the test set is not independent.",
-            key="data.group_column",
-            value=column,
-            code="groups_in_both_splits",
-            hint="Combine the files into one, which fedkd then splits by group.",
-        )
 
 
 def _check_test_labels(sources: Sequence[Source]) -> None:

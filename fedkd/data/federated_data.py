@@ -301,7 +301,12 @@ def _find_unassigned(
 
 
 def _find_test_overlap(private: Samples, test: Samples) -> list[str]:
-    count = int(test.overlaps(private).sum())
+    if private.group and isinstance(private.inputs, TableRows):
+        # A person's later visit is not a copy, and neither is another person's equal row.
+        trained = set(zip(private.group, private.record_keys, strict=True))
+        count = sum(record in trained for record in zip(test.group, test.record_keys, strict=True))
+    else:
+        count = int(test.overlaps(replace(private, group=())).sum())
     message = f"{count} test samples also occur in the clients' training data."
     return (
         [Notice(message, code="train_test_overlap", shareable=True, count=count)] if count else []

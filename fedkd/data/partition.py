@@ -68,13 +68,20 @@ def partition(
     by_domain = clients.partition.by in ("domain", "source")
     people, person = _one_per_group(private, seed, by_domain=by_domain)
     test_people, test_person = _one_per_group(test, seed, by_domain=by_domain)
+    parts = _partition_samples(people, test_people, clients, seed, "groups")
+    # A person in both splits is tested where they train, or they would spend two clients' budgets.
+    homes = {people.record[i]: index for index, part in enumerate(parts) for i in part.train}
+    owner = np.full(len(test_people), -1)
+    for index, part in enumerate(parts):
+        owner[part.test] = index
+    owner = np.array(list(map(homes.get, test_people.record, owner)), np.int64)
     return tuple(
         ClientPartition(
             part.name,
             np.flatnonzero(np.isin(person, part.train)),
-            np.flatnonzero(np.isin(test_person, part.test)),
+            np.flatnonzero(owner[test_person] == index),
         )
-        for part in _partition_samples(people, test_people, clients, seed, "groups")
+        for index, part in enumerate(parts)
     )
 
 

@@ -198,6 +198,18 @@ def find_duplicates(train: Samples) -> list[Notice]:
     return warnings
 
 
+def find_known_people(train: Samples, test: Samples) -> list[Notice]:
+    """Say what the scores mean if some of the tested people are in the training data too."""
+    tested = set(test.group)
+    count = len(tested.intersection(train.group))
+    message = (
+        f"{count:,} of the {len(tested):,} people (groups) in the test set also have training "
+        "samples. The scores hold for further samples of known people, such as later visits. For "
+        "new people they can be much lower: to measure that, test on other people."
+    )
+    return [Notice(message, "groups_in_both_splits", shareable=True, count=count)] if count else []
+
+
 def find_test_imbalance(train: Samples, test: Samples, names: Sequence[str]) -> list[str]:
     """Warn if classes are missing from the test set, or if one class dominates it."""
     trained, tested = (np.bincount(split.label, minlength=len(names)) for split in (train, test))

@@ -84,6 +84,10 @@ class Samples:
         order = np.lexsort((Coded.of_strings(self.domain).codes, self.label))
         return replace(self, record=record_keys(self.inputs, order))
 
+    def for_scoring(self) -> Samples:
+        """Return these samples as a test set, whose inputs are those that ``predict`` would see."""
+        return replace(self, inputs=self.inputs.for_scoring())
+
     def overlaps(self, other: Samples) -> BoolArray:
         """Mark the samples that share a record or a person with ``other``, shape (num_samples,).
 

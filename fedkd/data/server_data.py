@@ -99,7 +99,7 @@ def split_server_data(
         warnings = []
     if server.domain is not None:
         candidates = _select_domain(candidates, server.domain)
-    excluded = {"the test set": corpus.splits["test"], "the transfer set": transfer_split.transfer}
+    excluded = {"the test set": corpus.reserved, "the transfer set": transfer_split.transfer}
     pool, overlaps = unique_indices(candidates, seed, excluded, "server")
     for other, overlap in overlaps.items():
         if not (candidates is train and other == "the transfer set"):

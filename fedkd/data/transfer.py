@@ -49,7 +49,7 @@ def split_transfer_set(corpus: Corpus, data: DataConfig, seed: int) -> TransferS
     # Only an explicit request makes private samples public, even in settings without a plan.
     if config.is_sampled or (config.from_ is None and config.source is None):
         return TransferSplit(train.select([]), train, ())
-    excluded = {"the test set": corpus.splits["test"], "the private data": train}
+    excluded = {"the test set": corpus.reserved, "the private data": train}
     if config.source is not None:
         candidates, load_warnings = load_unlabeled(config.source, data, InputSpec.of(train.inputs))
         origin = "`data.transfer.source`"

@@ -54,7 +54,7 @@ def split_fold(data: FederatedData, fold: int, num_folds: int, seed: int) -> Fed
     clients = []
     for client, folds in zip(data.clients, assign_client_folds(data, num_folds, seed), strict=True):
         train = client.train.select(np.flatnonzero(folds != fold))
-        test = client.train.select(np.flatnonzero(folds == fold))
+        test = client.train.select(np.flatnonzero(folds == fold)).for_scoring()
         clients.append(ClientDataset(client.name, train, test))
     return replace(data, clients=tuple(clients))
 

@@ -14,6 +14,7 @@ from typing import Any
 import numpy as np
 
 from fedkd._utils.files import check_writable
+from fedkd._utils.logs import collect_warnings
 from fedkd.app.run.run_result import find_student_dir
 from fedkd.app.run.task_type import task_from_student
 from fedkd.columns.dataframes import from_columns
@@ -42,14 +43,14 @@ class InputPart:
         inputs: The valid samples.
         columns: The columns that they were read from.
         is_valid: Whether each row has a valid sample, shape (num_rows,).
-        skipped: Warnings about the other rows, such as blank ones, which get no prediction.
+        warnings: Warnings about the other rows, which get no prediction, and unreadable cells.
     """
 
     origin: str
     inputs: Inputs
     columns: Sequence[str]
     is_valid: Sequence[bool]
-    skipped: Sequence[Notice] = ()
+    warnings: Sequence[Notice] = ()
 
 
 def predict_arguments(
@@ -89,7 +90,7 @@ def predict_arguments(
         names=_display_names(inputs, _valid_rows(parts)),
         header=header,
     )
-    return [*lines, *(notice for part in parts for notice in part.skipped)]
+    return [*lines, *(notice for part in parts for notice in part.warnings)]
 
 
 def write_predictions(
@@ -154,7 +155,7 @@ def write_predictions(
     return [
         f"Wrote {len(inputs):,} predictions to {output}.",
         *notices,
-        *(notice for part in parts for notice in part.skipped),
+        *(notice for part in parts for notice in part.warnings),
     ]
 
 
@@ -223,7 +224,7 @@ def _read_arguments(student: Path, arguments: Sequence[str], text: str | None) -
     columns = lenient_columns(
         replace(
             columns,
-            infer_types=not spec.has_declared_types,
+            infer_types=False,  # The student knows them, and no row may affect another.
             infer_images=False,
             on_bad_rows="drop",
             counts_blank_rows=True,
@@ -238,15 +239,17 @@ def _read_arguments(student: Path, arguments: Sequence[str], text: str | None) -
             for file in group:
                 with rescope_error_key("data.text_column", "--text"):
                     table, warnings = read_table(Path(file), file, columns)
-                skipped = [w for w in warnings if isinstance(w, Notice) and w.code == "bad_rows"]
-                num_rows = len(table.inputs) + sum(w.details["count"] for w in skipped)
+                notices = [w for w in warnings if isinstance(w, Notice) and w.code == "bad_rows"]
+                num_rows = len(table.inputs) + sum(w.details["count"] for w in notices)
+                with collect_warnings(notices):
+                    samples = spec.conform(table.inputs, file)
                 parts.append(
                     InputPart(
                         file,
-                        spec.conform(table.inputs, file),
+                        samples,
                         inputs or [columns.text],
                         np.isin(np.arange(num_rows) + 1, table.row_numbers).tolist(),
-                        skipped,
+                        notices,
                     )
                 )
         elif len(group) % len(names):
@@ -256,8 +259,10 @@ def _read_arguments(student: Path, arguments: Sequence[str], text: str | None) -
             if kind is Texts:
                 _refuse_file_names(group)
             cells = {name: group[i :: len(names)] for i, name in enumerate(names)}
-            samples = replace(spec, columns=names).read(cells, "INPUTS")
-            parts.append(InputPart(_ARGUMENTS, samples, names, [True] * len(samples)))
+            unreadable: list[Notice] = []
+            with collect_warnings(unreadable):
+                samples = replace(spec, columns=names).read(cells, "INPUTS")
+            parts.append(InputPart(_ARGUMENTS, samples, names, [True] * len(samples), unreadable))
     return parts
 
 

@@ -72,7 +72,9 @@ def clean_tables(
     problems = []
     warnings = []
     for split, raw_table in raw.items():
-        built = _with_inputs(raw_table, origins[split], columns)
+        # As in `predict`, the other test rows must not affect how a cell is read.
+        options = replace(columns, infer_types=False) if split == "test" else columns
+        built = _with_inputs(raw_table, origins[split], options)
         tables[split], invalid = _clean(
             built,
             origins[split],

@@ -13,6 +13,7 @@ from fedkd.data.readers.tables import ColumnNames, Table
 from fedkd.data.samples import format_truncated
 from fedkd.data.schema import DataSchema, report_findings
 from fedkd.data.schema.readings import describe_readings
+from fedkd.data.schema.validation import REPAIR_CODES, summarize_repeats
 from fedkd.data.types.spec import InputSpec
 from fedkd.data.types.table import TableRows, infer_schema, to_data_schema
 from fedkd.errors import DataError, Notice
@@ -27,7 +28,11 @@ def lenient_columns(columns: ColumnNames, spec: InputSpec | None = None) -> Colu
 
 
 def conform_sources(
-    sources: Sequence[Source], data: DataConfig, spec: InputSpec | None = None
+    sources: Sequence[Source],
+    data: DataConfig,
+    spec: InputSpec | None = None,
+    *,
+    test_split: str = "test",
 ) -> list[Source]:
     """Give the table rows of all sources the same columns and types. Other inputs are unchanged.
 
@@ -36,9 +41,10 @@ def conform_sources(
         data: The ``[data]`` settings, which may name a schema.
         spec: Inputs to match. By default, those of ``data.schema``, or else the columns of all
             training files with inferred types.
+        test_split: The split that is only scored, and therefore not repaired.
 
     Returns:
-        The sources, with a warning for every column that is not read literally.
+        The sources. The first has the warnings about all columns that are not read literally.
 
     Raises:
         DataError: If a file lacks most columns, or has invalid cells that may not be repaired.
@@ -48,7 +54,7 @@ def conform_sources(
         return list(sources)
     results: list[Source] = []
     errors = []
-    ignored: set[str] = set()  # One warning per column suffices, however many files have it.
+    notices: list[Notice] = []
     for source in sources:
         tables = dict(source.tables)
         warnings = list(source.warnings)
@@ -57,15 +63,18 @@ def conform_sources(
                 continue  # reported as the wrong input type
             try:
                 check_shared_columns(table.inputs, schema, table.origin)
-                rows, findings = table.inputs.apply(schema, repair=data.repairs_cells)
-                findings = [f for f in findings if f.kind != "extra" or f.column not in ignored]
-                ignored.update(f.column for f in findings if f.kind == "extra")
-                warnings += report_findings(
-                    findings,
+                rows, found = validate_cells(
+                    table.inputs,
+                    schema,
                     table.origin,
-                    repaired=data.repairs_cells,
+                    repair=data.repairs_cells,
+                    is_test=split == test_split,
                     row_numbers=table.row_numbers,
                 )
+                if split != test_split and any(notice.code in REPAIR_CODES for notice in found):
+                    # Some of these rows may yet be held out, or be in a fold that is tested.
+                    rows = replace(rows, unrepaired=table.inputs.apply(schema)[0])
+                notices += found
                 warnings += _find_renamed_columns(table, schema)
                 tables[split] = replace(table, inputs=rows)
             except DataError as error:
@@ -75,7 +84,48 @@ def conform_sources(
         results.append(replace(source, tables=tables, warnings=tuple(warnings)))
     if errors:
         raise DataError.from_errors(errors)
-    return results
+    # One warning per ignored column suffices, however many files have it.
+    distinct = {n.details["column"] if n.code == "schema_extra" else n: n for n in notices}
+    first, *others = results
+    summaries = summarize_repeats(distinct.values())
+    return [replace(first, warnings=(*first.warnings, *summaries)), *others]
+
+
+def validate_cells(
+    rows: TableRows,
+    schema: DataSchema,
+    origin: str,
+    *,
+    repair: bool,
+    is_test: bool,
+    row_numbers: Sequence[int] = (),
+) -> tuple[TableRows, list[Notice]]:
+    """Read a file's rows with a schema. Simulations and deployed clients both use this.
+
+    Test rows are never repaired, because ``predict`` does not repair either, and a score must be
+    that of ``predict``. No privacy guarantee depends on it: a test row's contribution to a release
+    is bounded whatever the student predicts.
+
+    Args:
+        rows: The rows as read.
+        schema: Their columns.
+        origin: The file's name, for messages.
+        repair: Whether cells that violate the schema are accepted, and repaired for training.
+        is_test: Whether the rows are only scored. They may then exceed a drafted schema even
+            without ``repair``, since its ranges say nothing about later data.
+        row_numbers: Each row's number in the file, if known, to locate a bad cell.
+
+    Returns:
+        The parsed rows, and a warning for each column that is not read literally.
+
+    Raises:
+        DataError: If a cell violates the schema, and that is not accepted.
+    """
+    rows, findings = rows.apply(schema, repair=repair and not is_test)
+    keeps_values = is_test and (repair or schema.is_drafted)
+    return rows, report_findings(
+        findings, origin, repaired=repair, row_numbers=row_numbers, keeps_values=keeps_values
+    )
 
 
 def similar_columns(name: str, names: Iterable[str]) -> list[str]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any, Literal
@@ -41,12 +42,20 @@ MAX_EXAMPLES = 3
 # For each violation: what a repair does, and how to change the schema instead.
 _VIOLATIONS = {
     "invalid": ("They count as missing.", "list them in the column's `missingValues`"),
-    "out_of_range": ("They were clipped.", "check their unit, widen the column's range"),
-    "difference_out_of_range": ("They were clipped.", "widen the range in `relativeTo`"),
-    "fractional": ("They were rounded.", "change the column's type to 'number'"),
-    "unknown_category": ("They count as missing.", "add them to the column's `enum`"),
+    "out_of_range": ("Training clips them.", "check their unit, widen the column's range"),
+    "difference_out_of_range": ("Training clips them.", "widen the range in `relativeTo`"),
+    "fractional": ("Training rounds them.", "change the column's type to 'number'"),
+    "unknown_category": ("Training counts them as missing.", "add them to the column's `enum`"),
     "required": ("They count as missing.", "remove the column's `required` constraint"),
 }
+# The warnings about readable cells that a repair changes. Test rows and predicted rows keep them.
+REPAIR_CODES = (
+    "schema_out_of_range",
+    "schema_difference_out_of_range",
+    "schema_fractional",
+    "schema_unknown_category",
+)
+MAX_REPEATED_WARNINGS = 3
 _UNQUOTED = {
     "other_category": "frequent categories",
     "invalid": "the column's type",
@@ -185,6 +194,7 @@ def report_findings(
     *,
     repaired: bool,
     row_numbers: Sequence[int] = (),
+    keeps_values: bool = False,
 ) -> list[Notice]:
     """Turn the findings of :func:`apply_schema` into warnings with the code ``schema_<kind>``.
 
@@ -193,6 +203,8 @@ def report_findings(
         origin: Name of its file or argument.
         repaired: Whether violations were repaired, and are therefore only warnings.
         row_numbers: Each row's number in the file, to locate unreadable or refused cells.
+        keeps_values: Whether cells outside the schema's ranges and categories are valid as they
+            are, because no model is trained on them.
 
     Raises:
         DataError: If there are violations that were not repaired. It lists all of them.
@@ -208,6 +220,9 @@ def report_findings(
                 continue
             outcome = _CATEGORY_LIMIT
         is_refused = finding.is_violation and not repaired
+        if keeps_values and code in REPAIR_CODES:
+            outcome = "They are scored as they are, as in `predict`."
+            is_refused = False
         needs_correction = is_refused or finding.kind == "invalid"
         if needs_correction and row_numbers and finding.first_row is not None:
             text += f" The first is in row {row_numbers[finding.first_row]}."
@@ -222,6 +237,38 @@ def report_findings(
     if errors:
         raise DataError.from_errors(errors)
     return notices
+
+
+def summarize_repeats(notices: Iterable[Notice]) -> list[Notice]:
+    """Replace many warnings about columns that have the same code with a single one.
+
+    Drift affects every column at every site, and so many warnings would displace all others.
+
+    Args:
+        notices: Results of :func:`report_findings`, for any number of tables.
+
+    Returns:
+        The warnings in their order. A summary is the first warning of its code, which also names
+        all ``columns`` in its text and details, and has their total ``count``.
+    """
+    notices = list(notices)
+    by_code = defaultdict(list)
+    for notice in notices:
+        by_code[notice.code].append(notice)
+    summaries = []
+    for notice in notices:
+        repeats = by_code[notice.code]
+        if len(repeats) <= MAX_REPEATED_WARNINGS:
+            summaries.append(notice)
+        elif notice is repeats[0]:
+            columns = list(dict.fromkeys(other.details["column"] for other in repeats))
+            names = ", ".join(map(repr, columns[:10])) + (", …" if columns[10:] else "")
+            suffix = f" This is the first of {len(repeats):,} such warnings, about {names}."
+            count = sum(other.details["count"] for other in repeats)
+            details = notice.details | {"columns": columns, "count": count}
+            shareable = notice.shareable + suffix
+            summaries.append(Notice(notice + suffix, notice.code, shareable=shareable, **details))
+    return summaries
 
 
 def read_number(column: Column, cell: object) -> float | None:

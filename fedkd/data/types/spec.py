@@ -105,8 +105,9 @@ class InputSpec:
             if len(inputs.schema.get("columns", ())) != len(names) or not names:
                 return self.conform(inputs, key)
             data = dict(zip(names, _split_columns(data), strict=True))  # by position
-        options = {"infer": False} if kind is TableRows and self.schema else {}
-        inputs = kind.from_columns(data, key, None, **options)
+        if kind is TableRows and self.schema:
+            return self.conform(TableRows.from_columns(data, key, None, infer=False), key)
+        inputs = kind.from_columns(data, key, None)
         for index, reason in inputs.invalid_samples().items():
             raise ArgumentError(f"Sample $value of $key has {reason}.", key=key, value=index)
         return self.conform(inputs, key)

@@ -229,7 +229,7 @@ class TableEncoder(BaseModel, frozen=True):
         return np.arcsinh(z) if squash else z, np.hstack([is_missing[:, self.incomplete], is_code])
 
     def probe_rows(self, count: int = 64) -> TableRows:
-        """Return random raw cells, some missing, unseen or respelled, to verify an export."""
+        """Return random raw cells, some missing, infinite or unseen, to verify an export."""
         rng = np.random.default_rng(0)
         std = [1 / (scale or 1) for scale in self.scale]
         numbers = rng.normal(self.center, std, (count, len(std)))
@@ -244,6 +244,7 @@ class TableEncoder(BaseModel, frozen=True):
         strings = tuple(Coded.of_strings(column.tolist()) for column in cells)
         schema = DataSchema.from_dict(self.data_schema) if self.data_schema else None
         numbers = from_differences(numbers, schema)
+        numbers[-1, :1] = np.inf
         return TableRows(tuple(self.columns), tuple(self.categories), numbers, strings, schema)
 
     def to_onnx(self) -> Any:
@@ -305,13 +306,13 @@ class TableEncoder(BaseModel, frozen=True):
         return " ".join(["", *nodes, "categories_features = Cast<to = 1>(matches)"])
 
     def _missing_graph(self) -> tuple[str, dict[str, Any]]:
-        """Return ONNX nodes and constants that find NaN and missing-value codes in ``numbers``."""
+        """Return ONNX nodes and constants that find NaN, infinity and missing-value codes."""
         schema = to_data_schema(self.spec.schema)
         codes = []
         for column in (column for column in schema.fields if column.is_numeric):
             numbers = (read_number(column, code) for code in schema.missing_codes(column))
             codes.append([number for number in numbers if number is not None])
-        body = "missing_0 = IsNaN(numbers)"
+        body = "is_nan = IsNaN(numbers) is_inf = IsInf(numbers) missing_0 = Or(is_nan, is_inf)"
         constants = {}
         for i in range(max(map(len, codes))):
             constants[f"codes_{i}"] = [own[i] if i < len(own) else math.nan for own in codes]

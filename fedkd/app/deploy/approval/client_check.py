@@ -216,6 +216,7 @@ def _read(
             file.raw_path,
             uses_dp=uses_dp,
             repair=data.repairs_cells,
+            is_test=file.key == "data.test",
             row_numbers=table.row_numbers,
         )
         warnings = (*warnings, *findings)

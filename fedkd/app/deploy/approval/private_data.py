@@ -20,6 +20,7 @@ from fedkd.app.prepare.deployed.job_setup import ClientSetup
 from fedkd.app.scenario.config import AnyScenario, Scenario
 from fedkd.cache.keys import digest
 from fedkd.data.boilerplate import check_dp_boilerplate
+from fedkd.data.quality_checks import find_known_people
 from fedkd.data.samples import Samples
 from fedkd.data.schema import DataSchema
 from fedkd.data.types.spec import InputSpec
@@ -84,6 +85,7 @@ class JobData:
         if data.test is not None:
             file = PrivateFile.find(folder, "data.test", data.test)
             self.test = self._read_file(setup, file, "test")
+            self.notes += find_known_people(self.private, self.test)
             count = len(self.test)
             if count < _MIN_TEST_SAMPLES:
                 text = f"Metrics over only {count} test samples can reveal individual predictions."
@@ -115,6 +117,7 @@ class JobData:
                 file.raw_path,
                 uses_dp=self._uses_dp,
                 repair=repair,
+                is_test=name == "test",
                 row_numbers=row_numbers if has_all_rows else (),
             )
             self.notes += notes

@@ -14,9 +14,10 @@ from typing import Any
 from fedkd._utils.files import read_json_or_none, write_json
 from fedkd.cache.keys import digest
 from fedkd.columns.cells import Coded
-from fedkd.data.readers.conforming import check_shared_columns
-from fedkd.data.schema import Column, DataSchema, report_findings
+from fedkd.data.readers.conforming import check_shared_columns, validate_cells
+from fedkd.data.schema import Column, DataSchema
 from fedkd.data.schema.cells import parse_number
+from fedkd.data.schema.validation import summarize_repeats
 from fedkd.data.types.table import TableRows, to_data_schema
 from fedkd.errors import Notice, PolicyError
 from fedkd.federation.client_settings import ClientDataConfig, ClientSettings
@@ -115,6 +116,7 @@ def validate_rows(
     *,
     uses_dp: bool,
     repair: bool,
+    is_test: bool,
     row_numbers: Sequence[int] = (),
 ) -> tuple[TableRows, list[Notice]]:
     """Read a client's rows with the accepted schema, and return warnings for its operator.
@@ -125,6 +127,7 @@ def validate_rows(
         origin: The file's name in ``client.toml``.
         uses_dp: Whether a refusal must not depend on the rows, since the coordinator sees it.
         repair: Whether to repair invalid cells even without DP.
+        is_test: Whether this is the test file, which is read as in ``predict``.
         row_numbers: Each row's number in the file, if known, to locate a bad cell.
 
     Raises:
@@ -132,10 +135,10 @@ def validate_rows(
     """
     if not uses_dp:
         check_shared_columns(rows, schema, origin)
-    rows, findings = rows.apply(schema, repair=repair or uses_dp)
-    return rows, report_findings(
-        findings, origin, repaired=repair or uses_dp, row_numbers=row_numbers
+    rows, notices = validate_cells(
+        rows, schema, origin, repair=repair or uses_dp, is_test=is_test, row_numbers=row_numbers
     )
+    return rows, summarize_repeats(notices)
 
 
 def schema_terms(schema: DataSchema) -> Iterator[tuple[str, str]]:
