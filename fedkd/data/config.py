@@ -119,8 +119,8 @@ class ReaderConfig(BaseReaderConfig):
     on_bad_cells: Literal["error", "repair"] | None = Field(
         None,
         description="Whether table cells that violate the schema raise an error, or are clipped "
-        "to their range or count as missing, with a warning. The default is 'repair' with "
-        "differential privacy or `on_bad_rows = 'drop'`.",
+        "to their range or count as missing, with a warning. Test rows are never clipped. The "
+        "default is 'repair' with differential privacy or `on_bad_rows = 'drop'`.",
     )
     context_turns: Annotated[int, Field(ge=0)] = Field(
         0, description="Number of previous dialogue turns appended to each text, most recent first."

@@ -78,10 +78,41 @@ def test_a_person_at_two_sites_is_in_one_split():
     assert "groups_at_several_clients" in {warning.code for warning in federation.warnings}
 
 
+@pytest.mark.parametrize("by", ["iid", "domain"])
+@pytest.mark.parametrize("input_type", ["table", "text"])
+@pytest.mark.parametrize("num_copies", [0, 3])
+def test_later_visits_are_tested_at_the_persons_own_client(by, input_type, num_copies):
+    frame = visits().assign(site=lambda d: d.patient_id.str[-1].astype(int) % 2)
+    if input_type == "text":
+        frame["text"] = [f"visit {row}" for row in frame.index]
+    is_later = (frame.index % 8 > 5) | (frame.index >= 720)  # The last ten people are new.
+    pd.concat([frame[is_later], frame[:num_copies]]).to_csv("b.csv", index=False)
+    tables = {"clients": {"count": 2, "partition": {"by": by}}}
+    data = {"source": {"train": "a.csv", "test": "b.csv"}, "domain_column": "site"}
+    data["transfer"] = {"source": "c.csv"}
+    frame[:20].assign(patient_id="public", m0=9, text=range(20)).to_csv("c.csv", index=False)
+    if input_type == "table":
+        data["input_columns"] = ["m0", "m1", "m2", "m3"]
+    federation = split(scenario(frame[~is_later], tables, input_type=input_type, **data))
+    first, second = ({*client.train.group, *client.test.group} for client in federation.clients)
+    assert first.isdisjoint(second)
+    assert sum(len(client.test) for client in federation.clients) == is_later.sum() + num_copies
+    counts = {warning.code: warning.details.get("count") for warning in federation.warnings}
+    assert counts["groups_in_both_splits"] == 90
+    assert counts.get("train_test_overlap", 0) == num_copies
+
+
+def test_earlier_visits_of_tested_people_can_be_public_or_the_servers():
+    frame = visits()
+    frame[7::8].to_csv("b.csv", index=False)
+    source = {"train": "a.csv", "test": "b.csv"}
+    tables = {"server": {"max_samples": 70}}
+    federation = split(scenario(frame[frame.index % 8 < 7], tables, source=source))
+    assert (len(federation.transfer), len(federation.server.samples)) == (98, 70)
+
+
 def test_unusable_groups_are_refused():
-    visits().iloc[::2].to_csv("b.csv", index=False)
-    with raises(DataError, code="groups_in_both_splits"):
-        split(scenario(visits(), source={"train": "a.csv", "test": "b.csv"}))
+    visits().to_csv("a.csv", index=False)
     with raises(DataError, key="data.group_column", value="patient_id"):
         split(scenario(input_columns=["m0", "patient_id"]))
     with raises(DataError, key="data.group_column", suggestion="patient_id"):

@@ -21,13 +21,11 @@ import fedkd
 from fedkd.data.schema import draft_schema
 from fedkd.data.types.array import Arrays
 from fedkd.data.types.spec import InputSpec
-from fedkd.errors import DataError
 from fedkd.models import MODELS, is_pretrained
 from fedkd.models.onnx_export import export_onnx
 from fedkd.models.onnx_inference import predict_onnx
 from fedkd.topics.model.network import build_network
 from fedkd.topics.model.settings import TopicArchitecture
-from tests.errors import raises
 from tests.models.conftest import sentences
 from tests.models.tiny_backbone import save_checkpoint
 from tests.models.tiny_model2vec import save_model2vec
@@ -189,8 +187,9 @@ def test_prediction_is_the_same_alone_and_in_any_batch(name, runtime, tmp_path):
 def test_decimal_comma_of_another_row_does_not_decide_an_ambiguous_number():
     spec = InputSpec("table", ["dose", "age"], {"columns": ["dose", "age"], "categorical": []})
     for doses in (["1,200"], ["1,200", "1,5"]):
-        with raises(DataError, value="dose"):
-            spec.read(pd.DataFrame({"dose": doses, "age": 30}), "inputs")
+        with pytest.warns(RuntimeWarning, match="'dose'.*1,200"):
+            rows = spec.read(pd.DataFrame({"dose": doses, "age": 30}), "inputs")
+        assert np.isnan(rows.numbers[0, 0])
 
 
 def test_categories_keep_their_spelling_in_a_table_without_numbers():

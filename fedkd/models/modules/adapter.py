@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, field
@@ -25,6 +26,8 @@ from fedkd.models.hardware import is_out_of_memory
 from fedkd.models.modules.copying import copy_module, isolated
 from fedkd.models.serialization import WEIGHTS_FILE
 from fedkd.models.training.trainer import EVAL_BATCH_SIZE
+
+logger = logging.getLogger(__name__)
 
 TRANSFORMER_STUDENT = "`{'model': 'transformer', 'name': DIRECTORY_OR_HUB_ID}`"
 TOLERANCE = 1e-5
@@ -234,12 +237,18 @@ class ModuleClassifier:
 
 
 class IsolatedClassifier(ModuleClassifier):
-    """A module that remembers nothing from one batch to the next."""
+    """A module that remembers nothing from one batch to the next, not even that it failed."""
 
     def logits(self, inputs: RawInputs, indices: Int64Array) -> Tensor:
-        """Return the logits of the samples at ``indices``, shape (batch_size, num_classes)."""
+        """Return logits of shape (batch_size, num_classes), which are NaN if the module raises."""
         with isolated(self.module) as module:
-            return forward(module, inputs.batch(indices), "student")
+            try:
+                return forward(module, inputs.batch(indices), "student")
+            except Exception as error:
+                # Test rows are not clipped, so one can be outside an embedding table. Under DP, it
+                # must not remove all other rows from the evaluation.
+                logger.warning("The student failed on a test sample: %s", error)
+                return torch.full((len(indices), self.num_classes), torch.nan)
 
 
 def _remove_compile_prefix(module: nn.Module, weights: dict[str, Tensor], *_: object) -> None:

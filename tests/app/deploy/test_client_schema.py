@@ -52,6 +52,24 @@ def test_invalid_cells_are_refused_without_dp(tmp_path):
     assert JobPlan(client, job).private.inputs.numbers.max() == 99
 
 
+@pytest.mark.parametrize("policy", ["", DP_SGD], ids=["exact", "dp"])
+def test_only_training_rows_are_repaired(tmp_path, policy):
+    client = deploy(tmp_path / "d", policy, "130,7,good")
+    configure(client, data=DATA | {"test": "a.csv", "on_bad_cells": "repair"})
+    plan = JobPlan(client, offer(client))
+    assert (plan.private.inputs[20], plan.test.inputs[20]) == ((99, ""), (130, "7"))
+
+
+def test_operator_hears_of_people_in_both_files(tmp_path):
+    client = deploy(tmp_path / "d", "")
+    for name, first in (("a.csv", 0), ("b.csv", 15)):
+        rows = (f"{row},P{first + index}" for index, row in enumerate(ROWS))
+        (client / name).write_text("\n".join(["age,ward,label,id", *rows]))
+    configure(client, data=DATA | {"test": "b.csv", "group_column": "id"})
+    notes = JobPlan(client, offer(client)).notes
+    assert [n.details["count"] for n in notes if n.code == "groups_in_both_splits"] == [5]
+
+
 def test_job_changes_a_column_type_only_if_the_operator_pins_it(tmp_path):
     client = deploy(tmp_path / "d", "")
     approve(client, first := offer(client))

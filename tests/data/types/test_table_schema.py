@@ -19,7 +19,7 @@ from fedkd.data.schema import DataSchema, draft_schema
 from fedkd.data.types.spec import InputSpec
 from fedkd.data.types.storage import decode_inputs, encode_inputs
 from fedkd.data.types.table import TableRows
-from fedkd.errors import ArgumentError, ArgumentTypeError, DataError, StructuredError
+from fedkd.errors import ArgumentError, ArgumentTypeError, StructuredError
 from fedkd.models.onnx_export import export_onnx
 from fedkd.models.onnx_inference import predict_onnx
 from fedkd.models.tabular.preprocessing import TableEncoder
@@ -148,8 +148,9 @@ def test_schema_is_saved_with_the_student_and_its_export(tmp_path):
     export_onnx(find_student_dir(run.folder, None), tmp_path / "a.onnx")
     probs = predict_onnx(tmp_path / "a.onnx", new)
     np.testing.assert_allclose(probs, run.student.output_probabilities(new), atol=1e-5)
-    with raises(DataError, value="glucose"):
-        run.student.predict(new.assign(glucose="5 €"))
+    with pytest.warns(RuntimeWarning, match="'glucose'.*5 €"):
+        probs = run.student.predict_proba(new.assign(glucose="5 €"))
+    np.testing.assert_array_equal(probs, run.student.predict_proba(new.assign(glucose=None)))
 
 
 def test_preprocessing_depends_on_the_schema_alone():

@@ -101,6 +101,20 @@ def test_record_changes_no_bit_of_the_other_records_outputs(factory, release):
     np.testing.assert_array_equal(outputs(WITH_OUTLIER[:6])[1:], outputs(X[:5]))
 
 
+class Bounded(Net):
+    def forward(self, x):
+        if x.abs().max() > 50:
+            raise IndexError("index out of range in self")
+        return super().forward(x)
+
+
+def test_record_on_which_the_student_fails_leaves_the_others_predictions():
+    model = built(Bounded)
+    probs = _predict(model, Arrays(WITH_OUTLIER[:6]), has_dp=True)
+    assert np.isnan(probs[0]).all()
+    np.testing.assert_array_equal(probs[1:], _predict(model, Arrays(X[:5]), has_dp=True))
+
+
 @pytest.mark.parametrize("factory", [FrozenNorm, *MIXING])
 def test_sub_teachers_of_pate_share_no_statistics(factory):
     shared = factory()
