@@ -315,11 +315,12 @@ def _find_test_overlap(private: Samples, test: Samples) -> list[str]:
 
 def _find_shared_groups(clients: tuple[ClientDataset, ...], column: str | None) -> list[str]:
     """Warn about IDs at several sites, which keep their own rows in a natural partition."""
-    owners = Counter(group for client in clients for group in set(client.train.group))
+    people = ({*client.train.group, *client.test.group} for client in clients)
+    owners = Counter(group for groups in people for group in groups)
     count = sum(num_clients > 1 for num_clients in owners.values())
     message = (
-        f"{count} IDs in the column {column!r} occur at several clients. Each ID stays in one "
-        "split, but a person at several sites is trained on, and spends privacy budget, at each. "
+        f"{count} IDs in the column {column!r} occur at several clients. A person at several "
+        "sites is trained or tested on, and spends privacy budget, at each. "
         "If the sites number their people independently, prefix the IDs with the site."
     )
     return (

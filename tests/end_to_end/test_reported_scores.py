@@ -178,7 +178,7 @@ def test_person_in_both_splits_pays_for_both_from_one_budget():
     result = fedkd.fit(
         sites, "outcome", group="id", schema=PATIENT_SCHEMA, epsilon=8.0, overrides=overrides
     )
-    assert result.details("groups_in_both_splits")
+    assert "groups_in_both_splits" in {getattr(text, "code", "") for text in result.warnings}
     expected = np.sort(result.student.predict_proba(later)[:, 0])
     clients = sorted(result.seeds[0].clients.iterdir())
     local = np.concatenate([read_arrays(client / "student.npz")["probs"] for client in clients])

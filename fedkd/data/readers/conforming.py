@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import re
+from collections import defaultdict
 from collections.abc import Iterable, Sequence
 from dataclasses import replace
+from itertools import chain
 
 from fedkd.data.catalog.recipes import unknown_name_error
 from fedkd.data.config import DataConfig
@@ -54,7 +56,8 @@ def conform_sources(
         return list(sources)
     results: list[Source] = []
     errors = []
-    notices: list[Notice] = []
+    ignored: set[str] = set()  # One warning per column suffices, however many files have it.
+    notices: dict[str, list[Notice]] = defaultdict(list)  # by split, since their outcomes differ
     for source in sources:
         tables = dict(source.tables)
         warnings = list(source.warnings)
@@ -74,7 +77,10 @@ def conform_sources(
                 if split != test_split and any(notice.code in REPAIR_CODES for notice in found):
                     # Some of these rows may yet be held out, or be in a fold that is tested.
                     rows = replace(rows, unrepaired=table.inputs.apply(schema)[0])
-                notices += found
+                extra = {n.details["column"]: n for n in found if n.code == "schema_extra"}
+                repeated = {extra[name] for name in ignored.intersection(extra)}
+                notices[split] += (notice for notice in found if notice not in repeated)
+                ignored.update(extra)
                 warnings += _find_renamed_columns(table, schema)
                 tables[split] = replace(table, inputs=rows)
             except DataError as error:
@@ -84,10 +90,8 @@ def conform_sources(
         results.append(replace(source, tables=tables, warnings=tuple(warnings)))
     if errors:
         raise DataError.from_errors(errors)
-    # One warning per ignored column suffices, however many files have it.
-    distinct = {n.details["column"] if n.code == "schema_extra" else n: n for n in notices}
     first, *others = results
-    summaries = summarize_repeats(distinct.values())
+    summaries = chain.from_iterable(map(summarize_repeats, notices.values()))
     return [replace(first, warnings=(*first.warnings, *summaries)), *others]
 
 

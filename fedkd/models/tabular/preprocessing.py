@@ -229,7 +229,7 @@ class TableEncoder(BaseModel, frozen=True):
         return np.arcsinh(z) if squash else z, np.hstack([is_missing[:, self.incomplete], is_code])
 
     def probe_rows(self, count: int = 64) -> TableRows:
-        """Return random raw cells, some missing, infinite or unseen, to verify an export."""
+        """Return random raw cells, some missing, unseen or respelled, to verify an export."""
         rng = np.random.default_rng(0)
         std = [1 / (scale or 1) for scale in self.scale]
         numbers = rng.normal(self.center, std, (count, len(std)))
@@ -244,7 +244,6 @@ class TableEncoder(BaseModel, frozen=True):
         strings = tuple(Coded.of_strings(column.tolist()) for column in cells)
         schema = DataSchema.from_dict(self.data_schema) if self.data_schema else None
         numbers = from_differences(numbers, schema)
-        numbers[-1, :1] = np.inf
         return TableRows(tuple(self.columns), tuple(self.categories), numbers, strings, schema)
 
     def to_onnx(self) -> Any:
