@@ -11,11 +11,14 @@ import pytest
 import tomli_w
 
 import fedkd
+from fedkd.app.audit.challenge import sample_challenge_set
 from fedkd.app.deploy.approval.decisions import review_plan
 from fedkd.app.deploy.approval.job_plan import JobPlan
 from fedkd.app.prepare.classifier_data import build_federation
 from fedkd.data.federated_data import split_federation
+from fedkd.data.samples import Samples
 from fedkd.data.types.storage import load_dataset
+from fedkd.data.types.text import Texts
 from fedkd.errors import DataError
 from fedkd.federation.privacy.mechanisms.pate import assign_shards
 from fedkd.metrics.bootstrap import BOOTSTRAP_ERROR, compute_bootstrap_errors, make_bootstrap
@@ -109,6 +112,13 @@ def test_earlier_visits_of_tested_people_can_be_public_or_the_servers():
     tables = {"server": {"max_samples": 70}}
     federation = split(scenario(frame[frame.index % 8 < 7], tables, source=source))
     assert (len(federation.transfer), len(federation.server.samples)) == (98, 70)
+
+
+def test_audit_takes_no_later_visit_of_a_member_for_a_non_member():
+    private = Samples.of(Texts("abcd"), [0] * 4, ["P1", "P1", "P2", "P2"])
+    later = Samples.of(Texts("efg"), [0] * 3, ["P1", "P3", "P2"])
+    options = {"unseen": np.empty(0, int), "max_samples": 9, "seed": 0, "client": "a"}
+    assert list(sample_challenge_set(private, later, Texts(), **options).inputs)[1:] == ["f"]
 
 
 def test_unusable_groups_are_refused():
