@@ -305,13 +305,13 @@ class TableEncoder(BaseModel, frozen=True):
         return " ".join(["", *nodes, "categories_features = Cast<to = 1>(matches)"])
 
     def _missing_graph(self) -> tuple[str, dict[str, Any]]:
-        """Return ONNX nodes and constants that find NaN and missing-value codes in ``numbers``."""
+        """Return ONNX nodes and constants that find NaN, infinity and missing-value codes."""
         schema = to_data_schema(self.spec.schema)
         codes = []
         for column in (column for column in schema.fields if column.is_numeric):
             numbers = (read_number(column, code) for code in schema.missing_codes(column))
             codes.append([number for number in numbers if number is not None])
-        body = "missing_0 = IsNaN(numbers)"
+        body = "is_nan = IsNaN(numbers) is_inf = IsInf(numbers) missing_0 = Or(is_nan, is_inf)"
         constants = {}
         for i in range(max(map(len, codes))):
             constants[f"codes_{i}"] = [own[i] if i < len(own) else math.nan for own in codes]
