@@ -33,6 +33,7 @@ from fedkd.models.output_calibration import (
     temper,
 )
 from fedkd.models.output_layout import DEFAULT_LAYOUT
+from fedkd.models.training.rounding import round_weights
 from fedkd.models.training.trainer import (
     History,
     predict_logits,
@@ -175,6 +176,8 @@ def refit_student(
 ) -> tuple[Classifier, Float64Array, History]:
     """Train the student of an anchored round, continuing from any ``setup.init_from``.
 
+    Clients download this student, so its weights are rounded where that preserves its logits.
+
     Args:
         method: The main distillation method.
         predictions: The round's soft labels, or the ensemble that student 0 learns from.
@@ -195,6 +198,9 @@ def refit_student(
         method, targets, predictions, space, setup.for_round(), subset=subset
     )
     inputs = setup.featurize(student, "transfer", setup.transfer)
+    # The server measures each teacher's update from these logits. If the clients got other weights,
+    # every update would include the rounding error, and their sum would multiply it.
+    round_weights(student, inputs)
     return student, predict_logits(student, inputs), history
 
 
