@@ -175,6 +175,8 @@ class Aggregate(Protocol):
     ) -> RoundStudent:
         """Train and save a round's student, with more control than ``Students.fit`` gives.
 
+        Its weights may be rounded for the download. Its logits are those of the saved weights.
+
         Args:
             index: The round. A resumed run gets its saved student.
             targets: One of ``starts``, or a copy of it ``with_soft_labels``.

@@ -4,7 +4,8 @@ These are the equations of docs/methods/anchored.md. A new rule for the default 
 file first, and ``test_reference.py`` then holds the product to it.
 
 All clients reply, and each student fits its targets exactly. A student is therefore just its logits
-on the queries, shape (num_queries, num_classes). The final blend and its intercepts are left out.
+on the queries, shape (num_queries, num_classes), and has no weights to round. The final blend and
+its intercepts are left out.
 """
 
 from statistics import median_low
