@@ -155,7 +155,7 @@ class StepSizes(NamedTuple):
         )
 
 
-LINEAR_STEP_SIZES = StepSizes(max_step=16.0, noise_damping=1.1, size_damping=0.015, momentum=0.5)
+LINEAR_STEP_SIZES = StepSizes(max_step=14.6, noise_damping=1.2, size_damping=0.0164, momentum=0.5)
 
 
 class _NoisySum(NamedTuple):
