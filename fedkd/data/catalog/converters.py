@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gzip
+import hashlib
 import html
 import random
 import re
@@ -115,6 +116,18 @@ def _read_newsgroups(recipe: Recipe, files: Files) -> pd.DataFrame:
     return pd.DataFrame(sorted(rows), columns=["text", "label", "split"])
 
 
+def _read_taxinli(recipe: Recipe, files: Files) -> pd.DataFrame:
+    """Split 70/10/20 by a hash of the premise, since several pairs can share one."""
+
+    def split_of(premise: str) -> str:
+        digest = hashlib.sha256(" ".join(premise.split()).encode()).digest()
+        fraction = int.from_bytes(digest) / 256 ** len(digest)
+        return "test" if fraction < 0.2 else "validation" if fraction < 0.3 else "train"
+
+    frame = pd.read_csv(next(iter(files.values())), sep="\t", na_filter=False)
+    return frame.assign(split=frame["prem"].map(split_of))
+
+
 _READERS = {
     "regex": _read_regex,
     "reviews": _read_reviews,
@@ -122,6 +135,7 @@ _READERS = {
     "clinc": _read_clinc,
     "newsgroups": _read_newsgroups,
     "dailydialog": _read_dailydialog,
+    "taxinli": _read_taxinli,
 }
 
 
