@@ -30,7 +30,8 @@ To add a method, subclass :class:`Method`. For example, save this as ``majority.
             errors = torch.softmax(logits, dim=1) - targets.probs[indices]
             return errors.square().sum(dim=1).mean()  # Brier score
 
-``loss`` is optional and defaults to cross-entropy. Use the method in a scenario with ::
+Both are optional: the targets default to the teachers' weighted mean, and the loss to
+cross-entropy. Use the method in a scenario with ::
 
     plugins = ["majority.py"]
 
@@ -161,14 +162,19 @@ class Method(BaseConfig):
         None, description="Overrides of the `[aggregation]` settings for this method."
     )
 
-    @abstractmethod
     def build_targets(self, predictions: Ensemble, space: LabelSpace) -> Targets:
         """Build the student's targets for the whole transfer set.
+
+        The default is the weighted mean of the teachers' probabilities.
 
         Args:
             predictions: Teacher predictions. Read them in chunks, as they may not fit in memory.
             space: Class names and the ground cost, built with ``requirements.geometry``.
         """
+        import torch  # noqa: PLC0415  # not needed for settings
+
+        probs = mixture(predictions, self.weights, normalize=self.normalize_weights)
+        return Targets(torch.from_numpy(probs))
 
     def ensemble(self, predictions: Ensemble, space: LabelSpace) -> Float32Array | None:
         """Return the teacher ensemble's probabilities, shape (num_samples, num_classes).
@@ -275,8 +281,14 @@ class Method(BaseConfig):
 
     @property
     def requirements(self) -> Requirements:
-        """This method's requirements on teachers and student, checked before a run starts."""
-        return Requirements()
+        """This method's requirements on teachers and student, checked before a run starts.
+
+        A method that overrides nothing that reads the teachers needs only their mean, and so works
+        with secure aggregation.
+        """
+        readers = ("build_targets", "ensemble", "combine_anchored", "starting_targets")
+        is_mean = all(getattr(type(self), name) is getattr(Method, name) for name in readers)
+        return Requirements(predictions="mean" if is_mean else "aggregate")
 
 
 class TunableMixin(ABC):

@@ -43,11 +43,6 @@ class CrossEntropy(Method):
         """The method needs only the weighted mean of the teachers' probabilities."""
         return Requirements(predictions="mean")
 
-    def build_targets(self, predictions: Ensemble, space: LabelSpace) -> Targets:
-        """Use the weighted mean of the teachers' probabilities as targets."""
-        probs = mixture(predictions, self.weights, normalize=self.normalize_weights)
-        return Targets(torch.from_numpy(probs))
-
 
 @dataclass(frozen=True, kw_only=True)
 class DivergenceTargets(Targets):

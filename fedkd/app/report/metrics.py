@@ -34,6 +34,12 @@ class Metric:
         return {True: "↑", False: "↓", None: ""}[self.higher_is_better]
 
     @property
+    def direction(self) -> str:
+        """Which direction is better, in words and parentheses, or "" if neither is."""
+        words = {True: "(higher is better)", False: "(lower is better)", None: ""}
+        return words[self.higher_is_better]
+
+    @property
     def heading(self) -> str:
         """The metric's HTML column header, with an arrow showing if higher or lower is better."""
         return f"{self.title}\N{NO-BREAK SPACE}{self.arrow}".rstrip()

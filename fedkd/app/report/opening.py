@@ -12,8 +12,14 @@ from fedkd.app.report.federated_scores import federated_headline
 from fedkd.app.report.parts import render_template
 from fedkd.app.report.site_summary import SiteRow, SiteSummary
 from fedkd.app.report.sites_text import SITE_SPECS, describe_folds, format_gain
-from fedkd.app.report.summary import CENTRALIZED_BASELINE, Summary
-from fedkd.app.report.summary_text import headline, local_baseline, overview_metrics
+from fedkd.app.report.summary import CENTRALIZED_BASELINE, Summary, SummaryRow
+from fedkd.app.report.summary_text import (
+    compared_rows,
+    comparison_headline,
+    headline,
+    local_baseline,
+    overview_metrics,
+)
 from fedkd.data.server_config import GENERATOR_BASELINE, SERVER_MODEL
 from fedkd.metrics.intervals import Interval
 from fedkd.metrics.site_scores import STUDENT
@@ -80,20 +86,31 @@ class LearningCurve:
 
 
 def opening_html(results: Sequence[SeedResult], summary: Summary) -> str:
-    """Render the main result of a classification run as an HTML fragment."""
+    """Render the main result of a classification run as an HTML fragment.
+
+    If the run compares methods or algorithms, the sentence and the chart are about all of them.
+    """
+    metric = next(iter(overview_metrics(summary)))
+    rows = [row for row in compared_rows(results, summary) if row.metrics[metric].interval]
+    is_comparison = sum(not row.is_control for row in rows) > 1
     sentence, *caveats = (
         *federated_headline(results),
-        *headline(summary),
+        *(comparison_headline(summary, rows) if is_comparison else headline(summary)),
         *describe_folds(results),
     )
-    plots = []
+    plots: list[ForestPlot] = []
     curve = None
-    if not results[0].num_held_out:
+    if is_comparison:
+        plots += filter(None, [_model_scores(results, summary, rows)])
+        if summary.sites and summary.sites.mean.gains:
+            title = f"Each site’s gain with {summary.students[0].name}"
+            plots.append(replace(site_gains(summary.sites), title=title))
+    elif not results[0].num_held_out:
         curve = learning_curve(results, summary)
         if summary.sites and summary.sites.mean.gains:
             plots.append(site_gains(summary.sites))
         if not (plots and curve):
-            plots += filter(None, [_model_scores(results, summary)])
+            plots += filter(None, [_model_scores(results, summary, summary.students[:1])])
     return render_template(
         "opening.html",
         sentence=sentence,
@@ -160,40 +177,49 @@ def learning_curve(results: Sequence[SeedResult], summary: Summary) -> LearningC
     )
 
 
-def _model_scores(results: Sequence[SeedResult], summary: Summary) -> ForestPlot | None:
-    """Plot the student's main metric between those of the baselines, if there are any."""
+def _model_scores(
+    results: Sequence[SeedResult], summary: Summary, students: Sequence[SummaryRow]
+) -> ForestPlot | None:
+    """Plot the students' main metric between those of the baselines; None for a single model."""
     metric = next(iter(overview_metrics(summary)))
-    student = summary.students[0]
+    is_comparison = len(students) > 1
+    has_dp = any(math.isfinite(student.epsilon) for student in students)
     models = (
         # On other sites' samples, a site's model says nothing about what that site gains.
         None if summary.sites else local_baseline(summary),
         *map(summary.row, (SERVER_MODEL, GENERATOR_BASELINE)),
-        student,
+        *students,
         *map(summary.row, ("dp-fedavg", "fedavg", "fedprox", CENTRALIZED_BASELINE)),
     )
     has_seeds = len(results) > 1
     rows = []
     for model in filter(None, models):
         if score := model.metrics[metric].interval:
-            name = ONLY_STUDENT if model is student else model.display_name
-            if math.isfinite(student.epsilon) and math.isinf(model.epsilon):
+            is_student = model in students and not model.is_control
+            name = ONLY_STUDENT if is_student and not is_comparison else model.display_name
+            if has_dp and math.isinf(model.epsilon):
                 name += ", no DP"
             score = replace(score, half_width=score.std if has_seeds else score.bootstrap_error)
             text = format_interval(score, summary.titles[metric].decimals)
-            rows.append(Estimate(name, score, text, "federated main" if model is student else ""))
+            rows.append(Estimate(name, score, text, "federated main" if is_student else ""))
     if len(rows) < 2:
         return None
     lines = "standard deviations over seeds" if has_seeds else "95% intervals"
     notes = [_describe_metric(summary, metric), f"Lines are {lines}."]
-    if learning_curve(results, summary) is None:  # Otherwise, its caption says this.
+    if (
+        is_comparison or learning_curve(results, summary) is None
+    ):  # Otherwise, its caption says this.
         notes += _describe_pooled(summary)
-    return ForestPlot("How the model compares", rows, " ".join(notes))
+    title = "How the methods compare" if is_comparison else "How the model compares"
+    return ForestPlot(title, rows, " ".join(notes))
 
 
 def _describe_metric(summary: Summary, metric: str) -> str:
     spec = summary.titles[metric]
     direction = {True: "; higher is better", False: "; lower is better", None: ""}
     samples = "samples, out-of-fold" if summary.num_folds else "test samples"
+    if summary.primary_metric == "agreement":
+        samples = "held-out samples"
     return f"{spec.title} on all {samples}{direction[spec.higher_is_better]}."
 
 

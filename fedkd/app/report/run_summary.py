@@ -32,6 +32,7 @@ from fedkd.app.report.summary_text import (
     describe_outliers,
     local_baseline,
     overview_metrics,
+    with_directions,
 )
 from fedkd.app.report.terminal.table import format_field, format_table
 from fedkd.app.report.topics.topic_summary import format_topics
@@ -40,6 +41,7 @@ from fedkd.results.formatting import (
     format_epsilon,
     format_interval,
     format_number,
+    join_words,
 )
 from fedkd.results.seed_result import (
     MAJORITY_BASELINE,
@@ -112,7 +114,7 @@ def _format_scores(summary: Summary) -> str:
             format_interval(row.metrics[name].interval, summary.titles[name].decimals)
             for row in rows.values()
         ]
-        for name, heading in columns.items()
+        for name, heading in with_directions(summary, columns).items()
         if any(row.metrics[name].interval for row in rows.values())
     }
     if any(0 < row.epsilon < math.inf for row in rows.values()):
@@ -156,6 +158,9 @@ def _describe_scores(results: Sequence[SeedResult], summary: Summary) -> Iterato
         yield from federated_headline(results)
         reference = summary.stand_in or "the teachers"
         yield f"The table compares with {reference} on held-out samples. {AGREEMENT_CAVEAT}"
+    specs = [summary.titles[name] for name in _columns(summary)[1]]
+    if lower := [spec.noun for spec in specs if spec.higher_is_better is False]:
+        yield f"Lower is better (↓) for {join_words(lower)}."
     if len(results) > 1:
         yield f"Mean ± standard deviation over {len(results)} seeds."
     score = summary.students[0].metrics[summary.primary_metric].interval

@@ -47,8 +47,8 @@ RISK_SPECS = {  # A summary has those that apply to its number of classes.
 }
 DECISION_SPECS = {  # The costs need a ground cost.
     "balanced_macro_f1": Metric("Macro-F1, balanced rule", True, "bal F1", "balanced macro-F1"),
-    "argmax_cost": Metric("Cost, argmax rule", False, "cost", "mean cost of the argmax rule"),
-    "min_cost": Metric("Cost, min-cost rule", False, "min cost", "mean cost of the min-cost rule"),
+    "argmax_cost": Metric("Cost, argmax rule", False, "cost", "argmax misclassification cost"),
+    "min_cost": Metric("Cost, min-cost rule", False, "min cost", "misclassification cost"),
 }
 REGRESSION_SPECS = {  # for a continuous target, in its unit
     "mae": Metric("MAE", False, "MAE", "MAE"),

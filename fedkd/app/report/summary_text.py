@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from statistics import fmean
 
 from fedkd.app.report.algorithm_table import build_table
@@ -32,7 +32,8 @@ from fedkd.results.seed_result import (
     SeedResult,
 )
 
-_MAX_COMPARED = 2  # further methods in the headline
+_MAX_COMPARED = 3  # methods that a headline lists
+_AVERAGING_BASELINES = ("dp-fedavg", "fedavg", "fedprox")
 _MEAN_TEACHER = "single-teacher"
 
 
@@ -68,21 +69,69 @@ def _score_sentence(summary: Summary) -> str:
     subject = f"The {student.name} student" if is_comparison else "The federated model"
     kind = "a held-out" if "agreement" in summary.titles else "a test"
     text = f"{subject} has {'an out-of-fold' if summary.num_folds else kind} {spec.noun} of {value}"
+    if metric != "accuracy" and spec.direction:
+        text += f" {spec.direction}"
     if is_private:
         text += f" at ε = {format_epsilon(student.epsilon)}"
     return f"{text}, against {join_words(others)}." if others else f"{text}."
 
 
+def compared_rows(results: Sequence[SeedResult], summary: Summary) -> list[SummaryRow]:
+    """Return a row for each method and algorithm, with the controls if the scenario lists metrics.
+
+    An algorithm without a student is represented by the mean score of its clients' models.
+    """
+    rows = []
+    for row in summary.methods_in_order if summary.table_metrics else summary.students:
+        if any(stats.interval for stats in row.metrics.values()):
+            rows.append(row)
+    scored = {row.name for row in rows}
+    others = (CLIENTS_PREFIX + name for name in results[0].row_names if name not in scored)
+    return [*rows, *filter(None, map(summary.row, others))]
+
+
+def comparison_headline(summary: Summary, rows: Sequence[SummaryRow]) -> tuple[str, ...]:
+    """State the main metric of the compared ``rows``, best first, followed by the baselines'."""
+    metric = next(iter(overview_metrics(summary)))
+    spec = summary.titles[metric]
+    has_dp = any(0 < row.epsilon < math.inf for row in rows)
+
+    def describe(row: SummaryRow, name: str = "") -> str:
+        text = f"{format_interval(row.metrics[metric].interval, spec.decimals)} for "
+        text += name or row.label
+        if has_dp and math.isinf(row.epsilon):
+            return f"{text} without privacy"
+        return f"{text} at ε = {format_epsilon(row.epsilon)}" if has_dp else text
+
+    ranked = sorted(
+        (row for row in rows if not row.is_control),
+        key=lambda row: row.mean(metric) or 0.0,
+        reverse=bool(spec.higher_is_better),
+    )
+    kind = "Held-out" if "agreement" in summary.titles else "Test"
+    subject = f"{'Out-of-fold' if summary.num_folds else kind} {spec.noun} {spec.direction}".strip()
+    sentences = [f"{subject} is {join_words(map(describe, ranked))}."]
+    if len(ranked) > _MAX_COMPARED:
+        scores = f"from {describe(ranked[0])} to {describe(ranked[-1])}"
+        sentences = [f"{subject} ranges over {len(ranked)} methods, {scores}."]
+    control = summary.row(CONTROL_PREFIX + ranked[0].name) if summary.table_metrics else None
+    rivals = {
+        f"a cross-entropy student as confident as {ranked[0].name}": control,
+        **{row.display_name: row for row in filter(None, map(summary.row, _AVERAGING_BASELINES))},
+        **_rivals(summary),
+    }
+    others = [
+        describe(row, name) for name, row in rivals.items() if row and row.metrics[metric].interval
+    ]
+    if others:
+        sentences.append(f"It is {join_words(others)}.")
+    if summary.primary_metric == "agreement":
+        sentences.append(Notice(AGREEMENT_CAVEAT, code="no_test_set"))
+    return tuple(sentences)
+
+
 def _rivals(summary: Summary) -> dict[str, SummaryRow | None]:
     """Return the models that the headline compares the student with, by their descriptions."""
-    if summary.table_metrics:
-        student, *others = summary.students
-        return {
-            **{row.name: row for row in others[:_MAX_COMPARED]},
-            "an equally confident cross-entropy student": summary.row(
-                CONTROL_PREFIX + student.name
-            ),
-        }
     if summary.primary_metric == "agreement":
         return {"always predicting the most frequent class": summary.row(MAJORITY_BASELINE)}
     return {
@@ -204,6 +253,15 @@ def overview_metrics(summary: Summary) -> dict[str, str]:
     return {"accuracy": "accuracy", "macro_f1": "macro-F1"}
 
 
+def with_directions(summary: Summary, columns: Mapping[str, str]) -> dict[str, str]:
+    """Add an arrow to the heading of each metric, if lower is better for any of them."""
+    if all(summary.titles[name].higher_is_better for name in columns):
+        return dict(columns)
+    return {
+        name: f"{title} {summary.titles[name].arrow}".strip() for name, title in columns.items()
+    }
+
+
 def overview_table(
     results: Sequence[SeedResult], summary: Summary
 ) -> tuple[list[str], list[list[str]]]:
@@ -220,4 +278,11 @@ def overview_table(
             for name in metrics
         )
         lines.append([row.label, *scores, rounds, upload, download, epsilon])
-    return ["", *metrics.values(), "rounds", "upload", "download", "ε"], lines
+    return [
+        "",
+        *with_directions(summary, metrics).values(),
+        "rounds",
+        "upload",
+        "download",
+        "ε",
+    ], lines

@@ -1,12 +1,13 @@
-"""The privacy-utility curves of a sweep over epsilon: which runs they need, and their numbers."""
+"""The curves of a sweep, and for a sweep over epsilon, which runs they need and their numbers."""
 
 from __future__ import annotations
 
 import math
+from abc import ABC, abstractmethod
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
-from typing import Any, Literal
+from typing import Any, ClassVar, Literal
 
 import pandas as pd
 
@@ -25,6 +26,7 @@ from fedkd.federation.plan import Plan
 from fedkd.federation.privacy.guarantee import weakest_guarantee
 from fedkd.federation.run_lookup import seed_guarantee
 from fedkd.methods import parse_methods
+from fedkd.results.formatting import format_epsilon
 from fedkd.results.seed_result import read_result
 
 STATISTICS_ALONE = "statistics-alone"
@@ -58,15 +60,16 @@ class BudgetRuns:
 
 @dataclass(frozen=True)
 class CurvePoint:
-    """A model's score at one epsilon, which is infinite without DP.
+    """A model's score at one value ``x`` of the swept key. For epsilon, it is infinite without DP.
 
+    A "reference" is a baseline without DP, beside methods that have DP.
     ``has_teachers`` is False if the model learned from statistics or labels instead.
     """
 
     setting: str
     model: str
     kind: PointKind
-    epsilon: float
+    x: float
     has_teachers: bool
     stats: MetricStats
 
@@ -85,22 +88,39 @@ class CurvePoint:
 
 
 @dataclass(frozen=True)
-class PrivacyCurves:
-    """The test score of each method and baseline over epsilon.
+class Curves(ABC):
+    """The test score of each method and baseline over a swept key, as the figure draws them.
 
     Attributes:
         metric_name: The key of the plotted metric, such as "accuracy".
         metric: Its title and direction.
         seeds: The seeds, in the order of each point's values.
-        guarantees: The unit of privacy and δ of each setting, as text.
-        points: The scores, with each model's in the order of increasing epsilon.
+        points: The scores.
+        file_name: The name of the figure's files, without a suffix.
+        is_logarithmic: Whether the axis shows the logarithm of ``x``.
     """
 
     metric_name: str
     metric: Metric
     seeds: tuple[int, ...]
-    guarantees: Mapping[str, str]
     points: tuple[CurvePoint, ...]
+
+    file_name: ClassVar[str]
+    is_logarithmic: ClassVar[bool] = False
+
+    @property
+    def is_ordered(self) -> bool:
+        """Whether lines connect a model's points."""
+        return True
+
+    @property
+    @abstractmethod
+    def panels(self) -> dict[str, str]:
+        """The title of the horizontal axis, for each setting of the other swept keys."""
+
+    @abstractmethod
+    def ticks(self, setting: str) -> dict[float, str]:
+        """Return the label of each ``x`` on a panel's axis, in increasing order."""
 
     def by_model(self, setting: str) -> dict[str, list[CurvePoint]]:
         """Return one setting's curves: the methods, then the baselines, then the references."""
@@ -109,7 +129,28 @@ class PrivacyCurves:
             for point in self.points:
                 if (point.setting, point.kind) == (setting, kind):
                     curves.setdefault(point.model, []).append(point)
-        return curves
+        return {model: sorted(curve, key=lambda point: point.x) for model, curve in curves.items()}
+
+
+@dataclass(frozen=True)
+class PrivacyCurves(Curves):
+    """The curves over epsilon. ``guarantees`` has each setting's unit of privacy and δ, as text."""
+
+    guarantees: Mapping[str, str]
+
+    file_name = "privacy-utility"
+    is_logarithmic = True
+
+    @property
+    def panels(self) -> dict[str, str]:
+        """The title of each setting's axis, with its guarantee."""
+        return {setting: f"Privacy budget ε ({text})" for setting, text in self.guarantees.items()}
+
+    def ticks(self, setting: str) -> dict[float, str]:
+        """Return a setting's budgets. Pooled training has none: it is a line across the panel."""
+        points = (p for p in self.points if p.setting == setting)
+        budgets = {point.x for point in points if point.model != CENTRALIZED_BASELINE}
+        return {epsilon: format_epsilon(epsilon) for epsilon in sorted(budgets)}
 
     def to_frame(self) -> pd.DataFrame:
         """Return one row per point, with its mean, 95 % interval and each seed's value."""
@@ -119,7 +160,7 @@ class PrivacyCurves:
             assert interval is not None, "points without a score are left out"
             error = math.nan if point.half_width is None else point.half_width
             row: dict[str, Any] = {"setting": point.setting} if len(self.guarantees) > 1 else {}
-            row |= {"model": point.model, "kind": point.kind, "epsilon": point.epsilon}
+            row |= {"model": point.model, "kind": point.kind, "epsilon": point.x}
             row |= {"has_teachers": point.has_teachers, "metric": self.metric_name}
             row |= {"mean": interval.mean}
             row |= {"low": interval.mean - error, "high": interval.mean + error}
@@ -282,8 +323,8 @@ def read_curves(
         message = "$key is $value, but no trial with a budget produced this metric."
         hint = f"Available metrics: {', '.join(f'test/{title}' for title in first.titles)}."
         raise DataError(message, key="sweep.objective", value=f"test/{name}", hint=hint)
-    ordered = tuple(sorted(points.values(), key=lambda point: point.epsilon))
-    return PrivacyCurves(name, first.titles[name], first.seeds, guarantees, ordered)
+    ordered = tuple(sorted(points.values(), key=lambda point: point.x))
+    return PrivacyCurves(name, first.titles[name], first.seeds, ordered, guarantees)
 
 
 def _power(value: float | None) -> str:

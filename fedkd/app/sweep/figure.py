@@ -1,12 +1,13 @@
-"""The privacy-utility figure, for a paper and for the sweep's report."""
+"""The figure of a sweep, over epsilon or any other key, for a paper and for the sweep's report."""
 
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from itertools import cycle
 from pathlib import Path
+from textwrap import fill
 from typing import Any
 
 import matplotlib as mpl
@@ -19,19 +20,25 @@ from matplotlib.patches import Patch
 
 from fedkd.app.baselines.dp_fedavg import DP_FEDAVG
 from fedkd.app.report.charts.svg import BACKGROUND_COLOR, GRID_COLOR, MUTED_COLOR, TEXT_COLOR
-from fedkd.app.report.metrics import Metric
-from fedkd.app.report.summary import CENTRALIZED_BASELINE
-from fedkd.app.sweep.curves import PRIVATE_VOTES, STATISTICS_ALONE, CurvePoint, PrivacyCurves
-from fedkd.results.formatting import format_epsilon, format_model, shorten
+from fedkd.app.report.summary import CENTRALIZED_BASELINE, LOCAL_BASELINE
+from fedkd.app.sweep.curves import (
+    PRIVATE_VOTES,
+    STATISTICS_ALONE,
+    CurvePoint,
+    Curves,
+    PrivacyCurves,
+)
+from fedkd.data.server_config import GENERATOR_BASELINE, SERVER_MODEL
+from fedkd.results.formatting import format_model, shorten
 
-FIGURE_NAME = "privacy-utility"
 FORMATS = ("png", "pdf", "svg")
 _PANEL_SIZE = (3.5, 2.6)  # inches: one column of a two-column paper
 _MAX_COLUMNS = 2
 _LEGEND_ROW_HEIGHT = 0.18
-_MAX_LABEL_LENGTH = 26
-_DODGE = 0.04  # of the axis, between the markers at one epsilon: a little more than their width
-_MAX_CLUSTER = 0.6  # of the distance between two budgets, so that markers stay with their own
+_MAX_LABEL_LENGTH = 26  # of a legend entry, if two stand below one panel
+_AXIS_LENGTH = 44  # in characters of tick labels
+_DODGE = 0.04  # of the axis, between the markers at one value: a little more than their width
+_MAX_CLUSTER = 0.6  # of the distance between two values, so that markers stay with their own
 _PADDING = 0.03
 _PAPER_STYLE: dict[str, Any] = {
     **{"svg.fonttype": "none", "svg.hashsalt": "fedkd", "pdf.fonttype": 42, "savefig.dpi": 300},
@@ -45,47 +52,52 @@ _METHOD_COLORS = ("#0072b2", "#009e73", "#cc79a7", "#56b4e9", "#e69f00")
 _METHOD_MARKERS = ("o", "s", "D", "v", "P", "X")
 _SHADE: dict[str, Any] = {"color": GRID_COLOR, "alpha": 0.35, "lw": 0}
 _VERMILION = "#d55e00"
+_HOLLOW: dict[str, Any] = {"ls": "--", "mfc": BACKGROUND_COLOR}
 _BASELINE_STYLES: dict[str, dict[str, Any]] = {
-    STATISTICS_ALONE: {"color": TEXT_COLOR, "marker": "o", "ls": "--", "mfc": BACKGROUND_COLOR},
+    STATISTICS_ALONE: {"color": TEXT_COLOR, "marker": "o", **_HOLLOW},
+    GENERATOR_BASELINE: {"color": TEXT_COLOR, "marker": "o", **_HOLLOW},
+    SERVER_MODEL: {"color": TEXT_COLOR, "marker": "s", **_HOLLOW},
+    LOCAL_BASELINE: {"color": MUTED_COLOR, "marker": "v", **_HOLLOW},
     DP_FEDAVG: {"color": _VERMILION, "marker": "^", "ls": "-."},
-    "fedavg": {"color": _VERMILION, "marker": "^", "ls": "none", "mfc": BACKGROUND_COLOR},
-    CENTRALIZED_BASELINE: {"color": MUTED_COLOR, "ls": ":"},
+    "fedavg": {"color": _VERMILION, "marker": "^", **_HOLLOW},
+    "fedprox": {"color": _VERMILION, "marker": "D", **_HOLLOW},
+    CENTRALIZED_BASELINE: {"color": MUTED_COLOR, "marker": "*", "ls": ":"},
 }
 _LABELS = {
+    **{name: format_model(name).capitalize() for name in _BASELINE_STYLES},
     PRIVATE_VOTES: "Private votes",
-    STATISTICS_ALONE: format_model(STATISTICS_ALONE).capitalize(),
-    DP_FEDAVG: "DP-FedAvg",
-    "fedavg": "FedAvg (no DP)",
-    CENTRALIZED_BASELINE: f"{format_model(CENTRALIZED_BASELINE).capitalize()} (no DP)",
+    **{DP_FEDAVG: "DP-FedAvg", "fedavg": "FedAvg", "fedprox": "FedProx"},
     **{"knot": "KNOT", "kd": "KD", "lelp": "LELP"},
     **{"fedmd": "FedMD", "ds-fl": "DS-FL", "cross-entropy": "Cross-entropy"},
 }
 
 
 @dataclass(frozen=True)
-class _EpsilonAxis:
-    """Places budgets on a logarithmic scale from 0 to 1, and infinity to the right of them.
+class _Axis:
+    """Places the finite ``values`` from 0 to 1, and infinity to the right of them.
 
-    ``num_markers`` is the most markers that stand side by side at one epsilon.
+    ``num_markers`` is the most markers that stand side by side at one value.
     """
 
-    budgets: Sequence[float]
+    values: Sequence[float]
     num_markers: int
+    is_logarithmic: bool
 
     @property
     def dodge(self) -> float:
-        gaps = np.diff([self.position(epsilon) for epsilon in self.budgets])
+        gaps = np.diff(list(map(self.position, self.values)))
         return min(_DODGE, _MAX_CLUSTER * float(gaps.min(initial=1)) / self.num_markers)
 
     @property
     def margin(self) -> float:
         return self.dodge * self.num_markers / 2 + _PADDING
 
-    def position(self, epsilon: float) -> float:
-        if math.isinf(epsilon):
+    def position(self, x: float) -> float:
+        if math.isinf(x):
             return 1 + 2 * self.margin
-        low, high = self.budgets[0], self.budgets[-1]
-        return math.log(epsilon / low) / math.log(high / low) if high > low else 0.5
+        scale = math.log if self.is_logarithmic else float
+        low, high = scale(self.values[0]), scale(self.values[-1])
+        return (scale(x) - low) / (high - low) if high > low else 0.5
 
 
 class _PaperFigure(Figure):
@@ -96,14 +108,14 @@ class _PaperFigure(Figure):
             super().savefig(*args, **kwargs)
 
 
-def figure_size(curves: PrivacyCurves) -> tuple[float, float]:
+def figure_size(curves: Curves) -> tuple[float, float]:
     """Return the width and height in inches of the panels and their legend."""
     rows, columns = _grid(curves)
-    legend_rows = math.ceil((len(_styles(curves)) + 1) / (2 * columns)) + 1  # and its title
+    legend_rows = math.ceil((len(_styles(curves)) + 1) / _legend_columns(curves)) + 1  # and title
     return columns * _PANEL_SIZE[0], rows * _PANEL_SIZE[1] + legend_rows * _LEGEND_ROW_HEIGHT
 
 
-def make_figure(curves: PrivacyCurves) -> Figure:
+def make_figure(curves: Curves) -> Figure:
     """Draw the curves in the style of a paper."""
     with mpl.rc_context(_PAPER_STYLE):  # type: ignore[arg-type]  # the stubs want literal keys
         figure = _PaperFigure(figsize=figure_size(curves), layout="constrained")
@@ -111,30 +123,31 @@ def make_figure(curves: PrivacyCurves) -> Figure:
     return figure
 
 
-def write_figures(curves: PrivacyCurves, folder: Path) -> None:
+def write_figures(curves: Curves, folder: Path) -> None:
     """Save the figure in each of :data:`FORMATS`, without a date that would change it."""
     figure = make_figure(curves)
     undated: dict[str, Any] = {"pdf": {"CreationDate": None}, "svg": {"Date": None}}
     for kind in FORMATS:
-        figure.savefig(folder / f"{FIGURE_NAME}.{kind}", metadata=undated.get(kind))
+        figure.savefig(folder / f"{curves.file_name}.{kind}", metadata=undated.get(kind))
 
 
-def draw_curves(figure: Figure, curves: PrivacyCurves) -> None:
+def draw_curves(figure: Figure, curves: Curves) -> None:
     """Draw one panel per setting on an empty figure, with a common legend."""
     rows, columns = _grid(curves)
     panels = figure.subplots(rows, columns, sharey=True, squeeze=False)
     styles = _styles(curves)
-    for ax, (setting, guarantee) in zip(panels.flat, curves.guarantees.items(), strict=False):
-        _draw_panel(ax, curves.by_model(setting), styles, curves.metric)
-        ax.set_xlabel(f"Privacy budget ε ({guarantee})")
-        if len(curves.guarantees) > 1:
-            ax.set_title(shorten(setting or "defaults", 2 * _MAX_LABEL_LENGTH), loc="left")
-    for ax in panels.flat[len(curves.guarantees) :]:
+    for ax, (setting, title) in zip(panels.flat, curves.panels.items(), strict=False):
+        _draw_panel(ax, curves, setting, styles)
+        ax.set_xlabel(title)
+        if len(curves.panels) > 1:
+            ax.set_title(fill(setting or "defaults", _AXIS_LENGTH, max_lines=3), loc="left")
+    for ax in panels.flat[len(curves.panels) :]:
         ax.remove()
+    metric = curves.metric
     for ax in panels[:, 0]:
-        ax.set_ylabel(f"Test {curves.metric.noun or curves.metric.title}")
+        ax.set_ylabel(fill(f"Test {metric.noun or metric.title} {metric.direction}", _AXIS_LENGTH))
     handles: list[Artist] = [
-        Line2D([], [], label=_label(model, styles), **style) for model, style in styles.items()
+        Line2D([], [], label=label, **styles[model]) for model, label in _labels(curves).items()
     ]
     if any(point.kind == "method" and not point.has_teachers for point in curves.points):
         handles.append(
@@ -146,12 +159,12 @@ def draw_curves(figure: Figure, curves: PrivacyCurves) -> None:
         handles=handles,
         title=_describe_bars(curves),
         loc="outside lower center",
-        ncols=2 * columns,
+        ncols=_legend_columns(curves),
         handlelength=2.8,
     )
 
 
-def _describe_bars(curves: PrivacyCurves) -> str:
+def _describe_bars(curves: Curves) -> str:
     if len(curves.seeds) > 1:
         return f"Bars: standard deviations over {len(curves.seeds)} seeds"
     if any(point.half_width for point in curves.points):
@@ -159,75 +172,109 @@ def _describe_bars(curves: PrivacyCurves) -> str:
     return "One seed"
 
 
-def _label(model: str, models: Iterable[str]) -> str:
-    """Name a model as its paper does, with its variant only if another one is plotted too."""
-    name, _, variant = model.partition("/")
-    label = _LABELS.get(name, name)
-    if variant and sum(other.partition("/")[0] == name for other in models) > 1:
-        label = f"{label} ({variant})"
-    if PRIVATE_VOTES in models and model not in (PRIVATE_VOTES, *_BASELINE_STYLES):
-        label += ", teachers"
-    return shorten(label, _MAX_LABEL_LENGTH)
+def _labels(curves: Curves) -> dict[str, str]:
+    """Name each model as its paper does, with its variant only if another one is plotted too."""
+    models = _styles(curves)
+    has_dp = {point.model for point in curves.points if point.kind != "reference"}
+    labels = {}
+    for model in models:
+        name, _, variant = model.partition("/")
+        label = _LABELS.get(name, name)
+        is_ambiguous = sum(other.partition("/")[0] == name for other in models) > 1
+        if variant and (is_ambiguous or name not in _LABELS):
+            label = f"{label} ({variant})"
+        if PRIVATE_VOTES in models and model not in (PRIVATE_VOTES, *_BASELINE_STYLES):
+            label += ", teachers"
+        if model not in has_dp:
+            label += " (no DP)"
+        labels[model] = shorten(label, 2 * _MAX_LABEL_LENGTH)
+    return labels
 
 
-def _grid(curves: PrivacyCurves) -> tuple[int, int]:
-    count = len(curves.guarantees)
+def _legend_columns(curves: Curves) -> int:
+    is_long = max(map(len, _labels(curves).values())) > _MAX_LABEL_LENGTH
+    return _grid(curves)[1] * (1 if is_long else 2)
+
+
+def _grid(curves: Curves) -> tuple[int, int]:
+    count = len(curves.panels)
     return math.ceil(count / _MAX_COLUMNS), min(count, _MAX_COLUMNS)
 
 
-def _styles(curves: PrivacyCurves) -> dict[str, dict[str, Any]]:
+def _styles(curves: Curves) -> dict[str, dict[str, Any]]:
     """Return the line style of each model, which is the same in all panels."""
-    methods = dict.fromkeys(point.model for point in curves.points if point.kind == "method")
+    models = dict.fromkeys(point.model for point in curves.points)
+    methods = [model for model in models if model not in _BASELINE_STYLES]
     looks = zip(methods, cycle(_METHOD_COLORS), cycle(_METHOD_MARKERS))
     styles: dict[str, dict[str, Any]] = {
         model: {"color": color, "marker": marker, "ls": "-"} for model, color, marker in looks
     }
-    models = {point.model for point in curves.points}
     styles |= {model: style for model, style in _BASELINE_STYLES.items() if model in models}
-    return {model: {"lw": 1.1, "ms": 3.6, "mew": 0.9} | style for model, style in styles.items()}
+    budgeted = {point.model for point in curves.points if math.isfinite(point.x)}
+    for model, style in styles.items():
+        styles[model] = {"lw": 1.1, "ms": 3.6, "mew": 0.9} | style
+        if model == CENTRALIZED_BASELINE and model not in budgeted:
+            styles[model]["marker"] = "none"  # It is a line across the panel.
+        elif not curves.is_ordered or (model not in budgeted and model in _BASELINE_STYLES):
+            styles[model]["ls"] = "none"
+    return styles
 
 
 def _draw_panel(
-    ax: Axes,
-    curves: Mapping[str, Sequence[CurvePoint]],
-    styles: Mapping[str, dict[str, Any]],
-    metric: Metric,
+    ax: Axes, curves: Curves, setting: str, styles: Mapping[str, dict[str, Any]]
 ) -> None:
-    points = [point for curve in curves.values() for point in curve]
-    ticks = sorted({point.epsilon for point in points if point.model != CENTRALIZED_BASELINE})
-    shared = {point.epsilon for point in curves.get(STATISTICS_ALONE, ())}
+    models = curves.by_model(setting)
+    ticks = curves.ticks(setting)
+    levels = [model for model in models if styles[model]["marker"] == "none"]
+    points = [point for model, curve in models.items() if model not in levels for point in curve]
+    shared = {point.x for point in models.get(STATISTICS_ALONE, ())}
     # A method without teachers is the statistics alone, whose marker stands for all of them.
-    merged = [
-        p for p in points if p.kind == "method" and not p.has_teachers and p.epsilon in shared
-    ]
-    marked = [p for p in points if p not in merged and p.model != CENTRALIZED_BASELINE]
-    # Scores improve with epsilon, so moving a better one to the right would fake a crossing.
-    marked.sort(key=_mean, reverse=bool(metric.higher_is_better))
-    clusters = {tick: [p.model for p in marked if p.epsilon == tick] for tick in ticks}
-    axis = _EpsilonAxis(list(filter(math.isfinite, ticks)), max(map(len, clusters.values())))
-    for model, curve in curves.items():
-        style = styles[model]
-        if model == CENTRALIZED_BASELINE:
-            ax.axhline(_mean(curve[0]), **style)
+    merged = [p for p in points if p.kind == "method" and not p.has_teachers and p.x in shared]
+    marked = [point for point in points if point not in merged]
+    if isinstance(curves, PrivacyCurves):
+        # Scores improve with epsilon, so moving a better one to the right would fake a crossing.
+        marked.sort(key=_mean, reverse=bool(curves.metric.higher_is_better))
+    clusters = {tick: [p.model for p in marked if p.x == tick] for tick in ticks}
+    values = list(filter(math.isfinite, ticks))
+    axis = _Axis(values, max(map(len, clusters.values())), curves.is_logarithmic)
+    for model, curve in models.items():
+        if model in levels:
+            ax.axhline(_mean(curve[0]), **styles[model])
             continue
-        xs = [_position(axis, point, clusters[point.epsilon]) for point in curve]
-        _draw_curve(ax, curve, xs, style, merged)
-    ax.set_xticks(list(map(axis.position, ticks)), list(map(format_epsilon, ticks)))
-    ax.set_xlim(-axis.margin, 1 + axis.margin)
+        xs = [_position(axis, point, clusters[point.x]) for point in curve]
+        _draw_curve(ax, curve, xs, styles[model], merged)
+    _set_ticks(ax, list(map(axis.position, ticks)), list(ticks.values()), curves.is_ordered)
+    # A category's label needs as much room at the ends of the axis as between its neighbors.
+    margin = axis.margin if curves.is_ordered else 0.5 / max(1, len(ticks) - 1)
+    ax.set_xlim(-margin, 1 + margin)
     ax.margins(y=0.07)
-    if math.isinf(ticks[-1]):
+    if math.inf in ticks:
         ax.axvline(1 + axis.margin, color=MUTED_COLOR, lw=0.5, zorder=0)
         ax.set_xlim(right=1 + 3 * axis.margin)
     if merged:
-        _mark_statistics_only(ax, axis, {point.epsilon for point in merged})
+        _mark_statistics_only(ax, axis, {point.x for point in merged})
     ax.grid(axis="y", color=GRID_COLOR, lw=0.5)
     ax.set_axisbelow(True)
 
 
-def _position(axis: _EpsilonAxis, point: CurvePoint, cluster: Sequence[str]) -> float:
-    """Center the models in ``cluster`` on their epsilon. Any other joins the statistics alone."""
+def _set_ticks(ax: Axes, xs: Sequence[float], labels: Sequence[str], is_numeric: bool) -> None:
+    """Label the values without overlap: skip some of many numbers, and wrap or slant names."""
+    width = max(1, _AXIS_LENGTH // len(labels))
+    longest = max(len(word) for label in labels for word in label.split() or [""])
+    if is_numeric:
+        step = math.ceil(longest / width)
+        ax.set_xticks(xs[::step], labels[::step])
+    elif longest <= width:
+        ax.set_xticks(xs, [fill(label, width, break_on_hyphens=False) for label in labels])
+    else:
+        slanted = [shorten(label, _MAX_LABEL_LENGTH) for label in labels]
+        ax.set_xticks(xs, slanted, rotation=30, ha="right", rotation_mode="anchor")
+
+
+def _position(axis: _Axis, point: CurvePoint, cluster: Sequence[str]) -> float:
+    """Center the models in ``cluster`` on their value. Any other joins the statistics alone."""
     rank = cluster.index(point.model if point.model in cluster else STATISTICS_ALONE)
-    return axis.position(point.epsilon) + axis.dodge * (rank - (len(cluster) - 1) / 2)
+    return axis.position(point.x) + axis.dodge * (rank - (len(cluster) - 1) / 2)
 
 
 def _draw_curve(
@@ -237,11 +284,11 @@ def _draw_curve(
     style: dict[str, Any],
     merged: Sequence[CurvePoint],
 ) -> None:
-    """Connect the points with a budget, and mark those that are not ``merged``."""
+    """Connect the points at finite values, and mark those that are not ``merged``."""
     line = style | {"marker": "none"}
     for index in range(1, len(curve)):
         start, end = curve[index - 1 : index + 1]
-        if math.isfinite(end.epsilon) and not (start in merged and end in merged):
+        if math.isfinite(end.x) and not (start in merged and end in merged):
             ax.plot(xs[index - 1 : index + 1], [_mean(start), _mean(end)], **line)
     for x, point in zip(xs, curve, strict=True):
         if point not in merged:
@@ -249,11 +296,11 @@ def _draw_curve(
             ax.errorbar(x, _mean(point), point.error_bar, **marker)
 
 
-def _mark_statistics_only(ax: Axes, axis: _EpsilonAxis, budgets: set[float]) -> None:
+def _mark_statistics_only(ax: Axes, axis: _Axis, budgets: set[float]) -> None:
     """Shade the budgets at which no teacher was trained, up to halfway to their neighbors."""
-    positions = np.array([axis.position(epsilon) for epsilon in axis.budgets])
+    positions = np.array([axis.position(epsilon) for epsilon in axis.values])
     edges = [-axis.margin, *(positions[1:] + positions[:-1]) / 2, 1 + axis.margin]
-    for index, epsilon in enumerate(axis.budgets):
+    for index, epsilon in enumerate(axis.values):
         if epsilon in budgets:
             ax.axvspan(edges[index], edges[index + 1], zorder=0, **_SHADE)
 

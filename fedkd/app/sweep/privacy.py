@@ -5,7 +5,6 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
-from functools import partial
 from pathlib import Path
 from statistics import fmean
 from typing import Any
@@ -14,13 +13,11 @@ from markupsafe import Markup
 
 from fedkd._utils.files import write_text
 from fedkd.app.baselines.dp_fedavg import DP_FEDAVG
-from fedkd.app.report.charts.svg import draw_svg
-from fedkd.app.report.layout import SvgFigure, render_page, write_page
+from fedkd.app.report.layout import render_page, write_page
 from fedkd.app.report.metrics import aggregate_seeds
-from fedkd.app.report.parts import render_template
-from fedkd.app.report.terminal.table import print_notes, print_table, print_text
+from fedkd.app.report.terminal.table import print_notes, print_table
 from fedkd.app.sweep.curves import PRIVATE_VOTES, STATISTICS_ALONE, PrivacyCurves
-from fedkd.app.sweep.figure import FIGURE_NAME, FORMATS, draw_curves, figure_size, write_figures
+from fedkd.app.sweep.page import print_figure_paths, write_figure_section
 from fedkd.app.sweep.points import Trial
 from fedkd.app.sweep.results import SweepResults
 from fedkd.errors import Notice
@@ -60,14 +57,14 @@ def trial_privacy(results: Sequence[SeedResult]) -> TrialPrivacy:
 
 def tabulate_curves(curves: PrivacyCurves, setting: str) -> tuple[list[str], list[list[str]]]:
     """Return the header and rows of a table with one row per model and one column per epsilon."""
-    epsilons = sorted({point.epsilon for point in curves.points if point.setting == setting})
+    epsilons = sorted({point.x for point in curves.points if point.setting == setting})
     rows = []
     for model, points in curves.by_model(setting).items():
         cells = dict.fromkeys(epsilons, DASH)
         for point in points:
-            cells[point.epsilon] = format_interval(point.stats.interval, curves.metric.decimals)
+            cells[point.x] = format_interval(point.stats.interval, curves.metric.decimals)
             if point.kind == "method" and not point.has_teachers:
-                cells[point.epsilon] = "no votes" if model == PRIVATE_VOTES else "no teachers"
+                cells[point.x] = "no votes" if model == PRIVATE_VOTES else "no teachers"
         rows.append([format_model(model), *cells.values()])
     title = curves.metric.noun or curves.metric.title
     return [title, *(f"ε = {format_epsilon(epsilon)}" for epsilon in epsilons)], rows
@@ -94,7 +91,7 @@ def describe_curves(curves: PrivacyCurves) -> list[str]:
             "with the same total budget."
         )
         notes.append(Notice(text, code="private_votes"))
-    if epsilons := sorted({point.epsilon for point in methods if not point.has_teachers}):
+    if epsilons := sorted({point.x for point in methods if not point.has_teachers}):
         lacking = "votes" if has_votes else "teachers"
         text = (
             f"At ε = {join_words(map(format_epsilon, epsilons))}, the scenario has no {lacking}, "
@@ -106,7 +103,7 @@ def describe_curves(curves: PrivacyCurves) -> list[str]:
         if len(curves.seeds) == 1:
             text = "With one seed, intervals leave out the randomness of DP. Add more `seeds`."
         notes.append(Notice(text, code="few_seeds"))
-    models = {point.model for point in curves.points if math.isfinite(point.epsilon)}
+    models = {point.model for point in curves.points if math.isfinite(point.x)}
     for name, note in _BASELINE_NOTES.items():
         label = f"“{format_model(name)}”"
         if name in models:
@@ -125,17 +122,16 @@ def print_curves(curves: PrivacyCurves, folder: Path) -> None:
         print_notes("", *([setting or "defaults"] if len(curves.guarantees) > 1 else []))
         print_table(*tabulate_curves(curves, setting))
     print_notes("", describe_scores(curves), *describe_curves(curves))
-    print_text(f"plot     {folder / FIGURE_NAME}.{{{','.join(FORMATS)},csv}}")
+    print_figure_paths(curves, folder)
 
 
 def write_curves(results: SweepResults, curves: PrivacyCurves) -> Path:
     """Write the figure, its numbers and ``report.html``, and return the report's path."""
-    write_text(results.folder / f"{FIGURE_NAME}.csv", curves.to_frame().to_csv(index=False))
-    write_figures(curves, results.folder)
-    width, height = figure_size(curves)
-    size = (width, height) if len(curves.guarantees) > 1 else (1.7 * width, 1.4 * height)
-    svg = draw_svg("curves", describe_scores(curves), size, partial(draw_curves, curves=curves))
-    figure = SvgFigure("∞ is without DP. Markers at the same ε stand side by side.", svg)
+    write_text(results.folder / f"{curves.file_name}.csv", curves.to_frame().to_csv(index=False))
+    caption = "∞ is without DP. Markers at the same ε stand side by side."
+    opening = write_figure_section(
+        curves, results.folder, "Privacy-utility trade-off", describe_scores(curves), caption
+    )
     completed = [entry.trial for entry in results.trials if not entry.result.error]
     privacy = [trial_privacy(list(map(read_result, trial.folders))) for trial in completed]
     audited = any(interval for trial in privacy for interval in trial.leakage.values())
@@ -152,12 +148,7 @@ def write_curves(results: SweepResults, curves: PrivacyCurves) -> Path:
         title=results.scenario,
         kind="sweep",
         lead=[describe_scores(curves)],
-        opening=render_template(
-            "sections/privacy_curves.html",
-            figure=figure,
-            name=FIGURE_NAME,
-            formats=(*FORMATS, "csv"),
-        ),
+        opening=opening,
         tables={setting: tabulate_curves(curves, setting) for setting in curves.guarantees},
         notes=describe_curves(curves),
         header=header,

@@ -16,17 +16,17 @@ from matplotlib.figure import Figure
 from fedkd._utils.format_version import FORMAT_VERSION, VERSION_KEY
 from fedkd.app.report.algorithm_table import table_to_dict
 from fedkd.app.report.history import history_frame, load_history
-from fedkd.app.report.metrics import Metric, MetricStats, aggregate_seeds
+from fedkd.app.report.metrics import Metric, aggregate_seeds
 from fedkd.app.report.sections.algorithms import Comparison, draw_curves, figure_size
 from fedkd.app.scenario.sharing import PathMask
 from fedkd.app.sweep.curves import PrivacyCurves
-from fedkd.app.sweep.figure import FIGURE_NAME, make_figure
+from fedkd.app.sweep.figure import make_figure
+from fedkd.app.sweep.grid_curves import GridCurves, ModelScores, read_grid_curves
 from fedkd.app.sweep.points import Trial
 from fedkd.app.sweep.trial_scores import TrialResult
 from fedkd.errors import ArgumentError
 from fedkd.results.formatting import shorten
 
-ACCURACY = "test/accuracy"
 _MAX_TITLE_LENGTH = 36
 
 
@@ -39,18 +39,8 @@ class EvaluatedTrial:
 
 
 @dataclass(frozen=True)
-class StudentScores:
-    """One student's metrics over the seeds of a trial, whose ``number`` counts from 1."""
-
-    number: int
-    trial: Trial
-    student: str
-    metrics: Mapping[str, MetricStats]
-
-
-@dataclass(frozen=True)
 class SweepResults:
-    """The evaluated trials of a sweep, in grid order. Notebooks display its table and any plot.
+    """The evaluated trials of a sweep, in grid order. Notebooks display its table and plot.
 
     Attributes:
         scenario: Scenario name.
@@ -82,6 +72,7 @@ class SweepResults:
     def table(self) -> pd.DataFrame:
         """Mean test scores: a row per model and trial, or per model and epsilon if that varies.
 
+        With several seeds, a column such as "test/accuracy_std" has the standard deviation.
         If the trials compare algorithms, the rows and columns are those of each run's ``table``.
         """
         if self.curves:
@@ -93,10 +84,13 @@ class SweepResults:
                 for row in comparison.rows
             )
         rows = []
-        for scores in self.student_scores():
-            row = {"trial": scores.number, **scores.trial.params, "model": scores.student}
+        for scores in self.model_scores():
+            row = {"trial": scores.number, **scores.trial.params, "model": scores.model}
             for name, stats in scores.metrics.items():
                 row[name] = stats.interval.mean if stats.interval else math.nan
+                if len(self.seeds) > 1:
+                    std = stats.interval.std if stats.interval else None
+                    row[f"{name}_std"] = math.nan if std is None else std
             rows.append(row)
         return pd.DataFrame(rows)
 
@@ -121,21 +115,29 @@ class SweepResults:
         )
         return dict(zip(titles, self.comparisons.values(), strict=True))
 
+    @property
+    def grid_curves(self) -> GridCurves:
+        """The plotted metric of each model over the swept keys, unless epsilon is one of them."""
+        scores = list(self.model_scores())
+        return read_grid_curves(scores, self.objective, self.metrics[self.objective], self.seeds)
+
     def plot(self) -> Figure:
-        """Return the privacy-utility plot, or the algorithms' curves, to restyle or save.
+        """Return the figure of each model's score against the swept key, to restyle or save."""
+        return make_figure(self.curves or self.shareable().grid_curves)
+
+    def plot_rounds(self) -> Figure:
+        """Return the accuracy of each algorithm after each round, with a row of panels per trial.
 
         Raises:
-            ArgumentError: If the sweep neither varies epsilon nor compares algorithms.
+            ArgumentError: If the trials do not compare algorithms.
         """
-        if self.comparisons:
-            comparisons = self.titled_comparisons()
-            figure = Figure(figsize=figure_size(comparisons), layout="constrained")
-            draw_curves(comparisons, figure)
-            return figure
-        if self.curves is None:
-            message = "Only a sweep over $key or algorithms has this plot. See the report instead."
-            raise ArgumentError(message, key="privacy.epsilon")
-        return make_figure(self.curves)
+        if not self.comparisons:
+            message = "Only trials that list several $key tables have this plot. Use `history`."
+            raise ArgumentError(message, key="algorithm")
+        comparisons = self.titled_comparisons()
+        figure = Figure(figsize=figure_size(comparisons), layout="constrained")
+        draw_curves(comparisons, figure)
+        return figure
 
     def __repr__(self) -> str:
         table = self.table.to_string(float_format="{:.4g}".format, max_rows=40)
@@ -143,21 +145,22 @@ class SweepResults:
 
     def _repr_html_(self) -> str:
         html: str = self.table.to_html(float_format="{:.3f}".format, max_rows=40)
-        if self.curves:
-            image = b64encode((self.folder / f"{FIGURE_NAME}.png").read_bytes()).decode()
-            html = f'<img src="data:image/png;base64,{image}" width="480" alt="Plot">{html}'
+        file = self.folder / f"{(self.curves or GridCurves).file_name}.png"
+        image = b64encode(file.read_bytes()).decode()
+        html = f'<img src="data:image/png;base64,{image}" width="480" alt="Plot">{html}'
         return f"{html}<p>Report: {escape(str(self.report))}</p>"
 
-    def student_scores(self) -> Iterator[StudentScores]:
-        """Yield the scores of each student of each completed trial, in grid order."""
+    def model_scores(self) -> Iterator[ModelScores]:
+        """Yield the scores of each student and baseline of each completed trial, in grid order."""
         for number, entry in enumerate(self.trials, 1):
             seeds = [entry.result.seeds.get(seed, {}) for seed in self.seeds]
-            for student in dict.fromkeys(key for students in seeds for key in students):
-                scores = [students.get(student, {}) for students in seeds]
+            for model in dict.fromkeys(key for models in seeds for key in models):
+                scores = [models.get(model, {}) for models in seeds]
                 stats = {
                     name: aggregate_seeds([s.get(name) for s in scores]) for name in self.metrics
                 }
-                yield StudentScores(number, entry.trial, student, stats)
+                kind = entry.result.baselines.get(model, "method")
+                yield ModelScores(number, entry.trial, model, kind, stats)
 
     def shareable(self) -> SweepResults:
         """Return a copy for files, without local paths in parameters and without error messages."""
@@ -188,6 +191,6 @@ class SweepResults:
         return {
             "params": dict(entry.trial.params),
             "config_hash": scenario.folder().name,
-            "seeds": {str(seed): students for seed, students in result.seeds.items()},
+            "seeds": {str(seed): models for seed, models in result.seeds.items()},
             "error": result.error,
         }
