@@ -97,7 +97,7 @@ def test_privacy_plot_has_a_curve_for_each_algorithm(tmp_path):
     changes["algorithm"] = ["one-shot", {"name": "fedmd", "rounds": 2}]
     file = write_scenario(tmp_path / "both.toml", scenario(tmp_path, changes))
     result = fedkd.sweep(file, {"privacy.epsilon": [2, 8]})
-    points = {(p.model, p.epsilon) for p in result.curves.points if p.kind == "method"}
+    points = {(p.model, p.x) for p in result.curves.points if p.kind == "method"}
     assert points == {(name, epsilon) for name in ("one-shot", "fedmd") for epsilon in (2, 8)}
 
 

@@ -17,6 +17,7 @@ from benchmarks.quality import (
     adversaries,
     federated_topics,
     fine_tuning,
+    knot_paper,
     leakage,
     methods,
     papers,
@@ -28,6 +29,8 @@ from benchmarks.quality.full.records import RESULTS, Results
 from benchmarks.quality.round_leakage import __main__ as round_leakage
 from benchmarks.speed import problems, report
 from benchmarks.suite import shapes, texts
+from fedkd.app.scenario.load import load_scenario
+from fedkd.methods import parse_methods
 
 
 def test_transport_benchmark_excludes_the_warmup_call(monkeypatch):
@@ -102,6 +105,25 @@ def test_speed_report_matches_the_committed_results():
 def test_method_pages_and_plots_match_the_committed_results(page):
     assert methods.page_file(page).read_text("utf-8") == methods.render(page)
     assert methods.plotted_hash(page) in (REPORTS / f"{page}.svg").read_text("utf-8")
+
+
+def test_tables_of_the_knot_paper_match_the_committed_results():
+    assert knot_paper.PAGE.read_text("utf-8") == knot_paper.render()
+
+
+@pytest.mark.parametrize("task", knot_paper.TASKS)
+def test_knot_paper_scenarios_have_every_scheme_and_none_of_our_corrections(task):
+    scenario = load_scenario(f"knot-paper-{task}")
+    listed = parse_methods(scenario.plan.listed_methods)
+    assert sorted((method.name, method.weights) for method in listed) == sorted(
+        (loss, scheme)
+        for loss in ("knot", "cross-entropy")
+        for scheme in ("uniform", "size", "norm", "bias")
+    )
+    assert {(method.calibration, method.aggregation) for method in listed} == {("none", None)}
+    aggregation = scenario.plan.aggregation
+    assert (aggregation.instance_weights, aggregation.prior_correction) == ("none", "none")
+    assert not scenario.server.calibrates_students
 
 
 def test_readme_and_its_plot_match_the_committed_results_of_the_papers():

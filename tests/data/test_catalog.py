@@ -150,12 +150,34 @@ def test_unusable_cache_and_unknown_name_are_reported(tmp_path) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("command", "row"), [("datasets", "sst5"), ("scenarios", "knot-biased")])
-def test_listings_show_availability(server, capsys, command, row) -> None:
-    for status in ("21 B", "ready"):
+@pytest.mark.parametrize(
+    ("command", "row", "present"),
+    [("datasets", "sst5", "ready"), ("scenarios", "knot-biased", "offline")],
+)
+def test_listings_show_availability(server, capsys, command, row, present) -> None:
+    for status in ("21 B", present):
         run_cli(command)
         assert re.search(f"^{row}.* {status}", capsys.readouterr().out, re.MULTILINE)
         run_cli("datasets", "sst5")
+
+
+@pytest.mark.slow
+def test_scenario_is_offline_only_with_its_models_and_extras(tmp_path, monkeypatch, capsys) -> None:
+    def statuses() -> dict[str, str]:
+        run_cli("scenarios")
+        text = capsys.readouterr().out
+        assert all(str(file.parent) in text for file in example_scenarios().values())
+        return dict(re.findall(r"^(mixed-teachers|quickstart) +(\w+)", text, re.MULTILINE))
+
+    monkeypatch.setattr("huggingface_hub.constants.HF_HUB_CACHE", str(tmp_path))
+    assert statuses() == {"mixed-teachers": "model", "quickstart": "offline"}
+    repository = tmp_path / "models--sentence-transformers--all-MiniLM-L6-v2"
+    for file in ("refs/main", "snapshots/abc/model.safetensors"):
+        (repository / file).parent.mkdir(parents=True)
+        (repository / file).write_text("abc")
+    assert statuses()["mixed-teachers"] == "offline"
+    monkeypatch.setattr("fedkd._utils.imports.find_spec", lambda package: None)
+    assert statuses() == {"mixed-teachers": "extra", "quickstart": "offline"}
 
 
 def test_data_directory_supplies_datasets_without_a_recipe(tmp_path, write, monkeypatch) -> None:
@@ -238,6 +260,14 @@ def test_upstream_formats_are_converted(tmp_path, name) -> None:
     contents, rows = CONVERSIONS[name]
     convert(tmp_path, name, *contents, hold_out={})
     assert (tmp_path / "train.csv").read_text().splitlines()[1:] == rows
+
+
+def test_pairs_with_the_same_premise_stay_in_one_split(tmp_path) -> None:
+    rows = "".join(f"premise {n // 3}\thypothesis {n}\tneutral\ttravel\n" for n in range(120))
+    convert(tmp_path, "multinli_genres", f"prem\thyp\tlabel\tgenre\n{rows}")
+    splits = [pd.read_csv(tmp_path / f"{name}.csv") for name in ("train", "validation", "test")]
+    assert sum(map(len, splits)) == 120 and sum(split.premise.nunique() for split in splits) == 40
+    assert {(row.label, row.domain) for row in pd.concat(splits).itertuples()} == {(1, "travel")}
 
 
 def test_tokenized_corpus_keeps_its_upstream_file_names(tmp_path) -> None:

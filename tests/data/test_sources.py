@@ -6,6 +6,7 @@ from pathlib import Path
 
 import datasets
 import numpy as np
+import pandas as pd
 import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
@@ -370,6 +371,9 @@ def test_builtin_dataset_metadata_matches_the_data_files(real_data: Path) -> Non
         if entry.sites or not (real_data / entry.folder).is_dir():  # sites have no class names
             continue
         folder = real_data / entry.folder
+        if not (folder / "labels.json").is_file():  # The files then spell out the names.
+            assert set(pd.read_csv(folder / "train.csv")["label"]) == set(entry.labels)
+            continue
         names = json.loads((folder / "labels.json").read_text(encoding="utf-8"))
         assert tuple(names) == entry.labels
         meta = folder / "label_meta.json"

@@ -28,26 +28,40 @@ def datasets(
 
 
 def scenarios() -> None:
-    """List the bundled scenarios. Run one with `fedkd run NAME`."""
+    """List the bundled scenarios, what each must download, and their files."""
     from fedkd.app.scenario.config import Scenario
     from fedkd.app.scenario.load import example_scenarios, load_scenario
+    from fedkd.app.scenario.prerequisites import missing_checkpoints, missing_extras
 
-    group = ""
+    folder = None
     width = max(map(len, example_scenarios()))
+    indent = " " * (width + 12)
     for file in sorted(example_scenarios().values()):
-        if group != file.parent.name:
-            group = file.parent.name
-            typer.secho(f"{group.upper():<{width}}  {'DATA':>8}", bold=True)
+        if folder != file.parent:
+            folder = file.parent
+            typer.secho(f"{folder.name.upper():<{width}}  DOWNLOAD", bold=True, nl=False)
+            typer.echo(f"  {folder / 'NAME.toml'}")
         scenario = load_scenario(file)
         source = scenario.data.source
         server = scenario.server if isinstance(scenario, Scenario) else None
         sources = [source] if isinstance(source, str) else source
         transfer = scenario.plan.data.transfer
-        size = _download_size(*sources, transfer.source, server and server.source)
+        status = _download_size(*sources, transfer.source, server and server.source)
+        checkpoints = missing_checkpoints(scenario)
+        extras = missing_extras(scenario)
+        if status == "ready":
+            status = "model" if checkpoints else "extra" if extras else "offline"
         title = file.read_text(encoding="utf-8").partition("\n")[0].removeprefix("# ")
-        line = f"{file.stem:<{width}}  {size:>8}  {title}"
-        typer.echo(textwrap.fill(line, 80, subsequent_indent=" " * (width + 12)))
-    typer.echo("\nData that is not ready is downloaded on first use, as are pretrained models.")
+        line = f"{file.stem:<{width}}  {status:>8}  {title}"
+        typer.echo(textwrap.fill(line, 80, subsequent_indent=indent))
+        needs = [f"+ {name}" for name in checkpoints]
+        needs += [f'+ pip install "fedkd[{extra}]"' for extra in extras]
+        for need in needs:
+            typer.echo(f"{indent[: max(2, 80 - len(need))]}{need}")
+    typer.echo(
+        "\nRun one with `fedkd run NAME`, or copy its file. Those marked offline need\n"
+        "nothing more on this machine. Data and models are downloaded on first use."
+    )
 
 
 def _download_size(*sources: object) -> str:

@@ -206,9 +206,8 @@ def _model_scores(
         return None
     lines = "standard deviations over seeds" if has_seeds else "95% intervals"
     notes = [_describe_metric(summary, metric), f"Lines are {lines}."]
-    if (
-        is_comparison or learning_curve(results, summary) is None
-    ):  # Otherwise, its caption says this.
+    # Otherwise, the caption of the learning curve says this.
+    if is_comparison or learning_curve(results, summary) is None:
         notes += _describe_pooled(summary)
     title = "How the methods compare" if is_comparison else "How the model compares"
     return ForestPlot(title, rows, " ".join(notes))

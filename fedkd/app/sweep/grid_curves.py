@@ -1,4 +1,4 @@
-"""The curves of a sweep over any keys other than epsilon: one on the axis, and panels for the rest."""
+"""The curves of a sweep over keys other than epsilon: one on the axis, and panels for the rest."""
 
 from __future__ import annotations
 

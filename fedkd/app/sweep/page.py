@@ -100,9 +100,7 @@ def _describe(curves: GridCurves) -> str:
     noun = curves.metric.noun or curves.metric.title
     text = f"Test {noun} {curves.metric.direction} against `{curves.key}`. Scores are {spread}."
     if any(point.model.startswith(CLIENTS_PREFIX) for point in curves.points):
-        text += (
-            f" “{CLIENTS_PREFIX}” marks an algorithm without a student: its clients’ mean score."
-        )
+        text += f" “{CLIENTS_PREFIX}” is the clients’ mean, for an algorithm without a student."
     return text
 
 

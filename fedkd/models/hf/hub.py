@@ -108,6 +108,14 @@ def locate(name: str, revision: str | None = None) -> Path:
     return download_model(name, revision)
 
 
+def is_available_offline(name: str) -> bool:
+    """Return whether a model is a local directory, or has its weights in the Hub cache."""
+    from huggingface_hub import try_to_load_from_cache  # noqa: PLC0415  # slow to import
+
+    cached = (try_to_load_from_cache(name, file) for file in WEIGHTS)
+    return Path(name).is_dir() or any(isinstance(path, str) for path in cached)
+
+
 @lru_cache(maxsize=16)  # contact the Hub only once per model and process
 def download_model(name: str, revision: str | None = None) -> Path:
     """Download a model's required files and return their directory in the Hub cache.

@@ -147,7 +147,7 @@ def test_sweep_prints_the_warnings_of_its_trials(tmp_path):
         "aggregation.instance_weights=none",
     )
     result = fedkd("sweep", "tiny.toml", "--grid", "student.epochs=[1]", *changes, cwd=tmp_path)
-    assert result.returncode == 0 and re.search(r"^1 +1 +knot", result.stdout, re.M)
+    assert result.returncode == 0 and re.search(r"^knot\S* +0\.\d+$", result.stdout, re.M)
     (seed,) = tmp_path.glob("runs/tiny/*/0")
     warnings = RunDirectory(seed).warnings()
     assert warnings and all(warning in result.stderr for warning in warnings)
@@ -158,7 +158,8 @@ def test_example_scenarios_are_listed_and_resolved_by_name(tmp_path):
     listed = fedkd("scenarios", cwd=tmp_path)
     assert listed.returncode == 0, listed.stderr
     lines = listed.stdout.splitlines()
-    assert max(len(line) for line in lines) <= 80
+    # A path is never wrapped, so that it can be copied.
+    assert max(len(re.sub(r"\S+NAME\.toml$", "", line)) for line in lines) <= 80
     assert "quickstart " in listed.stdout
     assert all(len(line.split()) > 3 for line in lines if line[:1].islower())
     result = fedkd("check", "generated-emotions", cwd=tmp_path)

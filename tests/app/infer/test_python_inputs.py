@@ -213,6 +213,25 @@ def test_custom_methods_receive_predictions_shaped_samples_by_teachers_by_classe
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
+    "changes",
+    [{"algorithm.name": "one-shot"}, {"privacy.secure_aggregation": True, "clients.count": 3}],
+)
+def test_method_that_only_overrides_its_loss_learns_the_weighted_mean(changes):
+    class Same(Method):
+        def loss(self, logits, targets, indices):
+            return -(targets.probs[indices] * logits.log_softmax(dim=1)).sum(dim=1).mean()
+
+    class Flipped(Method):
+        def loss(self, logits, targets, indices):
+            return Same.loss(self, -logits, targets, indices)
+
+    nll = fedkd.run(BASE, changes | {"method": [Same, Flipped, "cross-entropy"]}).metrics.nll
+    assert nll["Same"] == pytest.approx(nll["cross-entropy"], abs=1e-3)
+    assert nll["Flipped"] > nll["Same"] + 0.01
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
     "targets", [torch.ones(80, 2), Targets(torch.ones(2, 2)), Targets(-torch.ones(80, 2))]
 )
 def test_error_for_invalid_distillation_targets_names_the_method(targets):

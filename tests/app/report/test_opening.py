@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from dataclasses import replace
 
+import numpy as np
 import pytest
 
 from fedkd.app.report.opening import learning_curve, opening_html
@@ -42,6 +43,19 @@ def test_opening_can_be_embedded_and_names_no_method(stored_run):
     style = re.search(r"<style>(.*)</style>", html, re.S)[1]
     selectors = re.findall(r"([^{}]+)\{", style)
     assert all(s.strip().startswith((".fedkd-opening", "@media")) for s in selectors)
+
+
+@pytest.mark.parametrize(("metric", "choose"), [("accuracy", max), ("nll", min)])
+def test_comparison_opens_with_every_method_and_names_the_best_first(five_seeds, metric, choose):
+    results = load_results(five_seeds)
+    summary = replace(summarize(results), table_metrics=(metric,), primary_metric=metric)
+    means = {name: np.mean([r.methods[name][metric] for r in results]) for name in METHODS}
+    html = opening_html(results, summary)
+    sentence, chart = (Page(part).text for part in html.split("<figure>")[:2])
+    first_number = re.search(r"(\d\.\d{3}) ±", sentence)[1]
+    assert first_number == f"{choose(means.values()):.3f}"
+    assert ("lower" in sentence) == (choose is min)
+    assert all(f"{mean:.3f}" in chart for mean in means.values())
 
 
 def test_warning_appears_once_although_its_numbers_differ_between_seeds():

@@ -204,7 +204,12 @@ def test_bundled_sweep_gives_one_table_and_one_plot(tmp_path, capsys):
     names = {"anchored", "knot-paper", "fedmd", "ds-fl", "fd", "fedproto", "co-training"}
     names |= {"local-only", "no-exchange"}
     assert set(results.table.name) == names | {"centralized"}
-    panels = results.plot().axes
+    curves = results.grid_curves.by_model("")
+    assert {name.removeprefix("clients/") for name in curves} == set(results.table.name)
+    (point,) = curves["clients/fd"]
+    table = results.table.set_index("name")
+    assert point.stats.interval.mean == pytest.approx(table.client_all_accuracy["fd"])
+    panels = results.plot_rounds().axes
     assert {line.get_label() for panel in panels for line in panel.lines} == set(
         map(format_model, names)
     )
@@ -213,7 +218,8 @@ def test_bundled_sweep_gives_one_table_and_one_plot(tmp_path, capsys):
     np.testing.assert_allclose(line.get_ydata(), means)
     capsys.readouterr()
     print_sweep_table(results)
-    assert max(map(len, capsys.readouterr().out.splitlines())) <= 80
+    *lines, _paths = capsys.readouterr().out.splitlines()  # A path is never wrapped.
+    assert max(map(len, lines)) <= 80
 
 
 @pytest.mark.slow

@@ -69,7 +69,7 @@ def fake_curves(settings: Sequence[str] = ("",)) -> PrivacyCurves:
             kind = "reference" if math.isinf(epsilon) else "baseline"
             points += [CurvePoint(setting, n, kind, epsilon, False, s) for n, s in others.items()]
     guarantees = dict.fromkeys(settings, "record-level DP, δ = 10⁻⁵")
-    return PrivacyCurves("accuracy", METRIC_SPECS["accuracy"], (0, 1, 2), guarantees, tuple(points))
+    return PrivacyCurves("accuracy", METRIC_SPECS["accuracy"], (0, 1, 2), tuple(points), guarantees)
 
 
 def write_fake_privacy_page(folder: Path, clients: Sequence[str]) -> Path:

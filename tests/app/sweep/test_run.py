@@ -8,6 +8,7 @@ import sys
 import time
 from pathlib import Path
 
+import pandas as pd
 import pytest
 
 from fedkd._utils.files import read_json
@@ -38,8 +39,23 @@ def test_sweep_shows_the_chosen_metric_of_each_student(finished, tmp_path, chang
     results = run_sweep(plan_sweep(file, ["run.baselines=false", *changes], grid=grid))
     methods = read_json(RunDirectory(finished.folder(0)).result)["methods"]
     expected = {key: methods[key][name] for key in ("knot/mixture/size", "cross-entropy")}
-    assert results.table.set_index("model")[results.objective].to_dict() == expected
+    table = results.table.set_index("model")[results.objective]
+    assert table.drop("local-only", errors="ignore").to_dict() == expected
     assert all(f"{value:.3f}" in results.report.read_text("utf-8") for value in expected.values())
+
+
+@pytest.mark.slow
+def test_sweep_shows_every_listed_baseline(tmp_path) -> None:
+    changes = ["seeds=[0]", "data.max_samples=150", "data.transfer.max_samples=50"]
+    changes += ["method=[{name='cross-entropy'}]", "teacher.max_steps=5", "student.max_steps=5"]
+    changes += ["baseline.0.rounds=2", f"run.output_dir='{tmp_path}'"]
+    plan = plan_sweep("knot-vs-baselines", changes, grid=["clients.partition.alpha=[10.0]"])
+    results = run_sweep(plan)
+    stored = read_json(plan.trials[0].folders[0].result)["baselines"]
+    saved = pd.read_csv(results.folder / "scores.csv", index_col="model")["mean"]
+    for name in ("fedavg", "local-only", "centralized"):
+        assert saved[name] == pytest.approx(stored[name]["accuracy"])
+    assert len(results.plot().axes[0].containers) == len(saved) == 4
 
 
 def kill_after_one_run(folder: Path, *arguments: str) -> None:
