@@ -51,7 +51,7 @@ def test_comparison_opens_with_every_method_and_names_the_best_first(five_seeds,
     summary = replace(summarize(results), table_metrics=(metric,), primary_metric=metric)
     means = {name: np.mean([r.methods[name][metric] for r in results]) for name in METHODS}
     html = opening_html(results, summary)
-    sentence, chart = (Page(part).text for part in html.split("<figure>")[:2])
+    sentence, chart = html.split('<p class="sentence">')[1].split("<figure>")[:2]
     first_number = re.search(r"(\d\.\d{3}) ±", sentence)[1]
     assert first_number == f"{choose(means.values()):.3f}"
     assert ("lower" in sentence) == (choose is min)
