@@ -127,6 +127,9 @@ def comparison_headline(summary: Summary, rows: Sequence[SummaryRow]) -> tuple[s
         sentences.append(f"It is {join_words(others)}.")
     if summary.primary_metric == "agreement":
         sentences.append(Notice(AGREEMENT_CAVEAT, code="no_test_set"))
+    elif summary.sites:
+        sentences += [f"Sites are compared with {summary.students[0].name}."]
+        sentences += site_headline(summary.sites)
     return tuple(sentences)
 
 

@@ -37,7 +37,9 @@ _MAX_COLUMNS = 2
 _LEGEND_ROW_HEIGHT = 0.18
 _MAX_LABEL_LENGTH = 26  # of a legend entry, if two stand below one panel
 _AXIS_LENGTH = 44  # in characters of tick labels
+_MIN_WRAP_WIDTH = 11  # characters. With less room, long tick labels are slanted instead.
 _DODGE = 0.04  # of the axis, between the markers at one value: a little more than their width
+_CURVE_DODGE = 0.015  # the same in a grid, where parting the error bars is enough to follow a line
 _MAX_CLUSTER = 0.6  # of the distance between two values, so that markers stay with their own
 _PADDING = 0.03
 _PAPER_STYLE: dict[str, Any] = {
@@ -82,11 +84,12 @@ class _Axis:
     values: Sequence[float]
     num_markers: int
     is_logarithmic: bool
+    max_dodge: float
 
     @property
     def dodge(self) -> float:
         gaps = np.diff(list(map(self.position, self.values)))
-        return min(_DODGE, _MAX_CLUSTER * float(gaps.min(initial=1)) / self.num_markers)
+        return min(self.max_dodge, _MAX_CLUSTER * float(gaps.min(initial=1)) / self.num_markers)
 
     @property
     def margin(self) -> float:
@@ -144,8 +147,9 @@ def draw_curves(figure: Figure, curves: Curves) -> None:
     for ax in panels.flat[len(curves.panels) :]:
         ax.remove()
     metric = curves.metric
+    noun = metric.noun if 0 < len(metric.noun) <= _MAX_LABEL_LENGTH else metric.title
     for ax in panels[:, 0]:
-        ax.set_ylabel(fill(f"Test {metric.noun or metric.title} {metric.direction}", _AXIS_LENGTH))
+        ax.set_ylabel(f"Test {noun}\n{metric.direction}".strip())
     handles: list[Artist] = [
         Line2D([], [], label=label, **styles[model]) for model, label in _labels(curves).items()
     ]
@@ -176,6 +180,7 @@ def _labels(curves: Curves) -> dict[str, str]:
     """Name each model as its paper does, with its variant only if another one is plotted too."""
     models = _styles(curves)
     has_dp = {point.model for point in curves.points if point.kind != "reference"}
+    has_votes = isinstance(curves, PrivacyCurves) and PRIVATE_VOTES in models
     labels = {}
     for model in models:
         name, _, variant = model.partition("/")
@@ -183,7 +188,7 @@ def _labels(curves: Curves) -> dict[str, str]:
         is_ambiguous = sum(other.partition("/")[0] == name for other in models) > 1
         if variant and (is_ambiguous or name not in _LABELS):
             label = f"{label} ({variant})"
-        if PRIVATE_VOTES in models and model not in (PRIVATE_VOTES, *_BASELINE_STYLES):
+        if has_votes and model not in (PRIVATE_VOTES, *_BASELINE_STYLES):
             label += ", teachers"
         if model not in has_dp:
             label += " (no DP)"
@@ -231,12 +236,14 @@ def _draw_panel(
     # A method without teachers is the statistics alone, whose marker stands for all of them.
     merged = [p for p in points if p.kind == "method" and not p.has_teachers and p.x in shared]
     marked = [point for point in points if point not in merged]
+    dodge = _CURVE_DODGE if curves.is_ordered else _DODGE
     if isinstance(curves, PrivacyCurves):
+        dodge = _DODGE
         # Scores improve with epsilon, so moving a better one to the right would fake a crossing.
         marked.sort(key=_mean, reverse=bool(curves.metric.higher_is_better))
     clusters = {tick: [p.model for p in marked if p.x == tick] for tick in ticks}
     values = list(filter(math.isfinite, ticks))
-    axis = _Axis(values, max(map(len, clusters.values())), curves.is_logarithmic)
+    axis = _Axis(values, max(map(len, clusters.values())), curves.is_logarithmic, dodge)
     for model, curve in models.items():
         if model in levels:
             ax.axhline(_mean(curve[0]), **styles[model])
@@ -264,8 +271,8 @@ def _set_ticks(ax: Axes, xs: Sequence[float], labels: Sequence[str], is_numeric:
     if is_numeric:
         step = math.ceil(longest / width)
         ax.set_xticks(xs[::step], labels[::step])
-    elif longest <= width:
-        ax.set_xticks(xs, [fill(label, width, break_on_hyphens=False) for label in labels])
+    elif width >= min(longest, _MIN_WRAP_WIDTH):
+        ax.set_xticks(xs, [fill(label, width, max_lines=6) for label in labels])
     else:
         slanted = [shorten(label, _MAX_LABEL_LENGTH) for label in labels]
         ax.set_xticks(xs, slanted, rotation=30, ha="right", rotation_mode="anchor")
