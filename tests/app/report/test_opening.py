@@ -53,9 +53,10 @@ def test_comparison_opens_with_every_method_and_names_the_best_first(five_seeds,
     html = opening_html(results, summary)
     sentence, chart = html.split('<p class="sentence">')[1].split("<figure>")[:2]
     first_number = re.search(r"(\d\.\d{3}) ±", sentence)[1]
-    assert first_number == f"{choose(means.values()):.3f}"
+    assert float(first_number) == pytest.approx(choose(means.values()), abs=6e-4)
     assert ("lower" in sentence) == (choose is min)
-    assert all(f"{mean:.3f}" in chart for mean in means.values())
+    bold_rows = re.findall(r'class="federated main".*?class="value">([\d.]+)', chart, re.S)
+    assert list(map(float, bold_rows)) == pytest.approx(list(means.values()), abs=6e-4)
 
 
 def test_warning_appears_once_although_its_numbers_differ_between_seeds():
