@@ -13,6 +13,7 @@ import pandas as pd
 from fedkd.app.report.metrics import Metric, MetricStats
 from fedkd.app.sweep.curves import CurvePoint, Curves, PointKind
 from fedkd.app.sweep.points import Trial, format_params, to_toml
+from fedkd.results.seed_result import CLIENTS_PREFIX
 
 MAX_PANELS = 12  # More would not fit on two pages of a paper.
 _MIN_RELATIVE_GAP = 0.4  # of an even spacing. Below it, the markers of two values would mingle.
@@ -180,7 +181,8 @@ def _curve_names(scores: Sequence[ModelScores]) -> list[str]:
     shared = []
     for names in zip(*trials.values(), strict=True):
         first, *others = (name.split("/") for name in names)
-        is_same_method = all(parts[0] == first[0] for parts in others)
+        is_student = not names[0].startswith(CLIENTS_PREFIX)
+        is_same_method = is_student and all(parts[0] == first[0] for parts in others)
         common = [part for part in first if all(part in parts for parts in others)]
         shared.append("/".join(common) if is_same_method else "")
     renamed = {

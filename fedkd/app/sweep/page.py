@@ -34,6 +34,8 @@ def print_sweep_table(results: SweepResults) -> None:
         groups = {results.trial(n).name: c.rows for n, c in results.comparisons.items()}
         print(format_comparison(groups))
     curves = results.grid_curves
+    if curves is None:
+        return
     for setting in curves.settings:
         print_notes("", *filter(None, [setting]))
         print_table(*_tabulate(curves, setting))
@@ -66,21 +68,15 @@ def write_figure_section(
 def write_sweep_page(results: SweepResults) -> Path:
     """Write the figure, its numbers and ``report.html``, and return the report's path."""
     curves = results.grid_curves
-    frame = scores_frame(list(results.model_scores()), results.objective, results.seeds)
-    write_text(results.folder / f"{curves.file_name}.csv", frame.to_csv(index=False))
-    caption = "Markers at the same value stand side by side."
-    if len(curves.settings) > len(curves.panels):
-        caption += f" These are the first {len(curves.panels)} settings. The tables have all."
-    heading = f"{curves.metric.title} by {curves.key}"
     page = render_page(
         "pages/sweep.html",
         (),
         title=results.scenario,
         kind="sweep",
-        opening=write_figure_section(curves, results.folder, heading, _describe(curves), caption),
-        lead=[_describe(curves)],
+        opening=_write_scores(results, curves) if curves else "",
+        lead=[_describe(curves) if curves else "No algorithm left a model with test scores."],
         caveat=_SELECTION_CAVEAT,
-        tables={setting: _tabulate(curves, setting) for setting in curves.settings},
+        tables={name: _tabulate(curves, name) for name in curves.settings} if curves else {},
         algorithms=_algorithms_section(results) if results.comparisons else "",
         header=["Trial", *short_keys(results.keys).values()],
         rows=[
@@ -91,6 +87,17 @@ def write_sweep_page(results: SweepResults) -> Path:
         errors=[(t.trial.name, t.result.error) for t in results.trials if t.result.error],
     )
     return write_page(results.folder, page)
+
+
+def _write_scores(results: SweepResults, curves: GridCurves) -> str:
+    """Save the plotted numbers and the figure, and return the opening of the report."""
+    frame = scores_frame(list(results.model_scores()), results.objective, results.seeds)
+    write_text(results.folder / f"{curves.file_name}.csv", frame.to_csv(index=False))
+    caption = "Markers at the same value stand side by side."
+    if len(curves.settings) > len(curves.panels):
+        caption += f" These are the first {len(curves.panels)} settings. The tables have all."
+    heading = f"{curves.metric.title} by {curves.key}"
+    return write_figure_section(curves, results.folder, heading, _describe(curves), caption)
 
 
 def _describe(curves: GridCurves) -> str:

@@ -116,14 +116,24 @@ class SweepResults:
         return dict(zip(titles, self.comparisons.values(), strict=True))
 
     @property
-    def grid_curves(self) -> GridCurves:
-        """The plotted metric of each model over the swept keys, unless epsilon is one of them."""
+    def grid_curves(self) -> GridCurves | None:
+        """The plotted metric of each model over the swept keys, or None if no model has it."""
         scores = list(self.model_scores())
+        if not any(row.metrics[self.objective].interval for row in scores):
+            return None
         return read_grid_curves(scores, self.objective, self.metrics[self.objective], self.seeds)
 
     def plot(self) -> Figure:
-        """Return the figure of each model's score against the swept key, to restyle or save."""
-        return make_figure(self.curves or self.shareable().grid_curves)
+        """Return the figure of each model's score against the swept key, to restyle or save.
+
+        Raises:
+            ArgumentError: If the algorithms leave no model that could be scored.
+        """
+        curves = self.curves or self.shareable().grid_curves
+        if curves is None:
+            message = "There is nothing to plot, because no $key left a model with test scores."
+            raise ArgumentError(message, key="algorithm")
+        return make_figure(curves)
 
     def plot_rounds(self) -> Figure:
         """Return the accuracy of each algorithm after each round, with a row of panels per trial.
@@ -145,9 +155,9 @@ class SweepResults:
 
     def _repr_html_(self) -> str:
         html: str = self.table.to_html(float_format="{:.3f}".format, max_rows=40)
-        file = self.folder / f"{(self.curves or GridCurves).file_name}.png"
-        image = b64encode(file.read_bytes()).decode()
-        html = f'<img src="data:image/png;base64,{image}" width="480" alt="Plot">{html}'
+        if curves := self.curves or self.grid_curves:
+            image = b64encode((self.folder / f"{curves.file_name}.png").read_bytes()).decode()
+            html = f'<img src="data:image/png;base64,{image}" width="480" alt="Plot">{html}'
         return f"{html}<p>Report: {escape(str(self.report))}</p>"
 
     def model_scores(self) -> Iterator[ModelScores]:
