@@ -48,7 +48,7 @@ def test_sweep_shows_the_chosen_metric_of_each_student(finished, tmp_path, chang
 def test_sweep_shows_every_listed_baseline(tmp_path) -> None:
     changes = ["seeds=[0]", "data.max_samples=150", "data.transfer.max_samples=50"]
     changes += ["method=[{name='cross-entropy'}]", "teacher.max_steps=5", "student.max_steps=5"]
-    changes += ["baseline.0.rounds=2", f"run.output_dir='{tmp_path}'"]
+    changes += ["baseline.0.num_rounds=2", f"run.output_dir='{tmp_path}'"]
     plan = plan_sweep("knot-vs-baselines", changes, grid=["clients.partition.alpha=[10.0]"])
     results = run_sweep(plan)
     stored = read_json(plan.trials[0].folders[0].result)["baselines"]
