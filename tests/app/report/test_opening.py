@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from dataclasses import replace
 
+import numpy as np
 import pytest
 
 from fedkd.app.report.opening import learning_curve, opening_html
@@ -42,6 +43,20 @@ def test_opening_can_be_embedded_and_names_no_method(stored_run):
     style = re.search(r"<style>(.*)</style>", html, re.S)[1]
     selectors = re.findall(r"([^{}]+)\{", style)
     assert all(s.strip().startswith((".fedkd-opening", "@media")) for s in selectors)
+
+
+@pytest.mark.parametrize(("metric", "choose"), [("accuracy", max), ("nll", min)])
+def test_comparison_opens_with_every_method_and_names_the_best_first(five_seeds, metric, choose):
+    results = load_results(five_seeds)
+    summary = replace(summarize(results), table_metrics=(metric,), primary_metric=metric)
+    means = {name: np.mean([r.methods[name][metric] for r in results]) for name in METHODS}
+    html = opening_html(results, summary)
+    sentence, chart = html.split('<p class="sentence">')[1].split("<figure>")[:2]
+    first_number = re.search(r"(\d\.\d{3}) ±", sentence)[1]
+    assert float(first_number) == pytest.approx(choose(means.values()), abs=6e-4)
+    assert ("lower" in sentence) == (choose is min)
+    bold_rows = re.findall(r'class="federated main".*?class="value">([\d.]+)', chart, re.S)
+    assert list(map(float, bold_rows)) == pytest.approx(list(means.values()), abs=6e-4)
 
 
 def test_warning_appears_once_although_its_numbers_differ_between_seeds():
