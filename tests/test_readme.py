@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import platform
 import re
 import subprocess
 import sys
@@ -15,6 +16,7 @@ import pytest
 
 import fedkd
 from fedkd.federation.run_directory import RunDirectory
+from fedkd.results.round_teachers import read_teachers
 from fedkd.results.seed_result import read_result
 from tests.end_to_end.small import COMMAND
 from tests.hub import DISTILBERT, MINILM
@@ -88,7 +90,7 @@ def test_transformer_example_serves_the_students_probabilities(tmp_path, monkeyp
 def test_knot_command_runs_the_setting_of_its_paper(tmp_path):
     (line,) = re.findall(r"(?m)^fedkd run .*", README)
     command = [sys.executable, "-c", COMMAND, *line.split()[1:], "--set=seeds=[0]"]
-    subprocess.run(command, cwd=tmp_path, check=True)
+    printed = subprocess.check_output(command, cwd=tmp_path, text=True)
     run = RunDirectory(next(tmp_path.glob("runs/*/*/0")))
     scenario = tomllib.loads((run.root / "scenario.toml").read_text("utf-8"))
     assert scenario["run"]["backend"] == "ray"
@@ -96,6 +98,13 @@ def test_knot_command_runs_the_setting_of_its_paper(tmp_path):
     result = read_result(run)
     assert result.algorithm == "one-shot" and list(result.contents) == ["probabilities"]
     assert [entry["kind"] for entry in run.records("ledger")].count("bias") == len(result.clients)
+    places = [(p["client"], p["host"], p["device"]) for p in run.records("placement")]
+    assert sorted(places) == [(name, platform.node(), "cpu") for name in result.clients]
+    report = (run.root.parent / "report.html").read_text("utf-8")
+    assert all(
+        f"{weight:.3f}" in report for weight in read_teachers(result, "knot", 1).weights.mean(0)
+    )
+    assert platform.node() in printed and "closed form" in printed
     # Optimal transport outvotes the biased rater, who pulls the mean of the same teachers upward.
     assert result.methods["knot"]["accuracy"] > result.methods["mean"]["accuracy"] + 0.02
 

@@ -18,10 +18,12 @@ class Activity:
             sent by a deployed client.
         ran_out_of_memory: Whether a model has failed to allocate memory. A client turns that error
             into a reply, so its worker could not tell otherwise.
+        devices: The devices on which models have computed since a worker last cleared this.
     """
 
     def __init__(self) -> None:
         self.ran_out_of_memory = False
+        self.devices: set[str] = set()
         self.reset()
 
     def reset(self) -> None:

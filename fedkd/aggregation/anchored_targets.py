@@ -79,13 +79,23 @@ def aggregate_steps(
         array([[ 0.1, -0.1]])
     """
     center = np.broadcast_to(anchor[:, None] + PROB_FLOOR, steps.shape).astype(np.float64)
-    stretch = (-steps / center).max(axis=(1, 2), initial=1)[:, None]
-    moved = aggregate((center + steps / stretch[..., None]).clip(min=0))
+    probs, stretch = steps_as_probs(anchor, steps)
+    moved = aggregate(probs)
     # A rule may blur or sharpen even unanimous teachers, which the stretch would amplify.
     step = stretch * (moved.astype(np.float64) - aggregate(center))
     longest = np.abs(steps).sum(axis=2).max(axis=1, keepdims=True)
     length = np.abs(step).sum(axis=1, keepdims=True)
     return np.asarray(step * np.minimum(1, longest / length.clip(_TINY)))
+
+
+def steps_as_probs(anchor: FloatArray, steps: FloatArray) -> tuple[Float64Array, Float64Array]:
+    """Return the probabilities that :func:`aggregate_steps` combines, shaped like ``steps``.
+
+    The second result is the divisor of each query's steps, shape (num_samples, 1).
+    """
+    center = (anchor[:, None] + PROB_FLOOR).astype(np.float64)
+    stretch = (-steps / center).max(axis=(1, 2), initial=1)[:, None]
+    return (center + steps / stretch[..., None]).clip(min=0), stretch
 
 
 def clipping_norm(norms: Iterable[float]) -> float:
@@ -143,15 +153,20 @@ class GainLimit:
             self._share[change > self._largest] = share
             np.maximum(self._largest, change, out=self._largest)
 
+    @property
+    def max_gains(self) -> Float64Array:
+        """The most by which the recorded changes may raise each of the anchor's probabilities."""
+        rate = np.maximum(MIN_GAIN_PER_SHARE, -np.log(self._anchor.mean(axis=0).clip(_TINY)))
+        others = self._sum - self._largest
+        limit = rate * self._share * self._anchor + others + others.clip(min=0)
+        return np.asarray(limit.clip(min=0))
+
     def apply(self, combined: Float64Array) -> Float64Array:
         """Limit the combination of the recorded changes, shape (num_queries, num_classes).
 
         Where a query's gains are cut, its losses shrink to match, so that its row still sums to 0.
         """
-        rate = np.maximum(MIN_GAIN_PER_SHARE, -np.log(self._anchor.mean(axis=0).clip(_TINY)))
-        others = self._sum - self._largest
-        limit = rate * self._share * self._anchor + others + others.clip(min=0)
-        gains = np.minimum(combined, limit).clip(min=0)
+        gains = np.minimum(combined, self.max_gains).clip(min=0)
         losses = np.maximum(-combined, 0)
         gained = gains.sum(axis=1, keepdims=True)
         lost = losses.sum(axis=1, keepdims=True)

@@ -9,14 +9,15 @@ barycenter does. :class:`AggregationRule` then applies that choice to the change
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial, reduce
 from typing import NamedTuple
 
 import numpy as np
 
 from fedkd._utils.arrays import Float64Array, FloatArray, softmax
-from fedkd.aggregation.anchored_targets import aggregate_steps
+from fedkd.aggregation.anchored_targets import aggregate_steps, steps_as_probs
+from fedkd.aggregation.chunks import iter_chunks
 from fedkd.aggregation.ensemble import PROB_FLOOR, ArrayEnsemble, Ensemble
 from fedkd.aggregation.weights import CONSTANT_SCHEMES
 from fedkd.calibration.validation import ValidationSums
@@ -46,6 +47,46 @@ class Change(NamedTuple):
     def norm(self) -> float:
         """The root mean square of the queries' L2 norms, divided by the client's share."""
         return float(np.linalg.norm(self.probs) / (self.share * len(self.probs) ** 0.5))
+
+
+@dataclass
+class RoundUpdate:
+    """A record of how one round's changes became targets, which the round fills in as it goes.
+
+    With the stored replies, it is enough to compute those targets again. It has no probabilities,
+    since a run keeps the records of all rounds in memory.
+
+    Attributes:
+        rows: The queries of the round.
+        temperature: The temperature of the anchor and of the changes.
+        is_bounded: Whether each change was bounded in proportion to its share.
+        pulls: For each client that is represented by its independent teacher, the factor of that
+            teacher's difference from the anchor, shape (num_queries,).
+        step: The name of the step in which anchored teachers predicted.
+        clients: The clients that took this step.
+        server_share: The share of the server's own anchored teacher, or 0 without one.
+        clips: Whether changes with too large a norm were clipped.
+        min_gain_share: The least share in the gain limit, or 0 if that limit did not apply.
+        shares: The share of each change, by ``Change.client``.
+        weights: The weight of each change's step, shape (num_queries, len(shares)). If all queries
+            have the same weights, there is only one row.
+        step_size: The factor of the combined change.
+        momentum: The factor of the student's last change.
+    """
+
+    rows: range
+    temperature: float
+    is_bounded: bool
+    pulls: Mapping[str, FloatArray]
+    step: str = ""
+    clients: tuple[str, ...] = ()
+    server_share: float = 0.0
+    clips: bool = False
+    min_gain_share: float = 0.0
+    shares: dict[str, float] = field(default_factory=dict)
+    weights: FloatArray = field(default_factory=lambda: np.empty((1, 0)))
+    step_size: float = 0.0
+    momentum: float = 0.0
 
 
 @dataclass(frozen=True)
@@ -110,6 +151,24 @@ class AggregationRule:
         aggregate = partial(self._ensemble, tuple(change.client for change in listed))
         return sum(change.share for change in listed) * aggregate_steps(anchor, steps, aggregate)
 
+    def recorded(
+        self, anchor: Float64Array, changes: Iterable[Change], record: RoundUpdate
+    ) -> Iterator[Change]:
+        """Yield the changes, and note in ``record`` the weights that :meth:`combine` gives them."""
+        steps = []
+        for change in changes:
+            record.shares[change.client] = change.share
+            if self.method.weights not in CONSTANT_SCHEMES:
+                steps.append(change.probs / change.share)
+            yield change
+        if steps:
+            probs, _ = steps_as_probs(anchor, np.stack(steps, axis=1))
+            chunks = iter_chunks(self._teachers(tuple(record.shares), probs), self.method.weights)
+            record.weights = np.hstack([weights for _, weights in chunks]).T
+            return
+        sizes = [s if self._is_sum else self.weight([name]) for name, s in record.shares.items()]
+        record.weights = np.array([sizes]) / sum(sizes)
+
     def total(self, validation: Validation) -> ValidationSums:
         """Combine the clients' validation losses, by their sum or their weighted median.
 
@@ -128,8 +187,11 @@ class AggregationRule:
         return is_mean and self.method.weights in CONSTANT_SCHEMES
 
     def _ensemble(self, clients: tuple[str, ...], probs: Float64Array) -> FloatArray:
+        return self.method.combine_anchored(self._teachers(clients, probs), self.space)
+
+    def _teachers(self, clients: tuple[str, ...], probs: Float64Array) -> ArrayEnsemble:
         num_samples, _, num_classes = probs.shape
-        teachers = ArrayEnsemble(
+        return ArrayEnsemble(
             num_samples,
             num_classes,
             np.array([self.sizes[name] for name in clients], np.float64),
@@ -139,7 +201,6 @@ class AggregationRule:
             probs=probs,
             names=clients,
         )
-        return self.method.combine_anchored(teachers, self.space)
 
     def _biases(self, clients: tuple[str, ...]) -> Float64Array | None:
         """Return the first teachers' biases at the anchor's temperature, or uniform for none."""

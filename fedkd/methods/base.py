@@ -243,6 +243,24 @@ class Method(BaseConfig):
         """
         return ()
 
+    def describe_solver(
+        self,
+        space: LabelSpace,
+        *,
+        uses_loss: bool,
+        has_independent_teachers: bool,
+        has_anchored_teachers: bool,
+    ) -> str:
+        """Name the optimal transport solvers that a run uses, or return "" if it needs none.
+
+        Args:
+            space: The classes and their ground cost.
+            uses_loss: Whether the student minimizes :meth:`loss`, unlike a scikit-learn estimator.
+            has_independent_teachers: Whether :meth:`build_targets` combines teachers.
+            has_anchored_teachers: Whether :meth:`combine_anchored` does.
+        """
+        return ""
+
     def iter_chunks(self, predictions: Ensemble) -> Iterator[tuple[Float32Array, Float32Array]]:
         """Yield chunks of probs (samples, teachers, classes) and weights (samples, teachers).
 

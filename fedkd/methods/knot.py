@@ -15,7 +15,7 @@ This module has the method's settings, and builds its targets. The other parts a
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from tempfile import TemporaryFile
 from typing import Annotated, ClassVar, Literal, Self
@@ -25,7 +25,7 @@ import torch
 from pydantic import Field, model_validator
 from torch import Tensor
 
-from fedkd._utils.arrays import Float32Array
+from fedkd._utils.arrays import Float32Array, Float64Array, FloatArray
 from fedkd._utils.disk import (
     reserve_space,
 )
@@ -219,13 +219,7 @@ class KNOT(Method, TunableMixin):
         """Build optimal transport targets: the teachers' predictions or their barycenters."""
         if self.objective == "barycenter":
             return self._barycenters(predictions, space)
-        transport = build_transport(
-            space.cost,
-            solver=self.solver,
-            epsilon=self.relative_reg,
-            iterations=self.max_iter,
-            tolerance=SINKHORN_TOLERANCE,
-        )
+        transport = self._transport(space)
         probs = mixture(predictions, self.weights, normalize=self.normalize_weights)
         if self.objective == "mixture":
             prepared = transport.prepare(torch.from_numpy(probs)[:, None])
@@ -268,8 +262,8 @@ class KNOT(Method, TunableMixin):
         into an average, which outvotes no one. Independent teachers keep the regularized
         barycenter, which is better calibrated.
         """
-        exact = closed_form_barycenter(torch.as_tensor(space.cost))
-        if self.objective == "mixture" or self.solver != "auto" or exact is None:
+        exact = self._closed_form(space)
+        if self.objective == "mixture" or exact is None:
             return super().combine_anchored(predictions, space)
         chunks = iter_chunks(predictions, self.weights)
         return concat_chunks(exact(p.swapaxes(0, 1), weights.T) for p, weights in chunks).numpy()
@@ -292,6 +286,45 @@ class KNOT(Method, TunableMixin):
         soft_probs = take_rows(targets.soft_probs, indices)
         batch = KnotBatch(targets.transport, prepared, weights, rows, soft_probs)
         return batch.loss(logits, targets.ce_weight, self.temperature or 1.0)
+
+    def describe_solver(
+        self,
+        space: LabelSpace,
+        *,
+        uses_loss: bool,
+        has_independent_teachers: bool,
+        has_anchored_teachers: bool,
+    ) -> str:
+        """Name the solver of the loss, and those of any barycenters."""
+        solvers = []
+        if uses_loss and self.objective != "barycenter":
+            solvers.append(f"{self._transport(space).name} for the loss")
+        general = "POT’s linear program" if self.solver == "pot" else "fedkd’s Sinkhorn"
+        needs_barycenters = self.objective == "barycenter" or (
+            self.objective == "sum" and uses_loss
+        )
+        if has_independent_teachers and needs_barycenters:
+            solvers.append(f"{general} for barycenters")
+        if has_anchored_teachers and self.objective != "mixture":
+            name = "fedkd’s closed form" if self._closed_form(space) else general
+            solvers.append(f"{name} for barycenters of anchored updates")
+        return ", ".join(solvers)
+
+    def _transport(self, space: LabelSpace) -> Transport:
+        return build_transport(
+            space.cost,
+            solver=self.solver,
+            epsilon=self.relative_reg,
+            iterations=self.max_iter,
+            tolerance=SINKHORN_TOLERANCE,
+        )
+
+    def _closed_form(
+        self, space: LabelSpace
+    ) -> Callable[[FloatArray, FloatArray], Float64Array] | None:
+        """Return the function for exact barycenters, if the cost has one and `solver` allows it."""
+        is_allowed = self.solver == "auto"
+        return closed_form_barycenter(torch.as_tensor(space.cost)) if is_allowed else None
 
     def _prepare_teachers(
         self, predictions: Ensemble, transport: Transport

@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Literal
 
 from fedkd._utils.arrays import Float32Array, Float64Array
+from fedkd.methods.anchored_rule import RoundUpdate
 
 TeacherKind = Literal["none", "independent", "anchored"]
 
@@ -79,6 +80,7 @@ class RoundsResult:
             shape (num_classes, dim), and its "bias". A student of that form starts from them.
         student: The final student, if it needs no more training. Only its temperature and
             intercepts are then fitted to the soft labels, unless the method has other outputs.
+        updates: How anchored rounds weighted their teachers, by the index in ``history``.
     """
 
     history: tuple[Round, ...]
@@ -86,3 +88,4 @@ class RoundsResult:
     soft_labels: Float32Array
     head: Mapping[str, Float64Array] | None = None
     student: RoundStudent | None = None
+    updates: Mapping[int, RoundUpdate] = field(default_factory=dict)

@@ -120,7 +120,7 @@ class LocalServerSite:
         """Train the teacher of a round, with the arguments of ``ServerSite.teach``."""
         seed = derive_seed(self.trainer.seed, SERVER, index, "anchored teacher")
         options = {"share": share, "temperature": temperature, "seed": seed}
-        return self._once(f"server teacher {index}", _teach, student, index, rows, options)
+        return self._once(teacher_key(index), _teach, student, index, rows, options)
 
     def _once(
         self, key: str, function: Callable[..., Float64Array], student: RoundStudent, *more: Any
@@ -139,6 +139,11 @@ class LocalServerSite:
             return {"outputs": outputs.astype(np.float32)}
 
         return np.asarray(self.federation.once(key, compute)["outputs"], np.float64)
+
+
+def teacher_key(index: int) -> str:
+    """Return the key under which the journal has the server's anchored teacher of a round."""
+    return f"server teacher {index}"
 
 
 def _predict(data: LocalData, trainer: StudentTrainer) -> Float64Array:

@@ -22,6 +22,8 @@ CLOSED_FORM_TOLERANCE = 1e-6  # for detecting costs with a closed form, relative
 class ClosedFormTransport(Transport):
     """Exact transport cost ‖aM − bM‖₁, with the ``matrix`` M from :func:`l1_embedding`."""
 
+    name = "fedkd’s closed form"
+
     matrix: Tensor
 
     @property
@@ -85,6 +87,8 @@ class ConvergenceStats:
 @dataclass(frozen=True)
 class EntropicTransport(Transport):
     """Entropic optimal transport computed by Sinkhorn, with convergence counts in ``stats``."""
+
+    name = "fedkd’s Sinkhorn"
 
     gibbs: GibbsKernel
     iterations: int

@@ -19,7 +19,7 @@ from pathlib import Path
 
 import numpy as np
 
-from fedkd._utils.arrays import Float64Array, FloatArray, GenericArray
+from fedkd._utils.arrays import Float64Array, GenericArray
 from fedkd._utils.files import read_arrays, write_arrays
 from fedkd._utils.spool import LazySequence
 from fedkd.errors import ReleaseError
@@ -27,7 +27,7 @@ from fedkd.federation.algorithm import Part, Total
 from fedkd.federation.privacy.secure_aggregation.fixed_point import fixed_point_scale
 from fedkd.federation.privacy.secure_aggregation.masking import AGGREGATE_NAME
 from fedkd.federation.privacy.secure_aggregation.terms import session_name
-from fedkd.federation.protocol.encoding import probability_dtype, round_trip
+from fedkd.federation.protocol.encoding import as_received
 from fedkd.federation.protocol.fields import Fields
 from fedkd.federation.releases.statistic import Query
 from fedkd.federation.releases.steps import (
@@ -164,7 +164,10 @@ class AdditiveStep:
                 mean[~predictions.mask[position]] = 0
             return Part(group, {"probs": len(group) * mean})
 
-        encode = partial(_as_received, self.context)
+        release = self.context.plan.release
+        encode = partial(
+            as_received, encoding=release.encoding, top_k=release.top_k, is_masked=self.is_secure
+        )
         return Total(clients, LazySequence(read, range(len(groups))), encode=encode)
 
     def _read_sums(
@@ -227,11 +230,3 @@ class AdditiveStep:
         return PredictionStore(
             folder, public, context.label_id, step.release.width or self.num_classes
         )
-
-
-def _as_received(context: RunContext, probs: Float64Array) -> FloatArray:
-    """Round probabilities of shape (num_samples, num_classes) as a client does to send them."""
-    release = context.plan.release
-    if context.plan.privacy.secure_aggregation:  # Masked values are not quantized.
-        return probs.astype(probability_dtype(release.encoding))
-    return round_trip(probs, release.encoding, release.top_k)

@@ -10,6 +10,7 @@ import numpy as np
 
 from fedkd.aggregation.anchored_targets import MIN_CLIENTS_TO_CLIP
 from fedkd.algorithms.anchored import TEACHING
+from fedkd.app.check.student_targets import describe_students
 from fedkd.app.engines.placement import plan_placement
 from fedkd.app.prepare.classifier_data import ClassificationData, prepare
 from fedkd.app.prepare.forecast.client_policies import (
@@ -47,7 +48,6 @@ from fedkd.federation.privacy.description import (
     describe_statistics,
     disclaimers,
 )
-from fedkd.federation.privacy.secure_aggregation.weighting import SecureAggregationPlan
 from fedkd.federation.releases import EVALUATION
 from fedkd.federation.releases.steps import Predictions
 from fedkd.federation.schedule import Schedule
@@ -98,7 +98,6 @@ def dry_run(scenario: Scenario) -> DryRun:
         FedkdError: For any problem that can be detected before training.
     """
     methods = parse_methods(scenario.method)
-    secagg = scenario.plan.secure_sum
     prepared, warnings = preflight(scenario, scenario.seeds)
     federation = prepared.federation
     resolved = prepared.policies
@@ -198,10 +197,7 @@ def dry_run(scenario: Scenario) -> DryRun:
             ),
             *_describe_adversaries(scenario, [client.name for client in federation.clients]),
         ),
-        students=tuple(
-            (m.key, _describe_targets(m, secagg) if has_teachers else forecast.source(stand_in))
-            for m in methods
-        ),
+        students=tuple(describe_students(scenario, prepared, forecast, stand_in, len(weighted))),
         warnings=warnings,
     )
 
@@ -440,14 +436,3 @@ def _describe_adversaries(scenario: Scenario, names: Sequence[str]) -> Iterator[
         samples = "samples" if attack.trigger is None else f"texts with {attack.trigger!r}"
         share = f"{100 * attack.fraction:g}%"
         yield "adversary", f"{clients}: {attack.kind}, on {share} of the {samples}"
-
-
-def _describe_targets(method: Method, secagg: SecureAggregationPlan | None) -> str:
-    if secagg is not None:
-        scheme = secagg.weighting.weights
-        return f"secure aggregate of all teachers' probabilities, {scheme} weighting"
-    follow_ups = dict.fromkeys(kind for kind, _ in method.requirements.follow_ups)
-    kinds = " and ".join(["probabilities", *follow_ups])
-    extra = ", bias vectors" if method.weights == "bias" else ""
-    extra += "".join(f", the total of {name}" for name in method.requirements.statistics)
-    return f"{kinds} of every teacher{extra}, {method.weights} weighting"

@@ -201,6 +201,7 @@ def client_task_options(
         "model": model,
         "uses_gpu": bool(roles),
         "key": key,
+        "client": (names[index], folder.placement) if roles else None,
         **files,
     }
 

@@ -32,7 +32,7 @@ import ray
 from ray import exceptions
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
-from fedkd._utils.files import PAUSE
+from fedkd._utils.files import PAUSE, append_jsonl
 from fedkd._utils.heartbeat import INTERVAL_SECONDS
 from fedkd._utils.host_process import own_process
 from fedkd._utils.progress import log_status
@@ -88,6 +88,7 @@ class RayEngine:
     key_holders: dict[Hashable, _Submitted] = field(default_factory=dict)
     max_runs: int = MAX_TOTAL_RUNS
     used_nodes: set[str] = field(default_factory=set)
+    logged_places: set[Hashable] = field(default_factory=set)
 
     def run(self, tasks: Iterable[Task[Result]]) -> Iterator[Result]:
         """Run tasks, the most expensive models first, and yield their results in order."""
@@ -260,7 +261,18 @@ class RayEngine:
         self.used_nodes.add(outcome.node)
         if isinstance(outcome.result, Exception):
             raise outcome.result
+        self._log_places(task, outcome.places)
         return pickle.loads(outcome.result)
+
+    def _log_places(self, task: Task[Any], places: Iterable[tuple[str, str]]) -> None:
+        """Note each host and device of a client once, however many rounds it computes there."""
+        if task.client is None:
+            return
+        client, log = task.client
+        for host, device in places:
+            if (log, client, host, device) not in self.logged_places:
+                self.logged_places.add((log, client, host, device))
+                append_jsonl(log, {"client": client, "host": host, "device": device})
 
     def _find_stalled(self, running: list[_Submitted]) -> Iterator[_Submitted]:
         """Show the progress of running tasks, and yield those that have exceeded their timeout."""

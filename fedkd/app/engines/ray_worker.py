@@ -75,11 +75,15 @@ class Payload(NamedTuple):
 
 
 class Outcome(NamedTuple):
-    """A task's node, its serialized result or user error, and whether its worker can go on."""
+    """A task's node, its serialized result or user error, and whether its worker can go on.
+
+    ``places`` has the (host, device) pairs on which it has computed.
+    """
 
     node: str
     result: bytes | FedkdError
     is_healthy: bool = True
+    places: tuple[tuple[str, str], ...] = ()
 
 
 class _PathPickler(cloudpickle.Pickler):
@@ -159,6 +163,8 @@ def execute(task_id: str, driver: DriverInfo, plugins: tuple[str, ...], payload:
         payload: The pickled :class:`Payload`.
     """
     tune_gc()
+    ACTIVITY.devices.clear()
+    offloaded: set[tuple[str, str]] = set()
     node = ray.get_runtime_context().get_node_id()
     try:
         _check_code(driver.code_hash)
@@ -166,7 +172,8 @@ def execute(task_id: str, driver: DriverInfo, plugins: tuple[str, ...], payload:
             load_plugins(plugins)
             task, cache, offloads = pickle.loads(payload)
             session.classes.update(task.classes)
-            OFFLOAD.set(partial(_embed_on_gpu, driver, task_id, cache) if offloads else None)
+            embed_on_gpu = partial(_embed_on_gpu, driver, task_id, cache, offloaded)
+            OFFLOAD.set(embed_on_gpu if offloads else None)
             os.environ[CACHE_VARIABLE] = cache if cache in ("", "off") else str(_load_path(cache))
             task.fetch_files()
             # As in a new process, a task without a seed must not repeat another one's numbers.
@@ -178,13 +185,23 @@ def execute(task_id: str, driver: DriverInfo, plugins: tuple[str, ...], payload:
                 with ACTIVITY.busy():
                     for path in task.writes:
                         publish(path)
-            return Outcome(node, serialize(result))
+            return Outcome(node, serialize(result), places=(*_own_places(), *sorted(offloaded)))
     except FedkdError as error:  # If raised, Ray would add a traceback to its message.
         raise_if_disk_full(error)  # Pickling drops the cause.
         return Outcome(node, error)
 
 
-def _embed_on_gpu(driver: DriverInfo, task_id: str, cache: str, embed: Embed) -> Float32Array:
+def _own_places() -> Iterator[tuple[str, str]]:
+    """Yield this host with each device that the task has used, which a reservation cannot tell."""
+    # Ray hides the other GPUs from a worker, so PyTorch would call each of them "cuda:0".
+    cuda = "cuda:" + "+".join(map(str, ray.get_gpu_ids())) if ray.get_gpu_ids() else "cuda"
+    for device in sorted(ACTIVITY.devices or {"cpu"}):
+        yield platform.node(), device.replace("cuda", cuda, 1)
+
+
+def _embed_on_gpu(
+    driver: DriverInfo, task_id: str, cache: str, places: set[tuple[str, str]], embed: Embed
+) -> Float32Array:
     """Have the driver run ``embed`` as a GPU task; see :mod:`~fedkd.app.engines.ray_embedding`."""
     from fedkd.models.hardware import num_threads  # noqa: PLC0415  # imports PyTorch
 
@@ -197,6 +214,7 @@ def _embed_on_gpu(driver: DriverInfo, task_id: str, cache: str, embed: Embed) ->
         raise outcome.result
     vectors, devices = pickle.loads(outcome.result)
     USED_DEVICES.get(set()).update(devices)
+    places.update(outcome.places)
     return np.asarray(vectors)
 
 

@@ -30,6 +30,7 @@ from fedkd.app.report.sections.risk import risk_section
 from fedkd.app.report.sections.rounds import rounds_section
 from fedkd.app.report.sections.scores import measured_metrics, scores_section
 from fedkd.app.report.sections.site_gains import sites_section
+from fedkd.app.report.sections.teachers import teachers_section
 from fedkd.app.report.summary import (
     METRIC_SPECS,
     REGRESSION_SPECS,
@@ -86,6 +87,7 @@ def render_report(results: Sequence[SeedResult], summary: Summary) -> str:
         scores=scores_section(summary),
         geometry=draw_labels(labels),
         seconds=draw_stage_times(results),
+        teachers=teachers_section(results, summary),
     )
     if results[0].num_held_out:
         rows = [(name, kind, size, sent) for name, kind, size, _, sent, *_ in _client_rows(results)]

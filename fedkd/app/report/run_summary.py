@@ -12,6 +12,7 @@ from collections.abc import Iterator, Sequence
 from fedkd.app.report.algorithm_table import build_table, format_comparison
 from fedkd.app.report.federated_scores import federated_headline
 from fedkd.app.report.leakage import describe_caveats, describe_guarantee, describe_sent
+from fedkd.app.report.sections.teachers import describe_rows
 from fedkd.app.report.sites_text import (
     describe_folds,
     describe_miscalibration,
@@ -35,6 +36,7 @@ from fedkd.app.report.summary_text import (
 )
 from fedkd.app.report.terminal.table import format_field, format_table
 from fedkd.app.report.topics.topic_summary import format_topics
+from fedkd.data.samples import format_truncated
 from fedkd.federation.privacy.description import SEEDED_NOISE
 from fedkd.results.formatting import (
     format_epsilon,
@@ -44,11 +46,13 @@ from fedkd.results.formatting import (
 from fedkd.results.seed_result import (
     MAJORITY_BASELINE,
     SeedResult,
+    client_places,
     kept_round,
 )
 from fedkd.results.seed_warnings import describe_shortfall
 
 ECE_WARNING_THRESHOLD = 0.1
+MAX_PLACES = 4  # pairs of a host and a device
 _ACCURACY_COLUMNS = {"accuracy": "all test data", OWN_ACCURACY: "a client’s own"}
 
 
@@ -72,6 +76,8 @@ def format_summary(
         ("Verdict", verdict),
         ("Scores", " ".join(_describe_scores(results, summary))),
         ("Rounds", " or ".join(dict.fromkeys(_describe_rounds(results)))),
+        *_describe_students(results, summary),
+        ("Ray", _describe_placement(results)),
         *(("Sent", text) for text in describe_sent(results)),
         ("Privacy", " ".join(_describe_privacy(results, summary))),
         *(("Warning", text) for text in others),
@@ -175,6 +181,31 @@ def _describe_rounds(results: Sequence[SeedResult]) -> Iterator[str]:
             yield f"{result.num_rounds} (kept round {kept})"
         elif result.num_rounds > 1:
             yield str(result.num_rounds)
+
+
+def _describe_students(
+    results: Sequence[SeedResult], summary: Summary
+) -> Iterator[tuple[str, str]]:
+    """Say what has shaped the students that are shown by name, since a name tells only a part."""
+    named = {row.name for row in summary.students if not row.is_only_student}
+    rows = {name: texts for name, texts in describe_rows(results).items() if name in named}
+    for column, title in enumerate(("Targets", "Solver")):
+        names_by_text: dict[str, list[str]] = {}
+        for name, texts in rows.items():
+            names_by_text.setdefault(texts[column], []).append(name)
+        names_by_text.pop("", None)
+        for text, names in names_by_text.items():
+            yield title, f"{', '.join(names)}: {text}"
+
+
+def _describe_placement(results: Sequence[SeedResult]) -> str:
+    """Say where Ray ran the clients, or return "" for another backend."""
+    places = [
+        f"{format_truncated(clients)} on {host}, {device}"
+        for (host, device), clients in client_places(results).items()
+    ]
+    more = [f"and {len(places) - MAX_PLACES} more"] if len(places) > MAX_PLACES else []
+    return "; ".join(places[:MAX_PLACES] + more)
 
 
 def _describe_privacy(results: Sequence[SeedResult], summary: Summary) -> Iterator[str]:

@@ -159,6 +159,15 @@ def round_trip(probs: FloatArray, encoding: Encoding, top_k: int) -> Float32Arra
     return decode(to_storage_format(arrays), probs.shape[1])
 
 
+def as_received(
+    probs: FloatArray, encoding: Encoding, top_k: int, *, is_masked: bool
+) -> FloatArray:
+    """Like :func:`round_trip`, but also for masked probabilities, which are not quantized."""
+    if is_masked:
+        return probs.astype(probability_dtype(encoding))
+    return round_trip(probs, encoding, top_k)
+
+
 def prediction_mask(stored: AnyArray) -> BoolArray:
     """Return a boolean mask of the samples that have a prediction, for any encoding.
 

@@ -1,0 +1,89 @@
+"""Report section on what shaped each student: teacher weights, corrections and solver."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from statistics import fmean
+
+from fedkd.app.report.parts import render_template
+from fedkd.app.report.summary import Summary
+from fedkd.results.formatting import DASH, format_number
+from fedkd.results.round_teachers import describe_targets
+from fedkd.results.seed_result import SeedResult
+
+MAX_ROUNDS = 8  # of one row in the table of weights. Of more, it shows the first and the last.
+
+
+def teachers_section(results: Sequence[SeedResult], summary: Summary) -> str:
+    """Render the section, or "" if no row has a student."""
+    descriptions = describe_rows(results)
+    if not descriptions:
+        return ""
+    columns = {
+        (name, number): weights
+        for name in descriptions
+        for number, weights in _mean_weights(results, name).items()
+    }
+    has_rounds = any(number > 1 for _, number in columns)
+    header = [
+        ", ".join([name] * (len(descriptions) > 1) + [f"round {number}"] * has_rounds) or "Weight"
+        for name, number in columns
+    ]
+    teachers = dict.fromkeys(teacher for weights in columns.values() for teacher in weights)
+    return render_template(
+        "sections/teachers.html",
+        rows=[
+            (summary.display_name(name), targets, solver or DASH)
+            for name, (targets, solver) in descriptions.items()
+        ],
+        header=["Teacher", *header],
+        weights=[(t, *(weights.get(t, DASH) for weights in columns.values())) for t in teachers],
+        is_masked=any("secure sum" in targets for targets, _ in descriptions.values()),
+        is_anchored=any(r.experiment(n).has_anchored_rounds for r in results for n in descriptions),
+    )
+
+
+def describe_rows(results: Sequence[SeedResult]) -> dict[str, tuple[str, str]]:
+    """Return each student's weighting and corrections, and its transport solver or "", by name."""
+    rows = {}
+    for name in results[0].row_names:
+        records = (result.experiment(name).teachers.get(name, {}) for result in results)
+        solver = _alternatives(record.get("solver", "") for record in records)
+        if targets := _alternatives(describe_targets(result, name) for result in results):
+            rows[name] = targets, solver
+    return rows
+
+
+def _alternatives(texts: Iterable[str]) -> str:
+    """Join the descriptions of all seeds, which differ if only some needed a correction."""
+    return ". In other seeds: ".join(dict.fromkeys(filter(None, texts)))
+
+
+def _mean_weights(results: Sequence[SeedResult], name: str) -> dict[int, dict[str, str]]:
+    """Format each teacher's weight and any clipping by round, as means over the seeds."""
+    values: dict[int, dict[str, list[tuple[float, float]]]] = defaultdict(lambda: defaultdict(list))
+    for result in results:
+        for number, teacher, weight, factor in _weights(result.experiment(name), name):
+            values[number][teacher].append((weight, factor))
+    numbers = sorted(values)
+    if len(numbers) > MAX_ROUNDS:
+        numbers = numbers[: MAX_ROUNDS - 1] + numbers[-1:]
+    return {n: {t: _format_weight(seeds) for t, seeds in values[n].items()} for n in numbers}
+
+
+def _weights(run: SeedResult, name: str) -> Iterator[tuple[int, str, float, float]]:
+    """Yield the round, name, mean weight and clipping factor of each of a row's teachers."""
+    clipped: dict[int, Mapping[str, float]] = {
+        number: record.get("clipped", {})
+        for number, record in enumerate(run.rounds, run.first_round)
+    }
+    for record in run.teachers.get(name, {}).get("rounds", ()):
+        factors = clipped.get(record["round"], {})
+        for teacher, weight in record["weights"].items():
+            yield record["round"], teacher, weight, factors.get(teacher, 1.0)
+
+
+def _format_weight(seeds: Sequence[tuple[float, float]]) -> str:
+    weight, factor = map(fmean, zip(*seeds, strict=True))
+    return format_number(weight) + (f" (× {factor:.2f})" if round(factor, 2) < 1 else "")

@@ -1,0 +1,72 @@
+"""Name each weighting and correction that shapes a student's targets.
+
+A row's name, such as ``cross-entropy/uniform``, has only the method's own settings. By default, the
+server also weights and corrects the teachers in other ways, which can matter more than the loss.
+``fedkd check`` calls these functions with what it expects, and a run with what it has applied.
+"""
+
+from __future__ import annotations
+
+from fedkd.aggregation.config import RobustRule
+from fedkd.aggregation.weights import WeightingScheme
+
+_ROBUST_RULES = {"none": "", "median": "weighted median", "agreement": "outliers excluded"}
+
+
+def describe_independent(
+    weights: WeightingScheme,
+    robust: RobustRule,
+    *,
+    is_normalized: bool = True,
+    is_masked: bool = False,
+    has_open_set_weights: bool = False,
+    corrects_priors: bool = False,
+    has_server_teacher: bool = False,
+) -> str:
+    """Say how the predictions of independent teachers are combined.
+
+    >>> describe_independent("uniform", "none", corrects_priors=True)
+    'uniform weighting, prior correction'
+    """
+    weighting = f"{weights} weighting" if is_normalized else f"unnormalized {weights} weighting"
+    if has_open_set_weights:
+        weighting += " × open-set weights, scaling to class frequencies"
+    return _join(
+        weighting,
+        "prior correction" if corrects_priors else "",
+        _ROBUST_RULES[robust],
+        "the server’s teacher added" if has_server_teacher else "",
+        "secure sum" if is_masked else "",
+    )
+
+
+def describe_anchored(
+    weights: WeightingScheme,
+    robust: RobustRule,
+    *,
+    is_masked: bool = False,
+    is_bounded: bool = False,
+    clips: bool = False,
+    limits_gains: bool = False,
+    has_pulls: bool = False,
+    has_server_teacher: bool = False,
+) -> str:
+    """Say how the teachers' updates are combined in an anchored round.
+
+    >>> describe_anchored("size", "none", clips=True, limits_gains=True)
+    'anchored updates with size weighting, clipping, gain limit'
+    """
+    return _join(
+        f"anchored updates with {weights} weighting",
+        "pulls toward independent teachers" if has_pulls else "",
+        "bounded influence" if is_bounded else "",
+        "clipping" if clips else "",
+        "gain limit" if limits_gains else "",
+        _ROBUST_RULES[robust],
+        "the server’s teacher added" if has_server_teacher else "",
+        "secure sum" if is_masked else "",
+    )
+
+
+def _join(*parts: str) -> str:
+    return ", ".join(filter(None, parts))
