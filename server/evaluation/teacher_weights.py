@@ -17,6 +17,7 @@ import numpy as np
 from fedkd._utils.files import write_arrays
 from fedkd.aggregation.chunks import chunk_slices, compute_weights, read_teachers
 from fedkd.aggregation.config import RobustRule
+from fedkd.aggregation.weights import WeightingScheme
 from fedkd.data.server_config import SERVER
 from fedkd.federation.privacy.secure_aggregation.masking import AGGREGATE_NAME
 from fedkd.federation.protocol.prediction_reader import TeacherPredictions
@@ -111,16 +112,14 @@ def _independent(
 
 def _describe_independent(context: RunContext, view: TeacherPredictions, method: Method) -> str:
     plan = context.plan
-    scheme = method.weights
     has_open_set_weights = view.class_scales is not None
     strength = view.prior_strength
     if plan.secure_sum is not None:  # The clients have weighted and corrected their predictions.
-        scheme = plan.secure_sum.weighting.weights
         strength += plan.secure_sum.weighting.prior_strength
         is_allowed = plan.privacy.any_client_allows("instance_weights")
         has_open_set_weights = plan.instance_weights and is_allowed
     return describe_independent(
-        scheme,
+        _scheme(context, method),
         _robust_rule(view),
         is_normalized=method.normalize_weights,
         is_masked=AGGREGATE_NAME in view.clients and plan.privacy.secure_aggregation,
@@ -166,7 +165,7 @@ def _anchored(
     if update.server_share:
         arrays["server_reply"] = _relative(context, folder.once(teacher_key(index)))
     rule = describe_anchored(
-        method.weights,
+        _scheme(context, method),
         _robust_rule(view),
         is_masked=is_masked,
         is_bounded=update.is_bounded,
@@ -201,6 +200,12 @@ def _stored_teachers(context: RunContext, view: TeacherPredictions) -> dict[str,
         "independent_names": view.clients,
         "class_factors": np.ones((1, view.num_classes)) if factors is None else factors,
     }
+
+
+def _scheme(context: RunContext, method: Method) -> WeightingScheme:
+    """Return a method's weighting. In a secure sum, the clients apply it, and not the server."""
+    secure_sum = context.plan.secure_sum
+    return method.weights if secure_sum is None else secure_sum.weighting.weights
 
 
 def _robust_rule(view: TeacherPredictions) -> RobustRule:
