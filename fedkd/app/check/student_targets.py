@@ -54,7 +54,7 @@ def describe_students(
             has_independent_teachers=is_weighted or not (forecast.schedule or plan.has_teachers),
             has_anchored_teachers=is_anchored,
         )
-        yield method.key, "; ".join([*parts, solver] if solver else parts)
+        yield method.key, "; ".join([*parts, f"transport solver: {solver}"] if solver else parts)
 
 
 def _source(scenario: Scenario, method: Method) -> str:

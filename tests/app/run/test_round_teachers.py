@@ -67,7 +67,7 @@ def assert_check_agrees(values: dict, result: fedkd.RunResults) -> None:
         applied = set(re.split("; then |[;,] ", "; ".join(result.aggregation.loc[name])))
         applied -= {"", "the round and blend that validation selected"}
         applied -= {"pulls toward independent teachers"}
-        expected = set(re.split("[;,] ", text.split("; ", 1)[1]))
+        expected = set(re.split("; transport solver: |[;,] ", text.split("; ", 1)[1]))
         assert applied <= expected and expected - applied <= {"prior correction"}
 
 
