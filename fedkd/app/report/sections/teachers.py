@@ -30,7 +30,10 @@ def teachers_section(results: Sequence[SeedResult], summary: Summary) -> str:
         ", ".join([name] * (len(descriptions) > 1) + [f"round {number}"] * has_rounds) or "Weight"
         for name, number in columns
     ]
-    teachers = dict.fromkeys(teacher for weights in columns.values() for teacher in weights)
+    weighted = dict.fromkeys(teacher for weights in columns.values() for teacher in weights)
+    teachers = dict.fromkeys(
+        [*(name for name in results[0].clients if name in weighted), *weighted]
+    )
     return render_template(
         "sections/teachers.html",
         rows=[
