@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Literal
@@ -81,6 +81,7 @@ class RoundsResult:
         student: The final student, if it needs no more training. Only its temperature and
             intercepts are then fitted to the soft labels, unless the method has other outputs.
         updates: How anchored rounds weighted their teachers, by the index in ``history``.
+        unheard: The clients that have an independent teacher, but do not validate.
     """
 
     history: tuple[Round, ...]
@@ -89,3 +90,4 @@ class RoundsResult:
     head: Mapping[str, Float64Array] | None = None
     student: RoundStudent | None = None
     updates: Mapping[int, RoundUpdate] = field(default_factory=dict)
+    unheard: Collection[str] = ()

@@ -151,7 +151,8 @@ def describe_targets(result: SeedResult, name: str) -> str:
     calibration = run.calibration.get(name, {})
     sources = {calibration.get(key, "none") for key in ("prior_source", "temperature_source")}
     last = "no calibration" if sources == {"none"} else "calibration"
-    return "; ".join([*rules, *record["further_steps"], last])
+    steps = [*rules, *record["further_steps"]] or [run.stand_in]
+    return "; ".join(filter(None, [*steps, last]))
 
 
 def _missing_round(run: SeedResult, number: int, records: Mapping[int, _Stored]) -> ArgumentError:

@@ -184,10 +184,12 @@ def _further_steps(context: RunContext, outcome: RoundOutcome, method: Method) -
     rounds = outcome.rounds
     if not outcome.has_teachers and outcome.method_predictions[method.key].prior_strength:
         yield "prior correction"
-    if rounds is not None and outcome.has_teachers and not rounds.history:
+    if rounds is not None and not rounds.history:
         yield f"the soft labels of {context.plan.algorithm.name!r}"
     if rounds is not None and any(entry.scales for entry in rounds.history):
         yield "the round and blend that validation selected"
+    if rounds is not None and rounds.unheard and rounds.history[rounds.best].scales:
+        yield "mixed with the independent teachers of clients that do not validate"
     if context.folder.parent_student.is_dir():
         yield "combined with the earlier student"
 
