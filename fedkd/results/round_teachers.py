@@ -126,7 +126,7 @@ def read_teachers(result: SeedResult, name: str, number: int | None) -> RoundTea
     chosen = min(records, default=1) if number is None else number
     if chosen not in records or not _is_stored(root, records[chosen]):
         raise _missing_round(run, chosen, records)
-    stored = read_arrays(root / records[chosen]["file"])
+    stored: _Stored = read_arrays(root / records[chosen]["file"])
     names = tuple(stored["names"].tolist())
     queries = np.arange(*stored["rows"])
     weights = np.broadcast_to(stored["weights"], (len(queries), len(names))).astype(np.float64)
