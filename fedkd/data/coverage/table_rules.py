@@ -322,10 +322,14 @@ def _compare_sites(name: str, by_site: BySite) -> Iterator[Finding]:
 def _p_value(found: Finding, tables: Mapping[str, Columns]) -> float:
     """Test whether a site's numbers differ from the others' at all. Other findings get 0."""
     cells = {site: table[found.column] for site, table in tables.items()}
-    if found.problem == OTHER_SPELLING or any(own.dtype == object for own in cells.values()):
+    if any(own.dtype == object for own in cells.values()):
         return 0.0
     samples = [cells.pop(found.site), np.concatenate(list(cells.values()))]
     samples = [numbers[np.isfinite(numbers)] for numbers in samples]
+    if found.problem == OTHER_SPELLING:  # Other codes need not be larger or smaller: a G-test.
+        is_own = np.repeat([True, False], list(map(len, samples)))
+        counts = scipy.stats.contingency.crosstab(is_own, np.concatenate(samples)).count
+        return float(scipy.stats.chi2_contingency(counts, lambda_="log-likelihood").pvalue)
     if np.ptp(samples[0]):  # It is not constant, so its unit is in question.
         samples = [np.abs(numbers[numbers != 0]) for numbers in samples]
     return float(scipy.stats.mannwhitneyu(samples[0], samples[1]).pvalue)

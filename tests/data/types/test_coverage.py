@@ -110,6 +110,16 @@ def test_different_populations_raise_no_alarm(seed, num_sites):
     assert check(sites, pd.concat(sites.values())[::4]) == []
 
 
+def test_tiny_sites_have_other_codes_only_if_chance_cannot_explain_it():
+    rng = np.random.default_rng(0)
+    counts = rng.integers(17, size=(150, 60)) * (rng.random((150, 60)) < 0.4)
+    data = pd.DataFrame(counts).add_prefix("x").assign(male=np.arange(150) % 2, label=0)
+    data.loc[:9, "male"] += 1
+    sites = {f"s{index}": data[10 * index :][:10] for index in range(15)}
+    recoded = {finding for finding in found(check(sites)) if finding[0] == "different_categories"}
+    assert recoded == {("different_categories", "s0", "male")}
+
+
 def test_label_skew_and_a_much_older_site_raise_no_alarm():
     data = patients(3000)
     ill, well = data[data.label == 1], data[data.label == 0]
