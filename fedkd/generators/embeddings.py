@@ -77,7 +77,7 @@ class EmbeddingKind(GeneratorKind):
         "class sizes, per-class sums and one covariance matrix of private samples' embeddings"
     )
     noun: ClassVar[str] = "embeddings"
-    input_types: ClassVar[tuple[str, ...]] = ("text", "image")
+    input_types: ClassVar[tuple[str, ...]] = ("text", "pair", "image")
     planned_fields: ClassVar[tuple[str, ...]] = ("dim", "moment_dim")
     reads_features: ClassVar[bool] = True
     class_array: ClassVar[str] = "sums"

@@ -25,6 +25,7 @@ from fedkd.generators.perturbation import SiteShare
 from fedkd.generators.registry import find_by_statistic
 from fedkd.generators.tables.shares import divide_noise
 from fedkd.generators.texts import list_terms
+from fedkd.models.bow.pairs import link_pairs
 
 MAX_TEXT_VOCABULARY = 8000
 
@@ -55,7 +56,8 @@ class PlannedStatistic:
         share = share and replace(share, key=key)
         perturbation = None if self.noise else Perturbation(key, share, self.min_document_frequency)
         inputs = self.encode(samples.inputs)
-        return dict(self.kind.compute(inputs, labels, perturbation, samples.group))
+        groups = link_pairs(samples.inputs, samples.group) if perturbation else samples.group
+        return dict(self.kind.compute(inputs, labels, perturbation, groups))
 
     def total(self, clients: Sequence[Samples], policy: PrivacyPolicy) -> dict[str, AnyArray]:
         """Return the sum that the server receives from one client, or from several with masks."""
@@ -99,7 +101,7 @@ def plan_statistic(
     facts = PublicFacts(len(config.class_names), len(trial.train), noise, schema)
     if kind.needs_vocabulary:  # The server has the client's list, and may add candidates' words.
         listed = list_terms(trial.train.inputs, trial.train.group, minimum)
-        words = dict.fromkeys([*listed, *list_terms([*known, *trial.challenge.inputs])])
+        words = dict.fromkeys([*listed, *list_terms(known.concat([trial.challenge.inputs]))])
         facts = replace(facts, vocabulary=list(words)[:MAX_TEXT_VOCABULARY])
     if not kind.reads_features:
         return PlannedStatistic(

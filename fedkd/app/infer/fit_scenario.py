@@ -178,6 +178,16 @@ def tensor_scenario(
     return InferredScenario(settings, list(sites[0].frames["train"]), None, [])
 
 
+def _are_text_pairs(tables: interview.Tables, names: Sequence[str], given: ColumnRoles) -> bool:
+    """Guess whether two unnamed columns are texts, rather than a table's numbers or categories."""
+    if given.text is not None:
+        return False
+    columns = merge_columns(list(tables.values()))
+    counts = count_values({name: columns[name] for name in names})
+    words = [count.words_per_row for count in counts.values()]
+    return min(words) > 0 and (given.input_type == "text" or max(words) > 1)
+
+
 def _choose_roles(
     tables: interview.Tables,
     columns: Sequence[str],
@@ -196,7 +206,10 @@ def _choose_roles(
         if unnamed_shape == ():
             return ColumnRoles("text", given.label, None), {}, notices
         # `predict` finds an array's columns by position, so all of them stay.
-        return ColumnRoles("", given.label, None, tuple(columns[:-1])), {}, notices
+        roles = ColumnRoles("", given.label, None, tuple(columns[:-1]))
+        if unnamed_shape == (2,) and _are_text_pairs(tables, roles.features, given):
+            roles = replace(roles, input_type="pair")
+        return roles, {}, notices
     roles, left_out, notices = interview.choose_roles(
         tables, given, can_ask=False, confirm=False, index=index
     )

@@ -45,7 +45,7 @@ class TransferChoice:
 
     def lacks_public_data(self, profile: DataProfile) -> bool:
         """Return whether there is neither public data nor a generator for these inputs."""
-        has_generator = profile.inputs.name in ("text", "table") or self.backbone
+        has_generator = profile.inputs.name in ("text", "pair", "table") or self.backbone
         return not (self.source or self.num_disclosed or has_generator)
 
     def relative_to(self, folder: Path) -> TransferChoice:

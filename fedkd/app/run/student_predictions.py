@@ -227,6 +227,7 @@ def _read_arguments(student: Path, arguments: Sequence[str], text: str | None) -
             infer_images=False,
             on_bad_rows="drop",
             counts_blank_rows=True,
+            keeps_half_pairs=True,
         )
     )
     if kind.name == "image":

@@ -22,7 +22,7 @@ from fedkd.data.samples import MAX_LISTED, format_truncated
 from fedkd.data.schema import DataSchema, apply_schema
 from fedkd.data.types import get_input_type
 from fedkd.data.types.table import TableRows
-from fedkd.data.types.text import Texts
+from fedkd.data.types.text import TextPairs, Texts
 from fedkd.errors import SEE_CHECK, DataError, Notice
 from fedkd.text import NA_MARKERS, to_number, to_text
 
@@ -80,6 +80,7 @@ def clean_tables(
             names,
             declared or (),
             target=targets.get(split),
+            keeps_half_pairs=columns.keeps_half_pairs,
         )
         is_unlabeled = not tables[split].inputs and "no label" in invalid
         if split == "test" and (
@@ -260,10 +261,15 @@ def _clean(
     declared: Sequence[str],
     *,
     target: Float64Array | None,
+    keeps_half_pairs: bool,
 ) -> tuple[Table, dict[str, list[int]]]:
     """Return the valid rows of a split, and the one-based numbers of invalid rows by reason."""
     assert raw.inputs is not None
-    errors = {**raw.inputs.invalid_samples(), **raw.row_errors}
+    invalid_samples = raw.inputs.invalid_samples()
+    if keeps_half_pairs and isinstance(raw.inputs, TextPairs):
+        pairs = raw.inputs
+        invalid_samples = {i: reason for i, reason in invalid_samples.items() if not any(pairs[i])}
+    errors = {**invalid_samples, **raw.row_errors}
     missing = "no label" if target is None else "no number as the label"
     is_unknown = labels.apply(lambda label: label not in names, bool) if labels else np.empty(0)
     for row in np.flatnonzero(is_unknown).tolist():

@@ -50,6 +50,7 @@ class ColumnNames:
         on_bad_rows: Whether invalid rows raise an error or are dropped with a warning.
         counts_blank_rows: Whether a CSV row of empty cells is an invalid row, instead of being
             skipped. The later rows then keep their numbers.
+        keeps_half_pairs: Whether a text pair with one empty text is valid, as it is for prediction.
         context: Number of previous dialogue turns to append to each text.
         dialogue: Name of the dialogue ID column, read only if ``context`` is positive.
         turn: Name of the turn number column, read only if ``context`` is positive.
@@ -76,6 +77,7 @@ class ColumnNames:
     delimiter: str | None = None
     on_bad_rows: Literal["error", "drop"] = "error"
     counts_blank_rows: bool = field(default=False, kw_only=True)
+    keeps_half_pairs: bool = field(default=False, kw_only=True)
     context: int = 0
     dialogue: str = "dialogue_id"
     turn: str = "utterance_id"

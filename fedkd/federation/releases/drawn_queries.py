@@ -21,7 +21,7 @@ from fedkd.data.types.base import Inputs
 from fedkd.data.types.embedded import Embedded
 from fedkd.data.types.storage import fingerprint, load_dataset, write_dataset
 from fedkd.data.types.table import TableRows, to_data_schema
-from fedkd.data.types.text import Texts
+from fedkd.data.types.text import TextPairs, Texts
 from fedkd.errors import PolicyError, ReleaseError, ScenarioError
 from fedkd.federation.protocol.fields import GENERATOR_FIELD, Fields
 from fedkd.federation.releases.public_features import frozen_features
@@ -32,6 +32,7 @@ from fedkd.generators import (
     Generator,
     schema_generator,
 )
+from fedkd.models.bow.pairs import split_pair
 from fedkd.models.spec import ModelSpec
 
 MAX_DISTINCT_PLACEHOLDERS = 64
@@ -107,6 +108,8 @@ class Template:
             rows, _ = self.draw(generator, min(num_samples, MAX_DISTINCT_PLACEHOLDERS), 0)
             return rows[np.arange(num_samples) % len(rows)]
         sample: Inputs = Texts(["synthetic text"])
+        if self.inputs.name == "pair":
+            sample = TextPairs([("synthetic text", "its pair")])
         if self.inputs.name == "image":
             sample = get_input_type("image").from_python(np.zeros((1, 32, 32), np.uint8), "image")
         return sample.conform(self.inputs.schema, "A placeholder")[[0] * num_samples]
@@ -140,6 +143,8 @@ class Template:
         """Give a generator's samples this template's type and schema."""
         if isinstance(samples, TableRows):
             return replace(samples, data_schema=self.schema)
+        if isinstance(samples, Texts) and self.inputs.name == "pair":
+            return TextPairs(map(split_pair, samples))
         if isinstance(samples, Inputs):
             return samples
         return Embedded(samples, self.inputs.name, self.inputs.schema)

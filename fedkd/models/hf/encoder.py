@@ -18,7 +18,8 @@ from fedkd._utils.imports import require
 from fedkd._utils.remote_files import call_on_driver
 from fedkd._utils.seeds import derive_seed
 from fedkd.config import PositiveInt, automatic
-from fedkd.data.types.text import TextPairs
+from fedkd.data.types.base import Inputs
+from fedkd.data.types.spec import InputSpec
 from fedkd.errors import ModelError
 from fedkd.models.allocation import restore_module
 from fedkd.models.base import (
@@ -127,7 +128,7 @@ class EncoderModel(ShallowModel):
         load = open_sentence_encoder if cache_dir else load_sentence_encoder
         encoder = load(self.name, self.max_length)
         encoder = replace(encoder.with_precision(self.dtype), batch_tokens=self.eval_batch_tokens)
-        pairs = isinstance(fit_inputs, TextPairs)
+        pairs = isinstance(fit_inputs, Inputs) and InputSpec.of(fit_inputs).input_type == "pair"
         dim = encoder.embedding_dim * (4 if pairs else 1)
         with fork_rng(derive_seed(seed, "", 0, "initial weights")):
             head = Head(dim, [self.hidden_size], num_classes)

@@ -25,7 +25,7 @@ from fedkd.data.schema import DataSchema
 from fedkd.data.types import get_input_type
 from fedkd.data.types.base import Inputs
 from fedkd.data.types.table import TableRows
-from fedkd.data.types.text import Texts
+from fedkd.data.types.text import TextPairs, Texts
 from fedkd.errors import ArgumentError, DataError, Notice, ScenarioError
 from fedkd.federation.plan import Plan
 from fedkd.federation.privacy.allow_list import SHARED_NOISE
@@ -99,7 +99,7 @@ def _empty_inputs(scenario: Scenario, declared: DataSchema) -> Inputs:
     if data.input_type == "image" or scenario.main_model.model == "backbone":
         image = declared.to_dict().get("image", {})
         return get_input_type("image").from_python([], "images").conform(image, "data.schema")
-    return Texts()
+    return TextPairs() if data.input_type == "pair" else Texts()
 
 
 def add_placeholders(federation: FederatedData, scenario: Scenario) -> FederatedData:
@@ -325,7 +325,7 @@ def _forecast_vocabulary(
     total = np.zeros(sketch.shape, np.int64)
     minimum = scenario.plan.privacy.min_document_frequency
     for client in data.clients:
-        total += sketch.encode(list_terms(client.train.text, client.train.group, minimum))
+        total += sketch.encode(list_terms(client.train.inputs, client.train.group, minimum))
         if not complete and total.any():
             break
     return list(sketch.decode(total)[0])

@@ -160,9 +160,9 @@ _SAMPLED = (
     Rule(
         f.SAMPLED,
         f.NO_GENERATOR,
-        "a schema only describes tables, text pairs have no generator, images need a frozen "
-        "backbone that teachers and student share, and texts under DP a student that is a frozen "
-        "encoder or a bag of words with the default `num_features`",
+        "a schema only describes tables, images need a frozen backbone that teachers and student "
+        "share, and texts under DP a student that is a frozen encoder or, except for pairs, a bag "
+        "of words with the default `num_features`",
         f"{f.SAMPLED.remedy} {ENCODER_ADVICE}",
     ),
     Rule(
