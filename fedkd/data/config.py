@@ -122,11 +122,6 @@ class ReaderConfig(BaseReaderConfig):
         "to their range or count as missing, with a warning. The default is 'repair' with "
         "differential privacy or `on_bad_rows = 'drop'`.",
     )
-    context_turns: Annotated[int, Field(ge=0)] = Field(
-        0, description="Number of previous dialogue turns appended to each text, most recent first."
-    )
-    dialogue_column: str = Field("dialogue_id", description="Name of the dialogue ID column.")
-    turn_column: str = Field("utterance_id", description="Name of the dialogue turn number column.")
 
     @property
     def repairs_cells(self) -> bool:
@@ -222,20 +217,6 @@ class DataConfig(ReaderConfig, BaseDataConfig):
         if self.cv and self.test_size not in (0, DEFAULT_TEST_SIZE):
             message = "$key = $value has no effect, since `data.cv` replaces the test set."
             raise ScenarioError(message, key="test_size", value=self.test_size, hint="Remove it.")
-        if self.cv and self.context_turns and self.group_column != self.dialogue_column:
-            message = "$key = $value would split dialogues, whose turns contain each other."
-            hint = f"Set `data.group_column = {self.dialogue_column!r}`."
-            raise ScenarioError(message, key="cv", value=self.cv, hint=hint)
-        return self
-
-    @model_validator(mode="after")
-    def _check_context(self) -> Self:
-        # By default, a word of one turn would also pass as common in a generator's vocabulary.
-        is_default = self.labeled and self.transfer.from_ is None and self.transfer.source is None
-        if self.context_turns and (self.discloses_samples or is_default):
-            message = "$key would leak private dialogue turns into a transfer set from 'train'."
-            hint = "Set `data.transfer.from = 'validation'`, or use `data.transfer.source`."
-            raise ScenarioError(message, key="context_turns", value=self.context_turns, hint=hint)
         return self
 
 

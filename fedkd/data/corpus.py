@@ -118,13 +118,6 @@ def load_corpus(
         warnings += dropped
         if not data.test_size:  # Generated sources return all splits, even unrequested ones.
             datasets.pop("test", None)
-        if data.context_turns and data.test_size and "test" not in datasets:
-            raise DataError(
-                f"$key requires a test split, but {source.name} has none.",
-                key="data.context_turns",
-                value=data.context_turns,
-                hint="Provide a test file, since a random split would break up dialogues.",
-            )
         if data.group_column and "test" in datasets:
             _check_disjoint_groups(datasets, source, data.group_column)
         parts.append(datasets)

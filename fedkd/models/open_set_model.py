@@ -7,6 +7,7 @@ et al., ICLR 2023). Its odds against the background are proportional to p_client
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -87,7 +88,7 @@ def fit_open_set(
         encoder = model.build(
             2, seed=seed, public_inputs=public, fit_inputs=private, cache_dir=cache_dir
         )
-        private = Embedded(encoder.featurize(private).values)
+        private = replace(public, vectors=encoder.featurize(private).values)
     inputs = private.concat([public[rows]])
     classes, targets = np.unique(label, return_inverse=True)
     targets = np.append(targets, np.full(size, len(classes)))

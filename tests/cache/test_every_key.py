@@ -48,10 +48,6 @@ CONTEXTS: dict[str, dict[str, Any]] = {
     "labels.*": KNOT,
     "labels.rename": {"labels": None},
     "method.*": KNOT,
-    "data.context_turns": {
-        "data.transfer.source": "public.csv",
-        "data.source": {"train": "data.csv", "test": "test.csv"},
-    },
     "data.transfer.from": {"data.source": {"train": "data.csv", "validation": "public.csv"}},
     "clients.names": {"data.domain_column": "site", "clients.partition.by": "domain"},
     "clients.partition.alpha": {"clients.partition": {"by": "dirichlet", "alpha": 9}},

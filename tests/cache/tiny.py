@@ -45,7 +45,7 @@ def write_data(file: Path, seed: int = 0, size: int = 150) -> str:
     )
     label, site = np.array(list("abc"))[rows % 3], np.array(list("xyz"))[rows // 3 % 3]
     columns = {"text": text, "other": other, "label": label, "site": site}
-    pd.DataFrame(columns | {"dialogue_id": rows // 2, "utterance_id": rows % 2}).to_csv(file)
+    pd.DataFrame(columns).to_csv(file)
     return str(file)
 
 

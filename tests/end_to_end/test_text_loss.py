@@ -190,11 +190,5 @@ def test_suggested_encoder_knows_the_script_and_reads_the_whole_text():
     assert not any(map(suggest_encoder, ([], ["ሰላም ዓለም"], ["足球" * 300], ["word " * 300])))
 
 
-def test_advice_on_truncation_names_only_settings_that_help(bert, tmp_path):
+def test_advice_on_truncation_names_only_settings_that_help(bert):
     assert "max_length" not in next(check_encoders([bert], TEXTS))  # Topics have no such key.
-    folder = shutil.copytree(bert, tmp_path / "copy")
-    model = Transformer(name=str(folder), max_length=8)
-    for side in ("left", "right"):
-        BertTokenizer.from_pretrained(bert, truncation_side=side).save_pretrained(folder)
-        (note,) = measure_text_loss("", model, ["a [SEP] " + "b " * 9], ())
-        assert ("truncation_side" in note) == (side == "left")

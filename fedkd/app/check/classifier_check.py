@@ -277,12 +277,6 @@ def _unprotected_rounds_advice(scenario: Scenario) -> Iterator[Notice]:
 def _bag_of_words_advice(scenario: Scenario, num_transfer: int) -> Iterator[Notice]:
     if scenario.student.model != "bow" or not scenario.plan.has_student:
         return
-    if scenario.data.context_turns:
-        yield Notice(
-            "A bag-of-words model cannot separate an utterance from its context, which can cost "
-            "accuracy. Remove `data.context_turns` or use a transformer.",
-            code="bow_with_context",
-        )
     if num_transfer < SMALL_TRANSFER_SIZE:
         yield Notice(
             f"The transfer set has only {num_transfer} samples. A bag-of-words student learns "

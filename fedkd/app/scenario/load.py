@@ -74,6 +74,10 @@ def load_stored_scenario(file: Path) -> AnyScenario:
         del aggregation["max_client_weight"]
         if not aggregation:  # A topic scenario no longer has this table.
             del values["aggregation"]
+    data = values.get("data", {})
+    if not data.get("context_turns"):  # also removed after 0.11.0
+        for key in ("context_turns", "dialogue_column", "turn_column"):
+            data.pop(key, None)
     with add_error_locations(file):
         resolve_paths(values, file.parent)
     resolve_plugins(values, import_plugins=True)

@@ -30,7 +30,6 @@ HOLD_OUT_HINT = "To test on held-out training samples, set only `data.source = {
 _INTEGRAL_FLOAT = re.compile(r"(-?(?:0|[1-9]\d*))\.0+", re.ASCII)
 _INDEX = re.compile(r"0|[1-9]\d{0,8}", re.ASCII)
 _NUMBER = re.compile(r"[+-]?\d+(\.\d+)?", re.ASCII)
-SEPARATOR = " [SEP] "
 
 
 def clean_tables(
@@ -213,7 +212,7 @@ def _blank_nested_cells(raw: RawTable) -> RawTable:
         return None
 
     values = dict(raw.values)
-    for role in ("text", "label", "group", "dialogue", "turn"):
+    for role in ("text", "label", "group"):
         if role in values:
             read = to_label if role == "label" else to_text
             values[role] = [blank(cell, read) for cell in values[role]]
@@ -304,7 +303,7 @@ def _clean(
 
 
 def _with_inputs(raw: RawTable, origin: str, columns: ColumnNames) -> RawTable:
-    """Build the inputs from their columns, appending any previous dialogue turns to texts."""
+    """Build the inputs from their columns."""
     if raw.inputs is not None:
         return raw
     if "text" not in raw.values:
@@ -319,12 +318,7 @@ def _with_inputs(raw: RawTable, origin: str, columns: ColumnNames) -> RawTable:
             message = f"The columns $value of {origin} are not {kind.name!r} inputs ({error})."
             raise DataError(message, key="data.input_columns", value=list(cells)) from error
     texts = _column(raw.values["text"], "text", origin)
-    invalid: list[int] = []
-    if columns.context:
-        dialogues, turns = (_column(raw.values[key], key, origin) for key in ("dialogue", "turn"))
-        texts, invalid = join_context(texts, dialogues, turns, columns.context)
-    errors = dict.fromkeys(invalid, "no dialogue ID or turn number")
-    return replace(raw, inputs=Texts(texts), row_errors=errors | dict(raw.row_errors))
+    return replace(raw, inputs=Texts(texts))
 
 
 def _column(
@@ -357,47 +351,3 @@ def _labels(raw: RawTable, origin: str, columns: ColumnNames) -> Coded:
             message = f"The labels include both $value and {to_class_name(spelling)!r}. Use one."
             raise DataError(message, value=spelling, file=origin, code="inconsistent_labels")
     return cells.rename(names)
-
-
-def join_context(
-    texts: Sequence[str], dialogues: Sequence[str], turns: Sequence[str], count: int
-) -> tuple[list[str], list[int]]:
-    """Append up to ``count`` previous turns of its dialogue to each text, most recent first.
-
-    This follows KNOT's reference code, which appends up to eight previous turns.
-
-    Empty texts stay empty and are never used as context. Rows may be in any order, and ties between
-    turn numbers are broken by row order.
-
-    Args:
-        texts: The utterance of each row.
-        dialogues: The dialogue ID of each row.
-        turns: The turn number of each row, as written in the file.
-        count: Maximum number of previous turns to append.
-
-    Returns:
-        The joined texts, and the indices of rows without a dialogue ID or turn number.
-    """
-    joined = list(texts)
-    invalid = []
-    members: dict[str, list[tuple[float, int]]] = defaultdict(list)
-    for row, (dialogue, turn) in enumerate(zip(dialogues, turns, strict=True)):
-        number = _parse_turn(turn)
-        if not dialogue or number is None:
-            invalid.append(row)
-        elif texts[row]:
-            members[dialogue].append((number, row))
-    for rows in members.values():
-        order = [row for _, row in sorted(rows)]
-        for position, row in enumerate(order):
-            previous = order[max(0, position - count) : position]
-            joined[row] = SEPARATOR.join(texts[index] for index in (row, *reversed(previous)))
-    return joined, invalid
-
-
-def _parse_turn(text: str) -> float | None:
-    try:
-        number = float(text)
-    except ValueError:
-        return None
-    return number if math.isfinite(number) else None

@@ -51,9 +51,6 @@ class ColumnNames:
         counts_blank_rows: Whether a CSV row of empty cells is an invalid row, instead of being
             skipped. The later rows then keep their numbers.
         keeps_half_pairs: Whether a text pair with one empty text is valid, as it is for prediction.
-        context: Number of previous dialogue turns to append to each text.
-        dialogue: Name of the dialogue ID column, read only if ``context`` is positive.
-        turn: Name of the turn number column, read only if ``context`` is positive.
         input_type: Name of the input type, or None for the reader's choice.
         inputs: Names of the input columns. By default, ``text`` or the input type's choice.
         inputs_required: Whether a file must have all of ``inputs``, rather than one of them.
@@ -78,9 +75,6 @@ class ColumnNames:
     on_bad_rows: Literal["error", "drop"] = "error"
     counts_blank_rows: bool = field(default=False, kw_only=True)
     keeps_half_pairs: bool = field(default=False, kw_only=True)
-    context: int = 0
-    dialogue: str = "dialogue_id"
-    turn: str = "utterance_id"
     input_type: str | None = None
     inputs: Sequence[str] = ()
     inputs_required: bool = True
@@ -108,9 +102,6 @@ class ColumnNames:
             data.label_column,
             delimiter=data.delimiter,
             on_bad_rows=data.on_bad_rows,
-            context=data.context_turns,
-            dialogue=data.dialogue_column,
-            turn=data.turn_column,
             input_type=data.input_type,
             inputs=data.input_columns,
             infer_types=data.schema_ is None,
@@ -132,7 +123,6 @@ class ColumnNames:
 
     def check_built_in(self, origin: str) -> None:
         """Raise :class:`DataError` for columns that built-in datasets do not have."""
-        self.check_no_context(origin)
         if self.bins:
             message = f"$key is $value, but {origin} has no continuous target."
             raise DataError(message, key="labels.bins", value=self.bins, hint="Remove the key.")
@@ -142,12 +132,6 @@ class ColumnNames:
             if key == "group" or (column != key and not key.startswith(INPUT_ROLE)):
                 valid = [] if key == "group" else [key]
                 raise unknown_name_error(f"column in {origin}", f"data.{key}_column", column, valid)
-
-    def check_no_context(self, origin: str) -> None:
-        """Raise :class:`DataError` if ``data.context_turns`` is set for non-dialogue data."""
-        if self.context:
-            message = f"$key must be 0 because {origin} contains no dialogues."
-            raise DataError(message, key="data.context_turns", value=self.context)
 
     def find(self, names: Sequence[str], origin: str) -> dict[str, int]:
         """Return the index in ``names`` of each selected column, by role ("text", "label", ...).
@@ -183,7 +167,6 @@ class ColumnNames:
     def _selected(self, names: Sequence[str] = ()) -> Iterator[tuple[str, str]]:
         columns: dict[str, str | None] = {"text": self.text}
         if self.inputs or self.input_type not in (None, "text"):
-            self.check_no_context("a dataset with `data.input_type` or `data.input_columns`")
             roles = filter(None, (self.label, self.domain, self.group, *self.ignored))
             taken = set(map(column_name, roles))
             free = [n for n in names if n not in taken and not _PANDAS_INDEX.fullmatch(n)]
@@ -194,8 +177,6 @@ class ColumnNames:
                 inputs = [name for name in inputs if column_name(name) in present] or inputs
             columns = {INPUT_ROLE + name: name for name in inputs}
         columns |= {"label": self.label, "domain": self.domain, "group": self.group}
-        if self.context:
-            columns |= {"dialogue": self.dialogue, "turn": self.turn}
         for key, column in columns.items():
             if column is not None:
                 yield key, column

@@ -124,7 +124,6 @@ def read_vectors(path: Path, origin: str, columns: ColumnNames, split: str = "tr
     Raises:
         DataError: If the file is unreadable, or an array is missing or has the wrong shape.
     """
-    columns.check_no_context(origin)
     splits = find_npz_splits(path)
     inputs, labels = splits.get(split, ("x", "y"))
     try:

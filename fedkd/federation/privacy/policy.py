@@ -16,7 +16,6 @@ from fedkd._utils.files import is_file, write_text
 from fedkd._utils.registry import loaded_plugins
 from fedkd._utils.toml_files import validate_file
 from fedkd.config import client_key_path
-from fedkd.data.config import ReaderConfig
 from fedkd.errors import PolicyError
 from fedkd.federation.privacy.accountant import calibrate_noise
 from fedkd.federation.privacy.allow_list import NOISY_STATISTICS, intersect, not_allowed_error
@@ -181,24 +180,6 @@ def resolve_unit(
             hint="Use a built-in mechanism, or accept record-level DP with `unit = 'record'`.",
         )
     return policy.model_copy(update={"unit": "person"})
-
-
-def check_dialogue_context(policy: PrivacyPolicy, data: ReaderConfig) -> None:
-    """Raise :class:`PolicyError` if dialogue context would copy a text out of its privacy unit.
-
-    Every sensitivity bound assumes that removing a record or person leaves all other samples alone.
-    """
-    unit = policy.protected_unit
-    protects_dialogues = unit == "person" and data.group_column == data.dialogue_column
-    if data.context_turns and unit in ("record", "person") and not protects_dialogues:
-        raise PolicyError(
-            f"$key is $value, which copies each text into other samples, so {unit}-level DP "
-            "would not hold.",
-            key="data.context_turns",
-            value=data.context_turns,
-            hint=f"Set it to 0, or protect whole dialogues with `data.group_column = "
-            f"{data.dialogue_column!r}` and `unit = 'person'`.",
-        )
 
 
 def check_policy(policy: PrivacyPolicy, num_samples: int | None) -> None:

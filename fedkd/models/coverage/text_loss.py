@@ -12,7 +12,6 @@ from typing import Any
 import regex
 from tokenizers import Tokenizer
 
-from fedkd.data.readers.cleaning import SEPARATOR
 from fedkd.errors import SEE_CHECK, Notice
 from fedkd.models.base import Classifier, ModelConfig
 from fedkd.models.coverage.suggestion import MULTILINGUAL, sample_texts
@@ -101,7 +100,7 @@ def measure_text_loss(
     }
     hint = ""
     if max(truncated, dropped) > MAX_LOSS:
-        hint = f" Only {limit} text tokens fit. {_truncation_remedy(role, model, texts)}"
+        hint = f" Only {limit} text tokens fit. {_truncation_remedy(role, model)}"
     if pieces:
         details["pieces_per_word"] = pieces
         hint += f" It splits a word into {pieces:.1f} pieces, as if it were of another language."
@@ -133,19 +132,12 @@ def _excess_pieces_per_word(tokenizer: _Tokenizer, texts: list[str]) -> float | 
     return num_pieces / len(words) if are_many and are_short else None
 
 
-def _truncation_remedy(role: str, model: ModelConfig | Classifier, texts: list[str]) -> str:
+def _truncation_remedy(role: str, model: ModelConfig | Classifier) -> str:
     if role == "encoder":  # Topic models have no setting for the length.
         return "Split the documents into shorter ones, or use an encoder that reads more."
     if not isinstance(model, ModelConfig):
         remedy = "train a student" if role == "student" else "use a model"
         return f"Shorten the texts, or {remedy} with a higher `max_length`."
-    # `data.context_turns` puts the utterance first, and its context after it.
-    loaded = any(SEPARATOR in text for text in texts) and _load_tokenizer(model, texts)
-    if loaded and loaded[0].truncation_side == "left":
-        return (
-            "This tokenizer cuts off the beginning, which is the utterance to classify. Save it "
-            "with `truncation_side='right'`, or lower `data.context_turns`."
-        )
     return "Raise any `max_length`, or use another model."
 
 

@@ -186,25 +186,6 @@ def test_only_the_operator_can_choose_client_level_dp(tmp_path, data):
     assert JobPlan(client, job).policy.protected_unit == "client"
 
 
-def test_dialogue_context_cannot_copy_a_text_out_of_its_privacy_unit(tmp_path):
-    client = deploy(root := tmp_path / "d")
-    rows = (f"{text},{y},c{i % 2},d{i // 4},{i}" for i, (text, y) in enumerate(reviews(40, "a")))
-    header = "text,label,customer,dialogue_id,utterance_id"
-    (client / "private.csv").write_text("\n".join([header, *rows]))
-    job = submit(root)
-    job = forge(job, data=job.scenario["data"] | {"context_turns": 2})
-    data = DATA | {"context_turns": 2}
-    for groups in ({}, GROUPS):
-        configure(client, data=data | groups)
-        with raises(PolicyError, key="data.context_turns"):
-            JobPlan(client, job)
-    configure(client, data=data | GROUPS | {"group_column": "dialogue_id"})
-    assert len(set(JobPlan(client, job).private.group)) == 10
-    write_policy(client, "unit = 'record'")
-    with raises(PolicyError, key="data.context_turns"):
-        JobPlan(client, job)
-
-
 def test_invalid_texts_of_one_person_do_not_decide_the_approval(tmp_path):
     client = deploy(root := tmp_path / "d", path="private.jsonl", **GROUPS)
     valid = [{"text": text, "label": y, "customer": "c"} for text, y in reviews(20, "a")]

@@ -176,12 +176,35 @@ def test_named_text_model_makes_an_export_a_text(dry_fit, model):
     assert dry_fit([export, export], **model)[0].data.text_column == "summary"
 
 
-@pytest.mark.parametrize("text", [["a", "b"], "a,b", "a,b,c", None])
+@pytest.mark.parametrize("text", [["a", "b", "c"], "a,b,c", None])
 def test_several_text_columns_are_told_to_join(dry_fit, text):
     frame = pd.DataFrame({"a": TEXTS, "b": TEXTS, "c": TEXTS, "label": LABELS})
     with pytest.raises(StructuredError) as caught:
         dry_fit([frame, frame], text=text, student="bow")
     assert JOIN_TEXTS in caught.value.hint
+
+
+@pytest.mark.parametrize("text", [["b", "a"], ("b", "a"), "b,a"])
+def test_two_text_columns_are_a_pair_in_the_given_order(dry_fit, text):
+    frame = pd.DataFrame({"a": TEXTS, "b": TEXTS[::-1], "label": LABELS})
+    data = dry_fit([frame, frame], text=text)[0].data
+    assert (data.input_type, data.input_columns) == ("pair", ("b", "a"))
+
+
+@pytest.mark.parametrize(
+    ("first", "second", "options", "input_type"),
+    [
+        (TEXTS, TEXTS[::-1], {}, "pair"),
+        (["shoes", "tea"], TEXTS, {}, "pair"),
+        (["足球", "天气"], [f"今天的比赛{chr(0x4E00 + i)}很好" for i in range(99)], {}, "pair"),
+        (TEXTS, TEXTS[::-1], {"text": False}, "table"),
+        (["New York", "San Jose"], ["head nurse", "night porter", "cook"], {}, "table"),
+        (TEXTS, [1.5, 2.5, 4.0], {}, "table"),
+    ],
+)
+def test_tuples_of_texts_are_pairs(dry_fit, first, second, options, input_type):
+    rows = [(first[i % len(first)], second[i % len(second)]) for i in range(len(LABELS))]
+    assert dry_fit([(rows, LABELS)] * 2, **options)[0].data.input_type == input_type
 
 
 @pytest.mark.parametrize(

@@ -200,9 +200,9 @@ def test_a_size_alone_makes_no_private_sample_public(tmp_path):
     assert not scenario.plan.data.discloses_samples
     with raises(ScenarioError, key="data.transfer.max_samples"):
         _ = load_scenario("topics-quickstart", ["data.transfer={max_samples=50}"]).plan
-    for input_type in ("image", "pair"):
+    for inputs in ({"data.input_type": "image"}, {"data.input_type": "pair", "privacy.epsilon": 3}):
         with raises(ScenarioError, key="data.transfer.from", code="missing_key"):
-            build(tmp_path, **sized, **{"data.source": "x", "data.input_type": input_type})
+            build(tmp_path, **sized, **inputs, **{"data.source": "x"})
 
 
 @pytest.mark.slow

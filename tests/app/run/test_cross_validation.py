@@ -294,7 +294,6 @@ def test_folds_do_not_reach_callbacks(tmp_path):
         ({"data.cv": True}, "data.cv"),
         ({"data.cv": 151}, "data.cv"),
         ({"data.group_column": "site"}, "data.cv"),
-        ({"data.context_turns": 1}, "data.cv"),
         ({"data.test_size": 0.3}, "data.test_size"),
     ],
 )

@@ -19,6 +19,9 @@ from tests.errors import raises, run_cli
 @pytest.mark.parametrize(
     ("key", "value"),
     [
+        ("data.context_turns", 8),
+        ("data.dialogue_column", "dialogue_id"),
+        ("data.turn_column", "utterance_id"),
         ("data.transfer.num_selected", 5),
         ("data.transfer.pool", "public.csv"),
         ("faults.seed", 1),
@@ -132,6 +135,17 @@ def test_stored_scenario_loads_unless_its_weight_cap_had_an_effect(tmp_path, nam
     assert load_stored_scenario(file).plan == scenario.plan
     file.write_text(dump_scenario(scenario) + "[aggregation]\nmax_client_weight = 0.5\n")
     with raises(ScenarioError, value={"max_client_weight": 0.5} if "topics" in name else 0.5):
+        load_stored_scenario(file)
+
+
+def test_stored_scenario_loads_unless_it_had_dialogue_context(tmp_path):
+    scenario = fedkd.load_scenario("quickstart")
+    file = tmp_path / "scenario.toml"
+    text = dump_scenario(scenario).replace("[data]\n", "[data]\nKEYS\n")
+    file.write_text(text.replace("KEYS", "context_turns = 0\nturn_column = 'turn'"))
+    assert load_stored_scenario(file).plan == scenario.plan
+    file.write_text(text.replace("KEYS", "context_turns = 8"))
+    with raises(ScenarioError, key="data.context_turns"):
         load_stored_scenario(file)
 
 

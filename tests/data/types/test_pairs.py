@@ -17,13 +17,14 @@ from fedkd.data.types.text import TextPairs
 from fedkd.errors import DataError, DeployError
 from fedkd.federation.protocol.job import Job
 from fedkd.models.saved_classifier import load_classifier
-from tests.app.deploy.federation import init_deployment
+from tests.app.deploy.federation import allow, init_deployment, set_policy
 from tests.app.deploy.jobs import approve, run_job, submit
 from tests.errors import raises
 from tests.tiny_bert import write_tiny_bert
 
 COLUMNS = ["premise", "hypothesis"]
 DATA = {"input_type": "pair", "input_columns": COLUMNS}
+QUICK = {"run.baselines": False, "algorithm.rounds": 1, "data.transfer.max_samples": 200}
 
 
 def pairs(count, seed=0):
@@ -74,6 +75,59 @@ def test_deployed_clients_read_their_own_columns(tmp_path):
         forged["public"]["0"]["test"] = test
         with raises(DeployError, code="malformed_job"):
             approve(client, Job.from_bytes(json.dumps(forged).encode()))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("model", ["bow", "encoder"])
+def test_fit_needs_no_public_pairs_and_the_saved_student_predicts_the_same(tmp_path, model):
+    settings = {"model": model}
+    if model == "encoder":
+        settings["name"] = write_tiny_bert(tmp_path / "bert", list(pairs(80).premise))
+    frames = [pairs(80, seed) for seed in range(2)]
+    sites = [(list(map(tuple, frame[COLUMNS].to_numpy())), frame.label) for frame in frames]
+    overrides = QUICK | {"run.output_dir": str(tmp_path / "runs")}
+    student = fedkd.fit(sites, student=settings, teachers=settings, overrides=overrides).student
+    new = pairs(40, 3)
+    samples = list(map(tuple, new[COLUMNS].to_numpy()))
+    assert (student.predict(samples) == new.label).mean() > (0.9 if model == "bow" else 0.7)
+    student.save(folder := tmp_path / "student")
+    samples += [("w1 w2", ""), (None, "w3")]
+    probs = student.predict_proba(samples)
+    assert np.isfinite(probs).all()
+    np.testing.assert_array_equal(fedkd.load_student(folder).predict_proba(samples), probs)
+    halves = pd.DataFrame(samples[-2:], columns=list(student.spec.columns))
+    np.testing.assert_allclose(student.predict_proba(halves), probs[-2:], atol=1e-5)
+    halves.to_csv(file := tmp_path / "halves.csv", index=False)
+    for arguments in ([str(file)], ["w1 w2", "", "", "w3"]):
+        labels = [line.split()[0] for line in predict_arguments(folder, arguments)]
+        assert labels == list(student.predict(halves))
+
+
+@pytest.mark.slow
+def test_deployed_job_needs_no_pairs_and_refuses_swapped_columns(tmp_path):
+    scenario = {
+        "name": "pairs",
+        "data": DATA | {"source": [], "transfer": {"max_samples": 200}},
+        "labels": {"keep": ["no", "yes"]},
+        "clients": {"count": 2},
+        "algorithm": [{"rounds": 1}],
+        "run": {"backend": "remote"},
+    }
+    (tmp_path / "pairs.toml").write_text(tomli_w.dumps(scenario))
+    init_deployment(tmp_path, ["a", "b"], "localhost", 8443, tmp_path / "pairs.toml")
+    job = submit(tmp_path)
+    for seed, name in enumerate(job.clients, 1):
+        client, settings = tmp_path / "clients" / name, {"name": name, "server": "localhost:8443"}
+        pairs(80, seed).to_csv(client / "data.csv")
+        set_policy(client, allow("exact_statistics", "anchored_rounds", "validation"))
+        data = DATA | {"path": "data.csv"}
+        swapped = data | {"input_columns": COLUMNS[::-1]}
+        (client / "client.toml").write_text(tomli_w.dumps(settings | {"data": swapped}))
+        with raises(DataError, key="data.input_columns", value=COLUMNS[::-1]):
+            approve(client, job)
+        (client / "client.toml").write_text(tomli_w.dumps(settings | {"data": data}))
+    student, new = run_job(tmp_path, job).student("knot/mixture/size"), pairs(40, 3)
+    assert (fedkd.load_student(student).predict(new) == new.label).mean() > 0.9
 
 
 @pytest.mark.parametrize("columns", [["premise"], ["premise", "typo"], ["premise", "label"]])

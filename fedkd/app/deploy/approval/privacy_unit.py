@@ -12,7 +12,7 @@ from fedkd.federation.privacy.budget import open_budget
 from fedkd.federation.privacy.config import PrivacyPolicy
 from fedkd.federation.privacy.description import describe_group_privacy
 from fedkd.federation.privacy.people import missing_groups_error
-from fedkd.federation.privacy.policy import check_dialogue_context, resolve_unit
+from fedkd.federation.privacy.policy import resolve_unit
 
 
 def client_unit(
@@ -27,7 +27,7 @@ def client_unit(
 
     Raises:
         PolicyError: If people are to be protected, but the data or the mechanism cannot do that,
-            if only the job asks for client-level DP, or if dialogue context crosses the unit.
+            or if only the job asks for client-level DP.
     """
     # Normalized sums are weaker for a part of the data, which can turn them around.
     is_own_choice = "client" in (own.unit, own.protected_unit)
@@ -42,9 +42,7 @@ def client_unit(
     has_groups = bool(settings.data.group_column)
     if policy.unit == "person" and not has_groups:
         raise missing_groups_error()
-    policy = resolve_unit(policy, own.unit, has_groups=has_groups)
-    check_dialogue_context(policy, settings.data)
-    return policy
+    return resolve_unit(policy, own.unit, has_groups=has_groups)
 
 
 def check_budget_unit(own: PrivacyPolicy, state: Path) -> None:

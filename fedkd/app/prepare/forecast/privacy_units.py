@@ -9,26 +9,19 @@ from fedkd.data.federated_data import FederatedData
 from fedkd.errors import Notice
 from fedkd.federation.privacy.config import PrivacyPolicy
 from fedkd.federation.privacy.description import describe_group_privacy
-from fedkd.federation.privacy.policy import (
-    check_dialogue_context,
-    resolve_unit,
-    scenario_error_paths,
-)
+from fedkd.federation.privacy.policy import resolve_unit, scenario_error_paths
 
 
 def client_policy(scenario: Scenario, index: int, name: str) -> PrivacyPolicy:
     """Return a client's policy, whose unit defaults to the person if the data has a group column.
 
     Raises:
-        PolicyError: If the client's mechanism cannot protect people, or dialogue context crosses
-            the privacy unit.
+        PolicyError: If the client's mechanism cannot protect people.
     """
     privacy = scenario.plan.privacy
     policy = privacy.for_client(index, name)
     with scenario_error_paths(privacy, index, name):
-        policy = resolve_unit(policy, policy.unit, has_groups=bool(scenario.data.group_column))
-    check_dialogue_context(policy, scenario.data)
-    return policy
+        return resolve_unit(policy, policy.unit, has_groups=bool(scenario.data.group_column))
 
 
 def count_people(scenario: Scenario, federation: FederatedData) -> dict[str, int]:
