@@ -9,6 +9,7 @@ from collections.abc import Sequence
 from contextlib import chdir
 from pathlib import Path
 
+import numpy as np
 import pytest
 from datasets import ClassLabel, Dataset, Features, Value
 
@@ -305,7 +306,8 @@ def test_init_requires_a_client_count_if_there_are_too_many_domains(tmp_path, ca
 def test_text_pairs_are_detected_in_order(tmp_path, columns, text):
     rows = [(review(index + 1)[0], *review(index)) for index in range(120)]
     file = write_csv(tmp_path / "pairs.csv", [*reversed(columns), "label"], rows)
-    data = init_scenario(file, text=text, public_samples=40).data
+    data = init_scenario(file, text=text).data
+    assert not data.discloses_samples
     assert (data.input_type, data.input_columns, data.label_column) == ("pair", columns, "label")
 
 
@@ -328,8 +330,8 @@ def test_init_treats_no_sample_as_public_unless_asked_to(tmp_path):
 
 
 def test_init_asks_for_public_data_if_none_can_be_generated(tmp_path, monkeypatch):
-    rows = [(review(index + 1)[0], *review(index)) for index in range(120)]
-    data = write_csv(tmp_path / "pairs.csv", ("premise", "hypothesis", "label"), rows)
+    images = np.random.default_rng(0).integers(256, size=(120, 8, 8), dtype=np.uint8)
+    np.savez(data := tmp_path / "images.npz", x=images, y=np.arange(120) % 2)
     with raises(FedkdError, key="--public", code="no_public_data"):
         init_scenario(data)
     monkeypatch.setattr("click.termui.visible_prompt_func", lambda _: "25")
