@@ -22,7 +22,7 @@ from fedkd.data.samples import MAX_LISTED, format_truncated
 from fedkd.data.schema import DataSchema, apply_schema
 from fedkd.data.types import get_input_type
 from fedkd.data.types.table import TableRows
-from fedkd.data.types.text import Texts
+from fedkd.data.types.text import TextPairs, Texts
 from fedkd.errors import SEE_CHECK, DataError, Notice
 from fedkd.text import NA_MARKERS, to_number, to_text
 
@@ -30,7 +30,6 @@ HOLD_OUT_HINT = "To test on held-out training samples, set only `data.source = {
 _INTEGRAL_FLOAT = re.compile(r"(-?(?:0|[1-9]\d*))\.0+", re.ASCII)
 _INDEX = re.compile(r"0|[1-9]\d{0,8}", re.ASCII)
 _NUMBER = re.compile(r"[+-]?\d+(\.\d+)?", re.ASCII)
-SEPARATOR = " [SEP] "
 
 
 def clean_tables(
@@ -82,6 +81,7 @@ def clean_tables(
             names,
             declared or (),
             target=targets.get(split),
+            keeps_half_pairs=columns.keeps_half_pairs,
         )
         is_unlabeled = not tables[split].inputs and "no label" in invalid
         if split == "test" and (
@@ -214,7 +214,7 @@ def _blank_nested_cells(raw: RawTable) -> RawTable:
         return None
 
     values = dict(raw.values)
-    for role in ("text", "label", "group", "dialogue", "turn"):
+    for role in ("text", "label", "group"):
         if role in values:
             read = to_label if role == "label" else to_text
             values[role] = [blank(cell, read) for cell in values[role]]
@@ -262,10 +262,15 @@ def _clean(
     declared: Sequence[str],
     *,
     target: Float64Array | None,
+    keeps_half_pairs: bool,
 ) -> tuple[Table, dict[str, list[int]]]:
     """Return the valid rows of a split, and the one-based numbers of invalid rows by reason."""
     assert raw.inputs is not None
-    errors = {**raw.inputs.invalid_samples(), **raw.row_errors}
+    invalid_samples = raw.inputs.invalid_samples()
+    if keeps_half_pairs and isinstance(raw.inputs, TextPairs):
+        pairs = raw.inputs
+        invalid_samples = {i: reason for i, reason in invalid_samples.items() if not any(pairs[i])}
+    errors = {**invalid_samples, **raw.row_errors}
     missing = "no label" if target is None else "no number as the label"
     is_unknown = labels.apply(lambda label: label not in names, bool) if labels else np.empty(0)
     for row in np.flatnonzero(is_unknown).tolist():
@@ -300,7 +305,7 @@ def _clean(
 
 
 def _with_inputs(raw: RawTable, origin: str, columns: ColumnNames) -> RawTable:
-    """Build the inputs from their columns, appending any previous dialogue turns to texts."""
+    """Build the inputs from their columns."""
     if raw.inputs is not None:
         return raw
     if "text" not in raw.values:
@@ -315,12 +320,7 @@ def _with_inputs(raw: RawTable, origin: str, columns: ColumnNames) -> RawTable:
             message = f"The columns $value of {origin} are not {kind.name!r} inputs ({error})."
             raise DataError(message, key="data.input_columns", value=list(cells)) from error
     texts = _column(raw.values["text"], "text", origin)
-    invalid: list[int] = []
-    if columns.context:
-        dialogues, turns = (_column(raw.values[key], key, origin) for key in ("dialogue", "turn"))
-        texts, invalid = join_context(texts, dialogues, turns, columns.context)
-    errors = dict.fromkeys(invalid, "no dialogue ID or turn number")
-    return replace(raw, inputs=Texts(texts), row_errors=errors | dict(raw.row_errors))
+    return replace(raw, inputs=Texts(texts))
 
 
 def _column(
@@ -353,47 +353,3 @@ def _labels(raw: RawTable, origin: str, columns: ColumnNames) -> Coded:
             message = f"The labels include both $value and {to_class_name(spelling)!r}. Use one."
             raise DataError(message, value=spelling, file=origin, code="inconsistent_labels")
     return cells.rename(names)
-
-
-def join_context(
-    texts: Sequence[str], dialogues: Sequence[str], turns: Sequence[str], count: int
-) -> tuple[list[str], list[int]]:
-    """Append up to ``count`` previous turns of its dialogue to each text, most recent first.
-
-    This follows KNOT's reference code, which appends up to eight previous turns.
-
-    Empty texts stay empty and are never used as context. Rows may be in any order, and ties between
-    turn numbers are broken by row order.
-
-    Args:
-        texts: The utterance of each row.
-        dialogues: The dialogue ID of each row.
-        turns: The turn number of each row, as written in the file.
-        count: Maximum number of previous turns to append.
-
-    Returns:
-        The joined texts, and the indices of rows without a dialogue ID or turn number.
-    """
-    joined = list(texts)
-    invalid = []
-    members: dict[str, list[tuple[float, int]]] = defaultdict(list)
-    for row, (dialogue, turn) in enumerate(zip(dialogues, turns, strict=True)):
-        number = _parse_turn(turn)
-        if not dialogue or number is None:
-            invalid.append(row)
-        elif texts[row]:
-            members[dialogue].append((number, row))
-    for rows in members.values():
-        order = [row for _, row in sorted(rows)]
-        for position, row in enumerate(order):
-            previous = order[max(0, position - count) : position]
-            joined[row] = SEPARATOR.join(texts[index] for index in (row, *reversed(previous)))
-    return joined, invalid
-
-
-def _parse_turn(text: str) -> float | None:
-    try:
-        number = float(text)
-    except ValueError:
-        return None
-    return number if math.isfinite(number) else None
