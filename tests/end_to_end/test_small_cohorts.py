@@ -32,9 +32,9 @@ def schema(num_columns):
     return DataSchema.from_dict({"fields": fields})
 
 
-def fit(sites, folder, changes={}):
+def fit(sites, folder, changes=None):
     overrides = SHORT | {"algorithm.rounds": 2, "run.baselines": False, "data.test_size": 0}
-    overrides |= changes | {"run.output_dir": str(folder)}
+    overrides |= (changes or {}) | {"run.output_dir": str(folder)}
     return fedkd.fit(sites, label="label", overrides=overrides)
 
 
