@@ -33,6 +33,7 @@ nav:
           - Your own data: own-data.md
           - Tables and schemas: tables.md
           - Texts and images: text.md
+          - Signals and time series: signals.md
           - Your own models: own-models.md
           - Pretrained teachers: teachers.md
       - Experiments and results:

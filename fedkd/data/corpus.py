@@ -25,6 +25,7 @@ from fedkd.data.readers.cleaning import sort_class_names, to_class_name
 from fedkd.data.readers.conforming import conform_sources, lenient_columns
 from fedkd.data.readers.sources import Source, read_source, resolve_sources
 from fedkd.data.readers.tables import ColumnNames
+from fedkd.data.row_order import check_row_order
 from fedkd.data.samples import (
     Samples,
     concat_datasets,
@@ -37,6 +38,7 @@ from fedkd.data.server_config import ServerConfig
 from fedkd.data.types.base import Inputs
 from fedkd.data.types.image_paths import refuse_image_paths
 from fedkd.data.types.spec import InputSpec
+from fedkd.data.types.vector_cells import refuse_vector_cells
 from fedkd.errors import DataError, Notice, ScenarioError
 
 
@@ -113,7 +115,7 @@ def load_corpus(
     warnings += _find_missing_split(sources, transfer_split)
     parts = []
     for source in renamed:
-        refuse_image_paths(source.tables["train"].inputs, "data.source")
+        _refuse_misread_cells(source.tables["train"].inputs, "data.source", data)
         datasets, dropped = _to_datasets(source, names, spec, data)
         warnings += dropped
         if not data.test_size:  # Generated sources return all splits, even unrequested ones.
@@ -128,6 +130,7 @@ def load_corpus(
         if data.group_column and "test" in datasets:
             _check_disjoint_groups(datasets, source, data.group_column)
         parts.append(datasets)
+    warnings += _find_ordered_sources(renamed, parts, data)
     parts = _add_test_splits(parts, data.test_size, seed)
     if labels_config.keep is None:
         _check_test_labels(renamed)
@@ -155,6 +158,22 @@ def load_corpus(
     )
 
 
+def _refuse_misread_cells(inputs: Inputs, key: str, data: DataConfig) -> None:
+    """Refuse the paths of images and vectors, which a model would take for words."""
+    refuse_image_paths(inputs, key)
+    refuse_vector_cells(inputs, data.text_column)
+
+
+def _find_ordered_sources(
+    sources: Sequence[Source], parts: Sequence[Mapping[str, Samples]], data: DataConfig
+) -> list[Notice]:
+    """Check the order of the sources whose samples are about to be split one by one."""
+    if data.group_column or not (data.test_size or data.cv):
+        return []
+    pairs = zip(sources, parts, strict=True)
+    return check_row_order({s.name: part["train"] for s, part in pairs if "test" not in part})
+
+
 def _find_missing_split(sources: Sequence[Source], split: str) -> list[Notice]:
     """Warn about the sources that lack the split from which the transfer set is taken."""
     missing = [source.name for source in sources if split not in {*source.tables, "test"}]
@@ -175,7 +194,7 @@ def load_unlabeled(
         contents.append(read_source(resolved, lenient_columns(columns, spec), ("train",)))
     for content in conform_sources(contents, data, spec):
         table = content.tables["train"]
-        refuse_image_paths(table.inputs, table.origin)
+        _refuse_misread_cells(table.inputs, table.origin, data)
         spec = spec or _input_spec(table.inputs, data)
         samples = Samples.of(spec.conform(table.inputs, table.origin), group=table.group)
         parts.append(samples.with_record_keys())
@@ -443,12 +462,18 @@ def _check_splits(splits: dict[str, Samples], data: DataConfig, all_splits: Sequ
         ):
             message = f"$key is $value, too small to hold out any of the {num_distinct} samples."
             raise DataError(message, key="data.test_size", value=data.test_size, hint="Try 0.2.")
+        hint = "Use a larger dataset, or check the input columns and `data.label_column`."
+        if samples.group and empty == "test":
+            hint = (
+                "Each source has too few groups to spare one. Give it a test set of other people, "
+                "or set `data.test_size = 0` and score the student on such people yourself."
+            )
         raise DataError(
             f"The {empty} split of $key is empty: the dataset has {len(samples)} samples with "
             f"{num_distinct} distinct {unit} and {num_classes} classes.",
             key="data.source",
             value=data.source,
-            hint="Use a larger dataset, or check the input columns and `data.label_column`.",
+            hint=hint,
         )
     split = data.transfer.split
     if split not in splits:

@@ -27,9 +27,16 @@ from fedkd._utils.permissions import (
 )
 from fedkd.columns.dataframes import INDEX_COLUMNS, is_dataframe, to_pandas, with_index_columns
 from fedkd.columns.names import column_name
-from fedkd.data.datasets.conversion import ClassColumn, class_column, is_image_list, to_storage
+from fedkd.data.datasets.conversion import (
+    ClassColumn,
+    class_column,
+    is_array_list,
+    is_image_list,
+    to_storage,
+)
 from fedkd.data.partition import numbered_clients
 from fedkd.data.schema import DataSchema
+from fedkd.data.types.base import vectors_error
 from fedkd.data.types.dataset_items import is_arrow_dataset
 from fedkd.errors import ArgumentError, ArgumentTypeError
 
@@ -184,6 +191,8 @@ def _to_arrow(column: Any, name: str, key: str, *, is_table: bool) -> Any:
     if not is_range:
         with suppress(pa.ArrowException, OverflowError):
             return pa.array(column)
+    if is_array_list(column.dropna()):  # Arrow only stores those with one axis.
+        raise vectors_error(name)
     if not (is_range or (is_table and all(map(pd.api.types.is_scalar, column)))):
         message = "The column $value of $key mixes types that cannot be saved together."
         raise ArgumentError(message, key=key, value=name, hint="Convert it with `.astype(str)`.")

@@ -19,7 +19,8 @@ from fedkd.data.labels import LabelSpec
 from fedkd.data.readers.conforming import describe_inferred_types
 from fedkd.data.schema import DataSchema, report_findings
 from fedkd.data.types import to_inputs
-from fedkd.data.types.base import Inputs
+from fedkd.data.types.array import Arrays, are_pixels
+from fedkd.data.types.base import Inputs, check_one_shape, vectors_error
 from fedkd.data.types.dataset_items import (
     Items,
     from_tensor,
@@ -31,6 +32,7 @@ from fedkd.data.types.image_paths import refuse_image_paths
 from fedkd.data.types.spec import InputSpec, as_rows, column_names, select_samples
 from fedkd.data.types.table import TableRows, infer_schema
 from fedkd.data.types.text import Texts, is_pair
+from fedkd.data.types.vector_cells import refuse_vector_cells
 from fedkd.errors import ArgumentError, DataError
 
 
@@ -38,7 +40,12 @@ def read_inputs(data: Any, columns: Sequence[str], key: str) -> Any:
     """Return the samples as a user's own models take them: a numeric array, or else a list."""
     if isinstance(data, Inputs):
         return data.to_python()
-    data = as_rows(select_samples(data, columns, key))
+    data = select_samples(data, columns, key)
+    if isinstance(data, dict) and len(data) > 1:
+        for name, cells in data.items():
+            if any(isinstance(cell, list | np.ndarray) for cell in cells[:1]):
+                raise vectors_error(name)
+    data = as_rows(data)
     if not isinstance(data, Tensor) and not (
         type(data) is np.ndarray and data.dtype.kind in "biuf"
     ):
@@ -51,6 +58,10 @@ def read_inputs(data: Any, columns: Sequence[str], key: str) -> Any:
             or any(np.asarray(row).dtype.kind in "OU" for row in data)
         ):
             return data  # text pairs, PIL images or rows with categories
+        try:
+            check_one_shape(data, f"`{key}`")
+        except DataError as error:
+            raise ArgumentError.from_errors([error]) from None
     array = as_array(key, data)
     if np.isinf(array).any() or (array.size and np.isnan(array).all()):  # NaN marks a missing value
         raise ArgumentError("$key contains infinity or only NaN.", key=key, code="not_finite")
@@ -107,11 +118,23 @@ def read_transfer(data: Any) -> Any:
     return from_numpy(samples) if has_tensors else samples  # as a teacher function expects
 
 
-def read_typed(data: Any, columns: list[str], key: str) -> tuple[Inputs, InputSpec]:
-    """Return the samples for a built-in model, and the specification for reading similar ones."""
+def read_typed(
+    data: Any, columns: list[str], key: str, accepted: Sequence[str] = ()
+) -> tuple[Inputs, InputSpec]:
+    """Return the samples for a built-in model, and the specification for reading similar ones.
+
+    Args:
+        data: The user's samples.
+        columns: The input columns, if ``data`` has named ones.
+        key: Name of the argument, for errors.
+        accepted: The model's input types, if it is chosen. They say whether arrays are images.
+    """
     if isinstance(data, Inputs):
         return data, InputSpec.of(data, columns)
     samples = read_inputs(data, columns, key)
+    has_axes = isinstance(samples, np.ndarray) and samples.ndim > 2
+    if has_axes and not ("image" in accepted if accepted else are_pixels(samples)):
+        return read_typed(InputSpec(Arrays.name).read(samples, key), columns, key)
     inputs = to_inputs(samples, key)
     refuse_image_paths(inputs, key)
     has_names = "columns" in inputs.schema and columns != ["text"]
@@ -119,6 +142,7 @@ def read_typed(data: Any, columns: list[str], key: str) -> tuple[Inputs, InputSp
         inputs = InputSpec(inputs.name, columns).read(
             data if has_categoricals(data) else samples, key
         )
+    refuse_vector_cells(inputs, columns[0])
     if isinstance(inputs, TableRows):
         inputs = _apply_schema(inputs, infer_schema([inputs]), key)
     if has_names:  # not the schema's names, which differ for one column of vectors

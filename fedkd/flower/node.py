@@ -29,7 +29,7 @@ from fedkd.app.scenario.config import Scenario, TopicScenario
 from fedkd.cache.keys import digest
 from fedkd.data.catalog.recipes import bundled_schema
 from fedkd.data.config import ReaderConfig
-from fedkd.data.datasets.conversion import to_client_frame
+from fedkd.data.datasets.conversion import GROUPS, is_labeled_batch, to_client_frame
 from fedkd.data.frames import FrameWriter
 from fedkd.data.schema import DataSchema
 from fedkd.errors import ArgumentError, DataError, DeployError, PolicyError
@@ -63,7 +63,8 @@ class Node:
     Args:
         scenario: The node's own copy of the argument of :func:`run_server`.
         data: The private samples, as a DataFrame or Dataset with the scenario's input, label and
-            group columns. A trained ``teacher`` needs none to predict public samples.
+            group columns, or as arrays ``(X, y)`` or ``(X, y, groups)``. A trained ``teacher``
+            needs none to predict public samples.
         name: The client's name, which is unique in the federation.
         folder: A private directory for the node's secret keys, its ledger and a copy of its data.
             Use the same one in every run, since it records the privacy budget that is spent.
@@ -204,6 +205,8 @@ class NodeDirectory:
         keys = scenario.data.model_fields_set & ReaderConfig.model_fields.keys()
         data = scenario.data.model_dump(include=keys, by_alias=True, exclude_none=True)
         data["num_samples"] = node.num_samples
+        if is_labeled_batch(node.data) and len(node.data) == 3:
+            data.setdefault("group_column", GROUPS)  # whether or not the job asks for groups
         if "group_column" in data:
             data["num_people"] = node.num_samples
         if isinstance(scenario, Scenario):

@@ -9,7 +9,7 @@ import numpy as np
 
 from fedkd._utils.arrays import FloatArray, Int64Array
 from fedkd.data.server_config import GENERATOR_BASELINE
-from fedkd.errors import Notice
+from fedkd.errors import SEE_SIGNALS, Notice
 from fedkd.metrics.bootstrap import BOOTSTRAP_ERROR, BayesianBootstrap, gain_over_constant
 
 Scores = Mapping[str, Any]
@@ -20,6 +20,7 @@ def check_against_constant(
     baselines: Mapping[str, FloatArray],
     metrics: Mapping[str, Scores],
     bootstrap: BayesianBootstrap,
+    input_type: str | None = None,
 ) -> list[Notice]:
     """Compare the first student with a constant prediction.
 
@@ -28,6 +29,7 @@ def check_against_constant(
         baselines: The same for the ensembles and the server's own models.
         metrics: The test metrics of these models, with bootstrap errors.
         bootstrap: The reweighted test set.
+        input_type: The type of the samples, on which the advice depends.
     """
 
     def beats_constant(probs: FloatArray) -> bool:
@@ -48,7 +50,7 @@ def check_against_constant(
         return [Notice(text, code="inconclusive_test_set", method=key)]
     others = {**baselines, **students}
     better = [name for name in others if beats_constant(others[name])]
-    return [_constant_notice(key, better, is_miscalibrated=separates)]
+    return [_constant_notice(key, better, input_type, is_miscalibrated=separates)]
 
 
 def _separates_classes(scores: Scores, y_true: Int64Array) -> bool:
@@ -58,7 +60,9 @@ def _separates_classes(scores: Scores, y_true: Int64Array) -> bool:
     return bool(scores[metric] - scores[BOOTSTRAP_ERROR].get(metric, 1.0) > chance)
 
 
-def _constant_notice(key: str, better: Sequence[str], *, is_miscalibrated: bool) -> Notice:
+def _constant_notice(
+    key: str, better: Sequence[str], input_type: str | None, *, is_miscalibrated: bool
+) -> Notice:
     """Word the warning without any score, so that it is shown once for all seeds."""
     text = f"The {key} student does not clearly beat a constant prediction on the test set. "
     if is_miscalibrated:
@@ -80,5 +84,7 @@ def _constant_notice(key: str, better: Sequence[str], *, is_miscalibrated: bool)
             "training or test samples, or too much noise. Check the columns, compare any "
             "baseline on the pooled data, or add data."
         )
+    if input_type in ("table", "array") and not is_miscalibrated:
+        text += f" {SEE_SIGNALS}"
     details = {"method": key, "better": list(better), "is_miscalibrated": is_miscalibrated}
     return Notice(text, code="no_better_than_constant", shareable=True, **details)

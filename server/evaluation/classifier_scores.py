@@ -107,7 +107,8 @@ def evaluate_classifiers(
     metrics, per_class, bootstrap = _score_models(folder, predictions, main, space, positive)
     for key, probs in outcome.ensembles.items():
         metrics[key] |= distillation_gap(probs, students[key], y_true)
-    notices = check_against_constant(outcome.students, baselines, metrics, bootstrap)
+    input_type = context.plan.data.input_type
+    notices = check_against_constant(outcome.students, baselines, metrics, bootstrap, input_type)
     write_labels(folder, space)
     has_few_clients = len(context.clients) <= MAX_PAIRWISE_CLIENTS
     saved = _as_stored(folder, predictions if has_few_clients else {**students, **baselines})

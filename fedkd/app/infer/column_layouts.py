@@ -11,6 +11,7 @@ import pyarrow.parquet as pq
 
 from fedkd.app.scenario.config import Scenario
 from fedkd.columns.dataframes import INDEX_COLUMNS
+from fedkd.data.datasets.conversion import GROUPS
 from fedkd.data.readers.files import read_files
 from fedkd.data.readers.sources import resolve_sources
 from fedkd.data.readers.tables import NPZ_SUFFIX, AllColumns
@@ -54,10 +55,10 @@ def _pandas_dtype(column: pa.ChunkedArray) -> Dtype | None:
 
 
 def merge_layouts(layouts: Sequence[Layout], label: str) -> Layout:
-    """Return the columns of the first of the widest tables, without the label."""
+    """Return the columns of the first of the widest tables, as ``X``: without label or groups."""
     merged = {}
     for name, dtype in max(layouts, key=len).items():
         # One missing cell turns a site's integers into floats.
         has_floats = any(layout.get(name) == "float64" for layout in layouts)
         merged[name] = "float64" if has_floats and "int" in str(dtype) else dtype
-    return {name: dtype for name, dtype in merged.items() if name != label}
+    return {name: dtype for name, dtype in merged.items() if name not in (label, GROUPS)}

@@ -34,7 +34,13 @@ from fedkd.data.readers.sources import ResolvedSource
 from fedkd.data.samples import format_truncated
 from fedkd.data.schema import DataSchema
 from fedkd.data.schema.readings import describe_readings
+from fedkd.data.types.array import Arrays
 from fedkd.errors import JOIN_TEXTS, ArgumentError, Notice, closest
+
+PASS_GROUPS = (
+    "Pass each site as `(X, y, groups)` with one ID per sample, or as a DataFrame or a Dataset of "
+    "dicts with a column that `group` names."
+)
 
 
 @dataclass(frozen=True)
@@ -112,7 +118,7 @@ def infer_scenario(
     if not bins:  # Every run checks the server's classes, whichever entry point it came through.
         _refuse_ids(label, (cells[site.key] for site in clients), columns)
         notices += check_classes({site.key: cells[site.key] for site in clients}, label, labels)
-    if given.features:
+    if given.features and any(map(len, cells.values())):  # The columns of npz files are numbered.
         roles = replace(roles, features=_declared_features(given.features, roles, columns))
         declared = {*roles.features, label, roles.group}
         left_out = {name: "not declared as an input" for name in columns if name not in declared}
@@ -150,7 +156,7 @@ def infer_scenario(
 def tensor_scenario(
     sites: Sequence[SiteData],
     server: SiteData | None,
-    label: str,
+    given: ColumnRoles,
     input_type: str,
     unused: Mapping[str, Any],
 ) -> InferredScenario:
@@ -159,23 +165,41 @@ def tensor_scenario(
     Args:
         sites: The sites.
         server: Any data of the server, which may add classes.
-        label: The name of their label column.
+        given: The names of their label column and any group column.
         input_type: "array" or "image".
         unused: The arguments of ``fit`` that must not be set, by name.
     """
     for key, value in unused.items():
         if value is not None and value is not False:
             raise ArgumentError("$key only applies to tables and texts.", key=key, hint="Omit it.")
+    for site in sites:
+        if given.group and any(given.group not in frame for frame in site.frames.values()):
+            message = f"$key is $value, but `{site.key}` has no such column."
+            raise ArgumentError(message, key="group", value=given.group, hint=PASS_GROUPS)
+    if input_type == Arrays.name:
+        _check_arrays(sites)
+    label = str(given.label)
     if server and server.tensor_type:
         sites = [*sites, server]
     cells = {site.key: site.frames["train"][label].tolist() for site in sites}
     class_names = sort_class_names({to_label(cell) for part in cells.values() for cell in part})
+    group = {"group_column": given.group} if given.group else {}
     settings = {
         "name": "fit",
-        "data": {"input_type": input_type, "label_column": label},
+        "data": {"input_type": input_type, "label_column": label, **group},
         "labels": {"original": _original_labels(sites, cells, label, class_names)},
     }
     return InferredScenario(settings, list(sites[0].frames["train"]), None, [])
+
+
+def _check_arrays(sites: Sequence[SiteData]) -> None:
+    """Refuse samples of several shapes now, since any advice on public data would be premature."""
+    schema = None
+    for site in sites:
+        samples = site.frames["train"].iloc[:, 0]
+        arrays = Arrays.from_columns({"x": samples}, f"`{site.key}`", None)
+        schema = schema or arrays.schema
+        arrays.conform(schema, f"`{site.key}`")
 
 
 def _choose_roles(
@@ -186,17 +210,20 @@ def _choose_roles(
     index: Collection[str],
 ) -> tuple[ColumnRoles, dict[str, str], list[Notice]]:
     """Return the roles, why some columns are not inputs (by name), and warnings about guesses."""
-    if unnamed_shape is not None and (given.text or given.group):
+    lacks_group = given.group and any(given.group not in table for table in tables.values())
+    if unnamed_shape is not None and (given.text or lacks_group):
         key = "text" if given.text else "group"
-        hint = "Omit it, or pass DataFrames."
+        hint = "Omit it, or pass DataFrames." if given.text else PASS_GROUPS
         raise ArgumentError("$key names a column, but X has no column names.", key=key, hint=hint)
     if unnamed_shape is not None:
         cells = merge_columns(list(tables.values()))[str(given.label)]
         notices = questions.check_label_lists(str(given.label), cells, is_chosen=True)
+        group = given.group or None
         if unnamed_shape == ():
-            return ColumnRoles("text", given.label, None), {}, notices
+            return ColumnRoles("text", given.label, None, group=group), {}, notices
         # `predict` finds an array's columns by position, so all of them stay.
-        return ColumnRoles("", given.label, None, tuple(columns[:-1])), {}, notices
+        features = tuple(columns[: unnamed_shape[0]])
+        return ColumnRoles("", given.label, None, features, group=group), {}, notices
     roles, left_out, notices = interview.choose_roles(
         tables, given, can_ask=False, confirm=False, index=index
     )

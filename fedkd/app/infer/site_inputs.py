@@ -24,9 +24,11 @@ from fedkd.columns.dataframes import (
 )
 from fedkd.columns.names import column_name
 from fedkd.data.datasets.conversion import (
+    GROUPS,
     converted_type,
     is_batch,
     is_labeled_batch,
+    read_groups,
     read_items,
     to_frame,
     to_frames,
@@ -35,6 +37,7 @@ from fedkd.data.datasets.conversion import (
 from fedkd.data.frames import FrameWriter, is_frame
 from fedkd.data.readers.sources import ResolvedSource, find_client_files, resolve_sources
 from fedkd.data.samples import format_truncated
+from fedkd.data.types.base import check_one_shape
 from fedkd.data.types.dataset_items import Items, is_dataset, read_dataset
 from fedkd.data.types.image_paths import refuse_guessed_paths
 from fedkd.data.types.spec import column_names
@@ -69,6 +72,7 @@ class SiteData:
         unnamed_shape: The shape of one sample if ``X`` has no column names: () for a text, or
             (num_features,). Otherwise None.
         index: The columns that were named levels of a DataFrame's index.
+        groups: The column with the groups of ``(X, y, groups)``, if it was given in that form.
     """
 
     name: str
@@ -76,6 +80,7 @@ class SiteData:
     data: ResolvedSource | Mapping[str, Any]
     unnamed_shape: tuple[int, ...] | None = None
     index: tuple[str, ...] = ()
+    groups: str | None = None
 
     @property
     def splits(self) -> Mapping[str, Any]:
@@ -146,15 +151,19 @@ def read_sites(
         name = getattr(pairs[0][1], "name", None)
         label = column_name(name) if name and isinstance(name, str) else "label"
     names = list(map(str, sites)) if isinstance(sites, Mapping) else _default_names(entries)
+    group = settings.get("group_column") or GROUPS
     result = [
-        _read_site(name, f"sites[{index!r}]", data, str(label))
+        _read_site(name, f"sites[{index!r}]", data, str(label), group)
         for name, (index, data) in zip(names, entries.items(), strict=True)
     ]
+    if any(site.groups for site in result):
+        settings = {**settings, "group_column": group}
+        _check_groups(entries, group)
     # Only the run can look up the name of a dataset, and it also reports a missing file.
     is_name = isinstance(server, str) and not Path(server).expanduser().exists()
     has_server = server is not None and not is_name
     if has_server:
-        result.append(_read_site("server", SERVER_KEY, server, str(label)))
+        result.append(_read_site("server", SERVER_KEY, server, str(label), group))
     items = [part for site in result for part in site.splits.values() if isinstance(part, Items)]
     if items and label is None and needs_labels:
         label = _find_label(items[0])
@@ -165,7 +174,7 @@ def read_sites(
     # Where one side names its columns, the other's are matched with them as "text", or x0, x1, ...
     is_positional = own and None not in (own.unnamed_shape, result[0].unnamed_shape)
     _check_shapes([*result, own] if own and is_positional else result)
-    if any(_is_reordered(X, y) for X, y in pairs):
+    if any(_is_reordered(X, y) for X, y, *_ in pairs):
         text = (
             "X and y have the same index in different orders, but rows are matched by position. "
             "To match them by index, pass `y.loc[X.index]`."
@@ -257,8 +266,20 @@ def _texts_as_frame(data: Any, key: str) -> Any:
 
 
 def is_pair(data: Any) -> bool:
-    """Return whether a site's data has the form ``(X, y)``."""
-    return isinstance(data, tuple | list) and len(data) == 2 and not is_records(data)
+    """Return whether a site's data has the form ``(X, y)`` or ``(X, y, groups)``."""
+    return isinstance(data, tuple | list) and len(data) in (2, 3) and not is_records(data)
+
+
+def _check_groups(entries: Mapping[Any, Any], column: str) -> None:
+    """Refuse a site or split without groups, given that another is ``(X, y, groups)``."""
+    for index, data in entries.items():
+        for split, part in _by_split(data).items():
+            # Other forms can have a column of that name, if the user chose it.
+            if len(part) == 2 if is_pair(part) else column == GROUPS:
+                message = "$key has no groups, but other samples do."
+                key = _split_key(f"sites[{index!r}]", split)
+                hint = "Pass every site and split as `(X, y, groups)`."
+                raise ArgumentError(message, key=key, code="missing_groups", hint=hint)
 
 
 def _by_split(data: Any) -> Mapping[str, Any]:
@@ -266,21 +287,25 @@ def _by_split(data: Any) -> Mapping[str, Any]:
     return data if isinstance(data, Mapping) and "train" in data else {"train": data}
 
 
-def _read_site(name: str, key: str, data: Any, label: str) -> SiteData:
+def _read_site(name: str, key: str, data: Any, label: str, group: str) -> SiteData:
     splits = _by_split(data)
     if all(isinstance(part, str | os.PathLike) for part in splits.values()):
         return SiteData(name, key, _resolve_files(data, key))
     shape = None
+    groups = None
     parts = {}
     for split, given in splits.items():
         part = given
         if is_pair(given):
             part, shape = _read_pair(given[0], given[1], label, _split_key(key, split))
+            if len(given) == 3:
+                part = _add_groups(part, given[2], group, _split_key(key, split))
+                groups = group
         read = from_records(read_dataset(part, _split_key(key, split)))
         parts[split] = read if isinstance(read, Items) else _check_frame(read, key)
     index = tuple(index_names(parts["train"]))
     parts = {split: with_index_columns(part, index) for split, part in parts.items()}
-    return SiteData(name, key, parts, shape, index)
+    return SiteData(name, key, parts, shape, index, groups)
 
 
 def _resolve_files(data: Any, key: str) -> ResolvedSource:
@@ -295,11 +320,13 @@ def _resolve_files(data: Any, key: str) -> ResolvedSource:
         return resolve_sources({split: str(path) for split, path in paths.items()})[0]
 
 
-def read_server_pair(pair: Any, *, text: str, label: str) -> Any:
-    """Return the server's ``(X, y)`` as items, or as a DataFrame with these column names."""
+def read_server_pair(pair: Any, *, text: str, label: str, group: str) -> Any:
+    """Return the server's ``(X, y)`` and any groups as items, or a DataFrame with these columns."""
     if is_labeled_batch(pair):
         return read_items(pair, SERVER_KEY)
     data, shape = _read_pair(pair[0], pair[1], label, SERVER_KEY)
+    if len(pair) == 3:
+        data = _add_groups(data, pair[2], group, SERVER_KEY)
     return data.rename(columns={"text": text}) if shape == () else data
 
 
@@ -325,10 +352,24 @@ def _read_pair(X: Any, y: Any, label: str, key: str) -> tuple[Any, tuple[int, ..
         if column is not None:
             return Items({"x": X.columns[column], "y": y}, key, dataset=X.dataset), None
         X = to_frame(X, {})
-    elif is_batch(X) and not (isinstance(X, np.ndarray) and X.ndim == 2):
+    elif is_batch(X := _with_array_samples(X, key)) and not _has_numpy_rows(X):
         return read_items((X, y), key), None
     inputs, shape = _read_inputs(X, key)
     return _add_labels(inputs, y, label, key), shape
+
+
+def _with_array_samples(X: Any, key: str) -> Any:
+    """Convert the samples to arrays if they are lists of numbers with several axes or lengths."""
+    if not (isinstance(X, list | tuple | pd.Series) and all(isinstance(x, list) for x in X)):
+        return X
+    check_one_shape(X, f"`{key}`")
+    has_axes = len(X) and isinstance(next(iter(next(iter(X))), None), list | np.ndarray)
+    return list(map(np.asarray, X)) if has_axes else X
+
+
+def _has_numpy_rows(X: Any) -> bool:
+    """Return whether a batch is a two-dimensional NumPy array, which is a table as it stands."""
+    return isinstance(X, np.ndarray) and X.ndim == 2
 
 
 def _holds_samples(y: Any, X: Any) -> bool:
@@ -369,7 +410,8 @@ def _convert_sites(sites: Sequence[SiteData], settings: Mapping[str, Any]) -> li
         if label not in own["train"]:
             hint = f"Its items must be `(x, y)`, or dicts with the key {label!r}."
             raise ArgumentError("$key has no labels.", key=site.key, hint=hint)
-        shapes = {"text": (), "table": (own["train"].shape[1] - 1,)}
+        roles = [name for key, name in settings.items() if key.endswith("_column")]
+        shapes = {"text": (), "table": (len(own["train"].columns.difference(roles)),)}
         return replace(site, data=own, unnamed_shape=shapes.get(str(converted_type(own))))
 
     return list(map(convert, sites))
@@ -432,7 +474,7 @@ def _add_labels(inputs: pd.DataFrame, y: Any, label: str, key: str) -> pd.DataFr
     labels = np.asarray(y, object)
     if labels.shape not in ((len(inputs),), (len(inputs), 1)):
         message = f"X of $key has {len(inputs)} samples, but y has shape $value."
-        hint = f"Pass one label per sample. {SEE_MULTI_LABEL}"
+        hint = f"Pass one label per sample, with the samples on the first axis. {SEE_MULTI_LABEL}"
         raise ArgumentError(message, key=key, value=labels.shape, hint=hint)
     if label in inputs:
         message = "X of $key contains the label column $value."
@@ -441,6 +483,13 @@ def _add_labels(inputs: pd.DataFrame, y: Any, label: str, key: str) -> pd.DataFr
     column = y.iloc[:, 0] if isinstance(y, pd.DataFrame) else y
     is_categorical = isinstance(getattr(column, "dtype", None), pd.CategoricalDtype)
     return inputs.assign(**{label: pd.Categorical(column) if is_categorical else labels.ravel()})
+
+
+def _add_groups(data: Any, groups: Any, column: str, key: str) -> Any:
+    """Append the groups to a result of :func:`_read_pair`. They are matched by position too."""
+    if isinstance(data, Items):
+        return replace(data, columns={**data.columns, GROUPS: groups})
+    return data.assign(**{column: read_groups(groups, len(data), key)})
 
 
 def _check_shapes(sites: Sequence[SiteData]) -> None:

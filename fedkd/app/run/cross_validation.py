@@ -131,7 +131,8 @@ def score_out_of_fold(
         baselines[MEAN_BASELINE] = scorer.score_mean([fold.folder for fold in folds])
     students = {key: probs[key] for key in result.methods}
     others = {key: probs[key] for key in baselines if key in probs}
-    notices = check_against_constant(students, others, rows, scorer.bootstrap)
+    input_type = scenario.data.input_type
+    notices = check_against_constant(students, others, rows, scorer.bootstrap, input_type)
     notices += _check_algorithms(result, folds)
     if scenario.clients.partition.by in NATURAL_PARTITIONS:
         first = next(iter(students.values()))

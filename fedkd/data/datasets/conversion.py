@@ -21,6 +21,7 @@ from fedkd.data.datasets.classes import (
 )
 from fedkd.data.readers.cleaning import sort_class_names
 from fedkd.data.types.array import encode_cell
+from fedkd.data.types.base import check_one_shape
 from fedkd.data.types.dataset_items import (
     Items,
     from_tensor,
@@ -35,6 +36,7 @@ from fedkd.errors import SEE_MULTI_LABEL, ArgumentError
 # Keys in the `attrs` of a converted DataFrame
 INPUT_TYPE = "fedkd.input_type"
 CLASSES = "fedkd.classes"
+GROUPS = "_group"  # the column for the groups of `(X, y, groups)`, unless the settings name it
 
 
 @dataclass(frozen=True)
@@ -53,26 +55,54 @@ class ClassColumn:
 
 
 def is_batch(value: Any) -> bool:
-    """Return whether a value is PIL images, or a numeric array of shape (num_samples, ...)."""
-    return is_image_list(value) or (is_array(value) and value.ndim > 1)
+    """Return whether a value is PIL images, arrays, or an array of shape (num_samples, ...)."""
+    return is_image_list(value) or is_array_list(value) or (is_array(value) and value.ndim > 1)
 
 
 def is_image_list(value: Any) -> bool:
     """Return whether a value is a list, tuple, Series or object array of PIL images."""
-    is_flat = isinstance(value, list | tuple) or getattr(value, "ndim", None) == 1
-    return is_flat and len(value) > 0 and all(map(is_image, value))
+    return _is_flat(value) and all(map(is_image, value))
+
+
+def is_array_list(value: Any) -> bool:
+    """Return whether a value is a list, tuple, Series or object array of arrays or tensors."""
+    return _is_flat(value) and all(map(is_array, value))
+
+
+def _is_flat(value: Any) -> bool:
+    is_sequence = isinstance(value, list | tuple) or getattr(value, "ndim", None) == 1
+    return is_sequence and len(value) > 0
 
 
 def is_labeled_batch(value: Any) -> bool:
-    """Return whether a value is an ``(X, y)`` tuple with a numeric array or PIL images."""
-    return isinstance(value, tuple) and len(value) == 2 and is_batch(value[0])
+    """Return whether a value is a tuple ``(X, y)`` or ``(X, y, groups)`` whose ``X`` is a batch."""
+    return isinstance(value, tuple) and len(value) in (2, 3) and is_batch(value[0])
 
 
 def read_items(data: Any, key: str) -> Any:
-    """Like ``read_dataset``, but also return a batch or an ``(X, y)`` tuple as :class:`Items`."""
+    """Like ``read_dataset``, but also return a batch, with any labels, as :class:`Items`."""
     if is_labeled_batch(data):
-        return Items(dict(zip("xy", data, strict=True)), key)
+        return Items(dict(zip(("x", "y", GROUPS), data, strict=False)), key)
     return Items({"x": data}, key) if is_batch(data) else read_dataset(data, key)
+
+
+def has_groups(data: Any) -> bool:
+    """Return whether a result of :func:`read_items` was given as ``(X, y, groups)``."""
+    return isinstance(data, Items) and GROUPS in data.columns
+
+
+def read_groups(groups: Any, count: int, key: str) -> Any:
+    """Return the third item of ``(X, y, groups)`` as an array of shape (count,).
+
+    Raises:
+        ValueError: If there is not one ID per sample.
+    """
+    ids = np.asarray(from_tensor(groups))
+    if ids.shape not in ((count,), (count, 1)):
+        message = f"$key is read as (X, y, groups) with {count} samples, but the groups have shape"
+        hint = "Pass the ID of each sample's person or recording, as for `GroupKFold`."
+        raise ArgumentError(f"{message} $value.", key=key, value=ids.shape, hint=hint)
+    return ids.ravel()
 
 
 def wanted_columns(settings: Mapping[str, Any]) -> Sequence[str]:
@@ -161,13 +191,16 @@ def to_frame(items: Any, settings: Mapping[str, Any]) -> Any:
         if any(is_array(items.columns[name][0]) for name in wanted if name in frame):
             frame.attrs[INPUT_TYPE] = "array"
         return frame
-    frame = _samples_to_frame(items.columns[column], settings)
+    frame = _samples_to_frame(items.columns[column], settings, items.key)
     label = settings.get("label_column", "label")
     if items.labels(label) is not None:
         frame[label] = _stack_labels(items.labels(label), len(frame), items.key)
     for name in (settings.get("group_column", ""), settings.get("domain_column", "")):
         if items.is_named and name in items.columns:
             frame[name] = items.columns[name]
+    if has_groups(items):
+        name = settings.get("group_column") or GROUPS
+        frame[name] = read_groups(items.columns[GROUPS], len(frame), items.key)
     return frame
 
 
@@ -222,15 +255,16 @@ def _with_classes(frame: Any, names: Sequence[str | None], classes: ClassColumn)
     return frame
 
 
-def _samples_to_frame(samples: Any, settings: Mapping[str, Any]) -> pd.DataFrame:
+def _samples_to_frame(samples: Any, settings: Mapping[str, Any], key: str) -> pd.DataFrame:
     """Convert whole samples. Vectors become table rows, but integer tensors are token IDs."""
     first = next(iter(samples))  # A Series may have any index.
     has_ids = is_tensor(first) and not first.is_floating_point()
     if isinstance(first, str):
         kind = "text"
         frame = pd.DataFrame({settings.get("text_column", "text"): samples})
-    elif np.ndim(first) == 1 and not has_ids and len(set(map(len, samples))) == 1:
+    elif np.ndim(first) == 1 and not has_ids:
         kind = "table"
+        check_one_shape(samples, f"`{key}`")
         frame = pd.DataFrame(np.stack(list(map(_to_numpy, samples)))).add_prefix("x")
     else:
         kind = "image" if is_image(first) else "array"
@@ -242,7 +276,7 @@ def _samples_to_frame(samples: Any, settings: Mapping[str, Any]) -> pd.DataFrame
 
 def _stack_labels(labels: Any, count: int, key: str) -> Any:
     """Return the labels of ``count`` samples, shape (count,)."""
-    hint = f"Pass one label per sample. {SEE_MULTI_LABEL}"
+    hint = f"Pass one label per sample, with the samples on the first axis. {SEE_MULTI_LABEL}"
     try:
         y = _to_numpy(list(map(_to_numpy, labels)) if isinstance(labels, list) else labels)
     except ValueError as error:
@@ -257,7 +291,8 @@ def to_storage(cell: Any) -> Any:
     """Convert a cell of a dict to a value that Parquet can store."""
     if is_image(cell):
         return {"bytes": encode_cell(_to_numpy(cell))}  # like the storage of `datasets.Image`
-    return encode_cell(from_tensor(cell)) if is_batch(cell) else from_tensor(cell)
+    has_axes = is_array(cell) and cell.ndim > 1
+    return encode_cell(from_tensor(cell)) if has_axes else from_tensor(cell)
 
 
 def _to_numpy(value: Any) -> Any:

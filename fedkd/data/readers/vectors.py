@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import zipfile
 from contextlib import suppress
 from pathlib import Path
@@ -14,7 +15,7 @@ from fedkd._utils.files import read_arrays
 from fedkd._utils.seeds import make_rng
 from fedkd.data.readers.tables import ColumnNames, RawTable, Table, to_python_values
 from fedkd.data.types import to_inputs
-from fedkd.data.types.array import Arrays
+from fedkd.data.types.array import Arrays, are_pixels
 from fedkd.data.types.base import Inputs
 from fedkd.data.types.table import TableRows
 from fedkd.errors import SEE_MULTI_LABEL, DataError
@@ -110,9 +111,10 @@ def find_npz_splits(path: Path) -> dict[str, tuple[str, str]]:
 
 
 def read_vectors(path: Path, origin: str, columns: ColumnNames, split: str = "train") -> RawTable:
-    """Read an npz file with ``x`` (feature vectors or images), ``y`` and optionally ``domain``.
+    """Read an npz file with ``x`` (vectors, images or signals), ``y`` and maybe ``domain``.
 
-    Groups are read from the array that ``columns.group`` names.
+    Groups are read from the array that ``columns.group`` names. In a file with splits, that name
+    takes the place of "y" or "labels", as in ``person_train`` or ``train_person``.
 
     Args:
         path: The file.
@@ -127,12 +129,15 @@ def read_vectors(path: Path, origin: str, columns: ColumnNames, split: str = "tr
     columns.check_no_context(origin)
     splits = find_npz_splits(path)
     inputs, labels = splits.get(split, ("x", "y"))
+    groups = re.sub("^y|labels$", lambda _: columns.group or "y", labels)
     try:
-        contents = read_arrays(path, (inputs, labels, columns.group or labels) if splits else None)
+        contents = read_arrays(path, (inputs, labels, groups) if splits else None)
     except Exception as error:  # corrupt archives raise zipfile, zlib and NumPy errors
         message = f"Cannot read the file ({type(error).__name__}: {error})."
         is_object = "Object arrays" in str(error)  # refused because unpickling can run code
-        hint = "Save `y.astype(str)`." if is_object else "Write it with `np.savez(file, x=…, y=…)`."
+        hint = "Write it with `np.savez(file, x=…, y=…)`."
+        if is_object:
+            hint = "Save `y.astype(str)`, and cut or pad the samples in `x` to one length."
         raise DataError(message, file=origin, code="unreadable_file", hint=hint) from error
     rows = contents.get(inputs)
     if rows is None or rows.ndim < 2 or not rows.size or rows.dtype.kind not in "bfiu":
@@ -141,8 +146,8 @@ def read_vectors(path: Path, origin: str, columns: ColumnNames, split: str = "tr
         raise DataError(f"{message} Found {found or 'no arrays'}.", code="bad_array", value="x")
     values: dict[str, list[Any]] = {}
     selected = {"label": (labels, columns.label), "domain": ("domain", columns.domain)}
-    if columns.group and (columns.group_required or columns.group in contents):
-        selected["group"] = (columns.group, columns.group)
+    if columns.group and (columns.group_required or groups in contents):
+        selected["group"] = (groups, columns.group)
     for key, (name, column) in selected.items():
         array = contents.get(name)
         if column is None or (array is None and key == "label" and not columns.label_required):
@@ -157,7 +162,8 @@ def read_vectors(path: Path, origin: str, columns: ColumnNames, split: str = "tr
             hint = f"Use {fix}. {SEE_MULTI_LABEL}"
             raise DataError(message, file=origin, code="bad_array", value=name, hint=hint)
         values[key] = to_python_values(array)
-    read = Arrays.from_python if columns.input_type == Arrays.name else to_inputs
+    is_tensor = columns.input_type != "image" and rows.ndim > 2 and not are_pixels(rows)
+    read = Arrays.from_python if is_tensor or columns.input_type == Arrays.name else to_inputs
     return RawTable(("label", "domain"), values, inputs=read(rows, origin))
 
 

@@ -15,10 +15,12 @@ import numpy as np
 
 from fedkd._utils.arrays import AnyArray, Int64Array
 from fedkd.data.coverage.findings import REFERENCE, Finding, Labels, Problem, Summary
-from fedkd.data.types.base import Inputs, Schema
+from fedkd.data.types.base import Inputs, Schema, axes_hint, check_one_shape
 from fedkd.data.types.table import TableRows
 from fedkd.errors import DataError
 
+MAX_CHANNELS = 4  # of an image
+MAX_ASPECT_RATIO = 4  # of arrays that are taken for images without being declared as such
 MIN_SAMPLES = 30  # for a range to be typical
 MAX_VALUES = 2**20  # examined per dataset
 # The intersection over union of two ranges. The mildest of the usual mistakes, [0, 1] against
@@ -62,7 +64,9 @@ class Arrays(Inputs):
     def from_columns(cls, columns: Mapping[str, Any], origin: str, root: Path | None) -> Self:
         """Stack one column of arrays or nested lists, or several columns of numbers."""
         try:
-            parts = [np.asarray(list(map(decode_cell, cells))) for cells in columns.values()]
+            decoded = [list(map(decode_cell, cells)) for cells in columns.values()]
+            check_one_shape(decoded[0], origin)
+            parts = list(map(np.asarray, decoded))
             values = parts[0] if parts[0].ndim > 1 and len(parts) == 1 else np.stack(parts, axis=1)
             return cls(values if values.dtype.kind in "biu" else values.astype(np.float32))
         except (ValueError, TypeError) as error:
@@ -88,7 +92,10 @@ class Arrays(Inputs):
         is_alike = self.values.shape[1:] == shape and self.values.dtype.kind == dtype.kind
         if len(self) and not is_alike:
             message = f"{origin} has {self}, but needs {dtype} samples of shape $value."
-            hint = "Preprocess all samples alike. The first axis must index the samples."
+            hint = axes_hint(self.values.shape[1:], shape) or (
+                "Preprocess all samples alike, such as to windows of one length. The first axis "
+                "must index the samples."
+            )
             raise DataError(message, value=shape, code="bad_array", hint=hint)
         return replace(self, values=self.values.astype(dtype, copy=False).reshape(-1, *shape))
 
@@ -149,6 +156,27 @@ class Arrays(Inputs):
     @property
     def _flat(self) -> AnyArray:
         return self.values.reshape(len(self), math.prod(self.values.shape[1:]))
+
+
+def are_pixels(batch: AnyArray) -> bool:
+    """Guess whether samples with several axes are images, rather than signals or other tensors.
+
+    Images have the values of pixels, and sides of a similar length. A signal has far more time
+    steps than channels, and would lose its precision and shape if it were resized as an image.
+
+    Args:
+        batch: The samples, shape (num_samples, ...).
+
+    Example:
+        >>> are_pixels(np.ones((9, 28, 28))), are_pixels(np.ones((9, 6, 100)))
+        (True, False)
+    """
+    *channels, short, long = sorted(batch.shape[1:])
+    if len(channels) > 1 or sum(channels) > MAX_CHANNELS or long >= MAX_ASPECT_RATIO * short:
+        return False
+    is_deep = batch.dtype.kind in "iu" and batch.dtype.itemsize == 2
+    white = 255 if batch.dtype.kind in "iu" else 255.4 / 255  # as far as rounding allows
+    return bool(is_deep or (batch.min(initial=0) >= 0 and batch.max(initial=0) <= white))
 
 
 def summarize_arrays(values: AnyArray) -> Summary:

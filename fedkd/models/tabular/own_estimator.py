@@ -116,6 +116,7 @@ class OwnEstimator:
         label: Int64Array,
         encoder: TableEncoder,
         class_names: Sequence[str] = (),
+        shape: Sequence[int] = (),
     ) -> OwnEstimator:
         """Fit the rows in the first format that the estimator can read.
 
@@ -124,6 +125,7 @@ class OwnEstimator:
             label: Their class indices, shape (num_samples,).
             encoder: The public categories, and the encoding of the built-in estimators.
             class_names: The names of all classes, by which ``class_weight`` may refer to them.
+            shape: The shape of one sample, if the rows are flattened arrays.
 
         Raises:
             ModelError: If it cannot be fitted in any format.
@@ -132,7 +134,7 @@ class OwnEstimator:
         for part in _weighted_parts(self.inner):
             part.set_params(class_weight=self._renumber(part.class_weight, class_names))
         errors = []
-        for candidate in self._formats(rows):
+        for candidate in self._formats(rows, shape):
             self.format = candidate
             self.inner = clone(self.inner)
             try:
@@ -159,12 +161,14 @@ class OwnEstimator:
         message = f"$key $value has a `class_weight` for {list(weights)}."
         raise self.error(message, f"Use the classes {list(class_names)}.", "unknown_class_weight")
 
-    def _formats(self, rows: TableRows) -> Iterator[RowFormat | None]:
+    def _formats(self, rows: TableRows, shape: Sequence[int]) -> Iterator[RowFormat | None]:
         """Yield the formats to try, starting with the one closest to the user's table."""
         if needs_preprocessing(self.inner):
             yield None
             return
         given = self.describe_rows(rows)
+        if len(shape) > 1:  # Time series libraries would read a flat row as one long channel.
+            yield given.model_copy(update={"shape": tuple(shape)})
         # Suppression and synthetic rows bring cells that the user's table did not have.
         frame = given.to_frame(rows)
         filled = given.updated(set(frame.columns[frame.isna().any()]), fills_missing=True)

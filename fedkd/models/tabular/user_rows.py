@@ -113,10 +113,12 @@ class RowFormat(BaseModel, frozen=True):
         columns: The columns in the user's order. None marks one that is not an input, such as an
             ID. It is filled with zeros, so that the others keep their positions.
         as_array: Whether the estimator gets a NumPy array instead of a DataFrame.
+        shape: The shape of one sample in that array, if it has several axes.
     """
 
     columns: list[tuple[str, UserColumn | None]]
     as_array: bool = False
+    shape: tuple[int, ...] = ()
 
     @classmethod
     def fit(cls, rows: TableRows, layout: Layout) -> Self:
@@ -154,8 +156,10 @@ class RowFormat(BaseModel, frozen=True):
         )
 
     def convert(self, rows: TableRows) -> Any:
-        """Return the rows as the estimator takes them, shape (num_samples, num_columns)."""
+        """Return the rows as the estimator takes them, shape (num_samples, ...)."""
         frame = self.to_frame(rows)
+        if self.shape:
+            return np.array(frame).reshape(-1, *self.shape)
         return np.array(frame) if self.as_array else frame
 
     def made_up_rows(self, like: TableRows, count: int) -> TableRows:

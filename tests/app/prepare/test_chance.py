@@ -8,7 +8,13 @@ import pytest
 from scipy.special import expit, logit
 
 import fedkd
-from fedkd.metrics.bootstrap import compute_bootstrap_errors, gain_over_constant, make_bootstrap
+from fedkd.errors import SEE_SIGNALS
+from fedkd.metrics.bootstrap import (
+    BOOTSTRAP_ERROR,
+    compute_bootstrap_errors,
+    gain_over_constant,
+    make_bootstrap,
+)
 from fedkd.metrics.chance import check_against_constant
 from fedkd.metrics.scores import score_by_client
 
@@ -52,6 +58,15 @@ def test_continuous_target_is_compared_with_its_mean(is_informed):
     bootstrap = make_bootstrap((target > 105) * 1, COST, values, target=target)
     gain, error = gain_over_constant(as_probs(share if is_informed else 0 * share + 0.5), bootstrap)
     assert (gain > error) == is_informed
+
+
+@pytest.mark.parametrize("input_type", ["table", "array", "text"])
+def test_useless_student_of_numbers_is_led_to_the_guide_on_signals(input_type):
+    students = {"knot": as_probs(CONSTANT)}
+    metrics = {"knot": {"auroc": 0.5, BOOTSTRAP_ERROR: {"auroc": 0.05}}}
+    bootstrap = make_bootstrap(Y, COST, None)
+    (notice,) = check_against_constant(students, {}, metrics, bootstrap, input_type)
+    assert (SEE_SIGNALS in notice) == (input_type != "text")
 
 
 def test_good_model_of_a_rare_outcome_gets_no_warning():
