@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import shutil
+import tomllib
 from copy import deepcopy
 from datetime import date
 from decimal import Decimal
@@ -303,3 +304,16 @@ def test_one_record_does_not_change_how_the_others_are_read(tmp_path, values, st
     scenario["data"]["schema"]["fields"][0] |= {"decimalChar": ",", "groupChar": "."}
     cells = np.resize(values, len(SITES[0])).tolist()
     np.testing.assert_array_equal(read("mixed", [stray, *cells[1:]]), read("plain", cells))
+
+
+def test_node_with_groups_protects_people_although_the_job_names_none(tmp_path):
+    x = SITES[0][["a", "b"]].to_numpy()
+    triple = (x, SITES[0].label.to_numpy(), np.arange(len(x)) // 3)
+    fields = [field | {"name": f"x{index}"} for index, field in enumerate(SCHEMA["fields"])]
+    scenario = PRIVATE | {"data": PRIVATE["data"] | {"schema": {"fields": fields}}}
+    app = App(tmp_path, scenario, [triple] * 3, policy=BUDGET).connect(stop_after_joining)
+    with pytest.raises(KeyboardInterrupt):
+        app.run()
+    settings = tomllib.loads((tmp_path / "site-0/client.toml").read_text("utf-8"))["data"]
+    saved = pd.read_parquet(tmp_path / "site-0" / settings["path"])
+    assert saved[settings["group_column"]].tolist() == triple[2].tolist()

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
@@ -26,6 +27,7 @@ from fedkd.columns.names import column_name
 from fedkd.data.datasets.conversion import (
     GROUPS,
     converted_type,
+    is_array_list,
     is_batch,
     is_labeled_batch,
     read_groups,
@@ -352,24 +354,24 @@ def _read_pair(X: Any, y: Any, label: str, key: str) -> tuple[Any, tuple[int, ..
         if column is not None:
             return Items({"x": X.columns[column], "y": y}, key, dataset=X.dataset), None
         X = to_frame(X, {})
-    elif is_batch(X := _with_array_samples(X, key)) and not _has_numpy_rows(X):
+    X = _stack_samples(X, key)
+    if is_batch(X) and not (isinstance(X, np.ndarray) and X.ndim == 2):
         return read_items((X, y), key), None
     inputs, shape = _read_inputs(X, key)
     return _add_labels(inputs, y, label, key), shape
 
 
-def _with_array_samples(X: Any, key: str) -> Any:
-    """Convert the samples to arrays if they are lists of numbers with several axes or lengths."""
-    if not (isinstance(X, list | tuple | pd.Series) and all(isinstance(x, list) for x in X)):
-        return X
-    check_one_shape(X, f"`{key}`")
-    has_axes = len(X) and isinstance(next(iter(next(iter(X))), None), list | np.ndarray)
-    return list(map(np.asarray, X)) if has_axes else X
-
-
-def _has_numpy_rows(X: Any) -> bool:
-    """Return whether a batch is a two-dimensional NumPy array, which is a table as it stands."""
-    return isinstance(X, np.ndarray) and X.ndim == 2
+def _stack_samples(X: Any, key: str) -> Any:
+    """Stack a list of NumPy vectors, and convert samples that are nested lists to arrays."""
+    is_list = isinstance(X, list | tuple | pd.Series) and len(X) > 0
+    if is_list and all(isinstance(x, list) and x and not isinstance(x[0], str) for x in X):
+        check_one_shape(X, f"`{key}`")
+        with suppress(ValueError):  # A later step names the column that has lists in its cells.
+            return array if (array := np.array(list(X))).ndim > 2 else X
+    if is_array_list(X) and all(isinstance(x, np.ndarray) and x.ndim == 1 for x in X):
+        check_one_shape(X, f"`{key}`")
+        return np.stack(list(X))
+    return X
 
 
 def _holds_samples(y: Any, X: Any) -> bool:

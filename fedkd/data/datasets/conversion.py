@@ -76,7 +76,9 @@ def _is_flat(value: Any) -> bool:
 
 def is_labeled_batch(value: Any) -> bool:
     """Return whether a value is a tuple ``(X, y)`` or ``(X, y, groups)`` whose ``X`` is a batch."""
-    return isinstance(value, tuple) and len(value) in (2, 3) and is_batch(value[0])
+    if not (isinstance(value, tuple) and len(value) in (2, 3)):
+        return False
+    return is_batch(value[0]) and not is_labeled_batch(value[0])  # unlike a tuple of clients
 
 
 def read_items(data: Any, key: str) -> Any:

@@ -103,8 +103,16 @@ def test_other_input_types_take_groups(convert, fit_splits):
     assert_whole_people(fit_splits(sites, overrides={"data.transfer": convert(X[2])}))
 
 
-def test_scenario_takes_groups():
-    data = {"source": (np.concatenate(X[:2]), [*Y, *Y], np.arange(80) // 4), "transfer": X[2]}
+@pytest.mark.parametrize(
+    "source",
+    [
+        (np.concatenate(X[:2]), [*Y, *Y], np.arange(80) // 4),
+        ((X[0], Y, PEOPLE), (X[1], Y, PEOPLE + 10)),
+    ],
+    ids=["pooled", "by client"],
+)
+def test_scenario_takes_groups(source):
+    data = {"source": source, "transfer": X[2]}
     scenario = fedkd.plan({"data": data, **MLP}).scenario
     assert_whole_people(load_corpus(scenario.plan.data, scenario.labels, 0).splits)
 
