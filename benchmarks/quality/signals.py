@@ -26,22 +26,25 @@ from benchmarks.suite.cases import data_dir
 EXAMPLE = runpy.run_path(str(Path(__file__).parents[2] / "examples" / "signals.py"))
 DATASETS = ("watch", "ecg")
 ROUTES = {
-    "student": "Student",
+    "window": "Student, no groups",
+    "recording": "Student, recordings as groups",
+    "person": "Student, people as groups",
+    "public-person": "The same, with public windows",
     "alone-linear": "Alone, linear",
     "alone-forest": "Alone, forest",
     "pooled-linear": "Pooled, linear",
     "pooled-forest": "Pooled, forest",
-    "flat": "Student on time steps",
+    "flat-window": "Student on time steps, no groups",
     "dp-window": "ε = 8 per window",
     "dp-person": "ε = 8 per person",
 }
 
 
 def measure(seed: int, dataset: str, route: str) -> Record:
-    """Return the accuracy of one route. All but "flat" use the example's features."""
+    """Return the accuracy of one route. A student's route ends in what it takes for one person."""
     data = np.load(data_dir() / "signals" / f"{dataset}.npz")
     windows, y, site = data["x"].astype(np.float32), data["y"], data["site"]
-    x = windows.reshape(len(y), -1) if route == "flat" else EXAMPLE["features"](windows)
+    x = windows.reshape(len(y), -1) if "flat" in route else EXAMPLE["features"](windows)
     sites = [site == name for name in sorted(set(site) - {"public", "test"})]
     models: list[Any] = []
     if route.startswith(("alone", "pooled")):
@@ -50,12 +53,15 @@ def measure(seed: int, dataset: str, route: str) -> Record:
             model = linear if "linear" in route else RandomForestClassifier(random_state=seed)
             models.append(model.fit(x[rows], y[rows]))
     else:
-        columns = (x, y) if route == "dp-window" else (x, y, data["person"])
+        unit = route.rpartition("-")[2]
+        columns = (x, y) if unit == "window" else (x, y, data[unit])
         options = {}
         if route.startswith("dp"):
             options = {"epsilon": 8, "schema": EXAMPLE["public_schema"](windows[site == "public"])}
         with TemporaryDirectory() as output:
             overrides = {"seeds": [seed], "data.test_size": 0, "run.output_dir": output}
+            if route.startswith("public"):
+                overrides["data.transfer"] = x[site == "public"]
             parts = [tuple(column[rows] for column in columns) for rows in sites]
             models.append(fedkd.fit(parts, overrides=overrides, **options).student)
     test = site == "test"

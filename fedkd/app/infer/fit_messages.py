@@ -7,6 +7,7 @@ from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 
 from fedkd.app.infer.questions import NO_COLUMN
+from fedkd.data.datasets.conversion import GROUPS
 from fedkd.data.schema import DataSchema
 from fedkd.errors import ArgumentError, DataError, Notice, StructuredError
 
@@ -35,6 +36,7 @@ def reword(text: str, paths: Mapping[str, str]) -> str:
         text = text.replace(path, f"`{paths[path]}`")
     for key, argument in _ARGUMENTS.items():
         text = text.replace(f"`{key}`", f"`{argument}`")
+    text = text.replace(f"the column {GROUPS!r}", "the groups")
     return _OPTION.sub(_as_keyword, text)
 
 
