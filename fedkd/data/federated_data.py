@@ -226,7 +226,6 @@ def _split(tables: tuple[str | None, ...], seed: int, environment: object) -> Fe
     warnings += _find_unassigned(partitions, private, test)
     warnings += _find_test_overlap(private, test)
     warnings += _find_shared_groups(datasets, data.group_column)
-    warnings += _find_single_groups(datasets) if data.transfer.from_ == "synthetic" else []
     warnings += _find_degenerate_clients(datasets, len(corpus.class_names))
     if server_data is not None:
         warnings += find_server_only_classes(
@@ -329,17 +328,6 @@ def _find_shared_groups(clients: tuple[ClientDataset, ...], column: str | None) 
         if count
         else []
     )
-
-
-def _find_single_groups(clients: tuple[ClientDataset, ...]) -> list[str]:
-    """Warn about sites of one person, such as wearables, whose statistics are blank on purpose."""
-    names = [client.name for client in clients if len(set(client.train.group)) == 1]
-    message = (
-        f"All samples of {format_truncated(names)} are in one group each. Statistics never "
-        "describe a single person, so such a site adds nothing to the synthetic transfer set, and "
-        "the student may be much weaker. Provide public samples in `data.transfer.source`."
-    )
-    return [Notice(message, code="single_group", clients=names)] if names else []
 
 
 def _find_degenerate_clients(clients: tuple[ClientDataset, ...], num_classes: int) -> list[str]:

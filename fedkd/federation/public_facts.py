@@ -29,6 +29,7 @@ from fedkd.federation.releases.drawn_queries import Template
 from fedkd.federation.releases.public_features import frozen_features
 from fedkd.federation.schedule import Schedule
 from fedkd.generators import SENSITIVITY, PublicFacts
+from fedkd.generators.perturbation import COUNT_NOISE
 from fedkd.generators.tables.kind import MAX_CENTER_NOISE, TableKind
 from fedkd.models.spec import ModelSpec
 
@@ -126,9 +127,15 @@ def choose_split(plan: Plan, schedule: Schedule, declining: Collection[str]) -> 
 
 
 def check_statistics_noise(
-    plan: Plan, public: Inputs, num_classes: int, sizes: Mapping[str, int], *, can_share: bool
+    plan: Plan,
+    public: Inputs,
+    num_classes: int,
+    sizes: Mapping[str, int],
+    *,
+    can_share: bool,
+    num_people: float | None = None,
 ) -> Notice | None:
-    """Return the reason not to request a table's statistics without DP, if they would be noise.
+    """Return the reason not to use a table's statistics without DP, if they are mostly noise.
 
     The queries then come from the schema. Only anchored rounds can do without the statistics, since
     they learn as well from a student that knows nothing.
@@ -139,6 +146,8 @@ def check_statistics_noise(
         num_classes: Number of classes.
         sizes: The public training set size of each client that would send statistics.
         can_share: Whether all of them would agree to share the noise of a masked sum.
+        num_people: The noisy count in the statistics, once they have arrived. The noise hides whole
+            people, and the public sizes do not tell whether each has one row or hundreds.
     """
     is_optional = plan.generator is TableKind and plan.algorithm.validates_student
     is_read = any(TableKind.statistic in method.requirements.statistics for method in plan.methods)
@@ -150,9 +159,18 @@ def check_statistics_noise(
     is_shared = can_share and plan.privacy.secure_aggregation
     count = num_sharing(plan_tolerance(plan.privacy, len(sizes)), len(sizes)) if is_shared else 1
     positive = {name: max(size, 1) for name, size in sizes.items()}
-    noise = TableKind(num_classes, schema, moments=0).center_noise(positive, count)
+    error = COUNT_NOISE * math.sqrt(num_classes * len(sizes))
+    max_people = math.inf if num_people is None else num_people + 3 * error
+    noise = TableKind(num_classes, schema, moments=0).center_noise(positive, count, max_people)
     if noise <= MAX_CENTER_NOISE:
         return None
+    if num_people is not None:
+        text = (
+            f"The {sum(sizes.values()):,} rows belong to so few people that their statistics are "
+            "mostly noise, so the queries are drawn from the schema. Public rows in "
+            "`data.transfer.source` may give a better student."
+        )
+        return Notice(text, code="statistics_ignored", noise=noise)
     text = (
         f"With {len(schema.model_columns):,} columns and {sum(sizes.values()):,} rows at "
         f"{len(sizes)} clients, the statistics would be mostly noise. No client is asked for them, "

@@ -114,6 +114,18 @@ def test_audit_attacks_no_statistics_that_were_skipped(tmp_path, monkeypatch):
     assert not {"class-sums", "counts", "second-moments"} & attacks
 
 
+@pytest.mark.slow
+@pytest.mark.usefixtures("blank_charts")
+@pytest.mark.parametrize(("rows_per_person", "is_ignored"), [(100, True), (1, False)])
+def test_statistics_of_few_people_are_ignored(tmp_path, rows_per_person, is_ignored):
+    rows = cohort(300, 20).assign(person=np.arange(300) // rows_per_person)
+    sites = [rows[start : start + 100] for start in (0, 100, 200)]
+    changes = {"data.group_column": "person", "algorithm.rounds": 1}
+    (run,) = fit(sites, tmp_path, changes).seeds
+    generator = load_generator(run.generator.read_bytes())
+    assert isinstance(generator, type(schema_generator(schema(1), 2))) == is_ignored
+
+
 def test_columns_are_no_copies_of_a_label_that_never_repeats():
     columns = {"x": [0.3, 0.1, 0.7], "y": [5.0, 9.0, 2.0]}
     for labels in (["a", "b", "c"], [1, 2, 3]):

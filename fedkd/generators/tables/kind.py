@@ -205,7 +205,9 @@ class TableKind(TableLayout):
         """
         return self.unit * max(COUNT_NOISE, ROW_NOISE * math.sqrt(len(self.columns)))
 
-    def center_noise(self, sizes: Mapping[str, int], num_sharing: int = 1) -> float:
+    def center_noise(
+        self, sizes: Mapping[str, int], num_sharing: int = 1, max_people: float = math.inf
+    ) -> float:
         """Forecast how far the noise of statistics without DP moves the table's mean row.
 
         The result is a Euclidean distance over all columns, in halves of a column's range. It grows
@@ -214,12 +216,13 @@ class TableKind(TableLayout):
         Args:
             sizes: The public number of rows of each site.
             num_sharing: How many of the sites together add the noise of one, in a masked sum.
+            max_people: An upper bound on their people, if these have several rows each.
         """
-        num_rows = sum(sizes.values())
+        num_people = min(sum(sizes.values()), max_people)
         shares = divide_noise(sizes, num_sharing).values()
-        weight, scale = summed_scales(shares, num_rows, self.num_classes)
+        weight, scale = summed_scales(shares, num_people, self.num_classes)
         per_sum = scale * self.perturbation_stddev / (SUM_SCALE * self.unit)
-        return per_sum * math.sqrt(self.num_classes * len(self.columns)) / (weight * num_rows)
+        return per_sum * math.sqrt(self.num_classes * len(self.columns)) / (weight * num_people)
 
     def max_perturbation_stddev(self, name: str) -> float:
         """Allow for the widest gaps, and for the shift of the second moments."""

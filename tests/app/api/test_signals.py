@@ -130,14 +130,6 @@ def test_groups_are_never_dropped_silently(samples):
         fedkd.fit([triple, (*pair, PEOPLE[:3])])
 
 
-@pytest.mark.parametrize("public", [{}, {"transfer": X[2, :, 0]}], ids=["synthetic", "public"])
-def test_site_of_one_person_needs_public_samples(public):
-    source = {"many": (X[0, :, 0], Y, PEOPLE), "one": (X[1, :, 0], Y, ["P7"] * 40)}
-    plan = fedkd.plan({"data": {"source": source, "test_size": 0, **public}, **MLP})
-    found = [notice.details for notice in plan.warnings if notice.code == "single_group"]
-    assert found == ([] if public else [{"clients": ["one"]}])
-
-
 def test_npz_features_take_a_schema_for_dp(fit_splits):
     bounds = {"type": "number", "constraints": {"minimum": -9, "maximum": 9}}
     schema = {"fields": [{"name": f"x{index}", **bounds} for index in range(16)]}

@@ -124,7 +124,8 @@ def _anchored_section(results: Sequence[SeedResult], metric: str) -> str:
 
 
 def _source(record: Record, run: SeedResult) -> str:
-    is_blank = record["teachers"] == "none" and "statistics_skipped" in run.warning_codes.values()
+    is_unused = {"statistics_skipped", "statistics_ignored"} & {*run.warning_codes.values()}
+    is_blank = record["teachers"] == "none" and is_unused
     return "no statistics" if is_blank else _SOURCES[record["teachers"]]
 
 
