@@ -28,6 +28,7 @@ from fedkd.federation.privacy.config import sends_only_statistics
 from fedkd.federation.protocol.fields import Fields
 from fedkd.federation.protocol.messages import Metrics
 from fedkd.models import Classifier, TrainableModel, parse_model, saved_classifier
+from fedkd.models.combined import add_encoder_head
 from fedkd.models.determinism import flush_denormals, single_thread
 from fedkd.models.modules.adapter import IsolatedClassifier, ModuleClassifier
 from fedkd.models.rowwise import RowwiseLinear
@@ -128,9 +129,8 @@ def _build_student(
                     dirs_exist_ok=True,
                 )
             else:
-                model.save_trained(
-                    _build_untrained(client, model), staging, client.config.class_names
-                )
+                untrained = _build_untrained(client, model, is_final=is_final)
+                model.save_trained(untrained, staging, client.config.class_names)
                 if is_final:
                     InputSpec.of(client.public_inputs("transfer")).save(staging)
                 else:
@@ -157,19 +157,21 @@ def _server_weights(client: Client) -> list[Path]:
     return [f for s in students for f in client.folder.parent.parent.glob(f"{s}/**/{WEIGHTS_FILE}")]
 
 
-def _build_untrained(client: Client, model: TrainableModel) -> Classifier:
+def _build_untrained(client: Client, model: TrainableModel, *, is_final: bool) -> Classifier:
+    """Build the approved architecture. Only the final student can have an encoder's head."""
     num_classes = len(client.config.class_names)
     inputs = client.public_inputs("transfer")
     # A vocabulary arrives with the weights, so one that is fitted here would be discarded.
     fit_inputs = inputs[:1] if model.vocab_weight_names else inputs
     try:
-        return model.build(
+        student = model.build(
             num_classes,
             seed=0,
             public_inputs=inputs,
             fit_inputs=fit_inputs,
             cache_dir=client.cache_dir,
         )
+        return add_encoder_head(student, model, None, client.cache_dir) if is_final else student
     except FedkdError as error:  # The message can contain local paths, so it is not sent.
         log_error(client, error)
         raise ReleaseError(

@@ -26,7 +26,7 @@ from fedkd.federation.privacy.people import sum_over_people
 from fedkd.federation.privacy.secure_aggregation.shared_noise import SHARED_PROCESSING
 from fedkd.federation.protocol.fields import Fields
 from fedkd.federation.protocol.release import Release, check_field
-from fedkd.federation.releases import EVALUATION
+from fedkd.federation.releases import ENCODER_STATISTICS, EVALUATION
 from fedkd.federation.releases.generators import GeneratorStatistic, Words
 from fedkd.federation.releases.statistic import (
     STATISTIC_ROWS,
@@ -184,13 +184,17 @@ class StatisticRequest:
         if self.statistic.name == EVALUATION:
             return load_test_data(client)
         # The first student learns from the generator and is validated on the held-out samples, so
-        # the generator must not see them. A user's own statistic covers all samples.
+        # the generator must not see them. Any other statistic covers all samples.
         is_for_generator = isinstance(self.statistic, GeneratorStatistic | Words)
         columns = client.load_private_data("private", with_held_out=not is_for_generator)
+        model = client.feature_model
+        if self.statistic.name == ENCODER_STATISTICS:
+            assert client.config.algorithm is not None, "every job with a student has one"
+            model = client.config.algorithm.student
         return PrivateData(
             inputs=columns["inputs"],
             labels=np.asarray(columns["label"], np.int64),
-            teacher=client.feature_model,
+            teacher=model,
             cache_dir=client.cache_dir,
             public_cache_dir=client.public_cache_dir,
             groups=columns.get("group", ()),

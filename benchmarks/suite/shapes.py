@@ -32,7 +32,7 @@ from benchmarks.suite.__main__ import SEEDS, STORED, measure_this_version, selec
 from benchmarks.suite.cases import data_dir
 from benchmarks.suite.report import by_case, print_regressions
 from benchmarks.suite.scores import score, score_sites_and_mean
-from fedkd._utils.arrays import Float64Array
+from fedkd._utils.arrays import Float64Array, Int64Array
 from fedkd.metrics.calibration import expected_calibration_error
 from fedkd.models.tabular.estimator import adapt_penalty
 from fedkd.results.seed_result import read_result
@@ -86,13 +86,18 @@ def split(case: str, seed: int) -> Federation:
     train = rows[: shape.num_rows]
     owners = np.arange(len(train)) % shape.num_sites
     if partition == "skew":
-        rng = np.random.default_rng(seed)
-        shares = rng.dirichlet(np.full(shape.num_sites, DIRICHLET_ALPHA), len(classes))
-        is_skewed = rng.random(len(train)) < 0.9  # The other rows keep every site from being empty.
-        drawn = [rng.choice(shape.num_sites, p=shares[label]) for label in train["label"]]
-        owners = np.where(is_skewed, drawn, owners)
+        owners = skewed_owners(train["label"].to_numpy(), len(classes), shape.num_sites, seed)
     sites = [train[owners == site] for site in range(shape.num_sites)]
     return Federation(sites, rows[shape.num_rows :][-MAX_TEST_ROWS:], len(classes), shape.texts)
+
+
+def skewed_owners(labels: Int64Array, num_classes: int, num_sites: int, seed: int) -> Int64Array:
+    """Return the site of each row under a Dirichlet label skew, in the shape of ``labels``."""
+    rng = np.random.default_rng(seed)
+    shares = rng.dirichlet(np.full(num_sites, DIRICHLET_ALPHA), num_classes)
+    is_skewed = rng.random(len(labels)) < 0.9  # The other rows keep every site from being empty.
+    drawn = [rng.choice(num_sites, p=shares[label]) for label in labels]
+    return np.where(is_skewed, drawn, np.arange(len(labels)) % num_sites)
 
 
 def fit_and_score(data: Federation, seed: int, *, is_masked: bool = False) -> Record:

@@ -19,7 +19,7 @@ from fedkd.data.types.dataset_items import read_dataset
 from fedkd.distillation.classifier import TrainedClassifier
 from fedkd.distillation.inputs import match_labels, read_labels
 from fedkd.errors import ArgumentError, Notice
-from fedkd.models import parse_teacher
+from fedkd.models import parse_teacher, refuse_teacher_encoder
 from fedkd.models.base import Classifier, EstimatorModel, TrainableModel
 from fedkd.models.determinism import single_thread
 from fedkd.models.hf.transformer import TransformerClassifier
@@ -126,6 +126,7 @@ def personalize(
         if not isinstance(config, TrainableModel | EstimatorModel):
             message = "$key is $value, which cannot be trained for cross-validation."
             raise ArgumentError(message, key="teacher", value=config.model, hint="Pass None.")
+        refuse_teacher_encoder(dict(config), "teacher")
         config.check_inputs(samples, "teacher")
         recipe = OwnModel(config, len(student.class_names), seed, class_names=student.class_names)
     result, _ = fit_personalized(student, Samples.of(samples, labels, ids), recipe)

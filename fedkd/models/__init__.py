@@ -34,6 +34,7 @@ __all__ = [
     "parse_model",
     "parse_teacher",
     "parse_teachers",
+    "refuse_teacher_encoder",
 ]
 
 # Clients already run in parallel processes, and tokenizers would warn on every fork.
@@ -160,6 +161,8 @@ def check_model_specs(teacher: TeacherSpec, student: ModelSpec) -> None:
 
 def check_keys(table: Mapping[str, Any], path: str, kinds: Collection[str]) -> None:
     """Raise :class:`ScenarioError` if a config option belongs only to models not in ``kinds``."""
+    if path != "student" and "bow" in kinds:
+        refuse_teacher_encoder({**table, "model": "bow"}, path)
     classes = list(filter(None, map(MODELS.find, sorted(kinds))))
     keys = {key: None for kind in classes for key in kind.model_fields}
     for key in table.keys() - keys:
@@ -176,6 +179,18 @@ def check_keys(table: Mapping[str, Any], path: str, kinds: Collection[str]) -> N
                     replacements, f"`{key}` only applies to other models, such as {min(owners)!r}."
                 ),
             )
+
+
+def refuse_teacher_encoder(table: Mapping[str, Any], path: str) -> None:
+    """Raise :class:`ScenarioError` if the teacher at ``path`` is a bag of words with an encoder."""
+    if table["model"] == "bow" and table.get("encoder"):
+        raise ScenarioError(
+            "$key is $value, but only a student reads an encoder beside its words.",
+            key=f"{path}.encoder",
+            value=table["encoder"],
+            code="unused_key",
+            hint="Remove it. `student.encoder` alone makes the clients use that encoder.",
+        )
 
 
 def filter_settings(table: dict[str, Any]) -> dict[str, Any]:

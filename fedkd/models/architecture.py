@@ -13,6 +13,7 @@ _TRAINING_KEYS = {
     *vars(StepConfig()),
     *("min_steps", "solver", "l2_strength", "gradient_checkpointing", "dtype"),
     *("eval_batch_size", "eval_batch_tokens"),
+    "encoder",  # Its head joins a bag of words after the rounds.
 } - {"model"}
 # These decide how much time and memory a round takes, so they are the client's to choose.
 _BUDGET_KEYS = ("batch_size", "max_steps", "num_microbatches")

@@ -57,6 +57,7 @@ _NESTED_CHECKPOINT = tuple(f"backbone/{name}" for name in _CHECKPOINT)
 # Glob patterns of the further files that a model of each type can consist of.
 _FILES_BY_KIND = {
     "backbone": (*_NESTED_CHECKPOINT, "pretrained_copy/*"),
+    "combined": ("encoder_head/**/*",),
     "encoder": ("modules.json", "config_sentence_transformers.json", "sentence_modules/**/*"),
     "sklearn": ("estimator.skops",),
     "topics": ("vocabulary.txt", "pretrained_copy/**/*"),

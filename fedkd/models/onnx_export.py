@@ -34,6 +34,7 @@ from fedkd.models.base import (
     ExportableClassifier,
     ExportSpec,
 )
+from fedkd.models.combined import CombinedClassifier
 from fedkd.models.determinism import single_thread
 from fedkd.models.hardware import full_precision
 from fedkd.models.hf.loading import quiet_transformers
@@ -107,6 +108,14 @@ def export_onnx(student: Path, file: Path) -> ExportResult:
     if isinstance(inner, MarginalizedClassifier):
         layout = inner.layout
         inner = inner.inner
+    if isinstance(inner, CombinedClassifier):
+        raise ModelError(
+            "The student $value reads both words and an encoder, which has no ONNX export.",
+            key="student",
+            value=str(student),
+            hint="Serve it with `fedkd.load_student` or `fedkd predict`. For ONNX, train it without "
+            "`student.encoder`, or with `model = 'encoder'` and that `name`.",
+        )
     if not isinstance(inner, ExportableClassifier):
         raise ModelError(
             "The model type of the student $value does not support ONNX export.",

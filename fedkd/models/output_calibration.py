@@ -23,6 +23,7 @@ from fedkd.calibration.scaling import (
 from fedkd.errors import ModelError
 from fedkd.models.base import Classifier
 from fedkd.models.bow.sparse_layer import SparseEmbeddingBag
+from fedkd.models.combined import CombinedClassifier
 from fedkd.models.featurized import ModelInputs
 from fedkd.models.head import output_layer_among
 from fedkd.models.modules.adapter import ModuleClassifier
@@ -114,6 +115,10 @@ def apply_calibration(
 @torch.no_grad()
 def fold_calibration(classifier: Classifier, calibration: Calibration) -> Classifier:
     """Change the output layer's parameters in place, unverified; return the classifier to use."""
+    if isinstance(classifier, CombinedClassifier):  # Its logits are the mean of its parts'.
+        fold_calibration(classifier.words, calibration)
+        fold_calibration(classifier.head, calibration)
+        return classifier
     layout = DEFAULT_LAYOUT
     if isinstance(classifier, MarginalizedClassifier):
         # Dividing both f and τ by T divides τ log Σ exp(f/τ) by T.

@@ -28,6 +28,7 @@ from fedkd.models.serialization import (
     ADAPTER_DIR,
     BATCH_SIZE_KEY,
     CHECKPOINT_DIR,
+    HEAD_DIR,
     METADATA_FILE,
     README_FILE,
     WEIGHTS_FILE,
@@ -42,7 +43,7 @@ MAX_STUDENT_BYTES = 2**29  # besides those of a pretrained model
 _LOAD_ERRORS = (SafetensorError, ValueError, TypeError, KeyError, RuntimeError, OverflowError)
 # These can differ between machines. An encoder is identified by its fingerprint, not by its path.
 _LOCAL_KEYS = ("encoder", BATCH_SIZE_KEY)
-WEIGHT_DIRS = (*HEAD_DIRS, CHECKPOINT_DIR, ADAPTER_DIR)
+WEIGHT_DIRS = (*HEAD_DIRS, CHECKPOINT_DIR, ADAPTER_DIR, HEAD_DIR)
 
 
 def architecture_hash(folder: Path) -> str:

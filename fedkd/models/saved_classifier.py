@@ -11,6 +11,8 @@ from fedkd._utils.shared_weights import check_shared_weights
 from fedkd.errors import FedkdError, ModelError
 from fedkd.models import MODELS, is_pretrained
 from fedkd.models.base import Classifier, EstimatorModel, ModelConfig, TrainableModel
+from fedkd.models.combined import KIND as COMBINED
+from fedkd.models.combined import CombinedClassifier
 from fedkd.models.determinism import fork_rng
 from fedkd.models.hardware import unwrap
 from fedkd.models.personalization.classifier import KIND, PersonalizedClassifier
@@ -39,7 +41,8 @@ def load_classifier(folder: Path, cache_dir: Path | None = None) -> Classifier:
     """
     if read_metadata(folder).kind == KIND:
         return PersonalizedClassifier.load(folder, partial(load_classifier, cache_dir=cache_dir))
-    kind = _model_class(folder)
+    is_combined = read_metadata(folder).kind == COMBINED
+    kind = CombinedClassifier if is_combined else _model_class(folder)
     check_shared_weights(folder)
     subclasses = read_layout(folder)
     try:
@@ -63,10 +66,13 @@ def load_for_training(
 ) -> Classifier:
     """Load a classifier to continue its training. With LoRA, only its adapters and head then train.
 
+    Of a combined student, this returns only the bag of words.
+
     Raises:
         ModelError: If it cannot be loaded, or lacks the adapters that ``settings`` describe.
     """
-    return settings.load_adapter(folder) or load_classifier(folder, cache_dir)
+    classifier = settings.load_adapter(folder) or load_classifier(folder, cache_dir)
+    return classifier.words if isinstance(classifier, CombinedClassifier) else classifier
 
 
 def load_trained(folder: Path, settings: ModelConfig, cache_dir: Path | None = None) -> Classifier:

@@ -27,6 +27,7 @@ WEIGHTS_FILE = "model.safetensors"
 CONFIG_FILE = "config.json"
 CHECKPOINT_DIR = "backbone"  # for a Transformers checkpoint that is not the whole classifier
 ADAPTER_DIR = "adapter"  # for LoRA adapters, which the checkpoint also has in merged form
+HEAD_DIR = "encoder_head"  # for the head that a combined student has beside its bag of words
 COPY_DIR = "pretrained_copy"  # for a frozen backbone or topic encoder from a local directory
 ESTIMATOR_FILE = "estimator.skops"
 HISTORY_FILE = "history.json"  # summarized in the model card, and not needed for inference

@@ -98,7 +98,7 @@ def copy_local_checkpoints(folder: Path) -> None:
     metadata = read_json(folder / METADATA_FILE)
     kind = metadata["kind"]
     settings = metadata["settings"] if kind == "backbone" else {}
-    if kind == "personalized":
+    if kind in ("personalized", "combined"):
         for file in folder.glob(f"*/{METADATA_FILE}"):
             copy_local_checkpoints(file.parent)
     elif _is_local(settings.get("name")) and not settings.get("fine_tune"):

@@ -37,7 +37,7 @@ from fedkd.federation.privacy.policy import (
     write_policy,
 )
 from fedkd.federation.protocol.encoding import decode
-from fedkd.federation.releases import EVALUATION, WORDS
+from fedkd.federation.releases import ENCODER_STATISTICS, EVALUATION, WORDS
 from fedkd.federation.releases.drawn_queries import Template
 from fedkd.generators import GENERATORS
 from fedkd.losses.subclass.assignment import SubclassConfig
@@ -50,6 +50,7 @@ from fedkd.text import tokenize
 MAX_ATTACKED_ROUNDS = 10
 MAX_ANCHOR_QUERIES = 1000  # The anchor is a mean, so more queries only take longer.
 _STATISTICS = tuple(kind.statistic for kind in GENERATORS.built_in().values())
+_ATTACKED = (*_STATISTICS, ENCODER_STATISTICS)
 
 
 @dataclass(frozen=True)
@@ -107,7 +108,7 @@ class ClientAudit:
     def gaps(self) -> list[str]:
         """The releases from the training set that :meth:`attack` leaves out, as noun phrases."""
         config = self.config
-        known = {*_STATISTICS, WORDS, EVALUATION}
+        known = {*_ATTACKED, WORDS, EVALUATION}
         gaps = [f"the statistic {n!r}" for n in self.policy.released_statistics if n not in known]
         for name, step in client_schedule(config, self.policy).on_samples.kinds.items():
             if step.release and not (is_teaching(step) or step.compute is validate):
@@ -156,15 +157,18 @@ class _Attacker:
     def run(self) -> dict[str, Float64Array]:
         job = self.job
         scores: dict[str, Float64Array] = {}
-        for name in filter(_STATISTICS.__contains__, job.policy.released_statistics):
+        for name in filter(_ATTACKED.__contains__, job.policy.released_statistics):
             statistic = self._plan_statistic(name)
             known = self.trial.reference
-            scores |= statistic_scores(
+            found = statistic_scores(
                 statistic.kind,
                 statistic.total(self._client_data, job.policy),
                 (statistic.encode(known.inputs), known.label),
                 (statistic.encode(self._candidates.inputs), self._candidates.label),
             )
+            # The queries' statistics have attacks of the same names.
+            prefix = "encoder-" if name == ENCODER_STATISTICS else ""
+            scores |= {prefix + attack: values for attack, values in found.items()}
         if job.predicts and job.can_draw_queries:
             if isinstance(job.public, Template):
                 scores |= self._attack_drawn_queries(job.public)

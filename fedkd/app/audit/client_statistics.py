@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -17,9 +18,11 @@ from fedkd.data.types.base import Inputs
 from fedkd.federation.client_config import ClientConfig
 from fedkd.federation.privacy.config import PrivacyPolicy, get_mechanism
 from fedkd.federation.privacy.secure_aggregation.shared_noise import planned_sharing
+from fedkd.federation.releases import ENCODER_STATISTICS
 from fedkd.federation.releases.drawn_queries import Template
+from fedkd.federation.releases.encoder_statistics import embed_for_head
 from fedkd.federation.releases.public_features import frozen_features
-from fedkd.generators import SENSITIVITY, GeneratorKind, Perturbation, PublicFacts
+from fedkd.generators import SENSITIVITY, EmbeddingKind, GeneratorKind, Perturbation, PublicFacts
 from fedkd.generators.discriminant import normalize
 from fedkd.generators.perturbation import SiteShare
 from fedkd.generators.registry import find_by_statistic
@@ -93,6 +96,11 @@ def plan_statistic(
     noise = mechanism.scale if mechanism.protection == "noisy-sums" else 0.0
     minimum = policy.min_document_frequency
     known = trial.reference.inputs
+    if name == ENCODER_STATISTICS:
+        assert config.algorithm is not None, "every job with a student has one"
+        encode = partial(embed_for_head, config.algorithm.student, cache_dir=cache_dir)
+        planned = EmbeddingKind.plan(encode(known[:1]).shape[1], len(config.class_names), 0)
+        return PlannedStatistic(planned, encode, config, noise, minimum)
     kind = find_by_statistic(name)
     assert kind is not None
     schema = public.schema if isinstance(public, Template) else None

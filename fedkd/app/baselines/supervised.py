@@ -18,7 +18,10 @@ from fedkd.federation.run_directory import RunDirectory
 from fedkd.metrics.intervals import NORMAL_QUANTILE
 from fedkd.metrics.risk import squared_errors
 from fedkd.models import Classifier, TrainableModel
+from fedkd.models.bow.model import BowClassifier
+from fedkd.models.combined import CombinedClassifier, encoder_part
 from fedkd.models.determinism import single_thread
+from fedkd.models.hf.encoder import EncoderClassifier
 from fedkd.models.personalization.blend import MIN_SAMPLES, fit_blend
 from fedkd.models.personalization.own_model import TREES, OwnModel
 from fedkd.models.training import trainer
@@ -91,7 +94,7 @@ class SupervisedTrainer:
         )
 
     def fit(self, model: TrainableModel, data: Samples) -> Classifier:
-        """Return a classifier trained on ``data``."""
+        """Return a classifier trained on ``data``, or the combination of two such classifiers."""
         classifier = self.build(model, data)
         loss = trainer.hard_label_loss(data.label)
         trainer.fit(
@@ -103,6 +106,10 @@ class SupervisedTrainer:
             progress=self.name,
             groups=data.group,
         )
+        if encoder := encoder_part(model):
+            head = self.fit(encoder, data)
+            assert isinstance(classifier, BowClassifier) and isinstance(head, EncoderClassifier)
+            return CombinedClassifier(classifier, head)
         return classifier
 
     def fit_best(self, model: TrainableModel, data: Samples) -> tuple[Classifier, str, bool]:

@@ -280,7 +280,7 @@ def find_private_values(result: SeedResult, student: Path) -> dict[str, str]:
     encoder = metadata.get("encoder") or metadata.get("settings", {}).get("name")
     is_table = spec.input_type == "table"
     has_tokenizer = (checkpoint_dir(student) / "tokenizer.json").is_file()
-    reads_words = metadata.get("kind") == "bow" or has_tokenizer
+    reads_words = metadata.get("kind") in ("bow", "combined") or has_tokenizer
     # The preprocessing is fitted on the transfer set.
     has_private_queries = result.num_disclosed > 0
     is_present = {

@@ -29,7 +29,7 @@ _PATH_KEYS: dict[PathKind, list[str]] = {
         "server.source",
     ],
     "schema": ["data.schema"],
-    "model": ["labels.encoder", "topics.encoder"]
+    "model": ["labels.encoder", "student.encoder", "topics.encoder"]
     + [key for model in _MODELS for key in (f"{model}.name", f"topics.{model}.encoder")],
 }
 

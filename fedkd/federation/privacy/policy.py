@@ -31,7 +31,7 @@ from fedkd.federation.privacy.config import (
 )
 from fedkd.federation.privacy.mechanisms import MECHANISMS
 from fedkd.federation.privacy.mechanisms.base import PrivacyUnit, require_epsilon
-from fedkd.federation.releases import WORDS
+from fedkd.federation.releases import ENCODER_STATISTICS, WORDS
 from fedkd.federation.releases.steps import StatisticSums
 from fedkd.models import is_pretrained, is_trainable
 from fedkd.models.spec import ModelSpec
@@ -358,7 +358,8 @@ def accept_policy(
                     hint="Ask the coordinator for a job that sets it.",
                 ) from error
             raise
-    others = tuple(spec for spec in requested.statistics or () if spec.name not in (name, WORDS))
+    declined = (name, WORDS, ENCODER_STATISTICS)
+    others = tuple(spec for spec in requested.statistics or () if spec.name not in declined)
     return accept(requested.model_copy(update={"statistics": others}))
 
 

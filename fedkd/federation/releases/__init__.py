@@ -6,6 +6,7 @@ derive from these classes. Whatever they do not declare is refused.
 - :mod:`~fedkd.federation.releases.predictions`: a classifier's outputs on public samples
 - :mod:`~fedkd.federation.releases.statistic`: additive statistics, which plugins can add
 - :mod:`~fedkd.federation.releases.generators`: the statistics behind a synthetic transfer set
+- :mod:`~fedkd.federation.releases.encoder_statistics`: those behind a combined student
 - :mod:`~fedkd.federation.releases.evaluation`: the statistic behind a student's test metrics
 - :mod:`~fedkd.federation.releases.steps`: the sums and predictions of an algorithm's steps
 - :mod:`~fedkd.federation.releases.replies`: scalar replies, such as metrics
@@ -37,6 +38,7 @@ ARRAY_RELEASES: Mapping[str, type[ArrayRelease]] = {
 }
 CLASS_SUMS = "class_sums"
 WORDS = "words"
+ENCODER_STATISTICS = "encoder_statistics"
 EVALUATION = "evaluation"
 
 
@@ -69,6 +71,7 @@ STATISTICS = _StatisticRegistry(
     Statistic,
     {
         "class_sums": "fedkd.federation.releases.class_sums:ClassSums",
+        "encoder_statistics": "fedkd.federation.releases.encoder_statistics:EncoderStatistics",
         "evaluation": "fedkd.federation.releases.evaluation:StudentEvaluation",
         "words": "fedkd.federation.releases.generators:Words",
     },

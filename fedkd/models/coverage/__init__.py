@@ -16,6 +16,7 @@ from fedkd.data.coverage.findings import Finding, Labels, Summary, group_finding
 from fedkd.data.types.base import Inputs
 from fedkd.errors import Notice
 from fedkd.models.base import Classifier, ModelConfig
+from fedkd.models.combined import encoder_part
 
 COVERAGE_FILE = "coverage.json"
 
@@ -35,6 +36,12 @@ class TextUse:
     model: ModelConfig | Classifier
     train: Sequence[str] = ()
     other: Sequence[str] = ()
+
+    @property
+    def parts(self) -> list[TextUse]:
+        """This use, and that of the encoder if the settings are those of a combined student."""
+        encoder = encoder_part(self.model)
+        return [self, replace(self, model=encoder)] if encoder else [self]
 
     @property
     def can_lose_text(self) -> bool:
@@ -104,7 +111,8 @@ def check_texts(uses: Iterable[TextUse]) -> list[Notice]:
     The result describes the texts, as that of :func:`check_coverage` does.
     """
     notices: list[Notice] = []
-    for use in _merge_uses(use for use in uses if use.can_lose_text):
+    parts = (part for use in uses for part in use.parts)
+    for use in _merge_uses(part for part in parts if part.can_lose_text):
         from fedkd.models.coverage.text_loss import (  # noqa: PLC0415  # slow import
             measure_text_loss,
         )

@@ -370,7 +370,7 @@ def describe_student_coverage(plan: JobPlan) -> list[str]:
                 notices += check_encoders(distinct, plan.private.inputs)
             else:
                 model = parse_model(scenario.student, "student")
-                student = TextUse("student", model, plan.private.text)
+                student = TextUse("student", model, plan.private.text).parts[-1]
                 teacher = TextUse("teacher", parse_teacher(plan.settings.teacher, "teacher"))
                 if student.checkpoint not in (None, teacher.checkpoint):
                     notices += check_texts([student])

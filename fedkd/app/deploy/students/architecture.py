@@ -22,12 +22,13 @@ from fedkd.data.types.base import Inputs
 from fedkd.errors import ReleaseError
 from fedkd.federation.releases.drawn_queries import Template
 from fedkd.models.base import Classifier, TrainableModel
+from fedkd.models.combined import CombinedClassifier, encoder_part
 from fedkd.models.hardware import unwrap
 from fedkd.models.hf.encoder import EncoderClassifier, EncoderModel
 from fedkd.models.hf.loading import load_config
 from fedkd.models.hf.transformer import Transformer
 from fedkd.models.saved_classifier import find_tokenizer, load_classifier
-from fedkd.models.serialization import checkpoint_dir, read_metadata
+from fedkd.models.serialization import HEAD_DIR, checkpoint_dir, read_metadata
 from fedkd.models.tabular.estimator import ESTIMATORS, EstimatorStudent, SklearnStudent
 from fedkd.models.vision.backbone import BackboneModel
 from fedkd.topics.model.network import TopicNetwork
@@ -66,8 +67,11 @@ def check_classifier(
         transfer: The job's transfer set, which is empty if it is drawn during the run.
     """
     saved = read_metadata(folder).values
+    inner = unwrap(student)
+    if isinstance(inner, CombinedClassifier) and (encoder := encoder_part(model)):
+        check_classifier(folder / HEAD_DIR, inner.head, encoder, transfer)
     if isinstance(model, EncoderModel | Transformer | BackboneModel):
-        _compare_with_rebuilt(folder, unwrap(student), model, transfer)
+        _compare_with_rebuilt(folder, inner, model, transfer)
     elif isinstance(model, SklearnStudent):
         require_approved("student", saved.get("student"), model.estimator.model_dump(mode="json"))
         assert isinstance(student, EstimatorStudent), "it has a student's settings"

@@ -36,11 +36,13 @@ from fedkd.federation.protocol.job import PublicData
 from fedkd.methods import METHODS, parse_methods
 from fedkd.methods.lelp import LELP
 from fedkd.models import parse_model
+from fedkd.models.combined import KIND as COMBINED
+from fedkd.models.combined import encoder_part
 from fedkd.models.hf.encoder import MODULES_DIR
 from fedkd.models.modules.model import ModuleModel
 from fedkd.models.output_layout import OutputLayout
 from fedkd.models.safe_load import merge_adapter
-from fedkd.models.serialization import METADATA_FILE, README_FILE, read_metadata
+from fedkd.models.serialization import HEAD_DIR, METADATA_FILE, README_FILE, read_metadata
 from fedkd.models.subclass_head import MarginalizedClassifier, read_layout
 from fedkd.models.tabular.preprocessing import TableEncoder
 from fedkd.students.label_spaces import declared_positive
@@ -98,17 +100,23 @@ def _check_files(folder: Path) -> None:
 
 def _adopt_approved_model(folder: Path, scenario: AnyScenario) -> None:
     """Check the model type, and base the student on the client's copy of any frozen model."""
-    file = folder / METADATA_FILE
-    metadata = read_json(file)
     if isinstance(scenario, Scenario):
         model = parse_model(scenario.student, "student")
         kind = model.model
         name = dict(model).get("name")
         if isinstance(model, ModuleModel):
-            require_approved("factory", short_name(metadata["factory"]), short_name(model.factory))
+            factory = read_json(folder / METADATA_FILE)["factory"]
+            require_approved("factory", short_name(factory), short_name(model.factory))
+        if encoder := encoder_part(model):
+            require_approved("kind", read_metadata(folder).kind, COMBINED)
+            folder = folder / HEAD_DIR
+            kind = encoder.model
+            name = encoder.name
     else:
         kind = "topics"
         name = topic_encoder(scenario)
+    file = folder / METADATA_FILE
+    metadata = read_json(file)
     require_approved("kind", metadata["kind"], kind)
     has_own_copy = kind == "encoder" and metadata.get("encoder") == MODULES_DIR
     if "encoder" in metadata and not has_own_copy and isinstance(name, str):

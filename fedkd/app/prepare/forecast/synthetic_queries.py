@@ -42,8 +42,9 @@ from fedkd.federation.public_facts import (
     public_facts,
     take_census,
 )
-from fedkd.federation.releases import WORDS
+from fedkd.federation.releases import ENCODER_STATISTICS, WORDS
 from fedkd.federation.releases.drawn_queries import Template
+from fedkd.federation.releases.encoder_statistics import EncoderStatistics
 from fedkd.federation.releases.generators import GeneratorStatistic, Words
 from fedkd.federation.releases.statistic import Query
 from fedkd.federation.schedule import Admission, Schedule
@@ -269,7 +270,11 @@ def statistic_bytes(scenario: Scenario, data: FederatedData) -> dict[str, int]:
     """Return the size of one client's upload of each statistic, by name."""
     plan = scenario.plan
     queries = forecast_generator(scenario, data)[1] if plan.generator else {}
-    sizes = _query_bytes(plan, queries, _plain_query(plan, data))
+    base = _plain_query(plan, data)
+    if ENCODER_STATISTICS in plan.privacy.released_statistics:
+        parameters = EncoderStatistics().parameters(plan.student)
+        queries[ENCODER_STATISTICS] = replace(base, parameters=parameters)
+    sizes = _query_bytes(plan, queries, base)
     if plan.generator and forecast_skipped_statistics(scenario, data):
         del sizes[plan.generator.statistic]
     return sizes

@@ -142,6 +142,20 @@ _ANCHORED = (
     Rule(f.BOUNDED_ROUNDS, f.SECURE_AGGREGATION, "no bound can be enforced inside a sum"),
 )
 
+_UNBOUNDED_HEAD = "nothing validates its head, in which one client's statistics count in full"
+_COMBINED = (
+    Rule(
+        f.COMBINED,
+        f.PROTECTED_RELEASES,
+        "its statistics have no such protection, and under DP the encoder alone is more accurate",
+    ),
+    Rule(f.COMBINED, f.BOUNDED_ROUNDS, _UNBOUNDED_HEAD),
+    Rule(f.COMBINED, f.ROBUST, _UNBOUNDED_HEAD),
+    Rule(f.COMBINED, f.EXTRA_OUTPUTS, "the encoder's head has one output per class"),
+    Rule(f.COMBINED, f.UNLABELED, "the encoder's head learns from the clients' labeled texts"),
+    Rule(f.WEIGHT_AVERAGING, f.COMBINED, "it would train only the bag of words"),
+)
+
 _DATA = (
     Rule(f.AUGMENTATION, f.SAMPLES_PER_ROUND, "the rounds only divide the original samples"),
     Rule(f.BASELINES, f.NO_TEST_SET, "there is nothing to evaluate them on"),
@@ -261,4 +275,14 @@ _DEPLOYMENT = (
     ),
 )
 
-RULES = (*_DERIVED, *_PRIVACY, *_TRAINING, *_ANCHORED, *_DATA, *_SAMPLED, *_TOPICS, *_DEPLOYMENT)
+RULES = (
+    *_DERIVED,
+    *_PRIVACY,
+    *_TRAINING,
+    *_ANCHORED,
+    *_COMBINED,
+    *_DATA,
+    *_SAMPLED,
+    *_TOPICS,
+    *_DEPLOYMENT,
+)
