@@ -2,7 +2,7 @@
 
 Run ``python -m benchmarks.suite.combined STUDY [--cases PATTERN ...] [--seeds 0 1 2]``. It resumes
 after an interruption. Set ``$FEDKD_CACHE``, so that each text is embedded once. The CPU times then
-exclude the embedding, except in a corpus's first run. ``benchmarks/reports/combined.md`` has results.
+exclude the embedding, except in a corpus's first run. The report is ``combined.md``.
 """
 
 from __future__ import annotations
@@ -65,7 +65,7 @@ CORPORA = {
     "banking77": Corpus(ENGLISH, 3000, 1000),
     # The encoder does not know these languages.
     "chinese_titles/english": Corpus(ENGLISH, 3000, 1000),
-    "marathi_news/english": Corpus(ENGLISH, 700, 500),
+    "marathi_news/english": Corpus(ENGLISH, 2000, 500),
 }
 EIGHT = list(CORPORA)[:8]
 # Sites are a number of equal ones, or one with Dirichlet label skew. "pooled" is a single model.
@@ -110,8 +110,7 @@ def fit_logits(
     data: Federation, seed: int, overrides: Record, **models: Any
 ) -> tuple[dict[str, Float64Array], Record]:
     """Call ``fit``, and return the test logits of the student and of any parts, and its costs."""
-    with TemporaryDirectory() as folder, warnings.catch_warnings(record=True) as caught:
-        warnings.simplefilter("always")
+    with TemporaryDirectory() as folder, warnings.catch_warnings(action="ignore"):
         settings = {"run.baselines": False, "run.output_dir": folder, "data.test_size": 0}
         settings |= {"seeds": [seed], **overrides}
         start = time.process_time()
@@ -123,9 +122,7 @@ def fit_logits(
         student = load_cached(run.seeds[0].main_student, models.get("student", {}), data)
         order = np.argsort(list(map(int, run.seeds[0].read_manifest().class_names)))
         logits = {name: values[:, order] for name, values in predict_parts(student, data)}
-    costs = {"fit_seconds": round(seconds, 1), "up": up, "down": down}
-    is_foreign = any("knows this language" in str(warning.message) for warning in caught)
-    return logits, costs | {"language_warning": is_foreign}
+    return logits, {"fit_seconds": round(seconds, 1), "up": up, "down": down}
 
 
 def load_cached(folder: Path, settings: Record, data: Federation) -> Classifier:

@@ -4,7 +4,7 @@
 discriminant of the clients' summed embeddings, and only joins the final student. It must stay out
 of the rounds and of validation: an encoder reads the rare words that clients drop, so a server
 could craft a head that reacts to one whole text. Nothing can then tune the two weights, which are
-therefore equal.
+therefore equal. The only exception is a text that the encoder's tokenizer cannot read.
 """
 
 from __future__ import annotations
@@ -14,16 +14,18 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, ClassVar
 
+import numpy as np
 import torch
 from torch import Tensor, nn
 
-from fedkd._utils.arrays import Float64Array, Int64Array
+from fedkd._utils.arrays import Float32Array, Float64Array, Int64Array
 from fedkd.data.types.text import Texts
 from fedkd.models.base import Classifier, ModelConfig
 from fedkd.models.bow.model import BagOfWords, BowClassifier
 from fedkd.models.bow.tfidf import SparseInputs
 from fedkd.models.featurized import VectorInputs
 from fedkd.models.hf.encoder import EncoderClassifier, EncoderModel
+from fedkd.models.hf.readability import readable_fractions
 from fedkd.models.hf.sentence_encoder import SentenceEncoder
 from fedkd.models.serialization import (
     HEAD_DIR,
@@ -34,14 +36,20 @@ from fedkd.models.serialization import (
 )
 
 KIND = "combined"
+HEAD_WEIGHT = 0.5
+# Between these fractions of readable tokens, the head's weight rises from 0. In a foreign language,
+# the head sees only a few of the characters that the bag of words has too. At full weight, counting
+# those twice cost an English encoder seven points on Chinese. English is mostly above 0.75.
+READABLE_RANGE = (0.25, 0.75)
 
 
 @dataclass(frozen=True)
 class CombinedInputs:
-    """The TF-IDF features and the embeddings of the same texts."""
+    """The TF-IDF features and embeddings of texts, and their head weights, shape (num_texts,)."""
 
     words: SparseInputs
     embeddings: VectorInputs
+    head_weights: Float32Array
     lengths: None = None
 
     def __len__(self) -> int:
@@ -81,7 +89,9 @@ class CombinedClassifier:
 
     def featurize(self, texts: Sequence[str], /) -> CombinedInputs:
         """Compute the features of both parts."""
-        return CombinedInputs(self.words.featurize(texts), self.head.featurize(texts))
+        readable = readable_fractions(self.encoder.info.tokenizer, texts)
+        weights = np.interp(readable, READABLE_RANGE, (0, HEAD_WEIGHT)).astype(np.float32)
+        return CombinedInputs(self.words.featurize(texts), self.head.featurize(texts), weights)
 
     def logits(self, inputs: CombinedInputs, indices: Int64Array) -> Tensor:
         """Return the logits of the samples at ``indices``, shape (batch_size, num_classes).
@@ -91,7 +101,8 @@ class CombinedClassifier:
             indices: The batch, as indices into ``inputs``, shape (batch_size,).
         """
         words = self.words.logits(inputs.words, indices)
-        return (words + self.head.logits(inputs.embeddings, indices)) / 2
+        head = self.head.logits(inputs.embeddings, indices)
+        return words.lerp(head, torch.from_numpy(inputs.head_weights[indices, None]))
 
     def save(self, folder: Path, class_names: Sequence[str]) -> None:
         """Save both parts, the class names and a model card."""

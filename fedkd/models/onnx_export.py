@@ -113,8 +113,8 @@ def export_onnx(student: Path, file: Path) -> ExportResult:
             "The student $value reads both words and an encoder, which has no ONNX export.",
             key="student",
             value=str(student),
-            hint="Serve it with `fedkd.load_student` or `fedkd predict`. For ONNX, train it without "
-            "`student.encoder`, or with `model = 'encoder'` and that `name`.",
+            hint="Serve it with `fedkd.load_student` or `fedkd predict`. For ONNX, train it "
+            "without `student.encoder`, or with `model = 'encoder'` and that `name`.",
         )
     if not isinstance(inner, ExportableClassifier):
         raise ModelError(

@@ -23,11 +23,11 @@ from fedkd.models.spec import ModelSpec
 
 
 class EncoderStatistics(Statistic):
-    """The arrays of :class:`~fedkd.generators.EmbeddingKind` for the encoder in ``student.encoder``.
+    """The arrays of :class:`~fedkd.generators.EmbeddingKind`, for ``student.encoder``.
 
     They have their own name, since no queries are drawn from them, and since a client with a bag of
-    words must be told that they do not respect its threshold for rare words. ``PrivateData.teacher``
-    is the job's student here. The only parameter is the size of an embedding.
+    words must be told that they ignore its threshold for rare words. ``PrivateData.teacher`` is the
+    job's student here. The only parameter is the size of an embedding.
     """
 
     name: Literal["encoder_statistics"] = "encoder_statistics"

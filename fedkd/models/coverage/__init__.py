@@ -16,7 +16,6 @@ from fedkd.data.coverage.findings import Finding, Labels, Summary, group_finding
 from fedkd.data.types.base import Inputs
 from fedkd.errors import Notice
 from fedkd.models.base import Classifier, ModelConfig
-from fedkd.models.combined import encoder_part
 
 COVERAGE_FILE = "coverage.json"
 
@@ -40,6 +39,8 @@ class TextUse:
     @property
     def parts(self) -> list[TextUse]:
         """This use, and that of the encoder if the settings are those of a combined student."""
+        from fedkd.models.combined import encoder_part  # noqa: PLC0415  # slow import
+
         encoder = encoder_part(self.model)
         return [self, replace(self, model=encoder)] if encoder else [self]
 

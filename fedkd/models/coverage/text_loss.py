@@ -10,13 +10,19 @@ from statistics import fmean
 from typing import Any
 
 import regex
-from tokenizers import Tokenizer
 
 from fedkd.data.readers.cleaning import SEPARATOR
 from fedkd.errors import SEE_CHECK, Notice
 from fedkd.models.base import Classifier, ModelConfig
 from fedkd.models.coverage.suggestion import MULTILINGUAL, sample_texts
 from fedkd.models.hf.loading import load_config, load_tokenizer, token_limit
+from fedkd.models.hf.readability import (
+    MAX_PIECES_PER_WORD,
+    MIN_LETTERS_PER_PIECE,
+    MIN_MULTILINGUAL_VOCABULARY,
+    MIN_SUBWORD_VOCABULARY,
+    plain_tokenizer,
+)
 from fedkd.models.hf.sentence_encoder import open_sentence_encoder
 from fedkd.models.saved_classifier import find_tokenizer, load_classifier
 from fedkd.models.serialization import METADATA_FILE
@@ -24,15 +30,7 @@ from fedkd.text import has_unspaced_script, tokenize
 
 MAX_LOSS = 0.05
 MAX_BOW_LOSS = 0.5  # Some words are always new to a bag of words.
-# An English tokenizer splits English words, also medical ones, into at most 1.3 pieces of at least
-# 3.6 letters. The words of 11 other languages get at least 1.5 pieces, of at most 3 letters.
-MAX_PIECES_PER_WORD = 1.4
-MIN_LETTERS_PER_PIECE = 3.3
 MIN_WORDS = 200  # Fewer could be a handful of names.
-# A smaller vocabulary spells out words by design. A multilingual one has few pieces for each
-# language, so it splits those that the model knows as finely as those that it does not.
-MIN_SUBWORD_VOCABULARY = 1000
-MIN_MULTILINGUAL_VOCABULARY = 100_000
 _WORD = regex.compile(r"\p{P}*(?<![@#])([\p{L}\p{M}]+)\p{P}*")  # not a handle or a hashtag
 
 
@@ -155,9 +153,7 @@ def _open_tokenizer(model: Any, texts: list[str]) -> _Tokenizer | None:
     if is_config and model.model == "encoder":
         encoder = open_sentence_encoder(model.name, model.max_length)
         if info := encoder.info.tokenizer:  # which avoids loading the encoder
-            backend = Tokenizer.from_str(info.definition)
-            backend.no_truncation()
-            backend.no_padding()
+            backend = plain_tokenizer(info)
             encode = partial(backend.encode_batch, add_special_tokens=False)
             return _Tokenizer(
                 lambda batch: [encoding.ids for encoding in encode(batch)],
