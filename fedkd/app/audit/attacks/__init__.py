@@ -32,6 +32,8 @@ trained like the teacher, or the expected statistics.
   a candidate out.
 - ``second-moments`` (gram matrices): Compare the candidate's leverage with that among the known
   samples.
+- ``encoder-class-sums`` and ``encoder-second-moments``: The same attacks on the statistics of
+  ``student.encoder``.
 
 None of them forges a generator or crafts a student, as a hostile server could.
 
