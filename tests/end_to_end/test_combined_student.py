@@ -67,10 +67,10 @@ def write_encoder(folder: Path) -> str:
     return str(folder)
 
 
-def fit(folder: Path, encoder: str | None, **overrides):
+def fit(folder: Path, encoder: str | None, sites=SITES, **overrides):
     student = {"student.encoder": encoder} if encoder else {}
     settings = BRIEF | student | {"run.output_dir": str(folder / "runs")} | overrides
-    return fedkd.fit(SITES, label="label", text="text", overrides=settings, progress=False)
+    return fedkd.fit(sites, label="label", text="text", overrides=settings, progress=False)
 
 
 def accuracy(student) -> float:
@@ -94,7 +94,8 @@ def test_student_is_the_mean_of_the_plain_student_and_a_discriminant(result, tmp
     words = predict_logits(plain.student.model, texts)
     head = predict_logits(model.head, texts)
     np.testing.assert_allclose(predict_logits(model, texts), (words + head) / 2, atol=1e-4)
-    assert accuracy(plain.student) < 0.7 < 0.95 < accuracy(result.student)
+    assert accuracy(plain.student) < 0.7
+    assert accuracy(result.student) > 0.95
 
     vectors = np.array([VECTORS[[WORDS.index(w) for w in t.split()]].mean(axis=0) for t in TEXTS])
     oracle = LinearDiscriminantAnalysis().fit(vectors[:300], LABELS[:300])
@@ -180,7 +181,7 @@ def test_unknown_tokens_and_spelled_out_words_are_not_readable():
 
 @pytest.mark.slow
 def test_audit_attacks_the_encoders_statistics(tmp_path, encoder):
-    result = fit(tmp_path, encoder, **{"data.test_size": 0.5, "algorithm.rounds": 1})
+    result = fit(tmp_path, encoder, [ROWS[:300], TEST], **{"algorithm.rounds": 1})
     attacks = audit_seed(result.seeds[0], 50).pooled
     assert {"encoder-class-sums", "encoder-second-moments", "class-sums"} <= attacks.keys()
 
