@@ -59,8 +59,8 @@ CORPORA = {
     "chinese_titles": Corpus(MULTILINGUAL, 3000, 1000),
     "ag_news": Corpus(ENGLISH, 2400, 1000),
     "sst5": Corpus(ENGLISH, 3000, 1000),
-    "imdb_sample": Corpus(ENGLISH, 1000, 400),
-    "medical_abstracts": Corpus(ENGLISH, 1000, 400),
+    "imdb_sample": Corpus(ENGLISH, 600, 300),
+    "medical_abstracts": Corpus(ENGLISH, 600, 300),
     "goemotions": Corpus(ENGLISH, 3000, 1000),
     "banking77": Corpus(ENGLISH, 3000, 1000),
     # The encoder does not know these languages.

@@ -209,12 +209,7 @@ def test_other_routes_learn_the_rare_words(tmp_path, encoder, route):
     ("tables", "key"),
     [
         ({"privacy": {"epsilon": 3}}, "student.encoder"),
-        ({"privacy": {"override": [{"clients": [0], "epsilon": 3}]}}, "student.encoder"),
-        ({"algorithm": {"bounded": True}}, "student.encoder"),
-        ({"aggregation": {"robust": "median"}}, "student.encoder"),
         ({"algorithm": {"name": "fd"}}, "student.encoder"),
-        ({"method": [{"name": "lelp"}]}, "student.encoder"),
-        ({"baseline": [{"name": "fedavg"}]}, "baseline.0.name"),
         ({"teacher": {"model": "bow", "encoder": "x"}}, "teacher.encoder"),
         (
             {"student": {}, "privacy": {"statistics": [{"name": "encoder_statistics"}]}},

@@ -136,6 +136,8 @@ OPTIONS = {
     "consensus": rounds(name="consensus"),
     "votes": {"algorithm.name": "votes"},
     "bounded": {"algorithm.bounded": True},
+    "combined": {"student.encoder": "a/b"},
+    "one-budget": {"privacy.override": first_client(epsilon=3)},
     "top-k": {"release.encoding": "top-k"},
     "statistics-only": {"privacy.statistics_only": True},
     "teachers": {"privacy.statistics_only": False},
@@ -154,6 +156,16 @@ WITHOUT_DEFAULT_ROUNDS = [
 ]
 # The blamed keys, once per reason. Pairs of MAIN and with methods that are not listed must work.
 EXPECTED = {
+    # A student with words and an encoder
+    "combined secure evaluate": [],
+    "combined epsilon": ["student.encoder"],
+    "combined one-budget": ["student.encoder"],
+    "combined hard-labels": ["student.encoder"],
+    "combined bounded": ["student.encoder"],
+    "combined one-shot agreement": ["student.encoder"],
+    "combined lelp": ["student.encoder"],
+    "combined unlabeled": ["student.encoder"],
+    "combined baseline": ["baseline.0.name"],
     # Methods
     "logit-average secure": [SECURE],
     "logit-matching secure": [SECURE],
