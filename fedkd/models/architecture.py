@@ -13,7 +13,6 @@ _TRAINING_KEYS = {
     *vars(StepConfig()),
     *("min_steps", "solver", "l2_strength", "gradient_checkpointing", "dtype"),
     *("eval_batch_size", "eval_batch_tokens"),
-    "encoder",  # Its head joins a bag of words after the rounds.
 } - {"model"}
 # These decide how much time and memory a round takes, so they are the client's to choose.
 _BUDGET_KEYS = ("batch_size", "max_steps", "num_microbatches")
@@ -26,7 +25,9 @@ def has_same_architecture(teacher: ModelConfig, student: ModelConfig) -> bool:
     >>> [has_same_architecture(m, MLP()) for m in (MLP(epochs=5), MLP(hidden_sizes=()))]
     [True, False]
     """
-    first, second = (model.model_dump(exclude=_TRAINING_KEYS) for model in (teacher, student))
+    # The head of a bag of words' encoder only joins it after the rounds.
+    ignored = _TRAINING_KEYS | {"encoder"} if student.model == "bow" else _TRAINING_KEYS
+    first, second = (model.model_dump(exclude=ignored) for model in (teacher, student))
     return first == second
 
 

@@ -35,6 +35,11 @@ class ModelSpec(BaseModelSpec):
         TEXT_MODEL, "Model type. If unset, it follows `data.input_type`, such as 'bow' for texts."
     )
 
+    @property
+    def added_encoder(self) -> str | None:
+        """The ``encoder`` of a bag of words. A plugin's key of that name means something else."""
+        return self.settings.get("encoder") if self.model == "bow" else None
+
 
 class TeacherOverride(OverrideConfig, BaseModelSpec):
     """Teacher settings that apply only to specific clients."""

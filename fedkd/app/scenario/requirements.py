@@ -64,7 +64,8 @@ def _unsupported_settings(
     reasons: dict[str, str] = {}
     if algorithm.student_source not in ("teachers", "statistics"):
         reasons |= dict.fromkeys(_TEACHER_KEYS, "does not use the runtime's teachers")
-        reasons["student.encoder"] = "collects no statistics for an encoder's head"
+        if scenario.student.added_encoder:
+            reasons["student.encoder"] = "collects no statistics for an encoder's head"
         if not scenario.data.labeled:
             reasons["data.labeled"] = "needs labeled clients"
     if not algorithm.has_student:

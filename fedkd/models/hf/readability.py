@@ -49,7 +49,7 @@ def readable_fractions(info: TokenizerInfo | None, texts: Sequence[str]) -> Floa
     for row, text in enumerate(texts):
         encoding = tokenizer.encode(text, add_special_tokens=False)
         words = encoding.word_ids
-        letters: Counter[int] = Counter()
+        letters: Counter[int | None] = Counter()
         for word, (start, stop) in zip(words, encoding.offsets, strict=True):
             letters[word] += sum(map(str.isalpha, text[start:stop]))
         spelled_out = {
