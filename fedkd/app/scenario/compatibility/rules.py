@@ -147,7 +147,7 @@ _COMBINED = (
     Rule(
         f.COMBINED,
         f.PROTECTED_RELEASES,
-        "its statistics have no such protection, and under DP the encoder alone is more accurate",
+        "its statistics have no such protection, and under DP it does not beat the encoder alone",
     ),
     Rule(f.COMBINED, f.BOUNDED_ROUNDS, _UNBOUNDED_HEAD),
     Rule(f.COMBINED, f.ROBUST, _UNBOUNDED_HEAD),
