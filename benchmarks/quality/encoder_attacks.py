@@ -163,6 +163,6 @@ STUDIES = {
 }
 
 if __name__ == "__main__":
-    keys = [*grid(study=["statistics", "evaluation"], seed=range(3)), {"study": "audit", "seed": 0}]
+    keys = grid(study=STUDIES, seed=[0])
     measure_or_exit(FILE, keys, lambda study, seed: STUDIES[study](seed))
     print(*read_results(FILE), sep="\n")
