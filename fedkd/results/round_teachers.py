@@ -158,8 +158,8 @@ def describe_targets(result: SeedResult, name: str) -> str:
 def _missing_round(run: SeedResult, number: int, records: Mapping[int, _Stored]) -> ArgumentError:
     available = [n for n, record in records.items() if _is_stored(run.folder.root, record)]
     hint = (
-        "A run keeps the teachers of every round that it takes, from round 1 on. For more, raise "
-        "`algorithm.rounds`, although validation may stop earlier."
+        "A run keeps the teachers of every round that it takes, from round 1 on. For more, use "
+        "the algorithm 'anchored' and raise `algorithm.rounds`, although validation may stop early."
     )
     if number in records or (run.has_student and not run.teachers):
         hint = "Its files were deleted, or are from an older fedkd. Run it again with `--fresh`."

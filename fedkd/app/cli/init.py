@@ -300,8 +300,10 @@ def _describe_transfer(plan: DryRun) -> str:
         return describe_disclosure(plan.num_disclosed)
     if source:
         return f"{plan.num_transfer:,} public samples from {Path(source).name}"
+    is_skipped = any(getattr(text, "code", "") == "statistics_skipped" for _, text in plan.releases)
+    origin = "the schema" if is_skipped else "the clients' summed statistics"
     return (
-        f"{plan.num_transfer:,} synthetic samples from the clients' summed statistics. None of "
+        f"{plan.num_transfer:,} synthetic samples from {origin}. None of "
         "your training samples is public. If you have public data, pass `--public`."
     )
 

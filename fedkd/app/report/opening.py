@@ -205,7 +205,9 @@ def _model_scores(
     if len(rows) < 2:
         return None
     lines = "standard deviations over seeds" if has_seeds else "95% intervals"
-    notes = [_describe_metric(summary, metric), f"Lines are {lines}."]
+    notes = [_describe_metric(summary, metric)]
+    if any(row.interval and row.interval.half_width for row in rows):
+        notes.append(f"Lines are {lines}.")
     # Otherwise, the caption of the learning curve says this.
     if is_comparison or learning_curve(results, summary) is None:
         notes += _describe_pooled(summary)

@@ -73,7 +73,7 @@ def format_summary(
     shortfall = describe_shortfall({"": warnings})
     others = [text for text in warnings if text not in shortfall]
     verdict, *doubts = site_headline(summary.sites) if summary.sites else ("",)
-    others += [*doubts, *_describe_calibration(summary), *describe_outliers(results)]
+    others += [*doubts, *_describe_calibration(summary, results[0]), *describe_outliers(results)]
     fields = [
         ("Verdict", verdict),
         ("Scores", " ".join(_describe_scores(results, summary))),
@@ -228,12 +228,15 @@ def _describe_privacy(results: Sequence[SeedResult], summary: Summary) -> Iterat
     yield from describe_caveats(results)
 
 
-def _describe_calibration(summary: Summary) -> Iterator[str]:
+def _describe_calibration(summary: Summary, result: SeedResult) -> Iterator[str]:
     """Warn if the probabilities of the first student, or of its personalized models, are off."""
     stats = summary.students[0].metrics.get("ece")
     ece = stats.interval if stats else None
-    # Small test sets inflate the ECE by chance.
-    if ece and ece.mean - (ece.bootstrap_error or 0.0) >= ECE_WARNING_THRESHOLD:
+    # Small test sets inflate the ECE by chance. The bootstrap misses that if a handful of samples
+    # are all correct, so allow at least the 95% margin of an accuracy.
+    num_test = sum(client.get("num_test", 0) for client in result.clients.values())
+    margin = num_test**-0.5 if num_test and not result.num_folds else 0.0
+    if ece and ece.mean - max(ece.bootstrap_error or 0.0, margin) >= ECE_WARNING_THRESHOLD:
         yield (
             f"The student is miscalibrated (ECE {ece.mean:.3f}). "
             "Run `fedkd calibrate` on labeled data."
