@@ -26,6 +26,9 @@ ONE_PERSON = {
     "only in them": [("she has fever", f"{NAME} is ill {i}") for i in range(3)],
     "either side": [(PREMISE, "a"), ("b", PREMISE), (PREMISE, "c"), ("d", PREMISE)] * 2,
     "other spacing": [(PREMISE.upper(), "a"), (f" {PREMISE}", "b"), (PREMISE, "c")],
+    "other punctuation": [(PREMISE + mark, f"is ill {i}") for i, mark in enumerate(("", ".", "!"))],
+    "shuffled chain": [(f"{NAME} {i}", f"{NAME} {i + 1}") for i in (0, 2, 4, 1, 3)],
+    "grid": [(f"{NAME} a{i}", f"{NAME} b{(i + j) % 3}") for j in range(3) for i in range(3)],
     "many passages": [(PREMISE, f"{NAME * (i % 2)} is ill {i}") for i in range(30)],
     "stock questions": [(t, f"q{i}") for t in (PREMISE, *"abcdefghijk") for i in range(3)],
 }
@@ -82,8 +85,8 @@ def test_stock_question_or_chain_of_texts_does_not_make_a_site_one_person():
     assert "fine_0" in list_terms(question)
     assert len(set(link_pairs(question, ()))) == len(question)
     order = np.random.default_rng(0).permutation(40)
-    chain = TextPairs((f"fine film {i}", f"fine film {i + 1}") for i in order)
-    assert "fine" in list_terms(chain)
+    texts = [f"{'fine ' * (i % 4 == 0)}film {i}" for i in range(41)]
+    assert "fine_0" in list_terms(TextPairs((texts[i], texts[i + 1]) for i in order))
 
 
 def test_class_of_one_premise_is_one_person_unless_dp_protects_it():

@@ -21,6 +21,9 @@ from fedkd.errors import DataError
 
 MAX_CHANNELS = 4  # of an image
 MAX_ASPECT_RATIO = 4  # of arrays that are taken for images without being declared as such
+# Sensors mark gaps with values near the limit of float32, which overflow in a network.
+MAX_MAGNITUDE = np.float32(1e30)
+OUT_OF_RANGE = "NaN, infinity or a magnitude above 1e30"
 MIN_SAMPLES = 30  # for a range to be typical
 MAX_VALUES = 2**20  # examined per dataset
 # The intersection over union of two ranges. The mildest of the usual mistakes, [0, 1] against
@@ -45,6 +48,11 @@ def decode_cell(cell: Any) -> Any:
     if isinstance(cell, bytes | memoryview) and bytes(cell[:6]) == np.lib.format.MAGIC_PREFIX:
         return np.load(io.BytesIO(cell), allow_pickle=False)
     return cell
+
+
+def is_in_range(values: AnyArray) -> AnyArray:
+    """Return whether a network can compute with each of the values, in their shape."""
+    return np.asarray(np.abs(values) <= MAX_MAGNITUDE)
 
 
 @dataclass(frozen=True, eq=False)
@@ -100,9 +108,9 @@ class Arrays(Inputs):
         return replace(self, values=self.values.astype(dtype, copy=False).reshape(-1, *shape))
 
     def invalid_samples(self) -> dict[int, str]:
-        """Find the samples that are not finite."""
-        rows = np.flatnonzero(~np.isfinite(self._flat).all(axis=1))
-        return dict.fromkeys(rows.tolist(), "NaN or infinity")
+        """Find the samples that are not finite, or would not be after a layer."""
+        rows = np.flatnonzero(~is_in_range(self._flat).all(axis=1))
+        return dict.fromkeys(rows.tolist(), OUT_OF_RANGE)
 
     def summarize(self) -> Summary:
         """Measure the range of the values."""

@@ -7,10 +7,13 @@ statistics and teachers therefore all count the people behind pairs with this mo
 
 from __future__ import annotations
 
-from collections import Counter, defaultdict
+from collections import Counter
 from collections.abc import Hashable, Iterable, Sequence
 from itertools import chain
 from typing import Any
+
+import numpy as np
+import scipy
 
 from fedkd.data.types.text import TextPairs
 from fedkd.models.bow.ngrams import compare_pair
@@ -45,10 +48,11 @@ def common_pair_terms(
     min_people: int,
     people: Sequence[Hashable] = (),
 ) -> set[str]:
-    """Return the terms of at least ``min_people`` pairs that share neither a text nor a person.
+    """Return the terms that at least ``min_people`` unlinked sets of pairs have.
 
-    This also protects a name that three hypotheses repeat from their premise. Merging all linked
-    pairs into one person would too, but chains of shared texts can span a whole site.
+    Among the pairs with a term, those that share a text or a person are linked, also through a
+    chain of others. This protects a name that three hypotheses repeat from their premise, or that
+    runs through a dialogue. Linking through pairs without the term could span a whole site.
 
     A stock text, with ten copies or more, links its pairs only for its own words. Otherwise, a
     site that pairs every review with the same question would have no terms at all.
@@ -67,18 +71,20 @@ def common_pair_terms(
     """
     texts, stock = _identify_texts(pairs)
     stock_terms = {text: _possible_terms(text) for text in stock}
-    counts: Counter[str] = Counter()
-    seen: dict[str, set[Hashable]] = defaultdict(set)
+    # One graph for all terms. A node is a term with one of its sources: a person or a text.
+    nodes: dict[tuple[str, Hashable], int] = {}
+    edges = []
     for own, terms, person in zip(texts, documents, people or range(len(pairs)), strict=True):
         for term in set(terms):
-            if counts[term] >= min_people:
-                continue
-            sources: set[Hashable] = {person}
+            author = nodes.setdefault((term, person), len(nodes))
             for text in own:
                 if text not in stock or not stock_terms[text].isdisjoint(term.split()):
-                    sources.add(text)
-            counts[term] += seen[term].isdisjoint(sources)
-            seen[term] |= sources
+                    edges.append((author, nodes.setdefault((term, text), len(nodes))))
+    ends = tuple(np.array(edges, np.int64).reshape(-1, 2).T)
+    graph = scipy.sparse.coo_array((np.ones(len(edges)), ends), (len(nodes), len(nodes)))
+    _, labels = scipy.sparse.csgraph.connected_components(graph, directed=False)
+    term_of_component = dict(zip(labels.tolist(), (term for term, _ in nodes), strict=True))
+    counts = Counter(term_of_component.values())
     return {term for term, count in counts.items() if count >= min_people}
 
 
@@ -111,8 +117,12 @@ def link_pairs(inputs: Any, groups: Sequence[str]) -> Sequence[str]:
 
 
 def _identify_texts(pairs: TextPairs) -> tuple[list[set[tuple[str, ...]]], set[tuple[str, ...]]]:
-    """Return the tokens of each pair's texts, on whichever side they are, and the stock texts."""
-    texts = [{tuple(tokenize(text)) for text in pair} for pair in pairs]
+    """Return the words of each pair's texts, on whichever side they are, and the stock texts."""
+
+    def words(text: str) -> tuple[str, ...]:
+        return tuple(token for token in tokenize(text) if any(map(str.isalnum, token)))
+
+    texts = [set(map(words, pair)) for pair in pairs]
     copies = Counter(chain.from_iterable(texts))
     return texts, {text for text, count in copies.items() if count >= MIN_STOCK_PHRASE_COPIES}
 

@@ -17,6 +17,7 @@ from torch.nn.modules.batchnorm import _BatchNorm
 
 from fedkd._utils.arrays import AnyArray, Int64Array
 from fedkd._utils.files import write_json
+from fedkd.data.types.array import OUT_OF_RANGE, is_in_range
 from fedkd.errors import ArgumentError, ArgumentTypeError
 from fedkd.models.base import DEFAULT_BATCH_SIZE
 from fedkd.models.determinism import fork_rng
@@ -57,8 +58,8 @@ def to_batch(module: nn.Module, batch: Any, key: str) -> Any:
     """Return a list of texts as it is, and copy an array to a tensor on the module's device."""
     if not isinstance(batch, list):
         batch = np.asarray(batch)
-        if not np.isfinite(batch).all():
-            message = "The inputs of $key contain NaN or infinity."
+        if not is_in_range(batch).all():
+            message = f"The inputs of $key contain {OUT_OF_RANGE}."
             raise ArgumentError(message, key=key, code="not_finite")
         batch = torch.from_numpy(batch.copy())
         like = next(module.parameters(), torch.empty(0))

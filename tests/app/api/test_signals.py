@@ -21,6 +21,7 @@ import fedkd
 from fedkd.data.corpus import load_corpus
 from fedkd.data.types.array import Arrays
 from fedkd.errors import SEE_SIGNALS, ArgumentError, DataError, ScenarioError
+from fedkd.models.modules.adapter import to_batch
 from fedkd.models.tabular.estimator import SklearnModel
 from tests.errors import raises
 
@@ -257,3 +258,12 @@ def test_guide_prints_documented_output(monkeypatch, capsys):
     exec(code, names := {})
     assert capsys.readouterr().out.splitlines() == re.findall(r"^print\(.*\)  # (.*)$", code, re.M)
     assert names["scores"].iloc[0] > 0.9
+
+
+@pytest.mark.parametrize("value", [np.nan, -np.inf, 3e38])
+def test_values_that_a_network_cannot_compute_with_are_refused(value):
+    values = np.zeros((2, 3, 4), np.float32)
+    values[1, 0, 0] = value
+    assert list(Arrays(values).invalid_samples()) == [1]
+    with raises(ArgumentError, code="not_finite"):
+        to_batch(torch.nn.Identity(), values, "student")
