@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import ast
 import shutil
 import tomllib
 from pathlib import Path
+from types import SimpleNamespace
 
 import numpy as np
 import pandas as pd
@@ -18,6 +20,7 @@ import fedkd
 from fedkd._utils.files import read_arrays, read_json, write_json
 from fedkd.app.audit.run import audit_seed
 from fedkd.app.deploy.approval.decisions import approve_job, receive_job, review_job
+from fedkd.app.deploy.approval.job_checks import check_student_loads
 from fedkd.app.scenario.load import parse_scenario
 from fedkd.calibration import Calibration
 from fedkd.errors import ArgumentError, ModelError, ReleaseError, ScenarioError
@@ -112,8 +115,9 @@ def test_line_that_rare_words_recommends_ends_that_warning(tmp_path, encoder):
         return [warning for warning in warnings if warning.code == "rare_words"]
 
     (warning,) = rare_words({})
-    line = warning.split("`")[1].replace(MULTILINGUAL, encoder)
-    assert not rare_words(tomllib.loads(line))
+    line, argument = warning.replace(MULTILINGUAL, encoder).split("`")[1:4:2]
+    assert not rare_words(tomllib.loads(f"[student]\nmodel = 'bow'\n{line}"))
+    assert not rare_words({"student": ast.literal_eval(argument.removeprefix("student="))})
 
 
 def test_reported_scores_are_those_of_the_saved_student(result):
@@ -283,3 +287,13 @@ def test_deployed_sites_check_consent_to_evaluate_and_fetch(tmp_path, is_masked)
     write_weights(forged, {name: -weight for name, weight in read_weights(forged).items()})
     with raises(ReleaseError, code="unapproved_student"):
         download(root / "clients/b", run)
+
+
+@pytest.mark.parametrize("name", ["student", "state/students/1"])
+def test_site_refuses_an_encoder_that_a_later_job_could_replace(tmp_path, name):
+    write_encoder(tmp_path / name)
+    scenario = parse_scenario(
+        SCENARIO | {"data": {"source": "a.csv"}, "student": {"encoder": name}}
+    )
+    with raises(ModelError, key="student.encoder", code="replaceable_model"):
+        check_student_loads(SimpleNamespace(checkpoints={}), scenario, tmp_path)

@@ -35,7 +35,9 @@ class EncoderStatistics(Statistic):
     reveals: ClassVar[str] = (
         "class sizes, per-class sums and one covariance matrix of the embeddings of whole private "
         "texts. No threshold removes rare words from them, so a server that knows the rest of a "
-        "text can confirm a guess of a name in it, even if only one person uses that name"
+        "text can confirm a guess of a name in it, even if only one person uses that name. An "
+        "encoder built for the purpose lists such names outright, so accept only a public model "
+        "that the coordinator cannot change"
     )
     exact_note = NOISE_NOTE
     protected_by: ClassVar[Protections] = WITHOUT_MECHANISM
