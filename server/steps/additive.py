@@ -19,7 +19,7 @@ from pathlib import Path
 
 import numpy as np
 
-from fedkd._utils.arrays import Float64Array, GenericArray
+from fedkd._utils.arrays import Float64Array, FloatArray, GenericArray
 from fedkd._utils.files import read_arrays, write_arrays
 from fedkd._utils.spool import LazySequence
 from fedkd.errors import ReleaseError
@@ -164,10 +164,12 @@ class AdditiveStep:
                 mean[~predictions.mask[position]] = 0
             return Part(group, {"probs": len(group) * mean})
 
-        release = self.context.plan.release
-        encode = partial(
-            as_received, encoding=release.encoding, top_k=release.top_k, is_masked=self.is_secure
-        )
+        def encode(probs: Float64Array) -> FloatArray:
+            release = self.context.plan.release  # Topic plans have none, and never call this.
+            return as_received(
+                probs, encoding=release.encoding, top_k=release.top_k, is_masked=self.is_secure
+            )
+
         return Total(clients, LazySequence(read, range(len(groups))), encode=encode)
 
     def _read_sums(
