@@ -74,7 +74,7 @@ def test_check_refuses_masks_even_if_only_a_later_optional_step_has_such_inputs(
 def test_ktpfl_learns_which_clients_agree(tmp_path):
     load_plugins([EXAMPLES / "ktpfl.py"])
     inputs = to_inputs(X.reshape(-1, 4))
-    model = MLP(hidden_sizes=(8,), learning_rate=0.05, batch_size=15)
+    model = MLP(hidden_sizes=(8,), learning_rate=0.05, batch_size=15).sized_for(180)
     clients = {}
     for index, shift in enumerate((0, 0, 1)):  # The last client has other labels.
         rows = 60 * index + np.arange(45)

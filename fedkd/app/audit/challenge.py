@@ -64,7 +64,8 @@ def sample_challenge_set(
         for side in keys
     ]
     orders[0] = orders[0][~np.isin(orders[0], unseen)]
-    if private.group:  # A member's later visit is no evidence of what a non-member looks like.
+    # A member's later visit is no evidence of what a non-member looks like.
+    if private.group and held_out.group:
         orders[1] = orders[1][~np.isin(held_out.group, private.group)[orders[1]]]
     samples: tuple[list[Int64Array], list[Int64Array]] = ([], [])
     for label in np.intersect1d(labels[0][orders[0]], labels[1][orders[1]]):

@@ -58,7 +58,8 @@ def fit(frame, folder, changes, **arguments):
 @pytest.mark.parametrize("unit", ["group", "text"])
 def test_every_sample_is_tested_once_and_never_trained_on_at_any_site(unit, tmp_path):
     file = write_data(tmp_path / "data.csv")
-    frame = pd.read_csv(file, index_col=0)  # Some of its dialogues span two sites.
+    frame = pd.read_csv(file, index_col=0)
+    frame["dialogue_id"] = np.arange(len(frame)) // 4  # Some of the dialogues span two sites.
     pd.concat([frame, frame[frame.site == "x"].assign(site="y")]).to_csv(file)
     groups = {"data.group_column": "dialogue_id"} if unit == "group" else {}
     data = split(tiny(tmp_path, SITES, groups, {"data.cv": 5}))
