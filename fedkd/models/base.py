@@ -418,10 +418,11 @@ class TrainableModel(ModelConfig):
             return self
         return self.without_validation(num_samples)
 
-    def sized_for(self, num_samples: int) -> Self:
+    def sized_for(self, num_samples: int, *, are_labeled: bool = True) -> Self:
         """Return the settings of a model that stands for this many labeled samples.
 
         A student's :meth:`build` only gets the queries, whose number says nothing about the data.
+        Where that is all that is known, ``are_labeled`` is False.
         """
         return self
 

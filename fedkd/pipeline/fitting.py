@@ -109,7 +109,8 @@ class StudentSetup:
             # Undo calibration: a sharpened student would barely learn, and the targets lack it.
             return fold_calibration(student, Calibration.load(self.init_from).inverse())
         inputs = self.transfer if self.fit_inputs is None else self.fit_inputs
-        return self.model.sized_for(self.num_private or len(inputs)).build(
+        size = self.num_private or len(inputs)
+        return self.model.sized_for(size, are_labeled=bool(self.num_private)).build(
             layout.num_outputs(self.num_classes),
             seed=self.seed,
             public_inputs=inputs,

@@ -35,7 +35,9 @@ def attack_auc(kind: str, records_per_person: int = 1, *, grouped: bool = False,
         private = private.agg(" has ".join, axis=1)
         transfer = transfer.agg(" has ".join, axis=1)
     else:
-        options["input_column"] = ["name", "symptom"]
+        # Two columns of strings alone would be text pairs.
+        private, transfer = (rows.assign(visits=1) for rows in (private, transfer))
+        options["input_column"] = ["name", "symptom", "visits"]
     groups = people if grouped else None
     odds = fedkd.open_set_odds(private, labels, transfer, groups=groups, **options)
     return roc_auc_score(np.arange(NUM_NAMES) < NUM_PEOPLE, odds[:NUM_NAMES])

@@ -68,6 +68,7 @@ class MLP(TrainableModel):
         (128, 128), description="Sizes of the hidden layers, from input to output."
     )
     _num_rows: int | None = PrivateAttr(None)  # see `sized_for`
+    _are_labeled: bool = PrivateAttr(True)
 
     @property
     def has_linear_path(self) -> bool:
@@ -96,10 +97,11 @@ class MLP(TrainableModel):
         """Return the length of an open-set model's schedule, too short to memorize its samples."""
         return max(MIN_OPEN_SET_STEPS, OPEN_SET_EPOCHS * math.ceil(num_samples / self.batch_size))
 
-    def sized_for(self, num_samples: int) -> Self:
-        """Return settings whose network suits this many labeled rows."""
+    def sized_for(self, num_samples: int, *, are_labeled: bool = True) -> Self:
+        """Return settings whose network suits this many labeled rows, or else queries."""
         settings = self.model_copy()
         settings._num_rows = num_samples
+        settings._are_labeled = are_labeled
         return settings
 
     def build(
@@ -128,7 +130,8 @@ class MLP(TrainableModel):
             num_rows = self._num_rows or len(public_inputs if fit_inputs is None else fit_inputs)
             sample, rates = _profile(features)
             inputs = InputLayer.fit(encoder, sample, rates, num_rows)
-            scale = hidden_scale(num_rows, int(np.count_nonzero(rates)), len(self.hidden_sizes))
+            sizes = num_rows, int(np.count_nonzero(rates)), len(self.hidden_sizes)
+            scale = hidden_scale(*sizes, are_labeled=self._are_labeled)
             network = TableNetwork(inputs, self.hidden_sizes, num_classes, scale)
         if encoder.data_schema:
             # A student never trains the weights of a declared category or missing value indicator

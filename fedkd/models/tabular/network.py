@@ -49,8 +49,12 @@ BIN_TENSORS = ("inputs.bin_columns", "inputs.bin_centers", "inputs.bin_slopes", 
 _FIRST_WEIGHT = "hidden.0.weight"
 
 
-def hidden_scale(num_rows: int, num_features: int, num_layers: int) -> float:
+def hidden_scale(
+    num_rows: int, num_features: int, num_layers: int, *, are_labeled: bool = True
+) -> float:
     """Return the factor on the hidden layers' output, which vanishes with few rows per feature.
+
+    Unless the rows ``are_labeled``, they are queries, whose soft labels have little noise to fit.
 
     Example:
         >>> [hidden_scale(num_rows, 132, num_layers=2) for num_rows in (160, 900, 100_000)]
@@ -59,7 +63,9 @@ def hidden_scale(num_rows: int, num_features: int, num_layers: int) -> float:
         [0.3, 3e-05]
     """
     first = min(num_features, NUM_FIRST_FEATURES)
-    groups = (first, ROWS_PER_FIRST_FEATURE), (num_features - first, ROWS_PER_FURTHER_FEATURE)
+    groups = [(num_features - first, ROWS_PER_FURTHER_FEATURE)]
+    if are_labeled:
+        groups.append((first, ROWS_PER_FIRST_FEATURE))
     supports = [(num_rows / max(count, 1) - low) / (high - low) for count, (low, high) in groups]
     support = max(min(*supports, 1), 0)
     full_scale = MAX_HIDDEN_SCALE if num_layers > 1 else 1.0

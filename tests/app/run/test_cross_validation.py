@@ -59,7 +59,7 @@ def fit(frame, folder, changes, **arguments):
 def test_every_sample_is_tested_once_and_never_trained_on_at_any_site(unit, tmp_path):
     file = write_data(tmp_path / "data.csv")
     frame = pd.read_csv(file, index_col=0)
-    frame["dialogue_id"] = np.arange(len(frame)) // 4  # Some of the dialogues span two sites.
+    frame["dialogue_id"] = np.arange(len(frame)) // 2  # Some of the dialogues span two sites.
     pd.concat([frame, frame[frame.site == "x"].assign(site="y")]).to_csv(file)
     groups = {"data.group_column": "dialogue_id"} if unit == "group" else {}
     data = split(tiny(tmp_path, SITES, groups, {"data.cv": 5}))
