@@ -260,7 +260,8 @@ def _texts_as_frame(data: Any, key: str) -> Any:
         return pd.DataFrame({"text": list(data)})
     if all(pd.isna(item) is True for item in data):
         raise ArgumentError("$key has no texts.", key=key, code="empty_site", hint="Leave it out.")
-    if not is_pair(data) and all(isinstance(item, list | np.ndarray) for item in data):
+    has_lists = all(isinstance(item, list | np.ndarray) for item in data)
+    if has_lists and not (is_pair(data) and len(data[0]) == len(data[1])):
         message = "$key must have one string per document, rather than a list of tokens."
         hint = "Pass the raw texts, or `[' '.join(tokens) for tokens in documents]`."
         raise ArgumentTypeError(message, key=key, code="tokenized_texts", hint=hint)
