@@ -25,8 +25,18 @@ def describe_independent(
 ) -> str:
     """Say how the predictions of independent teachers are combined.
 
-    >>> describe_independent("uniform", "none", corrects_priors=True)
-    'uniform weighting, prior correction'
+    Args:
+        weights: The method's weighting scheme.
+        robust: The rule that replaces the weighted mean, if any.
+        is_normalized: Whether each query's weights sum to 1.
+        is_masked: Whether the server receives only a secure sum.
+        has_open_set_weights: Whether open-set weights multiply the scheme's.
+        corrects_priors: Whether each teacher's class prior is removed.
+        has_server_teacher: Whether the server's own model is one of the teachers.
+
+    Example:
+        >>> describe_independent("uniform", "none", corrects_priors=True)
+        'uniform weighting, prior correction'
     """
     weighting = f"{weights} weighting" if is_normalized else f"unnormalized {weights} weighting"
     if has_open_set_weights:
@@ -53,8 +63,19 @@ def describe_anchored(
 ) -> str:
     """Say how the teachers' updates are combined in an anchored round.
 
-    >>> describe_anchored("size", "none", clips=True, limits_gains=True)
-    'anchored updates with size weighting, clipping, gain limit'
+    Args:
+        weights: The method's weighting scheme.
+        robust: The rule that replaces the sum, if any.
+        is_masked: Whether the server receives only a secure sum.
+        is_bounded: Whether each update is bounded in proportion to its client's share.
+        clips: Whether updates with too large a norm are clipped.
+        limits_gains: Whether the gain limit applies.
+        has_pulls: Whether some clients count through their independent teachers.
+        has_server_teacher: Whether the server trains an anchored teacher too.
+
+    Example:
+        >>> describe_anchored("size", "none", clips=True, limits_gains=True)
+        'anchored updates with size weighting, clipping, gain limit'
     """
     return _join(
         f"anchored updates with {weights} weighting",
