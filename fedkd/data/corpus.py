@@ -328,7 +328,10 @@ def _read_sources(
     except DataError as error:
         # Texts are only the default. Naming any column as the text would ignore all the others.
         if data.input_type is None and (error.key, error.value) == ("data.text_column", "text"):
-            error.add_hint('If the columns are features, set `data.input_type = "table"`.')
+            error.add_hint(
+                'If the columns are features, set `data.input_type = "table"`. For two texts, '
+                'set it to "pair", and list them in `data.input_columns`.'
+            )
         raise
     return conform_sources(sources, data)
 

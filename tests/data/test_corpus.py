@@ -232,7 +232,10 @@ def test_every_available_catalog_dataset_loads(real_data: Path) -> None:
     for name, entry in load_catalog().items():
         if not (real_data / entry.folder / entry.splits["train"]).is_file():
             continue
-        corpus = load(name)
+        pair = {"input_type": "pair", "input_columns": ["premise", "hypothesis"]}
+        corpus = load(name, **(pair if "premise" in entry.columns else {}))
+        if "text" in entry.columns and "premise" in entry.columns:  # both joined
+            assert len(load(name).splits["train"]) > 0
         for rows in corpus.splits.values():
             assert len(rows) == len(rows.label) == len(rows.domain) > 0
             assert rows.label.dtype == np.int64
