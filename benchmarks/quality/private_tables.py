@@ -1,9 +1,9 @@
-"""What differential privacy costs on tables of 1,000 to 100,000 rows, against a trusted curator.
+"""What differential privacy costs on tables of 50 to 100,000 rows, against a trusted curator.
 
 Up to 2,000 rows of each table are set aside. Without their labels, these are the public rows. With
 them, they tune the curator's DP-SGD. Run ``python -m benchmarks.quality.private_tables measure
-FILE --seeds 3``, or ``report FILE`` to only print the table and plot the curves.
-``benchmarks/reports/private_tables.md`` discusses the results.
+FILE --seeds 3``, or ``report FILE`` to only print the table. The benchmark page plots the curves
+over the rows, and ``benchmarks/reports/private_tables.md`` discusses the other results.
 """
 
 from __future__ import annotations
@@ -12,42 +12,43 @@ import time
 import warnings
 from collections.abc import Sequence
 from functools import cache
-from pathlib import Path
 from statistics import fmean
 from tempfile import TemporaryDirectory
 from typing import NamedTuple
 
-import matplotlib as mpl
 import numpy as np
 import pandas as pd
 import torch
-from matplotlib.figure import Figure
 from opacus import GradSampleModule
 from opacus.accountants.utils import get_noise_multiplier
 from opacus.optimizers import DPOptimizer
 from scipy.special import softmax
 from sklearn.compose import make_column_transformer
-from sklearn.preprocessing import OneHotEncoder, QuantileTransformer
+from sklearn.neural_network import MLPClassifier
+from sklearn.pipeline import make_pipeline
+from sklearn.preprocessing import OneHotEncoder, QuantileTransformer, StandardScaler
 from torch import nn
 
 import fedkd
 from benchmarks.evidence import (
-    REPORTS,
     Record,
     command_line,
     format_accuracy_and_loss,
     measure_or_exit,
     read_results,
 )
-from benchmarks.quality.full.plots import GRAY, STYLE, TEAL
 from benchmarks.quality.noisy_votes import describe_column
 from benchmarks.quality.private_texts import score
 from benchmarks.suite.cases import data_dir
+from benchmarks.suite.shapes import Federation, predict_tuned
 from fedkd.results.seed_result import read_result
 
 SMALL_TABLES = ("car", "waveform", "splice", "wine_quality", "optdigits")
 LARGE_TABLE = "fielding/40000"  # A large table's name has its number of private rows.
-ROW_CURVE = [(f"fielding/{rows}", 8.0) for rows in (1000, 4000, 10_000, 40_000, 100_000)]
+CURVE_ROWS = (50, 200, 1000, 4000, 10_000, 40_000, 100_000)
+CURVE_TABLES = [f"fielding/{rows}" for rows in CURVE_ROWS]
+ROW_CURVE = [(table, epsilon) for epsilon in (8.0, 1.0) for table in CURVE_TABLES]
+CONTROLS = ("alone", "pooled")  # Like "without-dp", they are stored beside the curator at ε = 8.
 EPSILON_CURVE = [(LARGE_TABLE, epsilon) for epsilon in (0.5, 1.0, 2.0, 4.0, 8.0)]
 # "+4" adds four columns of random categories.
 LARGE_CASES = [(LARGE_TABLE, 1.0), ("fielding/4000", 8.0), ("fielding+4/40000", 8.0)]
@@ -56,7 +57,8 @@ CASES = [
     *((table, epsilon, "votes") for table, epsilon in (*ROW_CURVE, *EPSILON_CURVE, *LARGE_CASES)),
     *((table, epsilon, "votes+masks") for table, epsilon in LARGE_CASES),
     *((LARGE_TABLE, 8.0, f"votes+{option}") for option in OPTIONS),
-    *((LARGE_TABLE, 8.0, route) for route in ("dp-sgd", "dp-sgd+skew", "without-dp")),
+    *((LARGE_TABLE, 8.0, route) for route in ("dp-sgd", "dp-sgd+skew")),
+    *((table, 8.0, route) for route in ("without-dp", *CONTROLS) for table in CURVE_TABLES),
     *((table, epsilon, "votes") for table in SMALL_TABLES for epsilon in (1.0, 8.0)),
 ]
 MAX_ASIDE = 2000
@@ -195,14 +197,36 @@ def score_curator(data: Split, epsilon: float, seed: int) -> Record:
     return score(softmax(logits, axis=1), classes, data.test.label) | setting._asdict()
 
 
+def score_control(data: Split, sites: Sequence[pd.DataFrame], seed: int) -> Record:
+    """Return the mean score of the models that ``sites`` train alone, without DP.
+
+    Each model is the mean of a network and of a tuned regression or boosted trees.
+    """
+    classes = pd.Index(sorted(set(data.private.label)))
+    test, *coded = (s.assign(label=classes.get_indexer(s.label)) for s in (data.test, *sites))
+    scores = []
+    for rows in coded:
+        network = make_pipeline(
+            QuantileTransformer(n_quantiles=min(len(rows), 100)),
+            StandardScaler(),
+            MLPClassifier(64, solver="lbfgs", alpha=1, random_state=seed),
+        ).fit(rows.drop(columns="label"), rows.label)
+        probs = predict_tuned(rows, Federation([], test, len(classes), ()))
+        probs[:, network.classes_] += network.predict_proba(test.drop(columns="label"))
+        scores.append(score(probs / 2, classes, data.test.label))
+    return {name: round(fmean(each[name] for each in scores), 4) for name in scores[0]}
+
+
 def measure(table: str, route: str, epsilon: float, seed: int) -> Record:
-    """Score one student of ``fit``, or the curator. A ``route`` joins options with plus signs."""
+    """Score one student of ``fit``, or a control. A ``route`` joins options with plus signs."""
     data = split(table, seed)
     if route == "curator":
         return score_curator(data, epsilon, seed)
     options = route.split("+")
     num_sites = 20 if "many" in options else 4 if "/" in table else 10
     sites = divide(data.private, num_sites, seed, is_skewed="skew" in options)
+    if route in CONTROLS:
+        return score_control(data, sites if route == "alone" else [data.private], seed)
     arguments: Record = {"schema": data.schema, "progress": False}
     if route != "without-dp":
         arguments["epsilon"] = epsilon
@@ -238,7 +262,7 @@ def format_table(records: Sequence[Record]) -> str:
     cases = [*CASES, *((r["table"], r["epsilon"], r["route"]) for r in records)]
     for table, epsilon, route in dict.fromkeys(cases):
         runs = select(records, table, epsilon, route)
-        if runs and route != "curator":
+        if runs and route not in ("curator", *CONTROLS):
             curator = select(records, table, epsilon, "curator")
             scores = [format_accuracy_and_loss(r) if r else "–" for r in (runs, curator)]
             rounds, seconds, size = (
@@ -247,30 +271,6 @@ def format_table(records: Sequence[Record]) -> str:
             costs = [f"{rounds:.0f}", f"{seconds:.0f}", f"{size / 1e6:.1f}", str(len(runs))]
             lines.append([f"`{table}`", f"{epsilon:g}", route, *scores, *costs])
     return "\n".join(f"| {' | '.join(cells)} |" for cells in lines)
-
-
-def plot_curves(records: Sequence[Record], file: Path) -> None:
-    """Plot the accuracy over the rows and over ε, with the range of the seeds."""
-    panels = {
-        "Private rows, at ε = 8": {int(case[0].split("/")[1]): case for case in ROW_CURVE},
-        "ε, with 40,000 rows": {case[1]: case for case in EPSILON_CURVE},
-    }
-    routes = {"votes": ("fedkd, four sites", TEAL), "curator": ("Trusted curator", GRAY)}
-    with mpl.rc_context(STYLE):
-        figure = Figure(figsize=(8, 2.8), layout="constrained")
-        for axes, (title, cases) in zip(figure.subplots(1, 2), panels.items(), strict=True):
-            for route, (label, color) in routes.items():
-                runs = {x: select(records, *case, route) for x, case in cases.items()}
-                scores = {x: [r["accuracy"] for r in found] for x, found in runs.items() if found}
-                x = list(scores)
-                low, mean, high = (list(map(f, scores.values())) for f in (min, fmean, max))
-                axes.plot(x, mean, "o-", color=color, label=label)
-                axes.fill_between(x, low, high, color=color, alpha=0.2, linewidth=0)
-            axes.set(xscale="log", xlabel=title, ylabel="Accuracy on fielding")
-            axes.set_xticks(list(cases), [f"{x:,g}" for x in cases])
-            axes.minorticks_off()
-        axes.legend(frameon=False)
-        figure.savefig(file, metadata={"Date": None})
 
 
 def main() -> None:
@@ -289,10 +289,7 @@ def main() -> None:
             for table, epsilon, route in dict.fromkeys(cases)
         ]
         measure_or_exit(options.file, keys, measure)
-    records = read_results(options.file)
-    print(format_table(records))
-    if options.command == "report":
-        plot_curves(records, REPORTS / "private_tables.svg")
+    print(format_table(read_results(options.file)))
 
 
 if __name__ == "__main__":
