@@ -227,9 +227,9 @@ def measure(table: str, route: str, epsilon: float, seed: int) -> Record:
     sites = divide(data.private, num_sites, seed, is_skewed="skew" in options)
     if route in CONTROLS:
         return score_control(data, sites if route == "alone" else [data.private], seed)
-    arguments: Record = {"schema": data.schema, "progress": False}
-    if route != "without-dp":
-        arguments["epsilon"] = epsilon
+    arguments: Record = {"progress": False}
+    if route != "without-dp":  # Only DP rules out the default, a schema drafted from the rows.
+        arguments |= {"epsilon": epsilon, "schema": data.schema}
     if "people" in options:
         arguments["group"] = "person"
         sites = [s.assign(person=s.index[::ROWS_PER_PERSON].repeat(ROWS_PER_PERSON)) for s in sites]

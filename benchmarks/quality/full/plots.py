@@ -5,6 +5,7 @@ from __future__ import annotations
 import hashlib
 import math
 from collections.abc import Callable, Sequence
+from itertools import product
 from pathlib import Path
 from statistics import fmean
 from typing import NamedTuple
@@ -16,6 +17,7 @@ from matplotlib.figure import Figure
 from benchmarks.quality import site_counts
 from benchmarks.quality.full import tables
 from benchmarks.quality.full.records import Results
+from benchmarks.quality.private_tables import CURVE_ROWS
 
 TEAL, PURPLE, ORANGE, GRAY = "#00796b", "#8e7cc3", "#e69f00", "#999999"
 COLORS = {
@@ -98,6 +100,19 @@ def _draw_panels(figure: Figure, plot: Plot, results: Results) -> None:
         _draw(figure.add_subplot(num_rows, NUM_COLUMNS, index), results, row, plot.columns)
 
 
+def _draw_band(
+    ax: Axes, counts: Sequence[int], seeds: list[list[float]], style: str, color: str, label: str
+) -> None:
+    """Draw the mean and the range of each count's ``seeds``, on a logarithmic axis."""
+    low, mean, high = ([reduce(each) for each in seeds] for reduce in (min, fmean, max))
+    ax.plot(counts, mean, style, color=color, markersize=4, label=label)
+    ax.fill_between(counts, low, high, color=color, alpha=0.15, linewidth=0)
+    ax.set_xscale("log")
+    ax.set_xticks(counts, [f"{count:,}" for count in counts])
+    ax.minorticks_off()
+    ax.grid(axis="y", color="#eeeeee")
+
+
 def _draw_curves(figure: Figure, plot: Plot, results: Results) -> None:
     """Draw one panel for each dataset, and in it each column against the number of sites."""
     figure.set_size_inches(WIDTH, 2 * PANEL_HEIGHT)
@@ -106,18 +121,35 @@ def _draw_curves(figure: Figure, plot: Plot, results: Results) -> None:
         rows = [row for row in plot.rows if row.cases[0].startswith(dataset)]
         for column in plot.columns:
             seeds = [list(column.values(results, row).values()) for row in rows]
-            low, mean, high = ([reduce(each) for each in seeds] for reduce in (min, fmean, max))
-            ax.plot(counts, mean, "o-", color=COLORS[column], markersize=4, label=column.title)
-            ax.fill_between(counts, low, high, color=COLORS[column], alpha=0.15, linewidth=0)
-        ax.set(title=title, xscale="log", xlabel="Number of sites", ylabel="Test accuracy")
-        ax.set_xticks(counts, map(str, counts))
-        ax.minorticks_off()
-        ax.grid(axis="y", color="#eeeeee")
+            _draw_band(ax, counts, seeds, "o-", COLORS[column], column.title)
+        ax.set(title=title, xlabel="Number of sites", ylabel="Test accuracy")
         ax.legend(frameon=False, loc="lower left")
+
+
+def _draw_growth(figure: Figure, plot: Plot, results: Results) -> None:
+    """Draw each column against the rows. A student and its control share the budget's color."""
+    figure.set_size_inches(WIDTH, 2.2 * PANEL_HEIGHT)
+    lines = [(GRAY, ":"), *product((TEAL, PURPLE, ORANGE), ("o-", "--"))]
+    metrics = {"accuracy": "Test accuracy ↑", "nll": "Test log loss ↓"}
+    for ax, (metric, title) in zip(figure.subplots(1, 2), metrics.items(), strict=True):
+        rows = [row._replace(metric=metric) for row in plot.rows]
+        for column, (color, style) in zip(plot.columns, lines, strict=True):
+            seeds = [list(column.values(results, row).values()) for row in rows]
+            _draw_band(ax, CURVE_ROWS, seeds, style, color, column.title)
+        ax.set(xlabel="Rows at all four sites together", ylabel=title)
+    legend = ax.get_legend_handles_labels()
+    figure.legend(*legend, frameon=False, loc="outside lower center", ncols=len(lines))
 
 
 ASSETS = tables.PAGE.parent / "assets"
 PLOTS = (
+    Plot(
+        ASSETS / "growth.svg",
+        "More rows and a larger budget give a better student. Bands span three seeds.",
+        tables.GROWTH_ROWS,
+        tables.GROWTH_COLUMNS,
+        _draw_growth,
+    ),
     Plot(
         ASSETS / "benchmark.svg",
         "Test accuracy or AUROC, without public data. Each dot is a seed.",

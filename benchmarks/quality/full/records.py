@@ -33,6 +33,10 @@ def _other_shapes(folder: Path) -> Iterator[Record]:
             yield record | {"run": "sites"}
             yield record | {"run": "pooled", "student": record["pooled"]}
     yield from read_results(folder / "site_counts.json")
+    for record in read_results(folder / "private_tables.json"):
+        run = f"{record['route']}/{record['epsilon']:g}"
+        student = {"accuracy": record["accuracy"], "nll": record["log_loss"]}
+        yield record | {"case": f"rows/{record['table']}", "run": run, "student": student}
     for record in read_results(folder / "images.json"):
         if record["run"] in PUBLIC_IMAGES:
             yield record | {"case": f"images/{record['run']}", "run": "rounds"}

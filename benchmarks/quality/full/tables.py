@@ -28,6 +28,7 @@ from benchmarks.quality.full.runs import (
     SKEWED,
     SMALL,
 )
+from benchmarks.quality.private_tables import CURVE_ROWS, CURVE_TABLES
 from benchmarks.quality.round_leakage import __main__ as round_leakage
 from benchmarks.suite.cases import TABLES as TABLE_NAMES
 from fedkd.app.report.summary_text import rounds_to_match
@@ -77,6 +78,15 @@ IMAGE_COLUMNS = (SITE_ON_ALL, MEAN_OF_SITES, ROUNDS, FEDAVG, POOLED)
 SITE_COUNT_COLUMNS = (SITE_ON_ALL, ROUNDS, FEDAVG, POOLED)
 MAIN = (STATISTICS, ONE_ROUND, ROUNDS, FEDAVG, POOLED)
 PRIVACY = (Column("No DP", "rounds"), Column("ε = 8", "epsilon-8"), Column("ε = 1", "epsilon-1"))
+GROWTH_COLUMNS = (
+    Column("A site alone", "alone/8"),
+    Column("fedkd", "without-dp/8"),
+    Column("Pooled", "pooled/8"),
+    Column("fedkd, ε = 8", "votes/8"),
+    Column("Curator, ε = 8", "curator/8"),
+    Column("fedkd, ε = 1", "votes/1"),
+    Column("Curator, ε = 1", "curator/1"),
+)
 METHODS = (
     Column("KNOT", "rounds"),
     Column("Cross-entropy", "cross-entropy"),
@@ -118,6 +128,10 @@ IMAGE_ROWS = (
     Row("Images, public clothes", ("images/same",)),
     Row("Images, public digits", ("images/foreign",)),
     Row("Images, none public", ("images/none",)),
+)
+GROWTH_ROWS = tuple(
+    Row(f"{num_rows:,} rows", (f"rows/{table}",))
+    for num_rows, table in zip(CURVE_ROWS, CURVE_TABLES, strict=True)
 )
 SITE_COUNT_ROWS = tuple(
     Row(f"{title}, {num_sites} sites", (f"{dataset}/{num_sites}",))
@@ -338,6 +352,7 @@ _DETAILS = (Column("0.10.0", "0.10.0"), *MAIN, LOGISTIC, BOOSTING)
 _OTHER_MODELS = (ROUNDS, ALONE, XGBOOST, LOGISTIC, BOOSTING)
 TABLES: dict[str, Callable[[Results], str]] = {
     "main": partial(_scores, ROWS.values(), MAIN),
+    "growth": partial(_scores_and_log_losses, GROWTH_ROWS, GROWTH_COLUMNS),
     "shapes": partial(_scores_and_log_losses, SHAPE_ROWS, SHAPE_COLUMNS),
     "texts": partial(_scores_and_log_losses, TEXT_ROWS, SHAPE_COLUMNS),
     "site-counts": partial(_scores_and_log_losses, SITE_COUNT_ROWS, SITE_COUNT_COLUMNS),
