@@ -20,7 +20,7 @@ import fedkd
 from benchmarks.evidence import REPORTS, Record, grid, measure_or_exit, read_results
 from benchmarks.quality.leakage import MAX_MEMBERS
 from benchmarks.suite.cases import data_dir
-from benchmarks.suite.scores import score
+from benchmarks.suite.scores import score, score_sites_and_mean
 from fedkd._utils.arrays import FloatArray
 from fedkd._utils.files import write_text
 from fedkd.app.audit.run import audit_seed
@@ -56,7 +56,7 @@ def split(case: str, seed: int) -> tuple[list[pd.DataFrame], pd.DataFrame]:
 def predict_pooled(
     model: str, train: pd.DataFrame, test: pd.DataFrame, seed: int, folder: str
 ) -> FloatArray:
-    """Train on all words of all sites, and return probabilities of shape (num_test_rows, 3)."""
+    """Train on all words of ``train``, and return probabilities of shape (num_test_rows, 3)."""
     pairs, new = (TextPairs(map(tuple, rows[COLUMNS].to_numpy())) for rows in (train, test))
     settings = parse_model(ModelSpec(**MODELS[model]), "student")
     classifier = settings.build(
@@ -96,13 +96,16 @@ def audit(model: str) -> Record:
 
 
 def measure(case: str, model: str, seed: int) -> Record:
-    """Return the scores of the student and of pooled training, and the run's costs."""
+    """Return the scores of the student and of its controls, and the run's costs."""
     sites, test = split(case, seed)
     y_true = test["label"].to_numpy()
     with TemporaryDirectory() as folder:
         # This also fills the cache of embeddings, so that the time below does not include them.
         pooled = predict_pooled(model, pd.concat(sites), test, seed, folder)
         record = {"pooled": score(pooled, y_true)}
+        if model == "bow":
+            own = [predict_pooled(model, site, test, seed, folder) for site in sites]
+            record |= score_sites_and_mean(own, list(map(len, sites)), y_true)
         start = time.process_time()
         run = fit(sites, model, folder, {"seeds": [seed], "data.test_size": 0})
         costs = {"fit_seconds": round(time.process_time() - start, 1)}

@@ -24,7 +24,7 @@ import pandas as pd
 import fedkd
 from benchmarks.evidence import Record, grid, measure_or_exit, read_results
 from benchmarks.suite.cases import data_dir
-from benchmarks.suite.scores import score
+from benchmarks.suite.scores import score, score_sites_and_mean
 from benchmarks.suite.shapes import Federation, skewed_owners
 from benchmarks.suite.texts import RESULTS, warm_up
 from fedkd._utils.arrays import Float64Array, softmax
@@ -74,6 +74,7 @@ STUDIES: dict[str, dict[str, list[Any]]] = {
     "language": {"case": list(CORPORA)[8:], "sites": ["4"], "model": ["combined"]},
     "corpora": {"case": EIGHT, "sites": ["4", "20", "10/skew"], "model": ["combined", "encoder"]},
     "pooled": {"case": EIGHT, "sites": ["1"], "model": ["pooled"]},
+    "alone": {"case": EIGHT[:1], "sites": ["20"], "model": ["alone"]},
     "dp": {
         "case": ["marathi_news", "ag_news"],
         "sites": ["4"],
@@ -162,10 +163,20 @@ def private_logits(
     return {"student": (words + head) / 2, "words": words, "head": head, "encoder": alone}
 
 
+def supervised_logits(
+    rows: pd.DataFrame, data: Federation, encoder: str, seed: int
+) -> dict[str, Float64Array]:
+    """Train both parts on labeled ``rows``, and return the test logits of each and of the whole."""
+    samples = Samples.of(Texts(rows["text"].tolist()), rows["label"].to_numpy())
+    trainer = SupervisedTrainer(data.num_classes, seed, samples.inputs, shared_cache_dir("runs"))
+    return dict(predict_parts(trainer.fit(BagOfWords(encoder=encoder), samples), data))
+
+
 def measure(case: str, sites: str, model: str, seed: int) -> Record:
     """Score one model of a study, and its parts."""
     warm_up()
     data = split(case, sites, seed)
+    y_true = data.test["label"].to_numpy()
     name = CORPORA[case].encoder
     encoder = {"model": "encoder", "name": name}
     costs: Record = {}
@@ -174,15 +185,12 @@ def measure(case: str, sites: str, model: str, seed: int) -> Record:
     elif model == "encoder":
         logits, costs = fit_logits(data, seed, {}, student=encoder, teachers=encoder)
     elif model == "pooled":
-        (rows,) = data.sites
-        samples = Samples.of(Texts(rows["text"].tolist()), rows["label"].to_numpy())
-        trainer = SupervisedTrainer(
-            data.num_classes, seed, samples.inputs, shared_cache_dir("runs")
-        )
-        logits = dict(predict_parts(trainer.fit(BagOfWords(encoder=name), samples), data))
+        logits = supervised_logits(*data.sites, data, name, seed)
+    elif model == "alone":
+        own = [softmax(supervised_logits(s, data, name, seed)["student"]) for s in data.sites]
+        return {"student": score_sites_and_mean(own, list(map(len, data.sites)), y_true)["alone"]}
     else:
         logits = private_logits(data, seed, encoder, float(model.removeprefix("epsilon ")))
-    y_true = data.test["label"].to_numpy()
     return {part: score(softmax(values), y_true) for part, values in logits.items()} | costs
 
 

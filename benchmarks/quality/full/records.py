@@ -44,11 +44,30 @@ def _other_shapes(folder: Path) -> Iterator[Record]:
             yield from (record | {"case": f"images/{public}"} for public in PUBLIC_IMAGES)
 
 
+def _other_inputs(folder: Path) -> Iterator[Record]:
+    """Yield the records of cohorts, pairs, combined students and signals, with a run per model."""
+    pairs = [r for r in read_results(folder / "pairs.json") if r["model"] == "bow"]
+    for record in (*read_results(folder / "cohorts.json"), *pairs):
+        yield record | {"run": "rounds"}
+        yield record | {"run": "sites"}
+        yield record | {"run": "pooled", "student": record["pooled"]}
+    for record in read_results(folder / "texts" / "combined.json"):
+        if record["sites"] in ("20", "1"):
+            run = {"combined": "rounds", "alone": "sites"}.get(record["model"], record["model"])
+            case = f"combined/{record['case']}"
+            yield record | {"case": case, "run": run, "alone": record["student"]}
+    for record in read_results(folder / "signals.json"):
+        scores = {"accuracy": record["accuracy"]}
+        run = "rounds" if record["route"] == "person" else record["route"]
+        yield record | {"case": record["dataset"], "run": run, "student": scores}
+
+
 class Results:
     """The benchmark's records, together with those of the suite in the same directory."""
 
     def __init__(self, file: Path = RESULTS) -> None:
         self.records = [*read_results(file), *_other_shapes(file.parent)]
+        self.records += _other_inputs(file.parent)
         for run, name in SUITE_FILES.items():
             stored = read_results(file.parent / "suite" / name)
             self.records += [record | {"run": run} for record in stored]

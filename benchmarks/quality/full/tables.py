@@ -14,8 +14,8 @@ from pathlib import Path
 from statistics import fmean
 from typing import NamedTuple
 
-from benchmarks.evidence import REPORTS, Record, format_accuracy_and_loss, read_results
-from benchmarks.quality import fine_tuning, mixed_teachers, probabilities_only, site_counts
+from benchmarks.evidence import REPORTS, Record, read_results
+from benchmarks.quality import mixed_teachers, site_counts
 from benchmarks.quality.full import flamby
 from benchmarks.quality.full.records import RESULTS, Results
 from benchmarks.quality.full.runs import (
@@ -30,13 +30,12 @@ from benchmarks.quality.full.runs import (
 )
 from benchmarks.quality.private_tables import CURVE_ROWS, CURVE_TABLES
 from benchmarks.quality.round_leakage import __main__ as round_leakage
-from benchmarks.suite.cases import TABLES as TABLE_NAMES
 from fedkd.app.report.summary_text import rounds_to_match
 from fedkd.metrics.intervals import confidence_interval, paired_difference
 from fedkd.results.formatting import DASH, format_interval, format_number
 
 PAGE = Path(__file__).parents[3] / "docs" / "benchmark.md"
-PAGES = (PAGE, REPORTS / "suite.md")
+PAGES = (PAGE, REPORTS / "suite.md", REPORTS / "private_tables.md")
 _MARKER = re.compile(r"(<!-- results:(\S+) -->\n).*?(<!-- end -->)", re.DOTALL)
 
 
@@ -128,6 +127,17 @@ IMAGE_ROWS = (
     Row("Images, public clothes", ("images/same",)),
     Row("Images, public digits", ("images/foreign",)),
     Row("Images, none public", ("images/none",)),
+)
+INPUT_ROWS = (
+    Row("Three cohorts, 60 × 456 in all", ("sorlie/equal",)),
+    Row("Three cohorts, 120 × 500", ("arcene/equal",)),
+    Row("Three cohorts, 180 × 206", ("isolet-180/equal",)),
+    Row("Three cohorts, 150 × 20", ("credit_g/equal",)),
+    Row("Words and an encoder: Marathi at 20 sites", ("combined/marathi_news",)),
+    Row("Pairs: SICK at four sites", ("sick_nli",)),
+    Row("Pairs: MultiNLI's ten genres", ("multinli_genres",)),
+    Row("Signals: five smartwatches", ("watch",)),
+    Row("Signals: ECG at five clinics", ("ecg",)),
 )
 GROWTH_ROWS = tuple(
     Row(f"{num_rows:,} rows", (f"rows/{table}",))
@@ -237,6 +247,25 @@ def _losses(results: Results) -> str:
     return _table(["One seed", *(column.title for column in METHODS)], lines)
 
 
+def _other_inputs(results: Results) -> str:
+    """Tabulate the student between the best of the sites' own models and of all other controls."""
+    alone = (SITE_ON_ALL, Column("", "alone-linear"), Column("", "alone-forest"))
+    controls = (POOLED, MEAN_OF_SITES, Column("The encoder alone", "encoder"))
+    controls += tuple(Column("Pooled", f"pooled-{model}") for model in ("linear", "forest"))
+
+    def best(row: Row, columns: Sequence[Column]) -> Column:
+        return max(columns, key=lambda c: fmean(c.values(results, row).values() or [0]))
+
+    lines = []
+    for row in INPUT_ROWS:
+        control = best(row, controls)
+        cells = (format_mean(c.values(results, row)) for c in (best(row, alone), ROUNDS, control))
+        lines.append([row.title, *cells, control.title])
+    return _table(
+        ["Accuracy", SITE_ON_ALL.title, ROUNDS.title, "Strongest control", "Which"], lines
+    )
+
+
 def _differences(results: Results) -> str:
     controls = (STATISTICS, FEDAVG, POOLED)
     lines = []
@@ -311,31 +340,6 @@ def _backdoors(_: Results) -> str:
     return _table(["Backdoor success", *datasets.values()], lines)
 
 
-def _only_probabilities(_: Results) -> str:
-    stored = read_results(RESULTS.with_name("probabilities_only.json"))
-    records = [record for record in stored if record["table"] in TABLE_NAMES]
-    titles = ("Probabilities, once", "Probabilities, in rounds", "Also statistics and validation")
-    lines = [
-        [title, format_accuracy_and_loss([r for r in records if r["releases"] == releases])]
-        for title, releases in zip(titles, probabilities_only.ALLOW, strict=True)
-    ]
-    return _table(["Clients send", "Accuracy / log loss"], lines)
-
-
-def _fine_tuning(_: Results) -> str:
-    records = {
-        (record["case"], record["dataset"]): record
-        for record in read_results(fine_tuning.RESULTS)
-        if record["seed"] == fine_tuning.REPORTING_SEED
-    }
-    lines = []
-    for case in ("alone", "frozen", "one-shot", "rounds", "pooled"):
-        title = fine_tuning.CASES[case][0]
-        runs = (records[case, dataset] for dataset in fine_tuning.DATASETS)
-        lines.append([title, *(format_accuracy_and_loss(run["models"]) for run in runs)])
-    return _table(["Accuracy / log loss", *fine_tuning.DATASETS.values()], lines)
-
-
 def _speed(_: Results) -> str:
     ratios: dict[str, dict[str, str]] = {}
     for record in read_results(RESULTS.with_name("peers.json")):
@@ -370,8 +374,7 @@ TABLES: dict[str, Callable[[Results], str]] = {
         read_results(RESULTS.with_name("mixed_teachers.json"))
     ),
     "privacy": partial(_scores, _rows(PRIVATE), PRIVACY, format_cell=format_mean_and_interval),
-    "only-probabilities": _only_probabilities,
-    "fine-tuning": _fine_tuning,
+    "other-inputs": _other_inputs,
     "losses": _losses,
     "differences": _differences,
     "traffic": _traffic,
