@@ -90,7 +90,7 @@ class BaseReaderConfig(BaseConfig):
         "group stays in one split and one client, and the column is never an input.",
     )
     delimiter: Annotated[str, Field(min_length=1, max_length=1)] | None = Field(
-        None, description="CSV delimiter. Detected from the header by default."
+        None, description="CSV delimiter. Detected from the first lines by default."
     )
     on_bad_rows: Literal["error", "drop"] = Field(
         "error",

@@ -105,7 +105,7 @@ def shorten(text: str, max_width: int) -> str:
     line = " ".join(text.split())
     if cell_len(line) <= max_width:
         return line
-    head, tail = line, line
+    head, tail = line[: 4 * max_width], line[-4 * max_width :]  # Some characters have no width.
     while cell_len(head) > (max_width - 1) // 2:
         head = head[:-1]
     while cell_len(tail) > max_width - 1 - cell_len(head):

@@ -75,8 +75,9 @@ def test_check_says_if_no_statistics_would_be_requested(tmp_path, num_rows, is_s
     data = {"source": str(tmp_path / "rows.csv"), "label_column": "label", "input_type": "table"}
     values = {"name": "cohort", "data": data, "clients": {"count": 3}}
     values |= {"teacher": {"model": "mlp"}, "student": {"model": "mlp"}}
-    found = [getattr(text, "code", "") for _, text in make_plan(parse_scenario(values)).releases]
-    assert ("statistics_skipped" in found) == is_skipped
+    releases = make_plan(parse_scenario(values)).releases
+    found = [getattr(text, "code", "") for _, text in releases]
+    assert ("statistics_skipped" in found) == is_skipped == ("statistic" not in dict(releases))
 
 
 @pytest.mark.slow

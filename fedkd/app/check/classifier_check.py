@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Sequence
 from statistics import fmean
 
 import numpy as np
@@ -168,7 +168,7 @@ def dry_run(scenario: Scenario) -> DryRun:
                 sends_students=forecast.schedule.sends_students,
                 asks_teachers=is_independent,
             ),
-            *_describe_uploads(scenario, byte_counts, policies, forecast.schedule),
+            *_describe_uploads(scenario, uploads, policies, forecast.schedule),
             *usage.describe_downloads(),
             *forecast.describe(scenario),
             *usage.describe_round_models(),
@@ -358,11 +358,12 @@ def _plan_clients(
 
 def _describe_uploads(
     scenario: Scenario,
-    byte_counts: Mapping[str, int],
+    uploads: Sequence[Counter[str]],
     policies: Sequence[PrivacyPolicy],
     schedule: Schedule,
 ) -> Iterator[PlanItem]:
-    """Describe each client's uploads, given their size in bytes by step."""
+    """Describe the largest upload, given each client's bytes by step, and all statistics."""
+    byte_counts = max(uploads, key=Counter.total)
     masked = scenario.plan.privacy.secure_aggregation
     predicts = scenario.plan.has_teachers or any(
         isinstance(step.release, Predictions) for step in schedule
@@ -376,7 +377,8 @@ def _describe_uploads(
     extra = f"{extra} and the keys of each secure sum" if masked else f"a few bytes of {extra}"
     yield "sends", f"{total} per client ({encoding}): {parts}; plus {extra}"
     for name, text in describe_statistics(scenario.plan.privacy, secure=masked).items():
-        yield "statistic", Notice(f"{name}: {text}", code="release", kind=name)
+        if any(name in sizes for sizes in uploads):  # Those that would be noise are skipped.
+            yield "statistic", Notice(f"{name}: {text}", code="release", kind=name)
     if masked:
         for notice in describe_secure_sums(scenario.plan.privacy, scenario.clients.count):
             yield "secure sums", notice

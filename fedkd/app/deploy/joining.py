@@ -354,7 +354,10 @@ def _describe_client(plan: JobPlan, values: Table, size: int) -> Iterator[str]:
     """Say in plain words what the new files allow."""
     policy = plan.own_policy
     yield f"Your {CLIENT_FILE}:"
-    for key, value in values.items():
+    data = dict(values["data"])
+    if plan.schema and data.get("input_columns") == list(plan.schema.names):
+        data["input_columns"] = "those of the schema above"  # Thousands would bury the releases.
+    for key, value in (values | {"data": data}).items():
         yield f"  {key}: {json.dumps(value, ensure_ascii=False)}"
     yield f"Your {POLICY_FILE}:"
     if policy.epsilon:

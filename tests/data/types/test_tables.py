@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import csv
+
 import numpy as np
 import pandas as pd
 import pytest
@@ -267,6 +269,16 @@ def test_delimiter_of_an_unlabeled_table_is_detected(delimiter, tmp_path):
     customers(5)[FEATURES].to_csv(file := tmp_path / "public.csv", sep=delimiter, index=False)
     table = read_files([file], file.name, ColumnNames(input_type="table"))
     assert len(table.values) == len(FEATURES)
+
+
+def test_huge_header_is_split_as_the_rows_are(tmp_path):
+    names = [f"k__Bacteria|p__Firmicutes|s__{index:0>700}" for index in range(200)]
+    (file := tmp_path / "taxa.csv").write_text(f"{','.join(names)}\n{','.join('1' * 200)}\n")
+    previous = csv.field_size_limit(131_072)  # as in a new process
+    try:
+        assert list(read_files([file], file.name, ColumnNames(input_type="table")).columns) == names
+    finally:
+        csv.field_size_limit(previous)
 
 
 @pytest.mark.slow

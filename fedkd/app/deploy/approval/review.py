@@ -437,6 +437,8 @@ def _terms(job: Job) -> dict[str, str]:
     terms["participants"] = ", ".join(job.clients)
     if table := job_schema(job):
         terms.update(schema_terms(table))
+        if terms.get("data.input_columns") == json.dumps(table.names, ensure_ascii=False):
+            del terms["data.input_columns"]  # The schema's terms name them all.
     for seed, public in job.public.items():
         schema = public.transfer.schema
         if schema and not table:
