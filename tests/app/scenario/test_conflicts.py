@@ -176,7 +176,7 @@ EXPECTED = {
     "knot-sum agreement": [],
     **{f"lelp {name}": [MECHANISM] for name in ("pate", "hard-labels", "prototypes")},
     "lelp secure": [SECURE],
-    "lelp consensus": [METHOD, METHOD],
+    "lelp consensus": [METHOD],
     "lelp server": ["server.warm_start"],
     "lelp evaluate": ["clients.evaluate_student"],
     "lelp-second evaluate": [],

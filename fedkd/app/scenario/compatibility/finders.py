@@ -113,19 +113,13 @@ def client_level_dp(settings: Settings) -> Iterator[Use]:
         yield Use("privacy.unit", "client")
 
 
-def overridden_mechanisms(*, only_statistics: bool) -> Finder:
-    """Find the overrides that do, or do not, replace the teacher by statistics."""
-
-    def find(settings: Settings) -> Iterator[Use]:
-        statistics = _listed_statistics(settings.privacy)
-        for spec in filter(None, (table.mechanism for table in settings.privacy.override)):
-            if (
-                sends_only_statistics(PrivacyPolicy(mechanism=spec, statistics=statistics))
-                == only_statistics
-            ):
-                yield Use("privacy.override", spec.name)
-
-    return find
+def deviating_overrides(settings: Settings) -> Iterator[Use]:
+    """Find the overrides that send statistics while the others send predictions, or the reverse."""
+    privacy = settings.privacy
+    for spec in filter(None, (table.mechanism for table in privacy.override)):
+        own = PrivacyPolicy(mechanism=spec, statistics=_listed_statistics(privacy))
+        if sends_only_statistics(own) != sends_only_statistics(privacy):
+            yield Use("privacy.override", spec.name)
 
 
 def without_teachers(settings: Settings) -> Iterator[Use]:

@@ -38,7 +38,6 @@ _FEATURES = (*f.METHOD_RELEASES, *(v for v in vars(f).values() if isinstance(v, 
 _DERIVED = tuple(rule for feature in _FEATURES for rule in derive_rules(feature))
 
 _CANCELS = "an unchanged teacher cancels between two sums, which exposes the others"
-_ALL_OR_NONE = "either all clients send statistics instead of predictions or none"
 _PRIVACY = (
     Rule(
         f.UNREACHABLE_THRESHOLD,
@@ -65,11 +64,13 @@ _PRIVACY = (
         "Use 'gaussian', or public data. 'dp-sgd' and 'pate' only cover a generator's statistic, "
         "in one round, and with a `statistics_cost` in any override.",
     ),
-    Rule(f.CLIENT_TEACHERS, f.NO_TEACHERS, _ALL_OR_NONE),
-    Rule(f.CLIENT_STATISTICS, f.TEACHERS, _ALL_OR_NONE),
+    Rule(
+        f.DEVIATING_OVERRIDES,
+        f.SHARED_POLICY,
+        "either all clients send statistics instead of predictions or none",
+    ),
 )
 
-_NO_ENSEMBLE = "only a single teacher can continue training"
 _TRAINING = (
     Rule(
         f.ROBUST_MEAN,
@@ -77,10 +78,8 @@ _TRAINING = (
         "the loss has no mean to replace",
         "Set `$method.aggregation.robust = 'none'`.",
     ),
-    Rule(f.FOLLOW_UPS, f.ROUNDS, "co-distillation only exchanges class probabilities"),
-    Rule(f.EXTRA_OUTPUTS, f.ROUNDS, "such a student cannot continue from the previous round"),
-    Rule(f.ENSEMBLE_MECHANISM, f.ROUNDS, _NO_ENSEMBLE),
-    Rule(f.ENSEMBLE_MECHANISM, f.PRETRAINING, _NO_ENSEMBLE),
+    Rule(f.HIDDEN_TARGETS, f.ROUNDS, "each round only passes on one probability per class"),
+    Rule(f.ENSEMBLE_MECHANISM, f.CONTINUED_TRAINING, "only a single teacher can continue training"),
     Rule(f.LARGE_QUORUM, f.ROUNDS, "no round could reach it", "Lower it, or sample more clients."),
     Rule(
         f.SAMPLES_PER_ROUND,
@@ -97,7 +96,12 @@ _TRAINING = (
         "clients build a student with one output per class",
         "List a method such as 'knot' first.",
     ),
-    Rule(f.HIDDEN_TARGETS, f.ESTIMATOR_STUDENT, "an estimator only fits soft labels"),
+    Rule(
+        f.HIDDEN_TARGETS,
+        f.ESTIMATOR_STUDENT,
+        "an estimator only fits soft labels",
+        "Use 'cross-entropy', or an 'mlp' student.",
+    ),
     Rule(f.WARM_START, f.ESTIMATOR_STUDENT, "an estimator is always fit from scratch"),
     Rule(f.WEIGHT_AVERAGING, f.ESTIMATOR_STUDENT, "an estimator is not trained in gradient steps"),
     Rule(
@@ -142,15 +146,17 @@ _ANCHORED = (
     Rule(f.BOUNDED_ROUNDS, f.SECURE_AGGREGATION, "no bound can be enforced inside a sum"),
 )
 
-_UNBOUNDED_HEAD = "nothing validates its head, in which one client's statistics count in full"
 _COMBINED = (
     Rule(
         f.COMBINED,
         f.PROTECTED_RELEASES,
         "its statistics have no such protection, and under DP it does not beat the encoder alone",
     ),
-    Rule(f.COMBINED, f.BOUNDED_ROUNDS, _UNBOUNDED_HEAD),
-    Rule(f.COMBINED, f.ROBUST, _UNBOUNDED_HEAD),
+    Rule(
+        f.COMBINED,
+        f.INFLUENCE_LIMIT,
+        "nothing validates its head, in which one client's statistics count in full",
+    ),
     Rule(f.COMBINED, f.EXTRA_OUTPUTS, "the encoder's head has one output per class"),
     Rule(f.COMBINED, f.UNLABELED, "the encoder's head learns from the clients' labeled texts"),
     Rule(f.WEIGHT_AVERAGING, f.COMBINED, "it would train only the bag of words"),
@@ -165,8 +171,9 @@ _DATA = (
     Rule(f.CROSS_VALIDATION, f.PRETRAINED_TEACHERS, "it cannot be trained again without a fold"),
     Rule(f.CROSS_VALIDATION, f.CLIENT_EVALUATION, "the clients then hold out no test data"),
     Rule(f.LABELED_DATA_OPTIONS, f.UNLABELED, "all of the data is the transfer set"),
-    Rule(f.LABEL_SHIFTS, f.UNLABELED, "there are no labels to shift"),
-    Rule(f.SERVER_SPLIT, f.UNLABELED, "the server needs labels", "Set it to a labeled file."),
+    Rule(
+        f.SERVER_SPLIT, f.NO_LABELED_SOURCE, "the server needs labels", "Set it to a labeled file."
+    ),
 )
 
 _NEEDS_REAL_SAMPLES = "that needs real samples"
@@ -215,7 +222,6 @@ _SAMPLED = (
         "Set it, or set `run.backend = 'remote'` if this is a job for a deployment.",
     ),
     Rule(f.NO_SOURCE, f.REAL_SAMPLES, "the samples come from it"),
-    Rule(f.SERVER_SPLIT, f.NO_SOURCE, "the server needs labels", "Set it to a labeled file."),
 )
 
 _TOPICS = (
