@@ -35,7 +35,7 @@ class Round:
     Attributes:
         student: The student after this round.
         loss: Its blend loss (:attr:`~fedkd.calibration.validation.ValidationSums.loss`), or
-            None if no client validated it.
+            None if no client validated it on any sample.
         teachers: The kind of teachers that predicted, or "none" for the statistics alone.
         scales: The weights of its blend with student 0, or None if no client validated it.
         clipped: The factor below 1 by which each clipped client's change was multiplied.

@@ -122,7 +122,12 @@ class Parent:
             groups = truth.get("groups", np.empty(0)).tolist()
             labels = truth["test"].astype(np.int64)
             sentences.append(compare_models(before, test_probs, labels, groups))
-        elif rounds and rounds.history and rounds.history[rounds.best].loss is not None:
+        elif (
+            rounds
+            and rounds.history
+            and rounds.history[0].loss
+            and rounds.history[rounds.best].loss
+        ):
             sentences.append(
                 "On held-out samples that neither trained on, the rounds took the blend loss from "
                 f"{rounds.history[0].loss:.3f} (a distilled copy of it) to "

@@ -159,6 +159,13 @@ def test_saved_and_personalized_students_need_neither_run_nor_encoder(result, en
         export_onnx(tmp_path / "moved-global", tmp_path / "model.onnx")
 
 
+def test_export_offers_only_the_bound_that_it_accepts(result, tmp_path):
+    with raises(ArgumentError, key="bounded") as caught:
+        result.export_job(tmp_path / "job")
+    assert "bounded=False" in caught.value.hint and "True" not in caught.value.hint
+    result.export_job(tmp_path / "job", bounded=False)
+
+
 def test_calibration_reaches_both_parts(result):
     model = fedkd.load_student(result.seeds[0].main_student).model
     texts = [*TEST["text"][:20], "lamp unknown words"]

@@ -54,6 +54,9 @@ def _export_job(folder: Path, target: Path, bounded: bool | None, overrides: lis
     except ArgumentError as error:
         if error.key != "bounded":
             raise
+        if error.code == "conflict":  # There is nothing to choose.
+            error.hint = "Pass --unbounded."
+            raise
         error.hint = None
         answer = ask(f"{error}\nBound the rounds? (yes or no)")
         if answer not in ("y", "yes", "n", "no"):

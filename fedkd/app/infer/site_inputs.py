@@ -324,7 +324,14 @@ def _resolve_files(data: Any, key: str) -> ResolvedSource:
 
 
 def read_server_pair(pair: Any, *, text: str, label: str, group: str) -> Any:
-    """Return the server's ``(X, y)`` and any groups as items, or a DataFrame with these columns."""
+    """Return the server's ``(X, y)`` and any groups as items, or a DataFrame with these columns.
+
+    Args:
+        pair: ``(X, y)`` or ``(X, y, groups)``, each with one entry per sample.
+        text: The name of the input column, if ``X`` is a sequence of texts.
+        label: The name of the column for ``y``.
+        group: The name of the column for ``groups``.
+    """
     if is_labeled_batch(pair):
         return read_items(pair, SERVER_KEY)
     data, shape = _read_pair(pair[0], pair[1], label, SERVER_KEY)

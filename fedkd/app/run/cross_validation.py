@@ -96,13 +96,14 @@ def select_round(folds: Sequence[Sequence[Mapping[str, Any]]]) -> Selection:
         return Selection()
     best = median_low(record["round"] for record in kept)
     scales = np.mean([record["scales"] for record in validated if record["round"] == best], axis=0)
-    losses = [[record["held_out_loss"] for record in own if record["scales"]] for own in folds]
+    # A fold that held nothing out has no loss, and counts as one without gains.
+    losses = [[r["held_out_loss"] or 0.0 for r in own if r["scales"]] for own in folds]
     gains = [
         fmean(own[index] - own[index + 1] for own in losses if len(own) > index + 1)
         for index in range(min(best, max(map(len, losses)) - 1))
     ]
-    loss = fmean(record["held_out_loss"] for record in kept)
-    return Selection(best, scales.tolist(), loss, gains)
+    known = [record["held_out_loss"] for record in kept if record["held_out_loss"] is not None]
+    return Selection(best, scales.tolist(), fmean(known) if known else None, gains)
 
 
 def score_out_of_fold(

@@ -18,7 +18,7 @@ from fedkd._utils.permissions import (
     set_mode,
 )
 from fedkd.app.run.task_type import get_task
-from fedkd.app.scenario.bound import TRADE_OFF, needs_bound_choice
+from fedkd.app.scenario.bound import TRADE_OFF, needs_bound_choice, obstacle_to_bound
 from fedkd.app.scenario.config import AnyScenario, Scenario
 from fedkd.app.scenario.load import apply_override, load_stored_scenario, parse_scenario, set_value
 from fedkd.app.scenario.paths import Table, model_names, resolve_paths, strip_directories
@@ -234,11 +234,16 @@ def _choices(scenario: AnyScenario) -> dict[str, Any]:
 
 def _choose_bound(values: Table, simulated: AnyScenario, bounded: bool | None) -> list[Notice]:
     """Enter the user's choice, even if the simulation stated one: its clients were all trusted."""
-    is_needed = needs_bound_choice(parse_scenario(deepcopy(values), SETTINGS_FILE))
+    job = parse_scenario(deepcopy(values), SETTINGS_FILE)
+    is_needed = needs_bound_choice(job)
     algorithms = (experiment.plan.algorithm for experiment in simulated.experiments)
     was_bounded = any(isinstance(a, BoundedRounds) and a.bounded for a in algorithms)
     before = "bounded" if was_bounded else "unbounded"
     if bounded is None and is_needed:
+        if obstacle := obstacle_to_bound(job):
+            message = f"Confirm that the rounds are not $key. {obstacle}"
+            hint = "Pass `bounded=False`."
+            raise ArgumentError(message, key="bounded", code="conflict", hint=hint)
         raise ArgumentError(
             f"Choose whether the rounds are $key. The simulation's were {before}. {TRADE_OFF}",
             key="bounded",

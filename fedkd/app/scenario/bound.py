@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from fedkd.app.scenario.compatibility import features, keys_ruling_out
 from fedkd.app.scenario.config import AnyScenario
 from fedkd.errors import ScenarioError
 from fedkd.federation.multi_round import BoundedRounds
@@ -27,6 +28,12 @@ def lacks_bound_choice(scenario: AnyScenario) -> bool:
     )
 
 
+def obstacle_to_bound(scenario: AnyScenario) -> str:
+    """Return a sentence on the setting that leaves unbounded rounds as the only choice, or ""."""
+    keys = keys_ruling_out(features.INFLUENCE_LIMIT, scenario)
+    return f"`{keys[0]}` rules out the bound, so the sites must be trusted." if keys else ""
+
+
 def _can_be_bounded(experiment: AnyScenario) -> bool:
     algorithm = experiment.plan.algorithm
     if not (isinstance(algorithm, BoundedRounds) and algorithm.validates_student):
@@ -37,9 +44,12 @@ def _can_be_bounded(experiment: AnyScenario) -> bool:
 def check_bound_choice(scenario: AnyScenario) -> None:
     """Raise :class:`ScenarioError` if a job leaves ``algorithm.bounded`` to the default."""
     if lacks_bound_choice(scenario):
+        obstacle = obstacle_to_bound(scenario)
+        choices = "false" if obstacle else "true or false"
         raise ScenarioError(
-            f"A job with anchored rounds and no secure aggregation must state $key. {TRADE_OFF}",
+            "A job with anchored rounds and no secure aggregation must state $key. "
+            f"{obstacle or TRADE_OFF}",
             key="algorithm.bounded",
             code="missing_key",
-            hint="Set it to true or false. A simulation's default is false.",
+            hint=f"Set it to {choices}. A simulation's default is false.",
         )

@@ -320,7 +320,7 @@ def _find_parent(node: Any, key: str, override: str) -> tuple[Any, Any]:
     is_list = isinstance(node, list)
     if is_list and not (part.isdecimal() and int(part) < len(node)):
         message = f"{prefix} a list index below {len(node)}."
-        hint = "Example: method.0.name=knot."
+        hint = "Put an index after the name of the list, as in `method.0.name`."
         raise ScenarioError(message, key="--set", value=override, hint=hint)
     if not dot:
         return node, int(part) if is_list else part

@@ -51,7 +51,15 @@ def print_figure_paths(curves: Curves, folder: Path) -> None:
 def write_figure_section(
     curves: Curves, folder: Path, heading: str, description: str, caption: str
 ) -> str:
-    """Save the figure for a paper, and return the section of a report that shows and links it."""
+    """Save the figure for a paper, and return the section of a report that shows and links it.
+
+    Args:
+        curves: What to plot. Its ``file_name`` names the files.
+        folder: The report's directory, in which the caller also saves the numbers as CSV.
+        heading: The title of the section.
+        description: The figure's alternative text, for screen readers.
+        caption: The text below the figure.
+    """
     write_figures(curves, folder)
     width, height = figure_size(curves)
     size = (width, height) if len(curves.panels) > 1 else (1.7 * width, 1.4 * height)

@@ -16,7 +16,7 @@ import tomli_w
 from fedkd.app.run.task_type import get_task, make_plan
 from fedkd.app.scenario.config import AnyScenario
 from fedkd.app.scenario.load import add_error_locations, load_trial
-from fedkd.errors import FedkdError, ScenarioError
+from fedkd.errors import FedkdError, ScenarioError, rescope_error_key
 from fedkd.federation.run_directory import RunDirectory
 
 TrialParams = Mapping[str, Any]  # Parameter values by dotted scenario key.
@@ -88,15 +88,23 @@ class TrialSource(ABC):
 
 @dataclass(frozen=True)
 class SweepFile(TrialSource):
-    """A scenario file with a ``[sweep]`` table, and its command-line overrides."""
+    """A scenario file with a ``[sweep]`` table, and its command-line overrides.
+
+    Attributes:
+        file: Its path, or the name of a bundled scenario.
+        overrides: Changes to all trials, in the format of ``--set``.
+        grid_key: What errors call the grid: the key or option with which the user gave it.
+    """
 
     file: str | Path
     overrides: tuple[str, ...] = ()
+    grid_key: str = "sweep.grid"
 
     def load(self, values: TrialParams) -> AnyScenario:
         """Load the file with these parameter values."""
         changes = [f"{key}={to_toml(value)}" for key, value in values.items()]
-        return load_trial(self.file, self.overrides, changes)
+        with rescope_error_key("--set", self.grid_key):
+            return load_trial(self.file, self.overrides, changes)
 
     def locate_errors(self, values: TrialParams) -> AbstractContextManager[None]:
         """Return a context that adds the file and line to the errors of keys that the file sets."""

@@ -162,7 +162,17 @@ def round_trip(probs: FloatArray, encoding: Encoding, top_k: int) -> Float32Arra
 def as_received(
     probs: FloatArray, encoding: Encoding, top_k: int, *, is_masked: bool
 ) -> FloatArray:
-    """Like :func:`round_trip`, but also for masked probabilities, which are not quantized."""
+    """Like :func:`round_trip`, but also for masked probabilities, which are not quantized.
+
+    Args:
+        probs: Probabilities, shape (num_samples, num_classes).
+        encoding: The scenario's ``release.encoding``.
+        top_k: The number of classes that the "top-k" encoding keeps for each sample.
+        is_masked: Whether they go into a secure sum, for which only their dtype changes.
+
+    Returns:
+        The rounded probabilities, with the shape of ``probs``.
+    """
     if is_masked:
         return probs.astype(probability_dtype(encoding))
     return round_trip(probs, encoding, top_k)

@@ -6,23 +6,22 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any, ClassVar, Literal
 
-from fedkd._utils.arrays import AnyArray, Float32Array, Float64Array
+from fedkd._utils.arrays import AnyArray, Float32Array
 from fedkd.data.types.text import Texts
 from fedkd.errors import PolicyError
 from fedkd.federation.protocol.fields import Fields
-from fedkd.federation.releases.base import WITHOUT_MECHANISM, Arrays, Protections
-from fedkd.federation.releases.generators import refusing_invalid_plans
+from fedkd.federation.releases.base import WITHOUT_MECHANISM, Protections
+from fedkd.federation.releases.generators import KindStatistic, refusing_invalid_plans
 from fedkd.federation.releases.public_features import frozen_features
-from fedkd.federation.releases.statistic import PrivateData, Query, Shapes, Statistic
-from fedkd.generators import SENSITIVITY, EmbeddingKind
+from fedkd.federation.releases.statistic import PrivateData, Query
+from fedkd.generators import EmbeddingKind
 from fedkd.generators.base import NOISE_NOTE, check_integer
-from fedkd.generators.clipping import clipping_weights
 from fedkd.generators.embeddings import MAX_DIM
 from fedkd.models.hf.sentence_encoder import open_sentence_encoder
 from fedkd.models.spec import ModelSpec
 
 
-class EncoderStatistics(Statistic):
+class EncoderStatistics(KindStatistic):
     """The arrays of :class:`~fedkd.generators.EmbeddingKind`, for ``student.encoder``.
 
     They have their own name, since no queries are drawn from them, and since a client with a bag of
@@ -47,7 +46,7 @@ class EncoderStatistics(Statistic):
         """Return the request fields for a student's encoder, which must be on this machine."""
         return {"dim": open_sentence_encoder(student.settings["encoder"]).embedding_dim}
 
-    def embedding_kind(self, query: Query) -> EmbeddingKind:
+    def generator_kind(self, query: Query) -> EmbeddingKind:
         """Return the kind of the requested size, or raise ``PolicyError`` if that is invalid.
 
         The review of a job loads no model, and so has no size. An embedding then counts as 1 value.
@@ -57,38 +56,9 @@ class EncoderStatistics(Statistic):
             check_integer("dim", dim, 1, MAX_DIM)
             return EmbeddingKind.plan(dim, query.num_classes, num_samples=0)
 
-    def shapes(self, query: Query) -> Shapes:
-        """Return the shapes that the kind declares."""
-        return self.embedding_kind(query).shapes
-
-    def sensitivity(self, query: Query) -> float:
-        """Return the bound that the kind proves."""
-        return SENSITIVITY
-
-    def perturbation_stddev(self, query: Query) -> float:
-        """Return the noise that the kind adds."""
-        return self.embedding_kind(query).perturbation_stddev
-
-    def client_weights(
-        self,
-        query: Query,
-        replies: Sequence[Arrays],
-        sizes: Sequence[int],
-        stddevs: Sequence[float],
-    ) -> Float64Array:
-        """Clip each client to what its number of samples allows, shape (num_clients,).
-
-        Args:
-            query: The query that the clients received.
-            replies: Their unmasked arrays.
-            sizes: The number of samples that each client declared.
-            stddevs: The DP noise that each reports.
-        """
-        return clipping_weights(self.embedding_kind(query), replies, sizes, stddevs)
-
     def compute(self, data: PrivateData, query: Query) -> Mapping[str, AnyArray]:
         """Sum the embeddings, with the noise that hides small cells."""
-        kind = self.embedding_kind(query)
+        kind = self.generator_kind(query)
         features = embed_for_head(data.teacher, data.inputs, data.cache_dir)
         if features.shape[1] != kind.dim:
             message = "This client's $key has embeddings of another size than the server's."

@@ -19,7 +19,7 @@ def run(losses, folder, count=100, push=PUSH, **settings):
         VALIDATION: lambda index, **_: validation(losses[index - 1], count=count),
         TEACHING: lambda _, student: {"probs": softmax(student.logits, 2) + push},
     }
-    clients = {"a": MemoryClient(10 * count, replies=replies)}
+    clients = {"a": MemoryClient(10 * max(count, 1), replies=replies)}
     classifier = distributions(0, concentration=1e4)
     algorithm = AnchoredRounds(**settings)
     federation = MemoryFederation(algorithm, clients, Facts(5, 300), folder, classifier=classifier)
@@ -75,3 +75,8 @@ def test_change_of_few_queries_gets_no_momentum(tmp_path):
     ).history
     probs = [softmax(entry.student.logits[is_triggered], 2)[:, 0].mean() for entry in history]
     np.testing.assert_allclose(np.diff(probs) / (0.5 * PUSH[0]), 1, atol=0.1)
+
+
+def test_rounds_without_held_out_samples_have_no_loss(tmp_path):
+    result = run([0.0] * 7, tmp_path, count=0)
+    assert {entry.loss for entry in result.history} == {None}

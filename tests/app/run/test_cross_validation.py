@@ -183,6 +183,8 @@ def test_selection_is_the_median_round_with_its_mean_blend():
     folds = [fold(0, 9.0), fold(2, 1.0), fold(7, 2.0), unanswered]
     assert cross_validation.select_round(folds) == Selection(2, [1.5, 2.0], 3.0, [-1.0, -1.0])
     assert cross_validation.select_round([unanswered]) == Selection()
+    without_samples = [record | {"held_out_loss": None} for record in fold(1, 2.0)]
+    assert cross_validation.select_round([without_samples]) == Selection(1, [2.0, 1], None, [0.0])
 
 
 @pytest.mark.slow

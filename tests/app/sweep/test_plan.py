@@ -83,6 +83,8 @@ def test_format_params_uses_shortest_unambiguous_keys() -> None:
     [
         ([], [], {"key": "sweep.grid", "value": {}}),
         ([], ["student.hidden_size"], {"key": "--grid"}),
+        ([], ['method.objective=["sum"]'], {"key": "--grid"}),
+        (['sweep.grid.method.objective=["sum"]'], [], {"key": "sweep.grid"}),
         ([], ["student.hidden_size=8"], {"key": "sweep.grid", "value": {"student.hidden_size": 8}}),
         (
             [],
