@@ -159,7 +159,10 @@ class ModelConfig(BaseConfig):
         """Raise :class:`ModelError` for the setting ``key`` if the input type is not accepted."""
         if self.input_types is not None and inputs.name not in self.input_types:
             message = f"$key is $value, which does not accept {inputs.name!r} inputs."
-            hint = f"Use a model such as {inputs.default_model!r}, or check `data.input_type`."
+            hint = (
+                f"Use a model such as {inputs.default_model!r}. If the data has another type, set "
+                f"that, as in `data.input_type = {self.input_types[0]!r}`."
+            )
             raise ModelError(message, key=key, value=self.model, code="wrong_input_type", hint=hint)
 
     def code_columns(self, rows: TableRows) -> Collection[str]:

@@ -14,6 +14,7 @@ from fedkd.app.deploy.approval.decisions import (
     reject_job,
     review_job,
 )
+from fedkd.app.deploy.approval.job_checks import parse_job
 from fedkd.app.deploy.scheduler import Scheduler
 from fedkd.app.engines.apps import server_app
 from fedkd.errors import DataError, DeployError, ScenarioError
@@ -21,7 +22,7 @@ from fedkd.federation.privacy.budget import open_budget
 from fedkd.federation.protocol.messages import read_refusal
 from fedkd.methods import METHODS
 from fedkd.results.seed_result import read_result
-from tests.app.deploy.coordinator import ask
+from tests.app.deploy.coordinator import ask, forge
 from tests.app.deploy.jobs import approve, run_job, server_run, submit
 from tests.app.deploy.reviews import configure, deploy_reviews
 from tests.app.deploy.students import completed, download
@@ -38,6 +39,19 @@ def test_fetching_a_job_with_a_removed_setting_names_a_remedy_for_the_client(tmp
     monkeypatch.setattr(type(METHODS), "_plugin_classes", lambda _: {})
     with raises(ScenarioError, key="method.0.name", mentions="ask the coordinator"):
         download(client, folder)
+
+
+def test_only_an_outdated_job_can_have_a_removed_setting(tmp_path):
+    client = deploy_reviews(root := tmp_path / "d")
+    job = submit(root)
+    capped = forge(job, aggregation={"max_client_weight": 0.5})
+    with raises(ScenarioError, key="aggregation.max_client_weight"):
+        approve(client, capped)
+    with other_protocol(1):
+        # A client checks the student that it fetches against these settings.
+        assert parse_job(capped, client).student == parse_job(job, client).student
+        with raises(DeployError, code="outdated_job"):
+            approve(client, capped)
 
 
 @pytest.mark.whole_run

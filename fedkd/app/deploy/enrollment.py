@@ -95,7 +95,8 @@ class Invitation(Document):
 
     def check(self) -> None:
         """Raise :class:`DeployError` if the invitation cannot be used."""
-        check_protocol(self.protocol)
+        hint = "Install the same fedkd version as the coordinator, and ask for a new invitation."
+        check_protocol(self.protocol, hint)  # An upgrade does not renew a file.
         split_address(self.server)
         if self.expires < datetime.now(UTC):
             message = "By this machine's clock, the invitation expired at $value."

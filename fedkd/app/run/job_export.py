@@ -20,7 +20,7 @@ from fedkd._utils.permissions import (
 from fedkd.app.run.task_type import get_task
 from fedkd.app.scenario.bound import TRADE_OFF, needs_bound_choice
 from fedkd.app.scenario.config import AnyScenario, Scenario
-from fedkd.app.scenario.load import apply_override, load_stored_scenario, parse_scenario, set_value
+from fedkd.app.scenario.load import apply_override, load_scenario, parse_scenario, set_value
 from fedkd.app.scenario.paths import Table, model_names, resolve_paths, strip_directories
 from fedkd.app.scenario.unused import check_settings_are_used
 from fedkd.data.schema import DataSchema
@@ -75,7 +75,7 @@ def export_job(
     if folder.exists() or not can_write(folder, is_dir=True):
         message = "$value already exists or cannot be created."
         raise ArgumentError(message, key="folder", value=str(folder), hint="Name a new directory.")
-    simulated = load_stored_scenario(run.scenario).experiments[0]
+    simulated = load_scenario(run.scenario).experiments[0]
     values = simulated.model_dump(mode="json", by_alias=True, exclude_unset=True, exclude_none=True)
     notices = _remove_simulation(values, simulated, run)
     _keep_public_data(values, simulated)

@@ -28,6 +28,12 @@ _TOML_HINTS = {  # keyed by a fragment of tomllib's error message
     "Cannot overwrite a value": "Remove the duplicate key.",
     "Cannot declare": "Merge the tables that have this name.",
 }
+_REMOVED_SETTINGS = (
+    ("aggregation", "max_client_weight"),
+    ("data", "context_turns"),
+    ("data", "dialogue_column"),
+    ("data", "turn_column"),
+)
 
 
 def load_scenario(path: str | Path, overrides: Sequence[str] = ()) -> AnyScenario:
@@ -61,27 +67,32 @@ def read_scenario(path: str | Path, overrides: Sequence[str] = ()) -> AnyScenari
 
 
 def load_stored_scenario(file: Path) -> AnyScenario:
-    """Load the scenario that a finished run has stored, possibly under an earlier release.
-
-    A setting that has been removed since is ignored if it had its default, and thus no effect.
+    """Load the scenario of a finished run, possibly of an earlier release, to examine that run.
 
     Raises:
-        ScenarioError: If the scenario is invalid, as when the run depended on a removed setting.
+        ScenarioError: If the scenario is invalid even after :func:`drop_removed_settings`.
     """
     values, text = read_values(file)
-    aggregation = values.get("aggregation", {})
-    if aggregation.get("max_client_weight") == 1:  # removed after 0.11.0
-        del aggregation["max_client_weight"]
-        if not aggregation:  # A topic scenario no longer has this table.
-            del values["aggregation"]
-    data = values.get("data", {})
-    if not data.get("context_turns"):  # also removed after 0.11.0
-        for key in ("context_turns", "dialogue_column", "turn_column"):
-            data.pop(key, None)
+    drop_removed_settings(values)
     with add_error_locations(file):
         resolve_paths(values, file.parent)
     resolve_plugins(values, import_plugins=True)
     return parse_scenario(values, str(file), text)
+
+
+def drop_removed_settings(values: dict[str, Any]) -> None:
+    """Delete the settings that were removed after 0.11.0 from a finished run's or job's tables.
+
+    They only shaped its training, so neither an audit nor the check of a downloaded student reads
+    them. Whatever trains again must refuse them instead, since it would give other results.
+    """
+    if "topics" in values:
+        values.pop("aggregation", None)  # The weight cap was its only key.
+    methods = values.get("method")
+    for parent in (values, *(methods if isinstance(methods, list) else [methods])):
+        for name, key in _REMOVED_SETTINGS:
+            if isinstance(parent, dict) and isinstance(parent.get(name), dict):
+                parent[name].pop(key, None)
 
 
 def scenario_from_run_config(config: Mapping[str, object]) -> AnyScenario:

@@ -60,6 +60,7 @@ def test_private_keys_stay_with_their_owner_and_no_file_is_executable(folders, t
         ({"ca": "import os"}, {"key": "certificate"}),
         ({"expires": "2020-01-01T00:00:00Z"}, {"key": "expires"}),
         ({"protocol": 99}, {"code": "version_mismatch"}),
+        ({"protocol": 10}, {"code": "version_mismatch", "mentions": "new invitation"}),
     ],
 )
 def test_bad_invitation_is_refused_even_with_its_own_fingerprint(folders, tmp_path, change, fields):

@@ -6,6 +6,7 @@ from contextlib import nullcontext
 from pathlib import Path
 from typing import Any
 
+import numpy as np
 import pytest
 
 import fedkd
@@ -23,6 +24,16 @@ CALLABLE_TEACHER = {"model": "callable", "function": "tests.custom_teacher:guess
 def test_plan_rejects_mlp_on_text_data(table: str) -> None:
     with raises(FedkdError, code="wrong_input_type"):
         plan(**{table: {"model": "mlp"}})
+
+
+def test_image_model_on_elongated_images_names_the_input_type_that_works(tmp_path: Path) -> None:
+    file = tmp_path / "strips.npz"
+    np.savez(file, x=np.random.default_rng(0).random((80, 4, 16)), y=np.arange(80) % 2)
+    data = {"source": str(file), "transfer": {"from": "train", "max_samples": 10}}
+    models = {"teacher": {"model": "cnn"}, "student": {"model": "cnn"}}
+    with raises(ModelError, code="wrong_input_type", mentions="data.input_type = 'image'"):
+        plan(data=data, **models)
+    plan(data=data | {"input_type": "image"}, **models)
 
 
 def test_failed_model_smoke_test_reports_model_and_cause(monkeypatch: pytest.MonkeyPatch) -> None:

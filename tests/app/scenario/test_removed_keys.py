@@ -7,12 +7,15 @@ import tomllib
 from importlib.resources import files
 
 import pytest
+import tomli_w
 
 import fedkd
 from fedkd._utils.files import bundled_path
-from fedkd.app.scenario.load import dump_scenario, load_stored_scenario
+from fedkd.app.run.job_export import export_job
+from fedkd.app.scenario.load import apply_override, dump_scenario, load_stored_scenario
 from fedkd.distillation.options import parse_method
 from fedkd.errors import ArgumentTypeError, FedkdError, ScenarioError
+from fedkd.federation.run_directory import RunDirectory
 from tests.errors import raises, run_cli
 
 
@@ -127,26 +130,27 @@ def test_weight_cap_is_refused_with_the_check_at_admission(table, value):
         parse_method("kd", {"max_client_weight": value})
 
 
-@pytest.mark.parametrize("name", ["quickstart", "topics-synthetic"])
-def test_stored_scenario_loads_unless_its_weight_cap_had_an_effect(tmp_path, name):
+@pytest.mark.parametrize(
+    ("name", "key", "value"),
+    [
+        ("quickstart", "aggregation.max_client_weight", 0.5),
+        ("lelp-synthetic", "method.0.aggregation.max_client_weight", 0.5),
+        ("topics-synthetic", "aggregation.max_client_weight", 1.0),
+        ("quickstart", "data.context_turns", 8),
+        ("quickstart", "data.dialogue_column", "dialogue"),
+        ("quickstart", "data.turn_column", "turn"),
+    ],
+)
+def test_run_with_a_removed_setting_can_be_examined_but_not_repeated(tmp_path, name, key, value):
     scenario = fedkd.load_scenario(name)
-    file = tmp_path / "scenario.toml"
-    file.write_text(dump_scenario(scenario) + "[aggregation]\nmax_client_weight = 1.0\n")
-    assert load_stored_scenario(file).plan == scenario.plan
-    file.write_text(dump_scenario(scenario) + "[aggregation]\nmax_client_weight = 0.5\n")
-    with raises(ScenarioError, value={"max_client_weight": 0.5} if "topics" in name else 0.5):
-        load_stored_scenario(file)
-
-
-def test_stored_scenario_loads_unless_it_had_dialogue_context(tmp_path):
-    scenario = fedkd.load_scenario("quickstart")
-    file = tmp_path / "scenario.toml"
-    text = dump_scenario(scenario).replace("[data]\n", "[data]\nKEYS\n")
-    file.write_text(text.replace("KEYS", "context_turns = 0\nturn_column = 'turn'"))
-    assert load_stored_scenario(file).plan == scenario.plan
-    file.write_text(text.replace("KEYS", "context_turns = 8"))
-    with raises(ScenarioError, key="data.context_turns"):
-        load_stored_scenario(file)
+    values = tomllib.loads(dump_scenario(scenario))
+    apply_override(values, f"{key}={value!r}")
+    run = RunDirectory(tmp_path)
+    run.scenario.write_text(tomli_w.dumps(values))
+    stored = load_stored_scenario(run.scenario)
+    assert (stored.data, stored.plan.algorithm) == (scenario.data, scenario.plan.algorithm)
+    with raises(ScenarioError, key="aggregation" if "topics" in name else key):
+        export_job(run, tmp_path / "job")
 
 
 def test_remote_backend_names_the_command_that_submits_a_job():
