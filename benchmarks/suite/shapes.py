@@ -100,13 +100,13 @@ def skewed_owners(labels: Int64Array, num_classes: int, num_sites: int, seed: in
     return np.where(is_skewed, drawn, np.arange(len(labels)) % num_sites)
 
 
-def fit_and_score(data: Federation, seed: int, *, is_masked: bool = False) -> Record:
-    """Call ``fit`` with its default settings, on all rows of the sites and without baselines.
+def fit_and_score(data: Federation, seed: int, *, settings: Record | None = None) -> Record:
+    """Call ``fit`` on all rows of the sites and without baselines.
 
     Args:
         data: The sites and the test set.
         seed: The run's seed.
-        is_masked: Whether to turn on secure aggregation.
+        settings: Values that replace the defaults, by dotted key.
 
     Returns:
         The student's scores as "student", and the run's costs: its CPU seconds, its bytes up and
@@ -114,9 +114,7 @@ def fit_and_score(data: Federation, seed: int, *, is_masked: bool = False) -> Re
     """
     with TemporaryDirectory() as folder, warnings.catch_warnings(action="ignore"):
         overrides = {"run.baselines": False, "run.output_dir": folder, "data.test_size": 0}
-        overrides |= {"seeds": [seed]}
-        if is_masked:
-            overrides["privacy.secure_aggregation"] = True
+        overrides |= {"seeds": [seed]} | (settings or {})
         start = time.process_time()
         run = fedkd.fit(data.sites, label="label", overrides=overrides, progress=False)
         seconds = time.process_time() - start

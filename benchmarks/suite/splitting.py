@@ -40,13 +40,21 @@ TABLES = {
     "gusto": Table("gusto", 1500, 20, "auroc", "day30"),
     "optdigits": Table("tables/optdigits", 900, 20),
     "vehicle": Table("tables/vehicle", 500, 20),
+    "hundreds": Table("shapes/fielding", 10_000, 500),
 }
-CASES = [
+SETTINGS: dict[str, Record] = {
+    "masked": {"privacy.secure_aggregation": True},
+    "tenth": {"algorithm.client_fraction": 0.1},
+    "short": {"algorithm.rounds": 20, "algorithm.clients_per_round": 25, "teacher.max_steps": 20},
+}
+DEFAULT_CASES = [
     f"{table}/{partition}/{sites}"
     for table in TABLES
+    if table != "hundreds"  # Each of its runs takes minutes.
     for partition in ("equal", "skew")
     for sites in ("few", "many", "masked")
 ]
+CASES = [*DEFAULT_CASES, "hundreds/equal/tenth", "hundreds/equal/short"]
 RESULTS = STORED.parent / "splitting"
 NUM_FEW_SITES = 3
 MAX_TEST_ROWS = 5000
@@ -95,9 +103,9 @@ def skew_owners(labels: Int64Array, num_sites: int, seed: int) -> Int64Array:
 
 
 def score_student(case: str, seed: int) -> Record:
-    """Score the student of ``fit`` with its default settings, and record what it cost."""
+    """Score the student of ``fit`` with the case's settings, and record what it cost."""
     warm_up()
-    return fit_and_score(split(case, seed), seed, is_masked=case.endswith("/masked"))
+    return fit_and_score(split(case, seed), seed, settings=SETTINGS.get(case.split("/")[-1]))
 
 
 def gap(records: Sequence[Record], run: Sequence[Record]) -> float | None:
@@ -137,7 +145,7 @@ def compare(
 def main() -> int:
     """Measure what is missing for this version of the code, print it and return the exit code."""
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
-    parser.add_argument("--cases", nargs="+", default=CASES, help="patterns such as '*/equal/*'")
+    parser.add_argument("--cases", nargs="+", default=DEFAULT_CASES, help="such as '*/equal/*'")
     parser.add_argument("--seeds", nargs="+", type=int, default=SEEDS)
     names = sorted(file.stem for file in RESULTS.glob("*.json"))
     parser.add_argument("--against", nargs="+", default=[], choices=names, help="stored runs")

@@ -14,6 +14,7 @@ import zipfile
 from pathlib import Path
 
 import pytest
+import yaml
 
 from fedkd._utils.files import read_jsonl
 from fedkd.app.deploy.enrollment import init_server
@@ -84,14 +85,38 @@ def test_wheel_installs_only_fedkd_and_ignores_user_server_and_clients_packages(
     assert list(tmp_path.glob("mine/runs/generated-emotions/*/0/DONE"))
 
 
-def docker_command(instruction: str) -> str:
+def docker_commands(instruction: str) -> list[str]:
     text = (ROOT / "fedkd/app/deploy/templates/Dockerfile").read_text()
-    return re.search(f"^{instruction} (.*)", text, re.M)[1]
+    return re.findall(f"^{instruction} (.*)", text, re.M)
+
+
+def docker_build_script(pip: str, build_args: dict[str, str]) -> list[str]:
+    """Return a command that runs the Dockerfile's installations, with ``pip`` in place of pip."""
+    defaults = dict(line.split("=") for line in docker_commands("ARG"))
+    variables = [f"{name}={build_args.get(name, value)}" for name, value in defaults.items()]
+    script = "\n".join([f'pip() {{ {pip} "$@"; }}', *docker_commands("RUN")])
+    return ["env", *variables, "sh", "-euc", script]
+
+
+@pytest.mark.parametrize(
+    ("wants_gpu", "index"),
+    [(False, "https://download.pytorch.org/whl/cpu"), (True, "https://pypi.org/simple")],
+)
+def test_image_has_the_cuda_build_only_if_the_container_has_a_gpu(tmp_path, wants_gpu, index):
+    init_server(tmp_path / "server", "localhost", 8443)
+    compose = (tmp_path / "server/compose.yaml").read_text()
+    if wants_gpu:
+        compose = re.sub("# (.*) # for a GPU.*", r"\1", compose)
+    service = yaml.safe_load(compose)["services"]["fedkd"]
+    command = docker_build_script("echo", service["build"].get("args", {}))
+    first, *_ = subprocess.check_output(command, cwd=tmp_path, text=True).splitlines()
+    assert first.endswith(f"--index-url {index} torch")
+    assert ("gpus" in service) == wants_gpu
 
 
 @pytest.fixture(scope="module")
 def installed(site) -> dict[str, str]:
-    """Run the Dockerfile's install command next to our dependencies; return the environment."""
+    """Run the Dockerfile's install commands next to our dependencies; return the environment."""
     venv.create(folder := site.with_name("venv"), symlinks=True)
     (packages,) = folder.glob("lib/*/site-packages")
     for path in Path(sysconfig.get_path("purelib")).iterdir():
@@ -100,7 +125,7 @@ def installed(site) -> dict[str, str]:
     shutil.copy(ROOT / "constraints.txt", site.parent)
     path = f"{folder / 'bin'}{os.pathsep}{os.environ['PATH']}"
     env = os.environ | {"PATH": path, "PYTHONPATH": "", "PIP_NO_INDEX": "1"}
-    command = ["sh", "-c", f"python -m {docker_command('RUN')}"]
+    command = docker_build_script("python -m pip", {})
     subprocess.run(command, cwd=site.parent, env=env, check=True, stdout=subprocess.DEVNULL)
     assert (folder / "bin" / "fedkd").is_file()
     return env
@@ -109,7 +134,7 @@ def installed(site) -> dict[str, str]:
 @pytest.mark.slow
 def test_container_commands_start_a_healthy_server(installed, tmp_path):
     init_server(folder := tmp_path / "server", "localhost", *free_ports(1))
-    start, health = (json.loads(docker_command(name)) for name in ("CMD", "HEALTHCHECK .* CMD"))
+    start, health = (json.loads(*docker_commands(name)) for name in ("CMD", "HEALTHCHECK .* CMD"))
     with subprocess.Popen(start, cwd=folder, env=installed) as service:
         try:
             wait_for(lambda: read_status(folder).ready or service.poll())

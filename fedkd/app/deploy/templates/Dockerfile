@@ -2,6 +2,10 @@
 FROM python:3.11-slim
 WORKDIR /packages
 COPY fedkd-*.whl constraints.txt ./
+# PyPI's build of PyTorch is about 3 GB larger, and only helps with a GPU: see compose.yaml.
+ARG TORCH_INDEX_URL=https://download.pytorch.org/whl/cpu
+# The pinned versions of PyTorch's dependencies may be missing from that index, so they come next.
+RUN pip install --no-cache-dir --constraint constraints.txt --no-deps --index-url "$TORCH_INDEX_URL" torch
 RUN pip install --no-cache-dir --constraint constraints.txt "$(echo fedkd-*.whl)[datasets,encoders]"
 WORKDIR /fedkd
 ENV HOME=/fedkd/home USER=fedkd

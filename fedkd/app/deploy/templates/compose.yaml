@@ -1,7 +1,10 @@
 # Put the fedkd wheel into image/, then: docker compose up -d
 services:
   fedkd:
-    build: ./image
+    build:
+      context: ./image
+      # args: { TORCH_INDEX_URL: "https://pypi.org/simple" } # for a GPU: PyTorch's CUDA build
+    # gpus: all # for a GPU: needs the NVIDIA Container Toolkit and Compose 2.30
     user: "{{ user }}"
     # The same path as on the host, so that commands can be run on either side.
     working_dir: {{ folder | string | tojson }}
