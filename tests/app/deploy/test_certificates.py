@@ -139,6 +139,19 @@ def test_connection_accepts_valid_certificate(tmp_path: Path) -> None:
         check_server(f"127.0.0.1:{port}", tmp_path / "ca.crt")
 
 
+def test_client_accepts_a_gateway_only_after_appending_its_ca(tmp_path: Path) -> None:
+    make_authority(tmp_path)
+    (gateway := tmp_path / "gateway").mkdir()
+    make_server_certificate(gateway, make_authority(gateway), [])
+    ca = tmp_path / "ca.crt"
+    with tls_server(gateway) as port:
+        with raises(DeployError, code="wrong_ca"):
+            check_server(f"127.0.0.1:{port}", ca)
+        ca.write_text(ca.read_text() + (gateway / "ca.crt").read_text())
+        check_server(f"127.0.0.1:{port}", ca)
+    assert check_expiry(tmp_path) == []
+
+
 @pytest.mark.parametrize(
     ("days", "same_ca", "code"), [(30, False, "wrong_ca"), (-1, True, "certificate_expired")]
 )
