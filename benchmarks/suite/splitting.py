@@ -105,7 +105,8 @@ def skew_owners(labels: Int64Array, num_sites: int, seed: int) -> Int64Array:
 def score_student(case: str, seed: int) -> Record:
     """Score the student of ``fit`` with the case's settings, and record what it cost."""
     warm_up()
-    return fit_and_score(split(case, seed), seed, settings=SETTINGS.get(case.split("/")[-1]))
+    *_, sites = case.split("/")
+    return fit_and_score(split(case, seed), seed, settings=SETTINGS.get(sites))
 
 
 def gap(records: Sequence[Record], run: Sequence[Record]) -> float | None:
