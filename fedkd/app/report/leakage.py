@@ -92,20 +92,28 @@ def describe_guarantee(results: Sequence[SeedResult]) -> str:
     return f"{guarantee.unit}-level differential privacy ({budget}){coverage}"
 
 
-def describe_caveats(results: Sequence[SeedResult]) -> tuple[str, ...]:
-    """Say what the guarantee assumes or leaves out, and what took the place of any teachers."""
+def describe_limits(results: Sequence[SeedResult]) -> tuple[str, ...]:
+    """Say what the guarantee assumes or leaves out."""
     first = results[0]
     worst = max_unmasked_epsilon(
         entry for result in results for entry in read_jsonl(result.folder.root / LEDGER_FILE)
     )
-    has_custom_labels = first.trains_in_steps and "student" in first.hashes
-    students = f"The student {first.row_names[0]}" if first.is_one_of_several else "The students"
     is_server_exposed = first.folder.server.is_dir() and seed_guarantee(first.folder).unit
     return (
         *([DRAFTED_SCHEMA] if first.has_drafted_schema else []),
         *([UNPROTECTED_SERVER_DATA] if is_server_exposed else []),
         *_describe_ancestors(first),
         *([describe_collusion(worst)] if worst and seed_guarantee(first.folder).unit else []),
+    )
+
+
+def describe_caveats(results: Sequence[SeedResult]) -> tuple[str, ...]:
+    """Give the limits of the guarantee, and say what took the place of any teachers."""
+    first = results[0]
+    has_custom_labels = first.trains_in_steps and "student" in first.hashes
+    students = f"The student {first.row_names[0]}" if first.is_one_of_several else "The students"
+    return (
+        *describe_limits(results),
         *([] if first.has_teachers else [NO_TEACHERS]),
         *([NOISY_VOTES] if first.has_private_rounds else []),
         *([f"{students} learned from {first.stand_in}."] if has_custom_labels else []),

@@ -86,7 +86,7 @@ def format_summary(
     ]
     blocks = [
         "\n".join(format_field("Warning", f"Less than planned: {text}") for text in shortfall),
-        *(format_field("Warning", text) for text in describe_loss_to_alone(summary)),
+        *(format_field("Warning", text) for text in describe_loss_to_alone(summary, others)),
         *_tables(results, summary),
         "\n".join(format_field(title, text) for title, text in fields if text),
     ]

@@ -163,11 +163,12 @@ def local_baseline(summary: Summary) -> SummaryRow | None:
     return SummaryRow(_MEAN_TEACHER, False, metrics, {}, {}, epsilon)
 
 
-def describe_loss_to_alone(summary: Summary) -> tuple[str, ...]:
+def describe_loss_to_alone(summary: Summary, warnings: Sequence[str] = ()) -> tuple[str, ...]:
     """Return a warning with the likeliest remedy if the student clearly loses to the sites alone.
 
     Natural sites are compared on their own test data. Simulated clients are compared on all test
-    data, where the student's margin of error decides what is clear.
+    data, where the student's margin of error decides what is clear. The run's other ``warnings``
+    can point to the cause.
     """
     if summary.has_topics or not summary.students or not _loses_to_alone(summary):
         return ()
@@ -178,6 +179,9 @@ def describe_loss_to_alone(summary: Summary) -> tuple[str, ...]:
             "The noise is the likeliest cause. Raise `privacy.epsilon`, or set "
             "`privacy.secure_aggregation` if it is off."
         )
+    elif any(getattr(text, "code", "") == "trees_fit_better" for text in warnings):
+        cause = "model"
+        remedy = "Its type of model is the likeliest cause, so try boosted trees, as advised below."
     elif sites and sites.mean.verdict(PERSONALIZED, sites.metric) != "loses":
         cause = "different_sites"
         remedy = (

@@ -13,6 +13,7 @@ import pandas as pd
 
 from fedkd.algorithms import ALGORITHMS
 from fedkd.app.baselines.dp_fedavg import DP_FEDAVG
+from fedkd.app.report.leakage import describe_limits
 from fedkd.app.report.metrics import Metric, MetricStats
 from fedkd.app.report.summary import CENTRALIZED_BASELINE, Summary, SummaryRow, summarize
 from fedkd.app.report.summary_text import overview_metrics
@@ -26,7 +27,7 @@ from fedkd.federation.plan import Plan
 from fedkd.federation.privacy.guarantee import weakest_guarantee
 from fedkd.federation.run_lookup import seed_guarantee
 from fedkd.methods import parse_methods
-from fedkd.results.formatting import format_epsilon
+from fedkd.results.formatting import format_epsilon, join_words
 from fedkd.results.seed_result import read_result
 
 STATISTICS_ALONE = "statistics-alone"
@@ -134,9 +135,15 @@ class Curves(ABC):
 
 @dataclass(frozen=True)
 class PrivacyCurves(Curves):
-    """The curves over epsilon. ``guarantees`` has each setting's unit of privacy and δ, as text."""
+    """The curves over epsilon.
+
+    Attributes:
+        guarantees: Each setting's unit of privacy and δ, as text.
+        limits: What the guarantees assume or leave out, as in the summaries of the runs.
+    """
 
     guarantees: Mapping[str, str]
+    limits: tuple[str, ...] = ()
 
     file_name = "privacy-utility"
     is_logarithmic = True
@@ -170,20 +177,17 @@ class PrivacyCurves(Curves):
 
 
 def plan_budgets(trials: Sequence[Trial]) -> tuple[BudgetRuns, ...]:
-    """Add the baselines and a reference to each trial with DP, if its plan trains baselines."""
+    """Add a reference without DP to each trial with DP, and the baselines if it trains any."""
     private = [trial for trial in trials if trial.scenario.plan.privacy.uses_dp]
     asks_for_reference = len(private) < len(trials)
     mask = PathMask(trials[0].scenario.run.input_dir)  # The plot is made to be shared.
     budgets = []
     for trial in private:
         setting = format_params(mask.apply(_without_epsilon(trial.params)))
-        runs = BudgetRuns(setting, trial, None, None)
-        has_baselines = trial.scenario.plan.trains_baselines
-        if has_baselines and trial.scenario.plan.privacy.epsilon is not None:
+        runs = BudgetRuns(setting, trial, None, _without_dp(trial, in_grid=asks_for_reference))
+        if trial.scenario.plan.trains_baselines and trial.scenario.plan.privacy.epsilon is not None:
             runs = replace(runs, trial=_with_dp_fedavg(trial), statistics=_statistics_alone(trial))
             runs = replace(runs, teachers=_with_teachers(trial) if _has_votes(trial) else None)
-        if has_baselines or asks_for_reference:
-            runs = replace(runs, reference=_without_dp(trial, in_grid=asks_for_reference))
         budgets.append(runs)
     return tuple(budgets)
 
@@ -306,6 +310,7 @@ def read_curves(
     name = objective.removeprefix("test/") if objective else next(iter(overview_metrics(first)))
     points: dict[tuple[str, str, float], CurvePoint] = {}
     guarantees = {}
+    limits: dict[str, dict[str, None]] = {}  # the distinct budgets to which each one applies
     for budget in budgets:
         if budget.trial.scenario.config_hash not in summaries:
             continue
@@ -313,6 +318,8 @@ def read_curves(
         guarantees[budget.setting] = "not all clients have DP"
         if guarantee.unit:
             guarantees[budget.setting] = f"{guarantee.unit}-level DP, δ = {_power(guarantee.delta)}"
+            for limit in describe_limits(list(map(read_result, budget.trial.folders))):
+                limits.setdefault(limit, {})[format_epsilon(guarantee.epsilon)] = None
         for model, kind, row, has_teachers in _models(budget, summaries):
             if name in row.metrics and row.metrics[name].interval:
                 epsilon = float(f"{row.epsilon:.3g}")  # Calibrated noise spends slightly less.
@@ -324,7 +331,8 @@ def read_curves(
         hint = f"Available metrics: {', '.join(f'test/{title}' for title in first.titles)}."
         raise DataError(message, key="sweep.objective", value=f"test/{name}", hint=hint)
     ordered = tuple(sorted(points.values(), key=lambda point: point.x))
-    return PrivacyCurves(name, first.titles[name], first.seeds, ordered, guarantees)
+    notes = tuple(f"At ε = {join_words(values)}: {limit}" for limit, values in limits.items())
+    return PrivacyCurves(name, first.titles[name], first.seeds, ordered, guarantees, notes)
 
 
 def _power(value: float | None) -> str:

@@ -80,8 +80,8 @@ def describe_scores(curves: PrivacyCurves) -> str:
 
 
 def describe_curves(curves: PrivacyCurves) -> list[str]:
-    """Say where the methods coincide, and what each baseline is or why it is missing."""
-    notes: list[str] = []
+    """Say what ε leaves out, where methods coincide, and what each baseline is or lacks."""
+    notes = list(curves.limits)
     methods = [point for point in curves.points if point.kind == "method"]
     has_votes = any(point.model == PRIVATE_VOTES for point in methods)
     if has_votes:

@@ -13,7 +13,7 @@ from scipy import stats
 from fedkd.app.report.page import client_tables, compare_with_controls
 from fedkd.app.report.summary import summarize, summary_to_dict
 from fedkd.app.report.summary_text import describe_loss_to_alone, headline
-from fedkd.errors import DataError
+from fedkd.errors import DataError, Notice
 from fedkd.metrics.bootstrap import BOOTSTRAP_ERROR
 from fedkd.metrics.scores import METRIC_NAMES
 from fedkd.results.seed_result import load_results, mean_bytes_sent
@@ -122,6 +122,9 @@ def test_clear_loss_to_the_clients_alone_is_reported(tmp_path, metric, alone, lo
     write_seed(tmp_path, 0, {"knot": student}, baselines=baselines)
     notices = describe_loss_to_alone(summarize(load_results(tmp_path)))
     assert [notice.code for notice in notices] == ["loses_to_alone"] * loses
+    trees = Notice("", code="trees_fit_better")
+    notices += describe_loss_to_alone(summarize(load_results(tmp_path)), [trees])
+    assert [notice.details["cause"] for notice in notices] == ["queries", "model"] * loses
 
 
 def test_table_of_a_client_shows_its_own_teacher(tmp_path: Path) -> None:

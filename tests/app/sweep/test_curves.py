@@ -18,6 +18,8 @@ from fedkd.app.sweep.figure import make_figure
 from fedkd.app.sweep.points import Trial
 from fedkd.app.sweep.sweep_plan import plan_sweep
 from fedkd.app.sweep.trial_scores import TrialResult
+from fedkd.federation.privacy.description import describe_collusion
+from fedkd.federation.privacy.guarantee import max_unmasked_epsilon
 from fedkd.results.seed_result import read_result
 from tests.app.sweep.fake_results import fake_curves, fake_results
 
@@ -112,6 +114,19 @@ def test_statistics_alone_get_the_whole_budget_and_the_same_trust():
         )
         assert not budget.reference.scenario.plan.privacy.uses_dp
     assert len(plan.trials) == 3, "both budgets share the run without DP"
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("blank_charts")
+def test_sweep_without_baselines_shows_the_cost_of_dp_and_of_collusion(scenario):
+    del scenario["baseline"], scenario["algorithm"]
+    changes = {"seeds": [0], "run.baselines": False, "privacy.secure_aggregation": True}
+    changes |= {"clients.count": 3, "algorithm.rounds": 2, "method": ["cross-entropy"]}
+    results = fedkd.sweep(scenario, {"privacy.epsilon": [4, 8]}, changes)
+    assert set(results.table.epsilon) == {4, 8, math.inf}
+    for entry in results.trials[:2]:
+        worst = max_unmasked_epsilon(entry.trial.folders[0].records("ledger"))
+        assert describe_collusion(worst) in results.report.read_text("utf-8")
 
 
 def test_reference_accepts_the_cells_that_dp_clips(scenario):
