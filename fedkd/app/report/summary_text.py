@@ -31,6 +31,7 @@ from fedkd.results.seed_result import (
     MAJORITY_BASELINE,
     SeedResult,
 )
+from fedkd.results.seed_warnings import warning_code
 
 _MAX_COMPARED = 3  # methods that a headline lists
 _AVERAGING_BASELINES = ("dp-fedavg", "fedavg", "fedprox")
@@ -179,7 +180,7 @@ def describe_loss_to_alone(summary: Summary, warnings: Sequence[str] = ()) -> tu
             "The noise is the likeliest cause. Raise `privacy.epsilon`, or set "
             "`privacy.secure_aggregation` if it is off."
         )
-    elif any(getattr(text, "code", "") == "trees_fit_better" for text in warnings):
+    elif "trees_fit_better" in map(warning_code, warnings):
         cause = "model"
         remedy = "Its type of model is the likeliest cause, so try boosted trees, as advised below."
     elif sites and sites.mean.verdict(PERSONALIZED, sites.metric) != "loses":
