@@ -6,8 +6,8 @@ from functools import cache
 
 import huggingface_hub.constants
 import pytest
-from httpx import HTTPError
 from huggingface_hub import HfApi, hf_hub_download
+from huggingface_hub.utils import httpx
 
 from fedkd.errors import ModelError
 from fedkd.models.hf.hub import resolve_model_dir
@@ -46,6 +46,6 @@ def _fetch(name: str) -> str:
                 for file in FILES.intersection(file.rfilename for file in files):
                     hf_hub_download(name, file)
                 resolve_model_dir(name)
-            except (OSError, HTTPError, ModelError) as error:
+            except (OSError, httpx.HTTPError, ModelError) as error:
                 return " ".join(str(error).split())[:160]
     return ""

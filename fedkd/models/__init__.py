@@ -39,6 +39,8 @@ __all__ = [
 
 # Clients already run in parallel processes, and tokenizers would warn on every fork.
 os.environ.setdefault("TOKENIZERS_PARALLELISM", "false")
+# Since 5.25, Transformers would replace a model's layers with code that it downloads from the Hub.
+os.environ.setdefault("USE_HUB_KERNELS", "0")
 
 MODELS = Registry(
     "fedkd.models",

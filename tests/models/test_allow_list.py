@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import shutil
+from pathlib import Path
 
 import pytest
 import torch
@@ -14,6 +15,7 @@ from fedkd._utils.files import read_json_or_none, write_json
 from fedkd.errors import ModelError
 from fedkd.models.hf.allow_list import check_model_dir
 from fedkd.models.hf.encoder import EncoderModel
+from fedkd.models.hf.loading import load_config, load_model
 from fedkd.models.hf.transformer import Transformer
 from fedkd.models.teachers.frozen import FrozenTeacher
 from fedkd.models.vision.backbone import BackboneModel
@@ -70,6 +72,8 @@ def test_unlisted_module_is_refused(tmp_path, change):
         ("dense/config.json", {"activation_function": "torch.other.Class"}),
         ("dense/config.json", {"unlisted": 1}),
         ("config.json", {"_attn_implementation": {"": "someone/kernel"}}),
+        ("config.json", {"attn_implementation": "flash_attention_2"}),
+        ("config.json", {"quantization_config": {"quant_method": "mxfp4"}}),
         ("config.json", {"configuration_files": ["config.1.0.json"]}),
         ("config.json", {"architecture": "hf-hub:someone/model"}),
         ("config.json", {"model_args": {"checkpoint_path": "other"}}),
@@ -95,6 +99,12 @@ def test_unlisted_option_is_refused_at_any_depth(tmp_path, file, values):
     edit(tmp_path / file, values)
     with raises(ModelError, code="unlisted_option"):
         check_model_dir(tmp_path, "model", as_encoder=True)
+
+
+def test_layers_are_not_replaced_with_hub_kernels(tiny_bert):
+    folder = Path(tiny_bert)
+    model = load_model("AutoModel", folder, tiny_bert, load_config(folder, tiny_bert))
+    assert not model.use_kernels
 
 
 def test_directory_that_cannot_be_listed_is_refused(tmp_path, monkeypatch):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import shutil
+import time
 from collections.abc import Callable
 from pathlib import Path
 from types import SimpleNamespace
@@ -261,8 +262,10 @@ def test_unreachable_hub_and_missing_directory_raise_distinct_errors(
     use_hub: Callable[[str], None],
 ) -> None:
     use_hub("http://127.0.0.1:9")
+    start = time.monotonic()
     with raises(ModelError, code="hub_unreachable", value="owner/model"):
         make(EncoderModel(name="owner/model"), TEXTS)
+    assert time.monotonic() - start < 20  # The Hub client's retries would sleep for longer.
     with raises(ModelError, code="missing_directory"):
         make(Transformer(name="./not/here"), TEXTS)
 

@@ -87,9 +87,9 @@ _ADAPTER: Options = {
 }
 # Each architecture has its own hyperparameters. These keys, at any depth, instead steer a loader.
 _LOADER: Options = {
-    r"_?(attn|experts)_implementation(_internal)?": "eager|sdpa|flex_attention|(group|batch)ed_mm"
-    r"|flash_attention_\d",
-    "quant_method": "bitsandbytes|gptq|awq|compressed-tensors|fp8|mxfp4",
+    # FlashAttention and MXFP4 are missing: they download Hub kernels despite `USE_HUB_KERNELS=0`.
+    r"_?(attn|experts)_implementation(_internal)?": "eager|sdpa|flex_attention|(group|batch)ed_mm",
+    "quant_method": "bitsandbytes|gptq|awq|compressed-tensors|fp8",
     "tokenizer_class": r"\w+(Tokenizer(Fast)?|Backend)",
     "processor_class|(image_processor|feature_extractor)_type": r"\w+(Processor|Extractor)\w*",
     "activation_function": _ACTIVATION,

@@ -8,10 +8,10 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from httpx import HTTPError
 from huggingface_hub import HfApi, snapshot_download
 from huggingface_hub.errors import HfHubHTTPError, LocalEntryNotFoundError
 from huggingface_hub.hf_api import RepoFile
+from huggingface_hub.utils import httpx  # This is httpx2 since huggingface_hub 2.0.
 from huggingface_hub.utils.tqdm import tqdm
 
 from fedkd._utils.progress import BAR_DELAY_SECONDS, announce
@@ -53,8 +53,11 @@ def fetch_snapshot(
 
 def _announce(name: str, patterns: list[str]) -> None:
     """Announce a large download. Errors are ignored because the download will report them."""
-    with suppress(OSError, HTTPError):
-        files = [entry for entry in HfApi().list_repo_tree(name) if isinstance(entry, RepoFile)]
+    with suppress(OSError, httpx.HTTPError):
+        hub = HfApi()
+        # Without a connection, this fails at once, whereas the listing would retry for 23 seconds.
+        hub.model_info(name, revision="main")
+        files = [entry for entry in hub.list_repo_tree(name) if isinstance(entry, RepoFile)]
         wanted = [file for file in files if any(fnmatch(file.path, glob) for glob in patterns)]
         size = sum(file.size for file in wanted)
         if size >= LARGE_DOWNLOAD_BYTES:
