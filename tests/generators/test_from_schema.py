@@ -99,6 +99,22 @@ def test_student_learns_a_sparse_table_from_probabilities(tmp_path):
 
 
 @pytest.mark.slow
+def test_skewed_column_is_not_mistaken_for_another_unit(tmp_path):
+    values = np.random.default_rng(0).lognormal(1, 0.6, 200)
+    rows = pd.DataFrame({"x0": values, "label": (values > 3).astype(int)})
+    schema = {"fields": [{"name": "x0", **number(0, 500)}]}
+    overrides = {"data.schema": schema, "data.transfer.max_samples": 300}
+    student = fit(tmp_path, {"a": rows[:100], "b": rows[100:]}, **overrides)
+
+    def warnings_about(inputs):
+        samples = student.spec.read(inputs, "inputs")
+        return [notice.code for notice in student.check_coverage({"inputs": samples})]
+
+    assert warnings_about(rows[["x0"]]) == []
+    assert warnings_about(1000 * rows[["x0"]]) == ["out_of_range"]
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize("remedy", [None, "public rows", "typical range"])
 def test_warning_blames_queries_that_miss_the_data_and_its_remedies_work(tmp_path, remedy):
     values = np.random.default_rng(0).normal(5000, 1, 1000)

@@ -137,6 +137,16 @@ def summarize_table(
     return result
 
 
+def forget_units(reference: Summary) -> Summary:
+    """Remove the magnitudes, from which units are inferred, from a result of ``summarize_table``.
+
+    Rows that are drawn from a schema fill each column's range. A skewed column of real data is
+    typically far smaller, and would seem to have another unit.
+    """
+    columns = {name: column | {"magnitudes": []} for name, column in reference["columns"].items()}
+    return {**reference, "columns": columns}
+
+
 def check_tables(
     reference: Summary, tables: Mapping[str, Columns], labels: Labels
 ) -> list[Finding]:
