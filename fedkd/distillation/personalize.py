@@ -99,7 +99,8 @@ def personalize(
     Example:
         >>> from fedkd import distill
         >>> texts = ["fine", "poor"] * 50
-        >>> student = distill([np.full((100, 2), 0.5)], texts, class_names=["no", "yes"])
+        >>> teacher = np.array([[0.4, 0.6], [0.6, 0.4]] * 50)
+        >>> student = distill([teacher], texts, class_names=["no", "yes"])
         >>> local = personalize(student, texts, ["no"] * 90 + ["yes"] * 10, teacher=None)
         >>> local.predict_proba(["fine"]).round(1)
         array([[0.9, 0.1]])

@@ -60,6 +60,7 @@ def test_prior_correction_does_not_inflate_the_risk_of_a_rare_class():
 @pytest.mark.parametrize(
     "counts", [{"class_counts": [[95, 5]], "odds": np.ones((len(X), 1))}, {"class_prior": [95, 5]}]
 )
+@pytest.mark.filterwarnings("ignore:The student did not improve")
 def test_class_counts_override_a_biased_teacher_and_are_saved(counts, tmp_path):
     distill(risks(X), "mlp", learning_rate=None, **counts).save(tmp_path)
     assert fedkd.load_student(tmp_path).predict_proba(X)[:, 1].mean() == pytest.approx(0.05, 0.03)

@@ -80,6 +80,7 @@ def test_labels_keep_their_type_and_agree_with_probabilities(labels, tmp_path):
         assert get_scorer("roc_auc")(result, ROWS, y) > 0.8
 
 
+@pytest.mark.filterwarnings("ignore:One column nearly determines")
 def test_label_type_comes_from_the_teachers():
     x = NUMBERS[["age", "noise"]]
     teacher = LogisticRegression().fit(x, Y.astype(bool))
@@ -187,6 +188,7 @@ def test_logistic_regression_fits_several_classes():
     np.testing.assert_allclose(student.coefficients(), [[-3, -1], *weights[:, 1:]], atol=0.01)
 
 
+@pytest.mark.filterwarnings("ignore:One column nearly determines")
 def test_tree_is_shown_in_original_units_with_soft_label_means():
     risk = np.where(ROWS.age > 60, np.where(ROWS.smoker == "yes", 0.9, 0.6), 0.1)
     student = distill(DecisionTreeClassifier(max_leaf_nodes=3), probs=np.c_[1 - risk, risk])

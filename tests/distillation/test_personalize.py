@@ -66,6 +66,7 @@ def test_too_few_samples_return_the_global_student_with_a_warning(contrarian):
 
 
 @pytest.mark.parametrize(("kind", "model", "weight"), [("text", "bow", 0.25), ("table", MLP, 0)])
+@pytest.mark.filterwarnings("ignore:One column nearly determines")
 def test_own_model_has_a_minimum_weight_only_beside_a_bag_of_words(kind, model, weight):
     student = fedkd.distill([np.eye(2)[Y]], INPUTS[kind], model)
     site = Samples.of(student.spec.read(INPUTS[kind], "inputs"), Y)

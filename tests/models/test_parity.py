@@ -55,6 +55,7 @@ def save_classifier(folder: Path, family: str = "bert", form: str = "safetensors
     if form == "adapter":
         model.save_pretrained(base := folder.with_name("base"))
         lora = peft.LoraConfig(task_type="SEQ_CLS", target_modules="all-linear")
+        lora.fan_in_fan_out = family == "gpt2"  # Its linear layers store transposed weights.
         lora.modules_to_save = {"t5": ["classification_head"], "xlnet": ["logits_proj"]}.get(family)
         model = perturb(peft.get_peft_model(AutoClassifier.from_pretrained(base), lora))
     model.to(getattr(torch, form, torch.float32))
@@ -164,7 +165,7 @@ def test_adapter_is_loaded_on_a_headless_base_model(tmp_path):
     model = AutoClassifier.from_pretrained(base, num_labels=5)
     model.resize_token_embeddings(70)
     model = perturb(peft.get_peft_model(model, peft.LoraConfig(task_type="SEQ_CLS")))
-    model.save_pretrained(folder)
+    model.save_pretrained(folder, save_embedding_layers=True)
     edit_json(folder / "adapter_config.json", base_model_name_or_path="./base")
     assert_same_probabilities(folder, model, base)
     tuned = make(Transformer(name=str(folder)), TEXTS).module
@@ -218,6 +219,7 @@ COMBINED = ("unpooled prompt, lowercase, truncated", "static, prompt")
 
 @pytest.mark.parametrize("case", [*COMBINED, "chat", "adapter"])
 @pytest.mark.slow
+@pytest.mark.filterwarnings("ignore:.*texts truncated")
 def test_encoder_and_its_saved_copy_match_sentence_transformers(case, tmp_path):
     folder = save_encoder(tmp_path / "model", case)
     assert_same_embeddings(folder, tmp_path / "cache")

@@ -130,7 +130,7 @@ def test_pipeline_gives_the_students_probabilities(family, pooling, lora_rank, t
 
 
 @pytest.mark.slow
-@pytest.mark.filterwarnings("ignore:The student did not improve")
+@pytest.mark.filterwarnings("ignore:The student did not improve", "ignore:Training ended")
 def test_t5_trains_and_predicts_although_a_text_contains_its_end_token(tmp_path):
     pieces = ["<pad>", "</s>", "<unk>", "▁", *"abcdefghijklmnopqrstuvwxyz"]
     tokenizer = hf.T5Tokenizer([(piece, -1.0) for piece in pieces], extra_ids=0)

@@ -39,6 +39,12 @@ def distill(transfer=ROWS, **options):
 
 
 @pytest.mark.parametrize("name", [" ward", "ward", "ward "])
+@pytest.mark.filterwarnings(
+    "ignore:Models read .* only as earlier",
+    "ignore:The column .* is read as dates",
+    "ignore:One column nearly determines",
+    "ignore:Missing, but never in",
+)
 def test_every_route_gives_the_same_predictions(name, tmp_path):
     student = distill()
     student.save(tmp_path / "student")
@@ -97,6 +103,11 @@ def test_sole_column_of_vectors_is_refused_as_such(tmp_path, monkeypatch):
         (False, "2024-11-01", {"out_of_range"}),
         (True, "2025-01-01", {"out_of_range"}),
     ],
+)
+@pytest.mark.filterwarnings(
+    "ignore:Models read .* only as earlier",
+    "ignore:The column .* is read as dates",
+    "ignore:One column nearly determines",
 )
 def test_later_dates_warn_as_numbers_do(has_schema, day, expected):
     schema = DataSchema.from_dict(draft_schema([ROWS]).to_dict()) if has_schema else None
