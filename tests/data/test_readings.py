@@ -114,6 +114,9 @@ def test_categorical_integers_survive_parquet_and_stay_integers_for_own_models(t
 
 
 @pytest.mark.slow
+@pytest.mark.filterwarnings(
+    "ignore:One column nearly determines", "ignore:The columns .* are constant or empty"
+)
 def test_distilled_student_tells_categorical_integers_apart():
     rows = pd.DataFrame({"x": pd.Categorical(list(range(40)) * 5), "y": 1.0})
 

@@ -44,6 +44,7 @@ def contrarian():
 
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", ["text", "table", "image"])
+@pytest.mark.filterwarnings("ignore:One column nearly determines")
 def test_personalized_student_learns_the_site_and_survives_saving(kind, tmp_path):
     inputs = INPUTS[kind]
     model = {"text": {"model": "bow"}, "table": MLP, "image": {"model": "cnn", "max_steps": 30}}

@@ -11,7 +11,6 @@ from typing import Any
 from huggingface_hub import HfApi, snapshot_download
 from huggingface_hub.errors import HfHubHTTPError, LocalEntryNotFoundError
 from huggingface_hub.hf_api import RepoFile
-from huggingface_hub.utils import httpx  # This is httpx2 since huggingface_hub 2.0.
 from huggingface_hub.utils.tqdm import tqdm
 
 from fedkd._utils.progress import BAR_DELAY_SECONDS, announce
@@ -53,7 +52,7 @@ def fetch_snapshot(
 
 def _announce(name: str, patterns: list[str]) -> None:
     """Announce a large download. Errors are ignored because the download will report them."""
-    with suppress(OSError, httpx.HTTPError):
+    with suppress(Exception):  # Their types depend on the version of huggingface_hub.
         hub = HfApi()
         # Without a connection, this fails at once, whereas the listing would retry for 23 seconds.
         hub.model_info(name, revision="main")

@@ -215,6 +215,7 @@ def test_run_with_estimators(scenario, overrides):
 
 
 @pytest.mark.slow
+@pytest.mark.filterwarnings("ignore:Possibly spelled or coded")
 def test_init_run_predict_audit_and_export(tmp_path):
     frame = customers(300).rename(columns={"label": "left"})
     frame.to_csv(tmp_path / "a.csv", index_label="customer_id")
