@@ -114,6 +114,9 @@ def test_categorical_integers_survive_parquet_and_stay_integers_for_own_models(t
 
 
 @pytest.mark.slow
+@pytest.mark.filterwarnings(
+    "ignore:One column nearly determines", "ignore:The columns .* are constant or empty"
+)
 def test_distilled_student_tells_categorical_integers_apart():
     rows = pd.DataFrame({"x": pd.Categorical(list(range(40)) * 5), "y": 1.0})
 
@@ -133,6 +136,7 @@ def test_declared_categories_are_not_missing_values(schema_of, names, ordered):
     assert read(schema_of({"x": ["NA", "EU"] * 5}), ["NA"]) == [""]
 
 
+@pytest.mark.filterwarnings("ignore:One column nearly determines")
 def test_a_saved_student_tells_a_category_called_none_from_a_missing_value(tmp_path):
     y = np.arange(120) % 3
     rows = pd.DataFrame({"x": pd.Categorical.from_codes(y - 1, ["None", "NA"]), "z": range(120)})

@@ -44,6 +44,7 @@ def contrarian():
 
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", ["text", "table", "image"])
+@pytest.mark.filterwarnings("ignore:One column nearly determines")
 def test_personalized_student_learns_the_site_and_survives_saving(kind, tmp_path):
     inputs = INPUTS[kind]
     model = {"text": {"model": "bow"}, "table": MLP, "image": {"model": "cnn", "max_steps": 30}}
@@ -66,6 +67,7 @@ def test_too_few_samples_return_the_global_student_with_a_warning(contrarian):
 
 
 @pytest.mark.parametrize(("kind", "model", "weight"), [("text", "bow", 0.25), ("table", MLP, 0)])
+@pytest.mark.filterwarnings("ignore:One column nearly determines")
 def test_own_model_has_a_minimum_weight_only_beside_a_bag_of_words(kind, model, weight):
     student = fedkd.distill([np.eye(2)[Y]], INPUTS[kind], model)
     site = Samples.of(student.spec.read(INPUTS[kind], "inputs"), Y)
