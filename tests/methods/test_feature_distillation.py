@@ -190,11 +190,11 @@ def test_feature_methods_equal_vanilla_kd_only_at_zero_feature_weight(trainer, k
     plain = distilled(*trainer(KD(temperature=4)), KD(temperature=4))
     hinted = distilled(*trainer(kind()), kind())
     assert set(plain) == set(hinted)
-    assert max(float(abs(plain[name] - hinted[name]).max()) for name in plain) > 1e-3
+    assert max(abs(plain[name] - hinted[name]).max().item() for name in plain) > 1e-3
     without = kind(feature_weight=0)
     if not without.pretrain_auxiliary:  # pretraining applies weight decay even at zero loss
         same = distilled(*trainer(without), without)
-        assert max(float(abs(plain[name] - same[name]).max()) for name in plain) < 1e-6
+        assert max(abs(plain[name] - same[name]).max().item() for name in plain) < 1e-6
 
 
 def test_fitnet_trains_on_hints_first_and_then_without_them(trainer):
