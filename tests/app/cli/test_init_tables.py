@@ -219,6 +219,7 @@ def accuracy(run, rows):
     ],
     ids=["missing-value-code", "dates-and-percentages", "notes"],
 )
+@pytest.mark.filterwarnings("ignore:Outside the ranges or categories")
 def test_unedited_scenario_uses_every_predictor(change, options):
     init_table(change(patients(600)), **options)
     # Without the age or the glucose, the best accuracy is about 0.83.
@@ -226,6 +227,7 @@ def test_unedited_scenario_uses_every_predictor(change, options):
 
 
 @pytest.mark.slow
+@pytest.mark.filterwarnings("ignore:Outside the ranges or categories")
 def test_drafted_schema_keeps_a_column_that_is_constant_in_the_public_rows():
     patients(200, 2).drop(columns="outcome").assign(smoker=0).to_csv("public.csv", index=False)
     init_table(patients(600), public="public.csv")
