@@ -129,7 +129,7 @@ def _draw_curves(figure: Figure, plot: Plot, results: Results) -> None:
 def _draw_growth(figure: Figure, plot: Plot, results: Results) -> None:
     """Draw each column against the rows. A student and its control share the budget's color."""
     figure.set_size_inches(WIDTH, 2.2 * PANEL_HEIGHT)
-    lines = [(GRAY, ":"), *product((TEAL, PURPLE, ORANGE), ("o-", "--"))]
+    lines = [("black", ":"), *product((TEAL, PURPLE, ORANGE), ("o-", "--"))]
     metrics = {"accuracy": "Test accuracy ↑", "nll": "Test log loss ↓"}
     for ax, (metric, title) in zip(figure.subplots(1, 2), metrics.items(), strict=True):
         rows = [row._replace(metric=metric) for row in plot.rows]
@@ -137,6 +137,8 @@ def _draw_growth(figure: Figure, plot: Plot, results: Results) -> None:
             seeds = [list(column.values(results, row).values()) for row in rows]
             _draw_band(ax, CURVE_ROWS, seeds, style, color, column.title)
         ax.set(xlabel="Rows at all four sites together", ylabel=title)
+        labeled = [count for count in CURVE_ROWS if count not in (4000, 40_000)]  # would overlap
+        ax.set_xticks(labeled, [f"{count:,}" for count in labeled])
     legend = ax.get_legend_handles_labels()
     figure.legend(*legend, frameon=False, loc="outside lower center", ncols=len(lines))
 
