@@ -319,7 +319,7 @@ def read_curves(
         if guarantee.unit:
             guarantees[budget.setting] = f"{guarantee.unit}-level DP, δ = {_power(guarantee.delta)}"
             for limit in describe_limits(list(map(read_result, budget.trial.folders))):
-                limits.setdefault(limit, {})[format_epsilon(guarantee.epsilon)] = None
+                limits.setdefault(limit, {})[format_epsilon(guarantee.epsilon or 0)] = None
         for model, kind, row, has_teachers in _models(budget, summaries):
             if name in row.metrics and row.metrics[name].interval:
                 epsilon = float(f"{row.epsilon:.3g}")  # Calibrated noise spends slightly less.
