@@ -206,14 +206,14 @@ def render() -> str:
 
 
 def main() -> None:
-    """Measure the missing experiments, saving after each. Only forged replies get every seed."""
+    """Measure the missing experiments, saving after each. The robust rules get only one seed."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--seeds", nargs="+", type=int, default=(1, 2, 3))
     seeds = parser.parse_args().seeds
     skewed = ["Dirichlet(0.1)"]
     keys = grid(seed=seeds, dataset=DATASETS, partition=skewed, attack=["backdoor"], defense=ROUNDS)
     keys += grid(
-        seed=seeds[:1],
+        seed=seeds,
         dataset=DATASETS,
         partition=skewed,
         attack=["poisoned file"],

@@ -48,7 +48,7 @@ LARGE_TABLE = "fielding/40000"  # A large table's name has its number of private
 CURVE_ROWS = (50, 200, 1000, 4000, 10_000, 40_000, 100_000)
 CURVE_TABLES = [f"fielding/{rows}" for rows in CURVE_ROWS]
 ROW_CURVE = [(table, epsilon) for epsilon in (8.0, 1.0) for table in CURVE_TABLES]
-CONTROLS = ("alone", "pooled")  # Like "without-dp", they are stored beside the curator at ε = 8.
+CONTROLS = ("alone", "pooled")  # They have no ε. Like "without-dp", they are stored at ε = 8.
 EPSILON_CURVE = [(LARGE_TABLE, epsilon) for epsilon in (0.5, 1.0, 2.0, 4.0, 8.0)]
 # "+4" adds four columns of random categories.
 LARGE_CASES = [(LARGE_TABLE, 1.0), ("fielding/4000", 8.0), ("fielding+4/40000", 8.0)]
@@ -262,7 +262,7 @@ def format_table(records: Sequence[Record]) -> str:
     cases = [*CASES, *((r["table"], r["epsilon"], r["route"]) for r in records)]
     for table, epsilon, route in dict.fromkeys(cases):
         runs = select(records, table, epsilon, route)
-        if runs and route not in ("curator", *CONTROLS):
+        if runs and route not in ("curator", "without-dp", *CONTROLS):
             curator = select(records, table, epsilon, "curator")
             scores = [format_accuracy_and_loss(r) if r else "–" for r in (runs, curator)]
             rounds, seconds, size = (
