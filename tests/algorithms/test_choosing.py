@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import math
 import re
 import tomllib
+from itertools import product
 
 import pytest
 from torch import nn
@@ -98,7 +100,7 @@ def test_privacy_plot_has_a_curve_for_each_algorithm(tmp_path):
     file = write_scenario(tmp_path / "both.toml", scenario(tmp_path, changes))
     result = fedkd.sweep(file, {"privacy.epsilon": [2, 8]})
     points = {(p.model, p.x) for p in result.curves.points if p.kind == "method"}
-    assert points == {(name, epsilon) for name in ("one-shot", "fedmd") for epsilon in (2, 8)}
+    assert points == set(product(("one-shot", "fedmd"), (2, 8, math.inf)))
 
 
 @pytest.mark.slow

@@ -155,7 +155,7 @@ class TableNetwork(Head):
         if not (is_valid and hidden_sizes):
             raise ValueError("its bins or hidden layers are invalid")
         state = dict(weights)
-        state[_FIRST_WEIGHT] = torch.hstack([state[_FIRST_WEIGHT], state.pop("bin_weights").T])
+        state[_FIRST_WEIGHT] = torch.hstack([state[_FIRST_WEIGHT], state.pop("bin_weights").t()])
         inputs = InputLayer(encoder, len(columns))
         return restore_module(partial(cls, inputs, hidden_sizes, num_classes, 0.0), state)
 
