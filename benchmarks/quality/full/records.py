@@ -16,8 +16,8 @@ from benchmarks.evidence import Record, read_results
 RESULTS = Path(__file__).parents[2] / "results" / "full.json"
 # The runs that the quality suite stores.
 SUITE_FILES = {
-    "rounds": "0.11.0.json",
-    "0.10.0": "0.10.0.json",
+    "rounds": "0.12.0.json",
+    "0.11.0": "0.11.0.json",
     "alone": "alone.json",
     "scikit-learn": "pooled.json",
 }
@@ -26,7 +26,7 @@ PUBLIC_IMAGES = ("same", "foreign", "none")
 
 def _other_shapes(folder: Path) -> Iterator[Record]:
     """Yield the records of other tables, texts and images, each with a ``case`` and a ``run``."""
-    for name in ("shapes.json", f"texts/{SUITE_FILES['rounds']}"):
+    for name in ("shapes.json", "texts/0.11.0.json"):
         yield from (record | {"run": "rounds"} for record in read_results(folder / name))
     for name in ("shape_controls.json", "texts/controls.json"):
         for record in read_results(folder / name):

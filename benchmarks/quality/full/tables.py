@@ -352,7 +352,7 @@ _NATURAL_LOSSES = [
     *(Row(f"`{name}`", (name,), "nll") for name in NATURAL),
     Row("Mean", NATURAL, "nll"),
 ]
-_DETAILS = (Column("0.10.0", "0.10.0"), *MAIN, LOGISTIC, BOOSTING)
+_DETAILS = (Column("0.11.0", "0.11.0"), *MAIN, LOGISTIC, BOOSTING)
 _OTHER_MODELS = (ROUNDS, ALONE, XGBOOST, LOGISTIC, BOOSTING)
 TABLES: dict[str, Callable[[Results], str]] = {
     "main": partial(_scores, ROWS.values(), MAIN),
