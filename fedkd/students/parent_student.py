@@ -125,8 +125,8 @@ class Parent:
         elif (
             rounds
             and rounds.history
-            and rounds.history[0].loss
-            and rounds.history[rounds.best].loss
+            and rounds.history[0].loss is not None
+            and rounds.history[rounds.best].loss is not None
         ):
             sentences.append(
                 "On held-out samples that neither trained on, the rounds took the blend loss from "

@@ -149,6 +149,8 @@ def test_run_with_a_removed_setting_can_be_examined_but_not_repeated(tmp_path, n
     run.scenario.write_text(tomli_w.dumps(values))
     stored = load_stored_scenario(run.scenario)
     assert (stored.data, stored.plan.algorithm) == (scenario.data, scenario.plan.algorithm)
+    if not key.startswith("method"):  # A method keeps its own table, although that is now empty.
+        assert stored.plan == scenario.plan
     with raises(ScenarioError, key="aggregation" if "topics" in name else key):
         export_job(run, tmp_path / "job")
 
