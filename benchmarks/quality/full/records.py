@@ -24,14 +24,19 @@ SUITE_FILES = {
 PUBLIC_IMAGES = ("same", "foreign", "none")
 
 
+def _controls(record: Record) -> Iterator[Record]:
+    """Yield a record's scores of the sites' own models and of pooled training, as two runs."""
+    yield record | {"run": "sites"}
+    yield record | {"run": "pooled", "student": record["pooled"]}
+
+
 def _other_shapes(folder: Path) -> Iterator[Record]:
     """Yield the records of other tables, texts and images, each with a ``case`` and a ``run``."""
     for name in ("shapes.json", "texts/0.11.0.json"):
         yield from (record | {"run": "rounds"} for record in read_results(folder / name))
     for name in ("shape_controls.json", "texts/controls.json"):
         for record in read_results(folder / name):
-            yield record | {"run": "sites"}
-            yield record | {"run": "pooled", "student": record["pooled"]}
+            yield from _controls(record)
     yield from read_results(folder / "site_counts.json")
     for record in read_results(folder / "private_tables.json"):
         run = f"{record['route']}/{record['epsilon']:g}"
@@ -49,8 +54,7 @@ def _other_inputs(folder: Path) -> Iterator[Record]:
     pairs = [r for r in read_results(folder / "pairs.json") if r["model"] == "bow"]
     for record in (*read_results(folder / "cohorts.json"), *pairs):
         yield record | {"run": "rounds"}
-        yield record | {"run": "sites"}
-        yield record | {"run": "pooled", "student": record["pooled"]}
+        yield from _controls(record)
     for record in read_results(folder / "texts" / "combined.json"):
         if record["sites"] in ("20", "1"):
             run = {"combined": "rounds", "alone": "sites"}.get(record["model"], record["model"])

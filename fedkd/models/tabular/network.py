@@ -54,7 +54,11 @@ def hidden_scale(
 ) -> float:
     """Return the factor on the hidden layers' output, which vanishes with few rows per feature.
 
-    Unless the rows ``are_labeled``, they are queries, whose soft labels have little noise to fit.
+    Args:
+        num_rows: Number of rows that the network learns from.
+        num_features: Number of input features that occur in the public rows.
+        num_layers: Number of hidden layers.
+        are_labeled: If not, the rows are queries, whose soft labels have little noise to fit.
 
     Example:
         >>> [hidden_scale(num_rows, 132, num_layers=2) for num_rows in (160, 900, 100_000)]
