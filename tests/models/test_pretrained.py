@@ -259,13 +259,15 @@ def test_new_revision_on_the_hub_gives_a_new_run(key, tiny_bert, tmp_path, monke
 
 
 def test_unreachable_hub_and_missing_directory_raise_distinct_errors(
-    use_hub: Callable[[str], None],
+    use_hub: Callable[[str], None], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     use_hub("http://127.0.0.1:9")
-    start = time.monotonic()
+    waits: list[float] = []
+    clock = SimpleNamespace(**vars(time) | {"sleep": waits.append})
+    monkeypatch.setattr("huggingface_hub.utils._http.time", clock)
     with raises(ModelError, code="hub_unreachable", value="owner/model"):
         make(EncoderModel(name="owner/model"), TEXTS)
-    assert time.monotonic() - start < 20  # The Hub client's retries would sleep for longer.
+    assert not waits  # The Hub client's retries would keep the user waiting.
     with raises(ModelError, code="missing_directory"):
         make(Transformer(name="./not/here"), TEXTS)
 
