@@ -226,7 +226,7 @@ def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("--cases", nargs="+", default=CASES, help="patterns such as '*_news'")
     parser.add_argument("--seeds", nargs="+", type=int, default=SEEDS)
-    parser.add_argument("--against", default="0.11.0", metavar="NAME", help="a stored run")
+    parser.add_argument("--against", default="0.12.0", metavar="NAME", help="a stored run")
     parser.add_argument("--controls", action="store_true", help="also measure missing controls")
     parser.add_argument("--save", metavar="NAME", help="store this run, such as '0.11.0'")
     options = parser.parse_args()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from functools import partial
 from importlib import import_module
 from itertools import islice
@@ -37,6 +38,11 @@ def test_only_missing_and_failed_records_are_measured_again(tmp_path):
     assert [record["square"] for record in read_results(file)] == [0, 1, 4]
     assert all(record["cpu_seconds"] >= 0 for record in read_results(file))
     assert list(tmp_path.iterdir()) == [file]
+
+
+def test_no_two_experiments_share_a_case_and_run():
+    keys = Counter((record["case"], record["run"], record["seed"]) for record in Results().records)
+    assert not [key for key, count in keys.items() if count > 1]
 
 
 def test_site_gains_are_paired_by_site_and_seed(tmp_path):

@@ -95,6 +95,7 @@ def test_site_alone_gives_an_unseen_class_its_add_one_rate(tmp_path, monkeypatch
         ("0.10.0", DEFAULT_CASES),
         ("0.11.0", DEFAULT_CASES),
         ("0.12.0", DEFAULT_CASES),
+        ("0.12.0-dp", DEFAULT_CASES),
         ("previous", DEFAULT_CASES),
         ("pooled", CASES),
         ("alone", OWN_MODEL_CASES),

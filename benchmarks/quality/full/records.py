@@ -32,7 +32,7 @@ def _controls(record: Record) -> Iterator[Record]:
 
 def _other_shapes(folder: Path) -> Iterator[Record]:
     """Yield the records of other tables, texts and images, each with a ``case`` and a ``run``."""
-    for name in ("shapes.json", "texts/0.11.0.json"):
+    for name in ("shapes.json", "texts/0.12.0.json"):
         yield from (record | {"run": "rounds"} for record in read_results(folder / name))
     for name in ("shape_controls.json", "texts/controls.json"):
         for record in read_results(folder / name):
@@ -52,7 +52,9 @@ def _other_shapes(folder: Path) -> Iterator[Record]:
 def _other_inputs(folder: Path) -> Iterator[Record]:
     """Yield the records of cohorts, pairs, combined students and signals, with a run per model."""
     pairs = [r for r in read_results(folder / "pairs.json") if r["model"] == "bow"]
-    for record in (*read_results(folder / "cohorts.json"), *pairs):
+    # Some cohorts are samples of the suite's tables, and have the same names.
+    cohorts = [r | {"case": f"cohorts/{r['case']}"} for r in read_results(folder / "cohorts.json")]
+    for record in (*cohorts, *pairs):
         yield record | {"run": "rounds"}
         yield from _controls(record)
     for record in read_results(folder / "texts" / "combined.json"):

@@ -129,10 +129,10 @@ IMAGE_ROWS = (
     Row("Images, none public", ("images/none",)),
 )
 INPUT_ROWS = (
-    Row("Three cohorts, 60 × 456 in all", ("sorlie/equal",)),
-    Row("Three cohorts, 120 × 500", ("arcene/equal",)),
-    Row("Three cohorts, 180 × 206", ("isolet-180/equal",)),
-    Row("Three cohorts, 150 × 20", ("credit_g/equal",)),
+    Row("Three cohorts, 60 × 456 in all", ("cohorts/sorlie/equal",)),
+    Row("Three cohorts, 120 × 500", ("cohorts/arcene/equal",)),
+    Row("Three cohorts, 180 × 206", ("cohorts/isolet-180/equal",)),
+    Row("Three cohorts, 150 × 20", ("cohorts/credit_g/equal",)),
     Row("Words and an encoder: Marathi at 20 sites", ("combined/marathi_news",)),
     Row("Pairs: SICK at four sites", ("sick_nli",)),
     Row("Pairs: MultiNLI's ten genres", ("multinli_genres",)),
