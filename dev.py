@@ -216,9 +216,9 @@ def install_unpinned(is_lowest: bool) -> bool:
 
 
 def minimum_versions(pyproject: str) -> list[str]:
-    """Return a constraint such as ``numpy==2.0.*`` for each requirement with a minimum."""
-    requirements = re.findall(r'"([\w-]+)(?:\[\w+\])?>=([\d.]+)', pyproject)
-    return [f"{name}=={version}.*" for name, version in requirements]
+    """Return a constraint such as ``numpy==2.0.*`` for each minimum, with its marker if any."""
+    requirements = re.findall(r'"([\w-]+)(?:\[\w+\])?>=([\d.]+)[^";]*([^"]*)', pyproject)
+    return [f"{name}=={version}.*{marker}" for name, version, marker in requirements]
 
 
 def prefers_cpu_wheels(pip_config: str) -> bool:

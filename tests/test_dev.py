@@ -93,6 +93,8 @@ def test_quick_tier_refuses_another_before_installing(pip: Pip, other: str) -> N
 def test_lowest_versions_are_constrained_to_each_declared_minimum() -> None:
     pyproject = 'requires-python = ">=3.11"\ndependencies = ["a-b>=1.6", "c[d]>=2.0.1,<3", "e[f]"]'
     assert dev.minimum_versions(pyproject) == ["a-b==1.6.*", "c==2.0.1.*"]
+    marked = """["d>=4.0", "d>=4.4,<5; python_version >= '3.14'"]"""
+    assert dev.minimum_versions(marked) == ["d==4.0.*", "d==4.4.*; python_version >= '3.14'"]
 
 
 def test_lowest_versions_are_tested_without_static_checks() -> None:

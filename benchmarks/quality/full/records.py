@@ -32,7 +32,7 @@ def _controls(record: Record) -> Iterator[Record]:
 
 def _other_shapes(folder: Path) -> Iterator[Record]:
     """Yield the records of other tables, texts and images, each with a ``case`` and a ``run``."""
-    for name in ("shapes.json", "texts/0.12.0.json"):
+    for name in ("shapes.json", f"texts/{SUITE_FILES['rounds']}"):
         yield from (record | {"run": "rounds"} for record in read_results(folder / name))
     for name in ("shape_controls.json", "texts/controls.json"):
         for record in read_results(folder / name):
