@@ -1,0 +1,98 @@
+"""The archives of stored data, and what both their writer and their tests need to open them."""
+
+from __future__ import annotations
+
+import json
+import tarfile
+from pathlib import Path
+
+import numpy as np
+import pandas as pd
+from sklearn.compose import make_column_transformer
+from sklearn.linear_model import LogisticRegression
+from sklearn.pipeline import make_pipeline
+from sklearn.preprocessing import PolynomialFeatures, StandardScaler
+from torch import nn
+from typer.testing import CliRunner
+
+import fedkd
+from fedkd.app.cli.app import app
+
+HERE = Path(__file__).parent
+RELEASES = sorted(file.parent.name for file in HERE.glob("*/students.json"))
+
+
+def stored_network(num_features, num_classes):
+    return nn.Sequential(nn.Linear(num_features, 4), nn.Tanh(), nn.Linear(4, num_classes))
+
+
+def stored_signal_network(num_classes):
+    return nn.Sequential(nn.Conv1d(2, 2, 3), nn.Flatten(), nn.Linear(28, num_classes))
+
+
+def stored_pipeline():
+    scaled = make_column_transformer((StandardScaler(), ["age", "glucose", "smoker"]))
+    return make_pipeline(scaled, PolynomialFeatures(), LogisticRegression())
+
+
+def register_own_code():
+    """Register the user's code that some stored models name."""
+    fedkd.register(stored_network)
+    fedkd.register(stored_signal_network)
+    fedkd.register(stored_pipeline, "stored_pipeline")
+
+
+def unpack(release, part, folder):
+    """Extract one archive into ``folder``, with its permissions."""
+    with tarfile.open(HERE / release / f"{part}.tar.xz") as archive:
+        archive.extractall(folder, filter="tar")
+    return folder
+
+
+def expected(release, part):
+    """Return what the release itself computed from one archive."""
+    return json.loads((HERE / release / f"{part}.json").read_text("utf-8"))
+
+
+def cases(part, section):
+    """Return each release and name in one section of the expected values."""
+    return [(release, name) for release in RELEASES for name in expected(release, part)[section]]
+
+
+def read_inputs(folder, kind):
+    """Return the samples of one kind in an unpacked archive, as a user would pass them."""
+    values = json.loads((folder / "inputs.json").read_text("utf-8"))[kind]
+    readers = {
+        "table": pd.DataFrame,
+        "reviews": pd.DataFrame,
+        "texts": list,
+        "pairs": lambda rows: list(map(tuple, rows)),
+        "images": lambda rows: np.array(rows, np.uint8),
+        "vectors": np.array,
+        "signals": lambda rows: np.array(rows, np.float32),
+    }
+    return readers[kind](values)
+
+
+def outputs(model, inputs):
+    """Return all that a user reads from a student or topic model, as JSON values."""
+    result = {
+        "classes": model.classes_.tolist(),
+        "probabilities": model.predict_proba(inputs).round(7).tolist(),
+        "decisions": model.predict(inputs).tolist(),
+    }
+    if getattr(model, "bins", None) is not None:
+        result["expected_values"] = model.predict_expected(inputs).round(7).tolist()
+    return result
+
+
+def command(*arguments, exit_code=0):
+    """Run the command line in this process, and return its standard output."""
+    result = CliRunner().invoke(app, list(map(str, arguments)), catch_exceptions=False)
+    assert result.exit_code == exit_code, result.output
+    return result.stdout
+
+
+def spending(folder):
+    """Return the privacy budget that a stopped server or client reports."""
+    return json.loads(command("deploy", "status", folder, "--json", exit_code=3))["privacy"]
