@@ -8,7 +8,7 @@ from itertools import product
 from pathlib import Path
 from typing import Any
 
-from fedkd.app.infer.python_inputs import merge_settings
+from fedkd.app.binding.python_inputs import merge_settings
 from fedkd.app.scenario.compatibility import check_conflicts
 from fedkd.app.scenario.load import parse_scenario
 from fedkd.errors import ScenarioError

@@ -312,8 +312,8 @@ def small_clusters(request, monkeypatch):
     Checking its 20 columns in 20 domains and scoring its 2,000 test rows takes longer than a small
     algorithm does. Use this fixture if the accuracy of the models does not matter.
     """
-    from fedkd.data import federated_data
     from fedkd.data.readers import vectors
+    from fedkd.data.split import federated_data
 
     if not request.node.get_closest_marker("full_clusters"):
         monkeypatch.setattr(vectors, "NUM_FEATURES", 2)
@@ -330,8 +330,8 @@ def few_test_texts():
     Clients send their test predictions in chunks too, so with small chunks, these make up most of
     a run's messages. The module must not use the shared runs, such as ``completed_run``.
     """
-    from fedkd.data import federated_data
     from fedkd.data.readers import generated
+    from fedkd.data.split import federated_data
 
     with pytest.MonkeyPatch.context() as patch:
         patch.setitem(generated.SPLIT_SIZES, "test", 200)

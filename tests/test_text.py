@@ -9,7 +9,7 @@ import pytest
 from onnxruntime import InferenceSession
 from sklearn.feature_extraction.text import ENGLISH_STOP_WORDS
 
-from fedkd.data.domain_shift import domain_auc
+from fedkd.data.checks.domain_shift import domain_auc
 from fedkd.data.schema import DataSchema
 from fedkd.data.schema.draft import draft_schema, infer_type
 from fedkd.data.types.text import Texts

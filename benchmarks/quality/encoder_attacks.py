@@ -21,8 +21,8 @@ import fedkd
 from benchmarks.evidence import Record, grid, measure_or_exit, read_results
 from benchmarks.suite.combined import ENGLISH, RESULTS, split
 from fedkd._utils.arrays import Float64Array, Int64Array, softmax
-from fedkd.app.audit.attacks.statistics import moment_scores
 from fedkd.app.audit.run import audit_seed
+from fedkd.attacks.statistics import moment_scores
 from fedkd.cache.stages import shared_cache_dir
 from fedkd.data.types.text import Texts
 from fedkd.federation.releases.encoder_statistics import embed_for_head

@@ -34,7 +34,7 @@ from fedkd.app.run.runner import run_scenario
 from fedkd.app.scenario.load import example_scenarios, parse_scenario, set_value
 from fedkd.calibration import min_cost_decisions
 from fedkd.data.config import DataConfig, LabelsConfig
-from fedkd.data.corpus import load_corpus
+from fedkd.data.split.corpus import load_corpus
 from fedkd.metrics.intervals import Interval, confidence_interval, paired_difference
 from fedkd.results.seed_result import read_result
 

@@ -26,9 +26,9 @@ from fedkd.app.run.runner import open_engine, run_seed
 from fedkd.app.run.task_type import get_task
 from fedkd.app.scenario.config import Scenario
 from fedkd.cache.stages import shared_cache_dir
-from fedkd.data.federated_data import split_federation
 from fedkd.data.samples import Samples, concat_datasets
 from fedkd.data.server_config import GENERATOR_BASELINE
+from fedkd.data.split.federated_data import split_federation
 from fedkd.data.types.table import TableRows
 from fedkd.federation.public_facts import generator_features
 from fedkd.metrics.calibration import expected_calibration_error

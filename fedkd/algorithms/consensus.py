@@ -34,7 +34,7 @@ from fedkd.algorithms import (
     codistillation_step,
     teacher_steps,
 )
-from fedkd.data.transfer import held_out_start
+from fedkd.data.split.transfer import held_out_start
 from fedkd.errors import Notice, ReleaseError
 
 CODISTILL = "codistill"

@@ -1,4 +1,4 @@
 """Dataset loading, selection of the public transfer set, and partitioning across clients.
 
-The entry point is :func:`fedkd.data.federated_data.split_federation`.
+The entry point is :func:`fedkd.data.split.federated_data.split_federation`.
 """

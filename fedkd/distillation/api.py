@@ -24,8 +24,8 @@ from fedkd.aggregation.robust import check_variation
 from fedkd.calibration.scaling import Calibration
 from fedkd.columns.alignment import Axis, align, align_columns, find_labels, is_labeled
 from fedkd.columns.dataframes import has_categoricals
+from fedkd.data.checks.label_checks import check_labels
 from fedkd.data.coverage.findings import Summary
-from fedkd.data.label_checks import check_labels
 from fedkd.data.labels import LabelSpec, pos_label_index
 from fedkd.data.samples import Samples
 from fedkd.data.schema import DataSchema

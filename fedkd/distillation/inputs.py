@@ -14,8 +14,8 @@ from fedkd._utils.array_checks import as_array
 from fedkd._utils.arrays import AnyArray
 from fedkd._utils.logs import warn_all
 from fedkd.columns.dataframes import from_records, has_categoricals, to_pandas
-from fedkd.data.datasets.classes import match_known_classes, trace_labels
 from fedkd.data.labels import LabelSpec
+from fedkd.data.objects.classes import match_known_classes, trace_labels
 from fedkd.data.readers.conforming import describe_inferred_types
 from fedkd.data.schema import DataSchema, report_findings
 from fedkd.data.types import to_inputs

@@ -11,13 +11,13 @@ from torch import nn
 
 from fedkd._utils.compute_settings import use_runtime
 from fedkd._utils.user_code import Function
-from fedkd.app.infer.python_inputs import ScenarioLike
-from fedkd.app.infer.python_models import TAG_LENGTH, try_factory
+from fedkd.app.binding.python_inputs import ScenarioLike
+from fedkd.app.binding.python_models import TAG_LENGTH, try_factory
 from fedkd.app.prepare.classifier_data import check_student_module
 from fedkd.app.run.run_result import find_student_dir
 from fedkd.app.scenario.config import AnyScenario, Scenario
 from fedkd.cache.keys import digest
-from fedkd.data.federated_data import PublicSets
+from fedkd.data.split.federated_data import PublicSets
 from fedkd.methods import parse_methods
 from fedkd.models import parse_model
 from fedkd.models.modules.adapter import ModuleClassifier

@@ -19,18 +19,18 @@ from fedkd._utils.permissions import (
     make_private_dir,
 )
 from fedkd._utils.session import SESSION_MODULE, current_session
+from fedkd.app.binding.python_inputs import ScenarioLike, Table, merge_settings
+from fedkd.app.binding.python_models import bind_modules, bind_teachers
 from fedkd.app.deploy.approval.data_version import current_version, load_settings, refresh_data
 from fedkd.app.deploy.approval.decisions import approve_job, approved_jobs, pending_jobs
 from fedkd.app.deploy.certificates import make_node_key
 from fedkd.app.deploy.reply_times import coarse_approval_time
-from fedkd.app.infer.python_inputs import ScenarioLike, Table, merge_settings
-from fedkd.app.infer.python_models import bind_modules, bind_teachers
 from fedkd.app.scenario.config import Scenario, TopicScenario
 from fedkd.cache.keys import digest
 from fedkd.data.catalog.recipes import bundled_schema
 from fedkd.data.config import ReaderConfig
-from fedkd.data.datasets.conversion import GROUPS, is_labeled_batch, to_client_frame
-from fedkd.data.frames import FrameWriter
+from fedkd.data.objects.conversion import GROUPS, is_labeled_batch, to_client_frame
+from fedkd.data.objects.snapshots import FrameWriter
 from fedkd.data.schema import DataSchema
 from fedkd.errors import ArgumentError, DataError, DeployError, PolicyError
 from fedkd.federation.client_config import check_agreement

@@ -23,7 +23,7 @@ from fedkd._utils.seeds import make_rng
 from fedkd.aggregation.ensemble import Ensemble
 from fedkd.aggregation.instance_weights import known_samples
 from fedkd.data.config import DataConfig
-from fedkd.data.transfer import held_out_start
+from fedkd.data.split.transfer import held_out_start
 from fedkd.data.types.base import Inputs
 from fedkd.models.training.trainer import MIN_VALIDATION_SAMPLES
 

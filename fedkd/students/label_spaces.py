@@ -8,9 +8,9 @@ from pathlib import Path
 
 from fedkd._utils.arrays import Float64Array
 from fedkd.data.config import LabelsConfig
-from fedkd.data.federated_data import FederatedData, PublicSets
 from fedkd.data.label_space import build_label_space
 from fedkd.data.labels import pos_label_index
+from fedkd.data.split.federated_data import FederatedData, PublicSets
 from fedkd.errors import ArgumentError, ScenarioError, rescope_error_key
 from fedkd.federation.run_directory import Manifest
 from fedkd.methods.base import Method

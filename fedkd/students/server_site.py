@@ -20,8 +20,8 @@ from fedkd._utils.progress import label_stages
 from fedkd._utils.seeds import derive_seed
 from fedkd.calibration.validation import VALIDATION_FRACTION, ValidationSums
 from fedkd.data.server_config import SERVER
-from fedkd.data.server_data import ServerDataset
-from fedkd.data.transfer import whole_groups
+from fedkd.data.split.server_data import ServerDataset
+from fedkd.data.split.transfer import whole_groups
 from fedkd.data.types.base import Inputs
 from fedkd.data.types.storage import fingerprint
 from fedkd.errors import ReleaseError, rescope_error_key

@@ -16,7 +16,7 @@ from fedkd.aggregation.ensemble import AddedTeacher
 from fedkd.aggregation.weights import bias_vector
 from fedkd.data.samples import Samples
 from fedkd.data.server_config import SERVER, SERVER_LABELS_BASELINE, SERVER_MODEL, ServerConfig
-from fedkd.data.server_data import ServerDataset
+from fedkd.data.split.server_data import ServerDataset
 from fedkd.data.types import concat_inputs, to_inputs
 from fedkd.data.types.embedded import Embedded
 from fedkd.federation.protocol.config import ReleaseConfig

@@ -16,7 +16,7 @@ import scipy
 from fedkd._utils.arrays import FloatArray, Int64Array
 from fedkd.aggregation.means import mixture
 from fedkd.calibration.decisions import DecisionRule
-from fedkd.data.transfer import held_out_start
+from fedkd.data.split.transfer import held_out_start
 from fedkd.data.types.storage import fingerprint
 from fedkd.errors import DataError, Notice
 from fedkd.metrics.bootstrap import compute_bootstrap_errors, make_bootstrap

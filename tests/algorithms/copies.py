@@ -9,7 +9,7 @@ from pathlib import Path
 
 from fedkd._utils.registry import load_plugins
 from fedkd.algorithms import ALGORITHMS
-from fedkd.app.infer.python_inputs import merge_settings
+from fedkd.app.binding.python_inputs import merge_settings
 from fedkd.app.scenario.load import parse_scenario
 
 # `tests/topics/test_run.py` copies the others.

@@ -9,7 +9,7 @@ import torch
 
 from fedkd import distill
 from fedkd.aggregation import barycenter, correct_prior, soft_labels, teacher_weights
-from fedkd.app.infer.python_inputs import merge_settings
+from fedkd.app.binding.python_inputs import merge_settings
 from fedkd.calibration import (
     DecisionRule,
     balanced_decisions,

@@ -6,9 +6,9 @@ import numpy as np
 from hypothesis import strategies as st
 
 from fedkd.data.config import DataConfig
-from fedkd.data.corpus import Corpus
 from fedkd.data.samples import Samples
-from fedkd.data.transfer import TransferSplit, split_transfer_set
+from fedkd.data.split.corpus import Corpus
+from fedkd.data.split.transfer import TransferSplit, split_transfer_set
 from fedkd.text import normalize_text
 
 words = st.text("aAbB \u00a0ａ", min_size=1, max_size=4).filter(str.strip)

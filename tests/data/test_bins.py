@@ -13,7 +13,7 @@ from fedkd.app.run.run_result import find_student_dir
 from fedkd.app.run.student_predictions import predict_arguments
 from fedkd.data.bins import Bins, assign_bins, quantile_bins
 from fedkd.data.config import DataConfig, LabelsConfig
-from fedkd.data.corpus import load_corpus
+from fedkd.data.split.corpus import load_corpus
 from fedkd.errors import DataError, ScenarioError
 from tests.errors import raises
 from tests.patients import stays

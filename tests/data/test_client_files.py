@@ -9,7 +9,7 @@ from typer.testing import CliRunner
 
 from fedkd.app.cli.app import app
 from fedkd.app.scenario.load import load_scenario, parse_scenario
-from fedkd.data.federated_data import split_federation
+from fedkd.data.split.federated_data import split_federation
 from fedkd.errors import DataError, ScenarioError
 from tests.errors import raises
 

@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 
 from fedkd.data.config import DataConfig, LabelsConfig
-from fedkd.data.corpus import Corpus, load_corpus
+from fedkd.data.split.corpus import Corpus, load_corpus
 from fedkd.errors import DataError, ScenarioError
 from fedkd.text import normalize_text
 from tests.errors import codes, raises

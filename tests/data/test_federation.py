@@ -7,7 +7,7 @@ import pytest
 
 from fedkd.data.clients_config import ClientsConfig
 from fedkd.data.config import DataConfig, LabelsConfig
-from fedkd.data.federated_data import FederatedData, split_federation
+from fedkd.data.split.federated_data import FederatedData, split_federation
 from fedkd.text import normalize_text
 from tests.errors import codes
 

@@ -15,8 +15,8 @@ from fedkd.app.audit.challenge import sample_challenge_set
 from fedkd.app.deploy.approval.decisions import review_plan
 from fedkd.app.deploy.approval.job_plan import JobPlan
 from fedkd.app.prepare.classifier_data import build_federation
-from fedkd.data.federated_data import split_federation
 from fedkd.data.samples import Samples
+from fedkd.data.split.federated_data import split_federation
 from fedkd.data.types.storage import load_dataset
 from fedkd.data.types.text import Texts
 from fedkd.errors import DataError

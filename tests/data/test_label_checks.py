@@ -14,9 +14,9 @@ import fedkd
 from fedkd.app.deploy.approval.client_check import application_size
 from fedkd.app.deploy.approval.data_version import load_settings
 from fedkd.app.deploy.approval.decisions import check_client, receive_job, review_job
+from fedkd.data.checks.label_checks import check_labels
 from fedkd.data.coverage.column_summaries import ColumnSummary
 from fedkd.data.coverage.table_rules import check_tables, summarize_table
-from fedkd.data.label_checks import check_labels
 from fedkd.data.samples import Samples
 from fedkd.data.schema import draft_schema
 from fedkd.data.types.table import TableRows

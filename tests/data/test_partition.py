@@ -9,8 +9,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from fedkd.data.clients_config import ClientsConfig
-from fedkd.data.partition import ClientPartition, partition, partition_indices
 from fedkd.data.samples import Samples, hash_order, hash_texts, largest_remainder
+from fedkd.data.split.partition import ClientPartition, partition, partition_indices
 from fedkd.errors import DataError
 from tests.errors import raises
 

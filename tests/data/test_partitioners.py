@@ -12,8 +12,8 @@ from flwr_datasets import partitioner as peers
 
 from fedkd._utils.seeds import derive_seed
 from fedkd.data.clients_config import ClientsConfig
-from fedkd.data.partition import partition_indices
 from fedkd.data.samples import Samples, hash_order
+from fedkd.data.split.partition import partition_indices
 from fedkd.errors import DataError
 
 KINDS: dict[str, tuple[dict[str, Any], Any]] = {

@@ -7,10 +7,10 @@ import pandas as pd
 import pytest
 from sklearn.datasets import load_breast_cancer, load_iris, load_wine
 
+from fedkd.data.checks.row_order import is_in_time_order
 from fedkd.data.config import DataConfig, LabelsConfig
-from fedkd.data.corpus import load_corpus
-from fedkd.data.row_order import is_in_time_order
 from fedkd.data.samples import Samples
+from fedkd.data.split.corpus import load_corpus
 from fedkd.data.types.array import Arrays
 
 RNG = np.random.default_rng(0)

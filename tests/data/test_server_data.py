@@ -8,10 +8,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from fedkd.data.config import DataConfig, LabelsConfig
-from fedkd.data.corpus import Corpus, load_corpus
 from fedkd.data.samples import concat_datasets
 from fedkd.data.server_config import ServerConfig
-from fedkd.data.server_data import (
+from fedkd.data.split.corpus import Corpus, load_corpus
+from fedkd.data.split.server_data import (
     ServerDataset,
     ServerSplit,
     find_server_only_classes,

@@ -15,8 +15,8 @@ from fedkd.app.cli.app import app
 from fedkd.app.deploy.students.personalize import find_client, personalize_client
 from fedkd.app.run.runner import run_scenario
 from fedkd.app.scenario.load import parse_scenario
-from fedkd.data.federated_data import split_federation
 from fedkd.data.samples import Samples
+from fedkd.data.split.federated_data import split_federation
 from fedkd.data.types.storage import load_dataset
 from fedkd.errors import ArgumentError, DataError
 from fedkd.models.personalization.own_model import blend_with_own_model

@@ -9,12 +9,12 @@ import pytest
 import fedkd
 from fedkd._utils.files import write_json
 from fedkd.algorithms.votes import VOTES
-from fedkd.app.audit.attacks.canary import audit_canaries
 from fedkd.app.report.leakage import describe_leakage
 from fedkd.app.report.page import render_report
 from fedkd.app.report.summary import summarize
 from fedkd.app.run.run_files import prepare_run
 from fedkd.app.run.task_type import make_plan
+from fedkd.attacks.canary import audit_canaries
 from fedkd.errors import ModelError, PolicyError, ScenarioError
 from fedkd.federation.privacy.discrete_gaussian import NoiseShare
 from fedkd.federation.progress import read_rounds

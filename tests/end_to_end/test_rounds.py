@@ -17,7 +17,7 @@ from fedkd.app.report.history import read_history
 from fedkd.app.report.page import write_report
 from fedkd.app.report.sections.rounds import rounds_section
 from fedkd.app.run.task_type import make_plan
-from fedkd.data.server_data import ServerDataset
+from fedkd.data.split.server_data import ServerDataset
 from fedkd.data.types.storage import load_dataset
 from fedkd.errors import DataError, ScenarioError
 from fedkd.federation.privacy.accountant import PrivacyEvent, compute_epsilon

@@ -13,7 +13,7 @@ from fedkd._utils.files import read_arrays, read_json, read_rows
 from fedkd.app.run.task_type import make_plan
 from fedkd.app.scenario.load import load_scenario
 from fedkd.calibration.scaling import Calibration
-from fedkd.data.server_data import ServerDataset
+from fedkd.data.split.server_data import ServerDataset
 from fedkd.errors import DataError, ModelError, ScenarioError
 from fedkd.federation.run_directory import RunDirectory
 from tests.end_to_end.small import Recorder, run, same_result, small, write_server_csv

@@ -8,9 +8,9 @@ import pytest
 
 import fedkd
 from fedkd.app.audit.run import audit_seed
-from fedkd.app.infer.data_profile import ColumnRoles, infer_column_roles
 from fedkd.app.run.task_type import make_plan
 from fedkd.app.scenario.load import parse_scenario
+from fedkd.data.roles.data_profile import ColumnRoles, infer_column_roles
 from fedkd.data.schema import DataSchema
 from fedkd.generators import Perturbation, TableKind, load_generator, schema_generator
 from fedkd.generators.tables.kind import SUM_SCALE

@@ -20,7 +20,7 @@ from typing import Any, NamedTuple
 import numpy as np
 from sklearn.metrics import roc_auc_score
 
-from fedkd.app.audit.attacks.statistics import cells_of, features_of
+from fedkd.attacks.statistics import cells_of, features_of
 from fedkd.generators import (
     SENSITIVITY,
     EmbeddingKind,

@@ -8,7 +8,7 @@ from typing import Any
 
 import pandas as pd
 
-from fedkd.app.infer.python_inputs import merge_settings
+from fedkd.app.binding.python_inputs import merge_settings
 from fedkd.app.scenario.config import TopicScenario
 from fedkd.app.scenario.load import parse_scenario
 from fedkd.topics.topic_model import TopicModel, load_topic_model

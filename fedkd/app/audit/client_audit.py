@@ -19,14 +19,14 @@ from fedkd.aggregation.anchored_targets import DEFAULT_TEMPERATURE
 from fedkd.aggregation.instance_weights import MAX_WEIGHT
 from fedkd.algorithms import client_schedule
 from fedkd.algorithms.anchored import is_teaching, validate
-from fedkd.app.audit.attacks.membership import confidence_scores
-from fedkd.app.audit.attacks.queries import TeacherOutputs, chosen_query_scores, word_probe_scores
-from fedkd.app.audit.attacks.statistics import statistic_scores
 from fedkd.app.audit.client_statistics import PlannedStatistic, plan_statistic
 from fedkd.app.audit.probes import PROBE_MODULE, probe_anchored, probe_correction
 from fedkd.app.audit.shadow_models import distilled_predictions
 from fedkd.app.audit.trials import MembershipTrial, Scores
 from fedkd.app.engines.apps import import_app_module
+from fedkd.attacks.membership import confidence_scores
+from fedkd.attacks.queries import TeacherOutputs, chosen_query_scores, word_probe_scores
+from fedkd.attacks.statistics import statistic_scores
 from fedkd.data.samples import Samples
 from fedkd.data.types.base import Inputs
 from fedkd.data.types.storage import load_dataset, write_dataset

@@ -10,9 +10,9 @@ import numpy as np
 
 from fedkd._utils.arrays import Float64Array, Int64Array
 from fedkd._utils.seeds import derive_seed
-from fedkd.app.audit.attacks.membership import confidence_scores, lira_scores
-from fedkd.app.audit.attacks.scoring import AttackResult, evaluate_attack
 from fedkd.app.audit.trials import Scores, pool_scores
+from fedkd.attacks.membership import confidence_scores, lira_scores
+from fedkd.attacks.scoring import AttackResult, evaluate_attack
 from fedkd.federation.privacy.guarantee import Guarantee
 
 ClientResults = dict[str, dict[str, AttackResult]]

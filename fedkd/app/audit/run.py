@@ -20,10 +20,6 @@ from fedkd._utils.arrays import Float64Array
 from fedkd._utils.files import check_writable, read_json, read_jsonl, write_json
 from fedkd._utils.format_version import FORMAT_VERSION, VERSION_KEY
 from fedkd._utils.progress import LogFunction
-from fedkd.app.audit.attacks.canary import CANARY_NOTE, audit_canaries
-from fedkd.app.audit.attacks.embeddings import compare_embeddings
-from fedkd.app.audit.attacks.label_distribution import infer_label_distributions
-from fedkd.app.audit.attacks.scoring import AttackResult
 from fedkd.app.audit.membership import (
     AttackInputs,
     ClientResults,
@@ -41,6 +37,10 @@ from fedkd.app.audit.trials import Scores
 from fedkd.app.engines.apps import import_app_module
 from fedkd.app.scenario.config import Scenario
 from fedkd.app.scenario.load import load_stored_scenario
+from fedkd.attacks.canary import CANARY_NOTE, audit_canaries
+from fedkd.attacks.embeddings import compare_embeddings
+from fedkd.attacks.label_distribution import infer_label_distributions
+from fedkd.attacks.scoring import AttackResult
 from fedkd.data.types.storage import load_dataset
 from fedkd.errors import AuditError, DataError, Notice
 from fedkd.federation.privacy.config import sends_only_statistics

@@ -32,10 +32,10 @@ from fedkd.app.report.terminal.dry_run import (
 )
 from fedkd.app.scenario.config import Scenario
 from fedkd.app.scenario.published import describe_deviations
-from fedkd.data.federated_data import FederatedData, split_federation
 from fedkd.data.server_config import ServerConfig
-from fedkd.data.server_data import ServerDataset
-from fedkd.data.transfer import held_out_start
+from fedkd.data.split.federated_data import FederatedData, split_federation
+from fedkd.data.split.server_data import ServerDataset
+from fedkd.data.split.transfer import held_out_start
 from fedkd.errors import Notice, add_seed_to_errors
 from fedkd.federation.adversaries import attacks_by_client
 from fedkd.federation.multi_round import BoundedRounds

@@ -17,9 +17,9 @@ from fedkd.app.scenario.paths import relative_path, resolve_paths
 from fedkd.errors import DataError, ScenarioError, rescope_error_key
 
 if TYPE_CHECKING:
-    from fedkd.app.infer.data_profile import Columns, DataProfile
     from fedkd.app.report.terminal.dry_run import DryRun
     from fedkd.data.readers.sources import ResolvedSource
+    from fedkd.data.roles.data_profile import Columns, DataProfile
 
 _MAX_COLUMNS_LENGTH = 480
 
@@ -71,14 +71,14 @@ def init(
     """Generate a scenario for your dataset. Missing options are inferred or asked for."""
     from fedkd._utils.files import slugify, truncate_name
     from fedkd.app.infer import interview
-    from fedkd.app.infer.data_profile import ColumnRoles, read_columns
-    from fedkd.app.infer.questions import NO_COLUMN
     from fedkd.app.infer.scaffold import (
         TransferChoice,
         default_num_clients,
         scaffold_scenario,
         scaffold_topics,
     )
+    from fedkd.data.roles.data_profile import ColumnRoles, read_columns
+    from fedkd.data.roles.questions import NO_COLUMN
     from fedkd.topics.data.documents import is_octis
 
     can_ask = sys.stdin.isatty() and sys.stdout.isatty()

@@ -6,8 +6,8 @@ import re
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 
-from fedkd.app.infer.questions import NO_COLUMN
-from fedkd.data.datasets.conversion import GROUPS
+from fedkd.data.objects.conversion import GROUPS
+from fedkd.data.roles.questions import NO_COLUMN
 from fedkd.data.schema import DataSchema
 from fedkd.errors import ArgumentError, DataError, Notice, StructuredError
 

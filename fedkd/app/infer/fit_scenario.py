@@ -9,8 +9,20 @@ from dataclasses import dataclass, replace
 from itertools import filterfalse
 from typing import Any
 
-from fedkd.app.infer import interview, questions
-from fedkd.app.infer.data_profile import (
+from fedkd.app.infer import interview
+from fedkd.app.infer.interview import IS_CONSTANT, NAMES_THE_SITE
+from fedkd.app.infer.scaffold import TransferChoice, draft_data_schema, scaffold_scenario
+from fedkd.columns.cells import chain_cells
+from fedkd.data.bins import Bins
+from fedkd.data.checks.label_coding import check_classes
+from fedkd.data.labels import LabelSpec, label_type
+from fedkd.data.objects.conversion import class_column
+from fedkd.data.objects.pandas_metadata import declared_order, label_dtypes
+from fedkd.data.objects.sites import SERVER_KEY, SiteData
+from fedkd.data.readers.cleaning import sort_class_names, to_label
+from fedkd.data.readers.sources import ResolvedSource
+from fedkd.data.roles import questions
+from fedkd.data.roles.data_profile import (
     ColumnRoles,
     check_num_classes,
     infer_label_order,
@@ -18,19 +30,8 @@ from fedkd.app.infer.data_profile import (
     profile_sources,
     read_columns,
 )
-from fedkd.app.infer.groups import describe_repeats
-from fedkd.app.infer.interview import IS_CONSTANT, NAMES_THE_SITE
-from fedkd.app.infer.pandas_metadata import declared_order, label_dtypes
-from fedkd.app.infer.scaffold import TransferChoice, draft_data_schema, scaffold_scenario
-from fedkd.app.infer.site_inputs import SERVER_KEY, SiteData
-from fedkd.app.infer.value_counts import ValueCounts, count_values
-from fedkd.columns.cells import chain_cells
-from fedkd.data.bins import Bins
-from fedkd.data.datasets.conversion import class_column
-from fedkd.data.label_coding import check_classes
-from fedkd.data.labels import LabelSpec, label_type
-from fedkd.data.readers.cleaning import sort_class_names, to_label
-from fedkd.data.readers.sources import ResolvedSource
+from fedkd.data.roles.groups import describe_repeats
+from fedkd.data.roles.value_counts import ValueCounts, count_values
 from fedkd.data.samples import format_truncated
 from fedkd.data.schema import DataSchema
 from fedkd.data.schema.readings import describe_readings

@@ -11,14 +11,14 @@ from typing import Any
 from fedkd._utils.permissions import (
     make_private_store,
 )
-from fedkd.app.infer.data_profile import ColumnRoles, read_columns
+from fedkd.app.binding.python_inputs import words_column
+from fedkd.app.binding.python_models import with_models
 from fedkd.app.infer.fit_scenario import InferredScenario
 from fedkd.app.infer.interview import choose_text
-from fedkd.app.infer.python_inputs import words_column
-from fedkd.app.infer.python_models import with_models
-from fedkd.app.infer.site_inputs import SiteData
-from fedkd.data.frames import FrameWriter
+from fedkd.data.objects.sites import SiteData
+from fedkd.data.objects.snapshots import FrameWriter
 from fedkd.data.readers.sources import resolve_sources
+from fedkd.data.roles.data_profile import ColumnRoles, read_columns
 from fedkd.errors import ArgumentError
 
 

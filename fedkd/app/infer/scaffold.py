@@ -9,11 +9,11 @@ from dataclasses import dataclass, replace
 from decimal import Decimal
 from pathlib import Path
 
-from fedkd.app.infer.data_profile import Columns, DataProfile
 from fedkd.app.report.parts import render_template
 from fedkd.app.scenario.paths import relative_path
 from fedkd.data.bins import bin_names
 from fedkd.data.readers.cleaning import sort_class_names
+from fedkd.data.roles.data_profile import Columns, DataProfile
 from fedkd.data.schema import DataSchema, apply_schema, draft_schema
 from fedkd.data.types.image import Images
 from fedkd.text import sanitize

@@ -46,7 +46,7 @@ from fedkd.cache.keys import digest
 from fedkd.cache.stages import shared_cache_dir
 from fedkd.config import client_key_path
 from fedkd.data.boilerplate import check_dp_boilerplate
-from fedkd.data.federated_data import FederatedData, split_federation
+from fedkd.data.split.federated_data import FederatedData, split_federation
 from fedkd.data.types import concat_inputs
 from fedkd.data.types.base import Inputs
 from fedkd.data.types.spec import InputSpec

@@ -10,12 +10,12 @@ from tempfile import TemporaryDirectory
 import numpy as np
 from sklearn.compose import ColumnTransformer
 
-from fedkd.app.infer.column_layouts import (
+from fedkd.app.binding.column_layouts import (
     read_layouts,
 )
 from fedkd.app.scenario.config import Scenario
-from fedkd.data.federated_data import FederatedData
 from fedkd.data.samples import Samples, format_truncated
+from fedkd.data.split.federated_data import FederatedData
 from fedkd.data.types.base import Inputs
 from fedkd.data.types.table import TableRows
 from fedkd.errors import ModelError, Notice, rescope_error_key

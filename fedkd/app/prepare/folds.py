@@ -9,8 +9,8 @@ import numpy as np
 from fedkd._utils.arrays import Int64Array
 from fedkd.app.scenario.compatibility import features, keys_ruling_out
 from fedkd.app.scenario.config import Scenario
-from fedkd.data.federated_data import ClientDataset, FederatedData
 from fedkd.data.samples import format_truncated
+from fedkd.data.split.federated_data import ClientDataset, FederatedData
 from fedkd.errors import DataError
 from fedkd.metrics.site_scores import find_limitation
 from fedkd.models.personalization.blend import assign_folds

@@ -11,10 +11,10 @@ import numpy as np
 
 from fedkd.app.prepare.forecast.privacy_units import count_people
 from fedkd.app.scenario.config import Scenario
-from fedkd.data.federated_data import ClientDataset, FederatedData
 from fedkd.data.readers.sources import resolve_sources
 from fedkd.data.samples import format_truncated
 from fedkd.data.server_config import ServerConfig
+from fedkd.data.split.federated_data import ClientDataset, FederatedData
 from fedkd.errors import ModelError, Notice, rescope_error_key
 from fedkd.federation.releases import EVALUATION
 from fedkd.models import ModelConfig, TrainableModel, saved_classifier

@@ -8,13 +8,13 @@ from dataclasses import replace
 from fedkd._utils.arrays import AnyArray
 from fedkd.app.scenario.config import Scenario
 from fedkd.columns.cells import Coded, number_cells
-from fedkd.data.federated_data import FederatedData
 from fedkd.data.samples import Samples, format_truncated
 from fedkd.data.schema import DataSchema, report_findings
 from fedkd.data.schema.differences import find_nearly_equal
 from fedkd.data.schema.draft import are_codes, complete_schema, has_domain, integer_codes
 from fedkd.data.schema.model import MAX_CATEGORIES
 from fedkd.data.schema.validation import parse_columns
+from fedkd.data.split.federated_data import FederatedData
 from fedkd.data.types import concat_inputs
 from fedkd.data.types.table import TableRows, to_data_schema
 from fedkd.errors import Notice
@@ -127,7 +127,7 @@ def check_columns(federation: FederatedData, scenario: Scenario) -> Iterator[Not
 
 def _check_identifiers(schema: DataSchema, arrays: Mapping[str, AnyArray]) -> Iterator[Notice]:
     """Name the columns that ``fedkd init`` would not have made inputs."""
-    from fedkd.app.infer import data_profile, value_counts  # noqa: PLC0415  # import pyarrow
+    from fedkd.data.roles import data_profile, value_counts  # noqa: PLC0415  # import pyarrow
 
     names = []
     for column in schema.fields:

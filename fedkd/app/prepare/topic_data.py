@@ -18,9 +18,9 @@ from fedkd.app.prepare.forecast.data_size import check_data_size
 from fedkd.app.prepare.forecast.limits import Limits
 from fedkd.app.scenario.config import TopicScenario
 from fedkd.data.config import BaseReaderConfig
-from fedkd.data.federated_data import ClientDataset, FederatedData, source_names
-from fedkd.data.partition import partition
 from fedkd.data.samples import Samples, format_truncated
+from fedkd.data.split.federated_data import ClientDataset, FederatedData, source_names
+from fedkd.data.split.partition import partition
 from fedkd.data.types import concat_inputs
 from fedkd.data.types.text import Texts
 from fedkd.errors import DataError, Notice, ScenarioError, rescope_error_key

@@ -14,8 +14,8 @@ from fedkd.app.scenario.choices.top_up import obstacle_to_top_up
 from fedkd.app.scenario.config import Scenario
 from fedkd.app.scenario.generators import IMAGE_ADVICE, choose_generator
 from fedkd.data.config import TOP_UP_SIZE
-from fedkd.data.federated_data import FederatedData, PublicSets
 from fedkd.data.samples import Samples, concat_datasets
+from fedkd.data.split.federated_data import FederatedData, PublicSets
 from fedkd.data.types import concat_inputs
 from fedkd.data.types.base import Inputs
 from fedkd.errors import DataError, Notice, PolicyError, ScenarioError
@@ -151,7 +151,7 @@ def _check_domain(scenario: Scenario, transfer: Inputs, labeled: Inputs) -> Iter
     """Warn if a separate transfer set is unlike the test samples, or else the clients' own."""
     if not scenario.plan.data.transfer.source:
         return
-    from fedkd.data.domain_shift import domain_auc  # noqa: PLC0415  # imports scikit-learn
+    from fedkd.data.checks.domain_shift import domain_auc  # noqa: PLC0415  # imports scikit-learn
 
     auc = domain_auc(transfer, labeled)
     if auc <= OFF_DOMAIN_AUC:

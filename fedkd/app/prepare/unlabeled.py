@@ -7,12 +7,12 @@ from typing import Any
 
 from fedkd.app.scenario.config import Scenario
 from fedkd.data.config import DataConfig
-from fedkd.data.corpus import Corpus, load_unlabeled
-from fedkd.data.federated_data import ClientDataset, FederatedData
-from fedkd.data.partition import numbered_clients
 from fedkd.data.samples import Samples
-from fedkd.data.server_data import ServerDataset, split_server_data
-from fedkd.data.transfer import TransferSplit, held_out_start, unique_indices
+from fedkd.data.split.corpus import Corpus, load_unlabeled
+from fedkd.data.split.federated_data import ClientDataset, FederatedData
+from fedkd.data.split.partition import numbered_clients
+from fedkd.data.split.server_data import ServerDataset, split_server_data
+from fedkd.data.split.transfer import TransferSplit, held_out_start, unique_indices
 from fedkd.errors import DataError, ModelError, ScenarioError, rescope_error_key
 from fedkd.models import ModelConfig, parse_teachers
 from fedkd.models.teachers.base import PretrainedTeacher, model_errors

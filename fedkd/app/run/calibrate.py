@@ -13,8 +13,8 @@ from fedkd._utils.files import check_writable
 from fedkd.calibration import Calibration, DecisionRule, fit_class_weights, fit_to_labels
 from fedkd.data.bins import Bins
 from fedkd.data.config import DataConfig, LabelsConfig
-from fedkd.data.corpus import load_labeled
 from fedkd.data.labels import LabelSpec
+from fedkd.data.split.corpus import load_labeled
 from fedkd.data.types.spec import InputSpec
 from fedkd.errors import DataError, rescope_error_key
 from fedkd.models import saved_classifier

@@ -29,7 +29,7 @@ from fedkd.app.run.run_files import experiment_folders, write_federation, write_
 from fedkd.app.scenario.config import Scenario
 from fedkd.calibration.decisions import DecisionRule
 from fedkd.data.clients_config import NATURAL_PARTITIONS
-from fedkd.data.federated_data import split_federation
+from fedkd.data.split.federated_data import split_federation
 from fedkd.errors import FedkdError
 from fedkd.federation.run_directory import RunDirectory
 from fedkd.metrics.bootstrap import BOOTSTRAP_ERROR, PAIRED_BOOTSTRAP_ERROR

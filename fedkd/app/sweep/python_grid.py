@@ -19,7 +19,7 @@ from pydantic import BaseModel
 from sklearn.base import BaseEstimator
 
 from fedkd._utils.session import current_session
-from fedkd.app.infer.python_inputs import (
+from fedkd.app.binding.python_inputs import (
     ScenarioLike,
     bind_scenario,
     copy_settings,

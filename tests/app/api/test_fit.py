@@ -14,8 +14,8 @@ from sklearn.metrics import get_scorer
 
 import fedkd
 from fedkd._utils.files import read_json
+from fedkd.app.binding.python_inputs import open_scenario
 from fedkd.app.cli.init import init
-from fedkd.app.infer.python_inputs import open_scenario
 from fedkd.app.run.task_type import make_plan
 from fedkd.data.labels import LabelSpec
 from fedkd.data.schema import DataSchema, apply_schema, draft_schema

@@ -22,8 +22,8 @@ from sklearn.svm import SVC
 
 import fedkd
 from fedkd._utils import user_code
+from fedkd.app.binding.python_inputs import open_scenario
 from fedkd.app.deploy.students.download_checks import check_student
-from fedkd.app.infer.python_inputs import open_scenario
 from fedkd.data.types import to_inputs
 from fedkd.errors import FedkdError, ModelError
 from fedkd.models.tabular.estimator import SklearnModel

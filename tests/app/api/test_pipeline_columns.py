@@ -22,8 +22,8 @@ from sklearn.preprocessing import FunctionTransformer, OneHotEncoder, OrdinalEnc
 
 import fedkd
 from fedkd._utils import user_code
-from fedkd.app.infer.python_inputs import open_scenario
-from fedkd.data.federated_data import split_federation
+from fedkd.app.binding.python_inputs import open_scenario
+from fedkd.data.split.federated_data import split_federation
 from fedkd.errors import FedkdError, ModelError
 from fedkd.models import parse_teachers
 from fedkd.models.training.rare_features import drop_rare_features

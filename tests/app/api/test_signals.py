@@ -18,7 +18,7 @@ from sklearn.pipeline import make_pipeline
 from sklearn.preprocessing import FunctionTransformer, StandardScaler
 
 import fedkd
-from fedkd.data.corpus import load_corpus
+from fedkd.data.split.corpus import load_corpus
 from fedkd.data.types.array import Arrays
 from fedkd.errors import SEE_SIGNALS, ArgumentError, DataError, ScenarioError
 from fedkd.models.modules.adapter import to_batch

@@ -6,14 +6,6 @@ import numpy as np
 import pytest
 
 from fedkd._utils.seeds import derive_seed
-from fedkd.app.audit.attacks.embeddings import compare_embeddings
-from fedkd.app.audit.attacks.label_distribution import (
-    infer_label_distributions,
-    median_distribution,
-    total_variation,
-)
-from fedkd.app.audit.attacks.membership import confidence_scores, lira_scores
-from fedkd.app.audit.attacks.scoring import auc, epsilon_lower_bound
 from fedkd.app.audit.challenge import sample_challenge_set
 from fedkd.app.audit.membership import (
     AttackInputs,
@@ -21,6 +13,14 @@ from fedkd.app.audit.membership import (
     compare_epsilons,
     run_membership_attacks,
 )
+from fedkd.attacks.embeddings import compare_embeddings
+from fedkd.attacks.label_distribution import (
+    infer_label_distributions,
+    median_distribution,
+    total_variation,
+)
+from fedkd.attacks.membership import confidence_scores, lira_scores
+from fedkd.attacks.scoring import auc, epsilon_lower_bound
 from fedkd.data.samples import Samples
 from fedkd.data.types.text import Texts
 from fedkd.federation.privacy.keystream import NoiseKey

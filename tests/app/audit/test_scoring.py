@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 from scipy.stats import binomtest, norm
 
-from fedkd.app.audit.attacks.scoring import (
+from fedkd.attacks.scoring import (
     auc,
     auc_interval,
     clopper_pearson,

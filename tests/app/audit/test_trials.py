@@ -6,11 +6,11 @@ import numpy as np
 import pandas as pd
 import pytest
 
-from fedkd.app.audit.attacks.queries import TeacherOutputs, chosen_query_scores
-from fedkd.app.audit.attacks.scoring import auc
-from fedkd.app.audit.attacks.statistics import statistic_scores
 from fedkd.app.audit.run import audit_seed
 from fedkd.app.audit.trials import simulated_trial
+from fedkd.attacks.queries import TeacherOutputs, chosen_query_scores
+from fedkd.attacks.scoring import auc
+from fedkd.attacks.statistics import statistic_scores
 from fedkd.data.samples import Samples
 from fedkd.data.types.text import Texts
 from fedkd.generators import EmbeddingKind

@@ -14,18 +14,18 @@ import pytest
 from datasets import ClassLabel, Dataset, Features, Value
 
 from fedkd.app.cli.init import init
-from fedkd.app.infer.data_profile import (
+from fedkd.app.run.runner import run_scenario
+from fedkd.app.run.task_type import make_plan
+from fedkd.app.scenario.config import Scenario
+from fedkd.app.scenario.load import load_scenario
+from fedkd.data.readers.sources import resolve_sources
+from fedkd.data.roles.data_profile import (
     ColumnRoles,
     infer_column_roles,
     infer_label_order,
     profile_sources,
     read_columns,
 )
-from fedkd.app.run.runner import run_scenario
-from fedkd.app.run.task_type import make_plan
-from fedkd.app.scenario.config import Scenario
-from fedkd.app.scenario.load import load_scenario
-from fedkd.data.readers.sources import resolve_sources
 from fedkd.errors import FedkdError
 from tests.errors import raises
 

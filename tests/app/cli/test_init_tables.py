@@ -17,8 +17,8 @@ from sklearn.preprocessing import StandardScaler
 import fedkd
 from fedkd.app.cli.init import init
 from fedkd.app.scenario.load import load_scenario
-from fedkd.data.federated_data import split_federation
 from fedkd.data.schema import DataSchema
+from fedkd.data.split.federated_data import split_federation
 from fedkd.errors import DataError, ScenarioError
 from fedkd.metrics.bootstrap import BOOTSTRAP_ERROR
 from fedkd.results.seed_result import read_result

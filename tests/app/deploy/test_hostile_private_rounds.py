@@ -16,8 +16,8 @@ from clients.client import load_client
 from clients.public_sets import accept_generator, public_fingerprint
 from clients.student_evaluation import load_test_data
 from fedkd.algorithms.votes import STATISTICS_SHARE
-from fedkd.app.audit.attacks.scoring import evaluate_attack
 from fedkd.app.deploy.approval.job_plan import JobPlan
+from fedkd.attacks.scoring import evaluate_attack
 from fedkd.data.types.storage import fingerprint
 from fedkd.errors import DeployError
 from fedkd.federation.privacy.discrete_gaussian import NoiseShare

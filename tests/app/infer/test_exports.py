@@ -11,16 +11,16 @@ from torch.utils.data import DataLoader
 
 import fedkd
 from fedkd.app.cli.init import init
-from fedkd.app.infer.questions import check_label_lists
 from fedkd.app.prepare.deployed.classifier_setup import read_labeled_file
 from fedkd.app.prepare.deployed.topic_setup import read_documents
 from fedkd.app.run.calibrate import calibrate_student
 from fedkd.app.run.student_predictions import write_predictions
 from fedkd.app.scenario.load import load_scenario, parse_scenario
 from fedkd.data.config import DataConfig
-from fedkd.data.corpus import load_corpus, load_unlabeled
 from fedkd.data.readers.sources import find_client_files
 from fedkd.data.readers.tables import SUFFIXES
+from fedkd.data.roles.questions import check_label_lists
+from fedkd.data.split.corpus import load_corpus, load_unlabeled
 from fedkd.data.types.spec import InputSpec
 from fedkd.errors import JOIN_TEXTS, DataError, StructuredError
 from fedkd.federation.client_settings import ClientDataConfig, PrivateFile

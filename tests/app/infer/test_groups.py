@@ -6,9 +6,9 @@ from uuid import UUID
 import numpy as np
 import pytest
 
-from fedkd.app.infer.data_profile import ColumnRoles, is_identifier
-from fedkd.app.infer.groups import find_group
-from fedkd.app.infer.value_counts import ValueCounts
+from fedkd.data.roles.data_profile import ColumnRoles, is_identifier
+from fedkd.data.roles.groups import find_group
+from fedkd.data.roles.value_counts import ValueCounts
 
 ROWS = np.arange(600)
 RNG = np.random.default_rng(0)

@@ -15,7 +15,7 @@ import fedkd
 from fedkd._utils import registry
 from fedkd.aggregation.config import AggregationOverride
 from fedkd.algorithms import ALGORITHMS
-from fedkd.app.infer.python_inputs import merge_settings, open_scenario
+from fedkd.app.binding.python_inputs import merge_settings, open_scenario
 from fedkd.app.scenario.config import Scenario, TopicScenario
 from fedkd.config import BaseConfig
 from fedkd.data.clients_config import ClientsConfig, PartitionConfig

@@ -17,7 +17,7 @@ from sklearn.pipeline import make_pipeline
 
 import fedkd
 from fedkd._utils.files import read_json
-from fedkd.app.infer.python_inputs import open_scenario
+from fedkd.app.binding.python_inputs import open_scenario
 from fedkd.app.prepare.classifier_data import build_federation
 from fedkd.methods import METHODS
 from fedkd.methods.base import Method, Targets, concat_chunks

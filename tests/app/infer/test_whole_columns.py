@@ -9,18 +9,18 @@ import pandas as pd
 import pytest
 
 import fedkd
-from fedkd.app.infer.data_profile import ColumnRoles, check_num_classes
 from fedkd.app.infer.fit_scenario import infer_scenario
-from fedkd.app.infer.site_inputs import read_sites
-from fedkd.app.infer.value_counts import ValueCounts
 from fedkd.columns import strings
 from fedkd.columns.cells import pack_cells
 from fedkd.data.config import DataConfig, LabelsConfig
-from fedkd.data.corpus import load_corpus
-from fedkd.data.frames import FrameWriter
+from fedkd.data.objects.sites import read_sites
+from fedkd.data.objects.snapshots import FrameWriter
 from fedkd.data.readers.sources import resolve_sources
+from fedkd.data.roles.data_profile import ColumnRoles, check_num_classes
+from fedkd.data.roles.value_counts import ValueCounts
 from fedkd.data.schema import Column, DataSchema, apply_schema, draft_schema
 from fedkd.data.schema.draft import frequent_words
+from fedkd.data.split.corpus import load_corpus
 from fedkd.data.types.spec import InputSpec
 from fedkd.errors import DataError, StructuredError
 from tests.errors import raises

@@ -7,7 +7,7 @@ import pandas as pd
 import pytest
 
 import fedkd
-from fedkd.app.infer.python_inputs import open_scenario
+from fedkd.app.binding.python_inputs import open_scenario
 from fedkd.app.prepare.classifier_data import build_federation
 from fedkd.app.prepare.deployed.classifier_setup import server_setup
 from fedkd.data.types.table import to_data_schema

@@ -14,9 +14,9 @@ from fedkd.app.prepare.classifier_data import build_federation
 from fedkd.app.prepare.deployed.classifier_setup import server_setup
 from fedkd.app.prepare.transfer_set import OFF_DOMAIN_AUC, augment_transfer_set
 from fedkd.app.run.task_type import get_task
-from fedkd.data.domain_shift import domain_auc
-from fedkd.data.federated_data import PublicSets
+from fedkd.data.checks.domain_shift import domain_auc
 from fedkd.data.samples import Samples
+from fedkd.data.split.federated_data import PublicSets
 from fedkd.data.types import get_input_type
 from fedkd.data.types.text import Texts
 from fedkd.errors import ScenarioError

@@ -20,7 +20,7 @@ from fedkd.app.run import cross_validation, runner
 from fedkd.app.run.run_result import find_ledger_dirs
 from fedkd.app.run.runner import run_scenario
 from fedkd.callbacks import Callback
-from fedkd.data.federated_data import split_federation
+from fedkd.data.split.federated_data import split_federation
 from fedkd.data.types.storage import load_dataset
 from fedkd.errors import DataError, FedkdError
 from fedkd.pipeline.rounds import Selection

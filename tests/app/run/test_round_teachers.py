@@ -17,7 +17,7 @@ import torch
 import fedkd
 from fedkd.aggregation import anchored_targets
 from fedkd.aggregation.ensemble import ArrayEnsemble
-from fedkd.app.infer.python_inputs import merge_settings
+from fedkd.app.binding.python_inputs import merge_settings
 from fedkd.data.config import LabelsConfig
 from fedkd.data.label_space import build_label_space
 from fedkd.errors import ArgumentError

@@ -10,7 +10,7 @@ from flwr_datasets.partitioner import IidPartitioner
 
 from fedkd._utils import registry
 from fedkd._utils.files import write_json
-from fedkd.app.infer.python_inputs import open_scenario
+from fedkd.app.binding.python_inputs import open_scenario
 from fedkd.app.scenario.own_code import CacheVersions
 from fedkd.models.spec import ModelSpec
 

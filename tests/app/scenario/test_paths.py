@@ -10,7 +10,7 @@ import pytest
 import tomli_w
 
 import fedkd
-from fedkd.app.infer.python_inputs import open_scenario
+from fedkd.app.binding.python_inputs import open_scenario
 from fedkd.app.scenario.load import load_scenario, set_value
 from fedkd.app.sweep.sweep_plan import plan_sweep
 from fedkd.errors import ScenarioError

@@ -21,7 +21,7 @@ from pydantic_core import PydanticUndefined, to_jsonable_python
 from docs.routes import GRID
 from fedkd._utils.registry import load_plugins
 from fedkd.algorithms import ALGORITHMS
-from fedkd.app.infer.python_inputs import merge_settings
+from fedkd.app.binding.python_inputs import merge_settings
 from fedkd.app.run.row_key import _used_settings
 from fedkd.app.scenario.algorithm import UnnamedRounds
 from fedkd.app.scenario.compatibility import check_conflicts

@@ -11,7 +11,7 @@ import pytest
 from scipy import stats
 
 import fedkd
-from fedkd.app.infer.python_inputs import open_scenario
+from fedkd.app.binding.python_inputs import open_scenario
 from fedkd.app.report.metrics import aggregate_seeds
 from fedkd.app.sweep.curves import plan_budgets
 from fedkd.app.sweep.figure import make_figure

@@ -13,7 +13,7 @@ from torch import nn
 
 import fedkd
 from fedkd._utils.session import open_session
-from fedkd.app.infer.python_inputs import open_scenario
+from fedkd.app.binding.python_inputs import open_scenario
 from fedkd.app.scenario.algorithm import has_default_method
 from fedkd.app.scenario.load import load_scenario
 from fedkd.app.sweep.python_grid import plan_python_sweep

@@ -15,8 +15,8 @@ from torch.utils.data import ConcatDataset, Dataset, IterableDataset, Subset, ra
 
 import fedkd
 from fedkd._utils import user_code
-from fedkd.app.infer.python_inputs import open_scenario
-from fedkd.data.corpus import load_corpus, load_unlabeled
+from fedkd.app.binding.python_inputs import open_scenario
+from fedkd.data.split.corpus import load_corpus, load_unlabeled
 from fedkd.data.types.array import Arrays
 from fedkd.errors import ScenarioError
 from fedkd.models.coverage import check_coverage
@@ -405,7 +405,7 @@ def test_sparsity_and_outliers_are_not_another_scale():
 
 
 def test_flower_node_matches_its_classes_to_those_of_the_job():
-    from fedkd.data.datasets.conversion import to_client_frame
+    from fedkd.data.objects.conversion import to_client_frame
 
     def labels(dataset, class_names):
         return to_client_frame(dataset, "data", {"class_names": class_names}).label.tolist()

@@ -19,9 +19,9 @@ from fedkd.app.audit.run import audit_run
 from fedkd.app.run.run_result import find_student_dir
 from fedkd.app.run.student_predictions import predict_arguments
 from fedkd.data.config import DataConfig, LabelsConfig
-from fedkd.data.corpus import load_corpus
 from fedkd.data.readers.sources import read_source, resolve_sources
 from fedkd.data.readers.tables import ColumnNames
+from fedkd.data.split.corpus import load_corpus
 from fedkd.data.types.image import Images
 from fedkd.data.types.storage import decode_inputs, encode_inputs
 from fedkd.errors import DataError, ModelError

@@ -14,8 +14,8 @@ import fedkd
 from fedkd.app.run.run_result import find_student_dir
 from fedkd.app.run.student_predictions import predict_arguments
 from fedkd.data.config import DataConfig, LabelsConfig
-from fedkd.data.corpus import load_corpus
 from fedkd.data.schema import DataSchema, draft_schema
+from fedkd.data.split.corpus import load_corpus
 from fedkd.data.types.spec import InputSpec
 from fedkd.data.types.storage import decode_inputs, encode_inputs
 from fedkd.data.types.table import TableRows

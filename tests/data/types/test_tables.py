@@ -16,12 +16,12 @@ from sklearn.svm import SVC
 
 import fedkd
 from fedkd.app.audit.run import audit_run
-from fedkd.app.infer.data_profile import ColumnRoles, infer_column_roles
 from fedkd.app.run.run_result import find_student_dir
 from fedkd.app.run.student_predictions import predict_arguments
 from fedkd.app.scenario.load import parse_scenario
 from fedkd.data.readers.files import read_files
 from fedkd.data.readers.tables import ColumnNames
+from fedkd.data.roles.data_profile import ColumnRoles, infer_column_roles
 from fedkd.data.schema.inference import parse_column
 from fedkd.data.types.spec import InputSpec
 from fedkd.data.types.storage import decode_inputs, encode_inputs

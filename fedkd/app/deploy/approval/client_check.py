@@ -17,8 +17,8 @@ from fedkd.app.deploy.approval.schema import drop_bad_rows, validate_rows
 from fedkd.app.prepare.deployed.classifier_setup import check_model_loads, read_labeled_file
 from fedkd.app.scenario.consent import check_policy_entries
 from fedkd.columns.cells import factorize
-from fedkd.data.label_checks import check_labels
-from fedkd.data.quality_checks import find_table_markers
+from fedkd.data.checks.label_checks import check_labels
+from fedkd.data.checks.quality_checks import find_table_markers
 from fedkd.data.readers.tables import Table
 from fedkd.data.samples import Samples
 from fedkd.data.schema import DataSchema

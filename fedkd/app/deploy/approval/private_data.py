@@ -20,7 +20,7 @@ from fedkd.app.prepare.deployed.job_setup import ClientSetup
 from fedkd.app.scenario.config import AnyScenario, Scenario
 from fedkd.cache.keys import digest
 from fedkd.data.boilerplate import check_dp_boilerplate
-from fedkd.data.quality_checks import find_known_people
+from fedkd.data.checks.quality_checks import find_known_people
 from fedkd.data.samples import Samples
 from fedkd.data.schema import DataSchema
 from fedkd.data.types.spec import InputSpec

@@ -16,7 +16,7 @@ from fedkd.app.prepare.forecast.noisy_rounds import describe_num_rounds
 from fedkd.app.prepare.forecast.signal_to_noise import forecast_utility
 from fedkd.app.scenario.config import Scenario, TopicScenario
 from fedkd.cache.keys import digest
-from fedkd.data.label_checks import check_labels
+from fedkd.data.checks.label_checks import check_labels
 from fedkd.data.samples import format_truncated
 from fedkd.errors import FedkdError, Notice
 from fedkd.federation.privacy.budget import describe_budget, open_budget

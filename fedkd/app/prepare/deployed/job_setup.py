@@ -8,8 +8,8 @@ from dataclasses import dataclass
 from typing import Any, Generic, TypeVar
 
 from fedkd.app.scenario.sections import BaseScenario
-from fedkd.data.federated_data import PublicSets
 from fedkd.data.samples import Samples
+from fedkd.data.split.federated_data import PublicSets
 from fedkd.federation.client_settings import ClientSettings, PrivateFile
 from fedkd.federation.privacy.config import PrivacyPolicy
 from fedkd.federation.protocol.job import PublicData

@@ -21,10 +21,10 @@ from fedkd.app.prepare.topic_data import (
     write_reference,
 )
 from fedkd.app.scenario.config import TopicScenario
-from fedkd.data.federated_data import PublicSets
 from fedkd.data.readers.sources import read_table
 from fedkd.data.readers.tables import SUFFIXES
 from fedkd.data.samples import Samples
+from fedkd.data.split.federated_data import PublicSets
 from fedkd.errors import PolicyError
 from fedkd.federation.client_settings import ClientDataConfig, PrivateFile
 from fedkd.federation.privacy.config import PrivacyPolicy

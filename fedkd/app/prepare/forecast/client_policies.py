@@ -20,7 +20,7 @@ from fedkd.app.prepare.forecast.signal_to_noise import forecast_utility
 from fedkd.app.prepare.forecast.synthetic_queries import forecast_split
 from fedkd.app.scenario.config import Scenario
 from fedkd.app.scenario.consent import check_scenario_entries
-from fedkd.data.federated_data import FederatedData
+from fedkd.data.split.federated_data import FederatedData
 from fedkd.errors import Notice, PolicyError
 from fedkd.federation.privacy.accountant import (
     PrivacyEvent,

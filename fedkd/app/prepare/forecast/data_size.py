@@ -10,9 +10,9 @@ from contextlib import suppress
 
 from fedkd._utils.resource_limits import MEMORY_VARIABLE, memory_limit
 from fedkd.app.scenario.config import AnyScenario, Scenario
-from fedkd.data.federated_data import FederatedData
 from fedkd.data.readers.sources import resolve_sources
 from fedkd.data.readers.tables import NPZ_SUFFIX, SUFFIXES
+from fedkd.data.split.federated_data import FederatedData
 from fedkd.data.types.table import TableRows, to_data_schema
 from fedkd.errors import FedkdError, ScenarioError
 from fedkd.results.formatting import format_bytes

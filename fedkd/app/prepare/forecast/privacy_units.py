@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter
 
 from fedkd.app.scenario.config import Scenario
-from fedkd.data.federated_data import FederatedData
+from fedkd.data.split.federated_data import FederatedData
 from fedkd.errors import Notice
 from fedkd.federation.privacy.config import PrivacyPolicy
 from fedkd.federation.privacy.description import describe_group_privacy

@@ -17,11 +17,11 @@ from fedkd.app.prepare.unlabeled import check_classes, load_server_data
 from fedkd.app.report.terminal.dry_run import PlanItem
 from fedkd.app.scenario.config import Scenario
 from fedkd.data.bins import bin_names
-from fedkd.data.federated_data import ClientDataset, FederatedData
-from fedkd.data.partition import numbered_clients
 from fedkd.data.readers.conforming import select_input_columns
 from fedkd.data.samples import Samples, format_truncated
 from fedkd.data.schema import DataSchema
+from fedkd.data.split.federated_data import ClientDataset, FederatedData
+from fedkd.data.split.partition import numbered_clients
 from fedkd.data.types import get_input_type
 from fedkd.data.types.base import Inputs
 from fedkd.data.types.table import TableRows

@@ -10,8 +10,8 @@ import numpy as np
 
 from fedkd.app.report.terminal.table import format_table
 from fedkd.app.scenario.config import AnyScenario
-from fedkd.data.federated_data import ClientDataset
 from fedkd.data.samples import format_truncated
+from fedkd.data.split.federated_data import ClientDataset
 from fedkd.federation.algorithm import Algorithm
 from fedkd.federation.multi_round import count_sampled
 from fedkd.federation.plan import Choice

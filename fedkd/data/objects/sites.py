@@ -14,7 +14,6 @@ import pandas as pd
 from pandas.api.typing import DataFrameGroupBy
 
 from fedkd._utils.files import suggest_path
-from fedkd.app.infer.pandas_metadata import find_string_codes, split_groups
 from fedkd.columns.dataframes import (
     from_records,
     index_names,
@@ -24,7 +23,7 @@ from fedkd.columns.dataframes import (
     with_index_columns,
 )
 from fedkd.columns.names import column_name
-from fedkd.data.datasets.conversion import (
+from fedkd.data.objects.conversion import (
     GROUPS,
     converted_type,
     is_array_list,
@@ -36,7 +35,8 @@ from fedkd.data.datasets.conversion import (
     to_frames,
     wanted_columns,
 )
-from fedkd.data.frames import FrameWriter, is_frame
+from fedkd.data.objects.pandas_metadata import find_string_codes, split_groups
+from fedkd.data.objects.snapshots import FrameWriter, is_frame
 from fedkd.data.readers.sources import ResolvedSource, find_client_files, resolve_sources
 from fedkd.data.samples import format_truncated
 from fedkd.data.types.base import check_one_shape

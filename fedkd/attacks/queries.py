@@ -16,7 +16,7 @@ from sklearn.pipeline import make_pipeline
 from sklearn.preprocessing import StandardScaler
 
 from fedkd._utils.arrays import Float64Array, Int64Array
-from fedkd.app.audit.attacks.membership import PROB_FLOOR, confidence_scores
+from fedkd.attacks.membership import PROB_FLOOR, confidence_scores
 from fedkd.generators.discriminant import normalize
 
 NUM_SPLITS = 5

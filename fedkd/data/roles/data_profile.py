@@ -14,13 +14,18 @@ from typing import Any
 
 import numpy as np
 
-from fedkd.app.infer.value_counts import ValueCounts, count_values, distinct_pairs, encode_spellings
 from fedkd.columns.cells import Cells, to_cells
 from fedkd.columns.names import IDENTIFIER, matches
 from fedkd.data.bins import Bins
 from fedkd.data.readers.cleaning import all_numeric, to_class_name, to_target
 from fedkd.data.readers.sources import ResolvedSource, read_source
 from fedkd.data.readers.tables import NPZ_SUFFIX, AllColumns, ColumnNames
+from fedkd.data.roles.value_counts import (
+    ValueCounts,
+    count_values,
+    distinct_pairs,
+    encode_spellings,
+)
 from fedkd.data.samples import format_truncated, record_keys
 from fedkd.data.schema import DataSchema
 from fedkd.data.schema.cells import parse_number, parse_numbers

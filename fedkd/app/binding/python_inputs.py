@@ -17,7 +17,7 @@ from fedkd._utils.session import FRESH_PREFIX, Session, open_session
 from fedkd._utils.toml_files import is_overridden
 from fedkd._utils.user_code import Function
 from fedkd.algorithms import ALGORITHMS, Algorithm
-from fedkd.app.infer.python_models import (
+from fedkd.app.binding.python_models import (
     TAG_LENGTH,
     bind_layouts,
     bind_modules,
@@ -28,7 +28,6 @@ from fedkd.app.infer.python_models import (
     model_tables,
     stock_tag,
 )
-from fedkd.app.infer.site_inputs import SERVER_KEY, is_pair, read_server_pair
 from fedkd.app.scenario.algorithm import has_default_method
 from fedkd.app.scenario.config import AnyScenario
 from fedkd.app.scenario.execution import ExecutionConfig, check_output_dir
@@ -40,7 +39,7 @@ from fedkd.cache.keys import digest
 from fedkd.columns.alignment import align, find_labels
 from fedkd.config import BaseConfig
 from fedkd.data.config import DataConfig
-from fedkd.data.datasets.conversion import (
+from fedkd.data.objects.conversion import (
     GROUPS,
     class_column,
     converted_type,
@@ -51,9 +50,10 @@ from fedkd.data.datasets.conversion import (
     to_frame,
     to_frames,
 )
-from fedkd.data.frames import FrameWriter, client_frames, is_frame
-from fedkd.data.partition import apply_partitioner
+from fedkd.data.objects.sites import SERVER_KEY, is_pair, read_server_pair
+from fedkd.data.objects.snapshots import FrameWriter, client_frames, is_frame
 from fedkd.data.schema import DataSchema
+from fedkd.data.split.partition import apply_partitioner
 from fedkd.data.types.base import Inputs
 from fedkd.data.types.dataset_items import Items, is_dataset, read_dataset
 from fedkd.data.types.text import TextPairs

@@ -27,15 +27,15 @@ from fedkd._utils.permissions import (
 )
 from fedkd.columns.dataframes import INDEX_COLUMNS, is_dataframe, to_pandas, with_index_columns
 from fedkd.columns.names import column_name
-from fedkd.data.datasets.conversion import (
+from fedkd.data.objects.conversion import (
     ClassColumn,
     class_column,
     is_array_list,
     is_image_list,
     to_storage,
 )
-from fedkd.data.partition import numbered_clients
 from fedkd.data.schema import DataSchema
+from fedkd.data.split.partition import numbered_clients
 from fedkd.data.types.base import vectors_error
 from fedkd.data.types.dataset_items import is_arrow_dataset
 from fedkd.errors import ArgumentError, ArgumentTypeError

@@ -9,7 +9,7 @@ from sklearn.metrics import pairwise_distances_argmin_min
 
 from fedkd._utils.arrays import Float64Array
 from fedkd._utils.seeds import make_rng
-from fedkd.app.audit.attacks.scoring import clopper_pearson
+from fedkd.attacks.scoring import clopper_pearson
 
 
 def compare_embeddings(

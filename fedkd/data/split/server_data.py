@@ -7,12 +7,12 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from fedkd.data.catalog.recipes import unknown_name_error
+from fedkd.data.checks.quality_checks import find_duplicates
 from fedkd.data.config import DataConfig, LabelsConfig
-from fedkd.data.corpus import Corpus, load_labeled
-from fedkd.data.quality_checks import find_duplicates
 from fedkd.data.samples import Samples, concat_datasets, format_truncated
 from fedkd.data.server_config import ServerConfig
-from fedkd.data.transfer import TransferSplit, unique_indices, whole_groups
+from fedkd.data.split.corpus import Corpus, load_labeled
+from fedkd.data.split.transfer import TransferSplit, unique_indices, whole_groups
 from fedkd.data.types.image_paths import refuse_image_paths
 from fedkd.data.types.spec import InputSpec
 from fedkd.data.types.storage import load_dataset

@@ -28,7 +28,7 @@ from fedkd._utils.user_code import (
     serialize,
     short_name,
 )
-from fedkd.app.infer.column_layouts import merge_layouts, read_layouts
+from fedkd.app.binding.column_layouts import merge_layouts, read_layouts
 from fedkd.app.scenario.config import AnyScenario, Scenario
 from fedkd.cache.keys import digest
 from fedkd.errors import ArgumentError, ArgumentTypeError, ScenarioError

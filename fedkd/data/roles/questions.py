@@ -10,7 +10,10 @@ from typing import Any
 import numpy as np
 
 from fedkd._utils.arrays import Float64Array
-from fedkd.app.infer.data_profile import (
+from fedkd.columns.cells import chain_cells, to_cells
+from fedkd.columns.names import matches
+from fedkd.data.readers.cleaning import to_target
+from fedkd.data.roles.data_profile import (
     MAX_CLASSES,
     MAX_GUESSED_CLASSES,
     MAX_LEVELS,
@@ -23,10 +26,7 @@ from fedkd.app.infer.data_profile import (
     infer_column_roles,
     is_metadata,
 )
-from fedkd.app.infer.value_counts import count_values
-from fedkd.columns.cells import chain_cells, to_cells
-from fedkd.columns.names import matches
-from fedkd.data.readers.cleaning import to_target
+from fedkd.data.roles.value_counts import count_values
 from fedkd.data.samples import format_truncated
 from fedkd.data.schema import Column, DataSchema
 from fedkd.data.schema.draft import find_missing_codes, infer_type

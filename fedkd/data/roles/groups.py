@@ -10,18 +10,23 @@ from typing import Any
 import numpy as np
 
 from fedkd._utils.arrays import BoolArray, Int32Array, Int64Array
-from fedkd.app.infer.data_profile import (
+from fedkd.columns.cells import representative_rows, to_cells
+from fedkd.columns.names import IDENTIFIER, NUMBERED, matches
+from fedkd.data.readers.cleaning import all_numeric, sort_class_names, to_label
+from fedkd.data.roles.data_profile import (
     NAMES,
     ColumnRoles,
     Columns,
     has_titles,
     is_identifier,
 )
-from fedkd.app.infer.questions import NO_COLUMN, Question
-from fedkd.app.infer.value_counts import ValueCounts, count_values, distinct_pairs, encode_spellings
-from fedkd.columns.cells import representative_rows, to_cells
-from fedkd.columns.names import IDENTIFIER, NUMBERED, matches
-from fedkd.data.readers.cleaning import all_numeric, sort_class_names, to_label
+from fedkd.data.roles.questions import NO_COLUMN, Question
+from fedkd.data.roles.value_counts import (
+    ValueCounts,
+    count_values,
+    distinct_pairs,
+    encode_spellings,
+)
 from fedkd.data.schema.draft import MIN_TEXT_WORDS, infer_type
 
 _MIN_GROUPS = 10  # Fewer distinct IDs are more likely a category.

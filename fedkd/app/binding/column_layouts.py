@@ -11,7 +11,7 @@ import pyarrow.parquet as pq
 
 from fedkd.app.scenario.config import Scenario
 from fedkd.columns.dataframes import INDEX_COLUMNS
-from fedkd.data.datasets.conversion import GROUPS
+from fedkd.data.objects.conversion import GROUPS
 from fedkd.data.readers.files import read_files
 from fedkd.data.readers.sources import resolve_sources
 from fedkd.data.readers.tables import NPZ_SUFFIX, AllColumns

@@ -7,8 +7,8 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from fedkd.columns.cells import to_cells
+from fedkd.data.checks.quality_checks import canonical_name
 from fedkd.data.labels import LabelSpec
-from fedkd.data.quality_checks import canonical_name
 from fedkd.data.readers.cleaning import all_numeric, sort_class_names, to_class_name, to_label
 from fedkd.data.samples import format_truncated
 from fedkd.errors import DataError, Notice

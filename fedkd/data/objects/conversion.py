@@ -11,7 +11,7 @@ import pandas as pd
 
 from fedkd._utils.imports import import_optional
 from fedkd.columns.dataframes import to_pandas
-from fedkd.data.datasets.classes import (
+from fedkd.data.objects.classes import (
     UNLABELED,
     DatasetLabels,
     match_known_classes,

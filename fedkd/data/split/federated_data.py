@@ -13,18 +13,18 @@ import numpy as np
 from fedkd._utils.arrays import Int64Array
 from fedkd._utils.session import current_session
 from fedkd.columns.cells import Coded
+from fedkd.data.checks.label_checks import LEAK
+from fedkd.data.checks.quality_checks import find_similar_names
 from fedkd.data.clients_config import ClientsConfig
 from fedkd.data.config import DataConfig, LabelsConfig
-from fedkd.data.corpus import Corpus, load_corpus
-from fedkd.data.label_checks import LEAK
-from fedkd.data.partition import ClientPartition, partition
-from fedkd.data.quality_checks import find_similar_names
 from fedkd.data.readers.sources import resolve_sources
 from fedkd.data.samples import Samples, concat_datasets, format_truncated
 from fedkd.data.schema import DataSchema
 from fedkd.data.server_config import ServerConfig
-from fedkd.data.server_data import ServerDataset, find_server_only_classes, split_server_data
-from fedkd.data.transfer import split_transfer_set
+from fedkd.data.split.corpus import Corpus, load_corpus
+from fedkd.data.split.partition import ClientPartition, partition
+from fedkd.data.split.server_data import ServerDataset, find_server_only_classes, split_server_data
+from fedkd.data.split.transfer import split_transfer_set
 from fedkd.data.types.table import TableRows
 from fedkd.errors import DataError, Notice, rescope_error_key
 

@@ -10,8 +10,10 @@ import numpy as np
 
 from fedkd._utils.arrays import BoolArray, Int64Array
 from fedkd.columns.cells import factorize, release_memory
-from fedkd.data import quality_checks
 from fedkd.data.catalog.recipes import unknown_name_error
+from fedkd.data.checks import quality_checks
+from fedkd.data.checks.label_coding import check_coding
+from fedkd.data.checks.row_order import check_row_order
 from fedkd.data.class_names import (
     filter_class_names,
     merge_class_names,
@@ -20,12 +22,10 @@ from fedkd.data.class_names import (
     resolve_rename,
 )
 from fedkd.data.config import DataConfig, LabelsConfig
-from fedkd.data.label_coding import check_coding
 from fedkd.data.readers.cleaning import sort_class_names, to_class_name
 from fedkd.data.readers.conforming import conform_sources, lenient_columns
 from fedkd.data.readers.sources import Source, read_source, resolve_sources
 from fedkd.data.readers.tables import ColumnNames
-from fedkd.data.row_order import check_row_order
 from fedkd.data.samples import (
     Samples,
     concat_datasets,

@@ -8,8 +8,8 @@ from dataclasses import dataclass
 import numpy as np
 
 from fedkd.data.config import DataConfig
-from fedkd.data.corpus import Corpus, load_unlabeled
 from fedkd.data.samples import Samples, hash_order, hash_texts
+from fedkd.data.split.corpus import Corpus, load_unlabeled
 from fedkd.data.types.spec import InputSpec
 from fedkd.data.types.table import TableRows
 from fedkd.errors import DataError, Notice

@@ -13,7 +13,7 @@ from fedkd._utils.arrays import Float64Array, Int64Array
 from fedkd._utils.fixed_point import scale_to_norm
 from fedkd.algorithms import Facts, VoteSums
 from fedkd.algorithms.votes import VOTES, PrivateVotes
-from fedkd.app.audit.attacks.scoring import AttackResult, evaluate_attack
+from fedkd.attacks.scoring import AttackResult, evaluate_attack
 from fedkd.data.types.table import TableRows
 from fedkd.federation.privacy.discrete_gaussian import NoiseShare
 from fedkd.federation.privacy.keystream import NoiseKey

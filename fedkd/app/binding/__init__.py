@@ -1,0 +1,4 @@
+"""The user's own models, classes and functions become settings.
+
+Start at :mod:`.python_inputs`.
+"""

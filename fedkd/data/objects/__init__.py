@@ -1,0 +1,4 @@
+"""Python objects, such as arrays, DataFrames and Datasets, become sites of Arrow tables.
+
+Start at :mod:`.sites`.
+"""
