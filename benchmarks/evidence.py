@@ -13,7 +13,8 @@ from pathlib import Path
 from statistics import fmean
 from typing import Any
 
-from fedkd._utils.files import file_lock, slugify, write_text
+from fedkd._utils.files import slugify, write_text
+from fedkd._utils.locks import file_lock
 
 Record = dict[str, Any]
 REPORTS = Path(__file__).with_name("reports")

@@ -15,7 +15,8 @@ import secrets
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from fedkd._utils.files import is_file, read_json, read_json_or_none, write_json, write_text
+from fedkd._utils.file_access import is_file
+from fedkd._utils.files import read_json, read_json_or_none, write_json, write_text
 from fedkd.errors import BudgetError
 from fedkd.federation.client_config import (
     CLIENT_CONFIG_FILE,

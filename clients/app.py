@@ -27,7 +27,7 @@ from fedkd._utils.progress import label_stages
 from fedkd.app.scenario.own_code import open_flower_run
 from fedkd.cache.memory import bypass_memory_caches
 from fedkd.errors import LedgerError, rescope_error_key
-from fedkd.federation.client_config import check_agreement
+from fedkd.federation.agreement import check_agreement
 from fedkd.federation.decision_entries import record_request_refusal
 from fedkd.federation.protocol.compression import compress_reply
 from fedkd.federation.protocol.fields import (
@@ -46,7 +46,7 @@ from fedkd.federation.protocol.release import Release
 from fedkd.federation.protocol.request_fields import CheckedFields
 from fedkd.federation.releases.steps import StatisticSums
 from fedkd.federation.requests import request_kind
-from fedkd.federation.schedule import Step
+from fedkd.federation.step import Step
 from fedkd.models.featurized import isolate_samples
 from fedkd.models.modules.recorded_outputs import only_log_changed_outputs
 from fedkd.models.training.checkpoints import checkpointing

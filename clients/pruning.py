@@ -23,7 +23,7 @@ from fedkd._utils.shared_weights import discard_contents
 from fedkd.federation.privacy.mechanisms.dp_sgd import PRIVACY_COST_FILE
 from fedkd.federation.releases.steps import Sums
 from fedkd.federation.run_directory import INPUTS_DIR, STEPS_DIR
-from fedkd.federation.schedule import Input, Step
+from fedkd.federation.step import Input, Step
 
 from .client import Client
 from .received_inputs import first_student_dir

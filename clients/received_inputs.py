@@ -14,16 +14,16 @@ from fedkd._utils.files import atomic_open, read_json_or_none, write_json
 from fedkd._utils.remote_files import fetch
 from fedkd.algorithms import client_admission
 from fedkd.errors import PolicyError, ReleaseError
-from fedkd.federation.algorithm import ReceivedStudent
+from fedkd.federation.client_view import ReceivedStudent
 from fedkd.federation.protocol.fields import GENERATOR_FIELD, Fields
 from fedkd.federation.protocol.messages import Metrics
 from fedkd.federation.releases.steps import Values
 from fedkd.federation.run_directory import INPUTS_DIR
-from fedkd.federation.schedule import Input
 from fedkd.federation.statistic_steps import (
     FINAL_STUDENT,
     LOCAL_EVALUATION,
 )
+from fedkd.federation.step import Input
 from fedkd.models import TrainableModel, parse_model, parse_teacher
 
 from .client import Client

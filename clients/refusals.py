@@ -24,8 +24,9 @@ from fedkd._utils.disk import (
     is_disk_error,
     raise_if_disk_full,
 )
-from fedkd._utils.files import append_jsonl, read_json, read_jsonl, write_json
-from fedkd._utils.registry import plugin_hash
+from fedkd._utils.files import read_json, write_json
+from fedkd._utils.json_lines import append_jsonl, read_jsonl
+from fedkd._utils.plugins import plugin_hash
 from fedkd.data.types.storage import fingerprint
 from fedkd.errors import DeployError, FedkdError, PolicyError
 from fedkd.federation.client_config import REFUSALS_FILE

@@ -15,7 +15,7 @@ from fedkd.federation.protocol.fields import Fields
 from fedkd.federation.protocol.release import Release, RowRange
 from fedkd.federation.releases.base import Arrays
 from fedkd.federation.releases.steps import Outputs
-from fedkd.federation.schedule import Step
+from fedkd.federation.step import Step
 
 from .client import Client
 

@@ -33,7 +33,8 @@ from fedkd.data.types import to_inputs
 from fedkd.data.types.base import Inputs
 from fedkd.data.types.storage import fingerprint
 from fedkd.errors import DataError, FedkdError, PolicyError, ReleaseError, ScenarioError
-from fedkd.federation.client_config import CLIENT_CONFIG_FILE, Facts
+from fedkd.federation.client_config import CLIENT_CONFIG_FILE
+from fedkd.federation.facts import Facts
 from fedkd.federation.privacy.secure_aggregation.terms import NO_HISTORY
 from fedkd.federation.protocol.encoding import probability_dtype
 from fedkd.federation.protocol.input_encoding import flatten_arrays
@@ -44,7 +45,7 @@ from fedkd.federation.releases.public_features import frozen_features
 from fedkd.federation.releases.statistic import PrivateData
 from fedkd.federation.releases.steps import NORM_SLACK, Predictions, Sums, VoteSums
 from fedkd.federation.run_directory import MODEL_DIR, STEPS_DIR
-from fedkd.federation.schedule import Input, Step
+from fedkd.federation.step import Input, Step
 from fedkd.models import parse_teacher
 from fedkd.models.base import ModelConfig, TrainableModel
 from fedkd.models.determinism import fork_rng, single_thread
@@ -66,8 +67,8 @@ _REQUEST_FILE = "request.json"
 class LocalSite:
     """A client's private data and state, as one step sees them.
 
-    :class:`fedkd.federation.algorithm.Site` documents the members that step functions may use. The
-    others, such as :meth:`pin` and :meth:`values`, are for the step runner.
+    :class:`fedkd.federation.client_view.Site` documents the members that step functions may use.
+    The others, such as :meth:`pin` and :meth:`values`, are for the step runner.
 
     Attributes:
         client: The client.

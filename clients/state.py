@@ -22,7 +22,7 @@ from fedkd._utils.remote_files import fetch
 from fedkd.errors import PolicyError
 from fedkd.federation.privacy.secure_aggregation.terms import NO_HISTORY, extend_history
 from fedkd.federation.run_directory import MODEL_DIR, STEPS_DIR
-from fedkd.federation.schedule import Step
+from fedkd.federation.step import Step
 
 from .client import Client
 

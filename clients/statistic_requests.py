@@ -34,7 +34,7 @@ from fedkd.federation.releases.statistic import (
     Query,
     Statistic,
 )
-from fedkd.federation.schedule import Step
+from fedkd.federation.step import Step
 from fedkd.generators.perturbation import SiteShare
 
 from .client import Client

@@ -44,7 +44,7 @@ from fedkd.federation.releases.steps import (
     StatisticSums,
     Sums,
 )
-from fedkd.federation.schedule import Step
+from fedkd.federation.step import Step
 
 from .client import Client
 from .gate import get_gate

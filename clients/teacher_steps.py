@@ -31,7 +31,7 @@ from fedkd.federation.protocol.release import Release
 from fedkd.federation.releases.predictions import Probabilities
 from fedkd.federation.releases.replies import Evaluation
 from fedkd.federation.releases.steps import Outputs, Scalars, TeacherProbabilities
-from fedkd.federation.schedule import Step
+from fedkd.federation.step import Step
 from fedkd.models import is_pretrained
 from fedkd.models.base import Classifier
 

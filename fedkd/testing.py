@@ -41,7 +41,7 @@ from fedkd.federation.releases.statistic import Query
 from fedkd.federation.releases.steps import ClippedSums, EncodedSums
 from fedkd.federation.requests import STEP
 from fedkd.federation.run_directory import MODEL_DIR, RunDirectory
-from fedkd.federation.schedule import Step
+from fedkd.federation.step import Step
 from fedkd.models.saved_classifier import load_classifier
 from fedkd.models.training.trainer import predict_proba
 from fedkd.results.seed_result import read_result

@@ -14,7 +14,7 @@ from functools import cached_property
 from pathlib import Path
 from typing import Any
 
-from fedkd._utils.files import append_jsonl, read_jsonl
+from fedkd._utils.json_lines import append_jsonl, read_jsonl
 from fedkd.data.types.storage import fingerprint
 from fedkd.errors import ReleaseError
 from fedkd.federation.privacy.ledger import hash_release

@@ -69,7 +69,7 @@ from fedkd.federation.protocol.receipts import (
 from fedkd.federation.protocol.release import RowRange, malformed
 from fedkd.federation.requests import REQUESTS, RequestSpec, request_kind
 from fedkd.federation.run_directory import PRIVATE_LOG, RunDirectory, run_name
-from fedkd.federation.schedule import Step
+from fedkd.federation.step import Step
 from fedkd.models.training.divergence import DIVERGED
 
 from .outages import REFUSAL_ERRORS, Availability, Patience, is_transient

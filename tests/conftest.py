@@ -18,7 +18,7 @@ import pytest
 import typer.main
 from hypothesis import HealthCheck, settings
 
-from fedkd._utils import registry
+from fedkd._utils import plugins
 from fedkd._utils.arrays import Float64Array
 from fedkd._utils.garbage_collection import tune_gc
 from fedkd.federation.protocol.prediction_reader import TeacherPredictions
@@ -217,9 +217,9 @@ def forget_patching_plugins() -> Iterator[None]:
     They are part of every cache key of this process.
     """
     yield
-    for path, plugin in list(registry._plugins.items()):
+    for path, plugin in list(plugins._plugins.items()):
         if plugin.is_patch:
-            del registry._plugins[path]
+            del plugins._plugins[path]
 
 
 def save_blank(_, file, **__):

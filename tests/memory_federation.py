@@ -30,7 +30,8 @@ from fedkd.algorithms import Algorithm, ClientModel, Facts, Predictions, Step, S
 from fedkd.data.config import LabelsConfig
 from fedkd.data.label_space import build_label_space
 from fedkd.data.types.base import Inputs
-from fedkd.federation.algorithm import Member, Part, ReceivedStudent, Total
+from fedkd.federation.client_view import ReceivedStudent
+from fedkd.federation.server_view import Member, Part, Total
 from fedkd.generators.perturbation import Perturbation
 from fedkd.methods.base import Method
 from fedkd.methods.knot import KNOT

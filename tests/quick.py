@@ -26,8 +26,8 @@ CORE = (
     "tests/topics/test_vocabulary.py",
     "tests/algorithms/",
     "tests/federation/",
-    "tests/app/audit/test_attacks.py",
-    "tests/app/audit/test_scoring.py",
+    "tests/attacks/test_.py",
+    "tests/attacks/test_.py",
     *MESSAGE_TESTS,
 )
 # Faults in the wiring only show in a run: a mechanism can be correct, and never be called. These
@@ -52,11 +52,11 @@ SMALL_RUNS = {
     "tests/algorithms/test_sum_precision.py": (
         "test_masked_sums_use_all_32_bits_and_keep_integers_exact",
     ),
-    "tests/app/deploy/test_dp_consent.py": (
+    "tests/app/deploy/approval/test_dp_consent.py": (
         "test_gate_refuses_a_job_that_was_approved_without_consent",
         "test_coordinators_epsilon_is_limited_over_jobs_that_were_approved_together",
     ),
-    "tests/app/deploy/test_distributed_dp.py": (
+    "tests/app/deploy/threats/test_distributed_dp.py": (
         "test_client_refuses_noise_that_it_cannot_vouch_for",
     ),
     "tests/end_to_end/test_privacy_run.py": (

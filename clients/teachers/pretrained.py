@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from fedkd._utils.arrays import Float64Array
-from fedkd._utils.files import append_jsonl
+from fedkd._utils.json_lines import append_jsonl
 from fedkd.errors import ReleaseError
 from fedkd.federation.privacy.allow_list import PRETRAINED_EMBEDDINGS
 from fedkd.federation.privacy.policy import check_teacher

@@ -24,8 +24,8 @@ from pathlib import Path
 from typing import Literal
 
 from fedkd._utils.context_variables import set_temporarily
-from fedkd._utils.files import append_jsonl, read_jsonl
 from fedkd._utils.host_process import SharedChange
+from fedkd._utils.json_lines import append_jsonl, read_jsonl
 from fedkd._utils.remote_files import call_on_driver
 
 LOG_FILE = "gradient_steps.jsonl"

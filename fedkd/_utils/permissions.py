@@ -16,7 +16,8 @@ from pathlib import Path
 from uuid import uuid4
 
 from fedkd._utils.disk import raise_if_disk_full
-from fedkd._utils.files import check_access, read_text_or_none, write_text
+from fedkd._utils.file_access import check_access
+from fedkd._utils.files import read_text_or_none, write_text
 
 IGNORE_FILE = ".gitignore"
 _IGNORE_ALL = "# Created by fedkd, because this directory has private data.\n*\n"

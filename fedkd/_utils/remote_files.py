@@ -18,7 +18,8 @@ from glob import escape
 from pathlib import Path
 from typing import Any, TypeVar, cast
 
-from fedkd._utils.files import clear_directory, file_lock
+from fedkd._utils.files import clear_directory
+from fedkd._utils.locks import file_lock
 
 T = TypeVar("T")
 CHUNK_BYTES = 64 * 2**20

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from pathlib import Path
 
-from fedkd._utils.files import check_access
+from fedkd._utils.file_access import check_access
 from fedkd._utils.permissions import is_private_dir, make_private_dir, make_private_store
 
 SUBDIRECTORIES = (

@@ -12,7 +12,8 @@ import numpy as np
 from fedkd._utils.array_checks import as_array, as_cost
 from fedkd._utils.arrays import AnyArray
 from fedkd._utils.config_errors import replacement_hint, suggest
-from fedkd._utils.registry import check_survives_as_table, load_plugins, parse_config
+from fedkd._utils.plugins import load_plugins
+from fedkd._utils.registry import check_survives_as_table, parse_config
 from fedkd.aggregation.config import AggregationConfig
 from fedkd.columns.alignment import align_cost
 from fedkd.data.config import LabelsConfig

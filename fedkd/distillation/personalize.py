@@ -22,7 +22,7 @@ from fedkd.errors import ArgumentError, Notice
 from fedkd.models import parse_teacher, refuse_teacher_encoder
 from fedkd.models.base import Classifier, EstimatorModel, TrainableModel
 from fedkd.models.determinism import single_thread
-from fedkd.models.hf.transformer import TransformerClassifier
+from fedkd.models.hf.classifier import TransformerClassifier
 from fedkd.models.personalization.blend import Blend
 from fedkd.models.personalization.classifier import BLEND_FILE, PersonalizedClassifier
 from fedkd.models.personalization.own_model import OwnModel, blend_with_own_model

@@ -18,7 +18,8 @@ from typing import cast
 
 import psutil
 
-from fedkd._utils.files import file_lock, hash_file
+from fedkd._utils.file_hashes import hash_file
+from fedkd._utils.locks import file_lock
 from fedkd._utils.logs import printable
 from fedkd.errors import FedkdError, LedgerError, ScenarioError
 from fedkd.federation.deployment_settings import STATE_DIR, read_client_settings

@@ -14,7 +14,7 @@ from fedkd._utils.context_variables import set_temporarily
 from fedkd._utils.progress import log_stage
 from fedkd.callbacks import Callback, RoundMetrics
 from fedkd.federation.run_directory import RunDirectory
-from fedkd.federation.schedule import Step
+from fedkd.federation.step import Step
 
 
 class RoundObserver:

@@ -16,11 +16,11 @@ import numpy as np
 from fedkd._utils.arrays import FloatArray, Int64Array
 from fedkd.data.types.base import Inputs
 from fedkd.data.types.embedded import Embedded
-from fedkd.federation.algorithm import Record
-from fedkd.federation.client_config import Facts
+from fedkd.federation.client_view import Record
+from fedkd.federation.facts import Facts
 from fedkd.federation.protocol.input_encoding import flatten_arrays
 from fedkd.federation.releases.steps import ClippedSums, VoteSums
-from fedkd.federation.schedule import Step
+from fedkd.federation.step import Step
 from fedkd.generators.exact_votes import sum_votes
 from fedkd.generators.query_weights import query_weights
 from fedkd.models.determinism import flush_denormals

@@ -12,15 +12,9 @@ from contextlib import AbstractContextManager
 from pathlib import Path
 from typing import NamedTuple
 
-from fedkd._utils.files import (
-    display_path,
-    file_lock,
-    is_foreign,
-    read_json_or_none,
-    suggest_path,
-    write_json,
-    write_text,
-)
+from fedkd._utils.file_access import is_foreign, suggest_path
+from fedkd._utils.files import display_path, read_json_or_none, write_json, write_text
+from fedkd._utils.locks import file_lock
 from fedkd.errors import DataError
 from fedkd.federation.ancestors import inherited_guarantees
 from fedkd.federation.privacy.guarantee import Guarantee, guarantees_by_client, weakest_guarantee

@@ -14,7 +14,8 @@ from pathlib import Path
 import numpy as np
 
 from fedkd._utils.arrays import BoolArray, Int64Array
-from fedkd._utils.files import read_json_or_none, read_rows, write_json
+from fedkd._utils.files import read_json_or_none, write_json
+from fedkd._utils.json_lines import read_rows
 from fedkd.data.types.storage import read_keys
 from fedkd.federation.privacy.cohorts import keyed_hashes
 from fedkd.federation.privacy.keystream import load_noise_secret

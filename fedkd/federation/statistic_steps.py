@@ -12,7 +12,8 @@ from dataclasses import replace
 from fedkd.federation.privacy.config import PrivacyPolicy
 from fedkd.federation.releases import EVALUATION, Statistic
 from fedkd.federation.releases.steps import Delivery, StatisticSums
-from fedkd.federation.schedule import Input, Schedule, Step
+from fedkd.federation.schedule import Schedule
+from fedkd.federation.step import Input, Step
 
 FINAL_STUDENT = Input("final_student", 0)
 # A client gets the student and its own test metrics even if it may not release them.

@@ -15,7 +15,7 @@ from functools import partial
 
 from fedkd.errors import ScenarioError
 from fedkd.federation import teacher_functions
-from fedkd.federation.client_config import Facts
+from fedkd.federation.facts import Facts
 from fedkd.federation.releases import ARRAY_RELEASES
 from fedkd.federation.releases.base import Arrays
 from fedkd.federation.releases.predictions import Bias, Probabilities
@@ -26,7 +26,7 @@ from fedkd.federation.releases.replies import (
     check_scores,
 )
 from fedkd.federation.releases.steps import Outputs, Scalars, TeacherProbabilities
-from fedkd.federation.schedule import Input, Step
+from fedkd.federation.step import Input, Step
 from fedkd.federation.teacher_interface import Teacher
 from fedkd.methods.subclass_query import describe_query
 

@@ -17,8 +17,9 @@ from collections.abc import Iterator
 from dataclasses import replace
 from functools import partial
 
-from fedkd.federation.client_config import Facts
-from fedkd.federation.schedule import Schedule, Step
+from fedkd.federation.facts import Facts
+from fedkd.federation.schedule import Schedule
+from fedkd.federation.step import Step
 from fedkd.federation.teacher_functions import is_teacher_function
 from fedkd.federation.teacher_rounds import TeacherRounds
 from fedkd.federation.teacher_steps import PREDICT, codistillation_step, teacher_steps

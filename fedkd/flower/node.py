@@ -12,8 +12,11 @@ from typing import Any
 
 import tomli_w
 
-from fedkd._utils.files import check_file_system, file_lock, foreign_file_error, write_text
+from fedkd._utils.file_access import foreign_file_error
+from fedkd._utils.file_system import check_file_system
+from fedkd._utils.files import write_text
 from fedkd._utils.format_version import MARKER_FILE, write_marker
+from fedkd._utils.locks import file_lock
 from fedkd._utils.permissions import (
     is_private_dir,
     make_private_dir,
@@ -33,7 +36,7 @@ from fedkd.data.objects.conversion import GROUPS, is_labeled_batch, to_client_fr
 from fedkd.data.objects.snapshots import FrameWriter
 from fedkd.data.schema import DataSchema
 from fedkd.errors import ArgumentError, DataError, DeployError, PolicyError
-from fedkd.federation.client_config import check_agreement
+from fedkd.federation.agreement import check_agreement
 from fedkd.federation.deployment_settings import CLIENT_FILE, STATE_DIR
 from fedkd.federation.privacy.policy import POLICY_FILE
 from fedkd.federation.protocol.job import JOB_FILE, Job

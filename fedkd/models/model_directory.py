@@ -8,14 +8,8 @@ from contextlib import contextmanager
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from fedkd._utils.files import (
-    CHECKSUM_FILE,
-    check_writable,
-    is_foreign,
-    read_json_or_none,
-    remove_if_empty,
-    write_json,
-)
+from fedkd._utils.file_access import check_writable, is_foreign
+from fedkd._utils.files import CHECKSUM_FILE, read_json_or_none, remove_if_empty, write_json
 from fedkd._utils.permissions import (
     IGNORE_FILE,
     is_private_dir,

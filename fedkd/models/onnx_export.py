@@ -19,7 +19,8 @@ from torch import Tensor, nn
 
 from fedkd._utils.arrays import FloatArray
 from fedkd._utils.compute_settings import RuntimeConfig, use_runtime
-from fedkd._utils.files import atomic_open, check_writable
+from fedkd._utils.file_access import check_writable
+from fedkd._utils.files import atomic_open
 from fedkd._utils.imports import import_optional, require
 from fedkd._utils.seeds import make_rng
 from fedkd.calibration import Calibration, DecisionRule

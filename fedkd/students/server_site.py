@@ -25,13 +25,13 @@ from fedkd.data.split.transfer import whole_groups
 from fedkd.data.types.base import Inputs
 from fedkd.data.types.storage import fingerprint
 from fedkd.errors import ReleaseError, rescope_error_key
-from fedkd.federation.algorithm import Federation
 from fedkd.federation.plan import Plan
 from fedkd.federation.records import Records
 from fedkd.federation.releases.statistic import Query
 from fedkd.federation.releases.steps import ClippedSums, EncodedSums, Values
 from fedkd.federation.run_directory import RunDirectory
-from fedkd.federation.schedule import Step
+from fedkd.federation.server_view import Federation
+from fedkd.federation.step import Step
 from fedkd.federation.tasks import Task, run_tasks
 from fedkd.generators.perturbation import Perturbation
 from fedkd.models.determinism import single_thread

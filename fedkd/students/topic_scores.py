@@ -6,7 +6,8 @@ from typing import Any
 
 import numpy as np
 
-from fedkd._utils.files import read_arrays, read_rows
+from fedkd._utils.files import read_arrays
+from fedkd._utils.json_lines import read_rows
 from fedkd.federation.run_directory import RunDirectory
 from fedkd.topics.config import PreprocessingConfig
 from fedkd.topics.data.words import Documents

@@ -22,7 +22,6 @@ from fedkd._utils.arrays import Float64Array, FloatArray, GenericArray
 from fedkd._utils.files import read_arrays, write_arrays
 from fedkd._utils.spool import LazySequence
 from fedkd.errors import ReleaseError
-from fedkd.federation.algorithm import Part, Total
 from fedkd.federation.privacy.secure_aggregation.fixed_point import fixed_point_scale
 from fedkd.federation.privacy.secure_aggregation.masking import AGGREGATE_NAME
 from fedkd.federation.privacy.secure_aggregation.terms import session_name
@@ -36,7 +35,8 @@ from fedkd.federation.releases.steps import (
 )
 from fedkd.federation.requests import STEP
 from fedkd.federation.run_directory import SECURE_DIR
-from fedkd.federation.schedule import Step
+from fedkd.federation.server_view import Part, Total
+from fedkd.federation.step import Step
 
 from ..context import RunContext
 from ..protocol import accept_metrics, collect_chunks

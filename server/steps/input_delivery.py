@@ -23,7 +23,8 @@ from fedkd.federation.protocol.fields import GENERATOR_FIELD, Fields, Scalar
 from fedkd.federation.releases.steps import Values
 from fedkd.federation.requests import SEND
 from fedkd.federation.run_directory import ROUNDS_DIR
-from fedkd.federation.schedule import Input, Schedule, Step
+from fedkd.federation.schedule import Schedule
+from fedkd.federation.step import Input, Step
 from fedkd.models.safe_load import architecture_hash, pack_weights
 from fedkd.pipeline.rounds import RoundStudent
 from fedkd.students.pruning import require_weights, student_hash

@@ -19,10 +19,8 @@ from fedkd._utils.arrays import Float32Array, Float64Array, GenericArray
 from fedkd._utils.disk import (
     reserve_space,
 )
-from fedkd._utils.files import (
-    append_jsonl,
-    write_array,
-)
+from fedkd._utils.files import write_array
+from fedkd._utils.json_lines import append_jsonl
 from fedkd._utils.shared_weights import unseal
 from fedkd.aggregation.instance_weights import MAX_ODDS, MIN_ODDS
 from fedkd.errors import ReleaseError

@@ -18,12 +18,12 @@ from flwr.app import RecordDict
 
 from fedkd._utils.spool import LazySequence
 from fedkd.errors import Notice, QuorumError
-from fedkd.federation.algorithm import Part, Total
 from fedkd.federation.protocol.fields import Fields
 from fedkd.federation.protocol.messages import Metrics, parse_metrics
 from fedkd.federation.releases.steps import Outputs, Scalars, TeacherProbabilities
 from fedkd.federation.requests import STEP
-from fedkd.federation.schedule import Step
+from fedkd.federation.server_view import Part, Total
+from fedkd.federation.step import Step
 
 from ..context import RunContext
 from ..protocol import collect_chunks, collect_replies, collect_whole

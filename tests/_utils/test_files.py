@@ -10,22 +10,18 @@ import sys
 import numpy as np
 import pytest
 
+from fedkd._utils.file_access import suggest_path
 from fedkd._utils.files import (
-    append_jsonl,
-    count_rows,
-    file_lock,
     read_arrays,
     read_json,
     read_json_or_none,
-    read_jsonl,
-    read_rows,
     slugify,
-    suggest_path,
     write_arrays,
     write_json,
-    write_rows,
     write_secret,
 )
+from fedkd._utils.json_lines import append_jsonl, count_rows, read_jsonl, read_rows, write_rows
+from fedkd._utils.locks import file_lock
 
 
 def test_failed_write_keeps_the_old_file_and_leaves_no_temporary_file(tmp_path):
@@ -88,7 +84,7 @@ def test_file_lock_is_released_when_its_process_dies(tmp_path):
     code = f"""
 import os
 from pathlib import Path
-from fedkd._utils.files import file_lock
+from fedkd._utils.locks import file_lock
 with file_lock(Path({str(file)!r})):
     os._exit(9)
 """

@@ -7,8 +7,9 @@ from pathlib import Path
 import pytest
 from typer.testing import CliRunner
 
-from fedkd._utils.files import append_jsonl, write_json, write_text
+from fedkd._utils.files import write_json, write_text
 from fedkd._utils.format_version import FORMAT_VERSION, MARKER_FILE, VERSION_KEY
+from fedkd._utils.json_lines import append_jsonl
 from fedkd.app.cli.app import app
 from fedkd.app.run.runner import run_scenario
 from fedkd.errors import DataError, DeployError, LedgerError, ModelError

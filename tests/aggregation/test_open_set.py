@@ -12,7 +12,8 @@ import fedkd
 from clients.client import load_client
 from clients.simulation.attacks import Attack
 from clients.teachers.classifier_client import ClassifierClient
-from fedkd._utils.files import read_json, write_rows
+from fedkd._utils.files import read_json
+from fedkd._utils.json_lines import write_rows
 from fedkd.aggregation import prepare_teachers, soft_labels
 from fedkd.aggregation.ensemble import ArrayEnsemble
 from fedkd.aggregation.instance_weights import discount_unsupported, fit_instance_weights

@@ -7,7 +7,7 @@ import re
 from collections import Counter
 from pathlib import Path
 
-from fedkd._utils.registry import load_plugins
+from fedkd._utils.plugins import load_plugins
 from fedkd.algorithms import ALGORITHMS
 from fedkd.app.binding.python_inputs import merge_settings
 from fedkd.app.scenario.load import parse_scenario

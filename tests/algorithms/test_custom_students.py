@@ -9,7 +9,7 @@ import pytest
 from scipy.special import softmax
 
 import fedkd
-from fedkd._utils.registry import load_plugins
+from fedkd._utils.plugins import load_plugins
 from fedkd.algorithms import ALGORITHMS, ReceivedStudent
 from fedkd.app.audit.run import audit_run
 from fedkd.errors import DataError, ReleaseError, ScenarioError

@@ -10,7 +10,7 @@ from torch import nn
 from torch.nn import functional
 
 import fedkd
-from fedkd._utils.registry import load_plugins
+from fedkd._utils.plugins import load_plugins
 from fedkd.algorithms import ALGORITHMS, Facts
 from fedkd.data.types import to_inputs
 from fedkd.errors import ModelError, PolicyError, ReleaseError

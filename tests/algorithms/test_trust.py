@@ -23,9 +23,9 @@ from fedkd.app.audit.run import audit_run
 from fedkd.app.scenario.consent import BUILT_IN_ENTRIES
 from fedkd.errors import DataError, ScenarioError
 from fedkd.federation import teacher_functions
-from fedkd.federation.client_config import TeacherRequests
+from fedkd.federation.admission import Admission
+from fedkd.federation.facts import TeacherRequests
 from fedkd.federation.privacy.config import PrivacyPolicy
-from fedkd.federation.schedule import Admission
 from fedkd.models.spec import ModelSpec
 from tests.algorithms.copies import PUBLIC, scenario, write_copy
 from tests.end_to_end.small import run

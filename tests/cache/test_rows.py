@@ -12,8 +12,9 @@ import numpy as np
 import pytest
 
 import fedkd
-from fedkd._utils import registry
-from fedkd._utils.files import read_arrays, read_json, read_jsonl
+from fedkd._utils import plugins as plugin_files
+from fedkd._utils.files import read_arrays, read_json
+from fedkd._utils.json_lines import read_jsonl
 from fedkd.algorithms import ClientModel
 from fedkd.algorithms.fd import FD as FDAlgorithm  # noqa: N811
 from fedkd.app.audit.run import audit_run
@@ -186,7 +187,7 @@ def test_edited_plugin_trains_only_its_own_row(version, edited, compare, tmp_pat
     monkeypatch.syspath_prepend(tmp_path)
 
     def run_in_new_process():
-        monkeypatch.setattr(registry, "_plugins", {})
+        monkeypatch.setattr(plugin_files, "_plugins", {})
         monkeypatch.delitem(sys.modules, "row_helper", raising=False)
         plugins = {"plugins": [str(tmp_path / "mine.py")], "run.code_version": version}
         return compare([FD | {"name": "mine"}, PROTO], plugins)[1]

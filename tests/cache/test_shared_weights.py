@@ -12,7 +12,8 @@ import pytest
 
 import fedkd
 from fedkd._utils import shared_weights
-from fedkd._utils.files import hash_file, write_secret, write_text
+from fedkd._utils.file_hashes import hash_file
+from fedkd._utils.files import write_secret, write_text
 from fedkd._utils.shared_weights import check_shared_weights, unseal
 from fedkd.app.run.calibrate import calibrate_student
 from fedkd.cache.stages import StageCache

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 import fedkd
-from fedkd._utils import registry
+from fedkd._utils import plugins
 from fedkd.cache import keys
 from fedkd.cache.stages import StageCache
 from fedkd.cache.text_embeddings import cached_results
@@ -183,7 +183,7 @@ def test_editing_a_module_imported_by_a_plugin_retrains_only_its_student(tmp_pat
     for scale in ("1", "10"):
         (tmp_path / "cache_test_helper.py").write_text(f"SCALE = {scale}")
         sys.modules.pop("cache_test_helper", None)
-        monkeypatch.setattr(registry, "_plugins", {})  # as in a new process
+        monkeypatch.setattr(plugins, "_plugins", {})  # as in a new process
         folders.append(complete(tiny(tmp_path, changes, {"name": scale})))
     # Students 0 and 1, their blend if validation favors one, and the final student
     num_rounds = len(list(folders[1].root.glob("rounds/*/students")))

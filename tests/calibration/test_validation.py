@@ -12,7 +12,7 @@ from sklearn.metrics import log_loss
 from fedkd.algorithms.anchored import VALIDATION, AnchoredRounds
 from fedkd.calibration.validation import SCALES, ValidationSums, held_out_losses
 from fedkd.errors import ReleaseError
-from fedkd.federation.client_config import Facts
+from fedkd.federation.facts import Facts
 from fedkd.federation.releases.statistic import Query
 from fedkd.federation.releases.steps import EncodedSums
 from tests.errors import raises

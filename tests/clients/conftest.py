@@ -14,7 +14,8 @@ import pytest
 from flwr.app import RecordDict
 
 from clients.simulation.app import app
-from fedkd._utils.files import read_json, read_rows, write_json
+from fedkd._utils.files import read_json, write_json
+from fedkd._utils.json_lines import read_rows
 from fedkd.algorithms import job_schedule
 from fedkd.app.deploy.certificates import make_node_key
 from fedkd.app.engines.inline import InlineGrid

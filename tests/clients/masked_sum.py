@@ -21,7 +21,9 @@ from fedkd._utils.arrays import Int64Array
 from fedkd._utils.files import write_json, write_text
 from fedkd.app.deploy.certificates import make_node_key
 from fedkd.app.engines.inline import InlineGrid
-from fedkd.federation.client_config import AlgorithmJob, ClientConfig, Facts, write_agreement
+from fedkd.federation.agreement import write_agreement
+from fedkd.federation.client_config import AlgorithmJob, ClientConfig
+from fedkd.federation.facts import Facts
 from fedkd.federation.privacy.config import PrivacyPolicy
 from fedkd.federation.privacy.policy import write_policy
 from fedkd.federation.protocol.fields import Fields

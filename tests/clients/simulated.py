@@ -9,7 +9,8 @@ from pathlib import Path
 from fedkd._utils.files import read_json, write_json
 from fedkd.algorithms.consensus import ConsensusRounds
 from fedkd.algorithms.one_shot import OneShot
-from fedkd.federation.client_config import ClientConfig, TeacherRequests
+from fedkd.federation.client_config import ClientConfig
+from fedkd.federation.facts import TeacherRequests
 from fedkd.losses.subclass.assignment import SubclassConfig
 from fedkd.models.spec import ModelSpec
 

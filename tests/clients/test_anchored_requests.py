@@ -15,7 +15,8 @@ from safetensors.numpy import load_file, save_file
 from clients.client import load_client
 from clients.simulation.app import app
 from fedkd import algorithms
-from fedkd._utils.files import hash_file, read_jsonl, read_rows, write_rows
+from fedkd._utils.file_hashes import hash_file
+from fedkd._utils.json_lines import read_jsonl, read_rows, write_rows
 from fedkd.algorithms.anchored import TEACHING, VALIDATION
 from fedkd.app.engines.inline import InlineGrid
 from fedkd.app.run.run_files import prepare_run

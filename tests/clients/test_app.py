@@ -9,7 +9,8 @@ from flwr.app import Context, RecordDict
 
 from clients.app import client_folder
 from clients.teachers.classifier_client import ClassifierClient
-from fedkd._utils.files import read_json, read_rows, write_json
+from fedkd._utils.files import read_json, write_json
+from fedkd._utils.json_lines import read_rows
 from fedkd.app.scenario.load import dump_scenario
 from fedkd.errors import ReleaseError
 from fedkd.federation.faults import FaultsConfig

@@ -7,7 +7,8 @@ import re
 import pytest
 
 from clients.client import load_client
-from fedkd._utils.files import file_lock, read_rows, write_rows
+from fedkd._utils.json_lines import read_rows, write_rows
+from fedkd._utils.locks import file_lock
 from fedkd.app.deploy.spending import read_spending
 from fedkd.errors import BudgetError, LedgerError, PolicyError
 from fedkd.federation._flower.serde import encode_content

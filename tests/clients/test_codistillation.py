@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 from clients.teachers.audit_probe import probe
-from fedkd._utils.files import read_rows
+from fedkd._utils.json_lines import read_rows
 from fedkd.errors import PolicyError, ReleaseError
 from fedkd.federation.privacy.config import PrivacyPolicy
 from fedkd.federation.privacy.ledger import read_ledger

@@ -16,7 +16,7 @@ from fedkd.federation.protocol.release import Release
 from fedkd.federation.releases import ARRAY_RELEASES
 from fedkd.federation.releases.replies import CodistillationMetrics, Evaluation
 from fedkd.federation.releases.steps import Outputs, Scalars, TeacherProbabilities
-from fedkd.federation.schedule import Step
+from fedkd.federation.step import Step
 from tests.errors import raises
 
 MECHANISMS = {

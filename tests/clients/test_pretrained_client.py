@@ -10,7 +10,8 @@ import numpy as np
 import pytest
 
 from clients.client import load_client
-from fedkd._utils.files import read_json, read_rows, write_json
+from fedkd._utils.files import read_json, write_json
+from fedkd._utils.json_lines import read_rows
 from fedkd.errors import PolicyError
 from fedkd.federation.privacy.config import PrivacyPolicy
 from fedkd.federation.privacy.policy import write_policy

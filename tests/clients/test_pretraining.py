@@ -9,7 +9,8 @@ import pytest
 from safetensors.numpy import load_file
 
 from clients.client import load_client
-from fedkd._utils.files import read_json, read_rows, write_json, write_rows
+from fedkd._utils.files import read_json, write_json
+from fedkd._utils.json_lines import read_rows, write_rows
 from fedkd.federation.privacy.config import PrivacyPolicy
 from fedkd.federation.privacy.policy import write_policy
 from fedkd.federation.protocol.messages import read_refusal

@@ -11,7 +11,8 @@ import pytest
 from clients.secure_aggregation import SecureAggregationClient
 from clients.teachers.classifier_client import ClassifierClient
 from clients.teachers.masked_predictions import mask_probabilities
-from fedkd._utils.files import write_json, write_rows
+from fedkd._utils.files import write_json
+from fedkd._utils.json_lines import write_rows
 from fedkd.errors import PolicyError, QuorumError, ReleaseError
 from fedkd.federation.privacy.config import PrivacyPolicy
 from fedkd.federation.privacy.policy import write_policy

@@ -16,7 +16,9 @@ from safetensors.numpy import load_file, save_file
 
 from clients.client import Client
 from clients.received_student import MAX_STUDENT_BYTES
-from fedkd._utils.files import hash_file, read_json, read_rows, write_json, write_rows
+from fedkd._utils.file_hashes import hash_file
+from fedkd._utils.files import read_json, write_json
+from fedkd._utils.json_lines import read_rows, write_rows
 from fedkd.errors import BudgetError, PolicyError, ReleaseError
 from fedkd.federation._flower.serde import encode_content
 from fedkd.federation.privacy.config import PrivacyPolicy

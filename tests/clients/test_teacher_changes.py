@@ -9,7 +9,7 @@ from flwr.app import RecordDict
 from clients.client import Client, load_client
 from clients.teachers.classifier_client import ClassifierClient
 from fedkd._utils.arrays import GenericArray
-from fedkd._utils.files import read_rows, write_rows
+from fedkd._utils.json_lines import read_rows, write_rows
 from fedkd.data.types.storage import fingerprint
 from fedkd.errors import PolicyError
 from fedkd.federation.privacy.accountant import PrivacyEvent, compute_epsilon

@@ -18,7 +18,7 @@ from sklearn.pipeline import make_pipeline
 from torch import nn
 
 import fedkd
-from fedkd._utils import registry
+from fedkd._utils import plugins
 from fedkd.data.types.embedded import Embedded
 from fedkd.methods.baselines import SharpenedAverage
 from fedkd.methods.knot import KNOT
@@ -270,7 +270,7 @@ def test_method_is_a_name_class_or_instance_with_options(arguments):
 @pytest.mark.slow
 @pytest.mark.parametrize(("name", "options"), [("dkd", {}), ("fitnet", {"embeddings": X})])
 def test_plugin_method_trains_a_module(name, options, monkeypatch):
-    monkeypatch.setattr(registry, "_plugins", {})
+    monkeypatch.setattr(plugins, "_plugins", {})
     result = fedkd.distill(PROBS, X, network(), method=name, plugins=[PLUGIN], epochs=30, **options)
     assert (result.predict_proba(X).argmax(axis=1) == Y).mean() > 0.95
 

@@ -10,7 +10,8 @@ from sklearn.metrics import brier_score_loss, mean_absolute_error
 from typer.testing import CliRunner
 
 import fedkd
-from fedkd._utils.files import hash_directory, read_json
+from fedkd._utils.file_hashes import hash_directory
+from fedkd._utils.files import read_json
 from fedkd.app.cli.app import app
 from fedkd.app.deploy.students.personalize import find_client, personalize_client
 from fedkd.app.run.runner import run_scenario

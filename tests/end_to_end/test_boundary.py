@@ -18,7 +18,8 @@ from flwr.app import Array, ArrayRecord, ConfigRecord, Context, Message
 from safetensors.numpy import load_file
 
 from clients.app import app
-from fedkd._utils.files import read_arrays, read_json, read_jsonl, read_rows
+from fedkd._utils.files import read_arrays, read_json
+from fedkd._utils.json_lines import read_jsonl, read_rows
 from fedkd.app.run.task_type import make_plan
 from fedkd.app.scenario.config import Scenario
 from fedkd.data.types.storage import fingerprint

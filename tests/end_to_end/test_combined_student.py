@@ -34,9 +34,9 @@ from fedkd.models.safe_load import load_untrusted_weights, pack_weights
 from fedkd.models.serialization import read_weights, write_weights
 from fedkd.models.training.trainer import predict_logits
 from tests.app.deploy.federation import allow, set_policy
+from tests.app.deploy.fetching import download
 from tests.app.deploy.jobs import run_job, submit
 from tests.app.deploy.reviews import THINGS, configure, deploy_reviews
-from tests.app.deploy.students import download
 from tests.errors import raises
 
 # Each text has a rare word of its own, without a shared stem. Only the encoder knows its class.

@@ -12,7 +12,8 @@ import pytest
 from sklearn.metrics import roc_auc_score
 
 import fedkd
-from fedkd._utils.files import read_json, read_jsonl
+from fedkd._utils.files import read_json
+from fedkd._utils.json_lines import read_jsonl
 from fedkd.app.deploy import daemon
 from fedkd.data.catalog.recipes import bundled_schema
 from fedkd.federation.run_directory import RunDirectory

@@ -10,8 +10,9 @@ from flwr.app import Message
 
 from clients.client import load_client
 from clients.step_runner import serve_step
-from fedkd._utils import registry
-from fedkd._utils.files import read_json, read_jsonl, read_rows
+from fedkd._utils import plugins
+from fedkd._utils.files import read_json
+from fedkd._utils.json_lines import read_jsonl, read_rows
 from fedkd.app.run.runner import run_scenario
 from fedkd.app.run.student_predictions import predict_arguments
 from fedkd.app.run.task_type import make_plan
@@ -258,8 +259,8 @@ def test_lelp_scenarios_run(name, tmp_path):
 def test_feature_distillation_methods_fetch_embeddings_once_and_save_no_extra_layers(
     tmp_path, monkeypatch
 ):
-    monkeypatch.setattr(registry, "_plugins", {})
-    registry.load_plugins([PLUGIN])
+    monkeypatch.setattr(plugins, "_plugins", {})
+    plugins.load_plugins([PLUGIN])
     names = ["embedding-distillation", "fitnet", "vid", "rkd", "crd"]
     scenario = lelp_scenario(
         tmp_path,

@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 
 import fedkd
-from fedkd._utils import registry
+from fedkd._utils import plugins
 from fedkd._utils.files import read_arrays, read_json
 from fedkd.app.run.runner import run_scenario
 from fedkd.app.run.task_type import get_task, make_plan
@@ -26,7 +26,7 @@ EXAMPLES = re.findall(r"^```python\n(.*?)^```", GUIDE.read_text("utf-8"), re.DOT
 
 @pytest.fixture(autouse=True)
 def _own_plugins(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(registry, "_plugins", {})
+    monkeypatch.setattr(plugins, "_plugins", {})
 
 
 def scenario_with(folder: Path, code: str) -> Path:
@@ -55,7 +55,7 @@ def with_generator(folder: Path, old: str = "", new: str = "", **changes):
     assert old in code
     (folder / "plugin.py").write_text(code.replace(old, new), encoding="utf-8")
     settings = {
-        "plugins": list(registry.load_plugins([folder / "plugin.py"])),
+        "plugins": list(plugins.load_plugins([folder / "plugin.py"])),
         "data.input_columns": ["age", "glucose"],
         "data.transfer.generator": "class_means",
     }
@@ -167,7 +167,7 @@ def test_plugin_that_was_listed_last_defines_a_name(tmp_path: Path) -> None:
     for version in (1, 2):
         (tmp_path / f"v{version}.py").write_text(f"{EXAMPLES[0]}\n    version: int = {version}")
     for version in (1, 2, 1):
-        registry.load_plugins([tmp_path / f"v{version}.py"])
+        plugins.load_plugins([tmp_path / f"v{version}.py"])
         assert dict(METHODS.parse({"name": "vote"}, "method"))["version"] == version
 
 
@@ -186,7 +186,7 @@ SETTINGS = {
 def test_setting_that_would_silently_alter_a_method_is_refused(tmp_path: Path, code: str) -> None:
     overrides = ("method=[{name='mine'}]", SETTINGS[code])
     check(tmp_path, EXAMPLES[0] + SUBCLASS, *overrides)
-    registry._plugins.clear()
+    plugins._plugins.clear()
     voting = f"{EXAMPLES[0]}{SUBCLASS}    build_targets = Vote.build_targets"
     with raises(ScenarioError, key="method.0.name", code=code):
         check(tmp_path, voting, *overrides)
@@ -219,7 +219,7 @@ SEEN = []
     folder = run_scenario(scenario).seeds[0]
     clients = read_json(folder.manifest)["clients"]
     pooled = np.sum([client["label_counts"] for client in clients.values()], axis=0).tolist()
-    (module,) = registry.plugin_modules(scenario.plugins)
+    (module,) = plugins.plugin_modules(scenario.plugins)
     assert len(module.SEEN) >= 2 and all(counts == pooled for counts in module.SEEN)
 
 

@@ -9,7 +9,8 @@ import numpy as np
 import pytest
 from typer.testing import CliRunner
 
-from fedkd._utils.files import read_json, read_rows, write_json
+from fedkd._utils.files import read_json, write_json
+from fedkd._utils.json_lines import read_rows
 from fedkd.app.cli.app import app
 from fedkd.app.prepare.forecast.uploads import prediction_bytes
 from fedkd.app.run.runner import run_scenario

@@ -18,7 +18,8 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from clients.site import LocalSite
 from clients.teachers.classifier_client import ClassifierClient
-from fedkd._utils.files import read_json, read_jsonl
+from fedkd._utils.files import read_json
+from fedkd._utils.json_lines import read_jsonl
 from fedkd._utils.processes import wait_for_exit
 from fedkd.app.deploy import daemon
 from fedkd.app.deploy.certificates import renew_certificates

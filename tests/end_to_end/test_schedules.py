@@ -14,7 +14,7 @@ import pytest
 
 from clients.simulation import faults as injection
 from clients.simulation.app import app
-from fedkd._utils.files import read_jsonl
+from fedkd._utils.json_lines import read_jsonl
 from fedkd.app.engines.inline import InlineGrid
 from fedkd.app.run.run_files import prepare_run
 from fedkd.app.scenario.config import Scenario

@@ -10,7 +10,8 @@ import pytest
 
 from clients.client import load_client
 from clients.step_runner import serve_step
-from fedkd._utils.files import read_json, read_jsonl
+from fedkd._utils.files import read_json
+from fedkd._utils.json_lines import read_jsonl
 from fedkd.aggregation.config import AggregationConfig
 from fedkd.aggregation.ensemble import PROB_FLOOR
 from fedkd.aggregation.means import mixture

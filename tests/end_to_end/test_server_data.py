@@ -9,7 +9,8 @@ from typing import Any
 import numpy as np
 import pytest
 
-from fedkd._utils.files import read_arrays, read_json, read_rows
+from fedkd._utils.files import read_arrays, read_json
+from fedkd._utils.json_lines import read_rows
 from fedkd.app.run.task_type import make_plan
 from fedkd.app.scenario.load import load_scenario
 from fedkd.calibration.scaling import Calibration

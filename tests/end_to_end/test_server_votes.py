@@ -14,7 +14,7 @@ from fedkd.algorithms.votes import VOTES, PrivateVotes
 from fedkd.app.report.leakage import describe_caveats
 from fedkd.app.run.task_type import make_plan
 from fedkd.errors import DataError
-from fedkd.federation.algorithm import Member, Part, Total
+from fedkd.federation.server_view import Member, Part, Total
 from fedkd.results.seed_result import read_result
 from fedkd.students.server_site import LocalServerSite
 from tests.app.deploy.jobs import run_job, submit

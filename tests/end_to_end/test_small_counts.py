@@ -10,7 +10,7 @@ import pandas as pd
 import pytest
 from flwr.app import ArrayRecord
 
-from fedkd._utils.files import read_rows
+from fedkd._utils.json_lines import read_rows
 from fedkd.app.scenario.load import parse_scenario
 from fedkd.calibration.validation import UNITS
 from fedkd.federation._flower.serde import decode_content

@@ -13,7 +13,8 @@ import pytest
 from transformers import AutoModelForSequenceClassification, AutoTokenizer
 
 from fedkd._utils.arrays import Float32Array
-from fedkd._utils.files import read_json, read_rows
+from fedkd._utils.files import read_json
+from fedkd._utils.json_lines import read_rows
 from fedkd.app.run.run_files import prepare_run
 from fedkd.app.run.runner import open_engine, run_scenario, run_seed
 from fedkd.app.run.task_type import make_plan

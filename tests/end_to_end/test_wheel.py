@@ -16,7 +16,7 @@ from pathlib import Path
 import pytest
 import yaml
 
-from fedkd._utils.files import read_jsonl
+from fedkd._utils.json_lines import read_jsonl
 from fedkd.app.deploy.enrollment import init_server
 from fedkd.app.deploy.status import read_status
 from tests.end_to_end.deployment import free_ports, wait_for

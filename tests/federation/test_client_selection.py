@@ -11,7 +11,7 @@ import torch
 import fedkd
 from fedkd.algorithms import ALGORITHMS, Batch, Facts
 from fedkd.errors import ReleaseError
-from fedkd.federation.algorithm import Part, Total
+from fedkd.federation.server_view import Part, Total
 from tests.errors import codes, raises
 from tests.federation.toy import toy
 

@@ -16,7 +16,7 @@ import fedkd
 from clients.client import Client, load_client
 from fedkd._utils import user_code
 from fedkd._utils.files import read_arrays
-from fedkd._utils.registry import load_plugins
+from fedkd._utils.plugins import load_plugins
 from fedkd.algorithms import ALGORITHMS
 from fedkd.app.deploy.approval.decisions import check_client
 from fedkd.app.deploy.approval.job_plan import JobPlan
@@ -42,11 +42,11 @@ from fedkd.results.seed_result import read_result
 from server.runtime import GridFederation
 from tests.app.deploy.coordinator import ask, forge
 from tests.app.deploy.federation import set_policy
+from tests.app.deploy.fetching import download
 from tests.app.deploy.hospitals import NAMES, deploy
 from tests.app.deploy.jobs import approve, details, review, run_job, server_run, submit
 from tests.app.deploy.outages import CONSENT, SMALL
 from tests.app.deploy.sequences import Session
-from tests.app.deploy.students import download
 from tests.errors import assert_refused, codes, events, raises
 from tests.federation.step_requests import FINAL_STUDENT, SEND, StepRequest
 from tests.federation.toy import toy, write_my_fd

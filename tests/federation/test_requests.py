@@ -9,11 +9,11 @@ import pytest
 from clients.simulation.faults import FAULT_STAGES
 from fedkd.algorithms import Facts
 from fedkd.algorithms.anchored import AnchoredRounds
-from fedkd.federation.client_config import TeacherRequests
+from fedkd.federation.admission import Admission
+from fedkd.federation.facts import TeacherRequests
 from fedkd.federation.faults import FaultsConfig, FaultStage
 from fedkd.federation.privacy.config import PrivacyPolicy
 from fedkd.federation.requests import REQUESTS, RequestKind
-from fedkd.federation.schedule import Admission
 from fedkd.federation.statistic_steps import full_schedule
 from fedkd.methods import parse_methods
 from fedkd.methods.spec import MethodSpec

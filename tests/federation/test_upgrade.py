@@ -23,9 +23,9 @@ from fedkd.federation.protocol.messages import read_refusal
 from fedkd.methods import METHODS
 from fedkd.results.seed_result import read_result
 from tests.app.deploy.coordinator import ask, forge
+from tests.app.deploy.fetching import completed, download
 from tests.app.deploy.jobs import approve, run_job, server_run, submit
 from tests.app.deploy.reviews import configure, deploy_reviews
-from tests.app.deploy.students import completed, download
 from tests.errors import assert_refused, raises, run_cli
 from tests.protocol_version import other_protocol
 

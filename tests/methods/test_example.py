@@ -8,7 +8,7 @@ from pathlib import Path
 import numpy as np
 import torch
 
-from fedkd._utils.registry import load_plugins
+from fedkd._utils.plugins import load_plugins
 from fedkd.data.config import LabelsConfig
 from fedkd.data.label_space import build_label_space
 from fedkd.data.types import to_inputs

@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 import torch
 
-from fedkd._utils import registry
+from fedkd._utils import plugins
 from fedkd._utils.seeds import derive_seed
 from fedkd.data.config import LabelsConfig
 from fedkd.data.label_space import build_label_space
@@ -233,8 +233,8 @@ def test_feature_wrapper_returns_logits_and_penultimate_features(trainer):
 
 
 def test_feature_methods_are_registered_and_request_embeddings(monkeypatch):
-    monkeypatch.setattr(registry, "_plugins", {})
-    registry.load_plugins([PLUGIN])
+    monkeypatch.setattr(plugins, "_plugins", {})
+    plugins.load_plugins([PLUGIN])
     names = ["embedding-distillation", "fitnet", "vid", "rkd", "crd"]
     methods = parse_methods([MethodSpec(name=name) for name in names])
     assert [m.name for m in methods] == names

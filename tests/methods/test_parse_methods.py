@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from fedkd._utils import registry
+from fedkd._utils import plugins
 from fedkd.errors import ScenarioError
 from fedkd.methods import METHODS, parse_methods
 from fedkd.methods.knot import KNOT
@@ -120,8 +120,8 @@ def test_display_name_disambiguates_duplicate_methods() -> None:
 
 @pytest.mark.parametrize("name", ["crd", "dist", "dkd", "fitnet", "rkd", "vid"])
 def test_extra_method_needs_its_plugin(name: str, monkeypatch) -> None:
-    monkeypatch.setattr(registry, "_plugins", {})
+    monkeypatch.setattr(plugins, "_plugins", {})
     with raises(ScenarioError, key="method.0.name", value=name, code="unknown_name"):
         parse_methods(specs({"name": name}))
-    registry.load_plugins([PLUGIN])
+    plugins.load_plugins([PLUGIN])
     assert parse_methods(specs({"name": name}))[0].name == name

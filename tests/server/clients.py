@@ -10,7 +10,7 @@ from flwr.app import Context, Message, RecordDict
 from fedkd.algorithms import Facts
 from fedkd.algorithms.one_shot import OneShot
 from fedkd.app.engines.inline import InlineGrid
-from fedkd.federation.client_config import TeacherRequests
+from fedkd.federation.facts import TeacherRequests
 from fedkd.federation.protocol.messages import parse_request
 from fedkd.federation.run_directory import RunDirectory
 from server.requests import Request, RequestDispatcher

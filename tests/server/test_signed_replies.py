@@ -7,7 +7,8 @@ from pathlib import Path
 import pytest
 from flwr.app import RecordDict
 
-from fedkd._utils.files import read_jsonl, write_json
+from fedkd._utils.files import write_json
+from fedkd._utils.json_lines import read_jsonl
 from fedkd.app.deploy.certificates import make_node_key
 from fedkd.errors import LedgerError, QuorumError
 from fedkd.federation._flower.serde import encode_content

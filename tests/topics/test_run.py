@@ -8,7 +8,8 @@ import numpy as np
 import pytest
 
 import fedkd
-from fedkd._utils.files import read_json, read_rows
+from fedkd._utils.files import read_json
+from fedkd._utils.json_lines import read_rows
 from fedkd.app.run.runner import run_scenario
 from fedkd.federation.privacy.ledger_comparison import check_ledgers_match, compare_ledgers
 from fedkd.models.hf.sentence_encoder import open_sentence_encoder

@@ -12,7 +12,8 @@ import pandas as pd
 import pytest
 
 import fedkd
-from fedkd._utils.files import hash_directory, read_json, write_json
+from fedkd._utils.file_hashes import hash_directory
+from fedkd._utils.files import read_json, write_json
 from fedkd.app.run.student_predictions import predict_arguments
 from fedkd.errors import DataError, ModelError
 from fedkd.models.serialization import METADATA_FILE, read_weights, write_weights

@@ -30,7 +30,7 @@ import fedkd
 from benchmarks.speed.steps import algorithms
 from benchmarks.speed.steps.algorithms import BATCH_SIZE, DIM, LEARNING_RATE, NUM_CLASSES
 from fedkd._utils.files import write_json
-from fedkd._utils.registry import load_plugins
+from fedkd._utils.plugins import load_plugins
 from fedkd.algorithms import ALGORITHMS
 from fedkd.models.determinism import fork_rng
 

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import numpy as np
 
-from fedkd._utils.files import count_rows
+from fedkd._utils.json_lines import count_rows
 from fedkd._utils.progress import Progress
 from fedkd.app.audit.client_audit import ClientAudit
 from fedkd.app.audit.trials import MIN_CANDIDATES, Scores, simulated_trial

@@ -17,8 +17,10 @@ from typing import Any
 import numpy as np
 
 from fedkd._utils.arrays import Float64Array
-from fedkd._utils.files import check_writable, read_json, read_jsonl, write_json
+from fedkd._utils.file_access import check_writable
+from fedkd._utils.files import read_json, write_json
 from fedkd._utils.format_version import FORMAT_VERSION, VERSION_KEY
+from fedkd._utils.json_lines import read_jsonl
 from fedkd._utils.progress import LogFunction
 from fedkd.app.audit.membership import (
     AttackInputs,

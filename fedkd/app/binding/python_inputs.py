@@ -11,8 +11,9 @@ from typing import Any
 import pandas as pd
 from pydantic import BaseModel, create_model
 
-from fedkd._utils.files import hash_file
-from fedkd._utils.registry import Registry, check_survives_as_table, plugin_hash
+from fedkd._utils.file_hashes import hash_file
+from fedkd._utils.plugins import plugin_hash
+from fedkd._utils.registry import Registry, check_survives_as_table
 from fedkd._utils.session import FRESH_PREFIX, Session, open_session
 from fedkd._utils.toml_files import is_overridden
 from fedkd._utils.user_code import Function

@@ -47,7 +47,7 @@ def demo(
     ] = False,
 ) -> None:
     """Enroll a server and its clients on this machine, run one job and stop them."""
-    from fedkd._utils.files import check_writable
+    from fedkd._utils.file_access import check_writable
 
     check_writable(folder, is_dir=True)
     report = deploy.demo.run_demo(folder, scenario, typer.echo, allow_without_dp=allow_without_dp)
@@ -190,7 +190,7 @@ def fetch(
 ) -> None:
     """Download a student as DIR/student, compare it with any parent, and write DIR/model."""
     os.environ.setdefault("HF_HUB_OFFLINE", "1")  # A job must not trigger downloads.
-    from fedkd._utils.files import check_writable
+    from fedkd._utils.file_access import check_writable
     from fedkd.app.deploy.students.fetch import fetch_students
     from fedkd.app.deploy.students.parent_comparison import compare_with_parent, fetch_parent
     from fedkd.app.deploy.students.personalize import save_client_model

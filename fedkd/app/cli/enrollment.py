@@ -41,7 +41,7 @@ def invite(
     days: Annotated[float, typer.Option(min=0, max=365, help="Days until they expire.")] = 7,
 ) -> None:
     """Write the clients' invitations and print their fingerprints."""
-    from fedkd._utils.files import check_writable
+    from fedkd._utils.file_access import check_writable
 
     check_writable(folder, is_dir=True)
     enrollment = deploy.enrollment
@@ -98,7 +98,7 @@ def join(
 ) -> None:
     """Create a client, check its data against the invitation's job and ask for consent."""
     os.environ.setdefault("HF_HUB_OFFLINE", "1")  # A job must not trigger downloads.
-    from fedkd._utils.files import check_writable
+    from fedkd._utils.file_access import check_writable
     from fedkd.app.deploy.joining import ClientChoices, set_up_client
 
     check_writable(folder, is_dir=True)

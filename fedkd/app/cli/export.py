@@ -42,7 +42,7 @@ def export(
 
 
 def _export_job(folder: Path, target: Path, bounded: bool | None, overrides: list[str]) -> None:
-    from fedkd._utils.files import check_writable
+    from fedkd._utils.file_access import check_writable
     from fedkd.app.run.job_export import SETTINGS_FILE, export_job
     from fedkd.federation.run_lookup import completed_seeds
 

@@ -196,7 +196,7 @@ def _find_paths(
     data: Path | None, files: list[Path], *, can_ask: bool
 ) -> tuple[Path, tuple[ResolvedSource, ...], Path]:
     """Return the location of the data, its sources and the scenario file to write."""
-    from fedkd._utils.files import check_writable, suggest_path
+    from fedkd._utils.file_access import check_writable, suggest_path
     from fedkd.data.readers.sources import find_client_files, resolve_sources
 
     if data is None:

@@ -9,7 +9,8 @@ from pathlib import Path
 
 import tomli_w
 
-from fedkd._utils.files import count_rows, read_json, read_rows, write_rows, write_text
+from fedkd._utils.files import read_json, write_text
+from fedkd._utils.json_lines import count_rows, read_rows, write_rows
 from fedkd._utils.progress import LogFunction
 from fedkd.algorithms import client_admission, full_job_schedule
 from fedkd.app.deploy import daemon, enrollment

@@ -22,16 +22,10 @@ import tomli_w
 from jinja2 import Environment, PackageLoader, StrictUndefined
 from pydantic import AwareDatetime
 
-from fedkd._utils.files import (
-    bundled_path,
-    check_file_system,
-    file_lock,
-    read_text_or_none,
-    slugify,
-    write_secret,
-    write_text,
-)
+from fedkd._utils.file_system import check_file_system
+from fedkd._utils.files import bundled_path, read_text_or_none, slugify, write_secret, write_text
 from fedkd._utils.format_version import write_marker
+from fedkd._utils.locks import file_lock
 from fedkd._utils.permissions import (
     make_private_dir,
 )

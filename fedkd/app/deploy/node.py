@@ -14,7 +14,8 @@ from flwr.app import Message
 from pydantic import BaseModel, Field
 
 from fedkd._utils.disk import DISK_FULL, is_disk_error
-from fedkd._utils.files import read_json_or_none, read_jsonl, read_text_or_none, write_json
+from fedkd._utils.files import read_json_or_none, read_text_or_none, write_json
+from fedkd._utils.json_lines import read_jsonl
 from fedkd._utils.logs import printable
 from fedkd.app.deploy.connection import connect
 from fedkd.app.deploy.probe import diagnose, raise_for_refusal
@@ -23,7 +24,7 @@ from fedkd.app.deploy.worker import ForkedCall, Worker, repeat
 from fedkd.errors import DeployError, FedkdError, ReleaseError
 from fedkd.federation._flower.node import BlockedUpload, UploadError
 from fedkd.federation._flower.serde import content_bytes
-from fedkd.federation.client_config import is_approved
+from fedkd.federation.agreement import is_approved
 from fedkd.federation.deployment_settings import (
     DECISIONS_FILE,
     DELIVERED_FILE,

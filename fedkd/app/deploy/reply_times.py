@@ -28,7 +28,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from fedkd.errors import FedkdError
-from fedkd.federation.client_config import is_approved
+from fedkd.federation.agreement import is_approved
 from fedkd.federation.deployment_settings import read_client_settings
 from fedkd.federation.privacy.config import PrivacyPolicy, get_mechanism
 from fedkd.federation.privacy.policy import read_client_policy, read_policy

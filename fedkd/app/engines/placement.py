@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 import torch
 from flwr.app import Message
 
-from fedkd._utils.files import hash_directory
+from fedkd._utils.file_hashes import hash_directory
 from fedkd._utils.resource_limits import granted_cores, memory_limit
 from fedkd.algorithms import job_schedule
 from fedkd.app.scenario.config import AnyScenario, Scenario, TopicScenario
@@ -27,8 +27,8 @@ from fedkd.federation.protocol.messages import REQUEST, ROUND
 from fedkd.federation.releases import CLASS_SUMS, EVALUATION
 from fedkd.federation.requests import STEP
 from fedkd.federation.run_directory import GROWING_CLIENT_DIRS, RunDirectory
-from fedkd.federation.schedule import Step
 from fedkd.federation.statistic_steps import FINAL_STUDENT, LOCAL_EVALUATION
+from fedkd.federation.step import Step
 from fedkd.federation.tasks import TOPIC_MODEL, Role
 from fedkd.models import MODELS
 from fedkd.models.spec import ModelSpec

@@ -32,9 +32,10 @@ import ray
 from ray import exceptions
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
-from fedkd._utils.files import PAUSE, append_jsonl
 from fedkd._utils.heartbeat import INTERVAL_SECONDS
 from fedkd._utils.host_process import own_process
+from fedkd._utils.json_lines import append_jsonl
+from fedkd._utils.locks import PAUSE
 from fedkd._utils.progress import log_status
 from fedkd._utils.random_state import own_random_state
 from fedkd._utils.remote_files import DriverService

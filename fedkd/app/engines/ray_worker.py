@@ -29,14 +29,14 @@ from fedkd._utils.compute_settings import current_runtime
 from fedkd._utils.disk import (
     raise_if_disk_full,
 )
-from fedkd._utils.files import file_lock
 from fedkd._utils.garbage_collection import tune_gc
 from fedkd._utils.heartbeat import ACTIVITY, INTERVAL_SECONDS, heartbeats
+from fedkd._utils.locks import file_lock
 from fedkd._utils.mapped_files import reduce_mapped
 from fedkd._utils.offload import OFFLOAD, Embed
+from fedkd._utils.plugins import load_plugins
 from fedkd._utils.progress import disable_progress
 from fedkd._utils.random_state import own_random_state
-from fedkd._utils.registry import load_plugins
 from fedkd._utils.remote_files import MIRROR, Mirror, publish, wait_for
 from fedkd._utils.session import open_session
 from fedkd.cache.keys import code_hash

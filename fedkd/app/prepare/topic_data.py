@@ -10,7 +10,7 @@ from typing import Any, cast
 import numpy as np
 
 from fedkd._utils.arrays import Int64Array
-from fedkd._utils.files import write_rows
+from fedkd._utils.json_lines import write_rows
 from fedkd._utils.seeds import make_rng
 from fedkd.algorithms import TopicAlgorithm
 from fedkd.app.prepare.forecast.client_policies import check_masked_sums
@@ -24,11 +24,13 @@ from fedkd.data.split.partition import partition
 from fedkd.data.types import concat_inputs
 from fedkd.data.types.text import Texts
 from fedkd.errors import DataError, Notice, ScenarioError, rescope_error_key
+from fedkd.federation.admission import Admission
 from fedkd.federation.privacy.config import PrivacyPolicy
 from fedkd.federation.privacy.policy import check_policy, scenario_error_paths, write_policy
 from fedkd.federation.releases.steps import Predictions, Sums
 from fedkd.federation.run_directory import RunDirectory
-from fedkd.federation.schedule import Admission, Schedule, Step
+from fedkd.federation.schedule import Schedule
+from fedkd.federation.step import Step
 from fedkd.models.coverage.text_loss import measure_text_loss
 from fedkd.models.hf.encoder import EncoderModel
 from fedkd.models.spec import ModelSpec

@@ -8,7 +8,7 @@ from functools import cache
 
 import numpy as np
 
-from fedkd._utils.files import read_jsonl
+from fedkd._utils.json_lines import read_jsonl
 from fedkd.data.server_config import GENERATOR_BASELINE, SERVER_LABELS_BASELINE, SERVER_MODEL
 from fedkd.federation.ancestors import inherited_guarantees
 from fedkd.federation.privacy.guarantee import Guarantee, guarantees_by_client, weakest_guarantee

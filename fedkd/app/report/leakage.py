@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from statistics import fmean
 
-from fedkd._utils.files import read_jsonl
+from fedkd._utils.json_lines import read_jsonl
 from fedkd.errors import Notice
 from fedkd.federation.ancestors import read_ancestors
 from fedkd.federation.privacy.budget_split import BudgetSplit

@@ -9,7 +9,7 @@ from pathlib import Path
 import numpy as np
 
 from fedkd._utils.arrays import Float64Array, Int64Array
-from fedkd._utils.files import check_writable
+from fedkd._utils.file_access import check_writable
 from fedkd.calibration import Calibration, DecisionRule, fit_class_weights, fit_to_labels
 from fedkd.data.bins import Bins
 from fedkd.data.config import DataConfig, LabelsConfig

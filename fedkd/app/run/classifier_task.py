@@ -9,7 +9,8 @@ from pathlib import Path
 from rich.cells import cell_len
 
 from fedkd._utils.arrays import AnyArray
-from fedkd._utils.files import foreign_file_error, is_foreign, write_text
+from fedkd._utils.file_access import foreign_file_error, is_foreign
+from fedkd._utils.files import write_text
 from fedkd.algorithms import ALGORITHMS
 from fedkd.app.baselines.classifier_baselines import add_baselines, check_baselines, has_baselines
 from fedkd.app.check.classifier_check import dry_run, preflight

@@ -12,7 +12,8 @@ from typing import Any
 
 import tomli_w
 
-from fedkd._utils.files import can_write, read_json, write_text
+from fedkd._utils.file_access import can_write
+from fedkd._utils.files import read_json, write_text
 from fedkd._utils.permissions import (
     new_directory_mode,
     set_mode,

@@ -34,7 +34,7 @@ from fedkd.federation.run_directory import (
     ROUNDS_DIR,
     RunDirectory,
 )
-from fedkd.federation.schedule import Step
+from fedkd.federation.step import Step
 from fedkd.federation.tasks import Task, run_tasks
 from fedkd.metrics.client_accuracy import client_accuracies, mean_over_clients
 from fedkd.models.determinism import fork_rng, single_thread

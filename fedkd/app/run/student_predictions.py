@@ -13,7 +13,7 @@ from typing import Any
 
 import numpy as np
 
-from fedkd._utils.files import check_writable
+from fedkd._utils.file_access import check_writable
 from fedkd._utils.logs import collect_warnings
 from fedkd.app.run.run_result import find_student_dir
 from fedkd.app.run.task_type import task_from_student

@@ -7,7 +7,7 @@ from contextlib import suppress
 
 from fedkd.algorithms import ALGORITHMS
 from fedkd.errors import PolicyError, closest
-from fedkd.federation.client_config import Facts
+from fedkd.federation.facts import Facts
 from fedkd.federation.privacy.allow_list import SHARED_ENTRIES, UNVALIDATED_ROUNDS
 from fedkd.federation.privacy.config import PrivacyConfig, PrivacyPolicy
 

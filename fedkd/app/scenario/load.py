@@ -13,8 +13,9 @@ from typing import Any
 
 import tomli_w
 
-from fedkd._utils.files import bundled_path, check_access, suggest_path
-from fedkd._utils.registry import load_plugins, plugin_hash
+from fedkd._utils.file_access import check_access, suggest_path
+from fedkd._utils.files import bundled_path
+from fedkd._utils.plugins import load_plugins, plugin_hash
 from fedkd._utils.toml_files import _locate, find_line, is_overridden, validate_file
 from fedkd.app.scenario.config import AnyScenario, Scenario, TopicScenario
 from fedkd.app.scenario.paths import resolve_paths, unresolve_paths

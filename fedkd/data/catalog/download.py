@@ -6,7 +6,10 @@ import shutil
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from fedkd._utils.files import can_write, file_lock, hash_file, write_text
+from fedkd._utils.file_access import can_write
+from fedkd._utils.file_hashes import hash_file
+from fedkd._utils.files import write_text
+from fedkd._utils.locks import file_lock
 from fedkd._utils.progress import announce, is_interactive
 from fedkd.data.catalog import recipes
 from fedkd.data.catalog.recipes import unknown_name_error

@@ -13,7 +13,7 @@ import numpy as np
 import pandas as pd
 from pandas.api.typing import DataFrameGroupBy
 
-from fedkd._utils.files import suggest_path
+from fedkd._utils.file_access import suggest_path
 from fedkd.columns.dataframes import (
     from_records,
     index_names,

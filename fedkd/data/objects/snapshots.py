@@ -18,7 +18,8 @@ import pandas as pd
 import pyarrow as pa
 import pyarrow.parquet as pq
 
-from fedkd._utils.files import hash_file, write_secret
+from fedkd._utils.file_hashes import hash_file
+from fedkd._utils.files import write_secret
 from fedkd._utils.imports import import_optional
 from fedkd._utils.permissions import (
     is_private_dir,

@@ -9,7 +9,8 @@ from dataclasses import dataclass, field, replace
 from itertools import pairwise
 from pathlib import Path
 
-from fedkd._utils.files import check_access, list_files, suggest_path
+from fedkd._utils.file_access import check_access, suggest_path
+from fedkd._utils.files import list_files
 from fedkd.data.bins import bin_names
 from fedkd.data.catalog.download import fetch_dataset
 from fedkd.data.catalog.recipes import (

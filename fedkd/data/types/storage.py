@@ -18,7 +18,8 @@ from typing import IO, Any, NotRequired, TypedDict
 import numpy as np
 
 from fedkd._utils.arrays import AnyArray
-from fedkd._utils.files import atomic_open, read_rows, write_rows
+from fedkd._utils.files import atomic_open
+from fedkd._utils.json_lines import read_rows, write_rows
 from fedkd._utils.mapped_files import MappedFile
 from fedkd.cache.memory import SizedCache
 from fedkd.columns.cells import Coded

@@ -16,18 +16,12 @@ from pathlib import Path
 
 from pydantic import ValidationError
 
-from fedkd._utils.files import (
-    file_lock,
-    fsync,
-    hash_file,
-    is_file,
-    read_json_or_none,
-    read_rows,
-    read_text_or_none,
-    write_json,
-    write_text,
-)
+from fedkd._utils.file_access import is_file
+from fedkd._utils.file_hashes import hash_file
+from fedkd._utils.files import fsync, read_json_or_none, read_text_or_none, write_json, write_text
 from fedkd._utils.format_version import FORMAT_VERSION, VERSION_KEY, check_version
+from fedkd._utils.json_lines import read_rows
+from fedkd._utils.locks import file_lock
 from fedkd.config import BaseConfig
 from fedkd.data.types.storage import read_keys
 from fedkd.errors import BudgetError, LedgerError

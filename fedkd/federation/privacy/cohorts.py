@@ -15,7 +15,8 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from fedkd._utils.files import is_file, read_json
+from fedkd._utils.file_access import is_file
+from fedkd._utils.files import read_json
 from fedkd.federation.privacy.keystream import KEY_FILE, load_noise_secret
 from fedkd.federation.privacy.ledger import LEDGER_FILE, iter_entries
 

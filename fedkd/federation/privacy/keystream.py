@@ -14,7 +14,8 @@ from cryptography.hazmat.primitives.ciphers import Cipher
 from cryptography.hazmat.primitives.ciphers.algorithms import ChaCha20
 
 from fedkd._utils.arrays import Float64Array, Int64Array, UInt64Array
-from fedkd._utils.files import is_file, write_secret
+from fedkd._utils.file_access import is_file
+from fedkd._utils.files import write_secret
 from fedkd._utils.seeds import seed_material
 from fedkd.errors import PolicyError
 

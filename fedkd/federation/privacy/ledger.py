@@ -21,8 +21,9 @@ from annotated_types import Len
 from pydantic import AfterValidator, Field, TypeAdapter
 from typing_extensions import TypedDict  # Required by pydantic before Python 3.12.
 
-from fedkd._utils.files import append_jsonl, is_file
+from fedkd._utils.file_access import is_file
 from fedkd._utils.format_version import FORMAT_VERSION, VERSION_KEY, check_version
+from fedkd._utils.json_lines import append_jsonl
 from fedkd.errors import LedgerError
 from fedkd.federation.privacy.accountant import PrivacyEvent, count_events
 from fedkd.federation.privacy.description import describe_entry

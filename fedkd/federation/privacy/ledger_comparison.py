@@ -8,7 +8,7 @@ from pathlib import Path
 
 from pydantic import ValidationError
 
-from fedkd._utils.files import read_jsonl
+from fedkd._utils.json_lines import read_jsonl
 from fedkd.errors import LedgerError, Notice
 from fedkd.federation.privacy.budget import SPENT_FILE
 from fedkd.federation.privacy.description import describe_collusion, mechanism_label

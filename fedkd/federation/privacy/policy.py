@@ -12,8 +12,9 @@ from typing import Any
 
 import tomli_w
 
-from fedkd._utils.files import is_file, write_text
-from fedkd._utils.registry import loaded_plugins
+from fedkd._utils.file_access import is_file
+from fedkd._utils.files import write_text
+from fedkd._utils.plugins import loaded_plugins
 from fedkd._utils.toml_files import validate_file
 from fedkd.config import client_key_path
 from fedkd.errors import PolicyError

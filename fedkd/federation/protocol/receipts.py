@@ -16,7 +16,8 @@ from typing import Any
 from flwr.app import ConfigRecord, RecordDict
 from pydantic import Field, ValidationError
 
-from fedkd._utils.files import file_lock, read_json, read_json_or_none, write_json
+from fedkd._utils.files import read_json, read_json_or_none, write_json
+from fedkd._utils.locks import file_lock
 from fedkd.config import BaseConfig
 from fedkd.errors import ReleaseError
 from fedkd.federation.protocol.release import check_field, malformed

@@ -292,8 +292,8 @@ class Sums(StepRelease):
 class ClippedSums(Sums):
     """Sums whose terms the runtime computes one record at a time, and clips to ``max_norm``.
 
-    The step's function gets a :class:`~fedkd.federation.algorithm.Record` in place of the site, so
-    no term can depend on another record. The bound thus holds whatever the function returns, and
+    The step's function gets a :class:`~fedkd.federation.client_view.Record` in place of the site,
+    so no term can depend on another record. The bound thus holds whatever the function returns, and
     under DP the sum gets Gaussian noise (Abadi et al., 2016, Algorithm 1). With person-level DP,
     a person contributes the mean of their records' terms. The noise needs integers, so the default
     ``precision`` is ``max_norm`` / 4096, with or without secure aggregation.

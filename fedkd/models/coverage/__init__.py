@@ -2,7 +2,8 @@
 
 ``check``, ``run``, ``predict``, ``distill`` and ``deploy review`` all call :func:`check_coverage`.
 Its rules belong to the input types (:meth:`fedkd.data.types.base.Inputs.check_coverage`), except
-for those on tokenizers, which depend on the model. :mod:`fedkd.data.checks.label_checks` examines labels.
+for those on tokenizers, which depend on the model.
+:mod:`fedkd.data.checks.label_checks` examines labels.
 """
 
 from __future__ import annotations

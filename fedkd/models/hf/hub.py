@@ -8,7 +8,8 @@ from contextlib import suppress
 from functools import lru_cache
 from pathlib import Path
 
-from fedkd._utils.files import hash_directory, list_files, read_json_or_none
+from fedkd._utils.file_hashes import hash_directory
+from fedkd._utils.files import list_files, read_json_or_none
 from fedkd._utils.remote_files import fetch_input
 from fedkd.errors import ModelError
 

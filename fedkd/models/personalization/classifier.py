@@ -18,7 +18,7 @@ from fedkd.models.base import Classifier
 from fedkd.models.featurized import VectorInputs
 from fedkd.models.hardware import unwrap
 from fedkd.models.head import output_layer
-from fedkd.models.hf.transformer import TransformerClassifier
+from fedkd.models.hf.classifier import TransformerClassifier
 from fedkd.models.modules.model import FactoryClassifier
 from fedkd.models.output_calibration import fold_calibration
 from fedkd.models.personalization.blend import MIN_PROBABILITY, Blend

@@ -18,7 +18,8 @@ from torch import Tensor, nn
 
 from fedkd._utils.arrays import Float32Array, Int64Array
 from fedkd._utils.compute_settings import default_device
-from fedkd._utils.files import hash_directory, read_json_or_none, write_json
+from fedkd._utils.file_hashes import hash_directory
+from fedkd._utils.files import read_json_or_none, write_json
 from fedkd._utils.offload import OFFLOAD, embedding_device_type, run_embedding
 from fedkd._utils.progress import track
 from fedkd._utils.remote_files import call_on_driver

@@ -9,7 +9,7 @@ import numpy as np
 from fedkd.algorithms import softmax
 from fedkd.algorithms.anchored import TEACHING, VALIDATION
 from fedkd.calibration.validation import SCALES, ValidationSums
-from fedkd.federation.algorithm import Part
+from fedkd.federation.server_view import Part
 from tests.memory_federation import MemoryClient, MemoryFederation, as_sent
 
 

@@ -14,8 +14,8 @@ from fedkd.algorithms.anchored import TEACHING, AnchoredRounds
 from fedkd.app.report.page import write_report
 from fedkd.app.run.task_type import make_plan
 from fedkd.errors import Notice
-from fedkd.federation.algorithm import Part
 from fedkd.federation.progress import read_rounds
+from fedkd.federation.server_view import Part
 from fedkd.results.seed_result import read_result
 from tests.algorithms.anchored.skewed_federation import DATA, SECURE, accuracy, skewed
 from tests.end_to_end.small import run

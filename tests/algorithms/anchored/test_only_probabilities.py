@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 
 import fedkd
-from fedkd._utils.files import read_jsonl
+from fedkd._utils.json_lines import read_jsonl
 from fedkd.algorithms import Sums
 from fedkd.algorithms.anchored import TEACHING, VALIDATION
 from fedkd.app.engines.inline import InlineGrid

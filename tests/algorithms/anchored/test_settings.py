@@ -12,7 +12,7 @@ from scipy.optimize import minimize_scalar
 from scipy.special import expit, log_expit
 
 import fedkd
-from fedkd._utils.registry import load_plugins
+from fedkd._utils.plugins import load_plugins
 from fedkd.algorithms import Facts, softmax
 from fedkd.algorithms.anchored import TEACHING, AnchoredRounds
 from fedkd.app.run.task_type import make_plan

@@ -19,7 +19,7 @@ from torch.utils.data import TensorDataset
 
 import fedkd
 from clients.received_student import _predict
-from fedkd._utils import registry, user_code
+from fedkd._utils import plugins, user_code
 from fedkd._utils.files import read_json, write_json
 from fedkd.app.run.runner import run_scenario
 from fedkd.calibration import Calibration
@@ -90,7 +90,7 @@ DP = ONE_SHOT | {"privacy.epsilon": 8}
 def _isolated(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(user_code, "_functions", {})
-    monkeypatch.setattr(registry, "_plugins", {})
+    monkeypatch.setattr(plugins, "_plugins", {})
 
 
 @pytest.mark.slow

@@ -10,7 +10,8 @@ import pytest
 from typer.testing import CliRunner
 
 import fedkd
-from fedkd._utils.files import read_json, read_jsonl
+from fedkd._utils.files import read_json
+from fedkd._utils.json_lines import read_jsonl
 from fedkd.app.audit.run import (
     audit_run,
     audit_seed,

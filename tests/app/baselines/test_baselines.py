@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from fedkd._utils.files import write_rows
+from fedkd._utils.json_lines import write_rows
 from fedkd.app.baselines.classifier_baselines import pool_private_data
 from fedkd.data.samples import Samples
 from fedkd.data.types.text import Texts

@@ -8,7 +8,7 @@ import pandas as pd
 import pytest
 
 import fedkd
-from fedkd._utils.files import hash_directory
+from fedkd._utils.file_hashes import hash_directory
 from fedkd.app.deploy.students.personalize import find_client, personalize_client
 from fedkd.data.samples import Samples
 from fedkd.data.types.storage import load_dataset

@@ -12,7 +12,8 @@ import torch
 from typer.testing import CliRunner
 
 import fedkd
-from fedkd._utils.files import hash_files, list_files
+from fedkd._utils.file_hashes import hash_files
+from fedkd._utils.files import list_files
 from fedkd.app.cli.app import app, main
 from fedkd.errors import DataError, ModelError
 from fedkd.models.bow.model import BagOfWords

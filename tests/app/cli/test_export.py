@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from fedkd._utils.files import hash_files, list_files
+from fedkd._utils.file_hashes import hash_files
+from fedkd._utils.files import list_files
 from fedkd.app.cli.export import export
 from fedkd.errors import FedkdError
 from fedkd.models.bow.model import BagOfWords

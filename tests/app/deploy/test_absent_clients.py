@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from fedkd._utils.files import read_arrays, read_json
-from fedkd._utils.registry import load_plugins
+from fedkd._utils.plugins import load_plugins
 from fedkd.algorithms import ALGORITHMS, MultiRound
 from server.requests import parse_round_index
 from tests.app.deploy import hospitals

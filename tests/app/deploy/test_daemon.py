@@ -12,7 +12,8 @@ from unittest.mock import Mock
 import psutil
 import pytest
 
-from fedkd._utils.files import file_lock, read_json, write_json
+from fedkd._utils.files import read_json, write_json
+from fedkd._utils.locks import file_lock
 from fedkd._utils.processes import is_alive
 from fedkd.app.deploy import daemon
 from fedkd.app.deploy.status import read_status

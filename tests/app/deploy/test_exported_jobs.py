@@ -42,8 +42,8 @@ from fedkd.federation.protocol.roster import read_roster
 from fedkd.results.seed_result import load_results
 from fedkd.results.seed_warnings import describe_shortfall
 from server.run import run_seed
+from tests.app.deploy.fetching import download, edit_json
 from tests.app.deploy.jobs import deployed_client_app, details, server_run
-from tests.app.deploy.students import download, edit_json
 from tests.errors import events, raises
 from tests.patients import PATIENT_SCHEMA, patients
 from tests.topics.small_run import DISTILLED, themed_sites

@@ -30,9 +30,9 @@ from fedkd.federation.protocol.roster import read_roster
 from fedkd.models.hf import hub
 from fedkd.models.hf.transformer import Transformer
 from fedkd.models.serialization import read_weights, write_weights
+from tests.app.deploy.fetching import download
 from tests.app.deploy.jobs import details, run_job
 from tests.app.deploy.reviews import configure, reviews, write_csv
-from tests.app.deploy.students import download
 from tests.errors import codes, raises
 from tests.fake_hub import serve_hub
 from tests.tiny_bert import write_tiny_bert

@@ -17,7 +17,8 @@ from typer.testing import CliRunner
 from clients.app import client_folder
 from clients.client import load_client
 from clients.teachers.classifier_client import ClassifierClient
-from fedkd._utils.files import read_json, read_rows
+from fedkd._utils.files import read_json
+from fedkd._utils.json_lines import read_rows
 from fedkd.app.cli.app import app
 from fedkd.app.deploy.approval.job_checks import check_deployable
 from fedkd.app.deploy.approval.new_budget import start_new_budget
@@ -356,7 +357,7 @@ def test_client_loads_only_plugins_listed_in_client_settings(deployment: Path) -
 def test_client_refuses_a_job_until_its_edited_plugin_is_restored(deployment, monkeypatch) -> None:
     def describe_after_restart(code: str) -> str | None:
         (client / "mine.py").write_text(code)
-        monkeypatch.setattr("fedkd._utils.registry._plugins", {})
+        monkeypatch.setattr("fedkd._utils.plugins._plugins", {})
         run = {"run-folder": str(seed_dir(client))}
         grid = InlineGrid(client_app(), 1, run)
         (node,) = grid.get_node_ids()
@@ -365,7 +366,7 @@ def test_client_refuses_a_job_until_its_edited_plugin_is_restored(deployment, mo
         refusal = read_refusal(reply.content)
         return refusal and refusal.code
 
-    monkeypatch.setattr("fedkd._utils.registry._plugins", {})
+    monkeypatch.setattr("fedkd._utils.plugins._plugins", {})
     client = deployment / "clients" / "food"
     (client / "mine.py").write_text("SCALE = 1")
     settings = (client / "client.toml").read_text()

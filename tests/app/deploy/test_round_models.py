@@ -17,8 +17,8 @@ from fedkd.models.serialization import read_weights, write_weights
 from fedkd.models.training.anchored_teacher import AnchoredTask
 from fedkd.results.seed_result import read_result
 from tests.app.deploy import jobs
+from tests.app.deploy.fetching import download, edit_json
 from tests.app.deploy.reviews import configure, deploy_reviews, reviews
-from tests.app.deploy.students import download, edit_json
 from tests.errors import codes, raises
 from tests.models.training.interruptions import Killed, count_epochs, kill_in_round
 from tests.tiny_bert import write_tiny_bert

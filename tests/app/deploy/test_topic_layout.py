@@ -13,7 +13,7 @@ import pytest
 
 import fedkd
 from clients.site import LocalSite
-from fedkd._utils.files import read_rows
+from fedkd._utils.json_lines import read_rows
 from fedkd.algorithms.topic_distillation import TopicDistillation
 from fedkd.app.deploy.approval.decisions import (
     approved_jobs,
@@ -38,8 +38,8 @@ from fedkd.generators.word_sketch import WordSketch
 from fedkd.results.seed_result import read_result
 from tests.app.deploy.coordinator import ask
 from tests.app.deploy.federation import allow, set_policy
+from tests.app.deploy.fetching import download
 from tests.app.deploy.jobs import approve, run_job, server_run, submit
-from tests.app.deploy.students import download
 from tests.app.deploy.topic_deployment import (
     NAMES,
     make_topic_deployment,

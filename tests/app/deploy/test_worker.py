@@ -21,7 +21,7 @@ from fedkd._utils.processes import wait_for_exit
 from fedkd.app.deploy.worker import Worker
 from fedkd.federation._flower.process_state import set_identity
 from fedkd.federation._flower.serde import encode_content
-from fedkd.federation.client_config import write_agreement
+from fedkd.federation.agreement import write_agreement
 from fedkd.federation.protocol.messages import parse_description, request_content
 from fedkd.federation.run_directory import RunDirectory
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
-from fedkd._utils.files import write_rows
+from fedkd._utils.json_lines import write_rows
 from fedkd.app.scenario.config import TopicScenario
 from fedkd.data.types.storage import load_dataset
 from fedkd.federation.run_directory import RunDirectory

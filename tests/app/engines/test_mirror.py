@@ -12,7 +12,7 @@ import numpy as np
 import pytest
 
 import fedkd
-from fedkd._utils import registry, remote_files
+from fedkd._utils import plugins, remote_files
 from fedkd._utils.files import write_text
 from fedkd._utils.remote_files import MIRROR, fetch, publish
 from fedkd._utils.shared_weights import MIN_SHARED_BYTES, check_shared_weights, discard_contents
@@ -85,19 +85,19 @@ def test_cache_key_covers_code_that_only_the_worker_has(worker, monkeypatch):
 
 
 def test_plugin_stays_available_to_later_runs_and_child_processes(worker, tmp_path, monkeypatch):
-    monkeypatch.setattr(registry, "_plugins", {})
+    monkeypatch.setattr(plugins, "_plugins", {})
     (plugin := tmp_path / "plugin.py").write_text("VALUE = 1")
     with worker("a"):
-        (module,) = registry.plugin_modules(registry.load_plugins([plugin]))
+        (module,) = plugins.plugin_modules(plugins.load_plugins([plugin]))
         expected = Path(module.__file__).read_text()
     shutil.rmtree(tmp_path / "a")
     with worker("b"):
-        registry.load_plugins([plugin])
+        plugins.load_plugins([plugin])
         assert Path(module.__file__).read_text() == expected
-    copies = registry.loaded_plugins()
+    copies = plugins.loaded_plugins()
     plugin.unlink()
-    registry._plugins.clear()
-    (child,) = registry.plugin_modules(registry.load_plugins(copies, copies))
+    plugins._plugins.clear()
+    (child,) = plugins.plugin_modules(plugins.load_plugins(copies, copies))
     assert child.__name__ == module.__name__
 
 

@@ -13,7 +13,7 @@ import torch
 from threadpoolctl import threadpool_info, threadpool_limits
 
 import fedkd
-from fedkd._utils.files import file_lock
+from fedkd._utils.locks import file_lock
 from fedkd.app.engines import ray as ray_engine
 from fedkd.app.engines.ray import RayEngine, open_ray
 from fedkd.app.engines.ray_gpus import Call, Reservation

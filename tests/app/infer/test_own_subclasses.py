@@ -12,7 +12,7 @@ import pytest
 from pydantic import BaseModel, create_model
 
 import fedkd
-from fedkd._utils import registry
+from fedkd._utils import plugins
 from fedkd.aggregation.config import AggregationOverride
 from fedkd.algorithms import ALGORITHMS
 from fedkd.app.binding.python_inputs import merge_settings, open_scenario
@@ -145,7 +145,7 @@ def test_declaring_a_built_in_name_is_not_enough(name):
 
 
 def test_instance_with_its_own_name_runs_from_its_plugin_unlike_its_subclass(monkeypatch):
-    monkeypatch.setattr(registry, "_plugins", {})
+    monkeypatch.setattr(plugins, "_plugins", {})
     Path("quick.py").write_text(PLUGIN)
     quick = runpy.run_path("quick.py")["Quick"]
     with raises(FedkdError, code="unknown_name", value="quick"):

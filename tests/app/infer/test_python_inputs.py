@@ -146,7 +146,7 @@ def test_student_is_retrained_after_teacher_is_refitted_in_place(by_name, monkey
 
 
 def test_plugin_edited_after_import_is_refused(monkeypatch):
-    monkeypatch.setattr("fedkd._utils.registry._plugins", {})  # It would enter later cache keys.
+    monkeypatch.setattr("fedkd._utils.plugins._plugins", {})  # It would enter later cache keys.
     Path("plugin.py").write_text("")
     resolve(BASE, {"plugins": ["plugin.py"]})
     Path("plugin.py").write_text("edited = True")

@@ -10,7 +10,7 @@ import pytest
 from fedkd._utils import progress
 from fedkd.algorithms import anchored
 from fedkd.app.check.classifier_check import dry_run
-from fedkd.models.hf.transformer import TransformerClassifier
+from fedkd.models.hf.classifier import TransformerClassifier
 from fedkd.models.training import anchored_teacher, minibatches, trainer
 from tests.cache.tiny import VALIDATED_SIZE, tiny, write_data
 from tests.end_to_end.small import run

@@ -8,7 +8,8 @@ from pathlib import Path
 import pytest
 from huggingface_hub import ModelCard
 
-from fedkd._utils.files import read_json, read_jsonl
+from fedkd._utils.files import read_json
+from fedkd._utils.json_lines import read_jsonl
 from fedkd.results.stored_settings import flatten_keys, read_scenario_values
 from tests.app.report.stored_run import STORED, real_run, result_files
 

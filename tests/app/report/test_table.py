@@ -11,7 +11,8 @@ from pathlib import Path
 import pytest
 from rich.cells import cell_len
 
-from fedkd._utils.files import append_jsonl, read_json, write_json
+from fedkd._utils.files import read_json, write_json
+from fedkd._utils.json_lines import append_jsonl
 from fedkd.app.report.sections.scores import scores_section
 from fedkd.app.report.summary import summarize
 from fedkd.app.report.summary_text import local_baseline

@@ -8,7 +8,7 @@ from safetensors.torch import load_file
 
 import fedkd
 from fedkd._utils.files import read_json
-from fedkd._utils.registry import load_plugins
+from fedkd._utils.plugins import load_plugins
 from fedkd.app.deploy.approval.job_checks import check_one_experiment
 from fedkd.app.deploy.status import JobStatus
 from fedkd.app.deploy.submit import JobClient

@@ -16,7 +16,8 @@ import pytest
 from typer.testing import CliRunner
 
 import fedkd
-from fedkd._utils.files import hash_directory, read_json, write_json
+from fedkd._utils.file_hashes import hash_directory
+from fedkd._utils.files import read_json, write_json
 from fedkd.app.cli.app import app, main
 from fedkd.app.run import runner
 from fedkd.app.run.job_export import export_job

@@ -59,7 +59,7 @@ def test_commands_name_the_output(command, run, blocked):
 
 @pytest.mark.parametrize("command", ["audit", "report"])
 def test_commands_refuse_a_read_only_run(command, run, monkeypatch):
-    monkeypatch.setattr("fedkd._utils.files.can_write", lambda *_, **__: False)
+    monkeypatch.setattr("fedkd._utils.file_access.can_write", lambda *_, **__: False)
     error = CliRunner().invoke(app, [command, str(run)]).exception
     assert error.code == "not_writable" and run.is_relative_to(error.value)
 

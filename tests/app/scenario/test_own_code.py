@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 from flwr_datasets.partitioner import IidPartitioner
 
-from fedkd._utils import registry
+from fedkd._utils import plugins, registry
 from fedkd._utils.files import write_json
 from fedkd.app.binding.python_inputs import open_scenario
 from fedkd.app.scenario.own_code import CacheVersions
@@ -61,7 +61,7 @@ REGISTRIES = {
 @pytest.fixture(autouse=True)
 def _isolated(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr(registry, "_plugins", {})
+    monkeypatch.setattr(plugins, "_plugins", {})
 
 
 def is_computed_again(settings, plugin=None):

@@ -142,7 +142,7 @@ def test_interrupted_fit_with_a_plugin_and_a_local_model_resumes_after_a_move(mo
             raise KeyboardInterrupt
 
     def fit(**options):
-        monkeypatch.setattr("fedkd._utils.registry._plugins", {})  # as in a new process
+        monkeypatch.setattr("fedkd._utils.plugins._plugins", {})  # as in a new process
         overrides = {"plugins": ["plugin.py"], "teacher": {"model": "encoder", "name": "./bert"}}
         overrides["run.code_version"] = "1"
         algorithm = {"name": "fd", "rounds": 2, "epochs": 1}

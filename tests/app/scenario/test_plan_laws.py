@@ -19,7 +19,7 @@ from pydantic import BaseModel
 from pydantic_core import PydanticUndefined, to_jsonable_python
 
 from docs.routes import GRID
-from fedkd._utils.registry import load_plugins
+from fedkd._utils.plugins import load_plugins
 from fedkd.algorithms import ALGORITHMS
 from fedkd.app.binding.python_inputs import merge_settings
 from fedkd.app.run.row_key import _used_settings
@@ -67,7 +67,7 @@ ROW_NAMES = {"listed_methods", "unread_steps", "row_names", "listed_rows"}
 @pytest.fixture(autouse=True, scope="module")
 def own_plugins():
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("fedkd._utils.registry._plugins", {})
+        patch.setattr("fedkd._utils.plugins._plugins", {})
         yield
 
 

@@ -9,7 +9,7 @@ import pandas as pd
 import pytest
 
 import fedkd
-from fedkd._utils import registry
+from fedkd._utils import plugins
 from fedkd.app.audit.run import audit_run
 from fedkd.app.run.calibrate import calibrate_student
 from fedkd.app.run.run_result import find_student_dir
@@ -29,7 +29,7 @@ def signals(count, seed):
 
 @pytest.fixture
 def scenario(tmp_path, monkeypatch):
-    monkeypatch.setattr(registry, "_plugins", {})
+    monkeypatch.setattr(plugins, "_plugins", {})
     model = {"model": "spectrum", "epochs": 4, "learning_rate": 0.1}
     data = {
         "source": signals(240, 0),

@@ -9,9 +9,9 @@ import pytest
 from fedkd.algorithms import ClippedSums, Step
 from fedkd.app.scenario.consent import check_policy_entries, check_scenario_entries
 from fedkd.errors import PolicyError
+from fedkd.federation.admission import Admission
 from fedkd.federation.privacy.config import PrivacyConfig, PrivacyPolicy
 from fedkd.federation.privacy.policy import merge_policies, parse_policy
-from fedkd.federation.schedule import Admission
 from fedkd.federation.trust import with_consent
 from fedkd.models.spec import ModelSpec
 from tests.errors import raises

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from fedkd._utils.files import append_jsonl, write_json
+from fedkd._utils.files import write_json
+from fedkd._utils.json_lines import append_jsonl
 from fedkd.app.sweep.privacy import trial_privacy
 from fedkd.federation.privacy.guarantee import Guarantee, compose_guarantee, weakest_guarantee
 from fedkd.results.seed_result import load_results

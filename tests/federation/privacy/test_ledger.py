@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from fedkd._utils.files import append_jsonl, read_jsonl
+from fedkd._utils.json_lines import append_jsonl, read_jsonl
 from fedkd.app.report.terminal.ledger import print_ledger
 from fedkd.errors import LedgerError
 from fedkd.federation.privacy.accountant import PrivacyEvent

@@ -15,7 +15,7 @@ from hypothesis import example, given, settings
 from clients.client import Client, load_client
 from clients.statistic_requests import StatisticRequest
 from clients.student_evaluation import save_predictions
-from fedkd._utils.registry import load_plugins
+from fedkd._utils.plugins import load_plugins
 from fedkd.app.report.leakage import describe_leakage
 from fedkd.app.report.model_cards import privacy_metadata
 from fedkd.app.run.task_type import make_plan

@@ -12,7 +12,7 @@ from dp_accounting import get_sigma_gaussian
 from clients import app
 from clients.accounting import ClientAccountant
 from fedkd._utils.files import read_arrays, read_json
-from fedkd._utils.registry import load_plugins
+from fedkd._utils.plugins import load_plugins
 from fedkd.app.deploy.approval.job_plan import JobPlan
 from fedkd.app.deploy.approval.review import describe_plan
 from fedkd.app.run.task_type import make_plan

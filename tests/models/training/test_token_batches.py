@@ -7,7 +7,7 @@ import pytest
 
 from fedkd._utils.files import read_json, write_json
 from fedkd.errors import ModelError, ScenarioError
-from fedkd.federation.algorithm import ReceivedStudent
+from fedkd.federation.client_view import ReceivedStudent
 from fedkd.models import check_model_specs
 from fedkd.models.featurized import token_batches
 from fedkd.models.hf.transformer import Transformer

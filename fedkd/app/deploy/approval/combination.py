@@ -7,7 +7,7 @@ from collections.abc import Collection, Iterator
 from fedkd.app.deploy.approval.job_plan import JobPlan
 from fedkd.data.samples import format_truncated
 from fedkd.errors import Notice, PolicyError
-from fedkd.federation.client_config import approved_runs
+from fedkd.federation.agreement import approved_runs
 from fedkd.federation.privacy.budget import open_budget
 from fedkd.federation.privacy.guarantee import UNPROTECTED
 from fedkd.federation.privacy.history import JobRecord, JobScope, refuse_combination

@@ -35,13 +35,15 @@ from fedkd.app.scenario.config import AnyScenario, Scenario, TopicScenario
 from fedkd.data.types.image import Images
 from fedkd.data.types.table import TableRows, to_data_schema
 from fedkd.errors import PolicyError
+from fedkd.federation.admission import Admission
 from fedkd.federation.client_settings import ClientSettings
 from fedkd.federation.privacy.config import ApprovalPolicy, PrivacyPolicy, get_mechanism
 from fedkd.federation.privacy.policy import POLICY_FILE
 from fedkd.federation.protocol.job import Job, PublicData
 from fedkd.federation.protocol.roster import ROSTER_FILE, read_roster
 from fedkd.federation.releases.steps import Delivery, Outputs, Sums
-from fedkd.federation.schedule import Admission, Schedule, Step
+from fedkd.federation.schedule import Schedule
+from fedkd.federation.step import Step
 from fedkd.models import parse_model
 from fedkd.models.hf.transformer import Transformer
 from fedkd.models.vision.backbone import EVAL_BATCH_SIZE, BackboneModel

@@ -10,19 +10,14 @@ import shutil
 from contextlib import chdir
 from pathlib import Path
 
-from fedkd._utils.files import (
-    file_lock,
-    hash_directory,
-    hash_file,
-    list_files,
-    read_json_or_none,
-    write_json,
-)
-from fedkd._utils.registry import load_plugins
+from fedkd._utils.file_hashes import hash_directory, hash_file
+from fedkd._utils.files import list_files, read_json_or_none, write_json
+from fedkd._utils.locks import file_lock
+from fedkd._utils.plugins import load_plugins
 from fedkd.data.schema import DataSchema
 from fedkd.data.types.storage import fingerprint
 from fedkd.errors import DataError
-from fedkd.federation.client_config import AGREEMENT_FILE
+from fedkd.federation.agreement import AGREEMENT_FILE
 from fedkd.federation.client_settings import ClientSettings
 from fedkd.federation.decision_entries import operator_identity, record_revocation
 from fedkd.federation.deployment_settings import STATE_DIR, read_client_settings

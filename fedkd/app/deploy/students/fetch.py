@@ -13,14 +13,9 @@ import httpx
 from pydantic import ValidationError
 
 from fedkd._utils.disk import MIN_FREE_BYTES, disk_full_error, free_bytes
-from fedkd._utils.files import (
-    atomic_open,
-    file_lock,
-    foreign_file_error,
-    list_files,
-    read_json_or_none,
-    write_text,
-)
+from fedkd._utils.file_access import foreign_file_error
+from fedkd._utils.files import atomic_open, list_files, read_json_or_none, write_text
+from fedkd._utils.locks import file_lock
 from fedkd.app.deploy.approval.data_version import load_settings
 from fedkd.app.deploy.approval.decisions import approved_job, approved_jobs
 from fedkd.app.deploy.approval.job_checks import parse_job

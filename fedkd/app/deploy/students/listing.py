@@ -7,7 +7,7 @@ from typing import Annotated
 
 from pydantic import AwareDatetime, BaseModel, Field, NonNegativeInt
 
-from fedkd._utils.files import hash_file
+from fedkd._utils.file_hashes import hash_file
 from fedkd.app.deploy.status import JobStatus
 from fedkd.errors import DeployError
 from fedkd.federation.protocol.job import JobId

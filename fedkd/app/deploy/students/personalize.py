@@ -12,8 +12,9 @@ from tempfile import TemporaryDirectory
 from typing import Any
 
 from fedkd._utils.arrays import AnyArray, Float64Array
-from fedkd._utils.files import check_writable, file_lock
-from fedkd._utils.registry import load_plugins
+from fedkd._utils.file_access import check_writable
+from fedkd._utils.locks import file_lock
+from fedkd._utils.plugins import load_plugins
 from fedkd.app.baselines.site_comparison import (
     PersonalizationInputs,
     read_selection,

@@ -14,7 +14,7 @@ from fedkd.federation.client_settings import ClientSettings, PrivateFile
 from fedkd.federation.privacy.config import PrivacyPolicy
 from fedkd.federation.protocol.job import PublicData
 from fedkd.federation.run_directory import RunDirectory
-from fedkd.federation.schedule import Step
+from fedkd.federation.step import Step
 
 ScenarioT = TypeVar("ScenarioT", bound=BaseScenario)
 

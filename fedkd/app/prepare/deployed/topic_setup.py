@@ -30,7 +30,7 @@ from fedkd.federation.client_settings import ClientDataConfig, PrivateFile
 from fedkd.federation.privacy.config import PrivacyPolicy
 from fedkd.federation.privacy.policy import check_topic_policy
 from fedkd.federation.run_directory import RunDirectory
-from fedkd.federation.schedule import Step
+from fedkd.federation.step import Step
 from fedkd.topics.config import TopicModelConfig
 from fedkd.topics.data.corpus import blame_columns, document_columns
 from fedkd.topics.data.documents import is_octis, read_octis

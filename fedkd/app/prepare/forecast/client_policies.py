@@ -50,7 +50,8 @@ from fedkd.federation.privacy.secure_aggregation.terms import max_noise_shares
 from fedkd.federation.releases import EVALUATION
 from fedkd.federation.releases.drawn_queries import Template, no_statistics_error
 from fedkd.federation.releases.steps import NORM_SLACK, ClippedSums, Sums, TeacherProbabilities
-from fedkd.federation.schedule import Schedule, Step
+from fedkd.federation.schedule import Schedule
+from fedkd.federation.step import Step
 from fedkd.federation.trust import ships_with_fedkd
 
 

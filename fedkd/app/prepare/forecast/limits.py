@@ -11,7 +11,8 @@ from fedkd.errors import Notice, PolicyError
 from fedkd.federation.plan import BasePlan
 from fedkd.federation.privacy.config import PrivacyPolicy
 from fedkd.federation.releases.steps import Scalars
-from fedkd.federation.schedule import Schedule, Step
+from fedkd.federation.schedule import Schedule
+from fedkd.federation.step import Step
 
 FEWER_QUERIES = (
     "fewer rounds, a lower `data.transfer.max_samples` or, with public samples, "

@@ -5,7 +5,8 @@ from __future__ import annotations
 from fedkd.errors import Notice
 from fedkd.federation.plan import BasePlan
 from fedkd.federation.releases.steps import ClippedSums, Sums, VoteSums
-from fedkd.federation.schedule import Schedule, Step
+from fedkd.federation.schedule import Schedule
+from fedkd.federation.step import Step
 from fedkd.results.formatting import format_bytes
 
 SECONDS_PER_PRODUCT = 1e-10  # of a matrix product on one core, without a backward pass

@@ -27,6 +27,7 @@ from fedkd.data.types.base import Inputs
 from fedkd.data.types.table import TableRows
 from fedkd.data.types.text import TextPairs, Texts
 from fedkd.errors import ArgumentError, DataError, Notice, ScenarioError
+from fedkd.federation.admission import Admission
 from fedkd.federation.plan import Plan
 from fedkd.federation.privacy.allow_list import SHARED_NOISE
 from fedkd.federation.privacy.budget_split import BudgetSplit, share_noise
@@ -47,7 +48,7 @@ from fedkd.federation.releases.drawn_queries import Template
 from fedkd.federation.releases.encoder_statistics import EncoderStatistics
 from fedkd.federation.releases.generators import GeneratorStatistic, Words
 from fedkd.federation.releases.statistic import Query
-from fedkd.federation.schedule import Admission, Schedule
+from fedkd.federation.schedule import Schedule
 from fedkd.generators import (
     GENERATORS,
     GeneratorKind,

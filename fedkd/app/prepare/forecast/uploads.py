@@ -26,7 +26,7 @@ from fedkd.federation.releases.predictions import (
 )
 from fedkd.federation.releases.statistic import Shapes
 from fedkd.federation.releases.steps import EncodedSums, Outputs, Predictions, StatisticSums, Sums
-from fedkd.federation.schedule import Step
+from fedkd.federation.step import Step
 from fedkd.metrics.additive import sum_shapes
 
 

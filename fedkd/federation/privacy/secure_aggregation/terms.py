@@ -15,7 +15,7 @@ from pathlib import Path
 
 from pydantic import BaseModel, ConfigDict, ValidationError
 
-from fedkd._utils.files import hash_file
+from fedkd._utils.file_hashes import hash_file
 from fedkd.data.types.storage import fingerprint
 from fedkd.errors import PolicyError, ReleaseError
 from fedkd.federation.privacy.config import PrivacyPolicy, get_mechanism

@@ -10,8 +10,8 @@ from dp_accounting.pld import PLDAccountant
 
 from clients.client import Client
 from clients.step_runner import serve_step
-from fedkd._utils.files import read_jsonl
-from fedkd._utils.registry import load_plugins
+from fedkd._utils.json_lines import read_jsonl
+from fedkd._utils.plugins import load_plugins
 from fedkd.data.types.storage import fingerprint
 from fedkd.errors import DataError, PolicyError, QuorumError, ReleaseError
 from fedkd.federation.client_config import REFUSALS_FILE
@@ -30,7 +30,7 @@ SECURE = "privacy.secure_aggregation=true"
 
 @pytest.fixture(autouse=True)
 def plugins():
-    folder = Path(__file__).parents[2] / "federation/privacy"
+    folder = Path(__file__).parents[3] / "federation/privacy"
     load_plugins([str(folder / "label_counts.py"), str(folder / "mentions.py")])
 
 

@@ -11,7 +11,7 @@ from huggingface_hub import ModelCard
 
 import fedkd
 from clients.client import load_client
-from fedkd._utils.files import read_rows
+from fedkd._utils.json_lines import read_rows
 from fedkd.app.cli import deploy as commands
 from fedkd.app.deploy.approval.data_version import refresh_data
 from fedkd.app.deploy.approval.new_budget import start_new_budget
@@ -31,10 +31,10 @@ from fedkd.models.serialization import read_weights, write_weights
 from fedkd.results.seed_result import read_result
 from tests.app.deploy import hospitals
 from tests.app.deploy.federation import set_policy
+from tests.app.deploy.fetching import completed, download, serve
 from tests.app.deploy.jobs import approve, details, run_job, server_run, submit
 from tests.app.deploy.outages import CONSENT, TEACHING
 from tests.app.deploy.reviews import configure
-from tests.app.deploy.students import completed, download, serve
 from tests.errors import raises
 from tests.patients import patients
 from tests.subprocess_site.seeded_secrets import seeded

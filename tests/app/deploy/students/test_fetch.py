@@ -21,8 +21,8 @@ from fedkd.federation.run_directory import RunDirectory
 from fedkd.models.safe_load import weights_hash
 from fedkd.models.serialization import read_weights, write_weights
 from fedkd.models.tabular.mlp import MLP
+from tests.app.deploy.fetching import completed, download, edit_json, serve
 from tests.app.deploy.outages import JOBS, Federation
-from tests.app.deploy.students import completed, download, edit_json, serve
 from tests.errors import raises
 from tests.patients import patients
 

@@ -16,7 +16,7 @@ from fedkd.app.deploy.approval.decisions import (
 )
 from fedkd.app.deploy.approval.new_budget import start_new_budget
 from fedkd.errors import DeployError, PolicyError
-from fedkd.federation.client_config import AGREEMENT_FILE
+from fedkd.federation.agreement import AGREEMENT_FILE
 from fedkd.federation.privacy.ledger import read_ledger
 from fedkd.federation.protocol.messages import ARRAYS, read_refusal
 from tests.app.deploy import hospitals

@@ -12,7 +12,7 @@ import pytest
 from fedkd.app.deploy.approval.decisions import receive_job
 from fedkd.errors import DeployError, LedgerError, PolicyError
 from fedkd.federation import decision_entries
-from fedkd.federation.client_config import is_approved
+from fedkd.federation.agreement import is_approved
 from fedkd.federation.privacy import ledger
 from fedkd.federation.privacy.budget import open_budget
 from fedkd.federation.privacy.ledger_comparison import check_signatures, compare_ledgers

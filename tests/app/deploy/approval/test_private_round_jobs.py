@@ -20,9 +20,9 @@ from fedkd.models.safe_load import weights_hash
 from fedkd.results.seed_result import read_result
 from tests.app.deploy.coordinator import ask
 from tests.app.deploy.federation import set_policy
+from tests.app.deploy.fetching import download
 from tests.app.deploy.hospitals import deploy
 from tests.app.deploy.jobs import approve, details, review, run_job, submit
-from tests.app.deploy.students import download
 from tests.errors import assert_refused
 from tests.federation.step_requests import SEND, STEP, StepRequest, array_fields
 

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import pytest
 
-from fedkd._utils.files import hash_directory
+from fedkd._utils.file_hashes import hash_directory
 from fedkd.app.deploy.approval.decisions import check_client, receive_job, review_job
 from fedkd.app.deploy.demo import demo_job, demo_policy, run_demo
 from fedkd.app.run.run_files import prepare_run
 from fedkd.app.scenario.bound import check_bound_choice
 from fedkd.data.types.storage import fingerprint
 from fedkd.errors import BudgetError, PolicyError
-from fedkd.federation.client_config import write_agreement
+from fedkd.federation.agreement import write_agreement
 from fedkd.federation.protocol.messages import read_refusal
 from tests.app.deploy.coordinator import ask
 from tests.app.deploy.federation import set_policy

@@ -13,7 +13,7 @@ from fedkd.app.deploy.approval.job_plan import JobPlan
 from fedkd.app.deploy.worker import handle_requests
 from fedkd.app.engines.inline import InlineGrid
 from fedkd.errors import ScenarioError
-from fedkd.federation.client_config import is_approved
+from fedkd.federation.agreement import is_approved
 from fedkd.federation.privacy import dp_sgd_training
 from fedkd.federation.privacy.accountant import compute_epsilon
 from fedkd.federation.privacy.budget import open_budget

@@ -8,7 +8,9 @@ import numpy as np
 import pandas as pd
 import pytest
 
-from fedkd._utils.files import hash_directory, read_json, read_jsonl
+from fedkd._utils.file_hashes import hash_directory
+from fedkd._utils.files import read_json
+from fedkd._utils.json_lines import read_jsonl
 from fedkd.app.deploy.approval.decisions import check_client, pending_jobs, receive_job, review_job
 from fedkd.app.report.federated_scores import federated_headline
 from fedkd.app.report.page import write_report

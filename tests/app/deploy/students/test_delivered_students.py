@@ -11,7 +11,8 @@ import pytest
 import torch
 
 import fedkd
-from fedkd._utils.files import read_json, read_rows, write_json
+from fedkd._utils.files import read_json, write_json
+from fedkd._utils.json_lines import read_rows
 from fedkd.app.deploy.approval.decisions import receive_job, review_job
 from fedkd.app.deploy.approval.job_checks import parse_job
 from fedkd.app.deploy.students.download_checks import ApprovedJob, check_student
@@ -27,9 +28,9 @@ from fedkd.models.standalone import make_standalone
 from fedkd.models.subclass_head import MarginalizedClassifier
 from tests.app.deploy import hospitals
 from tests.app.deploy.coordinator import forge
+from tests.app.deploy.fetching import download, edit_json
 from tests.app.deploy.jobs import approve, run_job, submit
 from tests.app.deploy.reviews import WORDS, deploy_reviews, reviews, write_csv
-from tests.app.deploy.students import download, edit_json
 from tests.app.deploy.topic_deployment import seed_dir
 from tests.errors import codes, raises
 from tests.models.tiny_backbone import save_checkpoint

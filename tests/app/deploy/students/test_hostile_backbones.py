@@ -21,9 +21,9 @@ from fedkd.models.safe_load import pack_weights, weights_hash
 from fedkd.models.vision.backbone import BackboneModel
 from tests.app.deploy.coordinator import ask, forge
 from tests.app.deploy.federation import set_policy
+from tests.app.deploy.fetching import download, edit_json
 from tests.app.deploy.jobs import server_run, submit
 from tests.app.deploy.reviews import WORDS, configure, deploy_reviews
-from tests.app.deploy.students import download, edit_json
 from tests.errors import raises
 from tests.federation.step_requests import FINAL_STUDENT, SEND, iter_student_chunks
 from tests.models.tiny_backbone import save_checkpoint

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from fedkd._utils.files import hash_directory
+from fedkd._utils.file_hashes import hash_directory
 from fedkd.app.deploy.approval.decisions import receive_job, review_job
 from fedkd.federation.privacy.description import describe_statistics
 from fedkd.federation.privacy.policy import parse_policy
