@@ -446,7 +446,7 @@ def _accepted_inputs(values: Table) -> list[tuple[str, ...]]:
 
 def _check_backend(run: ExecutionConfig, session: Session) -> None:
     """Reject in-memory teachers, methods or partitions that would run in another process."""
-    deployed = run.backend == "remote"
+    deployed = run.is_deployed
     for key, unavailable in (
         ("teacher.function", session.functions and run.backend != "inline"),
         ("method", deployed and any(issubclass(k, Method) for k in session.classes.values())),

@@ -112,7 +112,7 @@ def dry_run(scenario: Scenario) -> DryRun:
     forecast = usage.forecast
     is_independent = forecast.has_independent_teachers
     has_server_site = scenario.plan.has_server_site and (
-        bool(forecast.schedule) or not has_teachers or run.backend == "remote"
+        bool(forecast.schedule) or not has_teachers or not scenario.plan.has_client_data
     )
     weighted = [
         client.name

@@ -33,7 +33,7 @@ def describe_students(
         num_weighted: The number of simulated clients that would send open-set odds.
     """
     plan = scenario.plan
-    if scenario.run.backend == "remote" and plan.privacy.any_client_allows("instance_weights"):
+    if not plan.has_client_data and plan.privacy.any_client_allows("instance_weights"):
         num_weighted = scenario.clients.count  # A job does not have its clients' data.
     spaces = plan.pipeline(prepared.spaces, None).spaces
     is_anchored = any(map(is_teaching, forecast.schedule))

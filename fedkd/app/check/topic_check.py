@@ -37,7 +37,7 @@ def preflight(scenario: TopicScenario, seeds: Sequence[int]) -> tuple[TopicData,
 
 def dry_run(scenario: TopicScenario) -> DryRun:
     """Validate a topic scenario without training and describe the run for its first random seed."""
-    if scenario.run.backend != "remote":
+    if scenario.plan.has_client_data:
         prepared, _ = preflight(scenario, scenario.seeds)
         return _describe(scenario, prepared.split, prepared)
     check_data_size(scenario)

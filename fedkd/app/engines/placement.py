@@ -284,7 +284,7 @@ def plan_placement(scenario: AnyScenario, machine: MachineResources | None = Non
                 value=kind,
                 suggestion=closest(kind, kinds),
             )
-    if run.backend == "remote":
+    if run.is_deployed:
         return "one machine per client"
     gpus = () if run.device == "cpu" else machine.gpus
     hardware = ", ".join(

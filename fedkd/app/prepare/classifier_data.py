@@ -475,7 +475,7 @@ def _check_pretrained(
                 check_pretrained_teacher(
                     teacher, federation.transfer.inputs, federation.class_names
                 )
-            if scenario.run.backend != "remote":
+            if scenario.plan.has_client_data:
                 notes += check_class_order(teacher, client, federation.class_names, table)
     return notes
 

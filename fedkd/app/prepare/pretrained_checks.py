@@ -51,7 +51,7 @@ def _check_reported_sizes(
     otherwise the server assumes the median of the other clients.
     """
     statistics = set(scenario.plan.privacy.released_statistics)
-    if scenario.run.backend == "remote" or not statistics - {EVALUATION}:
+    if not scenario.plan.has_client_data or not statistics - {EVALUATION}:
         return
     people = count_people(scenario, federation)
     actual = {client.name: len(client.train) for client in federation.clients} | people

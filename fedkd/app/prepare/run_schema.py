@@ -46,7 +46,7 @@ def draft_missing_domains(federation: FederatedData, scenario: Scenario) -> Fede
     Only a simulation without DP may take that from the private data. Other runs are unchanged.
     """
     rows = _training_rows(federation)
-    if rows is None or scenario.plan.privacy.uses_dp or scenario.run.backend == "remote":
+    if rows is None or scenario.plan.privacy.uses_dp or not scenario.plan.has_client_data:
         return federation
     given = to_data_schema(rows.schema)
     undeclared = [column.name for column in given.model_columns if not has_domain(column)]

@@ -158,7 +158,7 @@ def _num_public(scenario: TopicScenario, num_documents: int, num_train: int) -> 
     if transfer.source or not (fraction or transfer.from_):
         return 0
     count = round(fraction * num_documents) if fraction else transfer.max_samples or 0
-    if count >= num_train and scenario.run.backend != "remote":
+    if count >= num_train and scenario.plan.has_client_data:
         raise ScenarioError(
             f"$key is $value, so all {num_train} training documents would be public.",
             key="topics.public_fraction" if fraction else "data.transfer.max_samples",

@@ -55,14 +55,13 @@ def augment_transfer_set(data: _Data, test: Inputs, scenario: Scenario, seed: in
     notices: list[str] = [*_check_domain(scenario, inputs, labeled)]
     notices += _suggest_synthetic(scenario, inputs, is_off_domain=bool(notices))
     data = replace(data, warnings=(*data.warnings, *notices))
-    if scenario.run.backend == "remote":  # Clients repeat the draw, and lack the test set.
+    if not scenario.plan.has_client_data:  # Clients repeat the draw, and lack the test set.
         test = test[:0]
     augmented = draw_augmented(inputs, test, scenario, seed)
     if augmented is None:
         return data
     # A job is not shortened: it is created without the sites' sizes and quotas.
-    is_simulated = scenario.run.backend != "remote"
-    if scenario.plan.tops_up and is_simulated and isinstance(data, FederatedData):
+    if scenario.plan.tops_up and scenario.plan.has_client_data and isinstance(data, FederatedData):
         augmented = augmented[: _num_usable(scenario, data, augmented)]
     return _append(data, augmented)
 

@@ -45,7 +45,7 @@ def build_unlabeled_federation(scenario: Scenario, seed: int) -> FederatedData:
     names = numbered_clients(scenario.clients.count)
     teachers = parse_teachers(scenario.plan.teacher, names)
     for teacher in teachers:
-        if not isinstance(teacher, PretrainedTeacher) and scenario.run.backend != "remote":
+        if not isinstance(teacher, PretrainedTeacher) and scenario.plan.has_client_data:
             message = "$key is $value, which cannot be trained without labels."
             hint = (
                 "Use a pretrained teacher such as 'frozen', or deploy (`run.backend = 'remote'`)."

@@ -59,7 +59,7 @@ OTHERS = {
 SOURCES = {" ".join(cell): settings for cell, settings in GRID.items()}
 SOURCES |= OTHERS | {name: name for name in example_scenarios()}
 # These explain a plan, or describe work that a finished or interrupted run can still add.
-NOT_COMPARED = {"choices", "trains_baselines", "compares_sites"}
+NOT_COMPARED = {"choices", "is_job", "trains_baselines", "compares_sites"}
 UNSET_MEANS = {"algorithm.client_fraction": 1.0}
 ROW_NAMES = {"listed_methods", "unread_steps", "row_names", "listed_rows"}
 

@@ -54,4 +54,4 @@ def group_privacy_warnings(scenario: Scenario, federation: FederatedData) -> lis
 
 def seeds_per_budget(scenario: Scenario) -> int:
     """Count the seeds that share a privacy budget: all in a deployment, one in a simulation."""
-    return len(scenario.seeds) if scenario.run.backend == "remote" else 1
+    return len(scenario.seeds) if scenario.plan.is_job else 1

@@ -402,7 +402,7 @@ def describe_sampling(
             yield "declined", Notice(note, code="statistics_declined", clients=declining)
     if sends_students:
         text += "; the student's weights in each round"
-    is_simulated = scenario.run.backend != "remote" and scenario.run.has_baselines
+    is_simulated = scenario.plan.has_client_data and scenario.run.has_baselines
     if is_simulated and scenario.data.has_test_set and asks_teachers:
         text += "; only in a simulation, teachers also read the test set, for the baselines"
     yield "receives", Notice(text, code="download", bytes=size)

@@ -139,7 +139,7 @@ def _describe_experiment(plan: DryRun, first: DryRun) -> Iterator[PlanItem]:
     """Describe a further experiment by what distinguishes it from the first."""
     names = ", ".join(name for name, _ in plan.students) or plan.scenario.plan.algorithm.key
     algorithm = plan.scenario.plan.algorithm.name
-    kind = "job" if plan.scenario.run.backend == "remote" else "run"
+    kind = "job" if plan.scenario.plan.is_job else "run"
     cost = "its own releases and privacy cost"
     yield "experiment", f"{names}: a separate {kind} of the algorithm {algorithm!r}, with {cost}"
     yield from (("chosen", str(choice)) for choice in plan.choices if choice not in first.choices)
