@@ -26,8 +26,7 @@ CORE = (
     "tests/topics/test_vocabulary.py",
     "tests/algorithms/",
     "tests/federation/",
-    "tests/attacks/test_.py",
-    "tests/attacks/test_.py",
+    "tests/attacks/",
     *MESSAGE_TESTS,
 )
 # Faults in the wiring only show in a run: a mechanism can be correct, and never be called. These
