@@ -13,6 +13,7 @@ from contextvars import ContextVar
 from typing import Any
 
 from fedkd._utils.context_variables import set_temporarily
+from fedkd.errors import FedkdWarning
 
 # In a source checkout, the two Flower apps are top-level packages.
 _PACKAGES = ("fedkd", "clients", "server")
@@ -53,7 +54,7 @@ def collect_warnings(notices: list[Any]) -> AbstractContextManager[None]:
 
 
 def warn_all(notices: Iterable[str]) -> None:
-    """Issue each notice as a ``RuntimeWarning`` that points to the line that called fedkd."""
+    """Issue each notice as a ``FedkdWarning`` that points to the line that called fedkd."""
     if (collected := _collected.get()) is not None:
         collected += notices
         return
@@ -63,4 +64,4 @@ def warn_all(notices: Iterable[str]) -> None:
             break
         stacklevel += 1
     for notice in notices:
-        warnings.warn(notice, RuntimeWarning, stacklevel=stacklevel)
+        warnings.warn(FedkdWarning(notice), stacklevel=stacklevel)

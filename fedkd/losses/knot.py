@@ -17,7 +17,7 @@ from fedkd._utils.array_checks import as_array, as_cost, check_literal
 from fedkd._utils.arrays import AnyArray, check_shape
 from fedkd.aggregation.functional import barycenter
 from fedkd.columns.alignment import align_cost
-from fedkd.errors import ArgumentError
+from fedkd.errors import ArgumentError, FedkdWarning, Notice
 from fedkd.losses._inputs import (
     Reduction,
     TensorLike,
@@ -290,7 +290,7 @@ class KnotLoss(nn.Module):
             loss = self._loss(transport, logits, probs, weights)
         if stats.unconverged:
             message = "Sinkhorn did not converge. Increase `max_iter` or `relative_reg`."
-            warnings.warn(message, RuntimeWarning, stacklevel=4)
+            warnings.warn(FedkdWarning(Notice(message, "sinkhorn_not_converged")), stacklevel=4)
         return loss.to(device)
 
 

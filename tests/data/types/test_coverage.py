@@ -18,6 +18,7 @@ from fedkd.app.run.student_predictions import predict_arguments
 from fedkd.data.coverage.findings import Finding, Problem, group_findings
 from fedkd.data.types.table import TableRows
 from fedkd.data.types.text import Texts
+from fedkd.errors import FedkdWarning
 from fedkd.models.coverage import check_coverage
 from tests.app.deploy.federation import init_deployment
 from tests.app.deploy.jobs import submit
@@ -234,7 +235,7 @@ def warned(function, *arguments, **options):
     with warnings.catch_warnings(record=True) as caught:
         warnings.simplefilter("always")
         result = function(*arguments, **options)
-    return result, [w.message.args[0] for w in caught if w.category is RuntimeWarning]
+    return result, [w.message.args[0] for w in caught if w.category is FedkdWarning]
 
 
 def test_distill_and_its_saved_student_warn(tmp_path):
