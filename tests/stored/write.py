@@ -26,8 +26,8 @@ from sklearn.tree import DecisionTreeClassifier
 import fedkd
 from fedkd.app.deploy.students.personalize import save_client_model
 from tests.app.deploy import outages
+from tests.app.deploy.fetching import download
 from tests.app.deploy.jobs import approve, submit
-from tests.app.deploy.students import download
 from tests.models.tiny_backbone import save_checkpoint
 from tests.patients import PATIENT_SCHEMA, patients, stays
 from tests.stored import archives
