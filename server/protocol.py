@@ -238,7 +238,8 @@ def _check_description(fields: dict[str, Scalar], label_id: str) -> None:
         message = "$key must contain client, num_samples, label_id and teacher, got $value."
         raise ReleaseError(message, key="description", value=sorted(fields))
     for name, value in fields.items():
-        if not is_plain_text(str(value)):
+        # The name only counts if it is one that the server expects, which may be any text.
+        if name != "client" and not is_plain_text(str(value)):
             raise ReleaseError("$key must be plain text, without tags or links.", key=name)
     size = fields["num_samples"]
     if not isinstance(size, int) or not 0 <= size <= MAX_SAMPLES:

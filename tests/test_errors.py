@@ -88,3 +88,14 @@ def test_cli_logs_the_traceback_only_when_verbose(options, tmp_path):
     done = fedkd(*options, "check", "missing.toml", cwd=tmp_path)
     assert done.returncode == 2
     assert ("Traceback" in done.stderr) == bool(options)
+
+
+def test_messages_stay_short_whatever_they_quote():
+    cell = "x" * 10**6
+    deep = []
+    for _ in range(50_000):
+        deep = [deep]
+    error = DataError(f"$key has {cell}: $value.", key=cell, value=deep, hint=cell, suggestion=cell)
+    many = DataError.from_errors(DataError(f"Column {n} is invalid.") for n in range(5000))
+    assert max(len(str(error)), len(str(many)), len(Notice(cell))) < 15_000
+    assert "4,950" in str(many)

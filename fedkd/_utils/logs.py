@@ -19,6 +19,8 @@ from fedkd.errors import FedkdWarning
 _PACKAGES = ("fedkd", "clients", "server")
 # Finds the start of an HTML tag, the middle of a Markdown link, and a Rich link or closing tag.
 _MARKUP = re.compile(r"<(?=[A-Za-z/!?])|\](?=\()|\[(?=/|@|link\b)")
+# Control characters, line separators, overrides of the writing direction and lone surrogates.
+UNPRINTABLE = re.compile(r"[\x00-\x1f\x7f-\x9f\u2028-\u202e\u2066-\u2069\ud800-\udfff]")
 _collected: ContextVar[list[Any] | None] = ContextVar("collected_warnings", default=None)
 
 
@@ -32,9 +34,21 @@ def configure_logging(level: int = logging.INFO, time_format: str = "%H:%M:%S") 
         logger.propagate = False  # some dependencies add a root handler when they are imported
 
 
+def is_printable(text: str) -> bool:
+    r"""Return whether a name or path can be shown on one line.
+
+    Unlike ``str.isprintable``, this accepts the spaces and joiners that languages need.
+
+    Example:
+        >>> is_printable("St\xa0Mary"), is_printable("C:\new")
+        (True, False)
+    """
+    return not UNPRINTABLE.search(text)
+
+
 def is_plain_text(text: str) -> bool:
     """Return whether a peer's text is one line without terminal escapes, tags or links."""
-    return text.isprintable() and not _MARKUP.search(text)
+    return is_printable(text) and not _MARKUP.search(text)
 
 
 def printable(text: str, max_length: int = 1000) -> str:
@@ -45,7 +59,7 @@ def printable(text: str, max_length: int = 1000) -> str:
         '< b>Run [this] (url)'
     """
     inert = _MARKUP.sub(r"\g<0> ", text[:max_length])
-    return "".join(c if c.isprintable() else " " for c in inert[:max_length])
+    return UNPRINTABLE.sub(" ", inert[:max_length])
 
 
 def collect_warnings(notices: list[Any]) -> AbstractContextManager[None]:

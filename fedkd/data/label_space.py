@@ -23,6 +23,7 @@ EmbedFunction = Callable[[Sequence[str]], FloatArray]
 Values = Mapping[str, float] | Sequence[float]
 Coordinates = Mapping[str, Sequence[float]] | Sequence[Sequence[float]]
 Position = TypeVar("Position")
+MAX_CLASSES = 4000  # The costs between all pairs of classes then take about 1 GB to build.
 
 
 def build_label_space(
@@ -48,6 +49,14 @@ def build_label_space(
         ScenarioError: If the positions are missing or invalid, or do not give a valid cost matrix.
     """
     names = tuple(names)
+    if len(names) > MAX_CLASSES:
+        raise ScenarioError(
+            f"The column in $key has $value classes, but the limit is {MAX_CLASSES:,}.",
+            key="data.label_column",
+            value=len(names),
+            code="too_many_classes",
+            hint="Select classes with `labels.keep`. For a quantity, set `labels.bins`.",
+        )
     geometry = geometry or labels_config.resolved_geometry
     if labels_config.values is not None or labels_config.coordinates is not None:
         values = labels_config.values

@@ -19,7 +19,7 @@ from torch import Tensor, nn
 
 from fedkd._utils.arrays import FloatArray
 from fedkd._utils.compute_settings import RuntimeConfig, use_runtime
-from fedkd._utils.file_access import check_writable
+from fedkd._utils.file_access import check_writable, foreign_file_error
 from fedkd._utils.files import atomic_open
 from fedkd._utils.imports import import_optional, require
 from fedkd._utils.seeds import make_rng
@@ -95,9 +95,12 @@ def export_onnx(student: Path, file: Path) -> ExportResult:
     Raises:
         ModelError: If the model cannot be exported, a package is missing, the predictions differ,
             or another model's tokenizer would be overwritten.
+        FedkdError: If ``file`` is not an earlier export.
     """
     check_writable(file)
     check_export_target(file)
+    if file.exists() and file.stat().st_size and not _is_exported_student(file):
+        raise foreign_file_error(file, "Export to another name or directory.")
     model = saved_classifier.load_classifier(student)
     names = saved_classifier.load_class_names(student)
     inner = model
@@ -150,6 +153,15 @@ def export_onnx(student: Path, file: Path) -> ExportResult:
         difference = check_outputs(exported, original)
         _copy_files(Path(folder), file.parent, private=is_private_model(student))
     return ExportResult(file, len(texts), difference, names, spec.input_description, spec.snippet)
+
+
+def _is_exported_student(file: Path) -> bool:
+    """Return whether a file is an ONNX model with the metadata that every export has."""
+    try:
+        model = import_optional("onnx").load(file, load_external_data=False)
+    except Exception:  # Protobuf has its own exceptions.
+        return False
+    return {CLASS_NAMES_KEY, "calibration"} <= {entry.key for entry in model.metadata_props}
 
 
 def _copy_files(source: Path, target: Path, *, private: bool) -> None:

@@ -6,6 +6,7 @@ three JSON documents: an invitation, an application with a public key, and the r
 
 from __future__ import annotations
 
+import json
 import os
 import re
 import secrets
@@ -68,6 +69,8 @@ _INVITE_AGAIN = (
     "joined accepts it with `fedkd deploy renew DIR --invitation FINGERPRINT`."
 )
 _TEMPLATES = Environment(loader=PackageLoader("fedkd.app.deploy"), undefined=StrictUndefined)
+# systemd and YAML both read these quotes and escapes. Jinja's `tojson` also escapes for HTML.
+_TEMPLATES.filters["quoted"] = lambda path: json.dumps(str(path), ensure_ascii=False)
 
 
 class Invitation(Document):

@@ -22,6 +22,7 @@ from flwr.app import Context, RecordDict, UserConfig
 from fedkd._utils.disk import DISK_FULL, disk_full_error, is_disk_error
 from fedkd._utils.files import read_json, read_json_or_none, write_json, write_text
 from fedkd._utils.logs import printable
+from fedkd._utils.nesting import parse_toml
 from fedkd.app.deploy.node import APPROVED, PENDING, REJECTED, Heartbeat
 from fedkd.app.deploy.status import JobState, JobStatus
 from fedkd.app.deploy.worker import ForkedCall
@@ -421,9 +422,15 @@ def prepare_job(folder: Path, text: str, parent: JobStatus | None = None) -> Job
     """Validate a submitted scenario, given as TOML, and prepare its public data."""
     from fedkd.app.deploy import job_creation  # noqa: PLC0415  # imports PyTorch
 
-    values = tomllib.loads(text)
-    if not Path(values.get("run", {}).get("input_dir", "")).is_dir():
-        del values["run"]["input_dir"]  # It was submitted from another machine.
+    try:
+        values = parse_toml(text)
+    except tomllib.TOMLDecodeError as error:
+        message = f"The job is not valid TOML: {error}."
+        hint = "Submit it with `fedkd deploy submit`."
+        raise DeployError(message, code="invalid_toml", hint=hint) from error
+    match values:
+        case {"run": {"input_dir": str(input_dir)}} if not Path(input_dir).is_dir():
+            del values["run"]["input_dir"]  # It was submitted from another machine.
     resolve_plugins(resolve_paths(values, folder, strict=False), False)
     clients = list(read_roster(folder).active)
     if not clients:

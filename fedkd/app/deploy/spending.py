@@ -6,12 +6,12 @@ its service is down. The result is kept out of the status file, ``/health`` and 
 
 from __future__ import annotations
 
-import tomllib
 from pathlib import Path
 
 from pydantic import BaseModel
 
 from fedkd._utils.files import read_json_or_none, read_text_or_none
+from fedkd._utils.nesting import parse_toml
 from fedkd._utils.toml_files import validate_file
 from fedkd.app.deploy.status import BudgetStatus
 from fedkd.config import Fraction, PositiveFloat
@@ -49,7 +49,7 @@ def _own_total(folder: Path) -> BudgetStatus:
     if isinstance(seen, int) and seen > ledger.head[0]:
         return BudgetStatus(error=f"The server reports entry {seen}, which {LEDGER_FILE} lacks.")
     text = read_text_or_none(folder / POLICY_FILE) or ""
-    values = tomllib.loads(text)
+    values = parse_toml(text)
     policy = validate_file(_PolicyBudget, values, POLICY_FILE, text, error_type=PolicyError)
     spending = BudgetStatus(budget=policy.epsilon)
     unit = weakest_unit(ledger.units)

@@ -20,14 +20,13 @@ from markupsafe import Markup
 
 from fedkd.app.report.metrics import Metric, ScoreGroup
 from fedkd.results.formatting import MINUS, format_interval, format_number, shorten
-from fedkd.text import sanitize
+from fedkd.text import guard_formula, sanitize
 
 _MAX_WORD_LENGTH = 24
 _CSV_SUFFIXES = ("", " ±", " difference", " difference ±")
 # Allow line breaks after separators and inside overlong words.
 _BREAKS = re.compile(rf"[/_]+|[^\s/_-]{{{_MAX_WORD_LENGTH}}}")
 _CODE = re.compile(r"`([^`]+)`")
-_FORMULA = re.compile(r"[=+\-@\t\r](?![\d.])")
 
 
 def render_template(template: str, /, **values: Any) -> str:
@@ -97,5 +96,4 @@ def _cell(value: object) -> object:
         value = value.striptags()
     if not isinstance(value, str):
         return value
-    text = value.replace(MINUS, "-")
-    return f"'{text}" if _FORMULA.match(text) else text
+    return guard_formula(value.replace(MINUS, "-"))

@@ -13,8 +13,8 @@ from typing import Any
 
 import numpy as np
 
-from fedkd._utils.file_access import check_writable
 from fedkd._utils.logs import collect_warnings
+from fedkd.app.run.prediction_files import check_output, write_output
 from fedkd.app.run.run_result import find_student_dir
 from fedkd.app.run.task_type import task_from_student
 from fedkd.columns.dataframes import from_columns
@@ -28,9 +28,9 @@ from fedkd.data.types import concat_inputs, get_input_type
 from fedkd.data.types.base import Inputs
 from fedkd.data.types.spec import InputSpec
 from fedkd.data.types.text import Texts
-from fedkd.errors import DataError, Notice, rescope_error_key
+from fedkd.errors import DataError, Notice, abridge, rescope_error_key
 
-OUTPUT_SUFFIXES = (".csv", ".parquet")
+_MAX_PRINTED_WIDTH = 1000  # of the text beside a prediction
 _ARGUMENTS = "the arguments"
 
 
@@ -87,7 +87,7 @@ def predict_arguments(
         student,
         inputs,
         _by_origin(parts),
-        names=_display_names(inputs, _valid_rows(parts)),
+        names=[abridge(n, _MAX_PRINTED_WIDTH) for n in _display_names(inputs, _valid_rows(parts))],
         header=header,
     )
     return [*lines, *(notice for part in parts for notice in part.warnings)]
@@ -120,11 +120,13 @@ def write_predictions(
         A line to print, followed by the coverage check's warnings as ``Notice`` objects.
 
     Raises:
-        DataError: If an input is invalid, or ``output`` has another format or is an input.
+        DataError: If an input is invalid, or ``output`` has another format, holds anything but
+            predictions or cannot be written.
     """
     import pandas as pd  # noqa: PLC0415  # slow import
 
-    _check_output(output, arguments)
+    files = map(Path, filter(_is_data_file, arguments))
+    check_output(output, chain(files, filter(None, [boilerplate_from])))
     student = find_student_dir(run, method)
     parts = _read_arguments(student, arguments, text)
     inputs = concat_inputs(part.inputs for part in parts)
@@ -143,15 +145,7 @@ def write_predictions(
         table = table.rename(columns={name: f"input_{name}"})
     # As objects, integer labels do not become floats beside a missing one.
     answers = pd.DataFrame(predicted, index=_valid_rows(parts)).astype({"prediction": object})
-    table = table.join(answers)
-    output.parent.mkdir(parents=True, exist_ok=True)
-    if output.suffix.lower() == ".csv":
-        table.to_csv(output, index=False)
-    else:
-        # Parquet needs one type per column, but IDs may be numbers in one file and text in another.
-        kinds = {name: pd.api.types.infer_dtype(table[name]) for name in table.columns}
-        mixed = {name: "string" for name, kind in kinds.items() if kind.startswith("mixed")}
-        table.astype(mixed).to_parquet(output, index=False)
+    write_output(table.join(answers), output)
     return [
         f"Wrote {len(inputs):,} predictions to {output}.",
         *notices,
@@ -186,16 +180,6 @@ def _display_names(inputs: Inputs, rows: Sequence[int]) -> list[str]:
         f"sample {rows[index] + 1}" if name == f"sample {index + 1}" else name
         for index, name in enumerate(inputs.display_names())
     ]
-
-
-def _check_output(output: Path, arguments: Sequence[str]) -> None:
-    if output.suffix.lower() not in OUTPUT_SUFFIXES:
-        message = f"$key must end in {' or '.join(OUTPUT_SUFFIXES)}, but it is $value."
-        raise DataError(message, key="--output", value=str(output))
-    if output.resolve() in {Path(file).resolve() for file in filter(_is_data_file, arguments)}:
-        message = "$key would overwrite the input $value."
-        raise DataError(message, key="--output", value=str(output), hint="Choose another file.")
-    check_writable(output, is_dir=False)
 
 
 def _other_columns(part: InputPart) -> dict[str, Any]:
@@ -253,17 +237,17 @@ def _read_arguments(student: Path, arguments: Sequence[str], text: str | None) -
                         notices,
                     )
                 )
-        elif len(group) % len(names):
+            continue
+        if kind.name in ("text", "pair", "table"):
+            _refuse_file_names(group)
+        if len(group) % len(names):
             message = "$key must be a data file, or one value for each of the columns $value."
             raise DataError(message, key="INPUTS", value=list(names))
-        else:
-            if kind is Texts:
-                _refuse_file_names(group)
-            cells = {name: group[i :: len(names)] for i, name in enumerate(names)}
-            unreadable: list[Notice] = []
-            with collect_warnings(unreadable):
-                samples = replace(spec, columns=names).read(cells, "INPUTS")
-            parts.append(InputPart(_ARGUMENTS, samples, names, [True] * len(samples), unreadable))
+        cells = {name: group[i :: len(names)] for i, name in enumerate(names)}
+        unreadable: list[Notice] = []
+        with collect_warnings(unreadable):
+            samples = replace(spec, columns=names).read(cells, "INPUTS")
+        parts.append(InputPart(_ARGUMENTS, samples, names, [True] * len(samples), unreadable))
     return parts
 
 

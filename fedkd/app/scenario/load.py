@@ -15,6 +15,7 @@ import tomli_w
 
 from fedkd._utils.file_access import check_access, suggest_path
 from fedkd._utils.files import bundled_path
+from fedkd._utils.nesting import MAX_DEPTH, NestingError, parse_toml
 from fedkd._utils.plugins import load_plugins, plugin_hash
 from fedkd._utils.toml_files import _locate, find_line, is_overridden, validate_file
 from fedkd.app.scenario.config import AnyScenario, Scenario, TopicScenario
@@ -137,7 +138,7 @@ def read_values(path: str | Path) -> tuple[dict[str, Any], str]:
     file = scenario_path(path)
     try:
         text = file.read_text(encoding="utf-8-sig")
-        values = tomllib.loads(text)
+        values = parse_toml(text)
     except (tomllib.TOMLDecodeError, UnicodeDecodeError) as error:
         hint = next((hint for part, hint in _TOML_HINTS.items() if part in str(error)), None)
         if "\\" in str(error):
@@ -287,7 +288,9 @@ def apply_override(values: dict[str, Any], override: str) -> None:
 def _parse_value(text: str) -> Any:
     """Parse the value of a ``--set`` as TOML, or else as a string without quotes."""
     try:
-        return tomllib.loads(f"v = {text}")["v"]
+        return parse_toml(f"v = {text}")["v"]
+    except NestingError as error:
+        raise ScenarioError(f"In $key, {error}.", key="--set", code="nested_too_deeply") from error
     except tomllib.TOMLDecodeError:
         return text.strip()
 
@@ -325,6 +328,8 @@ def _shape_algorithms(values: dict[str, Any], key: str) -> None:
 
 def _find_parent(node: Any, key: str, override: str) -> tuple[Any, Any]:
     """Return the table or list that holds a dotted key, and the name or index in it."""
+    if key.count(".") > MAX_DEPTH:
+        raise ScenarioError(f"In $key, {NestingError()}.", key="--set", code="nested_too_deeply")
     part, dot, rest = key.partition(".")
     if part == "algorithm" and dot and key == override.partition("=")[0].strip():
         _shape_algorithms(node, rest)

@@ -11,6 +11,9 @@ from pathlib import Path
 
 from fedkd._utils.file_access import check_access, suggest_path
 from fedkd._utils.files import list_files
+from fedkd._utils.folder_names import from_folder_name
+from fedkd._utils.logs import is_printable
+from fedkd._utils.nesting import parse_json
 from fedkd.data.bins import bin_names
 from fedkd.data.catalog.download import fetch_dataset
 from fedkd.data.catalog.recipes import (
@@ -281,7 +284,7 @@ def _source_error(message: str, value: object, hint: str | None = None) -> DataE
 
 
 def _resolve_source(spec: str) -> ResolvedSource:
-    if not spec.isprintable():  # TOML reads the \n in "C:\new" as a newline
+    if not is_printable(spec):  # TOML reads the \n in "C:\new" as a newline
         hint = "Put paths with backslashes in 'single quotes', or use forward slashes."
         message = "$key contains control characters: $value."
         raise DataError(
@@ -309,7 +312,7 @@ def _resolve_source(spec: str) -> ResolvedSource:
         splits = find_npz_splits(path) if path.suffix.lower() == NPZ_SUFFIX else {}
         return ResolvedSource(path.stem, spec, dict.fromkeys(["train", *splits], (path,)))
     if path.is_dir():
-        return ResolvedSource(path.resolve().name, spec, _find_splits(path))
+        return ResolvedSource(from_folder_name(path.resolve().name), spec, _find_splits(path))
     similar = suggest_path(path)
     names = ["generated:moods", SOURCES["digit-images"], *load_catalog()]
     sites = [f"{name}:{site}" for name, entry in load_catalog().items() for site in entry.sites]
@@ -432,7 +435,7 @@ def _read_label_names(
 def read_class_names(path: Path) -> tuple[str, ...]:
     """Read a JSON list of distinct class names, or raise :class:`DataError`."""
     try:
-        names = json.loads(path.read_bytes())
+        names = parse_json(path.read_bytes())
     except ValueError as error:
         raise DataError(f"{path} is not valid JSON: {error}.", code="bad_label_file") from error
     is_plain = isinstance(names, list) and not any(isinstance(n, dict | list) for n in names)

@@ -12,6 +12,7 @@ from typing import Annotated, Any, ClassVar, Literal, Self
 from pydantic import BaseModel, ConfigDict, Field, ValidationError, field_validator, model_validator
 from pydantic.alias_generators import to_camel
 
+from fedkd._utils.nesting import parse_json
 from fedkd.data.catalog.recipes import bundled_schema
 from fedkd.data.schema.cells import parse_date, parse_number
 from fedkd.errors import DataError, closest
@@ -389,7 +390,7 @@ class DataSchema(_Descriptor):
         """
         file = bundled_schema(str(path)) or Path(path).expanduser()
         try:
-            descriptor = json.loads(file.read_bytes())
+            descriptor = parse_json(file.read_bytes())
         except (OSError, ValueError) as error:
             message = f"$key is $value, which is not a readable JSON file ({error})."
             raise DataError(message, key="data.schema", value=str(path), hint=_HINT) from error

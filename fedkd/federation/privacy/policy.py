@@ -14,6 +14,7 @@ import tomli_w
 
 from fedkd._utils.file_access import is_file
 from fedkd._utils.files import write_text
+from fedkd._utils.nesting import parse_toml
 from fedkd._utils.plugins import loaded_plugins
 from fedkd._utils.toml_files import validate_file
 from fedkd.config import client_key_path
@@ -62,7 +63,7 @@ def read_policy(folder: Path) -> PrivacyPolicy | None:
 @lru_cache(maxsize=256)
 def _parse_file(text: str, _definitions: tuple[str, ...]) -> PrivacyPolicy:
     """Parse a policy again only if its text changes, or what defines the names in it."""
-    return parse_policy(tomllib.loads(text), text)
+    return parse_policy(parse_toml(text), text)
 
 
 def read_client_policy(folder: Path) -> ClientPolicy:

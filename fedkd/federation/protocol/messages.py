@@ -17,7 +17,7 @@ import numpy as np
 from flwr.app import Array, ArrayRecord, ConfigRecord, MetricRecord, RecordDict
 from pydantic import TypeAdapter
 
-from fedkd._utils.logs import is_plain_text
+from fedkd._utils.logs import is_plain_text, is_printable
 from fedkd.errors import (
     DeployError,
     FedkdError,
@@ -159,7 +159,7 @@ def check_reply(content: RecordDict) -> None:
                 raise ReleaseError(
                     "$key must be a number or string, got $value.", key=name, value=kind
                 )
-            elif isinstance(value, str) and not value.isprintable():
+            elif isinstance(value, str) and not is_printable(value):
                 raise ReleaseError("$key is not printable: $value.", key=name, value=value[:100])
             elif isinstance(value, float) and not math.isfinite(value):
                 raise ReleaseError("$key must be finite, got $value.", key=name, value=value)

@@ -341,6 +341,17 @@ def test_policy_allows_all_that_the_job_uses_and_nothing_else(tables, expected):
     assert JobPlan(NORTH, job).schedule.positions == narrow.schedule.positions
 
 
+def test_service_files_keep_the_directory_literal():
+    folder = Path('a $HOME 5% "b":c').resolve()
+    enrollment.init_server(folder, "localhost", 8443)
+    unit = (folder / "fedkd.service").read_text()
+    assert f'--foreground "{folder.parent}/a $$HOME 5%% \\"b\\":c"\n' in unit
+    service = yaml.safe_load((folder / "compose.yaml").read_text())["services"]["fedkd"]
+    escaped = str(folder).replace("$", "$$")
+    assert service["working_dir"] == service["volumes"][0]["target"] == escaped
+    assert service["environment"]["HOME"] == f"{escaped}/home"
+
+
 def test_compose_file_mounts_the_data_read_only():
     write_csv(Path("a:$b.csv"), reviews(20, "test"))
     invite()

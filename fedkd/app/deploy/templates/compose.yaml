@@ -1,3 +1,4 @@
+{% macro literal(path) %}{{ path | quoted | replace("$", "$$") }}{% endmacro -%}
 # Put the fedkd wheel into image/, then: docker compose up -d
 services:
   fedkd:
@@ -7,18 +8,20 @@ services:
     # gpus: all # for a GPU: needs the NVIDIA Container Toolkit and Compose 2.30
     user: "{{ user }}"
     # The same path as on the host, so that commands can be run on either side.
-    working_dir: {{ folder | string | tojson }}
+    working_dir: {{ literal(folder) }}
     environment:
-      HOME: {{ (folder / "home") | string | tojson }}
+      HOME: {{ literal(folder / "home") }}
       # HTTPS_PROXY: ${HTTPS_PROXY} # from the shell, so that its password is not stored here
       # NO_PROXY: ${NO_PROXY}
       # HF_HOME: /path/to/huggingface # also add it to the volumes
     volumes: # Add any other data, image folder or model that is stored outside this directory.
-      - {{ (".:" ~ folder) | tojson }}
+      - type: bind
+        source: .
+        target: {{ literal(folder) }}
 {%- for data_path in data_paths %}
       - type: bind
-        source: {{ data_path | replace("$", "$$") | tojson }}
-        target: {{ data_path | replace("$", "$$") | tojson }}
+        source: {{ literal(data_path) }}
+        target: {{ literal(data_path) }}
         read_only: true
 {%- endfor %}
 {%- if port %}
