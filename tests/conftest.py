@@ -242,6 +242,12 @@ def blank_charts(monkeypatch):
 
 
 @pytest.fixture
+def secret_noise(monkeypatch):
+    """Let the secrets of simulated clients decide their noise, as they do outside of tests."""
+    monkeypatch.setattr(seeded_secrets.NoiseKey, "with_secret", seeded_secrets.WITH_SECRET)
+
+
+@pytest.fixture
 def real_data() -> Path:
     """The directory of real datasets. The test is skipped if it does not exist."""
     folder = Path(os.environ.get("FEDKD_DATA", ""))

@@ -20,15 +20,17 @@ PLOT = PAGE.parent / "assets" / "privacy-utility.png"
 RECORDED_COMMANDS = ("run", "sweep")
 
 
-def _without_progress(arguments: list[str]) -> list[str]:
-    return [*arguments, "--quiet"] if arguments[0] in RECORDED_COMMANDS else arguments
+def _for_recording(arguments: list[str]) -> list[str]:
+    if arguments[0] not in RECORDED_COMMANDS:
+        return arguments
+    return [*arguments, "--quiet", "--set", "run.seeded_noise=true"]
 
 
 def main() -> None:
     """Store each run and sweep with its output, and the sweep's plot."""
     simulation, _ = re.split(r"^## .*Deploy.*", PAGE.read_text("utf-8"), flags=re.MULTILINE)
     with TemporaryDirectory() as folder, chdir(folder):
-        outputs = run_script(shell_script(simulation), _without_progress)
+        outputs = run_script(shell_script(simulation), _for_recording)
         shutil.copy(Path("runs/heart-disease/sweep", PLOT.name), PLOT)
     runs = [command for command in outputs if command.startswith(RECORDED_COMMANDS)]
     transcript = "\n".join(f"$ fedkd {command}\n{outputs[command]}" for command in runs)

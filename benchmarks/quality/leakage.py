@@ -57,7 +57,7 @@ def build_scenario(setting: str, seed: int, folder: Path) -> Scenario:
             "privacy": privacy,
             **({} if privacy.keys() & {"epsilon", "statistics_only"} else ONE_SHOT),
             "method": [{"name": "knot"}],
-            "run": {"output_dir": str(folder), "baselines": False, "backend": "inline"},
+            "run": {"output_dir": str(folder), "baselines": False, "seeded_noise": True},
         }
     )
 

@@ -58,6 +58,7 @@ def measure(seed: int, ratio: int, dataset: str, route: str) -> Record:
     sites = [rows[start::NUM_SITES] for start in range(NUM_SITES)]
     with TemporaryDirectory() as output:
         overrides = {"seeds": [seed], "run.baselines": False, "run.output_dir": output}
+        overrides["run.seeded_noise"] = True
         if route == "statistics":
             overrides["privacy.statistics_only"] = True
         student = fedkd.fit(sites, "label", epsilon=1, schema=schema, overrides=overrides).student

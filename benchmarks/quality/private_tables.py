@@ -236,6 +236,7 @@ def measure(table: str, route: str, epsilon: float, seed: int) -> Record:
     with TemporaryDirectory() as output:
         overrides = {"seeds": [seed], "run.baselines": False, "run.output_dir": output}
         overrides |= {"data.test_size": 0, "privacy.secure_aggregation": "masks" in options}
+        overrides["run.seeded_noise"] = True
         if "dp-sgd" in options:
             overrides["privacy.mechanism"] = {"name": "dp-sgd"}
         if "public" in options:

@@ -145,7 +145,7 @@ def measure(dataset: str, route: str, epsilon: float, seed: int) -> Record:
         wrong = dict(zip(names, np.roll(names, 1), strict=True))
         private, test = (frame.assign(label=frame.label.map(wrong)) for frame in (private, test))
     overrides = {"run.baselines": False, "run.output_dir": str(OUTPUT_DIR)}
-    overrides |= {"data.test_size": 0, "seeds": [seed]}
+    overrides |= {"data.test_size": 0, "seeds": [seed], "run.seeded_noise": True}
     for option in options:
         overrides |= OPTIONS.get(option, {})
     if "public" in options:

@@ -60,6 +60,7 @@ def measure(seed: int, dataset: str, route: str) -> Record:
             options = {"epsilon": 8, "schema": EXAMPLE["public_schema"](windows[site == "public"])}
         with TemporaryDirectory() as output:
             overrides = {"seeds": [seed], "data.test_size": 0, "run.output_dir": output}
+            overrides["run.seeded_noise"] = True
             if route.startswith("public"):
                 overrides["data.transfer"] = x[site == "public"]
             parts = [tuple(column[rows] for column in columns) for rows in sites]

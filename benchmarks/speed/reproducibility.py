@@ -169,6 +169,8 @@ def write_scenario(folder: Path, name: str) -> Path:
     if "topics" in values:
         values = {key: value for key, value in values.items() if key not in ("teacher", "student")}
     values["run"] = values["run"] | {"output_dir": str(folder / "runs")}
+    if "epsilon" in json.dumps(values):
+        values["run"]["seeded_noise"] = True
     file = folder / f"{name}.toml"
     file.write_text(tomli_w.dumps({"name": name, **values}), encoding="utf-8")
     return file

@@ -103,6 +103,7 @@ class Case:
         data = values["data"]
         if epsilon is not None:
             values["privacy"] = {"epsilon": epsilon, "secure_aggregation": True}
+            values["run"]["seeded_noise"] = True
             if data.get("input_type") == "table" and "schema" not in data:
                 rows = pd.read_csv(Path(data["source"], "train.csv"), dtype=str, na_filter=False)
                 schema = draft_schema([rows.drop(columns="label")])

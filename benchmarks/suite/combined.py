@@ -153,7 +153,7 @@ def private_logits(
     """Return the logits of the encoder alone, and of two parts that share its budget."""
 
     def logits(epsilon: float, overrides: Record, **models: Any) -> Float64Array:
-        overrides = {"privacy.epsilon": epsilon, **overrides}
+        overrides = {"privacy.epsilon": epsilon, "run.seeded_noise": True, **overrides}
         return fit_logits(data, seed, overrides, **models)[0]["student"]
 
     models = {"student": encoder, "teachers": encoder}

@@ -161,6 +161,8 @@ def _choice_error(folder: Path, problem: str) -> DataError:
         privacy = "no privacy guarantee"
         if guarantee.unit:
             privacy = f"ε = {guarantee.epsilon:.3g}, δ = {guarantee.delta:g} per {guarantee.unit}"
+        if any(map(has_seeded_noise, seeds)):
+            privacy = f"no privacy guarantee (seeded noise for {privacy})"
         numbers = ", ".join(seed.root.name for seed in seeds)
         lines.append(f"\n  {display_path(seeds[0].root.parent)} (seed {numbers}): {privacy}")
     choices = f", or pass one of these finished runs:{''.join(lines)}" if lines else "."
@@ -177,3 +179,10 @@ def seed_guarantee(folder: RunDirectory) -> Guarantee:
     own = guarantees_by_client(folder.records("ledger"))
     clients = [*own.items(), *inherited_guarantees(folder)]
     return weakest_guarantee(guarantee for _, guarantee in clients)
+
+
+def has_seeded_noise(folder: RunDirectory) -> bool:
+    """Return whether a seed's ledger states an ε for noise that follows from the seed."""
+    return not folder.has_secret_noise and any(
+        entry.get("epsilon_spent") for entry in folder.records("ledger")
+    )

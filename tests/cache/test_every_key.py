@@ -41,6 +41,7 @@ ANCHORED = {
     "privacy.allow": ["predictions", "unvalidated_rounds"],
 }
 DP_SGD = {"privacy": {"epsilon": 8.0, "mechanism": {"name": "dp-sgd", "steps": 2}}}
+DP_SGD["run.seeded_noise"] = True
 KNOT = {"method": [{"name": "knot"}], "labels": {"geometry": "ordinal", "keep": list("abc")}}
 KNOT["labels.values"] = [0, 1, 3]
 # The settings under which keys take effect. All matching patterns apply, in order.

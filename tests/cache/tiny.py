@@ -32,6 +32,7 @@ TOPICS = {
     "student": None,
 }
 PATE = {
+    "run.seeded_noise": True,
     "data.transfer.from": "train",
     "privacy": {"epsilon": 500.0, "mechanism": {"name": "pate", "num_teachers": 2}},
 }

@@ -1,4 +1,4 @@
-"""A simulation's noise follows from the seed, client, step and round. Deployed noise does not."""
+"""Seeded noise follows from the seed, client, step and round. Deployed noise does not."""
 
 from __future__ import annotations
 
@@ -41,6 +41,7 @@ def test_simulated_noise_does_not_depend_on_computed_values(tmp_path, monkeypatc
 
     monkeypatch.setattr(Client, "release_once", spy)
     settings = {"privacy.epsilon": 8, "student.max_steps": 5, "run.baselines": False} | changes
+    settings["run.seeded_noise"] = True
     for seed in range(2):
         drawn.append({})
         (folder := tmp_path / str(seed)).mkdir()

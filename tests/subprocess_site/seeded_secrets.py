@@ -1,4 +1,4 @@
-"""Reproducible secrets for tests. fedkd itself has no switch that makes its noise predictable.
+"""Reproducible secrets for tests. A deployed client has no switch that makes its noise predictable.
 
 Successive secrets still differ, so a test that noise is fresh fails if a client reuses one.
 """
@@ -17,6 +17,7 @@ from fedkd.federation.privacy.keystream import NoiseKey
 SEED_VARIABLE = "TEST_SECRETS_SEED"  # Set it to seed the processes that a test starts, too.
 _PACKAGES = ("fedkd.", "clients.", "server.")
 _JOB_ID = re.compile(r"\b[0-9a-f]{16}(?=/\d)")  # in the name of a run
+WITH_SECRET = NoiseKey.with_secret
 _sources = []
 
 
@@ -25,6 +26,9 @@ def install():
     secrets.token_bytes = _redirect(secrets.token_bytes, random.Random.randbytes)
     secrets.randbelow = _redirect(secrets.randbelow, random.Random.randrange)
     NoiseKey.stream = _without_job_id(NoiseKey.stream)
+    # A simulation draws, stores and reads its secrets as usual, but its scores are those of
+    # `run.seeded_noise`, whatever a test is called. The fixture `secret_noise` undoes this.
+    NoiseKey.with_secret = lambda key, *_: key
     if seed := os.getenv(SEED_VARIABLE):
         # Each service works in a directory of its own.
         _sources.append(_streams(lambda: f"{seed} {Path.cwd().name}"))

@@ -66,7 +66,7 @@ def build_scenario(data: str, setting: str, rounds: int, seed: int, folder: Path
             "algorithm": {"rounds": rounds}
             | ({"bounded": False} if setting == "per client" else {}),
             "method": [{"name": "knot"}],
-            "run": {"output_dir": str(folder / "runs"), "baselines": False},
+            "run": {"output_dir": str(folder / "runs"), "baselines": False, "seeded_noise": True},
         }
     )
 

@@ -349,6 +349,7 @@ class _Attacker:
         write_policy(folder, policy)
         config = replace(self.job.config, public_dir="public", teacher_dir=".", deployed=False)
         config = replace(config, sampling=None, num_augmented=0, teacher=teacher or config.teacher)
+        config = replace(config, secret_noise=False)  # A replica releases nothing.
         replace(config, rounds=None, algorithm=None, pretrain_teacher=False).write(folder)
         (folder / "cache").symlink_to(self.job.cache_dir.resolve())
         return folder

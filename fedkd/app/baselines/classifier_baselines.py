@@ -34,10 +34,12 @@ from fedkd.app.report.summary import (
 )
 from fedkd.app.scenario.baselines import BaselineConfig
 from fedkd.app.scenario.config import Scenario
+from fedkd.cache.keys import digest
 from fedkd.data.clients_config import NATURAL_PARTITIONS
 from fedkd.data.samples import Samples
 from fedkd.data.types.table import TableRows
 from fedkd.errors import ScenarioError, rescope_error_key
+from fedkd.federation.privacy.keystream import NoiseKey, read_noise_secret
 from fedkd.federation.run_directory import RunDirectory
 from fedkd.federation.tasks import Task, coordinate, run_tasks
 from fedkd.metrics.client_accuracy import mean_over_clients
@@ -168,6 +170,7 @@ def _train_baselines(scenario: Scenario, seed: int, folder: RunDirectory) -> lis
                 averaging.get(key),
                 privacy.get(key),
                 has_sites and key == CENTRALIZED_BASELINE,
+                _noise_key(folder, seed, data, privacy.get(key)),
             ),
             name=f"seed {seed}, {key}",
             model=scenario.student.settings,
@@ -178,6 +181,17 @@ def _train_baselines(scenario: Scenario, seed: int, folder: RunDirectory) -> lis
     )
     list(run_tasks(tasks))
     return list(datasets)
+
+
+def _noise_key(
+    folder: RunDirectory, seed: int, data: Samples, privacy: AveragingPrivacy | None
+) -> NoiseKey | None:
+    """Return the key of a DP baseline's secret noise, or None if it has no such noise."""
+    if privacy is None or not folder.has_secret_noise:
+        return None
+    # One process plays all clients of the baseline, so any client's secret will do.
+    secret = read_noise_secret(folder.client(0))
+    return NoiseKey(seed, DP_FEDAVG).with_secret(secret, digest([data, privacy]))
 
 
 def pool_private_data(folder: RunDirectory, num_clients: int) -> Samples:
@@ -197,6 +211,7 @@ def train_baseline(  # noqa: PLR0917 (called as a task)
     averaging: BaselineConfig | None = None,
     privacy: AveragingPrivacy | None = None,
     site_effect: bool = False,
+    noise_key: NoiseKey | None = None,
 ) -> None:
     """Train a supervised student and save its test predictions to ``baselines/<key>.npz``.
 
@@ -209,6 +224,7 @@ def train_baseline(  # noqa: PLR0917 (called as a task)
         averaging: Settings of weight averaging, or None to train on all of ``data`` at once.
         privacy: The guarantee of weight averaging, if it has one.
         site_effect: Whether to also save the predictions with each site's intercepts.
+        noise_key: The source of the noise for ``privacy``, or None to derive it from the seed.
     """
     num_classes = len(folder.read_manifest().class_names)
     init_seed = student_seed(seed)
@@ -232,7 +248,11 @@ def train_baseline(  # noqa: PLR0917 (called as a task)
             probs = trainer.predict_proba(student, test)
         else:
             arguments = supervised.build(model, data), model, data, init_seed
-            fedavg = DPFedAvgTrainer(*arguments, privacy) if privacy else FedAvgTrainer(*arguments)
+            fedavg = (
+                DPFedAvgTrainer(*arguments, privacy, noise_key=noise_key)
+                if privacy
+                else FedAvgTrainer(*arguments)
+            )
             probs, history = fedavg.fit(averaging, test, read_arrays(folder.test_labels)["test"])
             write_json(folder.baselines / f"{key}.json", history)
         arrays = {"test": probs}
@@ -247,4 +267,6 @@ def train_baseline(  # noqa: PLR0917 (called as a task)
     is_local = averaging is not None and privacy is None
     with log_steps(folder.root, "clients" if is_local else "server", output, [key]):
         cache = cache_for(folder.cache, model)
+        if noise_key:  # Secret noise belongs to one run.
+            cache = replace(cache, shares_stages=False)
         cache.run("baselines", inputs, folder.root, [output, f"baselines/{key}.json"], train)

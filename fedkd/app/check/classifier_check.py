@@ -41,6 +41,7 @@ from fedkd.federation.adversaries import attacks_by_client
 from fedkd.federation.multi_round import BoundedRounds
 from fedkd.federation.privacy.config import PrivacyPolicy
 from fedkd.federation.privacy.description import (
+    SEEDED_NOISE,
     UNPROTECTED_SERVER_DATA,
     describe_guarantee,
     describe_secure_sums,
@@ -329,6 +330,8 @@ def _describe_privacy(
     """Describe the guarantee and the privacy cost of each distinct client policy."""
     if not resolved.policies:
         yield "privacy", f"every client: {describe_guarantee(PrivacyPolicy())}"
+    if scenario.run.seeded_noise and scenario.plan.privacy.uses_dp:
+        yield "privacy", SEEDED_NOISE
     groups: dict[PrivacyPolicy, list[str]] = {}
     for client, policy in resolved.policies.items():
         groups.setdefault(policy, []).append(client)

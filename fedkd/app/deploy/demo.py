@@ -143,7 +143,8 @@ def demo_policy(
 def demo_job(scenario: AnyScenario, log: LogFunction) -> AnyScenario:
     """Return a scenario's first experiment and seed as a job, and log what that leaves out."""
     first, *others = scenario.experiments
-    changes: dict[str, object] = {"seeds": scenario.seeds[:1]}
+    run = scenario.run.model_copy(update={"seeded_noise": False})
+    changes: dict[str, object] = {"seeds": scenario.seeds[:1], "run": run}
     if isinstance(first, Scenario):
         changes["baseline"] = ()
     if others:

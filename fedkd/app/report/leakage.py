@@ -17,7 +17,7 @@ from fedkd.federation.privacy.description import (
 )
 from fedkd.federation.privacy.guarantee import max_unmasked_epsilon, weakest_guarantee
 from fedkd.federation.privacy.ledger import LEDGER_FILE
-from fedkd.federation.run_lookup import seed_guarantee
+from fedkd.federation.run_lookup import has_seeded_noise, seed_guarantee
 from fedkd.results.formatting import format_bytes, join_words
 from fedkd.results.seed_result import SeedResult, mean_bytes_sent
 
@@ -85,6 +85,8 @@ def describe_guarantee(results: Sequence[SeedResult]) -> str:
     if guarantee.unit is None:
         return "no differential privacy guarantee"
     budget = f"ε = {guarantee.epsilon:.3g}, δ = {guarantee.delta:g}"
+    if any(has_seeded_noise(result.folder) for result in results):
+        return f"seeded noise for {guarantee.unit}-level differential privacy (nominal {budget})"
     coverage = {
         "record": ", which does not cover a person with several records",
         "person": ", which covers all of a person's records at one client",
@@ -100,6 +102,7 @@ def describe_limits(results: Sequence[SeedResult]) -> tuple[str, ...]:
     )
     is_server_exposed = first.folder.server.is_dir() and seed_guarantee(first.folder).unit
     return (
+        *([SEEDED_NOISE] if has_seeded_noise(first.folder) else []),
         *([DRAFTED_SCHEMA] if first.has_drafted_schema else []),
         *([UNPROTECTED_SERVER_DATA] if is_server_exposed else []),
         *_describe_ancestors(first),
@@ -167,10 +170,13 @@ def describe_scope(results: Sequence[SeedResult]) -> Notice | None:
     if not any(seed_guarantee(result.folder).unit for result in results):
         text = f"This report describes a simulation. {sources}"
         return Notice(text, code="simulation_without_dp")
+    if any(has_seeded_noise(result.folder) for result in results):
+        text = f"This report describes a simulation. {sources} {SEEDED_NOISE}"
+        return Notice(text, code=SEEDED_NOISE.code)
     text = (
         f"ε does not cover this report of a simulation. {sources} ε covers only what the clients "
         "sent, and not the names of classes, columns and clients, a drafted schema, settings "
-        f"inferred from the data, or choices made by comparing runs. {SEEDED_NOISE}"
+        "inferred from the data, or choices made by comparing runs."
     )
     return Notice(text, code="report_outside_epsilon")
 

@@ -50,7 +50,7 @@ _DESCRIPTIONS = {
 HUB_PREFIX = "hub:"
 HUB_METRIC_TYPES = {"Accuracy": "accuracy", "Macro-F1": "f1"}  # Hugging Face Hub metric IDs.
 PRIVACY_KEY = "differential_privacy"  # In the card's front matter.
-SEEDED_NOISE_KEY = "seeded_noise"  # Likewise: whether that guarantee is only simulated.
+SEEDED_NOISE_KEY = "seeded_noise"  # Likewise: whether seeded noise has voided the guarantee.
 DISCLOSED_KEY = "disclosed_samples"  # Likewise: the number of training samples treated as public.
 PRIVATE_VALUES_KEY = "private_values"  # Likewise: the kinds of them in the student's other files.
 _MAX_NAMED_CLIENTS = 30
@@ -94,9 +94,11 @@ def write_model_cards(results: Sequence[SeedResult], summary: Summary) -> None:
             is_private = any(total.guarantee.unit for total in totals or ())
             student = result.folder.student(key)
             caveats = _caveats(result, student, worst_epsilon, is_private=is_private)
-            has_seeded_noise = is_private and not result.folder.deployment.is_file()
+            has_seeded_noise = is_private and not result.folder.has_secret_noise
             if has_seeded_noise:
-                caveats += [SEEDED_NOISE, _SIMULATION_CAVEAT]
+                caveats = [SEEDED_NOISE, *caveats]
+            elif is_private and not result.folder.deployment.is_file():
+                caveats.append(_SIMULATION_CAVEAT)
             private_values = find_private_values(result, result.folder.student(key))
             values: dict[str, dict[str, Any]] = {
                 "Data": {"sources": sources, "server": scenario.get("server"), **contributors},
@@ -112,6 +114,7 @@ def write_model_cards(results: Sequence[SeedResult], summary: Summary) -> None:
                     "released": released,
                     "unprotected": UNPROTECTED,
                     "caveats": caveats,
+                    "is_nominal": has_seeded_noise,
                     "ancestors": read_ancestors(result.folder),
                 },
                 "Private values": {"found": private_values.values()},
@@ -120,7 +123,9 @@ def write_model_cards(results: Sequence[SeedResult], summary: Summary) -> None:
             metadata = card_metadata(results[index], sources, metrics, index)
             inherited = inherited_guarantees(result.folder)
             # None removes a guarantee that the ledger no longer supports.
-            metadata[PRIVACY_KEY] = privacy_metadata(totals, inherited) if totals else None
+            metadata[PRIVACY_KEY] = None
+            if totals and not has_seeded_noise:
+                metadata[PRIVACY_KEY] = privacy_metadata(totals, inherited)
             metadata[SEEDED_NOISE_KEY] = has_seeded_noise or None
             metadata[DISCLOSED_KEY] = result.num_disclosed or None
             metadata[PRIVATE_VALUES_KEY] = list(private_values) or None

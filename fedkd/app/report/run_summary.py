@@ -38,7 +38,6 @@ from fedkd.app.report.summary_text import (
 from fedkd.app.report.terminal.table import format_field, format_table
 from fedkd.app.report.topics.topic_summary import format_topics
 from fedkd.data.samples import format_truncated
-from fedkd.federation.privacy.description import SEEDED_NOISE
 from fedkd.results.formatting import (
     format_epsilon,
     format_interval,
@@ -221,8 +220,9 @@ def _describe_privacy(results: Sequence[SeedResult], summary: Summary) -> Iterat
     else:
         row = f" of {student.name}" if results[0].is_one_of_several else ""
         yield f"The releases{row} have {describe_guarantee(results)}."
-    if math.isfinite(student.epsilon) and not results[0].folder.deployment.is_file():
-        yield f"ε does not cover these scores and warnings, which have no noise. {SEEDED_NOISE}"
+    has_guarantee = math.isfinite(student.epsilon) and not summary.seeded_noise
+    if has_guarantee and not results[0].folder.deployment.is_file():
+        yield "ε does not cover these scores and warnings, which have no noise."
     if math.isfinite(student.epsilon) and summary.sites:
         yield "A site’s own and personalized models have no guarantee, and must stay there."
     yield from describe_caveats(results)

@@ -86,7 +86,7 @@ def describe_folds(results: Sequence[SeedResult]) -> tuple[str, ...]:
             f"All scores are out-of-fold: {num_folds}-fold cross-validation reran the federation "
             "and tested each sample once. The delivered student held out no test set."
         )
-        if seed_guarantee(results[0].folder).unit:
+        if seed_guarantee(results[0].folder).unit and results[0].folder.has_secret_noise:
             text += " ε covers that student alone, not the folds or their scores."
         return (Notice(text, code="cross_validated", num_folds=num_folds),)
     if reason := (read_json_or_none(results[0].folder.manifest) or {}).get("cv_reason"):

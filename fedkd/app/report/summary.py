@@ -15,6 +15,7 @@ from fedkd.app.report.epsilon import PrivacyCosts
 from fedkd.app.report.metrics import Metric, MetricStats, aggregate_seeds, compare_rows
 from fedkd.app.report.site_summary import SiteSummary, summarize_sites
 from fedkd.data.server_config import GENERATOR_BASELINE, SERVER_MODEL
+from fedkd.federation.run_lookup import has_seeded_noise
 from fedkd.metrics.bootstrap import BOOTSTRAP_ERROR, PAIRED_BOOTSTRAP_ERROR
 from fedkd.metrics.intervals import Interval, PairedDifference
 from fedkd.metrics.scores import get_baseline_method
@@ -130,7 +131,7 @@ class Summary:
     the only student learned from a classifier fitted to the clients' statistics. ``table_metrics``
     are the columns that the scenario asks for, if any. The first is then the primary metric.
     ``stand_in`` names what the students learned from in place of teachers, if anything.
-    With ``num_folds``, all scores are out-of-fold.
+    With ``num_folds``, all scores are out-of-fold. With ``seeded_noise``, each ε is only nominal.
     """
 
     scenario: str
@@ -146,6 +147,7 @@ class Summary:
     table_metrics: tuple[str, ...] = ()
     stand_in: str = ""
     num_folds: int | None = None
+    seeded_noise: bool = False
 
     def row(self, name: str) -> SummaryRow | None:
         """Return the method or baseline with this name, or None."""
@@ -286,6 +288,7 @@ def summarize_metrics(
         stand_in=results[0].stand_in,
         table_metrics=table_metrics,
         num_folds=results[0].num_folds,
+        seeded_noise=any(has_seeded_noise(result.folder) for result in results),
     )
 
 
@@ -363,6 +366,7 @@ def summary_to_dict(summary: Summary) -> dict[str, Any]:
         "scenario": summary.scenario,
         "seeds": list(summary.seeds),
         **({"num_folds": summary.num_folds} if summary.num_folds else {}),
+        **({"seeded_noise": True} if summary.seeded_noise else {}),
         **stats,
         "paired": {"baseline": summary.baseline, **paired},
     } | ({"sites": _sites_to_dict(summary.sites)} if summary.sites else {})

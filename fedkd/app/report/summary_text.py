@@ -73,8 +73,12 @@ def _score_sentence(summary: Summary) -> str:
     if metric != "accuracy" and spec.direction:
         text += f" {spec.direction}"
     if is_private:
-        text += f" at ε = {format_epsilon(student.epsilon)}"
+        text += f" at {_describe_epsilon(summary, student)}"
     return f"{text}, against {join_words(others)}." if others else f"{text}."
+
+
+def _describe_epsilon(summary: Summary, row: SummaryRow) -> str:
+    return f"{'a nominal ' if summary.seeded_noise else ''}ε = {format_epsilon(row.epsilon)}"
 
 
 def compared_rows(results: Sequence[SeedResult], summary: Summary) -> list[SummaryRow]:
@@ -102,7 +106,7 @@ def comparison_headline(summary: Summary, rows: Sequence[SummaryRow]) -> tuple[s
         text += name or row.label
         if has_dp and math.isinf(row.epsilon):
             return f"{text} without privacy"
-        return f"{text} at ε = {format_epsilon(row.epsilon)}" if has_dp else text
+        return f"{text} at {_describe_epsilon(summary, row)}" if has_dp else text
 
     ranked = sorted(
         (row for row in rows if not row.is_control),

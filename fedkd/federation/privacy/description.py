@@ -35,9 +35,10 @@ UNPROTECTED_SERVER_DATA = Notice(
     code="unprotected_server_data",
 )
 
-SEEDED_NOISE = (
-    "A simulation derives its noise from the seed, so anyone who knows the seed can subtract it. "
-    "Its student is not a private release: only deployed clients draw secret noise."
+SEEDED_NOISE = Notice(
+    "The noise is seeded, so anyone who knows the seed can subtract it. There is no guarantee, and "
+    "ε is only nominal. For a private student, run it without `run.seeded_noise`.",
+    code="seeded_noise",
 )
 
 

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import hashlib
+import hmac
 import math
 import secrets
-from dataclasses import dataclass
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 import numpy as np
@@ -34,14 +35,24 @@ class NoiseKey:
     Attributes:
         seed: Run seed.
         client: Client name.
-        secret: 32 random bytes that a deployed client draws anew for each use. Empty in
-            simulations for reproducibility. Anyone who knows the seed can then subtract the noise,
-            so the guarantee applies to the method but not to that run.
+        secret: 32 bytes that a deployed client draws anew for each use, and a simulated one
+            derives with :meth:`with_secret`. If it is empty, as with ``run.seeded_noise``, anyone
+            who knows the seed can subtract the noise.
     """
 
     seed: int
     client: str
-    secret: bytes = b""
+    secret: bytes = field(default=b"", repr=False)
+
+    def with_secret(self, secret: bytes, *context: str) -> NoiseKey:
+        """Return this key with a simulation's stored secret, which repeats the noise on a resume.
+
+        Args:
+            secret: The result of :func:`read_noise_secret`.
+            *context: Hashes of the data and the privacy settings. Under the same noise, two
+                releases of different values would reveal their exact difference.
+        """
+        return replace(self, secret=hmac.digest(secret, seed_material(*context), "sha256"))
 
     def stream(self, request: str, purpose: str) -> NoiseStream:
         """Return the deterministic DP noise generator for a request and a ``purpose`` label."""
@@ -115,11 +126,12 @@ def bits_to_uniform(bits: UInt64Array) -> Float64Array:
 
 
 def load_noise_secret(folder: Path, name: str = KEY_FILE) -> bytes:
-    """Load one of a deployed client's lasting keys, creating it on first use.
+    """Load one of a client's lasting keys, creating it on first use.
 
     Args:
         folder: The client's state directory. The caller holds its lock.
-        name: ``KEY_FILE`` to hash samples, or ``PERTURBATION_KEY_FILE`` for noise without DP.
+        name: ``KEY_FILE``, which hashes a deployed client's samples and gives a simulated one its
+            DP noise, or ``PERTURBATION_KEY_FILE`` for noise without DP.
 
     Raises:
         PolicyError: If the key file is corrupt.
@@ -130,4 +142,18 @@ def load_noise_secret(folder: Path, name: str = KEY_FILE) -> bytes:
     secret = file.read_bytes()
     if len(secret) != _KEY_BYTES:  # A short key could be guessed.
         raise PolicyError("$key is corrupt.", key=name, hint="Delete it to generate a new key.")
+    return secret
+
+
+def read_noise_secret(folder: Path) -> bytes:
+    """Return the secret that a simulated client got when its run was created.
+
+    Raises:
+        PolicyError: If it is lost. A new one would put other noise on values that were released.
+    """
+    file = folder / KEY_FILE
+    secret = file.read_bytes() if is_file(file) else b""
+    if len(secret) != _KEY_BYTES:
+        message = "The secret of this run's noise, $key in a client's directory, is lost."
+        raise PolicyError(message, key=KEY_FILE, hint="Start a new run with `--fresh`.")
     return secret

@@ -31,7 +31,6 @@ from fedkd.errors import (
     shareable_error,
     shareable_text,
 )
-from fedkd.federation.privacy.description import SEEDED_NOISE
 from fedkd.federation.protocol.roster import Roster
 from tests.app.deploy.hospitals import deploy
 from tests.app.deploy.jobs import run_job, submit
@@ -125,9 +124,6 @@ def test_table_runs_share_no_cell_rare_category_or_path(tmp_path):
         assert card(results).data["private_values"] == ["schema"]
         header = results.seeds[0].generator.read_bytes().partition(b"\n")[0]
         assert b"Quill clinic" in header and "DO_NOT_PUBLISH" in json.loads(header)[1]
-    assert card(private).data["seeded_noise"] is True and not card(exact).data.get("seeded_noise")
-    for text in (card(private).text, " ".join(str(private).split())):
-        assert SEEDED_NOISE in text
 
 
 @pytest.mark.slow

@@ -45,7 +45,10 @@ SETTINGS = (
     {"seeds": [3, 0]},
     {"teacher.max_steps": 2},
     {"algorithm": {"name": "consensus", "rounds": 2}},
-    {"privacy": {"epsilon": 50.0, "mechanism": {"name": "pate", "num_teachers": 2}}},
+    {
+        "privacy": {"epsilon": 50.0, "mechanism": {"name": "pate", "num_teachers": 2}},
+        "run.seeded_noise": True,
+    },
 )
 
 

@@ -26,7 +26,7 @@ ROWS = patients(300)
 ROUTES = {
     "rounds": {"algorithm.rounds": 2},
     "masked": {"algorithm.rounds": 2, "privacy.secure_aggregation": True},
-    "votes": {"privacy.epsilon": 8.0},
+    "votes": {"privacy.epsilon": 8.0, "run.seeded_noise": True},
     "baselines": {"algorithm.name": "one-shot", "run.baselines": True},
 }
 

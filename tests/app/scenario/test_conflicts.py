@@ -113,6 +113,7 @@ OPTIONS = {
     "adversary": {"adversary": first_client(kind="flip")},
     "backdoor": {"adversary": first_client(kind="backdoor", trigger="word")},
     "seeds": {"seeds": [0, 1]},
+    "seeded-noise": {"run.seeded_noise": True},
     "server-split": {"server.max_samples": 50},
     "pretraining": {"server.pretrain_teachers": True},
     "saved-model": {"server.model_path": "model"},
@@ -250,6 +251,7 @@ EXPECTED = {
     "anchored synthetic statistics-only": ["algorithm.name"],
     "anchored bounded secure": ["algorithm.bounded"],
     # Rounds and the server's data
+    "seeded-noise deployed": ["run.seeded_noise"],
     "shifts deployed": ["clients.label_shifts"],
     "shifts unlabeled": ["clients.label_shifts"],
     "pretraining saved-model": ["server.pretrain_teachers"],

@@ -6,6 +6,7 @@ from collections.abc import Sequence
 
 from fedkd._utils.logs import printable
 from fedkd.app.report.terminal.table import print_notes, print_table, print_text
+from fedkd.federation.privacy.description import SEEDED_NOISE
 from fedkd.federation.privacy.ledger import LedgerEntry
 from fedkd.federation.privacy.ledger_comparison import ClientTotals, LedgerComparison
 
@@ -13,8 +14,13 @@ _HEADER = ("", "replies", "releases", "samples", "bytes", "mechanism", "epsilon"
 _MAX_DECISIONS = 20
 
 
-def print_ledger(comparison: LedgerComparison, *, entries: bool = False) -> None:
-    """Print each client's privacy ledger totals and latest decisions, or all entries."""
+def print_ledger(
+    comparison: LedgerComparison, *, entries: bool = False, is_nominal: bool = False
+) -> None:
+    """Print each client's privacy ledger totals and latest decisions, or all entries.
+
+    ``is_nominal`` says that the noise was seeded.
+    """
     decisions = comparison.decisions if entries else _latest(comparison.decisions)
     if num_hidden := len(comparison.decisions) - len(decisions):
         print_text(f"{num_hidden} earlier approvals and refusals; --entries shows them")
@@ -28,6 +34,8 @@ def print_ledger(comparison: LedgerComparison, *, entries: bool = False) -> None
                 parts.append(printable(entry["processing"]))  # signed, so stored as it came
             print_text("  ".join(parts))
     print_table(_HEADER, [_row(total) for total in comparison.totals])
+    if is_nominal:
+        print_notes(SEEDED_NOISE)
     _print_caveats(comparison.totals)
     print_notes(*dict.fromkeys(total.trust for total in comparison.totals if total.trust))
     replies = sum(total.num_replies for total in comparison.totals)

@@ -236,6 +236,7 @@ _TOPICS = (
 
 _DEPLOYMENT = (
     Rule(f.FAULTS, f.DEPLOYMENT, "only simulated clients fail on request"),
+    Rule(f.SEEDED_NOISE, f.DEPLOYMENT, "the server could subtract it"),
     Rule(f.PLUGINS, f.DEPLOYMENT, "clients never run the coordinator's code"),
     Rule(f.BASELINES, f.DEPLOYMENT, "they need all private data or weights"),
     Rule(f.CROSS_VALIDATION, f.DEPLOYMENT, "every fold would need its own releases and budget"),
