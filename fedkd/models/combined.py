@@ -19,6 +19,7 @@ import torch
 from torch import Tensor, nn
 
 from fedkd._utils.arrays import Float32Array, Float64Array, Int64Array
+from fedkd._utils.model_records import corrupt_model_error
 from fedkd.data.types.text import Texts
 from fedkd.models.base import Classifier, ModelConfig
 from fedkd.models.bow.model import BagOfWords, BowClassifier
@@ -27,13 +28,7 @@ from fedkd.models.featurized import VectorInputs
 from fedkd.models.hf.encoder import EncoderClassifier, EncoderModel
 from fedkd.models.hf.readability import readable_fractions
 from fedkd.models.hf.sentence_encoder import SentenceEncoder
-from fedkd.models.serialization import (
-    HEAD_DIR,
-    README_FILE,
-    corrupt_model_error,
-    read_metadata,
-    save_classifier,
-)
+from fedkd.models.serialization import HEAD_DIR, README_FILE, read_metadata, save_classifier
 
 KIND = "combined"
 HEAD_WEIGHT = 0.5

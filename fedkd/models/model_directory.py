@@ -10,6 +10,7 @@ from tempfile import TemporaryDirectory
 
 from fedkd._utils.file_access import check_writable, is_foreign
 from fedkd._utils.files import CHECKSUM_FILE, read_json_or_none, remove_if_empty, write_json
+from fedkd._utils.format_version import VERSION_KEY, refuse_newer
 from fedkd._utils.permissions import (
     IGNORE_FILE,
     is_private_dir,
@@ -81,11 +82,15 @@ def staged_model(folder: Path, *, private: bool) -> Iterator[Path]:
 
     Raises:
         FedkdError: If ``folder`` cannot be written.
-        ModelError: If it has visible files but no model, or if the new model would overwrite or
-            read a file that is not the earlier model's. The directory is then unchanged.
+        ModelError: If it has visible files but no model, or a model of a newer release, or if the
+            new model would overwrite or read a file that is not the earlier model's. The directory
+            is then unchanged.
     """
     check_writable(folder, is_dir=True)
     folder = folder.resolve()
+    metadata = read_json_or_none(folder / METADATA_FILE)
+    if isinstance(metadata, dict):
+        refuse_newer(metadata.get(VERSION_KEY), folder, ModelError)
     earlier = model_files(folder)
     if not earlier:
         _refuse(folder, _find(folder, "[!.]*"))

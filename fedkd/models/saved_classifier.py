@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Any
 
 from fedkd._utils.host_process import own_process
+from fedkd._utils.model_records import corrupt_model_error
 from fedkd._utils.shared_weights import check_shared_weights
 from fedkd.errors import FedkdError, ModelError
 from fedkd.models import MODELS, is_pretrained
@@ -16,13 +17,7 @@ from fedkd.models.combined import CombinedClassifier
 from fedkd.models.determinism import fork_rng
 from fedkd.models.hardware import unwrap
 from fedkd.models.personalization.classifier import KIND, PersonalizedClassifier
-from fedkd.models.serialization import (
-    CONFIG_FILE,
-    METADATA_FILE,
-    checkpoint_dir,
-    corrupt_model_error,
-    read_metadata,
-)
+from fedkd.models.serialization import CONFIG_FILE, METADATA_FILE, checkpoint_dir, read_metadata
 from fedkd.models.subclass_head import LAYOUT_FILE, MarginalizedClassifier, read_layout
 
 _DAMAGE_ERRORS = (LookupError, TypeError, ValueError, RuntimeError, ArithmeticError, AttributeError)

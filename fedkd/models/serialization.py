@@ -14,12 +14,14 @@ from safetensors import SafetensorError, safe_open
 from safetensors.torch import load_file, save_file
 from torch import Tensor
 
-from fedkd._utils.files import CHECKSUM_FILE, read_json, read_json_or_none, write_json, write_text
+from fedkd._utils.files import CHECKSUM_FILE, read_json_or_none, write_json, write_text
 from fedkd._utils.format_version import FORMAT_VERSION, VERSION_KEY, check_version
+from fedkd._utils.model_records import corrupt_model_error, read_record
 from fedkd._utils.user_code import short_name
 from fedkd.calibration import Calibration, DecisionRule
 from fedkd.errors import ModelError
 from fedkd.models.base import Classifier
+from fedkd.models.upgrade import upgrade_metadata
 from fedkd.text import markdown_code
 
 METADATA_FILE = "fedkd.json"
@@ -35,12 +37,6 @@ README_FILE = "README.md"
 BATCH_SIZE_KEY = "max_batch_size"  # in the metadata of a user's module
 CARD = tomllib.loads(Path(__file__).with_name("model_card.toml").read_text("utf-8"))
 ONNX_USAGE: str = CARD["onnx_usage"]
-
-
-def corrupt_model_error(key: str, path: Path, reason: str) -> ModelError:
-    """Return the error for a saved model whose component ``key`` is invalid."""
-    message = f"Cannot read $key of the saved model at $value: {reason}."
-    return ModelError(message, key=key, value=str(path), hint="Restore or retrain the model.")
 
 
 def check_library_version(key: str, path: Path, library: str, saved: object) -> None:
@@ -244,20 +240,29 @@ def check_model_format(folder: Path) -> None:
         check_version(content.get(VERSION_KEY), folder, ModelError, hint)
 
 
-def read_metadata(folder: Path) -> ModelMetadata:
-    """Read ``fedkd.json``, or raise :class:`ModelError` if it is missing or invalid."""
-    file = folder / METADATA_FILE
-    if not file.is_file():
+def read_metadata_file(folder: Path) -> dict[str, Any]:
+    """Read the ``fedkd.json`` of any type of model, and upgrade that of an earlier release.
+
+    Raises:
+        ModelError: If it is missing or invalid, or has an unknown format version.
+    """
+    check_model_format(folder)
+    values = read_record(folder / METADATA_FILE, upgrade_metadata)
+    if values is None:
         message = f"$key must be a model saved by fedkd, but $value contains no {METADATA_FILE}."
         raise ModelError(message, key="folder", value=str(folder))
-    check_model_format(folder)
+    return values
+
+
+def read_metadata(folder: Path) -> ModelMetadata:
+    """Read a classifier's ``fedkd.json``. Raise :class:`ModelError` if it is missing or invalid."""
+    content = read_metadata_file(folder)
+    del content[VERSION_KEY]
+    kind = content.pop("kind")
     try:
-        content = read_json(file)
-        del content[VERSION_KEY]
-        kind = content.pop("kind")
         class_names = tuple(str(label) for label in content.pop("labels"))
-    except (ValueError, KeyError, AttributeError, TypeError) as error:
-        raise corrupt_model_error(METADATA_FILE, file, repr(error)) from error
+    except (KeyError, TypeError) as error:
+        raise corrupt_model_error(METADATA_FILE, folder / METADATA_FILE, repr(error)) from error
     return ModelMetadata(str(kind), class_names, content)
 
 

@@ -14,6 +14,7 @@ from torch import nn
 
 from fedkd._utils.files import read_json, write_json
 from fedkd._utils.imports import import_optional
+from fedkd._utils.model_records import corrupt_model_error
 from fedkd._utils.remote_files import fetch_input
 from fedkd.cache.stages import StageCache
 from fedkd.models.determinism import fork_rng
@@ -32,7 +33,6 @@ from fedkd.models.serialization import (
     COPY_DIR,
     METADATA_FILE,
     ONNX_USAGE,
-    corrupt_model_error,
     read_metadata,
     update_readme,
     write_weights,

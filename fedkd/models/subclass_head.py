@@ -12,14 +12,10 @@ from torch import Tensor
 
 from fedkd._utils.arrays import Int64Array
 from fedkd._utils.files import read_json, write_json
+from fedkd._utils.model_records import corrupt_model_error
 from fedkd.models.base import Classifier
 from fedkd.models.output_layout import OutputLayout
-from fedkd.models.serialization import (
-    CARD,
-    corrupt_model_error,
-    update_readme,
-    write_classifier_readme,
-)
+from fedkd.models.serialization import CARD, update_readme, write_classifier_readme
 
 LAYOUT_FILE = "subclasses.json"
 

@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 from typer.testing import CliRunner
 
+import fedkd
 from fedkd._utils.files import write_json, write_text
 from fedkd._utils.format_version import FORMAT_VERSION, MARKER_FILE, VERSION_KEY
 from fedkd._utils.json_lines import append_jsonl
@@ -78,6 +79,17 @@ def test_saved_models_with_incompatible_format_version_are_refused(version, tmp_
     for load in (load_classifier, load_topic_model):
         with raises(ModelError, key=VERSION_KEY):
             load(tmp_path)
+
+
+def test_model_of_a_newer_release_is_never_overwritten(tmp_path):
+    write_json(tmp_path / "fedkd.json", {VERSION_KEY: FORMAT_VERSION + 1, "kind": "bow"})
+    (tmp_path / "model.safetensors").write_text("newer")
+    student = fedkd.distill([[[1.0, 0.0], [0.0, 1.0]] * 10], ["a", "b"] * 10)
+    with raises(ModelError, code="newer_format"):
+        student.save(tmp_path)
+    with raises(ModelError, code="newer_format"):
+        fedkd.load_student(tmp_path)
+    assert (tmp_path / "model.safetensors").read_text() == "newer"
 
 
 def test_incompatible_deployment_is_refused_but_can_be_stopped(version, tmp_path):

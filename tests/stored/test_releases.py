@@ -8,6 +8,7 @@ import numpy as np
 import pytest
 
 import fedkd
+from fedkd._utils.format_version import FORMAT_VERSION, OLDEST_FORMAT_VERSION
 from fedkd.app.deploy.scheduler import Scheduler
 from fedkd.errors import ModelError
 from tests.stored import archives
@@ -109,3 +110,9 @@ def test_jobs_and_approvals_stay_readable(release, name, copied):
     decisions = command("ledger", client, "--entries")
     assert values["completed_job"] in decisions
     assert values["approved_job"] in decisions
+
+
+def test_each_format_version_has_archives():
+    summaries = [expected(release, "runs")["runs"]["runs/wards"]["summary"] for release in RELEASES]
+    versions = {summary["format_version"] for summary in summaries}
+    assert versions == set(range(OLDEST_FORMAT_VERSION, FORMAT_VERSION + 1))

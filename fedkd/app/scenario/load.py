@@ -20,6 +20,7 @@ from fedkd._utils.plugins import load_plugins, plugin_hash
 from fedkd._utils.toml_files import _locate, find_line, is_overridden, validate_file
 from fedkd.app.scenario.config import AnyScenario, Scenario, TopicScenario
 from fedkd.app.scenario.paths import resolve_paths, unresolve_paths
+from fedkd.app.scenario.upgrade import upgrade_settings
 from fedkd.errors import ScenarioError, closest, rescope_error_key
 
 _TOML_HINTS = {  # keyed by a fragment of tomllib's error message
@@ -30,12 +31,6 @@ _TOML_HINTS = {  # keyed by a fragment of tomllib's error message
     "Cannot overwrite a value": "Remove the duplicate key.",
     "Cannot declare": "Merge the tables that have this name.",
 }
-_REMOVED_SETTINGS = (
-    ("aggregation", "max_client_weight"),
-    ("data", "context_turns"),
-    ("data", "dialogue_column"),
-    ("data", "turn_column"),
-)
 
 
 def load_scenario(path: str | Path, overrides: Sequence[str] = ()) -> AnyScenario:
@@ -72,29 +67,14 @@ def load_stored_scenario(file: Path) -> AnyScenario:
     """Load the scenario of a finished run, possibly of an earlier release, to examine that run.
 
     Raises:
-        ScenarioError: If the scenario is invalid even after :func:`drop_removed_settings`.
+        ScenarioError: If the scenario is invalid even after :func:`upgrade_settings`.
     """
     values, text = read_values(file)
-    drop_removed_settings(values)
+    upgrade_settings(values)
     with add_error_locations(file):
         resolve_paths(values, file.parent)
     resolve_plugins(values, import_plugins=True)
     return parse_scenario(values, str(file), text)
-
-
-def drop_removed_settings(values: dict[str, Any]) -> None:
-    """Delete the settings that were removed after 0.11.0 from a finished run's or job's tables.
-
-    They only shaped its training, so neither an audit nor the check of a downloaded student reads
-    them. Whatever trains again must refuse them instead, since it would give other results.
-    """
-    if "topics" in values:
-        values.pop("aggregation", None)  # The weight cap was its only key.
-    methods = values.get("method")
-    for parent in (values, *(methods if isinstance(methods, list) else [methods])):
-        for name, key in _REMOVED_SETTINGS:
-            if isinstance(parent, dict) and isinstance(parent.get(name), dict):
-                parent[name].pop(key, None)
 
 
 def scenario_from_run_config(config: Mapping[str, object]) -> AnyScenario:

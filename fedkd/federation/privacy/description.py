@@ -49,8 +49,6 @@ def describe_entry(entry: Mapping[str, Any], reveals: str = "") -> str:
         subject = f"masked: {reveals}" if "masked" in entry["arrays"] else reveals
     else:
         subject = _describe_content(str(entry["kind"]), entry["arrays"], uses_dp=uses_dp)
-    if "refused" in entry["metric_names"]:  # Earlier versions declined co-distillation this way.
-        return f"refusal to send {subject}"
     if entry["row_range"] is None:
         return f"{subject}; no DP, no privacy guarantee"
     count = int(entry["row_range"][1]) - int(entry["row_range"][0])

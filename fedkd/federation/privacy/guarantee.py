@@ -26,9 +26,6 @@ from fedkd.federation.releases.replies import CodistillationMetrics, TrainingMet
 UNPROTECTED = "unprotected"
 PRIVACY_UNITS = ("client", "person", "record", "document", UNPROTECTED)  # strongest first
 _TRAINING_KINDS = (TrainingMetrics.kind, CodistillationMetrics.kind)  # whatever their step's name
-# Fields of a training reply that reveal nothing new: the sample count is reported anyway.
-# Until fedkd 0.4, such a reply could also decline, and those ledgers keep their guarantee.
-_PUBLIC_FIELDS = CodistillationMetrics.public_fields | {"refused", "refused_key", "refused_code"}
 
 
 @dataclass(frozen=True)
@@ -96,7 +93,9 @@ def get_privacy_unit(entry: Mapping[str, Any]) -> str | None:
     if entry["row_range"] is not None or entry.get("event"):
         bounded = entry["epsilon_spent"] is not None and entry["unit"] in PRIVACY_UNITS
         return str(entry["unit"]) if bounded else UNPROTECTED
-    leaks = entry["kind"] in _TRAINING_KINDS and set(entry["metric_names"]) - _PUBLIC_FIELDS
+    # A training reply's sample count reveals nothing new, since it is reported anyway.
+    private_fields = set(entry["metric_names"]) - CodistillationMetrics.public_fields
+    leaks = entry["kind"] in _TRAINING_KINDS and private_fields
     return UNPROTECTED if leaks or entry["kind"] == "evaluate" else None
 
 

@@ -29,6 +29,7 @@ from fedkd.federation.privacy.accountant import PrivacyEvent, count_events
 from fedkd.federation.privacy.description import describe_entry
 from fedkd.federation.privacy.guarantee import PRIVACY_UNITS, get_privacy_unit
 from fedkd.federation.privacy.history import JobHistory, JobScope
+from fedkd.federation.privacy.upgrade import upgrade_entry
 from fedkd.federation.protocol.receipts import RECEIPT, EntrySigner
 from fedkd.federation.protocol.release import PrivacyCost, Release, RowRange
 
@@ -370,9 +371,10 @@ class Ledger:
                 if rest and not rest.endswith(b"\n"):
                     file.truncate(self._offset + rest.rfind(b"\n") + 1)
 
-    def _add(self, entry: LedgerEntry) -> None:
+    def _add(self, stored: LedgerEntry) -> None:
+        entry = _upgraded(stored)
         self.history.add(entry, follows_gap=entry["number"] > self.head[0] + 1)
-        self._entries[_identity(entry)] = entry
+        self._entries[_identity(entry)] = stored  # A retry sends its signature again.
         self.hashes[entry["number"]] = entry["hash"]
         if "decision" in entry:
             self.decisions.append(entry)
@@ -411,13 +413,22 @@ def open_ledger(path: Path) -> Ledger:
 
 def read_ledger(path: Path) -> list[LedgerEntry]:
     """Read all entries of a ledger, raising :class:`LedgerError` if the hash chain is broken."""
+    return list(map(_upgraded, read_as_written(path)))
+
+
+def read_as_written(path: Path) -> list[LedgerEntry]:
+    """Like :func:`read_ledger`, but without :func:`upgrade_entry`, for checking signatures."""
     return [entry for entry, _ in _read(path, 0, -1, _GENESIS_HASH)]
 
 
 def iter_entries(path: Path) -> Iterator[LedgerEntry]:
     """Yield the well-formed entries of a ledger without verifying the hash chain."""
     with path.open("rb") as file:
-        yield from filter(None, map(_parse, file))
+        yield from map(_upgraded, filter(None, map(_parse, file)))
+
+
+def _upgraded(entry: LedgerEntry) -> LedgerEntry:
+    return cast("LedgerEntry", upgrade_entry(entry))
 
 
 def _read(

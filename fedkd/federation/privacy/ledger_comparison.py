@@ -25,6 +25,7 @@ from fedkd.federation.privacy.ledger import (
     comparable_fields,
     entry_key,
     get_ledger_path,
+    read_as_written,
     read_ledger,
     release_identity,
 )
@@ -165,7 +166,7 @@ def check_signatures(ledger: Path, keys: Path) -> tuple[int, int]:
         LedgerError: If a signature is invalid.
         DeployError: If a public key is missing.
     """
-    lines = read_ledger(ledger)
+    lines = read_as_written(ledger)
     signed = [line for line in lines if RECEIPT in line]
     roster = None if keys.is_dir() and not (keys / ROSTER_FILE).exists() else read_roster(keys)
     for line in signed:

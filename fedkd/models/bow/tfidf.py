@@ -14,6 +14,7 @@ import torch
 from torch import Tensor
 
 from fedkd._utils.arrays import AnyArray, Float32Array, Float64Array, Int32Array, Int64Array
+from fedkd._utils.model_records import corrupt_model_error
 from fedkd.cache.memory import SizedCache
 from fedkd.models.bow.ngrams import (
     MAX_CACHED_NGRAMS,
@@ -22,7 +23,6 @@ from fedkd.models.bow.ngrams import (
     count_ngrams,
     word_buckets,
 )
-from fedkd.models.serialization import corrupt_model_error
 
 MAX_FEATURES = 2**26  # Selecting columns allocates eight bytes per feature, used or not.
 IDF_POWER = 1.5

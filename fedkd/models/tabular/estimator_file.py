@@ -23,10 +23,11 @@ from sklearn import dummy, ensemble, linear_model, naive_bayes, neighbors, tree
 from sklearn.exceptions import InconsistentVersionWarning
 
 from fedkd._utils.arrays import AnyArray
+from fedkd._utils.model_records import corrupt_model_error
 from fedkd.cache.keys import digest
 from fedkd.cache.memory import SizedCache
 from fedkd.models.determinism import single_thread
-from fedkd.models.serialization import check_library_version, corrupt_model_error
+from fedkd.models.serialization import check_library_version
 
 SCHEMA_FILE = "schema.json"
 MAX_EXPANSION = 16  # bytes read per byte of the file, since nodes can share an array

@@ -27,11 +27,11 @@ from fedkd._utils.arrays import Float64Array, Int64Array
 from fedkd._utils.disk import (
     raise_if_disk_full,
 )
+from fedkd._utils.model_records import corrupt_model_error
 from fedkd._utils.user_code import find_function, short_name
 from fedkd.data.labels import LabelSpec
 from fedkd.data.types.table import TableRows, to_data_schema
 from fedkd.errors import ModelError
-from fedkd.models.serialization import corrupt_model_error
 from fedkd.models.tabular.estimator_file import check_saved_versions
 from fedkd.models.tabular.preprocessing import TableEncoder
 from fedkd.models.tabular.selectors import (

@@ -8,6 +8,7 @@ from fedkd._utils.files import write_json
 from fedkd._utils.json_lines import append_jsonl
 from fedkd.app.sweep.privacy import trial_privacy
 from fedkd.federation.privacy.guarantee import Guarantee, compose_guarantee, weakest_guarantee
+from fedkd.federation.privacy.upgrade import upgrade_entry
 from fedkd.results.seed_result import load_results
 
 
@@ -63,7 +64,7 @@ CASES = {
             metrics("train", "num_samples"),
             release("record", 3.0),
             metrics("codistill", "num_samples"),
-            metrics("codistill", "refused"),
+            upgrade_entry(metrics("codistill", "refused")),
             metrics("send_student", "bytes"),
         ],
         Guarantee("record", 1e-5, 3.0),

@@ -13,7 +13,13 @@ from fedkd.app.report.terminal.ledger import print_ledger
 from fedkd.errors import LedgerError
 from fedkd.federation.privacy.accountant import PrivacyEvent
 from fedkd.federation.privacy.guarantee import Guarantee
-from fedkd.federation.privacy.ledger import Ledger, comparable_fields, metrics_entry, read_ledger
+from fedkd.federation.privacy.ledger import (
+    Ledger,
+    comparable_fields,
+    metrics_entry,
+    read_as_written,
+    read_ledger,
+)
 from fedkd.federation.privacy.ledger_comparison import check_ledgers_match, compare_ledgers
 from fedkd.federation.run_directory import run_name
 from tests.errors import assert_error, raises
@@ -40,6 +46,16 @@ def test_ledger_records_contents_size_and_privacy_cost_of_replies(tmp_path):
     assert ledger.events == (PrivacyEvent("gaussian", 5.0, 24),)
     assert ledger.samples_released == 24
     assert ledger.bytes_sent == len(b"content") + sum(range(100, 106))
+
+
+def test_earlier_entry_is_upgraded_after_its_hash_is_verified(tmp_path):
+    path = tmp_path / "ledger.jsonl"
+    Ledger(path).append(metrics_entry("a", "codistill/1", "codistill", ["refused"], b""))
+    written = path.read_bytes()
+    assert Ledger(path).refresh().units == {None}
+    assert read_ledger(path)[0]["metric_names"] == []
+    assert read_as_written(path) == [json.loads(written)]
+    assert path.read_bytes() == written
 
 
 def test_appending_the_same_reply_is_idempotent(tmp_path):
