@@ -19,7 +19,7 @@ from flwr.app import Message
 
 from fedkd._utils.arrays import AnyArray
 from fedkd._utils.files import read_arrays
-from fedkd.algorithms import anchored
+from fedkd.algorithms.anchored import AnchoredRounds
 from fedkd.app.binding.python_inputs import ScenarioLike, open_scenario
 from fedkd.app.engines.apps import import_app_module
 from fedkd.app.engines.inline import MessageHook, simulating
@@ -151,8 +151,8 @@ class _Contract:
             return "skipped: the steps or settings rule out secure aggregation"
         # A run with the settings of the reference is already in `root`. Anchored rounds need
         # another one, since their limits on single clients cannot act under masks.
-        is_anchored = isinstance(plain.plan.algorithm, anchored.AnchoredRounds)
-        with patch.object(anchored, "MIN_CLIENTS_TO_CLIP", math.inf):
+        is_anchored = isinstance(plain.plan.algorithm, AnchoredRounds)
+        with patch("fedkd.methods.anchored_update.MIN_CLIENTS_TO_CLIP", math.inf):
             expected = _simulate(plain, self.root / "unlimited" if is_anchored else self.root)
         return _compare(_simulate(masked, self.root), expected, self.atol)
 

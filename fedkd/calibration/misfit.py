@@ -1,4 +1,4 @@
-"""Find the clients whose labels contradict the others', from their validation sums alone.
+"""Find the clients that contradict the others, from their validation sums and their clipping.
 
 A student follows most of the data, so its held-out loss is high at a client with swapped or
 misaligned labels. But it is also high at an honest client that mostly has hard or rare classes. A
@@ -7,13 +7,14 @@ client is therefore compared with the loss that is to be expected for its own mi
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from statistics import median_high
 
 import numpy as np
 import scipy
 
 from fedkd._utils.arrays import Float64Array, FloatArray
+from fedkd.aggregation.anchored_targets import describe_clipping
 from fedkd.calibration.validation import MAX_LOSS, SCALES, UNIT_SCALE, ValidationSums
 from fedkd.errors import Notice
 
@@ -22,6 +23,7 @@ from fedkd.errors import Notice
 MIN_EXCESS = 0.35  # in nats per sample. Honest sites differ, however many samples they have.
 CHANCE_EXCESS = 2.5  # standard errors, since a sample's log loss varies by about one nat
 MIN_SAMPLES = 10  # held out. With fewer, a single sample at MAX_LOSS could name a client.
+STRONG_CLIPPING = 1 / 3  # A smaller factor gets a warning. Mild clipping is common in honest runs.
 _TINY = 1e-300
 
 
@@ -94,3 +96,18 @@ def check_misfit(sums: Mapping[str, ValidationSums], logits: FloatArray) -> Noti
         "so none was excluded."
     )
     return Notice(text, code="misfit_clients", clients=list(evidence))
+
+
+def check_clipping(rounds: Iterable[Mapping[str, float]]) -> Notice | None:
+    """Return a warning that names the strongly clipped clients, given each round's factors."""
+    strong: dict[str, float] = {}
+    for factors in rounds:
+        strong |= {c: f for c, f in factors.items() if f < strong.get(c, STRONG_CLIPPING)}
+    if not strong:
+        return None
+    text = (
+        "Some clients changed the student far more than the others, for their size, so "
+        f"their changes were clipped: {describe_clipping(strong)}. Such a client has "
+        "unusual data or another kind of teacher, or is dishonest."
+    )
+    return Notice(text, code="clipped_clients", clients=sorted(strong))

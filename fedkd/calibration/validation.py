@@ -7,7 +7,7 @@ inverse temperature. All values are additive, so that secure aggregation can sum
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, fields, replace
 
 import numpy as np
@@ -266,3 +266,7 @@ class ValidationSums:
         prior = np.maximum(self.observed, 0.5) * correction
         probs = softmax(blend(current, first, scales))
         return match_prior(probs, prior, weights, prior_variance=(noise / max(size, 1)) ** 2)
+
+
+Validation = Mapping[tuple[str, ...], ValidationSums]
+"""The sums of each client, or of all clients in a secure sum."""

@@ -20,12 +20,13 @@ from typing import Any, Literal, Protocol
 
 from fedkd._utils.arrays import Float32Array, Float64Array, FloatArray, GenericArray, Int64Array
 from fedkd.aggregation.ensemble import Ensemble
+from fedkd.calibration.selection import Selection
 from fedkd.calibration.validation import ValidationSums
 from fedkd.data.types.base import Inputs
 from fedkd.federation.releases.steps import Values
 from fedkd.methods.base import Method
 from fedkd.models.base import Classifier
-from fedkd.pipeline.rounds import RoundsResult, RoundStudent, Selection, TeacherKind
+from fedkd.pipeline.rounds import RoundsResult, RoundStudent, TeacherKind
 from fedkd.transport.ground_cost import LabelSpace
 
 

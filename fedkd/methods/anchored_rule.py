@@ -20,13 +20,10 @@ from fedkd.aggregation.anchored_targets import aggregate_steps, steps_as_probs
 from fedkd.aggregation.chunks import iter_chunks
 from fedkd.aggregation.ensemble import PROB_FLOOR, ArrayEnsemble, Ensemble
 from fedkd.aggregation.weights import CONSTANT_SCHEMES
-from fedkd.calibration.validation import ValidationSums
+from fedkd.calibration.validation import Validation, ValidationSums
 from fedkd.errors import Notice
 from fedkd.methods.base import Method
 from fedkd.transport.ground_cost import LabelSpace
-
-Validation = Mapping[tuple[str, ...], ValidationSums]
-"""The sums of each client, or of all clients in a secure sum."""
 
 
 class Change(NamedTuple):

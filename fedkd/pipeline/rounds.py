@@ -49,25 +49,6 @@ class Round:
 
 
 @dataclass(frozen=True)
-class Selection:
-    """The hyperparameters that validation selected in the folds, for a refit on all samples.
-
-    The defaults apply if no fold could validate: one round, and the prior mean of the scales.
-
-    Attributes:
-        best: Index of the student to keep.
-        scales: The weights of its logits and of student 0's.
-        loss: The mean blend loss of the students that the folds kept, in nats.
-        gains: By how much each round up to the kept one lowered the folds' loss, on average.
-    """
-
-    best: int = 1
-    scales: Sequence[float] = (0.5, 0.5)
-    loss: float | None = None
-    gains: Sequence[float] = ()
-
-
-@dataclass(frozen=True)
 class RoundsResult:
     """The final soft labels of an algorithm's rounds, and the students that led to them.
 

@@ -13,7 +13,7 @@ import pytest
 
 from fedkd._utils.files import list_files, read_arrays, read_json
 from fedkd.algorithms import ALGORITHMS, RoundStudent
-from fedkd.algorithms.anchored import _LossChange
+from fedkd.calibration.selection import LossChange, Selector
 from fedkd.errors import ReleaseError
 from fedkd.federation.run_directory import RunDirectory
 from fedkd.models.serialization import WEIGHTS_FILE
@@ -199,12 +199,20 @@ def test_parts_of_a_past_sum_are_read_from_its_first_total_or_refused(tmp_path, 
 
 
 def test_early_kept_student_outlasts_later_rounds_for_resuming(tmp_path, monkeypatch):
-    def lowest_in_round_two(rounds, *compared):
-        indices = ([past is sums for past in rounds.validations].index(True) for sums in compared)
-        now, before = (abs(index - 2) for index in indices)
-        return _LossChange(before, before - now, 0.0)
+    judge = Selector.judge
+    validations = []
 
-    monkeypatch.setattr("fedkd.algorithms.anchored._Rounds._compare", lowest_in_round_two)
+    def record(selector, standing, share):
+        validations[:] = standing.validations
+        return judge(selector, standing, share)
+
+    def lowest_in_round_two(_, *compared):
+        indices = ([past is sums for past in validations].index(True) for sums in compared)
+        now, before = (abs(index - 2) for index in indices)
+        return LossChange(before, before - now, 0.0)
+
+    monkeypatch.setattr(Selector, "judge", record)
+    monkeypatch.setattr(Selector, "compare", lowest_in_round_two)
     sampled = {"algorithm.bounded": None, "algorithm.clients_per_round": 2}
     anchored = scenario(tmp_path, "anchored", 5, sampled)
     folder = run(anchored)

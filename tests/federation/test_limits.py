@@ -80,7 +80,8 @@ def test_one_less_than_demanded_is_refused(tmp_path, case):
 @pytest.mark.slow
 @pytest.mark.parametrize("case", CASES)
 def test_demanded_limits_cover_all_rounds(tmp_path, monkeypatch, case):
-    monkeypatch.setattr("fedkd.algorithms.anchored._Rounds._needs_first", True)  # the longest run
+    # A blend with student 0 gives the longest run.
+    monkeypatch.setattr("fedkd.calibration.selection.Selector.needs_first", lambda *_: True)
     limits = demanded(limited(tmp_path, case))
     folder = run(limited(tmp_path, case, **limits))
     declined = {"allow.test_predictions", "allow.test_metrics"}  # which only baselines need

@@ -28,6 +28,7 @@ from fedkd.app.report.summary import MEAN_BASELINE
 from fedkd.app.run.run_files import experiment_folders, write_federation, write_scenario
 from fedkd.app.scenario.config import Scenario
 from fedkd.calibration.decisions import DecisionRule
+from fedkd.calibration.selection import Selection
 from fedkd.data.clients_config import NATURAL_PARTITIONS
 from fedkd.data.split.federated_data import split_federation
 from fedkd.errors import FedkdError
@@ -36,7 +37,6 @@ from fedkd.metrics.bootstrap import BOOTSTRAP_ERROR, PAIRED_BOOTSTRAP_ERROR
 from fedkd.metrics.chance import check_against_constant
 from fedkd.metrics.scores import macro_f1
 from fedkd.metrics.site_scores import count_errors_by_site
-from fedkd.pipeline.rounds import Selection
 from fedkd.results.seed_result import SeedResult, read_result
 
 Simulate = Callable[[Scenario, RunDirectory, int], None]  # runs a prepared experiment with a seed

@@ -47,8 +47,8 @@ def test_policy_that_wants_synthetic_queries_refuses_public_texts(client):
 @pytest.mark.slow
 def test_client_teaches_from_the_fine_tuned_student_that_it_receives(client, tmp_path, monkeypatch):
     # Keep the last student as it is, so that neither side deletes it.
-    monkeypatch.setattr("fedkd.algorithms.anchored._Rounds._takes_every_round", True)
-    monkeypatch.setattr("fedkd.algorithms.anchored._Rounds._needs_first", False)
+    monkeypatch.setattr("fedkd.calibration.selection.Selector.takes_every_round", True)
+    monkeypatch.setattr("fedkd.calibration.selection.Selector.needs_first", lambda *_: False)
     root = client.parents[1]
     name = write_tiny_bert(tmp_path / "encoder", TEXTS)
     pooling = {"embedding_dimension": 32, "pooling_mode": "mean"}

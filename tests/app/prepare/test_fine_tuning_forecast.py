@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 from fedkd._utils import progress
-from fedkd.algorithms import anchored
 from fedkd.app.check.classifier_check import dry_run
+from fedkd.calibration.selection import Selector
 from fedkd.models.hf.classifier import TransformerClassifier
 from fedkd.models.training import anchored_teacher, minibatches, trainer
 from tests.cache.tiny import VALIDATED_SIZE, tiny, write_data
@@ -45,8 +45,8 @@ def test_forecast_and_progress_match_a_run_without_early_stopping(tmp_path, monk
     monkeypatch.setattr(minibatches, "last_gain", len)
     monkeypatch.setattr(trainer, "RETRY_LR_SCALES", ())
     monkeypatch.setattr(trainer, "MIN_VALIDATION_SAMPLES", 1)  # or unimproved teachers start over
-    monkeypatch.setattr(anchored._Rounds, "_takes_every_round", True)
-    monkeypatch.setattr(anchored._Rounds, "_needs_first", True)
+    monkeypatch.setattr(Selector, "takes_every_round", True)
+    monkeypatch.setattr(Selector, "needs_first", lambda *_: True)
     expected = forecast(scenario)
     folder = run(scenario)
 

@@ -19,11 +19,11 @@ from fedkd.app.report.summary import MEAN_BASELINE
 from fedkd.app.run import cross_validation, runner
 from fedkd.app.run.run_result import find_ledger_dirs
 from fedkd.app.run.runner import run_scenario
+from fedkd.calibration.selection import Selection
 from fedkd.callbacks import Callback
 from fedkd.data.split.federated_data import split_federation
 from fedkd.data.types.storage import load_dataset
 from fedkd.errors import DataError, FedkdError
-from fedkd.pipeline.rounds import Selection
 from fedkd.results.seed_result import read_result
 from fedkd.students.student_trainer import ROUND_OUTPUTS_FILE
 from tests.cache.tiny import tiny, write_data
