@@ -11,16 +11,18 @@ import numpy as np
 
 from fedkd._utils.arrays import Float64Array, Int64Array
 from fedkd._utils.fixed_point import scale_to_norm
-from fedkd.algorithms import Facts, VoteSums
-from fedkd.algorithms.votes import VOTES, PrivateVotes
 from fedkd.attacks.scoring import AttackResult, evaluate_attack
 from fedkd.data.types.table import TableRows
+from fedkd.federation.facts import Facts
 from fedkd.federation.privacy.discrete_gaussian import NoiseShare
 from fedkd.federation.privacy.keystream import NoiseKey
 from fedkd.federation.records import Records
+from fedkd.federation.releases.steps import VoteSums
 from fedkd.generators import SENSITIVITY
-from fedkd.generators.exact_votes import BLOCK_SIZE
 from fedkd.generators.prototypes import ClassSumKind, Projection
+from fedkd.votes import VOTES
+from fedkd.votes.descent import RESIDUAL_NORM
+from fedkd.votes.exact_sums import BLOCK_SIZE
 
 NUM_TRIALS = 20_000
 CANARY_NOTE = (
@@ -102,16 +104,14 @@ def _vote_scores(share: NoiseShare, key: NoiseKey) -> Float64Array:
     more than a block of records, so removing it moves all others.
     """
     facts = Facts(num_classes=2, num_queries=1)
-    step = next(PrivateVotes().schedule(facts))
-    sums = step.release
-    assert isinstance(sums, VoteSums)
+    sums = VoteSums({VOTES: (1, 2)}, max_norm=1, residual_norm=RESIDUAL_NORM)
     rows = TableRows.from_columns({"x": np.arange(BLOCK_SIZE + 2.0)}, "canary", None)
     labels = np.arange(1, len(rows) + 1) % 2
     arguments = {"model": {"scores": np.array([[1e9, -1e9]])}}
 
     def total(start: int) -> Int64Array:
         records = Records(rows[start:], labels[start:], facts, rows[:1], np.asarray)
-        return records.clipped_sum(step, arguments)[0]
+        return records.sum_votes(sums, arguments)
 
     canary = total(0) - total(1)
     return _sum_scores(canary, replace(share, sensitivity=sums.scale * sums.max_norm), key)

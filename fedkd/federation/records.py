@@ -21,9 +21,9 @@ from fedkd.federation.facts import Facts
 from fedkd.federation.protocol.input_encoding import flatten_arrays
 from fedkd.federation.releases.steps import ClippedSums, VoteSums
 from fedkd.federation.step import Step
-from fedkd.generators.exact_votes import sum_votes
-from fedkd.generators.query_weights import query_weights
 from fedkd.models.determinism import flush_denormals
+from fedkd.votes.exact_sums import sum_votes
+from fedkd.votes.query_weights import query_weights
 
 
 @dataclass(frozen=True)
@@ -61,7 +61,7 @@ class Records:
         """
         release = step.release
         if isinstance(release, VoteSums):
-            return self._sum_votes(release, arguments), None
+            return self.sum_votes(release, arguments), None
         assert isinstance(release, ClippedSums) and step.compute is not None
         inputs = self.inputs
         total = np.zeros(release.num_values, np.int64)
@@ -80,7 +80,7 @@ class Records:
                     failure = error
         return total, failure
 
-    def _sum_votes(self, release: VoteSums, arguments: Mapping[str, Any]) -> Int64Array:
+    def sum_votes(self, release: VoteSums, arguments: Mapping[str, Any]) -> Int64Array:
         """Return the fixed-point votes on the server's model, shape (num_values,)."""
         assert self.queries is not None
         scores = arguments["model"]["scores"]

@@ -46,7 +46,7 @@ from fedkd.federation.releases.steps import (
     VoteSums,
 )
 from fedkd.federation.step import Input, Step
-from fedkd.generators.exact_votes import MAX_QUERIES
+from fedkd.votes.exact_sums import MAX_QUERIES
 
 # Ledgers record these releases under the kind that they declare, and others under the step's name.
 _DECLARED_KINDS = (Outputs, Scalars, TeacherProbabilities)

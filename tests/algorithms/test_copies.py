@@ -33,6 +33,7 @@ LIBRARY = {
     "methods",
     "models",
     "topics",
+    "votes",
 }
 BOW = {"teacher": "bow", "student": {"model": "bow", "max_steps": 20}}
 TWO_ROUNDS = {"algorithm.rounds": 2}

@@ -10,7 +10,7 @@ import pytest
 
 import fedkd
 from fedkd._utils.files import read_arrays
-from fedkd.algorithms.votes import VOTES, PrivateVotes
+from fedkd.algorithms.votes import VOTES, _Voters
 from fedkd.app.report.leakage import describe_caveats
 from fedkd.app.run.task_type import make_plan
 from fedkd.errors import DataError
@@ -44,13 +44,13 @@ def federation_with(votes, server_votes):
 @pytest.mark.parametrize("own", [0.5, 40.0])
 def test_server_votes_are_outside_the_bound_and_the_noise(own):
     federation = federation_with({"a": 4.0, "b": 6.0, "c": 90.0}, own)
-    total = PrivateVotes(bounded=True)._sum(federation, VOTES, 1)
+    total = _Voters(federation, 1, True).sum(VOTES, 1)
     assert total.arrays[VOTES] == pytest.approx(4 + 6 + 6 + own)
     assert (total.stddev, total.num_samples) == (3, 35)
 
 
 def test_server_does_not_rescue_an_unanswered_round():
-    assert PrivateVotes()._sum(federation_with({}, 1.0), VOTES, 1) is None
+    assert _Voters(federation_with({}, 1.0), 1, False).sum(VOTES, 1) is None
 
 
 def table(root, *, has_server=True, **changes):

@@ -10,7 +10,7 @@ from fedkd.data.types.table import TableRows
 from fedkd.generators import Perturbation, TableKind
 from fedkd.generators.base import SENSITIVITY
 from fedkd.generators.histograms import Marginal
-from fedkd.generators.row_vectors import RowVectors
+from fedkd.votes.row_vectors import RowVectors
 from tests.generators.conftest import bounded
 
 WIDTH = 9

@@ -35,7 +35,7 @@ from fedkd.federation.releases.statistic import (
     Shapes,
     Statistic,
 )
-from fedkd.generators.exact_votes import WHITENING_RIDGE
+from fedkd.votes.exact_sums import WHITENING_RIDGE
 
 Values = Mapping[str, Float64Array]
 _CLIPPING_MARGIN = 1 - 1e-9  # for the rounding error of a norm
@@ -329,7 +329,7 @@ class VoteSums(ClippedSums):
     :mod:`fedkd.algorithms.votes` explains. Their norm is at most ``max_norm``. The step declares
     one array of shape (num_queries, num_classes), and an input "model" with such "scores". For a
     table, it may add an input "columns" with "weights" of shape (num_columns,).
-    :func:`fedkd.generators.exact_votes.sum_votes` proves the bound on each record.
+    :func:`fedkd.votes.exact_sums.sum_votes` proves the bound on each record.
 
     Attributes:
         residual_norm: The L2 norm to which a residual is clipped.

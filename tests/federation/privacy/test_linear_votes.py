@@ -13,7 +13,7 @@ from fedkd.algorithms.votes import PrivateVotes, describe
 from fedkd.data.types.text import Texts
 from fedkd.errors import ScenarioError
 from fedkd.federation.schedule import Schedule
-from fedkd.generators.linear_votes import EmbeddingSpace, calibrated_scale
+from fedkd.votes.linear import EmbeddingSpace, calibrated_scale
 from tests.errors import raises
 
 FACTS = Facts(4, 100, has_linear_votes=True)

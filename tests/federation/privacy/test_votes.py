@@ -12,9 +12,10 @@ import scipy.optimize
 from scipy.special import softmax
 
 from fedkd.algorithms import Facts, Input
-from fedkd.algorithms.votes import Descent, PrivateVotes, clipping_bias
+from fedkd.algorithms.votes import PrivateVotes
 from fedkd.errors import ScenarioError
 from fedkd.federation.schedule import Schedule
+from fedkd.votes.descent import Descent, clipping_bias
 from tests.errors import raises
 
 FACTS = Facts(num_classes=3, num_queries=39)
@@ -59,11 +60,11 @@ def test_descent_takes_the_same_steps_after_a_rotation_of_its_features():
     rotation = scipy.linalg.block_diag(1, np.linalg.qr(rng.normal(size=(3, 3)))[0])
     plain, rotated = (Descent(np.zeros((4, 2)), features[:0], np.zeros(2), 5) for _ in range(2))
     first, second = rng.normal(0, 50, (2, 4, 2))
-    plain.step(first, 1, 100)
-    plain.step(second, 1, 100)
-    rotated.step(first, 1, 100)
-    rotated.change_features(features, features @ rotation)
-    rotated.step(rotation.T @ second, 1, 100)
+    plain = plain.step(first, 1, 100)
+    plain = plain.step(second, 1, 100)
+    rotated = rotated.step(first, 1, 100)
+    rotated = rotated.change_features(features, features @ rotation)
+    rotated = rotated.step(rotation.T @ second, 1, 100)
     assert rotation @ rotated.coefficients == pytest.approx(plain.coefficients, abs=0.01)
 
 
@@ -80,7 +81,7 @@ def descend(scale, shift, stddev):
     for _ in range(5):
         residuals = np.eye(3)[labels] - softmax(records @ descent.coefficients, axis=1)
         residuals /= np.linalg.norm(residuals, axis=1, keepdims=True).clip(0.7)
-        descent.step(rng.normal(records.T @ residuals, stddev), stddev, 8000)
+        descent = descent.step(rng.normal(records.T @ residuals, stddev), stddev, 8000)
     logits = records @ descent.coefficients
     return softmax(logits + clipping_bias(logits), axis=1), labels
 

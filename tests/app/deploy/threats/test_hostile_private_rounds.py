@@ -25,8 +25,8 @@ from fedkd.federation.privacy.secure_aggregation.terms import session_name
 from fedkd.federation.protocol.messages import ARRAYS, read_refusal
 from fedkd.federation.releases.drawn_queries import Template
 from fedkd.generators import TableKind
-from fedkd.generators.query_weights import query_weights
 from fedkd.models import parse_model
+from fedkd.votes.query_weights import query_weights
 from tests.app.deploy import hospitals
 from tests.app.deploy.coordinator import ask
 from tests.app.deploy.jobs import approve, submit

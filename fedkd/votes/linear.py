@@ -1,7 +1,7 @@
 """The arithmetic of private votes on the embeddings of a frozen text encoder.
 
 A sentence encoder already separates classes linearly, so records vote on the directions of its
-embeddings, and not on queries. :class:`~fedkd.algorithms.votes.PrivateVotes` runs these stages:
+embeddings, and not on queries. :class:`~fedkd.algorithms.votes.LinearVotes` runs these stages:
 
 1. Clients release the noisy mean embedding and class sizes (``describe``). Texts of one domain
    share a large mean, on which the votes would otherwise waste their limited norm.

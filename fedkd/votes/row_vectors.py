@@ -20,8 +20,8 @@ from fedkd.generators.column_partitions import (
     read_values,
     select_values,
 )
-from fedkd.generators.exact_votes import to_integers
 from fedkd.text import find_words
+from fedkd.votes.exact_sums import to_integers
 
 # Chosen on six of the quality suite's twelve tables, and checked on the others.
 CATEGORY_SCALE = 0.6  # of an indicator, where a numeric column spans -1 to 1

@@ -12,11 +12,11 @@ from fedkd.data.schema import DataSchema
 from fedkd.data.types.embedded import Embedded
 from fedkd.data.types.table import TableRows
 from fedkd.data.types.text import Texts
-from fedkd.generators import exact_votes
 from fedkd.generators.column_partitions import divide_column
-from fedkd.generators.exact_votes import clip_rows, sum_votes
-from fedkd.generators.query_weights import query_weights
-from fedkd.generators.row_vectors import NUM_BINS, RowVectors
+from fedkd.votes import exact_sums
+from fedkd.votes.exact_sums import clip_rows, sum_votes
+from fedkd.votes.query_weights import query_weights
+from fedkd.votes.row_vectors import NUM_BINS, RowVectors
 from tests.app.deploy.reviews import reviews
 from tests.generators.conftest import bounded
 
@@ -98,7 +98,7 @@ def test_subnormal_bounds_leave_records_independent_without_flushing_denormals(s
 
 def test_products_at_the_limits_equal_those_of_python_integers():
     rows = RNG.uniform(0.99, 1, (1, 2**15))
-    integers = exact_votes.to_integers(rows, 19, 1)[0]
+    integers = exact_sums.to_integers(rows, 19, 1)[0]
     assert int(np.einsum("i,i", integers, integers)) == sum(int(value) ** 2 for value in integers)
     for row in (rows, np.ones((1, 4)), np.full((1, 3), np.inf), np.eye(1, 2) / 2**19):
         assert sum(int(value) ** 2 for value in clip_rows(row, 1e-300)[0]) <= 2**30

@@ -7,8 +7,8 @@ import pytest
 from scipy.special import softmax
 
 from fedkd.data.types.table import TableRows
-from fedkd.generators.query_weights import query_weights
-from fedkd.generators.row_vectors import RowVectors
+from fedkd.votes.query_weights import query_weights
+from fedkd.votes.row_vectors import RowVectors
 
 SIZE = 200
 

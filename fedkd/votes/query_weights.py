@@ -2,7 +2,7 @@
 
 The map depends only on the queries and, for a table, on the server's weights of its columns. A
 sample's weights must not depend on the other samples, even in their rounding, which a hostile
-server could amplify; see :mod:`fedkd.generators.exact_votes`.
+server could amplify; see :mod:`fedkd.votes.exact_sums`.
 """
 
 from __future__ import annotations
@@ -22,7 +22,12 @@ from fedkd.data.types.base import Inputs
 from fedkd.data.types.embedded import Embedded
 from fedkd.data.types.table import TableRows
 from fedkd.generators.base import evenly_spaced
-from fedkd.generators.exact_votes import (
+from fedkd.generators.hashed_texts import NUM_HASHES
+from fedkd.models.bow.ngrams import hash_ngrams
+from fedkd.models.bow.tfidf import TfIdf
+from fedkd.models.determinism import single_thread
+from fedkd.text import tokenize
+from fedkd.votes.exact_sums import (
     BLOCK_SIZE,
     UNIT,
     WHITENING_RIDGE,
@@ -30,12 +35,7 @@ from fedkd.generators.exact_votes import (
     decay,
     to_integers,
 )
-from fedkd.generators.hashed_texts import NUM_HASHES
-from fedkd.generators.row_vectors import RowVectors
-from fedkd.models.bow.ngrams import hash_ngrams
-from fedkd.models.bow.tfidf import TfIdf
-from fedkd.models.determinism import single_thread
-from fedkd.text import tokenize
+from fedkd.votes.row_vectors import RowVectors
 
 # Chosen on six of the quality suite's twelve tables, and checked on the others.
 RBF_WEIGHT = 2.0
@@ -123,7 +123,7 @@ class KernelWeights(QueryWeights):
     array. :func:`query_weights` describes the arguments.
 
     Proof that samples are independent, continuing that of
-    :func:`~fedkd.generators.exact_votes.sum_votes`. A sample's vector is computed cell by cell, or
+    :func:`~fedkd.votes.exact_sums.sum_votes`. A sample's vector is computed cell by cell, or
     from the encoder's output for that sample. After any column weights, it is clipped and rounded
     to at most 2¹⁷ integers of at most 2¹⁷, so its products with itself and with a query total at
     most 2⁵¹. Its at most 2¹² centered similarities are integers of at most 2²², and the whitening's
