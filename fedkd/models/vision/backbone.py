@@ -20,6 +20,7 @@ from fedkd._utils.arrays import Float32Array, Int64Array
 from fedkd._utils.compute_settings import default_device
 from fedkd._utils.file_hashes import hash_directory
 from fedkd._utils.files import read_json_or_none, write_json
+from fedkd._utils.model_records import corrupt_model_error
 from fedkd._utils.offload import OFFLOAD, embedding_device_type, run_embedding
 from fedkd._utils.progress import track
 from fedkd._utils.remote_files import call_on_driver
@@ -154,11 +155,11 @@ class BackboneModel(TrainableModel):
             name = call_on_driver(str, folder.resolve() / files.COPY_DIR)
             config = config.model_copy(update={"name": name})
         if not config.fine_tune and _origin(config.name) != saved.values["fingerprint"]:
-            raise files.corrupt_model_error("backbone", folder, f"{config.name} has changed")
+            raise corrupt_model_error("backbone", folder, f"{config.name} has changed")
         weights = files.read_weights(folder)
         widths = (config.hidden_size, len(saved.class_names))
         if not {len(weight) for weight in weights.values()} >= set(filter(None, widths)):
-            raise files.corrupt_model_error("weights", folder, "they do not match its settings")
+            raise corrupt_model_error("weights", folder, "they do not match its settings")
         model = config.build(len(saved.class_names), seed=0, cache_dir=cache_dir)
         head = model.module if isinstance(model, FrozenClassifier) else model.module[1]
         head.load_state_dict(weights)

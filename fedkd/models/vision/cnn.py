@@ -15,6 +15,7 @@ from torch import Tensor, nn
 
 from fedkd._utils.arrays import Int64Array
 from fedkd._utils.compute_settings import default_device
+from fedkd._utils.model_records import corrupt_model_error
 from fedkd._utils.seeds import derive_seed
 from fedkd.config import PositiveInt
 from fedkd.models import serialization as files
@@ -98,7 +99,7 @@ class CNN(TrainableModel):
         config = cls(channels=saved.values["channels"], hidden_size=saved.get_int("hidden_size"))
         shape = saved.values["shape"]
         if len(shape) != 3 or not all(0 < side <= MAX_IMAGE_SIZE for side in shape):
-            raise files.corrupt_model_error("shape", folder, "its image size is out of range")
+            raise corrupt_model_error("shape", folder, "its image size is out of range")
         weights = files.read_weights(folder)
         with limit_to(weights):
             model = config._build(len(saved.class_names), shape, Normalize(0, 1))
