@@ -1,4 +1,4 @@
-"""MkDocs hook that adds ``CHANGELOG.md`` to the site, since errors point to its upgrade tables."""
+"""MkDocs hook that adds ``CHANGELOG.md`` to the site."""
 
 from __future__ import annotations
 

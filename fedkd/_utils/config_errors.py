@@ -18,10 +18,6 @@ from fedkd.errors import ScenarioError, StructuredError, closest
 
 NAME_PATTERN = r"^[A-Za-z0-9][A-Za-z0-9._-]*$"
 FolderName = Annotated[str, Field(pattern=NAME_PATTERN, max_length=MAX_NAME_LENGTH)]
-UPGRADE_HINT = (
-    'If an earlier version accepted it, see the upgrade tables under "Upgrading" in CHANGELOG.md '
-    "(in the installed fedkd package, and in the documentation)."
-)
 _LIST = "a list"
 _TABLE = "a table"
 # Completes "... must be" for each pydantic error type; the fields come from the error's `ctx`.
@@ -131,8 +127,7 @@ def _translate(
     key = ".".join([path, *location] if path else location)
     detail = next((detail for detail in group if detail["type"] not in _REQUIREMENTS), None)
     if detail is None:
-        invalid = _invalid_value(group, key, _annotation_at(model, location))
-        return _with_replacement(invalid, model, location)
+        return _invalid_value(group, key, _annotation_at(model, location))
     if detail["type"] == "missing":
         table = nested_config_type(_annotation_at(model, location[:-1]))
         return _missing_key(key, detail["input"], table)
@@ -140,8 +135,8 @@ def _translate(
         unknown = _unknown_key(key, detail["input"], valid_keys_at(model, location[:-1]))
         unknown.suggestion = _find_in_tables(model, key, detail["input"]) or unknown.suggestion
         if issubclass(model, BaseConfig) and not unknown.suggestion:
-            unknown.hint = f"{model.unknown_key_hint} {unknown.hint}".lstrip()
-        return _with_replacement(unknown, model, location)
+            unknown.hint = " ".join(filter(None, (model.unknown_key_hint, unknown.hint))) or None
+        return unknown
     cause = detail.get("ctx", {}).get("error")
     if isinstance(cause, StructuredError):
         for error in cause.flatten():
@@ -150,34 +145,6 @@ def _translate(
     reason = str(cause or detail["msg"]).rstrip(".")
     message = f"$key is invalid: {reason}." if key else f"{reason}."
     return ScenarioError(message, key=key or None, value=detail["input"], code="invalid_value")
-
-
-def _with_replacement(
-    error: ScenarioError, model: type[BaseModel], location: Sequence[str]
-) -> ScenarioError:
-    """If an error is about a removed key or value, make its hint say what to write instead."""
-    table = nested_config_type(_annotation_at(model, location[:-1]))
-    if table is None or not location:
-        return error
-    setting = location[-1] if error.code == "unknown_key" else f"{location[-1]}={error.value}"
-    if hint := replacement_hint(table, setting):
-        error.suggestion = None  # A similar spelling would be another setting.
-        error.hint = hint
-    return error
-
-
-def replacement_hint(table: type, setting: str) -> str | None:
-    """Say what replaces a key or "KEY=VALUE" of a config class, or None unless it was removed."""
-    for base in table.__mro__:
-        if replacement := _removed_settings().get(base.__name__, {}).get(setting):
-            return f'{replacement} See "Upgrading" in CHANGELOG.md.'
-    return None
-
-
-@cache
-def _removed_settings() -> dict[str, dict[str, str]]:
-    file = Path(__file__).with_name("removed_settings.toml")
-    return tomllib.loads(file.read_text(encoding="utf-8"))
 
 
 def _missing_key(key: str, values: Any, table: type[BaseModel] | None) -> ScenarioError:
@@ -195,9 +162,9 @@ def _missing_key(key: str, values: Any, table: type[BaseModel] | None) -> Scenar
 
 def _unknown_key(key: str, value: object, valid_keys: Sequence[str]) -> ScenarioError:
     suggestion = suggest(key.rpartition(".")[2], valid_keys)
-    hint = UPGRADE_HINT
+    hint = None
     if valid_keys and not suggestion:
-        hint += f" Valid keys are: {', '.join(valid_keys)}."
+        hint = f"Valid keys are: {', '.join(valid_keys)}."
     return ScenarioError(
         "Unknown key $key.",
         key=key,
@@ -236,7 +203,6 @@ def _invalid_value(group: Sequence[ErrorDetails], key: str, annotation: Any) -> 
             hint = f"Set its keys, such as `{example}`. Valid keys are: {', '.join(keys)}."
     else:
         suggestion = suggest(str(value), _literal_values(annotation))
-        hint = UPGRADE_HINT if _literal_values(annotation) and not suggestion else None
     message = f"$key must be {requirement}, but it is $value."
     return ScenarioError(
         message, key=key, value=value, code="invalid_value", suggestion=suggestion, hint=hint

@@ -20,7 +20,7 @@ from typing import Any, Generic, TypeVar, get_args
 
 from pydantic import BaseModel, ValidationError
 
-from fedkd._utils.config_errors import UPGRADE_HINT, replacement_hint, suggest, translate_errors
+from fedkd._utils.config_errors import suggest, translate_errors
 from fedkd._utils.plugins import loaded_plugins, plugin_modules
 from fedkd._utils.session import current_session
 from fedkd.errors import ArgumentError, ScenarioError
@@ -39,12 +39,14 @@ class Registry(Generic[T]):
         base: Base class of all registered classes.
         builtin_paths: The ``"module:Class"`` path of each built-in class, by name.
         key: Field that declares the name, as in ``name: Literal["majority"] = "majority"``.
+        advice: What to say about an unknown name, where a similar spelling is no safe guess.
     """
 
     package: str
     base: type[T]
     builtin_paths: Mapping[str, str]
     key: str = "name"
+    advice: str = ""
 
     def find(self, name: str) -> type[T] | None:
         """Return the class registered under ``name``, or None if there is none.
@@ -83,19 +85,17 @@ class Registry(Generic[T]):
         kind = self.find(name)
         if kind is None:
             noun = self.package.rpartition(".")[2].removesuffix("s")
-            suggestion = suggest(name, self.names())
-            hint = f"Available {noun}s: {', '.join(self.names())}."
+            suggestion = None if self.advice else suggest(name, self.names())
+            hint = f"Available {noun}s: {', '.join(self.names())}. {self.advice}".rstrip()
             if not suggestion:
                 hint += f" For your own, list its file in `plugins` and set its `{self.key}` field."
-                hint += f" {UPGRADE_HINT}"
-            replacement = replacement_hint(self.base, f"{self.key}={name}")
             raise ScenarioError(
                 f"Unknown {noun} $value in $key.",
                 key=key,
                 value=name,
                 code="unknown_name",
-                suggestion=None if replacement else suggestion,
-                hint=replacement or hint,
+                suggestion=suggestion,
+                hint=hint,
             )
         return kind
 

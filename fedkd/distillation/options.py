@@ -11,7 +11,7 @@ import numpy as np
 
 from fedkd._utils.array_checks import as_array, as_cost
 from fedkd._utils.arrays import AnyArray
-from fedkd._utils.config_errors import replacement_hint, suggest
+from fedkd._utils.config_errors import suggest
 from fedkd._utils.plugins import load_plugins
 from fedkd._utils.registry import check_survives_as_table, parse_config
 from fedkd.aggregation.config import AggregationConfig
@@ -57,8 +57,6 @@ def parse_method(
         for key in options:
             if key not in valid:
                 message = f"$key is not an argument of `distill` or an option of {kind.__name__}."
-                if hint := replacement_hint(AggregationConfig, key):
-                    raise ArgumentTypeError(message, key=key, hint=hint)
                 suggestion = suggest(key, [*sorted(valid), *other_names])
                 raise ArgumentTypeError(message, key=key, suggestion=suggestion)
         own = {key: value for key, value in options.items() if key in kind.model_fields}

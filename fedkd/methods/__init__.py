@@ -43,19 +43,6 @@ LOSSES_OF_ALGORITHMS = {
 }
 
 
-def feddf_error(key: str) -> ScenarioError:
-    """Return the error for the name "feddf" in the setting ``key``, with its replacement."""
-    return ScenarioError(
-        "$key is $value, but FedDF averages the clients' weights, which never leave a client here.",
-        key=key,
-        value="feddf",
-        code="removed_name",
-        hint="Its loss is the [[method]] 'logit-average'. For rounds with that loss, name the "
-        "[[algorithm]] 'consensus'. For a plain average, also set `aggregation.instance_weights` "
-        "and `aggregation.prior_correction` to 'none'.",
-    )
-
-
 def parse_methods(specs: Sequence[MethodSpec]) -> tuple[Method, ...]:
     """Validate a scenario's ``[[method]]`` tables and return the methods in order.
 
@@ -76,8 +63,6 @@ def parse_methods(specs: Sequence[MethodSpec]) -> tuple[Method, ...]:
         if spec.name.lower() in get_args(BaselineName):
             message = "$key is $value, which does not distill. Put it in a [[baseline]] table."
             raise ScenarioError(message, key=f"{path}.name", value=spec.name)
-        if spec.name == "feddf":
-            raise feddf_error(f"{path}.name")
         if loss := LOSSES_OF_ALGORITHMS.get(spec.name):
             raise ScenarioError(
                 "$key is $value, which is an algorithm.",

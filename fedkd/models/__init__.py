@@ -12,7 +12,7 @@ import os
 from collections.abc import Collection, Mapping, Sequence
 from typing import Any
 
-from fedkd._utils.config_errors import replacement_hint, suggest
+from fedkd._utils.config_errors import suggest
 from fedkd._utils.registry import Registry
 from fedkd.errors import ScenarioError
 from fedkd.models.base import Classifier, EstimatorModel, ModelConfig, TrainableModel
@@ -170,16 +170,13 @@ def check_keys(table: Mapping[str, Any], path: str, kinds: Collection[str]) -> N
     for key in table.keys() - keys:
         owners = [name for name, kind in MODELS.classes().items() if key in kind.model_fields]
         if owners:
-            replacements = filter(None, (replacement_hint(kind, key) for kind in classes))
             raise ScenarioError(
                 f"Unknown key $key for model {' or '.join(map(repr, sorted(kinds)))}.",
                 key=f"{path}.{key}",
                 value=table[key],
                 code="unknown_key",
                 suggestion=suggest(key, keys),
-                hint=next(
-                    replacements, f"`{key}` only applies to other models, such as {min(owners)!r}."
-                ),
+                hint=f"`{key}` only applies to other models, such as {min(owners)!r}.",
             )
 
 

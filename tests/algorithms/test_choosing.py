@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-import re
 import tomllib
 from itertools import product
 
@@ -37,14 +36,6 @@ def test_rounds_are_counted_and_bounded_without_a_name(override, privacy, name):
     overrides = [override, "algorithm.bounded=true", *privacy]
     algorithm = load_scenario("heart-disease", overrides).plan.algorithm
     assert (algorithm.name, algorithm.rounds, algorithm.bounded) == (name, 2, True)
-
-
-def test_error_for_the_old_table_shows_a_translation_that_works(tmp_path):
-    with raises(ScenarioError, key="rounds") as caught:
-        scenario(tmp_path, {"rounds": {"protocol": "consensus", "count": 2, "digest_epochs": 3}})
-    table = tomllib.loads("\n".join(re.findall("`(.*?)`", caught.value.hint)))
-    algorithm = scenario(tmp_path, {"algorithm": [table]}).plan.algorithm
-    assert (algorithm.name, algorithm.rounds, algorithm.digest_epochs) == ("consensus", 2, 3)
 
 
 def test_each_algorithm_has_its_own_experiments_which_can_be_saved(tmp_path):

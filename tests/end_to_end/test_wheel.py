@@ -64,7 +64,6 @@ def test_wheel_installs_only_fedkd_and_ignores_user_server_and_clients_packages(
     top = {path.name for path in site.iterdir()}
     assert {name for name in top if not name.endswith(".dist-info")} == {"fedkd"}
     assert (site / "fedkd/py.typed").is_file() and (site / "fedkd/_apps/constraints.txt").is_file()
-    assert (site / "fedkd/CHANGELOG.md").is_file()
     templates = (ROOT / "fedkd/app/report/templates").rglob("*.*")
     assert all((site / file.relative_to(ROOT)).is_file() for file in templates)
     for package in ("server", "clients"):

@@ -12,11 +12,10 @@ from fedkd.app.prepare.classifier_data import build_federation
 from fedkd.app.report.algorithm_table import build_table
 from fedkd.app.report.model_cards import write_model_cards
 from fedkd.app.report.summary import summarize
-from fedkd.errors import ScenarioError
 from fedkd.pipeline import student as student_module
 from fedkd.results.seed_result import read_result
 from tests.end_to_end.small import run, small
-from tests.errors import codes, raises
+from tests.errors import codes
 
 pytestmark = pytest.mark.filterwarnings("ignore::RuntimeWarning")
 
@@ -95,13 +94,3 @@ def test_check_warns_of_lelp_on_synthetic_texts(method, public, tmp_path):
     scenario = small(tmp_path, public=public, teacher=BOW, student=BOW, method=[{"name": method}])
     is_warned = "synthetic_texts" in codes(build_federation(scenario, 0).warnings)
     assert is_warned == (method == "lelp" and not public)
-
-
-@pytest.mark.parametrize(
-    ("key", "value"),
-    [("objective", "joint"), ("split_at", "client"), ("rotation", "none"), ("null_projection", 0)],
-)
-def test_removed_keys_are_refused_with_the_upgrade_table(key, value, tmp_path):
-    with raises(ScenarioError, key=f"method.0.{key}", code="unknown_key") as caught:
-        small(tmp_path, method=[{"name": "lelp", key: value}])
-    assert "CHANGELOG.md" in caught.value.hint

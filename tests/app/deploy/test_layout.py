@@ -376,13 +376,6 @@ def test_client_refuses_a_job_until_its_edited_plugin_is_restored(deployment, mo
     assert codes == [None, "plugin_changed", None]
 
 
-def test_adversary_table_was_removed_from_client_settings(deployment: Path) -> None:
-    client = deployment / "clients" / CLIENTS[0]
-    configure(client, adversary={"kind": "flip"})
-    with raises(DeployError, key="adversary", code="unknown_key"):
-        approve(client)
-
-
 @pytest.mark.parametrize(
     "grid", ["privacy.epsilon = [1, 3]", "privacy = [{ mechanism.name = 'dp-sgd', epsilon = 3 }]"]
 )

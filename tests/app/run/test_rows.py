@@ -116,14 +116,6 @@ def test_total_upload_names_its_row_unless_all_rows_share_the_run(tmp_path, chan
     assert ("knot" in describe_leakage([result])[0]) == is_named
 
 
-@pytest.mark.parametrize("table", ["algorithm", "method"])
-def test_feddf_is_refused_in_favor_of_its_loss(tmp_path, table):
-    key = {"algorithm": "algorithm.name", "method": "method.0.name"}[table]
-    with raises(ScenarioError, key=key, code="removed_name"):
-        make_plan(tiny(tmp_path, [KNOT], **{table: [{"name": "feddf"}]}))
-    assert make_plan(tiny(tmp_path, [LOGITS], algorithm={"name": "consensus"})).clients
-
-
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("methods", "rows"),

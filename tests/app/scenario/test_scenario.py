@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+import fedkd
 from fedkd.app.run.task_type import make_plan
 from fedkd.app.scenario.config import Scenario
 from fedkd.app.scenario.load import (
@@ -16,10 +17,10 @@ from fedkd.app.scenario.load import (
     load_scenario,
     parse_scenario,
 )
-from fedkd.errors import ScenarioError
+from fedkd.errors import FedkdError, ScenarioError
 from fedkd.methods import parse_methods
 from fedkd.models import check_model_specs
-from tests.errors import raises
+from tests.errors import raises, run_cli
 
 SCENARIOS = list(example_scenarios().values())
 MINIMAL = """
@@ -323,3 +324,20 @@ def test_named_baseline_cannot_be_turned_off_silently():
 def test_baseline_is_not_an_algorithm():
     with raises(ScenarioError, key="algorithm.name", value="fedavg", code="baseline_as_algorithm"):
         make_plan(load_scenario("no-public-data", ["algorithm.name=fedavg"]))
+
+
+@pytest.mark.parametrize(
+    ("overrides", "suggestion"),
+    [
+        ({"rounds": 3}, "algorithm"),
+        ({"method": [{"name": "feddf"}]}, "logit-average"),
+    ],
+)
+def test_words_of_other_libraries_get_a_suggestion(overrides, suggestion):
+    with raises(ScenarioError, suggestion=suggestion):
+        fedkd.plan("quickstart", overrides)
+
+
+def test_remote_backend_names_the_command_that_submits_a_job():
+    with raises(FedkdError, key="run.backend", mentions="deploy submit"):
+        run_cli("run", "quickstart", "--backend", "remote")

@@ -104,12 +104,3 @@ def test_typo_is_refused_with_a_suggestion(entry):
 def test_misleading_list_is_refused(entries):
     with raises(PolicyError, key="allow"):
         parse_policy({"allow": entries})
-
-
-@pytest.mark.parametrize(
-    ("flag", "value"),
-    [("pretraining", True), ("instance_weights", False), ("anchored_rounds", False)],
-)
-def test_removed_flag_is_refused(flag, value):
-    with raises(PolicyError, key=f"allow_{flag}", code="unknown_key"):
-        parse_policy({f"allow_{flag}": value})

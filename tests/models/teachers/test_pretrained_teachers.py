@@ -117,12 +117,6 @@ def test_check_rejects_a_teacher_without_predictions() -> None:
         Stub(names=LABELS, raw_probs=(0, 0)).check(["any"], LABELS)
 
 
-@pytest.mark.parametrize("key", ["path", "transfer_hash", "trusted_types", "url", "verbalizer"])
-def test_keys_of_removed_teacher_types_are_refused(key: str) -> None:
-    with raises(ScenarioError, key=f"teacher.{key}", code="unknown_key"):
-        parse_teacher(ModelSpec(model="frozen", name="a", **{key: "b"}), "teacher")
-
-
 def test_callable_teacher_imports_function_and_hashes_its_source(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

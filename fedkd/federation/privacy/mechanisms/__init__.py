@@ -20,4 +20,6 @@ MECHANISMS = Registry(
         "none": "fedkd.federation.privacy.mechanisms.base:Unprotected",
         "pate": "fedkd.federation.privacy.mechanisms.pate:PATE",
     },
+    # The nearest spelling could protect less than the mechanism that was meant.
+    advice="To protect a whole person or client instead of one record, also set `unit`.",
 )

@@ -11,7 +11,7 @@ import pytest
 from fedkd.app.deploy.approval.decisions import receive_job
 from fedkd.app.deploy.approval.job_plan import JobPlan
 from fedkd.app.deploy.approval.new_budget import start_new_budget
-from fedkd.errors import BudgetError, PolicyError, ScenarioError
+from fedkd.errors import BudgetError, PolicyError
 from fedkd.federation.privacy.config import PrivacyPolicy
 from fedkd.federation.privacy.keystream import NoiseStream
 from fedkd.federation.privacy.ledger import read_ledger
@@ -94,42 +94,17 @@ def test_job_cannot_change_a_unit_to_or_from_the_client(own, job):
 
 
 @pytest.mark.parametrize(
-    ("setting", "key"),
-    [
-        ("privacy.mechanism.name='client-gaussian'", "privacy.mechanism.name"),
-        ("privacy.allowed_mechanisms=['client-gaussian']", "privacy.allowed_mechanisms"),
-    ],
-)
-def test_scenario_cannot_use_the_old_name(tmp_path, setting, key):
-    deploy(root := tmp_path / "d")
-    with raises(ScenarioError, key=key, value="client-gaussian", code="unknown_name") as caught:
-        submit(root, setting)
-    assert caught.value.suggestion is None
-    assert "unit = 'client'" in caught.value.hint
-
-
-@pytest.mark.parametrize(
     "text",
     [
         "mechanism = { name = 'client-gaussian', noise_multiplier = 5 }",
         "allowed_mechanisms = ['dp-sgd', 'client-gaussian']",
     ],
 )
-def test_old_policy_is_refused_and_its_remedy_keeps_the_unit(tmp_path, text):
+def test_unknown_mechanism_gets_the_valid_names_and_no_guess(tmp_path, text):
+    """The nearest spelling, "gaussian", would protect records instead of clients."""
     with raises(PolicyError, value="client-gaussian", suggestion=None) as caught:
         read(tmp_path, text)
-    unit = caught.value.hint.split("`")[1]
-    own = read(tmp_path, f"{unit}\n{text.replace('client-gaussian', 'gaussian')}")
-    job = PrivacyPolicy(unit="client", mechanism=GAUSSIAN)
-    assert merge_policies(own, job).protected_unit == "client"
-    with raises(PolicyError, key="privacy.unit"):
-        merge_policies(own, PrivacyPolicy(mechanism=GAUSSIAN))
-
-
-def test_old_allowlist_with_a_removed_mechanism_is_refused(tmp_path):
-    with raises(PolicyError, key="allowed_mechanisms", value="argmax"):
-        read(tmp_path, "allowed_mechanisms = ['pate', 'argmax']")
-    assert read(tmp_path, "allowed_mechanisms = ['pate']").allowed_mechanisms == ("pate",)
+    assert all(word in caught.value.hint for word in (*MECHANISMS.builtin_paths, "`unit`"))
 
 
 def test_client_with_an_old_job_keeps_its_unit_and_spent_budget(tmp_path, monkeypatch):
