@@ -38,7 +38,6 @@ if SHARED.is_dir():
 # Cache hits would make comparisons between runs vacuous. Tests of the cache opt in.
 os.environ["FEDKD_CACHE"] = "off"
 os.environ.setdefault("HF_HUB_OFFLINE", "1")
-os.environ.update(FLWR_TELEMETRY_ENABLED="0", FLWR_DISABLE_UPDATE_CHECK="1")
 # Thread synchronization makes these small models four times slower.
 os.environ.setdefault("OMP_NUM_THREADS", "1")
 tune_gc()

@@ -17,6 +17,7 @@ import tomli_w
 
 from fedkd._utils.files import read_json
 from fedkd.app.engines import ray as ray_engine
+from fedkd.app.engines.private_ray import private_ray
 from fedkd.app.engines.ray_cluster import connect
 from fedkd.app.run.runner import open_engine, run_scenario
 from fedkd.app.scenario.execution import ExecutionConfig
@@ -35,7 +36,7 @@ from tests.data.types.pictures import write_folder
 from tests.end_to_end import drawing_plugin
 from tests.end_to_end.film_reviews import generate_reviews
 from tests.end_to_end.pretrained_teachers import FiveClients
-from tests.end_to_end.ray_nodes import HAS_JOB_SERVER, ROOT, RUN, SUBMIT, Cluster, wait_until
+from tests.end_to_end.ray_nodes import ROOT, RUN, SUBMIT, Cluster, short_temp_dir, wait_until
 from tests.end_to_end.small import (
     COMMAND,
     MIXED_TEACHERS,
@@ -96,9 +97,7 @@ class Slow(BagOfWords):
 def cluster(tmp_path_factory):
     """Start the head only. The tests share one connection, so that workers import fedkd once."""
     cluster = Cluster(tmp_path_factory.mktemp("driver"))
-    with pytest.MonkeyPatch.context() as patch, tempfile.TemporaryDirectory(dir="/tmp") as scratch:
-        for name in ("RAY_TMPDIR", "TMPDIR"):
-            patch.setenv(name, scratch)
+    with private_ray(), short_temp_dir(), pytest.MonkeyPatch.context() as patch:
         patch.setenv("PYTHONPATH", str(ROOT), prepend=os.pathsep)
         patch.setenv("PATH", str(Path(sys.executable).parent), prepend=os.pathsep)
         patch.setenv("RAY_health_check_period_ms", "500")
@@ -107,7 +106,6 @@ def cluster(tmp_path_factory):
         patch.delenv("RAY_ADDRESS", raising=False)
         try:
             cluster.start_head()
-            wait_until(Path(scratch, "ray", "ray_current_cluster").exists)
             with connect("auto"):
                 yield cluster
         finally:
@@ -388,7 +386,7 @@ def test_guide_command_runs_on_the_cluster(line, cluster, tmp_path, monkeypatch)
         tmp_path / "scenario.toml", small(tmp_path, public=True, method=METHOD, run=settings)
     )
     results = tmp_path / "inline" if line == RUN else cluster.driver_dir / "runs"
-    if line == SUBMIT and not HAS_JOB_SERVER:  # Run the entry point as the job server would.
+    if line == SUBMIT:  # Run the entry point as the job server would.
         monkeypatch.setenv("RAY_ADDRESS", f"127.0.0.1:{cluster.port}")
         line = line.partition(" -- ")[2]
     subprocess.run(cluster.command(line), cwd=tmp_path, check=True, timeout=600)

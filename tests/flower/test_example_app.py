@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import os
+import shlex
+import shutil
 import subprocess
 import sys
 import time
@@ -20,6 +22,7 @@ from fedkd.federation.run_directory import RunDirectory
 from tests.algorithms.anchored.skewed_federation import held_out_losses
 from tests.app.deploy.federation import set_perturbation_key
 from tests.end_to_end.deployment import free_ports
+from tests.end_to_end.ray_nodes import PRIVATE
 from tests.errors import events
 from tests.flower import preloaded
 
@@ -35,7 +38,6 @@ def start(tmp_path):
     environment = os.environ | {
         "FLWR_SUPEREXEC_TASK_POLL_INTERVAL": "0.3",
         "TEST_FLOWER_POLL_SECONDS": "0.4",
-        "HOME": str(tmp_path),
         "PATH": os.pathsep.join(map(str, path)),
         "PYTHONPATH": f"{ROOT}{os.pathsep}{os.environ['PYTHONPATH']}",
     }
@@ -52,6 +54,24 @@ def start(tmp_path):
 
     with ExitStack() as stack:
         yield start
+
+
+def copy_app(folder):
+    """Copy the example, with ``folder`` in place of the home directory."""
+    app = shutil.copytree(APP, folder / "app")
+    for file in app.rglob("*.py"):
+        text = file.read_text().replace("Path.home()", f'Path("{folder}")')
+        file.write_text(text.replace('"~/', f'"{folder}/'))
+    return app
+
+
+def keep_ray_private(folder):
+    """Put a launcher in ``folder`` in front of the executable that starts Flower's Ray."""
+    folder.mkdir()
+    command = shlex.join([*PRIVATE, str(Path(sys.executable).with_name("flwr-simulation"))])
+    launcher = folder / "flwr-simulation"
+    launcher.write_text(f'#!/bin/sh\ntouch "$0.used"\nexec {command} "$@"\n')
+    launcher.chmod(0o755)
 
 
 def wait_until_healthy(superlink, address):
@@ -82,6 +102,8 @@ def test_example_app_trains_an_accurate_student(runtime, start, tmp_path, monkey
     if runtime == "deployment":
         preloaded.write_launcher(tmp_path / "bin")
         start(".", sys.executable, "-P", preloaded.__file__, tmp_path / "bin")
+    else:
+        keep_ray_private(tmp_path / "bin")
     wait_until_healthy(superlink, address)
     for index, node_port in enumerate(node_ports if runtime == "deployment" else []):
         start(
@@ -89,8 +111,9 @@ def test_example_app_trains_an_accurate_student(runtime, start, tmp_path, monkey
             *("flower-supernode", "--insecure", f"--superlink={address}", f"--port={node_port}"),
             f"--node-config=partition-id={index}",
         )
-    command = ["flwr", "run", APP, "loopback", "--stream"]
+    command = ["flwr", "run", copy_app(tmp_path), "loopback", "--stream"]
     assert start(".", *command).wait(TIMEOUT) == 0
+    assert (tmp_path / "bin/flwr-simulation.used").exists() == (runtime == "simulation")
 
     monkeypatch.syspath_prepend(APP)
     from digits.data import load_test

@@ -9,9 +9,10 @@ from flwr.serverapp.strategy import FedAvg
 from flwr.simulation import run_simulation
 
 from benchmarks.speed.peers.task import Model
+from fedkd.app.engines.private_ray import private_ray
 
 BACKEND = {
-    "init_args": {"num_cpus": 1, "include_dashboard": False, "_node_ip_address": "127.0.0.1"},
+    "init_args": {"num_cpus": 1, "include_dashboard": False},
     "client_resources": {"num_cpus": 1, "num_gpus": 0},
 }
 
@@ -42,5 +43,6 @@ def run(folder: str, learning_rate: float, num_rounds: int) -> float:
         result = strategy.start(grid, initial, num_rounds, train_config=config)
         model.load_state_dict(result.arrays.to_torch_state_dict())
 
-    run_simulation(server, client, model.num_clients, backend_config=BACKEND)
+    with private_ray():
+        run_simulation(server, client, model.num_clients, backend_config=BACKEND)
     return model.test_auroc()

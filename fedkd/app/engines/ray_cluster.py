@@ -11,17 +11,19 @@ import tempfile
 import threading
 import warnings
 from collections.abc import Iterator
-from contextlib import ExitStack, chdir, contextmanager, suppress
+from contextlib import ExitStack, chdir, contextmanager, nullcontext, suppress
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import psutil
 import ray
 
 from fedkd._utils.files import BUNDLED_DIR
 from fedkd._utils.processes import wait_or_kill
-from fedkd._utils.resource_limits import granted_cores
+from fedkd._utils.resource_limits import granted_cores, memory_limit
 from fedkd.app.engines.placement import address_error, cluster_address
+from fedkd.app.engines.private_ray import private_ray
 from fedkd.errors import EngineError
 
 CONNECT_TIMEOUT = 30.0
@@ -34,7 +36,7 @@ def connect(configured: str | None) -> Iterator[None]:
     """Use the caller's Ray connection, the configured cluster, ``RAY_ADDRESS`` or a local Ray.
 
     Raises:
-        EngineError: If the cluster is unreachable, or the local instance does not start.
+        EngineError: If the cluster is unreachable, or no private instance can be started.
     """
     if ray.is_initialized():
         yield
@@ -44,16 +46,19 @@ def connect(configured: str | None) -> Iterator[None]:
     with ExitStack() as stack:
         temporary = tempfile.TemporaryDirectory("", "fedkd-ray-", parent, True)
         folder = stack.enter_context(temporary)
-        stack.callback(_shutdown, folder, dict(os.environ))
+        stack.enter_context(private_ray() if address is None else nullcontext())
+        stack.enter_context(patch.dict(os.environ))  # Ray sets variables too.
+        stack.callback(_shutdown, folder)
         options: dict[str, Any] = {"log_to_driver": False, "logging_level": "CRITICAL"}
         if address is None:
-            path = _worker_import_path()
-            os.environ.update(PYTHONPATH=path, RAY_TMPDIR=folder, RAY_USAGE_STATS_ENABLED="0")
+            os.environ.update(PYTHONPATH=_worker_import_path(), RAY_TMPDIR=folder)
             # At Ray's default priority, other programs on this machine would starve the workers.
             os.environ.setdefault("RAY_worker_niceness", "0")
             options |= {"include_dashboard": False, "_temp_dir": folder}
             # Ray ignores the CPU affinity, so under Slurm it would start workers for a whole node.
             options["num_cpus"] = granted_cores()
+            # Ray would offer only part of what is free, and a task that asks for more would wait.
+            options["_memory"] = int(memory_limit())
         else:
             _check_reachable(address, configured)
         # Ray puts the working directory first on the import path, where it could shadow fedkd.
@@ -118,7 +123,7 @@ def _check_reachable(address: str, configured: str | None) -> None:
         raise address_error(configured, "no Ray cluster responds", "not_ray") from error
 
 
-def _shutdown(folder: str, environment: dict[str, str]) -> None:
+def _shutdown(folder: str) -> None:
     """Disconnect and stop the private instance in ``folder``, if any, despite a second Ctrl-C."""
     with ExitStack() as stack:
         if threading.current_thread() is threading.main_thread():
@@ -131,5 +136,3 @@ def _shutdown(folder: str, environment: dict[str, str]) -> None:
                     processes += [child, *child.children(recursive=True)]
         ray.shutdown()
         wait_or_kill(processes, EXIT_TIMEOUT)
-        os.environ.clear()
-        os.environ.update(environment)

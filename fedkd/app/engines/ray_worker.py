@@ -164,6 +164,8 @@ def execute(task_id: str, driver: DriverInfo, plugins: tuple[str, ...], payload:
     """
     tune_gc()
     ACTIVITY.devices.clear()
+    if not ray.get_gpu_ids():  # Recent Ray lets such a task see the GPUs that others have reserved.
+        os.environ.update(CUDA_VISIBLE_DEVICES="", HIP_VISIBLE_DEVICES="")
     offloaded: set[tuple[str, str]] = set()
     node = ray.get_runtime_context().get_node_id()
     try:
