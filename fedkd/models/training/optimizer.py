@@ -19,6 +19,26 @@ EPSILON = 1e-8
 FLOAT16_EPSILON = 1e-3
 
 
+def _can_fuse(parameter: Tensor) -> bool:
+    """Tell whether the fused kernel can update a parameter. It reads memory as one gapless block.
+
+    A slice of a larger tensor has gaps, which a new tensor of its shape lacks.
+    """
+    is_dense = (
+        parameter.is_contiguous() or torch.empty_like(parameter).stride() == parameter.stride()
+    )
+    return is_dense and parameter.device.type in ("cpu", "cuda", "mps")
+
+
+def _dense_gradient(parameter: Tensor) -> Tensor:
+    """Return a parameter's gradient in its own memory layout, even for ``sparse=True`` layers."""
+    gradient = parameter.grad
+    assert gradient is not None
+    if gradient.is_sparse or gradient.stride() != parameter.stride():
+        return torch.empty_like(parameter).copy_(gradient.to_dense())
+    return gradient
+
+
 class _AdamW:
     """PyTorch's functional AdamW, with the interface that ``torch.GradScaler`` needs.
 
@@ -30,7 +50,7 @@ class _AdamW:
         self.param_groups = groups
         self._weight_decay = weight_decay
         self._parameters = [p for group in groups for p in group["params"]]
-        self._fused = all(p.device.type in ("cpu", "cuda", "mps") for p in self._parameters)
+        self._fused = all(map(_can_fuse, self._parameters))
         self._step_supports_amp_scaling = self._fused  # skips overflows without synchronizing
         has_float16 = any(p.dtype == torch.float16 for p in self._parameters)
         self._epsilon = FLOAT16_EPSILON if has_float16 else EPSILON
@@ -66,7 +86,7 @@ class _AdamW:
             first, second, counts = map(list, zip(*map(self._state_of, parameters), strict=True))
             adamw(
                 parameters,
-                [p.grad for p in parameters],
+                list(map(_dense_gradient, parameters)),
                 first,
                 second,
                 [],

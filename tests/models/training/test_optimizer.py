@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import numpy as np
+import pytest
 import torch
 from scipy import sparse
 from torch import nn
 
+import fedkd
 from fedkd.models.bow.sparse_layer import SparseEmbeddingBag
 from fedkd.models.training.optimizer import Optimizer
 
@@ -30,6 +32,52 @@ def test_annealing_matches_torch_cosine_schedule():
         schedule.step()
     for actual, expected in zip(*(network.parameters() for network in networks), strict=True):
         torch.testing.assert_close(actual, expected, rtol=0, atol=1e-6)
+
+
+@pytest.mark.parametrize(
+    "arrange",
+    [
+        lambda weight: weight[:, :1],
+        lambda weight: weight.transpose(0, 1),
+        lambda weight: weight.contiguous(memory_format=torch.channels_last),
+    ],
+    ids=["sliced", "transposed", "channels last"],
+)
+def test_update_does_not_depend_on_the_memory_layout(arrange):
+    weight = nn.Parameter(arrange(torch.randn(4, 3, 3, 3)))
+    expected = nn.Parameter(weight.detach().clone(memory_format=torch.contiguous_format))
+    ours = Optimizer(nn.ParameterList([weight]), 0.01, 0.1)
+    reference = torch.optim.AdamW([expected], lr=0.01, weight_decay=0.1)
+    for gradient in torch.randn(3, *weight.shape):  # DP-SGD also assigns contiguous gradients.
+        weight.grad = gradient.clone()
+        expected.grad = gradient.clone()
+        ours.step()
+        reference.step()
+    torch.testing.assert_close(weight, expected, rtol=0, atol=1e-6)
+
+
+class Bag(nn.Module):
+    def __init__(self, is_sparse):
+        super().__init__()
+        self.table = nn.EmbeddingBag(6, 4, sparse=is_sparse)
+        self.output = nn.Linear(4, 2)
+
+    def forward(self, ids):
+        return self.output(self.table(ids.long()))
+
+
+def test_sparse_embeddings_train_like_dense_ones():
+    ids = np.random.default_rng(0).integers(0, 6, (60, 3))
+    probs = np.eye(2)[ids[:, 0] % 2]
+    tables = []
+    for is_sparse in (False, True):
+        torch.manual_seed(0)
+        module = Bag(is_sparse)
+        initial = module.table.weight.detach().clone()
+        student = fedkd.distill([probs], ids, module, epochs=2, progress=False)
+        tables.append(student.module_.table.weight)
+    assert not torch.allclose(tables[1], initial)
+    torch.testing.assert_close(*tables)
 
 
 def bags(count: int, columns: int) -> tuple[torch.Tensor, tuple[torch.Tensor, ...]]:
