@@ -80,6 +80,10 @@ def fork_rng(seed: int, device: torch.device | None = None) -> Iterator[None]:
     devices = [device] if device is not None and device.type in ("cuda", "mps") else []
     with torch.random.fork_rng(devices, device_type=devices[0].type if devices else "cuda"):
         torch.default_generator.manual_seed(seed)
-        if devices:
-            getattr(torch, devices[0].type).manual_seed(seed)
+        for gpu in devices:
+            if gpu.type == "mps":
+                torch.mps.manual_seed(seed)
+            else:  # `torch.cuda.manual_seed` would seed the current GPU, which may be another.
+                index = torch.cuda.current_device() if gpu.index is None else gpu.index
+                torch.cuda.default_generators[index].manual_seed(seed)
         yield

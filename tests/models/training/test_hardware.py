@@ -14,7 +14,7 @@ from fedkd._utils.files import read_json
 from fedkd.app.run.task_type import make_plan
 from fedkd.errors import ModelError, QuorumError, ScenarioError
 from fedkd.models import hardware
-from fedkd.models.determinism import single_thread
+from fedkd.models.determinism import fork_rng, single_thread
 from fedkd.models.hf.transformer import Transformer
 from fedkd.models.saved_classifier import load_classifier
 from fedkd.models.teachers.frozen import FrozenTeacher
@@ -170,3 +170,24 @@ def test_topic_distillation_matches_across_devices():
     with as_default_device():
         np.testing.assert_allclose(soft_labels(), expected, rtol=1e-3)
     assert devices == {CUDA}
+
+
+def test_fork_rng_seeds_and_restores_only_the_chosen_gpu(monkeypatch):
+    gpus = [torch.Generator().manual_seed(seed) for seed in (100, 101)]
+    monkeypatch.setattr(torch.cuda, "default_generators", gpus)
+    monkeypatch.setattr(torch.cuda, "get_rng_state", lambda gpu: gpus[gpu.index].get_state())
+    monkeypatch.setattr(
+        torch.cuda, "set_rng_state", lambda old, gpu: gpus[gpu.index].set_state(old)
+    )
+    with fork_rng(7, torch.device("cuda:1")):
+        assert [gpu.initial_seed() for gpu in gpus] == [100, 7]
+    assert [gpu.initial_seed() for gpu in gpus] == [100, 101]
+
+
+def test_gpu_that_was_used_before_it_could_be_made_deterministic_is_explained():
+    with (
+        raises(ModelError, key="run.deterministic", code="cublas_workspace"),
+        use_runtime(RuntimeConfig(deterministic=True)),
+        hardware.use_hardware(torch.nn.Linear(1, 1), "batch_size"),
+    ):
+        raise RuntimeError("you must set CUBLAS_WORKSPACE_CONFIG=:4096:8")  # as PyTorch 2.6 does
