@@ -220,6 +220,24 @@ def test_resampling_adds_no_noise_to_constant_soft_labels(estimator):
     assert student.estimator_.get_params() | {"random_state": None} == estimator.get_params()
 
 
+def test_none_is_a_plain_argument_of_a_student(tmp_path):
+    student = distill(RandomForestClassifier(5, max_features=None))
+    student.save(tmp_path / "student")
+    for forest in (student.estimator_, fedkd.load_student(tmp_path / "student").estimator_):
+        assert forest.max_features is None
+
+
+@pytest.mark.slow
+def test_none_survives_in_the_scenario_file_of_a_fit(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    labels = np.median(RISK) < RISK
+    sites = [(ROWS[part::2], labels[part::2]) for part in range(2)]
+    forest = RandomForestClassifier(5, max_features=None)
+    with warnings.catch_warnings(action="ignore", category=RuntimeWarning):
+        student = fedkd.fit(sites, student=forest, teachers=forest).student
+    assert student.estimator_.max_features is None
+
+
 def test_forest_draws_another_sample_for_each_tree():
     forest = distill(RandomForestClassifier(5)).estimator_
     assert len({tree.tree_.value[0, 0, 0] for tree in forest.estimators_}) == 5
