@@ -47,6 +47,8 @@ from fedkd.models.subclass_head import MarginalizedClassifier
 from fedkd.models.training import trainer
 
 OPSET = 20
+MAX_EMBEDDED_BYTES = 2**31 - 2**28  # Protobuf's limit is 2 GiB, and the graph needs room too.
+MIN_EXTERNAL_BYTES = 256  # Smaller tensors can be shapes, which a runtime needs in the graph.
 NUM_PROBE_SAMPLES = 60
 SAMPLE_TEXTS = (
     "The service was slow, but the food is very good and I would go there again.",
@@ -90,7 +92,8 @@ def export_onnx(student: Path, file: Path) -> ExportResult:
 
     Args:
         student: Directory of the saved student.
-        file: Output path. The model's tokenizer, if any, is saved in the same directory.
+        file: Output path. The model's tokenizer, if any, is saved in the same directory, and so
+            are weights that are too large for one ONNX file.
 
     Raises:
         ModelError: If the model cannot be exported, a package is missing, the predictions differ,
@@ -143,7 +146,7 @@ def export_onnx(student: Path, file: Path) -> ExportResult:
             "calibration": Calibration.load(student).describe(),
             "decision_rule": json.dumps(asdict(DecisionRule.load(student))),
         }
-        staged.write_bytes(build_graph(spec, layout, {**metadata, **spec.metadata}, intercept))
+        write_graph(staged, spec, layout, {**metadata, **spec.metadata}, intercept)
         parsed = texts
         if isinstance(texts, TableRows):  # The graph must read raw cells as `predict` does.
             parsed, _ = texts.apply(to_data_schema(texts.schema))
@@ -203,15 +206,17 @@ class ProbabilityWrapper(nn.Module):
         return torch.softmax(logits, dim=1)
 
 
-def build_graph(
+def write_graph(
+    file: Path,
     spec: ExportSpec,
     layout: OutputLayout,
     metadata: dict[str, str],
     intercept: Sequence[float] = (),
-) -> bytes:
-    """Serialize the network, its optional preprocessor and the metadata as one ONNX model.
+) -> None:
+    """Write the network, its optional preprocessor and the metadata as one ONNX model.
 
     Args:
+        file: The output. Weights that do not fit into it go to its :func:`weights_file`.
         spec: The network and its inputs.
         layout: The arrangement of its outputs.
         metadata: Texts to store in the model, by key.
@@ -240,11 +245,20 @@ def build_graph(
             # The nodes' metadata has stack traces, with local paths.
             passes = import_optional("onnxscript.ir.passes.common")
             passes.ClearMetadataAndDocStringPass()(program.model)
-            graph = program.model_proto
     except Exception as error:  # unsupported operations raise many exception types
         reason = " ".join(str(error).split())[:160]
         message = f"PyTorch cannot export the student ({reason}). Try another architecture."
         raise ModelError(message, key="student", value=type(spec.module).__name__) from error
+    weights = (value.const_value for value in program.model.graph.initializers.values())
+    if sum(weight.nbytes for weight in weights) > MAX_EMBEDDED_BYTES:
+        external_data = import_optional("onnxscript.ir").external_data
+        external_data.unload_from_model(
+            program.model,
+            file.parent,
+            weights_file(file).name,
+            size_threshold_bytes=MIN_EXTERNAL_BYTES,
+        )
+    graph = program.model_proto
     onnx = import_optional("onnx")
     for value in graph.graph.input:
         for dim, axis in zip(value.type.tensor_type.shape.dim, axes, strict=False):
@@ -252,9 +266,18 @@ def build_graph(
     graph.graph.output[0].type.tensor_type.shape.dim[0].dim_param = axes[0]
     if spec.preprocessor is not None:
         names = [(name, name) for name in spec.example_inputs]
-        graph = onnx.compose.merge_models(spec.preprocessor(), graph, names)
+        first = spec.preprocessor()
+        # `merge_models` would look for the weights' file in the working directory.
+        graph.graph.CopyFrom(onnx.compose.merge_graphs(first.graph, graph.graph, names))
+        domains = {opset.domain for opset in graph.opset_import}
+        graph.opset_import.extend(o for o in first.opset_import if o.domain not in domains)
     onnx.helper.set_model_props(graph, metadata)
-    return bytes(graph.SerializeToString())
+    file.write_bytes(graph.SerializeToString())
+
+
+def weights_file(file: Path) -> Path:
+    """Return the file beside an ONNX model that holds its weights if they are too large for it."""
+    return file.with_name(f"{file.name}.data")
 
 
 def probe_texts() -> list[str]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from pathlib import Path
 
 import numpy as np
@@ -13,6 +14,7 @@ from fedkd.app.run.classifier_task import write_onnx_readme
 from fedkd.data.types import to_inputs
 from fedkd.distillation.classifier import TrainedClassifier
 from fedkd.errors import ModelError
+from fedkd.models import onnx_export
 from fedkd.models.base import Classifier
 from fedkd.models.bow.model import BagOfWords
 from fedkd.models.hf.encoder import EncoderModel
@@ -92,12 +94,31 @@ def test_onnx_export_matches_pytorch_predictions(
     monkeypatch.chdir(file.parent)
     code = Path("model.md").read_text(encoding="utf-8").split("```")[1].removeprefix("python")
     namespace: dict[str, object] = {}
+    monkeypatch.delenv("ORT_DISABLE_TELEMETRY")  # ONNX Runtime has started by now.
     exec(code, namespace)
+    assert os.environ["ORT_DISABLE_TELEMETRY"] == "1"
     assert namespace["labels"] == list(LABELS)
     example = [0.0] * 3 if kind == "mlp" else "a text"
     np.testing.assert_allclose(
         namespace["probabilities"], trainer.predict_proba(student, [example]), atol=TOLERANCE
     )
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", ["bow", "transformer"])
+def test_weights_above_the_limit_of_one_file_are_stored_beside_it(
+    kind, tiny_bert, tmp_path, monkeypatch
+):
+    monkeypatch.setattr(onnx_export, "MAX_EMBEDDED_BYTES", 1000)
+    student, texts = random_student(kind, tiny_bert, DEFAULT_LAYOUT)
+    student.save(tmp_path / "student", LABELS)
+    write_onnx_readme(export_onnx(tmp_path / "student", tmp_path / "export" / "model.onnx"))
+    moved = (tmp_path / "export").rename(tmp_path / "moved")
+    largest = max(weight.nbytes for weight in student.module.state_dict().values())
+    assert (moved / "model.onnx.data").stat().st_size >= largest
+    assert "model.onnx.data" in (moved / "model.md").read_text(encoding="utf-8")
+    expected = trainer.predict_proba(student, texts)
+    np.testing.assert_allclose(predict_onnx(moved / "model.onnx", texts), expected, atol=TOLERANCE)
 
 
 def test_onnx_export_rejects_wrong_extension(tmp_path: Path) -> None:

@@ -40,7 +40,7 @@ from fedkd.methods import METHODS, parse_methods
 from fedkd.methods.requirement_checks import check_custom_method
 from fedkd.models import MODELS, check_model_specs
 from fedkd.models.base import CLASS_NAMES_KEY
-from fedkd.models.onnx_export import OPSET, ExportResult, export_onnx
+from fedkd.models.onnx_export import OPSET, ExportResult, export_onnx, weights_file
 from fedkd.results.formatting import pad
 from fedkd.text import sanitize
 
@@ -180,6 +180,7 @@ def write_onnx_readme(export: ExportResult) -> None:
         "onnx_readme.md.jinja",
         export=export,
         opset=OPSET,
+        weights=weights_file(export.file),
         metadata_key=CLASS_NAMES_KEY,
     )
     write_text(export.file.with_suffix(".md"), text)
