@@ -16,7 +16,7 @@ from collections.abc import Callable, Collection, Generator, Iterable, Sequence
 from dataclasses import asdict, dataclass, field, replace
 from functools import partial
 
-from flwr.app import Message, RecordDict
+from flwr.app import DEFAULT_TTL, Message, RecordDict
 from flwr.serverapp import Grid
 
 from fedkd._utils.disk import (
@@ -472,7 +472,8 @@ class RequestDispatcher:
             fields["ledger_number"], fields["ledger_hash"] = last
         content = compress_request(request_content(fields | request.fields))
         self._log_traffic(request, "down", content_bytes(content))
-        return Message(content, self.nodes[request.client], request.message_type)
+        ttl = max(DEFAULT_TTL, self.timeout)  # Flower would drop a request that is still awaited.
+        return Message(content, self.nodes[request.client], request.message_type, ttl=ttl)
 
     def _log_traffic(self, request: Request, direction: str, count: int) -> None:
         logger.debug("Request %s: %d bytes %s", request.request_id, count, direction)

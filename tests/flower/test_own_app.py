@@ -302,3 +302,16 @@ def test_invalid_scenario_is_refused_before_any_request(changes, key, tmp_path):
     with raises(ValueError, key=key):
         app.run()
     assert not app.requests
+
+
+@pytest.mark.slow
+def test_messages_do_not_expire_before_the_timeout(tmp_path):
+    lifetimes = set()
+
+    def record(message, context, call_next):
+        lifetimes.add(message.metadata.ttl)
+        return call_next(message, context)
+
+    two_days = 48 * 3600
+    App(tmp_path, UNWEIGHTED).connect(record).run({"run.timeout": two_days})
+    assert lifetimes == {two_days}
