@@ -35,7 +35,8 @@ def require(package: str) -> None:
             f"{feature} needs {package}, from fedkd's extra $value.",
             value=extra,
             code="missing_package",
-            hint=f'Run `pip install "fedkd[{extra}]"`.',
+            hint=f'In your clone of fedkd, run `pip install ".[{extra}]"`. If you have a wheel '
+            "instead, put its path in place of the dot.",
         )
 
 

@@ -67,7 +67,7 @@ def test_readme_scenarios_need_no_extra(uninstall, tmp_path, scenario):
 def assert_cannot_approve(client, job, extra):
     assert not receive_job(client, job.to_bytes())
     review = review_job(client, job.id)
-    assert "refused" in codes(review) and f"fedkd[{extra}]" in review[-1]
+    assert "refused" in codes(review) and f".[{extra}]" in review[-1]
     with needs(extra):
         approve_job(client, job.id)
 

@@ -1,4 +1,4 @@
-"""Flower's federated XGBoost with bagging, for binary tables. Needs ``fedkd[benchmarks]``.
+"""Flower's federated XGBoost with bagging, for binary tables. Needs the extra ``benchmarks``.
 
 As in Flower's ``FedXgbBagging`` strategy, each client adds one tree to the global model per round,
 and the server appends them all with Flower's ``aggregate_bagging``.

@@ -55,7 +55,7 @@ def scenarios() -> None:
         line = f"{file.stem:<{width}}  {status:>8}  {title}"
         typer.echo(textwrap.fill(line, 80, subsequent_indent=indent))
         needs = [f"+ {name}" for name in checkpoints]
-        needs += [f'+ pip install "fedkd[{extra}]"' for extra in extras]
+        needs += [f'+ pip install ".[{extra}]" in your clone' for extra in extras]
         for need in needs:
             typer.echo(f"{indent[: max(2, 80 - len(need))]}{need}")
     typer.echo(
