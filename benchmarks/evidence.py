@@ -83,7 +83,7 @@ def measure_missing(
         title = ", ".join(f"{name} {value}" for name, value in key.items())
         with ExitStack() as claim:
             try:
-                claim.enter_context(file_lock(_lock_file(file, title), wait=False))
+                claim.enter_context(file_lock(_lock_file(file, title), timeout=0))
             except BlockingIOError:
                 continue
             if find_result(file, key) is not None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import fcntl
 import os
 import stat
 import subprocess
@@ -74,9 +75,28 @@ def test_columns_round_trip_through_jsonl(tmp_path):
 def test_file_lock_reports_its_owner_and_is_removed_on_release(tmp_path):
     file = tmp_path / "new" / ".lock"
     holder = rf"\b{os.getpid()}\b"
-    with file_lock(file), pytest.raises(BlockingIOError, match=holder), file_lock(file, wait=False):
+    with file_lock(file), pytest.raises(BlockingIOError, match=holder), file_lock(file, timeout=0):
         pytest.fail("the lock was acquired twice")
     assert not file.exists()
+
+
+def test_file_lock_is_not_taken_on_a_file_that_was_deleted_but_is_still_linked(
+    tmp_path, monkeypatch
+):
+    """NFS renames an open file instead of deleting it, and a lock on that excludes nobody."""
+    file = tmp_path / ".lock"
+    flock = fcntl.flock
+
+    def delete_first(*arguments):
+        monkeypatch.undo()
+        file.rename(tmp_path / ".nfs0001")
+        file.touch()
+        flock(*arguments)
+
+    monkeypatch.setattr(fcntl, "flock", delete_first)
+    with file_lock(file), pytest.raises(BlockingIOError), file_lock(file, timeout=0):
+        pytest.fail("the lock was acquired twice")
+    assert (tmp_path / ".nfs0001").exists()
 
 
 def test_file_lock_is_released_when_its_process_dies(tmp_path):
@@ -90,7 +110,7 @@ with file_lock(Path({str(file)!r})):
 """
     assert subprocess.run([sys.executable, "-c", code], check=False).returncode == 9
     assert file.read_text()
-    with file_lock(file, wait=False):
+    with file_lock(file, timeout=0):
         assert str(os.getpid()) in file.read_text()
 
 

@@ -334,7 +334,7 @@ def open_ray(config: ExecutionConfig, plugins: tuple[str, ...] = ()) -> Iterator
         pool = GpuPool()
         engine = RayEngine(config, plugins, driver, has_gpus, pool, EmbeddingRelay(service, pool))
         _skip_cached_property_locks()
-        token = PAUSE.set(lambda: engine._wait([]))
+        token = PAUSE.set(lambda: bool(engine._wait([])))
         try:
             with use_engine(engine):
                 yield

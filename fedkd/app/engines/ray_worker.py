@@ -263,7 +263,7 @@ def _driver_files(driver: DriverInfo, node: str) -> Iterator[None]:
             for slot in itertools.count():  # Concurrent tasks only share read-only files.
                 root = _scratch_dir(driver.session) / str(slot)
                 with suppress(BlockingIOError):
-                    stack.enter_context(file_lock(root.with_suffix(".lock"), wait=False))
+                    stack.enter_context(file_lock(root.with_suffix(".lock"), timeout=0))
                     break
             mirror = Mirror(root, driver.service, driver.working_dir, driver.home)
             stack.callback(MIRROR.reset, MIRROR.set(mirror))
