@@ -97,8 +97,8 @@ def is_interactive() -> bool:
 
 def announce(text: str) -> None:
     """Announce a slow operation on standard error, unless progress output is disabled."""
-    if not _DISPLAY.muted:  # on a terminal, first erase any spinner
-        print(f"\r\x1b[K{text}" if is_interactive() else text, file=sys.stderr, flush=True)
+    if not _DISPLAY.muted:
+        print(text, file=sys.stderr, flush=True)
 
 
 @contextmanager
@@ -116,17 +116,9 @@ def show_progress(progress: bool) -> AbstractContextManager[None]:
     return nullcontext() if progress else disable_progress()
 
 
-@contextmanager
-def spinner(text: str) -> Iterator[None]:
+def spinner(text: str) -> AbstractContextManager[object]:
     """Show a status message on a terminal while the ``with`` block runs."""
-    shown = is_interactive()
-    if shown:
-        print(f"{text} …", end="", file=sys.stderr, flush=True)
-    try:
-        yield
-    finally:
-        if shown:
-            print("\r\x1b[K", end="", file=sys.stderr, flush=True)
+    return Console(file=sys.stderr).status(text) if is_interactive() else nullcontext()
 
 
 @contextmanager

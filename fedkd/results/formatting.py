@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable
 
+from rich import filesize
 from rich.cells import cell_len
 
 from fedkd.data.server_config import GENERATOR_BASELINE, SERVER_MODEL
@@ -93,11 +94,7 @@ def join_words(items: Iterable[object]) -> str:
 
 def format_bytes(count: float) -> str:
     """Format a byte count with a decimal unit, such as ``1.5 MB``."""
-    for unit in ("B", "kB", "MB", "GB"):
-        if count < 1000:
-            return f"{count:.0f} {unit}" if unit == "B" else f"{count:.1f} {unit}"
-        count /= 1000
-    return f"{count:.1f} TB"
+    return filesize.decimal(round(count))
 
 
 def shorten(text: str, max_width: int) -> str:

@@ -12,6 +12,7 @@ from fedkd._utils.heartbeat import ACTIVITY
 from fedkd._utils.progress import (
     Progress,
     ProgressDisplay,
+    announce,
     disable_progress,
     label_stages,
     log_stage,
@@ -176,9 +177,11 @@ def test_spinner_appears_only_on_a_terminal_and_is_erased(capsys, monkeypatch):
         pass
     assert capsys.readouterr().err == ""
     monkeypatch.setattr("sys.stderr", terminal := Terminal())
+    monkeypatch.setenv("TERM", "xterm")
     with spinner("reading"):
-        assert terminal.getvalue() == "reading …"
-    assert terminal.getvalue().endswith("\r\x1b[K")
+        announce("a line above it")
+    assert "reading" in terminal.getvalue() and "a line above it\n" in terminal.getvalue()
+    assert terminal.getvalue().endswith("\x1b[2K")
 
 
 def test_progress_of_a_worker_names_its_site_once_and_its_round():

@@ -155,7 +155,7 @@ def test_unusable_cache_and_unknown_name_are_reported(tmp_path) -> None:
     [("datasets", "sst5", "ready"), ("scenarios", "knot-biased", "offline")],
 )
 def test_listings_show_availability(server, capsys, command, row, present) -> None:
-    for status in ("21 B", present):
+    for status in ("21 bytes", present):
         run_cli(command)
         assert re.search(f"^{row}.* {status}", capsys.readouterr().out, re.MULTILINE)
         run_cli("datasets", "sst5")
