@@ -30,7 +30,7 @@ from fedkd.app.deploy.approval.sizes import (
     network_size,
     text_length,
 )
-from fedkd.app.prepare.forecast.noisy_rounds import seconds_per_record
+from fedkd.app.prepare.forecast.cpu_time import seconds_per_record
 from fedkd.app.scenario.config import AnyScenario, Scenario, TopicScenario
 from fedkd.data.types.image import Images
 from fedkd.data.types.table import TableRows, to_data_schema

@@ -8,6 +8,7 @@ from itertools import pairwise
 from statistics import fmean
 from typing import Any, NamedTuple
 
+from fedkd.app.prepare.forecast.cpu_time import training_seconds
 from fedkd.data.schema import Column
 from fedkd.data.schema.draft import MAX_INTEGER_CODES, max_categories
 from fedkd.data.schema.model import MAX_WORDS
@@ -22,9 +23,6 @@ WEIGHT_BYTES = 16  # with its gradient and the optimizer's state
 FEATURE_BYTES = 8
 CHARACTER_BYTES = 16  # with its share of the tokens and n-grams
 PIXEL_BYTES = 2
-
-SECONDS_PER_SAMPLE = 2e-5  # for one pass through the smallest model
-SECONDS_PER_PRODUCT = 3e-10  # forward and backward, on one core
 
 # Stand-ins for what the client's own settings decide.
 TYPICAL_EPOCHS = 20
@@ -53,7 +51,7 @@ class Network(NamedTuple):
 
     def seconds(self, num_passes: float) -> float:
         """Return the CPU time for training on this many samples."""
-        return num_passes * (SECONDS_PER_SAMPLE + SECONDS_PER_PRODUCT * self.products)
+        return num_passes * training_seconds(self.products)
 
     @property
     def num_bytes(self) -> float:

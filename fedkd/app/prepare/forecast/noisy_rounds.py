@@ -2,28 +2,12 @@
 
 from __future__ import annotations
 
+from fedkd.app.prepare.forecast.cpu_time import seconds_per_record
 from fedkd.errors import Notice
 from fedkd.federation.plan import BasePlan
-from fedkd.federation.releases.steps import ClippedSums, Sums, VoteSums
+from fedkd.federation.releases.steps import ClippedSums, Sums
 from fedkd.federation.schedule import Schedule
-from fedkd.federation.step import Step
 from fedkd.results.formatting import format_bytes
-
-SECONDS_PER_PRODUCT = 1e-10  # of a matrix product on one core, without a backward pass
-CLIPPING_PRODUCTS = 300  # Clipping and rounding a value takes as long as so many products.
-
-
-def seconds_per_record(step: Step) -> float:
-    """Estimate the CPU time for computing and clipping one record's terms in a step."""
-    release = step.release
-    num_products = 0
-    if isinstance(release, VoteSums):  # The record is compared with the queries.
-        num_products = release.shape[0] ** 2 + 2 * release.num_values
-    elif isinstance(release, ClippedSums):
-        # An embedding is multiplied by the step's inputs, such as a projection.
-        num_sent = sum(slot.num_bytes for slot in step.inputs.values()) // 8
-        num_products = step.reads_embeddings * num_sent + CLIPPING_PRODUCTS * release.num_values
-    return SECONDS_PER_PRODUCT * num_products
 
 
 def describe_num_rounds(
