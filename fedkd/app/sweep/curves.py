@@ -115,6 +115,11 @@ class Curves(ABC):
         return True
 
     @property
+    def settings(self) -> list[str]:
+        """Each combination of the other swept keys' values, as text, even without a panel."""
+        return list(self.panels | dict.fromkeys(point.setting for point in self.points))
+
+    @property
     @abstractmethod
     def panels(self) -> dict[str, str]:
         """The title of the horizontal axis, for each setting of the other swept keys."""
@@ -122,6 +127,14 @@ class Curves(ABC):
     @abstractmethod
     def ticks(self, setting: str) -> dict[float, str]:
         """Return the label of each ``x`` on a panel's axis, in increasing order."""
+
+    @abstractmethod
+    def columns(self, setting: str) -> dict[float, str]:
+        """Return the heading of each ``x`` in a setting's table, in increasing order."""
+
+    @abstractmethod
+    def to_frame(self) -> pd.DataFrame:
+        """Return the plotted numbers, with a row per point."""
 
     def by_model(self, setting: str) -> dict[str, list[CurvePoint]]:
         """Return one setting's curves: the methods, then the baselines, then the references."""
@@ -158,6 +171,11 @@ class PrivacyCurves(Curves):
         points = (p for p in self.points if p.setting == setting)
         budgets = {point.x for point in points if point.model != CENTRALIZED_BASELINE}
         return {epsilon: format_epsilon(epsilon) for epsilon in sorted(budgets)}
+
+    def columns(self, setting: str) -> dict[float, str]:
+        """Return the heading of each of a setting's budgets."""
+        budgets = sorted({point.x for point in self.points if point.setting == setting})
+        return {epsilon: f"ε = {format_epsilon(epsilon)}" for epsilon in budgets}
 
     def to_frame(self) -> pd.DataFrame:
         """Return one row per point, with its mean, 95 % interval and each seed's value."""

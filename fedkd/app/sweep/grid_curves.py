@@ -49,11 +49,13 @@ class GridCurves(Curves):
         labels: The value of that key at each position, as text.
         scale: How the values are spaced: "linear", "log scale" or "not to scale" for numbers, and
             "categories" for anything else.
+        scores: The models of each trial, under their full names.
     """
 
     key: str
     labels: Mapping[float, str]
     scale: str
+    scores: Sequence[ModelScores]
 
     file_name = "scores"
 
@@ -67,20 +69,32 @@ class GridCurves(Curves):
         """The axis title of the first ``MAX_PANELS`` settings of the other keys."""
         is_plain = self.scale in ("linear", "categories")
         title = self.key if is_plain else f"{self.key} ({self.scale})"
-        return dict.fromkeys(self.settings[:MAX_PANELS], title)
-
-    @property
-    def settings(self) -> list[str]:
-        """Each combination of the other keys' values, as text."""
-        return list(dict.fromkeys(point.setting for point in self.points))
+        settings = dict.fromkeys(point.setting for point in self.points)
+        return dict.fromkeys(list(settings)[:MAX_PANELS], title)
 
     def ticks(self, setting: str) -> dict[float, str]:
         """Return all swept values, so that the panels align even if a trial failed."""
         return dict(self.labels)
 
-    def column_title(self, x: float) -> str:
-        """Return the heading of a value's column in a table."""
-        return f"{self.key.rpartition('.')[2]} = {self.labels[x]}"
+    def columns(self, setting: str) -> dict[float, str]:
+        """Return the heading of each swept value."""
+        return {x: f"{self.key.rpartition('.')[2]} = {label}" for x, label in self.labels.items()}
+
+    def to_frame(self) -> pd.DataFrame:
+        """Return a row per trial and model, with the mean, spread and value in each seed."""
+        rows = []
+        for row in self.scores:
+            stats = row.metrics[f"test/{self.metric_name}"]
+            if stats.interval:
+                params = row.trial.params.items()
+                values = zip(self.seeds, stats.values, strict=True)
+                rows.append(
+                    {key: value if np.isscalar(value) else to_toml(value) for key, value in params}
+                    | {"model": row.model, "kind": row.kind, "metric": self.metric_name}
+                    | {"mean": stats.interval.mean, "std": stats.interval.std}
+                    | {f"seed {seed}": value for seed, value in values}
+                )
+        return pd.DataFrame(rows)
 
 
 def read_grid_curves(
@@ -115,25 +129,7 @@ def read_grid_curves(
             points.append(CurvePoint(format_params(others), name, row.kind, x, True, stats))
     labels = dict(sorted(zip(xs, map(_format_value, values), strict=True)))
     name = objective.removeprefix("test/")
-    return GridCurves(name, metric, seeds, tuple(points), key, labels, scale)
-
-
-def scores_frame(
-    scores: Sequence[ModelScores], objective: str, seeds: Sequence[int]
-) -> pd.DataFrame:
-    """Return a row per trial and model, with a metric's mean, spread and value in each seed."""
-    rows = []
-    for row in scores:
-        stats = row.metrics[objective]
-        if stats.interval:
-            params = row.trial.params.items()
-            rows.append(
-                {key: value if np.isscalar(value) else to_toml(value) for key, value in params}
-                | {"model": row.model, "kind": row.kind, "metric": objective.removeprefix("test/")}
-                | {"mean": stats.interval.mean, "std": stats.interval.std}
-                | {f"seed {seed}": value for seed, value in zip(seeds, stats.values, strict=True)}
-            )
-    return pd.DataFrame(rows)
+    return GridCurves(name, metric, seeds, tuple(points), key, labels, scale, scores)
 
 
 def _is_numeric(values: Sequence[Any]) -> bool:

@@ -1,9 +1,11 @@
-"""The report, files and terminal table of a sweep over keys other than epsilon."""
+"""The report, files and terminal table of a sweep, over epsilon or any other keys."""
 
 from __future__ import annotations
 
+import math
 from functools import partial
 from pathlib import Path
+from typing import NamedTuple
 
 from markupsafe import Markup
 
@@ -14,12 +16,13 @@ from fedkd.app.report.layout import SvgFigure, render_page, write_page
 from fedkd.app.report.parts import render_template
 from fedkd.app.report.sections.algorithms import curves_svg
 from fedkd.app.report.terminal.table import print_notes, print_table, print_text
-from fedkd.app.sweep.curves import Curves
+from fedkd.app.sweep.curves import PRIVATE_VOTES, CurvePoint, Curves, PrivacyCurves
 from fedkd.app.sweep.figure import FORMATS, draw_curves, figure_size, write_figures
-from fedkd.app.sweep.grid_curves import GridCurves, scores_frame
-from fedkd.app.sweep.points import short_keys, to_toml
+from fedkd.app.sweep.grid_curves import GridCurves
+from fedkd.app.sweep.points import Trial, short_keys, to_toml
+from fedkd.app.sweep.privacy import describe_curves, tabulate_guarantees
 from fedkd.app.sweep.results import SweepResults
-from fedkd.results.formatting import DASH, format_interval, format_model
+from fedkd.results.formatting import DASH, format_interval, format_model, join_words
 from fedkd.results.seed_result import CLIENTS_PREFIX
 
 _SELECTION_CAVEAT = (
@@ -28,106 +31,129 @@ _SELECTION_CAVEAT = (
 )
 
 
+class _Wording(NamedTuple):
+    """The texts around a figure and its tables. ``corner`` heads the column of models."""
+
+    heading: str
+    description: str
+    caption: str
+    corner: str
+    notes: list[str]
+
+
+def _wording(curves: PrivacyCurves | GridCurves) -> _Wording:
+    """Say what the numbers are. Only this depends on whether the axis is epsilon."""
+    count = len(curves.seeds)
+    spread = f"means ± standard deviations of {count} seeds" if count > 1 else "of one seed"
+    metric = curves.metric
+    noun = metric.noun or metric.title
+    if isinstance(curves, PrivacyCurves):
+        guarantees = join_words(dict.fromkeys(curves.guarantees.values()))
+        text = f"Test {noun} against each client’s budget ε ({guarantees}). Scores are {spread}."
+        caption = "∞ is without DP. Markers at the same ε stand side by side."
+        return _Wording("Privacy-utility trade-off", text, caption, noun, describe_curves(curves))
+    text = f"Test {noun} {metric.direction} against `{curves.key}`. Scores are {spread}."
+    if any(point.model.startswith(CLIENTS_PREFIX) for point in curves.points):
+        text += f" “{CLIENTS_PREFIX}” is the clients’ mean, for an algorithm without a student."
+    caption = "Markers at the same value stand side by side."
+    if len(curves.settings) > len(curves.panels):
+        caption += f" These are the first {len(curves.panels)} settings. The tables have all."
+    heading = f"{metric.title} by {curves.key}"
+    return _Wording(heading, text, caption, metric.heading, [_SELECTION_CAVEAT])
+
+
 def print_sweep_table(results: SweepResults) -> None:
     """Print any algorithms of each trial, the plotted numbers, and the path of the figure."""
     if results.comparisons:
         groups = {results.trial(n).name: c.rows for n, c in results.comparisons.items()}
         print(format_comparison(groups))
-    curves = results.grid_curves
+    curves = results.curves or results.grid_curves
     if curves is None:
         return
-    for setting in curves.settings:
-        print_notes("", *filter(None, [setting]))
-        print_table(*_tabulate(curves, setting))
-    print_notes("", _describe(curves), _SELECTION_CAVEAT)
-    print_figure_paths(curves, display_path(results.folder))
-
-
-def print_figure_paths(curves: Curves, folder: Path) -> None:
-    """Print where the figure and its numbers are."""
-    print_text(f"plot     {folder / curves.file_name}.{{{','.join(FORMATS)},csv}}")
-
-
-def write_figure_section(
-    curves: Curves, folder: Path, heading: str, description: str, caption: str
-) -> str:
-    """Save the figure for a paper, and return the section of a report that shows and links it.
-
-    Args:
-        curves: What to plot. Its ``file_name`` names the files.
-        folder: The report's directory, in which the caller also saves the numbers as CSV.
-        heading: The title of the section.
-        description: The figure's alternative text, for screen readers.
-        caption: The text below the figure.
-    """
-    write_figures(curves, folder)
-    width, height = figure_size(curves)
-    size = (width, height) if len(curves.panels) > 1 else (1.7 * width, 1.4 * height)
-    svg = draw_svg("curves", description, size, partial(draw_curves, curves=curves))
-    return render_template(
-        "sections/sweep_figure.html",
-        heading=heading,
-        figure=SvgFigure(caption, svg),
-        name=curves.file_name,
-        formats=(*FORMATS, "csv"),
-    )
+    wording = _wording(curves)
+    for title, table in _tables(curves, wording.corner).items():
+        print_notes("", *filter(None, [title]))
+        print_table(*table)
+    print_notes("", wording.description, *wording.notes)
+    stem = display_path(results.folder) / curves.file_name
+    print_text(f"plot     {stem}.{{{','.join(FORMATS)},csv}}")
 
 
 def write_sweep_page(results: SweepResults) -> Path:
     """Write the figure, its numbers and ``report.html``, and return the report's path."""
-    curves = results.grid_curves
+    curves = results.curves or results.grid_curves
+    wording = _Wording("", "No algorithm left a model with test scores.", "", "", [])
+    if curves:
+        wording = _wording(curves)
+    header, rows, audited = _trials_table(results)
     page = render_page(
         "pages/sweep.html",
         (),
         title=results.scenario,
         kind="sweep",
-        opening=_write_scores(results, curves) if curves else "",
-        lead=[_describe(curves) if curves else "No algorithm left a model with test scores."],
-        caveat=_SELECTION_CAVEAT,
-        tables={name: _tabulate(curves, name) for name in curves.settings} if curves else {},
+        opening=_write_figure(curves, results.folder, wording) if curves else "",
+        lead=[wording.description],
+        notes=wording.notes,
+        curves=curves,
+        tables=_tables(curves, wording.corner) if curves else {},
         algorithms=_algorithms_section(results) if results.comparisons else "",
-        header=["Trial", *short_keys(results.keys).values()],
-        rows=[
-            [_link(results, number), *(to_toml(entry.trial.params[key]) for key in results.keys)]
-            for number, entry in enumerate(results.trials, 1)
-            if not entry.result.error
-        ],
+        over_epsilon=results.curves is not None,
+        header=header,
+        rows=rows,
+        audited=audited,
         errors=[(t.trial.name, t.result.error) for t in results.trials if t.result.error],
     )
     return write_page(results.folder, page)
 
 
-def _write_scores(results: SweepResults, curves: GridCurves) -> str:
-    """Save the plotted numbers and the figure, and return the opening of the report."""
-    frame = scores_frame(list(results.model_scores()), results.objective, results.seeds)
-    write_text(results.folder / f"{curves.file_name}.csv", frame.to_csv(index=False))
-    caption = "Markers at the same value stand side by side."
-    if len(curves.settings) > len(curves.panels):
-        caption += f" These are the first {len(curves.panels)} settings. The tables have all."
-    heading = f"{curves.metric.title} by {curves.key}"
-    return write_figure_section(curves, results.folder, heading, _describe(curves), caption)
+def _write_figure(curves: Curves, folder: Path, wording: _Wording) -> str:
+    """Save the figure and its numbers, and return the section of a report that shows them."""
+    write_text(folder / f"{curves.file_name}.csv", curves.to_frame().to_csv(index=False))
+    write_figures(curves, folder)
+    width, height = figure_size(curves)
+    size = (width, height) if len(curves.panels) > 1 else (1.7 * width, 1.4 * height)
+    svg = draw_svg("curves", wording.description, size, partial(draw_curves, curves=curves))
+    return render_template(
+        "sections/sweep_figure.html",
+        heading=wording.heading,
+        figure=SvgFigure(wording.caption, svg),
+        name=curves.file_name,
+        formats=(*FORMATS, "csv"),
+    )
 
 
-def _describe(curves: GridCurves) -> str:
-    """Say what the numbers are."""
-    count = len(curves.seeds)
-    spread = f"means ± standard deviations of {count} seeds" if count > 1 else "of one seed"
-    noun = curves.metric.noun or curves.metric.title
-    text = f"Test {noun} {curves.metric.direction} against `{curves.key}`. Scores are {spread}."
-    if any(point.model.startswith(CLIENTS_PREFIX) for point in curves.points):
-        text += f" “{CLIENTS_PREFIX}” is the clients’ mean, for an algorithm without a student."
-    return text
+def _tables(curves: Curves, corner: str) -> dict[str, tuple[list[str], list[list[str]]]]:
+    """Return each setting's header and rows by its title: a row per model, a column per value."""
+    tables = {}
+    for setting in curves.settings:
+        columns = curves.columns(setting)
+        rows = []
+        for model, points in curves.by_model(setting).items():
+            cells = dict.fromkeys(columns, DASH) | {p.x: _cell(p, curves) for p in points}
+            # Under ε = ∞, the column already says so.
+            lacks_dp = all(p.kind == "reference" and math.isfinite(p.x) for p in points)
+            rows.append([format_model(model, "no DP" if lacks_dp else ""), *cells.values()])
+        title = (setting or "defaults") if len(curves.settings) > 1 else setting
+        tables[title] = [corner, *columns.values()], rows
+    return tables
 
 
-def _tabulate(curves: GridCurves, setting: str) -> tuple[list[str], list[list[str]]]:
-    """Return the header and rows of a table with one row per model and one column per value."""
-    rows = []
-    for model, points in curves.by_model(setting).items():
-        cells = dict.fromkeys(curves.labels, DASH)
-        cells |= {p.x: format_interval(p.stats.interval, curves.metric.decimals) for p in points}
-        has_dp = any(point.kind != "reference" for point in points)
-        rows.append([format_model(model, "" if has_dp else "no DP"), *cells.values()])
-    return [curves.metric.heading, *map(curves.column_title, curves.labels)], rows
+def _cell(point: CurvePoint, curves: Curves) -> str:
+    if point.kind == "method" and not point.has_teachers:
+        return "no votes" if point.model == PRIVATE_VOTES else "no teachers"
+    return format_interval(point.stats.interval, curves.metric.decimals)
+
+
+def _trials_table(results: SweepResults) -> tuple[list[str], list[list[str]], bool]:
+    """Return the header and rows of the completed trials, and whether these show an audit."""
+    completed = {n: t.trial for n, t in enumerate(results.trials, 1) if not t.result.error}
+    if results.curves:
+        return tabulate_guarantees({_link(t, t.name): t for t in completed.values()})
+    rows = [
+        [_link(trial, number), *(to_toml(trial.params[key]) for key in results.keys)]
+        for number, trial in completed.items()
+    ]
+    return ["Trial", *short_keys(results.keys).values()], rows, False
 
 
 def _algorithms_section(results: SweepResults) -> str:
@@ -135,7 +161,9 @@ def _algorithms_section(results: SweepResults) -> str:
     rows = []
     for number, comparison in results.comparisons.items():
         values = [to_toml(results.trial(number).params[key]) for key in results.keys]
-        rows += [[_link(results, number), *values, *row.cells()] for row in comparison.rows]
+        rows += [
+            [_link(results.trial(number), number), *values, *row.cells()] for row in comparison.rows
+        ]
     return render_template(
         "sections/algorithms.html",
         header=["Trial", *short_keys(results.keys).values(), *HEADER],
@@ -146,7 +174,6 @@ def _algorithms_section(results: SweepResults) -> str:
     )
 
 
-def _link(results: SweepResults, number: int) -> str:
-    """Link a trial's number to its own report."""
-    link = Markup('<a href="../{}/report.html">{}</a>')
-    return link.format(results.trial(number).scenario.folder().name, number)
+def _link(trial: Trial, text: object) -> str:
+    """Link a text to a trial's own report."""
+    return Markup('<a href="../{}/report.html">{}</a>').format(trial.scenario.folder().name, text)

@@ -1,30 +1,22 @@
-"""The report, files and terminal table of a sweep over epsilon."""
+"""What the report of a sweep over epsilon adds: notes on its curves, guarantees and leakage."""
 
 from __future__ import annotations
 
 import math
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
-from pathlib import Path
 from statistics import fmean
 from typing import Any
 
-from markupsafe import Markup
-
-from fedkd._utils.files import write_text
 from fedkd.app.baselines.dp_fedavg import DP_FEDAVG
-from fedkd.app.report.layout import render_page, write_page
 from fedkd.app.report.metrics import aggregate_seeds
-from fedkd.app.report.terminal.table import print_notes, print_table
 from fedkd.app.sweep.curves import PRIVATE_VOTES, STATISTICS_ALONE, PrivacyCurves
-from fedkd.app.sweep.page import print_figure_paths, write_figure_section
 from fedkd.app.sweep.points import Trial
-from fedkd.app.sweep.results import SweepResults
 from fedkd.errors import Notice
 from fedkd.federation.privacy.guarantee import Guarantee, weakest_guarantee
 from fedkd.federation.run_lookup import seed_guarantee
 from fedkd.metrics.intervals import Interval
-from fedkd.results.formatting import DASH, format_epsilon, format_interval, format_model, join_words
+from fedkd.results.formatting import format_epsilon, format_interval, format_model, join_words
 from fedkd.results.seed_result import SeedResult, read_result
 
 LEAKAGE_TITLES = {"label_tv": "Label inference TV", "member_auc": "Membership AUC"}
@@ -53,30 +45,6 @@ def trial_privacy(results: Sequence[SeedResult]) -> TrialPrivacy:
     audits = [_leakage(result) for result in results]
     leakage = {n: aggregate_seeds([audit[n] for audit in audits]).interval for n in LEAKAGE_TITLES}
     return TrialPrivacy(guarantee, leakage)
-
-
-def tabulate_curves(curves: PrivacyCurves, setting: str) -> tuple[list[str], list[list[str]]]:
-    """Return the header and rows of a table with one row per model and one column per epsilon."""
-    epsilons = sorted({point.x for point in curves.points if point.setting == setting})
-    rows = []
-    for model, points in curves.by_model(setting).items():
-        cells = dict.fromkeys(epsilons, DASH)
-        for point in points:
-            cells[point.x] = format_interval(point.stats.interval, curves.metric.decimals)
-            if point.kind == "method" and not point.has_teachers:
-                cells[point.x] = "no votes" if model == PRIVATE_VOTES else "no teachers"
-        rows.append([format_model(model), *cells.values()])
-    title = curves.metric.noun or curves.metric.title
-    return [title, *(f"ε = {format_epsilon(epsilon)}" for epsilon in epsilons)], rows
-
-
-def describe_scores(curves: PrivacyCurves) -> str:
-    """Say what the numbers are."""
-    count = len(curves.seeds)
-    spread = f"means ± standard deviations of {count} seeds" if count > 1 else "of one seed"
-    guarantees = join_words(dict.fromkeys(curves.guarantees.values()))
-    noun = curves.metric.noun or curves.metric.title
-    return f"Test {noun} against each client’s budget ε ({guarantees}). Scores are {spread}."
 
 
 def describe_curves(curves: PrivacyCurves) -> list[str]:
@@ -116,54 +84,24 @@ def describe_curves(curves: PrivacyCurves) -> list[str]:
     return notes
 
 
-def print_curves(curves: PrivacyCurves, folder: Path) -> None:
-    """Print each setting's table, the notes and the paths of the plot and its numbers."""
-    for setting in curves.guarantees:
-        print_notes("", *([setting or "defaults"] if len(curves.guarantees) > 1 else []))
-        print_table(*tabulate_curves(curves, setting))
-    print_notes("", describe_scores(curves), *describe_curves(curves))
-    print_figure_paths(curves, folder)
+def tabulate_guarantees(trials: Mapping[str, Trial]) -> tuple[list[str], list[list[str]], bool]:
+    """Return the header and rows of the completed trials, and whether any has been audited.
 
-
-def write_curves(results: SweepResults, curves: PrivacyCurves) -> Path:
-    """Write the figure, its numbers and ``report.html``, and return the report's path."""
-    write_text(results.folder / f"{curves.file_name}.csv", curves.to_frame().to_csv(index=False))
-    caption = "∞ is without DP. Markers at the same ε stand side by side."
-    opening = write_figure_section(
-        curves, results.folder, "Privacy-utility trade-off", describe_scores(curves), caption
-    )
-    completed = [entry.trial for entry in results.trials if not entry.result.error]
-    privacy = [trial_privacy(list(map(read_result, trial.folders))) for trial in completed]
+    Args:
+        trials: Each trial by its label, which is the first cell of its row.
+    """
+    privacy = [trial_privacy(list(map(read_result, trial.folders))) for trial in trials.values()]
     audited = any(interval for trial in privacy for interval in trial.leakage.values())
-    header = [
-        "Run",
-        "Teachers or votes",
-        "Unit",
-        "ε",
-        *(LEAKAGE_TITLES.values() if audited else ()),
-    ]
-    page = render_page(
-        "pages/privacy_sweep.html",
-        (),
-        title=results.scenario,
-        kind="sweep",
-        lead=[describe_scores(curves)],
-        opening=opening,
-        tables={setting: tabulate_curves(curves, setting) for setting in curves.guarantees},
-        notes=describe_curves(curves),
-        header=header,
-        rows=[_row(*pair)[: len(header)] for pair in zip(completed, privacy, strict=True)],
-        audited=audited,
-        errors=[(t.trial.name, t.result.error) for t in results.trials if t.result.error],
-    )
-    return write_page(results.folder, page)
+    leakage = LEAKAGE_TITLES.values() if audited else ()
+    header = ["Run", "Teachers or votes", "Unit", "ε", *leakage]
+    rows = map(_row, trials, trials.values(), privacy)
+    return header, [row[: len(header)] for row in rows], audited
 
 
-def _row(trial: Trial, privacy: TrialPrivacy) -> list[str]:
-    scenario = trial.scenario
+def _row(label: str, trial: Trial, privacy: TrialPrivacy) -> list[str]:
     guarantee = privacy.guarantee
     return [
-        Markup('<a href="../{}/report.html">{}</a>').format(scenario.folder().name, trial.name),
+        label,
         "yes" if read_result(trial.folders[0]).has_teachers else "no",
         guarantee.unit or "none",
         format_epsilon(math.inf if guarantee.epsilon is None else guarantee.epsilon),

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
+from dataclasses import replace
 from pathlib import Path
 
 import numpy as np
@@ -13,7 +14,6 @@ from fedkd.app.report.summary import METRIC_SPECS
 from fedkd.app.sweep.curves import CurvePoint, PrivacyCurves
 from fedkd.app.sweep.page import write_sweep_page
 from fedkd.app.sweep.points import Trial
-from fedkd.app.sweep.privacy import write_curves
 from fedkd.app.sweep.results import EvaluatedTrial, SweepResults
 from fedkd.app.sweep.trial_scores import TrialResult
 from tests.app.report.fake_audit import write_fake_audit
@@ -82,4 +82,4 @@ def write_fake_privacy_page(folder: Path, clients: Sequence[str]) -> Path:
         )
         for seed in trial.folders:
             write_fake_audit(seed.root, clients, 0.8 - 0.1 * index)
-    return write_curves(results, fake_curves())
+    return write_sweep_page(replace(results, curves=fake_curves()))
