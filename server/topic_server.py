@@ -15,7 +15,7 @@ from fedkd.topics.topic_model import TopicModel
 
 from .algorithm_outputs import call_server_function
 from .context import TopicContext
-from .evaluation.result_file import student_hash
+from .evaluation.result_file import model_files_hash
 from .runtime import GridFederation
 
 
@@ -46,6 +46,6 @@ def run_topics(context: TopicContext) -> SeedResult:
         folder,
         context.seed,
         scores,
-        hashes={"student": {name: student_hash(folder, name) for name in scores}},
+        hashes={"student": {name: model_files_hash(folder, name) for name in scores}},
         vocab_size=len(models[names[0]].vocabulary),
     )

@@ -76,7 +76,7 @@ def check_site_noise(
     assert isinstance(kind, TableKind)
     if num_sharing == 1:
         return None
-    num_people, weighted = kind.count_people(total)
+    num_people, weighted = kind.estimate_people(total)
     noise = stddev / kind.unit * num_people / weighted  # in people
     shares = divide_noise(sizes, num_sharing).values()
     weight, scale = summed_scales(shares, num_people, kind.num_classes)

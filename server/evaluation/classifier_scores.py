@@ -57,7 +57,7 @@ from ..context import RunContext
 from ..requests import parse_round_index
 from ..round_aggregate import RoundOutcome
 from .client_evaluation import ClientEvaluation
-from .result_file import student_hash
+from .result_file import model_files_hash
 
 MAX_PAIRWISE_CLIENTS = 32  # with more, teachers are not scored on each other client's test set
 
@@ -251,7 +251,7 @@ def describe_calibration(outcome: RoundOutcome) -> dict[str, dict[str, Any]]:
 
 def result_hashes(outcome: RoundOutcome) -> dict[str, Any]:
     """Hash the teachers' predictions and each student."""
-    students = {key: student_hash(outcome.folder, key) for key in outcome.students}
+    students = {key: model_files_hash(outcome.folder, key) for key in outcome.students}
     return {"teacher_predictions": outcome.replies.transfer.content_hash(), "student": students}
 
 

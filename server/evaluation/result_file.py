@@ -128,7 +128,7 @@ def stage_seconds(folder: RunDirectory) -> dict[str, float]:
     return {stage: round(value, 3) for stage, value in seconds.items()}
 
 
-def student_hash(folder: RunDirectory, key: str) -> str:
+def model_files_hash(folder: RunDirectory, key: str) -> str:
     """Return the SHA-256 hash of a student's model files, in sorted order."""
     directory = folder.student(key)
     hasher = hashlib.sha256()

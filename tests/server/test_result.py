@@ -11,8 +11,8 @@ from fedkd.methods.knot import KNOT
 from server.evaluation.classifier_scores import sharpness_controls
 from server.evaluation.result_file import (
     link_main_student,
+    model_files_hash,
     stage_seconds,
-    student_hash,
     traffic_totals,
 )
 
@@ -39,11 +39,11 @@ def test_student_hash_covers_only_model_files(tmp_path):
     student_dir = folder.student("knot/sum")
     student_dir.mkdir(parents=True)
     (student_dir / "model.safetensors").write_bytes(b"weights")
-    original_hash = student_hash(folder, "knot/sum")
+    original_hash = model_files_hash(folder, "knot/sum")
     (student_dir / "predictions.npz").write_bytes(b"predictions")
-    assert student_hash(folder, "knot/sum") == original_hash
+    assert model_files_hash(folder, "knot/sum") == original_hash
     (student_dir / "config.json").write_text("{}")
-    assert student_hash(folder, "knot/sum") != original_hash
+    assert model_files_hash(folder, "knot/sum") != original_hash
     link_main_student(folder, "knot/sum")
     link_main_student(folder, "another")
     assert (tmp_path / "student" / "config.json").is_file()

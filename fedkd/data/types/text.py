@@ -13,7 +13,7 @@ import numpy as np
 from fedkd._utils.arrays import Int64Array
 from fedkd.data.types.base import Inputs
 from fedkd.errors import ArgumentTypeError, DataError
-from fedkd.text import join_words, normalize_text, split_words, to_text
+from fedkd.text import detokenize, normalize_text, split_words, to_text
 
 
 class _TextInputs(tuple[Any, ...], Inputs):
@@ -99,7 +99,7 @@ class Texts(_TextInputs):
         sizes = rng.integers(1, np.maximum(lengths // 2, 1), endpoint=True)
         starts = rng.integers(lengths - sizes, endpoint=True)
         spans = [words[i : i + size] for words, i, size in zip(sources, starts, sizes, strict=True)]
-        return type(self)(join_words(spans[i] + spans[count + i]) for i in range(count))
+        return type(self)(detokenize(spans[i] + spans[count + i]) for i in range(count))
 
     def content_free(self, count: int, rng: np.random.Generator) -> Self:
         """Draw words uniformly from the vocabulary, and lengths from those of the texts."""
@@ -107,7 +107,7 @@ class Texts(_TextInputs):
         words = np.array(sorted(set(chain(*texts))), dtype=object)
         sizes = rng.choice([max(1, len(text)) for text in texts], size=count)
         sample = words[rng.integers(0, len(words), size=int(sizes.sum()))]
-        return type(self)(map(join_words, np.split(sample, np.cumsum(sizes))[:-1]))
+        return type(self)(map(detokenize, np.split(sample, np.cumsum(sizes))[:-1]))
 
 
 class TextPairs(_TextInputs):

@@ -448,7 +448,7 @@ class TableKind(TableLayout):
         shift = (products + products.T) / self.gram.resolution
         return np.asarray(shift[np.triu_indices(self.gram.dim)])
 
-    def count_people(self, total: Mapping[str, AnyArray]) -> tuple[float, float]:
+    def estimate_people(self, total: Mapping[str, AnyArray]) -> tuple[float, float]:
         """Return the people in statistics without DP, before and after the sites' weights.
 
         Noise can make either negative, so both are at least 1.

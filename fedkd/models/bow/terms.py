@@ -68,12 +68,12 @@ def merge_copies(
     ]
 
 
-def count_people(
+def people_per_term(
     documents: Sequence[Iterable[str]], groups: Sequence[Hashable] = ()
 ) -> Counter[str]:
     """Count the people whose documents have each term. By default, each document is a person's.
 
-    >>> count_people([["a", "a"], ["a"], ["a"]], groups=["ann", "ann", "bo"])
+    >>> people_per_term([["a", "a"], ["a"], ["a"]], groups=["ann", "ann", "bo"])
     Counter({'a': 2})
     """
     by_person: dict[Hashable, set[str]] = defaultdict(set)
@@ -90,7 +90,7 @@ def common_terms(
     >>> common_terms([["a", "b"], ["b", "c"], ["c"]], 2, groups=["ann", "ann", "bo"])
     {'c'}
     """
-    counts = count_people(documents, groups)
+    counts = people_per_term(documents, groups)
     return {term for term, count in counts.items() if count >= min_frequency}
 
 
