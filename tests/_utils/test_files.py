@@ -80,9 +80,7 @@ def test_file_lock_reports_its_owner_and_is_removed_on_release(tmp_path):
     assert not file.exists()
 
 
-def test_file_lock_is_not_taken_on_a_file_that_was_deleted_but_is_still_linked(
-    tmp_path, monkeypatch
-):
+def test_file_lock_is_not_taken_on_a_deleted_file_that_is_still_linked(tmp_path, monkeypatch):
     """NFS renames an open file instead of deleting it, and a lock on that excludes nobody."""
     file = tmp_path / ".lock"
     flock = fcntl.flock
