@@ -262,7 +262,8 @@ def address_error(configured: str | None, problem: str, code: str) -> EngineErro
         value=configured or os.environ.get("RAY_ADDRESS"),
         code=code,
         hint="Run fedkd on a node of the cluster or with `ray job submit`, and use the address "
-        "printed by `ray start --head`. 'local' starts Ray on this machine.",
+        "printed by `ray start --head`, with any token that it requires. "
+        "'local' starts Ray on this machine.",
     )
 
 

@@ -1,8 +1,8 @@
 """Close a Ray instance to the network and to the machine's other users.
 
-Whoever reaches Ray's ports can run code, and by default it listens on all interfaces without
-authentication. It has switches for both, but reads them only once per process. It has none for the
-requests that it sends to the clouds' metadata services. This module therefore uses its internals.
+Whoever reaches Ray's ports can run code, and by default it listens on all interfaces, in older
+releases without authentication. It has switches for both, but reads them only once per process. It
+has none for its requests to the clouds' metadata services. So this module uses its internals.
 """
 
 from __future__ import annotations

@@ -60,7 +60,7 @@ def test_local_ray_has_only_loopback_sockets_and_refuses_clients_without_its_tok
     driver = psutil.Process()
     earlier = inet_sockets([driver, *driver.children(recursive=True)])
     home_files = set(Path.home().glob(".ray/*"))
-    environment = dict(os.environ)
+    settings = dict(os.environ), is_token_auth_enabled()
     with open_ray(ExecutionConfig(resources={"address": "local"})):
         # A task without a GPU sees none, whatever the default of the installed Ray is.
         assert list(run_tasks([Task(os.getenv, ("CUDA_VISIBLE_DEVICES",))])) == [""]
@@ -69,7 +69,7 @@ def test_local_ray_has_only_loopback_sockets_and_refuses_clients_without_its_tok
 
         token = os.environ[TOKEN_VARIABLE]
         assert ask_for_keys(RAY_AUTH_MODE="token", RAY_AUTH_TOKEN=token).returncode == 0
-        assert "AuthenticationError" in ask_for_keys().stderr
+        assert "AuthenticationError" in ask_for_keys(RAY_AUTH_MODE="disabled").stderr
         guess = ask_for_keys(RAY_AUTH_MODE="token", RAY_AUTH_TOKEN="0" * len(token))
         assert "AuthenticationError" in guess.stderr
 
@@ -85,7 +85,7 @@ def test_local_ray_has_only_loopback_sockets_and_refuses_clients_without_its_tok
                 commands += " ".join(process.cmdline())
         assert "gcs_server" in commands and "dashboard.py" not in commands
         assert token not in commands  # Other users can read command lines.
-    assert dict(os.environ) == environment and not is_token_auth_enabled()
+    assert (dict(os.environ), is_token_auth_enabled()) == settings
     assert set(Path.home().glob(".ray/*")) == home_files
 
 
@@ -103,7 +103,7 @@ def test_ray_that_ignores_the_settings_is_not_started(monkeypatch):
     monkeypatch.setattr(ray, "init", Mock())
     with raises(EngineError, code="ray_not_private"), connect("local"):
         pass
-    assert not ray.init.called and not is_token_auth_enabled()
+    assert not ray.init.called and TOKEN_VARIABLE not in os.environ
 
 
 def test_metadata_services_are_not_asked_even_without_a_cluster_file(tmp_path, monkeypatch):
