@@ -60,7 +60,7 @@ def test_one_late_odd_cell_leaves_the_other_numbers_exact(tmp_path, cell, value)
 
 
 def test_no_parser_is_tried_and_abandoned_under_dp(tmp_path, monkeypatch):
-    monkeypatch.delattr("fedkd.data.readers.files.read_regular_csv")
+    monkeypatch.delattr("fedkd.data.readers.csv_files.read_regular_csv")
     monkeypatch.delattr("fedkd.columns.strings.cast_numbers")
     (tmp_path / "t.csv").write_text("a,b\n1.0,u\n")
     rows = read(tmp_path / "t.csv", infer_types=False, infer_labels=False)

@@ -38,6 +38,7 @@ from fedkd.app.scenario.config import AnyScenario, Scenario
 from fedkd.app.scenario.load import apply_override
 from fedkd.data.config import ReaderConfig
 from fedkd.data.readers.conforming import check_shared_columns
+from fedkd.data.readers.tables import respell_columns
 from fedkd.data.schema import DataSchema
 from fedkd.data.types.table import TableRows
 from fedkd.errors import BudgetError, DeployError, Notice, PolicyError
@@ -325,10 +326,11 @@ def _measure_data(
         if data.group_column:
             _declare_size(values["data"], "num_people", len(set(table.group)), dropped)
     if schema and isinstance(table.inputs, TableRows):
-        check_shared_columns(table.inputs, schema, data.path)
+        rows = respell_columns(table.inputs, schema.names)
+        check_shared_columns(rows, schema, data.path)
         # An approval skips this for a pinned schema, which it takes for the operator's own.
         if checks_categories and not own.epsilon:
-            check_categories(table.inputs, schema)
+            check_categories(rows, schema)
 
 
 def _declare_size(data: Table, key: str, count: int, dropped: Sequence[Notice]) -> None:

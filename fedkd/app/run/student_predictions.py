@@ -190,7 +190,8 @@ def _other_columns(part: InputPart) -> dict[str, Any]:
         return {"input": list(part.inputs.display_names())}
     if part.origin.lower().endswith(".npz"):
         return {}
-    values = read_files([Path(part.origin)], part.origin, AllColumns(counts_blank_rows=True)).values
+    columns = AllColumns(counts_blank_rows=True, spellings=part.columns)
+    values = read_files([Path(part.origin)], part.origin, columns).values
     inputs = set(map(column_name, part.columns))
     others = {name: cells for name, cells in values.items() if name not in inputs}
     if not others and part.inputs.name != "table":

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import codecs
 import math
+import re
 from collections.abc import Callable, Sequence
 
 import pyarrow as pa
@@ -13,19 +14,33 @@ import pyarrow.csv
 from fedkd.columns.cells import ArrowCells
 
 _DELIMITERS = ("\t", ";", ",", "|")
+_LINE_END = re.compile(rb"\r\n?|\n")
 _BLOCK_BYTES = 2**22
 _NUM_PROBES = 100  # rows, to find the columns with the fewest distinct cells
 
 
-def read_regular_csv(data: bytes, names: Sequence[str], delimiter: str) -> list[ArrowCells] | None:
+def read_regular_csv(
+    data: bytes,
+    names: Sequence[str],
+    delimiter: str,
+    *,
+    header_line: int = 0,
+    has_row_names: bool = False,
+) -> list[ArrowCells] | None:
     """Split a CSV file into columns of strings, or return None if it needs the tolerant reader.
 
     Args:
         data: The file, which is regular if it is UTF-8 without ragged rows or stray quotes.
         names: The stripped fields of its header.
         delimiter: The character between fields.
+        header_line: The number of lines above the header.
+        has_row_names: Whether the header lacks the first of ``names``, which is empty.
     """
     data = data.removeprefix(codecs.BOM_UTF8)
+    if header_line:
+        data = _LINE_END.split(data, header_line)[-1]
+    if has_row_names:
+        data = delimiter.encode() + data
     has_quotes = b'"' in data
     if delimiter not in _DELIMITERS or b"\0" in data:
         return None

@@ -27,7 +27,14 @@ from fedkd.data.readers.cleaning import HOLD_OUT_HINT, clean_tables, to_class_na
 from fedkd.data.readers.generated import generate_moods
 from fedkd.data.readers.hub import hub_commit, read_hub
 from fedkd.data.readers.images import METADATA_FILES, find_images
-from fedkd.data.readers.tables import NPZ_SUFFIX, SUFFIXES, ColumnNames, RawTable, Table
+from fedkd.data.readers.tables import (
+    IMPORTED_SUFFIXES,
+    NPZ_SUFFIX,
+    SUFFIXES,
+    ColumnNames,
+    RawTable,
+    Table,
+)
 from fedkd.data.readers.vectors import (
     BUILT_IN_INPUT_TYPES,
     BUILT_IN_PREFIXES,
@@ -174,12 +181,15 @@ def find_client_files(folder: Path) -> list[Path]:
 
 
 def _data_files(folder: Path) -> list[Path]:
-    """Return the files with samples. A JSON file may instead describe or repeat the other data."""
+    """Return the files with samples. A JSON file or a workbook may describe or repeat others."""
     paths = (path for path in folder.glob("[!.]*") if path.name not in METADATA_FILES)
     files = sorted(path for path in paths if path.suffix.lower() in SUFFIXES and path.is_file())
     others = {path.stem for path in files if path.suffix.lower() != ".json"}
+    exported = {path.stem for path in files if path.suffix.lower() not in IMPORTED_SUFFIXES}
 
     def has_samples(path: Path) -> bool:
+        if path.suffix.lower() in IMPORTED_SUFFIXES:  # Excel locks a.xlsx with ~$a.xlsx.
+            return path.stem not in exported and not path.name.startswith("~$")
         if path.suffix.lower() != ".json":
             return True
         if path.stem in others or _METADATA_NAME.fullmatch(path.stem):
@@ -223,7 +233,10 @@ def read_source(
         names = None
     else:
         origins = {split: resolved.origin(split) for split in resolved.files if split in splits}
-        raw = {s: _read_split(s, resolved.files[s], origins[s], columns) for s in origins}
+        raw = {}
+        for split, origin in origins.items():
+            known = columns.with_spellings(name for table in raw.values() for name in table.columns)
+            raw[split] = _read_split(split, resolved.files[split], origin, known)
         names = _read_label_names(resolved, columns, raw["train"])
         available = tuple(resolved.files)
     if columns.bins:

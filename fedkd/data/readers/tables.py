@@ -4,25 +4,29 @@ from __future__ import annotations
 
 import re
 from collections import Counter
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from functools import cached_property
 from pathlib import Path
-from typing import Any, Literal
+from typing import Any, Literal, Self
 
 from numpy import float64
 
 from fedkd._utils.arrays import Float64Array, GenericArray
-from fedkd.columns.names import column_name
+from fedkd.columns.names import column_key, column_name, name_columns
 from fedkd.data.catalog.recipes import unknown_name_error
 from fedkd.data.config import ReaderConfig
 from fedkd.data.schema import DataSchema, ImageSchema
 from fedkd.data.types import get_input_type
 from fedkd.data.types.base import Inputs
+from fedkd.data.types.table import TableRows
 from fedkd.errors import DataError
 
 INPUT_ROLE = "input:"  # precedes a column's name, which could itself be "label" or "domain"
 NPZ_SUFFIX = ".npz"
-SUFFIXES = (".csv", ".tsv", ".jsonl", ".json", ".parquet", NPZ_SUFFIX)
+IMPORTED_SUFFIXES = (".xlsx", ".dta", ".sas7bdat", ".xpt")
+SUFFIXES = (".csv", ".tsv", ".jsonl", ".json", ".parquet", NPZ_SUFFIX, *IMPORTED_SUFFIXES)
+MAX_COLUMNS = 100_000
 _PANDAS_INDEX = re.compile(r"|Unnamed: 0(\.\d+)*|__index_level_\d+__")
 
 
@@ -63,8 +67,10 @@ class ColumnNames:
         infer_images: Whether to infer a folder's layout and pixel range from all of its images.
         infer_labels: Whether the labels are judged together, as names or indices and for mixed
             spellings. If not, each label and group ID is read alone and invalidates only its row.
-            Nor does the choice of the CSV parser then depend on any row.
+            Nor do the CSV parser, the header and the limits then depend on another row.
         label_schema: The label column's declaration, with its notation and missing-value codes.
+        spellings: Further known names, such as those of a schema or of other sites. A heading in
+            another letter case gets such a name, as it gets that of a selected column.
     """
 
     text: str = "text"
@@ -87,6 +93,7 @@ class ColumnNames:
     infer_images: bool = True
     infer_labels: bool = True
     label_schema: DataSchema | None = None
+    spellings: Sequence[str] = ()
 
     @classmethod
     def of(cls, data: ReaderConfig, **changes: Any) -> ColumnNames:
@@ -109,6 +116,7 @@ class ColumnNames:
             group=data.group_column,
             image=schema.image,
             label_schema=schema.select([data.label_column]) if has_label else None,
+            spellings=schema.names,
         )
         get_input_type(data.input_type or "text")  # A typo must not look like an unreadable file.
         if data.label_column in data.input_columns:
@@ -133,33 +141,72 @@ class ColumnNames:
                 valid = [] if key == "group" else [key]
                 raise unknown_name_error(f"column in {origin}", f"data.{key}_column", column, valid)
 
-    def find(self, names: Sequence[str], origin: str) -> dict[str, int]:
-        """Return the index in ``names`` of each selected column, by role ("text", "label", ...).
+    def with_spellings(self, names: Iterable[str]) -> Self:
+        """Return this selection with further known names, such as those of the previous file."""
+        return replace(
+            self, spellings=tuple(dict.fromkeys([*self.spellings, *filter(None, names)]))
+        )
+
+    def name(self, headings: Sequence[str]) -> list[str]:
+        """Return the distinct name of each heading, in the spelling that is already known."""
+        known = [*(name for _, name in self._selected()), *filter(None, self.ignored)]
+        names = name_columns(headings, [*map(column_name, known), *self.spellings])
+        if self._has_default_inputs and self.input_type != "table":  # such as "Image" for "image"
+            return name_columns(names, (name for _, name in self._selected(names)))
+        return names
+
+    def find(self, headings: Sequence[str], origin: str) -> dict[str, int]:
+        """Return the index among ``headings`` of each selected column, by role, such as "label".
 
         Raises:
-            DataError: If a required column is missing or its name is not unique.
+            DataError: If a required column is missing, the heading of a text, label, domain or
+                group is repeated, or there are too many columns to read.
         """
-        names = list(map(column_name, names))
+        if self._has_default_inputs:
+            _limit_columns(headings, origin)
+        names = self.name(headings)
         indices = {name: index for index, name in enumerate(names)}
-        counts = Counter(names)
+        counts = Counter(map(column_name, headings))
         positions = {}
         for key, heading in self._selected(names):
-            column = column_name(heading)
-            setting = "data.input_columns" if key.startswith(INPUT_ROLE) else f"data.{key}_column"
-            if column in indices:
-                positions[key] = indices[column]
-            elif self._is_required(key):
-                valid = [name for name in names if name]
-                raise unknown_name_error(f"column in {origin}", setting, column, valid)
-            if counts[column] > 1:
-                message = f"{origin} has {counts[column]} columns named $value. Keep only one."
+            column = heading if heading in indices else column_name(heading)
+            is_input = key.startswith(INPUT_ROLE)
+            setting = "data.input_columns" if is_input else f"data.{key}_column"
+            if column not in indices:
+                if self._is_required(key):
+                    valid = [name for name in names if name]
+                    raise unknown_name_error(f"column in {origin}", setting, column, valid)
+                continue
+            positions[key] = indices[column]
+            count = counts[column_name(headings[indices[column]])]
+            if count > 1 and not is_input:
+                message = f"{origin} has {count} columns named $value. Keep only one."
                 raise DataError(message, key=setting, value=column)
         return positions
+
+    def is_header(self, record: Sequence[str]) -> bool:
+        """Return whether a row of a file has the names of the columns that are expected."""
+        required, optional = self._expected_keys
+        if not (required or optional) or 2 * len(record) < len(optional):
+            return False
+        keys = set(map(column_key, record)) - {""}
+        has_inputs = len(keys) > len(required) or not self._has_default_inputs
+        return required <= keys and has_inputs and 2 * len(optional & keys) >= len(optional)
 
     @property
     def required(self) -> frozenset[str]:
         """Names of the required columns."""
         return frozenset(column for key, column in self._selected() if self._is_required(key))
+
+    @cached_property
+    def _expected_keys(self) -> tuple[set[str], set[str]]:
+        """The names that a header must have, and those of which it must have half."""
+        optional = set() if self.inputs_required else set(map(column_key, self.inputs))
+        return set(map(column_key, self.required)) - optional, optional
+
+    @property
+    def _has_default_inputs(self) -> bool:
+        return not self.inputs and self.input_type not in (None, "text")
 
     def _is_required(self, role: str) -> bool:
         return {"label": self.label_required, "group": self.group_required}.get(role, True)
@@ -185,15 +232,46 @@ class ColumnNames:
 class AllColumns(ColumnNames):
     """Column selection that reads every column, for files whose column roles are unknown."""
 
-    def find(self, names: Sequence[str], origin: str) -> dict[str, int]:
+    def name(self, headings: Sequence[str]) -> list[str]:
+        """Return the distinct name of each heading, as ``spellings`` has it."""
+        return name_columns(headings, map(column_name, self.spellings))
+
+    def find(self, headings: Sequence[str], origin: str) -> dict[str, int]:
         """Return the index of every column but a saved pandas index."""
-        found = enumerate(map(column_name, names))
+        _limit_columns(headings, origin)
+        found = enumerate(self.name(headings))
         return {name: i for i, name in found if not _PANDAS_INDEX.fullmatch(name)}
 
     @property
     def required(self) -> frozenset[str]:
-        """No column is required, so the CSV reader picks the delimiter by column count."""
+        """No column is required."""
         return frozenset()
+
+    @cached_property
+    def _expected_keys(self) -> tuple[set[str], set[str]]:
+        return set(), set(map(column_key, self.spellings))
+
+
+def respell_columns(rows: TableRows, known: Iterable[str]) -> TableRows:
+    """Give the columns of rows that are already read the letter case of ``known`` names."""
+    names = dict(zip(rows.columns, name_columns(rows.columns, known), strict=True))
+    return replace(
+        rows,
+        columns=tuple(names.values()),
+        categorical=tuple(names[name] for name in rows.categorical),
+        raw_cells=rows.raw_cells and {names[name]: c for name, c in rows.raw_cells.items()},
+    )
+
+
+def _limit_columns(headings: Sequence[str], origin: str) -> None:
+    if len(headings) > MAX_COLUMNS:
+        raise DataError(
+            f"The table has $value columns, but the limit is {MAX_COLUMNS:,}.",
+            value=len(headings),
+            file=origin,
+            code="too_many_columns",
+            hint="Select some of them. If each column is a sample, transpose the table.",
+        )
 
 
 @dataclass(frozen=True)

@@ -196,6 +196,7 @@ def load_unlabeled(
     for resolved in resolve_sources(source):
         text = "text" if resolved.has_default_columns else data.text_column
         columns = ColumnNames.of(data, text=text, label=None, group_required=not data.labeled)
+        columns = columns.with_spellings(spec.columns if spec else ())
         contents.append(read_source(resolved, lenient_columns(columns, spec), ("train",)))
     for content in conform_sources(contents, data, spec):
         table = content.tables["train"]
@@ -311,6 +312,7 @@ def _read_labeled(
         data, text=text, label=label, domain=domain, group_required=False, bins=labels_config.bins
     )
     columns = replace(columns, infer_types=infer and columns.infer_types)
+    columns = columns.with_spellings(spec.columns if spec else ())
     return read_source(resolved, lenient_columns(columns, spec), ("train",))
 
 
@@ -320,11 +322,11 @@ def _read_sources(
     """Read the needed splits of every source, and bring their inputs to one schema."""
     domain = None if data.domain_column == "source" else data.domain_column
     columns = ColumnNames.of(data, domain=domain, bins=labels_config.bins)
+    sources = []
     try:
-        sources = [
-            read_source(resolved, lenient_columns(columns), split_names, seed)
-            for resolved in resolve_sources(data.source)
-        ]
+        for resolved in resolve_sources(data.source):
+            sources.append(read_source(resolved, lenient_columns(columns), split_names, seed))
+            columns = columns.with_spellings(sources[-1].tables["train"].columns)
     except DataError as error:
         # Texts are only the default. Naming any column as the text would ignore all the others.
         if data.input_type is None and (error.key, error.value) == ("data.text_column", "text"):

@@ -21,6 +21,7 @@ from fedkd.app.scenario.config import AnyScenario, Scenario
 from fedkd.cache.keys import digest
 from fedkd.data.boilerplate import check_dp_boilerplate
 from fedkd.data.checks.quality_checks import find_known_people
+from fedkd.data.readers.tables import respell_columns
 from fedkd.data.samples import Samples
 from fedkd.data.schema import DataSchema
 from fedkd.data.types.spec import InputSpec
@@ -106,6 +107,8 @@ class JobData:
             return samples
         inputs = samples.inputs
         public = setup.public.transfer
+        if isinstance(inputs, TableRows):
+            inputs = respell_columns(inputs, InputSpec.of(public).columns)
         if isinstance(inputs, TableRows) and self._schema:
             if not (self._uses_dp or self._settings.data.schema_):
                 check_categories(inputs, self._schema)
