@@ -66,7 +66,8 @@ def _reload_authentication() -> None:
 
 def _check_private() -> None:
     needs_token = _CORE.get_authentication_mode() == _CORE.AuthenticationMode.TOKEN
-    if not (needs_token and ip_address(ray.util.get_node_ip_address()).is_loopback):
+    address = ray.util.get_node_ip_address()  # type: ignore[no-untyped-call]  # untyped in Ray
+    if not (needs_token and ip_address(address).is_loopback):
         raise EngineError(
             "Ray $value would be open to the network, so fedkd does not start it.",
             value=ray.__version__,
