@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import asdict, dataclass
+from dataclasses import dataclass, field
 from itertools import pairwise
 from pathlib import Path
 
@@ -22,14 +22,16 @@ class Bins:
     Attributes:
         edges: Increasing bin edges, one more than there are bins.
         values: The value that each bin contributes to the expected value of a prediction.
+        is_drafted: Whether :func:`quantile_bins` has just derived them from data.
     """
 
     edges: tuple[float, ...]
     values: tuple[float, ...]
+    is_drafted: bool = field(default=False, compare=False, repr=False)
 
     def save(self, folder: Path) -> None:
         """Write the bins to a student's directory."""
-        write_json(folder / BINS_FILE, asdict(self))
+        write_json(folder / BINS_FILE, {"edges": self.edges, "values": self.values})
 
     @classmethod
     def load(cls, folder: Path) -> Bins | None:
@@ -93,4 +95,5 @@ def quantile_bins(target: Float64Array, num_bins: int) -> Bins:
     edges.append(high if high > edges[-1] else round(high + 1 / scale, decimals))
     label = assign_bins(target, edges)
     means = (target[label == index].mean() for index in range(len(edges) - 1))
-    return Bins(tuple(map(float, edges)), tuple(round(float(m), decimals + 1) for m in means))
+    values = tuple(round(float(mean), decimals + 1) for mean in means)
+    return Bins(tuple(map(float, edges)), values, is_drafted=True)

@@ -87,7 +87,8 @@ class BaseReaderConfig(BaseConfig):
     group_column: str | None = Field(
         None,
         description="Column that identifies a person with several rows, such as a patient ID. A "
-        "group stays in one split and one client, and the column is never an input.",
+        "group stays in one split and one client, and the column is never an input. In a "
+        "deployed client's settings, false says that each row is another person.",
     )
     delimiter: Annotated[str, Field(min_length=1, max_length=1)] | None = Field(
         None, description="CSV delimiter. Detected from the first lines by default."
@@ -122,6 +123,13 @@ class ReaderConfig(BaseReaderConfig):
         "to their range or count as missing, with a warning. Test rows are never clipped. The "
         "default is 'repair' with differential privacy or `on_bad_rows = 'drop'`.",
     )
+
+    @model_validator(mode="before")
+    @classmethod
+    def _read_no_group(cls, values: Any) -> Any:
+        """Let TOML, which has no null, state that there is no group column."""
+        given = values.get("group_column") if isinstance(values, dict) else None
+        return values | {"group_column": None} if given is False or given == "" else values
 
     @property
     def repairs_cells(self) -> bool:
@@ -234,6 +242,11 @@ class LabelsConfig(BaseConfig):
         None,
         description="Bin edges of a continuous target. The bins become classes with an ordinal "
         "ground cost, and their `values`, by default the midpoints, give the expected value.",
+    )
+    drafted: bool = Field(
+        False,
+        description="Whether `bins` and their `values` were drafted from private rows, as by "
+        "`fedkd init`. A job with DP refuses those.",
     )
     values: dict[str, float] | tuple[float, ...] | None = Field(
         None,

@@ -42,6 +42,11 @@ class ClientDataConfig(ReaderConfig):
     )
     test: str | None = Field(None, description="File with the client's local test set.")
 
+    @property
+    def states_groups(self) -> bool:
+        """Whether the operator has named the group column, or has said that there is none."""
+        return "group_column" in self.model_fields_set
+
     @model_serializer(mode="wrap")
     def _keep_order(self, serialize: SerializerFunctionWrapHandler) -> dict[str, Any]:
         """Keep the keys in a fixed order, because stored data versions hash this text."""

@@ -212,6 +212,8 @@ class NodeDirectory:
             data.setdefault("group_column", GROUPS)  # whether or not the job asks for groups
         if "group_column" in data:
             data["num_people"] = node.num_samples
+        elif "group_column" in keys:  # The node's own scenario says that there is none.
+            data["group_column"] = False
         if isinstance(scenario, Scenario):
             public = draft.job.public[draft.seed]
             data["input_type"] = public.transfer.name

@@ -154,13 +154,15 @@ def admit(
     ],
     num_samples: Annotated[
         int | None,
-        typer.Option(min=1, help="Agreed size, which caps its weight. Default: what it declared."),
+        typer.Option(
+            min=1,
+            help="Agreed size, which caps its weight. Default: what it declared, unless that is "
+            "far above the others'.",
+        ),
     ] = None,
 ) -> None:
     """Add clients or their new keys to the roster, or change their agreed size."""
-    for application in applications:
-        roster = deploy.enrollment.admit(folder, application, num_samples)
-    _print_roster(folder, roster)
+    _print_roster(folder, deploy.enrollment.admit(folder, applications, num_samples))
 
 
 @app.command()

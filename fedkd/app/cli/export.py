@@ -58,9 +58,11 @@ def _export_job(folder: Path, target: Path, bounded: bool | None, overrides: lis
             error.hint = "Pass --unbounded."
             raise
         error.hint = None
-        answer = ask(f"{error}\nBound the rounds? (yes or no)")
+        choices = "yes, which so few sites need, or no" if error.value else "yes or no"
+        answer = ask(f"{error}\nBound the rounds? ({choices})")
         if answer not in ("y", "yes", "n", "no"):
-            raise ArgumentError("Pass $key or --unbounded.", key="--bounded") from None
+            other = ", since nothing else limits so few sites" if error.value else " or --unbounded"
+            raise ArgumentError(f"Pass $key{other}.", key="--bounded") from None
         notices = export_job(run, target, bounded=answer[0] == "y", overrides=overrides)
     typer.echo("\n".join(notices))
     names = " ".join(run.read_manifest().clients)

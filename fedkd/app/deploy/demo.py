@@ -17,6 +17,7 @@ from fedkd.app.deploy import daemon, enrollment
 from fedkd.app.deploy.approval.decisions import approve_job, receive_job, review_job
 from fedkd.app.deploy.approval.job_checks import check_deployable
 from fedkd.app.deploy.submit import JobClient
+from fedkd.app.prepare.deployed.public_values import check_public_values
 from fedkd.app.run.run_files import prepare_run, row_names
 from fedkd.app.run.task_type import get_task
 from fedkd.app.scenario.bound import lacks_bound_choice
@@ -177,6 +178,8 @@ def run_demo(
     get_task(scenario).check(scenario, deployed=True)
     if not (allow_without_dp or scenario.plan.privacy.epsilon):
         raise _no_consent()
+    if isinstance(scenario, Scenario):
+        check_public_values(scenario)
     with socket.create_server(("127.0.0.1", 0)) as unused:
         enrollment.init_server(server, "localhost", unused.getsockname()[1])
     run = prepare_run(scenario, scenario.seeds[0])

@@ -13,7 +13,7 @@ import secrets
 import shutil
 import sys
 import tomllib
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import contextmanager
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
@@ -31,6 +31,7 @@ from fedkd._utils.permissions import (
     make_private_dir,
 )
 from fedkd.app.deploy import certificates
+from fedkd.app.deploy.agreed_sizes import check_sizes, confirm_sizes
 from fedkd.config import PositiveInt
 from fedkd.errors import DeployError, FedkdError, closest
 from fedkd.federation.client_settings import CLIENT_NAME_PATTERN, ClientName
@@ -282,45 +283,67 @@ def update_application(folder: Path, num_samples: int) -> Path | None:
     return _apply(key, application.name, application.invitation, num_samples)
 
 
-def admit(folder: Path, file: Path, num_samples: int | None = None) -> Roster:
-    """Add an application's key to the roster and retire the client's previous key.
+def admit(folder: Path, files: Path | Sequence[Path], num_samples: int | None = None) -> Roster:
+    """Add the keys of all applications to the roster, or none, and retire their previous keys.
 
-    Admitting a client's current key again only changes its agreed size. That defaults to the size
-    in the application, and for a member's new key or without one, to the present size.
+    Admitting a client's current key again only changes its agreed size.
+
+    Args:
+        folder: The server's directory.
+        files: One application or several.
+        num_samples: The size that the coordinator confirms for each. It defaults to the size in
+            the application, and for a member's new key or without one, to the present size.
 
     Raises:
-        DeployError: If neither a valid invitation nor the client's current key backs the
-            application, or if its key or name is taken.
+        DeployError: If neither a valid invitation nor the client's current key backs an
+            application, its key or name is taken, or an unconfirmed size is far above the others.
     """
-    application = Application.read(file)
+    applications = list(map(Application.read, [files] if isinstance(files, Path) else files))
+    with _edit_roster(folder) as members:
+        before = read_roster(folder).active
+        for application in applications:
+            _add_member(folder, members, application, num_samples)
+        after = Roster(members=tuple(members)).active
+        for application in applications:
+            if after[application.name].key != application.key:  # An invitation admits one key.
+                message = "There are applications with different keys for $value."
+                hint = "Ask its operator which one is theirs."
+                raise DeployError(message, code="not_invited", value=application.name, hint=hint)
+        confirmed = {one.name: num_samples for one in applications if num_samples}
+        check_sizes(folder, before, after, confirmed)
+        confirm_sizes(folder, confirmed)
+        for name, member in after.items():
+            if name not in before or before[name].key != member.key:
+                _invitation_file(folder, name).unlink(missing_ok=True)
+    return read_roster(folder)
+
+
+def _add_member(
+    folder: Path, members: list[RosterEntry], application: Application, num_samples: int | None
+) -> None:
+    """Check an application, and enter its key and size into ``members``."""
     name = application.name
     key = application.key
-    with _edit_roster(folder) as members:
-        current = next((m for m in members if m.name == name and not m.retired), None)
-        if current and current.key == key and num_samples is None:
-            _check_application(folder, application, current)
-            num_samples = application.num_samples
-        num_samples = num_samples or (current or application).num_samples
-        if num_samples is None:
-            message = "The application of $value declares no size."
-            hint = "Pass the size that you agreed on with --num-samples."
-            raise DeployError(message, key="--num-samples", value=name, hint=hint)
-        member = RosterEntry(
-            name=name, key=key, num_samples=num_samples, admitted=datetime.now(UTC)
-        )
-        if current and current.key == key:
-            resized = current.model_copy(update={"num_samples": num_samples})
-            members[members.index(current)] = resized
-        else:
-            _check_application(folder, application, current)
-            others = {m.name.lower() for m in members if m.name != name}
-            if name.lower() in others or any(m.key == key for m in members):
-                message = "The key or name of $value has been used before."
-                hint = "Use `fedkd deploy renew`. Names must differ in more than case."
-                raise DeployError(message, code="member_exists", value=name, hint=hint)
-            members[:] = [*_retire(members, name), member]
-            _invitation_file(folder, name).unlink(missing_ok=True)
-    return read_roster(folder)
+    current = next((m for m in members if m.name == name and not m.retired), None)
+    if current and current.key == key and num_samples is None:
+        _check_application(folder, application, current)
+        num_samples = application.num_samples
+    num_samples = num_samples or (current or application).num_samples
+    if num_samples is None:
+        message = "The application of $value declares no size."
+        hint = "Pass the size that you agreed on with --num-samples."
+        raise DeployError(message, key="--num-samples", value=name, hint=hint)
+    if current and current.key == key:
+        members[members.index(current)] = current.model_copy(update={"num_samples": num_samples})
+        return
+    _check_application(folder, application, current)
+    others = {m.name.lower() for m in members if m.name != name}
+    if name.lower() in others or any(m.key == key for m in members):
+        message = "The key or name of $value has been used before."
+        hint = "Use `fedkd deploy renew`. Names must differ in more than case."
+        raise DeployError(message, code="member_exists", value=name, hint=hint)
+    member = RosterEntry(name=name, key=key, num_samples=num_samples, admitted=datetime.now(UTC))
+    members[:] = [*_retire(members, name), member]
 
 
 def remove(folder: Path, name: str) -> Roster:

@@ -197,6 +197,7 @@ def _client_settings(
 ) -> Table:
     """Return a ``client.toml`` that reads the data and trains the teacher as the job proposes."""
     keys = set(ReaderConfig.model_fields) - {"schema_"}
+    # Without the defaults, only the operator can say that there is no group column.
     data = scenario.data.model_dump(mode="json", include=keys, exclude_defaults=True)
     values: Table = {"name": invitation.name, "server": invitation.server, "data": data}
     if isinstance(scenario, Scenario):
@@ -223,6 +224,11 @@ def _client_settings(
     if needs_data and not (settings.data.path and Path(settings.data.path).exists()):
         message = "$key must be this client's data file, but it is $value."
         raise DeployError(message, key="--data", value=settings.data.path)
+    _make_paths_absolute(values)
+    return values
+
+
+def _make_paths_absolute(values: Table) -> None:
     for key in {"path", "test", "schema"} & set(values["data"]):
         values["data"][key] = str(Path(values["data"][key]).expanduser().resolve())
     for table, key in _MODEL_PATHS:
@@ -230,7 +236,6 @@ def _client_settings(
         # A function is given as "file.py:name". What does not exist is a Hub ID or a module.
         if name and Path(name.partition(":")[0]).expanduser().exists():
             values[table][key] = str(Path(name).expanduser().absolute())
-    return values
 
 
 def _proposed_teacher(scenario: Scenario, name: str, overrides: Sequence[str]) -> Table:
@@ -264,7 +269,8 @@ def _check_group_column(folder: Path, values: Table, overrides: Sequence[str]) -
             "The job proposes $value as $key, but only you can say whom your budget protects.",
             key="data.group_column",
             value=column,
-            hint="Name the column that identifies a person, with `--set data.group_column=NAME`.",
+            hint="Name the column that identifies a person, with `--set data.group_column=NAME`, "
+            "or set it to false if each row is another person.",
         )
 
 

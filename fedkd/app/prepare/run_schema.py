@@ -24,20 +24,21 @@ MAX_PROFILED_ROWS = 10_000
 
 
 def schema_warnings(scenario: Scenario) -> list[Notice]:
-    """Warn if a run with DP shares a schema that was drafted from private files."""
+    """Warn if a simulation with DP shares a schema or bins that were drafted from private files."""
+    if not scenario.plan.privacy.uses_dp:
+        return []
+    notes = []
     file = scenario.data.schema_
-    if file and scenario.plan.privacy.uses_dp and DataSchema.read(file).is_drafted:
+    if file and DataSchema.read(file).is_drafted:
         remedy = "Take its values from public knowledge, then delete its `origin` property."
-        notes = [Notice(f"{DRAFTED_SCHEMA} {remedy}", code="drafted_schema", shareable=True)]
-        if scenario.labels.bins:
-            text = (
-                "`fedkd init` also derives `labels.bins` and `labels.values` from private files, "
-                "and ε does not cover them. Choose the edges from public knowledge, and delete "
-                "`labels.values` to use the bins' midpoints."
-            )
-            notes.append(Notice(text, code="drafted_bins", shareable=True))
-        return notes
-    return []
+        notes.append(Notice(f"{DRAFTED_SCHEMA} {remedy}", code="drafted_schema", shareable=True))
+    if scenario.labels.bins and scenario.labels.drafted:
+        text = (
+            "`labels.bins` was drafted from private files, so ε does not cover it. Choose the "
+            "edges from public knowledge, and delete `labels.values` and `labels.drafted`."
+        )
+        notes.append(Notice(text, code="drafted_bins", shareable=True))
+    return notes
 
 
 def draft_missing_domains(federation: FederatedData, scenario: Scenario) -> FederatedData:

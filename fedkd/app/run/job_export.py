@@ -18,8 +18,14 @@ from fedkd._utils.permissions import (
     new_directory_mode,
     set_mode,
 )
+from fedkd.app.prepare.deployed.public_values import check_public_values
 from fedkd.app.run.task_type import get_task
-from fedkd.app.scenario.bound import TRADE_OFF, needs_bound_choice, obstacle_to_bound
+from fedkd.app.scenario.bound import (
+    TRADE_OFF,
+    lacks_clipping,
+    needs_bound_choice,
+    obstacle_to_bound,
+)
 from fedkd.app.scenario.config import AnyScenario, Scenario
 from fedkd.app.scenario.load import apply_override, load_scenario, parse_scenario, set_value
 from fedkd.app.scenario.paths import Table, model_names, resolve_paths, strip_directories
@@ -82,15 +88,24 @@ def export_job(
     _keep_public_data(values, simulated)
     schema = None
     with TemporaryDirectory() as temporary:
+        schema_file = Path(temporary, SCHEMA_FILE)
         if isinstance(simulated, Scenario):
             _declare_classes(values, simulated, run)
-            schema = _declare_inputs(values, simulated, run, Path(temporary, SCHEMA_FILE))
+            schema = _declare_inputs(values, simulated, run, schema_file)
             _keep_choices(values, simulated)
         for override in overrides:
             apply_override(values, override)
             notices.append(_differs(f"it has `{override}`", override.partition("=")[0]))
         notices += _choose_bound(values, simulated, bounded)
         job = parse_scenario(deepcopy(resolve_paths(values)), SETTINGS_FILE)
+        if isinstance(job, Scenario) and isinstance(simulated, Scenario):
+            schema_name = simulated.data.schema_ or "the simulation's draft"
+            if job.data.schema_ and Path(job.data.schema_) != schema_file:  # from an override
+                schema_name = job.data.schema_
+                schema = DataSchema.read(schema_name)
+                schema.write(schema_file)
+                values["data"]["schema"] = str(schema_file)
+            check_public_values(job, schema_name=schema_name)
         get_task(job).check(job, deployed=True)
         check_settings_are_used(job)
         get_task(job).server_setup(job, job.seeds[0])
@@ -248,8 +263,9 @@ def _choose_bound(values: Table, simulated: AnyScenario, bounded: bool | None) -
         raise ArgumentError(
             f"Choose whether the rounds are $key. The simulation's were {before}. {TRADE_OFF}",
             key="bounded",
+            value=True if lacks_clipping(job) else None,  # the advice, if there is any
             code="missing_key",
-            hint="Pass `bounded=True` or `bounded=False`.",
+            hint=f"Pass `bounded=True`{'' if lacks_clipping(job) else ' or `bounded=False`'}.",
         )
     if bounded is None or (bounded == was_bounded and not is_needed):
         return []

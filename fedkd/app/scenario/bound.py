@@ -34,6 +34,11 @@ def obstacle_to_bound(scenario: AnyScenario) -> str:
     return f"`{keys[0]}` rules out the bound, so the sites must be trusted." if keys else ""
 
 
+def lacks_clipping(scenario: AnyScenario) -> bool:
+    """Return whether a job's round can have too few sites to clip one against the others."""
+    return scenario.clients.required_replies(scenario.clients.count, deployed=True) < 3
+
+
 def _can_be_bounded(experiment: AnyScenario) -> bool:
     algorithm = experiment.plan.algorithm
     if not (isinstance(algorithm, BoundedRounds) and algorithm.validates_student):
@@ -45,7 +50,9 @@ def check_bound_choice(scenario: AnyScenario) -> None:
     """Raise :class:`ScenarioError` if a job leaves ``algorithm.bounded`` to the default."""
     if lacks_bound_choice(scenario):
         obstacle = obstacle_to_bound(scenario)
-        choices = "false" if obstacle else "true or false"
+        choices = "true or false"
+        if obstacle or lacks_clipping(scenario):
+            choices = "false" if obstacle else "true"
         raise ScenarioError(
             "A job with anchored rounds and no secure aggregation must state $key. "
             f"{obstacle or TRADE_OFF}",

@@ -17,7 +17,8 @@ import fedkd
 from clients.site import LocalSite
 from fedkd._utils.files import read_json, write_json
 from fedkd.app.cli.app import app
-from fedkd.app.deploy.approval.decisions import receive_job, reject_job
+from fedkd.app.deploy.approval.data_version import has_changed
+from fedkd.app.deploy.approval.decisions import approve_job, receive_job, reject_job
 from fedkd.app.deploy.enrollment import Invitation
 from fedkd.app.deploy.node import PENDING, REJECTED, read_decision
 from fedkd.app.deploy.scheduler import prepare_job
@@ -45,7 +46,7 @@ from server.run import run_seed
 from tests.app.deploy.fetching import download, edit_json
 from tests.app.deploy.jobs import deployed_client_app, details, server_run
 from tests.errors import events, raises
-from tests.patients import PATIENT_SCHEMA, patients
+from tests.patients import PATIENT_SCHEMA, patients, stays
 from tests.topics.small_run import DISTILLED, themed_sites
 from tests.topics.synthetic import themed_texts
 
@@ -53,6 +54,8 @@ SITES = {name: patients(253, seed) for seed, name in enumerate(("east", "north",
 EAST = Path("clients/east")
 CONSENT = "--without-dp --yes"
 SECURE = "privacy.secure_aggregation=true"
+DECLARED = "data.schema=public.json"
+PRIVATE = "privacy.epsilon=1", "algorithm={}", DECLARED
 
 
 def cli(command: str, answers: str | None = None) -> str:
@@ -82,6 +85,7 @@ def _exported(result, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     for name, rows in SITES.items():
         rows.to_csv(f"{name}.csv", index=False)
+    write_json(Path("public.json"), {"fields": PATIENT_SCHEMA["fields"][:-1]})
     result.export_job("job", bounded=False)
 
 
@@ -142,7 +146,7 @@ def test_export_lists_every_drafted_column_and_has_no_path(result):
 
 
 def test_bound_has_no_default_in_an_export_or_a_job(result):
-    with raises(ArgumentError, key="bounded"):
+    with raises(ArgumentError, key="bounded", value=True):  # A round may have two of three sites.
         result.export_job("other")
     with raises(ArgumentError, key="--bounded"):
         cli(f"export {result.folder} other --job", "\n")
@@ -251,7 +255,7 @@ def test_join_leaves_nothing_without_a_decision_consent_and_valid_data(
 
 
 def test_join_with_a_budget_needs_the_columns_of_the_job():
-    invite("privacy.epsilon=1", "algorithm={}")
+    invite(*PRIVATE)
     pd.read_csv("east.csv").iloc[:, [0, -1]].to_csv("narrow.csv", index=False)
     with raises(DataError):
         join("--epsilon 1 --yes --data narrow.csv")
@@ -304,7 +308,7 @@ def test_log_says_why_the_consent_does_not_cover_a_job():
 
 @pytest.mark.parametrize(("options", "size"), [(CONSENT, 317), ("--epsilon 1 --yes", 250)])
 def test_refreshed_application_has_the_new_size_unless_that_is_private(options, size):
-    enroll(*(() if options == CONSENT else ("privacy.epsilon=1", "algorithm={}")), east=options)
+    enroll(*(() if options == CONSENT else PRIVATE), east=options)
     patients(317).to_csv("east.csv", index=False)
     cli(f"deploy refresh {EAST}")
     cli(f"deploy admit server {EAST}/application.json")
@@ -316,7 +320,7 @@ def test_refreshed_application_has_the_new_size_unless_that_is_private(options, 
 
 def test_only_the_operator_sets_the_budget_and_accepts_collusion():
     privacy = "privacy.epsilon=50", "privacy.max_unmasked_epsilon=99", "privacy.spare_clients=0"
-    invite(*privacy, SECURE, "algorithm={}")
+    invite(*privacy, SECURE, "algorithm={}", DECLARED)
     with raises(BudgetError, key="--max-unmasked-epsilon"):
         join("--epsilon 2 --yes")
     join("--max-unmasked-epsilon 4", "2\nyes")
@@ -346,7 +350,7 @@ def test_only_the_operator_says_who_the_people_are():
     rows = SITES["east"].assign(visit=visits, patient=[visit % 50 for visit in visits])
     rows.to_csv("east.csv", index=False)
     Path("own.toml").write_text("epsilon = 1\nunit = 'person'\n")
-    invite("privacy.epsilon=1", "algorithm={}", "data.group_column=visit")
+    invite(*PRIVATE, "data.group_column=visit")
     for choice in ("--policy own.toml", "--epsilon 1"):
         with raises(PolicyError, key="data.group_column", value="visit"):
             join(f"{choice} --yes")
@@ -354,10 +358,89 @@ def test_only_the_operator_says_who_the_people_are():
     assert tomllib.loads((EAST / "client.toml").read_text())["data"]["num_people"] == 50
 
 
+def test_job_with_dp_needs_a_declared_schema_at_every_door(result):
+    options = "--set privacy.epsilon=1 --set algorithm={}"
+    with raises(ScenarioError, key="data.schema", code="drafted_schema"):
+        cli(f"export {result.folder} other --job --bounded {options}")
+    with raises(ScenarioError, key="data.schema", code="drafted_schema"):
+        invite(*PRIVATE[:2])
+    assert not (Path("other").exists() or Path("server").exists())
+    enroll()
+    with raises(ScenarioError, key="data.schema", code="drafted_schema"):
+        submit(*PRIVATE[:2])
+
+    cli(f"export {result.folder} other --job --bounded {options} --set {DECLARED}")
+    exported = read_json(Path("other/schema.json"))
+    assert exported["fields"][0]["constraints"] == {"minimum": 18, "maximum": 99}
+    cli("deploy invite server east north south --job other/job.toml")
+
+
+def test_job_with_dp_needs_declared_bins():
+    for seed, name in enumerate(SITES):
+        stays(100, seed).to_csv(f"{name}.csv", index=False)
+    cli("init east.csv north.csv south.csv stay.toml --label target --bins 3")
+    command = "deploy invite server east north south --server localhost --job stay.toml"
+    command += f" --set privacy.epsilon=1 --set {DECLARED} --set data.source=[]"
+    command += " --set clients={count=3}"
+    with raises(ScenarioError, key="labels.bins", code="drafted_bins"):
+        cli(command)
+    cli(f"{command} --set labels={{bins=[0,4,7,12]}}")
+
+
+def with_patients(name="east"):
+    """Give a site's file a column that the job does not read, with five rows for each ID."""
+    rows = SITES[name].assign(patient_id=[f"P{row // 5:03}" for row in range(253)])
+    rows.to_csv(f"{name}.csv", index=False)
+
+
+@pytest.mark.parametrize(("answer", "size"), [("patient_id", 50), ("false", 250), ("'\"\"'", 250)])
+def test_join_with_dp_asks_about_repeated_ids(answer, size):
+    with_patients()
+    invite(*PRIVATE, "data.group_column='\"\"'")  # The coordinator cannot answer for the site.
+    for choice in ("--epsilon 1", "--without-dp"):
+        with raises(DataError, key="data.group_column", value="patient_id"):
+            join(f"{choice} --yes")
+    assert not EAST.exists()
+    join(f"--epsilon 1 --yes --set data.group_column={answer}")
+    assert read_json(EAST / "application.json")["num_samples"] == size
+
+
+def test_approval_with_dp_asks_about_ids_that_new_data_have():
+    enroll(*PRIVATE, east="--epsilon 1 --yes")
+    with_patients()
+    cli(f"deploy refresh {EAST}")
+    job = submit(*PRIVATE)
+    assert not receive_job(EAST, job.to_bytes())
+    with raises(DataError, key="data.group_column", value="patient_id"):
+        approve_job(EAST, job.id)
+    with raises(DataError, key="data.group_column", value="patient_id"):
+        cli(f"check {EAST}")
+    assert not open_budget(EAST / "state", "").ledger.events
+
+    say_that_rows_are_people()
+    assert not has_changed(EAST), "the answer must not discard teachers that are paid for"
+    approve_job(EAST, job.id)
+
+
+def test_job_that_expects_groups_needs_an_answer_even_without_dp():
+    enroll()
+    job = submit("data.group_column=patient")
+    assert not receive_job(EAST, job.to_bytes())
+    with raises(DataError, code="missing_group_column"):
+        approve_job(EAST, job.id)
+    say_that_rows_are_people()
+    approve_job(EAST, job.id)
+
+
+def say_that_rows_are_people():
+    file = EAST / "client.toml"
+    file.write_text(file.read_text().replace("[data]\n", "[data]\ngroup_column = false\n"))
+
+
 def test_only_the_operator_accepts_client_level_accounting():
     patients(100, 9).drop(columns="outcome").to_csv("public.csv", index=False)
     public = "data.source=public.csv", "data.labeled=false", "data.transfer={}"
-    invite(*public, "privacy.epsilon=1", "privacy.unit=client", "algorithm={rounds=1}")
+    invite(*public, "privacy.epsilon=1", "privacy.unit=client", "algorithm={rounds=1}", DECLARED)
     with raises(PolicyError, code="weaker_unit"):
         join("--epsilon 1 --yes")
     Path("own.toml").write_text("epsilon = 1\nunit = 'client'\n")
@@ -365,7 +448,7 @@ def test_only_the_operator_accepts_client_level_accounting():
 
 
 def test_public_size_does_not_count_the_rows_that_the_invitation_selects():
-    invite("privacy.epsilon=1", "algorithm={}", "data.label_column=secret")
+    invite(*PRIVATE, "data.label_column=secret")
     for name, num_selected in (("east", 40), ("north", 251)):
         secret = ["ill"] * num_selected + ["other"] * (253 - num_selected)
         SITES[name].assign(secret=secret).to_csv(f"{name}.csv", index=False)

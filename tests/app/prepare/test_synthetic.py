@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import json
-
 import numpy as np
 import pytest
 
@@ -27,7 +25,7 @@ from tests.app.deploy.reviews import reviews
 from tests.app.prepare.scenarios import BRIEF, SIZE, build, hospitals, shops
 from tests.errors import raises
 from tests.federation.step_requests import request_stage
-from tests.patients import PATIENT_SCHEMA, patients, symptoms
+from tests.patients import patients, symptoms
 from tests.wire import expand_bytes
 
 SHORT_TEACHERS = {"teacher.epochs": None, "teacher.max_steps": 20}
@@ -103,12 +101,12 @@ def test_check_warns_if_knot_cannot_follow_the_majority(tmp_path, objective, cha
     assert found & {"no_majority"} == expected
 
 
-@pytest.mark.parametrize("bins", [None, [0.0, 1.0, 2.0]])
-def test_check_warns_that_dp_does_not_cover_drafted_bins(tmp_path, bins):
-    scenario = hospitals(tmp_path, **{"privacy.epsilon": 3.0, "labels.bins": bins})
-    (tmp_path / "schema.json").write_text(json.dumps(PATIENT_SCHEMA | {"origin": "drafted"}))
+@pytest.mark.parametrize("is_drafted", [False, True])
+def test_check_warns_that_dp_does_not_cover_drafted_bins(tmp_path, is_drafted):
+    labels = {"bins": [0.0, 1.0, 2.0], "drafted": is_drafted}
+    scenario = hospitals(tmp_path, labels=labels, **{"privacy.epsilon": 3.0})
     found = {warning.code for warning in schema_warnings(scenario)}
-    assert ("drafted_bins" in found) == bool(bins)
+    assert ("drafted_bins" in found) == is_drafted
 
 
 def test_check_names_each_release_of_a_student_once(tmp_path):

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import numpy as np
 
-from fedkd.app.deploy.approval.privacy_unit import client_unit
+from fedkd.app.deploy.approval.privacy_unit import check_rows_are_people, client_unit
 from fedkd.app.deploy.approval.schema import drop_bad_rows, validate_rows
 from fedkd.app.prepare.deployed.classifier_setup import check_model_loads, read_labeled_file
 from fedkd.app.scenario.consent import check_policy_entries
@@ -150,6 +150,8 @@ def _check_data(folder: Path, settings: ClientSettings, policy: PrivacyPolicy) -
         yield Notice(text, code="data_file", key=file.key, count=count)
         yield from warnings
         if is_training_set:
+            if table:
+                check_rows_are_people(file, data, policy)
             yield from _check_table(table, data) if table else ()
             yield from _check_texts(folder, settings, inputs)
             yield from _check_size(policy, declared or count)

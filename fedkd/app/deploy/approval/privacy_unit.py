@@ -6,8 +6,9 @@ from collections import Counter
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
-from fedkd.errors import BudgetError, Notice, PolicyError
-from fedkd.federation.client_settings import ClientSettings
+from fedkd.data.readers.tables import NPZ_SUFFIX, AllColumns
+from fedkd.errors import BudgetError, DataError, Notice, PolicyError
+from fedkd.federation.client_settings import ClientDataConfig, ClientSettings, PrivateFile
 from fedkd.federation.privacy.budget import open_budget
 from fedkd.federation.privacy.config import PrivacyPolicy
 from fedkd.federation.privacy.description import describe_group_privacy
@@ -43,6 +44,51 @@ def client_unit(
     if policy.unit == "person" and not has_groups:
         raise missing_groups_error()
     return resolve_unit(policy, own.unit, has_groups=has_groups)
+
+
+def check_rows_are_people(file: PrivateFile, data: ClientDataConfig, policy: PrivacyPolicy) -> None:
+    """Raise :class:`DataError` if DP would protect single rows of a file that repeats IDs.
+
+    The outcome depends only on the file and ``client.toml``, so no job can probe the data with it.
+
+    Args:
+        file: The training data.
+        data: The client's ``[data]`` table. If it states the groups, the file is not searched.
+        policy: The policy under which the data would be used.
+    """
+    if policy.protected_unit != "record" or data.states_groups:
+        return
+    if name := _find_repeated_ids(file, data):
+        raise DataError(
+            f"The column $value of {file.raw_path} looks like repeated IDs, but $key is not set. "
+            "Someone with several rows would spend the privacy budget once for each.",
+            key="data.group_column",
+            value=name,
+            code="unstated_groups",
+            hint=f"Set `data.group_column={name}` if it identifies a person, or "
+            "`data.group_column=false` if each row is another person.",
+        )
+
+
+def _find_repeated_ids(file: PrivateFile, data: ClientDataConfig) -> str | None:
+    """Return the column that ``fit`` would take for the group, or would ask about."""
+    from fedkd.data.readers.files import read_files  # noqa: PLC0415  # these import pyarrow
+    from fedkd.data.roles.data_profile import ColumnRoles  # noqa: PLC0415
+    from fedkd.data.roles.groups import find_group  # noqa: PLC0415
+
+    is_image_folder = file.path.is_dir() and not (file.path / "state.json").is_file()
+    if is_image_folder or file.path.suffix.lower() == NPZ_SUFFIX:
+        return None
+    # As when the rows are read under DP, none may affect how the others are parsed.
+    selection = AllColumns(
+        input_type="table", delimiter=data.delimiter, on_bad_rows="drop", infer_labels=False
+    )
+    columns = read_files([file.path], file.raw_path, selection).values
+    input_type = data.input_type or "text"
+    text = data.text_column if input_type == "text" else ""
+    roles = ColumnRoles(text, data.label_column, None, data.input_columns, input_type)
+    found = find_group(columns, roles)
+    return found if found is None or isinstance(found, str) else found.choices[0]
 
 
 def check_budget_unit(own: PrivacyPolicy, state: Path) -> None:

@@ -12,6 +12,7 @@ from fedkd.app.deploy.approval.client_check import check_declarations, size_key
 from fedkd.app.deploy.approval.data_version import (
     DATA_DIR,
 )
+from fedkd.app.deploy.approval.privacy_unit import check_rows_are_people
 from fedkd.app.deploy.approval.schema import (
     check_categories,
     validate_rows,
@@ -79,6 +80,7 @@ class JobData:
             check_declarations(data, policy, labeled=isinstance(setup.scenario, Scenario))
             file = PrivateFile.find(folder, "data.path", data.path)
             self.private = self._read_file(setup, file, "private")
+            check_rows_are_people(file, data, policy)
             size = size or len(self.private)
             if self._uses_dp:
                 self.notes += check_dp_boilerplate(file.raw_path, self.private)

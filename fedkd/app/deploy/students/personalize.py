@@ -29,13 +29,12 @@ from fedkd.distillation.classifier import TrainedClassifier
 from fedkd.distillation.personalize import PersonalizedStudent, fit_personalized
 from fedkd.errors import DataError, FedkdError, ModelError, rescope_error_key
 from fedkd.federation.client_config import CLIENT_CONFIG_FILE, read_client_config
-from fedkd.federation.deployment_settings import STATE_DIR, STUDENT_LINK
+from fedkd.federation.deployment_settings import MODEL_LINK, STATE_DIR, STUDENT_LINK
 from fedkd.federation.run_lookup import completed_seeds
 from fedkd.models.personalization.classifier import BLEND_FILE, PersonalizedClassifier
 
 logger = logging.getLogger(__name__)
 MODELS_DIR = "models"
-MODEL_LINK = "model"
 
 
 @dataclass(frozen=True)

@@ -5,10 +5,13 @@ from __future__ import annotations
 import shutil
 from unittest import mock
 
+import pandas as pd
 import pytest
+from typer.testing import CliRunner
 
 import fedkd
 from fedkd.app.baselines.site_comparison import PersonalizationInputs
+from fedkd.app.cli.app import app
 from fedkd.app.deploy import node
 from fedkd.app.deploy.approval.data_version import refresh_data
 from fedkd.app.deploy.approval.decisions import reject_job
@@ -106,6 +109,27 @@ def test_client_saves_its_own_model_for_free_until_its_data_is_refreshed(client,
     refresh_data(client)
     with raises(DataError, code="data_refreshed"):
         find_client(client, None, None)
+
+
+def test_site_predicts_with_its_own_model_unless_that_is_of_another_job(client, run, tmp_path):
+    rows = patients(20, 50)
+    rows.to_csv(tmp_path / "new.csv", index=False)
+
+    def check_predicts_with(name):
+        arguments = ["predict", client, tmp_path / "new.csv", "--output", tmp_path / "out.csv"]
+        result = CliRunner().invoke(app, list(map(str, arguments)), catch_exceptions=False)
+        assert "".join(result.stderr.split()).startswith(f"Model{client / name},")
+        expected = fedkd.load_student(client / name).predict_proba(rows)[:, 0]
+        written = pd.read_csv(tmp_path / "out.csv").probability_ill
+        assert written.to_numpy() == pytest.approx(expected, abs=1e-5)
+
+    (student,) = download(client, run)
+    check_predicts_with("student")
+    save_client_model(client, student)
+    check_predicts_with("model")
+    newer = shutil.copytree(student, student.with_name(f"{'f' * 16}-0"))
+    fetch.relink(client.resolve() / "student", newer)
+    check_predicts_with("student")
 
 
 def test_service_receives_the_student_without_reading_private_data(finished, client, run):
