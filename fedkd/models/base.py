@@ -195,6 +195,14 @@ class ModelConfig(BaseConfig):
         """Load a saved classifier with its LoRA adapters unmerged, or return None without LoRA."""
         return None
 
+    def adopt(self, classifier: Classifier) -> Classifier:
+        """Return a saved classifier as one on these settings' checkpoint, if it is equivalent.
+
+        Clients build a student from the settings, so one that continues a saved model must name
+        the same checkpoint. Its predictions do not change.
+        """
+        return classifier
+
     def as_student(self) -> TrainableModel | None:
         """Return the settings to train a student with, or None if this can only be a teacher."""
         return None

@@ -105,7 +105,7 @@ class CombinedClassifier:
         (folder / HEAD_DIR / README_FILE).unlink()
         self.words.save(folder, class_names)
         # A client compares these values with its own, before it evaluates the student.
-        values = {**read_metadata(folder).values, "encoder_fingerprint": self.encoder.fingerprint}
+        values = {**read_metadata(folder).values, "fingerprint": self.encoder.info.fingerprint}
         save_classifier(self, folder, class_names, KIND, None, **values)
 
     @classmethod

@@ -54,7 +54,10 @@ def architecture_hash(folder: Path) -> str:
         values["settings"] = values["settings"] | {"name": None}
     # A scaling that is fitted to generated rows differs between machines in its last bits.
     values = json.loads(json.dumps(values), parse_float=lambda text: f"{float(text):.9g}")
-    tokenizer = read_json_or_none(checkpoint_dir(folder) / "tokenizer.json") or {}
+    # A checkpoint's fingerprint covers its tokenizer, which each library saves in its own way.
+    is_trained = "fingerprint" not in values
+    file = checkpoint_dir(folder) / "tokenizer.json"
+    tokenizer = (read_json_or_none(file) if is_trained else None) or {}
     # Each call of a tokenizer overwrites these, so a used one differs from a freshly loaded one.
     tokenizer |= {"truncation": None, "padding": None}
     structure = [metadata.kind, metadata.class_names, values, tokenizer]
@@ -65,7 +68,7 @@ def check_architecture(folder: Path, structure: object) -> None:
     """Raise ``ReleaseError`` unless a peer's :func:`architecture_hash` is that of ``folder``."""
     if architecture_hash(folder) != structure:
         message = "The student's architecture was not approved by the client."
-        hint = "With LoRA or a frozen model, both sides need the same revision of the checkpoint."
+        hint = "With a pretrained model, both sides need the same revision of the checkpoint."
         raise ReleaseError(message, key="structure", hint=hint)
 
 

@@ -66,7 +66,7 @@ def load_for_training(
     Raises:
         ModelError: If it cannot be loaded, or lacks the adapters that ``settings`` describe.
     """
-    classifier = settings.load_adapter(folder) or load_classifier(folder, cache_dir)
+    classifier = settings.load_adapter(folder) or settings.adopt(load_classifier(folder, cache_dir))
     return classifier.words if isinstance(classifier, CombinedClassifier) else classifier
 
 

@@ -14,15 +14,16 @@ from torch import nn
 
 from fedkd._utils.files import read_json, write_json
 from fedkd._utils.imports import import_optional
-from fedkd._utils.model_records import corrupt_model_error
 from fedkd._utils.remote_files import fetch_input
 from fedkd.cache.stages import StageCache
 from fedkd.models.determinism import fork_rng
 from fedkd.models.frozen_features import Head
 from fedkd.models.hardware import unwrap
 from fedkd.models.hf.allow_list import check_model_dir
-from fedkd.models.hf.encoder import MODULES_DIR, EncoderModel
+from fedkd.models.hf.encoder import MODULES_DIR, EncoderModel, find_encoder
 from fedkd.models.hf.loading import quiet_transformers
+from fedkd.models.hf.offline import without_hub
+from fedkd.models.hf.old_fingerprints import read_fingerprint
 from fedkd.models.hf.pooled import MODULES_FILE, POOLING_DIR
 from fedkd.models.hf.sentence_encoder import SentenceEncoder, load_sentence_encoder
 from fedkd.models.output_layout import DEFAULT_LAYOUT
@@ -109,10 +110,8 @@ def copy_local_checkpoints(folder: Path) -> None:
         _save_encoder(EncoderModel.load(folder).encoder, folder / MODULES_DIR)
         write_json(folder / METADATA_FILE, metadata | {"encoder": MODULES_DIR})
     elif kind == "topics" and _is_local(metadata.get("encoder")):
-        encoder = load_sentence_encoder(metadata["encoder"])
-        if encoder.fingerprint != metadata["encoder_fingerprint"]:
-            raise corrupt_model_error("encoder", folder, f"{encoder.name} has changed")
-        _save_encoder(encoder, folder / COPY_DIR)
+        name = find_encoder(metadata["encoder"], read_fingerprint(metadata))
+        _save_encoder(load_sentence_encoder(name), folder / COPY_DIR)
         write_json(folder / METADATA_FILE, metadata | {"encoder": COPY_DIR})
 
 
@@ -195,8 +194,8 @@ def _save_sentence_transformer(folder: Path, has_copy: bool) -> bool:
     """Save sentence-transformers modules, and return whether they reproduce the student."""
     root = folder / MODULES_DIR
     metadata = read_json(folder / METADATA_FILE)
-    with quiet_transformers(), fork_rng(0):
-        student = EncoderModel.load(folder)
+    student = EncoderModel.load(folder)
+    with quiet_transformers(), fork_rng(0), without_hub():
         # SentenceTransformer.save would overwrite the student's own model.safetensors.
         if not has_copy:  # An interrupted write would lose the only copy.
             _save_encoder(student.encoder, root)

@@ -28,7 +28,6 @@ from tests.end_to_end.small import run
 from tests.errors import events, raises
 from tests.federation.toy import toy
 from tests.hub import MINILM, from_hub
-from tests.tiny_bert import write_tiny_bert
 
 pytestmark = pytest.mark.usefixtures("small_clusters")
 
@@ -149,11 +148,8 @@ def test_deployed_client_replies_as_usual_after_diverging(tmp_path):
     assert list((root / "clients" / "a").rglob("errors.log"))  # Only its operator is told.
 
 
-def test_using_a_tokenizer_that_ships_with_padding_keeps_the_architecture(
-    tmp_path, tmp_path_factory
-):
-    tiny_bert = write_tiny_bert(tmp_path_factory.mktemp("bert"), ["a b"])
-    model = Transformer(name=tiny_bert).build(2, seed=0, public_inputs=["a"], fit_inputs=["a"])
+def test_trained_tokenizer_is_part_of_the_architecture_but_its_padding_is_not(tmp_path):
+    model = Transformer(hidden_size=8).build(2, seed=0, public_inputs=["a b"], fit_inputs=["a"])
     model.save(tmp_path, ["no", "yes"])
     used = architecture_hash(tmp_path)
     tokenizer = read_json(tmp_path / "tokenizer.json")

@@ -149,6 +149,7 @@ def test_reloaded_teacher_keeps_its_base_weights_frozen(changes, saved_as, tiny_
     folders = list(run.clients.rglob(saved_as))
     assert folders
     for folder in folders:
-        # Adapters alone only load if the base weights had the checkpoint's hash after training.
+        # Only the adapters and the head are stored, so no other weight may have trained.
+        assert not any(name in key for key in read_weights(folder / "adapter"))
         embeddings = load_trained(folder, Transformer(**teacher)).module.get_input_embeddings()
         assert torch.equal(embeddings.weight, read_weights(Path(tiny_bert))[name])

@@ -1,25 +1,21 @@
-"""Tests of the transformer and encoder models, tokenization and Hub downloads."""
+"""Tests of the transformer and encoder models and their tokenization."""
 
 from __future__ import annotations
 
 import shutil
-import time
-from collections.abc import Callable
 from pathlib import Path
 from types import SimpleNamespace
 
-import huggingface_hub.constants
 import numpy as np
 import pytest
 import torch
 from transformers import AutoModel, AutoModelForSequenceClassification, AutoTokenizer
 
-from fedkd._utils.files import write_json, write_text
+from fedkd._utils.files import write_json
 from fedkd.errors import ModelError
 from fedkd.models import saved_classifier
 from fedkd.models.hf import hub
 from fedkd.models.hf.encoder import EncoderModel
-from fedkd.models.hf.hub import resolve_model_dir
 from fedkd.models.hf.loading import token_limit
 from fedkd.models.hf.sentence_encoder import SentenceEncoder, embed_texts, load_sentence_encoder
 from fedkd.models.hf.tokenization import tokenize, train_tokenizer
@@ -27,7 +23,6 @@ from fedkd.models.hf.transformer import Transformer
 from fedkd.models.training import trainer
 from tests.cache.tiny import tiny
 from tests.errors import raises
-from tests.fake_hub import serve_hub
 
 from .conftest import LABELS, make, sentences
 
@@ -204,49 +199,6 @@ def test_corrupt_model_file_is_reported(file: str, tiny_bert: str, tmp_path: Pat
     assert file in caught.value.message
 
 
-@pytest.fixture
-def use_hub(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[[str], None]:
-    """Return a function that points the Hub client at a URL, with an empty cache."""
-
-    def configure(address: str) -> None:
-        constants = huggingface_hub.constants
-        monkeypatch.setattr(constants, "ENDPOINT", address)
-        template = "/{repo_id}/resolve/{revision}/{filename}"
-        monkeypatch.setattr(constants, "HUGGINGFACE_CO_URL_TEMPLATE", address + template)
-        monkeypatch.setattr(constants, "HF_HUB_CACHE", str(tmp_path / "cache"))
-        monkeypatch.setattr(constants, "HF_HUB_OFFLINE", False)
-
-    return configure
-
-
-def test_hub_download_fetches_only_required_files_and_caches_them(
-    use_hub: Callable[[str], None],
-    tiny_bert: str,
-    tmp_path: Path,
-    monkeypatch: pytest.MonkeyPatch,
-    capfd: pytest.CaptureFixture[str],
-) -> None:
-    monkeypatch.setattr("fedkd.models.hf.download.LARGE_DOWNLOAD_BYTES", 1000)
-    folder = Path(copy_without(tiny_bert, tmp_path / "model"))
-    write_json(folder / "1_Pooling" / "config.json", {"pooling_mode": "cls"})
-    needed = {file.relative_to(folder).as_posix() for file in folder.rglob("*.*")}
-    for other in ("pytorch_model.bin", "onnx/model.onnx", "README.md"):
-        write_text(folder / other, "not needed")
-    with serve_hub("owner/bert", folder) as (address, sent):
-        use_hub(address)
-        first = resolve_model_dir("owner/bert")
-        assert set(sent) == needed and len(sent) == len(needed)
-        assert "owner/bert" in capfd.readouterr().err
-        with raises(ModelError, code="model_not_found", value="owner/else"):
-            resolve_model_dir("owner/else")
-        with raises(ModelError, code="model_not_found", mentions="sentence-transformers/"):
-            resolve_model_dir("all-MiniLM-L6-v2")
-    assert (first / "1_Pooling" / "config.json").is_file()
-    hub.download_model.cache_clear()
-    assert resolve_model_dir("owner/bert") == first  # The server has stopped.
-    assert not capfd.readouterr().err
-
-
 @pytest.mark.parametrize("key", ["student", "teacher"])
 def test_new_revision_on_the_hub_gives_a_new_run(key, tiny_bert, tmp_path, monkeypatch) -> None:
     def folder(commit: str) -> Path:
@@ -256,20 +208,6 @@ def test_new_revision_on_the_hub_gives_a_new_run(key, tiny_bert, tmp_path, monke
         return tiny(tmp_path, {key: {"model": "encoder", "name": "owner/bert"}}).folder()
 
     assert folder("old") == folder("old") != folder("new")
-
-
-def test_unreachable_hub_and_missing_directory_raise_distinct_errors(
-    use_hub: Callable[[str], None], monkeypatch: pytest.MonkeyPatch
-) -> None:
-    use_hub("http://127.0.0.1:9")
-    waits: list[float] = []
-    clock = SimpleNamespace(**vars(time) | {"sleep": waits.append})
-    monkeypatch.setattr("huggingface_hub.utils._http.time", clock)
-    with raises(ModelError, code="hub_unreachable", value="owner/model"):
-        make(EncoderModel(name="owner/model"), TEXTS)
-    assert not waits  # The Hub client's retries would keep the user waiting.
-    with raises(ModelError, code="missing_directory"):
-        make(Transformer(name="./not/here"), TEXTS)
 
 
 @pytest.mark.parametrize(("kind", "limit"), [("bert", 40), ("roberta", 38), ("mpnet", 38)])
@@ -307,6 +245,4 @@ def test_encoder_supports_legacy_pooling_config(
         )
     expected = states.mean(dim=0) if token is None else states[token]
     np.testing.assert_allclose(vector, expected, atol=1e-5)
-    assert (encoder.fingerprint == load_sentence_encoder(tiny_bert, 32).fingerprint) == (
-        token is None
-    )
+    assert encoder.fingerprint != load_sentence_encoder(tiny_bert, 32).fingerprint

@@ -21,7 +21,7 @@ from fedkd.models.head import capture_inputs, output_layer
 from fedkd.models.hf.loading import (
     quiet_transformers,
 )
-from fedkd.models.hf.lora import adapter_weights, base_fingerprint
+from fedkd.models.hf.lora import adapter_weights
 from fedkd.models.hf.pooled import PooledNetwork
 from fedkd.models.hf.tokenization import TokenInputs, token_export_spec, tokenize
 from fedkd.models.prefetch import to_device
@@ -50,6 +50,8 @@ class TransformerClassifier:
         eval_batch_size: Texts per batch of a validation loss, which is the training microbatch.
         lora_rank: The rank of its adapters on a checkpoint, unless they have been merged.
         eval_batch_tokens: Tokens per batch of inference, or None for the default.
+        fingerprint: That of the checkpoint from which it started, if any. It covers the weights
+            only if they stay frozen below adapters.
     """
 
     uses_device = True
@@ -63,6 +65,7 @@ class TransformerClassifier:
     pairs: bool = False
     lora_rank: int | None = None
     eval_batch_tokens: int | None = None
+    fingerprint: str | None = None
 
     def __post_init__(self) -> None:
         """Give the tokenizer the settings that our batches assume, since it is saved with them."""
@@ -171,8 +174,10 @@ class TransformerClassifier:
         """
         module: Any = self.module
         values: dict[str, Any] = {"max_length": self.max_tokens, "pairs": self.pairs}
+        if self.fingerprint:
+            values["fingerprint"] = self.fingerprint
         if self.lora_rank:
-            values |= {"lora_rank": self.lora_rank, "base_fingerprint": base_fingerprint(module)}
+            values["lora_rank"] = self.lora_rank
             (folder / ADAPTER_DIR).mkdir(parents=True, exist_ok=True)
             write_weights(folder / ADAPTER_DIR, adapter_weights(module))
         if not merge:

@@ -23,6 +23,7 @@ from fedkd.data.types.spec import InputSpec
 from fedkd.errors import ModelError
 from fedkd.models.allocation import restore_module
 from fedkd.models.base import (
+    Classifier,
     Epochs,
     ExportSpec,
     LearningRate,
@@ -33,7 +34,14 @@ from fedkd.models.base import (
 )
 from fedkd.models.determinism import fork_rng
 from fedkd.models.frozen_features import FeatureClassifier, Head
+from fedkd.models.hf.checkpoint import checkpoint_fingerprint, find_checkpoint, restore_advice
 from fedkd.models.hf.hub import model_files
+from fedkd.models.hf.old_fingerprints import (
+    OLD_LIBRARIES,
+    OLD_PREFIX,
+    is_old_encoder,
+    read_fingerprint,
+)
 from fedkd.models.hf.sentence_encoder import (
     SentenceEncoder,
     load_sentence_encoder,
@@ -47,6 +55,7 @@ MODULES_DIR = "sentence_modules"  # a final student's own copy of its encoder
 
 # Chosen on held-out training samples of banking77 and clinc150.
 OPEN_SET_L2_STRENGTH = 2.5
+_MAX_COPY_ERROR = 1e-5  # relative, between the embeddings of an encoder and of its saved copy
 
 
 class EncoderModel(ShallowModel):
@@ -69,7 +78,7 @@ class EncoderModel(ShallowModel):
     validation_fraction: ValidationFraction = 0.05
     name: str = Field(
         description="Local directory or Hugging Face Hub ID of the sentence encoder, such as "
-        "'sentence-transformers/all-MiniLM-L6-v2'."
+        "'sentence-transformers/all-MiniLM-L6-v2'. A Hub ID may end in '@revision'."
     )
     max_length: MaxLength = None
     dtype: Precision | None = Field(
@@ -134,6 +143,18 @@ class EncoderModel(ShallowModel):
             head = Head(dim, [self.hidden_size], num_classes)
         return EncoderClassifier(head, encoder, cache_dir, pairs)
 
+    def adopt(self, classifier: Classifier) -> Classifier:
+        """Put the head of a student that brings its own copy of this encoder on the original."""
+        if not isinstance(classifier, EncoderClassifier):
+            return classifier
+        copy = classifier.encoder
+        if copy.info.fingerprint == checkpoint_fingerprint(self.name):
+            return classifier
+        original = load_sentence_encoder(self.name, copy.max_tokens)
+        original = replace(original, precision=copy.precision, batch_tokens=copy.batch_tokens)
+        is_same = copy.is_close(original, _MAX_COPY_ERROR)
+        return replace(classifier, encoder=original) if is_same else classifier
+
     @classmethod
     def load(cls, folder: Path, cache_dir: Path | None = None) -> EncoderClassifier:
         """Load a saved classification head and its sentence encoder, preferring a bundled one.
@@ -149,25 +170,46 @@ class EncoderModel(ShallowModel):
         if is_copy := metadata.values.get("encoder") == MODULES_DIR:
             # A warm start saves this name.
             name = call_on_driver(str, folder.resolve() / MODULES_DIR)
+        max_tokens = metadata.get_int("max_length")
+        if not is_copy:
+            name = find_encoder(name, read_fingerprint(metadata.values), max_tokens)
         # The caller may delete the folder, so an encoder inside it is loaded at once.
         is_shared = cache_dir is not None and not (is_copy or bundled.is_dir())
         load = open_sentence_encoder if is_shared else load_sentence_encoder
-        encoder = load(name, metadata.get_int("max_length"))
-        encoder = encoder.with_precision(metadata.values.get("dtype"))
+        encoder = load(name, max_tokens).with_precision(metadata.values.get("dtype"))
         encoder = replace(encoder, batch_tokens=metadata.values.get("eval_batch_tokens"))
-        if not is_copy and encoder.fingerprint != metadata.values.get("encoder_fingerprint"):
-            raise ModelError(
-                "The encoder $value differs from the one that the classifier was trained with.",
-                key="encoder",
-                value=name,
-                hint=f"Copy the original encoder to {bundled}.",
-            )
         num_classes = len(metadata.class_names)
         pairs = bool(metadata.values.get("pairs"))
         dim = encoder.embedding_dim * (4 if pairs else 1)
         build = partial(Head, dim, [metadata.get_int("hidden_size")], num_classes)
         module = restore_module(build, read_weights(folder))
         return EncoderClassifier(module, encoder, cache_dir, pairs)
+
+
+def find_encoder(name: str, fingerprint: str, max_tokens: int | None = None) -> str:
+    """Return the name under which the sentence encoder of a saved model loads.
+
+    Args:
+        name: The saved name, or the directory of a bundled encoder.
+        fingerprint: The saved fingerprint, as :func:`read_fingerprint` returns it.
+        max_tokens: The saved length limit, if any.
+
+    Raises:
+        ModelError: If the encoder is missing, or differs from the one used in training.
+    """
+
+    def is_original(folder: Path) -> bool:
+        is_current = checkpoint_fingerprint(folder) == fingerprint
+        return is_current or is_old_encoder(folder, fingerprint, max_tokens)
+
+    if found := find_checkpoint(name, is_original):
+        return found
+    copy = "Copy the original encoder's files to `encoder/` in the model's directory."
+    hint = restore_advice(name) or copy
+    if fingerprint.startswith(OLD_PREFIX):
+        hint += f" If the files are unchanged, load the model with {OLD_LIBRARIES} and save it."
+    message = "The encoder $value differs from the one that the model was trained with."
+    raise ModelError(message, key="encoder", value=name, hint=hint)
 
 
 @dataclass(frozen=True)
@@ -196,8 +238,8 @@ class EncoderClassifier(FeatureClassifier):
     def save(self, folder: Path, class_names: Sequence[str]) -> None:
         """Save the head, class names, a model card and the encoder's name and fingerprint."""
         values = {
-            "encoder": self.encoder.name,
-            "encoder_fingerprint": self.encoder.fingerprint,
+            "encoder": self.encoder.saved_name,
+            "fingerprint": self.encoder.info.fingerprint,
             "pairs": self.pairs,
             "max_length": self.encoder.max_tokens,
             "hidden_size": self.module.hidden_sizes[0],

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
+import re
 import shlex
 from collections.abc import Iterable
 from contextlib import suppress
-from functools import lru_cache
+from functools import cache
 from pathlib import Path
 
-from fedkd._utils.file_hashes import hash_directory
 from fedkd._utils.files import list_files, read_json_or_none
 from fedkd._utils.remote_files import fetch_input
 from fedkd.errors import ModelError
@@ -17,8 +17,9 @@ CONFIG_FILES = ("config.json", "modules.json")
 TOKENIZER_FILES = ("tokenizer.json", "vocab.txt", "vocab.json", "*.model")
 SAFETENSORS_FILES = ("model.safetensors", "model.safetensors.index.json")
 WEIGHTS = (*SAFETENSORS_FILES, "pytorch_model.bin", "pytorch_model.bin.index.json")
-_SMALL_FILES = ["*.json", "*.txt", "*.model", "*.jinja", "*.codes"]
+_REVISION = r"(?!.*\.\.)\w[\w.+/-]*"  # It becomes a path in the cache.
 _NOT_CACHED = "the Hub cache lacks some of its files, and the Hub is unreachable or turned off"
+_verified_snapshots: set[Path] = set()
 
 
 def resolve_model_dir(name: str) -> Path:
@@ -39,21 +40,6 @@ def model_files(name: str) -> tuple[Path, ...]:
     """Return the directories that determine a model's output, including an adapter's base model."""
     folder = resolve_model_dir(name)
     return (folder, *auxiliary_files(folder))
-
-
-def hash_weights(name: str) -> str:
-    """Return a hash of a model's weight files, which is the same wherever they are stored.
-
-    It ignores other formats of the same weights, since ``hf download`` fetches them and
-    :func:`download_model` does not. Unlike a Hub commit, it survives an edit of the model card.
-
-    Raises:
-        ModelError: If the model is missing.
-    """
-    folder = locate(name)
-    folder = find_dir_with(folder, WEIGHTS) or folder
-    files = list(folder.glob("*.safetensors")) or folder.glob("pytorch_model*.bin")
-    return hash_directory(folder, *(file.name for file in files))
 
 
 def auxiliary_files(path: Path) -> list[Path]:
@@ -96,51 +82,117 @@ def find_base_model(folder: Path) -> Path | None:
 
 
 def locate(name: str, revision: str | None = None) -> Path:
-    """Return a local directory, or download the model with this Hub ID.
+    """Return a local directory, or the cached files of a Hub ID, which may end in ``@revision``.
+
+    Args:
+        name: The configured name.
+        revision: The revision of a Hub ID that has none.
 
     Raises:
         ModelError: If the directory does not exist, or the download fails.
     """
-    path = fetch_input(name)
-    if path.is_dir():
+    if not is_hub_id(name):
+        path = fetch_input(name)
+        if not path.is_dir():
+            raise model_load_error(name, "the directory does not exist", code="missing_directory")
         return path
-    if path.is_absolute() or name.startswith((".", "~")) or name.count("/") > 1:
-        raise model_load_error(name, "the directory does not exist", code="missing_directory")
-    return download_model(name, revision)
+    repo_id, given = split_revision(name)
+    if given is None:
+        return download_model(repo_id, revision)
+    snapshot = _snapshots_dir(repo_id) / given
+    is_verified = snapshot in _verified_snapshots and snapshot.is_dir()
+    return snapshot if is_verified else download_model(repo_id, given)
+
+
+def is_hub_id(name: str) -> bool:
+    """Return whether a name refers to the Hub. A directory of that name takes precedence."""
+    is_path = name.startswith(("/", ".", "~")) or split_revision(name)[0].count("/") > 1
+    return not (is_path or fetch_input(name).is_dir())
+
+
+def split_revision(name: str) -> tuple[str, str | None]:
+    """Split a Hub ID into the repository and any branch, tag or commit.
+
+    Example:
+        >>> split_revision("lab/model@refs/pr/2"), split_revision("lab/model")
+        (('lab/model', 'refs/pr/2'), ('lab/model', None))
+    """
+    repo_id, separator, revision = name.partition("@")
+    return repo_id, revision if separator else None
+
+
+def pinned_name(name: str) -> str:
+    """Return a Hub ID as ``repository@commit``, for the files in use. A path is not changed."""
+    return f"{split_revision(name)[0]}@{locate(name).name}" if is_hub_id(name) else name
+
+
+def cached_snapshots(name: str) -> list[Path]:
+    """List the directories of a Hub ID's cached commits, starting with any that it names."""
+    if not is_hub_id(name):
+        return []
+    repo_id, revision = split_revision(name)
+    snapshots = _snapshots_dir(repo_id).glob("*/")
+    return sorted(snapshots, key=lambda snapshot: (snapshot.name != revision, snapshot.name))
+
+
+def use_snapshot(name: str, snapshot: Path) -> str:
+    """Return a name that loads one of the :func:`cached_snapshots` without any request.
+
+    The caller must have verified that it has all required files.
+    """
+    _verified_snapshots.add(snapshot)
+    return f"{split_revision(name)[0]}@{snapshot.name}"
+
+
+def _snapshots_dir(repo_id: str) -> Path:
+    from huggingface_hub import constants  # noqa: PLC0415  # slow to import
+
+    cache_dir = Path(constants.HF_HUB_CACHE).expanduser()
+    return cache_dir / f"models--{repo_id.replace('/', '--')}" / "snapshots"
 
 
 def is_available_offline(name: str) -> bool:
     """Return whether a model is a local directory, or has its weights in the Hub cache."""
     from huggingface_hub import try_to_load_from_cache  # noqa: PLC0415  # slow to import
 
-    cached = (try_to_load_from_cache(name, file) for file in WEIGHTS)
+    repo_id, revision = split_revision(name)
+    cached = (try_to_load_from_cache(repo_id, file, revision=revision) for file in WEIGHTS)
     return Path(name).is_dir() or any(isinstance(path, str) for path in cached)
 
 
-@lru_cache(maxsize=16)  # contact the Hub only once per model and process
-def download_model(name: str, revision: str | None = None) -> Path:
+@cache  # A process asks the Hub once per model, and then keeps to that commit.
+def download_model(repo_id: str, revision: str | None = None) -> Path:
     """Download a model's required files and return their directory in the Hub cache.
 
     Raises:
-        ModelError: If the model is missing or private, or the Hub is unreachable.
+        ModelError: If the model or revision is missing or private, or the Hub is unreachable.
     """
-    from huggingface_hub.errors import HFValidationError  # noqa: PLC0415  # slow to import
-
     from fedkd.models.hf.download import fetch_snapshot  # noqa: PLC0415  # slow to import
 
+    name = repo_id if revision is None else f"{repo_id}@{revision}"
+    if revision is not None and not re.fullmatch(_REVISION, revision):
+        reason = "what follows the '@' is no branch, tag or commit"
+        raise model_load_error(name, reason, code="unknown_revision")
     try:
-        for weights in ("*.safetensors", "*_model*.bin"):  # pickles only as a last resort
-            if any(fetch_snapshot(name, revision, [*_SMALL_FILES, weights], "*/*").glob(weights)):
-                break
-        return fetch_snapshot(name, revision, ["[0-9]*_*/*"])  # modules such as 1_Pooling
-    except (OSError, ValueError) as error:
-        response = getattr(error.__cause__ or error, "response", None)
-        refused = response is not None and response.status_code in (401, 403, 404)
-        unknown = refused or isinstance(error, HFValidationError)
-        reason = "it does not exist or is private" if unknown else _NOT_CACHED
-        reason += f" ({' '.join(str(error).split())[:160]})"
-        code = "model_not_found" if unknown else "hub_unreachable"
-        raise model_load_error(name, reason, code=code, revision=revision) from error
+        return fetch_snapshot(repo_id, revision)
+    except Exception as error:  # The Hub's client passes on those of its transports.
+        raise _download_error(name, error) from error
+
+
+def _download_error(name: str, error: Exception) -> ModelError:
+    from huggingface_hub import errors  # noqa: PLC0415  # slow to import
+
+    detail = " ".join(str(error).split())[:160]
+    if isinstance(error, errors.RevisionNotFoundError):
+        return model_load_error(name, "the Hub has no such revision", code="unknown_revision")
+    response = getattr(error, "response", None)
+    # A refused file, unlike a refused API call, points to a firewall. Weights have their own host.
+    is_api_call = response is not None and "/api/models/" in str(response.url)
+    is_refused = is_api_call and response is not None and response.status_code in (401, 403, 404)
+    if is_refused or isinstance(error, errors.RepositoryNotFoundError | errors.HFValidationError):
+        reason = f"it does not exist or is private ({detail})"
+        return model_load_error(name, reason, code="model_not_found")
+    return model_load_error(name, f"{_NOT_CACHED} ({detail})", code="hub_unreachable")
 
 
 def download_advice(name: str, *options: str) -> str:
@@ -149,10 +201,12 @@ def download_advice(name: str, *options: str) -> str:
     A copy in any other directory would not do: a job names its student's checkpoint for all sites.
 
     Args:
-        name: The model's Hub ID.
+        name: The model's Hub ID, with any revision.
         *options: Further arguments of ``hf download``.
     """
-    command = shlex.join(["hf", "download", name, *options])
+    repo_id, revision = split_revision(name)
+    pin = ["--revision", revision] if revision else []
+    command = shlex.join(["hf", "download", repo_id, *pin, *options])
     return (
         f"Run `{command}`. Without Hub access, run `{command} --cache-dir hub` on another machine, "
         "and copy the contents of `hub` into this machine's Hub cache, which is $HF_HOME/hub or "
@@ -160,17 +214,17 @@ def download_advice(name: str, *options: str) -> str:
     )
 
 
-def model_load_error(
-    name: str, reason: str, *, code: str, revision: str | None = None
-) -> ModelError:
+def model_load_error(name: str, reason: str, *, code: str) -> ModelError:
     """Return an error for a model that cannot be loaded, with advice on how to get its files."""
     hint = f"A model needs {CONFIG_FILES[0]}, {TOKENIZER_FILES[0]} and {SAFETENSORS_FILES[0]}."
     if code == "model_not_found":
         hint = "Check the name. For a private model, run `hf auth login`."
         if "/" not in name:
             hint += " A Hub ID includes the owner, as in 'sentence-transformers/all-MiniLM-L6-v2'."
+    elif code == "unknown_revision":
+        hint = "Correct what follows the '@', or remove it to use the default branch."
     elif code == "hub_unreachable":
-        hint = download_advice(name, *(["--revision", revision] if revision else []))
+        hint = download_advice(name)
         if "/" not in name:
             hint += f" If the name is that of a directory, copy it to {Path(name).absolute()}."
     elif code == "missing_directory":

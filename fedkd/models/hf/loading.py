@@ -29,6 +29,7 @@ from fedkd.models.hf.hub import (
     find_dir_with,
     model_load_error,
 )
+from fedkd.models.hf.offline import without_hub
 from fedkd.models.serialization import check_library_version
 
 NO_TOKEN_LIMIT = 2**30
@@ -246,9 +247,9 @@ def quiet_transformers() -> Iterator[None]:
 
 @contextmanager
 def wrap_load_errors(name: str, file: str) -> Iterator[None]:
-    """Convert any exception raised while loading ``file`` to a :class:`ModelError`."""
+    """Load ``file`` without the Hub, and convert any exception to a :class:`ModelError`."""
     try:
-        with explain_out_of_memory("model.name"):
+        with explain_out_of_memory("model.name"), without_hub():
             yield
     except Exception as error:
         if isinstance(error, ModelError):

@@ -18,7 +18,6 @@ from torch import Tensor, nn
 
 from fedkd._utils.arrays import Float32Array, Int64Array
 from fedkd._utils.compute_settings import default_device
-from fedkd._utils.file_hashes import hash_directory
 from fedkd._utils.files import read_json_or_none, write_json
 from fedkd._utils.model_records import corrupt_model_error
 from fedkd._utils.offload import OFFLOAD, embedding_device_type, run_embedding
@@ -43,6 +42,8 @@ from fedkd.models.featurized import eval_batches, feature_batch_size
 from fedkd.models.frozen_features import FeatureClassifier, Head
 from fedkd.models.hardware import autocast_to, use_hardware
 from fedkd.models.hf import hub, loading
+from fedkd.models.hf.checkpoint import checkpoint_fingerprint, find_checkpoint, restore_advice
+from fedkd.models.hf.old_fingerprints import is_old_backbone
 from fedkd.models.prefetch import collect_rows, to_device
 from fedkd.models.vision.classifier import MAX_IMAGE_SIZE, ImageClassifier, load_pixels
 
@@ -69,7 +70,10 @@ class BackboneModel(TrainableModel):
     default_epochs = 20
 
     model: Literal["backbone"] = "backbone"
-    name: str = Field(description="Hub ID or directory of a Transformers or timm vision model.")
+    name: str = Field(
+        description="Hub ID, which may end in '@revision', or directory of a Transformers or timm "
+        "vision model."
+    )
     fine_tune: bool = Field(False, description="Train all weights, starting from a linear probe.")
     image_size: PositiveInt | None = Field(
         None, le=MAX_IMAGE_SIZE, description="Input size, if not the model's own."
@@ -136,7 +140,7 @@ class BackboneModel(TrainableModel):
             **_: The other arguments of :meth:`TrainableModel.build`, which are not needed.
         """
         load = Backbone if self.fine_tune else _shared_backbone
-        backbone = load(self.name, self.image_size, _fingerprint(self.name))
+        backbone = load(self.name, self.image_size, checkpoint_fingerprint(self.name))
         with fork_rng(derive_seed(seed, "", 0, "initial weights")):
             head = Head(backbone.dim, [self.hidden_size], num_classes)
         if not self.fine_tune:
@@ -154,8 +158,13 @@ class BackboneModel(TrainableModel):
         if config.name == files.COPY_DIR:  # An embedding task may load it on another node.
             name = call_on_driver(str, folder.resolve() / files.COPY_DIR)
             config = config.model_copy(update={"name": name})
-        if not config.fine_tune and _origin(config.name) != saved.values["fingerprint"]:
-            raise corrupt_model_error("backbone", folder, f"{config.name} has changed")
+        if not config.fine_tune:
+            found = find_checkpoint(config.name, partial(is_backbone, saved.values["fingerprint"]))
+            if found is None:
+                error = corrupt_model_error("backbone", folder, f"{config.name} has changed")
+                error.hint = restore_advice(config.name) or error.hint
+                raise error
+            config = config.model_copy(update={"name": found})
         weights = files.read_weights(folder)
         widths = (config.hidden_size, len(saved.class_names))
         if not {len(weight) for weight in weights.values()} >= set(filter(None, widths)):
@@ -176,10 +185,11 @@ class Backbone(nn.Module):
     def __init__(self, name: str, size: int | None, fingerprint: str) -> None:
         super().__init__()
         self.name = name
+        self.saved_name = hub.pinned_name(name)
         self.fingerprint = fingerprint
-        self.origin = _origin(name)
         self.arguments = name, size, fingerprint  # with which another process loads it
         folder = hub.locate(name)
+        self.origin = _origin(folder)
         config, self.processor = loading.load_vision_config(folder, name)
         with loading.quiet_transformers(), loading.wrap_load_errors(name, "image processor"):
             # Four plain colors determine the processor's affine map, which ONNX can then include.
@@ -235,22 +245,21 @@ class Backbone(nn.Module):
                     shutil.copyfile(file, folder / file.name)
         else:  # A student may contain neither a pickle nor an adapter that names its base model.
             self.save_pretrained(folder)
-        if _fingerprint(str(folder.resolve())) != self.origin:
+        if checkpoint_fingerprint(folder) != self.origin:
             write_json(folder / _ORIGIN_FILE, self.origin)
 
 
 _shared_backbone = lru_cache(maxsize=2)(Backbone)
 
 
-def _fingerprint(name: str) -> str:
-    folder = hub.locate(name)
-    weights = list(folder.glob("*.safetensors")) or folder.glob("*.bin")
-    return hash_directory(folder, *(file.name for file in (*weights, *folder.glob("*config.json"))))
-
-
-def _origin(name: str) -> str:
+def _origin(folder: Path) -> str:
     """Return the fingerprint of the original checkpoint, which clients compare with their own."""
-    return read_json_or_none(hub.locate(name) / _ORIGIN_FILE) or _fingerprint(name)
+    return read_json_or_none(folder / _ORIGIN_FILE) or checkpoint_fingerprint(folder)
+
+
+def is_backbone(fingerprint: str, folder: Path) -> bool:
+    """Return whether a directory has the backbone with a saved fingerprint, or a copy of it."""
+    return fingerprint == _origin(folder) or is_old_backbone(folder, fingerprint)
 
 
 @dataclass(frozen=True)
@@ -328,7 +337,7 @@ class FrozenClassifier(FeatureClassifier):
         """Save the head, and the backbone's name and fingerprint."""
         values = self.backbone.metadata(
             self.module,
-            name=self.backbone.name,
+            name=self.backbone.saved_name,
             dtype=self.dtype,
             eval_batch_size=self.embedding_batch_size,
         )

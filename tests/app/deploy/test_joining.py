@@ -104,9 +104,9 @@ def follow(advice: str, checkpoint: Path) -> None:
     command = shlex.split(re.findall(r"`hf download (.*?)`", advice)[-1])
     name = command[0]
     target = command[command.index("--cache-dir") + 1]
-    with serve_hub(name, checkpoint) as (address, _), pytest.MonkeyPatch.context() as patch:
+    with serve_hub(name, checkpoint) as served, pytest.MonkeyPatch.context() as patch:
         patch.setattr(huggingface_hub.constants, "HF_HUB_OFFLINE", False)
-        huggingface_hub.snapshot_download(name, cache_dir=target, endpoint=address)
+        huggingface_hub.snapshot_download(name, cache_dir=target, endpoint=served.address)
     shutil.copytree(target, huggingface_hub.constants.HF_HUB_CACHE, dirs_exist_ok=True)
     hub.download_model.cache_clear()  # The next command is a new process.
 
@@ -179,6 +179,15 @@ def test_site_with_another_revision_neither_joins_nor_approves(student, checkpoi
     shutil.copytree(coordinators, cache, dirs_exist_ok=True)
     approve_job(NORTH, job.id)
     assert download(NORTH, run_job(Path.cwd(), job))
+
+
+def test_site_with_other_settings_of_the_checkpoint_does_not_join(checkpoint, cache):
+    follow(hub.download_advice(NAME), checkpoint)
+    invite(student=TRANSFORMER)
+    file = next(cache.glob("*/snapshots/*/config.json"))
+    file.write_text(file.read_text().replace("gelu", "relu"))
+    with raises(ModelError, key="student.name", code="other_revision"):
+        join()
 
 
 def test_fully_fine_tuned_student_needs_no_particular_weights(checkpoint, cache):

@@ -14,8 +14,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any, cast
 
-import numpy as np
-
+from fedkd._utils.files import read_json, write_json
 from fedkd.algorithms import TopicAlgorithm
 from fedkd.app.scenario.config import TopicScenario
 from fedkd.data.types.base import Inputs
@@ -25,21 +24,22 @@ from fedkd.models.base import Classifier, TrainableModel
 from fedkd.models.combined import CombinedClassifier, encoder_part
 from fedkd.models.hardware import unwrap
 from fedkd.models.hf.encoder import EncoderClassifier, EncoderModel
+from fedkd.models.hf.hub import is_hub_id, locate, split_revision
 from fedkd.models.hf.loading import load_config
+from fedkd.models.hf.old_fingerprints import OLD_KEYS
 from fedkd.models.hf.transformer import Transformer
 from fedkd.models.saved_classifier import find_tokenizer, load_classifier
-from fedkd.models.serialization import HEAD_DIR, checkpoint_dir, read_metadata
+from fedkd.models.serialization import CONFIG_FILE, HEAD_DIR, checkpoint_dir, read_metadata
 from fedkd.models.tabular.estimator import ESTIMATORS, EstimatorStudent, SklearnStudent
-from fedkd.models.vision.backbone import BackboneModel
+from fedkd.models.vision.backbone import BackboneModel, is_backbone
 from fedkd.topics.model.network import TopicNetwork
 from fedkd.topics.model.settings import student_settings
 from fedkd.topics.topic_model import TopicModel
 
-# These say where a checkpoint is stored. A student may bring its own copy.
-_LOCATION_KEYS = ("encoder", "encoder_fingerprint", "name")
+# These name a checkpoint, which is compared itself, since a student may bring its own copy.
+_LOCATION_KEYS = ("encoder", "name", "fingerprint", *OLD_KEYS)
 # These depend on the machine, or on how a Transformers model was trained and saved.
 _INCIDENTAL_CONFIG_KEYS = ("_name_or_path", "transformers_version", "dtype", "use_cache")
-_PROBE_TEXTS = ("A short text.", "Is this the encoder that the client's operator approved?")
 _MAX_RELATIVE_ERROR = 0.02  # of embeddings, which allows for half precision
 
 
@@ -70,6 +70,10 @@ def check_classifier(
     inner = unwrap(student)
     if isinstance(inner, CombinedClassifier) and (encoder := encoder_part(model)):
         check_classifier(folder / HEAD_DIR, inner.head, encoder, transfer)
+    if isinstance(model, BackboneModel):
+        fingerprint = saved["fingerprint"]
+        if not is_backbone(fingerprint, locate(model.name)):
+            raise unapproved_error("fingerprint", fingerprint)
     if isinstance(model, EncoderModel | Transformer | BackboneModel):
         _compare_with_rebuilt(folder, inner, model, transfer)
     elif isinstance(model, SklearnStudent):
@@ -94,7 +98,10 @@ def topic_encoder(scenario: TopicScenario) -> str | None:
 def check_topic_model(student: TopicModel, scenario: TopicScenario) -> None:
     """Raise :class:`ReleaseError` unless a topic model has a job's encoder, type and sizes."""
     topics = scenario.topics
-    require_approved("encoder", student.encoder, topic_encoder(scenario))
+    encoder = topic_encoder(scenario)
+    if encoder and is_hub_id(encoder):
+        encoder, _ = split_revision(encoder)  # The student already has this client's commit.
+    require_approved("encoder", student.encoder, encoder)
     # Clusters without any documents are left out, so there can be fewer than the job asks for.
     require_approved("num_topics", student.num_topics, min(student.num_topics, topics.num_topics))
     if isinstance(student.assigner, TopicNetwork):
@@ -113,6 +120,8 @@ def _compare_with_rebuilt(
         local = Path(name)
         reference = model.build(len(outputs), seed=0, public_inputs=samples, fit_inputs=samples)
         reference.save(local, outputs)
+        if _drop_foreign_defaults(checkpoint_dir(folder), checkpoint_dir(local)):
+            student = unwrap(load_classifier(folder))
         received = _saved_settings(folder)
         approved = _saved_settings(local)
         has_fitted_vocabulary = isinstance(model, Transformer) and model.name is None
@@ -124,12 +133,41 @@ def _compare_with_rebuilt(
             _compare_checkpoints(student, reference)
 
 
+def _drop_foreign_defaults(network: Path, reference: Path) -> bool:
+    """Remove the settings that only the coordinator's release of Transformers has.
+
+    Each release saves all of its defaults. This client cannot tell those from settings that the
+    job does not allow, so it keeps the configuration that it would have saved itself.
+
+    Returns:
+        Whether the student's ``config.json`` has changed.
+    """
+    file = network / CONFIG_FILE
+    if not (file.is_file() and (reference / CONFIG_FILE).is_file()):
+        return False
+    saved = read_json(file)
+    own = load_config(reference, str(reference)).to_dict()
+    kept = _with_keys_of(saved, own)
+    if kept == saved or saved.get("transformers_version") == own["transformers_version"]:
+        return False
+    write_json(file, kept)
+    return True
+
+
+def _with_keys_of(value: Any, reference: Any) -> Any:
+    """Return a JSON value without the keys, at any depth, that ``reference`` lacks."""
+    if not (isinstance(value, dict) and isinstance(reference, dict)):
+        return value
+    known = {str(key): item for key, item in reference.items()}
+    return {key: _with_keys_of(item, known[key]) for key, item in value.items() if key in known}
+
+
 def _saved_settings(folder: Path) -> dict[str, Any]:
     """Return a classifier's metadata, with the configuration of any network that it trains."""
     metadata = read_metadata(folder)
     values = metadata.values
     if metadata.kind == "backbone":
-        values = {"fine_tune": False, **values["settings"], "fingerprint": values["fingerprint"]}
+        values = {"fine_tune": False, **values["settings"]}
     settings = {key: value for key, value in values.items() if key not in _LOCATION_KEYS}
     network = checkpoint_dir(folder)
     if (network / "config.json").is_file():
@@ -144,9 +182,7 @@ def _compare_checkpoints(student: Classifier, reference: Classifier) -> None:
     require_approved("num_parameters", _num_parameters(student), _num_parameters(reference))
     is_same = _vocabulary(student) == _vocabulary(reference)
     if isinstance(student, EncoderClassifier) and isinstance(reference, EncoderClassifier):
-        expected = reference.encoder.encode(_PROBE_TEXTS)
-        error = np.linalg.norm(student.encoder.encode(_PROBE_TEXTS) - expected)
-        is_same &= bool(error <= _MAX_RELATIVE_ERROR * np.linalg.norm(expected))
+        is_same &= student.encoder.is_close(reference.encoder, _MAX_RELATIVE_ERROR)
     if not is_same:
         message = "The student is not based on this client's copy of the job's $key."
         raise ReleaseError(message, key="student.name", code="unapproved_student")

@@ -39,6 +39,7 @@ from fedkd.models import parse_model
 from fedkd.models.combined import KIND as COMBINED
 from fedkd.models.combined import encoder_part
 from fedkd.models.hf.encoder import MODULES_DIR
+from fedkd.models.hf.hub import pinned_name
 from fedkd.models.modules.model import ModuleModel
 from fedkd.models.output_layout import OutputLayout
 from fedkd.models.safe_load import merge_adapter
@@ -120,9 +121,9 @@ def _adopt_approved_model(folder: Path, scenario: AnyScenario) -> None:
     require_approved("kind", metadata["kind"], kind)
     has_own_copy = kind == "encoder" and metadata.get("encoder") == MODULES_DIR
     if "encoder" in metadata and not has_own_copy and isinstance(name, str):
-        metadata["encoder"] = name
+        metadata["encoder"] = pinned_name(name)
     if kind == "backbone" and "name" in metadata["settings"]:
-        metadata["settings"]["name"] = name
+        metadata["settings"]["name"] = pinned_name(str(name))
     if metadata != read_json(file):
         write_json(file, metadata)
 

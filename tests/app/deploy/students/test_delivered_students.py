@@ -35,6 +35,7 @@ from tests.app.deploy.topic_deployment import seed_dir
 from tests.errors import codes, raises
 from tests.models.tiny_backbone import save_checkpoint
 from tests.models.tiny_model2vec import save_model2vec
+from tests.models.upgrades import forget_encoders, upgrade_transformers
 from tests.tiny_bert import write_tiny_bert
 
 pytestmark = pytest.mark.slow
@@ -123,6 +124,27 @@ def test_student_needs_the_settings_of_its_job(root, tmp_path, *, student, chang
         check_student(save_student(tmp_path / "honest", job, student), approved)
         with raises(ReleaseError, key=key, code="unapproved_student"):
             check_student(save_student(tmp_path / "forged", job, student | change), approved)
+
+
+@pytest.mark.parametrize(
+    "student",
+    [SCRATCH, {"model": "transformer", "name": "./bert"}, {"model": "encoder", "name": "./bert"}],
+)
+def test_student_from_a_later_release_of_transformers_is_accepted(
+    root, tmp_path, student, monkeypatch
+):
+    job = submit(root)
+    monkeypatch.chdir(root)
+    with pytest.MonkeyPatch.context() as patch:
+        upgrade_transformers(patch)
+        folder = save_student(tmp_path, job, student)
+    forget_encoders()
+    check_student(folder, terms(root, job, student=student))
+    if student["model"] == "transformer":
+        assert "new_option" not in read_json(folder / "config.json")
+        edit_json(folder / "config.json", lambda values: values.update(hidden_act="relu", new=1))
+        with raises(ReleaseError, key="config.hidden_act"):
+            check_student(folder, terms(root, job, student=student))
 
 
 @pytest.mark.parametrize(
