@@ -13,6 +13,7 @@ from torch.torch_version import TorchVersion
 import fedkd
 from fedkd._utils.files import read_json_or_none, write_json
 from fedkd.errors import ModelError
+from fedkd.models.hf import allow_list
 from fedkd.models.hf.allow_list import check_model_dir
 from fedkd.models.hf.encoder import EncoderModel
 from fedkd.models.hf.loading import load_config, load_model
@@ -79,6 +80,10 @@ def test_unlisted_module_is_refused(tmp_path, change):
         ("config.json", {"model_args": {"checkpoint_path": "other"}}),
         ("config.json", {"attribute_map": {"alias": "other"}}),
         ("config.json", {"label2id": KERNEL}),
+        ("config.json", {"future_option": __file__}),
+        ("config.json", {"future_options": [{"loader": "json.loads"}]}),
+        ("tokenizer_config.json", {"future_option": "torch.hub:load"}),
+        ("preprocessor_config.json", {"future_option": __file__}),
         ("tokenizer.json", {"model": {"vocab": os.devnull}}),
         ("special_tokens_map.json", {"tokenizer_file": os.devnull}),
         ("tokenizer_config.json", {"merges": os.devnull}),
@@ -105,6 +110,23 @@ def test_layers_are_not_replaced_with_hub_kernels(tiny_bert):
     folder = Path(tiny_bert)
     model = load_model("AutoModel", folder, tiny_bert, load_config(folder, tiny_bert))
     assert not model.use_kernels
+
+
+def test_argument_of_a_later_loader_is_refused(tmp_path, monkeypatch):
+    edit(tmp_path / "config.json", {"run_scripts": True})
+    check_model_dir(tmp_path, "model")
+    loader = classmethod(lambda cls, name, *, run_scripts=False, **options: None)
+    monkeypatch.setattr("transformers.PreTrainedConfig.from_pretrained", loader)
+    monkeypatch.setattr(allow_list, "_unknown_arguments", allow_list._unknown_arguments.__wrapped__)
+    with raises(ModelError, code="unlisted_option"):
+        check_model_dir(tmp_path, "model")
+
+
+def test_unlisted_data_are_accepted(tmp_path):
+    names = {"_name_or_path": __file__, "id2label": {"0": "os.path", "1": __file__}}
+    data = {"base": "owner/model", "url": "https://example.org/a", "prefix": "a/b: ", "rate": 0.1}
+    edit(tmp_path / "config.json", names | data | {"layer": "head.fc", "version": "4.1.0"})
+    check_model_dir(tmp_path, "model")
 
 
 def test_directory_that_cannot_be_listed_is_refused(tmp_path, monkeypatch):

@@ -2,13 +2,23 @@
 
 ``trust_remote_code=False`` is not enough. JSON files also select module classes, methods, Hub
 kernels, other files and the loaders' own arguments, such as whether pickles are restricted.
+
+The files of sentence-transformers may only have listed keys. Those of Transformers and PEFT cannot,
+since each architecture and release adds hyperparameters. Their other keys may only hold data: such
+a key must not be a loader's argument, nor name a file or a Python object on this machine. A Hub ID
+leads nowhere, because models load offline (:mod:`fedkd.models.hf.offline`).
 """
 
 from __future__ import annotations
 
+import inspect
 import os
 import re
+import sys
 from collections.abc import Iterator, Mapping
+from functools import cache
+from importlib import import_module
+from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
@@ -99,6 +109,18 @@ _LOADER: Options = {
     "weights_only|kernel_config|allow_all_kernels": _UNSET,
     "attribute_map": _UNSET,  # It would give any of these keys another name.
 }
+# The arguments of `from_pretrained` that are harmless in a file. Tokenizers save some of them.
+_HARMLESS_ARGUMENTS = (
+    *("pretrained_model_name_or_path", "config", "cache_dir", "force_download", "token"),
+    *("local_files_only", "revision", "trust_remote_code", "ignore_mismatched_sizes"),
+    *("use_safetensors", "fusion_config", "disable_mmap"),
+)
+# These keys hold labels, tokens, layer names or a model's history, which may look like anything.
+_FREE_TEXT = re.compile(
+    r"_?name_or_path|id2label|label_(names|descriptions)|\w+_tokens?|added_tokens_decoder|content"
+    r"|chat_template|auto_map|custom_pipelines|modules_\w+|\w+_modules|ignore|targets"
+    r"|first_conv|classifier|(torch_)?dtype|\w*activation_(fn|function)"
+)
 # Tokenizers open these arguments as paths. Many checkpoints have stale ones, which are harmless.
 _TOKENIZER_PATH = re.compile(r"vocab|merges|init_inputs|\w+_(file|spm|path|dir)")
 _IGNORED_PATHS = ("name_or_path", "cache_dir", "tokenizer_file", "special_tokens_map_file")
@@ -191,10 +213,51 @@ def _check_directory(folder: Path, name: str, *, is_student: bool, is_nested: bo
         if file_name in _FILES:
             _check_file(file, _FILES[file_name], name)
         elif _CONFIG_FILE.fullmatch(file_name):
-            for key, value in _walk(_read(file, name)):
+            document = _read(file, name)
+            _check_is_data(file, document, options, name)
+            for key, value in _walk(document):
                 _check_count(file, key, value, name)
                 if any(re.fullmatch(pattern, key) for pattern in options):
                     _check_value(file, "", {key: value}, options, name)
+
+
+def _check_is_data(file: Path, document: object, listed: Options, name: str) -> None:
+    """Refuse an unlisted setting through which any release could reach other files or code."""
+    pending = [("", document)]
+    while pending:
+        key, value = pending.pop()
+        is_listed = _FREE_TEXT.fullmatch(key) or any(re.fullmatch(keys, key) for keys in listed)
+        if is_listed or key in _IGNORED_PATHS or _is_class_index(key, value):
+            continue
+        if key in _unknown_arguments() or (isinstance(value, str) and _is_reference(key, value)):
+            raise _unlisted_option(name, file, key, value)
+        if isinstance(value, dict):
+            pending += value.items()
+        elif isinstance(value, list):
+            pending += ((key, item) for item in value)
+
+
+def _is_reference(key: str, text: str) -> bool:
+    """Return whether a text is the path of a file or model, or a name in an importable package."""
+    if "/" in text:
+        path = os.path.expanduser(text)  # noqa: PTH111  # never raises
+        return any(map(os.path.isfile, (path, f"{path}/config.json")))
+    if _TOKENIZER_PATH.fullmatch(key) or not re.fullmatch(r"\w+([.:][A-Za-z_]\w*)+", text):
+        return False
+    package = re.split("[.:]", text)[0]
+    spec = None if package in sys.modules else find_spec(package)
+    return package in sys.modules or bool(spec and spec.origin)  # Any directory has a spec.
+
+
+@cache
+def _unknown_arguments() -> set[str]:
+    """Return the arguments of the installed loaders, apart from those known to be harmless."""
+    transformers = import_module("transformers")
+    kinds = ("PreTrainedModel", "PreTrainedConfig", "PreTrainedTokenizerBase")
+    loaders = (getattr(transformers, kind).from_pretrained for kind in kinds)
+    found = (p for loader in loaders for p in inspect.signature(loader).parameters.values())
+    named = {p.name for p in found if p.kind in (p.POSITIONAL_OR_KEYWORD, p.KEYWORD_ONLY)}
+    return named.difference(_HARMLESS_ARGUMENTS)
 
 
 def _check_pickle(file: Path, name: str) -> None:

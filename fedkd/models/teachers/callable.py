@@ -24,6 +24,7 @@ from fedkd.models.teachers.base import NamedProbs, PretrainedTeacher, parse_pred
 from fedkd.models.teachers.class_names import as_names
 from fedkd.models.teachers.fitted_columns import model_behind, select_columns
 from fedkd.models.teachers.image_classifier import PretrainedImageClassifier, call_image_pipeline
+from fedkd.models.teachers.pipeline_settings import stock_settings
 
 
 class CallableTeacher(PretrainedTeacher):
@@ -115,34 +116,45 @@ def as_function(model: Any) -> Any:
     Calling the model itself would not do: a pipeline or a SetFit model returns only the top class.
     """
     task = getattr(model, "task", None)
-    if task == "zero-shot-classification" and _is_stock(model):
-        return partial(text_classifier.predict_zero_shot, model)
-    if task in ("text-classification", "sentiment-analysis"):
-        if _is_stock(model) and not text_classifier.is_regressor(model.model.config):
-            return text_classifier.from_pipeline(model, model._preprocess_params)
-        return partial(_call_pipeline, model)
-    if task == "image-classification":
-        stock = PretrainedImageClassifier(
-            model.model, model.image_processor, model._batch_size or 1
-        )
-        return stock if _is_stock(model) else partial(call_image_pipeline, model)
+    if task == "zero-shot-classification":
+        settings = stock_settings(model)
+        if settings is None:
+            return partial(_call_zero_shot, model)
+        return partial(text_classifier.predict_zero_shot, model, settings)
+    if task in ("text-classification", "sentiment-analysis", "image-classification"):
+        return _from_classification_pipeline(model)
     if text_classifier.is_text_adapter(model):
         return text_classifier.from_adapter(model)
     return getattr(model, "predict_proba", model)
+
+
+def _from_classification_pipeline(pipeline: Any) -> Any:
+    settings = stock_settings(pipeline)
+    model = pipeline.model
+    if pipeline.task == "image-classification":
+        if settings is None:
+            return partial(call_image_pipeline, pipeline)
+        return PretrainedImageClassifier(model, pipeline.image_processor, settings.batch_size)
+    if settings is None or text_classifier.is_regressor(model.config):
+        return partial(_call_pipeline, pipeline)
+    options = settings.preprocess
+    return text_classifier.TextClassifier(model, pipeline.tokenizer, settings.batch_size, options)
 
 
 def find_text_classifier(model: Any) -> text_classifier.TextClassifier | None:
     """Return the network and tokenizer with which a pipeline or an adapter reads texts, if any."""
     function = as_function(model)
     if isinstance(function, partial) and function.func is text_classifier.predict_zero_shot:
-        return text_classifier.from_pipeline(model, {})
+        return text_classifier.TextClassifier(model.model, model.tokenizer)
     return function if type(function) is text_classifier.TextClassifier else None
 
 
-def _is_stock(pipeline: Any) -> bool:
-    """Whether a pipeline is no more than a PyTorch model and its tokenizer."""
-    is_subclass = not type(pipeline).__module__.startswith("transformers.")
-    return not is_subclass and isinstance(pipeline.model, nn.Module)
+def _call_zero_shot(pipeline: Any, texts: list[str]) -> list[dict[str, float]]:
+    """Call a zero-shot pipeline with steps of its own, which sorts each text's labels by score."""
+    with evaluation_mode(pipeline.model if isinstance(pipeline.model, nn.Module) else nn.Module()):
+        outputs = pipeline(list(texts))
+    rows = [dict(sorted(zip(row["labels"], row["scores"], strict=True))) for row in outputs]
+    return [{name: score / sum(row.values()) for name, score in row.items()} for row in rows]
 
 
 def _call_pipeline(pipeline: Any, texts: list[str]) -> list[dict[str, float]]:

@@ -23,6 +23,7 @@ from fedkd.models.hf.loading import load_config, load_tokenizer, token_limit
 from fedkd.models.hf.tokenization import unpadded_batches
 from fedkd.models.modules.adapter import evaluation_mode
 from fedkd.models.teachers.base import no_embeddings_error
+from fedkd.models.teachers.pipeline_settings import PipelineSettings
 
 
 @dataclass(frozen=True)
@@ -109,18 +110,15 @@ def is_regressor(config: Any) -> bool:
     return bool(config.num_labels < 2 or config.problem_type == "regression")
 
 
-def from_pipeline(pipeline: Any, options: Mapping[str, Any]) -> TextClassifier:
-    """Return a pipeline's model and tokenizer, with ``options`` as the tokenizer's arguments."""
-    return TextClassifier(pipeline.model, pipeline.tokenizer, pipeline._batch_size or 1, options)
-
-
-def predict_zero_shot(pipeline: Any, texts: Sequence[str]) -> pd.DataFrame:
+def predict_zero_shot(
+    pipeline: Any, settings: PipelineSettings, texts: Sequence[str]
+) -> pd.DataFrame:
     """Return a zero-shot pipeline's scores, shape (num_samples, num_candidate_labels).
 
     As in the pipeline, a label's logit says how strongly the text entails a sentence about that
     label (Yin et al., 2019). With ``multi_label``, the independent scores are normalized.
     """
-    labels = pipeline._preprocess_params.get("candidate_labels")
+    labels = settings.preprocess.get("candidate_labels")
     if labels is None:
         raise ModelError(
             "$key is a zero-shot pipeline without classes.",
@@ -128,11 +126,11 @@ def predict_zero_shot(pipeline: Any, texts: Sequence[str]) -> pd.DataFrame:
             code="no_candidate_labels",
             hint="Create it with `pipeline('zero-shot-classification', candidate_labels=[...])`.",
         )
-    template = pipeline._preprocess_params.get("hypothesis_template", "This example is {}.")
+    template = settings.preprocess.get("hypothesis_template", "This example is {}.")
     pairs = [(text, template.format(label)) for text in texts for label in labels]
-    logits = from_pipeline(pipeline, {}).logits(pairs)
+    logits = TextClassifier(pipeline.model, pipeline.tokenizer, settings.batch_size).logits(pairs)
     scores = logits[:, pipeline.entailment_id]
-    if pipeline._postprocess_params.get("multi_label"):
+    if settings.postprocess.get("multi_label"):
         contradiction = logits[:, -1 if pipeline.entailment_id == 0 else 0]
         scores = torch.nn.functional.logsigmoid(scores - contradiction)
     return pd.DataFrame(scores.reshape(len(texts), -1).softmax(dim=1).numpy(), columns=labels)

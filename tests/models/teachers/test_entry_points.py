@@ -21,6 +21,7 @@ from transformers import (
 import fedkd
 from fedkd.errors import ModelError, StructuredError
 from fedkd.models.teachers import base
+from fedkd.models.teachers.pipeline_settings import stock_settings
 from tests.errors import raises
 from tests.tiny_bert import write_tiny_bert
 
@@ -186,6 +187,28 @@ def test_pipeline_uses_its_own_tokenizer_arguments():
     teacher = pipeline("text-classification", "model", max_length=4, truncation=True, top_k=None)
     rows = [{item["label"]: item["score"] for item in row} for row in teacher(TEXTS)]
     np.testing.assert_allclose(soft_labels(teacher), pd.DataFrame(rows)[CLASSES], atol=1e-5)
+
+
+def test_pipeline_settings_are_found_without_running_the_model():
+    teacher = pipeline("text-classification", load(), tokenizer="model", batch_size=5, max_length=3)
+    teacher.model.register_forward_pre_hook(lambda *_: pytest.fail("The model was called."))
+    assert stock_settings(teacher).batch_size == 5
+    assert stock_settings(teacher).preprocess == {"max_length": 3}
+    assert "get_iterator" not in vars(teacher)
+
+
+@pytest.mark.parametrize("kind", ["pipeline", "zero-shot", "zero-shot multi-label"])
+def test_pipeline_with_unknown_internals_is_called_itself(kind, monkeypatch):
+    teacher, _, expected = make(kind)
+
+    def call(self, inputs, **options):
+        steps = self._sanitize_parameters(**options)
+        own = self._preprocess_params, {}, self._postprocess_params
+        return [self.run_single(x, *map(dict.__or__, own, steps)) for x in inputs]
+
+    monkeypatch.setattr("transformers.Pipeline.__call__", call)
+    assert stock_settings(teacher) is None
+    np.testing.assert_allclose(soft_labels(teacher), expected[CLASSES], atol=1e-5)
 
 
 def test_zero_shot_pipeline_needs_candidate_labels():
