@@ -218,7 +218,8 @@ def model_load_error(name: str, reason: str, *, code: str) -> ModelError:
     """Return an error for a model that cannot be loaded, with advice on how to get its files."""
     hint = f"A model needs {CONFIG_FILES[0]}, {TOKENIZER_FILES[0]} and {SAFETENSORS_FILES[0]}."
     if code == "model_not_found":
-        hint = "Check the name. For a private model, run `hf auth login`."
+        parts = "name and revision" if "@" in name else "name"
+        hint = f"Check the {parts}. For a private model, run `hf auth login`."
         if "/" not in name:
             hint += " A Hub ID includes the owner, as in 'sentence-transformers/all-MiniLM-L6-v2'."
     elif code == "unknown_revision":
