@@ -11,6 +11,7 @@ import os
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
+from typing import TypeGuard
 
 from fedkd._utils.file_hashes import hash_directory
 from fedkd._utils.files import read_json_or_none
@@ -104,6 +105,6 @@ def _weight_files(folder: Path) -> list[Path]:
     return []
 
 
-def _is_inside(path: object) -> bool:
+def _is_inside(path: object) -> TypeGuard[str]:
     """Return whether an unchecked JSON value is a path that stays within its directory."""
     return isinstance(path, str) and not os.path.normpath(path).startswith(("/", ".."))
