@@ -26,6 +26,7 @@ class Session:
     """Teacher functions, module factories, classes and a partitioner that exist only in memory.
 
     Attributes:
+        arguments: The name of the argument that each snapshot was saved from, by its path.
         version: The ``run.code_version`` that this command uses if it needs one and none is stated.
     """
 
@@ -33,6 +34,7 @@ class Session:
     modules: RunFunctions = field(default_factory=RunFunctions)
     classes: dict[str, type] = field(default_factory=dict)
     partition: Callable[..., Any] | None = None
+    arguments: dict[str, str] = field(default_factory=dict)
     version: str = field(default_factory=draw_version)
 
 

@@ -23,7 +23,6 @@ from fedkd.aggregation.functional import as_ensemble
 from fedkd.aggregation.robust import check_variation
 from fedkd.calibration.scaling import Calibration
 from fedkd.columns.alignment import Axis, align, align_columns, find_labels, is_labeled
-from fedkd.columns.dataframes import has_categoricals
 from fedkd.data.checks.label_checks import check_labels
 from fedkd.data.coverage.findings import Summary
 from fedkd.data.labels import LabelSpec, pos_label_index
@@ -31,7 +30,8 @@ from fedkd.data.samples import Samples
 from fedkd.data.schema import DataSchema
 from fedkd.data.types.base import Inputs
 from fedkd.data.types.embedded import Embedded
-from fedkd.data.types.spec import InputSpec, column_names
+from fedkd.data.types.python_samples import column_names
+from fedkd.data.types.spec import InputSpec
 from fedkd.data.types.table import TableRows
 from fedkd.distillation.augmentation import (
     AugmentedSet,
@@ -43,6 +43,7 @@ from fedkd.distillation.inputs import (
     default_columns,
     read_declared,
     read_inputs,
+    typed_samples,
 )
 from fedkd.distillation.options import FollowUp, label_space, local_follow_up, parse_method
 from fedkd.distillation.querying import query_teachers
@@ -233,7 +234,7 @@ def distill(
     transfer = added.samples
     num_generated = num_given + added.num_augmented
     inputs = _read_transfer_inputs(transfer, columns)
-    data = transfer if isinstance(transfer, Inputs) or has_categoricals(transfer) else inputs
+    data = typed_samples(transfer, inputs, input_column)
     data = data if schema is None else read_declared(transfer, columns, schema, "transfer")
     config, samples, spec = parse_student(
         student, data, columns, epochs=epochs, learning_rate=learning_rate, batch_size=batch_size

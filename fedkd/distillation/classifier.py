@@ -26,7 +26,8 @@ from fedkd.data.coverage.findings import Summary
 from fedkd.data.labels import LabelSpec, pos_label_index
 from fedkd.data.types.base import Inputs, single_sample_error
 from fedkd.data.types.dataset_items import read_dataset
-from fedkd.data.types.spec import InputSpec, select_samples
+from fedkd.data.types.python_samples import select_samples
+from fedkd.data.types.spec import InputSpec
 from fedkd.distillation.inputs import match_labels, read_inputs, read_labels
 from fedkd.errors import ArgumentError, ArgumentTypeError, Notice
 from fedkd.metrics.scores import expected_values

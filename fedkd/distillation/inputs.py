@@ -13,10 +13,12 @@ from torch import Tensor, from_numpy
 from fedkd._utils.array_checks import as_array
 from fedkd._utils.arrays import AnyArray
 from fedkd._utils.logs import warn_all
-from fedkd.columns.dataframes import from_records, has_categoricals, to_pandas
+from fedkd.columns.dataframes import has_categoricals, to_columns
+from fedkd.columns.names import name_columns
 from fedkd.data.labels import LabelSpec
 from fedkd.data.objects.classes import match_known_classes, trace_labels
 from fedkd.data.readers.conforming import describe_inferred_types
+from fedkd.data.roles.data_profile import ColumnRoles, infer_column_roles
 from fedkd.data.schema import DataSchema, report_findings
 from fedkd.data.types import to_inputs
 from fedkd.data.types.array import Arrays, are_pixels
@@ -26,14 +28,22 @@ from fedkd.data.types.dataset_items import (
     from_tensor,
     is_array,
     is_arrow_dataset,
-    read_dataset,
 )
 from fedkd.data.types.image_paths import refuse_image_paths
-from fedkd.data.types.spec import InputSpec, as_rows, column_names, select_samples
+from fedkd.data.types.python_samples import (
+    as_rows,
+    column_names,
+    read_samples,
+    read_texts,
+    select_samples,
+)
+from fedkd.data.types.spec import InputSpec
 from fedkd.data.types.table import TableRows, infer_schema
 from fedkd.data.types.text import Texts, is_pair
 from fedkd.data.types.vector_cells import refuse_vector_cells
 from fedkd.errors import ArgumentError, DataError
+
+_NO_LABEL = "\0"  # matches no column, so that none is guessed to be the label
 
 
 def read_inputs(data: Any, columns: Sequence[str], key: str) -> Any:
@@ -51,7 +61,7 @@ def read_inputs(data: Any, columns: Sequence[str], key: str) -> Any:
     ):
         data = list(data)
         if not data or any(isinstance(item, str) for item in data):
-            return list(Texts.from_python(data, key))
+            return list(Texts.from_python(read_texts(data, are_cells=False), key))
         if (
             is_pair(data[0])
             or hasattr(data[0], "getbands")
@@ -107,9 +117,9 @@ def match_labels(y: AnyArray, data: Any, spec: LabelSpec, class_names: Sequence[
 
 def read_transfer(data: Any) -> Any:
     """Read a Dataset once, with ``(x, y)`` items as a batch of ``x``. Convert tables to pandas."""
-    data = read_dataset(data, "transfer")
+    data = read_samples(data, "transfer")
     if not isinstance(data, Items):
-        return to_pandas(from_records(data))
+        return data
     if data.is_named:  # Whether a tensor is the sample depends on `input_column`.
         has_arrays = any(is_array(cells[0]) for cells in data.columns.values())
         return data if has_arrays else data.columns
@@ -135,7 +145,10 @@ def read_typed(
     has_axes = isinstance(samples, np.ndarray) and samples.ndim > 2
     if has_axes and not ("image" in accepted if accepted else are_pixels(samples)):
         return read_typed(InputSpec(Arrays.name).read(samples, key), columns, key)
-    inputs = to_inputs(samples, key)
+    are_categories = (
+        has_categoricals(data) and is_pair(samples[0]) and _are_categories(data, columns)
+    )
+    inputs = TableRows.from_python(samples, key) if are_categories else to_inputs(samples, key)
     refuse_image_paths(inputs, key)
     has_names = "columns" in inputs.schema and columns != ["text"]
     if has_names:
@@ -148,6 +161,10 @@ def read_typed(
     if has_names:  # not the schema's names, which differ for one column of vectors
         return inputs, InputSpec(inputs.name, columns, inputs.schema)
     return inputs, InputSpec.of(inputs, columns)
+
+
+def _are_categories(frame: Any, columns: Sequence[str]) -> bool:
+    return set(columns) <= set(map(str, frame.select_dtypes("category")))
 
 
 def read_declared(data: Any, columns: list[str], schema: DataSchema, key: str) -> TableRows:
@@ -185,7 +202,7 @@ def _apply_schema(rows: TableRows, schema: DataSchema, key: str) -> TableRows:
 def default_columns(
     data: Any, column: str | Sequence[str], schema: DataSchema | None = None
 ) -> list[str]:
-    """Resolve ``input_column``. A DataFrame of features, without "text", uses all its columns.
+    """Resolve ``input_column``. A DataFrame without "text" has a text column, or is a table.
 
     With a schema, the default is its fields that the data has, since it may describe the label too.
     """
@@ -194,8 +211,29 @@ def default_columns(
         return [name for name in schema.names if name in present] or list(schema.names)
     is_default = _as_columns(column) == ["text"] and hasattr(data, "select_dtypes")
     types = ["number", "bool", "datetime", "datetimetz"]
-    is_table = is_default and "text" not in data and data.select_dtypes(types).shape[1] > 1
-    return _as_columns(data.columns if is_table else column)
+    if not is_default or "text" in name_columns(data.columns, ["text"]) or data.empty:
+        return _as_columns(column)
+    if data.select_dtypes(types).shape[1] > 1:
+        return _as_columns(data.columns)
+    roles = _infer_roles(data)
+    if roles.input_type == "pair":
+        return list(roles.features)
+    return _as_columns(data.columns if roles.text == "" else roles.text or column)
+
+
+def typed_samples(data: Any, inputs: Any, column: str | Sequence[str]) -> Any:
+    """Return ``data`` if it has types that its plain ``inputs`` have lost, and otherwise those.
+
+    Two strings per sample are a pair of texts, unless the default ``column`` found a table.
+    """
+    is_inferred = _as_columns(column) == ["text"] and isinstance(data, pd.DataFrame)
+    if is_inferred and is_pair(inputs[0]) and _infer_roles(data).input_type == "table":
+        return data.astype("category")
+    return data if isinstance(data, Inputs) or has_categoricals(data) else inputs
+
+
+def _infer_roles(frame: Any) -> ColumnRoles:
+    return infer_column_roles(to_columns(frame), ColumnRoles(None, _NO_LABEL, ""))
 
 
 def _as_columns(column: str | Sequence[str]) -> list[str]:

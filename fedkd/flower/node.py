@@ -22,7 +22,8 @@ from fedkd._utils.permissions import (
     make_private_dir,
 )
 from fedkd._utils.session import SESSION_MODULE, current_session
-from fedkd.app.binding.python_inputs import ScenarioLike, Table, merge_settings
+from fedkd.app.binding.python_data import Table
+from fedkd.app.binding.python_inputs import ScenarioLike, merge_settings
 from fedkd.app.binding.python_models import bind_modules, bind_teachers
 from fedkd.app.deploy.approval.data_version import current_version, load_settings, refresh_data
 from fedkd.app.deploy.approval.decisions import approve_job, approved_jobs, pending_jobs
@@ -32,8 +33,10 @@ from fedkd.app.scenario.config import Scenario, TopicScenario
 from fedkd.cache.keys import digest
 from fedkd.data.catalog.recipes import bundled_schema
 from fedkd.data.config import ReaderConfig
-from fedkd.data.objects.conversion import GROUPS, is_labeled_batch, to_client_frame
-from fedkd.data.objects.snapshots import FrameWriter
+from fedkd.data.objects.arrow_tables import to_arrow
+from fedkd.data.objects.conversion import GROUPS, is_labeled, to_client_frame
+from fedkd.data.objects.snapshots import save_source
+from fedkd.data.readers.sources import ResolvedSource
 from fedkd.data.schema import DataSchema
 from fedkd.errors import ArgumentError, DataError, DeployError, PolicyError
 from fedkd.federation.agreement import check_agreement
@@ -208,7 +211,7 @@ class NodeDirectory:
         keys = scenario.data.model_fields_set & ReaderConfig.model_fields.keys()
         data = scenario.data.model_dump(include=keys, by_alias=True, exclude_none=True)
         data["num_samples"] = node.num_samples
-        if is_labeled_batch(node.data) and len(node.data) == 3:
+        if is_labeled(node.data) and len(node.data) == 3:
             data.setdefault("group_column", GROUPS)  # whether or not the job asks for groups
         if "group_column" in data:
             data["num_people"] = node.num_samples
@@ -225,13 +228,14 @@ class NodeDirectory:
         if "schema" in data:
             data["schema"] = str(bundled_schema(data["schema"]) or data["schema"])
             schema = DataSchema.read(data["schema"])
-        writer = FrameWriter(self.root / _PRIVATE_DIR, None, is_table=True, schema=schema)
+        root = self.root / _PRIVATE_DIR
         for key, argument, frame in (("path", "data", node.data), ("test", "test", node.test)):
             if frame is not None:
-                rows = to_client_frame(frame, argument, data)
-                data[key] = f"{writer.save(rows, argument)}/train.parquet"
-        for file in writer.root.rglob("*.parquet"):
-            if str(file) not in writer.keys:  # It may have records that were deleted since.
+                rows = to_arrow(to_client_frame(frame, argument, data), argument, schema=schema)
+                source = ResolvedSource("data", argument, tables={"train": rows})
+                data[key] = f"{save_source(source, root)}/train.parquet"
+        for file in root.rglob("*.parquet"):
+            if str(file) not in data.values():  # It may have records that were deleted since.
                 file.unlink()
         return data
 

@@ -7,9 +7,10 @@ import sys
 import tomllib
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from dataclasses import replace
 from decimal import Decimal
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
@@ -70,18 +71,22 @@ def init(
 ) -> None:
     """Generate a scenario for your dataset. Missing options are inferred or asked for."""
     from fedkd._utils.files import slugify, truncate_name
-    from fedkd.app.infer import interview
-    from fedkd.app.infer.scaffold import (
+    from fedkd.app.cli.init_file import render_scenario
+    from fedkd.app.cli.init_prompts import TerminalPrompts, choose_order, choose_transfer
+    from fedkd.app.infer.settings import (
         TransferChoice,
+        classifier_settings,
         default_num_clients,
-        scaffold_scenario,
-        scaffold_topics,
+        topic_settings,
     )
+    from fedkd.data.roles.choices import choose_bins, choose_roles, choose_text, to_column
     from fedkd.data.roles.data_profile import ColumnRoles, read_columns
-    from fedkd.data.roles.questions import NO_COLUMN
+    from fedkd.data.roles.features import profile_tables
+    from fedkd.data.roles.options import NO_COLUMN
     from fedkd.topics.data.documents import is_octis
 
     can_ask = sys.stdin.isatty() and sys.stdout.isatty()
+    prompts = TerminalPrompts() if can_ask else None
     interactive = can_ask and text is None and label is None
     data, resolved, target = _find_paths(data, files or [], can_ask=can_ask)
     # The documents of an OCTIS corpus are no table: their file has no header.
@@ -93,10 +98,10 @@ def init(
     )
     domain = domain or (NO_COLUMN if len(sources) > 1 else None)
     given = ColumnRoles(
-        interview.to_column(text),
+        to_column(text),
         label,
-        interview.to_column(domain),
-        group=interview.to_column(group),
+        to_column(domain),
+        group=to_column(group),
     )
     name = slugify(target.stem).lstrip("._-") or truncate_name("", target.stem)
     transfer = TransferChoice(public, public_samples, backbone)
@@ -106,57 +111,71 @@ def init(
                 "$key only takes the options --text, --label, --group, --clients and --public."
             )
             raise ScenarioError(message, key="--topics")
-        text = None if has_octis else interview.choose_text(tables, given, can_ask=can_ask)
-        columns = (text, label, given.group)
-        public = transfer.relative_to(target.parent).source
-        _init_topics(
-            scaffold_topics(name, sources, columns, topics, clients, public=public), target
-        )
+        text = None if has_octis else choose_text(tables, given, prompts)
+        settings = _with_sources(topic_settings(replace(given, text=text), topics), name, sources)
+        _init_topics(settings, clients, transfer.relative_to(target.parent).source, target)
         return
-    roles, left_out, role_guesses = interview.choose_roles(
-        tables, given, can_ask=can_ask, confirm=interactive
-    )
-    binning, bin_guesses = interview.choose_bins(
-        tables, roles, 0 if order and not bins else bins, can_ask=can_ask
-    )
+    roles, left_out, role_guesses = choose_roles(tables, given, prompts, confirm=interactive)
+    binning, bin_guesses = choose_bins(tables, roles, 0 if order and not bins else bins, prompts)
     with rescope_error_key("data.label_column", "--label"):
-        profile, left_out = interview.profile_tables(resolved, tables, roles, binning, left_out)
+        profile, left_out = profile_tables(resolved, tables, roles, binning, left_out)
     positions, order_guesses = (
-        ({}, []) if binning else interview.choose_order(profile, order, can_ask=can_ask)
+        ({}, []) if binning else choose_order(profile, order, can_ask=can_ask)
     )
-    transfer = interview.choose_transfer(profile, transfer, target.parent, can_ask=can_ask)
-    parts = list(tables.values())
-    for index, source in enumerate(resolved):
-        test = read_columns(source, "test", label=roles.label) if "test" in source.files else None
-        if test is not None and roles.label in test:
-            parts.append(test)
-        elif test is not None and len(source.files["train"]) == 1:  # as in Kaggle's competitions
-            sources[index] = relative_path(source.files["train"][0], target.parent)
-            left_out[source.origin("test")] = "a test file without labels"
+    transfer = choose_transfer(profile, transfer, target.parent, can_ask=can_ask)
+    parts = [
+        *tables.values(),
+        *_read_test_files(resolved, profile.label, sources, left_out, target),
+    ]
     if clients is None and profile.domain is None and len(sources) == 1:
         clients = default_num_clients(profile, transfer)
         if interactive:
             clients = int(typer.prompt("Number of clients", default=clients, type=int))
-    with _drafted_schema(profile, parts, target) as (schema_file, has_violations):
-        draft = scaffold_scenario(
-            name,
-            sources,
-            profile,
-            positions,
-            clients,
-            transfer=transfer,
-            data_schema=schema_file.name if schema_file else None,
-            repair_cells=has_violations,
-        )
+    settings = classifier_settings(profile, positions, len(sources), clients, transfer)
+    with _drafted_schema(profile, parts, target, settings["data"]) as schema_file:
+        draft = render_scenario(_with_sources(settings, name, sources), profile)
         plan = _plan_draft(draft, target)
     _print_summary(data, profile, plan, left_out, positions=positions)
     _print_guesses([*role_guesses, *bin_guesses, *order_guesses], schema_file, parts)
     _write_scenario(target, draft, plan, schema_file)
 
 
-def _init_topics(draft: str, target: Path) -> None:
+def _read_test_files(
+    resolved: Sequence[ResolvedSource],
+    label: str,
+    sources: list[str],
+    left_out: dict[str, str],
+    target: Path,
+) -> Iterator[Columns]:
+    """Yield the labeled test sets. Move any other from ``sources`` to ``left_out``, in place."""
+    from fedkd.data.roles.data_profile import read_columns
+
+    for index, source in enumerate(resolved):
+        test = read_columns(source, "test", label=label) if "test" in source.files else None
+        if test is not None and label in test:
+            yield test
+        elif test is not None and len(source.files["train"]) == 1:  # as in Kaggle's competitions
+            sources[index] = relative_path(source.files["train"][0], target.parent)
+            left_out[source.origin("test")] = "a test file without labels"
+
+
+def _with_sources(settings: Mapping[str, Any], name: str, sources: list[str]) -> dict[str, Any]:
+    data = {"source": sources if len(sources) > 1 else sources[0], **settings["data"]}
+    return {"name": name, **settings, "data": data}
+
+
+def _init_topics(
+    settings: dict[str, Any], num_clients: int | None, public: str | None, target: Path
+) -> None:
+    from fedkd.app.cli.init_file import render_scenario
+    from fedkd.app.infer.settings import DEFAULT_NUM_CLIENTS
     from fedkd.app.report.terminal.table import print_text
 
+    source = settings["data"]["source"]
+    default = len(source) if isinstance(source, list) else DEFAULT_NUM_CLIENTS
+    if public:
+        settings["data"]["transfer"] = {"source": public}
+    draft = render_scenario(settings | {"clients": {"count": num_clients or default}}, None)
     with rescope_error_key("data.text_column", "--text"):
         plan = _plan_draft(draft, target)
     print_text(f"documents {dict(plan.data)['documents']}")
@@ -165,19 +184,18 @@ def _init_topics(draft: str, target: Path) -> None:
 
 @contextmanager
 def _drafted_schema(
-    profile: DataProfile, tables: Sequence[Columns], target: Path
-) -> Iterator[tuple[Path | None, bool]]:
-    """Write a data schema beside the scenario, and remove it again if the block fails.
+    profile: DataProfile, tables: Sequence[Columns], target: Path, data: dict[str, Any]
+) -> Iterator[Path | None]:
+    """Write a data schema beside the scenario, and name it in the table ``data``.
 
     Yields:
-        The file, or None for inputs without a schema, and whether some cell violates it.
+        The file, which is removed again if the block fails, or None for inputs without a schema.
     """
-    from fedkd.app.infer.scaffold import draft_data_schema, violates_schema
+    from fedkd.app.infer.settings import draft_data_schema, violates_schema
 
     schema = draft_data_schema(profile, tables)
-    has_violations = schema is not None and violates_schema(schema, profile, tables)
     if schema is None:
-        yield None, False
+        yield None
         return
     file = target.with_suffix(".schema.json")
     if file.exists():
@@ -185,8 +203,11 @@ def _drafted_schema(
         raise ScenarioError("$value already exists.", key="schema", value=str(file), hint=hint)
     file.parent.mkdir(parents=True, exist_ok=True)
     schema.write(file)
+    data["schema"] = file.name
+    if violates_schema(schema, profile, tables):
+        data["on_bad_cells"] = "repair"
     try:
-        yield file, has_violations
+        yield file
     except BaseException:
         file.unlink()
         raise
@@ -246,7 +267,7 @@ def _print_summary(
     *,
     positions: Mapping[str, Decimal],
 ) -> None:
-    from fedkd.app.infer.scaffold import describe_labels
+    from fedkd.app.cli.init_file import describe_labels
     from fedkd.app.report.terminal.dry_run import MAX_NAME_LENGTH
     from fedkd.app.report.terminal.table import print_text
     from fedkd.results.formatting import shorten
@@ -313,8 +334,8 @@ def _write_scenario(
 ) -> None:
     """Save the scenario with its editor schema, and print its warnings and the next steps."""
     from fedkd._utils.files import write_json, write_text
+    from fedkd.app.cli.init_file import SCHEMA_FILE
     from fedkd.app.cli.schema import json_schema
-    from fedkd.app.infer.scaffold import SCHEMA_FILE
     from fedkd.app.report.terminal.table import print_text
 
     write_text(target, draft)

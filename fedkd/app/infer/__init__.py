@@ -1,5 +1,4 @@
-"""Turn a user's data and Python objects into the settings of a scenario.
+"""The settings that a user's data call for.
 
-Start at ``interview``, which makes the decisions of both ``fedkd init`` and ``fedkd.fit``.
-``python_inputs`` and ``python_models`` convert the objects that are passed from Python.
+Start at ``settings``, which turns a profile into a dict for both ``fedkd init`` and ``fedkd.fit``.
 """

@@ -19,12 +19,12 @@ from pydantic import BaseModel
 from sklearn.base import BaseEstimator
 
 from fedkd._utils.session import current_session
+from fedkd.app.binding.python_data import subtable
 from fedkd.app.binding.python_inputs import (
     ScenarioLike,
     bind_scenario,
     copy_settings,
     merge_settings,
-    subtable,
 )
 from fedkd.app.scenario.config import AnyScenario
 from fedkd.app.scenario.sweep_config import SweepConfig, flatten_grid
@@ -82,7 +82,7 @@ class PythonGrid(TrialSource):
         tables = merge_settings(self.scenario, self.overrides, given)
         subtable(tables, "sweep")["grid"] = dict(self.labels)
         teachers = {**self.overrides, **given}.get("teachers")
-        return bind_scenario(tables, current_session(), teachers, swept)[0]
+        return bind_scenario(tables, current_session(), teachers, swept)
 
 
 def _as_list(axis: Any) -> Any:

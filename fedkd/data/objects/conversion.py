@@ -1,8 +1,10 @@
-"""Conversion of Datasets, tensors and arrays to the DataFrames that a run saves."""
+"""Conversion of one split of a site, such as ``(X, y)`` or a Dataset, to a table."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+import os
+from collections.abc import Mapping, Sequence, Sized
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any
 
@@ -10,7 +12,7 @@ import numpy as np
 import pandas as pd
 
 from fedkd._utils.imports import import_optional
-from fedkd.columns.dataframes import to_pandas
+from fedkd.columns.dataframes import is_dataframe, is_records, to_pandas
 from fedkd.data.objects.classes import (
     UNLABELED,
     DatasetLabels,
@@ -27,15 +29,20 @@ from fedkd.data.types.dataset_items import (
     from_tensor,
     is_array,
     is_arrow_dataset,
+    is_dataset,
     is_image,
     is_tensor,
-    read_dataset,
 )
-from fedkd.errors import SEE_MULTI_LABEL, ArgumentError
+from fedkd.data.types.image_paths import refuse_guessed_paths
+from fedkd.data.types.python_samples import are_texts, check_same_order, column_names, read_samples
+from fedkd.errors import SEE_MULTI_LABEL, ArgumentError, ArgumentTypeError
 
 # Keys in the `attrs` of a converted DataFrame
 INPUT_TYPE = "fedkd.input_type"
 CLASSES = "fedkd.classes"
+SPLITS_HINT = (
+    "Pass a site's splits as `{'train': train, 'test': test}`, and a DataLoader as its `.dataset`."
+)
 GROUPS = "_group"  # the column for the groups of `(X, y, groups)`, unless the settings name it
 
 
@@ -74,26 +81,75 @@ def _is_flat(value: Any) -> bool:
     return is_sequence and len(value) > 0
 
 
-def is_labeled_batch(value: Any) -> bool:
-    """Return whether a value is a tuple ``(X, y)`` or ``(X, y, groups)`` whose ``X`` is a batch."""
-    if not (isinstance(value, tuple) and len(value) in (2, 3)):
+def is_frame(value: Any) -> bool:
+    """Return whether ``value`` is a pandas, polars or Arrow table or a Hugging Face Dataset."""
+    return is_arrow_dataset(value) or is_dataframe(value)
+
+
+def _has_parts(value: Any) -> bool:
+    return isinstance(value, tuple | list) and len(value) in (2, 3) and not is_records(value)
+
+
+def is_labeled(value: Any) -> bool:
+    """Return whether a value is ``(X, y)`` or ``(X, y, groups)``, and not two sites or splits."""
+    if not _has_parts(value) or np.isscalar(value[0]) or not isinstance(value[1], Sized):
         return False
-    return is_batch(value[0]) and not is_labeled_batch(value[0])  # unlike a tuple of clients
+    X, y, *_ = value
+    if is_frame(y) and not is_dataset(y):
+        names = set(column_names(y) or ())
+        return len(names) == 1 and names != set(column_names(X) or ())
+    is_loader = hasattr(y, "batch_sampler")
+    is_split = isinstance(y, str | os.PathLike | Mapping | Items) or is_dataset(y) or is_loader
+    return not (is_split or is_records(y) or (_has_parts(y) and not np.isscalar(y[0])))
 
 
-def read_items(data: Any, key: str) -> Any:
-    """Like ``read_dataset``, but also return a batch, with any labels, as :class:`Items`."""
-    if is_labeled_batch(data):
-        return Items(dict(zip(("x", "y", GROUPS), data, strict=False)), key)
-    return Items({"x": data}, key) if is_batch(data) else read_dataset(data, key)
+def read_split(data: Any, key: str) -> Any:
+    """Read one split of a site, as far as that is possible without knowing its columns' roles.
+
+    Returns:
+        A pandas DataFrame, a Hugging Face Dataset, or :class:`Items` for anything else.
+
+    Raises:
+        ValueError: If ``y`` or the groups are in another order than ``X``.
+        TypeError: If ``data`` has an unsupported type.
+    """
+    if not is_labeled(data):
+        samples = read_samples(data, key)
+        is_whole = is_frame(samples) or isinstance(samples, Items)
+        return samples if is_whole else Items({"x": samples}, key)
+    X, *others = data
+    for name, other in zip(("y", "groups"), others, strict=False):
+        check_same_order(X, other, key, name)
+    X = read_samples(X, key)
+    dataset = None
+    if isinstance(X, Items):
+        dataset = X.dataset
+        column = X.sample_column(["text"])
+        X = to_frame(X, {}) if column is None else X.columns[column]
+    return Items(dict(zip(("x", "y", GROUPS), (X, *others), strict=False)), key, dataset=dataset)
+
+
+def check_is_split(data: Any, key: str) -> None:
+    """Refuse what is neither a table, a Dataset nor ``(X, y)``, such as two splits in a tuple."""
+    is_table = is_frame(data) or is_records(data) or isinstance(data, Items)
+    if is_table or is_dataset(data) or is_labeled(data):
+        return
+    if _has_parts(data) and is_frame(data[1]) and column_names(data[1]) != column_names(data[0]):
+        _read_labels(data[1], len(data[0]), key)  # Several targets get their own hint.
+    if _has_parts(data):
+        message = "$key is read as (X, y), but its second item holds samples, rather than labels."
+        raise ArgumentTypeError(message, key=key, code="splits_as_pair", hint=SPLITS_HINT)
+    message = "$key must be a DataFrame, a Dataset, a file or an (X, y) pair, not $value."
+    hint = f"Pass one entry per site, as in `[(X1, y1), (X2, y2)]`. {SPLITS_HINT}"
+    raise ArgumentTypeError(message, key=key, value=type(data).__name__, hint=hint)
 
 
 def has_groups(data: Any) -> bool:
-    """Return whether a result of :func:`read_items` was given as ``(X, y, groups)``."""
+    """Return whether a result of :func:`read_split` was given as ``(X, y, groups)``."""
     return isinstance(data, Items) and GROUPS in data.columns
 
 
-def read_groups(groups: Any, count: int, key: str) -> Any:
+def _read_groups(groups: Any, count: int, key: str) -> Any:
     """Return the third item of ``(X, y, groups)`` as an array of shape (count,).
 
     Raises:
@@ -157,7 +213,7 @@ def to_client_frame(data: Any, key: str, settings: Mapping[str, Any]) -> Any:
     Raises:
         ValueError: If the Dataset's classes match the job's neither in name nor in number.
     """
-    items = read_items(data, key)
+    items = read_split(data, key)
     frame = to_frame(items, settings)
     column = settings.get("label_column", "label")
     expected = dict(enumerate(settings.get("class_names", ())))
@@ -167,10 +223,10 @@ def to_client_frame(data: Any, key: str, settings: Mapping[str, Any]) -> Any:
 
 
 def to_frame(items: Any, settings: Mapping[str, Any]) -> Any:
-    """Convert :class:`Items` to a DataFrame, and return any other data unchanged.
+    """Convert :class:`Items` to a DataFrame, and return a table unchanged.
 
     Args:
-        items: A result of :func:`read_items`.
+        items: A result of :func:`read_split`.
         settings: The run's unvalidated ``[data]`` table, which names the columns.
 
     Returns:
@@ -181,9 +237,9 @@ def to_frame(items: Any, settings: Mapping[str, Any]) -> Any:
     """
     if not isinstance(items, Items):
         return items
+    key = items.key
     if not len(items):
-        hint = "Leave it out."
-        raise ArgumentError("$key has no rows.", key=items.key, code="empty_site", hint=hint)
+        raise ArgumentError("$key has no rows.", key=key, code="empty_site", hint="Leave it out.")
     wanted = wanted_columns(settings)
     column = items.sample_column(wanted)
     if column is None:
@@ -193,25 +249,28 @@ def to_frame(items: Any, settings: Mapping[str, Any]) -> Any:
         if any(is_array(items.columns[name][0]) for name in wanted if name in frame):
             frame.attrs[INPUT_TYPE] = "array"
         return frame
-    frame = _samples_to_frame(items.columns[column], settings, items.key)
+    frame = _samples_to_frame(items.columns[column], settings, key)
     label = settings.get("label_column", "label")
     if items.labels(label) is not None:
-        frame[label] = _stack_labels(items.labels(label), len(frame), items.key)
+        if label in frame:
+            message = "X of $key contains the label column $value."
+            hint = (
+                "Drop it from X. If it is a feature, give y another name with `data.label_column`."
+            )
+            raise ArgumentError(message, key=key, value=label, hint=hint)
+        frame[label] = _read_labels(items.labels(label), len(frame), key)
     for name in (settings.get("group_column", ""), settings.get("domain_column", "")):
         if items.is_named and name in items.columns:
             frame[name] = items.columns[name]
     if has_groups(items):
         name = settings.get("group_column") or GROUPS
-        frame[name] = read_groups(items.columns[GROUPS], len(frame), items.key)
+        frame[name] = _read_groups(items.columns[GROUPS], len(frame), key)
     return frame
 
 
-def converted_type(source: Any) -> str | None:
-    """Return the input type of the first result of :func:`to_frame` in nested lists and dicts."""
-    if isinstance(source, dict | list):
-        parts = source.values() if isinstance(source, dict) else source
-        return next(filter(None, map(converted_type, parts)), None)
-    return source.attrs.get(INPUT_TYPE) if isinstance(source, pd.DataFrame) else None
+def converted_type(frame: Any) -> str | None:
+    """Return the input type that :func:`to_frame` found for samples without column names."""
+    return frame.attrs.get(INPUT_TYPE) if isinstance(frame, pd.DataFrame) else None
 
 
 def class_column(frame: Any) -> ClassColumn | None:
@@ -258,35 +317,78 @@ def _with_classes(frame: Any, names: Sequence[str | None], classes: ClassColumn)
 
 
 def _samples_to_frame(samples: Any, settings: Mapping[str, Any], key: str) -> pd.DataFrame:
-    """Convert whole samples. Vectors become table rows, but integer tensors are token IDs."""
+    """Convert ``X``. Vectors become table rows, but integer tensors are token IDs."""
+    if column_names(samples) is not None:
+        return pd.DataFrame(samples[:] if is_arrow_dataset(samples) else samples).copy(deep=False)
     first = next(iter(samples))  # A Series may have any index.
-    has_ids = is_tensor(first) and not first.is_floating_point()
-    if isinstance(first, str):
-        kind = "text"
-        frame = pd.DataFrame({settings.get("text_column", "text"): samples})
-    elif np.ndim(first) == 1 and not has_ids:
-        kind = "table"
+    if isinstance(first, list) and first and not isinstance(first[0], str):
         check_one_shape(samples, f"`{key}`")
-        frame = pd.DataFrame(np.stack(list(map(_to_numpy, samples)))).add_prefix("x")
-    else:
+    has_ids = is_tensor(first) and not first.is_floating_point()
+    if is_image(first) or has_ids or _num_axes(first) > 1:
         kind = "image" if is_image(first) else "array"
         name, *_ = settings.get("input_columns") or ["x"]
         frame = pd.DataFrame({name: [encode_cell(_to_numpy(sample)) for sample in samples]})
+    elif np.isscalar(first) or not hasattr(first, "__len__"):
+        kind = "text"
+        frame = pd.DataFrame({settings.get("text_column", "text"): _read_texts(samples, key)})
+    else:
+        kind = "table"
+        frame = pd.DataFrame(_stack_rows(samples, key)).add_prefix("x").infer_objects()
     frame.attrs[INPUT_TYPE] = kind
     return frame
 
 
-def _stack_labels(labels: Any, count: int, key: str) -> Any:
-    """Return the labels of ``count`` samples, shape (count,)."""
+def _num_axes(sample: Any) -> int:
+    """Count a sample's axes. Uneven nested lists are a row, and a later step names their column."""
+    with suppress(ValueError):
+        return int(sample.ndim if hasattr(sample, "ndim") else np.ndim(sample))
+    return 1
+
+
+def _read_texts(samples: Any, key: str) -> Any:
+    """Return single values as an array of shape (num_samples,), if most of them are texts."""
+    cells = np.fromiter(samples, object, len(samples))
+    refuse_guessed_paths(cells, key, "pass DataFrames and name their column in `data.text_column`")
+    if not are_texts(cells):
+        raise _shape_error(cells.shape, key)
+    return cells
+
+
+def _stack_rows(samples: Any, key: str) -> Any:
+    """Return vectors as an array of shape (num_samples, num_features), with their cells' types."""
+    if is_array_list(samples):
+        check_one_shape(samples, f"`{key}`")
+        array = np.stack(list(map(_to_numpy, samples)))
+    else:
+        array = (
+            _to_numpy(samples) if getattr(samples, "ndim", 1) > 1 else np.array([*samples], object)
+        )
+    if array.ndim != 2 or not array.shape[1]:
+        raise _shape_error(array.shape, key)
+    return array
+
+
+def _shape_error(shape: tuple[int, ...], key: str) -> ArgumentError:
+    message = "X of $key must be texts or have shape (num_samples, num_features), not $value."
+    hint = "Reshape it with `X.reshape(len(X), -1)`, or pass a numeric array of any shape."
+    return ArgumentError(message, key=key, value=shape, hint=hint)
+
+
+def _read_labels(y: Any, count: int, key: str) -> Any:
+    """Return labels with their type, shape (count,). Rows are matched by position, not by index."""
     hint = f"Pass one label per sample, with the samples on the first axis. {SEE_MULTI_LABEL}"
-    try:
-        y = _to_numpy(list(map(_to_numpy, labels)) if isinstance(labels, list) else labels)
-    except ValueError as error:
-        raise ArgumentError("The labels of $key differ in shape.", key=key, hint=hint) from error
-    if y.shape not in ((count,), (count, 1)):
-        message = f"$key has {count} samples, but its labels have shape $value."
-        raise ArgumentError(message, key=key, value=y.shape, hint=hint)
-    return y.ravel()
+    y = to_pandas(from_tensor(y))
+    y = y.iloc[:, 0] if isinstance(y, pd.DataFrame) and y.shape[1] == 1 else y
+    if isinstance(y, list) and all(hasattr(label, "shape") for label in y):  # from a Dataset
+        if len({label.shape for label in y}) > 1:
+            raise ArgumentError("The labels of $key differ in shape.", key=key, hint=hint)
+        y = np.array(list(map(_to_numpy, y)))
+    dtype = getattr(y, "dtype", None)
+    labels = np.asarray(y, None if isinstance(dtype, np.dtype) and dtype.kind in "biuf" else object)
+    if labels.shape not in ((count,), (count, 1)):
+        message = f"X of $key has {count} samples, but y has shape $value."
+        raise ArgumentError(message, key=key, value=labels.shape, hint=hint)
+    return pd.Categorical(y) if isinstance(dtype, pd.CategoricalDtype) else labels.ravel()
 
 
 def to_storage(cell: Any) -> Any:

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from fedkd._utils.imports import import_optional
-from fedkd.data.readers.files import read_dataset
+from fedkd.data.readers.files import read_stored_dataset
 from fedkd.data.readers.tables import ColumnNames, RawTable
 from fedkd.errors import DataError
 
@@ -35,7 +35,7 @@ def read_hub(
     if test and columns.label in test.features and all(y == -1 for y in test[columns.label]):
         loaded["unlabeled_test"] = loaded.pop("test")  # GLUE hides its test labels
     tables = {
-        split: read_dataset(loaded[split], f"{spec}:{split}", columns)
+        split: read_stored_dataset(loaded[split], f"{spec}:{split}", columns)
         for split in loaded
         if split in splits
     }

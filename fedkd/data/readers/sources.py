@@ -8,12 +8,14 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from itertools import pairwise
 from pathlib import Path
+from typing import Any
 
 from fedkd._utils.file_access import check_access, suggest_path
 from fedkd._utils.files import list_files
 from fedkd._utils.folder_names import from_folder_name
 from fedkd._utils.logs import is_printable
 from fedkd._utils.nesting import parse_json
+from fedkd._utils.session import current_session
 from fedkd.data.bins import bin_names
 from fedkd.data.catalog.download import fetch_dataset
 from fedkd.data.catalog.recipes import (
@@ -68,12 +70,16 @@ class ResolvedSource:
         spec: The source as written in the scenario.
         files: Files of each split. Empty for Hub and built-in datasets.
         entry: Recipe, if this is a named dataset.
+        tables: The Arrow table of each split, if the data are in memory.
+        key: The name of the Python argument that it was passed as, if any.
     """
 
     name: str
     spec: str
     files: Mapping[str, tuple[Path, ...]] = field(default_factory=dict)
     entry: Recipe | None = None
+    tables: Mapping[str, Any] = field(default_factory=dict)
+    key: str | None = None
 
     @property
     def has_default_columns(self) -> bool:
@@ -82,9 +88,19 @@ class ResolvedSource:
 
     def origin(self, split: str) -> str:
         """Return the name to show in messages for the files of a split."""
+        if key := self.key or current_session().arguments.get(self.spec):
+            return f"`{split_key(key, split)}`"
         first, *others = self.files[split]
         name = f"{self.entry.folder}/{first.name}" if self.entry else str(first)
         return f"{name} and {len(others)} more" if others else name
+
+    def read(self, split: str, columns: ColumnNames, origin: str) -> RawTable:
+        """Read the selected columns of one split, which errors call ``origin``."""
+        from fedkd.data.readers import files  # noqa: PLC0415  # imports pyarrow
+
+        if self.tables:
+            return files.read_arrow_table(self.tables[split], origin, columns)
+        return files.read_files(self.files[split], origin, columns, split)
 
     def input_files(self, splits: Collection[str] | None = None) -> dict[str, Path]:
         """Return the local files of ``splits`` (default: all) and the class name files."""
@@ -134,6 +150,11 @@ class Source:
     warnings: tuple[str, ...]
     splits: tuple[str, ...]
     classes: tuple[str, ...] = ()
+
+
+def split_key(key: str, split: str) -> str:
+    """Return how errors refer to one split of the argument ``key``."""
+    return key if split == "train" else f"{key}[{split!r}]"
 
 
 def resolve_sources(source: str | Sequence[str] | dict[str, str]) -> tuple[ResolvedSource, ...]:
@@ -232,13 +253,13 @@ def read_source(
         origins = {split: f"{resolved.spec}:{split}" for split in raw}
         names = None
     else:
-        origins = {split: resolved.origin(split) for split in resolved.files if split in splits}
+        available = tuple(resolved.files or resolved.tables)
+        origins = {split: resolved.origin(split) for split in available if split in splits}
         raw = {}
         for split, origin in origins.items():
             known = columns.with_spellings(name for table in raw.values() for name in table.columns)
-            raw[split] = _read_split(split, resolved.files[split], origin, known)
+            raw[split] = _read_split(resolved, split, origin, known)
         names = _read_label_names(resolved, columns, raw["train"])
-        available = tuple(resolved.files)
     if columns.bins:
         names = bin_names(columns.bins)
         midpoints = [((low + high) / 2,) for low, high in pairwise(columns.bins)]
@@ -280,11 +301,9 @@ def read_table(
     return tables["rows"], warnings
 
 
-def _read_split(split: str, paths: Sequence[Path], origin: str, columns: ColumnNames) -> RawTable:
-    from fedkd.data.readers.files import read_files  # noqa: PLC0415  # imports pyarrow
-
+def _read_split(source: ResolvedSource, split: str, origin: str, columns: ColumnNames) -> RawTable:
     try:
-        return read_files(paths, origin, columns, split)
+        return source.read(split, columns, origin)
     except DataError as error:
         if error.key == "data.label_column":
             unlabeled = "To distill pretrained teachers without labels, set `data.labeled = false`."
@@ -433,7 +452,7 @@ def _read_label_names(
     resolved: ResolvedSource, columns: ColumnNames, table: RawTable
 ) -> tuple[str, ...] | None:
     """Read class names from labels_<column>.json or labels.json next to the training file."""
-    if columns.label is None:
+    if columns.label is None or not resolved.files:
         return None
     folder = resolved.files["train"][0].parent
     path = folder / f"labels_{columns.label}.json"

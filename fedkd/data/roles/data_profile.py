@@ -1,4 +1,4 @@
-"""Detection of the column roles and the class order of a dataset, for ``fedkd init``."""
+"""Detection of the column roles and the class order of a dataset."""
 
 from __future__ import annotations
 
@@ -20,6 +20,7 @@ from fedkd.data.bins import Bins
 from fedkd.data.readers.cleaning import all_numeric, to_class_name, to_target
 from fedkd.data.readers.sources import ResolvedSource, read_source
 from fedkd.data.readers.tables import NPZ_SUFFIX, AllColumns, ColumnNames
+from fedkd.data.roles.options import option
 from fedkd.data.roles.value_counts import (
     ValueCounts,
     count_values,
@@ -36,6 +37,7 @@ from fedkd.data.types.spec import InputSpec
 from fedkd.errors import JOIN_TEXTS, DataError
 
 Columns = Mapping[str, Sequence[Any]]
+Tables = Mapping[str, Columns]  # the columns of each file, by its name
 
 _PATTERNS = tomllib.loads(Path(__file__).with_suffix(".toml").read_text(encoding="utf-8"))
 NAMES = _PATTERNS["columns"]
@@ -114,16 +116,14 @@ def read_columns(
     Raises:
         DataError: If the file is empty or has no header.
     """
-    from fedkd.data.readers.files import read_files  # noqa: PLC0415  # imports pyarrow
-
-    files = source.files[split]
-    origin = source.spec
-    if files[0].suffix.lower() == NPZ_SUFFIX:
+    origin = f"`{source.key}`" if source.key else source.spec
+    suffix = ".parquet" if source.tables else source.files[split][0].suffix.lower()
+    if suffix == NPZ_SUFFIX:
         return {"label": ()}  # The reader knows the roles of the arrays.
-    columns = dict(read_files(files, origin, AllColumns(input_type="table")).values)
+    columns = dict(source.read(split, AllColumns(input_type="table"), origin).values)
     if not any(len(values) for values in columns.values()):
         raise DataError("The file has no data rows.", file=origin, code="empty_file")
-    if files[0].suffix.lower() != ".parquet" and label not in columns and _lacks_header(columns):
+    if suffix != ".parquet" and label not in columns and _lacks_header(columns):
         message = f"The first line, {', '.join(columns)[:60]!r}, does not look like a header."
         hint = "Add a header line such as `text,label`. If it is one, name the label column."
         raise DataError(message, file=origin, code="missing_header", hint=hint)
@@ -394,7 +394,7 @@ def check_num_classes(label: str, counts: Counter[str], others: Sequence[str]) -
     else:
         return
     if remedy and column.kind == "number":
-        remedy += " To predict a quantity, pass `--bins 10`."
+        remedy += f" To predict a quantity, pass {option('--bins', '10')}."
     if others:
         remedy += f" Choose another column with `--label`: {format_truncated(others)}."
     message = f"Label column $value {problem}."

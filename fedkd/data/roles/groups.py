@@ -20,7 +20,8 @@ from fedkd.data.roles.data_profile import (
     has_titles,
     is_identifier,
 )
-from fedkd.data.roles.questions import NO_COLUMN, Question
+from fedkd.data.roles.options import NO_COLUMN
+from fedkd.data.roles.questions import Question
 from fedkd.data.roles.value_counts import (
     ValueCounts,
     count_values,

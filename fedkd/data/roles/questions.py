@@ -26,13 +26,13 @@ from fedkd.data.roles.data_profile import (
     infer_column_roles,
     is_metadata,
 )
+from fedkd.data.roles.options import NO_COLUMN, option
 from fedkd.data.roles.value_counts import count_values
 from fedkd.data.samples import format_truncated
 from fedkd.data.schema import Column, DataSchema
 from fedkd.data.schema.draft import find_missing_codes, infer_type
 from fedkd.errors import SEE_MULTI_LABEL, DataError, Notice
 
-NO_COLUMN = "none"
 _MIN_MULTI_LABEL_FRACTION = 0.05  # Fewer rows are annotation conflicts, which are dropped.
 _MIN_NUMERIC_FRACTION = 0.9
 # Any run of spaces or symbols, except those within words. The lookahead finds both runs in "c##r".
@@ -206,7 +206,7 @@ def check_label_lists(label: str, cells: Sequence[Any], *, is_chosen: bool) -> l
         )
         return [Notice(text, code="multi_label_target", column=label)]
     if names:
-        remedy += f" If the combinations are classes of their own, pass `--label {label}`."
+        remedy += f" If the combinations are classes of their own, pass {option('--label', label)}."
     message = (
         f"{found} the column $value, such as {example!r}, but multi-label targets are not "
         f"supported: {_ONE_LABEL}"

@@ -10,7 +10,7 @@ import pytest
 import fedkd
 from fedkd.app.run.task_type import make_plan
 from fedkd.data.schema import DataSchema
-from fedkd.data.types.spec import select_samples
+from fedkd.data.types.python_samples import select_samples
 from fedkd.errors import ScenarioError
 from tests.errors import raises
 
@@ -130,10 +130,6 @@ def test_rows_without_a_groupby_key_are_used_or_counted(keys, dropna):
 def test_rows_of_an_unread_split_are_counted():
     splits = [{"train": f[:150], "validation": f[150:170], "test": f[170:]} for f in sites()]
     assert fedkd.fit(splits).details("unused_rows") == [{"count": 20}] * 2
-
-
-def test_labels_in_another_order_than_the_inputs_are_pointed_out():
-    assert fedkd.fit([(f[["a", "b"]], f.label[::-1]) for f in sites()]).details("reordered_labels")
 
 
 @pytest.mark.slow

@@ -13,9 +13,7 @@ from fedkd.app.infer.fit_scenario import infer_scenario
 from fedkd.columns import strings
 from fedkd.columns.cells import pack_cells
 from fedkd.data.config import DataConfig, LabelsConfig
-from fedkd.data.objects.sites import read_sites
-from fedkd.data.objects.snapshots import FrameWriter
-from fedkd.data.readers.sources import resolve_sources
+from fedkd.data.objects.site_lists import read_sites
 from fedkd.data.roles.data_profile import ColumnRoles, check_num_classes
 from fedkd.data.roles.value_counts import ValueCounts
 from fedkd.data.schema import Column, DataSchema, apply_schema, draft_schema
@@ -39,13 +37,9 @@ def infer(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
 
     def infer(sites, label="label", text=None, bins=None):
-        parts, *_ = read_sites(sites, label, {})
-        writer = FrameWriter(tmp_path / "saved", None, is_table=True)
-        sources = resolve_sources([part.save(writer) for part in parts])
+        parts = read_sites(sites, {"label_column": label}).clients
         roles = ColumnRoles(text, label, "")
-        return infer_scenario(
-            parts, sources, roles, None, bins, labels={}, codes={}, keeps_constants=False
-        )
+        return infer_scenario(parts, roles, None, bins, labels={}, keeps_constants=False)
 
     return infer
 
@@ -180,7 +174,7 @@ def test_few_texts_without_spaces_stay_out_of_a_vocabulary(num_rows, is_listed):
 
 def test_paths_with_many_words_are_not_a_tables_free_text(infer):
     frame = table(60, 8).assign(file=[f"my own files/dry cough/take {n}.wav" for n in range(60)])
-    assert "file" not in infer([frame, frame]).columns
+    assert "file" not in infer([frame, frame]).settings["data"]["input_columns"]
 
 
 @pytest.mark.parametrize(

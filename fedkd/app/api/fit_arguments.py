@@ -1,0 +1,221 @@
+"""Checks of the arguments of ``fedkd.fit``, and their names in messages."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from itertools import pairwise
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+
+from fedkd._utils.registry import parse_config
+from fedkd.app.binding.python_data import subtable
+from fedkd.app.binding.python_models import with_models
+from fedkd.app.infer.fit_scenario import (
+    InferredScenario,
+)
+from fedkd.app.infer.site_roles import PASS_GROUPS
+from fedkd.columns.names import column_name
+from fedkd.data.bins import Bins
+from fedkd.data.roles.data_profile import ColumnRoles
+from fedkd.data.schema import DataSchema
+from fedkd.errors import (
+    JOIN_TEXTS,
+    SEE_MULTI_LABEL,
+    ArgumentError,
+    DataError,
+    StructuredError,
+    use_arguments,
+)
+from fedkd.federation.privacy.config import BasePolicy
+
+_ARGUMENTS = {
+    "--label": "label",
+    "--text": "text",
+    "--group": "group",
+    "--bins": "bins",
+    "data.source": "sites",
+    "data.label_column": "label",
+    "data.text_column": "text",
+    "data.group_column": "group",
+    "data.schema": "schema",
+    "data.cv": "cv",
+    "labels.bins": "bins",
+    "privacy.epsilon": "epsilon",
+}
+_SCENARIO_KEY = re.compile(r"`(data|labels|clients|privacy|teacher|student|rounds|run)\.\w")
+_MAX_SHOWN_FIELDS = 50
+
+
+@contextmanager
+def naming_arguments() -> Iterator[None]:
+    """Let messages name the arguments in place of settings. Invalid data raise ``ValueError``."""
+    try:
+        with use_arguments(_ARGUMENTS):
+            yield
+    except StructuredError as error:
+        for leaf in error.flatten():
+            site = leaf.file.strip("`") if str(leaf.file).startswith("`") and leaf.file else None
+            leaf.key = _ARGUMENTS.get(str(leaf.key), leaf.key) or site
+            if leaf.file == "scenario":  # There is no such file.
+                leaf.file = None
+        if _SCENARIO_KEY.search(str(error)):
+            error.add_hint("`fit` takes dotted keys in `overrides`.")
+        if isinstance(error, DataError):
+            raise ArgumentError.from_errors([error]) from None
+        raise
+
+
+def given_roles(
+    data: Mapping[str, Any], schema: DataSchema | None, *, label: Any, text: Any, group: Any
+) -> ColumnRoles:
+    """Combine the arguments with the overrides of ``data``. Declared inputs imply a table."""
+    if isinstance(text, list | tuple) and len(text) == 2:
+        text = ",".join(map(column_name, text))  # as on the command line
+    label = _column(data.get("label_column", label), "label")
+    text = _column(data.get("text_column", text), "text")
+    group = _column(data.get("group_column", group), "group")
+    features = tuple(data.get("input_columns") or (schema.names if schema else ()))
+    if features and text:
+        message = "$key is $value, but the columns of a table are declared too."
+        raise ArgumentError(message, key="text", value=text, hint="Texts need no `schema`.")
+    is_table = features or data.get("input_type") == "table"
+    return ColumnRoles("" if is_table else text, label, "", features, group=group)
+
+
+def choose_group(column: str | None, given: str | None) -> str | None:
+    """Return the group's role, which is the ``column`` of any ``(X, y, groups)``."""
+    if column and given == "":
+        message = "$key is False, but the sites are passed as (X, y, groups)."
+        raise ArgumentError(message, key="group", code="conflict", hint="Pass `group=None`.")
+    return column or given
+
+
+def given_data(data: Mapping[str, Any], given: ColumnRoles) -> dict[str, Any]:
+    """Return the ``[data]`` table as far as it is known before inference."""
+    columns = {"text_column": given.text, "input_columns": given.features}
+    columns |= {"label_column": given.label, "group_column": given.group}
+    return {**data, **{key: value for key, value in columns.items() if value}}
+
+
+def _column(name: Any, key: str) -> str | None:
+    """Convert an argument to a role: "" for no column, and None if it is left to inference."""
+    if name is None:
+        return None
+    if name is True or not np.isscalar(name):
+        message = "$key must be the name of one column, but it has the type $value."
+        pair = "To pass the labels themselves, make each site an (X, y) pair."
+        hints = {"label": f"{pair} {SEE_MULTI_LABEL}", "text": JOIN_TEXTS, "group": PASS_GROUPS}
+        raise ArgumentError(message, key=key, value=type(name).__name__, hint=hints.get(key))
+    return "" if name is False else column_name(name)
+
+
+def read_schema(schema: Any) -> DataSchema | None:
+    """Return the schema that a dict, a file or a ``DataSchema`` declares."""
+    if schema is None or isinstance(schema, DataSchema):
+        return schema
+    if isinstance(schema, str | Path):
+        return DataSchema.read(schema)
+    if not (isinstance(schema, Mapping) and (schema.get("fields") or schema.get("image"))):
+        hint = "To see a draft, pass `epsilon` without `schema`."
+        raise ArgumentError("$key must be a dict with a list of 'fields'.", key="schema", hint=hint)
+    return DataSchema.from_dict(schema)
+
+
+def read_bins(bins: Any) -> int | Bins | None:
+    """Return a number of bins, or bins whose values are their midpoints."""
+    if bins is None:
+        return None
+    array = np.asarray(bins)
+    if array.ndim == 0 and array.dtype.kind in "biu" and array >= 0:
+        return int(array)
+    are_edges = array.ndim == 1 and array.dtype.kind in "iuf" and len(array) > 2
+    if not (are_edges and np.isfinite(array).all() and (array[1:] > array[:-1]).all()):
+        message = "$key must be a count, or three or more increasing finite edges, not $value."
+        raise ArgumentError(message, key="bins", value=bins)
+    edges = tuple(map(float, array))
+    return Bins(edges, tuple((low + high) / 2 for low, high in pairwise(edges)))
+
+
+def read_min_document_frequency(changes: dict[str, Any]) -> int:
+    """Validate this one setting early, since the schema is drafted before the scenario exists."""
+    key = "min_document_frequency"
+    given = {name: value for name, value in subtable(changes, "privacy").items() if name == key}
+    return parse_config(BasePolicy, given, "privacy").min_document_frequency
+
+
+def refuse_private_settings(inferred: InferredScenario, *, has_public_bins: bool) -> None:
+    """Refuse a schema or bins that derive from the data, since epsilon would not cover them."""
+    if inferred.draft:
+        raise _schema_required(inferred.draft)
+    edges = inferred.settings["labels"].get("bins")
+    if edges and not has_public_bins:
+        message = (
+            "Differential privacy needs public edges in $key for a continuous label, since they "
+            "are shared without noise. Those from your data would be $value."
+        )
+        hint = "Pass a list of edges from public knowledge."
+        raise ArgumentError(message, key="bins", value=edges, hint=hint)
+
+
+def _schema_required(draft: DataSchema) -> ArgumentError:
+    """Explain why DP needs a public schema, and show a draft as Python code."""
+    descriptor = draft.model_copy(update={"description": ""}).to_dict()
+    fields = descriptor["fields"]
+    lines = [f"    {key!r}: {value!r}," for key, value in descriptor.items() if key != "fields"]
+    lines += ["    'fields': [", *(f"        {field!r}," for field in fields[:_MAX_SHOWN_FIELDS])]
+    if len(fields) > _MAX_SHOWN_FIELDS:
+        lines.append(f"        ...,  # This error's `value` has all {len(fields)} fields.")
+    code = "\n".join(["schema = {", *lines, "    ],", "}"])
+    return ArgumentError(
+        "Differential privacy needs a $key with each column's range or categories. They are "
+        "shared without noise, so they must not come from the data: a maximum or a rare category "
+        "can reveal one person, whatever `epsilon` is.",
+        key="schema",
+        value=descriptor,
+        code="schema_required",
+        hint="This draft does come from your data. Replace its values with public knowledge, "
+        f"delete its 'origin', and pass `schema=schema`.\n\n{code}",
+    )
+
+
+def with_encoder(overrides: Any, student: Any, **arguments: object) -> Any:
+    """Add the encoder that ``student`` names to the ``overrides`` of ``fit``.
+
+    Raises:
+        ValueError: If it names none, or if one of the other ``arguments``, which only apply to
+            classifiers, is given.
+    """
+    hints = {
+        "epsilon": "Topic models do not support differential privacy.",
+        "teachers": "Configure neural teachers in `overrides`, under 'topics.teacher'.",
+    }
+    for key, value in arguments.items():
+        if value is not None:
+            message = "$key only applies to classifiers, but `topics` is given."
+            raise ArgumentError(message, key=key, hint=hints.get(key, "Remove it."))
+    return with_models(overrides, **{"topics.encoder": encoder_name(student)})
+
+
+def encoder_name(student: Any) -> str | None:
+    """Return the sentence encoder that the argument ``student`` names, or None for TF-IDF.
+
+    Example:
+        >>> encoder_name({"model": "encoder", "name": "intfloat/e5-small-v2"}), encoder_name("bow")
+        ('intfloat/e5-small-v2', None)
+    """
+    if student in (None, "bow", {"model": "bow"}):
+        return None
+    is_table = isinstance(student, Mapping) and student.keys() == {"model", "name"}
+    name = student["name"] if is_table and student["model"] == "encoder" else student
+    if not isinstance(name, str | Path) or name == "encoder":
+        raise ArgumentError(
+            "With `topics`, $key must name a sentence encoder, but it is $value.",
+            key="student",
+            value=repr(student),
+            hint="Pass `{'model': 'encoder', 'name': DIRECTORY_OR_HUB_ID}`, or only that name.",
+        )
+    return str(name)

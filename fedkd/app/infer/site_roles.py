@@ -1,0 +1,134 @@
+"""The roles of the columns of sites that were passed from Python, where nobody can be asked."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+
+from fedkd.columns.cells import categorical_cells
+from fedkd.columns.names import column_name
+from fedkd.data.bins import Bins
+from fedkd.data.objects.pandas_metadata import find_string_codes
+from fedkd.data.objects.sites import Site
+from fedkd.data.roles import questions
+from fedkd.data.roles.choices import choose_roles
+from fedkd.data.roles.data_profile import (
+    ColumnRoles,
+    Tables,
+    merge_columns,
+    read_columns,
+)
+from fedkd.data.roles.features import NAMES_THE_SITE
+from fedkd.data.roles.groups import describe_repeats
+from fedkd.data.roles.options import NO_COLUMN, option
+from fedkd.data.roles.value_counts import ValueCounts, count_values
+from fedkd.data.samples import format_truncated
+from fedkd.errors import JOIN_TEXTS, ArgumentError, Notice
+
+PASS_GROUPS = (
+    "Pass each site as `(X, y, groups)` with one ID per sample, or as a DataFrame or a Dataset of "
+    "dicts with a column that `group` names."
+)
+
+
+def read_tables(sites: Sequence[Site], given: ColumnRoles) -> tuple[Tables, dict[str, str]]:
+    """Return the training columns of each site, by its name in errors.
+
+    Numbers that a DataFrame stores as strings become categories. The second result has an example
+    from each such column.
+    """
+    named = [site for site in sites if site.unnamed_shape is None]
+    found = find_string_codes([frame for site in named for frame in site.frames.values()])
+    codes = {column_name(name): cell for name, cell in found.items()}
+    tables = {}
+    for site in sites:
+        columns = read_columns(site.source, label=given.label)
+        for name in codes.keys() & columns.keys() if site.frames else ():
+            columns[name] = categorical_cells(columns[name], ordered=False)
+        tables[f"`{site.key}`"] = columns
+    return tables, codes
+
+
+def choose_site_roles(
+    sites: Sequence[Site], tables: Tables, given: ColumnRoles
+) -> tuple[ColumnRoles, dict[str, str], list[Notice]]:
+    """Return the roles, why some columns are not inputs (by name), and warnings about guesses."""
+    columns = list(merge_columns(list(tables.values())))
+    unnamed_shape = sites[0].unnamed_shape
+    lacks_group = given.group and any(given.group not in table for table in tables.values())
+    if unnamed_shape is not None and (given.text or lacks_group):
+        key = "text" if given.text else "group"
+        hint = "Omit it, or pass DataFrames." if given.text else PASS_GROUPS
+        raise ArgumentError("$key names a column, but X has no column names.", key=key, hint=hint)
+    if unnamed_shape is not None:
+        cells = merge_columns(list(tables.values()))[str(given.label)]
+        notices = questions.check_label_lists(str(given.label), cells, is_chosen=True)
+        group = given.group or None
+        if unnamed_shape == ():
+            return ColumnRoles("text", given.label, None, group=group), {}, notices
+        # `predict` finds an array's columns by position, so all of them stay.
+        roles = ColumnRoles("", given.label, None, tuple(columns[: unnamed_shape[0]]), group=group)
+        if unnamed_shape == (2,) and _are_text_pairs(tables, roles.features, given):
+            roles = replace(roles, input_type="pair")
+        return roles, {}, notices
+    index = [name for name in columns if any(name in site.index for site in sites)]
+    roles, left_out, notices = choose_roles(tables, given, index=index)
+    for key, name in (("label", roles.label), ("text", roles.text)):
+        if name is None:
+            shared = [column for column in columns if all(column in t for t in tables.values())]
+            message = f"Cannot tell which column is the {key}. All sites have $value."
+            hint = f"Name it with `{key}=`." + (f" {JOIN_TEXTS}" if key == "text" else "")
+            raise ArgumentError(message, key=key, value=shared, code="undetected_column", hint=hint)
+    has_rows = any(len(table[str(roles.label)]) for table in tables.values())  # unlike npz files
+    if has_rows and not (roles.text or roles.features or given.features):
+        found = "; ".join(f"{key} has {format_truncated(list(t))}" for key, t in tables.items())
+        message = f"$key share no input column, other than IDs and copies of the label: {found}."
+        hint = "Use the same column names at all sites. For texts, name their column with `text=`."
+        raise ArgumentError(message, key="sites", code="no_input_columns", hint=hint)
+    unused_levels = (name for name in index if name not in (roles.label, roles.text, roles.group))
+    left_out |= dict.fromkeys(unused_levels, "in the index; `reset_index` makes it a column")
+    return roles, left_out, notices
+
+
+def _are_text_pairs(tables: Tables, names: Sequence[str], given: ColumnRoles) -> bool:
+    """Guess whether two unnamed columns are texts, rather than a table's numbers or categories."""
+    if given.text is not None:
+        return False
+    columns = merge_columns(list(tables.values()))
+    counts = count_values({name: columns[name] for name in names})
+    words = [count.words_per_row for count in counts.values()]
+    return min(words) > 0 and (given.input_type == "text" or max(words) > 1)
+
+
+def _describe_group(name: str, tables: Tables) -> Notice:
+    count = ValueCounts(merge_columns(list(tables.values()))[name])
+    text = (
+        f"{describe_repeats(name, count)}, which look like IDs, so it is the group: rows with the "
+        "same ID stay in one split, and share a privacy budget. If it is a category, pass "
+        f"{option('--group', NO_COLUMN)}."
+    )
+    return Notice(text, "inferred_group")
+
+
+def describe_choices(
+    given: ColumnRoles,
+    roles: ColumnRoles,
+    left_out: Mapping[str, str],
+    bins: Bins | None,
+    tables: Tables,
+) -> list[Notice]:
+    """Return the warnings about what was inferred or left out, for a user who was not asked."""
+    notices = []
+    if given.label is None and roles.label != "label":
+        notices.append(Notice(f"Took the column {roles.label!r} as the label.", "inferred_label"))
+    if given.group is None and roles.group:
+        notices.append(_describe_group(roles.group, tables))
+    if bins:
+        text = f"{roles.label!r} is continuous: `predict` gives a bin, `predict_expected` a number."
+        notices.append(Notice(text, "binned_label"))
+    for reason in dict.fromkeys(left_out.values()):
+        if reason == NAMES_THE_SITE:  # Nothing is lost: each client's model has its intercepts.
+            continue
+        names = [repr(name) for name in left_out if left_out[name] == reason]
+        notices.append(Notice(f"Left out {format_truncated(names)}: {reason}.", "unused_columns"))
+    return notices
