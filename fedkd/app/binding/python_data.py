@@ -13,7 +13,7 @@ from fedkd._utils.logs import warn_all
 from fedkd._utils.session import current_session
 from fedkd.app.binding.python_models import model_tables
 from fedkd.app.infer.settings import column_settings
-from fedkd.app.infer.site_roles import choose_site_roles, describe_choices, read_tables
+from fedkd.app.infer.site_roles import choose_site_roles, describe_choices, read_site_tables
 from fedkd.app.scenario.execution import ExecutionConfig, check_output_dir
 from fedkd.app.scenario.paths import snapshot_root
 from fedkd.columns.dataframes import is_records
@@ -181,7 +181,7 @@ def _infer_inputs(clients: Sequence[Site], values: Table) -> None:
         given = ColumnRoles(
             None, columns["label"], columns.get("domain", ""), (), input_type, columns.get("group")
         )
-        tables, _ = read_tables(clients, given)
+        tables, _ = read_site_tables(clients, given)
         roles, left_out, notices = choose_site_roles(clients, tables, given)
         data |= column_settings(roles, roles.input_type, lists_inputs=True) | data
         warn_all([*notices, *describe_choices(given, roles, left_out, None, tables)])

@@ -80,7 +80,7 @@ def init(
         topic_settings,
     )
     from fedkd.data.roles.choices import choose_bins, choose_roles, choose_text, to_column
-    from fedkd.data.roles.data_profile import ColumnRoles, read_columns
+    from fedkd.data.roles.data_profile import ColumnRoles, read_tables
     from fedkd.data.roles.features import profile_tables
     from fedkd.data.roles.options import NO_COLUMN
     from fedkd.topics.data.documents import is_octis
@@ -93,9 +93,6 @@ def init(
     has_octis = topics and is_octis(data)
     specs = [data] if has_octis else [source.spec for source in resolved]
     sources = [relative_path(spec, target.parent) for spec in specs]
-    tables = (
-        {} if has_octis else {source.spec: read_columns(source, label=label) for source in resolved}
-    )
     domain = domain or (NO_COLUMN if len(sources) > 1 else None)
     given = ColumnRoles(
         to_column(text),
@@ -103,6 +100,7 @@ def init(
         to_column(domain),
         group=to_column(group),
     )
+    tables = {} if has_octis else read_tables(resolved, given)
     name = slugify(target.stem).lstrip("._-") or truncate_name("", target.stem)
     transfer = TransferChoice(public, public_samples, backbone)
     if topics:
@@ -151,7 +149,11 @@ def _read_test_files(
     from fedkd.data.roles.data_profile import read_columns
 
     for index, source in enumerate(resolved):
-        test = read_columns(source, "test", label=label) if "test" in source.files else None
+        test = (
+            read_columns(source, "test", label=label, known=[label])
+            if "test" in source.files
+            else None
+        )
         if test is not None and label in test:
             yield test
         elif test is not None and len(source.files["train"]) == 1:  # as in Kaggle's competitions

@@ -23,6 +23,7 @@ _BESIDE = {  # The comment beside a key, or beside one of its values
     "schema": "derives from your files: review it before you share it",
     "group_column": "a person's rows stay in one split and one client",
     "domain_column": "assigns samples to clients",
+    "drafted": "for DP, choose public edges, and delete this key and `values`",
     "on_bad_rows": "skip rows with an invalid input or no label",
     "on_bad_cells": "cells that the schema cannot read count as missing",
     'geometry = "ordinal"': 'nearby classes are smaller errors; "onehot": all equal',
@@ -125,7 +126,7 @@ def _label_notes(labels: Mapping[str, Any], profile: DataProfile) -> list[str]:
     if profile.bins:
         return [
             "The label is continuous, so the student predicts these bins and their expected value.",
-            "The edges and the bins' means derive from your data: review them before sharing.",
+            "`values` has the mean of each bin.",
         ]
     if "values" in labels or not 2 < len(profile.class_counts) <= _MAX_SHOWN:
         return []

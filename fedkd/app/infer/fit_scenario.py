@@ -8,7 +8,12 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 from fedkd.app.infer.settings import classifier_settings, draft_data_schema, topic_settings
-from fedkd.app.infer.site_roles import PASS_GROUPS, choose_site_roles, describe_choices, read_tables
+from fedkd.app.infer.site_roles import (
+    PASS_GROUPS,
+    choose_site_roles,
+    describe_choices,
+    read_site_tables,
+)
 from fedkd.columns.cells import chain_cells
 from fedkd.data.bins import Bins
 from fedkd.data.checks.label_coding import check_classes
@@ -25,7 +30,7 @@ from fedkd.data.roles.data_profile import (
     infer_label_order,
     merge_columns,
     profile_sources,
-    read_columns,
+    read_tables,
 )
 from fedkd.data.roles.features import IS_CONSTANT, profile_tables
 from fedkd.data.roles.value_counts import count_values
@@ -77,7 +82,7 @@ def infer_scenario(
         DataError: If a role is ambiguous or a file is invalid.
         ValueError: If the sites do not match each other or the schema.
     """
-    tables, codes = read_tables(sites, given)
+    tables, codes = read_site_tables(sites, given)
     sources = [site.source for site in sites]
     clients = [site for site in sites if site.key != SERVER_KEY]
     client_tables = dict(list(tables.items())[: len(clients)])
@@ -171,7 +176,7 @@ def tensor_scenario(
 
 def topic_scenario(sites: Sequence[Site], given: ColumnRoles, num_topics: int) -> InferredScenario:
     """Return the scenario that finds topics in the text column, which may remain to be inferred."""
-    tables = {f"`{site.key}`": read_columns(site.source) for site in sites}
+    tables = read_tables([site.source for site in sites], given)
     roles = replace(given, text=choose_text(tables, given), label=given.label or "label")
     return InferredScenario({"name": "topics", **topic_settings(roles, num_topics)}, None, [])
 

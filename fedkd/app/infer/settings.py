@@ -145,8 +145,12 @@ def topic_settings(roles: ColumnRoles, num_topics: int) -> dict[str, Any]:
 
 def _label_settings(profile: DataProfile, order: Mapping[str, Decimal]) -> dict[str, Any]:
     if profile.bins:
-        edges = list(profile.bins.edges)
-        return {"geometry": "ordinal", "bins": edges, "values": list(profile.bins.values)}
+        bins = {"bins": list(profile.bins.edges), "values": list(profile.bins.values)}
+        return {
+            "geometry": "ordinal",
+            **bins,
+            **({"drafted": True} if profile.bins.is_drafted else {}),
+        }
     if not order:
         return {"geometry": "onehot"}
     ranked = sorted(order.items(), key=lambda item: item[1])

@@ -16,7 +16,7 @@ from fedkd.data.roles.data_profile import (
     ColumnRoles,
     Tables,
     merge_columns,
-    read_columns,
+    read_tables,
 )
 from fedkd.data.roles.features import NAMES_THE_SITE
 from fedkd.data.roles.groups import describe_repeats
@@ -31,7 +31,7 @@ PASS_GROUPS = (
 )
 
 
-def read_tables(sites: Sequence[Site], given: ColumnRoles) -> tuple[Tables, dict[str, str]]:
+def read_site_tables(sites: Sequence[Site], given: ColumnRoles) -> tuple[Tables, dict[str, str]]:
     """Return the training columns of each site, by its name in errors.
 
     Numbers that a DataFrame stores as strings become categories. The second result has an example
@@ -40,12 +40,10 @@ def read_tables(sites: Sequence[Site], given: ColumnRoles) -> tuple[Tables, dict
     named = [site for site in sites if site.unnamed_shape is None]
     found = find_string_codes([frame for site in named for frame in site.frames.values()])
     codes = {column_name(name): cell for name, cell in found.items()}
-    tables = {}
-    for site in sites:
-        columns = read_columns(site.source, label=given.label)
+    tables = read_tables([site.source for site in sites], given)
+    for site, columns in zip(sites, tables.values(), strict=True):
         for name in codes.keys() & columns.keys() if site.frames else ():
             columns[name] = categorical_cells(columns[name], ordered=False)
-        tables[f"`{site.key}`"] = columns
     return tables, codes
 
 

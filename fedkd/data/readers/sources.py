@@ -86,6 +86,11 @@ class ResolvedSource:
         """Whether this is a built-in dataset whose columns are "text" and "label"."""
         return not self.entry.sites if self.entry else self.spec.startswith(BUILT_IN_PREFIXES)
 
+    @property
+    def title(self) -> str:
+        """How messages refer to the whole source."""
+        return f"`{self.key}`" if self.key else self.spec
+
     def origin(self, split: str) -> str:
         """Return the name to show in messages for the files of a split."""
         if key := self.key or current_session().arguments.get(self.spec):

@@ -107,20 +107,27 @@ class DataProfile(ColumnRoles):
 
 
 def read_columns(
-    source: ResolvedSource, split: str = "train", *, label: str | None = None
+    source: ResolvedSource,
+    split: str = "train",
+    *,
+    label: str | None = None,
+    known: Sequence[str] = (),
 ) -> dict[str, Sequence[Any]]:
     """Return every column of a split by name.
 
     A first line that has the ``label`` column which the user named is always taken as the header.
+    A heading that differs from a ``known`` name only in its letter case gets that name.
 
     Raises:
         DataError: If the file is empty or has no header.
     """
-    origin = f"`{source.key}`" if source.key else source.spec
+    origin = source.title
     suffix = ".parquet" if source.tables else source.files[split][0].suffix.lower()
     if suffix == NPZ_SUFFIX:
         return {"label": ()}  # The reader knows the roles of the arrays.
-    columns = dict(source.read(split, AllColumns(input_type="table"), origin).values)
+    columns = dict(
+        source.read(split, AllColumns(input_type="table", spellings=known), origin).values
+    )
     if not any(len(values) for values in columns.values()):
         raise DataError("The file has no data rows.", file=origin, code="empty_file")
     if suffix != ".parquet" and label not in columns and _lacks_header(columns):
@@ -128,6 +135,26 @@ def read_columns(
         hint = "Add a header line such as `text,label`. If it is one, name the label column."
         raise DataError(message, file=origin, code="missing_header", hint=hint)
     return columns
+
+
+def read_tables(
+    sources: Sequence[ResolvedSource], given: ColumnRoles
+) -> dict[str, dict[str, Sequence[Any]]]:
+    """Return each source's columns by its name in errors, spelled as the user or the first does."""
+    named = (
+        given.label,
+        given.domain,
+        given.group,
+        *(given.text or "").split(","),
+        *given.features,
+    )
+    known = dict.fromkeys(filter(None, named))
+    tables = {}
+    for source in sources:
+        columns = read_columns(source, label=given.label, known=list(known))
+        tables[source.title] = columns
+        known |= dict.fromkeys(columns)
+    return tables
 
 
 def merge_columns(files: Sequence[Columns]) -> dict[str, Sequence[Any]]:
@@ -312,7 +339,7 @@ def profile_sources(
     Raises:
         DataError: If a column is missing or undetected, or there are too few or too many classes.
     """
-    origin = sources[0].spec if len(sources) == 1 else f"the {len(sources)} files"
+    origin = sources[0].title if len(sources) == 1 else f"the {len(sources)} files"
     options = {"--text": roles.text, "--label": roles.label}
     if roles.text is None or roles.label is None:
         flags = [flag for flag in ("--text", "--label") if options[flag] is None]
