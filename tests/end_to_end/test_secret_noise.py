@@ -105,6 +105,16 @@ def test_resumed_run_keeps_its_noise(tmp_path, route):
 
 
 @pytest.mark.slow
+def test_ray_workers_use_the_secrets_of_their_run(tmp_path):
+    inline = tiny(tmp_path, VOTES, SECRET)
+    on_ray = tiny(
+        tmp_path, VOTES, SECRET, {"run.output_dir": str(tmp_path / "ray"), "run.backend": "ray"}
+    )
+    shutil.copytree(prepare_run(inline, 0).root, on_ray.folder(0))
+    assert same_result(run(inline), run(on_ray))
+
+
+@pytest.mark.slow
 def test_dp_fedavg_has_secret_noise_too(tmp_path, monkeypatch):
     monkeypatch.delenv("FEDKD_CACHE")
     baseline = {"name": "dp-fedavg", "num_rounds": 2, "learning_rate": 0.3}
