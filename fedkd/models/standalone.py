@@ -20,7 +20,9 @@ from fedkd.models.determinism import fork_rng
 from fedkd.models.frozen_features import Head
 from fedkd.models.hardware import unwrap
 from fedkd.models.hf.allow_list import check_model_dir
+from fedkd.models.hf.checkpoint import module_dirs
 from fedkd.models.hf.encoder import MODULES_DIR, EncoderModel, find_encoder
+from fedkd.models.hf.hub import locate
 from fedkd.models.hf.loading import quiet_transformers
 from fedkd.models.hf.offline import without_hub
 from fedkd.models.hf.old_fingerprints import read_fingerprint
@@ -124,6 +126,15 @@ def _is_local(name: str | None) -> bool:
 
 def _save_encoder(encoder: SentenceEncoder, root: Path) -> None:
     """Save a sentence encoder as a sentence-transformers model."""
+    source = locate(encoder.name)
+    if source.name in (COPY_DIR, MODULES_DIR) and source.with_name(METADATA_FILE).is_file():
+        # A model that is saved in place keeps using its copy, so the fingerprint must not change.
+        for file in (file for part in module_dirs(source) for file in part.glob("[!.]*")):
+            if file.is_file():
+                target = root / file.relative_to(source)
+                target.parent.mkdir(parents=True, exist_ok=True)
+                shutil.copyfile(file, target)
+        return
     write_json(root / MODULES_FILE, _save_modules(list(encoder.network), root))
     # The modules do not save the default prompt and the lowercasing themselves.
     if encoder.prompt:

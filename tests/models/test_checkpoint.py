@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 from transformers import AutoModel
 
+import fedkd
 from fedkd._utils.files import read_json, write_json, write_text
 from fedkd.models.hf.checkpoint import checkpoint_fingerprint
 from fedkd.models.hf.encoder import EncoderModel
@@ -38,9 +39,17 @@ def folder(tiny_bert, tmp_path):
     [
         *((file, True) for file in ("config.json", "tokenizer.json", "tokenizer_config.json")),
         *((file, True) for file in ("model.safetensors", "vocab.txt", "spiece.model")),
-        *((file, True) for file in ("1_Pooling/config.json", "2_Dense/pytorch_model.bin")),
+        *((file, True) for file in ("1_Pooling/config.json", "0_BERT/pytorch_model.bin")),
         ("config_sentence_transformers.json", True),
-        *((file, False) for file in ("README.md", "pytorch_model.bin", "data_config.json")),
+        *(
+            (file, False)
+            for file in (
+                "README.md",
+                "3_Dense/config.json",
+                "pytorch_model.bin",
+                "data_config.json",
+            )
+        ),
         *((file, False) for file in ("onnx/config.json", "other.safetensors", "._vocab.txt")),
     ],
 )
@@ -80,6 +89,22 @@ def test_architecture_is_the_same_with_another_release(kind, folder, tmp_path, m
         assert architecture_hash(tmp_path / "client") == expected
     write_json(folder / "config.json", read_json(folder / "config.json") | {"hidden_act": "relu"})
     assert build("other") != expected
+
+
+def test_student_that_is_saved_in_place_keeps_its_copy_of_the_encoder(folder, tmp_path):
+    saved = tmp_path / "student"
+    make(EncoderModel(name=str(folder)), TEXTS).save(saved, LABELS)
+    make_standalone(saved)
+    shutil.rmtree(folder)
+    fingerprint = checkpoint_fingerprint(saved / "sentence_modules")
+    student = fedkd.load_student(saved)
+    student.model.module.out.bias.data[0] += 1
+    for target in (saved, saved, tmp_path / "elsewhere"):
+        student.save(target)
+        assert checkpoint_fingerprint(target / "sentence_modules") == fingerprint
+        assert (target / "modules.json").is_file()
+        actual = fedkd.load_student(target).predict_proba(TEXTS)
+        assert actual == pytest.approx(student.predict_proba(TEXTS))
 
 
 @pytest.mark.parametrize("kind", ["encoder", "transformer"])

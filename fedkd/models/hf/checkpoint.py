@@ -43,7 +43,7 @@ def checkpoint_fingerprint(name: str | Path, *, weights: bool = True) -> str:
     """
     folder = name if isinstance(name, Path) else hub.locate(name)
     files: list[Path] = []
-    for part in _directories(folder):
+    for part in module_dirs(folder):
         files += (file for pattern in _SETTINGS_FILES for file in part.glob(pattern))
         files += _weight_files(part) if weights else ()
     # macOS adds hidden companions, such as `._vocab.txt`, to archives.
@@ -85,13 +85,14 @@ def restore_advice(name: str) -> str | None:
     return f"Run `hf download {repo_id} --revision COMMIT` for the commit it was trained with."
 
 
-def _directories(folder: Path) -> set[Path]:
+def module_dirs(folder: Path) -> set[Path]:
     """Return a checkpoint's directory, and those of its sentence-transformers modules."""
     modules = read_json_or_none(folder / "modules.json")
     entries = modules if isinstance(modules, list) else ()
     paths = (entry.get("path") for entry in entries if isinstance(entry, dict))
     listed = (folder / path for path in paths if _is_inside(path))
-    return {folder, *folder.glob("[0-9]*_*/"), *listed}
+    # fedkd finds these two by their names. A student's copy has its head among the unlisted ones.
+    return {folder, *folder.glob("0_*/"), *folder.glob("1_Pooling/"), *listed}
 
 
 def _weight_files(folder: Path) -> list[Path]:
