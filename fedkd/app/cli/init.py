@@ -130,7 +130,7 @@ def init(
         if interactive:
             clients = int(typer.prompt("Number of clients", default=clients, type=int))
     settings = classifier_settings(profile, positions, len(sources), clients, transfer)
-    with _drafted_schema(profile, parts, target, settings["data"]) as schema_file:
+    with _drafted_schema(profile, parts, target, settings) as schema_file:
         draft = render_scenario(_with_sources(settings, name, sources), profile)
         plan = _plan_draft(draft, target)
     _print_summary(data, profile, plan, left_out, positions=positions)
@@ -186,16 +186,18 @@ def _init_topics(
 
 @contextmanager
 def _drafted_schema(
-    profile: DataProfile, tables: Sequence[Columns], target: Path, data: dict[str, Any]
+    profile: DataProfile, tables: Sequence[Columns], target: Path, settings: dict[str, Any]
 ) -> Iterator[Path | None]:
-    """Write a data schema beside the scenario, and name it in the table ``data``.
+    """Write a data schema beside the scenario, and name it in the scenario's ``settings``.
 
     Yields:
         The file, which is removed again if the block fails, or None for inputs without a schema.
     """
     from fedkd.app.infer.settings import draft_data_schema, violates_schema
 
-    schema = draft_data_schema(profile, tables)
+    data = settings["data"]
+    has_backbone = settings["student"]["model"] == "backbone"
+    schema = draft_data_schema(profile, tables, has_backbone=has_backbone)
     if schema is None:
         yield None
         return

@@ -65,6 +65,7 @@ def infer_scenario(
     labels: Mapping[str, Any],
     keeps_constants: bool,
     min_document_frequency: int = 1,
+    has_backbone: bool = False,
 ) -> InferredScenario:
     """Infer the columns' roles, the classes and the schema, without asking questions.
 
@@ -77,6 +78,7 @@ def infer_scenario(
         labels: The overrides of the ``labels`` table.
         keeps_constants: Whether constant columns stay inputs, since a user's model may need them.
         min_document_frequency: The privacy setting, which a drafted schema obeys.
+        has_backbone: Whether the user's models are backbones, which decide the size of images.
 
     Raises:
         DataError: If a role is ambiguous or a file is invalid.
@@ -119,9 +121,10 @@ def infer_scenario(
     notices += conflicts
     order = None if bins else positions or infer_label_order(label, class_names)
     settings = {"name": "fit", **classifier_settings(profile, order or {}, len(clients))}
-    draft = (
-        None if schema else draft_data_schema(profile, [*tables.values()], min_document_frequency)
-    )
+    draft = None
+    if not schema:
+        parts = list(tables.values())
+        draft = draft_data_schema(profile, parts, min_document_frequency, has_backbone=has_backbone)
     if schema or draft:
         settings["data"]["schema"] = schema or draft
     if not bins:

@@ -10,7 +10,7 @@ from typing import Any
 
 from fedkd.app.scenario.paths import relative_path
 from fedkd.data.roles.data_profile import ColumnRoles, Columns, DataProfile
-from fedkd.data.schema import DataSchema, apply_schema, draft_schema
+from fedkd.data.schema import DataSchema, ImageSchema, apply_schema, draft_schema
 from fedkd.data.types.image import Images
 
 DEFAULT_NUM_CLIENTS = 4
@@ -47,11 +47,26 @@ class TransferChoice:
 
 
 def draft_data_schema(
-    profile: DataProfile, tables: Sequence[Columns], min_document_frequency: int = 1
+    profile: DataProfile,
+    tables: Sequence[Columns],
+    min_document_frequency: int = 1,
+    *,
+    has_backbone: bool = False,
 ) -> DataSchema | None:
-    """Draft the schema of tables or images from the private data. Other inputs have none."""
+    """Draft the schema of tables or images from the private data. Other inputs have none.
+
+    Args:
+        profile: The data's inputs and label.
+        tables: The columns of each site.
+        min_document_frequency: The privacy setting, which the schema obeys.
+        has_backbone: Whether a backbone reads the images. It has its own size and channels, so
+            only deep images then need a schema, for their pixel range.
+    """
     if isinstance(profile.inputs, Images):
-        return DataSchema(origin="drafted", image=profile.inputs.draft_schema())
+        image = profile.inputs.draft_schema()
+        if has_backbone:
+            image = ImageSchema(pixel_range=image.pixel_range)
+        return DataSchema(origin="drafted", image=image) if image != ImageSchema() else None
     if profile.inputs.name != "table" or not profile.features:
         return None
     schema = draft_schema(

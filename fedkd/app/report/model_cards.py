@@ -18,7 +18,7 @@ from fedkd.app.report.parts import render_template
 from fedkd.app.report.sites_text import describe_folds
 from fedkd.app.report.summary import Summary
 from fedkd.app.scenario.sharing import PathMask
-from fedkd.data.types.spec import InputSpec
+from fedkd.data.types.spec import SPEC_FILE, InputSpec
 from fedkd.errors import LedgerError, ReleaseError
 from fedkd.federation.ancestors import Ancestor, inherited_guarantees, read_ancestors
 from fedkd.federation.privacy.description import (
@@ -42,6 +42,7 @@ from fedkd.results.seed_result import SeedResult, read_result
 
 _DESCRIPTIONS = {
     "schema": "Its JSON files list ranges, categories and words from private tables.",
+    "image_format": f"{SPEC_FILE} lists a size, channels or pixel range from private images.",
     "words": "It was trained on words from private texts, including rare ones. A tokenizer may "
     "list them, and a bag of words has their hashes, against which any word can be tested.",
     "vocabulary": "Its vocabulary lists words from the clients' documents.",
@@ -282,6 +283,7 @@ def find_private_values(result: SeedResult, student: Path) -> dict[str, str]:
     has_private_queries = result.num_disclosed > 0
     is_present = {
         "schema": is_table and (spec.schema_origin == "drafted" or has_private_queries),
+        "image_format": spec.input_type == "image" and spec.schema_origin == "drafted",
         "words": reads_words and (has_private_queries or _has_private_generator(result)),
         "vocabulary": result.vocab_size is not None,
         "path": PathMask().apply(encoder) != encoder,

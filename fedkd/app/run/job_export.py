@@ -289,7 +289,9 @@ def _describe_derived(values: Table, schema: DataSchema | None) -> Iterator[Noti
     titles = {"keep": "classes", "bins": "bin edges", "values": "class values"}
     derived = [(title, labels[key]) for key, title in titles.items() if labels.get(key)]
     if schema and schema.origin != "declared":
-        derived += [(f"column {f.pop('name')!r}", f) for f in schema.to_dict()["fields"]]
+        descriptor = schema.to_dict()
+        derived += [(f"column {f.pop('name')!r}", f) for f in descriptor["fields"]]
+        derived += [("image format", descriptor["image"])] if schema.image else []
     if derived:
         text = (
             "These values came from your data, unless you declared them. Every invited site will "

@@ -114,7 +114,7 @@ class ColumnNames:
             infer_types=data.schema_ is None,
             ignored=(data.label_column, getattr(data, "domain_column", None)),
             group=data.group_column,
-            image=schema.image,
+            image=schema.image_format,
             label_schema=schema.select([data.label_column]) if has_label else None,
             spellings=schema.names,
         )

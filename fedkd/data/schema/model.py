@@ -255,11 +255,13 @@ class ImageSchema(_Descriptor):
         size: Height and width in pixels.
         channels: 1 for grayscale or 3 for color.
         pixel_range: The stored values of black and white, such as (0, 4095) for 12-bit images.
+        origin: "drafted" if these values come from private images. Set by :class:`DataSchema`.
     """
 
     size: tuple[Annotated[int, Field(ge=1)], Annotated[int, Field(ge=1)]] | None = None
     channels: Literal[1, 3] | None = None
     pixel_range: tuple[float, float] | None = None
+    origin: Literal["drafted"] | None = None
 
     @model_validator(mode="after")
     def _check_range(self) -> Self:
@@ -325,6 +327,13 @@ class DataSchema(_Descriptor):
     def is_drafted(self) -> bool:
         """Whether the schema derives from private files."""
         return self.origin == "drafted"
+
+    @property
+    def image_format(self) -> ImageSchema | None:
+        """The format of images with its origin, which jobs and saved students then keep."""
+        if self.image and self.is_drafted:
+            return self.image.model_copy(update={"origin": "drafted"})
+        return self.image
 
     def __getitem__(self, name: str) -> Column:
         return {column.name: column for column in self.fields}[name]

@@ -66,8 +66,11 @@ class InputSpec:
 
     @property
     def schema_origin(self) -> str:
-        """The ``origin`` of a table's data schema: "declared", "drafted" or "inferred"."""
-        descriptor = self.schema.get("data_schema", {"origin": "inferred"})
+        """The ``origin`` of the data schema: "declared", "drafted" or "inferred".
+
+        Images only record "drafted".
+        """
+        descriptor = self.schema.get("data_schema", {"origin": "inferred", **self.schema})
         return str(descriptor.get("origin", "declared"))
 
     @property

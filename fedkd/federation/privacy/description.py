@@ -25,8 +25,8 @@ _UNITS = {
 }
 
 DRAFTED_SCHEMA = (
-    "The schema was drafted from private files, so ε does not cover its ranges, categories and "
-    "words."
+    "The schema was drafted from private files, so ε does not cover its ranges, categories, "
+    "words or image sizes."
 )
 
 UNPROTECTED_SERVER_DATA = Notice(

@@ -16,6 +16,7 @@ from PIL import Image
 
 import fedkd
 from fedkd.app.audit.run import audit_run
+from fedkd.app.run.job_export import export_job
 from fedkd.app.run.run_result import find_student_dir
 from fedkd.app.run.student_predictions import predict_arguments
 from fedkd.data.config import DataConfig, LabelsConfig
@@ -23,8 +24,10 @@ from fedkd.data.readers.sources import read_source, resolve_sources
 from fedkd.data.readers.tables import ColumnNames
 from fedkd.data.split.corpus import load_corpus
 from fedkd.data.types.image import Images
+from fedkd.data.types.spec import InputSpec
 from fedkd.data.types.storage import decode_inputs, encode_inputs
 from fedkd.errors import DataError, ModelError
+from fedkd.federation.run_directory import RunDirectory
 from fedkd.models.onnx_export import export_onnx
 from fedkd.models.vision import classifier
 from tests.app.deploy.federation import init_deployment
@@ -157,6 +160,29 @@ def test_init_needs_no_public_images_with_a_frozen_backbone(tmp_path):
     run_cli("init", "photos", "--backbone", "backbone", cwd=tmp_path)
     plan = fedkd.plan(tmp_path / "photos.toml")
     assert sum(client.num_samples + client.num_test for client in plan.clients) == 120
+    assert not list(tmp_path.glob("*.schema.json"))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("has_backbone", [False, True])
+def test_image_size_from_private_images_is_listed_or_not_drafted(has_backbone, tmp_path):
+    sites = [tmp_path / name for name in ("north", "south", "public")]
+    for seed, site in enumerate(sites):
+        write_folder(site, 60, seed)
+    save_checkpoint(tmp_path / "backbone")
+    model = {"model": "backbone", "name": str(tmp_path / "backbone")} if has_backbone else CNN
+    overrides = {"run.baselines": False, "run.output_dir": str(tmp_path / "runs")}
+    if not has_backbone:
+        overrides["data.transfer.source"] = str(sites[2])
+    options = {"student": model, "teachers": model, "algorithm": "one-shot"}
+    result = fedkd.fit(sites[:2], **options, overrides=overrides)
+    student = find_student_dir(result.folder, None)
+    assert ("size" in InputSpec.load(student).schema) != has_backbone
+    listed = ModelCard.load(student / "README.md").data.get("private_values") or []
+    assert ("image_format" in listed) != has_backbone
+    notices = export_job(RunDirectory(result.folder / "0"), tmp_path / "job")
+    titles = [notice.details.get("title") for notice in notices]
+    assert ("image format" in titles) != has_backbone
 
 
 @pytest.mark.slow

@@ -99,7 +99,8 @@ def _empty_inputs(scenario: Scenario, declared: DataSchema) -> Inputs:
         arrays = {c.name: np.empty(0, float if c.is_numeric else object) for c in schema.fields}
         return TableRows.from_arrays(arrays, schema)
     if data.input_type == "image" or scenario.main_model.model == "backbone":
-        image = declared.to_dict().get("image", {})
+        known = declared.image_format
+        image = known.model_dump(by_alias=True, exclude_none=True) if known else {}
         return get_input_type("image").from_python([], "images").conform(image, "data.schema")
     return TextPairs() if data.input_type == "pair" else Texts()
 
