@@ -21,6 +21,7 @@ from sklearn.preprocessing import OneHotEncoder, StandardScaler
 from benchmarks.evidence import Record
 from fedkd._utils.arrays import FloatArray, Int64Array
 from fedkd._utils.compute_settings import use_runtime
+from fedkd.app.prepare.classifier_data import split_data
 from fedkd.app.run.run_result import find_student_dir
 from fedkd.app.run.runner import open_engine, run_seed
 from fedkd.app.run.task_type import get_task
@@ -28,7 +29,6 @@ from fedkd.app.scenario.config import Scenario
 from fedkd.cache.stages import shared_cache_dir
 from fedkd.data.samples import Samples, concat_datasets
 from fedkd.data.server_config import GENERATOR_BASELINE
-from fedkd.data.split.federated_data import split_federation
 from fedkd.data.types.table import TableRows
 from fedkd.federation.public_facts import generator_features
 from fedkd.metrics.calibration import expected_calibration_error
@@ -57,7 +57,7 @@ class PooledData:
     def of(cls, scenario: Scenario) -> PooledData:
         """Partition the data as a run of the scenario's only seed does."""
         (seed,) = scenario.seeds
-        federation = split_federation(scenario.plan.data, scenario.labels, scenario.clients, seed)
+        federation = split_data(scenario, seed)
         clients = federation.clients
         return cls(
             scenario,

@@ -53,7 +53,7 @@ def validation_indices(folder: Path) -> Int64Array:
     """Return the indices of a client's private samples that no teacher was fitted to."""
     client = load_latest_client(folder)
     data = client.load_private_data("private")
-    setup = replace(client.teacher_setup, groups=data.get("group", ()))
+    setup = replace(client.teacher_setup, groups=client.split_keys())
     early_stopping = get_mechanism(client.policy).validation_indices(setup, data["inputs"])
     if not client.schedule.holds_out:
         return early_stopping

@@ -347,7 +347,7 @@ class ClassifierClient:
             fit = partial(
                 trainer.fit, teacher, data["inputs"], loss, seed=setup.seed, progress=title
             )
-            fit = partial(fit, groups=setup.groups)
+            fit = partial(fit, groups=client.split_keys())
             history = fit(setup.settings(len(label)))
             is_small = 0 < history.num_val <= trainer.MIN_VALIDATION_SAMPLES
             if is_small and not history.best_epoch and setup.init_from is None:

@@ -114,7 +114,7 @@ def train_on_soft_labels(
     # FedMD's revisit phase. It reuses the validation split of the first training.
     settings = _phase_settings(model, rounds.revisit_epochs)
     train, validation = trainer.train_val_split(
-        len(label), model.validation_fraction, setup.seed, setup.groups
+        len(label), model.validation_fraction, setup.seed, client.split_keys()
     )
     inputs = trainer.as_inputs(teacher, data["inputs"])
     full_loss = teacher_loss(model, label, config.ground_cost)

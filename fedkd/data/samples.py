@@ -7,6 +7,7 @@ from collections import Counter
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
 from itertools import chain
+from operator import eq
 from pathlib import Path
 from typing import Any
 
@@ -222,6 +223,19 @@ def record_keys(inputs: Inputs, order: Int64Array | None = None) -> tuple[str, .
         seen[keys[row]] += 1
         keys[row] = f"{keys[row]}:{table_id}:{seen[keys[row]]}"
     return tuple(keys)
+
+
+def find_coincidences(parts: Sequence[Samples]) -> BoolArray:
+    """Mark the table rows of all ``parts`` whose record key another part could have by chance.
+
+    A row that is unique in its own file has its content as its key, however few columns it has.
+    """
+    inputs = concat_inputs(part.inputs for part in parts)
+    if not isinstance(inputs, TableRows):
+        return np.zeros(len(inputs), bool)
+    records = chain.from_iterable(part.record_keys for part in parts)
+    is_content = np.fromiter(map(eq, records, inputs.duplicate_keys()), bool, len(inputs))
+    return is_content & _can_coincide(inputs)
 
 
 def _can_coincide(rows: TableRows) -> BoolArray:

@@ -1,4 +1,4 @@
-"""A deployed client's memory of the samples that each job trained on or held out.
+"""A client's split keys, and its memory of the samples that each job trained on or held out.
 
 A job that starts from an earlier student must validate on samples that this student has not seen,
 however the file has grown or been reordered since. Only keyed hashes are kept, and none is sent.
@@ -14,14 +14,38 @@ from pathlib import Path
 import numpy as np
 
 from fedkd._utils.arrays import BoolArray, Int64Array
+from fedkd._utils.file_hashes import hash_file
 from fedkd._utils.files import read_json_or_none, write_json
 from fedkd._utils.json_lines import read_rows
-from fedkd.data.types.storage import read_keys
+from fedkd.cache.memory import SizedCache
+from fedkd.data.samples import Samples
+from fedkd.data.split.keys import split_keys
+from fedkd.data.types.storage import load_dataset, read_keys
 from fedkd.federation.privacy.cohorts import keyed_hashes
 from fedkd.federation.privacy.keystream import load_noise_secret
 
 EARLIER_SPLIT_FILE = "earlier_split.npz"  # in a run's directory: the result of `Splits.look_up`
 _KEY_FILE = "splits.key"
+_MIN_STAMPED_BYTES = 2**20
+_MAX_CACHED_KEYS = 2**20
+
+
+def read_split_keys(dataset: Path) -> tuple[str, ...]:
+    """Return the :func:`~fedkd.data.split.keys.split_keys` of a client's stored training set."""
+    stat = dataset.stat()
+    # A small file can be rewritten within one tick of the file system's clock.
+    is_small = stat.st_size < _MIN_STAMPED_BYTES
+    version = hash_file(dataset) if is_small else (stat.st_ino, stat.st_mtime_ns, stat.st_size)
+    return _cached_split_keys(dataset.absolute(), version)
+
+
+def _derive_split_keys(dataset: Path, version: object) -> tuple[str, ...]:
+    """``version`` is only a cache key."""
+    return split_keys(Samples.of(**load_dataset(dataset)))
+
+
+# A client needs its keys several times in every round.
+_cached_split_keys = SizedCache(_derive_split_keys, lambda keys: len(keys) + 100, _MAX_CACHED_KEYS)
 
 
 @dataclass(frozen=True)

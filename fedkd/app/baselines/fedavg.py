@@ -22,6 +22,7 @@ from fedkd._utils.progress import Progress
 from fedkd.app.engines.inline import InlineGrid
 from fedkd.app.scenario.baselines import BaselineConfig
 from fedkd.data.samples import Samples
+from fedkd.data.split.keys import split_keys
 from fedkd.errors import ModelError
 from fedkd.federation._flower.serde import content_bytes
 from fedkd.models.base import Classifier, TrainableModel
@@ -75,7 +76,7 @@ class FedAvgTrainer:
         held_out = []
         owners = np.array(data.domain)
         for indices in (np.flatnonzero(owners == owner) for owner in np.unique(owners)):
-            groups = [data.group[index] for index in indices] if data.group else []
+            groups = split_keys(data.select(indices))
             train, val = trainer.train_val_split(
                 len(indices), settings.validation_fraction, seed, groups
             )

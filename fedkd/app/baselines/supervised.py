@@ -11,6 +11,7 @@ import numpy as np
 from fedkd._utils.arrays import Float64Array, Int64Array
 from fedkd.columns.cells import Coded
 from fedkd.data.samples import Samples, concat_datasets
+from fedkd.data.split.keys import split_keys
 from fedkd.data.types.base import Inputs
 from fedkd.data.types.storage import load_dataset
 from fedkd.data.types.table import TableRows
@@ -104,7 +105,7 @@ class SupervisedTrainer:
             model,
             seed=self.seed,
             progress=self.name,
-            groups=data.group,
+            groups=split_keys(data),
         )
         if encoder := encoder_part(model):
             head = self.fit(encoder, data)

@@ -12,7 +12,7 @@ from fedkd.aggregation.anchored_targets import MIN_CLIENTS_TO_CLIP
 from fedkd.algorithms.anchored import TEACHING
 from fedkd.app.check.student_targets import describe_students
 from fedkd.app.engines.placement import plan_placement
-from fedkd.app.prepare.classifier_data import ClassificationData, prepare
+from fedkd.app.prepare.classifier_data import ClassificationData, prepare, split_data
 from fedkd.app.prepare.forecast.client_policies import (
     ClientPolicies,
     check_client_sizes,
@@ -33,7 +33,7 @@ from fedkd.app.report.terminal.dry_run import (
 from fedkd.app.scenario.config import Scenario
 from fedkd.app.scenario.published import describe_deviations
 from fedkd.data.server_config import ServerConfig
-from fedkd.data.split.federated_data import FederatedData, split_federation
+from fedkd.data.split.federated_data import FederatedData
 from fedkd.data.split.server_data import ServerDataset
 from fedkd.data.split.transfer import held_out_start
 from fedkd.errors import Notice, add_seed_to_errors
@@ -213,9 +213,7 @@ def _check_other_seeds(scenario: Scenario, federation: FederatedData, seeds: Seq
         return
     for seed in seeds:
         with add_seed_to_errors(seed):
-            other = split_federation(
-                scenario.plan.data, scenario.labels, scenario.clients, seed, scenario.server
-            )
+            other = split_data(scenario, seed)
             scenario.check_clients([client.name for client in other.clients])
             check_client_sizes(scenario, other)
 

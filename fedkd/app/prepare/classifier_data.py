@@ -134,6 +134,13 @@ def prepare(
     return ClassificationData(scenario, federation, spaces, resolved, signal)
 
 
+def split_data(scenario: Scenario, seed: int) -> FederatedData:
+    """Divide a scenario's labeled data as its run with ``seed`` does, without checking models."""
+    plan = scenario.plan
+    tables = plan.data, scenario.labels, scenario.clients
+    return split_federation(*tables, seed, scenario.server, uses_dp=plan.privacy.uses_dp)
+
+
 def _existing_cache(scenario: Scenario) -> Path | None:
     """Return the cache if there is one, since a check or a refused run must not create it."""
     cache_dir = shared_cache_dir(scenario.run.output_dir)
@@ -253,9 +260,7 @@ def _load_federation(
     elif not scenario.data.has_source:
         federation = build_empty_federation(scenario, seed)
     elif scenario.data.labeled:
-        federation = split_federation(
-            scenario.plan.data, scenario.labels, scenario.clients, seed, scenario.server
-        )
+        federation = split_data(scenario, seed)
     else:
         federation = build_unlabeled_federation(scenario, seed)
     if scenario.data.cv:  # Refuse impossible folds before any work.

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from itertools import compress
 
 import numpy as np
 
@@ -11,6 +12,7 @@ from fedkd.app.scenario.compatibility import features, keys_ruling_out
 from fedkd.app.scenario.config import Scenario
 from fedkd.data.samples import format_truncated
 from fedkd.data.split.federated_data import ClientDataset, FederatedData
+from fedkd.data.split.independent import draw_positions, drop_leaked
 from fedkd.errors import DataError
 from fedkd.metrics.site_scores import find_limitation
 from fedkd.models.personalization.blend import assign_folds
@@ -19,20 +21,25 @@ SMALL_TEST_SET = 100  # With fewer samples, an accuracy's margin of error can ex
 
 
 def assign_client_folds(data: FederatedData, num_folds: int, seed: int) -> list[Int64Array]:
-    """Return the folds of each client's samples, shape (num_samples,), stratified by class.
+    """Return the folds of each client's samples, shape (num_samples,).
 
-    A person, or else the copies of a record, stay in one fold even if they are at several sites.
+    They are stratified by class, and a split key stays in one fold even if it is at several sites.
+    Under DP, each person or record draws its fold on its own.
 
     Raises:
         DataError: If a fold would be empty, or have all samples of a client.
     """
     parts = [client.train for client in data.clients]
-    strata = [index * len(data.class_names) + part.label for index, part in enumerate(parts)]
-    units = [unit for part in parts for unit in part.group or part.record_keys]
-    if (num_units := len(set(units))) < num_folds:
-        message = f"$key is $value, but there are only {num_units} distinct samples or groups."
+    if data.uses_dp:
+        positions = np.concatenate([draw_positions(part, seed, "folds") for part in parts])
+        folds = (num_folds * positions).astype(np.int64)
+    else:
+        strata = [index * len(data.class_names) + part.label for index, part in enumerate(parts)]
+        keys = [key for client in data.clients for key in client.fold_keys]
+        folds = assign_folds(np.concatenate(strata), keys, seed, num_folds=num_folds)
+    if (num_filled := len(np.unique(folds))) < num_folds:
+        message = f"$key is $value, but the samples or their groups fill only {num_filled} folds."
         raise DataError(message, key="data.cv", value=num_folds, hint="Use fewer folds.")
-    folds = assign_folds(np.concatenate(strata), units, seed, num_folds=num_folds)
     assigned = np.split(folds, np.cumsum([len(part) for part in parts[:-1]], dtype=int))
     for client, own in zip(data.clients, assigned, strict=True):
         if len(np.unique(own)) == 1:
@@ -55,7 +62,11 @@ def split_fold(data: FederatedData, fold: int, num_folds: int, seed: int) -> Fed
     for client, folds in zip(data.clients, assign_client_folds(data, num_folds, seed), strict=True):
         train = client.train.select(np.flatnonzero(folds != fold))
         test = client.train.select(np.flatnonzero(folds == fold)).for_scoring()
-        clients.append(ClientDataset(client.name, train, test))
+        keys = tuple(compress(client.fold_keys, folds == fold))
+        clients.append(ClientDataset(client.name, train, test, test_keys=keys))
+    if data.uses_dp:
+        tests = drop_leaked([c.train for c in clients], [c.test for c in clients])
+        clients = [replace(client, test=test) for client, test in zip(clients, tests, strict=True)]
     return replace(data, clients=tuple(clients))
 
 

@@ -22,7 +22,7 @@ from fedkd._utils.seeds import derive_seed
 from fedkd.app.baselines.baseline_scores import Scorer
 from fedkd.app.baselines.classifier_baselines import add_baselines, has_baselines, mark_finished
 from fedkd.app.baselines.site_comparison import compare_sites, predictions_file
-from fedkd.app.prepare.classifier_data import prepare
+from fedkd.app.prepare.classifier_data import prepare, split_data
 from fedkd.app.prepare.folds import split_fold
 from fedkd.app.report.summary import MEAN_BASELINE
 from fedkd.app.run.run_files import experiment_folders, write_federation, write_scenario
@@ -30,7 +30,6 @@ from fedkd.app.scenario.config import Scenario
 from fedkd.calibration.decisions import DecisionRule
 from fedkd.calibration.selection import Selection
 from fedkd.data.clients_config import NATURAL_PARTITIONS
-from fedkd.data.split.federated_data import split_federation
 from fedkd.errors import FedkdError
 from fedkd.federation.run_directory import RunDirectory
 from fedkd.metrics.bootstrap import BOOTSTRAP_ERROR, PAIRED_BOOTSTRAP_ERROR
@@ -49,9 +48,7 @@ def run_folds(scenario: Scenario, seed: int, simulate: Simulate) -> list[SeedRes
     data = scenario.data.model_copy(update={"cv": None, "test_size": 1 / num_folds})
     tested = scenario.model_copy(update={"data": data})
     folders = [RunDirectory(scenario.folder(seed)).fold(fold) for fold in range(num_folds)]
-    samples = split_federation(
-        scenario.plan.data, scenario.labels, scenario.clients, seed, scenario.server
-    )
+    samples = split_data(scenario, seed)
     for fold, folder in enumerate(folders):
         split = split_fold(samples, fold, num_folds, seed)
         fold_seed = derive_seed(seed, "", fold, "cross-validation") % 2**31

@@ -162,8 +162,8 @@ def find_unused_splits(
     return warnings
 
 
-def find_duplicates(train: Samples) -> list[Notice]:
-    """Warn if many training samples are duplicated or have conflicting labels."""
+def find_duplicates(train: Samples, *, uses_dp: bool = False) -> list[Notice]:
+    """Report conflicting labels, and many copies if they weaken a guarantee per record."""
     warnings: list[Notice] = []
     if isinstance(train.inputs, TableRows):
         if train.group:
@@ -185,10 +185,10 @@ def find_duplicates(train: Samples) -> list[Notice]:
     labels[codes] = train.label  # any one of each sample's labels
     conflicting = np.unique(codes[labels[codes] != train.label])
     count = len(train) - len(labels)
-    if count > _MAX_DUPLICATE_RATE * len(train):
+    if uses_dp and not train.group and count > _MAX_DUPLICATE_RATE * len(train):
         message = (
-            f"{count} of {len(train)} training samples are duplicates. Clients may have samples in "
-            "common, and a record-level privacy guarantee does not cover a sample's copies."
+            f"{count} of {len(train)} training samples are duplicates, and ε covers only one copy "
+            "of each. Remove them, or name their person in `data.group_column`."
         )
         warnings.append(Notice(message, code="duplicate_samples", shareable=True, count=count))
     count = len(conflicting)

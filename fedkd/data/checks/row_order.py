@@ -1,104 +1,206 @@
 """Detect samples in time order, whose random split would put neighbors on both of its sides.
 
-A model can then score well by recognizing the recording. Labels that come in runs hint at that, but
-a file that is merely sorted by class has them too. Two things tell a recording from such a file:
-its classes return again and again, or neighbors are more alike than others of their class.
+A model can then score well by recognizing the recording. Sorting a file also makes neighbors alike,
+but only through what it is sorted by. So this looks for dependence that remains once the class, any
+sorted columns and a smooth trend are accounted for.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterator
 
 import numpy as np
+import scipy
 
-from fedkd._utils.arrays import AnyArray, Int64Array
-from fedkd.columns.cells import factorize
-from fedkd.data.samples import Samples, format_truncated
+from fedkd._utils.arrays import AnyArray, BoolArray, Float64Array, Int64Array
+from fedkd.data.samples import Samples
 from fedkd.data.types.array import Arrays
 from fedkd.data.types.base import Inputs
-from fedkd.errors import Notice
 
+MIN_PAIRS = 30  # of neighbors. Their correlation then has a standard error below 0.2.
 MIN_EXPECTED_CHANGES = 20  # of the label, in a random order. With fewer, runs can be chance.
-MAX_CHANGE_RATIO = 0.4  # of the label's changes to those in a random order
-MAX_SORTED_FILES = 2  # A file may be made of sorted ones, such as a training and a test set.
-MIN_PAIRS = 30
-MAX_PAIRS = 100
-MIN_LEVELS = 10  # Sorted categories repeat in neighbors too, so only measurements count.
-# Of the distance between neighbors to that within their class. A lag-one autocorrelation of 0.5
-# gives √(1 - 0.5). Without runs of labels to confirm it, the autocorrelation must be 0.75.
-MAX_DISTANCE_RATIO = 0.7
-MAX_UNCONFIRMED_RATIO = 0.5
+MAX_RUN_CHANGES = 0.4  # Labels in long runs change at most this often, relative to a random order.
+MAX_STICKY_CHANGES = 0.8  # the same for labels that merely tend to persist
+SIGNIFICANCE = 0.01
+STRONG_CORRELATION = 0.5
+WEAK_CORRELATION = 0.25
+MIN_LEVELS = 10  # of a measurement, as opposed to a category
+MIN_UNEXPLAINED = 0.03  # A column with less variance beside its trend is a copy of the sorted one.
+MAX_COLUMNS = 128
+# Only so many stretches of consecutive samples are examined, which bounds the time.
+STRETCH = 100
+MAX_STRETCHES = 50
+MAX_DECODED_STRETCHES = 4  # of images, which are slow to decode
 
 
-def check_row_order(sources: Mapping[str, Samples]) -> list[Notice]:
-    """Warn once about the sources whose order suggests that a random split leaks.
+def is_in_time_order(samples: Samples, rows: Int64Array | None = None) -> bool:
+    """Return whether neighbors are alike, beyond what sorting does.
 
     Args:
-        sources: The samples that would be split without groups, in their stored order, by name.
+        samples: Labeled samples in their stored order.
+        rows: The ascending indices of one site's samples. By default, all are from one site.
     """
-    names = [name for name, samples in sources.items() if is_in_time_order(samples)]
-    if not names:
-        return []
-    message = (
-        f"Consecutive samples of {format_truncated(names)} are far more alike than others, as in "
-        "a recording. A random split then tests on neighbors of the training samples, and the "
-        "scores are too high. Name the person or recording in `data.group_column`, pass arrays as "
-        "`(X, y, groups)`, or provide later samples as the test set. See docs/signals.md."
-    )
-    return [Notice(message, code="ordered_samples", sources=names)]
-
-
-def is_in_time_order(samples: Samples) -> bool:
-    """Return whether the labels come in runs or neighbors are alike, beyond what sorting does."""
-    label = samples.label
-    sizes = np.bincount(label)
-    expected = len(label) - np.square(sizes).sum() / max(len(label), 1)
-    changes = np.count_nonzero(np.diff(label))
-    if expected < MIN_EXPECTED_CHANGES:
+    rows = np.arange(len(samples)) if rows is None else rows
+    if len(rows) <= MIN_PAIRS:
         return False
-    # Each site in a file may be sorted on its own.
-    domain = factorize(samples.domain)[1].astype(np.int64) if samples.domain else 0
-    strata = label + len(sizes) * domain
-    if changes > MAX_CHANGE_RATIO * expected:
-        is_numeric = samples.inputs.name in ("table", "array")  # Images are slow to decode.
-        return is_numeric and _distance_ratio(samples.inputs, strata) < MAX_UNCONFIRMED_RATIO
-    _, first_rows, codes = np.unique(strata, return_index=True, return_inverse=True)
-    num_restarts = np.count_nonzero(np.diff(first_rows[codes]) < 0)
-    if num_restarts >= MAX_SORTED_FILES:
-        return True
-    return _distance_ratio(samples.inputs, strata) < MAX_DISTANCE_RATIO
+    inputs = samples.inputs
+    is_numeric = inputs.name in ("table", "array")
+    is_cheap = is_numeric or inputs[:1].as_text()
+    rows = rows[_stretches(len(rows), MAX_STRETCHES if is_cheap else MAX_DECODED_STRETCHES)]
+    label = samples.label[rows] - samples.label.min()  # Unlabeled samples have -1.
+    strata = np.zeros(len(rows), np.int64)
+    if not is_numeric and _change_ratio(label, strata, np.diff(strata) == 0) > MAX_RUN_CHANGES:
+        return False
+    ranks = rank_features(inputs[rows])
+    for finer in _sort_levels(ranks, label):
+        # Neighbors that share a sorted value prove nothing yet. The next level compares them.
+        is_pair = (np.diff(strata) == 0) & (np.diff(finer) != 0)
+        if is_pair.sum() >= MIN_PAIRS and _are_dependent(ranks, label, strata, is_pair):
+            return True
+        strata = finer
+    return False
 
 
-def _distance_ratio(inputs: Inputs, strata: Int64Array) -> float:
-    """Return how far apart neighbors are in the median feature, relative to random pairs.
+def rank_features(inputs: Inputs) -> Int64Array:
+    """Return the ranks of features that neighbors would share, shape (num_samples, dim).
+
+    Texts have none.
+    """
+    if inputs[:1].as_text():
+        return np.empty((len(inputs), 0), np.int64)
+    vectors: AnyArray
+    if isinstance(inputs, Arrays) and inputs.values.ndim >= 3:
+        # Successive windows differ in phase, but not in each channel's level and amplitude.
+        time = 1 + int(np.argmax(inputs.values.shape[1:]))
+        summaries = np.mean, np.std, np.min, np.max, np.median
+        moments = [summary(inputs.values, axis=time) for summary in summaries]
+        vectors = np.stack(moments, axis=1).reshape(len(inputs), -1)
+    else:
+        vectors = inputs.as_vectors()
+    columns = vectors.T[:: vectors.shape[1] // MAX_COLUMNS + 1]
+    ranks = [np.unique(cells, return_inverse=True)[1] for cells in columns]
+    return np.array(ranks, np.int64).reshape(len(ranks), len(inputs)).T
+
+
+def residuals(ranks: Int64Array, label: Int64Array, strata: Int64Array) -> Float64Array:
+    """Remove from each feature what sorting can explain, and scale the rest to unit variance.
 
     Args:
-        inputs: The samples in their stored order.
-        strata: The class and site of each, shape (num_samples,). No pair spans two of them.
+        ranks: The result of :func:`rank_features`, shape (num_samples, dim).
+        label: Class indices, shape (num_samples,). Each class of a stratum loses its mean.
+        strata: Ascending indices of the stretches that may be sorted on their own, of that shape.
+            They lose a common trend, which is cubic if any feature is sorted, and else linear.
 
     Returns:
-        About 1 for a random order, and exactly 1 if too few pairs or measurements exist.
+        Shape (num_samples, dim), with zeros in the features that sorting explains in full.
     """
-    rng = np.random.default_rng(0)
-    rows = rng.permutation(np.flatnonzero(np.diff(strata) == 0))[:MAX_PAIRS]
-    if len(rows) < MIN_PAIRS or inputs[:1].as_text():
-        return 1.0
-    others = [rng.choice(np.flatnonzero(strata == strata[row])) for row in rows]
-    vectors = _describe(inputs[np.concatenate([rows, rows + 1, others])])
-    measured = [cells for cells in vectors.T if len(np.unique(cells)) >= MIN_LEVELS]
-    if len(measured) < 2:  # One column may be what the file is sorted by.
-        return 1.0
-    ranks = np.array([np.unique(cells, return_inverse=True)[1] for cells in measured])
-    own, following, other = np.split(ranks, 3, axis=1)
-    ratios = np.abs(own - following).sum(axis=1) / np.abs(own - other).sum(axis=1).clip(1)
-    return float(np.quantile(ratios, 0.5, method="higher"))
+    sizes = np.bincount(strata)
+    position = (np.arange(len(strata)) - (sizes.cumsum() - sizes)[strata]) / sizes[strata]
+    degree = 3 if any(is_sorted(values, strata) for values in ranks.T) else 1
+    values = np.column_stack([position[:, None] ** np.arange(1, degree + 1), ranks])
+    cells = np.unique(strata * (label.max() + 1) + label, return_inverse=True)[1]
+    for column in values.T:
+        column[:] -= (np.bincount(cells, column) / np.bincount(cells))[cells]
+    trends, centered = values[:, :degree], values[:, degree:]
+    rest = centered - trends @ np.linalg.lstsq(trends, centered, rcond=None)[0]
+    variance = rest.var(axis=0)
+    is_left = variance > MIN_UNEXPLAINED * centered.var(axis=0)
+    return np.asarray(rest * is_left / np.sqrt(np.where(is_left, variance, 1)))
 
 
-def _describe(inputs: Inputs) -> AnyArray:
-    """Return features that neighbors would share, shape (num_samples, dim)."""
-    if not isinstance(inputs, Arrays) or inputs.values.ndim < 3:
-        return inputs.as_vectors()
-    # Successive windows differ in phase, but not in each channel's level and amplitude.
-    time = 1 + int(np.argmax(inputs.values.shape[1:]))
-    moments = inputs.values.mean(axis=time), inputs.values.std(axis=time)
-    return np.stack(moments, axis=1).reshape(len(inputs), -1)
+def is_sorted(values: Int64Array, strata: Int64Array, max_restarts: int = 1) -> bool:
+    """Return whether a column ascends, descends or lists each category once, in every stratum.
+
+    Args:
+        values: The column's ranks, shape (num_samples,).
+        strata: Ascending indices of the stretches that may be sorted on their own, of that shape.
+        max_restarts: How often it may start over, as where two sorted files were joined.
+    """
+    is_inside = np.diff(strata) == 0
+    steps = np.diff(values)[is_inside]
+    num_changes = np.count_nonzero(steps)
+    orders = [steps, -steps]
+    if num_changes < len(steps) / 2:  # Any order would do for values that are all distinct.
+        cells = strata * (values.max() + 1) + values
+        _, first_rows, codes = np.unique(cells, return_index=True, return_inverse=True)
+        orders.append(np.diff(first_rows[codes])[is_inside])
+    return num_changes > 0 and min(np.count_nonzero(order < 0) for order in orders) <= max_restarts
+
+
+def _stretches(num_samples: int, count: int) -> Int64Array:
+    """Return the indices of ``count`` evenly spread stretches, or all if they are no more."""
+    if num_samples <= count * STRETCH:
+        return np.arange(num_samples)
+    starts = np.linspace(0, num_samples - STRETCH, count).astype(np.int64)
+    return (starts[:, None] + np.arange(STRETCH)).ravel()
+
+
+def _sort_levels(ranks: Int64Array, label: Int64Array) -> Iterator[Int64Array]:
+    """Number the stretches that tie in the first sort key, then the second, down to single rows."""
+    num_samples = len(label)
+    strata = np.zeros(num_samples, np.int64)
+    # If a class returns even once, features can show whether that is another recording.
+    columns = [(label, 0 if ranks.shape[1] else 1), *((values, 1) for values in ranks.T)]
+    while num_samples - strata[-1] > MIN_PAIRS:
+        keys = (values for values, restarts in columns if is_sorted(values, strata, restarts))
+        changes = [np.diff(values) != 0 for values in keys]
+        if not changes:
+            break
+        is_start = min(changes, key=np.count_nonzero) | (np.diff(strata) != 0)
+        strata = np.append(0, is_start.cumsum())
+        yield strata
+    yield np.arange(num_samples)
+
+
+def _are_dependent(
+    ranks: Int64Array, label: Int64Array, strata: Int64Array, is_pair: BoolArray
+) -> bool:
+    """Judge the neighbors that ``is_pair`` marks, shape (num_samples - 1,), by three criteria.
+
+    The more the labels persist, the fewer features must confirm it.
+    """
+    changes = _change_ratio(label, strata, is_pair)
+    has_runs = changes < MAX_RUN_CHANGES and _lacks_flicker(label, strata)
+    if not ranks.shape[1]:
+        return has_runs
+    rows = np.flatnonzero(is_pair & (np.diff(label) == 0))
+    if len(rows) < MIN_PAIRS:
+        return False
+    paired = np.union1d(rows, rows + 1)  # They may be a small corner of the file.
+    rest = np.zeros(ranks.shape)
+    rest[paired] = residuals(ranks[paired], label[paired], strata[paired])
+    # The lower limit of a confidence interval, which keeps wide tables from matching by chance.
+    margin = scipy.special.ndtri(1 - SIGNIFICANCE / ranks.shape[1]) / np.sqrt(len(rows))
+    squares = (rest[rows] ** 2 + rest[rows + 1] ** 2).sum(axis=0)
+    correlations = 2 * (rest[rows] * rest[rows + 1]).sum(axis=0) / squares.clip(1e-9)
+    if has_runs and correlations.max() > max(WEAK_CORRELATION, margin):
+        return True
+    measured = correlations[rest.any(axis=0) & (ranks.max(axis=0) + 1 >= MIN_LEVELS)]
+    is_rarely_changing = np.count_nonzero(np.diff(label)) < MIN_EXPECTED_CHANGES
+    # Centering a class with few recordings removes much of their differences.
+    threshold = WEAK_CORRELATION if is_rarely_changing else STRONG_CORRELATION
+    num_alike = np.count_nonzero(measured > max(threshold, margin))
+    needed = len(measured) / (4 if changes < MAX_STICKY_CHANGES else 2)
+    return bool(num_alike >= max(2, needed))
+
+
+def _change_ratio(label: Int64Array, strata: Int64Array, is_pair: BoolArray) -> float:
+    """Return how often the label changes between the pairs, relative to shuffled strata."""
+    counts = scipy.sparse.coo_array((np.ones(len(label)), (strata, label))).tocsr()
+    sizes = np.bincount(strata)
+    differing = (sizes**2 - (counts * counts).sum(axis=1)) / (sizes * (sizes - 1)).clip(1)
+    expected = differing[strata[1:][is_pair]].sum()
+    if expected < MIN_EXPECTED_CHANGES:
+        return 1.0
+    return float(np.count_nonzero(np.diff(label)[is_pair]) / expected)
+
+
+def _lacks_flicker(label: Int64Array, strata: Int64Array) -> bool:
+    """Return whether too few runs have one sample for the labels to be independent.
+
+    If sorting only shifts the labels' probabilities, at least half of all runs have one sample.
+    """
+    ends = np.flatnonzero((np.diff(label) != 0) & (np.diff(strata) == 0))
+    lengths = np.diff(ends)[np.diff(strata[ends]) == 0]
+    num_single = np.count_nonzero(lengths == 1)
+    return bool(scipy.special.bdtr(num_single, len(lengths), 0.5) < SIGNIFICANCE)

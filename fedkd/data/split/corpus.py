@@ -8,12 +8,10 @@ from itertools import repeat
 
 import numpy as np
 
-from fedkd._utils.arrays import BoolArray, Int64Array
-from fedkd.columns.cells import factorize, release_memory
+from fedkd.columns.cells import release_memory
 from fedkd.data.catalog.recipes import unknown_name_error
 from fedkd.data.checks import quality_checks
 from fedkd.data.checks.label_coding import check_coding
-from fedkd.data.checks.row_order import check_row_order
 from fedkd.data.class_names import (
     filter_class_names,
     merge_class_names,
@@ -31,10 +29,9 @@ from fedkd.data.samples import (
     concat_datasets,
     format_truncated,
     hash_order,
-    hash_texts,
-    largest_remainder,
 )
 from fedkd.data.server_config import ServerConfig
+from fedkd.data.split.holdout import add_test_splits
 from fedkd.data.types.base import Inputs
 from fedkd.data.types.image_paths import refuse_image_paths
 from fedkd.data.types.spec import InputSpec
@@ -55,6 +52,7 @@ class Corpus:
         coordinates: Coordinates of each class by name, if the sources declare them.
         warnings: Warnings about dropped samples and data quality.
         has_given_test_set: Whether a source has its own test split, rather than a random one.
+        test_keys: The split key of each test sample, if any keys were derived.
     """
 
     class_names: tuple[str, ...]
@@ -63,6 +61,7 @@ class Corpus:
     coordinates: dict[str, tuple[float, ...]] | None
     warnings: tuple[str, ...]
     has_given_test_set: bool = False
+    test_keys: tuple[str, ...] = ()
 
     @property
     def reserved(self) -> Samples:
@@ -80,11 +79,13 @@ def load_corpus(
     labels_config: LabelsConfig,
     seed: int,
     server: ServerConfig | None = None,
+    *,
+    uses_dp: bool = False,
 ) -> Corpus:
     """Read the data sources of a scenario and merge them.
 
     Classes are renamed first, then filtered by ``labels.keep``. A source without a test split gets
-    a stratified one of ``data.test_size``. Finally, the training set is subsampled to
+    one of ``data.test_size``. Finally, the training set is subsampled to
     ``data.max_samples``.
 
     Args:
@@ -93,6 +94,7 @@ def load_corpus(
         seed: Seed for the test split, subsampling and synthetic vector datasets.
         server: The settings of any labeled data on the server. Its split is read too, and its own
             source can add classes.
+        uses_dp: Whether any client has DP, under which no sample may affect another's split.
 
     Raises:
         DataError: If a source, column or class does not match the configuration.
@@ -133,8 +135,9 @@ def load_corpus(
         if not data.test_size:  # Generated sources return all splits, even unrequested ones.
             datasets.pop("test", None)
         parts.append(datasets)
-    warnings += _find_ordered_sources(renamed, parts, data)
-    parts = _add_test_splits(parts, data.test_size, seed)
+    holdout = add_test_splits(parts, data.test_size, seed, uses_dp=uses_dp)
+    parts = holdout.sources
+    warnings += holdout.notices
     if labels_config.keep is None:
         _check_test_labels(renamed)
     splits = {
@@ -145,7 +148,7 @@ def load_corpus(
     _check_splits(splits, data, all_splits)
     splits["test"] = splits["test"].for_scoring()
     warnings += quality_checks.find_known_people(splits["train"], splits["test"])
-    warnings += quality_checks.find_duplicates(splits["train"])
+    warnings += quality_checks.find_duplicates(splits["train"], uses_dp=uses_dp)
     if data.test_size:
         warnings += quality_checks.find_test_imbalance(splits["train"], splits["test"], names)
     if data.max_samples is not None and data.max_samples < len(splits["train"]):
@@ -160,6 +163,7 @@ def load_corpus(
         coordinates=coordinates,
         warnings=(*warnings, *value_warnings, *coordinate_warnings),
         has_given_test_set=any("test" in source.tables for source in sources),
+        test_keys=holdout.test_keys,
     )
 
 
@@ -167,16 +171,6 @@ def _refuse_misread_cells(inputs: Inputs, key: str, data: DataConfig) -> None:
     """Refuse the paths of images and vectors, which a model would take for words."""
     refuse_image_paths(inputs, key)
     refuse_vector_cells(inputs, data.text_column)
-
-
-def _find_ordered_sources(
-    sources: Sequence[Source], parts: Sequence[Mapping[str, Samples]], data: DataConfig
-) -> list[Notice]:
-    """Check the order of the sources whose samples are about to be split one by one."""
-    if data.group_column or not (data.test_size or data.cv):
-        return []
-    pairs = zip(sources, parts, strict=True)
-    return check_row_order({s.name: part["train"] for s, part in pairs if "test" not in part})
 
 
 def _find_missing_split(sources: Sequence[Source], split: str) -> list[Notice]:
@@ -375,46 +369,6 @@ def _to_datasets(
     others = format_truncated([name for name in source.classes if name not in names])
     message = f"Dropped {count} samples of {source.name} with unused classes: {others}."
     return splits, [Notice(message, code="excluded_classes", count=count)]
-
-
-def _add_test_splits(
-    sources: Sequence[dict[str, Samples]], test_size: float, seed: int
-) -> list[dict[str, Samples]]:
-    """Hold out a stratified test split of each source that has none, by hashes of its content.
-
-    A person's rows, or without groups the copies of a record, stay together to prevent leakage.
-    A person who occurs in several sources is in the same split in all of them.
-    """
-    known: dict[str, bool] = {}  # whether each person is tested
-    for splits in (splits for splits in sources if "test" in splits):
-        known |= dict.fromkeys(splits["train"].group, False)
-        known |= dict.fromkeys(splits["test"].group, True)
-    results = []
-    for splits in sources:
-        if "test" in splits:
-            results.append(splits)
-            continue
-        train = splits["train"]
-        is_test = _hold_out(train.group or train.record_keys, train.label, test_size, seed)
-        for row, person in enumerate(train.group):
-            is_test[row] = known.setdefault(person, is_test[row])
-        train, test = (train.select(np.flatnonzero(rows)) for rows in (~is_test, is_test))
-        results.append(splits | {"train": train, "test": test})
-    return results
-
-
-def _hold_out(keys: Sequence[str], label: Int64Array, fraction: float, seed: int) -> BoolArray:
-    """Mark the samples of a fraction of the keys, each stratified by its smallest label."""
-    distinct, group = factorize(keys)
-    labels = np.full(len(distinct), label.max(initial=0))
-    held_out = np.zeros(len(distinct), bool)
-    np.minimum.at(labels, group, label)
-    order = np.argsort(hash_texts(distinct, seed, "test"))
-    strata = [order[labels[order] == value] for value in np.unique(labels)]
-    quotas = largest_remainder(round(fraction * len(distinct)), list(map(len, strata)))
-    for members, quota in zip(strata, quotas, strict=True):
-        held_out[members[:-1][:quota]] = True  # keep one group for training
-    return held_out[group]
 
 
 def _check_test_labels(sources: Sequence[Source]) -> None:

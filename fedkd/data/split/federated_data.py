@@ -18,10 +18,12 @@ from fedkd.data.checks.quality_checks import find_similar_names
 from fedkd.data.clients_config import ClientsConfig
 from fedkd.data.config import DataConfig, LabelsConfig
 from fedkd.data.readers.sources import resolve_sources
-from fedkd.data.samples import Samples, concat_datasets, format_truncated
+from fedkd.data.samples import Samples, concat_datasets, find_coincidences, format_truncated
 from fedkd.data.schema import DataSchema
 from fedkd.data.server_config import ServerConfig
 from fedkd.data.split.corpus import Corpus, load_corpus
+from fedkd.data.split.independent import find_time_order
+from fedkd.data.split.keys import derive_keys, describe_keys
 from fedkd.data.split.partition import ClientPartition, partition
 from fedkd.data.split.server_data import ServerDataset, find_server_only_classes, split_server_data
 from fedkd.data.split.transfer import split_transfer_set
@@ -51,11 +53,19 @@ class PublicSets:
 
 @dataclass(frozen=True)
 class ClientDataset:
-    """One client's private training set and its similarly distributed test set."""
+    """One client's private training set and its similarly distributed test set.
+
+    Attributes:
+        fold_keys: With ``data.cv``, the split key of each training sample. They come from before
+            the partition, which may deal the samples of one recording to several clients.
+        test_keys: The split key of each test sample, if any keys were derived.
+    """
 
     name: str
     train: Samples
     test: Samples
+    fold_keys: tuple[str, ...] = ()
+    test_keys: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True)
@@ -77,6 +87,7 @@ class FederatedData:
             ``transfer`` then has as many placeholders, for checks and forecasts only.
         has_drafted_schema: Whether the run completed the schema from the clients' training sets.
         has_given_test_set: Whether a source has its own test split, rather than a random one.
+        uses_dp: Whether any client has DP, under which no sample may affect another's split.
         signal_to_noise: What the clients' sizes and budgets give as ``Facts.signal_to_noise``.
     """
 
@@ -93,6 +104,7 @@ class FederatedData:
     is_sampled: bool = False
     has_drafted_schema: bool = False
     has_given_test_set: bool = False
+    uses_dp: bool = False
     signal_to_noise: float | None = 0.0
 
     def with_drafted_schema(self, schema: DataSchema) -> FederatedData:
@@ -111,7 +123,7 @@ class FederatedData:
         return replace(
             self,
             clients=tuple(
-                ClientDataset(client.name, convert(client.train), convert(client.test))
+                replace(client, train=convert(client.train), test=convert(client.test))
                 for client in self.clients
             ),
             transfer=convert(self.transfer),
@@ -134,6 +146,8 @@ def split_federation(
     clients: ClientsConfig,
     seed: int,
     server: ServerConfig | None = None,
+    *,
+    uses_dp: bool = False,
 ) -> FederatedData:
     """Load a scenario's data, select the transfer set and partition the rest across clients.
 
@@ -145,6 +159,7 @@ def split_federation(
         clients: The number of clients and their partitioning scheme.
         seed: Seed for all splits and the partition.
         server: The settings of the server's labeled data, if it has any.
+        uses_dp: Whether any client has DP, under which no sample may affect another's split.
 
     Raises:
         DataError: If a source, column, class or client does not match the configuration.
@@ -162,7 +177,7 @@ def split_federation(
     environment = (str(Path.cwd()), files, schema, current_session().partition)
     tables = (data, labels_config, clients, server)
     texts = tuple(None if t is None else t.model_dump_json(by_alias=True) for t in tables)
-    return _split(texts, seed, environment)
+    return _split(texts, seed, environment, uses_dp=uses_dp)
 
 
 def forget_large_splits(federation: FederatedData) -> None:
@@ -177,13 +192,15 @@ def forget_splits() -> None:
 
 
 @lru_cache(maxsize=4)
-def _split(tables: tuple[str | None, ...], seed: int, environment: object) -> FederatedData:
+def _split(
+    tables: tuple[str | None, ...], seed: int, environment: object, *, uses_dp: bool
+) -> FederatedData:
     """Build a federation from JSON-encoded configs. ``environment`` is only a cache key."""
     data = DataConfig.model_validate_json(str(tables[0]))
     labels = LabelsConfig.model_validate_json(str(tables[1]))
     clients = ClientsConfig.model_validate_json(str(tables[2]))
     server = None if tables[3] is None else ServerConfig.model_validate_json(tables[3])
-    corpus = load_corpus(data, labels, seed, server)
+    corpus = load_corpus(data, labels, seed, server, uses_dp=uses_dp)
     transfer_split = split_transfer_set(corpus, data, seed)
     server_data = None
     private = transfer_split.private
@@ -201,8 +218,16 @@ def _split(tables: tuple[str | None, ...], seed: int, environment: object) -> Fe
     if clients.partition.by == "source":
         clients = clients.model_copy(update={"names": source_names(data, private)})
     partitions = partition(private, test, clients, seed)
+    fold_keys, notices = _fold_keys(private, uses_dp=uses_dp) if data.cv else ((), [])
+    warnings += notices
     datasets = tuple(
-        ClientDataset(part.name, private.select(part.train), test.select(part.test))
+        ClientDataset(
+            part.name,
+            private.select(part.train),
+            test.select(part.test),
+            _select(fold_keys, part.train),
+            _select(corpus.test_keys, part.test),
+        )
         for part in partitions
     )
     if clients.label_shifts:
@@ -241,7 +266,20 @@ def _split(tables: tuple[str | None, ...], seed: int, environment: object) -> Fe
         server=server_data,
         sites=_group_by_site(corpus, data),
         has_given_test_set=corpus.has_given_test_set,
+        uses_dp=uses_dp,
     )
+
+
+def _fold_keys(private: Samples, *, uses_dp: bool) -> tuple[tuple[str, ...], list[Notice]]:
+    """Return the split keys for cross-validation, which has none under DP, and any notices."""
+    if uses_dp:
+        return (), find_time_order([private])
+    (keys,) = derive_keys([private])
+    return keys.values, describe_keys([keys])
+
+
+def _select(keys: tuple[str, ...], rows: Int64Array) -> tuple[str, ...]:
+    return tuple(map(keys.__getitem__, rows.tolist())) if keys else ()
 
 
 def _shift_labels(client: ClientDataset, shift: int, num_classes: int) -> ClientDataset:
@@ -306,8 +344,14 @@ def _find_test_overlap(private: Samples, test: Samples) -> list[str]:
         trained = set(zip(private.group, private.record_keys, strict=True))
         count = sum(record in trained for record in zip(test.group, test.record_keys, strict=True))
     else:
-        count = int(test.overlaps(replace(private, group=())).sum())
-    message = f"{count} test samples also occur in the clients' training data."
+        is_shared = test.overlaps(replace(private, group=()))
+        if is_shared.any():
+            is_shared &= ~find_coincidences([test, private])[: len(test)]
+        count = int(is_shared.sum())
+    message = (
+        f"{count} test samples also occur in the clients' training data, which raises the scores. "
+        "Remove them from one of the two."
+    )
     return (
         [Notice(message, code="train_test_overlap", shareable=True, count=count)] if count else []
     )

@@ -76,12 +76,6 @@ ORDINAL = {"geometry": "ordinal", "values": {"a": 0, "b": 0, "c": 1}}
             "conflicting_labels",
             ["48"],
         ),
-        (
-            {"train.csv": make_csv("a", "b") + 2 * make_csv("a", "b")[16:]},
-            {},
-            "duplicate_samples",
-            ["96", "144"],
-        ),
         (CLEAN | {"test.csv": make_csv("b", prefix="t")}, {}, "untested_classes", ["'a'"]),
         (
             CLEAN | {"test.csv": make_csv("b", *"a" * 14, prefix="t")},

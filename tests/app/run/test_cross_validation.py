@@ -13,6 +13,7 @@ from sklearn.metrics import f1_score, log_loss, roc_auc_score
 import fedkd
 from clients.client import load_client
 from fedkd._utils.files import read_arrays, read_json
+from fedkd.app.prepare.classifier_data import split_data
 from fedkd.app.prepare.folds import reason_to_cross_validate, split_fold
 from fedkd.app.report.sites_text import describe_folds
 from fedkd.app.report.summary import MEAN_BASELINE
@@ -21,7 +22,6 @@ from fedkd.app.run.run_result import find_ledger_dirs
 from fedkd.app.run.runner import run_scenario
 from fedkd.calibration.selection import Selection
 from fedkd.callbacks import Callback
-from fedkd.data.split.federated_data import split_federation
 from fedkd.data.types.storage import load_dataset
 from fedkd.errors import DataError, FedkdError
 from fedkd.results.seed_result import read_result
@@ -36,7 +36,7 @@ NO_OPEN_SET = {"aggregation.instance_weights": "none"}
 
 
 def split(scenario):
-    return split_federation(scenario.plan.data, scenario.labels, scenario.clients, 0)
+    return split_data(scenario, 0)
 
 
 def patients():
