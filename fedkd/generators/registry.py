@@ -26,7 +26,7 @@ GENERATORS = Registry(
         "class_sums": "fedkd.generators.prototypes:ClassSumKind",
     },
 )
-MAX_HEADER_BYTES = 2**21
+MAX_HEADER_BYTES = 2**24  # It holds a table's schema, with about 120 bytes per column.
 MAX_GENERATOR_BYTES = MAX_HEADER_BYTES + 4 * MAX_VALUES
 
 

@@ -6,7 +6,7 @@ import numpy as np
 import pandas as pd
 import pytest
 
-from fedkd.data.schema import DataSchema, apply_schema, draft_schema, report_findings
+from fedkd.data.schema import DataSchema, apply_schema, differences, draft_schema, report_findings
 from fedkd.data.types.table import TableRows
 from fedkd.errors import DataError
 from fedkd.generators import TableKind
@@ -171,3 +171,13 @@ def test_models_encode_the_difference_like_a_column_that_holds_it():
 
 def test_feature_is_named_after_the_difference():
     assert describe_features(TableEncoder.from_schema(SCHEMA))[0].name == "end - start"
+
+
+def test_wide_table_finds_distant_pairs_without_comparing_all_columns(monkeypatch):
+    monkeypatch.setattr(differences, "MAX_COMPARED_COLUMNS", 32)
+    rng = np.random.default_rng(0)
+    arrays = {f"g{index}": rng.normal(size=60) for index in range(200)}
+    arrays |= {f"h{index}": arrays[f"g{index}"] + rng.normal(0, 0.04, 60) for index in range(40)}
+    schema = DataSchema.from_dict({"fields": [{"name": name, "type": "number"} for name in arrays]})
+    assert differences.find_nearly_equal(schema, arrays) == {f"h{i}": f"g{i}" for i in range(40)}
+    assert max(map(len, differences._neighborhoods(np.array(list(arrays.values()))))) <= 32

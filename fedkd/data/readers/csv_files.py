@@ -25,6 +25,8 @@ _EXCEL_SEP_LINE = re.compile(r'"?sep=(.)"?\s*')
 _SPACED_NAMES = re.compile(r'"[^"]*+"( "[^"]*+")++\s*')  # the default of R's `write.table`
 _LINE_END = re.compile(r"\r\n?|\n")
 _MAX_FIELD_SIZE = 2**31 - 1
+_MANY_COLUMNS = 1000
+_SHORT_COLUMN_BYTES = 1000
 _LONG_LINE = 10_000  # characters
 _NUM_PROBED_LONG_LINES = 4
 _NUM_PROBED_COMMENTS = 10_000
@@ -59,7 +61,7 @@ def read_csv(path: Path, lines: Iterator[str], origin: str, columns: ColumnNames
     positions = find_columns(header, origin, columns)
     is_table = columns.input_type == "table"
     # Under DP, one irregular row must not decide how long all others take.
-    if is_table and columns.infer_labels:
+    if is_table and columns.infer_labels and not _is_short_and_wide(path, len(header)):
         cells = read_regular_csv(
             path.read_bytes(),
             list(map(str.strip, header)),
@@ -81,6 +83,11 @@ def read_grid(lines: Iterator[str]) -> list[list[str]]:
     """Return all rows that are not blank, whether or not the first is a header."""
     _, rows = _split_file(lines, AllColumns())
     return list(filter(is_filled, rows))
+
+
+def _is_short_and_wide(path: Path, num_columns: int) -> bool:
+    """Return whether the 10 kB that Arrow's reader takes per column would outweigh the data."""
+    return num_columns > _MANY_COLUMNS and path.stat().st_size < _SHORT_COLUMN_BYTES * num_columns
 
 
 def _split_file(lines: Iterator[str], columns: ColumnNames) -> tuple[_Layout, Iterator[list[str]]]:

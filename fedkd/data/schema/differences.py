@@ -8,7 +8,7 @@ built-in preprocessing convert them, with :func:`to_differences`.
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence, Set
 
 import numpy as np
 
@@ -21,6 +21,8 @@ MAX_RELATIVE_SPREAD = 0.1
 MIN_UNEQUAL_ROWS = 20
 MIN_REFERENCE_COVERAGE = 0.9  # A value is lost to the models wherever its reference is missing.
 NUM_SCREENING_ROWS = 100
+MAX_COMPARED_COLUMNS = 2048  # of which all pairs are compared
+_NUM_TREES = 3
 _BLOCK_COLUMNS = 64
 _SPREAD_QUANTILES = (0.1, 0.9)
 
@@ -93,8 +95,8 @@ def _rounding_error(first: Float64Array, second: Float64Array) -> Float64Array:
 def find_nearly_equal(schema: DataSchema, arrays: Mapping[str, AnyArray]) -> dict[str, str]:
     """Find the columns that should be relative to another one of the same kind and unit.
 
-    Each column is tested against the closest reference only, so that the time for all pairs is
-    that of a matrix product on about a hundred rows.
+    Each column is tested against the closest reference only, which a matrix product on about a
+    hundred rows finds among its neighbors.
 
     Args:
         schema: The columns. Those that are relative already are skipped.
@@ -114,23 +116,60 @@ def find_nearly_equal(schema: DataSchema, arrays: Mapping[str, AnyArray]) -> dic
     for column in schema.fields:
         if column.is_numeric and column.type != "boolean" and not column.relative_to:
             groups[column.kind, column.unit].append(column.name)
-    declared = {column.relative_to.field for column in schema.fields if column.relative_to}
-    pairs = {}
+    fixed = {column.relative_to.field for column in schema.fields if column.relative_to}
+    pairs: dict[str, str] = {}
     for names in groups.values():
         # Earlier columns become references, so the most complete ones go first.
-        names.sort(key=lambda name: (name not in declared, np.isnan(arrays[name]).sum()))
+        names.sort(key=lambda name: (name not in fixed, np.isnan(arrays[name]).sum()))
         sample = np.array([_screening_sample(arrays[name]) for name in names])
-        is_reference = np.ones(len(names), bool)
-        for index, distances in enumerate(_distances_to_earlier(sample)):
-            name = names[index]
-            if not index or name in declared:
-                continue
-            distances[~is_reference[:index]] = np.inf
-            closest = names[int(distances.argmin())]
-            if _are_nearly_equal(arrays[name], arrays[closest]):
-                pairs[name] = closest
-                is_reference[index] = False
+        for indices in _neighborhoods(sample):
+            kept = [index for index in indices if names[index] not in pairs]
+            found = _pair_columns([names[index] for index in kept], sample[kept], arrays, fixed)
+            pairs |= found
+            fixed.update(found.values())
     return pairs
+
+
+def _pair_columns(
+    names: Sequence[str], sample: Float64Array, arrays: Mapping[str, AnyArray], fixed: Set[str]
+) -> dict[str, str]:
+    """Test each column that is not ``fixed`` as a reference against the closest earlier one."""
+    pairs = {}
+    is_reference = np.ones(len(names), bool)
+    for index, distances in enumerate(_distances_to_earlier(sample)):
+        name = names[index]
+        if not index or name in fixed:
+            continue
+        distances[~is_reference[:index]] = np.inf
+        closest = names[int(distances.argmin())]
+        if _are_nearly_equal(arrays[name], arrays[closest]):
+            pairs[name] = closest
+            is_reference[index] = False
+    return pairs
+
+
+def _neighborhoods(sample: Float64Array) -> Iterator[Int64Array]:
+    """Yield ascending indices of similar columns, so that a wide table need not compare all pairs.
+
+    They are the leaves of random projection trees (Dasgupta and Freund, 2008). A split separates
+    about 3% of the nearly equal pairs, which the other trees then find. ``sample`` has shape
+    (num_columns, num_rows).
+    """
+    if len(sample) <= MAX_COMPARED_COLUMNS:
+        yield np.arange(len(sample))
+        return
+    is_present = np.isfinite(sample)
+    means = np.where(is_present, sample, 0).sum(axis=1) / is_present.sum(axis=1).clip(1)
+    points = np.where(is_present, sample, means[:, None])
+    rng = np.random.default_rng(0)
+    nodes = [np.arange(len(sample))] * _NUM_TREES
+    while nodes:
+        indices = nodes.pop()
+        if len(indices) <= MAX_COMPARED_COLUMNS:
+            yield np.sort(indices)
+        else:
+            order = np.argsort(points[indices] @ rng.standard_normal(points.shape[1]))
+            nodes += np.array_split(indices[order], 2)
 
 
 def _distances_to_earlier(sample: Float64Array) -> Iterator[Float64Array]:

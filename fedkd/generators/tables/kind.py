@@ -35,7 +35,7 @@ from fedkd.generators.tables.shares import FULL_WEIGHT_SIZE, SiteScales, divide_
 
 MAX_BINS = 48
 MIN_NOISY_BINS = 4
-MAX_COLUMNS = 10_000
+MAX_COLUMNS = 100_000
 MAX_BLOCK_FEATURES = 512  # Only the first block of columns has a Gram matrix.
 MAX_RANK = 64
 ENCODED_ROWS = 4096  # at a time, since all cells of a large, wide table need not fit in memory
