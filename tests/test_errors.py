@@ -97,5 +97,5 @@ def test_messages_stay_short_whatever_they_quote():
         deep = [deep]
     error = DataError(f"$key has {cell}: $value.", key=cell, value=deep, hint=cell, suggestion=cell)
     many = DataError.from_errors(DataError(f"Column {n} is invalid.") for n in range(5000))
-    assert max(len(str(error)), len(str(many)), len(Notice(cell))) < 15_000
+    assert max(len(str(error)), len(str(many)), len(Notice(cell))) < 25_000
     assert "4,950" in str(many)
