@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import os
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Collection, Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from functools import partial
 from itertools import chain, groupby, repeat
@@ -28,7 +29,7 @@ from fedkd.data.types import concat_inputs, get_input_type
 from fedkd.data.types.base import Inputs
 from fedkd.data.types.spec import InputSpec
 from fedkd.data.types.text import Texts
-from fedkd.errors import DataError, Notice, abridge, rescope_error_key
+from fedkd.errors import DataError, Notice, abridge, closest, rescope_error_key
 
 _MAX_PRINTED_WIDTH = 1000  # of the text beside a prediction
 _ARGUMENTS = "the arguments"
@@ -227,7 +228,7 @@ def _read_arguments(student: Path, arguments: Sequence[str], text: str | None) -
                     table, warnings = read_table(Path(file), file, columns)
                 notices = [w for w in warnings if isinstance(w, Notice) and w.code == "bad_rows"]
                 num_rows = len(table.inputs) + sum(w.details["count"] for w in notices)
-                with collect_warnings(notices):
+                with collect_warnings(notices), _suggest_heading(set(table.columns) - set(names)):
                     samples = spec.conform(table.inputs, file)
                 parts.append(
                     InputPart(
@@ -250,6 +251,17 @@ def _read_arguments(student: Path, arguments: Sequence[str], text: str | None) -
             samples = replace(spec, columns=names).read(cells, "INPUTS")
         parts.append(InputPart(_ARGUMENTS, samples, names, [True] * len(samples), unreadable))
     return parts
+
+
+@contextmanager
+def _suggest_heading(unused: Collection[str]) -> Iterator[None]:
+    """If an input column is missing, point to a similar heading, which may be that column."""
+    try:
+        yield
+    except DataError as error:
+        if error.key == "data.input_columns" and isinstance(error.value, str):
+            error.suggestion = error.suggestion or closest(error.value, sorted(unused))
+        raise
 
 
 def _list_images(argument: str) -> list[str]:

@@ -137,3 +137,15 @@ def test_onnx_export_replaces_only_an_earlier_export():
     for name in ("own.onnx", "notes.onnx"):
         with raises(FedkdError, code="foreign_files", value=name):
             export_onnx(STUDENT, Path(name))
+
+
+def test_headings_below_a_title_match_in_any_case_and_a_similar_one_is_suggested():
+    student = save_student(pd.DataFrame({"age": np.arange(20.0), "heart_rate": [0.0, 9.0] * 10}))
+    Path("new.csv").write_text("Report\nID,AGE,Heart_Rate\np1,1,9\n")
+    write_predictions(STUDENT, ["new.csv"], Path("out.csv"))
+    written = pd.read_csv("out.csv")
+    assert list(written.columns[:3]) == ["row", "ID", "prediction"]
+    np.testing.assert_allclose(written.iloc[:, 3:], student.predict_proba([[1, 9]]), rtol=1e-5)
+    Path("new.csv").write_text("age,Heart Rate\n1,9\n")
+    with raises(DataError, value="heart_rate", suggestion="Heart Rate"):
+        predict_arguments(STUDENT, ["new.csv"])
