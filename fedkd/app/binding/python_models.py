@@ -31,6 +31,7 @@ from fedkd._utils.user_code import (
 from fedkd.app.binding.column_layouts import merge_layouts, read_layouts
 from fedkd.app.scenario.config import AnyScenario, Scenario
 from fedkd.cache.keys import digest
+from fedkd.data.split.partition import client_name
 from fedkd.errors import ArgumentError, ArgumentTypeError, ScenarioError
 from fedkd.models import MODELS
 from fedkd.models.determinism import fork_rng
@@ -91,7 +92,8 @@ def _per_client(teachers: list[Any] | Table) -> Table:
         if not isinstance(table, dict):
             message = "$key must be a model's name, an estimator or a function, not $value."
             raise ArgumentTypeError(message, key=key, value=type(model).__name__)
-        overrides.append(table | {"clients": [client]})
+        name = client_name(client) if isinstance(client, str) else client
+        overrides.append(table | {"clients": [name]})
     return {"override": overrides}
 
 
@@ -294,7 +296,7 @@ def bind_layouts(values: Table, scenario: AnyScenario, session: Session) -> bool
         return False
     for table in tables:
         clients = set(table.get("clients", ()) if scenario.clients.partition.by == "source" else ())
-        own = [layouts[name] for index, name in enumerate(layouts) if clients & {index, name}]
+        own = [layouts[s] for i, s in enumerate(layouts) if clients & {i, client_name(s)}]
         layout = merge_layouts(own or list(layouts.values()), scenario.data.label_column)
         name = table["estimator"]
         reference = f"{name}-{digest(layout)[:TAG_LENGTH]}"

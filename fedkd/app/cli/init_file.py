@@ -110,6 +110,8 @@ def _classifier_notes(settings: Mapping[str, Any], profile: DataProfile) -> dict
 def _transfer_notes(transfer: Mapping[str, Any]) -> list[str]:
     if "source" in transfer:
         return ["The transfer set has unlabeled public samples to predict, ideally 2,000 or more."]
+    if transfer.keys() == {"max_samples"}:
+        return ["The teachers predict synthetic rows. So wide a table only leaves memory for few."]
     if transfer:
         return [
             "The transfer samples are treated as public: the server and all clients see them.",

@@ -9,11 +9,13 @@ from pathlib import Path
 from typing import Any
 
 from fedkd.app.scenario.paths import relative_path
+from fedkd.data.config import DEFAULT_NUM_SAMPLED
 from fedkd.data.roles.data_profile import ColumnRoles, Columns, DataProfile
 from fedkd.data.schema import DataSchema, ImageSchema, apply_schema, draft_schema
 from fedkd.data.types.image import Images
 
 DEFAULT_NUM_CLIENTS = 4
+MAX_QUERY_CELLS = 16_000_000  # in a table's synthetic queries, which then take about 1 GB
 _MAX_PUBLIC = 2000
 _MIN_SIZE_FOR_BINNED_MLP = 250  # samples per client
 
@@ -105,6 +107,8 @@ def classifier_settings(
         data["transfer"] = {"source": transfer.source}
     elif transfer.num_disclosed:
         data["transfer"] = {"from": "train", "max_samples": transfer.num_disclosed}
+    elif len(profile.features) * DEFAULT_NUM_SAMPLED > MAX_QUERY_CELLS:
+        data["transfer"] = {"max_samples": MAX_QUERY_CELLS // len(profile.features)}
     partition = "domain" if profile.domain else "iid"
     if num_sources > 1 and not profile.domain and num_clients in (None, num_sources):
         partition = "source"

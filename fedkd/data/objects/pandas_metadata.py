@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Sequence
 from decimal import Decimal
 from typing import Any
@@ -19,8 +18,7 @@ def split_groups(groups: Any) -> tuple[dict[str, pd.DataFrame], list[Notice]]:
     """Return the rows of a ``groupby`` by site name, and count those that are in no group."""
     sites: dict[str, pd.DataFrame] = {}
     for key, rows in groups:
-        name = "-".join(map(str, key if isinstance(key, tuple) else [key]))
-        name = re.sub(r"^\W|^$|[\\/]", "_", name)  # It names a directory.
+        name = "-".join(map(str, key if isinstance(key, tuple) else [key])) or "_"
         while name in sites:
             name += "_"
         if len(rows):  # Unused categories are groups too.

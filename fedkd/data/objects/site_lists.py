@@ -140,7 +140,7 @@ def _default_names(entries: Mapping[int, Any]) -> list[str]:
     """Name files after themselves or their directories, and anything else by its position."""
     paths = [Path(data) for data in entries.values() if isinstance(data, str | os.PathLike)]
     for names in ([path.stem for path in paths], [path.parent.name for path in paths]):
-        if len({name for name in names if name[:1].isalnum()}) == len(entries):
+        if len(set(names) - {"", ".."}) == len(entries):
             return names
     return [f"site-{index}" for index in entries]
 

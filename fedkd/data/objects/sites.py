@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import re
+from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property
@@ -14,7 +15,7 @@ import pandas as pd
 
 from fedkd._utils.file_access import suggest_path
 from fedkd.columns.dataframes import index_names, is_dataframe, with_index_columns
-from fedkd.columns.names import column_name
+from fedkd.columns.names import column_key, column_name, name_columns
 from fedkd.data.objects.arrow_tables import to_arrow
 from fedkd.data.objects.conversion import GROUPS, converted_type, has_groups, read_split, to_frames
 from fedkd.data.readers.sources import ResolvedSource, resolve_sources, split_key
@@ -122,7 +123,9 @@ def to_tables(
     def convert(site: Site) -> Site:
         if site.files:
             return site
-        own = {s: _check_frame(frames[split_key(site.key, s)], site.key) for s in site.splits}
+        own = {
+            s: _check_frame(frames[split_key(site.key, s)], site.key, roles) for s in site.splits
+        }
         levels = tuple(name for name in index_names(own["train"]) if index is None or name in index)
         shape: tuple[int, ...] | None = None
         if isinstance(site.splits["train"], Items):
@@ -157,18 +160,21 @@ def find_group_column(sites: Sequence[Site], given: str | None) -> str | None:
     return given or GROUPS
 
 
-def _check_frame(frame: Any, key: str) -> Any:
-    """Return a DataFrame or Dataset that has rows and distinct column names."""
+def _check_frame(frame: Any, key: str, roles: Collection[object]) -> Any:
+    """Return a DataFrame or Dataset that has rows, with its columns named as a file's would be."""
     if not len(frame):
         raise ArgumentError("$key has no rows.", key=key, code="empty_site", hint="Leave it out.")
-    names = pd.Index(map(column_name, column_names(frame) or ()))
-    if names.has_duplicates:
-        message = "$key has several columns named $value."
-        raise ArgumentError(message, key=key, value=names[names.duplicated()][0], hint="Keep one.")
-    # Later steps compare a DataFrame's columns with those of files. Renaming would copy it.
-    headings = frame.columns if is_dataframe(frame) else ()
-    padded = {h: column_name(h) for h in headings if isinstance(h, str) and h != column_name(h)}
-    return frame.rename(columns=padded) if padded else frame
+    headings = list(column_names(frame) or ())
+    counts = Counter(map(column_name, headings))
+    role_keys = set(map(column_key, filter(None, roles)))
+    for name, count in counts.items():
+        if count > 1 and (not name or column_key(name) in role_keys or not is_dataframe(frame)):
+            message = "$key has several columns named $value."
+            raise ArgumentError(message, key=key, value=name, hint="Keep one.")
+    pairs = zip(headings, name_columns(headings), strict=True)
+    names = [heading if str(heading) == name else name for heading, name in pairs]
+    # Renaming may copy the frame.
+    return frame.set_axis(names, axis=1) if is_dataframe(frame) and names != headings else frame
 
 
 def existing_path(name: str | os.PathLike[str], key: str) -> Path:

@@ -19,6 +19,7 @@ import numpy as np
 from fedkd._utils.arrays import Int64Array
 from fedkd._utils.files import truncate_name
 from fedkd._utils.imports import import_optional
+from fedkd._utils.logs import UNPRINTABLE
 from fedkd._utils.seeds import derive_seed
 from fedkd._utils.session import current_session
 from fedkd.columns.cells import Coded
@@ -27,7 +28,7 @@ from fedkd.data.clients_config import ClientsConfig
 from fedkd.data.samples import Samples, encode_groups, hash_order, largest_remainder
 from fedkd.errors import ArgumentError, DataError
 
-_UNSAFE_CHARS = re.compile(r'[\\/:*?"<>|\x00-\x1f]')
+_UNSAFE_CHARS = re.compile(rf'[\\/:*?"<>|]|{UNPRINTABLE.pattern}')
 MAX_ATTEMPTS = 300  # With two classes and ten clients, most draws at alpha = 0.1 leave one empty.
 LARGE_FEDERATION = 100  # From this size, redrawing rarely gives every client a sample.
 MAX_LARGE_ATTEMPTS = 11
@@ -193,12 +194,20 @@ def _by_domain(
     return tuple(partitions)
 
 
+def client_name(site: str) -> str:
+    """Return the name of a site's client, which names directories too.
+
+    Example:
+        >>> client_name("St Mary"), client_name("Ward 3/4")
+        ('St Mary', 'Ward 3-4')
+    """
+    return truncate_name(_UNSAFE_CHARS.sub("-", site).strip(" .") or "domain", site)
+
+
 def _client_names(groups: Sequence[tuple[str, ...]]) -> list[str]:
     """Name each group of domains so that the names are valid and distinct as directory names."""
     keys = ["+".join(domains) for domains in groups]
-    names = [
-        truncate_name(_UNSAFE_CHARS.sub("-", key).strip(" .") or "domain", key) for key in keys
-    ]
+    names = list(map(client_name, keys))
     lower = Counter(name.lower() for name in names)
     return [
         name if lower[name.lower()] == 1 else f"{name}-{sha256(key.encode()).hexdigest()[:8]}"

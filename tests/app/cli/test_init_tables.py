@@ -317,6 +317,6 @@ def test_declared_missing_value_code_is_not_a_class():
 
 def test_header_in_another_spelling_is_pointed_out():
     sites = [patients(60, seed) for seed in range(3)]
-    init_sites([sites[0].rename(columns={"glucose": "Glucose"}), *sites[1:]])
+    init_sites([sites[0].rename(columns={"glucose": "glucose_"}), *sites[1:]])
     (notice,) = (n for n in fedkd.plan("sites.toml").warnings if n.code == "similar_column")
     assert notice.details["column"] == "glucose" and "site0" in notice.details["file"]

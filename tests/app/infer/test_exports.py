@@ -1,11 +1,13 @@
 """Every file format works at every entry point, and other exports get advice that works."""
 
+import gzip
 import json
 from decimal import Decimal
 from pathlib import Path
 
 import numpy as np
 import pandas as pd
+import pyreadstat
 import pytest
 from torch.utils.data import DataLoader
 
@@ -20,16 +22,20 @@ from fedkd.data.config import DataConfig
 from fedkd.data.readers.sources import find_client_files
 from fedkd.data.readers.tables import SUFFIXES
 from fedkd.data.roles.questions import check_label_lists
+from fedkd.data.schema import DataSchema
 from fedkd.data.split.corpus import load_corpus, load_unlabeled
 from fedkd.data.types.spec import InputSpec
-from fedkd.errors import JOIN_TEXTS, DataError, StructuredError
+from fedkd.errors import JOIN_TEXTS, ArgumentError, DataError, StructuredError
 from fedkd.federation.client_settings import ClientDataConfig, PrivateFile
 from fedkd.topics.data import corpus as topics
 from tests.errors import raises
+from tests.workbooks import write_workbook
 
 LABELS = ["bad", "good"] * 20
 TEXTS = [f"my order {row} was really {label}" for row, label in enumerate(LABELS)]
 ROWS = pd.DataFrame({"text": TEXTS, "label": LABELS})
+# `ROWS`, as ReadStat's C interface writes them. No Python library writes this format.
+SAS_ROWS = Path(__file__).resolve().with_name("reviews.sas7bdat.gz")
 VECTORS = np.random.default_rng(0).normal(size=(len(LABELS), 2))
 
 
@@ -51,6 +57,10 @@ WRITERS = {
     ".json": lambda file: ROWS.to_json(file, orient="records"),
     ".jsonl": lambda file: ROWS.to_json(file, orient="records", lines=True),
     ".npz": lambda file: np.savez(file, x=VECTORS, y=LABELS),
+    ".xlsx": lambda file: write_workbook(file, rows=[ROWS.columns, *ROWS.to_numpy()]),
+    ".dta": lambda file: ROWS.to_stata(file, write_index=False),
+    ".xpt": lambda file: pyreadstat.write_xport(ROWS, str(file)),
+    ".sas7bdat": lambda file: file.write_bytes(gzip.decompress(SAS_ROWS.read_bytes())),
     "lines.json": lambda file: ROWS.to_json(file, orient="records", lines=True),
     "label_studio.json": write_records(label_studio),
     "doccano.json": write_records(lambda text, label: {"text": text, "label": [label]}),
@@ -276,3 +286,37 @@ def test_number_in_a_list_of_texts_is_a_text_for_fit_and_the_student(dry_fit):
     expected = ["404", *TEXTS[1:]]
     assert set(read_inputs(dry_fit([(texts, LABELS)] * 2)[0])) == set(expected)
     assert list(InputSpec().read(texts, "inputs")) == expected
+
+
+def numbers(num_columns):
+    values = np.random.default_rng(0).normal(size=(len(LABELS), num_columns))
+    return pd.DataFrame(values).add_prefix("g").assign(label=LABELS)
+
+
+def test_repeated_columns_of_a_dataframe_are_numbered_unless_they_are_the_label(dry_fit):
+    scenario, _ = dry_fit([numbers(2).set_axis(["a", "a", "label"], axis=1)] * 2)
+    assert DataSchema.read(scenario.data.schema_).names == ("a", "a.1")
+    with raises(ArgumentError, value="y"):
+        dry_fit([numbers(2).set_axis(["a", "y", "y"], axis=1)] * 2, "y")
+
+
+def test_wide_table_gets_fewer_queries(dry_fit, monkeypatch):
+    monkeypatch.setattr("fedkd.app.infer.settings.MAX_QUERY_CELLS", 24_000)
+    sizes = [dry_fit([numbers(n)] * 2)[0].plan.sampling.num_samples for n in (3, 6)]
+    assert sizes == [8000, 4000]
+
+
+@pytest.mark.slow
+def test_any_printable_site_name_and_working_directory_works(tmp_path, monkeypatch):
+    (tmp_path / "東京\u3000病院").mkdir()
+    monkeypatch.chdir(tmp_path / "東京\u3000病院")
+    names = ["St\xa0Mary", "می\u200cرود", "Ward 3/4", "#12", "<18 years", "a[1](b)", "c\x85d"]
+    rows = numbers(1 + len(names))
+    sites = {
+        name: rows[[f"g{n}", "label"]].set_axis(["a", "label"], axis=1)
+        for n, name in enumerate(names)
+    }
+    small = {"run.baselines": False, "data.transfer.max_samples": 100, "algorithm.rounds": 1}
+    result = fedkd.fit(sites, teachers={"Ward 3/4": "mlp"}, overrides=small, progress=False)
+    expected = ["St\xa0Mary", "می\u200cرود", "Ward 3-4", "#12", "-18 years", "a[1](b)", "c-d"]
+    assert sorted(result.seeds[0].read_manifest().clients) == sorted(expected)

@@ -1,0 +1,41 @@
+"""A minimal writer of Excel workbooks."""
+
+import zipfile
+from datetime import date
+
+OFFICE = "http://schemas.openxmlformats.org/officeDocument/2006/relationships"
+
+
+def write_workbook(file, hidden=(), **sheets):
+    """Write the few parts of a workbook that hold its cells. Style 1 is a date."""
+
+    def cell(value):
+        if isinstance(value, date):
+            return f'<c s="1"><v>{(value - date(1899, 12, 30)).days}</v></c>'
+        if isinstance(value, str) and value:
+            return f'<c t="inlineStr"><is><t>{value.replace("<", "&lt;")}</t></is></c>'
+        return "<c/>" if value == "" else f"<c><v>{value}</v></c>"
+
+    def relationships(kind, targets):
+        link = f'<Relationship Id="{{}}" Type="{OFFICE}/{kind}" Target="{{}}"/>'
+        return (
+            f"<Relationships>{''.join(map(link.format, targets, targets.values()))}</Relationships>"
+        )
+
+    states = {name: "hidden" if name in hidden else "visible" for name in sheets}
+    listed = "".join(f'<sheet name="{n}" state="{s}" r:id="{n}"/>' for n, s in states.items())
+    parts = {
+        "_rels/.rels": relationships("officeDocument", {"book": "xl/workbook.xml"}),
+        "xl/workbook.xml": f'<workbook xmlns:r="{OFFICE}"><sheets>{listed}</sheets></workbook>',
+        "xl/_rels/workbook.xml.rels": relationships(
+            "worksheet", {name: f"worksheets/{name}.xml" for name in sheets}
+        ),
+        "xl/styles.xml": '<styleSheet><cellXfs><xf/><xf numFmtId="14"/></cellXfs></styleSheet>',
+    }
+    for name, rows in sheets.items():
+        data = "".join(f"<row>{''.join(map(cell, row))}</row>" for row in rows)
+        parts[f"xl/worksheets/{name}.xml"] = f"<worksheet><sheetData>{data}</sheetData></worksheet>"
+    with zipfile.ZipFile(file, "w") as archive:
+        for name, text in parts.items():
+            archive.writestr(name, text)
+    return file
