@@ -127,13 +127,19 @@ def test_domain_names_are_sanitized_for_file_systems() -> None:
 
 @pytest.mark.parametrize(
     "domains",
-    [("Books", "books"), ("a/b", "a:b"), ("x" * 300, "x" * 300 + "y"), ("書" * 90, "書" * 91)],
+    [
+        ("Books", "books"),
+        ("a/b", "a:b"),
+        ("a\x85b", "a\u202eb"),
+        ("x" * 300, "x" * 300 + "y"),
+        ("書" * 90, "書" * 91),
+    ],
 )
 def test_client_names_are_distinct_portable_directory_names(domains) -> None:
     private = Samples(("a", "b"), np.zeros(2, np.int64), domains)
     names = [part.name for part in make_partitions(private, private, {"by": "domain"}, 2)]
     assert len({name.lower() for name in names}) == 2
-    assert all(len(name.encode()) <= 120 and not set(name) & set("/:") for name in names)
+    assert all(len(name.encode()) <= 120 and not set(name) & set("/:\x85\u202e") for name in names)
 
 
 def test_dirichlet_leaves_no_client_of_a_large_federation_empty() -> None:

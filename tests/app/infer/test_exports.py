@@ -310,7 +310,7 @@ def test_wide_table_gets_fewer_queries(dry_fit, monkeypatch):
 def test_any_printable_site_name_and_working_directory_works(tmp_path, monkeypatch):
     (tmp_path / "東京\u3000病院").mkdir()
     monkeypatch.chdir(tmp_path / "東京\u3000病院")
-    names = ["St\xa0Mary", "می\u200cرود", "Ward 3/4", "#12", "<18 years", "a[1](b)", "c\x85d"]
+    names = ["St\xa0Mary", "می\u200cرود", "Ward 3/4", "#12", "<18 years", "a[1](b)"]
     rows = numbers(1 + len(names))
     sites = {
         name: rows[[f"g{n}", "label"]].set_axis(["a", "label"], axis=1)
@@ -318,5 +318,5 @@ def test_any_printable_site_name_and_working_directory_works(tmp_path, monkeypat
     }
     small = {"run.baselines": False, "data.transfer.max_samples": 100, "algorithm.rounds": 1}
     result = fedkd.fit(sites, teachers={"Ward 3/4": "mlp"}, overrides=small, progress=False)
-    expected = ["St\xa0Mary", "می\u200cرود", "Ward 3-4", "#12", "-18 years", "a[1](b)", "c-d"]
+    expected = ["St\xa0Mary", "می\u200cرود", "Ward 3-4", "#12", "-18 years", "a[1](b)"]
     assert sorted(result.seeds[0].read_manifest().clients) == sorted(expected)
