@@ -115,7 +115,7 @@ def pack_stored(cells: Sequence[Any], columns: ColumnNames) -> Sequence[Any]:
     return pack(values, columns)
 
 
-def from_stored(cell: object) -> object:
+def from_stored(cell: object) -> Any:
     """Convert a cell of a workbook, or of a Stata or SAS file, to the value that a person sees.
 
     Example:
