@@ -28,12 +28,15 @@ more records or less noise, there are more rounds, larger steps and a finer kern
 Texts with a frozen encoder cast *linear votes* instead, with or without public texts. A record's
 weights are then its centered embedding, so the scores are a linear head on that encoder. See
 :class:`LinearVotes`.
+
+Nothing validates the votes. Unless they are masked or ``bounded`` is false, the server therefore
+clips or excludes a client that would outweigh the others; see :mod:`fedkd.votes.screening`.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import Annotated, Any, NamedTuple
@@ -42,6 +45,7 @@ import numpy as np
 from numpy.typing import NDArray
 from pydantic import Field
 
+from fedkd.aggregation.anchored_targets import describe_clipping
 from fedkd.algorithms import (
     Aggregate,
     BoundedRounds,
@@ -64,6 +68,7 @@ from fedkd.votes import VOTES, linear
 from fedkd.votes.descent import MIN_ROUNDS, RESIDUAL_NORM, Descent, StepSizes
 from fedkd.votes.exact_sums import WHITENING_RIDGE
 from fedkd.votes.kernel import MIN_PROBABILITY, Kernel, balance, reliability
+from fedkd.votes.screening import RecordLimits, Replies, Screen
 
 Float64Array = NDArray[np.float64]
 
@@ -211,7 +216,7 @@ class PrivateVotes(BoundedRounds):
     def run(self, federation: Federation) -> None:
         """Distill once, from the soft labels that the votes lead to."""
         students = federation.students
-        voters = _Voters(federation, self.num_rounds(federation.facts), bool(self.bounded))
+        voters = _Voters(federation, self.num_rounds(federation.facts), self.bounded is not False)
         algorithm = LinearVotes(voters.num_rounds) if federation.facts.has_linear_votes else self
         students.distill(algorithm.improve(voters, students.aggregate()))
 
@@ -234,18 +239,20 @@ class PrivateVotes(BoundedRounds):
         start = kernel.start(probs, log_prior, math.sqrt(share))
         ratio = (facts.signal_to_noise or 0) * balance(classifier.class_prior)
         sizes = StepSizes().scaled(num_rounds, capacity(replace(facts, signal_to_noise=ratio)))
-        descent = Descent(start, kernel.calibrating, log_prior, num_rounds, sizes)
-        trust = 1.0
+        state = _State(Descent(start, kernel.calibrating, log_prior, num_rounds, sizes), Screen())
         for index in range(1, num_rounds + 1):
             if index in self._reweighting_rounds(facts):
-                kernel, descent = _reweight(voters.federation, index, kernel, descent, ratio)
-            votes = voters.vote(index, descent, kernel.weights.basis)
-            if votes is None:
+                kernel, descent = _reweight(voters.federation, index, kernel, state.descent, ratio)
+                state = state._replace(descent=descent)
+            following = voters.take_round(state, index, kernel.weights.basis, RESIDUAL_NORM)
+            if following is None:
                 break
-            descent = descent.step(votes.arrays[VOTES], votes.stddev, votes.num_samples)
-            noise = votes.stddev * math.sqrt((1 - share) / num_rounds)
-            trust = reliability(votes.num_samples / len(log_prior), noise)
-        return RoundsResult((), 0, kernel.soft_labels(queries, descent, trust))
+            state = following
+        trust = 1.0
+        if state.votes is not None:
+            noise = state.votes.stddev * math.sqrt((1 - share) / num_rounds)
+            trust = reliability(state.votes.num_samples / len(log_prior), noise)
+        return RoundsResult((), 0, kernel.soft_labels(queries, state.descent, trust))
 
     def _reweighting_rounds(self, facts: Facts) -> set[int]:
         """Return the rounds that begin with new weights for the columns, if there is a table."""
@@ -333,7 +340,7 @@ class LinearVotes:
             CALIBRATION,
             num_rounds,
             overconfidence,
-            ClippedSums({"gaps": linear.SCALES.shape}, max_norm=math.sqrt(len(linear.SCALES))),
+            ClippedSums({"gaps": linear.SCALES.shape}, max_norm=linear.GAP_LIMITS.max_norm),
             reveals="the noisy gap between the model's confidence and its accuracy on the training "
             "samples, which sets its temperature",
             inputs={"head": Input("head", num_rounds, head, at_most=True)},
@@ -355,7 +362,8 @@ class LinearVotes:
         embeddings = first.embed(federation.queries)
         queries = linear.rescale(embeddings)
         probs = first.starts["none"].read(0, slice(0, len(queries)))
-        description = voters.sum(DESCRIPTION, 1)
+        limits = linear.description_limits(federation.facts.num_classes)
+        screen, description = voters.sum(DESCRIPTION, 1, Screen(), limits)
         if description is None:
             voters.interrupt(1)
             return RoundsResult((), 0, probs.astype(np.float32))
@@ -373,20 +381,24 @@ class LinearVotes:
         descent = self._start(federation.facts, features, probs, space.prior, description)
         basis = np.eye(1 + linear.DIM, features.shape[1])
         names = linear.rescale(first.embed(names_as_words(first.space.names)))
+        state = _State(descent, screen)
         for index in range(1, num_rounds + 1):
-            votes = voters.vote(index, descent, basis)
-            if votes is None:
+            following = voters.take_round(state, index, basis, LINEAR_RESIDUAL_NORM)
+            if following is None:
                 break
-            descent = descent.step(votes.arrays[VOTES], votes.stddev, votes.num_samples)
-            if index == 1:
-                mean_votes = votes.arrays[VOTES][1:] / votes.num_samples
-                descent.coefficients[1:] += space.from_names(names, mean_votes)
+            num_steps = state.descent.num_steps
+            state = following
+            # The first votes follow the free step, in round 1 or after a rewind.
+            if state.votes is not None and num_steps == 1 < state.descent.num_steps:
+                mean_votes = state.votes.arrays[VOTES][1:] / state.votes.num_samples
+                state.descent.coefficients[1:] += space.from_names(names, mean_votes)
+        descent = state.descent
         if len(space.public):
             descent.coefficients[1:] = space.from_public(descent.coefficients)
 
         head = space.head(descent.coefficients)
         federation.send("head", num_rounds, federation.once("head", head.copy))
-        gaps = voters.sum(CALIBRATION, num_rounds)
+        _, gaps = voters.sum(CALIBRATION, num_rounds, state.screen, linear.GAP_LIMITS)
         scale = 1.0
         if gaps is not None:
             scale = linear.calibrated_scale(gaps.arrays["gaps"], gaps.stddev / gaps.num_samples)
@@ -438,6 +450,14 @@ class _NoisySum(NamedTuple):
     num_samples: int
 
 
+class _State(NamedTuple):
+    """What one round hands to the next: the model, the clients' record, and the latest votes."""
+
+    descent: Descent
+    screen: Screen
+    votes: _NoisySum | None = None
+
+
 @dataclass(frozen=True)
 class _Voters:
     """The clients, and any labeled samples of the server, as the source of noisy sums."""
@@ -446,27 +466,53 @@ class _Voters:
     num_rounds: int
     is_bounded: bool
 
-    def vote(self, index: int, descent: Descent, basis: Float64Array) -> _NoisySum | None:
-        """Return a round's votes on the current model, shape (rank, num_classes), if any arrive."""
+    def take_round(
+        self, state: _State, index: int, basis: Float64Array, residual_norm: float
+    ) -> _State | None:
+        """Have the clients vote on the model, and follow them. Return None if too few reply.
+
+        Args:
+            state: The result of the previous round.
+            index: This round.
+            basis: Maps the model's coefficients to the scores that the clients read.
+            residual_norm: The L2 norm to which the clients clip a residual.
+        """
         federation = self.federation
+        descent = state.descent
         # Store the scores with `once`, because a client refuses a second value for a round. A run
         # that resumes on another machine could compute slightly different numbers.
         model = {"scores": basis @ descent.coefficients}
         federation.send("model", index, federation.once(f"model {index}", model.copy))
-        votes = self.sum(VOTES, index, partial(np.matmul, basis.T))
+        limits = RecordLimits.of_votes(descent.coefficients, residual_norm)
+        project = partial(np.matmul, basis.T)
+        screen, votes = self.sum(
+            VOTES, index, state.screen, limits, project=project, descent=descent
+        )
         if votes is None:
             self.interrupt(index)
-        else:
-            federation.report(RoundMetrics(index, self.num_rounds, note="noisy votes"))
-        return votes
+            return None
+        note = "noisy votes"
+        if screen.clipped:
+            note += f"; clipped {describe_clipping(screen.clipped)}"
+        federation.report(RoundMetrics(index, self.num_rounds, note=note))
+        if screen.excluded != state.screen.excluded:
+            screen, num_steps = screen.rewind(self.num_rounds - index)
+            if num_steps:
+                return _State(descent.rewind(num_steps), screen, votes)
+        descent = descent.step(votes.arrays[VOTES], votes.stddev, votes.num_samples)
+        return _State(descent, screen, votes)
 
     def sum(
         self,
         name: str,
         index: int,
+        screen: Screen,
+        limits: RecordLimits,
+        *,
         project: Callable[[Float64Array], Float64Array] = np.asarray,
-    ) -> _NoisySum | None:
-        """Take a step, and return its sum, or None if too few clients reply.
+        descent: Descent | None = None,
+    ) -> tuple[Screen, _NoisySum | None]:
+        """Take a step, and return the next ``screen`` and the sum, or None if no reply counts.
 
         Any labeled samples of the server are added to the clients' finished sum. For the clients,
         that is post-processing, which changes neither their noise nor their quorum.
@@ -474,48 +520,41 @@ class _Voters:
         Args:
             name: The step.
             index: Its round.
-            project: A linear map for each array, which precedes any bound on a client's influence.
+            screen: The clients' record so far. Those that it has excluded are not asked.
+            limits: What holds for any record's arrays, joined along their first axis.
+            project: A linear map for each array, which precedes the screening.
+            descent: The model, if the arrays are votes on it. The clients are then also compared.
         """
         federation = self.federation
-        total = federation.sum(name, index)
+        asked = [client for client in federation.clients if client not in screen.excluded]
+        total = federation.sum(name, index, asked)
         if not total:
-            return None
-        sizes = [federation.members[client].num_samples for client in total.clients]
+            return screen, None
+        sizes = np.array([federation.members[client].num_samples for client in total.clients])
         arrays = {key: project(array) for key, array in total.arrays.items()}
-        if self.is_bounded:
-            for key in arrays:
-                own = np.stack([project(part.arrays[key]) for part in total.parts])
-                arrays[key] = bounded_sum(own, sizes)
-        if site := federation.students.server_site:
-            # The server's terms have no noise, and thus a far smaller norm than a client's. They
-            # stay out of the bound, whose median they would lower.
+        stddev = total.stddev
+        weights = np.ones(len(sizes))
+        if self.is_bounded and len(total.parts) == len(total.clients):  # Masks leave only one part.
+            own = {key: np.stack([project(p.arrays[key]) for p in total.parts]) for key in arrays}
+            stddevs = np.array([part.stddev for part in total.parts])
+            replies = Replies(total.clients, np.hstack([*own.values()]), sizes.clip(1), stddevs)
+            screen, weights, notices = screen.judge(replies, limits, descent)
+            for notice in notices:
+                federation.report(notice)
+            if not weights.any():
+                return screen, None
+            if weights.min() < 1:
+                arrays = {key: np.tensordot(weights, array, axes=1) for key, array in own.items()}
+                stddev = float(np.linalg.norm(weights * stddevs))
+        num_samples = max(round(weights @ sizes), 1)
+        if site := federation.students.server_site:  # The server trusts itself.
             exact = site.sum(name, index)
             arrays = {key: array + project(exact[key]) for key, array in arrays.items()}
-            sizes.append(site.num_samples)
-        return _NoisySum(arrays, total.stddev, sum(sizes))
+            num_samples += site.num_samples
+        return screen, _NoisySum(arrays, stddev, num_samples)
 
     def interrupt(self, index: int) -> None:
         """Report that too few clients have replied in this round, which ends the rounds."""
         self.federation.report(RoundMetrics(index, self.num_rounds, kept=False, note=UNANSWERED))
         text = f"Too few clients voted, so only {index - 1} of {self.num_rounds} rounds count."
         self.federation.report(Notice(text, code="rounds_interrupted", num_rounds=index - 1))
-
-
-def bounded_sum(votes: Float64Array, sizes: Sequence[int]) -> Float64Array:
-    """Sum the clients' votes, each clipped to the median norm per sample.
-
-    The server cannot verify that a client has clipped its records. This keeps one client from
-    outweighing the others with arbitrarily large votes.
-
-    Args:
-        votes: Each client's votes, shape (num_clients, ...).
-        sizes: Each client's number of samples.
-
-    Example:
-        >>> bounded_sum(np.array([[[1.0]], [[2.0]], [[-50.0]]]), [10, 20, 10])
-        array([[2.]])
-    """
-    norms = np.linalg.norm(votes.reshape(len(votes), -1), axis=1) / np.maximum(sizes, 1)
-    limit = np.quantile(norms, 0.5, method="lower")
-    factors = np.divide(limit, norms, out=np.ones_like(norms), where=norms > limit)
-    return np.tensordot(factors, votes, axes=1)

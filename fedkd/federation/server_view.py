@@ -85,10 +85,12 @@ class Part:
     Attributes:
         clients: The clients that contributed.
         arrays: Their summed arrays, by name. They are :func:`read_only`.
+        stddev: The standard deviation of the DP noise that they report in each value, or 0.
     """
 
     clients: tuple[str, ...]
     arrays: Values
+    stddev: float = 0.0
 
     def __post_init__(self) -> None:
         vars(self)["arrays"] = read_only(self.arrays)

@@ -146,6 +146,18 @@ class Descent:
         is_late = len(history) >= min(FIRST_CALIBRATED_ROUND, self.num_rounds)
         return moved._calibrated() if is_late and len(self.features) else moved
 
+    @property
+    def num_steps(self) -> int:
+        """The number of steps that have led to the current model."""
+        return len(self._history)
+
+    def rewind(self, num_steps: int) -> Descent:
+        """Return the state before one or more of the last steps, without momentum."""
+        coefficients = self._history[-num_steps].coefficients
+        history = self._history[:-num_steps]
+        velocity = np.zeros_like(coefficients)
+        return replace(self, coefficients=coefficients, _velocity=velocity, _history=history)
+
     def average(self) -> Float64Array:
         """Return the mean of the last models, which has less of the momentum's oscillation."""
         count = int(AVERAGED_FRACTION * len(self._history))

@@ -30,6 +30,7 @@ from numpy.typing import NDArray
 from fedkd._utils.arrays import Float64Array, softmax
 from fedkd.generators.class_sizes import ClassSizes
 from fedkd.generators.discriminant import normalize
+from fedkd.votes.screening import RecordLimits
 
 Values = Mapping[str, Float64Array]
 
@@ -56,6 +57,8 @@ NUM_NEIGHBORS = 5
 LABEL_SHARPNESS = 8.0
 SINKHORN_STEPS = 3
 SCALES = np.array([0.25, 0.5, 1, 2, 4])  # inverse temperatures
+# A record's overconfidence is from −1 to 1, and no smaller at the last scale than at the first.
+GAP_LIMITS = RecordLimits(math.sqrt(len(SCALES)), np.array([1.0, 0, 0, 0, -1]))
 GAP_TOLERANCE = 0.3  # With this noise in the mean overconfidence, half of the correction applies.
 _TINY = 1e-9
 
@@ -89,6 +92,11 @@ def vote_features(embeddings: Float64Array, projection: Values) -> Float64Array:
 def _project(vectors: Float64Array, matrix: Float64Array) -> Float64Array:
     """Multiply by a symmetric matrix. A single value stands for that multiple of the identity."""
     return vectors * matrix.item() if matrix.size == 1 else vectors @ matrix
+
+
+def description_limits(num_classes: int) -> RecordLimits:
+    """Return the limits of a record's embedding, class and count. The last two are not negative."""
+    return RecordLimits(DESCRIPTION_NORM, np.append(np.zeros(DIM), -np.ones(num_classes + 1)))
 
 
 def calibrated_scale(gaps: Float64Array, error: float) -> float:

@@ -47,6 +47,7 @@ from .statistic_collector import collect
 
 _SUMS_FILE = "sums.npz"
 _STDDEV = "_stddev"
+_PART_STDDEVS = "_part_stddevs"
 
 
 @dataclass
@@ -179,6 +180,7 @@ class AdditiveStep:
         stored = read_arrays(file)
         stddev = float(stored.pop(_STDDEV))
         num_rows = len(next(iter(stored.values())))
+        stddevs = stored.pop(_PART_STDDEVS, np.full(num_rows, stddev / num_rows**0.5))
 
         def read(row: int) -> Part:
             if num_rows < len(groups):
@@ -186,7 +188,8 @@ class AdditiveStep:
                 hint = "Keep the step's first `Total`, or declare the step with `individual=True`."
                 raise ReleaseError(message, value=self.step.name, code="pruned", hint=hint)
             unread.keep(file)
-            return Part(groups[row], {name: rows[row] for name, rows in stored.items()})
+            arrays = {name: rows[row] for name, rows in stored.items()}
+            return Part(groups[row], arrays, float(stddevs[row]))
 
         if num_rows > 1 and not self.step.individual:
             unread.add(file, read)
@@ -217,6 +220,7 @@ class AdditiveStep:
         if self.is_secure and sums.check:
             sums.check(parts[0], total.num_samples, len(total.clients))
         stacked = {name: np.stack([part[name] for part in parts]) for name in sums.shapes}
+        stacked[_PART_STDDEVS] = np.array(total.part_stddevs or [total.stddev]) / encoded.scale
         stddev = np.array(total.stddev / encoded.scale)
         write_arrays(self.folder / _SUMS_FILE, {**stacked, _STDDEV: stddev})
         return total.clients
