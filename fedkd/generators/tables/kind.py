@@ -83,10 +83,11 @@ class TableKind(TableLayout):
         "correlations between columns"
     )
     exact_note: ClassVar[str] = (
-        "rare values, categories and words of the schema are counted too; noise blurs small counts "
-        "by about one person, however a column is coded, but is no formal guarantee: a count can "
-        "often be guessed, and the values can still show whether a known person took part"
+        "rare numbers are counted too; noise blurs small counts by about one person, however a "
+        "column is coded, but is no formal guarantee: a count can often be guessed, and the values "
+        "can still show whether a known person took part"
     )
+    min_people: ClassVar[int | None] = 1  # Only the client's own threshold applies.
     noun: ClassVar[str] = "rows"
     input_types: ClassVar[tuple[str, ...]] = ("table",)
     planned_fields: ClassVar[tuple[str, ...]] = ("num_bins", "moments")
@@ -407,7 +408,18 @@ class TableKind(TableLayout):
     def _compute_noisy(
         self, inputs: Any, labels: Int64Array, perturbation: Perturbation, people: Int64Array
     ) -> dict[str, Float64Array]:
-        """Give a tiny site less weight, equally in all classes, except in the class sizes."""
+        """Give a tiny site less weight, equally in all classes, except in the class sizes.
+
+        Rare categories and words are removed first. Noise hides one of them, but not the sum over
+        many words of one person's note.
+        """
+        if perturbation.min_document_frequency > 1:
+            from fedkd.models.training import rare_features  # noqa: PLC0415  # imports PyTorch
+
+            groups = people.astype(str).tolist()
+            inputs = rare_features.drop_rare_cells(
+                inputs, perturbation.min_document_frequency, groups
+            )
         arrays = self._compute(inputs, perturbation.weights(labels, people, self.num_classes))
         scales = SiteScales.of(len(np.unique(people)), self.num_classes, perturbation.share)
         source = perturbation.for_share
