@@ -20,6 +20,7 @@ from fedkd.federation.privacy.discrete_gaussian import NoiseShare
 from fedkd.federation.progress import read_rounds
 from fedkd.methods.kd import KD
 from fedkd.results.seed_result import read_result
+from fedkd.results.seed_warnings import describe_shortfall
 from tests.algorithms.anchored.skewed_federation import FaultyClient
 from tests.app.deploy.reviews import write_csv
 from tests.app.prepare.scenarios import build, hospitals, shops
@@ -264,12 +265,14 @@ def test_method_without_a_loss_does_not_inherit_the_student_of_the_rounds(tmp_pa
 
 
 @pytest.mark.slow
-def test_bound_limits_a_client_that_inverts_and_inflates_its_votes(tmp_path):
-    def attacked(bounded):
+def test_client_that_inverts_and_inflates_its_votes_is_excluded_by_default(tmp_path):
+    def attacked(**bound):
         liar = FaultyClient(0, lambda stage, _: stage == VOTES, edit_array(lambda v: -5 * v, VOTES))
-        changes = QUICK | {"privacy.epsilon": 8, "algorithm": {"rounds": 5, "bounded": bounded}}
-        (folder := tmp_path / str(bounded)).mkdir()
-        return accuracy(run(hospitals(folder, interaction(3000), **changes), client_app=liar))
+        changes = QUICK | {"privacy.epsilon": 8, "algorithm": {"rounds": 5, **bound}}
+        return run(hospitals(tmp_path, interaction(3000), **changes), client_app=liar)
 
-    assert attacked(False) < 0.6
-    assert attacked(True) > 0.85
+    assert accuracy(attacked(bounded=False)) < 0.6
+    folder = attacked()  # It must not be mistaken for the first run.
+    assert accuracy(folder) > 0.85
+    (first, *_) = describe_shortfall({"0": folder.warnings()})
+    assert (first.code, "client-0" in first) == ("excluded_voters", True)

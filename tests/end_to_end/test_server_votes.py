@@ -17,6 +17,7 @@ from fedkd.errors import DataError
 from fedkd.federation.server_view import Member, Part, Total
 from fedkd.results.seed_result import read_result
 from fedkd.students.server_site import LocalServerSite
+from fedkd.votes.screening import RecordLimits, Screen
 from tests.app.deploy.jobs import run_job, submit
 from tests.app.deploy.reviews import deploy_reviews, reviews, write_csv
 from tests.app.prepare.scenarios import hospitals, shops
@@ -30,27 +31,30 @@ PUBLIC = {"data.transfer.from": "train", "data.transfer.max_samples": 60}
 SECURE = {"privacy.secure_aggregation": True}
 
 
-def federation_with(votes, server_votes):
-    """Return a federation of clients with 10 samples each, and a server with 5."""
-    parts = [Part((name,), {VOTES: np.array([value])}) for name, value in votes.items()]
+def summed(votes, server_votes):
+    """Sum the votes of clients with 10 samples each, and of a server with 5."""
+    parts = [Part((name,), {VOTES: np.array([value])}, 3.0) for name, value in votes.items()]
     site = SimpleNamespace(num_samples=5, sum=lambda *_: {VOTES: np.array([server_votes])})
-    return SimpleNamespace(
-        sum=lambda *_: Total(tuple(votes), parts, stddev=3.0),
+    federation = SimpleNamespace(
+        clients=list(votes),
+        sum=lambda *_: Total(tuple(votes), parts, stddev=3 * len(votes) ** 0.5),
         members=dict.fromkeys(votes, Member(10)),
         students=SimpleNamespace(server_site=site),
+        report=lambda _: None,
     )
+    return _Voters(federation, 1, True).sum(VOTES, 1, Screen(), RecordLimits(1, np.zeros(1)))[1]
 
 
-@pytest.mark.parametrize("own", [0.5, 40.0])
+@pytest.mark.parametrize("own", [0.5, 90.0])
 def test_server_votes_are_outside_the_bound_and_the_noise(own):
-    federation = federation_with({"a": 4.0, "b": 6.0, "c": 90.0}, own)
-    total = _Voters(federation, 1, True).sum(VOTES, 1)
-    assert total.arrays[VOTES] == pytest.approx(4 + 6 + 6 + own)
-    assert (total.stddev, total.num_samples) == (3, 35)
+    total = summed({"a": 4.0, "b": 6.0, "c": 90.0}, own)
+    assert total.arrays[VOTES] == pytest.approx(4 + 6 + own)
+    assert (total.stddev, total.num_samples) == (pytest.approx(3 * 2**0.5), 25)
 
 
-def test_server_does_not_rescue_an_unanswered_round():
-    assert _Voters(federation_with({}, 1.0), 1, False).sum(VOTES, 1) is None
+@pytest.mark.parametrize("votes", [{}, {"a": 90.0}])
+def test_server_does_not_rescue_a_round_without_valid_replies(votes):
+    assert summed(votes, 1.0) is None
 
 
 def table(root, *, has_server=True, **changes):
