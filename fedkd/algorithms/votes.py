@@ -179,6 +179,11 @@ class PrivateVotes(BoundedRounds):
         None, description=MultiRound.model_fields["rounds"].description
     )
 
+    @property
+    def is_bounded(self) -> bool:
+        """Whether unmasked votes are screened, which they are unless ``bounded`` is false."""
+        return self.bounded is not False
+
     def num_rounds(self, facts: Facts) -> int:
         """Return ``rounds``, or else five times the job's :func:`capacity`."""
         return self.rounds or round(MIN_ROUNDS * capacity(facts))
@@ -216,7 +221,7 @@ class PrivateVotes(BoundedRounds):
     def run(self, federation: Federation) -> None:
         """Distill once, from the soft labels that the votes lead to."""
         students = federation.students
-        voters = _Voters(federation, self.num_rounds(federation.facts), self.bounded is not False)
+        voters = _Voters(federation, self.num_rounds(federation.facts), self.is_bounded)
         algorithm = LinearVotes(voters.num_rounds) if federation.facts.has_linear_votes else self
         students.distill(algorithm.improve(voters, students.aggregate()))
 

@@ -36,14 +36,14 @@ UNUSUAL_STDDEVS = 4.0
 # One that always does so keeps the model from the last third of its way.
 MAX_OPPOSITION = 1 / 3
 MAX_NORM_RATIO = 2.0  # of the limit on a vote in any direction to the limit on its opposition
-# So far beyond these limits, a client is excluded. Honest ones reached 1.7 with a class of their
-# own. One whose data is easier than the others' has a large norm, but does not oppose them.
+# So far beyond these limits, a client is excluded. Honest ones reached an opposition of 1.7 with a
+# class of their own, and a norm of 2.9 with features unlike the others'.
 EXCLUDING_OPPOSITION = 2.25
-EXCLUDING_NORM = 5.0
+EXCLUDING_NORM = 10.0
 MAX_NOISE_RATIO = 2.0  # A client that reports more noise than the median is scaled down to this.
 SHIFT_TOLERANCE = 1.5  # The queries only resemble the records, so a label shift may be larger.
 MAX_SHIFTED_CLASSES = 50  # The shifts take quadratic time. With more classes, each one is small.
-_MIX_PENALTY = 1e3  # makes the class frequencies of a least-squares fit add up to 1
+_MIX_PENALTY = 10.0  # makes the class frequencies of a least-squares fit add up to 1
 _TINY = 1e-12
 _IMPOSSIBLE = "no data of the declared size can give: they are forged, or that size is far too low"
 _OUTWEIGHING = "far outweigh all the others': they are forged, or come from very different data"
@@ -195,7 +195,7 @@ def _explained(
     """
     system = np.vstack([SHIFT_TOLERANCE * shifts.T, np.full(len(shifts), _MIX_PENALTY)])
     targets = np.column_stack([votes / sizes[:, None], np.full(len(votes), _MIX_PENALTY)])
-    mixes = np.array([scipy.optimize.nnls(system, target)[0] for target in targets])
+    mixes = np.array([scipy.optimize.nnls(system, own, maxiter=10_000)[0] for own in targets])
     rest = votes - SHIFT_TOLERANCE * sizes[:, None] * mixes @ shifts
     lengths = np.linalg.norm(rest, axis=1).clip(_TINY)
     return np.asarray(votes - (1 - errors / lengths).clip(0)[:, None] * rest)

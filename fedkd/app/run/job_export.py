@@ -252,8 +252,9 @@ def _choose_bound(values: Table, simulated: AnyScenario, bounded: bool | None) -
     """Enter the user's choice, even if the simulation stated one: its clients were all trusted."""
     job = parse_scenario(deepcopy(values), SETTINGS_FILE)
     is_needed = needs_bound_choice(job)
-    algorithms = (experiment.plan.algorithm for experiment in simulated.experiments)
-    was_bounded = any(isinstance(a, BoundedRounds) and a.bounded for a in algorithms)
+    plans = (experiment.plan for experiment in simulated.experiments)
+    algorithms = (plan.algorithm for plan in plans if not plan.privacy.secure_aggregation)
+    was_bounded = any(isinstance(a, BoundedRounds) and a.is_bounded for a in algorithms)
     before = "bounded" if was_bounded else "unbounded"
     if bounded is None and is_needed:
         if obstacle := obstacle_to_bound(job):

@@ -100,7 +100,7 @@ def _behavior(plan):
     values = {f.name: getattr(plan, f.name) for f in fields(plan) if f.name not in NOT_COMPARED}
     values["requests"] = plan.requests.chunk_size, plan.requests.baselines
     values["algorithm"] = plan.algorithm.model_dump(exclude={"bounded"})
-    values["bounded"] = bool(getattr(plan.algorithm, "bounded", False))
+    values["bounded"] = getattr(plan.algorithm, "is_bounded", False)
     values["privacy"] = plan.privacy.model_dump(exclude={"mechanism"})
     values["mechanisms"] = [get_mechanism(plan.privacy.for_client(i, "")) for i in range(2)]
     del values["method"]  # A topic algorithm has its own.
@@ -203,7 +203,8 @@ def test_writing_a_printed_choice_gives_the_same_plan():
     for name, scenario in runnable().items():
         choices = printed_choices(scenario)
         assert_same_plan(name, choices)
-        if isinstance(scenario.plan, Plan) and not scenario.algorithm:
+        is_default = isinstance(scenario.plan, Plan) and not scenario.algorithm
+        if is_default and scenario.plan.algorithm.name != "votes":  # Those are bounded by default.
             choices.setdefault("algorithm.bounded", False)
         for key, value in choices.items():
             assert_same_plan(name, {key: value})
