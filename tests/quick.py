@@ -18,6 +18,7 @@ CORE = (
     "tests/aggregation/",
     "tests/transport/",
     "tests/calibration/",
+    "tests/votes/test_screening.py",
     "tests/methods/",
     "tests/pipeline/",
     "tests/topics/test_clusters.py",
