@@ -66,7 +66,7 @@ class Replies(NamedTuple):
 
     def weighted(self, weights: Float64Array) -> Replies:
         """Scale each client by its weight, shape (num_clients,), and drop those without any."""
-        kept = np.flatnonzero(weights)
+        kept = np.flatnonzero(weights).tolist()
         values, sizes, stddevs = ((weights * array.T).T[kept] for array in self[1:])
         return Replies([self.clients[index] for index in kept], values, sizes, stddevs)
 
