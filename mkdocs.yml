@@ -40,7 +40,7 @@ nav:
           - Sweeps: sweep.md
           - Per-site results and calibration: sites.md
           - Serving and sharing: serving.md
-          - Ray, GPUs and memory: cluster.md
+          - Cores, Ray, GPUs and memory: cluster.md
       - Your own code:
           - Your own loop or Flower app: own-code.md
           - Your own algorithm: algorithms.md

@@ -20,9 +20,10 @@ from flwr.app import Message
 from fedkd._utils.arrays import AnyArray
 from fedkd._utils.files import read_arrays
 from fedkd.algorithms.anchored import AnchoredRounds
+from fedkd.app.api.entry import simulating
 from fedkd.app.binding.python_inputs import ScenarioLike, open_scenario
 from fedkd.app.engines.apps import import_app_module
-from fedkd.app.engines.inline import MessageHook, simulating
+from fedkd.app.engines.inline import MessageHook
 from fedkd.app.prepare.classifier_data import build_federation
 from fedkd.app.prepare.forecast.expected_steps import Usage
 from fedkd.app.prepare.forecast.limits import Limits

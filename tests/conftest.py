@@ -37,6 +37,8 @@ if SHARED.is_dir():
     os.environ.setdefault("FEDKD_DATA", str(SHARED))
 # Cache hits would make comparisons between runs vacuous. Tests of the cache opt in.
 os.environ["FEDKD_CACHE"] = "off"
+# Tests patch code in this process, and run side by side. Those of workers set `run.n_jobs`.
+os.environ.setdefault("FEDKD_N_JOBS", "1")
 os.environ.setdefault("HF_HUB_OFFLINE", "1")
 # Thread synchronization makes these small models four times slower.
 os.environ.setdefault("OMP_NUM_THREADS", "1")

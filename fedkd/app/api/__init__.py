@@ -1,5 +1,4 @@
 """The Python functions that run whole federations, which ``fedkd`` exports.
 
-Start at ``fit``, which takes the sites' data. ``scenarios`` has ``run`` and ``plan``, which take a
-scenario, and ``sweep`` runs a grid of them.
+Start at ``entry``, which has ``fit``, ``run`` and ``sweep``.
 """

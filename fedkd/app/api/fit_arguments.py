@@ -44,6 +44,7 @@ _ARGUMENTS = {
     "data.schema": "schema",
     "data.cv": "cv",
     "labels.bins": "bins",
+    "run.n_jobs": "n_jobs",
     "privacy.epsilon": "epsilon",
 }
 _SCENARIO_KEY = re.compile(r"`(data|labels|clients|privacy|teacher|student|rounds|run)\.\w")

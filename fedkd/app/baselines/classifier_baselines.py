@@ -5,7 +5,7 @@ They need data that a real server never sees, so they are only computed in simul
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import replace
 from pathlib import Path
 from statistics import fmean
@@ -19,7 +19,14 @@ from fedkd.app.baselines.baseline_scores import Scorer
 from fedkd.app.baselines.dp_fedavg import DP_FEDAVG, AveragingPrivacy, DPFedAvgTrainer
 from fedkd.app.baselines.fedavg import FedAvgTrainer
 from fedkd.app.baselines.local_only import score_local_models, train_local_models
-from fedkd.app.baselines.site_comparison import compare_sites, predict_sites, score_client_models
+from fedkd.app.baselines.site_comparison import (
+    PersonalizationInputs,
+    compare_sites,
+    has_final_queries,
+    own_model_tasks,
+    predict_sites,
+    score_client_models,
+)
 from fedkd.app.baselines.supervised import (
     SupervisedTrainer,
     add_site_effect,
@@ -37,11 +44,12 @@ from fedkd.app.scenario.config import Scenario
 from fedkd.cache.keys import digest
 from fedkd.data.clients_config import NATURAL_PARTITIONS
 from fedkd.data.samples import Samples
+from fedkd.data.types.spec import InputSpec
 from fedkd.data.types.table import TableRows
 from fedkd.errors import ScenarioError, rescope_error_key
 from fedkd.federation.privacy.keystream import NoiseKey, read_noise_secret
 from fedkd.federation.run_directory import RunDirectory
-from fedkd.federation.tasks import Task, coordinate, run_tasks
+from fedkd.federation.tasks import Task, TaskSource, coordinate, run_tasks
 from fedkd.metrics.client_accuracy import mean_over_clients
 from fedkd.metrics.scores import (
     decision_scores,
@@ -78,7 +86,7 @@ def add_baselines(scenario: Scenario, seed: int, folder: RunDirectory) -> None:
     """
     if not scenario.data.has_test_set:
         return
-    # The two kinds of baseline are independent, so their tasks overlap on Ray.
+    # The two kinds of baseline are independent, so their tasks overlap.
     kinds = [(_train_baselines,), (train_local_models,)]
     shared, local = coordinate(lambda train: train(scenario, seed, folder), kinds)
     stored = {key: read_arrays(folder.baselines / f"{key}.npz") for key in shared}
@@ -112,6 +120,33 @@ def add_baselines(scenario: Scenario, seed: int, folder: RunDirectory) -> None:
     mark_finished(scenario, folder)
 
 
+def early_baselines(scenario: Scenario, seed: int, folder: RunDirectory) -> TaskSource:
+    """Return the source of the baselines and own models that can train beside the rounds.
+
+    They need the transfer set, which the server may first have to draw, but no student.
+    """
+    has_started = False
+    waiting = set(range(scenario.clients.count if scenario.plan.compares_sites else 0))
+
+    def source() -> Iterator[Task[None]]:
+        nonlocal has_started
+        has_transfer = (folder.public / "transfer.jsonl").is_file() and folder.manifest.is_file()
+        if not (scenario.data.has_test_set and has_transfer):
+            return
+        if not has_started:
+            has_started = True
+            yield from _baseline_tasks(scenario, seed, folder).values()
+        if ready := sorted(index for index in waiting if has_final_queries(folder.client(index))):
+            waiting.difference_update(ready)
+            spec = InputSpec.of(folder.public_inputs("transfer"))
+            sites = {
+                index: PersonalizationInputs.read(folder.client(index), spec) for index in ready
+            }
+            yield from own_model_tasks(sites, seed, folder, scenario.clients.count)
+
+    return source
+
+
 def mark_finished(scenario: Scenario, folder: RunDirectory) -> None:
     """Record which baselines the result has, for :func:`has_baselines`."""
     write_json(folder.baselines / _FINISHED_FILE, {"sites": scenario.plan.compares_sites})
@@ -142,8 +177,14 @@ def has_baselines(scenario: Scenario, folder: RunDirectory) -> bool:
 
 def _train_baselines(scenario: Scenario, seed: int, folder: RunDirectory) -> list[str]:
     """Save the test predictions of the baselines with one shared model, and return their names."""
+    tasks = _baseline_tasks(scenario, seed, folder)
+    list(run_tasks(tasks.values()))
+    return list(tasks)
+
+
+def _baseline_tasks(scenario: Scenario, seed: int, folder: RunDirectory) -> dict[str, Task[None]]:
     if not scenario.plan.trains_baselines:
-        return []
+        return {}
     transfer = folder.public_inputs("transfer")
     labels = read_arrays(folder.test_labels)["transfer"].astype(np.int64)
     configs = {str(config.name): config for config in scenario.baseline}
@@ -158,8 +199,8 @@ def _train_baselines(scenario: Scenario, seed: int, folder: RunDirectory) -> lis
         labeled = Samples.of(transfer[: len(labels)], labels, ids)
         datasets = {TRANSFER_BASELINE: labeled, **datasets}
     has_sites = scenario.clients.partition.by in NATURAL_PARTITIONS and scenario.clients.count > 1
-    tasks = (
-        Task(
+    return {
+        key: Task(
             train_baseline,
             (
                 scenario.student,
@@ -176,11 +217,10 @@ def _train_baselines(scenario: Scenario, seed: int, folder: RunDirectory) -> lis
             model=scenario.student.settings,
             reads=[folder.manifest, folder.public, folder.test_labels],
             key=(seed, key, repr(scenario.student)),
+            output=folder.baselines / f"{key}.npz",
         )
         for key, data in datasets.items()
-    )
-    list(run_tasks(tasks))
-    return list(datasets)
+    }
 
 
 def _noise_key(
@@ -265,7 +305,7 @@ def train_baseline(  # noqa: PLR0917 (called as a task)
     inputs = [*settings, data, folder.public, folder.test_labels]
     # With DP, the clients only send gradients, and the server takes the steps.
     is_local = averaging is not None and privacy is None
-    with log_steps(folder.root, "clients" if is_local else "server", output, [key]):
+    with log_steps(folder.baselines, "clients" if is_local else "server", output, [key]):
         cache = cache_for(folder.cache, model)
         if noise_key:  # Secret noise belongs to one run.
             cache = replace(cache, shares_stages=False)

@@ -93,5 +93,5 @@ def _train_alone(
         write_arrays(folder.root / output, {"test": predict_proba(model, test)})
 
     inputs = [config, seed, names, data, test]
-    with log_steps(folder.root, "clients", output, [LOCAL_BASELINE]):
+    with log_steps(folder.baselines, "clients", output, [LOCAL_BASELINE]):
         cache_for(folder.cache, config).run("baselines", inputs, folder.root, [output], train)

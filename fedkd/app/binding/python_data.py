@@ -24,7 +24,7 @@ from fedkd.data.objects.site_lists import check_shapes, read_labeled_site
 from fedkd.data.objects.sites import (
     SERVER_KEY,
     SPLITS,
-    Site,
+    SiteData,
     find_group_column,
     read_site,
     to_tables,
@@ -51,7 +51,7 @@ def is_in_memory(value: Any, key: str = "") -> bool:
         value: The value.
         key: Its dotted key. Lists are only data under the keys that can hold some.
     """
-    if is_frame(value) or is_dataset(value) or isinstance(value, Items | Site):
+    if is_frame(value) or is_dataset(value) or isinstance(value, Items | SiteData):
         return True
     if key in ("data.transfer", TRANSFER_KEY):  # Here, a list of strings has texts, and not paths.
         is_list = isinstance(value, Sequence) or getattr(value, "ndim", 0) > 0
@@ -93,7 +93,7 @@ def bind_data(values: Table) -> None:
     root = snapshot_dir(values)
     columns = _used_columns(values)
 
-    def save(site: Site) -> str:
+    def save(site: SiteData) -> str:
         # Unless inference has converted all columns already, the unused ones need not be valid.
         source = site.source if "source" in vars(site) else replace(site, columns=columns).source
         spec = save_source(source, root, columns)
@@ -111,13 +111,17 @@ def bind_data(values: Table) -> None:
         values["server"]["source"] = save(server)
 
 
-def _read_labeled_data(values: Table, declared: Sequence[str]) -> tuple[list[Site], Site | None]:
+def _read_labeled_data(
+    values: Table, declared: Sequence[str]
+) -> tuple[list[SiteData], SiteData | None]:
     """Return the clients' and the server's in-memory data, which share their classes."""
     data = subtable(values, "data")
     source = data.get("source")
     given = values["server"].get("source") if isinstance(values.get("server"), dict) else None
-    if isinstance(source, list) and any(isinstance(site, Site) for site in source):  # from `fit`
-        return source, given if isinstance(given, Site) else None
+    if isinstance(source, list) and any(
+        isinstance(site, SiteData) for site in source
+    ):  # from `fit`
+        return source, given if isinstance(given, SiteData) else None
     clients = _read_clients(values)
     if group := find_group_column(clients, data.get("group_column")):
         data["group_column"] = group
@@ -138,7 +142,7 @@ def _read_labeled_data(values: Table, declared: Sequence[str]) -> tuple[list[Sit
     return clients, converted[-1] if len(converted) > len(clients) else None
 
 
-def _read_clients(values: Table) -> list[Site]:
+def _read_clients(values: Table) -> list[SiteData]:
     """Return ``data.source`` as one site to partition or one per client, if it is in memory."""
     source = subtable(values, "data").get("source")
     if not _has_objects(source):
@@ -164,7 +168,7 @@ def _has_objects(source: Any) -> bool:
     return not isinstance(source, str | int | float | None)
 
 
-def _infer_inputs(clients: Sequence[Site], values: Table) -> None:
+def _infer_inputs(clients: Sequence[SiteData], values: Table) -> None:
     """Choose the input columns as ``fit`` does, where the settings would find none."""
     data = subtable(values, "data")
     first = clients[0]
@@ -189,7 +193,7 @@ def _infer_inputs(clients: Sequence[Site], values: Table) -> None:
         data.setdefault("input_type", input_type_for(first.input_type, values))
 
 
-def _read_transfer_set(values: Table, declared: Sequence[str]) -> Site | None:
+def _read_transfer_set(values: Table, declared: Sequence[str]) -> SiteData | None:
     """Return the public samples if they are in memory. Unnamed columns are matched by position."""
     data = subtable(values, "data")
     source = subtable(data, "transfer").get("source")

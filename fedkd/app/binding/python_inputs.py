@@ -39,7 +39,7 @@ from fedkd.cache.keys import digest
 from fedkd.columns.alignment import align, find_labels
 from fedkd.config import BaseConfig
 from fedkd.data.objects.conversion import read_split
-from fedkd.data.objects.sites import Site
+from fedkd.data.objects.sites import SiteData
 from fedkd.data.schema import DataSchema
 from fedkd.data.split.partition import apply_partitioner
 from fedkd.data.types.base import Inputs
@@ -188,7 +188,7 @@ def copy_settings(value: Any, key: str = "") -> Any:
     is_table = isinstance(value, BaseModel) and not isinstance(value, Method | Algorithm)
     if is_table:
         check_survives_as_table(value, key, (MODELS, MECHANISMS, STATISTICS))
-    if isinstance(value, DataSchema | Site):
+    if isinstance(value, DataSchema | SiteData):
         return value
     name = key.rpartition(".")[2]
     if name not in _BY_CLASS and is_in_memory(value, key):

@@ -5,7 +5,6 @@ from __future__ import annotations
 import copy
 import math
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
@@ -13,13 +12,12 @@ from flwr.app import Context, Error, Message, RecordDict, UserConfig
 from flwr.clientapp import ClientApp
 from flwr.serverapp import Grid
 
-from fedkd._utils.disk import raise_if_disk_full, report_full_disk
+from fedkd._utils.disk import raise_if_disk_full
 from fedkd._utils.gradient_steps import StepCounter, use_counter
 from fedkd._utils.heartbeat import ACTIVITY
-from fedkd._utils.host_process import own_process
 from fedkd._utils.seeds import derive_seed
 from fedkd.app.engines.apps import simulated_client_app
-from fedkd.federation._flower.process_state import Run, keep_identity, set_identity, set_message_id
+from fedkd.federation._flower.process_state import Run, set_identity, set_message_id
 from fedkd.federation._flower.serde import decode_content, encode_content
 from fedkd.federation.protocol.messages import REQUEST, ROUND
 from fedkd.federation.run_directory import RunDirectory
@@ -33,13 +31,6 @@ _FIRST_NODE = 10
 _CLIENT_EXCEPTION = 2
 # These requests use no model, so sending them to a worker would cost more than handling them.
 _LIGHT_REQUESTS = ("query.describe", "query.secagg_keys")
-
-
-@contextmanager
-def simulating() -> Iterator[None]:
-    """Decorate a public function that simulates a federation in the caller's process."""
-    with own_process(), keep_identity(), report_full_disk():
-        yield
 
 
 class InlineGrid(Grid):

@@ -17,6 +17,7 @@ from flwr.app import Message
 from fedkd._utils.file_hashes import hash_directory
 from fedkd._utils.resource_limits import granted_cores, memory_limit
 from fedkd.algorithms import job_schedule
+from fedkd.app.engines.local_cores import count_lanes
 from fedkd.app.scenario.config import AnyScenario, Scenario, TopicScenario
 from fedkd.app.scenario.execution import ExecutionConfig
 from fedkd.app.scenario.generators import frozen_encoder
@@ -292,7 +293,9 @@ def plan_placement(scenario: AnyScenario, machine: MachineResources | None = Non
         [f"{machine.cores} CPU cores", *(f"{n} × {g}" for g, n in Counter(gpus).items())]
     )
     if run.backend == "inline":
-        return f"one client at a time, with {hardware}"
+        num_lanes = count_lanes(scenario, machine.cores, machine.memory)
+        clients = "one client" if num_lanes == 1 else f"{num_lanes} clients"
+        return f"{clients} at a time, with {hardware}"
     if "ray" in sys.modules and sys.modules["ray"].is_initialized():
         return "as many models as fit on the connected cluster"
     if address := cluster_address(run.resources.address):

@@ -2,12 +2,6 @@
 
 Those that use a GPU run in the long-lived workers of :mod:`~fedkd.app.engines.ray_gpus`. The others
 can send their frozen encoder's inputs there, through :mod:`~fedkd.app.engines.ray_embedding`.
-
-Sweep trials, seeds and rows only coordinate, so they are threads of the driver. One of them runs at
-a time, and gives up its *turn* whenever it waits for Ray or for a file lock. Random generators and
-thread limits are process-wide, so each thread gets its own back with its turn.
-
-A thread must never block on anything that another one can hold between its turns.
 """
 
 from __future__ import annotations
@@ -15,16 +9,12 @@ from __future__ import annotations
 import logging
 import os
 import pickle
-import secrets
-import threading
 import time
 import uuid
 from collections.abc import Callable, Hashable, Iterable, Iterator
-from concurrent.futures import CancelledError, ThreadPoolExecutor
-from contextlib import contextmanager, nullcontext
-from contextvars import copy_context
+from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
-from functools import cache, cached_property
+from functools import cache
 from pathlib import Path
 from typing import Any
 
@@ -35,9 +25,7 @@ from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 from fedkd._utils.heartbeat import INTERVAL_SECONDS
 from fedkd._utils.host_process import own_process
 from fedkd._utils.json_lines import append_jsonl
-from fedkd._utils.locks import PAUSE
 from fedkd._utils.progress import log_status
-from fedkd._utils.random_state import own_random_state
 from fedkd._utils.remote_files import DriverService
 from fedkd.app.engines import ray_worker
 from fedkd.app.engines.placement import (
@@ -50,18 +38,16 @@ from fedkd.app.engines.placement import (
 from fedkd.app.engines.ray_cluster import connect, live_nodes
 from fedkd.app.engines.ray_embedding import EmbeddingRelay
 from fedkd.app.engines.ray_gpus import MAX_RETRIES, Call, GpuPool, Reservation
+from fedkd.app.engines.turns import TurnTakingEngine
 from fedkd.app.scenario.execution import ExecutionConfig
 from fedkd.cache.keys import code_hash
 from fedkd.cache.stages import CACHE_VARIABLE
 from fedkd.errors import EngineError
 from fedkd.federation.tasks import ENGINE, GRACE_SECONDS, Result, Task, use_engine
-from fedkd.models.determinism import save_thread_limits
 
 logger = logging.getLogger(__name__)
 
 MAX_IN_FLIGHT = 512  # tasks per row
-MAX_CONCURRENT_RUNS = 16  # trials of a sweep, seeds of a trial, or rows of a seed
-MAX_TOTAL_RUNS = 256  # Their product is limited too, since each run holds its data in memory.
 _JOB_DIR = "working_dir_files"  # where Ray unpacks the working directory of a job
 
 
@@ -75,7 +61,7 @@ class _Submitted:
 
 
 @dataclass(frozen=True)
-class RayEngine:
+class RayEngine(TurnTakingEngine):
     """Submit tasks to Ray and monitor their heartbeats. Create it with :func:`open_ray`."""
 
     config: ExecutionConfig
@@ -84,10 +70,7 @@ class RayEngine:
     has_gpus: bool
     pool: GpuPool
     relay: EmbeddingRelay
-    turn: threading.Semaphore = field(default_factory=lambda: threading.Semaphore(0))
-    stopped: threading.Event = field(default_factory=threading.Event)
     key_holders: dict[Hashable, _Submitted] = field(default_factory=dict)
-    max_runs: int = MAX_TOTAL_RUNS
     used_nodes: set[str] = field(default_factory=set)
     logged_places: set[Hashable] = field(default_factory=set)
 
@@ -122,62 +105,20 @@ class RayEngine:
             for item in running:
                 self._cancel(item)
 
-    def coordinate(
-        self, function: Callable[..., Result], calls: Iterable[tuple[Any, ...]]
-    ) -> Iterator[Result]:
-        """Run functions that submit tasks in cooperative threads; yield the results in order.
-
-        If one fails, those that have started still finish, so that their work is not lost.
-        """
-        calls = list(calls)
-        width = min(len(calls) or 1, MAX_CONCURRENT_RUNS, self.max_runs)
-        engine = replace(self, max_runs=self.max_runs // width)
-        inherit_thread_limits = save_thread_limits()
-
-        def call(*arguments: Any) -> Result:
-            # The new thread must not continue the random numbers of whichever one has just paused.
-            with self.turn, use_engine(engine), own_random_state(secrets.randbits(63)):
-                inherit_thread_limits()
-                return function(*arguments)
-
-        threads = ThreadPoolExecutor(width)
-        try:
-            for future in [threads.submit(copy_context().run, call, *args) for args in calls]:
-                with self._yield_turn():
-                    result = future.result()
-                yield result
-        except (KeyboardInterrupt, SystemExit):
-            self.stopped.set()
-            raise
-        finally:
-            with self._yield_turn():
-                threads.shutdown(cancel_futures=True)
-
-    @contextmanager
-    def _yield_turn(self) -> Iterator[None]:
-        """Let other threads run during a block that only waits."""
-        restore_thread_limits = save_thread_limits()
-        # This covers CUDA from the first turn on, since `plan_placement` has initialized it.
-        with own_random_state():
-            self.turn.release()
-            try:
-                yield
-            finally:
-                self.turn.acquire()
-                restore_thread_limits()
+    def pause(self) -> None:
+        """Let the other threads run for a moment, and serve the tasks that wait for the driver."""
+        self._wait([])
 
     def _wait(self, running: list[_Submitted]) -> list[_Submitted]:
         """Let other threads run until there is news, and return the tasks that have ended."""
         self.relay.update()
         references = list({item.call.result for item in running} - {None})
         references += self.pool.pending + self.relay.pending
-        with self._yield_turn():
+        with self.waiting():
             if running and references:
                 ray.wait(references, timeout=INTERVAL_SECONDS)
             else:  # Ray cannot tell when a file lock becomes free.
                 time.sleep(0.2)
-        if self.stopped.is_set():
-            raise CancelledError
         self.relay.update()
         items = {item.call.result: item for item in running if item.call.result is not None}
         return [items[ref] for ref in ray.wait(list(items), num_returns=len(items), timeout=0)[0]]
@@ -333,33 +274,15 @@ def open_ray(config: ExecutionConfig, plugins: tuple[str, ...] = ()) -> Iterator
         has_gpus = any("GPU" in resources for resources in live_nodes().values())
         pool = GpuPool()
         engine = RayEngine(config, plugins, driver, has_gpus, pool, EmbeddingRelay(service, pool))
-        _skip_cached_property_locks()
-        token = PAUSE.set(lambda: bool(engine._wait([])))
         try:
-            with use_engine(engine):
+            with engine.activate():
                 yield
         finally:
-            PAUSE.reset(token)
-            engine.stopped.set()
             engine.pool.close()
             ray.kill(service)
             others = engine.used_nodes.intersection(live_nodes()) - {node}
             refs = [_on_node(ray_worker.remove_scratch_dir, n).remote(session) for n in others]
             ray.wait(refs, num_returns=len(refs), timeout=GRACE_SECONDS)
-
-
-def _skip_cached_property_locks() -> None:
-    """Make ``functools.cached_property`` take no lock in the driver's threads, as in Python 3.12.
-
-    In Python 3.11, all instances of a class share one lock per property (CPython issue 87634). A
-    property that asks the clients, like those of secure aggregation, holds it between turns, and a
-    second seed would wait for it forever. Plugins can have such properties too, so this changes the
-    standard class. Code outside a run on Ray keeps the lock, and later Pythons never read it.
-    """
-    cached_property.lock = property(  # type: ignore[attr-defined]  # not in the stubs
-        lambda self: nullcontext() if ENGINE.get() else vars(self)["lock"],
-        lambda self, lock: vars(self).update(lock=lock),
-    )
 
 
 @cache

@@ -20,7 +20,7 @@ from fedkd.data.checks.label_coding import check_classes
 from fedkd.data.labels import LabelSpec, label_type
 from fedkd.data.objects.conversion import class_column
 from fedkd.data.objects.pandas_metadata import declared_order, label_dtypes
-from fedkd.data.objects.sites import SERVER_KEY, Site
+from fedkd.data.objects.sites import SERVER_KEY, SiteData
 from fedkd.data.readers.cleaning import sort_class_names, to_label
 from fedkd.data.roles.choices import choose_bins, choose_text
 from fedkd.data.roles.data_profile import (
@@ -57,7 +57,7 @@ class InferredScenario:
 
 
 def infer_scenario(
-    sites: Sequence[Site],
+    sites: Sequence[SiteData],
     given: ColumnRoles,
     schema: DataSchema | None,
     bins: int | Bins | None,
@@ -139,8 +139,8 @@ def infer_scenario(
 
 
 def tensor_scenario(
-    sites: Sequence[Site],
-    server: Site | None,
+    sites: Sequence[SiteData],
+    server: SiteData | None,
     given: ColumnRoles,
     input_type: str,
     unused: Mapping[str, Any],
@@ -177,14 +177,16 @@ def tensor_scenario(
     return InferredScenario(settings, None, [])
 
 
-def topic_scenario(sites: Sequence[Site], given: ColumnRoles, num_topics: int) -> InferredScenario:
+def topic_scenario(
+    sites: Sequence[SiteData], given: ColumnRoles, num_topics: int
+) -> InferredScenario:
     """Return the scenario that finds topics in the text column, which may remain to be inferred."""
     tables = read_tables([site.source for site in sites], given)
     roles = replace(given, text=choose_text(tables, given), label=given.label or "label")
     return InferredScenario({"name": "topics", **topic_settings(roles, num_topics)}, None, [])
 
 
-def _check_arrays(sites: Sequence[Site]) -> None:
+def _check_arrays(sites: Sequence[SiteData]) -> None:
     """Refuse samples of several shapes now, since any advice on public data would be premature."""
     schema = None
     for site in sites:
@@ -220,7 +222,7 @@ def _declared_features(
     return tuple(name for name in declared if name not in (roles.label, roles.group))
 
 
-def _check_features(sites: Sequence[Site], tables: Tables, features: Sequence[str]) -> None:
+def _check_features(sites: Sequence[SiteData], tables: Tables, features: Sequence[str]) -> None:
     """Refuse a site that has no more than half of the inputs, which suggests other names."""
     for site, table in zip(sites, tables.values(), strict=True):
         absent = [name for name in features if name not in table]
@@ -231,7 +233,7 @@ def _check_features(sites: Sequence[Site], tables: Tables, features: Sequence[st
 
 
 def _original_labels(
-    sites: Sequence[Site],
+    sites: Sequence[SiteData],
     cells: Mapping[str, Sequence[Any]],
     label: str,
     class_names: Sequence[str],

@@ -9,7 +9,7 @@ from fedkd.columns.cells import categorical_cells
 from fedkd.columns.names import column_name
 from fedkd.data.bins import Bins
 from fedkd.data.objects.pandas_metadata import find_string_codes
-from fedkd.data.objects.sites import Site
+from fedkd.data.objects.sites import SiteData
 from fedkd.data.roles import questions
 from fedkd.data.roles.choices import choose_roles
 from fedkd.data.roles.data_profile import (
@@ -31,7 +31,9 @@ PASS_GROUPS = (
 )
 
 
-def read_site_tables(sites: Sequence[Site], given: ColumnRoles) -> tuple[Tables, dict[str, str]]:
+def read_site_tables(
+    sites: Sequence[SiteData], given: ColumnRoles
+) -> tuple[Tables, dict[str, str]]:
     """Return the training columns of each site, by its name in errors.
 
     Numbers that a DataFrame stores as strings become categories. The second result has an example
@@ -48,7 +50,7 @@ def read_site_tables(sites: Sequence[Site], given: ColumnRoles) -> tuple[Tables,
 
 
 def choose_site_roles(
-    sites: Sequence[Site], tables: Tables, given: ColumnRoles
+    sites: Sequence[SiteData], tables: Tables, given: ColumnRoles
 ) -> tuple[ColumnRoles, dict[str, str], list[Notice]]:
     """Return the roles, why some columns are not inputs (by name), and warnings about guesses."""
     columns = list(merge_columns(list(tables.values())))

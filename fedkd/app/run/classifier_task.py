@@ -12,7 +12,12 @@ from fedkd._utils.arrays import AnyArray
 from fedkd._utils.file_access import foreign_file_error, is_foreign
 from fedkd._utils.files import write_text
 from fedkd.algorithms import ALGORITHMS
-from fedkd.app.baselines.classifier_baselines import add_baselines, check_baselines, has_baselines
+from fedkd.app.baselines.classifier_baselines import (
+    add_baselines,
+    check_baselines,
+    early_baselines,
+    has_baselines,
+)
 from fedkd.app.check.classifier_check import dry_run, preflight
 from fedkd.app.prepare.classifier_data import prepare
 from fedkd.app.prepare.deployed.classifier_setup import ClassifierClientSetup, server_setup
@@ -57,6 +62,7 @@ class ClassificationTask:
     preflight = staticmethod(preflight)
     prepare = staticmethod(prepare)
     has_baselines = staticmethod(has_baselines)
+    early_baselines = staticmethod(early_baselines)
     add_baselines = staticmethod(add_baselines)
     server_setup = staticmethod(server_setup)
     client_setup = staticmethod(ClassifierClientSetup)

@@ -17,7 +17,7 @@ import numpy as np
 
 from fedkd._utils.arrays import AnyArray, Float64Array, Int64Array
 from fedkd._utils.files import read_arrays, write_arrays, write_json
-from fedkd._utils.progress import Progress, disable_progress
+from fedkd._utils.progress import Progress, label_stages
 from fedkd._utils.seeds import derive_seed
 from fedkd.app.baselines.baseline_scores import Scorer
 from fedkd.app.baselines.classifier_baselines import add_baselines, has_baselines, mark_finished
@@ -32,6 +32,7 @@ from fedkd.calibration.selection import Selection
 from fedkd.data.clients_config import NATURAL_PARTITIONS
 from fedkd.errors import FedkdError
 from fedkd.federation.run_directory import RunDirectory
+from fedkd.federation.tasks import coordinate
 from fedkd.metrics.bootstrap import BOOTSTRAP_ERROR, PAIRED_BOOTSTRAP_ERROR
 from fedkd.metrics.chance import check_against_constant
 from fedkd.metrics.scores import macro_f1
@@ -49,12 +50,16 @@ def run_folds(scenario: Scenario, seed: int, simulate: Simulate) -> list[SeedRes
     tested = scenario.model_copy(update={"data": data})
     folders = [RunDirectory(scenario.folder(seed)).fold(fold) for fold in range(num_folds)]
     samples = split_data(scenario, seed)
-    for fold, folder in enumerate(folders):
+
+    def run_fold(fold: int, folder: RunDirectory) -> None:
         split = split_fold(samples, fold, num_folds, seed)
         fold_seed = derive_seed(seed, "", fold, "cross-validation") % 2**31
         title = f"fold {fold + 1} of {num_folds}"
         try:
-            with Progress(f"cross-validation: {title}", stage=True), disable_progress():
+            with (
+                Progress(f"cross-validation: {title}", stage=True),
+                label_stages(title, throttle=True),
+            ):
                 # The first experiment comes last, since its result includes the others.
                 for experiment, directory in reversed(experiment_folders(tested, folder)):
                     assert isinstance(experiment, Scenario)
@@ -68,6 +73,8 @@ def run_folds(scenario: Scenario, seed: int, simulate: Simulate) -> list[SeedRes
         except FedkdError as error:
             error.add_hint(f"This happened in {title} of `data.cv`, which trains on fewer samples.")
             raise
+
+    list(coordinate(run_fold, enumerate(folders)))
     return list(map(read_result, folders))
 
 

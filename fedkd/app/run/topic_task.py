@@ -20,6 +20,8 @@ from fedkd.app.scenario.config import TopicScenario
 from fedkd.app.scenario.consent import check_scenario_entries
 from fedkd.errors import ModelError, PolicyError
 from fedkd.federation.client_config import MIN_TRANSFER_SAMPLES
+from fedkd.federation.run_directory import RunDirectory
+from fedkd.federation.tasks import TaskSource
 from fedkd.topics.model.settings import student_settings
 from fedkd.topics.topic_model import check_new_texts, format_predictions, load_topic_model
 
@@ -39,6 +41,12 @@ class TopicTask:
     load_student = staticmethod(load_topic_model)
     server_setup = staticmethod(topic_setup.server_setup)
     client_setup = staticmethod(topic_setup.TopicClientSetup)
+
+    def early_baselines(
+        self, scenario: TopicScenario, seed: int, folder: RunDirectory
+    ) -> TaskSource:
+        """Start no baseline early, since they use the vocabulary that the run agrees on."""
+        return tuple
 
     def check(self, scenario: TopicScenario, *, deployed: bool = False) -> None:
         """Reject invalid algorithms and methods, and conflicting settings."""

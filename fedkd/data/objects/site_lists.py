@@ -18,7 +18,7 @@ from fedkd.data.objects.pandas_metadata import split_groups
 from fedkd.data.objects.sites import (
     SERVER_KEY,
     SPLITS,
-    Site,
+    SiteData,
     by_split,
     existing_path,
     find_group_column,
@@ -49,8 +49,8 @@ class SiteList:
         notices: Warnings about what was left out.
     """
 
-    clients: list[Site]
-    server: Site | None
+    clients: list[SiteData]
+    server: SiteData | None
     label: str | None
     group: str | None
     notices: list[Notice]
@@ -110,7 +110,7 @@ def read_sites(
     return SiteList(clients, own, label, group, notices + _find_unused_columns(items, settings))
 
 
-def read_labeled_site(data: Any, name: str, key: str) -> Site:
+def read_labeled_site(data: Any, name: str, key: str) -> SiteData:
     """Like ``read_site``, but refuse bare samples, which are more likely a mistake than a site."""
     for split, part in by_split(data).items():
         if not isinstance(part, str | os.PathLike):
@@ -191,10 +191,10 @@ def _find_unused_columns(parts: Sequence[Items], settings: Mapping[str, Any]) ->
     return []
 
 
-def check_shapes(sites: Sequence[Site]) -> None:
+def check_shapes(sites: Sequence[SiteData]) -> None:
     """Refuse inputs that can be matched neither by name nor by position."""
 
-    def describe(site: Site) -> str:
+    def describe(site: SiteData) -> str:
         if site.unnamed_shape is None:
             return f"{site.tensor_type}s" if site.tensor_type else "named columns"
         return f"{site.unnamed_shape[0]} unnamed columns" if site.unnamed_shape else "only texts"
@@ -207,7 +207,7 @@ def check_shapes(sites: Sequence[Site]) -> None:
             raise ArgumentError(message, key=site.key, code="different_inputs", hint=hint)
 
 
-def count_unused_splits(sites: Sequence[Site], read: Collection[str]) -> Iterator[Notice]:
+def count_unused_splits(sites: Sequence[SiteData], read: Collection[str]) -> Iterator[Notice]:
     """Count the rows of the splits in memory other than "train" and those ``read``."""
     for site in sites:
         for split in sorted(site.splits.keys() - {"train", *read}):

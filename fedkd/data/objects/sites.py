@@ -1,4 +1,4 @@
-"""The :class:`Site`: one party's data under the name of the argument that they came in."""
+"""The :class:`SiteData`: one party's data under the name of the argument that they came in."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ SPLITS = frozenset({"train", "validation", "test"})
 
 
 @dataclass(frozen=True, eq=False)
-class Site:
+class SiteData:
     """The data of a client or of the server, or a transfer set.
 
     :func:`read_site` creates one, and :func:`to_tables` completes it once the names of the label
@@ -87,7 +87,7 @@ def by_split(data: Any) -> Mapping[str, Any]:
     return data if is_split else {"train": data}
 
 
-def read_site(data: Any, name: str, key: str) -> Site:
+def read_site(data: Any, name: str, key: str) -> SiteData:
     """Read a file, a table, a Dataset, ``(X, y)``, unlabeled samples, or a dict of such splits.
 
     Raises:
@@ -99,13 +99,15 @@ def read_site(data: Any, name: str, key: str) -> Site:
         message = "$key needs a 'train' split, and plain names for any others, but it has $value."
         raise ArgumentError(message, key=key, value=list(splits))
     if all(isinstance(part, str | os.PathLike) for part in splits.values()):
-        return Site(name, key, files=_resolve_files(data, key))
-    return Site(name, key, {s: read_split(part, split_key(key, s)) for s, part in splits.items()})
+        return SiteData(name, key, files=_resolve_files(data, key))
+    return SiteData(
+        name, key, {s: read_split(part, split_key(key, s)) for s, part in splits.items()}
+    )
 
 
 def to_tables(
-    sites: Sequence[Site], settings: Mapping[str, Any], index: Collection[str] | None = None
-) -> list[Site]:
+    sites: Sequence[SiteData], settings: Mapping[str, Any], index: Collection[str] | None = None
+) -> list[SiteData]:
     """Convert every split to a table, and match the classes of all sites by name.
 
     Args:
@@ -120,7 +122,7 @@ def to_tables(
     frames = to_frames(parts, settings)
     roles = [name for key, name in settings.items() if key.endswith("_column")] + ["label", GROUPS]
 
-    def convert(site: Site) -> Site:
+    def convert(site: SiteData) -> SiteData:
         if site.files:
             return site
         own = {
@@ -137,7 +139,7 @@ def to_tables(
     return list(map(convert, sites))
 
 
-def find_group_column(sites: Sequence[Site], given: str | None) -> str | None:
+def find_group_column(sites: Sequence[SiteData], given: str | None) -> str | None:
     """Return the column for the groups of ``(X, y, groups)``, or None if no site has that form.
 
     Raises:

@@ -221,7 +221,7 @@ def listed(worker, monkeypatch):
     monkeypatch.setattr("ray.put", lambda data: data)
     monkeypatch.setattr(remote_files, "list_versions", list_versions)
     monkeypatch.setattr("fedkd.app.engines.inline.run_tasks", run_tasks)
-    monkeypatch.setattr("fedkd.app.run.runner.start_workers", lambda _: nullcontext())
+    monkeypatch.setattr("fedkd.app.run.runner.start_workers", lambda *_, **__: nullcontext())
     return counts
 
 

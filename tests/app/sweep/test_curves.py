@@ -151,7 +151,7 @@ def test_python_sweep_warns_of_a_failed_trial_and_prints_the_others(tmp_path, mo
     results = fake_results(tmp_path, [[0.875], [0.5]])
     failed = replace(results.trials[1], result=TrialResult({}, "the cause"))
     results = replace(results, trials=(results.trials[0], failed))
-    monkeypatch.setattr("fedkd.app.api.sweep.run_sweep", lambda plan: results)
+    monkeypatch.setattr("fedkd.app.sweep.runner.run_sweep", lambda plan: results)
     with pytest.warns(RuntimeWarning, match="the cause"):
         fedkd.sweep("no-public-data", {"algorithm.rounds": [1, 2]}, {"run.output_dir": tmp_path})
     assert "0.875" in repr(results) and len(repr(results)) < 1000

@@ -1,0 +1,26 @@
+"""Imported by the fork server, so that its workers start with all that a default run needs."""
+
+import atexit
+import gc
+import os
+import signal
+from importlib import import_module
+
+signal.signal(signal.SIGINT, signal.SIG_IGN)  # On Ctrl-C, the driver ends its workers.
+gc.disable()
+for _name in (
+    "fedkd.app.engines.local_worker",
+    "fedkd.app.engines.inline",
+    "fedkd.algorithms.anchored",
+    "fedkd.models.tabular.mlp",
+    "fedkd.models.tabular.estimator",
+    "fedkd.models.bow.model",
+    "sklearn.ensemble",
+    "sklearn.linear_model",
+):
+    import_module(_name)
+import_module("fedkd.app.engines.apps").simulated_client_app()
+gc.freeze()  # A worker that scanned these objects would copy the pages that it shares.
+gc.set_threshold(50_000)
+gc.enable()
+atexit.register(os._exit, 0)  # Nothing is left to save, and unloading PyTorch takes a second.
