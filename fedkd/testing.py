@@ -20,7 +20,7 @@ from flwr.app import Message
 from fedkd._utils.arrays import AnyArray
 from fedkd._utils.files import read_arrays
 from fedkd.algorithms.anchored import AnchoredRounds
-from fedkd.app.api.entry import simulating
+from fedkd.app.api.scenarios import simulating
 from fedkd.app.binding.python_inputs import ScenarioLike, open_scenario
 from fedkd.app.engines.apps import import_app_module
 from fedkd.app.engines.inline import MessageHook

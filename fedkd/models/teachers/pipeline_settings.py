@@ -12,7 +12,7 @@ from torch import nn
 
 
 @dataclass(frozen=True)
-class PipelineSettings:
+class PipelineOptions:
     """What a pipeline passes to its steps.
 
     Attributes:
@@ -26,7 +26,7 @@ class PipelineSettings:
     postprocess: Mapping[str, Any]
 
 
-def stock_settings(pipeline: Any) -> PipelineSettings | None:
+def stock_settings(pipeline: Any) -> PipelineOptions | None:
     """Return the settings of a pipeline that is no more than a PyTorch model and its tokenizer.
 
     A pipeline has no attribute for them, but hands them to ``get_iterator``. A copy is therefore
@@ -49,7 +49,7 @@ def stock_settings(pipeline: Any) -> PipelineSettings | None:
         forward_params: Mapping[str, Any],
         postprocess_params: Mapping[str, Any],
     ) -> list[Any]:
-        found.append(PipelineSettings(batch_size, preprocess_params, postprocess_params))
+        found.append(PipelineOptions(batch_size, preprocess_params, postprocess_params))
         return []
 
     probe = copy.copy(pipeline)

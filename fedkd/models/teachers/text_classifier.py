@@ -23,7 +23,7 @@ from fedkd.models.hf.loading import load_config, load_tokenizer, token_limit
 from fedkd.models.hf.tokenization import unpadded_batches
 from fedkd.models.modules.adapter import evaluation_mode
 from fedkd.models.teachers.base import no_embeddings_error
-from fedkd.models.teachers.pipeline_settings import PipelineSettings
+from fedkd.models.teachers.pipeline_settings import PipelineOptions
 
 
 @dataclass(frozen=True)
@@ -111,7 +111,7 @@ def is_regressor(config: Any) -> bool:
 
 
 def predict_zero_shot(
-    pipeline: Any, settings: PipelineSettings, texts: Sequence[str]
+    pipeline: Any, settings: PipelineOptions, texts: Sequence[str]
 ) -> pd.DataFrame:
     """Return a zero-shot pipeline's scores, shape (num_samples, num_candidate_labels).
 
