@@ -11,6 +11,8 @@ import numpy as np
 
 from fedkd._utils.arrays import Float64Array, Int64Array
 from fedkd._utils.files import read_json_or_none, write_json
+from fedkd.columns.people import MIN_COUNT, ONE_ROW_EACH, count_people, shared_range
+from fedkd.errors import DataError
 
 BINS_FILE = "bins.json"
 
@@ -63,20 +65,34 @@ def assign_bins(target: Float64Array, edges: Sequence[float]) -> Int64Array:
     return np.searchsorted(edges[1:-1], target, side="right").astype(np.int64)
 
 
-def quantile_bins(target: Float64Array, num_bins: int) -> Bins:
+def quantile_bins(target: Float64Array, num_bins: int, people: Int64Array = ONE_ROW_EACH) -> Bins:
     """Propose bins with similar counts, whose values are their means.
 
-    All numbers are rounded to about a tenth of the interquartile range or finer, and the outer
-    edges outward. Ties can leave fewer than ``num_bins`` bins.
+    No number rests on fewer than five people: the values are clipped to the range that so many
+    reach, and each bin has as many. All numbers are rounded to about a tenth of the interquartile
+    range or finer, and the outer edges outward. Ties can leave fewer than ``num_bins`` bins.
 
     Args:
-        target: Finite values, at least two of them distinct, shape (num_samples,).
+        target: Finite values, shape (num_samples,).
         num_bins: Maximum number of bins.
+        people: Their people, as in :mod:`fedkd.columns.people`.
+
+    Raises:
+        DataError: If too few people's values differ for two bins.
 
     Example:
         >>> quantile_bins(np.arange(100.0), 2)
-        Bins(edges=(0.0, 50.0, 99.0), values=(24.5, 74.5))
+        Bins(edges=(4.0, 50.0, 95.0), values=(24.7, 74.3))
     """
+    shared = shared_range(target, people)
+    if shared is None or shared[0] == shared[1]:
+        raise DataError(
+            f"The labels differ in too few people to propose bins, which need {MIN_COUNT} each.",
+            key="--bins",
+            code="too_few_people",
+            hint="Give the edges of the bins, or pass `--bins 0` for classes.",
+        )
+    target = target.clip(*shared)
     distinct = np.unique(target)
     spread = np.ptp(np.quantile(distinct, [0.25, 0.75]))
     decimals = 1 - int(np.floor(np.log10(spread)))
@@ -90,8 +106,13 @@ def quantile_bins(target: Float64Array, num_bins: int) -> Bins:
     cuts = np.quantile(rest, levels - levels[0]) if is_inflated else np.quantile(target, levels)
     edges = [low]
     for cut in np.unique(cuts.round(decimals)):
-        if ((edges[-1] <= target) & (target < cut)).any() and cut <= distinct[-1]:
+        parts = (edges[-1] <= target) & (target < cut), cut <= target
+        if min(count_people(people, part) for part in parts) >= MIN_COUNT:
             edges.append(cut)
+    if len(edges) == 1:  # Ties keep every quantile from dividing the people.
+        edges.append(
+            distinct[1] if 2 * np.sum(target == distinct[0]) > len(target) else distinct[-1]
+        )
     edges.append(high if high > edges[-1] else round(high + 1 / scale, decimals))
     label = assign_bins(target, edges)
     means = (target[label == index].mean() for index in range(len(edges) - 1))

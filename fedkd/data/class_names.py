@@ -4,14 +4,26 @@ from __future__ import annotations
 
 import unicodedata
 from collections import Counter
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Hashable, Mapping, Sequence
 from dataclasses import replace
 
+import numpy as np
 import regex
 
+from fedkd._utils.arrays import AnyArray, Int64Array
+from fedkd.columns.cells import Coded
 from fedkd.data.catalog.recipes import unknown_name_error
-from fedkd.data.readers.cleaning import all_numeric, sort_class_names, to_class_name
+from fedkd.data.config import LabelsConfig
+from fedkd.data.readers.cleaning import (
+    all_numeric,
+    match_letter_case,
+    sort_class_names,
+    to_class_name,
+    to_label,
+)
 from fedkd.data.readers.sources import Points, Source
+from fedkd.data.schema.categories import merge_letter_cases
+from fedkd.data.schema.cells import is_missing, is_missing_word
 from fedkd.errors import DataError, Notice
 from fedkd.text import normalize_text
 
@@ -55,9 +67,15 @@ def merge_class_names(sources: Sequence[Source]) -> tuple[tuple[str, ...], bool]
 
 
 def resolve_rename(sources: Sequence[Source], rename: Mapping[str, str]) -> dict[str, str]:
-    """Match the keys of ``labels.rename`` to class names, or raise :class:`DataError`."""
-    names = sorted({name for source in sources for name in get_class_names(source)})
-    return {_find_name("rename", old, names): new for old, new in rename.items()}
+    """Match the keys of ``labels.rename`` to class names, or raise :class:`DataError`.
+
+    A class that sources spell in different letter cases gets the name that the first one gives it.
+    """
+    by_source = list(map(get_class_names, sources))
+    names = sorted(set[str]().union(*by_source))
+    given = {_find_name("rename", old, names): new for old, new in rename.items()}
+    implied = {old: given.get(new, new) for old, new in merge_letter_cases(by_source).items()}
+    return implied | given
 
 
 def filter_class_names(names: tuple[str, ...], keep: tuple[str, ...] | None) -> tuple[str, ...]:
@@ -68,6 +86,48 @@ def filter_class_names(names: tuple[str, ...], keep: tuple[str, ...] | None) -> 
         key = "data.label_column" if keep is None else "labels.keep"
         raise DataError(message, key=key, value=list(selected), code="too_few_classes")
     return selected
+
+
+def drop_unknown_outcomes(
+    names: tuple[str, ...], sources: Sequence[Source], labels: LabelsConfig
+) -> tuple[str, ...]:
+    """Remove a table's classes such as "Unknown" if two others remain, as beside "Yes" and "No".
+
+    Among more classes or for texts, they may be a category like "other". Classes that the settings
+    or a source list are kept too.
+    """
+    is_listed = labels.keep or labels.values or labels.coordinates
+    if is_listed or any(source.class_names is not None for source in sources):
+        return names
+    known = tuple(name for name in names if not is_unknown_outcome(name))
+    is_table = sources[0].tables["train"].inputs.name == "table"
+    return known if is_table and len(known) == 2 else names
+
+
+def is_unknown_outcome(name: str) -> bool:
+    """Return whether a label says that the outcome is not known. "None" is one, like "mild"."""
+    return name.lower() != "none" and (is_missing(name) or is_missing_word(name))
+
+
+def find_classes(labels: AnyArray, classes: AnyArray) -> Int64Array:
+    """Return the index of the class that each label equals or names, or else -1.
+
+    Example:
+        >>> labels = np.array([2.0, b"ill", "ILL", "well"], object)
+        >>> find_classes(labels, np.array(["2", "ill"])).tolist()
+        [0, 1, 1, -1]
+    """
+    by_value = {label: index for index, label in enumerate(classes.tolist())}
+    by_name = {to_label(label): index for label, index in by_value.items()}
+    cells = Coded.of(labels.tolist())
+    names = match_letter_case(map(to_label, cells.values), list(by_name))
+
+    def find(label: object) -> int:
+        name = to_label(label)
+        index = by_value.get(label) if isinstance(label, Hashable) else None
+        return by_name.get(names.get(name, name), -1) if index is None else index
+
+    return cells.apply(find, np.int64)
 
 
 def merge_coordinates(

@@ -16,14 +16,13 @@ import numpy as np
 from fedkd._utils.arrays import AnyArray, BoolArray, Float64Array, Int64Array
 from fedkd._utils.seeds import derive_seed
 from fedkd.columns.cells import Coded, factorize
+from fedkd.columns.people import can_coincide
 from fedkd.data.types import concat_inputs, to_inputs
 from fedkd.data.types.base import Inputs
 from fedkd.data.types.storage import fingerprint, write_dataset
 from fedkd.data.types.table import TableRows
 
 MAX_LISTED = 10
-# Far below 1, because correlated columns make coincidences likelier than the estimate.
-MIN_EXPECTED_MATCHES = 1e-3
 
 
 @dataclass(frozen=True)
@@ -240,15 +239,8 @@ def find_coincidences(parts: Sequence[Samples]) -> BoolArray:
 
 def _can_coincide(rows: TableRows) -> BoolArray:
     """Mark the rows that another person could share, if the columns were independent."""
-    expected_matches = np.full(len(rows), float(len(rows)))
-    for column in rows.numbers.T:
-        _, codes, counts = np.unique(column, return_inverse=True, return_counts=True)
-        expected_matches *= (counts[codes] - 1) / len(rows)
-        if expected_matches.max(initial=0) < MIN_EXPECTED_MATCHES:  # Each column only lowers it.
-            break
-    for cells in rows.strings:
-        expected_matches *= (cells.coded.counts().take(cells.coded.codes) - 1) / len(rows)
-    return expected_matches >= MIN_EXPECTED_MATCHES
+    columns = chain(rows.numbers.T, (cells.coded.codes for cells in rows.strings))
+    return can_coincide(columns, len(rows))
 
 
 def encode_groups(groups: Sequence[str]) -> Int64Array:

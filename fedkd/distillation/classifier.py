@@ -22,6 +22,7 @@ from fedkd.calibration.decisions import RULE_FILE, DecisionRule, RuleName
 from fedkd.calibration.scaling import CALIBRATION_FILE
 from fedkd.columns.alignment import align_cost, find_labels
 from fedkd.data.bins import Bins
+from fedkd.data.class_names import find_classes
 from fedkd.data.coverage.findings import Summary
 from fedkd.data.labels import LabelSpec, pos_label_index
 from fedkd.data.types.base import Inputs, single_sample_error
@@ -233,24 +234,26 @@ class TrainedClassifier:
 
         Args:
             inputs: Raw samples, as in :meth:`predict`.
-            y: True labels, shape (num_samples,). A Dataset's own are matched by their class names.
+            y: True labels, shape (num_samples,). They are matched to the classes by their names.
             sample_weight: Weights of the samples, shape (num_samples,). They are equal by default.
 
         Raises:
-            ValueError: If ``y`` has another shape, or only one of ``y`` and ``classes_`` is text.
+            ValueError: If ``y`` has another shape, or neither the type nor any name of a class.
         """
         inputs = read_dataset(inputs, "inputs", allow_random=True)
         y = match_labels(read_labels(y), inputs, self.labels, self.class_names)
-        has_text_classes = self.classes_.dtype == object
-        if len(y) and all(isinstance(label, str) != has_text_classes for label in y.flat):
-            message = "$key must have labels of the same type as `classes_`, which is $value."
-            raise ArgumentError(message, key="y", value=self.classes_.tolist())
         predicted = self.predict(inputs)
         if y.shape != predicted.shape:
             message = f"$key must have shape {predicted.shape}, got $value."
             raise ArgumentError(message, key="y", value=y.shape)
+        truth = find_classes(y, self.classes_)
+        is_other_type = (isinstance(label, str) != (self.classes_.dtype == object) for label in y)
+        if len(y) and truth.max() < 0 and all(is_other_type):
+            message = "$key must have labels like those of `classes_`, which is $value."
+            raise ArgumentError(message, key="y", value=self.classes_.tolist())
         # scikit-learn's `accuracy_score` refuses classes such as 0.5.
-        return float(np.average(predicted == y, weights=sample_weight))
+        is_correct = truth == find_classes(predicted, self.classes_)
+        return float(np.average(is_correct, weights=sample_weight))
 
     def fit(self, *_: Any, **__: Any) -> NoReturn:
         """Raise ``TypeError``: a student learns from teachers, so it cannot be fit on labels."""

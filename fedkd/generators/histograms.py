@@ -10,7 +10,7 @@ import numpy as np
 import scipy
 
 from fedkd._utils.arrays import BoolArray, Float64Array
-from fedkd.generators.column_partitions import ColumnPartition, NumericBins, Word
+from fedkd.generators.column_partitions import ColumnPartition, Indicator, NumericBins
 
 FALSE_DISCOVERY_RATE = 0.05
 SPECIAL_DISCOVERY_RATE = 0.005  # for cells that are empty in most columns
@@ -293,7 +293,7 @@ def _p_values(histograms: Float64Array, noise: float) -> Float64Array:
 def _is_special(cells: ColumnPartition) -> BoolArray:
     """Mark the cells that are empty in most columns: missing, and exact decimal values."""
     is_special = np.zeros(cells.size, bool)
-    is_special[-1] = not isinstance(cells, Word)
+    is_special[-1] = not isinstance(cells, Indicator)
     if isinstance(cells, NumericBins) and cells.widths.any():
         is_special[:-1] = cells.widths == 0
     return is_special

@@ -15,6 +15,7 @@ import numpy as np
 from fedkd._utils.arrays import Float64Array
 from fedkd._utils.imports import import_optional
 from fedkd.data.types.spec import InputSpec
+from fedkd.data.types.table import TableRows
 from fedkd.errors import ModelError
 from fedkd.models.base import (
     LOWERCASE_KEY,
@@ -93,6 +94,8 @@ def _array_batches(session: Any, samples: Sequence[Any]) -> _Batches:
     first = session.get_inputs()[0]
     if SPEC_KEY in metadata:
         table = InputSpec(**json.loads(metadata[SPEC_KEY])).read(samples, "inputs")
+        assert isinstance(table, TableRows)
+        table = table.with_special_numbers(words=True)
         arrays = {node.name: getattr(table, node.name) for node in session.get_inputs()}
     elif LOWERCASE_KEY in metadata:
         texts = list(map(normalize, as_documents(_read_texts(metadata, samples))))

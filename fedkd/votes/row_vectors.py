@@ -15,12 +15,12 @@ from fedkd.generators.column_partitions import (
     Categories,
     ColumnPartition,
     NumericBins,
+    SpecialValue,
     Word,
     divide_column,
     read_values,
     select_values,
 )
-from fedkd.text import find_words
 from fedkd.votes.exact_sums import to_integers
 
 # Chosen on six of the quality suite's twelve tables, and checked on the others.
@@ -118,12 +118,13 @@ def _divide(column: Column, public: AnyArray) -> list[ColumnPartition]:
     if column.is_numeric:
         numbers = public[np.isfinite(public)]
         grid = np.array([numbers.min(), numbers.max()]) if len(numbers) else np.zeros(2)
-        return [NumericBins(column, grid, grid)]
+        special = (SpecialValue(column, value) for value in column.special_values)
+        return [NumericBins(column, grid, grid), *special]
     found = public.tolist()
-    if column.free_text:
+    if column.kind == "text":
         # Sorting gives every machine the same order, whatever its hashes of the strings are.
-        found = [word for text in found for word in sorted(set(find_words(str(text))))]
+        found = [word for text in found for word in sorted(set(column.split(str(text))))]
     common = [value for value, _ in Counter(filter(None, found)).most_common(MAX_UNDECLARED_VALUES)]
-    if column.free_text:
+    if column.kind == "text":
         return [Word(column, word) for word in common]
     return [Categories(column, tuple(common))]

@@ -145,10 +145,10 @@ def test_one_high_value_is_no_code_unless_it_is_remote(value, expected):
     assert reported_codes({"new": np.append(AGE[:99], value)}, public=AGE) == expected
 
 
-def test_small_code_is_reported_but_not_masked():
+def test_small_code_is_reported_unless_a_draft_gives_it_an_indicator():
     ages = np.append(AGE, [-1] * 20)
     assert reported_codes({"a": ages}) == {("a", 20)}
-    assert draft_schema([{"age": ages}])["age"].bounds[0] <= -1
+    assert draft_schema([{"age": ages}])["age"].special_values == ("-1",)
 
 
 def test_class_that_is_a_missing_value_code_is_reported():
@@ -169,10 +169,14 @@ def test_simulation_and_site_give_the_same_warnings(has_mistakes, tmp_path):
     configure(client, data={"path": "a.csv", "input_type": "table"}, teacher={"model": "mlp"})
     data = {"source": str(client / "a.csv"), "input_type": "table"}
     scenario = {"name": "a", "data": data, "clients.count": 2, "run.output_dir": str(tmp_path)}
-    for found in (fedkd.plan(scenario).warnings, check_client(client)):
+    simulated, at_site = fedkd.plan(scenario).warnings, check_client(client)
+    # The simulation drafts a schema, in which the code is a special value.
+    assert not columns(simulated, "missing_value_code")
+    assert columns(at_site, "missing_value_code") == ({"age"} if has_mistakes else set())
+    for found in (simulated, at_site):
         assert columns(found) == ({"ward"} if has_mistakes else set())
-        assert columns(found, "missing_value_code") == ({"age"} if has_mistakes else set())
-        assert ("missing_value_marker" in codes(found)) == has_mistakes
+    assert ("excluded_classes" in codes(simulated)) == has_mistakes
+    assert ("missing_value_marker" in codes(at_site)) == has_mistakes
     assert application_size(client, load_settings(client), read_client_policy(client)) == SIZE
 
 

@@ -199,6 +199,6 @@ def test_repeated_ids_are_categories(name, repeats, kind):
 
 @pytest.mark.parametrize(("count", "is_named"), [(2, True), (20, False)])
 def test_few_cells_that_keep_a_column_from_being_numeric_are_named(count, is_named):
-    table = {"x": [*map(str, range(15))] * 2 + ["#DIV/0!"] * count}
+    table = {"x": [*map(str, range(15))] * 2 + ["3 to 4"] * count}
     notices = describe_readings(draft_schema([table]), [table])
-    assert any(n.code == "stray_text" and "#DIV/0!" in n for n in notices) == is_named
+    assert any(n.code == "stray_text" and "3 to 4" in n for n in notices) == is_named

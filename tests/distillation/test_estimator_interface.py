@@ -112,8 +112,9 @@ def test_student_describes_itself_and_refuses_misuse(network):
     np.testing.assert_array_equal(network.predict_proba(ROWS.iloc[:, ::-1]), expected)
     with raises(TypeError, code="already_fitted"):
         network.fit(ROWS, Y)
+    assert network.score(ROWS, Y.astype(str)) == network.score(ROWS, Y)
     with raises(ValueError, key="y"):
-        network.score(ROWS, Y.astype(str))
+        network.score(ROWS, np.where(Y, "ill", "well"))
     with raises(TypeError, key="student"):
         network.coefficients()
     module = distill(nn.Linear(2, 2), NUMBERS[["age", "noise"]].to_numpy() / 50, epochs=3)

@@ -187,9 +187,8 @@ def test_prediction_is_the_same_alone_and_in_any_batch(name, runtime, tmp_path):
 def test_decimal_comma_of_another_row_does_not_decide_an_ambiguous_number():
     spec = InputSpec("table", ["dose", "age"], {"columns": ["dose", "age"], "categorical": []})
     for doses in (["1,200"], ["1,200", "1,5"]):
-        with pytest.warns(RuntimeWarning, match="'dose'.*1,200"):
-            rows = spec.read(pd.DataFrame({"dose": doses, "age": 30}), "inputs")
-        assert np.isnan(rows.numbers[0, 0])
+        with pytest.raises(ValueError, match=r"'dose'.*1,200"):
+            spec.read(pd.DataFrame({"dose": doses, "age": 30}), "inputs")
 
 
 def test_categories_keep_their_spelling_in_a_table_without_numbers():

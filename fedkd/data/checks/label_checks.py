@@ -12,11 +12,11 @@ import numpy as np
 
 from fedkd._utils.arrays import AnyArray, Float64Array, Int64Array
 from fedkd.columns.cells import Cells, factorize, representative_rows
-from fedkd.data.coverage.column_summaries import MAX_CODES
 from fedkd.data.coverage.findings import Finding, Problem, group_findings
 from fedkd.data.coverage.table_rules import SENTINEL, count_sentinels, find_sentinels
 from fedkd.data.readers.cleaning import to_target
 from fedkd.data.samples import Samples, concat_datasets
+from fedkd.data.schema.special_values import MAX_CODES
 from fedkd.data.types.table import TableRows
 from fedkd.errors import Notice
 

@@ -11,6 +11,7 @@ from fedkd.data.checks.quality_checks import canonical_name
 from fedkd.data.labels import LabelSpec
 from fedkd.data.readers.cleaning import all_numeric, sort_class_names, to_class_name, to_label
 from fedkd.data.samples import format_truncated
+from fedkd.data.schema.categories import merge_letter_cases
 from fedkd.errors import DataError, Notice
 
 Names = tuple[str, ...]
@@ -88,7 +89,8 @@ def _read_classes(
         elif len(values):
             message = "$key has no usable label in the column $value."
             raise DataError(message, key=key, value=label, hint="Label it, or leave it out.")
-    return classes
+    merged = merge_letter_cases(classes.values())
+    return {key: sort_class_names(merged.get(n, n) for n in own) for key, own in classes.items()}
 
 
 def _usual_classes(counts: Mapping[str, int], num_peers: int) -> Names:

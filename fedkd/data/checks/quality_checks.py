@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from decimal import Decimal, InvalidOperation
 from itertools import chain, combinations
 
 import numpy as np
 
 from fedkd.columns.cells import factorize
+from fedkd.data.class_names import is_unknown_outcome
 from fedkd.data.config import DataConfig, LabelsConfig
 from fedkd.data.readers.cleaning import to_class_name
 from fedkd.data.readers.sources import Source
@@ -52,33 +53,42 @@ def canonical_name(name: str) -> str | Decimal:
     return number if number.is_finite() else normalized
 
 
-def find_missing_value_markers(sources: Sequence[Source], label: str) -> list[str]:
-    """Apply :func:`find_table_markers` to each split, given the name of the label column."""
+def find_missing_value_markers(
+    sources: Sequence[Source], label: str, classes: Collection[str] | None = None
+) -> list[str]:
+    """Apply :func:`find_table_markers` to each split, given the label column and the classes."""
     return [
         notice
         for source in sources
         for table in source.tables.values()
         for notice in find_table_markers(
-            table, label, has_declared_classes=source.class_names is not None
+            table, label, has_declared_classes=source.class_names is not None, classes=classes
         )
     ]
 
 
-def find_table_markers(table: Table, label: str, *, has_declared_classes: bool) -> Iterator[Notice]:
+def find_table_markers(
+    table: Table, label: str, *, has_declared_classes: bool, classes: Collection[str] | None = None
+) -> Iterator[Notice]:
     """Warn about labels, domains and texts that would be missing values in an input column.
 
     Args:
         table: One split of a file.
         label: Name of its label column.
         has_declared_classes: Whether the classes are declared, so that even "NA" may be one.
+        classes: The classes that are used, if the rows of some others are dropped.
     """
     labels = () if has_declared_classes else table.label or ()
-    # Among numbers, an input column also takes words such as "unknown" for missing.
-    words = infer_type(label, list(set(labels))).missing_values if labels else None
+    names = set(labels) if classes is None else set(labels).intersection(classes)
+    is_table = isinstance(table.inputs, TableRows)
+    # Texts often have a class such as "unknown", so there the word is only suspect among numbers.
+    words = {name for name in names if is_table and is_unknown_outcome(name)}
+    words |= set(infer_type(label, list(names)).special_values if names else ())
+    words |= names.intersection(MISSING_SPELLINGS)
     drop = "clear them and set `data.on_bad_rows = 'drop'`"
     for subject, cells, markers, remedy in (
         ("The text", table.inputs.as_text(), NA_MARKERS, drop),  # "?" can be a whole message.
-        (f"In {label!r}, the label", labels, (*MISSING_SPELLINGS, *(words or ())), drop),
+        (f"In {label!r}, the label", labels, words, drop),
         ("The domain", table.domain, MISSING_SPELLINGS, "replace them with a name such as 'other'"),
     ):
         for marker, count in Counter(filter((set(markers) - {""}).__contains__, cells)).items():

@@ -18,12 +18,10 @@ import numpy as np
 from fedkd._utils.arrays import AnyArray, Float64Array
 from fedkd.columns.cells import Coded, row_blocks
 from fedkd.data.coverage.column_summaries import (
-    IQR_PER_STD,
-    MAX_CODES,
-    MIN_ROWS,
     ColumnSummary,
     value_name,
 )
+from fedkd.data.schema.special_values import IQR_PER_STD, MAX_CODES, MIN_ROWS
 
 MIN_UNIT_RATIO = 1.8  # below pounds per kilogram, with room for different populations
 MAX_SPREAD_ERROR = 1.6  # factor by which a rescaled spread may differ

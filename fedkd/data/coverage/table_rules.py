@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import asdict, replace
@@ -15,17 +16,14 @@ from scipy.special import bdtrc
 from fedkd._utils.arrays import AnyArray
 from fedkd.data.coverage import site_differences
 from fedkd.data.coverage.column_summaries import (
-    MAX_CODES,
-    MIN_ROWS,
-    REMOTE_RATIO,
     ColumnSummary,
-    find_isolated_values,
     value_name,
 )
 from fedkd.data.coverage.findings import REFERENCE, Finding, Labels, Problem, Summary
-from fedkd.data.schema import DataSchema
+from fedkd.data.schema import Column, DataSchema
 from fedkd.data.schema.cells import to_datetime
 from fedkd.data.schema.differences import is_outside_range
+from fedkd.data.schema.special_values import MAX_CODES, MIN_ROWS, REMOTE_RATIO, find_isolated_values
 
 Columns = Mapping[str, AnyArray]
 BySite = Mapping[str, ColumnSummary]
@@ -69,7 +67,7 @@ CONSTANT = Problem(
 SENTINEL = Problem(
     "missing_value_code",
     "Possibly a code for missing values",
-    f"If so, {_MARK_MISSING}. If it is a real value, there is nothing to fix.",
+    "List it in the column's `specialValues` in `data.schema`, which suits a real value too.",
 )
 MOSTLY_MISSING = Problem(
     "mostly_missing",
@@ -213,7 +211,7 @@ def check_dates(reference: Summary, site: str, dates: Columns) -> Iterator[Findi
 
 
 def find_undeclared(schema: DataSchema, site: str, columns: Columns) -> Iterator[Finding]:
-    """Find the cells that a schema forbids, however few. Only inputs for predictions have any.
+    """Find the cells of inputs for predictions that a schema does not expect, however few.
 
     Args:
         schema: The schema that the table was read with.
@@ -223,7 +221,7 @@ def find_undeclared(schema: DataSchema, site: str, columns: Columns) -> Iterator
     for column in schema.select(columns).fields:
         cells = columns[column.name]
         if column.is_numeric:
-            low, high = column.bounds
+            low, high = _expected_range(schema, column)
             show = _date_name if column.kind == "date" else value_name
             found = list(map(show, cells[(cells < low) | (cells > high)].tolist()))
         elif column.is_closed:
@@ -244,13 +242,25 @@ def find_undeclared_differences(
         if difference.relative_to:
             values = columns[difference.name]
             reference = columns[difference.relative_to.field]
-            gaps = (values - reference)[is_outside_range(difference, values, reference)]
+            bounds = _expected_range(schema, difference)
+            gaps = (values - reference)[is_outside_range(bounds, values, reference)]
             if len(gaps):
                 examples = site_differences.quote(
                     list(dict.fromkeys(map(value_name, gaps.tolist())))
                 )
                 name = difference.feature_name
                 yield Finding(UNDECLARED, site, len(gaps), len(values), name, examples)
+
+
+def _expected_range(schema: DataSchema, column: Column) -> tuple[float, float]:
+    """Widen a drafted range, which leaves out the most extreme of the training rows."""
+    low, high = column.bounds
+    if not schema.is_drafted:
+        return low, high
+    if column.skewed or column.typical_range or low == high:  # Its tail can have any length.
+        return -math.inf, math.inf
+    margin = (high - low) / 2
+    return low - margin, high + margin
 
 
 def _is_mostly_missing(column: ColumnSummary) -> bool:

@@ -26,6 +26,7 @@ from fedkd.data.objects.conversion import (
 from fedkd.data.schema import DataSchema
 from fedkd.data.types.base import vectors_error
 from fedkd.errors import ArgumentError
+from fedkd.text import to_text
 
 
 def to_arrow(
@@ -99,7 +100,7 @@ def _convert_column(column: Any, name: str, key: str) -> Any:
     if not (is_range or all(map(pd.api.types.is_scalar, column))):
         message = "The column $value of $key mixes types that cannot be saved together."
         raise ArgumentError(message, key=key, value=name, hint="Convert it with `.astype(str)`.")
-    texts = [None if pd.isna(cell) else str(cell) for cell in column]
+    texts = [None if pd.isna(cell) else _to_text(cell, None) for cell in column]
     if isinstance(column.dtype, pd.CategoricalDtype):
         return pa.array(pd.Categorical(texts, ordered=bool(column.dtype.ordered)))
     return pa.array(texts, pa.string())
@@ -128,4 +129,7 @@ def _to_text(cell: object, decimal: str | None) -> str:
         return str(cell).replace(".", decimal)
     if decimal and isinstance(cell, bool | np.bool_):
         return str(int(cell))
-    return str(cell)
+    if isinstance(cell, bytes):
+        with suppress(TypeError):
+            return to_text(cell)
+    return str(cell).removesuffix(".0") if isinstance(cell, float | np.floating) else str(cell)

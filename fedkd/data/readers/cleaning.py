@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import math
 import re
-from collections import defaultdict
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections import Counter, defaultdict
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from decimal import Decimal
@@ -15,11 +15,13 @@ import numpy as np
 
 from fedkd._utils.arrays import Float64Array
 from fedkd.columns.cells import Cells, Coded, to_cells
+from fedkd.columns.people import MIN_COUNT
 from fedkd.data.bins import assign_bins, bin_names
 from fedkd.data.readers.images import apply_image_schema
 from fedkd.data.readers.tables import INPUT_ROLE, ColumnNames, RawTable, Table
 from fedkd.data.samples import MAX_LISTED, format_truncated
 from fedkd.data.schema import DataSchema, apply_schema
+from fedkd.data.schema.cells import is_missing, strip_limit
 from fedkd.data.types import get_input_type
 from fedkd.data.types.table import TableRows
 from fedkd.data.types.text import TextPairs, Texts
@@ -27,6 +29,9 @@ from fedkd.errors import SEE_CHECK, DataError, Notice
 from fedkd.text import NA_MARKERS, to_number, to_text
 
 HOLD_OUT_HINT = "To test on held-out training samples, set only `data.source = { train = '…' }`."
+_MAX_OUTSIDE_FRACTION = 0.02
+_REMOTE_WIDTHS = 3  # of all bins together
+_MAX_FILLED = 0.05  # labeled rows that have an input, per person who has it on another row
 _INTEGRAL_FLOAT = re.compile(r"(-?(?:0|[1-9]\d*))\.0+", re.ASCII)
 _INDEX = re.compile(r"0|[1-9]\d{0,8}", re.ASCII)
 _NUMBER = re.compile(r"[+-]?\d+(\.\d+)?", re.ASCII)
@@ -74,6 +79,7 @@ def clean_tables(
         # As in `predict`, the other test rows must not affect how a cell is read.
         options = replace(columns, infer_types=False) if split == "test" else columns
         built = _with_inputs(raw_table, origins[split], options)
+        _refuse_split_records(built, labels.get(split), origins[split], columns)
         tables[split], invalid = _clean(
             built,
             origins[split],
@@ -128,6 +134,34 @@ def clean_tables(
     return tables, (*warnings, *doubts, *skipped, *inferred)
 
 
+def _refuse_split_records(
+    raw: RawTable, labels: Coded | None, origin: str, columns: ColumnNames
+) -> None:
+    """Refuse inputs that are only on a person's unlabeled rows, as with one row per event."""
+    if not (labels and columns.infer_labels and columns.label_required):  # not so under DP
+        return
+    if not (isinstance(raw.inputs, TableRows) and "group" in raw.values and "" in labels.values):
+        return
+    is_labeled = labels.apply(bool, bool)
+    people = Coded.of(raw.values["group"]).codes
+    is_other_row = ~is_labeled & np.isin(people, people[is_labeled])
+    min_people = max(MIN_COUNT, len(np.unique(people[is_labeled])) / 2)
+    stranded = []
+    for name in raw.inputs.columns if is_other_row.sum() >= min_people else ():
+        is_filled = ~Coded.of(raw.inputs.unparsed(name)).apply(is_missing, bool)
+        count = len(np.unique(people[is_filled & is_other_row]))
+        if count >= min_people and np.count_nonzero(is_filled & is_labeled) <= _MAX_FILLED * count:
+            stranded.append(repr(name))
+    if stranded:
+        raise DataError(
+            f"In {origin}, the inputs {format_truncated(stranded)} are only on rows without a "
+            "label, while other rows of the same people have the labels.",
+            code="split_records",
+            hint=f"Give each person one row with `df.groupby({columns.group!r}, as_index=False)"
+            ".first()`, or remove those columns.",
+        )
+
+
 def _hides_test_labels(labels: Mapping[str, Coded], declared: Sequence[str] | None) -> bool:
     """Return whether every test label is the usual placeholder, -1, and that is no class."""
     found = {split: set(cells.values) for split, cells in labels.items()}
@@ -136,6 +170,8 @@ def _hides_test_labels(labels: Mapping[str, Coded], declared: Sequence[str] | No
 
 def to_target(cells: Sequence[object], schema: DataSchema | None = None) -> Float64Array:
     """Convert cells to numbers, with NaN for all that are not finite, shape (num_rows,).
+
+    A limit, such as "<5", is read as its number.
 
     Args:
         cells: The cells of a label column.
@@ -150,7 +186,7 @@ def to_target(cells: Sequence[object], schema: DataSchema | None = None) -> Floa
 
 def _number_or_nan(cell: object) -> float:
     with suppress(TypeError, ValueError):
-        return to_number(cell)
+        return to_number(strip_limit(to_text(cell)))
     return math.nan
 
 
@@ -161,12 +197,17 @@ def _bin_labels(target: Float64Array, edges: Sequence[float]) -> Coded:
 
 
 def _find_outside_bins(target: Float64Array, edges: Sequence[float], origin: str) -> list[Notice]:
-    count = int(((target < edges[0]) | (target > edges[-1])).sum())
+    """Warn about many labels outside the bins, or remote ones. Drafted bins leave out a few."""
+    excess = np.maximum(edges[0] - target, target - edges[-1])
+    count = int((excess > 0).sum())
+    are_many = count > max(2 * MIN_COUNT, _MAX_OUTSIDE_FRACTION * len(target))
+    if not (are_many or excess.max(initial=0) > _REMOTE_WIDTHS * (edges[-1] - edges[0])):
+        return []
     message = (
         f"{count} labels of {origin} are outside {edges[0]:g} to {edges[-1]:g}, and count toward "
         "the first or last bin. Check their unit and missing-value codes, or widen `labels.bins`."
     )
-    return [Notice(message, code="outside_bins", count=count)] if count else []
+    return [Notice(message, code="outside_bins", count=count)]
 
 
 def match_class_names(labels: Iterable[str], declared: Sequence[str] | None) -> dict[str, str]:
@@ -185,16 +226,23 @@ def match_class_names(labels: Iterable[str], declared: Sequence[str] | None) -> 
             hint = "Use class names as labels, or add a class name for label 0."
             raise DataError(message, code="one_based_labels", hint=hint)
         return {str(index): name for index, name in enumerate(declared) if index in indices}
-    return {name: name for name in declared}
+    return match_letter_case(distinct, declared) | {name: name for name in declared}
+
+
+def match_letter_case(labels: Iterable[str], declared: Sequence[str]) -> dict[str, str]:
+    """Match each label to the only class that differs from it at most in its letter case."""
+    counts = Counter(map(str.lower, declared))
+    classes = {name.lower(): name for name in declared if counts[name.lower()] == 1}
+    return {label: classes[label.lower()] for label in labels if label.lower() in classes}
 
 
 def _match_labels(
-    labels: Iterable[str], declared: Sequence[str] | None, *, infer: bool
+    labels: Collection[str], declared: Sequence[str] | None, *, infer: bool
 ) -> tuple[dict[str, str], list[Notice]]:
     """Match labels to classes. Without ``infer``, no label affects another, and doubts warn."""
     if infer or declared is None:
         return match_class_names(labels, declared), []
-    names = {name: name for name in declared}
+    names = match_letter_case(labels, declared) | {name: name for name in declared}
     if not any(map(_INDEX.fullmatch, declared)):
         names |= {str(index): name for index, name in enumerate(declared)}
     try:

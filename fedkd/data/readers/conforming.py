@@ -15,7 +15,8 @@ from fedkd.data.readers.tables import ColumnNames, Table
 from fedkd.data.samples import format_truncated
 from fedkd.data.schema import DataSchema, report_findings
 from fedkd.data.schema.readings import describe_readings
-from fedkd.data.schema.validation import REPAIR_CODES, summarize_repeats
+from fedkd.data.schema.units import refuse_mixed_units
+from fedkd.data.schema.validation import REPAIR_CODES, find_drift, summarize_repeats
 from fedkd.data.types.spec import InputSpec
 from fedkd.data.types.table import TableRows, infer_schema, to_data_schema
 from fedkd.errors import DataError, Notice
@@ -115,8 +116,8 @@ def validate_cells(
         schema: Their columns.
         origin: The file's name, for messages.
         repair: Whether cells that violate the schema are accepted, and repaired for training.
-        is_test: Whether the rows are only scored. They may then exceed a drafted schema even
-            without ``repair``, since its ranges say nothing about later data.
+        is_test: Whether the rows are only scored. They may then have other categories than a
+            drafted schema even without ``repair``, since it says nothing about later data.
         row_numbers: Each row's number in the file, if known, to locate a bad cell.
 
     Returns:
@@ -126,6 +127,8 @@ def validate_cells(
         DataError: If a cell violates the schema, and that is not accepted.
     """
     rows, findings = rows.apply(schema, repair=repair and not is_test)
+    if is_test and schema.is_drafted:
+        findings += find_drift(schema, rows.cells())
     keeps_values = is_test and (repair or schema.is_drafted)
     return rows, report_findings(
         findings, origin, repaired=repair, row_numbers=row_numbers, keeps_values=keeps_values
@@ -180,6 +183,8 @@ def describe_inferred_types(schema: DataSchema, tables: Sequence[TableRows]) -> 
     for column in schema.fields:
         if column.kind == "date":
             reading = "dates" if column.format == "default" else f"dates like {column.format}"
+        elif column.delimiter:
+            reading = f"sets of items between {column.delimiter!r}"
         elif column.kind == "text":
             reading = "free text"
         elif column.group_char:
@@ -214,6 +219,7 @@ def _choose_schema(
         return None
     if declared is None:
         inferred = infer_schema(tables)
+        refuse_mixed_units([rows.raw_cells or {} for rows in tables], set(inferred.names))
         present = set(inferred.names)
         for name in data.input_columns:
             if name not in present:

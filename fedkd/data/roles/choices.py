@@ -12,7 +12,10 @@ from collections.abc import Collection, Sequence
 from dataclasses import replace
 from typing import Protocol
 
+import numpy as np
+
 from fedkd.columns.cells import Categorical, chain_cells
+from fedkd.columns.people import select_people
 from fedkd.data.bins import Bins, quantile_bins
 from fedkd.data.catalog.recipes import unknown_name_error
 from fedkd.data.roles import groups, questions
@@ -26,6 +29,7 @@ from fedkd.data.roles.data_profile import (
 from fedkd.data.roles.features import choose_features
 from fedkd.data.roles.options import NO_COLUMN, option
 from fedkd.data.roles.questions import Question
+from fedkd.data.schema.units import refuse_mixed_units
 from fedkd.data.types.image_paths import (
     are_image_paths,
     image_paths_error,
@@ -141,6 +145,8 @@ def choose_roles(
         return roles, {}, notices
     roles, left_out = choose_features(tables, columns, roles, codes)
     inputs = given.features or roles.features
+    # Cells with several units are mostly distinct strings, which are no inputs either.
+    refuse_mixed_units(sites, {*(given.features or columns.keys() - left_out), str(roles.label)})
     notices += questions.check_survival(columns, str(roles.label), inputs)
     return roles, left_out, notices
 
@@ -193,6 +199,8 @@ def choose_bins(
         message = f"$key is $value, but it needs two or more bins and numbers in {roles.label!r}."
         hint = f"Pass {option('--bins', '0')} for classes."
         raise DataError(message, key="--bins", value=num_bins, hint=hint)
+    has_number = ~np.isnan(target)
+    target = target[has_number]
     if num_bins is None:
         num_bins = default_num_bins(len(target))
         is_table = bool(roles.features) and roles.input_type == "table"
@@ -204,7 +212,9 @@ def choose_bins(
             is_continuous = prompts.confirm(text)
         if not is_continuous:
             return None, []
-    return quantile_bins(target, num_bins), []
+    labeled = [table for table in tables.values() if roles.label in table]
+    people = select_people(groups.find_row_people(labeled, roles), has_number)
+    return quantile_bins(target, num_bins, people), []
 
 
 def default_num_bins(num_samples: int) -> int:

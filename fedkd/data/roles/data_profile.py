@@ -29,6 +29,7 @@ from fedkd.data.roles.value_counts import (
 )
 from fedkd.data.samples import format_truncated, record_keys
 from fedkd.data.schema import DataSchema
+from fedkd.data.schema.categories import merge_letter_cases
 from fedkd.data.schema.cells import parse_number, parse_numbers
 from fedkd.data.schema.draft import MIN_PARSED_FRACTION, MIN_TEXT_WORDS, infer_type
 from fedkd.data.types import concat_inputs
@@ -360,7 +361,8 @@ def profile_sources(
     elif roles.input_type != "table":
         names = replace(names, input_type=roles.input_type)
     tables = [read_source(source, names, ("train",)).tables["train"] for source in sources]
-    labels = Counter(label for table in tables for label in table.label or ())
+    merged = merge_letter_cases(table.label or () for table in tables)
+    labels = Counter(merged.get(label, label) for table in tables for label in table.label or ())
     check_num_classes(
         roles.label, labels, [n for n in columns if n not in (roles.text, roles.label)]
     )

@@ -10,8 +10,9 @@ from typing import Any
 import numpy as np
 
 from fedkd._utils.arrays import BoolArray, Int32Array, Int64Array
-from fedkd.columns.cells import representative_rows, to_cells
+from fedkd.columns.cells import chain_cells, factorize, representative_rows, to_cells
 from fedkd.columns.names import IDENTIFIER, NUMBERED, matches
+from fedkd.columns.people import find_people
 from fedkd.data.readers.cleaning import all_numeric, sort_class_names, to_label
 from fedkd.data.roles.data_profile import (
     NAMES,
@@ -28,16 +29,19 @@ from fedkd.data.roles.value_counts import (
     distinct_pairs,
     encode_spellings,
 )
-from fedkd.data.schema.draft import MIN_TEXT_WORDS, infer_type
+from fedkd.data.schema.draft import MIN_TEXT_WORDS, infer_type, read_groups
 
 _MIN_GROUPS = 10  # Fewer distinct IDs are more likely a category.
 _MIN_UNNAMED_GROUPS = 20
 _MIN_SHARED_CORRELATION = 0.5  # between the log frequencies of a code at one site and at the others
 _MAX_COINCIDENCE = 1e-9  # probability that a column is constant for each ID by chance
-_ID = re.compile(r"\d+|(?=.*\d)(?=.*[^\W\d])[\w-]+")  # integers, or letters with digits
+_ID = re.compile(
+    r"(?!\d{4}-\d\d-\d\d|\d\d?-\d\d?-\d{4}$|-)(?=.*\d)[\w-]+"
+)  # "7", "P7" or "02-117", but no date
 _CODE = re.compile(r"(?=.*\d)[!-~]+|[A-Z]{1,3}")  # "7", "INC-123", a UUID or initials
 _MIN_CODE_FRACTION = 0.9  # A short hash may have no digit.
 _MIN_REPEATED_FRACTION = 0.05  # Fewer rows could raise an accuracy by no more than that.
+_NUM_COMPARED = 10  # inputs, which suffice to recognize the copies of a row
 _MIN_Z_SCORE = 4
 
 
@@ -91,6 +95,16 @@ def find_group(
     name = candidates[0]
     is_spare = name not in (*roles.features, *named) or matches(name, "id")
     return _group_question(candidates, counts, roles.label, is_assumed=is_spare and not roles.text)
+
+
+def find_row_people(tables: Sequence[Columns], roles: ColumnRoles) -> Int64Array:
+    """Number the people of rows with a continuous label, by the group or else by their copies."""
+    if roles.group:
+        return factorize(read_groups(tables, roles.group))[1].astype(np.int64)
+    inputs = roles.features[:_NUM_COMPARED] if roles.input_type in ("table", "pair") else ()
+    names = [n for n in (roles.label, roles.text, *inputs) if n and all(n in t for t in tables)]
+    label, *others = (chain_cells(t[name] for t in tables).distinct()[1] for name in names)
+    return find_people([label.astype(np.float64), *others])
 
 
 def describe_repeats(name: str, count: ValueCounts) -> str:
@@ -323,6 +337,9 @@ def _find_ids_with_attributes(names: Iterable[str], counts: Mapping[str, ValueCo
         fixed = _fixed_columns(ids, codes, np.flatnonzero(is_evidence))
         if not len(fixed):
             continue
+        are_copies = len(_fixed_columns(ids, codes, np.arange(len(counts)))) == len(counts)
+        if are_copies and 2 * ids.num_values > ids.num_rows:  # So is any precise measurement.
+            continue
         in_order = _rows_in_order(ids)
         num_changes = np.count_nonzero(np.diff(codes[np.ix_(in_order, fixed)], axis=0), axis=0)
         expected = (1 - chances[fixed]) * (ids.num_values - 1)  # if the IDs are arbitrary
@@ -332,8 +349,11 @@ def _find_ids_with_attributes(names: Iterable[str], counts: Mapping[str, ValueCo
 
 
 def _are_repeated_ids(count: ValueCounts) -> bool:
-    """Return whether all values are spelled like IDs, and have two rows or more on average."""
-    if count.num_rows - count.num_empty < 2 * count.num_values:
+    """Return whether all values are spelled like IDs, and enough rows repeat one to matter."""
+    if (
+        count.num_rows - count.num_empty - count.num_values
+        < _MIN_REPEATED_FRACTION * count.num_rows
+    ):
         return False
     return all(map(_ID.fullmatch, filter(None, map(to_label, count.values))))
 

@@ -30,7 +30,8 @@ from fedkd.data.roles.options import NO_COLUMN, option
 from fedkd.data.roles.value_counts import count_values
 from fedkd.data.samples import format_truncated
 from fedkd.data.schema import Column, DataSchema
-from fedkd.data.schema.draft import find_missing_codes, infer_type
+from fedkd.data.schema.draft import infer_type
+from fedkd.data.schema.special_values import find_missing_codes
 from fedkd.errors import SEE_MULTI_LABEL, DataError, Notice
 
 _MIN_MULTI_LABEL_FRACTION = 0.05  # Fewer rows are annotation conflicts, which are dropped.
@@ -104,7 +105,7 @@ def label_question(columns: Columns, roles: ColumnRoles) -> Question | None:
 
 
 def target_schema(tables: Iterable[Columns], roles: ColumnRoles) -> DataSchema | None:
-    """Declare a table's numeric label if it has a notation or missing-value codes."""
+    """Declare a table's numeric label if it has a notation or special values."""
     if roles.label is None or not roles.features or roles.input_type != "table":
         return None
     column = infer_type(
@@ -115,10 +116,10 @@ def target_schema(tables: Iterable[Columns], roles: ColumnRoles) -> DataSchema |
 
 
 def read_target(cells: Sequence[Any], schema: DataSchema | None = None) -> Float64Array | None:
-    """Return a label column's numbers, shape (num_valid,), or None if it is not numeric.
+    """Return a label column's numbers, shape (num_rows,), or None if it is not numeric.
 
     Args:
-        cells: The column's cells. Codes such as -999 are left out, since they would distort a bin.
+        cells: The column's cells. Codes such as -999 become NaN, since they would distort a bin.
         schema: The result of :func:`target_schema`.
     """
     cells = to_cells(cells)
@@ -129,7 +130,8 @@ def read_target(cells: Sequence[Any], schema: DataSchema | None = None) -> Float
     words -= schema.missing_codes(schema.fields[0]) if schema else set()
     num_distinct = len(np.unique(numbers))
     is_numeric = num_distinct >= _MIN_NUMERIC_FRACTION * (num_distinct + len(words - {"", "None"}))
-    return numbers if is_numeric and num_distinct > 1 else None
+    target[np.isin(target, codes)] = np.nan
+    return target if is_numeric and num_distinct > 1 else None
 
 
 def is_continuous(label: str, target: Float64Array, *, is_table: bool) -> bool | None:

@@ -7,12 +7,12 @@ Start at :mod:`.model` for the classes. :mod:`.draft` proposes a schema from dat
 :mod:`.validation` applies one to a table.
 
 Example:
-    >>> schema = draft_schema([{"age": [23, 35, 47, 88, -999, -999]}])
-    >>> schema["age"].bounds, schema["age"].missing_values
-    ((20.0, 90.0), ('', '-999'))
-    >>> columns, findings = apply_schema(schema, {"age": ["41", "130"]}, repair=True)
+    >>> schema = draft_schema([{"age": [*range(18, 90), 104, -999, -999]}])
+    >>> schema["age"].bounds, schema["age"].special_values
+    ((20.0, 90.0), ('-999',))
+    >>> columns, findings = apply_schema(schema, {"age": ["41", ">89", "old"]})
     >>> columns["age"].tolist(), findings[0].kind
-    ([41.0, 90.0], 'out_of_range')
+    ([41.0, 89.0, nan], 'invalid')
 """
 
 from fedkd.data.schema.draft import draft_schema

@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import ast
 import re
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Iterable
+from contextlib import suppress
 
-from fedkd.text import MISSING_SPELLINGS
+from fedkd.text import MISSING_SPELLINGS, to_text
 
 _DECIMAL = re.compile(r"([-+]?)([0-9]+)(\.[0-9]*|,[0-9]{0,2})?")  # "1,000" may be a thousand
+_BYTES = re.compile(r"b'([^'\\]|\\x[0-9a-f]{2})*'")
 _BOOLEANS = {"false": "0", "true": "1"}
 
 
@@ -25,8 +28,28 @@ def category_name(cell: object) -> str:
     return text if isinstance(cell, str) else text.removesuffix(".0")
 
 
+def merge_letter_cases(sites: Iterable[Iterable[str]]) -> dict[str, str]:
+    """Return the first site's spelling for each name that a later one has in another letter case.
+
+    A site that has two such names tells them apart, so those stay as they are.
+
+    Example:
+        >>> merge_letter_cases([["ill", "AA", "aa"], ["ILL", "Aa"]])
+        {'ILL': 'ill'}
+    """
+    spellings = defaultdict(list)
+    distinct: set[str] = set()
+    for names in map(set, sites):
+        counts = Counter(map(str.lower, names))
+        distinct.update(key for key, count in counts.items() if count > 1)
+        for name in names:
+            spellings[name.lower()].append(name)
+    merged = (own for key, own in spellings.items() if key not in distinct)
+    return {name: first for first, *others in merged for name in others if name != first}
+
+
 class CategoryMatcher:
-    """Finds a cell's category: by its spelling, or else as the only one with its numeric value.
+    """Finds a cell's category: by its spelling, or as the only one with its value or its letters.
 
     Args:
         levels: The known categories. Even "NA" is one if it is listed.
@@ -36,24 +59,28 @@ class CategoryMatcher:
         >>> matcher = CategoryMatcher(["01", "0389", "389"], ["-9"])
         >>> [matcher.match(cell) for cell in (1, "0389", "00389", -9.0)]
         ['01', '0389', '00389', None]
+        >>> [CategoryMatcher(["yes", "AA", "aa"]).match(cell) for cell in ("YES", "Aa")]
+        ['yes', 'Aa']
     """
 
     def __init__(self, levels: Iterable[str], missing_codes: Iterable[str] = ()) -> None:
         self._by_spelling: dict[str, str | None] = dict.fromkeys(missing_codes)
         self._by_spelling |= dict.fromkeys(MISSING_SPELLINGS, "")
-        self._by_spelling |= {level.strip(): level for level in levels}
+        listed = {level.strip(): level for level in levels}
+        self._by_spelling |= {_decoded(name): level for name, level in listed.items()} | listed
         equal = defaultdict(set)
         for spelling, level in self._by_spelling.items():
-            if pattern := _number_pattern(spelling):
-                equal[pattern].add(level)
+            equal[_pattern(spelling)].add(level)
         self._by_value = {key: found.pop() for key, found in equal.items() if len(found) == 1}
+        for marker in set(MISSING_SPELLINGS).difference(listed):  # "none" is not "None".
+            self._by_value.pop(_pattern(marker), None)
 
     def match(self, cell: object) -> str | None:
         """Return the category, "" if missing, None for a missing code, or else the cell's name."""
         text = cell.strip() if isinstance(cell, str) else category_name(cell)
         if text in self._by_spelling:
             return self._by_spelling[text]
-        return self._by_value.get(_number_pattern(text), text)
+        return self._by_value.get(_pattern(text), text) if self._by_value else text
 
     def patterns(self) -> dict[str, str]:
         """Return an RE2 expression for the strings that match each category, and "" (missing)."""
@@ -63,6 +90,19 @@ class CategoryMatcher:
         for pattern, level in self._by_value.items():
             options[level or ""].append(pattern)
         return {level: rf"[\s\pZ]*({'|'.join(own)})[\s\pZ]*" for level, own in options.items()}
+
+
+def _decoded(name: str) -> str:
+    """Return the text of a category such as "b'N'", which stored schemas have for bytes."""
+    if _BYTES.fullmatch(name):
+        with suppress(SyntaxError, TypeError, ValueError):
+            return to_text(ast.literal_eval(name))
+    return name
+
+
+def _pattern(text: str) -> str:
+    """Return an expression for all spellings of a value. Equal values have equal expressions."""
+    return _number_pattern(text) or f"(?i:{re.escape(text.lower())})"
 
 
 def _number_pattern(text: str) -> str:

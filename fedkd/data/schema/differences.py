@@ -14,7 +14,7 @@ import numpy as np
 
 from fedkd._utils.arrays import AnyArray, BoolArray, Float64Array, Int64Array, sorted_quantiles
 from fedkd.columns.cells import row_blocks
-from fedkd.data.schema.model import Column, DataSchema
+from fedkd.data.schema.model import DataSchema
 
 # A tenth of the spread corresponds to a correlation of 0.995 and a slope of 1.
 MAX_RELATIVE_SPREAD = 0.1
@@ -66,21 +66,24 @@ def _add_references(numbers: Float64Array, schema: DataSchema | None, sign: int)
     is_relative = references != np.arange(len(references))
     result = np.array(numbers, np.float64)
     with np.errstate(over="ignore", invalid="ignore"):
-        result[:, is_relative] += sign * numbers[:, references[is_relative]]
+        own = result[:, is_relative]
+        total = own + sign * numbers[:, references[is_relative]]
+    # A missing value keeps its own tag, and never gets that of its reference.
+    result[:, is_relative] = np.where(np.isnan(own), own, np.where(np.isnan(total), np.nan, total))
     return result
 
 
 def is_outside_range(
-    difference: Column, values: Float64Array, reference: Float64Array
+    bounds: tuple[float, float], values: Float64Array, reference: Float64Array
 ) -> BoolArray:
-    """Mark the rows whose difference is outside its declared range by more than a rounding error.
+    """Mark the rows whose difference is outside its range by more than a rounding error.
 
     Args:
-        difference: The relative column's entry in :attr:`DataSchema.model_columns`.
+        bounds: The range of the difference.
         values: The relative column's own values, shape (num_rows,).
         reference: Those of its reference, shape (num_rows,).
     """
-    low, high = difference.bounds
+    low, high = bounds
     with np.errstate(over="ignore", invalid="ignore"):
         gaps = values - reference
         tolerance = _rounding_error(values, reference)
@@ -108,7 +111,7 @@ def find_nearly_equal(schema: DataSchema, arrays: Mapping[str, AnyArray]) -> dic
     Example:
         >>> start = np.arange(0.0, 1000.0, 10.0)
         >>> arrays = {"start": start, "end": start + start % 7, "double": 2 * start}
-        >>> schema = DataSchema(fields=tuple(Column(name=n, type="number") for n in arrays))
+        >>> schema = DataSchema(fields=[{"name": name, "type": "number"} for name in arrays])
         >>> find_nearly_equal(schema, arrays)
         {'end': 'start'}
     """

@@ -9,23 +9,31 @@ from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import Annotated, Any, ClassVar, Literal, Self
 
-from pydantic import BaseModel, ConfigDict, Field, ValidationError, field_validator, model_validator
+from pydantic import (
+    BaseModel,
+    ConfigDict,
+    Field,
+    ValidationError,
+    ValidationInfo,
+    field_validator,
+    model_validator,
+)
 from pydantic.alias_generators import to_camel
 
 from fedkd._utils.nesting import parse_json
 from fedkd.data.catalog.recipes import bundled_schema
-from fedkd.data.schema.cells import parse_date, parse_number
+from fedkd.data.schema.cells import parse_date, parse_number, split_items
 from fedkd.errors import DataError, closest
 from fedkd.text import find_words
 
 Kind = Literal["number", "date", "category", "text"]
 Bound = int | float | str
 Value = bool | int | float | str
-MIN_COUNT = 5  # Rarer categories and words could identify someone, so drafts leave them out.
+MAX_INTEGER_CODES = 8  # More distinct integers are a quantity, unless the name says otherwise.
 MAX_CATEGORIES = 1000  # per column
 MAX_WORDS = 2000  # per column of free text. The queries of a round could not teach many more.
 # Each distinct cell is compared with these, so one record could otherwise cause any amount of work.
-MAX_SPELLINGS = 100  # of missing values, of true and of false
+MAX_SPELLINGS = 100  # of missing values, of special values, of true and of false
 MAX_FORMAT_LENGTH = 100
 Spellings = Annotated[tuple[str, ...], Field(max_length=MAX_SPELLINGS)]
 _HINT = "See docs/tables.md for the supported properties."
@@ -124,8 +132,11 @@ class Column(_Descriptor):
         skewed: Whether most values are near the minimum, as with incomes.
         typical_range: The range of about 90% of the values, if the valid range is much wider.
         frequent_values: The known categories of a column in which other values are valid too.
+        special_values: Cells among numbers or dates that are no measurement, such as "99999" or
+            "Refused". They count as missing, but each has an indicator of its own.
         free_text: Whether the cells are sentences rather than categories.
-        vocabulary: The lowercase words that models look for in free text.
+        delimiter: What separates the items, if each cell is a set such as "I10;E11.9".
+        vocabulary: The lowercase words or items that models look for in free text or sets.
         relative_to: A nearly equal column. Models then read the difference instead of the value.
     """
 
@@ -149,7 +160,9 @@ class Column(_Descriptor):
     skewed: bool = False
     typical_range: tuple[Bound, Bound] | None = None
     frequent_values: tuple[Value, ...] | None = None
+    special_values: Spellings = ()
     free_text: bool = False
+    delimiter: Literal["", ";", ",", "|"] = ""
     vocabulary: tuple[str, ...] | None = None
     relative_to: RelativeTo | None = None
 
@@ -165,8 +178,8 @@ class Column(_Descriptor):
 
     @property
     def kind(self) -> Kind:
-        """The column's feature type. Booleans are numbers, and dates are days since 1970."""
-        if self.free_text:
+        """The column's feature type. Booleans are numbers, and sets are texts of their items."""
+        if self.free_text or self.delimiter:
             return "text"
         if self.type in ("date", "datetime"):
             return "date"
@@ -208,6 +221,10 @@ class Column(_Descriptor):
             return None
         return self._to_float(self.typical_range[0]), self._to_float(self.typical_range[1])
 
+    def split(self, cell: str) -> list[str]:
+        """Return the lowercase words of a text, or the items of a set."""
+        return _split(cell, self.delimiter)
+
     def _to_float(self, bound: Bound) -> float:
         text = str(bound)
         value = parse_date(text, self.format) if self.kind == "date" else parse_number(text)
@@ -217,13 +234,15 @@ class Column(_Descriptor):
 
     @field_validator("vocabulary")
     @classmethod
-    def _normalize_vocabulary(cls, entries: tuple[str, ...] | None) -> tuple[str, ...] | None:
+    def _normalize_vocabulary(
+        cls, entries: tuple[str, ...] | None, info: ValidationInfo
+    ) -> tuple[str, ...] | None:
         """Spell each entry as the tokenizer does, and refuse one that it could never find."""
         if entries is None:
             return None
         vocabulary = []
         for entry in entries:
-            words = find_words(entry)
+            words = _split(entry, info.data.get("delimiter", ""))
             if len(words) != 1:
                 raise ValueError(f"{entry!r} is not one word, so replace it with {words}")
             vocabulary += words
@@ -231,8 +250,12 @@ class Column(_Descriptor):
 
     @model_validator(mode="after")
     def _check_consistency(self) -> Self:
-        if self.free_text and self.type != "string":
-            raise ValueError("freeText needs the type 'string'")
+        if self.kind == "text" and self.type != "string":
+            raise ValueError("freeText and delimiter need the type 'string'")
+        if self.special_values and not self.is_numeric:
+            raise ValueError("specialValues needs numbers or dates; list them as categories")
+        if len({value.lower() for value in self.special_values} - {""}) < len(self.special_values):
+            raise ValueError("specialValues must be distinct, and not empty")
         words = Counter(self.vocabulary or ())
         if repeated := [word for word, count in words.items() if count > 1]:
             raise ValueError(f"the vocabulary lists {repeated[0]!r} more than once")
@@ -339,9 +362,9 @@ class DataSchema(_Descriptor):
         return {column.name: column for column in self.fields}[name]
 
     def missing_codes(self, column: Column) -> set[str]:
-        """Return the cells besides "" that mean "missing" in one of the columns."""
+        """Return the cells besides "" that are missing in a column, with its special values."""
         own = column.missing_values
-        return set(self.missing_values if own is None else own) - {""}
+        return {*(self.missing_values if own is None else own), *column.special_values} - {""}
 
     def select(self, names: Iterable[str]) -> Self:
         """Keep the given columns, in that order, or raise ``DataError`` for an undeclared one.
@@ -414,6 +437,10 @@ class DataSchema(_Descriptor):
         Path(path).write_text(text, encoding="utf-8")
 
 
+def _split(cell: str, delimiter: str) -> list[str]:
+    return split_items(cell, delimiter) if delimiter else find_words(cell)
+
+
 def _check_reference(column: Column, name: str, columns: Mapping[str, Column]) -> None:
     """Raise ``ValueError`` unless the column called ``name`` can be subtracted from ``column``."""
     claim = f"{column.name!r} is relative to {name!r}"
@@ -443,6 +470,7 @@ def _difference(column: Column, columns: Mapping[str, Column]) -> Column:
         ),
         skewed=relative.skewed,
         typical_range=relative.typical_range,
+        special_values=column.special_values,
         relative_to=relative,
     )
 

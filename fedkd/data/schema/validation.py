@@ -13,16 +13,22 @@ import numpy as np
 from fedkd._utils.arrays import AnyArray
 from fedkd.columns.cells import Cells, Coded, to_cells
 from fedkd.columns.dataframes import to_columns
+from fedkd.columns.people import MIN_COUNT
+from fedkd.columns.tagged import has_tag, is_tagged, tagged_nan
 from fedkd.data.schema.categories import CategoryMatcher
 from fedkd.data.schema.cells import (
     number_name,
     parse_date,
     parse_digits,
     parse_number,
+    possible_dates,
+    possible_numbers,
     split_amount,
+    strip_limit,
+    unit_key,
 )
 from fedkd.data.schema.differences import is_outside_range
-from fedkd.data.schema.model import MAX_CATEGORIES, MIN_COUNT, Column, DataSchema
+from fedkd.data.schema.model import MAX_CATEGORIES, Column, DataSchema
 from fedkd.errors import DataError, Notice
 from fedkd.text import MISSING_SPELLINGS
 
@@ -41,7 +47,7 @@ FindingKind = Literal[
 MAX_EXAMPLES = 3
 # For each violation: what a repair does, and how to change the schema instead.
 _VIOLATIONS = {
-    "invalid": ("They count as missing.", "list them in the column's `missingValues`"),
+    "invalid": ("They count as missing.", "list them in the column's `specialValues`"),
     "out_of_range": ("Training clips them.", "check their unit, widen the column's range"),
     "difference_out_of_range": ("Training clips them.", "widen the range in `relativeTo`"),
     "fractional": ("Training rounds them.", "change the column's type to 'number'"),
@@ -137,11 +143,13 @@ def apply_schema(
         table: A pandas or polars DataFrame, an Arrow table or a mapping from names to cells. A
             float array in a date column holds days since 1970, as in the result.
         repair: Whether to clip numbers to their range, round integers and make unknown categories
-            missing. Cells that are not of their column's type become missing in any case.
+            missing. Cells that are not of their column's type become missing in any case. The
+            ranges of a drafted schema exclude the most extreme people, so they are not enforced.
 
     Returns:
         An array of shape (num_rows,) for each column of the schema, and the findings. Numbers and
         dates (days since 1970) are float64, NaN if missing. Other cells are strings, "" if missing.
+        The NaN of a special value has a tag; see :mod:`fedkd.columns.tagged`.
     """
     columns, findings = parse_columns(schema, to_columns(table), repair=repair)
     arrays = {n: c.to_array() if isinstance(c, Coded) else c for n, c in columns.items()}
@@ -161,11 +169,29 @@ def parse_columns(
         is_absent = column.name not in cells
         values = [""] * num_rows if is_absent else cells[column.name]
         findings += [InvalidCells(column.name, "absent", num_rows)] if is_absent else []
-        arrays[column.name], found = _read_column(column, values, codes, repair=repair)
+        checked = _without_range(column) if schema.is_drafted else column
+        arrays[column.name], found = _read_column(checked, values, codes, repair=repair)
         findings += found
-    for difference in schema.model_columns:
+    for difference in () if schema.is_drafted else schema.model_columns:
         findings += _check_difference(difference, arrays, repair=repair)
     return arrays, findings
+
+
+def find_drift(schema: DataSchema, arrays: Mapping[str, Any]) -> list[InvalidCells]:
+    """Find the parsed columns that lie mostly outside their drafted range, as later data may."""
+    found = (
+        finding
+        for column in schema.fields
+        if column.is_numeric
+        for finding in _read_column(column, arrays[column.name], set(), repair=False)[1]
+        if finding.kind == "out_of_range" and 2 * finding.count > len(arrays[column.name])
+    )
+    return [finding for finding in found if finding.count >= MIN_COUNT]
+
+
+def _without_range(column: Column) -> Column:
+    constraints = column.constraints.model_copy(update={"minimum": None, "maximum": None})
+    return column.model_copy(update={"constraints": constraints})
 
 
 def _check_difference(
@@ -176,7 +202,7 @@ def _check_difference(
         return []
     values = arrays[difference.name]
     reference = arrays[difference.relative_to.field]
-    is_outside = is_outside_range(difference, values, reference)
+    is_outside = is_outside_range(difference.bounds, values, reference)
     if not is_outside.any():
         return []
     gaps = values[is_outside] - reference[is_outside]
@@ -271,8 +297,53 @@ def summarize_repeats(notices: Iterable[Notice]) -> list[Notice]:
     return summaries
 
 
+def possible_readings(column: Column, cell: object) -> set[float]:
+    """Return what a cell of a numeric or date column can mean. It is valid if that is one thing.
+
+    The column's own notation decides where it applies. A limit is read as its number.
+
+    Example:
+        >>> dose = Column(name="dose", type="number")
+        >>> [sorted(possible_readings(dose, cell)) for cell in ("<3", "1,250.5", "1,250", "many")]
+        [[3.0], [1250.5], [1.25, 1250.0], []]
+    """
+    number = read_number(column, cell)
+    if number is not None:
+        return {number}
+    text = str(cell).strip()
+    if column.kind == "date":
+        return possible_dates(text, column.format)
+    if column.type == "boolean":
+        spellings = enumerate((column.false_values, column.true_values))
+        return {float(bit) for bit, own in spellings if text.lower() in map(str.lower, own)}
+    text = strip_limit(text)
+    if (number := _read_notation(column, text)) is not None:
+        return {number}
+    numbers = possible_numbers(_strip_unit(column, text) or "")
+    if len(numbers) > 1 and column.is_whole and column.decimal_char not in text:
+        return {max(numbers, key=abs)}  # An integer has no decimals.
+    return numbers
+
+
+def special_numbers(column: Column) -> dict[str, float]:
+    """Return those of a column's special values that are numbers, by their spelling."""
+    numbers = {value: read_number(column, value) for value in column.special_values}
+    return {value: n for value, n in numbers.items() if n is not None and math.isfinite(n)}
+
+
+def stand_ins(column: Column) -> dict[str, float]:
+    """Return a number for each special value, for those who can only pass numbers, as to ONNX.
+
+    Example:
+        >>> stand_ins(Column(name="dose", type="number", special_values=("Refused", "99")))
+        {'Refused': -1e+30, '99': 99.0}
+    """
+    words = {value: float(f"-{index}e30") for index, value in enumerate(column.special_values, 1)}
+    return words | special_numbers(column)
+
+
 def read_number(column: Column, cell: object) -> float | None:
-    """Read a cell of a numeric or date column. Return NaN if missing, and None if invalid."""
+    """Read a cell in its column's own notation. Return NaN if missing, and None if invalid."""
     text = str(cell).strip()
     plain = parse_number(text)
     if plain is not None and math.isnan(plain):
@@ -287,13 +358,19 @@ def read_number(column: Column, cell: object) -> float | None:
 
 def _read_notation(column: Column, text: str) -> float | None:
     """Read a number with the column's unit and separators."""
-    if not column.bare_number and (amount := split_amount(text)):
-        text, unit = amount
-        if unit and column.unit and unit != column.unit:
-            return None
+    digits = _strip_unit(column, text)
+    if digits is None:
+        return None
     if column.group_char or column.decimal_char != ".":
-        return parse_digits(text, column.decimal_char, column.group_char)
-    return parse_number(text)
+        return parse_digits(digits, column.decimal_char, column.group_char)
+    return parse_number(digits)
+
+
+def _strip_unit(column: Column, text: str) -> str | None:
+    """Return an amount's digits, or None if it has another unit than its column."""
+    amount = None if column.bare_number else split_amount(text)
+    digits, unit = amount or (text, "")
+    return None if unit and column.unit and unit_key(unit) != unit_key(column.unit) else digits
 
 
 def _read_column(
@@ -332,15 +409,20 @@ def _read_numbers(
         is_code = np.zeros(len(values), bool)
     else:
         values, is_code = _parse_numbers(column, to_cells(cells), codes)
+    for value, special in stand_ins(column).items():
+        values[values == special] = tagged_nan(value)
     for number in {read_number(column, code) for code in codes} - {None}:
         is_code |= values == number
+    if column.special_values:
+        is_code &= ~is_tagged(values)
     is_invalid = np.isinf(values) & ~is_code
     values[is_code | is_invalid] = np.nan
     low, high = column.bounds
     is_outside = (values < low) | (values > high)
     is_fractional = (values > np.floor(values)) & (column.type in ("integer", "year"))
     if repair:
-        values = np.where(is_fractional, values.round(), values).clip(low, high)
+        repaired = np.where(is_fractional, values.round(), values).clip(low, high)
+        values = np.where(np.isnan(values), values, repaired)  # keeps the tags
     return values, {
         "missing_code": is_code,
         "invalid": is_invalid,
@@ -358,9 +440,14 @@ def is_plain_number(column: Column) -> bool:
 def _parse_numbers(column: Column, cells: Cells, codes: set[str]) -> tuple[AnyArray, AnyArray]:
     """Return the numbers, with infinity if invalid, and which cells are textual ``codes``."""
 
+    tags = {value.lower(): tagged_nan(value) for value in column.special_values}
+    lowercase_codes = {code.lower() for code in codes}
+
     def read(cell: object) -> float:
-        number = read_number(column, cell)
-        return math.inf if number is None else number
+        if tags and (text := str(cell).strip().lower()) in tags:
+            return tags[text]
+        readings = possible_readings(column, cell)
+        return readings.pop() if len(readings) == 1 else math.inf
 
     is_bare = column.kind == "number" and column.bare_number and column.type != "boolean"
     values, rows, others = (cells if is_bare else cells.coded).split_numbers(
@@ -368,7 +455,7 @@ def _parse_numbers(column: Column, cells: Cells, codes: set[str]) -> tuple[AnyAr
     )
     values[rows] = others.apply(read, np.float64)
     is_code = np.zeros(len(values), bool)
-    is_code[rows] = others.apply(lambda cell: str(cell).strip() in codes, bool)
+    is_code[rows] = others.apply(lambda cell: str(cell).strip().lower() in lowercase_codes, bool)
     return values, is_code
 
 
@@ -390,7 +477,8 @@ def _read_strings(
         number = parse_number(name)  # A numeric type allows any notation, such as "3.0e+00".
         return name if number is None else matcher.match(number)
 
-    coded = Coded.of(cells)
+    is_parsed = isinstance(cells, np.ndarray) and cells.dtype == np.float64
+    coded = Coded.of(spell_tags(cells, levels) if is_parsed else cells)
     names = list(map(read, coded.values))
     masks: dict[FindingKind, AnyArray] = {
         "missing_code": np.array([name is None for name in names], bool).take(coded.codes)
@@ -402,6 +490,16 @@ def _read_strings(
         if repair and column.is_closed:
             names = [name if name in levels else "" for name in names]
     return coded.rename(name or "" for name in names), masks
+
+
+def spell_tags(numbers: AnyArray, spellings: Iterable[str]) -> AnyArray:
+    """Turn special values back into their ``spellings``, for a column that becomes categorical."""
+    if not is_tagged(numbers).any():
+        return numbers
+    cells = numbers.astype(object)
+    for spelling in spellings:
+        cells[has_tag(numbers, spelling)] = spelling
+    return cells
 
 
 def _expected(column: Column, kind: FindingKind) -> str:

@@ -13,14 +13,16 @@ from fedkd.data.catalog.recipes import unknown_name_error
 from fedkd.data.checks import quality_checks
 from fedkd.data.checks.label_coding import check_coding
 from fedkd.data.class_names import (
+    drop_unknown_outcomes,
     filter_class_names,
+    is_unknown_outcome,
     merge_class_names,
     merge_coordinates,
     rename_classes,
     resolve_rename,
 )
 from fedkd.data.config import DataConfig, LabelsConfig
-from fedkd.data.readers.cleaning import sort_class_names, to_class_name
+from fedkd.data.readers.cleaning import match_letter_case, sort_class_names, to_class_name
 from fedkd.data.readers.conforming import conform_sources, lenient_columns
 from fedkd.data.readers.sources import Source, read_source, resolve_sources
 from fedkd.data.readers.tables import ColumnNames
@@ -118,9 +120,10 @@ def load_corpus(
     warnings += _check_server_classes(renamed, own, data, labels_config)
     all_names, is_alphabetical = _all_classes(renamed, own, labels_config)
     names = filter_class_names(all_names, labels_config.keep)
+    names = drop_unknown_outcomes(names, sources, labels_config)
     if labels_config.keep is None and is_alphabetical:
         _reject_position_lists(labels_config, names)
-    warnings += quality_checks.find_missing_value_markers(sources, data.label_column)
+    warnings += quality_checks.find_missing_value_markers(sources, data.label_column, names)
     warnings += quality_checks.find_similar_names("classes", names, "Use `labels.rename` to merge.")
     warnings += quality_checks.find_rare_labels(renamed, names)
     warnings += quality_checks.find_disjoint_sources([*renamed, own] if own else renamed)
@@ -237,7 +240,10 @@ def load_labeled(
     (content,) = conform_sources([content], data, spec, test_split="train" if is_scored else "test")
     rename = {to_class_name(old): new for old, new in labels_config.rename.items()}
     renamed = rename_classes(content, {**rename, **labels_config.rename})
+    renamed = rename_classes(renamed, match_letter_case(renamed.classes, names))
     unknown = set(renamed.tables["train"].label or ()) - set(names)
+    if spec.input_type == "table" and len(names) == 2:  # as in `drop_unknown_outcomes`
+        unknown = {name for name in unknown if not is_unknown_outcome(name)}
     if unknown and labels_config.keep is None:
         message = f"$key has classes that `data.source` lacks: {format_truncated(sorted(unknown))}."
         hint = "Map them with `labels.rename`, or drop them with `labels.keep`."
@@ -246,7 +252,7 @@ def load_labeled(
         # Dropping the 2s of labels that count from 1 would leave the 1s in the wrong class.
         _check_server_coding(renamed, {"labels.keep": sort_class_names(names)}, data.label_column)
     splits, warnings = _to_datasets(renamed, names, spec, data)
-    warnings += quality_checks.find_missing_value_markers([content], data.label_column)
+    warnings += quality_checks.find_missing_value_markers([renamed], data.label_column, names)
     seen = [*names, *sorted(unknown)] if unknown else []
     warnings += quality_checks.find_similar_names("classes", seen, "Use one spelling.")
     return splits["train"], (*content.warnings, *warnings)
@@ -367,7 +373,10 @@ def _to_datasets(
     if not count:
         return splits, []
     others = format_truncated([name for name in source.classes if name not in names])
-    message = f"Dropped {count} samples of {source.name} with unused classes: {others}."
+    message = (
+        f"Dropped {count} samples of {source.name} with unused classes: {others}. `labels.keep` "
+        "lists the classes to use."
+    )
     return splits, [Notice(message, code="excluded_classes", count=count)]
 
 

@@ -23,6 +23,7 @@ from fedkd._utils.json_lines import read_rows, write_rows
 from fedkd._utils.mapped_files import MappedFile
 from fedkd.cache.memory import SizedCache
 from fedkd.columns.cells import Coded
+from fedkd.columns.tagged import is_tagged
 from fedkd.data.types import get_input_type
 from fedkd.data.types.base import Inputs
 from fedkd.data.types.embedded import Embedded
@@ -202,7 +203,7 @@ def _write_table(rows: TableRows, file: IO[bytes], *, compact: bool) -> None:
     if compact:
         with np.errstate(over="ignore"):
             rounded = numbers.astype("<f4")
-        if np.array_equal(rounded, numbers, equal_nan=True):
+        if np.array_equal(rounded, numbers, equal_nan=True) and not is_tagged(numbers).any():
             fields["is_compact"] = True
             numbers = rounded
     header = json.dumps(fields).encode()

@@ -22,7 +22,13 @@ from fedkd.generators.base import (
     check_integer,
     log_prior,
 )
-from fedkd.generators.column_partitions import FEATURE_SCALE, ColumnPartition, NumericBins, Word
+from fedkd.generators.column_partitions import (
+    FEATURE_SCALE,
+    ColumnPartition,
+    Indicator,
+    NumericBins,
+    Word,
+)
 from fedkd.generators.histograms import Marginal, estimate_marginals
 from fedkd.generators.moments import GramCode
 from fedkd.generators.perturbation import COUNT_NOISE, Perturbation, SampleWeights
@@ -321,7 +327,7 @@ class TableKind(TableLayout):
         is_word = isinstance(cells, Word)
         if _max_features(cells) > MAX_BLOCK_FEATURES or (is_word and self.moments == 2):
             return np.zeros((cells.size, 0), np.int64)
-        return cells.features(missing=self.moments != 1 and not is_word)
+        return cells.features(missing=self.moments != 1 and not isinstance(cells, Indicator))
 
     @cached_property
     def gram(self) -> GramCode:
@@ -596,5 +602,5 @@ def schema_generator(schema: DataSchema, num_classes: int) -> SchemaGenerator:
             positions = np.interp(cells.edges, cells.grid, range(len(cells.grid)))
             masses = (cells.widths if is_even else np.diff(positions)) + 1e-100
             probs[:-1] = masses / masses.sum()
-        parameters["probs"][:, span] = (0.05, 0.95) if isinstance(cells, Word) else probs
+        parameters["probs"][:, span] = (0.05, 0.95) if isinstance(cells, Indicator) else probs
     return SchemaGenerator(kind, parameters)

@@ -83,7 +83,8 @@ class BatchFormat(BaseModel, frozen=True):
         if self.encoder:
             return RawInputs(self.encoder.encode(inputs))
         if isinstance(inputs, TableRows):  # An error would reveal a missing cell, even under DP.
-            return RawInputs(np.nan_to_num(np.asarray(inputs.numbers, np.float32)))
+            numbers = inputs.with_special_numbers().numbers
+            return RawInputs(np.nan_to_num(np.asarray(numbers, np.float32)))
         if isinstance(inputs, Images):
             return ScaledPixels(inputs, (*self.shape[1:], self.shape[0]))
         return RawInputs(inputs.values if isinstance(inputs, Arrays) else list(inputs))

@@ -10,7 +10,7 @@ from torch import Tensor, nn
 from torch.nn import functional as F
 
 from fedkd._utils.arrays import Float32Array, Float64Array
-from fedkd.data.schema.draft import MAX_INTEGER_CODES
+from fedkd.data.schema.model import MAX_INTEGER_CODES
 from fedkd.models.tabular.preprocessing import TableEncoder
 
 WORDS_NORM = 4.0  # of all words of a row together, where one category has 1

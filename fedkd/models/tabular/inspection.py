@@ -61,6 +61,7 @@ def describe_features(encoder: TableEncoder) -> list[EstimatorInput]:
     ]
     names = [missing_indicator(columns[index].feature_name) for index in encoder.incomplete]
     names += [f"{columns[index].feature_name} = {code:g}" for index, code in encoder.codes]
+    names += [f"{columns[index].name} = {value}" for index, value in encoder.special]
     for name, known in encoder.categories.items():
         names += [f"{name} = {value}" if value else missing_indicator(name) for value in known]
     for name in encoder.categories:

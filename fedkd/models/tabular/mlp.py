@@ -197,6 +197,9 @@ class MLPClassifier(FeatureClassifier):
             fields = rows.data_schema.fields if rows.data_schema else ()
             if dates := [column.name for column in fields if column.kind == "date"]:
                 lines.append(f"# Dates, in days since 1970-01-01: {dates}")
+            for name, numbers in zip(rows.numeric, self.encoder.stand_ins, strict=True):
+                if numbers:
+                    lines.append(f"# In {name!r}, pass these numbers for special values: {numbers}")
             lines.append(f'inputs["numbers"] = np.zeros((1, {len(rows.numeric)}))')
         if example := [""] * len(self.encoder.categories):  # A real category could be private.
             lines.append(f'# Columns, "" if missing: {list(rows.categorical)}')

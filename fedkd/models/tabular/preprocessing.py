@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import re
 from typing import Any, Self
 
 import numpy as np
@@ -11,16 +12,17 @@ from pydantic import BaseModel, ValidationError
 from fedkd._utils.arrays import AnyArray, Float32Array, Float64Array, sorted_quantiles
 from fedkd._utils.imports import import_optional
 from fedkd.columns.cells import Coded, row_blocks
+from fedkd.columns.tagged import has_tag
 from fedkd.data.schema import Column, DataSchema
 from fedkd.data.schema.categories import CategoryMatcher
 from fedkd.data.schema.differences import from_differences, reference_indices, to_differences
 from fedkd.data.schema.draft import (
-    MAX_INTEGER_CODES,
     frequent_words,
     integer_codes,
     max_categories,
 )
-from fedkd.data.schema.validation import read_number
+from fedkd.data.schema.model import MAX_INTEGER_CODES
+from fedkd.data.schema.validation import read_number, stand_ins
 from fedkd.data.types.array import Arrays
 from fedkd.data.types.spec import InputSpec
 from fedkd.data.types.table import TableRows, to_data_schema
@@ -28,7 +30,6 @@ from fedkd.errors import ModelError
 from fedkd.models.featurized import isolates_samples
 from fedkd.models.tabular.wide_features import TableFeatures
 from fedkd.models.tabular.word_graph import WORD_GRAPH, WORD_OPSETS, word_parameters
-from fedkd.text import find_words
 
 MAX_Z_SCORE = 1e6  # keeps extreme values finite in float32
 MAX_DENSE_INDICATORS = 64  # So few are expanded at once, for faster batches.
@@ -60,7 +61,9 @@ _NUMERIC_GRAPH = """
     indicators = Gather<axis = 1>(flags, incomplete)
     coded = Gather<axis = 1>(values, code_columns)  is_code = Equal(coded, code_values)
     code_flags = Cast<to = 1>(is_code)
-    numbers_features = Concat<axis = 1>(imputed, indicators, code_flags)"""
+    candidates = Gather<axis = 1>(numbers, special_columns)
+    is_special = Equal(candidates, special_values)  special_flags = Cast<to = 1>(is_special)
+    numbers_features = Concat<axis = 1>(imputed, indicators, code_flags, special_flags)"""
 
 
 class TableEncoder(BaseModel, frozen=True):
@@ -75,8 +78,10 @@ class TableEncoder(BaseModel, frozen=True):
         incomplete: Indices of the numeric columns that get a missing value indicator.
         codes: Pairs of a numeric column's index and a value that gets an indicator. A few
             distinct integers may be a quantity or categories, so they count as both.
+        special: Pairs of a numeric column's index and one of its special values, which get an
+            indicator besides the one for missing values.
         categories: The known values of each column of strings. Others are encoded as zeros.
-        words: The words whose presence is a feature, for each column of free text.
+        words: The words whose presence is a feature, for each column of free text or sets.
         data_schema: The descriptor of the schema that rows are read with, if there is one.
         tokenizer_version: The tokenizer that found ``words``. The first did not record itself.
 
@@ -92,6 +97,7 @@ class TableEncoder(BaseModel, frozen=True):
     scale: list[float]
     incomplete: list[int]
     codes: list[tuple[int, float]]
+    special: list[tuple[int, str]] = []
     categories: dict[str, list[str]]
     words: dict[str, list[str]]
     data_schema: dict[str, Any] | None
@@ -114,6 +120,7 @@ class TableEncoder(BaseModel, frozen=True):
         columns = {column.name: column for column in schema.model_columns}
         numbers = to_differences(rows.numbers, schema)
         state: dict[str, Any] = {"center": [], "scale": [], "incomplete": [], "codes": []}
+        state["special"] = []
         for index, (name, values) in enumerate(zip(rows.numeric, numbers.T, strict=True)):
             column = columns[name]
             declared_scaling = _declared_scaling(column)
@@ -129,7 +136,8 @@ class TableEncoder(BaseModel, frozen=True):
             else:
                 can_be_missing = not column.constraints.required
                 state["codes"] += [(index, code) for code in _declared_codes(column)]
-            state["incomplete"] += [index] if can_be_missing else []
+            state["incomplete"] += [index] if can_be_missing or column.special_values else []
+            state["special"] += [(index, value) for value in column.special_values]
         categories = {}
         words = {}
         for name, cells in zip(rows.categorical, rows.strings, strict=True):
@@ -137,8 +145,9 @@ class TableEncoder(BaseModel, frozen=True):
             if columns[name].kind == "text":
                 declared = columns[name].vocabulary
                 texts = cells.coded.values
-                found = frequent_words(texts, MIN_WORD_COUNT) if declared is None else declared
-                words[name] = list(found)
+                if declared is None:
+                    declared = tuple(frequent_words(texts, MIN_WORD_COUNT, column=columns[name]))
+                words[name] = list(declared)
         state |= {"categories": categories, "words": words, "tokenizer_version": TOKENIZER_VERSION}
         return cls(columns=list(rows.columns), data_schema=rows.schema.get("data_schema"), **state)
 
@@ -165,8 +174,24 @@ class TableEncoder(BaseModel, frozen=True):
     @property
     def dim(self) -> int:
         """Number of output features."""
-        num_numeric = len(self.center) + len(self.incomplete) + len(self.codes)
+        num_numeric = len(self.center) + self._num_flags
         return num_numeric + sum(map(len, self.categories.values())) + self.num_words
+
+    @property
+    def _num_flags(self) -> int:
+        return len(self.incomplete) + len(self.codes) + len(self.special)
+
+    @property
+    def _text_columns(self) -> dict[str, Column]:
+        """The columns that have words or items, by name."""
+        fields = to_data_schema(self.spec.schema).fields if self.num_words else ()
+        return {column.name: column for column in fields if self.words.get(column.name)}
+
+    @property
+    def stand_ins(self) -> list[dict[str, float]]:
+        """For each numeric column, the number that stands for each special value in ONNX."""
+        fields = to_data_schema(self.spec.schema).fields
+        return [stand_ins(column) for column in fields if column.is_numeric]
 
     @property
     def num_words(self) -> int:
@@ -201,32 +226,35 @@ class TableEncoder(BaseModel, frozen=True):
         if not len(rows):
             return np.empty((0, self.dim), np.float32)
         scores = np.empty(rows.numbers.shape, np.float32)
-        flags = np.empty((len(rows), len(self.incomplete) + len(self.codes)), bool)
+        flags = np.empty((len(rows), self._num_flags), bool)
         numbers = to_differences(rows.numbers, rows.data_schema)
         for block in row_blocks(len(rows), 1 + _BLOCK_VALUES // max(len(self.center), 1)):
             scores[block], flags[block] = self._encode_numbers(numbers[block], squash=squash)
         start = len(self.center) + flags.shape[1]
         active = np.empty((len(rows), len(self.categories)), np.int32)
         words = []
+        texts = self._text_columns
         for index, (name, known) in enumerate(self.categories.items()):
             cells = rows.strings[index].coded
             active[:, index] = _feature_indices(cells, known, start)
             start += len(known)
-            if self.words.get(name):
-                words.append(_bag_of_words(cells, self.words[name]))
+            if name in texts:
+                words.append(_bag_of_words(cells, self.words[name], texts[name]))
         features = TableFeatures(scores, flags, active, tuple(words), self.dim)
         is_narrow = self.dim - len(self.center) <= MAX_DENSE_INDICATORS
         is_small = len(rows) * self.dim <= SMALL_TABLE_FLOATS and not isolates_samples()
         return features[:] if is_narrow or is_small else features
 
     def _encode_numbers(self, numbers: Float64Array, *, squash: bool) -> tuple[AnyArray, AnyArray]:
-        """Return the z-scores, and the indicators of missing values and codes."""
+        """Return the z-scores, and the indicators of missing values, codes and special values."""
         with np.errstate(over="ignore", invalid="ignore"):
             z = ((numbers - self.center) * self.scale).clip(-MAX_Z_SCORE, MAX_Z_SCORE)
         is_missing = np.isnan(z)
         z[is_missing] = 0
         is_code = numbers[:, [index for index, _ in self.codes]] == [code for _, code in self.codes]
-        return np.arcsinh(z) if squash else z, np.hstack([is_missing[:, self.incomplete], is_code])
+        is_special = [has_tag(numbers[:, [index]], value) for index, value in self.special]
+        flags = np.hstack([is_missing[:, self.incomplete], is_code, *is_special])
+        return np.arcsinh(z) if squash else z, flags
 
     def probe_rows(self, count: int = 64) -> TableRows:
         """Return random raw cells, some missing, unseen or respelled, to verify an export."""
@@ -237,14 +265,24 @@ class TableEncoder(BaseModel, frozen=True):
         for row, (index, code) in enumerate(self.codes):
             numbers[row % count, index] = code
         cells = []
+        delimiters = {name: column.delimiter for name, column in self._text_columns.items()}
         for name, known in self.categories.items():
             texts = [f"See {word}, x{word}." for word in self.words.get(name, ())]
+            if delimiter := delimiters.get(name):
+                texts = [f"x{item}{delimiter} {item}" for item in self.words[name]]
             respelled = [f"0{value}" if value.isdecimal() else f" {value} " for value in known]
+            respelled += [value.upper() for value in known if value.isascii()]
             cells.append(rng.choice([*known, *respelled, *texts, "", "NA", "unseen"], count))
         strings = tuple(Coded.of_strings(column.tolist()) for column in cells)
         schema = DataSchema.from_dict(self.data_schema) if self.data_schema else None
         numbers = from_differences(numbers, schema)
+        for row, (index, number) in enumerate(self._special_numbers(), 1):
+            numbers[-row % count, index] = number
         return TableRows(tuple(self.columns), tuple(self.categories), numbers, strings, schema)
+
+    def _special_numbers(self) -> list[tuple[int, float]]:
+        numbers = self.stand_ins
+        return [(index, numbers[index][value]) for index, value in self.special]
 
     def to_onnx(self) -> Any:
         """Express :meth:`transform` as an ONNX model of ``numbers`` and ``categories``."""
@@ -264,18 +302,31 @@ class TableEncoder(BaseModel, frozen=True):
             constants["incomplete"] = np.array(self.incomplete, np.int64)
             constants["code_columns"] = np.array([index for index, _ in self.codes], np.int64)
             constants["code_values"] = np.array([code for _, code in self.codes], np.float64)
+            special = self._special_numbers()
+            constants["special_columns"] = np.array([index for index, _ in special], np.int64)
+            constants["special_values"] = np.array([number for _, number in special], np.float64)
         if self.categories:
             inputs["categories"] = f"string[rows, {len(self.categories)}]"
             body += self._category_graph()
         outputs = [f"{name}_features" for name in inputs]
         opsets = '"" : 20'
         attributes: dict[str, dict[str, Any]] = {}
-        if any(self.words.values()):
-            word_constants, attributes = word_parameters(self.words, list(self.categories))
+        texts = self._text_columns
+        if free := {name: self.words[name] for name in texts if not texts[name].delimiter}:
+            word_constants, attributes = word_parameters(free, list(self.categories))
             constants |= word_constants
             body += WORD_GRAPH
             opsets += WORD_OPSETS
-            outputs.append("words_features")
+        start = 0
+        for index, name in enumerate(self.categories):
+            if name in free:
+                constants[f"own_words_{index}"] = start + np.arange(len(free[name]))
+                start += len(free[name])
+                body += f" words_{index} = Gather<axis = 1>(words_features, own_words_{index})"
+            elif name in texts:
+                patterns = [_item_pattern(item, texts[name].delimiter) for item in self.words[name]]
+                body += _match_nodes(f"words_{index}", [(index, pattern) for pattern in patterns])
+            outputs += [f"words_{index}"] if name in texts else []
         model = onnx.parser.parse_model(f"""<ir_version: 10, opset_import: [{opsets}]>
             table ({", ".join(f"{kind} {name}" for name, kind in inputs.items())})
             => (float[rows, {self.dim}] vectors) {{ {body}
@@ -291,18 +342,13 @@ class TableEncoder(BaseModel, frozen=True):
         """Return ONNX nodes that one-hot encode the raw strings in ``categories``."""
         schema = to_data_schema(self.spec.schema)
         nodes = []
-        matches: list[str] = []
+        matches = []
         for index, (name, known) in enumerate(self.categories.items()):
             nodes.append(f"position_{index} = Constant<value_ints = [{index}]>()")
             nodes.append(f"cells_{index} = Gather<axis = 1>(categories, position_{index})")
             patterns = CategoryMatcher(known, schema.missing_codes(schema[name])).patterns()
-            for value in known:
-                quoted = patterns.get(value, _NO_STRING).replace("\\", "\\\\").replace('"', '\\"')
-                output = f"is_category_{len(matches)}"
-                nodes.append(f'{output} = RegexFullMatch<pattern = "{quoted}">(cells_{index})')
-                matches.append(output)
-        nodes.append(f"matches = Concat<axis = 1>({', '.join(matches)})")
-        return " ".join(["", *nodes, "categories_features = Cast<to = 1>(matches)"])
+            matches += [(index, patterns.get(value, _NO_STRING)) for value in known]
+        return " ".join(["", *nodes, _match_nodes("categories_features", matches)])
 
     def _missing_graph(self) -> tuple[str, dict[str, Any]]:
         """Return ONNX nodes and constants that find NaN, infinity and missing-value codes."""
@@ -310,7 +356,7 @@ class TableEncoder(BaseModel, frozen=True):
         codes = []
         for column in (column for column in schema.fields if column.is_numeric):
             numbers = (read_number(column, code) for code in schema.missing_codes(column))
-            codes.append([number for number in numbers if number is not None])
+            codes.append([n for n in (*numbers, *stand_ins(column).values()) if n is not None])
         body = "is_nan = IsNaN(numbers) is_inf = IsInf(numbers) missing_0 = Or(is_nan, is_inf)"
         constants = {}
         for i in range(max(map(len, codes))):
@@ -318,6 +364,22 @@ class TableEncoder(BaseModel, frozen=True):
             body += f" is_code_{i} = Equal(numbers, codes_{i})"
             body += f" missing_{i + 1} = Or(missing_{i}, is_code_{i})"
         return f"{body} lacks_value = Identity(missing_{len(constants)})", constants
+
+
+def _match_nodes(output: str, patterns: list[tuple[int, str]]) -> str:
+    """Return ONNX nodes with a feature for each pair of a string column's index and a pattern."""
+    nodes = []
+    for position, (index, pattern) in enumerate(patterns):
+        quoted = pattern.replace("\\", "\\\\").replace('"', '\\"')
+        nodes.append(f'{output}_{position} = RegexFullMatch<pattern = "{quoted}">(cells_{index})')
+    matches = ", ".join(f"{output}_{position}" for position in range(len(patterns)))
+    nodes.append(f"{output}_matches = Concat<axis = 1>({matches})")
+    return " ".join(["", *nodes, f"{output} = Cast<to = 1>({output}_matches)"])
+
+
+def _item_pattern(item: str, delimiter: str) -> str:
+    """Return an RE2 expression for the sets that have an item."""
+    return rf"(?is)(.*[{delimiter}])?[\s\pZ]*{re.escape(item)}[\s\pZ]*([{delimiter}].*)?"
 
 
 def _declared_scaling(column: Column) -> tuple[float, float] | None:
@@ -385,9 +447,9 @@ def _feature_indices(cells: Coded, known: list[str], start: int) -> AnyArray:
     return cells.apply(lambda value: indices.get(matcher.match(value) or "", -1), np.int32)
 
 
-def _bag_of_words(texts: Coded, words: list[str]) -> Any:
+def _bag_of_words(texts: Coded, words: list[str], column: Column) -> Any:
     """Return the texts' binary bag of words, as a sparse matrix (num_samples, len(words))."""
     from sklearn.feature_extraction.text import CountVectorizer  # noqa: PLC0415  # slow import
 
-    bag = CountVectorizer(vocabulary=words, analyzer=find_words, binary=True, dtype=np.int8)
+    bag = CountVectorizer(vocabulary=words, analyzer=column.split, binary=True, dtype=np.int8)
     return bag.transform(texts.values)[texts.codes]

@@ -123,7 +123,7 @@ class RowFormat(BaseModel, frozen=True):
     @classmethod
     def fit(cls, rows: TableRows, layout: Layout) -> Self:
         """Describe training rows. Any input that ``layout`` lacks comes last."""
-        arrays = rows.arrays()
+        arrays = rows.with_special_numbers().arrays()
         columns: dict[str, UserColumn | None] = dict.fromkeys(layout)
         for field in to_data_schema(rows.schema).fields:
             cells = pd.Series(arrays[field.name])
@@ -147,7 +147,7 @@ class RowFormat(BaseModel, frozen=True):
     def to_frame(self, rows: TableRows) -> pd.DataFrame:
         """Return the rows with the user's column order and dtypes."""
         fields = {field.name: field for field in to_data_schema(rows.schema).fields}
-        arrays = rows.arrays()
+        arrays = rows.with_special_numbers().arrays()
         return pd.DataFrame(
             {
                 name: column.restore(pd.Series(arrays[name]), fields[name]) if column else 0.0

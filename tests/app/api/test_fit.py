@@ -114,10 +114,7 @@ def with_classes(*class_sets):
 @pytest.mark.parametrize(
     ("usual", "own"),
     [
-        (["no", "yes"], ["No", "Yes"]),
-        (["no", "yes"], ["no", "Yes"]),
         (["no", "yes"], ["N", "Y"]),
-        (["no", "yes"], ["YES"]),
         (["no", "yes"], [0]),
         ([0, 1], [1, 2]),
         ([0, 1], [-1, 1]),
@@ -130,7 +127,7 @@ def test_site_with_another_coding_of_the_labels_is_refused(usual, own, num_peers
         inferred(sites)
 
 
-@pytest.mark.parametrize("class_sets", [["ny", "01", [False, True]], ["ny", "ft", "NY"]])
+@pytest.mark.parametrize("class_sets", [["ny", "01", [False, True]], ["ny", "NY", "ft"]])
 def test_codings_without_a_majority_are_refused(class_sets):
     with raises(ValueError, key="sites[2]", code="different_coding"):
         inferred(with_classes(*map(list, class_sets)))
@@ -291,7 +288,7 @@ def test_example_notebook_runs_and_tabulates_each_sites_gain(monkeypatch):
     ("last", "typical"), [("9999-12-31", ("2013-01-01", "2013-12-31")), ("2014-06-01", None)]
 )
 def test_placeholder_date_does_not_set_the_scale_of_its_column(last, typical):
-    dates = [*pd.date_range("2013-01-01", periods=300).astype(str), last]
+    dates = [*pd.date_range("2013-01-01", periods=300).astype(str), *[last] * 5]
     assert draft_schema([pd.DataFrame({"day": dates})])["day"].typical_range == typical
 
 

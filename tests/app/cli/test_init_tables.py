@@ -254,9 +254,8 @@ def test_init_proposes_ordered_bins_for_a_continuous_target():
     frame = stays(400)
     labels = init_table(frame).labels
     assert labels.resolved_geometry == "ordinal" and 3 <= len(labels.values) <= 10
-    means = frame.target.groupby(
-        pd.cut(frame.target, labels.bins, right=False), observed=True
-    ).mean()
+    target = frame.target.clip(*np.sort(frame.target)[[4, -5]])
+    means = target.groupby(np.digitize(target, labels.bins[1:-1])).mean()
     np.testing.assert_allclose(labels.values, means, atol=0.1)
 
 

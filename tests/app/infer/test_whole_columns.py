@@ -70,7 +70,7 @@ def test_numbers_are_not_parsed_one_by_one(infer, suffix):
             np.testing.assert_array_equal(spec.read(rows, "X").numbers[:, 0], frame.x0)
     calls = {getattr(entry.code, "co_name", ""): entry.callcount for entry in profile.getstats()}
     assert calls["parse_number"] < 1500
-    assert draft["x1"].missing_values == ("", "-999")
+    assert draft["x1"].special_values == ("-999",)
 
 
 @pytest.mark.parametrize(("decimal", "group"), [(".", ""), (",", ""), ".,", ",.", ", "])

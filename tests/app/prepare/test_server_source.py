@@ -56,11 +56,18 @@ def _in_temporary_directory(tmp_path, monkeypatch):
 @pytest.mark.parametrize(("load", "error"), [(from_fit, ArgumentError), (from_run, DataError)])
 @pytest.mark.parametrize(
     ("usual", "own"),
-    [((0, 1), (1, 2)), ((0, 1), (-1, 1)), ((0, 1), ("yes",)), (("no", "yes"), ("no", "Yes"))],
+    [((0, 1), (1, 2)), ((0, 1), (-1, 1)), ((0, 1), ("yes",)), (("no", "yes"), ("N", "Y"))],
 )
 def test_another_coding_is_refused(load, error, usual, own):
     with raises(error, key="server.source", code="different_coding"):
         load([rows(0, usual), rows(1, usual)], {"server.source": rows(2, own)})
+
+
+@pytest.mark.parametrize("load", [from_fit, from_run])
+def test_classes_in_another_letter_case_are_the_same(load):
+    sites = [rows(0, ("no", "yes")), rows(1, ("NO", "YES"))]
+    data = load(sites, {"server.source": rows(2, ("no", "Yes"))})
+    assert data.class_names == ("no", "yes") and data.server.samples.label.sum() == 30
 
 
 def test_job_without_a_dataset_compares_the_coding_with_its_declared_classes():

@@ -111,10 +111,7 @@ def read(frame, schema):
     [
         (birth_dates, ("inferred_type", "age")),
         (lambda f: f.assign(glucose=f.glucose.astype(str) + "%"), ("inferred_type", "glucose")),
-        (
-            lambda f: f.assign(glucose=f.glucose.where(f.index % 10 > 0, -999)),
-            ("schema_missing_code", "glucose"),
-        ),
+        (lambda f: f.assign(glucose=f.glucose.where(f.index % 10 > 0, -999)), None),
         (with_notes, ("inferred_type", "notes")),
     ],
     ids=["dates", "percentages", "missing code", "notes"],
@@ -122,7 +119,8 @@ def read(frame, schema):
 def test_common_columns_are_learned_without_a_schema(tmp_path, change, warning):
     private, public, new = (change(patients(n, n)) for n in (600, 200, 1000))
     settings = scenario(tmp_path, private, public.drop(columns="label"))
-    assert warning in codes(fedkd.plan(settings).warnings)
+    found = codes(fedkd.plan(settings).warnings)
+    assert warning in found if warning else found == {("weak_public_set", None)}
     assert accuracy(fedkd.run(settings).student, new) > USES_ALL_COLUMNS - 0.01
 
 
@@ -151,8 +149,8 @@ def test_schema_is_saved_with_the_student_and_its_export(tmp_path):
     probs = predict_onnx(tmp_path / "a.onnx", new)
     np.testing.assert_allclose(probs, run.student.output_probabilities(new), atol=1e-5)
     with pytest.warns(RuntimeWarning, match="'glucose'.*5 €"):
-        probs = run.student.predict_proba(new.assign(glucose="5 €"))
-    np.testing.assert_array_equal(probs, run.student.predict_proba(new.assign(glucose=None)))
+        probs = run.student.predict_proba(new[:2].assign(glucose="5 €"))
+    np.testing.assert_array_equal(probs, run.student.predict_proba(new[:2].assign(glucose=None)))
 
 
 def test_preprocessing_depends_on_the_schema_alone():
@@ -199,7 +197,8 @@ def test_column_that_one_site_lacks_or_adds_is_reported(tmp_path, declared):
 
 def test_violations_are_refused_unless_they_are_repaired(tmp_path):
     private, public = patients(100, 0), patients(40, 1).drop(columns="label")
-    schema = draft_schema([private, public])
+    age = {"name": "age", "type": "integer", "constraints": {"minimum": 0, "maximum": 120}}
+    schema = DataSchema.from_dict({"fields": [age]})
     private.loc[:6, "age"] = 500
     settings = scenario(tmp_path, private, public, schema)
     with raises(StructuredError, value="age", code="schema_out_of_range", mentions=["7 values"]):
@@ -207,7 +206,12 @@ def test_violations_are_refused_unless_they_are_repaired(tmp_path):
     repaired = codes(fedkd.plan(settings, {"data.on_bad_cells": "repair"}).warnings)
     private = codes(fedkd.plan(settings, {"privacy.epsilon": 3.0}).warnings)
     assert ("schema_out_of_range", "age") in repaired & private
-    assert ("drafted_schema", None) in private - repaired
+    schema.model_copy(update={"origin": "drafted"}).write(tmp_path / "schema.json")
+    drafted = codes(fedkd.plan(settings).warnings)
+    assert ("schema_out_of_range", "age") not in drafted
+    assert ("drafted_schema", None) in codes(
+        fedkd.plan(settings, {"privacy.epsilon": 3.0}).warnings
+    ) - drafted
 
 
 @pytest.mark.slow
@@ -248,15 +252,13 @@ def test_sparse_matrix_is_refused_by_its_type():
 
 @pytest.mark.slow
 @pytest.mark.parametrize("declared", [False, True])
-@pytest.mark.filterwarnings("ignore:Outside the ranges or categories")
 def test_distill_learns_dates_amounts_codes_and_text(declared):
     private, public, new = (patients(n, n) for n in (600, 800, 1000))
     teacher = LogisticRegression(max_iter=999).fit(pd.get_dummies(private[FEATURES]), private.label)
     probs = teacher.predict_proba(pd.get_dummies(public[FEATURES]))
     transfer = messy(public)[FEATURES]
     options = {"schema": draft_schema([transfer])} if declared else {"input_column": FEATURES}
-    with pytest.warns(RuntimeWarning):
-        student = fedkd.distill(probs, transfer, class_names=teacher.classes_, **options)
+    student = fedkd.distill(probs, transfer, class_names=teacher.classes_, **options)
     assert accuracy(student, messy(new)) > USES_ALL_COLUMNS - 0.01
     if declared:
         with raises(ArgumentError, value="ward"):

@@ -166,7 +166,7 @@ def test_unsuitable_settings_are_refused_when_planning(scenario, overrides, key)
     ("damage", "key"),
     [
         (lambda f: f.drop(columns=["age", "plan"]), "data.input_columns"),
-        (lambda f: f.assign(age="old"), "data.schema"),
+        (lambda f: f.assign(age=[f"{n} to {n + 9}" for n in range(len(f))]), "data.schema"),
     ],
 )
 def test_client_file_with_other_columns_is_named(scenario, tmp_path, damage, key):

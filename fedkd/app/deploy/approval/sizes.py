@@ -10,8 +10,8 @@ from typing import Any, NamedTuple
 
 from fedkd.app.prepare.forecast.cpu_time import training_seconds
 from fedkd.data.schema import Column
-from fedkd.data.schema.draft import MAX_INTEGER_CODES, max_categories
-from fedkd.data.schema.model import MAX_WORDS
+from fedkd.data.schema.draft import max_categories
+from fedkd.data.schema.model import MAX_INTEGER_CODES, MAX_WORDS
 from fedkd.data.types.base import Inputs
 from fedkd.data.types.image import Images
 from fedkd.models.tabular.input_layer import MAX_BINS
@@ -104,7 +104,8 @@ def network_size(
 def max_features(column: Column, num_public: int) -> int:
     """Return the most features that a column becomes."""
     if column.is_numeric:
-        return 2 + (MAX_INTEGER_CODES if column.type == "integer" else 1)
+        num_codes = MAX_INTEGER_CODES if column.type == "integer" else 1
+        return 2 + num_codes + len(column.special_values)
     if column.kind == "text":
         words = MAX_WORDS if column.vocabulary is None else len(column.vocabulary)
         return 1 + words + len(column.levels or ())

@@ -1,0 +1,203 @@
+"""Refusal of the columns that a student would misread. No cell's reading depends on this."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Iterator, Mapping
+from typing import Any
+
+import numpy as np
+
+from fedkd._utils.arrays import Float64Array
+from fedkd.columns.cells import Cells, to_cells
+from fedkd.columns.people import MIN_COUNT
+from fedkd.data.schema.cells import parse_date, parse_number, swap_day_and_month
+from fedkd.data.schema.model import Column, DataSchema
+from fedkd.data.schema.readings import THOUSANDS_OR_DECIMALS, decimal_marks
+from fedkd.data.schema.validation import MAX_EXAMPLES, InvalidCells, possible_readings
+from fedkd.errors import DataError
+
+MIN_UNREADABLE = 3  # Fewer cells are mistakes, even in a batch that has no others.
+MAX_AMBIGUOUS_FRACTION = 0.05  # So few may be typing errors.
+_NUM_PROBES = 1000  # rows
+_POINT_BEFORE_THOUSANDS = re.compile(r"-?[1-9]\d{0,2}\.\d{1,3}")  # A float drops final zeros.
+_Problem = tuple[str, str]  # the cause and the remedy
+
+
+class UnreadableColumnError(DataError, ValueError):
+    """A column of inputs for predictions, which may be a file or an argument, would be misread."""
+
+
+def refuse_misread_columns(
+    schema: DataSchema,
+    raw: Mapping[str, Any],
+    parsed: Mapping[str, Any],
+    findings: Iterable[InvalidCells],
+    origin: str,
+) -> None:
+    """Raise :class:`UnreadableColumnError` for mostly unreadable or ambiguous columns.
+
+    Args:
+        schema: The student's columns.
+        raw: The cells of each column as given.
+        parsed: The same as the schema reads them.
+        findings: What it found in doing so.
+        origin: Name of the file or argument.
+    """
+    unread = {f.column: f for f in findings if f.kind in ("invalid", "unknown_category")}
+    errors = []
+    for column in schema.fields:
+        cells, values, finding = raw[column.name], parsed[column.name], unread.get(column.name)
+        problems = _check_numbers if column.is_numeric else _check_categories
+        for cause, remedy in problems(column, cells, values, finding):
+            errors.append(
+                UnreadableColumnError(
+                    f"The student cannot read the column $value of {origin}: {cause}.",
+                    value=column.name,
+                    code="unreadable_column",
+                    hint=remedy,
+                )
+            )
+            break
+    if errors:
+        raise UnreadableColumnError.from_errors(errors)
+
+
+def _check_categories(
+    column: Column, cells: Any, values: Cells, finding: InvalidCells | None
+) -> Iterator[_Problem]:
+    """Find another coding. One unknown value throughout may be a new site, and a few are new."""
+    if not finding or finding.count < MIN_COUNT or len(finding.examples) < 2:
+        return
+    if set(values.coded.values).isdisjoint(column.levels or ()):
+        yield (
+            f"it has values such as {_quote(finding.examples)}, but none of the categories "
+            f"{finding.expected}",
+            f"Translate them with `df[{column.name!r}].map(...)`, or empty the column.",
+        )
+
+
+def _check_numbers(
+    column: Column, cells: Any, values: Float64Array, finding: InvalidCells | None
+) -> Iterator[_Problem]:
+    if column.is_whole and column.kind == "number" and not column.group_char:
+        yield from _check_integers(column, cells, values)
+    if isinstance(cells, np.ndarray) or not (cells := to_cells(cells)).may_have_strings:
+        return
+    if finding:
+        yield from _check_unreadable(column, cells, values)
+    if column.kind == "number":
+        yield from _check_decimal_mark(column, cells)
+
+
+def _check_unreadable(column: Column, cells: Cells, values: Float64Array) -> Iterator[_Problem]:
+    missing = cells.select(np.flatnonzero(np.isnan(values))).coded
+    codes = {code.lower() for code in (*(column.missing_values or ()), *column.special_values)}
+    ambiguous: dict[str, int] = {}
+    unreadable: dict[str, int] = {}
+    for cell, count in zip(missing.values, missing.counts().tolist(), strict=True):
+        readings = possible_readings(column, cell)
+        if len(readings) != 1 and (text := str(cell).strip()).lower() not in codes:
+            (ambiguous if readings else unreadable)[text] = count
+    num_read = int(np.count_nonzero(~np.isnan(values)))
+    if column.kind == "date":
+        yield from _check_day_order(column, cells, unreadable)
+    if sum(ambiguous.values()) > MAX_AMBIGUOUS_FRACTION * num_read:
+        meanings = (
+            "have the day or the month first"
+            if column.kind == "date"
+            else ("have decimals or thousands")
+        )
+        yield f"{_quote(ambiguous)} may {meanings}", _remedy(column)
+    if (count := sum(unreadable.values())) > max(num_read, MIN_UNREADABLE - 1):
+        unit = f" in {column.unit}" if column.unit else ""
+        expected = {"date": "dates", "number": f"numbers{unit}"}[column.kind]
+        expected = "true or false" if column.type == "boolean" else expected
+        yield (
+            f"{count:,} of its {count + num_read:,} values, such as {_quote(unreadable)}, are not "
+            f"{expected}",
+            f"Convert them to {expected}. If they are missing, empty the cells.",
+        )
+
+
+def _check_day_order(
+    column: Column, cells: Cells, unreadable: Mapping[str, int]
+) -> Iterator[_Problem]:
+    """Find dates with the day and month swapped, which show that the readable ones are wrong."""
+    swapped = swap_day_and_month(column.format)
+    order = swapped.split()[0]
+    others = [text for text in unreadable if parse_date(text.split()[0], order) is not None]
+    if swapped == column.format or not others:
+        return
+    own = [cell for cell in cells.coded.values if parse_date(cell, column.format) is not None]
+    if len(others) > MAX_AMBIGUOUS_FRACTION * sum(parse_date(c, swapped) is None for c in own):
+        first, trained = ("day", "month") if swapped.startswith("%d") else ("month", "day")
+        yield (
+            f"{_quote(others)} have the {first} first, but the training data the {trained}",
+            _remedy(column, swapped),
+        )
+
+
+def _check_integers(column: Column, cells: Any, values: Float64Array) -> Iterator[_Problem]:
+    """Find "83.733" where the student knows integers in the thousands."""
+    limit = 10 * column.bounds[1] / 1000
+    sizes = np.abs(values[:_NUM_PROBES])
+    rows = np.flatnonzero((sizes >= 1) & (sizes < min(limit, 1000)))
+    if limit < 10 or not len(rows):
+        return
+    # A large number without any mark shows that the points are decimal, as after an imputation.
+    if any(
+        parse_number(str(cell).strip()) for cell in _select(cells, np.flatnonzero(sizes >= 1000))
+    ):
+        return
+    marked = [text for cell in _select(cells, rows) if "." in (text := str(cell).strip())]
+    examples = list(filter(THOUSANDS_OR_DECIMALS.fullmatch, marked))
+    if examples and all(map(_POINT_BEFORE_THOUSANDS.fullmatch, marked)):
+        yield (
+            f"it knows only integers there, and the point in {_quote(examples)} may separate "
+            "thousands",
+            "If so, load the file with `pd.read_csv(..., thousands='.', decimal=',')`. If not, "
+            "round the numbers.",
+        )
+
+
+def _check_decimal_mark(column: Column, cells: Cells) -> Iterator[_Problem]:
+    """Find cells such as "1.250", if the others have another decimal mark than the student's."""
+    other = "," if column.decimal_char == "." else "."
+    if not cells.has_substring(other):
+        return
+    texts = [
+        c.strip()
+        for c in _select(cells, np.arange(min(len(cells), _NUM_PROBES)))
+        if isinstance(c, str)
+    ]
+    if decimal_marks(texts) != {other}:
+        return
+    candidates = filter(THOUSANDS_OR_DECIMALS.fullmatch, texts)
+    if examples := [text for text in candidates if len(possible_readings(column, text)) == 1]:
+        yield (
+            f"it has {other!r} before its decimals, unlike the training data, so "
+            f"{_quote(examples)} would be wrong by a factor of 1,000",
+            _remedy(column),
+        )
+
+
+def _remedy(column: Column, pattern: str = "...") -> str:
+    if column.kind == "date":
+        return (
+            f"Convert them with `pd.to_datetime(df[{column.name!r}], format={pattern!r})`, or "
+            "write them like 2024-01-31."
+        )
+    return (
+        "Load the file with `pd.read_csv(..., thousands=..., decimal=...)`, or save it without "
+        "thousands marks."
+    )
+
+
+def _select(cells: Any, rows: Any) -> list[Any]:
+    return list(cells[rows] if isinstance(cells, np.ndarray) else to_cells(cells).select(rows))
+
+
+def _quote(texts: Iterable[str]) -> str:
+    examples = list(dict.fromkeys(texts))[:MAX_EXAMPLES]
+    return ", ".join(repr(text[:40]) for text in examples)
