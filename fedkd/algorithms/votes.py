@@ -68,7 +68,7 @@ from fedkd.votes import VOTES, linear
 from fedkd.votes.descent import MIN_ROUNDS, RESIDUAL_NORM, Descent, StepSizes
 from fedkd.votes.exact_sums import WHITENING_RIDGE
 from fedkd.votes.kernel import MIN_PROBABILITY, Kernel, balance, reliability
-from fedkd.votes.screening import RecordLimits, Replies, Screen
+from fedkd.votes.screening import PlainSums, RecordLimits, Screen
 
 Float64Array = NDArray[np.float64]
 
@@ -244,7 +244,8 @@ class PrivateVotes(BoundedRounds):
         start = kernel.start(probs, log_prior, math.sqrt(share))
         ratio = (facts.signal_to_noise or 0) * balance(classifier.class_prior)
         sizes = StepSizes().scaled(num_rounds, capacity(replace(facts, signal_to_noise=ratio)))
-        state = _State(Descent(start, kernel.calibrating, log_prior, num_rounds, sizes), Screen())
+        descent = Descent(start, kernel.calibrating, log_prior, num_rounds, sizes)
+        state = _VoteState(descent, Screen())
         for index in range(1, num_rounds + 1):
             if index in self._reweighting_rounds(facts):
                 kernel, descent = _reweight(voters.federation, index, kernel, state.descent, ratio)
@@ -386,7 +387,7 @@ class LinearVotes:
         descent = self._start(federation.facts, features, probs, space.prior, description)
         basis = np.eye(1 + linear.DIM, features.shape[1])
         names = linear.rescale(first.embed(names_as_words(first.space.names)))
-        state = _State(descent, screen)
+        state = _VoteState(descent, screen)
         for index in range(1, num_rounds + 1):
             following = voters.take_round(state, index, basis, LINEAR_RESIDUAL_NORM)
             if following is None:
@@ -455,7 +456,7 @@ class _NoisySum(NamedTuple):
     num_samples: int
 
 
-class _State(NamedTuple):
+class _VoteState(NamedTuple):
     """What one round hands to the next: the model, the clients' record, and the latest votes."""
 
     descent: Descent
@@ -472,8 +473,8 @@ class _Voters:
     is_bounded: bool
 
     def take_round(
-        self, state: _State, index: int, basis: Float64Array, residual_norm: float
-    ) -> _State | None:
+        self, state: _VoteState, index: int, basis: Float64Array, residual_norm: float
+    ) -> _VoteState | None:
         """Have the clients vote on the model, and follow them. Return None if too few reply.
 
         Args:
@@ -503,9 +504,9 @@ class _Voters:
         if screen.excluded != state.screen.excluded:
             screen, num_steps = screen.rewind(self.num_rounds - index)
             if num_steps:
-                return _State(descent.rewind(num_steps), screen, votes)
+                return _VoteState(descent.rewind(num_steps), screen, votes)
         descent = descent.step(votes.arrays[VOTES], votes.stddev, votes.num_samples)
-        return _State(descent, screen, votes)
+        return _VoteState(descent, screen, votes)
 
     def sum(
         self,
@@ -542,7 +543,7 @@ class _Voters:
         if self.is_bounded and len(total.parts) == len(total.clients):  # Masks leave only one part.
             own = {key: np.stack([project(p.arrays[key]) for p in total.parts]) for key in arrays}
             stddevs = np.array([part.stddev for part in total.parts])
-            replies = Replies(total.clients, np.hstack([*own.values()]), sizes.clip(1), stddevs)
+            replies = PlainSums(total.clients, np.hstack([*own.values()]), sizes.clip(1), stddevs)
             screen, weights, notices = screen.judge(replies, limits, descent)
             for notice in notices:
                 federation.report(notice)

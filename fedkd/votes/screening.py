@@ -49,7 +49,7 @@ _IMPOSSIBLE = "no data of the declared size can give: they are forged, or that s
 _OUTWEIGHING = "far outweigh all the others': they are forged, or come from very different data"
 
 
-class Replies(NamedTuple):
+class PlainSums(NamedTuple):
     """The clients' unmasked sums for one step. Each array has one entry per client.
 
     Attributes:
@@ -64,11 +64,11 @@ class Replies(NamedTuple):
     sizes: Float64Array
     stddevs: Float64Array
 
-    def weighted(self, weights: Float64Array) -> Replies:
+    def weighted(self, weights: Float64Array) -> PlainSums:
         """Scale each client by its weight, shape (num_clients,), and drop those without any."""
         kept = np.flatnonzero(weights).tolist()
         values, sizes, stddevs = ((weights * array.T).T[kept] for array in self[1:])
-        return Replies([self.clients[index] for index in kept], values, sizes, stddevs)
+        return PlainSums([self.clients[index] for index in kept], values, sizes, stddevs)
 
 
 class RecordLimits(NamedTuple):
@@ -101,7 +101,7 @@ class RecordLimits(NamedTuple):
         return cls(1.0, coefficients, float(largest) / residual_norm)
 
 
-def is_impossible(replies: Replies, limits: RecordLimits) -> BoolArray:
+def is_impossible(replies: PlainSums, limits: RecordLimits) -> BoolArray:
     """Return which clients' values no records and noise can give, shape (num_clients,)."""
     values = replies.values.reshape(len(replies.values), -1)
     sizes = SIZE_TOLERANCE * replies.sizes
@@ -149,7 +149,7 @@ class Signals(NamedTuple):
     noise_spread: float
 
     @classmethod
-    def of(cls, replies: Replies, descent: Descent) -> Signals:
+    def of(cls, replies: PlainSums, descent: Descent) -> Signals:
         """Weight the features by their size on the queries, and subtract each client's label shift.
 
         The weights leave out most of the noise, which lies in features that hardly move a logit.
@@ -202,7 +202,7 @@ def _explained(
 
 
 def excess(
-    replies: Replies, signals: Signals, usual: Float64Array
+    replies: PlainSums, signals: Signals, usual: Float64Array
 ) -> tuple[Float64Array, Float64Array]:
     """Return the factors by which the clients' votes exceed two limits, each (num_clients,).
 
@@ -243,7 +243,7 @@ class Screen:
     clipped: Mapping[str, float] = field(default_factory=dict)
 
     def judge(
-        self, replies: Replies, limits: RecordLimits, descent: Descent | None = None
+        self, replies: PlainSums, limits: RecordLimits, descent: Descent | None = None
     ) -> tuple[Screen, Float64Array, list[Notice]]:
         """Weight the replies to one step.
 
@@ -291,7 +291,9 @@ class Screen:
         best = int(np.argmin(earlier))
         return replace(self, norms=self.norms[:best]), len(earlier) - best
 
-    def _compare(self, replies: Replies, descent: Descent) -> tuple[Float64Array, dict[str, float]]:
+    def _compare(
+        self, replies: PlainSums, descent: Descent
+    ) -> tuple[Float64Array, dict[str, float]]:
         """Return the factor from 0 to 1 for each client's votes, and their norms per sample.
 
         A limit follows the largest votes that the median other client has cast so far. Their latest

@@ -8,13 +8,13 @@ import numpy as np
 import pytest
 from scipy.special import softmax
 
-from fedkd.algorithms.votes import _State, _Voters
+from fedkd.algorithms.votes import _Voters, _VoteState
 from fedkd.errors import Notice
 from fedkd.federation.server_view import Member, Part, Total
 from fedkd.votes import VOTES
 from fedkd.votes.descent import RESIDUAL_NORM, Descent
 from fedkd.votes.linear import DIM, GAP_LIMITS, description_limits
-from fedkd.votes.screening import RecordLimits, Replies, Screen, is_impossible
+from fedkd.votes.screening import PlainSums, RecordLimits, Screen, is_impossible
 
 NUM_ROUNDS = 6
 NOISE = 4.0
@@ -75,7 +75,7 @@ class Clients:
         """Start from a shrunk and distorted truth, and return the last state."""
         start = 0.3 * TRUTH + np.random.default_rng(2).normal(0, 0.7, TRUTH.shape)
         descent = Descent(start, FEATURES[3000:3500], np.log(np.full(3, 1 / 3)), NUM_ROUNDS)
-        state = _State(descent, Screen())
+        state = _VoteState(descent, Screen())
         voters = _Voters(self, NUM_ROUNDS, is_bounded)
         for index in range(1, NUM_ROUNDS + 1):
             state = voters.take_round(state, index, np.eye(RANK), RESIDUAL_NORM)
@@ -190,5 +190,5 @@ def test_no_record_exceeds_the_product_with_the_model(num_classes, residual_norm
 )
 def test_other_sums_of_linear_votes_cannot_be_inverted_or_inflated(limits, terms):
     values = 200 * np.outer([1, -1, 10], terms)
-    replies = Replies("abc", values, np.full(3, 200), np.full(3, NOISE))
+    replies = PlainSums("abc", values, np.full(3, 200), np.full(3, NOISE))
     assert is_impossible(replies, limits).tolist() == [False, True, True]
