@@ -174,6 +174,7 @@ class ColumnNames:
             setting = "data.input_columns" if is_input else f"data.{key}_column"
             if column not in indices:
                 if self._is_required(key):
+                    _limit_columns(headings, origin)  # Such a table is probably transposed.
                     valid = [name for name in names if name]
                     raise unknown_name_error(f"column in {origin}", setting, column, valid)
                 continue
@@ -189,7 +190,7 @@ class ColumnNames:
         required, optional = self._expected_keys
         if not (required or optional) or 2 * len(record) < len(optional):
             return False
-        keys = set(map(column_key, record)) - {""}
+        keys = set(map(column_key, set(record))) - {""}
         has_inputs = len(keys) > len(required) or not self._has_default_inputs
         return required <= keys and has_inputs and 2 * len(optional & keys) >= len(optional)
 
