@@ -119,7 +119,7 @@ def _smooth(
     rows = np.concatenate([private, background])
     values = features.values[rows]
     rng = make_rng(seed, "", 0, "input noise")
-    for block in row_blocks(len(values)):
+    for block in row_blocks(len(values), 1 + MAX_BACKGROUND_CELLS // values.shape[1]):
         values[block] += TABLE_NOISE * rng.standard_normal(values[block].shape, np.float32)
     return VectorInputs(values), targets[rows]
 

@@ -128,3 +128,12 @@ def test_too_many_columns_are_refused_unless_some_are_selected(tmp_path, monkeyp
 def test_too_many_classes_are_refused():
     with raises(ScenarioError, code="too_many_classes", value=MAX_CLASSES + 1):
         build_label_space(LabelsConfig(), list(map(str, range(MAX_CLASSES + 1))))
+
+
+def test_short_and_wide_table_is_read_alike_without_arrow(tmp_path, monkeypatch):
+    (tmp_path / "a.csv").write_text('a,b,c\n1, x,"2,5"\n,y,3\n')
+    expected = {"a": ["1", ""], "b": ["x", "y"], "c": ["2,5", "3"]}
+    assert cells(tmp_path / "a.csv") == expected
+    monkeypatch.setattr(csv_files, "_MANY_COLUMNS", 2)
+    monkeypatch.delattr(csv_files, "read_regular_csv")
+    assert cells(tmp_path / "a.csv") == expected

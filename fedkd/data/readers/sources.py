@@ -105,7 +105,12 @@ class ResolvedSource:
 
         if self.tables:
             return files.read_arrow_table(self.tables[split], origin, columns)
-        return files.read_files(self.files[split], origin, columns, split)
+        try:
+            return files.read_files(self.files[split], origin, columns, split)
+        except DataError as error:
+            if self.key and error.file:  # `origin` is then an argument, such as `sites[0]`.
+                error.add_hint(f"The file is {self.files[split][0]}.")
+            raise
 
     def input_files(self, splits: Collection[str] | None = None) -> dict[str, Path]:
         """Return the local files of ``splits`` (default: all) and the class name files."""

@@ -320,3 +320,10 @@ def test_any_printable_site_name_and_working_directory_works(tmp_path, monkeypat
     result = fedkd.fit(sites, teachers={"Ward 3/4": "mlp"}, overrides=small, progress=False)
     expected = ["St\xa0Mary", "می\u200cرود", "Ward 3-4", "#12", "-18 years", "a[1](b)"]
     assert sorted(result.seeds[0].read_manifest().clients) == sorted(expected)
+
+
+def test_refusal_of_a_site_names_its_file(dry_fit):
+    ROWS.to_csv("north.csv", index=False)
+    ROWS.assign(label="x" * 1001).to_csv("south.csv", index=False)
+    with raises(ArgumentError, code="long_cell", mentions="south.csv"):
+        dry_fit(["north.csv", "south.csv"], "label")
