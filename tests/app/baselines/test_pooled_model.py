@@ -135,6 +135,12 @@ def test_large_table_keeps_the_trees_despite_a_class_with_one_row(monkeypatch):
     assert predict_proba(stock.fit(data), data.inputs[1:3]).shape == (2, 4)
 
 
+def test_very_wide_table_is_not_given_to_trees(monkeypatch):
+    monkeypatch.setattr(own_model, "MAX_TREE_COLUMNS", 0)
+    _, *rivals = OwnModel(WEAK, 2).families(table(STRIPE))
+    assert {rival.name for family in rivals for rival in family} == {"logistic regression"}
+
+
 def test_trees_fit_a_subset_of_a_table_that_is_too_large_to_be_dense(monkeypatch):
     monkeypatch.setattr(own_model, "LARGE_TABLE_ROWS", 10)
     monkeypatch.setattr(estimator, "MAX_DENSE_FLOATS", 400)
