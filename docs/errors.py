@@ -39,6 +39,10 @@ Problems that you can fix raise a subclass of `fedkd.errors.FedkdError`. The CLI
 without a traceback and exits with status 2. If it does print a traceback, please report a bug.
 Library functions such as `knot_loss` raise `ValueError` for invalid arguments.
 
+Functions such as `distill` and `predict` warn with `fedkd.FedkdWarning`, a `RuntimeWarning` that
+has a `code`. Silence it with `warnings.simplefilter("ignore", fedkd.FedkdWarning)`. Runs and plans
+list theirs in `warnings`, apart from the `notes` that need no action.
+
 Messages may be reworded, so programs should use these attributes, which are `None` if not set:
 
 | Attribute | Description |

@@ -8,9 +8,17 @@ import pytest
 from pydantic import BaseModel, model_validator
 
 from fedkd._utils.config_errors import suggest
+from fedkd._utils.logs import warn_all
 from fedkd._utils.registry import parse_config
 from fedkd.app.scenario.load import parse_scenario
-from fedkd.errors import ArgumentError, DataError, Notice, ScenarioError, rescope_error_key
+from fedkd.errors import (
+    ArgumentError,
+    DataError,
+    FedkdWarning,
+    Notice,
+    ScenarioError,
+    rescope_error_key,
+)
 from tests.app.cli.commands import fedkd
 from tests.errors import raises, run_cli
 
@@ -99,3 +107,13 @@ def test_messages_stay_short_whatever_they_quote():
     many = DataError.from_errors(DataError(f"Column {n} is invalid.") for n in range(5000))
     assert max(len(str(error)), len(str(many)), len(Notice(cell))) < 25_000
     assert "4,950" in str(many)
+
+
+def test_warnings_carry_their_code_and_notes_are_only_logged(caplog) -> None:
+    notices = [Notice("Few.", code="rare_classes"), Notice("Done.", code="kept_together")]
+    with caplog.at_level("INFO", "fedkd"), pytest.warns(RuntimeWarning) as caught:
+        warn_all(notices)
+    assert [(w.category, w.message.code, str(w.message)) for w in caught] == [
+        (FedkdWarning, "rare_classes", "Few.")
+    ]
+    assert caplog.messages == ["Done."]

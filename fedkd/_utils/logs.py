@@ -13,7 +13,7 @@ from contextvars import ContextVar
 from typing import Any
 
 from fedkd._utils.context_variables import set_temporarily
-from fedkd.errors import FedkdWarning
+from fedkd.errors import FedkdWarning, is_note
 
 # In a source checkout, the two Flower apps are top-level packages.
 _PACKAGES = ("fedkd", "clients", "server")
@@ -68,7 +68,10 @@ def collect_warnings(notices: list[Any]) -> AbstractContextManager[None]:
 
 
 def warn_all(notices: Iterable[str]) -> None:
-    """Issue each notice as a ``FedkdWarning`` that points to the line that called fedkd."""
+    """Issue each notice as a ``FedkdWarning`` that points to the line that called fedkd.
+
+    Notes are only logged.
+    """
     if (collected := _collected.get()) is not None:
         collected += notices
         return
@@ -78,4 +81,7 @@ def warn_all(notices: Iterable[str]) -> None:
             break
         stacklevel += 1
     for notice in notices:
-        warnings.warn(FedkdWarning(notice), stacklevel=stacklevel)
+        if is_note(notice):
+            logging.getLogger(__name__).info("%s", notice)
+        else:
+            warnings.warn(FedkdWarning(notice), stacklevel=stacklevel)

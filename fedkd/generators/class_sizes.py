@@ -81,7 +81,6 @@ class ClassSizes:
         text = (
             "The predicted risks of these classes are unreliable, and may be several times too "
             f"high or too low: {format_truncated(drowned)}. They drown in the DP noise, which is "
-            f"±{self.stddev:,.0f} samples in a class size. Raise `privacy.epsilon`, set "
-            "`privacy.secure_aggregation` if it is off, or add samples."
+            f"±{self.stddev:,.0f} samples in a class size. More samples would help."
         )
         return [Notice(text, code="unreliable_risks", classes=drowned)]

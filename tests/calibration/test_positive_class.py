@@ -14,7 +14,6 @@ from fedkd.results.seed_result import check_positive_class, load_predictions, re
 from tests.errors import codes, raises
 from tests.logistic import logistic_regression
 
-pytestmark = pytest.mark.filterwarnings("ignore:One column nearly determines")
 RNG = np.random.default_rng(0)
 ROWS = pd.DataFrame({"age": RNG.uniform(30, 90, 600), "pulse": RNG.normal(75, 12, 600)})
 RISK = expit(-7 + 0.08 * ROWS.age).to_numpy()  # about 15%

@@ -14,7 +14,7 @@ from fedkd.aggregation.config import AggregationConfig
 from fedkd.aggregation.ensemble import ArrayEnsemble
 from fedkd.aggregation.priors import fit_ensemble
 from fedkd.calibration import Calibration, DecisionRule
-from fedkd.errors import ArgumentError
+from fedkd.errors import ArgumentError, FedkdWarning
 from fedkd.federation.privacy.accountant import PrivacyEvent, compute_epsilon
 from fedkd.federation.privacy.dp_sgd_training import fit_dp_sgd
 from fedkd.federation.privacy.keystream import NoiseKey, NoiseStream
@@ -60,7 +60,6 @@ def test_prior_correction_does_not_inflate_the_risk_of_a_rare_class():
 @pytest.mark.parametrize(
     "counts", [{"class_counts": [[95, 5]], "odds": np.ones((len(X), 1))}, {"class_prior": [95, 5]}]
 )
-@pytest.mark.filterwarnings("ignore:The student did not improve")
 def test_class_counts_override_a_biased_teacher_and_are_saved(counts, tmp_path):
     distill(risks(X), "mlp", learning_rate=None, **counts).save(tmp_path)
     assert fedkd.load_student(tmp_path).predict_proba(X)[:, 1].mean() == pytest.approx(0.05, 0.03)
@@ -120,7 +119,7 @@ def test_invalid_class_prior_is_refused(prior):
 
 
 def test_student_without_a_bias_is_reported_as_uncalibrated():
-    with pytest.warns(RuntimeWarning) as caught:
+    with pytest.warns(FedkdWarning) as caught:
         result = distill(risks(X, 0), nn.Linear(2, 2, bias=False), class_prior=[9, 1])
     assert "calibration_failed" in [warning.message.args[0].code for warning in caught]
     assert result.calibration == Calibration()

@@ -127,7 +127,6 @@ def test_cost_matrix_keeps_the_names_of_the_positions():
     assert align_cost(cost, NAMES) == [[0, 1, 4], [1, 0, 3], [4, 3, 0]]
 
 
-@pytest.mark.filterwarnings("ignore::RuntimeWarning")
 @pytest.mark.parametrize(
     ("named", "plain"),
     [

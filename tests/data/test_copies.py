@@ -6,8 +6,10 @@ from collections import Counter
 from itertools import product
 
 import numpy as np
+import pandas as pd
 import pytest
 
+import fedkd
 from fedkd.data.checks.quality_checks import find_duplicates
 from fedkd.data.samples import Samples
 from fedkd.data.split.holdout import add_test_splits
@@ -211,3 +213,20 @@ def test_duplicates_are_a_warning_only_where_they_weaken_a_guarantee():
     samples = Samples.of(made_up(20, 6) * 3, np.arange(60) % 2)
     assert not find_duplicates(samples)
     assert codes(find_duplicates(samples, uses_dp=True)) == ["duplicate_samples"]
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("blank_charts")
+def test_a_run_on_near_copies_with_random_labels_reports_chance_and_a_note(tmp_path):
+    labels = np.random.default_rng(0).integers(2, size=150)
+    copies = [[f"{text} (ref {copy})" for text in made_up(150, 8)] for copy in "abcdef"]
+    sites = [
+        pd.DataFrame({"text": copies[at] + copies[at + 3], "label": [*labels, *labels]})
+        for at in range(3)
+    ]
+    overrides = {"run.baselines": False, "run.output_dir": str(tmp_path), "algorithm.rounds": 1}
+    result = fedkd.fit(sites, "label", overrides=overrides)
+    assert result.metrics.accuracy.iloc[0] < 0.75
+    assert codes(result.notes).count("kept_together") == 1
+    assert "kept_together" not in codes(result.warnings)
+    assert result.report.read_text("utf-8").count("the splits keep together") == 1

@@ -20,12 +20,11 @@ from torch import nn
 import fedkd
 from fedkd._utils import plugins
 from fedkd.data.types.embedded import Embedded
+from fedkd.errors import FedkdWarning
 from fedkd.methods.baselines import SharpenedAverage
 from fedkd.methods.knot import KNOT
 from tests.errors import codes, raises
 from tests.methods.extra import PLUGIN
-
-pytestmark = pytest.mark.filterwarnings("ignore::RuntimeWarning:tests")  # one epoch may not help
 
 X, Y = make_blobs(120, centers=5 * np.eye(3, 8), random_state=0)
 NAMES = np.array(["low", "mid", "high"])  # not in alphabetical order
@@ -240,7 +239,7 @@ def test_early_stopping_waits_for_batch_norm_statistics_on_small_tables():
 
 
 def test_warns_if_student_predictions_are_constant():
-    with pytest.warns(RuntimeWarning):
+    with pytest.warns(FedkdWarning):
         result = fedkd.distill(PROBS, 0 * X, {"max_steps": 2})
     assert result.history.best_epoch
 

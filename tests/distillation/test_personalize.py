@@ -19,7 +19,7 @@ from fedkd.app.scenario.load import parse_scenario
 from fedkd.data.samples import Samples
 from fedkd.data.split.federated_data import split_federation
 from fedkd.data.types.storage import load_dataset
-from fedkd.errors import ArgumentError, DataError
+from fedkd.errors import ArgumentError, DataError, FedkdWarning
 from fedkd.models.personalization.own_model import blend_with_own_model
 from fedkd.results.seed_result import read_result
 from tests.app.deploy.jobs import run_job, submit
@@ -45,7 +45,6 @@ def contrarian():
 
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", ["text", "table", "image"])
-@pytest.mark.filterwarnings("ignore:One column nearly determines")
 def test_personalized_student_learns_the_site_and_survives_saving(kind, tmp_path):
     inputs = INPUTS[kind]
     model = {"text": {"model": "bow"}, "table": MLP, "image": {"model": "cnn", "max_steps": 30}}
@@ -61,14 +60,13 @@ def test_personalized_student_learns_the_site_and_survives_saving(kind, tmp_path
 
 def test_too_few_samples_return_the_global_student_with_a_warning(contrarian):
     texts = INPUTS["text"][:10]
-    with pytest.warns(RuntimeWarning) as caught:
+    with pytest.warns(FedkdWarning) as caught:
         local = fedkd.personalize(contrarian, texts, [7] * 10)
     assert caught[-1].message.args[0].code == "not_personalized"
     np.testing.assert_allclose(local.predict_proba(texts), contrarian(texts), atol=1e-6)
 
 
 @pytest.mark.parametrize(("kind", "model", "weight"), [("text", "bow", 0.25), ("table", MLP, 0)])
-@pytest.mark.filterwarnings("ignore:One column nearly determines")
 def test_own_model_has_a_minimum_weight_only_beside_a_bag_of_words(kind, model, weight):
     student = fedkd.distill([np.eye(2)[Y]], INPUTS[kind], model)
     site = Samples.of(student.spec.read(INPUTS[kind], "inputs"), Y)

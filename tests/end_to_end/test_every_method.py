@@ -19,7 +19,6 @@ from fedkd.results.seed_result import read_result
 from fedkd.students import student_trainer as server
 from tests.end_to_end.small import run, small
 
-pytestmark = pytest.mark.filterwarnings("ignore:The subclasses did not help")
 NAMES = list(METHODS.built_in())
 FOLLOW_UPS = ("lelp", "embedding-distillation")
 # The methods and the aggregation have their defaults. Embeddings need a hidden layer.

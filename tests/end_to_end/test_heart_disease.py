@@ -87,7 +87,6 @@ def test_tutorial_shows_the_bundled_schema() -> None:
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("blank_charts")
-@pytest.mark.filterwarnings("ignore:Missing, but never in")
 def test_tutorial_deploys_a_private_job_and_no_patient_reaches_the_server(tmp_path, monkeypatch):
     dataset = tmp_path / "data" / "heart_disease"
     dataset.mkdir(parents=True)

@@ -32,8 +32,6 @@ from tests.models.tiny_model2vec import save_model2vec
 from tests.tiny_bert import write_tiny_bert
 from tests.tiny_llama import write_tiny_llama
 
-pytestmark = pytest.mark.filterwarnings("ignore::RuntimeWarning")  # about unfamiliar inputs
-
 TEXTS, Y = sentences(40)
 RNG = np.random.default_rng(0)
 FOOTER = "\nThe usual plain box came on monday"

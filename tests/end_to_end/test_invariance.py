@@ -25,7 +25,7 @@ from tests.app.prepare.scenarios import hospitals
 from tests.end_to_end.small import run
 from tests.flower.apps import App
 
-pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore::RuntimeWarning")]
+pytestmark = pytest.mark.slow
 NUM_SAMPLES = 1500
 NUM_CLIENTS = 4
 TOLERANCE = 0.01  # mean absolute difference of the probabilities on the test set

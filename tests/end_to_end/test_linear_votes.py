@@ -75,8 +75,8 @@ def test_saved_student_has_learned_from_the_votes(finished):
     assert read_result(finished[1]).num_rounds == 2
 
 
-@pytest.mark.filterwarnings("ignore::RuntimeWarning")
 @pytest.mark.parametrize("scale", [1, 1e12, 1e300])
+@pytest.mark.filterwarnings("ignore:(overflow|invalid value) encountered")  # on purpose
 def test_no_inputs_let_one_record_change_a_sum_by_more_than_its_bound(finished, monkeypatch, scale):
     client = load_client(finished[1].client(0))
     texts = Texts([text for text, _ in reviews(12, 2)])

@@ -118,7 +118,6 @@ def test_class_weight_refers_to_the_labels_even_if_a_client_lacks_a_class(classe
 
 
 @pytest.mark.slow
-@pytest.mark.filterwarnings("ignore:Outside the ranges or categories")
 def test_run_passes_the_class_names_to_every_model_with_a_class_weight():
     data = {"data.source": (X, np.where(X[:, 0] > 0, "ill", "well")), "clients.count": 2}
     with raises(ModelError, code="unknown_class_weight"):

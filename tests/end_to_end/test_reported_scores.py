@@ -18,7 +18,7 @@ from fedkd.app.run.run_result import find_student_dir
 from fedkd.app.run.student_predictions import predict_arguments, write_predictions
 from fedkd.data.schema import DataSchema, draft_schema
 from fedkd.data.types.spec import InputSpec
-from fedkd.errors import StructuredError
+from fedkd.errors import FedkdWarning, StructuredError
 from fedkd.federation.privacy.accountant import PrivacyEvent, compute_epsilon
 from fedkd.federation.privacy.ledger import iter_entries
 from fedkd.models.tabular.preprocessing import TableEncoder
@@ -26,7 +26,6 @@ from tests.data.groups import scenario
 from tests.errors import raises
 from tests.patients import PATIENT_SCHEMA, patients, visits
 
-pytestmark = pytest.mark.filterwarnings("ignore::RuntimeWarning")
 BRIEF = {"run.baselines": False, "data.transfer.max_samples": 100}
 ONE_SHOT = {"name": "one-shot"}
 
@@ -159,7 +158,7 @@ def test_infinity_is_missing_in_any_form_and_in_the_exported_graph():
 
     values = np.array([[np.inf, 1], [-np.inf, 2], [np.nan, 3]])
     spec = InputSpec("table", (), {"columns": ["x0", "x1"], "categorical": []})
-    with pytest.warns(RuntimeWarning):
+    with pytest.warns(FedkdWarning):
         rows = spec.read(values, "inputs")
     assert np.isnan(rows.numbers[:, 0]).all()
     encoder = TableEncoder.from_schema(draft_schema([{"x0": [0.5, 9], "x1": [0.5, 9]}]))

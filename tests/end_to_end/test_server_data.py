@@ -57,8 +57,8 @@ def test_test_samples_in_server_data_do_not_affect_results(validated_run, tmp_pa
     )
     assert {"probs/server-model", "probs/student-server-labels", "probs/kd"} < one.keys()
     assert all(np.array_equal(one[key], two[key]) for key in one | two)
-    warnings = make_plan(load_scenario(contaminated.scenario)).warnings
-    (overlap,) = [w for w in warnings if getattr(w, "code", None) == "server_data_overlap"]
+    notes = make_plan(load_scenario(contaminated.scenario)).notes
+    (overlap,) = [w for w in notes if getattr(w, "code", None) == "server_data_overlap"]
     assert overlap.details["count"] == len(set(test_texts))
     assert overlap in read_json(contaminated.result)["warnings"]
 

@@ -83,7 +83,6 @@ def test_check_says_if_no_statistics_would_be_requested(tmp_path, num_rows, is_s
 @pytest.mark.slow
 @pytest.mark.usefixtures("blank_charts")
 @pytest.mark.parametrize(("num_columns", "is_skipped"), [(60, True), (4, False)])
-@pytest.mark.filterwarnings("ignore:Outside the ranges or categories")
 def test_tiny_cohort_learns_in_rounds_with_or_without_statistics(tmp_path, num_columns, is_skipped):
     rows = cohort(48, num_columns)
     result = fit([rows[start::3] for start in range(3)], tmp_path)

@@ -138,7 +138,8 @@ def test_single_class_and_tiny_clients_participate_with_warnings(tmp_path):
         clients={"count": 3, "partition": {"by": "domain"}},
     )
     result = read_json(run(scenario).result)
-    warnings = make_plan(scenario).warnings
+    plan = make_plan(scenario)
+    warnings = plan.warnings + plan.notes
     by_code = dict(zip(codes(warnings), warnings, strict=True))
     for code in ("single_class_clients", "small_clients", "uniform_ground_cost"):
         assert by_code[code] in result["warnings"]

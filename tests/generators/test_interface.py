@@ -30,7 +30,6 @@ EXTREMES = [0.0, 1.0, -1.0, 1e-300, 1e300, -1e300, np.inf, np.nan]
 
 @settings(max_examples=25, deadline=None)
 @given(st.integers(1, 300), st.integers(2, 48), st.integers(0, 2), st.integers(0, 99))
-@pytest.mark.filterwarnings("ignore:The column .* cannot be read as a number")
 def test_table_sensitivity_holds_and_is_tight_for_any_plan(width, num_bins, moments, seed):
     rng = np.random.default_rng(seed)
     fields = [bounded(f"x{index}", "number", -1, 1) for index in range(width)]

@@ -5,6 +5,7 @@ import pytest
 import torch
 from scipy.spatial.distance import cdist
 
+from fedkd.errors import FedkdWarning
 from fedkd.losses import (
     SubclassProjection,
     cost_matrix,
@@ -107,7 +108,7 @@ def test_cached_sinkhorn_solver_survives_inference_mode_and_in_place_cost_matrix
 
 @pytest.mark.slow
 def test_knot_loss_warns_if_sinkhorn_does_not_converge():
-    with pytest.warns(RuntimeWarning):
+    with pytest.warns(FedkdWarning):
         knot_loss(**VALID[knot_loss], max_iter=1, tolerance=1e-9)
 
 

@@ -17,8 +17,6 @@ from fedkd.results.seed_result import read_result
 from tests.end_to_end.small import run, small
 from tests.errors import codes
 
-pytestmark = pytest.mark.filterwarnings("ignore::RuntimeWarning")
-
 RNG = np.random.default_rng(0)
 X = RNG.normal(size=(200, 4)).astype(np.float32)
 PROBS = np.stack([1 / (1 + np.exp(3 * X[:, 0])), 1 / (1 + np.exp(-3 * X[:, 0]))], axis=1)
@@ -45,8 +43,7 @@ def make_trials_favor(name, monkeypatch):
 
 @pytest.mark.slow
 def test_subclasses_of_noise_give_the_student_of_kd():
-    with pytest.warns(RuntimeWarning):
-        result = distill(method="lelp", embeddings=NOISE)
+    result = distill(method="lelp", embeddings=NOISE)
     assert result.method.name == "kd"
     np.testing.assert_array_equal(result.predict_proba(X), distill(method="kd").predict_proba(X))
 

@@ -219,7 +219,6 @@ COMBINED = ("unpooled prompt, lowercase, truncated", "static, prompt")
 
 @pytest.mark.parametrize("case", [*COMBINED, "chat", "adapter"])
 @pytest.mark.slow
-@pytest.mark.filterwarnings("ignore:.*texts truncated")
 def test_encoder_and_its_saved_copy_match_sentence_transformers(case, tmp_path):
     folder = save_encoder(tmp_path / "model", case)
     assert_same_embeddings(folder, tmp_path / "cache")

@@ -39,7 +39,6 @@ from .conftest import LABELS, sentences
 TEXTS, Y_TRUE = sentences(60)
 PROBES = [*TEXTS[:6], " ".join(TEXTS * 2), "a [SEP] box </s> 漢字"]
 TOLERANCE = 1e-3
-pytestmark = pytest.mark.filterwarnings("ignore:.*texts truncated")
 WITHOUT_FEDKD = """
 import json, sys
 sys.modules["fedkd"] = None  # makes every import of fedkd fail
@@ -130,7 +129,6 @@ def test_pipeline_gives_the_students_probabilities(family, pooling, lora_rank, t
 
 
 @pytest.mark.slow
-@pytest.mark.filterwarnings("ignore:The student did not improve", "ignore:Training ended")
 def test_t5_trains_and_predicts_although_a_text_contains_its_end_token(tmp_path):
     pieces = ["<pad>", "</s>", "<unk>", "▁", *"abcdefghijklmnopqrstuvwxyz"]
     tokenizer = hf.T5Tokenizer([(piece, -1.0) for piece in pieces], extra_ids=0)

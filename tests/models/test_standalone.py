@@ -26,7 +26,6 @@ from tests.models.tiny_model2vec import save_model2vec
 
 from .conftest import LABELS
 
-pytestmark = pytest.mark.filterwarnings("ignore:.*texts truncated")
 PROBES = [*TEXTS[:5], " A LÓVELY Box, box! ", " ".join(TEXTS), "漢字"]
 RUNNER = """
 import json, sys

@@ -14,6 +14,7 @@ from fedkd._utils.logs import warn_all
 from fedkd._utils.progress import show_progress
 from fedkd._utils.session import open_session
 from fedkd.app.engines.fork_server import prepare_workers
+from fedkd.errors import Notice
 
 if TYPE_CHECKING:
     from fedkd.algorithms import Algorithm
@@ -232,5 +233,5 @@ def sweep(
     for entry in results.trials:
         if entry.result.error:
             message = f"The trial with {entry.trial.name} failed: {entry.result.error}"
-            warn_all([f"{message} {advice}".rstrip()])
+            warn_all([Notice(f"{message} {advice}".rstrip(), code="trial_failed")])
     return results

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from fedkd.app.scenario.paths import relative_path, resolve_paths
-from fedkd.errors import DataError, ScenarioError, rescope_error_key
+from fedkd.errors import DataError, ScenarioError, is_note, rescope_error_key
 
 if TYPE_CHECKING:
     from fedkd.app.report.terminal.dry_run import DryRun
@@ -314,7 +314,7 @@ def _print_guesses(guesses: list[str], schema_file: Path | None, tables: Sequenc
 
     readings = describe_readings(DataSchema.read(schema_file), tables) if schema_file else []
     for warning in (*guesses, *readings):
-        print_text(f"warning   {sanitize(warning)}")
+        print_text(f"{'note' if is_note(warning) else 'warning':9} {sanitize(warning)}")
 
 
 def _describe_transfer(plan: DryRun) -> str:
@@ -344,6 +344,8 @@ def _write_scenario(
 
     write_text(target, draft)
     write_json(target.with_name(SCHEMA_FILE), json_schema())
+    for note in plan.notes:
+        print_text(f"note      {note}")
     for warning in plan.warnings:
         print_text(f"warning   {warning}")
     if data_schema is not None:

@@ -131,10 +131,7 @@ def describe_sent(results: Sequence[SeedResult]) -> Iterator[str]:
     for name in results[0].row_names:
         runs = [result.experiment(name) for result in results]
         if sent := join_words(dict.fromkeys(content for run in runs for content in run.contents)):
-            is_masked = any(
-                "masked" in entry["arrays"] for entry in runs[0].folder.records("ledger")
-            )
-            sent += " under secure aggregation" if is_masked else ""
+            sent += " under secure aggregation" if runs[0].is_masked else ""
             groups.setdefault(sent, []).append(name)
     for contents, names in groups.items():
         size = format_bytes(mean_bytes_sent(result.experiment(names[0]) for result in results))

@@ -50,7 +50,7 @@ from fedkd.results.seed_result import (
     client_places,
     kept_round,
 )
-from fedkd.results.seed_warnings import describe_shortfall
+from fedkd.results.seed_warnings import describe_shortfall, one_per_code, warning_code
 
 ECE_WARNING_THRESHOLD = 0.1
 MAX_PLACES = 4  # pairs of a host and a device
@@ -72,7 +72,13 @@ def format_summary(
     shortfall = describe_shortfall({"": warnings})
     others = [text for text in warnings if text not in shortfall]
     verdict, *doubts = site_headline(summary.sites) if summary.sites else ("",)
-    others += [*doubts, *_describe_calibration(summary, results[0]), *describe_outliers(results)]
+    others += [*doubts, *describe_outliers(results)]
+    # The warning about the sites already says not to rely on the student's probabilities.
+    if not {"sites_need_personalization", "site_calibration"} & set(map(warning_code, others)):
+        others += _describe_calibration(summary, results[0])
+    losses = describe_loss_to_alone(summary, others, is_masked=results[0].is_masked)
+    if losses:  # The result replaces its forecast.
+        others = [text for text in others if warning_code(text) != "low_signal"]
     fields = [
         ("Verdict", verdict),
         ("Scores", " ".join(_describe_scores(results, summary))),
@@ -81,11 +87,11 @@ def format_summary(
         ("Ray", _describe_placement(results)),
         *(("Sent", text) for text in describe_sent(results)),
         ("Privacy", " ".join(_describe_privacy(results, summary))),
-        *(("Warning", text) for text in others),
+        *(("Warning", text) for text in one_per_code(others)),
     ]
     blocks = [
         "\n".join(format_field("Warning", f"Less than planned: {text}") for text in shortfall),
-        *(format_field("Warning", text) for text in describe_loss_to_alone(summary, others)),
+        *(format_field("Warning", text) for text in losses),
         *_tables(results, summary),
         "\n".join(format_field(title, text) for title, text in fields if text),
     ]

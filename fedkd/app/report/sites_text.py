@@ -105,14 +105,16 @@ def site_warnings(results: Sequence[SeedResult]) -> list[Notice]:
     class_names = results[0].class_names
     sites = summarize_sites([result.sites for result in results], class_names)
     errors = sites.miscalibrated(STUDENT) if sites else significant_errors(results[0].count_errors)
-    notices = list(_describe_counts(errors, class_names, STUDENT, sites))
     losing = sites.names(STUDENT, "loses") if sites else []
+    errors = {name: error for name, error in errors.items() if name not in losing}
+    notices = list(_describe_counts(errors, class_names, STUDENT, sites))
     if losing:
         text = (
             f"The student is clearly worse than the site’s own model at {join_words(losing)}. "
             f"{_recommend_model(losing, sites)}"
         )
-        notices.append(Notice(text, code="sites_need_personalization", sites=losing))
+        text = " ".join([text, *notices])  # One line covers all sites that need another model.
+        notices = [Notice(text, code="sites_need_personalization", sites=losing)]
     misled = sites.names(PERSONALIZED, "loses") if sites else []
     if misled := [name for name in misled if name not in losing]:
         text = (

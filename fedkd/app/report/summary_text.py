@@ -31,7 +31,7 @@ from fedkd.results.seed_result import (
     MAJORITY_BASELINE,
     SeedResult,
 )
-from fedkd.results.seed_warnings import warning_code
+from fedkd.results.seed_warnings import noise_remedy, warning_code
 
 _MAX_COMPARED = 3  # methods that a headline lists
 _AVERAGING_BASELINES = ("dp-fedavg", "fedavg", "fedprox")
@@ -168,22 +168,21 @@ def local_baseline(summary: Summary) -> SummaryRow | None:
     return SummaryRow(_MEAN_TEACHER, False, metrics, {}, {}, epsilon)
 
 
-def describe_loss_to_alone(summary: Summary, warnings: Sequence[str] = ()) -> tuple[str, ...]:
+def describe_loss_to_alone(
+    summary: Summary, warnings: Sequence[str] = (), *, is_masked: bool = False
+) -> tuple[str, ...]:
     """Return a warning with the likeliest remedy if the student clearly loses to the sites alone.
 
     Natural sites are compared on their own test data. Simulated clients are compared on all test
     data, where the student's margin of error decides what is clear. The run's other ``warnings``
-    can point to the cause.
+    can point to the cause, and ``is_masked`` tells whether it had secure aggregation.
     """
     if summary.has_topics or not summary.students or not _loses_to_alone(summary):
         return ()
     sites = summary.sites
     if math.isfinite(summary.students[0].epsilon):
         cause = "noise"
-        remedy = (
-            "The noise is the likeliest cause. Raise `privacy.epsilon`, or set "
-            "`privacy.secure_aggregation` if it is off."
-        )
+        remedy = f"The noise is the likeliest cause. {noise_remedy(is_masked=is_masked)}"
     elif "trees_fit_better" in map(warning_code, warnings):
         cause = "model"
         remedy = "Its type of model is the likeliest cause, so try boosted trees, as advised below."

@@ -124,7 +124,8 @@ def is_sorted(values: Int64Array, strata: Int64Array, max_restarts: int = 1) -> 
         cells = strata * (values.max() + 1) + values
         _, first_rows, codes = np.unique(cells, return_index=True, return_inverse=True)
         orders.append(np.diff(first_rows[codes])[is_inside])
-    return num_changes > 0 and min(np.count_nonzero(order < 0) for order in orders) <= max_restarts
+    num_restarts = min(np.count_nonzero(order < 0) for order in orders)
+    return bool(num_changes and num_restarts <= max_restarts)
 
 
 def _stretches(num_samples: int, count: int) -> Int64Array:

@@ -74,6 +74,11 @@ MOSTLY_MISSING = Problem(
     "Mostly missing",
     "Models may learn where a column is missing; consider training without it.",
 )
+MISSING_AT_SITES = Problem(
+    "missing_at_sites",
+    "Mostly missing",
+    "Each gap has an indicator, from which models may also learn the site.",
+)
 IGNORED = Problem(
     "ignored_column",
     f"Varying, but constant or empty in {REFERENCE}",
@@ -115,7 +120,7 @@ SITES_DIFFER = Problem(
 )
 _OF_SITES = (OTHER_UNIT, OTHER_SPELLING, SWAPPED, CONSTANT, SENTINEL, MOSTLY_MISSING)
 _OF_TRANSFER_SET = (IGNORED, UNKNOWN, TOO_MANY, OUT_OF_RANGE, UNSEEN_MISSING)
-_PROBLEMS_IN_ORDER = (SWAPPED_LABELS, *_OF_SITES, *_OF_TRANSFER_SET, SITES_DIFFER)
+_PROBLEMS_IN_ORDER = (SWAPPED_LABELS, *_OF_SITES, *_OF_TRANSFER_SET, MISSING_AT_SITES, SITES_DIFFER)
 
 
 def summarize_table(
@@ -183,7 +188,8 @@ def check_tables(
         for site, column in by_site.items():
             if _is_mostly_missing(column) and not may_be_missing:
                 num_missing = column.total - column.present
-                findings.append(Finding(MOSTLY_MISSING, site, num_missing, column.total, name))
+                problem = MISSING_AT_SITES if site in labels and len(labels) > 1 else MOSTLY_MISSING
+                findings.append(Finding(problem, site, num_missing, column.total, name))
             if public and not differences:
                 cells = tables[site][name]
                 if site in varying and codes:  # They have their finding.

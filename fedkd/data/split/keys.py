@@ -99,7 +99,7 @@ def group_copies(parts: Sequence[Samples], records: Sequence[str]) -> Int64Array
     if isinstance(parts[0].inputs, TableRows) and len(parts) > 1 and has_equal:
         owners = np.repeat(np.arange(len(parts)), [len(part) for part in parts])
         cells = copies + len(copies) * owners * find_coincidences(parts)
-        return np.unique(cells, return_inverse=True)[1]
+        return np.asarray(np.unique(cells, return_inverse=True)[1])
     if not (records and isinstance(parts[0].inputs, Texts | TextPairs)):
         return copies
     samples = list(chain.from_iterable(part.inputs for part in parts))

@@ -42,7 +42,6 @@ from tests.end_to_end.small import PowerCutError, run, same_result
 from tests.errors import codes, events
 from tests.federation.step_requests import SEND, request_stage
 
-pytestmark = pytest.mark.filterwarnings("ignore:Outside the ranges or categories")
 NAMES = [f"client-{index}" for index in range(4)]
 GAIN = 0.05  # in accuracy over student 0, about half of what two rounds give
 RELEASES = (*STATISTICS.built_in(), VALIDATION, TEACHING)

@@ -15,8 +15,6 @@ from fedkd.data.types.spec import InputSpec
 from fedkd.errors import StructuredError
 from tests.errors import raises
 
-pytestmark = pytest.mark.filterwarnings("ignore::fedkd.errors.FedkdWarning")
-
 SIZE = 160
 RNG = np.random.default_rng(0)
 Y = np.arange(SIZE) % 2

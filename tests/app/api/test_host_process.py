@@ -18,11 +18,11 @@ from torch.optim.optimizer import _global_optimizer_post_hooks
 
 import fedkd
 from fedkd._utils.host_process import own_process
+from fedkd.errors import FedkdWarning
 from fedkd.federation._flower.process_state import set_identity
 from fedkd.models.determinism import single_thread
 from tests.patients import patients
 
-pytestmark = pytest.mark.filterwarnings("ignore::RuntimeWarning")
 ROWS = patients(120).drop(columns="ward")
 TIMEOUT = 60
 
@@ -190,6 +190,6 @@ def test_progress_can_be_hidden(tmp_path, capsys):
 
 
 def test_warnings_point_to_the_callers_line(reference):
-    with pytest.warns(RuntimeWarning) as caught:
+    with pytest.warns(FedkdWarning) as caught:
         fedkd.personalize(reference.student, ROWS[:5], ROWS.outcome[:5], None)
     assert {warning.filename for warning in caught} == {__file__}

@@ -47,7 +47,6 @@ def pipeline(first=None):
 
 
 @pytest.mark.slow
-@pytest.mark.filterwarnings("ignore:Outside the ranges or categories")
 def test_any_estimator_teaches_and_comes_back_even_if_its_site_lacks_a_class(monkeypatch):
     always_blend_the_teacher(monkeypatch)
     sites = [(X[k::4], Y[k::4]) for k in range(3)]

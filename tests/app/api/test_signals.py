@@ -243,7 +243,6 @@ def test_windows_inherit_label_and_person():
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("blank_charts")
-@pytest.mark.filterwarnings("ignore:Outside the ranges or categories")
 def test_guide_prints_documented_output(monkeypatch, capsys):
     fit = fedkd.fit
 

@@ -13,6 +13,7 @@ from fedkd.app.deploy.students.personalize import find_client, personalize_clien
 from fedkd.data.samples import Samples
 from fedkd.data.types.storage import load_dataset
 from fedkd.data.types.table import TableRows
+from fedkd.errors import FedkdWarning
 from fedkd.models import parse_teacher
 from fedkd.models.personalization.own_model import OwnModel
 from fedkd.models.spec import ModelSpec
@@ -51,7 +52,7 @@ def test_each_site_gets_a_better_model_than_the_student(tmp_path, monkeypatch):
     result = fedkd.fit(sites, "label", overrides=overrides)
     before = hash_directory(result.seeds[0].root, "clients")
     monkeypatch.delattr(OwnModel, "rank")  # The run has already cross-validated.
-    with pytest.warns(RuntimeWarning) as caught:
+    with pytest.warns(FedkdWarning) as caught:
         models = dict(result.client_models)
     assert [w.message.args[0].details["sites"] for w in caught] == [["tiny"]]
     assert hash_directory(result.seeds[0].root, "clients") == before, "nothing is released"

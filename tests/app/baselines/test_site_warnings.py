@@ -50,7 +50,6 @@ def test_personalization_does_not_hide_the_sites_where_the_student_loses(tmp_pat
     sites = {"positive": 1, "clients": {name: site(values) for name, values in labels.items()}}
     result = SeedResult(RunDirectory(tmp_path), 0, {}, class_names=["no", "yes"], sites=sites)
     assert {notice.code: notice.details["sites"] for notice in site_warnings([result])} == {
-        "site_calibration": ["no events"],
         "sites_need_personalization": ["even", "no events"],
     }
     summary = summarize_sites([sites], result.class_names)
@@ -117,7 +116,7 @@ def test_personalized_model_is_not_recommended_where_it_loses_too(tmp_path):
     sites = {"positive": 1, "clients": clients}
     result = SeedResult(RunDirectory(tmp_path), 0, {}, class_names=["no", "yes"], sites=sites)
     advice = [notice.split(". ")[-1] for notice in site_warnings([result])]
-    assert [("north" in text, "south" in text) for text in advice] == [(False, True)] * 2
+    assert [("north" in text, "south" in text) for text in advice] == [(False, True)]
 
 
 def test_own_model_is_recommended_with_both_scores_however_small_its_lead(tmp_path):

@@ -131,7 +131,6 @@ def test_every_suffix_has_a_writer():
 
 
 @pytest.mark.slow
-@pytest.mark.filterwarnings("ignore:Training ended")
 @pytest.mark.parametrize("ending", WRITERS)
 def test_every_format_is_read_at_every_entry_point(dry_fit, students, monkeypatch, ending):
     kind = "table" if ending == ".npz" else "text"

@@ -109,7 +109,9 @@ def test_plan_warns_about_suspicious_data(
 ) -> None:
     about_size = ["weak_public_set", "small_transfer_set"]
     assert codes(plan(tmp_path, CLEAN, {}).warnings) == about_size
-    (warning,) = (w for w in plan(tmp_path, files, tables).warnings if w.code == code)
+    found = plan(tmp_path, files, tables)
+    is_note = code in ("conflicting_labels", "imbalanced_test_set")
+    (warning,) = (w for w in (found.notes if is_note else found.warnings) if w.code == code)
     assert all(value in warning for value in mentions), warning
 
 

@@ -46,13 +46,13 @@ def test_failed_model_smoke_test_reports_model_and_cause(monkeypatch: pytest.Mon
         plan(student={"epochs": 77})
 
 
-def test_uniform_ground_cost_warning_applies_only_to_optimal_transport_methods() -> None:
-    assert "uniform_ground_cost" in codes(plan().warnings)
+def test_uniform_ground_cost_note_applies_only_to_optimal_transport_methods() -> None:
+    assert "uniform_ground_cost" in codes(plan().notes)
     default = {"name": "a", "data": make_scenario().data, "clients": {"count": 2}}
     for scenario in (default, parse_scenario(default)):
-        assert "uniform_ground_cost" not in codes(fedkd.plan(scenario).warnings)
-    assert "uniform_ground_cost" not in codes(plan(method=[{"name": "cross-entropy"}]).warnings)
-    assert "uniform_ground_cost" not in codes(plan(labels={"geometry": "onehot"}).warnings)
+        assert "uniform_ground_cost" not in codes(fedkd.plan(scenario).notes)
+    assert "uniform_ground_cost" not in codes(plan(method=[{"name": "cross-entropy"}]).notes)
+    assert "uniform_ground_cost" not in codes(plan(labels={"geometry": "onehot"}).notes)
 
 
 def test_plan_states_one_collusion_threshold() -> None:

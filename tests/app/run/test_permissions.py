@@ -22,7 +22,6 @@ from fedkd.cache.text_embeddings import cached_embeddings
 from fedkd.flower import node
 
 pytestmark = [
-    pytest.mark.filterwarnings("ignore::RuntimeWarning"),
     pytest.mark.skipif(not shutil.which("git"), reason="needs Git"),
 ]
 SECRET = "zxsecretq"

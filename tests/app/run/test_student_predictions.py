@@ -55,7 +55,6 @@ def test_printed_rows_of_a_table_keep_their_numbers():
     assert [line.split()[-1] for line in predict_arguments(STUDENT, ["new.csv"])[:2]] == ["1", "3"]
 
 
-@pytest.mark.filterwarnings("ignore:Images with almost no contrast")
 def test_folder_of_images_is_classified_and_an_empty_one_is_blamed():
     images = [Image.new("RGB", (8, 8), (index, 0, 0)) for index in range(20)]
     save_student(images, student={"model": "cnn", "channels": [2], "epochs": 1})

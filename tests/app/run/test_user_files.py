@@ -69,7 +69,6 @@ def write(name, run):
 
 
 @pytest.mark.slow
-@pytest.mark.filterwarnings("ignore::RuntimeWarning")
 @pytest.mark.parametrize(
     ("name", "has_model"), [*((n, False) for n in WRITERS), *((n, True) for n in MODEL_WRITERS)]
 )

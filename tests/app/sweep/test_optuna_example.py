@@ -12,7 +12,6 @@ EXAMPLE = Path(__file__).parents[3] / "examples" / "optuna_search.py"
 
 
 @pytest.mark.slow
-@pytest.mark.filterwarnings("ignore:Outside the ranges or categories")
 def test_optuna_example_selects_on_rows_outside_the_scenario(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     example = runpy.run_path(str(EXAMPLE))

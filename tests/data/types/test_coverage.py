@@ -151,7 +151,7 @@ def test_unrecorded_columns_are_counted():
         ("constant_column", "s0", "weight", 300),
         ("missing_value_code", "s1", "weight", 40),
         ("missing_value_code", "s2", "age", 30),
-        ("mostly_missing", "s3", "fever", 200),
+        ("missing_at_sites", "s3", "fever", 200),
     }
 
 

@@ -18,7 +18,7 @@ from fedkd._utils import user_code
 from fedkd.app.binding.python_inputs import open_scenario
 from fedkd.data.split.corpus import load_corpus, load_unlabeled
 from fedkd.data.types.array import Arrays
-from fedkd.errors import ScenarioError
+from fedkd.errors import FedkdWarning, ScenarioError
 from fedkd.models.coverage import check_coverage
 from tests.errors import codes, raises
 
@@ -265,7 +265,7 @@ def test_student_translates_the_labels_of_a_dataset_that_lacks_a_class():
         assert student.predict(samples).tolist() == [0, 1, 2] * 20
     with raises(ValueError, key="inputs", value=["test"]):
         student.predict(datasets.DatasetDict(test=hub()))
-    with pytest.warns(RuntimeWarning):
+    with pytest.warns(FedkdWarning):
         student.predict(255 * batch())
 
 

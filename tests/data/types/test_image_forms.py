@@ -17,7 +17,7 @@ from fedkd.models.safe_load import architecture_hash
 from tests.errors import raises
 from tests.models.tiny_backbone import IMAGES, PIXELS, Y_TRUE, save_checkpoint
 
-pytestmark = pytest.mark.filterwarnings("ignore::RuntimeWarning", "ignore::UserWarning")
+pytestmark = pytest.mark.filterwarnings("ignore::UserWarning")
 PATHS = [f"sea lion {label}/{index}.PNG" for index, label in enumerate(Y_TRUE)]
 TABLE = pd.DataFrame({"text": PATHS, "label": Y_TRUE})
 CNN = {"model": "cnn", "channels": [2], "epochs": 1}

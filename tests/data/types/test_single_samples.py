@@ -11,8 +11,6 @@ import fedkd
 from fedkd.errors import StructuredError
 from tests.errors import raises
 
-pytestmark = pytest.mark.filterwarnings("ignore::RuntimeWarning")
-
 RNG = np.random.default_rng(0)
 PROBS = np.tile(np.eye(2), (10, 1))
 COLOR = RNG.integers(256, size=(20, 8, 8, 3), dtype=np.uint8)

@@ -125,7 +125,6 @@ def test_common_columns_are_learned_without_a_schema(tmp_path, change, warning):
 
 
 @pytest.mark.slow
-@pytest.mark.filterwarnings("ignore:Outside the ranges or categories")
 def test_augmentation_teaches_declared_columns_that_are_constant_in_public_rows(tmp_path):
     private, public = patients(600, 0), patients(200, 1).assign(glucose=np.nan, smoker=0)
     settings = scenario(tmp_path, private, public, draft_schema([private]))
@@ -135,7 +134,6 @@ def test_augmentation_teaches_declared_columns_that_are_constant_in_public_rows(
 
 
 @pytest.mark.slow
-@pytest.mark.filterwarnings("ignore:Outside the ranges or categories", "ignore:Mostly missing")
 def test_schema_is_saved_with_the_student_and_its_export(tmp_path):
     private, public, new = (messy(patients(n, n)) for n in (600, 200, 1000))
     run = fedkd.run(scenario(tmp_path, private, public, draft_schema([private])))
@@ -234,7 +232,6 @@ def test_private_run_discloses_a_drafted_schema(tmp_path):
     ],
     ids=["intervals", "numbers and a word", "arrow", "polars"],
 )
-@pytest.mark.filterwarnings("ignore:The column .* counts as missing")
 def test_frame_types_are_read(tmp_path, change, num_numeric):
     private, public = change(patients(60, 0)), change(patients(40, 1)[FEATURES])
     fedkd.plan(scenario(tmp_path, private, public))

@@ -51,7 +51,6 @@ def test_distill_reports_a_leftover_label_and_a_constant_column():
         ([HOURS, WARD], "ward", 4, "outside_schema"),
     ],
 )
-@pytest.mark.filterwarnings("ignore:One column nearly determines", "ignore:Training ended")
 def test_one_bad_cell_among_many_is_reported(fields, column, value, code):
     result = distill(schema=fields and DataSchema.from_dict({"fields": fields}))
     rows = ROWS.copy()
@@ -61,7 +60,6 @@ def test_one_bad_cell_among_many_is_reported(fields, column, value, code):
     assert (finding["column"], finding["count"]) == (column, 1)
 
 
-@pytest.mark.filterwarnings("ignore:One column nearly determines", "ignore:Training ended")
 def test_file_without_a_column_is_refused_with_a_remedy(tmp_path):
     distill().save(tmp_path / "student")
     ROWS[["hours"]].to_csv(file := tmp_path / "new.csv", index=False)

@@ -43,8 +43,10 @@ def test_enormous_noise_is_refused_instead_of_vanishing(tmp_path):
         NoiseStream(bytes(32)).discrete_gaussian((9,), 1e15 * SENSITIVITY)
 
 
-@pytest.mark.filterwarnings("ignore::RuntimeWarning")
 @pytest.mark.parametrize("name", ["gaussian", "sampled-gaussian"])
+@pytest.mark.filterwarnings(
+    "ignore:(overflow|invalid value|divide by zero) encountered"
+)  # on purpose
 def test_vanishing_noise_is_never_cheap(name):
     earlier = PrivacyEvent(name, 5.0, rate=0.1)
     for exponent in (2, 5, 9, 12, 20, 100, 154, 160, 300):

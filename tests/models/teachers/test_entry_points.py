@@ -25,8 +25,6 @@ from fedkd.models.teachers.pipeline_settings import stock_settings
 from tests.errors import raises
 from tests.tiny_bert import write_tiny_bert
 
-pytestmark = pytest.mark.filterwarnings("ignore::RuntimeWarning:tests")  # The teachers are random.
-
 CLASSES = ["high", "low", "mid"]
 OWN_ORDER = ["low", "mid", "high"]  # a cycle, so that the inverse permutation would be wrong too
 TEXTS = [f"a {OWN_ORDER[i % 3]} price {i}" for i in range(30)]

@@ -9,6 +9,7 @@ import pytest
 import fedkd
 from fedkd.aggregation.ensemble import ArrayEnsemble
 from fedkd.aggregation.robust import check_variation
+from fedkd.errors import FedkdWarning
 from fedkd.federation.run_directory import RunDirectory
 from tests.errors import events
 from tests.models.conftest import sentences
@@ -28,7 +29,7 @@ def test_rare_classes_and_one_class_clients_are_not_reported():
 
 def test_distill_warns_about_a_constant_teacher():
     teachers = {"good": np.eye(3)[Y_TRUE], "flat": np.full((80, 3), 1 / 3)}
-    with pytest.warns(RuntimeWarning, match="flat"):
+    with pytest.warns(FedkdWarning, match="flat"):
         fedkd.distill(teachers=teachers, transfer=TEXTS, student="bow")
 
 

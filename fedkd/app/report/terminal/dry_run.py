@@ -17,6 +17,7 @@ from fedkd.federation.multi_round import count_sampled
 from fedkd.federation.plan import Choice
 from fedkd.federation.privacy.description import describe_disclosure
 from fedkd.results.formatting import format_bytes, shorten
+from fedkd.results.seed_warnings import one_per_code
 from fedkd.text import sanitize
 from fedkd.transport.ground_cost import LabelSpace
 
@@ -80,6 +81,7 @@ class DryRun:
         releases: (heading, description) pairs on the clients' releases and privacy guarantees.
         students: The name of each student and a description of its training targets.
         warnings: Likely problems with the scenario or its data.
+        notes: Facts about the data, and what fedkd does about them. They need no action.
         others: The experiments of the methods that cannot share the first one's run.
     """
 
@@ -92,6 +94,7 @@ class DryRun:
     releases: tuple[PlanItem, ...]
     students: tuple[PlanItem, ...]
     warnings: tuple[str, ...]
+    notes: tuple[str, ...] = ()
     others: tuple[DryRun, ...] = ()
 
     @property
@@ -130,7 +133,8 @@ def format_plan(plan: DryRun, width: int | None = None) -> str:
         *(disclosed if plan.num_disclosed else ()),
         *(("student", f"{name}: {source}") for name, source in plan.students),
         *(item for other in plan.others for item in _describe_experiment(other, plan)),
-        *(("warning", text) for text in plan.warnings),
+        *(("note", text) for text in one_per_code(plan.notes)),
+        *(("warning", text) for text in one_per_code(plan.warnings)),
     ]
     return "\n".join([*_lines(before, width), *_client_tables(plan), *_lines(after, width)])
 

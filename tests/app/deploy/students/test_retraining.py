@@ -162,7 +162,6 @@ def enroll_small_cohorts(root):
         assert new_cohort(client, patients(20, 30 + index))[0] == "budget_started"
 
 
-@pytest.mark.filterwarnings("ignore:Varying, but constant or empty in the transfer set")
 def test_small_private_job_does_not_learn_as_much_without_a_parent(root, first):
     enroll_small_cohorts(root)
     runs = server_run(root, first), run_job(root, submit(root, *PRIVATE))
