@@ -119,7 +119,8 @@ def read(frame, schema):
 def test_common_columns_are_learned_without_a_schema(tmp_path, change, warning):
     private, public, new = (change(patients(n, n)) for n in (600, 200, 1000))
     settings = scenario(tmp_path, private, public.drop(columns="label"))
-    found = codes(fedkd.plan(settings).warnings)
+    plan = fedkd.plan(settings)
+    found = codes(plan.warnings + plan.notes)
     assert warning in found if warning else found == {("weak_public_set", None)}
     assert accuracy(fedkd.run(settings).student, new) > USES_ALL_COLUMNS - 0.01
 
