@@ -8,6 +8,7 @@ from pathlib import Path
 
 import numpy as np
 import pandas as pd
+import pytest
 from sklearn.compose import make_column_transformer
 from sklearn.linear_model import LogisticRegression
 from sklearn.pipeline import make_pipeline
@@ -17,6 +18,7 @@ from typer.testing import CliRunner
 
 import fedkd
 from fedkd.app.cli.app import app
+from fedkd.errors import ModelError
 
 HERE = Path(__file__).parent
 RELEASES = sorted(file.parent.name for file in HERE.glob("*/students.json"))
@@ -32,7 +34,7 @@ def stored_signal_network(num_classes):
 
 def stored_pipeline():
     scaled = make_column_transformer((StandardScaler(), ["age", "glucose", "smoker"]))
-    return make_pipeline(scaled, PolynomialFeatures(), LogisticRegression())
+    return make_pipeline(scaled, PolynomialFeatures(), LogisticRegression(C=100))
 
 
 def register_own_code():
@@ -72,6 +74,15 @@ def read_inputs(folder, kind):
         "signals": lambda rows: np.array(rows, np.float32),
     }
     return readers[kind](values)
+
+
+def load_or_skip(folder):
+    try:
+        return fedkd.load_student(folder)
+    except ModelError as error:
+        if error.code == "library_version" and "scikit-learn" in str(error):
+            pytest.skip("the installed scikit-learn has another format for this estimator")
+        raise
 
 
 def outputs(model, inputs):

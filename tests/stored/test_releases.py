@@ -10,7 +10,6 @@ import pytest
 import fedkd
 from fedkd._utils.format_version import FORMAT_VERSION, OLDEST_FORMAT_VERSION
 from fedkd.app.deploy.scheduler import Scheduler
-from fedkd.errors import ModelError
 from tests.stored import archives
 from tests.stored.archives import RELEASES, cases, command, expected
 
@@ -23,12 +22,7 @@ MODELS = [
 
 
 def assert_predicts(folder, root, values):
-    try:
-        model = fedkd.load_student(folder)
-    except ModelError as error:
-        if error.code == "library_version" and "scikit-learn" in str(error):
-            pytest.skip("the installed scikit-learn has another format for this estimator")
-        raise
+    model = archives.load_or_skip(folder)
     actual = archives.outputs(model, archives.read_inputs(root, values["inputs"]))
     for key in ("classes", "decisions"):
         assert json.dumps(actual[key]) == json.dumps(values[key])  # True is not 1 here.

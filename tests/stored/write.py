@@ -20,6 +20,8 @@ import pandas as pd
 import pytest
 import sklearn.ensemble
 from safetensors.numpy import save_file
+from sentence_transformers import SentenceTransformer
+from sentence_transformers.sentence_transformer import modules
 from sklearn.linear_model import LogisticRegression
 from sklearn.tree import DecisionTreeClassifier
 
@@ -101,11 +103,25 @@ def write_static_encoder(folder):
     (folder / "config.json").write_text('{"model_type": "model2vec", "normalize": true}')
 
 
+def write_sentence_encoder(folder, pooling):
+    """Write a sentence-transformers model with a default prompt, on the other encoder's network."""
+    network = modules.Transformer("local/encoder")
+    model = SentenceTransformer(
+        modules=[network, modules.Pooling(32, pooling)],
+        prompts={"query": "apple: "},
+        default_prompt_name="query",
+        device="cpu",
+    )
+    model.save(folder, create_model_card=False)
+
+
 def write_checkpoints():
     """Write local checkpoints, and a Hub cache with the two that models only name."""
     write_tiny_bert(Path("local/encoder"), reviews(60).review.tolist(), initializer_range=0.2)
     save_checkpoint(Path("local/backbone"))
     write_static_encoder(Path("local/static"))
+    for pooling in ("mean", "max"):
+        write_sentence_encoder(f"local/{pooling}", pooling)
     for name, source in {ENCODER: "local/encoder", BACKBONE: "local/backbone"}.items():
         repository = Path("hub", f"models--{name.replace('/', '--')}")
         shutil.copytree(source, repository / "snapshots" / ("a" * 40))
@@ -157,11 +173,14 @@ def table_students():
     result = fedkd.fit(sites, student=own, teachers=own, algorithm=ONE_ROUND, overrides=QUICK)
     yield "module", result.student, "table"
     yield "client-module", next(iter(result.client_models.values())), "table"
-    for site in sites:  # Only the pipeline fits this boundary, so the client's model includes it.
+    sites = [patients(60, seed) for seed in range(2)]
+    for site in sites:  # The student misses this boundary, so a blend needs the site's own model.
         site["outcome"] = np.where((site.age - 55) * (site.glucose - 100) > 0, "ill", "well")
     teachers = {"model": "sklearn", "estimator": "stored_pipeline"}
     result = fedkd.fit(sites, student=MLP, teachers=teachers, overrides=QUICK)
-    yield "client-pipeline", next(iter(result.client_models.values())), "table"
+    yield "client-trees", next(iter(result.client_models.values())), "table"
+    blend = fedkd.personalize(result.student, sites[0], sites[0].outcome, teachers)
+    yield "personalized-pipeline", blend, "table"
     sites = [stays(120, seed) for seed in range(2)]
     options = {"student": MLP, "teachers": MLP, "algorithm": ONE_ROUND, "overrides": QUICK}
     yield "binned", fedkd.fit(sites, "target", bins=3, **options).student, "table"
@@ -189,6 +208,9 @@ def text_students():
     yield "transformer", *distilled("texts", scratch)
     yield "transformer-pairs", *distilled("pairs", scratch)
     yield "transformer-lelp", *distilled("texts", scratch, **lelp)
+    yield "encoder-prompt", *distilled("texts", FROZEN | {"name": "local/mean"})
+    for pooling in ("mean", "max"):  # Only the first has the form of a stock classifier.
+        yield f"transformer-{pooling}", *distilled("texts", tiny | {"name": f"local/{pooling}"})
     yield "transformer-lora", *distilled("texts", tiny | {"name": ENCODER, "lora_rank": 2})
 
     sites = [reviews(90, seed) for seed in range(2)]
