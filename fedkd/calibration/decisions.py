@@ -9,16 +9,17 @@ from __future__ import annotations
 
 from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
-from typing import Literal
+from typing import Any, Literal
 
 import numpy as np
 from numpy.typing import ArrayLike
 
 from fedkd._utils.array_checks import as_array, as_non_negative, check_literal
 from fedkd._utils.arrays import Float64Array, FloatArray, Int64Array
-from fedkd._utils.files import read_json, write_json
+from fedkd._utils.files import write_json
+from fedkd._utils.model_records import read_record
 from fedkd.columns.alignment import align, align_cost, class_axis
-from fedkd.errors import ArgumentError, ModelError
+from fedkd.errors import ArgumentError
 
 RuleName = Literal["argmax", "balanced", "threshold", "min-cost"]
 RULE_FILE = "decision_rule.json"
@@ -242,23 +243,18 @@ class DecisionRule:
         Raises:
             ModelError: If the file is corrupt.
         """
-        file = folder / RULE_FILE
-        if not file.is_file():
-            return cls()
-        try:
-            content = read_json(file)
-            weights = content["class_weights"]
-            return cls(
-                content["name"],
-                None if weights is None else tuple(map(float, weights)),
-                float(content["threshold"]),
-                None if content["cost"] is None else _as_rows(content["cost"]),
-                int(content.get("positive", 1)),
-            )
-        except (ValueError, KeyError, TypeError) as error:
-            message = f"Cannot read the decision rule in $value: {error}"
-            hint = "Restore the file, or delete it to predict the most probable class."
-            raise ModelError(message, key=RULE_FILE, value=str(file), hint=hint) from error
+        return read_record(folder / RULE_FILE, cls._parse) or cls()
+
+    @classmethod
+    def _parse(cls, content: dict[str, Any]) -> DecisionRule:
+        weights = content["class_weights"]
+        return cls(
+            content["name"],
+            None if weights is None else tuple(map(float, weights)),
+            float(content["threshold"]),
+            None if content["cost"] is None else _as_rows(content["cost"]),
+            int(content.get("positive", 1)),
+        )
 
 
 def is_uniform_cost(cost: Float64Array) -> bool:

@@ -7,15 +7,15 @@ from __future__ import annotations
 
 from dataclasses import asdict, dataclass, replace
 from pathlib import Path
-from typing import Literal
+from typing import Any, Literal
 
 import numpy as np
 import scipy
 
 from fedkd._utils.arrays import Float64Array, FloatArray, Int64Array, softmax
-from fedkd._utils.files import read_json, write_json
+from fedkd._utils.files import write_json
+from fedkd._utils.model_records import read_record
 from fedkd.columns.alignment import align, align_columns, class_axis
-from fedkd.errors import ModelError
 
 PriorSource = Literal["class-counts", "estimated", "labels", "validation", "none"]
 TemperatureSource = Literal["labels", "validation", "none"]
@@ -100,21 +100,16 @@ class Calibration:
         Raises:
             ModelError: If the file is corrupt.
         """
-        file = folder / CALIBRATION_FILE
-        if not file.is_file():
-            return cls()
-        try:
-            content = read_json(file)
-            return cls(
-                float(content["temperature"]),
-                tuple(map(float, content["intercepts"])),
-                content["prior_source"],
-                content["temperature_source"],
-            )
-        except (ValueError, KeyError, TypeError) as error:
-            message = f"Cannot read the calibration record in $value: {error!r}."
-            hint = "Restore or delete the file. Predictions do not depend on it."
-            raise ModelError(message, key=CALIBRATION_FILE, value=str(file), hint=hint) from error
+        return read_record(folder / CALIBRATION_FILE, cls._parse) or cls()
+
+    @classmethod
+    def _parse(cls, content: dict[str, Any]) -> Calibration:
+        return cls(
+            float(content["temperature"]),
+            tuple(map(float, content["intercepts"])),
+            content["prior_source"],
+            content["temperature_source"],
+        )
 
     @property
     def _offsets(self) -> Float64Array:

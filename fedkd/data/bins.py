@@ -10,7 +10,8 @@ from pathlib import Path
 import numpy as np
 
 from fedkd._utils.arrays import Float64Array, Int64Array
-from fedkd._utils.files import read_json_or_none, write_json
+from fedkd._utils.files import write_json
+from fedkd._utils.model_records import read_record
 from fedkd.columns.people import MIN_COUNT, ONE_ROW_EACH, count_people, shared_range
 from fedkd.errors import DataError
 
@@ -38,8 +39,11 @@ class Bins:
     @classmethod
     def load(cls, folder: Path) -> Bins | None:
         """Read the bins of a saved student, or return None if its target is not continuous."""
-        content = read_json_or_none(folder / BINS_FILE)
-        return None if content is None else cls(tuple(content["edges"]), tuple(content["values"]))
+        return read_record(folder / BINS_FILE, cls._parse)
+
+    @classmethod
+    def _parse(cls, content: dict[str, list[float]]) -> Bins:
+        return cls(tuple(map(float, content["edges"])), tuple(map(float, content["values"])))
 
 
 def bin_names(edges: Sequence[float]) -> tuple[str, ...]:

@@ -10,8 +10,10 @@ from typing import Any, Literal
 
 import numpy as np
 
+from fedkd._utils.array_checks import check_literal
 from fedkd._utils.arrays import AnyArray
-from fedkd._utils.files import read_json_or_none, write_json
+from fedkd._utils.files import write_json
+from fedkd._utils.model_records import read_record
 from fedkd.errors import ArgumentError, closest
 
 LABELS_FILE = "label_spec.json"
@@ -55,7 +57,12 @@ class LabelSpec:
     @classmethod
     def load(cls, folder: Path) -> LabelSpec:
         """Read the specification of a saved student, or return the default if it has none."""
-        return cls(**read_json_or_none(folder / LABELS_FILE) or {})
+        return read_record(folder / LABELS_FILE, cls._parse) or cls()
+
+    @classmethod
+    def _parse(cls, content: dict[str, Any]) -> LabelSpec:
+        check_literal("type", content["type"], LabelType)
+        return cls(content["column"], content["type"], dict(content.get("original", {})))
 
 
 def label_type(labels: Iterable[Any]) -> LabelType:

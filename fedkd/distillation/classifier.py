@@ -17,11 +17,12 @@ import pandas as pd
 from fedkd._utils.arrays import AnyArray, BoolArray, Float64Array, Int64Array
 from fedkd._utils.host_process import own_process
 from fedkd._utils.logs import warn_all
+from fedkd._utils.model_records import corrupt_model_error
 from fedkd.calibration import Calibration
 from fedkd.calibration.decisions import RULE_FILE, DecisionRule, RuleName
 from fedkd.calibration.scaling import CALIBRATION_FILE
 from fedkd.columns.alignment import align_cost, find_labels
-from fedkd.data.bins import Bins
+from fedkd.data.bins import BINS_FILE, Bins
 from fedkd.data.class_names import find_classes
 from fedkd.data.coverage.findings import Summary
 from fedkd.data.labels import LabelSpec, pos_label_index
@@ -34,6 +35,7 @@ from fedkd.errors import ArgumentError, ArgumentTypeError, Notice
 from fedkd.metrics.scores import expected_values
 from fedkd.models import Classifier
 from fedkd.models.base import SoftLabelClassifier
+from fedkd.models.completeness import check_complete
 from fedkd.models.coverage import (
     TextUse,
     check_coverage,
@@ -105,9 +107,13 @@ class TrainedClassifier:
         Args:
             folder: The directory of a saved student.
             cache_dir: A directory in which to cache a frozen encoder's embeddings.
+
+        Raises:
+            ModelError: If a file that predictions depend on is missing or damaged.
         """
+        check_complete(folder)
         files = [folder / name for name in _RECORD_FILES]
-        return cls(
+        student = cls(
             load_classifier(folder, cache_dir),
             load_class_names(folder),
             InputSpec.load(folder),
@@ -118,6 +124,20 @@ class TrainedClassifier:
             {file.name: file.read_bytes() for file in files if file.is_file()},
             is_private=is_private_model(folder),
         )
+        student._check_shapes(folder)
+        return student
+
+    def _check_shapes(self, folder: Path) -> None:
+        """Refuse a decision rule or bins that are for another number of classes."""
+        size = len(self.class_names)
+        for file, key, values, shape in (
+            (RULE_FILE, "class_weights", self.rule.class_weights, (size,)),
+            (RULE_FILE, "cost", self.rule.cost, (size, size)),
+            (BINS_FILE, "bins", self.bins.values if self.bins else None, (size,)),
+        ):
+            if values is not None and not (np.shape(values) == shape and np.isfinite(values).all()):
+                reason = f"it must be finite, of shape {shape}"
+                raise corrupt_model_error(key, folder / file, reason)
 
     @own_process()
     def save(self, folder: str | Path) -> None:

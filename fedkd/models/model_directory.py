@@ -9,6 +9,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 
 from fedkd._utils.file_access import check_writable, is_foreign
+from fedkd._utils.file_hashes import hash_file
 from fedkd._utils.files import CHECKSUM_FILE, read_json_or_none, remove_if_empty, write_json
 from fedkd._utils.format_version import VERSION_KEY, refuse_newer
 from fedkd._utils.permissions import (
@@ -24,6 +25,8 @@ from fedkd.models.serialization import METADATA_FILE, README_FILE, WEIGHTS_FILE
 
 # The list of the files that the last save wrote. It is hidden, so no server can send one.
 MANIFEST_FILE = ".fedkd-files.json"
+# The SHA-256 of the weights that it wrote, by file.
+HASHES_FILE = ".fedkd-hashes.json"
 # Marks a saved teacher or personalized model, so that its copies are for their owner only too.
 PRIVATE_FILE = ".fedkd-private"
 # What describes a classifier of any type, besides its weights and architecture.
@@ -166,15 +169,46 @@ def _standard_files(model: Path, folder: Path) -> set[Path]:
     return {path for path in found if not unused.get(path.parts[0])}
 
 
+def read_manifest(folder: Path) -> set[Path] | None:
+    """Return the paths that the last save listed, or None without a list, as in a run."""
+    listed = read_json_or_none(folder / MANIFEST_FILE)
+    has_model = bool(_find(folder, *_MARKERS))  # The list alone outlasts `rm *`.
+    if not (isinstance(listed, list) and listed and has_model):
+        return None
+    return {Path(str(name)) for name in listed}
+
+
+def check_weights(folder: Path) -> None:
+    """Raise :class:`ModelError` if any weights differ from those that the last save wrote."""
+    hashes = read_json_or_none(folder / HASHES_FILE)
+    if not isinstance(hashes, dict):
+        return
+    for name in sorted(model_files(folder.resolve())):
+        saved = hashes.get(name.as_posix())
+        if saved and (folder / name).is_file() and hash_file(folder / name) != saved:
+            raise ModelError(
+                "$key of the model at $value was damaged or edited after it was saved.",
+                key=name.as_posix(),
+                value=str(folder),
+                code="weights_changed",
+                hint=f"Copy it again. To use it as it is, delete the file {HASHES_FILE}.",
+            )
+
+
+def _hash_weights(folder: Path) -> dict[str, str]:
+    """Hash a model's weights, unless it is a checkpoint that users may train further in place."""
+    metadata = read_json_or_none(folder / METADATA_FILE)
+    if metadata is None or metadata["kind"] == "transformer":
+        return {}
+    files = sorted(_find(folder, "**/*.safetensors"))
+    return {file.as_posix(): hash_file(folder / file) for file in files}
+
+
 def model_files(folder: Path) -> set[Path]:
     """Return the relative paths of the files of the model in a resolved directory, if any."""
-    listed = read_json_or_none(folder / MANIFEST_FILE)
-    if isinstance(listed, list) and _find(folder, *_MARKERS):  # The list alone outlasts `rm *`.
-        files = {Path(str(name)) for name in listed}
-    else:  # A run's students have no list.
-        files = _standard_files(folder, folder)
+    files = read_manifest(folder) or _standard_files(folder, folder)
     if files:
-        files.add(Path(PRIVATE_FILE))
+        files |= {Path(PRIVATE_FILE), Path(HASHES_FILE)}
     # The checksum of shared weights would make their replacement look damaged.
     files |= {file.with_name(CHECKSUM_FILE) for file in files if file.name == WEIGHTS_FILE}
 
@@ -227,6 +261,8 @@ def _replace_files(folder: Path, staging: Path, earlier: set[Path], *, private: 
         # works, but must not load. The marker therefore arrives first, and the weights last.
         return str(file) not in _MARKERS, file.suffix in (".safetensors", ".skops")
 
+    if hashes := _hash_weights(staging):
+        write_json(staging / HASHES_FILE, hashes)
     written = {path for path in _find(staging, "**/*") if (staging / path).is_file()}
     write_json(staging / MANIFEST_FILE, sorted(map(str, written)))
     set_file_modes(staging, private=private)

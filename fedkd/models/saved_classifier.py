@@ -16,6 +16,7 @@ from fedkd.models.combined import KIND as COMBINED
 from fedkd.models.combined import CombinedClassifier
 from fedkd.models.determinism import fork_rng
 from fedkd.models.hardware import unwrap
+from fedkd.models.model_directory import check_weights
 from fedkd.models.personalization.classifier import KIND, PersonalizedClassifier
 from fedkd.models.serialization import CONFIG_FILE, METADATA_FILE, checkpoint_dir, read_metadata
 from fedkd.models.subclass_head import LAYOUT_FILE, MarginalizedClassifier, read_layout
@@ -34,19 +35,25 @@ def load_classifier(folder: Path, cache_dir: Path | None = None) -> Classifier:
     Raises:
         ModelError: If a file is missing or corrupt, or the model type is unknown.
     """
+    try:
+        with fork_rng(0):  # building the layers must not advance the caller's random state
+            classifier = _load_parts(folder, cache_dir)
+    except FedkdError:
+        raise
+    except _DAMAGE_ERRORS as error:
+        raise corrupt_model_error("weights", folder, repr(error)) from error
+    check_weights(folder)
+    return classifier
+
+
+def _load_parts(folder: Path, cache_dir: Path | None) -> Classifier:
     if read_metadata(folder).kind == KIND:
         return PersonalizedClassifier.load(folder, partial(load_classifier, cache_dir=cache_dir))
     is_combined = read_metadata(folder).kind == COMBINED
     kind = CombinedClassifier if is_combined else _model_class(folder)
     check_shared_weights(folder)
     subclasses = read_layout(folder)
-    try:
-        with fork_rng(0):  # building the layers must not advance the caller's random state
-            classifier = kind.load(folder, cache_dir)
-    except FedkdError:
-        raise
-    except _DAMAGE_ERRORS as error:
-        raise corrupt_model_error("weights", folder, repr(error)) from error
+    classifier = kind.load(folder, cache_dir)
     if subclasses is None:
         return classifier
     names, layout = subclasses

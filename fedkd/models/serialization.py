@@ -276,9 +276,12 @@ def write_weights(
 
 
 def read_weights_header(folder: Path) -> dict[str, str]:
-    """Return the ``header`` of a ``model.safetensors`` that :func:`read_weights` accepts."""
-    with safe_open(folder / WEIGHTS_FILE, "pt") as file:
-        return dict(file.metadata() or {})
+    """Return the ``header`` of ``model.safetensors``, or raise :class:`ModelError`."""
+    try:
+        with safe_open(folder / WEIGHTS_FILE, "pt") as file:
+            return dict(file.metadata() or {})
+    except (OSError, SafetensorError) as error:
+        raise corrupt_model_error("weights", folder / WEIGHTS_FILE, str(error)) from error
 
 
 def read_weights(folder: Path) -> dict[str, Tensor]:

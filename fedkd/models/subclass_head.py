@@ -11,8 +11,8 @@ import torch
 from torch import Tensor
 
 from fedkd._utils.arrays import Int64Array
-from fedkd._utils.files import read_json, write_json
-from fedkd._utils.model_records import corrupt_model_error
+from fedkd._utils.files import write_json
+from fedkd._utils.model_records import read_record
 from fedkd.models.base import Classifier
 from fedkd.models.output_layout import OutputLayout
 from fedkd.models.serialization import CARD, update_readme, write_classifier_readme
@@ -95,18 +95,13 @@ def read_layout(folder: Path) -> tuple[tuple[str, ...], OutputLayout] | None:
     Raises:
         ModelError: If the layout file is corrupt.
     """
-    file = folder / LAYOUT_FILE
-    if not file.is_file():
-        return None
-    try:
-        metadata = read_json(file)
-        if metadata.get("label_head"):
-            raise ValueError("`label_head` was removed, so train this student again")
-        layout = OutputLayout(
-            int(metadata["num_heads"]),
-            int(metadata["num_subclasses"]),
-            float(metadata["temperature"]),
-        )
-        return tuple(str(name) for name in metadata["labels"]), layout
-    except (ValueError, KeyError, TypeError) as error:
-        raise corrupt_model_error(LAYOUT_FILE, file, repr(error)) from error
+    return read_record(folder / LAYOUT_FILE, _parse_layout)
+
+
+def _parse_layout(content: dict[str, Any]) -> tuple[tuple[str, ...], OutputLayout]:
+    if content.get("label_head"):
+        raise ValueError("`label_head` was removed, so train this student again")
+    layout = OutputLayout(
+        int(content["num_heads"]), int(content["num_subclasses"]), float(content["temperature"])
+    )
+    return tuple(str(name) for name in content["labels"]), layout

@@ -152,8 +152,8 @@ def test_damaged_model_is_refused(student, tmp_path, damage):
         write_weights(folder, weights | {"components": weights["components"][1:].clone()})
     else:
         first = ["<script>"] if damage == "markup" else []
-        (folder / "vocabulary.txt").write_text("\n".join([*first, *words[1:]]))
-    with raises(ModelError, key="folder"):
+        (folder / "vocabulary.txt").write_text("\n".join([*first, *words[1:], ""]))
+    with raises(ModelError, key="vocabulary.txt" if damage == "words" else "folder"):
         fedkd.load_student(folder)
 
 

@@ -18,6 +18,7 @@ from fedkd.data.split.federated_data import ClientDataset, FederatedData
 from fedkd.errors import ModelError, Notice, rescope_error_key
 from fedkd.federation.releases import EVALUATION
 from fedkd.models import ModelConfig, TrainableModel, saved_classifier
+from fedkd.models.completeness import check_complete
 from fedkd.models.serialization import read_metadata
 from fedkd.models.teachers.base import PretrainedTeacher, model_errors
 from fedkd.models.teachers.class_order import find_better_order
@@ -163,6 +164,7 @@ def check_server_model(
     if server.model_path is None:
         return
     with rescope_error_key("folder", "server.model_path"):
+        check_complete(Path(server.model_path))
         saved = read_metadata(Path(server.model_path))
         names = saved_classifier.load_class_names(Path(server.model_path))
     mismatch = partial(ModelError, key="server.model_path", value=server.model_path)

@@ -10,7 +10,8 @@ from typing import Any
 
 import numpy as np
 
-from fedkd._utils.files import read_json, read_text_or_none, write_json
+from fedkd._utils.files import read_text_or_none, write_json
+from fedkd._utils.model_records import read_record
 from fedkd.columns.cells import number_cells
 from fedkd.data.types import get_input_type
 from fedkd.data.types.base import Inputs, Schema
@@ -51,14 +52,18 @@ class InputSpec:
 
         A model without one takes texts. Within a run, they are in that run's ``data.text_column``.
         """
-        if (folder / SPEC_FILE).is_file():
-            return cls(**read_json(folder / SPEC_FILE))
+        if saved := read_record(folder / SPEC_FILE, cls._parse):
+            return saved
         for run in folder.resolve().parents:
             is_run = (run / "federation.json").is_file()
             if text := read_text_or_none(run / "scenario.toml") if is_run else None:
                 column = tomllib.loads(text).get("data", {}).get("text_column")
                 return cls(columns=(column,) if column else ())
         return cls()
+
+    @classmethod
+    def _parse(cls, content: dict[str, Any]) -> InputSpec:
+        return cls(content["input_type"], list(content["columns"]), dict(content["schema"]))
 
     def save(self, folder: Path) -> None:
         """Write the specification to a student's directory."""

@@ -12,7 +12,8 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from fedkd._utils.files import read_json_or_none, write_json
+from fedkd._utils.files import write_json
+from fedkd._utils.model_records import read_record
 from fedkd.data.coverage.findings import Finding, Labels, Summary, group_findings
 from fedkd.data.types.base import Inputs
 from fedkd.errors import Notice
@@ -149,4 +150,4 @@ def save_reference(folder: Path, reference: Summary) -> None:
 
 def load_reference(folder: Path) -> Summary:
     """Return the summary that was saved with a student, or an empty one."""
-    return read_json_or_none(folder / COVERAGE_FILE) or {}
+    return read_record(folder / COVERAGE_FILE, dict) or {}

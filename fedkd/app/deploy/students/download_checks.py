@@ -31,7 +31,7 @@ from fedkd.calibration.decisions import RULE_FILE
 from fedkd.data.types.spec import InputSpec
 from fedkd.data.types.table import TableRows, to_data_schema
 from fedkd.distillation.classifier import TrainedClassifier
-from fedkd.errors import ReleaseError
+from fedkd.errors import ModelError, ReleaseError
 from fedkd.federation.protocol.job import PublicData
 from fedkd.methods import METHODS, parse_methods
 from fedkd.methods.lelp import LELP
@@ -82,7 +82,8 @@ def check_student(folder: Path, job: ApprovedJob | None) -> None:
         if isinstance(error, ReleaseError) or is_disk_error(error):
             raise
         message = "The student cannot be loaded: $value"
-        raise ReleaseError(message, value=str(error), code="invalid_student") from error
+        key = error.key if isinstance(error, ModelError) else None
+        raise ReleaseError(message, key=key, value=str(error), code="invalid_student") from error
 
 
 def _check_files(folder: Path) -> None:
@@ -154,20 +155,14 @@ def _starts_from_saved_model(scenario: Scenario) -> bool:
 
 
 def _check_records(folder: Path, student: TrainedClassifier) -> None:
-    """Check that the decision rule, calibration and bins fit the number of classes."""
+    """Check that the decision rule and calibration fit the number of classes."""
     if not (folder / RULE_FILE).is_file():  # The default could have the other positive class.
         raise ReleaseError("The student lacks $key.", key=RULE_FILE)
     size = len(student.classes_)
-    rule = student.rule
-    for key, values, shape in (
-        ("class_weights", rule.class_weights, (size,)),
-        ("cost", rule.cost, (size, size)),
-        ("intercepts", Calibration.load(folder).intercepts or None, (size,)),
-        ("bins", student.bins.values if student.bins else None, (size,)),
-    ):
-        if values is not None and not (np.shape(values) == shape and np.isfinite(values).all()):
-            raise ReleaseError(f"The student's $key must be finite, of shape {shape}.", key=key)
-    rule.decide(np.full((1, size), 1 / size))
+    intercepts = Calibration.load(folder).intercepts
+    if len(intercepts) not in (0, size) or not np.isfinite(intercepts).all():
+        raise ReleaseError(f"The student's $key must be {size} finite numbers.", key="intercepts")
+    student.rule.decide(np.full((1, size), 1 / size))
 
 
 def _check_task(student: TrainedClassifier, job: ApprovedJob) -> None:
