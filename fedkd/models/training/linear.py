@@ -26,7 +26,8 @@ from fedkd._utils.gradient_steps import count_steps
 from fedkd.errors import Notice
 from fedkd.models.base import Classifier
 from fedkd.models.bow.sparse_layer import BIAS_FEATURE
-from fedkd.models.featurized import ModelInputs
+from fedkd.models.bow.tfidf import SparseInputs
+from fedkd.models.featurized import ModelInputs, Subset
 from fedkd.models.head import LinearProbe
 from fedkd.models.shallow import MAX_LBFGS_ITERATIONS, DenseClassifier, DenseNetwork, ShallowModel
 from fedkd.models.training.checkpoints import copy_weights
@@ -42,6 +43,8 @@ SINGLE_CLASS_ODDS = 1000
 MAX_LINE_SEARCH_EVALUATIONS = 10
 FIRST_LOGIT_CHANGE = 1.0  # the largest one, at the first trial of the first line search
 MAX_PARAMETERS = 2**24  # L-BFGS keeps about 20 copies of the weights
+MAX_OUTPUTS_WITHOUT_TRANSPOSING = 4  # Up to here, SciPy's product with a CSC view is as fast.
+ROUNDING_ERROR = 1e-5  # of float32 gradients, relative to the largest
 MAX_CHUNK_LOGITS = 2**18  # the logits of a chunk, and the loss's temporaries, stay in the CPU cache
 
 
@@ -189,7 +192,7 @@ class _Solver:
         self._initial_bias = self._bias.clone()
         num_chunks = math.ceil(len(indices) * layer.out_features / MAX_CHUNK_LOGITS)
         self._rows = torch.from_numpy(indices).tensor_split(min(num_chunks, len(indices)))
-        matrices = [_as_matrix(network.features(inputs, rows.numpy())) for rows in self._rows]
+        matrices = [_feature_matrix(network, inputs, rows.numpy()) for rows in self._rows]
         self._initial_logits = [self._initial_bias] * len(matrices)
         if self._initial_weight.any():
             self._initial_logits = [
@@ -197,10 +200,13 @@ class _Solver:
             ]
         self._scale = _root_mean_square_norm(matrices)  # The basis preserves norms.
         self._basis = None
-        if sparse.issparse(matrices[0]):
+        # Projecting takes as long as 15 products. Its shorter vectors make up for that only if the
+        # history of L-BFGS is larger than the data.
+        history_size = HISTORY_SIZE * layer.weight.numel()
+        if sparse.issparse(matrices[0]) and history_size > sum(matrix.nnz for matrix in matrices):
             self._basis = _update_basis(sparse.vstack(matrices, format="csr"))
             matrices = [_project(matrix, self._basis) for matrix in matrices]
-        self._matrices = [(matrix, _transpose(matrix)) for matrix in matrices]
+        self._matrices = [(matrix, _transpose(matrix, layer.out_features)) for matrix in matrices]
         # Centering speeds up convergence, because embeddings share a large common component.
         sums = [torch.as_tensor(matrix.sum(0)) for matrix in matrices]
         self._mean = torch.stack(sums).sum(dim=0) / len(indices)
@@ -303,11 +309,12 @@ def _update_basis(features: sparse.csr_array) -> sparse.csr_array:
 
     values = (counts > 1).astype(features.dtype)
     values[features.indices[entries]] = rare / np.sqrt(np.bincount(owner, rare * rare))[owner]
-    columns = np.zeros(num_features, np.int64)
+    columns = np.zeros(num_features, np.int32)
     columns[common] = np.arange(len(common))
     columns[features.indices[entries]] = len(common) + owner
+    offsets = np.arange(num_features + 1, dtype=np.int32)
     shape = num_features, max(1, len(common) + len(owners))
-    return sparse.csr_array((values, columns, np.arange(num_features + 1)), shape=shape)
+    return sparse.csr_array((values, columns, offsets), shape=shape)
 
 
 def _project(matrix: sparse.csr_array, basis: sparse.csr_array) -> sparse.csr_array:
@@ -317,23 +324,31 @@ def _project(matrix: sparse.csr_array, basis: sparse.csr_array) -> sparse.csr_ar
     return sparse.csr_array(arrays, shape=(matrix.shape[0], basis.shape[1]))
 
 
-def _as_matrix(features: Tensor) -> Any:
-    """Convert a sparse tensor, whose entries are in the order of its rows, to SciPy's format."""
-    if not features.is_sparse:
-        return features
-    rows, columns = features._indices().numpy()
-    offsets = np.searchsorted(rows, np.arange(len(features) + 1))
-    shape = features.shape[0], features.shape[1]
-    return sparse.csr_array((features._values().numpy(), columns, offsets), shape=shape)
+def _feature_matrix(network: DenseNetwork, inputs: ModelInputs, indices: Int64Array) -> Any:
+    """Return the features of some samples: a SciPy matrix for a bag of words, or else a tensor."""
+    if isinstance(inputs, Subset):
+        return _feature_matrix(network, inputs.source, inputs.indices[indices])
+    if not isinstance(inputs, SparseInputs):
+        return network.features(inputs, indices)
+    is_whole = np.array_equal(indices, np.arange(len(inputs)))
+    return sparse.csr_array(inputs.matrix if is_whole else inputs.matrix[indices])
 
 
-def _transpose(matrix: Any) -> Any:
-    return matrix.T if isinstance(matrix, Tensor) else matrix.T.tocsr()
+def _transpose(matrix: Any, num_outputs: int) -> Any:
+    """Return a view, or a copy in CSR format if its faster products are worth the conversion."""
+    if isinstance(matrix, Tensor) or num_outputs <= MAX_OUTPUTS_WITHOUT_TRANSPOSING:
+        return matrix.T
+    return matrix.T.tocsr()
 
 
 def _multiply(matrix: Any, other: Tensor) -> Tensor:
     if isinstance(matrix, Tensor):
         return matrix @ other
+    if _has_opposite_columns(other):
+        column = torch.from_numpy(matrix @ other[:, 0].numpy())
+        return torch.stack([column, -column], dim=1)
+    if matrix.format == "csc":
+        return torch.from_numpy(matrix @ other.numpy())
     # This kernel is two to ten times as fast as SciPy's product.
     return functional.embedding_bag(
         torch.from_numpy(matrix.indices),
@@ -343,6 +358,14 @@ def _multiply(matrix: Any, other: Tensor) -> Tensor:
         per_sample_weights=torch.from_numpy(matrix.data),
         include_last_offset=True,
     )
+
+
+def _has_opposite_columns(values: Tensor) -> bool:
+    """Whether there are two columns that cancel, as two classes' gradients do under a softmax."""
+    if values.shape[1] != 2:
+        return False
+    first, second = values.numpy().T
+    return bool(np.abs(first + second).max() <= ROUNDING_ERROR * np.abs(first).max())
 
 
 def _root_mean_square_norm(matrices: list[Any]) -> float:

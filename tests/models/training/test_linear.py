@@ -14,6 +14,7 @@ import fedkd
 from fedkd.errors import ModelError, ScenarioError
 from fedkd.models import parse_model
 from fedkd.models.bow.model import BagOfWords
+from fedkd.models.featurized import Subset
 from fedkd.models.spec import ModelSpec
 from fedkd.models.training import linear, minibatches, trainer
 from fedkd.models.vision.cnn import CNN
@@ -44,8 +45,13 @@ def test_lbfgs_matches_scikit_learn(chunk_logits, monkeypatch):
 
 
 @pytest.mark.parametrize("initial_std", [0, 0.3])
-def test_merging_rare_features_does_not_change_the_weights(initial_std, monkeypatch):
-    texts = [f"{text} {i}a {i}b {i}b" for i, text in enumerate(TEXTS)]
+@pytest.mark.parametrize(("num_rare_words", "max_outputs"), [(0, 4), (0, 0), (20, 4)])
+def test_sparse_shortcuts_do_not_change_the_weights(
+    initial_std, num_rare_words, max_outputs, monkeypatch
+):
+    rare = [" ".join(f"{i}w{j % 15}" for j in range(num_rare_words)) for i in range(120)]
+    texts = [f"{text} {words}" for text, words in zip(TEXTS, rare, strict=True)]
+    monkeypatch.setattr(linear, "MAX_OUTPUTS_WITHOUT_TRANSPOSING", max_outputs)
     model = BagOfWords(max_steps=8)
 
     def weights():
@@ -56,8 +62,38 @@ def test_merging_rare_features_does_not_change_the_weights(initial_std, monkeypa
 
     monkeypatch.setattr(linear, "MAX_CHUNK_LOGITS", 100)
     merged = weights()
-    monkeypatch.setattr(linear, "_as_matrix", torch.Tensor.to_dense)
+    monkeypatch.setattr(
+        linear, "_feature_matrix", lambda network, *batch: network.features(*batch).to_dense()
+    )
     torch.testing.assert_close(merged, weights(), atol=1e-2, rtol=0)
+
+
+@pytest.mark.parametrize("pull", [0, 0.1])
+def test_two_classes_share_a_product_only_if_their_gradients_are_opposite(pull, monkeypatch):
+    model = BagOfWords(max_steps=8)
+    cross_entropy = trainer.hard_label_loss(Y_TRUE % 2)
+
+    def loss(logits, indices):
+        return cross_entropy(logits, indices) + pull * logits[:, 0].square().mean()
+
+    def logits():
+        built = model.build(2, seed=0, fit_inputs=TEXTS)
+        trainer.fit(built, TEXTS, loss, model, seed=0)
+        return trainer.predict_logits(built, TEXTS)
+
+    shared = logits()
+    monkeypatch.setattr(linear, "_has_opposite_columns", lambda _: False)
+    np.testing.assert_allclose(shared, logits(), atol=1e-2)
+
+
+def test_subset_of_sparse_inputs_gives_the_weights_of_its_texts():
+    model = BagOfWords(max_steps=8)
+    rows = np.arange(100, 20, -1)
+    viewed, selected = make(model, TEXTS), make(model, TEXTS)
+    loss = trainer.reindex(LOSS, rows)
+    trainer.fit(viewed, Subset(viewed.featurize(TEXTS), rows), loss, model, seed=0)
+    trainer.fit(selected, [TEXTS[row] for row in rows], loss, model, seed=0)
+    torch.testing.assert_close(viewed.module.state_dict(), selected.module.state_dict())
 
 
 def test_history_ends_at_the_validation_loss_of_the_returned_weights():
