@@ -243,6 +243,7 @@ class TrainableModel(ModelConfig):
         default_epochs: The maximum number of epochs if ``epochs`` is not set.
         default_min_steps: The defaults of ``epochs`` and ``patience`` do not end training before
             this many optimizer steps; see :meth:`required_steps`.
+        max_stale_steps: After this many steps without a gain, ``patience`` ignores that minimum.
         cosine_decay: Whether to use a cosine learning rate schedule even without ``max_steps``.
         uses_gradients: Whether it can minimize any loss. If not, it is a
             :class:`SoftLabelClassifier`.
@@ -272,6 +273,7 @@ class TrainableModel(ModelConfig):
     has_rare_inputs: ClassVar[bool] = False
     max_epoch_samples: ClassVar[int | None] = None
     max_small_samples: ClassVar[int] = 0
+    max_stale_steps: ClassVar[float] = math.inf
 
     epochs: Epochs = epochs_field(default_epochs)
     learning_rate: LearningRate = 0.001

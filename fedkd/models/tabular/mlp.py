@@ -58,6 +58,7 @@ class MLP(TrainableModel):
     cpu_only = cheap_training = is_portable = cosine_decay = has_rare_inputs = True
     max_epoch_samples = 100_000
     max_small_samples = 500
+    max_stale_steps = 80  # With 60, one table of twelve missed late gains.
     vocab_weight_names = BIN_TENSORS
 
     model: Literal["mlp"] = "mlp"

@@ -120,8 +120,7 @@ class MinibatchLoop:
         with Progress(title, self.steps) as bar:
             bar.advance(step)
             while step < self.steps:
-                last_allowed_epoch = first + last_gain(losses[first:]) + settings.patience
-                if len(losses) > max(last_allowed_epoch, self.min_epochs):  # early stopping
+                if self._stops_early(losses, first):
                     break
                 module.train()
                 if settings.is_refining:
@@ -146,6 +145,14 @@ class MinibatchLoop:
         module.load_state_dict(weights, strict=False)
         torch.clear_autocast_cache()
         return losses, best
+
+    def _stops_early(self, losses: Sequence[float], first: int) -> bool:
+        """Whether patience has run out, given the losses so far and the epoch where it starts."""
+        num_epochs = len(losses) - 1
+        stale_epochs = num_epochs - first - last_gain(losses[first:])
+        is_conclusive = stale_epochs * self.epoch_steps >= self.settings.max_stale_steps
+        has_minimum = num_epochs >= self.min_epochs
+        return stale_epochs >= self.settings.patience and (has_minimum or is_conclusive)
 
     def step(self, index: int, batch: Int64Array) -> None:
         """Take the optimizer step ``index`` at its scheduled learning rate.

@@ -76,11 +76,11 @@ def test_default_epochs_keep_the_minimum_of_steps(tmp_path, schedules, model, mi
     assert min(steps for title, _, steps in schedules if title != "phase") == minimum
 
 
-def steps_without_a_gain(monkeypatch, settings):
-    """Count the steps of training with ten per epoch, if the validation loss never falls."""
+def steps_without_a_gain(monkeypatch, settings, epoch_steps=10):
+    """Count the steps of training if the validation loss never falls."""
     steps = []
     monkeypatch.setattr(MinibatchLoop, "step", lambda _, index, batch: steps.append(index))
-    inputs = VectorInputs(np.zeros((10 * settings.batch_size, 1), np.float32))
+    inputs = VectorInputs(np.zeros((epoch_steps * settings.batch_size, 1), np.float32))
     classifier = SimpleNamespace(module=nn.Linear(1, 2))
     loop = MinibatchLoop(classifier, inputs, None, settings, np.arange(len(inputs)))
     loop.run(lambda: 1.0, 0, None)
@@ -94,7 +94,6 @@ def steps_without_a_gain(monkeypatch, settings):
 @pytest.mark.parametrize(
     "model",
     [
-        {"model": "mlp"},
         {"model": "bow", "solver": "sgd"},
         {"model": "encoder", "name": "any", "solver": "sgd"},
         {"model": "backbone", "name": "any"},
@@ -109,6 +108,17 @@ def test_only_written_limits_stop_training_before_the_minimum_of_steps(
         MODELS.parse(model | settings, "student") if model else ModuleConfig(model=None, **settings)
     )
     assert steps_without_a_gain(monkeypatch, config) == expected
+
+
+@pytest.mark.parametrize(
+    ("settings", "epoch_steps", "expected"),
+    [({}, 2, 80), ({}, 20, 120), ({"epochs": 15}, 2, 30), ({"patience": 2}, 2, 4)],
+)
+def test_default_patience_of_a_table_network_counts_steps(
+    monkeypatch, settings, epoch_steps, expected
+):
+    config = MODELS.parse({"model": "mlp"} | settings, "student")
+    assert steps_without_a_gain(monkeypatch, config, epoch_steps) == expected
 
 
 def test_minimum_of_steps_leaves_short_schedules_of_shallow_and_pretrained_models():
