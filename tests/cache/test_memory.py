@@ -29,3 +29,9 @@ def test_bypassed_cache_does_the_same_work_for_known_and_new_requests():
     with bypass_memory_caches():
         assert computed(["a", "a", "b"], max_size=8) == ["a", "a", "b"]
     assert computed(["a", "a"], max_size=8) == ["a"]
+
+
+def test_key_function_identifies_unhashable_arguments():
+    cache = SizedCache(sorted, size=len, max_size=8, key=frozenset)
+    assert cache([2, 1]) is cache([1, 2])
+    assert cache([3, 1]) == [1, 3]

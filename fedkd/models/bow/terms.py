@@ -169,7 +169,8 @@ def _shared_stems(
 def _parts(word: str, length: int) -> list[str]:
     """Return the parts of a word that could be words themselves, since they start with a letter."""
     starts = range(min(len(word), MAX_LETTERS) - length + 1)
-    return [word[start : start + length] for start in starts if word[start].isalpha()]
+    parts = [word[start : start + length] for start in starts]
+    return parts if word.isalpha() else [part for part in parts if part[0].isalpha()]
 
 
 def _truncate(term: str) -> str:
