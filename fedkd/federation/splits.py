@@ -19,7 +19,7 @@ from fedkd._utils.files import read_json_or_none, write_json
 from fedkd._utils.json_lines import read_rows
 from fedkd.cache.memory import SizedCache
 from fedkd.data.samples import Samples
-from fedkd.data.split.keys import split_keys
+from fedkd.data.split.keys import MAX_CACHED_KEYS, split_keys
 from fedkd.data.types.storage import load_dataset, read_keys
 from fedkd.federation.privacy.cohorts import keyed_hashes
 from fedkd.federation.privacy.keystream import load_noise_secret
@@ -27,7 +27,6 @@ from fedkd.federation.privacy.keystream import load_noise_secret
 EARLIER_SPLIT_FILE = "earlier_split.npz"  # in a run's directory: the result of `Splits.look_up`
 _KEY_FILE = "splits.key"
 _MIN_STAMPED_BYTES = 2**20
-_MAX_CACHED_KEYS = 2**20
 
 
 def read_split_keys(dataset: Path) -> tuple[str, ...]:
@@ -45,7 +44,7 @@ def _derive_split_keys(dataset: Path, version: object) -> tuple[str, ...]:
 
 
 # A client needs its keys several times in every round.
-_cached_split_keys = SizedCache(_derive_split_keys, lambda keys: len(keys) + 100, _MAX_CACHED_KEYS)
+_cached_split_keys = SizedCache(_derive_split_keys, lambda keys: len(keys) + 100, MAX_CACHED_KEYS)
 
 
 @dataclass(frozen=True)

@@ -119,13 +119,16 @@ def is_sorted(values: Int64Array, strata: Int64Array, max_restarts: int = 1) -> 
     is_inside = np.diff(strata) == 0
     steps = np.diff(values)[is_inside]
     num_changes = np.count_nonzero(steps)
+    # No order returns to a value before a restart or the next stratum. Most columns fail this test.
+    num_strata = len(values) - len(steps)
+    if not num_changes or num_changes > (num_strata + max_restarts) * (np.ptp(values) + 1):
+        return False
     orders = [steps, -steps]
     if num_changes < len(steps) / 2:  # Any order would do for values that are all distinct.
         cells = strata * (values.max() + 1) + values
         _, first_rows, codes = np.unique(cells, return_index=True, return_inverse=True)
         orders.append(np.diff(first_rows[codes])[is_inside])
-    num_restarts = min(np.count_nonzero(order < 0) for order in orders)
-    return bool(num_changes and num_restarts <= max_restarts)
+    return bool(min(np.count_nonzero(order < 0) for order in orders) <= max_restarts)
 
 
 def _stretches(num_samples: int, count: int) -> Int64Array:

@@ -16,6 +16,8 @@ from itertools import chain
 import numpy as np
 
 from fedkd._utils.arrays import Int64Array
+from fedkd.cache.keys import digest
+from fedkd.cache.memory import SizedCache
 from fedkd.columns.cells import factorize
 from fedkd.data.checks.row_order import is_in_time_order
 from fedkd.data.samples import Samples, find_coincidences
@@ -26,6 +28,7 @@ from fedkd.data.types.text import TextPairs, Texts
 from fedkd.errors import Notice
 
 MAX_JOINED_FRACTION = 0.25  # of all samples. Stock phrases could otherwise join every block.
+MAX_CACHED_KEYS = 2**20
 
 
 @dataclass(frozen=True)
@@ -45,8 +48,16 @@ class SplitKeys:
 
 def split_keys(samples: Samples) -> tuple[str, ...]:
     """Return each sample's group if it has one, or else its key. Empty if all are unrelated."""
+    return samples.group or _cached_keys(samples)
+
+
+def _shared_keys(samples: Samples) -> tuple[str, ...]:
     (keys,) = derive_keys([samples])
-    return keys.values if samples.group or keys.num_copies or keys.num_blocks else ()
+    return keys.values if keys.num_copies or keys.num_blocks else ()
+
+
+# A site's folds, its final model and its personalization all split the same samples.
+_cached_keys = SizedCache(_shared_keys, lambda keys: len(keys) + 100, MAX_CACHED_KEYS, key=digest)
 
 
 def derive_keys(parts: Sequence[Samples]) -> list[SplitKeys]:
