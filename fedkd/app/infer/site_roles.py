@@ -18,7 +18,7 @@ from fedkd.data.roles.data_profile import (
     merge_columns,
     read_tables,
 )
-from fedkd.data.roles.features import NAMES_THE_SITE
+from fedkd.data.roles.features import MIXES_DATES, NAMES_THE_SITE
 from fedkd.data.roles.groups import describe_repeats
 from fedkd.data.roles.options import NO_COLUMN, option
 from fedkd.data.roles.value_counts import ValueCounts, count_values
@@ -130,5 +130,7 @@ def describe_choices(
         if reason == NAMES_THE_SITE:  # Nothing is lost: each client's model has its intercepts.
             continue
         names = [repr(name) for name in left_out if left_out[name] == reason]
-        notices.append(Notice(f"Left out {format_truncated(names)}: {reason}.", "unused_columns"))
+        # The user can repair the dates, so that is a warning instead of a note.
+        code = "mixed_date_formats" if reason.startswith(MIXES_DATES) else "unused_columns"
+        notices.append(Notice(f"Left out {format_truncated(names)}: {reason}.", code))
     return notices

@@ -39,6 +39,7 @@ from fedkd.errors import DataError
 
 _NUM_PROBES = 200  # cells per file and column
 IS_CONSTANT = "the same value in every row"
+MIXES_DATES = "dates in different formats"
 NAMES_THE_SITE = "one value per file, so it only names the site"
 _COPIES_THE_LABEL = "a copy of the label; if it is a real input, list it in `data.input_columns`"
 
@@ -72,7 +73,7 @@ def choose_features(
             left_out[name] = IS_CONSTANT
         elif formats := _conflicting_date_formats(name, tables):
             found = format_truncated([f"{pattern} in {file}" for pattern, file in formats.items()])
-            left_out[name] = f"dates in different formats ({found}); convert them to one"
+            left_out[name] = f"{MIXES_DATES} ({found}); convert them to one"
     features = tuple(name for name in usable if name not in left_out and name != roles.group)
     if not features:
         reasons = format_truncated([f"{name} ({reason})" for name, reason in left_out.items()])
