@@ -16,6 +16,7 @@ from fedkd.generators import Perturbation, TableKind, load_generator, schema_gen
 from fedkd.generators.tables.kind import SUM_SCALE
 from fedkd.models.training.anchored_teacher import label_weight
 from fedkd.results.seed_result import read_result
+from tests.errors import raises
 from tests.generators.conftest import bounded
 
 SHORT = {"data.transfer.max_samples": 400, "teacher.max_steps": 15, "student.max_steps": 30}
@@ -32,10 +33,10 @@ def schema(num_columns):
     return DataSchema.from_dict({"fields": fields})
 
 
-def fit(sites, folder, changes=None):
+def fit(sites, folder, changes=None, **options):
     overrides = SHORT | {"algorithm.rounds": 2, "run.baselines": False, "data.test_size": 0}
     overrides |= (changes or {}) | {"run.output_dir": str(folder)}
-    return fedkd.fit(sites, label="label", overrides=overrides)
+    return fedkd.fit(sites, label="label", overrides=overrides, **options)
 
 
 def test_forecast_of_the_noise_matches_the_difference_of_two_releases():
@@ -122,7 +123,10 @@ def test_statistics_of_few_people_are_ignored(tmp_path, rows_per_person, is_igno
     rows = cohort(300, 20).assign(person=np.arange(300) // rows_per_person)
     sites = [rows[start : start + 100] for start in (0, 100, 200)]
     changes = {"data.group_column": "person", "algorithm.rounds": 1}
-    (run,) = fit(sites, tmp_path, changes).seeds
+    if is_ignored:
+        with raises(ValueError, code="too_few_people"):
+            fit(sites, tmp_path, changes)
+    (run,) = fit(sites, tmp_path, changes, schema=schema(20)).seeds
     generator = load_generator(run.generator.read_bytes())
     assert isinstance(generator, type(schema_generator(schema(1), 2))) == is_ignored
 

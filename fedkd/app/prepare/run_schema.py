@@ -8,6 +8,7 @@ from dataclasses import replace
 from fedkd._utils.arrays import AnyArray
 from fedkd.app.scenario.config import Scenario
 from fedkd.columns.cells import Coded, number_cells
+from fedkd.columns.people import MIN_COUNT
 from fedkd.data.samples import Samples, format_truncated
 from fedkd.data.schema import DataSchema, report_findings
 from fedkd.data.schema.differences import find_nearly_equal
@@ -17,7 +18,7 @@ from fedkd.data.schema.validation import parse_columns
 from fedkd.data.split.federated_data import FederatedData
 from fedkd.data.types import concat_inputs
 from fedkd.data.types.table import TableRows, to_data_schema
-from fedkd.errors import Notice
+from fedkd.errors import DataError, Notice
 from fedkd.federation.privacy.description import DRAFTED_SCHEMA
 
 MAX_PROFILED_ROWS = 10_000
@@ -60,6 +61,13 @@ def draft_missing_domains(federation: FederatedData, scenario: Scenario) -> Fede
             groups += samples.group or [f"server row {row}" for row in range(len(samples))]
     minimum = scenario.plan.privacy.min_document_frequency
     schema = complete_schema(given, rows.arrays(), groups, minimum)
+    if not all(map(has_domain, schema.model_columns)):
+        raise DataError(
+            f"The table has fewer than {MIN_COUNT} people, whose values drafted ranges would show.",
+            key="data.schema",
+            code="too_few_people",
+            hint="Declare each column's `minimum` and `maximum` in `data.schema`.",
+        )
     text = (
         f"The ranges and categories of {format_truncated(undeclared)} were drafted from the "
         "private data. A deployment or DP needs them in `data.schema`."

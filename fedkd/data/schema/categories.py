@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ast
 import re
+import unicodedata
 from collections import Counter, defaultdict
 from collections.abc import Iterable
 from contextlib import suppress
@@ -26,6 +27,11 @@ def category_name(cell: object) -> str:
     if text in MISSING_SPELLINGS:
         return ""
     return text if isinstance(cell, str) else text.removesuffix(".0")
+
+
+def plain_spelling(text: str) -> str:
+    """Return a text with composed accents and single, ordinary spaces."""
+    return " ".join(unicodedata.normalize("NFC", text).split())
 
 
 def merge_letter_cases(sites: Iterable[Iterable[str]]) -> dict[str, str]:
@@ -102,7 +108,12 @@ def _decoded(name: str) -> str:
 
 def _pattern(text: str) -> str:
     """Return an expression for all spellings of a value. Equal values have equal expressions."""
-    return _number_pattern(text) or f"(?i:{re.escape(text.lower())})"
+    if number := _number_pattern(text):
+        return number
+    words = plain_spelling(text.lower())
+    forms = dict.fromkeys([words, unicodedata.normalize("NFD", words)])
+    spaced = (r"[\s\pZ]+".join(map(re.escape, form.split())) for form in forms)
+    return f"(?i:{'|'.join(spaced)})"
 
 
 def _number_pattern(text: str) -> str:

@@ -9,7 +9,7 @@ from typing import Any
 
 import numpy as np
 
-from fedkd.columns.cells import Cells
+from fedkd.columns.cells import Cells, to_cells
 from fedkd.columns.names import matches
 from fedkd.columns.people import MIN_COUNT
 from fedkd.data.schema.cells import is_missing_word, strip_limit, unit_key
@@ -52,7 +52,7 @@ def refuse_mixed_units(tables: Sequence[Mapping[str, Any]], inputs: Collection[s
         named = _UNIT_NAME.fullmatch(name)
         if not (named or any(map(_may_have_strings, parts))):
             continue
-        counts = _count_texts(parts)
+        counts = _count_texts(parts, with_numbers=bool(named))
         if name in inputs and len(units := _units_in_cells(counts)) > 1:
             column = f"df[{name!r}]"
             numbers = f"{column}.str.extract(r'([\\d.]+)')[0].astype(float)"
@@ -133,11 +133,14 @@ def _may_have_strings(cells: Any) -> bool:
     return not isinstance(cells, Cells) or cells.may_have_strings
 
 
-def _count_texts(parts: Sequence[Any]) -> Counter[str]:
+def _count_texts(parts: Sequence[Any], *, with_numbers: bool = True) -> Counter[str]:
     """Count the values in evenly spaced rows of each table."""
     counts: Counter[str] = Counter()
     for cells in parts:
-        counts.update(str(cell).strip() for cell in cells[:: 1 + len(cells) // _NUM_PROBES])
+        step = 1 + len(cells) // _NUM_PROBES
+        probe = to_cells(cells[::step] if step > 1 else cells)
+        probe = probe if with_numbers else probe.split_numbers(shortcuts=True)[2]
+        counts.update(str(cell).strip() for cell in probe)
     blanks = {text for text in counts if text in MISSING_SPELLINGS or is_missing_word(text)}
     return Counter({text: count for text, count in counts.items() if text not in blanks})
 

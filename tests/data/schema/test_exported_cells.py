@@ -157,6 +157,13 @@ def test_letter_case_only_tells_categories_apart_within_a_site():
     assert apply_schema(schema, south)[0]["smoker"][:2].tolist() == ["yes", "no"]
 
 
+def test_encodings_of_accents_and_spaces_are_one_category():
+    table = {"x": ["café noir", "cafe\u0301 noir", "café\xa0noir", "thé"] * 5}
+    schema = draft_schema([table])
+    assert schema["x"].levels == ("café noir", "thé")
+    assert apply_schema(schema, table)[0]["x"][:3].tolist() == ["café noir"] * 3
+
+
 def site(name, unit):
     return {"hb": NUMBERS, name: [unit] * len(NUMBERS)}
 
