@@ -1,10 +1,10 @@
-"""Regenerate the reference pages with ``python -m docs``."""
+"""Regenerate the reference pages and the editor schema with ``python -m docs``."""
 
 from __future__ import annotations
 
-from docs import api, commands, compatibility, errors, routes, scenario
+from docs import api, commands, compatibility, editor_schema, errors, routes, scenario
 
-GENERATORS = (api, commands, compatibility, errors, routes, scenario)
+GENERATORS = (api, commands, compatibility, editor_schema, errors, routes, scenario)
 
 if __name__ == "__main__":
     for generator in GENERATORS:

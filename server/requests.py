@@ -49,7 +49,6 @@ from fedkd.federation.privacy.ledger import (
 from fedkd.federation.protocol.compression import compress_request, decompress_reply
 from fedkd.federation.protocol.fields import TRAINS, Scalar
 from fedkd.federation.protocol.messages import (
-    METADATA,
     PROCESS_DIED,
     REPLY_LOST,
     ROUND,
@@ -66,7 +65,7 @@ from fedkd.federation.protocol.receipts import (
     detach_receipt,
     read_client_registry,
 )
-from fedkd.federation.protocol.release import RowRange, malformed
+from fedkd.federation.protocol.release import METADATA, RowRange, malformed
 from fedkd.federation.requests import REQUESTS, RequestSpec, request_kind
 from fedkd.federation.run_directory import PRIVATE_LOG, RunDirectory, run_name
 from fedkd.federation.step import Step

@@ -22,8 +22,8 @@ from benchmarks.evidence import Record
 from fedkd._utils.arrays import FloatArray, Int64Array
 from fedkd._utils.compute_settings import use_runtime
 from fedkd.app.prepare.classifier_data import split_data
-from fedkd.app.run.run_result import find_student_dir
 from fedkd.app.run.runner import open_engine, run_seed
+from fedkd.app.run.saved_students import find_student_dir
 from fedkd.app.run.task_type import get_task
 from fedkd.app.scenario.config import Scenario
 from fedkd.cache.stages import shared_cache_dir

@@ -18,7 +18,8 @@ from fedkd.algorithms import job_schedule
 from fedkd.federation._flower.serde import decode_content, encode_content
 from fedkd.federation.client_config import read_client_config
 from fedkd.federation.faults import FaultKind, FaultsConfig, FaultStage
-from fedkd.federation.protocol.messages import ARRAYS, METADATA, parse_request
+from fedkd.federation.protocol.messages import parse_request
+from fedkd.federation.protocol.release import ARRAYS, METADATA
 from fedkd.federation.releases.steps import Outputs, Scalars
 from fedkd.federation.requests import request_kind
 from fedkd.federation.schedule import Schedule

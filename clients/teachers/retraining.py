@@ -32,7 +32,7 @@ from fedkd.federation.privacy.secure_aggregation.terms import extend_history
 from fedkd.federation.run_directory import PERSONALIZED_LINK
 from fedkd.federation.teacher_rounds import DEFAULT_PHASE_EPOCHS, TeacherRounds
 from fedkd.models import Classifier, TrainableModel, parse_model, saved_classifier
-from fedkd.models.bow.model import BowClassifier
+from fedkd.models.bow.classifier import BowClassifier
 from fedkd.models.determinism import single_thread
 from fedkd.models.featurized import Subset
 from fedkd.models.training import trainer

@@ -68,11 +68,7 @@ def default_device() -> torch.device:
     """Resolve ``run.device``, or raise :class:`ScenarioError` if it is unavailable."""
     import torch  # noqa: PLC0415 (slow to import)
 
-    key = "run.device"
-    name = str(current_runtime().device)
-    if name == "auto":
-        key = "FEDKD_DEVICE"
-        name = os.environ.get("FEDKD_DEVICE") or name
+    key, name = _requested_device()
     if name == "cpu":  # Even asking for CUDA starts its driver, which a forked process then lacks.
         return torch.device(name)
     available = available_devices()
@@ -83,3 +79,17 @@ def default_device() -> torch.device:
         message = f"$key is $value, but PyTorch can only use {' or '.join(available)} here."
         raise ScenarioError(message, key=key, value=name, hint="Set it to 'auto'.")
     return torch.device(name if name in available else available[0])
+
+
+def check_device() -> None:
+    """Raise :class:`ScenarioError` if the device is unavailable, which only a GPU can be."""
+    if _requested_device()[1] not in ("auto", "cpu"):
+        default_device()
+
+
+def _requested_device() -> tuple[str, str]:
+    """Return the setting that selects the device, and its value."""
+    name = str(current_runtime().device)
+    if name == "auto":
+        return "FEDKD_DEVICE", os.environ.get("FEDKD_DEVICE") or name
+    return "run.device", name

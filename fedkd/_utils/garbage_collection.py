@@ -1,20 +1,51 @@
-"""Garbage collector settings for the processes that fedkd owns."""
+"""Make the garbage collector run less often.
+
+With Python's defaults, a short process spends a third of its time scanning the long-lived objects
+of PyTorch and scikit-learn, during their import and again at exit.
+"""
 
 import atexit
 import gc
 import sys
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from functools import cache
+
+from fedkd._utils.host_process import SharedChange
+
+ALLOCATIONS_PER_SCAN = 50_000
 
 
 @cache  # A Ray worker calls this for every task.
 def tune_gc() -> None:
-    """Collect garbage less often. Call this in entry points only, before importing PyTorch.
-
-    With Python's defaults, a short process spends a third of its time scanning the long-lived
-    objects of PyTorch and scikit-learn, during their import and again at exit.
-    """
-    gc.set_threshold(50_000)
+    """Tune a process that fedkd owns. Call this in entry points only, before importing PyTorch."""
+    gc.set_threshold(ALLOCATIONS_PER_SCAN)
     atexit.register(_skip_last_collection)
+
+
+@contextmanager
+def rare_collections() -> Iterator[None]:
+    """Tune a user's process for the length of a block or function.
+
+    Its collection at exit stays, since only that flushes some files that the user left open.
+    """
+    with _RAISED_THRESHOLD:
+        yield
+
+
+def _raise_threshold() -> Callable[[], None]:
+    before = gc.get_threshold()[0]
+    if 0 < before < ALLOCATIONS_PER_SCAN:  # Zero turns the collector off.
+        gc.set_threshold(ALLOCATIONS_PER_SCAN)
+
+    def restore() -> None:
+        if gc.get_threshold()[0] == ALLOCATIONS_PER_SCAN:  # or else the user has set another
+            gc.set_threshold(before)
+
+    return restore
+
+
+_RAISED_THRESHOLD = SharedChange(_raise_threshold)
 
 
 def _skip_last_collection() -> None:

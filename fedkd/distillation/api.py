@@ -57,6 +57,7 @@ from fedkd.errors import ArgumentError, ArgumentTypeError, Notice, rescope_error
 from fedkd.generators import Generator
 from fedkd.methods import Method
 from fedkd.methods.base import follow_up_queries
+from fedkd.methods.requirement_checks import check_student_loss
 from fedkd.methods.transfer import StudentSamples
 from fedkd.models import TrainableModel
 from fedkd.models.coverage import TextUse, check_coverage
@@ -71,13 +72,7 @@ from fedkd.models.training.trainer import History
 from fedkd.pipeline.fitting import StudentSetup
 from fedkd.pipeline.queries import Queries
 from fedkd.pipeline.settings import PipelineSettings
-from fedkd.pipeline.student import (
-    TrainedStudent,
-    check_student_loss,
-    default_positive,
-    student_seed,
-    train_student,
-)
+from fedkd.pipeline.student import TrainedStudent, default_positive, student_seed, train_student
 from fedkd.pipeline.targets import Replies, aggregate, check_views
 
 MAX_CHECKED_SAMPLES = 256

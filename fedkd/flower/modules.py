@@ -14,7 +14,7 @@ from fedkd._utils.user_code import Function
 from fedkd.app.binding.python_inputs import ScenarioLike
 from fedkd.app.binding.python_models import TAG_LENGTH, try_factory
 from fedkd.app.prepare.classifier_data import check_student_module
-from fedkd.app.run.run_result import find_student_dir
+from fedkd.app.run.saved_students import find_student_dir
 from fedkd.app.scenario.config import AnyScenario, Scenario
 from fedkd.cache.keys import digest
 from fedkd.data.split.federated_data import PublicSets

@@ -7,7 +7,7 @@ from collections import deque
 from contextlib import nullcontext
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import Any, Literal
+from typing import Any
 
 import numpy as np
 import torch
@@ -31,16 +31,16 @@ from fedkd.losses._inputs import (
     should_check,
 )
 from fedkd.losses.kd import tempered_cross_entropy
+from fedkd.losses.knot_objectives import Objective, default_ce_weight
 from fedkd.transport.base import Transport
 from fedkd.transport.solver import (
     ClosedFormTransport,
     ConvergenceStats,
     EntropicTransport,
-    Solver,
     build_transport,
 )
+from fedkd.transport.solver_choice import Solver
 
-Objective = Literal["mixture", "sum", "barycenter"]
 _ROWS_PER_BLOCK = 16
 
 
@@ -292,14 +292,6 @@ class KnotLoss(nn.Module):
             message = "Sinkhorn did not converge. Increase `max_iter` or `relative_reg`."
             warnings.warn(FedkdWarning(Notice(message, "sinkhorn_not_converged")), stacklevel=4)
         return loss.to(device)
-
-
-def default_ce_weight(objective: Objective) -> float:
-    """Return the weight of KNOT's cross-entropy term for an objective.
-
-    ``sum`` is the paper's pure loss, whose median-like optimum this term would pull away.
-    """
-    return 1.0 if objective == "mixture" else 0.0
 
 
 def _teachers(

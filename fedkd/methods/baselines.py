@@ -8,12 +8,10 @@ c is a class.
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import Literal, Self
+from typing import TYPE_CHECKING, Literal, Self
 
 import numpy as np
-import torch
 from pydantic import Field, model_validator
-from torch import Tensor
 
 from fedkd.aggregation.chunks import iter_chunks, weighted_sum
 from fedkd.aggregation.ensemble import Ensemble
@@ -31,6 +29,9 @@ from fedkd.methods.base import (
 )
 from fedkd.models.featurized import take_rows
 from fedkd.transport.ground_cost import LabelSpace
+
+if TYPE_CHECKING:
+    from torch import Tensor
 
 
 class CrossEntropy(Method):
@@ -100,6 +101,8 @@ class SymmetricKL(Method):
             targets: Result of ``build_targets``, for the whole transfer set.
             indices: Transfer set indices of the batch, shape (batch_size,).
         """
+        import torch  # noqa: PLC0415
+
         assert isinstance(targets, DivergenceTargets)
         if not len(logits):
             return logits.sum()
@@ -140,6 +143,8 @@ class LogitAverage(AveragingMethod):
 
     def build_targets(self, predictions: Ensemble, space: LabelSpace) -> Targets:
         """Return the geometric mean of the teachers at temperature T."""
+        import torch  # noqa: PLC0415
+
         mean = torch.from_numpy(geometric_mean(predictions, self.weights))
         return Targets(torch.softmax(mean.log() / self.temperature, dim=1))
 
@@ -164,6 +169,8 @@ class LogitMatching(AveragingMethod):
 
     def build_targets(self, predictions: Ensemble, space: LabelSpace) -> Targets:
         """Return the softmax of the teachers' mean logits."""
+        import torch  # noqa: PLC0415
+
         return Targets(torch.from_numpy(geometric_mean(predictions, self.weights)))
 
     def loss(self, logits: Tensor, targets: Targets, indices: Tensor) -> Tensor:
@@ -194,5 +201,7 @@ class SharpenedAverage(AveragingMethod):
 
     def build_targets(self, predictions: Ensemble, space: LabelSpace) -> Targets:
         """Return the softmax of the teachers' mean probabilities divided by the temperature."""
+        import torch  # noqa: PLC0415
+
         mean = torch.from_numpy(mixture(predictions, self.weights))
         return Targets(torch.softmax(mean / self.temperature, dim=1))

@@ -3,21 +3,21 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import Annotated, Literal
+from typing import TYPE_CHECKING, Annotated, Literal
 
-import torch
 from pydantic import Field
-from torch import Tensor
 
 from fedkd._utils.arrays import Float32Array, FloatArray
 from fedkd.aggregation.ensemble import Ensemble
 from fedkd.aggregation.means import mixture
 from fedkd.config import PositiveFloat
-from fedkd.losses.kd import soften, tempered_cross_entropy
 from fedkd.methods.base import Method, Requirements, Targets, TunableMixin
 from fedkd.methods.baselines import AveragingMethod
 from fedkd.models.featurized import take_rows
 from fedkd.transport.ground_cost import LabelSpace
+
+if TYPE_CHECKING:
+    from torch import Tensor
 
 TEMPERATURE_GRID = (1.0, 2.0, 4.0, 8.0)
 LossWeight = Annotated[float, Field(ge=0)]
@@ -32,6 +32,10 @@ class SoftTargets(Targets):
     @classmethod
     def from_consensus(cls, consensus: FloatArray, temperature: float) -> SoftTargets:
         """Build targets from consensus probabilities of shape (num_samples, num_classes)."""
+        import torch  # noqa: PLC0415
+
+        from fedkd.losses.kd import soften  # noqa: PLC0415
+
         probs = torch.from_numpy(consensus).float()
         return SoftTargets(probs=probs, soft_probs=soften(probs, temperature))
 
@@ -116,6 +120,8 @@ def soft_cross_entropy(
         indices: Transfer set indices of the batch, shape (batch_size,).
         temperature: The temperature τ.
     """
+    from fedkd.losses.kd import tempered_cross_entropy  # noqa: PLC0415
+
     assert isinstance(targets, SoftTargets)
     soft_probs = take_rows(targets.soft_probs, indices)
     return temperature**2 * tempered_cross_entropy(logits, soft_probs, temperature)

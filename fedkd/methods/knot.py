@@ -18,12 +18,10 @@ import math
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from tempfile import TemporaryFile
-from typing import Annotated, ClassVar, Literal, Self
+from typing import TYPE_CHECKING, Annotated, ClassVar, Literal, Self
 
 import numpy as np
-import torch
 from pydantic import Field, model_validator
-from torch import Tensor
 
 from fedkd._utils.arrays import Float32Array, Float64Array, FloatArray
 from fedkd._utils.disk import (
@@ -31,12 +29,10 @@ from fedkd._utils.disk import (
 )
 from fedkd.aggregation.chunks import iter_chunks
 from fedkd.aggregation.ensemble import Ensemble
-from fedkd.aggregation.functional import chunked_barycenters
 from fedkd.aggregation.means import mixture
 from fedkd.config import PositiveFloat, PositiveInt
 from fedkd.errors import ArgumentError, Notice, ScenarioError, rescope_error_key
-from fedkd.losses.kd import soften
-from fedkd.losses.knot import KnotBatch, default_ce_weight
+from fedkd.losses.knot_objectives import default_ce_weight
 from fedkd.methods.base import (
     Method,
     Requirements,
@@ -47,10 +43,14 @@ from fedkd.methods.base import (
 )
 from fedkd.methods.kd import KD
 from fedkd.models.featurized import take_rows
-from fedkd.transport.barycenter import closed_form_barycenter
-from fedkd.transport.base import Transport
 from fedkd.transport.ground_cost import Geometry, LabelSpace
-from fedkd.transport.solver import EntropicTransport, Solver, build_transport
+from fedkd.transport.solver_choice import CLOSED_FORM, SINKHORN, Solver, choose_solver
+
+if TYPE_CHECKING:
+    import torch
+    from torch import Tensor
+
+    from fedkd.transport.base import Transport
 
 MAX_IN_MEMORY_FLOATS = 2**26  # 256 MiB of float32; larger targets are memory-mapped
 TEMPERATURE_GRID = (2.0, 1.0, 4.0)  # the first is used if tuning is skipped
@@ -89,6 +89,8 @@ class TransportTargets(Targets):
     @property
     def warnings(self) -> tuple[str, ...]:
         """Warnings from building the targets, plus one if over 0.1% of solves did not converge."""
+        from fedkd.transport.solver import EntropicTransport  # noqa: PLC0415
+
         stats = self.transport.stats if isinstance(self.transport, EntropicTransport) else None
         if stats is None or stats.unconverged <= 1e-3 * stats.solved:
             return self.notes
@@ -217,6 +219,10 @@ class KNOT(Method, TunableMixin):
 
     def build_targets(self, predictions: Ensemble, space: LabelSpace) -> Targets:
         """Build optimal transport targets: the teachers' predictions or their barycenters."""
+        import torch  # noqa: PLC0415
+
+        from fedkd.losses.kd import soften  # noqa: PLC0415
+
         if self.objective == "barycenter":
             return self._barycenters(predictions, space)
         transport = self._transport(space)
@@ -279,6 +285,8 @@ class KNOT(Method, TunableMixin):
             targets: Result of ``build_targets``, for the whole transfer set.
             indices: Transfer set indices of the batch, shape (batch_size,).
         """
+        from fedkd.losses.knot import KnotBatch  # noqa: PLC0415
+
         if not isinstance(targets, TransportTargets) or not len(logits):
             return cross_entropy(logits, take_rows(targets.probs, indices))
         prepared, weights = targets.teachers
@@ -298,19 +306,21 @@ class KNOT(Method, TunableMixin):
         """Name the solver of the loss, and those of any barycenters."""
         solvers = []
         if uses_loss and self.objective != "barycenter":
-            solvers.append(f"{self._transport(space).name} for the loss")
-        general = "POT’s linear program" if self.solver == "pot" else "fedkd’s Sinkhorn"
+            solvers.append(f"{choose_solver(space.cost, self.solver)} for the loss")
+        general = "POT’s linear program" if self.solver == "pot" else SINKHORN
         needs_barycenters = self.objective == "barycenter" or (
             self.objective == "sum" and uses_loss
         )
         if has_independent_teachers and needs_barycenters:
             solvers.append(f"{general} for barycenters")
         if has_anchored_teachers and self.objective != "mixture":
-            name = "fedkd’s closed form" if self._closed_form(space) else general
+            name = CLOSED_FORM if self._closed_form(space) else general
             solvers.append(f"{name} for barycenters of anchored updates")
         return ", ".join(solvers)
 
     def _transport(self, space: LabelSpace) -> Transport:
+        from fedkd.transport.solver import build_transport  # noqa: PLC0415
+
         return build_transport(
             space.cost,
             solver=self.solver,
@@ -323,13 +333,18 @@ class KNOT(Method, TunableMixin):
         self, space: LabelSpace
     ) -> Callable[[FloatArray, FloatArray], Float64Array] | None:
         """Return the function for exact barycenters, if the cost has one and `solver` allows it."""
+
+        from fedkd.transport.barycenter import closed_form_barycenter  # noqa: PLC0415
+
         is_allowed = self.solver == "auto"
-        return closed_form_barycenter(torch.as_tensor(space.cost)) if is_allowed else None
+        return closed_form_barycenter(space.cost) if is_allowed else None
 
     def _prepare_teachers(
         self, predictions: Ensemble, transport: Transport
     ) -> tuple[Tensor, Tensor]:
         """Return solver-format teacher probabilities and weights, indexed [sample, teacher]."""
+        import torch  # noqa: PLC0415
+
         prepared: Float32Array | None = None
         weights = np.empty((predictions.num_samples, predictions.num_teachers), np.float32)
         start = 0
@@ -345,6 +360,10 @@ class KNOT(Method, TunableMixin):
         return torch.from_numpy(prepared), torch.from_numpy(weights)
 
     def _barycenters(self, predictions: Ensemble, space: LabelSpace) -> Targets:
+        import torch  # noqa: PLC0415
+
+        from fedkd.aggregation.functional import chunked_barycenters  # noqa: PLC0415
+
         if not np.allclose(space.cost, space.cost.T, atol=1e-3 * space.cost.max()):
             raise ArgumentError("$key must be symmetric for barycenters.", key="cost")
         if predictions.soft_labels is not None:  # The rounds have combined the teachers.

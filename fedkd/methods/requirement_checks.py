@@ -13,9 +13,10 @@ import numpy as np
 
 from fedkd._utils.arrays import FloatArray
 from fedkd.aggregation.ensemble import ArrayEnsemble, Ensemble
-from fedkd.errors import ScenarioError
+from fedkd.errors import Notice, ScenarioError
 from fedkd.methods import METHODS
 from fedkd.methods.base import Method, checked_targets
+from fedkd.models.base import TrainableModel
 from fedkd.transport.ground_cost import LabelSpace
 
 _NUM_SAMPLES = 32
@@ -84,3 +85,16 @@ def _as_ensemble(probs: FloatArray) -> Ensemble:
     """Wrap predictions of equally large teachers, shape (num_samples, num_teachers, 3)."""
     num_samples, num_teachers, num_classes = probs.shape
     return ArrayEnsemble(num_samples, num_classes, np.ones(num_teachers), probs=probs)
+
+
+def check_student_loss(method: Method, model: TrainableModel, *, has_cost: bool) -> list[Notice]:
+    """Return a warning if the student only fits soft labels, but the method has its own loss."""
+    if model.uses_gradients or type(method).loss is Method.loss or method.name == "cross-entropy":
+        return []
+    if method.name == "knot" and not (has_cost or method.requirements.geometry):
+        return []  # The default method must not warn by itself.
+    text = (
+        f"A scikit-learn student fits the soft labels of {method.key!r}, but cannot use its loss. "
+        "Use the 'cross-entropy' method alone, or an 'mlp' student."
+    )
+    return [Notice(text, code="loss_not_used", shareable=True, method=method.key)]

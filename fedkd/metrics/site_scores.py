@@ -7,7 +7,7 @@ from dataclasses import asdict, dataclass, field
 from typing import TypedDict
 
 import numpy as np
-from scipy.special import betainc
+import scipy
 
 from fedkd._utils.arrays import AnyArray, Float64Array, FloatArray, Int64Array
 from fedkd.metrics.bootstrap import make_bootstrap, paired_bootstrap_errors
@@ -182,7 +182,9 @@ def find_count_error(
     # Too few samples of a class are too many of the others, so one tail serves for both.
     is_excess = observed > expected
     counts = size * np.where(is_excess, observed, 1 - observed)
-    tails = betainc(counts, size - counts + 1, np.where(is_excess, expected, 1 - expected))
+    tails = scipy.special.betainc(
+        counts, size - counts + 1, np.where(is_excess, expected, 1 - expected)
+    )
     worst = int(candidates[tails[candidates].argmin()])
     label = positive if num_classes == 2 else worst
     num_tests = 1 if num_classes == 2 else num_classes

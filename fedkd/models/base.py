@@ -247,8 +247,7 @@ class TrainableModel(ModelConfig):
         cosine_decay: Whether to use a cosine learning rate schedule even without ``max_steps``.
         uses_gradients: Whether it can minimize any loss. If not, it is a
             :class:`SoftLabelClassifier`.
-        needs_smoke_test: Whether checking a scenario should build the model and run a few
-            predictions, to detect unusable files or inputs.
+        wraps_module: Whether it is a ``ModuleModel``, which runs a user's PyTorch module.
         is_portable: Whether another machine can rebuild the classifier from only its settings and
             weights; see :mod:`fedkd.models.safe_load`.
         vocab_weight_names: Tensors whose first dimension depends on the training data, as a
@@ -266,7 +265,7 @@ class TrainableModel(ModelConfig):
     default_min_steps: ClassVar[int] = DEFAULT_MIN_STEPS
     cosine_decay: ClassVar[bool] = False
     uses_gradients: ClassVar[bool] = True
-    needs_smoke_test: ClassVar[bool] = True
+    wraps_module: ClassVar[bool] = False
     is_portable: ClassVar[bool] = False
     vocab_weight_names: ClassVar[tuple[str, ...]] = ()
     fixed_outputs: ClassVar[bool] = False
@@ -388,6 +387,11 @@ class TrainableModel(ModelConfig):
         dropout, because the noise of its usual training is larger than a round's correction.
         """
         return self
+
+    @property
+    def needs_smoke_test(self) -> bool:
+        """Whether a check should build the model and predict, to find unusable files or inputs."""
+        return True
 
     def changed_keys(self, keys: Iterable[str]) -> list[str]:
         """Return those of ``keys`` whose values differ from the defaults.
@@ -534,6 +538,8 @@ PROMPT_KEY = "prompt"  # prepended to each text before tokenization
 PAIRS_KEY = "text_pairs"  # present if each sample is a pair of texts
 SPEC_KEY = "inputs"  # the columns of a table model, as JSON
 OUTPUT_NAME = "probabilities"
+# The server chooses a table network's number of bins, the first dimension of these saved tensors.
+BIN_TENSORS = ("inputs.bin_columns", "inputs.bin_centers", "inputs.bin_slopes", "bin_weights")
 
 
 @dataclass(frozen=True)

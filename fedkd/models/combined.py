@@ -22,7 +22,9 @@ from fedkd._utils.arrays import Float32Array, Float64Array, Int64Array
 from fedkd._utils.model_records import corrupt_model_error
 from fedkd.data.types.text import Texts
 from fedkd.models.base import Classifier, ModelConfig
-from fedkd.models.bow.model import BagOfWords, BowClassifier
+from fedkd.models.bow.classifier import BowClassifier
+from fedkd.models.bow.encoder_part import encoder_part
+from fedkd.models.bow.model import BagOfWords
 from fedkd.models.bow.tfidf import SparseInputs
 from fedkd.models.featurized import VectorInputs
 from fedkd.models.hf.encoder import EncoderClassifier, EncoderModel
@@ -118,18 +120,6 @@ class CombinedClassifier:
         if read_metadata(folder / HEAD_DIR).class_names != read_metadata(folder).class_names:
             raise corrupt_model_error(HEAD_DIR, folder, "it has other classes")
         return cls(BagOfWords.load(folder), EncoderModel.load(folder / HEAD_DIR, cache_dir))
-
-
-def encoder_part(model: ModelConfig | Classifier) -> EncoderModel | None:
-    """Return the settings of the head that a student's settings add to a bag of words, if any.
-
-    Example:
-        >>> encoder_part(BagOfWords(encoder="intfloat/e5-small-v2")).name
-        'intfloat/e5-small-v2'
-    """
-    if isinstance(model, BagOfWords) and model.encoder:
-        return EncoderModel(name=model.encoder)
-    return None
 
 
 def add_encoder_head(

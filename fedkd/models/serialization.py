@@ -8,11 +8,9 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from importlib.metadata import version
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from safetensors import SafetensorError, safe_open
-from safetensors.torch import load_file, save_file
-from torch import Tensor
 
 from fedkd._utils.files import CHECKSUM_FILE, read_json_or_none, write_json, write_text
 from fedkd._utils.format_version import FORMAT_VERSION, VERSION_KEY, check_version
@@ -23,6 +21,9 @@ from fedkd.errors import ModelError
 from fedkd.models.base import Classifier
 from fedkd.models.upgrade import upgrade_metadata
 from fedkd.text import markdown_code
+
+if TYPE_CHECKING:
+    from torch import Tensor
 
 METADATA_FILE = "fedkd.json"
 WEIGHTS_FILE = "model.safetensors"
@@ -270,6 +271,8 @@ def write_weights(
     folder: Path, tensors: Mapping[str, Tensor], header: dict[str, str] | None = None
 ) -> None:
     """Write named tensors of any shapes, and any ``header`` texts, to ``model.safetensors``."""
+    from safetensors.torch import save_file  # noqa: PLC0415
+
     plain = {name: tensor.detach().cpu().contiguous() for name, tensor in tensors.items()}
     (folder / CHECKSUM_FILE).unlink(missing_ok=True)  # of any shared file that this one replaces
     save_file(plain, folder / WEIGHTS_FILE, header)
@@ -286,6 +289,8 @@ def read_weights_header(folder: Path) -> dict[str, str]:
 
 def read_weights(folder: Path) -> dict[str, Tensor]:
     """Read ``model.safetensors``, or raise :class:`ModelError`."""
+    from safetensors.torch import load_file  # noqa: PLC0415
+
     file = folder / WEIGHTS_FILE
     try:
         return dict(load_file(file))

@@ -93,19 +93,6 @@ def student_seed(seed: int, round_index: int = 0) -> int:
     return derive_seed(seed, "server", round_index, "student")
 
 
-def check_student_loss(method: Method, model: TrainableModel, *, has_cost: bool) -> list[Notice]:
-    """Return a warning if the student only fits soft labels, but the method has its own loss."""
-    if model.uses_gradients or type(method).loss is Method.loss or method.name == "cross-entropy":
-        return []
-    if method.name == "knot" and not (has_cost or method.requirements.geometry):
-        return []  # The default method must not warn by itself.
-    text = (
-        f"A scikit-learn student fits the soft labels of {method.key!r}, but cannot use its loss. "
-        "Use the 'cross-entropy' method alone, or an 'mlp' student."
-    )
-    return [Notice(text, code="loss_not_used", shareable=True, method=method.key)]
-
-
 def default_positive(predictions: Ensemble, samples: StudentSamples) -> int:
     """Return the index of the positive class, for two classes and no ``pos_label``.
 

@@ -15,9 +15,8 @@ from fedkd.errors import ArgumentError, ScenarioError, rescope_error_key
 from fedkd.federation.run_directory import Manifest
 from fedkd.methods.base import Method
 from fedkd.methods.knot import KNOT
-from fedkd.models.hf.sentence_encoder import embed_texts
 from fedkd.transport.ground_cost import LabelSpace
-from fedkd.transport.solver import ClosedFormTransport, build_transport
+from fedkd.transport.solver_choice import CLOSED_FORM, choose_solver
 
 
 def build_label_spaces(
@@ -53,6 +52,8 @@ def build_label_spaces(
             keys.setdefault(method.requirements.geometry, f"method.{index}.geometry")
 
     def embed(texts: Sequence[str]) -> Float64Array:
+        from fedkd.models.hf.sentence_encoder import embed_texts  # noqa: PLC0415
+
         with rescope_error_key("model.name", "labels.encoder"):
             return embed_texts(str(settings.encoder), texts, cache_dir)
 
@@ -87,7 +88,7 @@ def _check_sinkhorn_keys(method: KNOT, index: int, space: LabelSpace) -> None:
     """Refuse Sinkhorn's settings if a closed form replaces it. Barycenters stay regularized."""
     keys = {"max_iter", "relative_reg"} if method.objective == "mixture" else {"max_iter"}
     for key, value in method.model_dump(include=keys, exclude_defaults=True).items():
-        if isinstance(build_transport(space.cost, solver=method.solver), ClosedFormTransport):
+        if choose_solver(space.cost, method.solver) == CLOSED_FORM:
             raise ScenarioError(
                 "$key = $value has no effect, since this ground cost has a closed form.",
                 key=f"method.{index}.{key}",

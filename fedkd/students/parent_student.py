@@ -25,7 +25,7 @@ from fedkd.methods.base import Method
 from fedkd.metrics.comparison import compare_models
 from fedkd.models import Classifier
 from fedkd.models.determinism import single_thread
-from fedkd.models.tabular.mlp import MLPClassifier
+from fedkd.models.tabular.mlp_classifier import MLPClassifier
 from fedkd.models.tabular.network import TableNetwork
 from fedkd.models.training.trainer import predict_proba
 from fedkd.pipeline.fitting import StudentSetup

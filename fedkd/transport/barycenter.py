@@ -13,7 +13,7 @@ from fedkd._utils.arrays import Float64Array, FloatArray, median_by_weight
 from fedkd.errors import ScenarioError
 from fedkd.transport.exact import exact_barycenter
 from fedkd.transport.kernel import RANGE_FLOAT64
-from fedkd.transport.solver import l1_embedding, line_positions
+from fedkd.transport.solver_choice import l1_embedding, line_positions
 
 LEVEL_BITS = 20  # the precision of a quantile's level, below which weights tie
 CHECK_EVERY = 5
@@ -146,11 +146,13 @@ def barycenter_of_unordered(probs: FloatArray, weights: FloatArray) -> Float64Ar
     return np.asarray(lower + fraction.clip(0, 1)[:, None] * room)
 
 
-def closed_form_barycenter(cost: Tensor) -> Callable[[FloatArray, FloatArray], Float64Array] | None:
+def closed_form_barycenter(
+    cost: Float64Array,
+) -> Callable[[FloatArray, FloatArray], Float64Array] | None:
     """Return the one of those two that fits a cost, shape (num_classes, num_classes), if any."""
     positions = line_positions(cost)
     if positions is not None:
-        return partial(barycenter_on_line, positions=positions.numpy())
+        return partial(barycenter_on_line, positions=positions)
     return None if l1_embedding(cost) is None else barycenter_of_unordered
 
 

@@ -1,7 +1,7 @@
 """The interface of the optimal transport solvers."""
 
 from abc import ABC, abstractmethod
-from typing import ClassVar, Self
+from typing import Self
 
 import torch
 from torch import Tensor
@@ -9,8 +9,6 @@ from torch import Tensor
 
 class Transport(ABC):
     """An optimal transport loss between student probabilities and fixed teacher probabilities."""
-
-    name: ClassVar[str]  # as `fedkd check` and the results show it
 
     @property
     def needs_cpu(self) -> bool:

@@ -19,8 +19,6 @@ MAX_SIMPLEX_ITERATIONS = 10**8  # POT's default is too low for thousands of clas
 class ExactTransport(Transport):
     """Exact transport cost by the network simplex. Its subgradient is the dual potential."""
 
-    name = "POT’s network simplex"
-
     cost: Tensor
 
     def sample_costs(

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field, replace
-from typing import Literal, Self
+from typing import Self
 
 import torch
 from torch import Tensor
@@ -13,16 +13,18 @@ from fedkd.transport.base import Transport
 from fedkd.transport.exact import ExactTransport
 from fedkd.transport.kernel import GibbsKernel, gibbs_kernel
 from fedkd.transport.sinkhorn import attach_gradient, solve, weighted_costs
-
-Solver = Literal["auto", "sinkhorn", "pot"]
-CLOSED_FORM_TOLERANCE = 1e-6  # for detecting costs with a closed form, relative to the largest cost
+from fedkd.transport.solver_choice import (
+    CLOSED_FORM,
+    NETWORK_SIMPLEX,
+    Solver,
+    choose_solver,
+    l1_embedding,
+)
 
 
 @dataclass(frozen=True)
 class ClosedFormTransport(Transport):
     """Exact transport cost ‖aM − bM‖₁, with the ``matrix`` M from :func:`l1_embedding`."""
-
-    name = "fedkd’s closed form"
 
     matrix: Tensor
 
@@ -87,8 +89,6 @@ class ConvergenceStats:
 @dataclass(frozen=True)
 class EntropicTransport(Transport):
     """Entropic optimal transport computed by Sinkhorn, with convergence counts in ``stats``."""
-
-    name = "fedkd’s Sinkhorn"
 
     gibbs: GibbsKernel
     iterations: int
@@ -195,56 +195,11 @@ def build_transport(
     """
     # The solvers move mass from the student's prediction, in the rows, to the target.
     cost = torch.as_tensor(ground_cost, dtype=torch.float64).T.contiguous()
-    if solver == "pot":
+    name = choose_solver(cost.numpy(force=True).T, solver)
+    if name == NETWORK_SIMPLEX:
         return ExactTransport(cost)
-    matrix = None if solver == "sinkhorn" else l1_embedding(cost)
-    if matrix is not None:
-        return ClosedFormTransport(matrix)
+    if name == CLOSED_FORM:
+        return ClosedFormTransport(torch.as_tensor(l1_embedding(cost.numpy(force=True))))
     max_cost = float(cost.max()) or 1.0
     gibbs = gibbs_kernel(cost, epsilon * max_cost)
     return EntropicTransport(gibbs, iterations, tolerance)
-
-
-def l1_embedding(cost: Tensor) -> Tensor | None:
-    """Return a matrix M with OT(a, b) = ‖aM − bM‖₁ under ``cost``, or None if none is known.
-
-    Closed forms are detected for up to two classes, uniform costs (total variation) and distances
-    on a line (the area between the CDFs; Peyré and Cuturi, 2019, section 2.6).
-
-    Args:
-        cost: Ground cost, shape (num_classes, num_classes).
-
-    Returns:
-        The float64 matrix M, shape (num_classes, width), or None. For a uniform cost, a scalar
-        stands for that multiple of the identity.
-    """
-    cost = cost.double()
-    num_classes = len(cost)
-    max_cost = float(cost.max())
-    if num_classes == 1:
-        return torch.zeros(1, 1, dtype=torch.float64)
-    if num_classes == 2 and abs(cost[0, 1] - cost[1, 0]) <= CLOSED_FORM_TOLERANCE * max_cost:
-        return torch.stack([cost[0, 1:], torch.zeros(1, dtype=torch.float64)])
-    eye = torch.eye(num_classes, dtype=torch.float64)
-    if bool(((cost - max_cost * (1 - eye)).abs() <= CLOSED_FORM_TOLERANCE * max_cost).all()):
-        return cost.new_tensor(max_cost / 2)
-    positions = line_positions(cost)
-    return None if positions is None else _line_embedding(positions)
-
-
-def line_positions(cost: Tensor) -> Tensor | None:
-    """Return points on a line, shape (num_classes,), whose distances are ``cost``, if any are."""
-    end_of_line = int(cost.max(dim=1).values.argmax())
-    positions = cost[end_of_line]
-    error = float(((positions[:, None] - positions).abs() - cost).abs().max())
-    return positions if error <= CLOSED_FORM_TOLERANCE * float(cost.max()) else None
-
-
-def _line_embedding(positions: Tensor) -> Tensor:
-    """Return the matrix M such that the 1-D Wasserstein distance is the L1 norm of (p − q) M."""
-    order = torch.argsort(positions)
-    gaps = torch.diff(positions[order])
-    below = torch.arange(len(positions))[:, None] <= torch.arange(len(positions) - 1)[None]
-    matrix = torch.empty(len(positions), len(positions) - 1, dtype=torch.float64)
-    matrix[order] = below * gaps
-    return matrix

@@ -9,7 +9,7 @@ from clients.simulation.attacks import Attack
 from fedkd.errors import ScenarioError
 from fedkd.federation.adversaries import AttackConfig
 from fedkd.federation.misbehavior import Misbehavior
-from fedkd.federation.protocol.messages import ARRAYS
+from fedkd.federation.protocol.release import ARRAYS
 from tests.end_to_end.small import small
 from tests.errors import raises
 

@@ -28,7 +28,8 @@ from fedkd.federation._flower.serde import encode_content
 from fedkd.federation.privacy.config import PrivacyPolicy
 from fedkd.federation.privacy.guarantee import UNPROTECTED, get_privacy_unit
 from fedkd.federation.privacy.policy import write_policy
-from fedkd.federation.protocol.messages import ARRAYS, read_refusal, request_content
+from fedkd.federation.protocol.messages import read_refusal, request_content
+from fedkd.federation.protocol.release import ARRAYS
 from fedkd.federation.run_directory import RunDirectory
 from fedkd.models import parse_model
 from fedkd.models.serialization import WEIGHTS_FILE
@@ -334,7 +335,7 @@ def test_replies_ignore_a_name_that_too_few_people_have(
     server, people, minimum, is_hidden, monkeypatch
 ):
     # With small weights, the rounding of the validation sums could hide a name by chance.
-    monkeypatch.setattr("fedkd.models.bow.model.HIDDEN_INIT_STD", 2.0)
+    monkeypatch.setattr("fedkd.models.bow.classifier.HIDDEN_INIT_STD", 2.0)
     write_policy(server.client.folder, PrivacyPolicy(min_document_frequency=minimum))
     file = server.client.folder / "private.jsonl"
     rows = read_rows(file)

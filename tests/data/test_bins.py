@@ -9,7 +9,7 @@ from sklearn.metrics import mean_absolute_error, root_mean_squared_error
 
 import fedkd
 from fedkd.app.run.calibrate import calibrate_student
-from fedkd.app.run.run_result import find_student_dir
+from fedkd.app.run.saved_students import find_student_dir
 from fedkd.app.run.student_predictions import predict_arguments
 from fedkd.data.bins import Bins, assign_bins, quantile_bins
 from fedkd.data.config import DataConfig, LabelsConfig

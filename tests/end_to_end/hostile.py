@@ -20,14 +20,8 @@ from flwr.clientapp import ClientApp
 from clients.app import app
 from clients.simulation.faults import ClientCrashError
 from fedkd.federation._flower.serde import decode_content, encode_content
-from fedkd.federation.protocol.messages import (
-    ARRAYS,
-    DESCRIPTION,
-    METADATA,
-    METRICS,
-    Failure,
-    refusal_content,
-)
+from fedkd.federation.protocol.messages import DESCRIPTION, METRICS, Failure, refusal_content
+from fedkd.federation.protocol.release import ARRAYS, METADATA
 from tests.wire import expand
 
 # Modifies a valid reply in place, or returns a replacement.

@@ -25,7 +25,8 @@ from fedkd.app.scenario.config import Scenario
 from fedkd.data.types.storage import fingerprint
 from fedkd.federation._flower.serde import decode_content
 from fedkd.federation.privacy.ledger import comparable_fields
-from fedkd.federation.protocol.messages import METADATA, parse_release, parse_request
+from fedkd.federation.protocol.messages import parse_release, parse_request
+from fedkd.federation.protocol.release import METADATA
 from fedkd.federation.run_directory import RunDirectory
 from tests.app.deploy.reviews import reviews, write_csv
 from tests.app.prepare.scenarios import build, hospitals

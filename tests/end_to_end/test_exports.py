@@ -5,7 +5,7 @@ import pandas as pd
 import pytest
 
 import fedkd
-from fedkd.app.run.run_result import find_student_dir
+from fedkd.app.run.saved_students import find_student_dir
 from fedkd.app.run.student_predictions import predict_arguments
 from fedkd.columns.cells import to_cells
 from fedkd.data.roles.choices import choose_roles

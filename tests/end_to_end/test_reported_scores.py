@@ -14,7 +14,7 @@ from fedkd._utils.files import read_arrays
 from fedkd.app.prepare.classifier_data import build_federation
 from fedkd.app.prepare.folds import split_fold
 from fedkd.app.run.calibrate import calibrate_student
-from fedkd.app.run.run_result import find_student_dir
+from fedkd.app.run.saved_students import find_student_dir
 from fedkd.app.run.student_predictions import predict_arguments, write_predictions
 from fedkd.data.schema import DataSchema, draft_schema
 from fedkd.data.types.spec import InputSpec

@@ -35,7 +35,8 @@ from fedkd.errors import (
 from fedkd.federation.privacy.accountant import compute_epsilon
 from fedkd.federation.privacy.budget import open_budget
 from fedkd.federation.protocol.input_encoding import iter_chunks, pack_shapes
-from fedkd.federation.protocol.messages import ARRAYS, read_refusal
+from fedkd.federation.protocol.messages import read_refusal
+from fedkd.federation.protocol.release import ARRAYS
 from fedkd.federation.releases.drawn_queries import Template
 from fedkd.federation.run_directory import RunDirectory
 from fedkd.results.seed_result import read_result

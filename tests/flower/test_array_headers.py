@@ -10,7 +10,8 @@ import pytest
 from flwr.app import Array, ArrayRecord, ConfigRecord, RecordDict
 
 from fedkd.errors import ReleaseError
-from fedkd.federation.protocol.messages import ARRAYS, METADATA, check_reply
+from fedkd.federation.protocol.messages import check_reply
+from fedkd.federation.protocol.release import ARRAYS, METADATA
 from tests.errors import raises
 
 

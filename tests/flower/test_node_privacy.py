@@ -24,7 +24,8 @@ from fedkd.errors import DataError, DeployError, PolicyError, QuorumError, Relea
 from fedkd.federation.protocol.compression import decompress_reply
 from fedkd.federation.protocol.input_encoding import iter_chunks
 from fedkd.federation.protocol.job import Job
-from fedkd.federation.protocol.messages import ARRAYS, ROUND, read_refusal
+from fedkd.federation.protocol.messages import ROUND, read_refusal
+from fedkd.federation.protocol.release import ARRAYS
 from fedkd.flower.job import JOIN
 from tests.errors import assert_refused, raises
 from tests.flower.apps import ONE_SHOT, ROWS, SCHEMA, SITES, SYNTHETIC, App, accuracy, table

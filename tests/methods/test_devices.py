@@ -22,7 +22,8 @@ from fedkd.methods.lelp import LELP
 from fedkd.models.base import TrainableModel
 from fedkd.models.featurized import VectorInputs
 from fedkd.models.hf.transformer import Transformer
-from fedkd.models.tabular.mlp import MLP, MLPClassifier
+from fedkd.models.tabular.mlp import MLP
+from fedkd.models.tabular.mlp_classifier import MLPClassifier
 from fedkd.pipeline.fitting import StudentSetup, fit_student
 from fedkd.pipeline.student import student_seed
 from tests.gpu.device import as_default_device, comparable_devices

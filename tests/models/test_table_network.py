@@ -17,7 +17,8 @@ from fedkd.models.safe_load import architecture_hash, load_untrusted_weights, pa
 from fedkd.models.saved_classifier import load_classifier
 from fedkd.models.serialization import read_weights, write_weights
 from fedkd.models.tabular.input_layer import MAX_BINS
-from fedkd.models.tabular.mlp import MLP, MLPClassifier
+from fedkd.models.tabular.mlp import MLP
+from fedkd.models.tabular.mlp_classifier import MLPClassifier
 from fedkd.models.training import trainer
 from fedkd.models.training.anchored_teacher import anchored_schedule
 from fedkd.models.training.embeddings import embed, head_weights

@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal
 
+from fedkd._utils.garbage_collection import rare_collections
 from fedkd._utils.logs import warn_all
 from fedkd._utils.progress import show_progress
 from fedkd._utils.session import open_session
@@ -25,6 +26,7 @@ if TYPE_CHECKING:
     from fedkd.data.schema import DataSchema
 
 
+@rare_collections()
 def fit(
     sites: Iterable[Any] | Mapping[Any, Any] | str | Path,
     label: str | None = None,
@@ -118,6 +120,7 @@ def fit(
     return fit_sites(**arguments)
 
 
+@rare_collections()
 def run(
     scenario: ScenarioLike,
     overrides: Mapping[str, Any] | None = None,
@@ -185,6 +188,7 @@ def run(
         return simulate(resolved, callbacks=callbacks)
 
 
+@rare_collections()
 def sweep(
     scenario: ScenarioLike,
     grid: Mapping[str, Iterable[Any]] | None = None,

@@ -5,12 +5,13 @@ from __future__ import annotations
 from collections.abc import Iterable
 from pathlib import Path
 
+from fedkd._utils.garbage_collection import rare_collections
 from fedkd._utils.plugins import load_plugins
-from fedkd.app.run.run_result import find_student_dir
-from fedkd.app.run.task_type import task_from_student
+from fedkd.app.run.saved_students import find_student_dir, read_student
 from fedkd.models.student import Student
 
 
+@rare_collections()
 def load_student(
     folder: str | Path, method: str | None = None, *, plugins: Iterable[str | Path] = ()
 ) -> Student:
@@ -40,4 +41,4 @@ def load_student(
     """
     load_plugins(plugins)
     student = find_student_dir(Path(folder).absolute(), method)
-    return task_from_student(student).load_student(student)
+    return read_student(student)

@@ -19,8 +19,9 @@ from fedkd.federation.run_directory import RunDirectory
 from fedkd.metrics.intervals import NORMAL_QUANTILE
 from fedkd.metrics.risk import squared_errors
 from fedkd.models import Classifier, TrainableModel
-from fedkd.models.bow.model import BowClassifier
-from fedkd.models.combined import CombinedClassifier, encoder_part
+from fedkd.models.bow.classifier import BowClassifier
+from fedkd.models.bow.encoder_part import encoder_part
+from fedkd.models.combined import CombinedClassifier
 from fedkd.models.determinism import single_thread
 from fedkd.models.hf.encoder import EncoderClassifier
 from fedkd.models.personalization.blend import MIN_SAMPLES, fit_blend

@@ -57,7 +57,6 @@ from fedkd.federation.trust import ships_with_fedkd
 from fedkd.methods import Method, parse_methods
 from fedkd.methods.knot import KNOT
 from fedkd.models import parse_teachers
-from fedkd.models.teachers.frozen import FrozenTeacher
 from fedkd.results.formatting import format_bytes
 
 SMALL_CLIENT_SIZE = 100  # a smaller client may get no training samples with another seed
@@ -285,6 +284,8 @@ def _frozen_student_advice(scenario: Scenario, federation: FederatedData) -> Ite
     """Warn if a head on frozen embeddings is to learn from ready-made transformers."""
     if scenario.student.model != "encoder":
         return
+    from fedkd.models.teachers.frozen import FrozenTeacher  # noqa: PLC0415
+
     teachers = parse_teachers(scenario.plan.teacher, [client.name for client in federation.clients])
     if any(isinstance(teacher, FrozenTeacher) for teacher in teachers):
         yield Notice(

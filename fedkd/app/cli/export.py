@@ -72,7 +72,7 @@ def _export_job(folder: Path, target: Path, bounded: bool | None, overrides: lis
 
 def _export_student(folder: Path, file: Path | None, method: str | None) -> str:
     from fedkd.app.run.integrity import report_corruption
-    from fedkd.app.run.run_result import find_student_dir
+    from fedkd.app.run.saved_students import find_student_dir
     from fedkd.app.run.task_type import task_from_student
 
     with report_corruption(folder):

@@ -337,13 +337,12 @@ def _write_scenario(
     target: Path, draft: str, plan: DryRun, data_schema: Path | None = None
 ) -> None:
     """Save the scenario with its editor schema, and print its warnings and the next steps."""
-    from fedkd._utils.files import write_json, write_text
-    from fedkd.app.cli.init_file import SCHEMA_FILE
-    from fedkd.app.cli.schema import json_schema
+    from fedkd._utils.files import write_text
+    from fedkd.app.cli.init_file import BUNDLED_SCHEMA, SCHEMA_FILE
     from fedkd.app.report.terminal.table import print_text
 
     write_text(target, draft)
-    write_json(target.with_name(SCHEMA_FILE), json_schema())
+    write_text(target.with_name(SCHEMA_FILE), BUNDLED_SCHEMA.read_text(encoding="utf-8"))
     for note in plan.notes:
         print_text(f"note      {note}")
     for warning in plan.warnings:

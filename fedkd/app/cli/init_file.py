@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import textwrap
 from collections.abc import Iterator, Mapping
+from pathlib import Path
 from typing import Any
 
 import tomli_w
@@ -15,6 +16,7 @@ from fedkd.results.formatting import shorten
 from fedkd.text import sanitize
 
 SCHEMA_FILE = "fedkd-schema.json"
+BUNDLED_SCHEMA = Path(__file__).with_name("scenario.schema.json")  # written by `python -m docs`
 _SMALL_DATASET_SIZE = 1000
 _MAX_SHOWN = 10
 _LINE_WIDTH = 100

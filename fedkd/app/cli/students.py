@@ -25,7 +25,7 @@ def calibrate(
     """Fit a student's temperature and intercepts to a random sample of labeled data."""
     from fedkd.app.run.calibrate import calibrate_student
     from fedkd.app.run.integrity import report_corruption
-    from fedkd.app.run.run_result import find_student_dir
+    from fedkd.app.run.saved_students import find_student_dir
     from fedkd.app.run.task_type import task_from_student
 
     with report_corruption(run_folder):
@@ -61,7 +61,7 @@ def personalize(
     from fedkd.app.report.site_summary import summarize_sites
     from fedkd.app.report.sites_text import print_site
     from fedkd.app.report.terminal.table import print_notes
-    from fedkd.app.run.run_result import find_student_dir
+    from fedkd.app.run.saved_students import find_student_dir
 
     files = find_client(folder, client, student and find_student_dir(student, None))
     result, comparison = personalize_client(files, target)

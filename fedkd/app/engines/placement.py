@@ -9,10 +9,7 @@ from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, NamedTuple
-
-import torch
-from flwr.app import Message
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from fedkd._utils.file_hashes import hash_directory
 from fedkd._utils.resource_limits import granted_cores, memory_limit
@@ -24,7 +21,6 @@ from fedkd.app.scenario.generators import frozen_encoder
 from fedkd.errors import EngineError, ScenarioError, closest
 from fedkd.federation.client_config import read_client_config
 from fedkd.federation.privacy.policy import POLICY_FILE
-from fedkd.federation.protocol.messages import REQUEST, ROUND
 from fedkd.federation.releases import CLASS_SUMS, EVALUATION
 from fedkd.federation.requests import STEP
 from fedkd.federation.run_directory import GROWING_CLIENT_DIRS, RunDirectory
@@ -33,6 +29,9 @@ from fedkd.federation.step import Step
 from fedkd.federation.tasks import TOPIC_MODEL, Role
 from fedkd.models import MODELS
 from fedkd.models.spec import ModelSpec
+
+if TYPE_CHECKING:
+    from flwr.app import Message
 
 _RAY_UNITS = {"CPU": ("num_cpus", 1.0), "GPU": ("num_gpus", 1.0), "memory": ("memory_gb", 1e9)}
 _GPU_DRIVERS = ("/dev/nvidiactl", "/dev/kfd", "/dev/dxg")  # NVIDIA, AMD, WSL
@@ -61,12 +60,12 @@ class Demand(NamedTuple):
 
 def detect_resources() -> MachineResources:
     """Detect the resources available to this process, respecting a container's limits."""
-    count = torch.cuda.device_count() if any(Path(file).exists() for file in _GPU_DRIVERS) else 0
-    return MachineResources(
-        cores=granted_cores(),
-        gpus=tuple(torch.cuda.get_device_name(index) for index in range(count)),
-        memory=memory_limit(),
-    )
+    gpus: tuple[str, ...] = ()
+    if any(Path(file).exists() for file in _GPU_DRIVERS):
+        import torch  # noqa: PLC0415
+
+        gpus = tuple(map(torch.cuda.get_device_name, range(torch.cuda.device_count())))
+    return MachineResources(cores=granted_cores(), gpus=gpus, memory=memory_limit())
 
 
 def needs_gpu(model: Mapping[str, Any]) -> bool:
@@ -171,6 +170,8 @@ def client_task_options(
         index: Position of the receiving client in ``names``.
         message: The request, which tells whether the client runs its teacher or the student.
     """
+    from fedkd.federation.protocol.messages import REQUEST, ROUND  # noqa: PLC0415
+
     name = f"seed {folder.root.name}, {names[index]}"
     state = folder.client(index)
     fields = message.content.config_records[REQUEST]
@@ -209,6 +210,8 @@ def client_task_options(
 
 def _requested_step(client_dir: Path, message: Message) -> Step | None:
     """Return the kind of step that a message asks for, if any. A statistic gets a bare one."""
+    from fedkd.federation.protocol.messages import REQUEST  # noqa: PLC0415
+
     if message.metadata.message_type != STEP:
         return None
     name = str(message.content.config_records[REQUEST]["step"])

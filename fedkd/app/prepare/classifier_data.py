@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
+from typing import TYPE_CHECKING, TypeGuard
 
 from fedkd._utils.user_code import short_name
 from fedkd.app.prepare.coverage_check import check_federation
@@ -59,10 +60,9 @@ from fedkd.federation.public_facts import signal_to_noise
 from fedkd.federation.run_directory import RunDirectory
 from fedkd.losses.subclass.assignment import SubclassConfig
 from fedkd.methods import Method, parse_methods
-from fedkd.methods.feature_distillation import FeatureMethod
+from fedkd.methods.requirement_checks import check_student_loss
 from fedkd.models import ModelConfig, TrainableModel, parse_model, parse_teachers
 from fedkd.models.base import EstimatorModel
-from fedkd.models.modules.model import LinearHeadClassifier, ModuleModel
 from fedkd.models.shallow import DenseClassifier
 from fedkd.models.spec import TeacherSpec
 from fedkd.models.teachers.base import (
@@ -70,10 +70,11 @@ from fedkd.models.teachers.base import (
     longest_samples,
     model_errors,
 )
-from fedkd.models.training import trainer
-from fedkd.pipeline.student import check_student_loss
 from fedkd.students.label_spaces import build_label_spaces
 from fedkd.transport.ground_cost import LabelSpace
+
+if TYPE_CHECKING:
+    from fedkd.models.modules.model import ModuleModel
 
 
 @dataclass(frozen=True)
@@ -291,7 +292,7 @@ def _check_models(
         model.check_inputs(inputs, f"{table}.model")
         with rescope_error_key("model", table):
             model.check_files()
-            if isinstance(model, ModuleModel) and table == "teacher":
+            if _is_user_module(model) and table == "teacher":
                 model.check_module(longest, num_classes, table)
             if model in private:
                 notes += model.check_dp_sgd(longest)
@@ -307,7 +308,7 @@ def check_student_module(
     student: TrainableModel, methods: Sequence[Method], samples: Inputs, num_classes: int
 ) -> None:
     """Raise :class:`ScenarioError` if a module does not fit the methods, samples or classes."""
-    if not isinstance(student, ModuleModel):
+    if not _is_user_module(student):
         return
     with rescope_error_key("model", "student"):
         student.check_files()
@@ -325,8 +326,10 @@ def check_student_module(
 def _check_heads(teachers: Iterable[TrainableModel], samples: Inputs, num_classes: int) -> None:
     """Refuse a client's own module whose output layer an algorithm could not replace."""
     for teacher in teachers:
-        if not isinstance(teacher, ModuleModel):
+        if not _is_user_module(teacher):
             continue
+        from fedkd.models.modules.model import LinearHeadClassifier  # noqa: PLC0415
+
         classifier = teacher.build(num_classes, seed=0, public_inputs=samples)
         if not isinstance(classifier, LinearHeadClassifier):
             raise ModelError(
@@ -396,9 +399,12 @@ def _check_last_layers(
                 client = (index, names[index])
                 error.key = client_key_path("teacher", table, table.override, keys, client)
                 raise error
-        if isinstance(method, FeatureMethod) and _is_linear(student):
-            message = f"{method.key!r} needs a hidden layer, but $key is 0."
-            raise ModelError(message, key="student.hidden_size", value=0, hint="Try 64.")
+        if method.requirements.follow_ups and _is_linear(student):
+            from fedkd.methods.feature_distillation import FeatureMethod  # noqa: PLC0415
+
+            if isinstance(method, FeatureMethod):
+                message = f"{method.key!r} needs a hidden layer, but $key is 0."
+                raise ModelError(message, key="student.hidden_size", value=0, hint="Try 64.")
 
 
 def follow_up_error(
@@ -438,6 +444,10 @@ def follow_up_error(
     )
 
 
+def _is_user_module(model: TrainableModel) -> TypeGuard[ModuleModel]:
+    return model.wraps_module  # Importing the class would import PyTorch.
+
+
 def _is_linear(model: TrainableModel) -> bool:
     return model.model == "bow" and model.feature_dim is None
 
@@ -449,6 +459,8 @@ def _smoke_test(
     model: TrainableModel, inputs: Inputs, num_classes: int, cache_dir: Path | None
 ) -> bool:
     """Run the untrained model on ``inputs``; return whether it consists of linear layers."""
+    from fedkd.models.training import trainer  # noqa: PLC0415
+
     key = (model, digest(inputs), num_classes)
     if key not in _smoke_tests:
         with model_errors(model):

@@ -17,7 +17,7 @@ from fedkd.data.server_config import ServerConfig
 from fedkd.data.split.federated_data import ClientDataset, FederatedData
 from fedkd.errors import ModelError, Notice, rescope_error_key
 from fedkd.federation.releases import EVALUATION
-from fedkd.models import ModelConfig, TrainableModel, saved_classifier
+from fedkd.models import ModelConfig, TrainableModel
 from fedkd.models.completeness import check_complete
 from fedkd.models.serialization import read_metadata
 from fedkd.models.teachers.base import PretrainedTeacher, model_errors
@@ -163,6 +163,8 @@ def check_server_model(
     """
     if server.model_path is None:
         return
+    from fedkd.models import saved_classifier  # noqa: PLC0415
+
     with rescope_error_key("folder", "server.model_path"):
         check_complete(Path(server.model_path))
         saved = read_metadata(Path(server.model_path))

@@ -21,7 +21,6 @@ from fedkd.data.types.base import Inputs
 from fedkd.errors import DataError, Notice, PolicyError, ScenarioError
 from fedkd.federation.multi_round import count_rounds
 from fedkd.federation.teacher_rounds import TeacherRounds
-from fedkd.methods.transfer import augmented_samples, student_samples
 
 OFF_DOMAIN_AUC = 0.9
 SMALL_TRANSFER_SIZE = 1000  # From here on, public samples did about as well as synthetic ones.
@@ -115,6 +114,8 @@ def draw_augmented(inputs: Inputs, test: Inputs, scenario: Scenario, seed: int) 
         count = max(TOP_UP_SIZE - len(inputs), 0)
     if not count:
         return None
+    from fedkd.methods.transfer import augmented_samples, student_samples  # noqa: PLC0415
+
     held_out = student_samples(scenario.data, len(inputs), 0).held_out
     augmented = augmented_samples(inputs, count, seed, num_held_out=len(held_out), exclude=test)
     if augmented is None and not scenario.plan.tops_up:

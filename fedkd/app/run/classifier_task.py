@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from rich.cells import cell_len
 
@@ -12,12 +13,6 @@ from fedkd._utils.arrays import AnyArray
 from fedkd._utils.file_access import foreign_file_error, is_foreign
 from fedkd._utils.files import write_text
 from fedkd.algorithms import ALGORITHMS
-from fedkd.app.baselines.classifier_baselines import (
-    add_baselines,
-    check_baselines,
-    early_baselines,
-    has_baselines,
-)
 from fedkd.app.check.classifier_check import dry_run, preflight
 from fedkd.app.prepare.classifier_data import prepare
 from fedkd.app.prepare.deployed.classifier_setup import ClassifierClientSetup, server_setup
@@ -36,18 +31,22 @@ from fedkd.app.scenario.compatibility import check_conflicts
 from fedkd.app.scenario.config import Scenario
 from fedkd.app.scenario.experiments import renumber_tables
 from fedkd.data.types.base import Inputs
-from fedkd.distillation.classifier import TrainedClassifier
 from fedkd.errors import ScenarioError
 from fedkd.federation.privacy.mechanisms import MECHANISMS
 from fedkd.federation.releases import EVALUATION, STATISTICS
+from fedkd.federation.run_directory import RunDirectory
+from fedkd.federation.tasks import TaskSource
 from fedkd.generators import GENERATORS
 from fedkd.methods import METHODS, parse_methods
 from fedkd.methods.requirement_checks import check_custom_method
 from fedkd.models import MODELS, check_model_specs
 from fedkd.models.base import CLASS_NAMES_KEY
-from fedkd.models.onnx_export import OPSET, ExportResult, export_onnx, weights_file
 from fedkd.results.formatting import pad
 from fedkd.text import sanitize
+
+if TYPE_CHECKING:
+    from fedkd.distillation.classifier import TrainedClassifier
+    from fedkd.models.onnx_export import ExportResult
 
 _REGISTRIES = (ALGORITHMS, METHODS, MODELS, MECHANISMS, STATISTICS, GENERATORS)
 
@@ -61,9 +60,6 @@ class ClassificationTask:
     dry_run = staticmethod(dry_run)
     preflight = staticmethod(preflight)
     prepare = staticmethod(prepare)
-    has_baselines = staticmethod(has_baselines)
-    early_baselines = staticmethod(early_baselines)
-    add_baselines = staticmethod(add_baselines)
     server_setup = staticmethod(server_setup)
     client_setup = staticmethod(ClassifierClientSetup)
     summarize = staticmethod(summarize)
@@ -75,10 +71,31 @@ class ClassificationTask:
             with renumber_tables(scenario, experiment):
                 check_conflicts(experiment, deployed=deployed)
                 _check_plugins(experiment)
-        check_baselines(scenario)
+        if scenario.baseline:
+            from fedkd.app.baselines.classifier_baselines import check_baselines  # noqa: PLC0415
+
+            check_baselines(scenario)
         scenario.check_metrics(METRIC_SPECS | RISK_SPECS | DECISION_SPECS | REGRESSION_SPECS)
         if deployed and not scenario.data.labeled:
             check_classes(scenario.labels.keep or ())
+
+    def has_baselines(self, scenario: Scenario, folder: RunDirectory) -> bool:
+        """Return whether a seed's result already contains all baselines."""
+        from fedkd.app.baselines.classifier_baselines import has_baselines  # noqa: PLC0415
+
+        return has_baselines(scenario, folder)
+
+    def early_baselines(self, scenario: Scenario, seed: int, folder: RunDirectory) -> TaskSource:
+        """Return the source of the baselines' tasks that need no student."""
+        from fedkd.app.baselines.classifier_baselines import early_baselines  # noqa: PLC0415
+
+        return early_baselines(scenario, seed, folder)
+
+    def add_baselines(self, scenario: Scenario, seed: int, folder: RunDirectory) -> None:
+        """Train the baselines, and add them to the result."""
+        from fedkd.app.baselines.classifier_baselines import add_baselines  # noqa: PLC0415
+
+        add_baselines(scenario, seed, folder)
 
     def write_report(self, folder: Path) -> Path:
         """Write ``summary.json`` and ``report.html``."""
@@ -92,10 +109,6 @@ class ClassificationTask:
             return AGREEMENT_SPECS
         specs = (REGRESSION_SPECS if scenario.labels.bins else {}) | METRIC_SPECS | RISK_SPECS
         return {name: spec for name, spec in specs.items() if spec.higher_is_better is not None}
-
-    def load_student(self, folder: Path) -> TrainedClassifier:
-        """Load a saved classifier and its class names."""
-        return TrainedClassifier.load(folder)
 
     def format_predictions(
         self,
@@ -117,7 +130,7 @@ class ClassificationTask:
             names: What identifies each sample to the user.
             header: Whether column titles come first.
         """
-        model = self.load_student(student)
+        model = _load_classifier(student)
         probs = replace(model, reference=None).output_probabilities(inputs)
         chosen = model.rule.decide(probs)
         labels = [model.class_names[index] for index in chosen]
@@ -139,7 +152,7 @@ class ClassificationTask:
         self, student: Path, inputs: Inputs, parts: Mapping[str, Inputs]
     ) -> tuple[dict[str, AnyArray], Sequence[str]]:
         """Return the label, any expected value and each class's probability, and the warnings."""
-        model = self.load_student(student)
+        model = _load_classifier(student)
         probs = replace(model, reference=None).output_probabilities(inputs)
         columns = {"prediction": model.labels.decode(model.class_names)[model.rule.decide(probs)]}
         if model.bins is not None:
@@ -149,12 +162,20 @@ class ClassificationTask:
 
     def export_student(self, student: Path, file: Path) -> str:
         """Export a classifier as an ONNX graph that outputs class probabilities."""
+        from fedkd.models.onnx_export import export_onnx  # noqa: PLC0415
+
         readme = file.parent / f"{file.stem}.md"
         if file.suffix == ".onnx" and is_foreign(readme, ") exported by fedkd. It takes"):
             raise foreign_file_error(readme, "Export to another name or directory.")
         export = export_onnx(student, file)
         write_onnx_readme(export)
         return str(export)
+
+
+def _load_classifier(folder: Path) -> TrainedClassifier:
+    from fedkd.distillation.classifier import TrainedClassifier  # noqa: PLC0415
+
+    return TrainedClassifier.load(folder)
 
 
 def _check_plugins(scenario: Scenario) -> None:
@@ -182,6 +203,8 @@ def _check_plugins(scenario: Scenario) -> None:
 
 def write_onnx_readme(export: ExportResult) -> None:
     """Write a Markdown file with a runnable example next to the exported graph."""
+    from fedkd.models.onnx_export import OPSET, weights_file  # noqa: PLC0415
+
     text = render_template(
         "onnx_readme.md.jinja",
         export=export,

@@ -16,7 +16,7 @@ import numpy as np
 
 from fedkd._utils.logs import collect_warnings
 from fedkd.app.run.prediction_files import check_output, write_output
-from fedkd.app.run.run_result import find_student_dir
+from fedkd.app.run.saved_students import find_student_dir
 from fedkd.app.run.task_type import task_from_student
 from fedkd.columns.dataframes import from_columns
 from fedkd.columns.names import column_name

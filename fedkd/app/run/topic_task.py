@@ -38,7 +38,6 @@ class TopicTask:
     has_baselines = staticmethod(topic_baselines.has_baselines)
     add_baselines = staticmethod(topic_baselines.add_baselines)
     summarize = staticmethod(summarize_topics)
-    load_student = staticmethod(load_topic_model)
     server_setup = staticmethod(topic_setup.server_setup)
     client_setup = staticmethod(topic_setup.TopicClientSetup)
 

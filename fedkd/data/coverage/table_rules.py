@@ -11,7 +11,6 @@ from statistics import median
 
 import numpy as np
 import scipy
-from scipy.special import bdtrc
 
 from fedkd._utils.arrays import AnyArray
 from fedkd.data.coverage import site_differences
@@ -452,7 +451,7 @@ def _chance_rate(public: ColumnSummary) -> float:
 
 def _is_beyond_chance(count: int, total: int, public: ColumnSummary) -> bool:
     """Test a count against the rate, which one rare value exceeds in a small batch."""
-    p_value = float(bdtrc(count - 1, total, _chance_rate(public)))
+    p_value = float(scipy.special.bdtrc(count - 1, total, _chance_rate(public)))
     return 2 * count >= total or p_value < FALSE_ALARM_RATE
 
 

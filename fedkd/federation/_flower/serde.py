@@ -1,6 +1,6 @@
 """Protobuf serialization of message contents."""
 
-from flwr.app import Array, ArrayRecord, ConfigRecord, MetricRecord, RecordDict
+from flwr.app import ArrayRecord, ConfigRecord, MetricRecord, RecordDict
 from flwr.common.serde import (
     config_record_to_proto,
     metric_record_to_proto,
@@ -8,6 +8,8 @@ from flwr.common.serde import (
     recorddict_to_proto,
 )
 from flwr.proto import recorddict_pb2
+
+from fedkd.federation.protocol.wire_sizes import array_bytes, field_bytes, item_bytes
 
 
 def encode_content(content: RecordDict) -> bytes:
@@ -23,12 +25,15 @@ def decode_content(data: bytes) -> RecordDict:
 
 def content_bytes(content: RecordDict) -> int:
     """Return the length of :func:`encode_content`, without copying any array or binary field."""
-    return sum(_item_bytes(name, _record_bytes(record)) for name, record in content.items())
+    return sum(item_bytes(name, _record_bytes(record)) for name, record in content.items())
 
 
 def _record_bytes(record: ArrayRecord | ConfigRecord | MetricRecord) -> int:
     if isinstance(record, ArrayRecord):
-        return sum(_item_bytes(name, _array_bytes(array)) for name, array in record.items())
+        return sum(
+            item_bytes(name, array_bytes(array.dtype, array.shape, len(array.data), array.stype))
+            for name, array in record.items()
+        )
     if isinstance(record, MetricRecord):
         return int(metric_record_to_proto(record).ByteSize())
     size = 0
@@ -36,23 +41,7 @@ def _record_bytes(record: ArrayRecord | ConfigRecord | MetricRecord) -> int:
     for name, value in record.items():
         data = value.encode() if isinstance(value, str) else value
         if isinstance(data, bytes):
-            size += _item_bytes(name, _field_bytes(len(data)))
+            size += item_bytes(name, field_bytes(len(data)))
         else:
             others[name] = value
     return size + int(config_record_to_proto(others).ByteSize())
-
-
-def _array_bytes(array: Array) -> int:
-    header = recorddict_pb2.Array(dtype=array.dtype, shape=array.shape, stype=array.stype)
-    return int(header.ByteSize()) + (_field_bytes(len(array.data)) if array.data else 0)
-
-
-def _item_bytes(name: str, value_bytes: int) -> int:
-    """Return the size of a named entry of a record. Protobuf omits an empty name."""
-    name_bytes = _field_bytes(len(name.encode())) if name else 0
-    return _field_bytes(name_bytes + _field_bytes(value_bytes))
-
-
-def _field_bytes(length: int) -> int:
-    """Return the size of a protobuf field: a tag, its length at 7 bits per byte, and its data."""
-    return 1 + max(1, (length.bit_length() + 6) // 7) + length

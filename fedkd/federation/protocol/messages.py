@@ -29,10 +29,13 @@ from fedkd.errors import (
 from fedkd.federation.protocol.compression import decompress_request
 from fedkd.federation.protocol.fields import Fields, Scalar
 from fedkd.federation.protocol.release import (
+    ARRAYS,
+    METADATA,
     PrivacyCost,
     Release,
     check_field,
     malformed,
+    release_metadata,
 )
 from fedkd.federation.protocol.request_fields import CheckedFields
 
@@ -48,8 +51,6 @@ PROCESS_DIED = 8  # Flower's error code for a ClientApp that crashed
 METRICS = "metrics"
 ROUND = "round_number"  # request field, omitted in the first round
 DESCRIPTION = "description"
-ARRAYS = "release.arrays"
-METADATA = "release.metadata"
 _COST_ADAPTER = TypeAdapter(PrivacyCost)
 _FIELD = re.compile(r"[A-Za-z][A-Za-z0-9_]{0,63}")
 # Only this numeric .npy header is accepted, so a peer can never have an expression evaluated.
@@ -181,21 +182,6 @@ def _check_array(name: str, array: Array) -> None:
         raise ReleaseError(message, key=name, value=actual)
 
 
-def release_metadata(release: Release, request_id: str) -> dict[str, Scalar]:
-    """Return the metadata sent with a release, including the ID of the matching request."""
-    return {
-        "kind": release.kind,
-        "transfer_id": release.transfer_id,
-        "label_id": release.label_id,
-        "start": release.row_range[0],
-        "stop": release.row_range[1],
-        "mechanism": release.mechanism,
-        "privacy_cost": _serialize_cost(release.privacy_cost),
-        "schema": release.schema,
-        "request_id": request_id,
-    }
-
-
 def release_content(release: Release, request_id: str) -> RecordDict:
     """Pack a client's outgoing arrays and their metadata into Flower records."""
     metadata = release_metadata(release, request_id)
@@ -225,13 +211,6 @@ def parse_release(content: RecordDict, request_id: str) -> Release:
         raise malformed("release", error) from error
     check_field("request_id", reply_id, request_id)
     return release
-
-
-def _serialize_cost(cost: PrivacyCost) -> str:
-    """Serialize a privacy cost as JSON, omitting fields that have their default value."""
-    defaults = PrivacyCost().to_dict()
-    changed = {key: value for key, value in cost.to_dict().items() if value != defaults[key]}
-    return json.dumps(changed, sort_keys=True)
 
 
 def _parse_cost(text: str) -> PrivacyCost:

@@ -11,9 +11,8 @@ import json
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
-from flwr.app import ConfigRecord, RecordDict
 from pydantic import Field, ValidationError
 
 from fedkd._utils.files import read_json, read_json_or_none, write_json
@@ -23,6 +22,9 @@ from fedkd.errors import ReleaseError
 from fedkd.federation.protocol.release import check_field, malformed
 from fedkd.federation.protocol.signatures import NODE_KEY_FILE, sign, verify_signature
 from fedkd.federation.run_directory import RunDirectory, run_name
+
+if TYPE_CHECKING:
+    from flwr.app import RecordDict
 
 RECEIPT = "receipt"
 EntryFields = Mapping[str, Any]
@@ -60,6 +62,8 @@ def receipt_signer(folder: Path, root: Path) -> EntrySigner:
 
 def attach_receipt(content: RecordDict, line: Mapping[str, Any]) -> None:
     """Attach the client's signed receipt for a privacy ledger entry, if any, to a reply."""
+    from flwr.app import ConfigRecord  # noqa: PLC0415
+
     if RECEIPT in line:
         content[RECEIPT] = ConfigRecord(dict(line[RECEIPT]))
 

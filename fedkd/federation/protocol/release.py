@@ -6,6 +6,7 @@ enforces its policy and adds the privacy cost in ``clients/gate.py``.
 
 from __future__ import annotations
 
+import json
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, fields
 from typing import Annotated, Any, ClassVar
@@ -14,11 +15,15 @@ from pydantic import ConfigDict, Field
 
 from fedkd._utils.arrays import GenericArray
 from fedkd.errors import ReleaseError
+from fedkd.federation.protocol.fields import Scalar
 
 RowRange = tuple[int, int]
 NonNegativeFloat = Annotated[float, Field(ge=0, allow_inf_nan=False, strict=True)]
 JsonScalar = bool | int | float | str | None
 
+# The names of the two records of a reply that holds a release.
+ARRAYS = "release.arrays"
+METADATA = "release.metadata"
 SCHEMA_VERSION = 1
 # Model cards and reports show the name that a client reports, so it can hold no markup.
 MECHANISM_NAME = r"^[A-Za-z0-9]+([_-][A-Za-z0-9]+)*$"
@@ -127,3 +132,25 @@ def malformed(key: str, cause: Exception) -> ReleaseError:
     return ReleaseError(
         "The reply's $key is malformed ($value).", key=key, value=type(cause).__name__
     )
+
+
+def release_metadata(release: Release, request_id: str) -> dict[str, Scalar]:
+    """Return the metadata sent with a release, including the ID of the matching request."""
+    return {
+        "kind": release.kind,
+        "transfer_id": release.transfer_id,
+        "label_id": release.label_id,
+        "start": release.row_range[0],
+        "stop": release.row_range[1],
+        "mechanism": release.mechanism,
+        "privacy_cost": _serialize_cost(release.privacy_cost),
+        "schema": release.schema,
+        "request_id": request_id,
+    }
+
+
+def _serialize_cost(cost: PrivacyCost) -> str:
+    """Serialize a privacy cost as JSON, omitting fields that have their default value."""
+    defaults = PrivacyCost().to_dict()
+    changed = {key: value for key, value in cost.to_dict().items() if value != defaults[key]}
+    return json.dumps(changed, sort_keys=True)

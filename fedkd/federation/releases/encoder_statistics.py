@@ -17,7 +17,6 @@ from fedkd.federation.releases.statistic import PrivateData, Query
 from fedkd.generators import EmbeddingKind
 from fedkd.generators.base import NOISE_NOTE, check_integer
 from fedkd.generators.embeddings import MAX_DIM
-from fedkd.models.hf.sentence_encoder import open_sentence_encoder
 from fedkd.models.spec import ModelSpec
 
 
@@ -44,6 +43,8 @@ class EncoderStatistics(KindStatistic):
 
     def parameters(self, student: ModelSpec) -> Fields:
         """Return the request fields for a student's encoder, which must be on this machine."""
+        from fedkd.models.hf.sentence_encoder import open_sentence_encoder  # noqa: PLC0415
+
         return {"dim": open_sentence_encoder(student.settings["encoder"]).embedding_dim}
 
     def generator_kind(self, query: Query) -> EmbeddingKind:

@@ -5,22 +5,22 @@ from __future__ import annotations
 from collections.abc import Sequence
 from functools import lru_cache
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 import scipy
-import torch
-from torch import Tensor
 
 from fedkd._utils.arrays import Float32Array
 from fedkd.errors import ModelError
 from fedkd.federation.releases.predictions import MAX_EMBEDDING_DIM
 from fedkd.models import parse_teacher
 from fedkd.models.base import TrainableModel
-from fedkd.models.determinism import single_thread
 from fedkd.models.featurized import ModelInputs, eval_batches, feature_batch_size
 from fedkd.models.shallow import DenseClassifier, DenseNetwork
 from fedkd.models.spec import ModelSpec
+
+if TYPE_CHECKING:
+    from torch import Tensor
 
 MAX_PUBLIC_SAMPLES = 2000
 NUM_LATENT_FEATURES = 256  # of a bag of words
@@ -47,6 +47,8 @@ def latent_basis(features: Tensor, dim: int) -> Tensor:
 
 @lru_cache(maxsize=1)  # All simulated clients have the same public texts.
 def _sample_weights(gram: bytes, size: int) -> Tensor:
+    import torch  # noqa: PLC0415
+
     values, vectors = np.linalg.eigh(np.frombuffer(gram).reshape(size, size))
     vectors *= np.sign(np.sqrt(np.arange(1, size + 1)) @ vectors)  # the same on any machine
     return torch.from_numpy(vectors / np.sqrt(values.clip(1e-3))).float()
@@ -66,6 +68,10 @@ def frozen_features(
     Raises:
         ModelError: If the model has no frozen features, or too many.
     """
+    import torch  # noqa: PLC0415
+
+    from fedkd.models.determinism import single_thread  # noqa: PLC0415
+
     if teacher.model in ("mlp", "sklearn"):  # Both encode a table's rows as a linear model does.
         teacher = ModelSpec(model="mlp", hidden_sizes=[])
     model = parse_teacher(teacher, "teacher")

@@ -7,11 +7,10 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import cached_property
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 import numpy as np
 import scipy
-import torch
-from torch import Tensor
 
 from fedkd._utils.arrays import AnyArray, Float32Array, Float64Array, Int32Array, Int64Array
 from fedkd._utils.model_records import corrupt_model_error
@@ -23,6 +22,9 @@ from fedkd.models.bow.ngrams import (
     count_ngrams,
     word_buckets,
 )
+
+if TYPE_CHECKING:
+    from torch import Tensor
 
 MAX_FEATURES = 2**26  # Selecting columns allocates eight bytes per feature, used or not.
 IDF_POWER = 1.5
@@ -49,6 +51,8 @@ class SparseInputs:
         Args:
             indices: Sample indices, shape (batch_size,).
         """
+        import torch  # noqa: PLC0415
+
         # SciPy's indexing spends a fifth of a training step on checks and on building a matrix.
         matrix = self.matrix
         starts = matrix.indptr[:-1][indices]

@@ -41,7 +41,7 @@ class TextUse:
     @property
     def parts(self) -> list[TextUse]:
         """This use, and that of the encoder if the settings are those of a combined student."""
-        from fedkd.models.combined import encoder_part  # noqa: PLC0415  # slow import
+        from fedkd.models.bow.encoder_part import encoder_part  # noqa: PLC0415  # slow import
 
         encoder = encoder_part(self.model)
         return [self, replace(self, model=encoder)] if encoder else [self]

@@ -44,8 +44,6 @@ ROWS_PER_FURTHER_FEATURE = (2, 16)
 LINEAR_SCALE = 0.3  # undone by the output layer, whose steps would otherwise remix the classes
 MAX_FULL_RANK_FEATURES = 1024
 MIN_RANK = 32
-# The server chooses the number of bins, which is the first dimension of these saved tensors.
-BIN_TENSORS = ("inputs.bin_columns", "inputs.bin_centers", "inputs.bin_slopes", "bin_weights")
 _FIRST_WEIGHT = "hidden.0.weight"
 
 

@@ -31,7 +31,7 @@ from fedkd.aggregation.anchored_targets import DEFAULT_TEMPERATURE
 from fedkd.data.types.base import Inputs
 from fedkd.data.types.embedded import Embedded
 from fedkd.models.base import Classifier, EstimatorModel, TrainableModel, min_fine_tuning_steps
-from fedkd.models.bow.model import BowClassifier
+from fedkd.models.bow.classifier import BowClassifier
 from fedkd.models.determinism import fork_rng
 from fedkd.models.featurized import ModelInputs, Subset, take_rows
 from fedkd.models.hardware import computing

@@ -14,7 +14,7 @@ import torch
 from torch import Tensor
 
 from fedkd.models.base import Classifier
-from fedkd.models.bow.model import BowClassifier
+from fedkd.models.bow.classifier import BowClassifier
 from fedkd.models.featurized import ModelInputs, Subset
 from fedkd.models.frozen_features import FeatureClassifier
 from fedkd.models.training.trainer import predict_logits

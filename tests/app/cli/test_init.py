@@ -29,7 +29,6 @@ from fedkd.data.roles.data_profile import (
 from fedkd.errors import FedkdError
 from tests.errors import raises
 
-pytestmark = pytest.mark.usefixtures("cached_json_schema")
 WORDS = {"schlecht": "slow cold dirty", "geht so": "plain usual fine", "schön": "warm quick fresh"}
 STARS = dict(zip(WORDS, ("1", "3", "5"), strict=True))
 

@@ -25,7 +25,6 @@ from fedkd.results.seed_result import read_result
 from tests.errors import raises
 from tests.patients import patients, stays, symptoms, visits
 
-pytestmark = pytest.mark.usefixtures("cached_json_schema")
 FEATURES = ("age", "glucose", "smoker", "ward")
 WORDS = ["seen", "today", "mild", "pain", "sleeps", "well", "no", "fever", "follow", "up", "rest"]
 

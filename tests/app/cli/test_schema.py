@@ -7,7 +7,7 @@ import tomllib
 import pytest
 from jsonschema import Draft7Validator
 
-from fedkd.app.cli.schema import json_schema
+from docs.editor_schema import json_schema
 from fedkd.app.scenario.load import example_scenarios
 
 

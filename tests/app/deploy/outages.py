@@ -12,6 +12,7 @@ from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from types import SimpleNamespace
 
+import safetensors.torch
 from flwr.app import Error, Message
 from safetensors import SafetensorError
 
@@ -24,7 +25,6 @@ from fedkd.federation.privacy.ledger import open_ledger
 from fedkd.federation.protocol.job import Job
 from fedkd.federation.protocol.messages import PROCESS_DIED, parse_request
 from fedkd.federation.run_directory import RunDirectory
-from fedkd.models import serialization
 from tests.app.deploy import hospitals
 from tests.app.deploy.federation import allow
 from tests.app.deploy.jobs import approve, deployed_client_app
@@ -151,7 +151,7 @@ class Federation:
 
     def _patch_writes(self, monkeypatch) -> None:
         """Interrupt appends and weights half-way, and atomic writes before they take effect."""
-        open_path, replace, save_file = Path.open, Path.replace, serialization.save_file
+        open_path, replace, save_file = Path.open, Path.replace, safetensors.torch.save_file
         federation = self
 
         class Appender(io.BufferedRandom):
@@ -180,7 +180,7 @@ class Federation:
 
         monkeypatch.setattr(Path, "open", failing_open)
         monkeypatch.setattr(Path, "replace", failing_replace)
-        monkeypatch.setattr(serialization, "save_file", failing_save)
+        monkeypatch.setattr("safetensors.torch.save_file", failing_save)
 
     def _error(self, file: Path) -> BaseException | None:
         found = re.match(rf"{re.escape(str(self.root))}/(?:clients/)?(\w+)/(.*)", str(file))

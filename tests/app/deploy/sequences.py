@@ -9,7 +9,8 @@ from pathlib import Path
 from fedkd.app.deploy.approval.decisions import receive_job
 from fedkd.data.types.storage import fingerprint
 from fedkd.federation.protocol.job import Job
-from fedkd.federation.protocol.messages import ARRAYS, parse_description, read_refusal
+from fedkd.federation.protocol.messages import parse_description, read_refusal
+from fedkd.federation.protocol.release import ARRAYS
 from fedkd.federation.releases.drawn_queries import Template
 from tests.app.deploy import hospitals
 from tests.app.deploy.coordinator import ask

@@ -13,7 +13,7 @@ from fedkd.data.types.storage import fingerprint
 from fedkd.federation.adversaries import AttackConfig
 from fedkd.federation.faults import FaultsConfig
 from fedkd.federation.misbehavior import Misbehavior
-from fedkd.federation.protocol.messages import ARRAYS
+from fedkd.federation.protocol.release import ARRAYS
 from tests.app.deploy.jobs import approve, submit
 from tests.app.deploy.reviews import configure, deploy_reviews
 

@@ -18,7 +18,8 @@ from fedkd.errors import ModelError, PolicyError, ReleaseError, ScenarioError
 from fedkd.federation.privacy.discrete_gaussian import NoiseShare
 from fedkd.federation.privacy.keystream import NoiseStream
 from fedkd.federation.privacy.ledger import read_ledger
-from fedkd.federation.protocol.messages import ARRAYS, read_refusal
+from fedkd.federation.protocol.messages import read_refusal
+from fedkd.federation.protocol.release import ARRAYS
 from fedkd.federation.releases.class_sums import ClassSums
 from fedkd.federation.releases.public_features import frozen_features
 from fedkd.federation.releases.statistic import Query

@@ -7,7 +7,7 @@ from pathlib import Path
 from huggingface_hub import ModelCard
 
 from fedkd.app.report.model_cards import privacy_metadata, write_model_cards
-from fedkd.app.run.run_result import find_student_dir
+from fedkd.app.run.saved_students import find_student_dir
 from fedkd.app.run.task_type import task_from_results
 from fedkd.federation.privacy.guarantee import Guarantee
 from fedkd.federation.privacy.ledger import LEDGER_FILE

@@ -13,7 +13,7 @@ from sklearn.metrics import roc_auc_score
 import fedkd
 from fedkd.app.cli.init import init
 from fedkd.app.prepare.classifier_data import build_federation
-from fedkd.app.run.run_result import find_student_dir
+from fedkd.app.run.saved_students import find_student_dir
 from fedkd.app.scenario.load import parse_scenario
 from fedkd.data.schema import DataSchema, draft_schema
 from fedkd.data.types.table import TableRows

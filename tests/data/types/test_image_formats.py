@@ -9,7 +9,7 @@ import pytest
 from PIL import Image
 
 import fedkd
-from fedkd.app.run.run_result import find_student_dir
+from fedkd.app.run.saved_students import find_student_dir
 from fedkd.app.run.student_predictions import predict_arguments
 from fedkd.data.readers.sources import read_source, resolve_sources
 from fedkd.data.readers.tables import ColumnNames

@@ -17,7 +17,7 @@ from PIL import Image
 import fedkd
 from fedkd.app.audit.run import audit_run
 from fedkd.app.run.job_export import export_job
-from fedkd.app.run.run_result import find_student_dir
+from fedkd.app.run.saved_students import find_student_dir
 from fedkd.app.run.student_predictions import predict_arguments
 from fedkd.data.config import DataConfig, LabelsConfig
 from fedkd.data.readers.sources import read_source, resolve_sources

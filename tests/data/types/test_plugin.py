@@ -12,7 +12,7 @@ import fedkd
 from fedkd._utils import plugins
 from fedkd.app.audit.run import audit_run
 from fedkd.app.run.calibrate import calibrate_student
-from fedkd.app.run.run_result import find_student_dir
+from fedkd.app.run.saved_students import find_student_dir
 from fedkd.app.run.student_predictions import predict_arguments
 from fedkd.errors import ModelError, ScenarioError
 from tests.errors import raises

@@ -11,7 +11,7 @@ from scipy.sparse import csr_matrix
 from sklearn.linear_model import LogisticRegression
 
 import fedkd
-from fedkd.app.run.run_result import find_student_dir
+from fedkd.app.run.saved_students import find_student_dir
 from fedkd.app.run.student_predictions import predict_arguments
 from fedkd.data.config import DataConfig, LabelsConfig
 from fedkd.data.schema import DataSchema, draft_schema

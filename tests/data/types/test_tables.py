@@ -16,7 +16,7 @@ from sklearn.svm import SVC
 
 import fedkd
 from fedkd.app.audit.run import audit_run
-from fedkd.app.run.run_result import find_student_dir
+from fedkd.app.run.saved_students import find_student_dir
 from fedkd.app.run.student_predictions import predict_arguments
 from fedkd.app.scenario.load import parse_scenario
 from fedkd.data.readers.files import read_files

@@ -9,7 +9,6 @@ from flwr.app import ConfigRecord, RecordDict
 from fedkd.errors import ReleaseError
 from fedkd.federation._flower.serde import content_bytes, decode_content, encode_content
 from fedkd.federation.protocol.messages import (
-    METADATA,
     Failure,
     description_content,
     get_metric_names,
@@ -20,7 +19,7 @@ from fedkd.federation.protocol.messages import (
     refusal_content,
     release_content,
 )
-from fedkd.federation.protocol.release import PrivacyCost, Release
+from fedkd.federation.protocol.release import METADATA, PrivacyCost, Release
 from tests.errors import raises
 
 EVENT = {"name": "gaussian", "noise": 2.0, "count": 3}

@@ -7,7 +7,8 @@ import pytest
 
 from fedkd._utils.arrays import softmax
 from fedkd.errors import ModelError
-from fedkd.models.bow.model import BagOfWords, BowClassifier
+from fedkd.models.bow.classifier import BowClassifier
+from fedkd.models.bow.model import BagOfWords
 from fedkd.models.output_calibration import calibrate, estimate_temperature, temper
 from fedkd.models.training import trainer
 from tests.errors import raises

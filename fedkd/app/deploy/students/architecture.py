@@ -21,7 +21,8 @@ from fedkd.data.types.base import Inputs
 from fedkd.errors import ReleaseError
 from fedkd.federation.releases.drawn_queries import Template
 from fedkd.models.base import Classifier, TrainableModel
-from fedkd.models.combined import CombinedClassifier, encoder_part
+from fedkd.models.bow.encoder_part import encoder_part
+from fedkd.models.combined import CombinedClassifier
 from fedkd.models.hardware import unwrap
 from fedkd.models.hf.encoder import EncoderClassifier, EncoderModel
 from fedkd.models.hf.hub import is_hub_id, locate, split_revision

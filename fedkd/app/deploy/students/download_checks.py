@@ -24,7 +24,7 @@ from fedkd.app.deploy.students.architecture import (
     topic_encoder,
     unapproved_error,
 )
-from fedkd.app.run.task_type import task_from_student
+from fedkd.app.run.saved_students import read_student
 from fedkd.app.scenario.config import AnyScenario, Scenario
 from fedkd.calibration import Calibration
 from fedkd.calibration.decisions import RULE_FILE
@@ -36,8 +36,8 @@ from fedkd.federation.protocol.job import PublicData
 from fedkd.methods import METHODS, parse_methods
 from fedkd.methods.lelp import LELP
 from fedkd.models import parse_model
+from fedkd.models.bow.encoder_part import encoder_part
 from fedkd.models.combined import KIND as COMBINED
-from fedkd.models.combined import encoder_part
 from fedkd.models.hf.encoder import MODULES_DIR
 from fedkd.models.hf.hub import pinned_name
 from fedkd.models.modules.model import ModuleModel
@@ -70,7 +70,7 @@ def check_student(folder: Path, job: ApprovedJob | None) -> None:
             _adopt_approved_model(folder, job.scenario)
             _merge_approved_adapter(folder, job)
         _check_files(folder)
-        student = task_from_student(folder).load_student(folder)
+        student = read_student(folder)
         if isinstance(student, TrainedClassifier):
             _check_records(folder, student)
             if job:

@@ -11,13 +11,12 @@ from typing import Any
 
 import numpy as np
 
-from fedkd.federation._flower.serde import content_bytes
 from fedkd.federation.plan import Plan
 from fedkd.federation.privacy.config import PrivacyPolicy
 from fedkd.federation.protocol.config import ReleaseConfig
 from fedkd.federation.protocol.encoding import encode, value_dtype
-from fedkd.federation.protocol.messages import release_content
 from fedkd.federation.protocol.release import Release
+from fedkd.federation.protocol.wire_sizes import reply_bytes
 from fedkd.federation.releases import EVALUATION
 from fedkd.federation.releases.predictions import (
     MAX_EMBEDDING_DIM,
@@ -134,7 +133,7 @@ def release_bytes(arrays: Mapping[str, np.ndarray[Any, Any]]) -> int:
     """
     num_samples = max(len(array) for array in arrays.values())
     release = Release("probabilities", arrays, "0" * 64, "0" * 64, (0, num_samples))
-    return content_bytes(release_content(release, "predict/transfer/client/0-0"))
+    return reply_bytes(release, "predict/transfer/client/0-0")
 
 
 def _chunk_sizes(num_samples: int, chunk_size: int) -> Counter[int]:

@@ -7,8 +7,6 @@ from functools import partial
 
 import numpy as np
 from matplotlib.figure import Figure
-from sklearn.calibration import calibration_curve
-from sklearn.metrics import precision_recall_curve, roc_curve
 
 from fedkd._utils.arrays import AnyArray, BoolArray, Float64Array
 from fedkd.app.report.charts.svg import BLUE, GREY, ORANGE, TEXT_COLOR, draw_svg
@@ -95,16 +93,22 @@ def threshold_rows(risk: Float64Array, is_event: BoolArray) -> list[tuple[str, .
 
 
 def _roc(is_event: BoolArray, risk: Float64Array) -> Curve:
+    from sklearn.metrics import roc_curve  # noqa: PLC0415
+
     false_positive_rate, sensitivity, _ = roc_curve(is_event, risk)
     return false_positive_rate, sensitivity
 
 
 def _precision_recall(is_event: BoolArray, risk: Float64Array) -> Curve:
+    from sklearn.metrics import precision_recall_curve  # noqa: PLC0415
+
     precision, recall, _ = precision_recall_curve(is_event, risk, drop_intermediate=True)
     return recall, precision
 
 
 def _risk_groups(is_event: BoolArray, risk: Float64Array, num_groups: int) -> Curve:
+    from sklearn.calibration import calibration_curve  # noqa: PLC0415
+
     observed, predicted = calibration_curve(is_event, risk, n_bins=num_groups, strategy="quantile")
     return predicted, observed
 

@@ -31,9 +31,8 @@ from fedkd.errors import ModelError, PolicyError, rescope_error_key
 from fedkd.federation.privacy.accountant import PrivacyEvent, calibrate_noise
 from fedkd.federation.privacy.mechanisms.base import SharesBudget, TeacherSetup, require_epsilon
 from fedkd.federation.privacy.people import person_weights
-from fedkd.models import parse_model, saved_classifier
+from fedkd.models import parse_model
 from fedkd.models.base import Classifier
-from fedkd.models.determinism import single_thread
 from fedkd.models.shallow import DenseClassifier
 from fedkd.models.training.divergence import check_divergence
 
@@ -108,6 +107,8 @@ class DPSGD(SharesBudget):
             ModelError: If the teacher is not a ``DenseClassifier``.
         """
         from fedkd.federation.privacy.dp_sgd_training import fit_dp_sgd  # noqa: PLC0415  # slow import
+        from fedkd.models import saved_classifier  # noqa: PLC0415
+        from fedkd.models.determinism import single_thread  # noqa: PLC0415
 
         event = self.training_event(setup)
         weights = person_weights(setup.groups, len(label)) if setup.unit == "person" else None

@@ -18,7 +18,8 @@ from fedkd.app.deploy.approval.new_budget import start_new_budget
 from fedkd.errors import DeployError, PolicyError
 from fedkd.federation.agreement import AGREEMENT_FILE
 from fedkd.federation.privacy.ledger import read_ledger
-from fedkd.federation.protocol.messages import ARRAYS, read_refusal
+from fedkd.federation.protocol.messages import read_refusal
+from fedkd.federation.protocol.release import ARRAYS
 from tests.app.deploy import hospitals
 from tests.app.deploy.coordinator import ask
 from tests.app.deploy.federation import set_policy

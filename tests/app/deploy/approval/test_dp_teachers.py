@@ -12,7 +12,8 @@ from fedkd.federation.privacy.accountant import compute_unmasked_epsilon
 from fedkd.federation.privacy.budget import open_budget
 from fedkd.federation.privacy.discrete_gaussian import NoiseShare
 from fedkd.federation.privacy.ledger_comparison import compare_ledgers
-from fedkd.federation.protocol.messages import ARRAYS, read_refusal
+from fedkd.federation.protocol.messages import read_refusal
+from fedkd.federation.protocol.release import ARRAYS
 from fedkd.results.seed_result import read_result
 from tests.app.deploy.coordinator import ask
 from tests.app.deploy.hospitals import deploy

@@ -9,7 +9,7 @@ import pytest
 from transformers import AutoModelForSequenceClassification
 
 from fedkd.data.types.storage import fingerprint
-from fedkd.federation.protocol.messages import ARRAYS
+from fedkd.federation.protocol.release import ARRAYS
 from tests.app.deploy.coordinator import ask, send_labels
 from tests.app.deploy.federation import allow
 from tests.app.deploy.jobs import approve, run_job, submit

@@ -21,7 +21,7 @@ from hypothesis.stateful import (
 
 from fedkd.app.deploy.approval.data_version import refresh_data
 from fedkd.app.deploy.approval.new_budget import start_new_budget
-from fedkd.federation.protocol.messages import ARRAYS
+from fedkd.federation.protocol.release import ARRAYS
 from tests.app.deploy import hospitals
 from tests.app.deploy.federation import set_policy
 from tests.app.deploy.hospitals import NAMES

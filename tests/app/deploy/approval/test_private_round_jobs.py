@@ -13,7 +13,8 @@ from fedkd.data.types.storage import fingerprint
 from fedkd.errors import PolicyError, ReleaseError
 from fedkd.federation.privacy.accountant import compute_epsilon
 from fedkd.federation.privacy.budget import open_budget
-from fedkd.federation.protocol.messages import ARRAYS, read_refusal
+from fedkd.federation.protocol.messages import read_refusal
+from fedkd.federation.protocol.release import ARRAYS
 from fedkd.federation.protocol.roster import ROSTER_FILE, read_roster
 from fedkd.federation.releases.drawn_queries import Template
 from fedkd.models.safe_load import weights_hash

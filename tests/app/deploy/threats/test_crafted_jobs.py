@@ -11,7 +11,8 @@ from fedkd.app.deploy.approval.decisions import receive_job, review_job
 from fedkd.data.types.storage import fingerprint
 from fedkd.errors import BudgetError, DataError, DeployError, ReleaseError
 from fedkd.federation.protocol.job import Job
-from fedkd.federation.protocol.messages import ARRAYS, parse_description, read_refusal
+from fedkd.federation.protocol.messages import parse_description, read_refusal
+from fedkd.federation.protocol.release import ARRAYS
 from tests.app.deploy.coordinator import (
     FIXED_NOISE,
     PUBLIC,

@@ -10,7 +10,8 @@ from fedkd.app.deploy.approval.job_plan import JobPlan
 from fedkd.data.schema import DataSchema
 from fedkd.data.types.text import Texts
 from fedkd.errors import PolicyError
-from fedkd.federation.protocol.messages import ARRAYS, read_refusal
+from fedkd.federation.protocol.messages import read_refusal
+from fedkd.federation.protocol.release import ARRAYS
 from fedkd.federation.releases.drawn_queries import Template
 from fedkd.generators import TextKind
 from tests.app.deploy import hospitals

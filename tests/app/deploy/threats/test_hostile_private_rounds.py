@@ -22,7 +22,8 @@ from fedkd.data.types.storage import fingerprint
 from fedkd.errors import DeployError
 from fedkd.federation.privacy.discrete_gaussian import NoiseShare
 from fedkd.federation.privacy.secure_aggregation.terms import session_name
-from fedkd.federation.protocol.messages import ARRAYS, read_refusal
+from fedkd.federation.protocol.messages import read_refusal
+from fedkd.federation.protocol.release import ARRAYS
 from fedkd.federation.releases.drawn_queries import Template
 from fedkd.generators import TableKind
 from fedkd.models import parse_model

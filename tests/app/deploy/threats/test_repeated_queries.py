@@ -9,7 +9,8 @@ from fedkd._utils.files import read_json
 from fedkd.app.deploy.approval.new_budget import start_new_budget
 from fedkd.data.types.storage import fingerprint
 from fedkd.federation.privacy.ledger import read_ledger
-from fedkd.federation.protocol.messages import ARRAYS, read_refusal
+from fedkd.federation.protocol.messages import read_refusal
+from fedkd.federation.protocol.release import ARRAYS
 from tests.app.deploy.coordinator import ask, send_labels
 from tests.app.deploy.jobs import approve, run_job, submit
 from tests.app.deploy.reviews import configure, deploy_reviews, reviews, write_csv

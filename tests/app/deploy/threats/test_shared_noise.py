@@ -15,7 +15,7 @@ from fedkd.data.types.storage import fingerprint
 from fedkd.federation.privacy.ledger import read_ledger
 from fedkd.federation.privacy.secure_aggregation.fixed_point import SumWeighting
 from fedkd.federation.privacy.secure_aggregation.sizes import size_settings
-from fedkd.federation.protocol.messages import ARRAYS
+from fedkd.federation.protocol.release import ARRAYS
 from fedkd.generators import TableKind
 from tests.app.deploy import hospitals
 from tests.app.deploy.federation import allow, set_policy

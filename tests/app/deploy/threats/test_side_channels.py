@@ -18,8 +18,8 @@ from fedkd.errors import DeployError, PolicyError
 from fedkd.federation.privacy.ledger import read_ledger
 from fedkd.federation.privacy.mechanisms.base import TeacherSetup
 from fedkd.federation.protocol.job import Job
-from fedkd.federation.protocol.messages import ARRAYS, ROUND, parse_description, read_refusal
-from fedkd.federation.protocol.release import Release
+from fedkd.federation.protocol.messages import ROUND, parse_description, read_refusal
+from fedkd.federation.protocol.release import ARRAYS, Release
 from fedkd.federation.requests import REQUESTS
 from fedkd.models import saved_classifier
 from tests.app.deploy.coordinator import (

@@ -16,7 +16,8 @@ from fedkd.data.types.storage import fingerprint
 from fedkd.errors import DataError, PolicyError, QuorumError, ReleaseError
 from fedkd.federation.client_config import REFUSALS_FILE
 from fedkd.federation.privacy.ledger import read_ledger
-from fedkd.federation.protocol.messages import ARRAYS, ROUND
+from fedkd.federation.protocol.messages import ROUND
+from fedkd.federation.protocol.release import ARRAYS
 from tests.app.deploy.coordinator import ask
 from tests.app.deploy.distributed_dp import TRUSTING, charges, deploy
 from tests.app.deploy.jobs import approve, run_job, server_run, submit

@@ -1,7 +1,11 @@
-"""``fedkd schema``: the scenario keys and their defaults, as a JSON Schema."""
+"""Generate the scenario's JSON Schema, which ``fedkd init`` copies and ``fedkd schema`` prints.
+
+The package ships the result, since building it imports every model, and PyTorch with them.
+"""
 
 from __future__ import annotations
 
+import json
 from collections.abc import Mapping
 from typing import Any
 
@@ -9,6 +13,7 @@ from pydantic import BaseModel
 from pydantic.json_schema import models_json_schema
 
 from fedkd.algorithms import ALGORITHMS
+from fedkd.app.cli.init_file import BUNDLED_SCHEMA
 from fedkd.app.scenario.algorithm import UnnamedRounds
 from fedkd.app.scenario.config import Scenario, TopicScenario
 from fedkd.federation.privacy.mechanisms import MECHANISMS
@@ -16,6 +21,13 @@ from fedkd.methods import METHODS
 from fedkd.models import MODELS, is_pretrained
 from fedkd.models.spec import TEXT_MODEL
 from fedkd.topics.method import TopicMethod
+
+PAGE = BUNDLED_SCHEMA
+
+
+def render() -> str:
+    """Return the text of the schema's file."""
+    return json.dumps(json_schema(), indent=1, ensure_ascii=False) + "\n"
 
 
 def json_schema() -> dict[str, Any]:

@@ -1,0 +1,84 @@
+"""Commands that train nothing start quickly, because they leave the large libraries alone."""
+
+from __future__ import annotations
+
+import gc
+import json
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import numpy as np
+import pandas as pd
+import pytest
+
+import fedkd
+from fedkd._utils.garbage_collection import ALLOCATIONS_PER_SCAN, rare_collections
+
+LARGE = {"torch", "flwr", "transformers", "sklearn", "matplotlib", "numba", "ot", "dp_accounting"}
+COMMAND = "from fedkd.app.cli.app import main; main()"
+LIST_MODULES = """
+import atexit, json, pathlib, sys
+atexit.register(lambda: pathlib.Path("modules.json").write_text(json.dumps(list(sys.modules))))
+"""
+
+
+def modules_loaded(folder: Path, code: str, *arguments: str) -> set[str]:
+    paths = [str(Path(fedkd.__file__).parents[1]), os.environ.get("PYTHONPATH", "")]
+    process = subprocess.run(
+        [sys.executable, "-c", LIST_MODULES + code, *arguments],
+        cwd=folder,
+        env=os.environ | {"PYTHONPATH": os.pathsep.join(filter(None, paths))},
+        stdin=subprocess.DEVNULL,
+        capture_output=True,
+        text=True,
+        check=False,
+    )
+    assert process.returncode == 0, process.stderr
+    return set(json.loads((folder / "modules.json").read_text()))
+
+
+def make_rows(kind: str) -> pd.DataFrame:
+    rng = np.random.default_rng(0)
+    labels = rng.integers(3, size=600)
+    if kind == "table":
+        columns = {"age": rng.normal(labels).round(2), "ward": rng.choice(list("uvw"), 600)}
+    else:
+        words = ["".join(rng.choice(list("abcdefgh"), 5)) for _ in range(60)]
+        columns = {"text": [" ".join(rng.choice(words[10 * label :], 12)) for label in labels]}
+    return pd.DataFrame(columns | {"label": np.array(["cat", "dog", "fox"])[labels]})
+
+
+@pytest.mark.parametrize("kind", ["table", "text"])
+def test_init_and_check_import_no_large_library(tmp_path, kind):
+    make_rows(kind).to_csv(tmp_path / "mine.csv", index=False)
+    for command in ("init mine.csv --label label", "check mine.toml"):
+        assert not LARGE & modules_loaded(tmp_path, COMMAND, *command.split())
+
+
+@pytest.mark.slow
+def test_report_and_load_student_import_only_what_they_use(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    rows = make_rows("table")
+    overrides = {"data.transfer.max_samples": 200, "run.baselines": False, "algorithm.rounds": 1}
+    result = fedkd.fit([rows[:300], rows[300:]], "label", overrides=overrides, progress=False)
+    folder = str(result.report.parent)
+    assert LARGE & modules_loaded(tmp_path, COMMAND, "report", folder) <= {"matplotlib"}
+    loaded = modules_loaded(tmp_path, "import fedkd; fedkd.load_student(sys.argv[1])", folder)
+    assert LARGE & loaded == {"torch"}
+    assert not loaded & {"clients", "server", "fedkd.algorithms", "fedkd.app.engines"}
+
+
+@pytest.mark.parametrize(("own", "inside"), [(700, ALLOCATIONS_PER_SCAN), (0, 0), (10**6, 10**6)])
+def test_the_users_collector_settings_are_restored(own, inside):
+    before = gc.get_threshold()
+    gc.set_threshold(own)
+    try:
+        with rare_collections():
+            with rare_collections():
+                pass
+            assert gc.get_threshold() == (inside, *before[1:])
+        assert gc.get_threshold() == (own, *before[1:])
+    finally:
+        gc.set_threshold(*before)
