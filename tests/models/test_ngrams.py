@@ -9,6 +9,7 @@ import numpy as np
 import pytest
 from sklearn.feature_extraction.text import HashingVectorizer
 
+from fedkd.cache.memory import bypass_memory_caches
 from fedkd.models.bow import ngrams
 from fedkd.models.bow.ngrams import count_ngrams, word_buckets
 from fedkd.models.bow.tfidf import TfIdf
@@ -45,6 +46,16 @@ def test_each_text_is_tokenized_once_for_all_folds(monkeypatch):
     for fold in (texts[:4], texts[2:], texts):
         TfIdf.fit(fold, 997).transform(texts)
     assert sorted(call.args[0] for call in spy.call_args_list) == texts
+
+
+def test_bypassed_caches_hash_a_known_token_again(monkeypatch):
+    count_ngrams(["secret"], 997)
+    monkeypatch.setattr(ngrams, "trigrams", spy := Mock(side_effect=ngrams.trigrams))
+    count_ngrams(["secret secret"], 997)
+    assert spy.call_count == 0
+    with bypass_memory_caches():
+        count_ngrams(["secret secret secret"], 997)
+    assert spy.call_count == 3
 
 
 def test_only_equal_featurizers_share_their_features():
