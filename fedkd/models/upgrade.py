@@ -1,8 +1,12 @@
-"""Read the metadata that an earlier release saved with a student or topic model."""
+"""Read the students and topic models that an earlier release saved or pickled.
+
+A class that has gained an attribute adds it to old pickles in its ``__setstate__``.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
+from importlib import import_module
 from typing import Any
 
 
@@ -19,3 +23,14 @@ def upgrade_metadata(stored: Mapping[str, Any]) -> dict[str, Any]:
     if values["kind"] == "module":  # 0.8.0 did not save the limit.
         values.setdefault("max_batch_size", 64)
     return values
+
+
+def pickled_classes(home: str, *names: str) -> Callable[[str], Any]:
+    """Return the ``__getattr__`` of a module in which old pickles look for classes of ``home``."""
+
+    def find(name: str) -> Any:
+        if name not in names:
+            raise AttributeError(name)
+        return getattr(import_module(home), name)
+
+    return find

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import pickle
 
 import numpy as np
 import pytest
@@ -16,13 +17,13 @@ from tests.stored.archives import RELEASES, cases, command, expected
 pytestmark = pytest.mark.filterwarnings("ignore:.*of texts truncated")
 MODELS = [
     (release, part, name)
-    for part in ("students", "runs", "deployments")
+    for part in ("students", "pickles", "runs", "deployments")
     for release, name in cases(part, "models")
 ]
 
 
-def assert_predicts(folder, root, values):
-    model = archives.load_or_skip(folder)
+def assert_predicts(path, root, values):
+    model = archives.load_or_skip(path) if path.is_dir() else pickle.loads(path.read_bytes())
     actual = archives.outputs(model, archives.read_inputs(root, values["inputs"]))
     for key in ("classes", "decisions"):
         assert json.dumps(actual[key]) == json.dumps(values[key])  # True is not 1 here.

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import json
 import os
+import pickle
 import shutil
 import sys
 import tarfile
@@ -365,7 +366,24 @@ def write_deployments():
     return list(deployments), {"models": models, "deployments": deployments}
 
 
-PARTS = {"students": write_students, "runs": write_runs, "deployments": write_deployments}
+def write_pickles():
+    """Pickle the stored students that hold no other library's model, as MLflow would."""
+    archives.unpack(fedkd.__version__, "students", Path())
+    huggingface_hub.constants.HF_HUB_CACHE = "hub"
+    stored = archives.expected(fedkd.__version__, "students")["models"]
+    names = "topics topics-encoder topic-network cnn words lelp mlp personalized-blend binned"
+    models = {f"{name}.pickle": f"students/{name}" for name in names.split()}
+    for file, folder in models.items():
+        Path(file).write_bytes(pickle.dumps(fedkd.load_student(folder)))
+    return models, {"models": {file: stored[folder] for file, folder in models.items()}}
+
+
+PARTS = {
+    "students": write_students,
+    "runs": write_runs,
+    "deployments": write_deployments,
+    "pickles": write_pickles,
+}
 
 
 def anonymize(entry):

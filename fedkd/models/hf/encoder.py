@@ -220,6 +220,17 @@ class EncoderClassifier(FeatureClassifier):
     cache_dir: Path | None = None
     pairs: bool = False
 
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        old = state["encoder"]
+        if not hasattr(old, "saved_name"):  # pickled by 0.12
+            info = replace(old.info, fingerprint=OLD_PREFIX + old.info.fingerprint)
+            new = replace(old, saved_name=old.name, info=info)
+            if old.loaded is None:
+                name = find_encoder(old.name, info.fingerprint, old.max_tokens)
+                new = load_sentence_encoder(name, old.max_tokens)
+            state["encoder"] = replace(new, precision=old.precision, batch_tokens=old.batch_tokens)
+        vars(self).update(state)
+
     def embed(self, samples: Sequence[Any]) -> Float32Array:
         """Embed texts or text pairs, reusing cached embeddings."""
         if not self.pairs:

@@ -22,6 +22,7 @@ from fedkd.models.base import (
 )
 from fedkd.models.serialization import read_metadata, read_weights
 from fedkd.models.tabular.preprocessing import TableEncoder
+from fedkd.models.upgrade import pickled_classes
 
 if TYPE_CHECKING:
     from fedkd.models.tabular.mlp_classifier import MLPClassifier
@@ -152,3 +153,7 @@ class MLP(TrainableModel):
             return MLPClassifier(TableNetwork.restore(encoder, *sizes, weights), encoder)
         build = partial(Head, encoder.dim, *sizes, layer_norm=False)
         return MLPClassifier(restore_module(build, weights), encoder)
+
+
+if not TYPE_CHECKING:
+    __getattr__ = pickled_classes("fedkd.models.tabular.mlp_classifier", "MLPClassifier")

@@ -103,6 +103,10 @@ class TableEncoder(BaseModel, frozen=True):
     data_schema: dict[str, Any] | None
     tokenizer_version: int = 1
 
+    def __setstate__(self, state: dict[Any, Any]) -> None:
+        state["__dict__"].setdefault("special", [])  # 0.12 pickled none.
+        super().__setstate__(state)
+
     @classmethod
     def from_schema(cls, schema: DataSchema) -> Self:
         """Build the encoder without any rows. Columns need a range, categories or a vocabulary."""

@@ -208,6 +208,9 @@ class Backbone(nn.Module):
             reason = f"it fails with `image_size = {self.shape[0]}` ({error})"
             raise hub.model_load_error(name, reason, code="image_size") from error
 
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        vars(self).update({"saved_name": state["name"]} | state)  # 0.12 pickled no commit.
+
     def forward(self, images: Tensor) -> Tensor:
         """Map uint8 RGB images with channels last to embeddings, shape (batch_size, dim).
 
