@@ -21,7 +21,10 @@ INDEX_COLUMNS = "fedkd.index_columns"
 
 
 def to_pandas(table: Any) -> Any:
-    """Convert a polars or Arrow table to a pandas DataFrame, and return anything else unchanged."""
+    """Convert a polars or Arrow table to a DataFrame, and an Arrow array to a list.
+
+    Anything else is returned unchanged.
+    """
     library = type(table).__module__.partition(".")[0]
     if library == "polars" and hasattr(table, "collect"):  # a LazyFrame
         table = table.collect()
@@ -32,6 +35,8 @@ def to_pandas(table: Any) -> Any:
         for name, cells in zip(arrow.column_names, arrow.columns, strict=True):
             if pa.types.is_integer(cells.type) and cells.null_count and name in table:
                 table[name] = _exact_integers(cells.to_pylist())
+    elif library == "pyarrow" and hasattr(table, "to_pylist"):
+        return table.to_pylist()
     return table
 
 
@@ -54,6 +59,14 @@ def from_records(rows: Any) -> Any:
         return rows
     names = dict.fromkeys(chain.from_iterable(rows))
     return from_columns({name: [row.get(name) for row in rows] for name in names})
+
+
+def from_indexed_columns(columns: Any) -> Any:
+    """Invert ``DataFrame.to_dict``, whose columns are dicts. Return anything else unchanged."""
+    if not (isinstance(columns, Mapping) and is_records(list(columns.values()))):
+        return columns
+    index = dict.fromkeys(chain.from_iterable(columns.values()))
+    return from_columns({name: list(map(cells.get, index)) for name, cells in columns.items()})
 
 
 def from_columns(columns: Mapping[Any, list[Any]]) -> Any:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import unicodedata
 from collections import Counter
 from collections.abc import Collection, Hashable, Mapping, Sequence
@@ -106,7 +107,8 @@ def drop_unknown_outcomes(
 
 def is_unknown_outcome(name: str) -> bool:
     """Return whether a label says that the outcome is not known. "None" is one, like "mild"."""
-    return name.lower() != "none" and (is_missing(name) or is_missing_word(name))
+    is_code = re.fullmatch(r"-9{2,}", name) is not None
+    return name.lower() != "none" and (is_missing(name) or is_missing_word(name) or is_code)
 
 
 def find_classes(labels: AnyArray, classes: AnyArray) -> Int64Array:

@@ -139,6 +139,7 @@ class Step:
 
     Example:
         >>> import numpy as np
+        >>> from fedkd.federation.releases.steps import ClippedSums
         >>> def count(record):
         ...     return {"sizes": np.eye(3)[record.label]}
         >>> sizes = ClippedSums({"sizes": (3,)}, max_norm=1)

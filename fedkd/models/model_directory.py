@@ -12,6 +12,7 @@ from fedkd._utils.file_access import check_writable, is_foreign
 from fedkd._utils.file_hashes import hash_file
 from fedkd._utils.files import CHECKSUM_FILE, read_json_or_none, remove_if_empty, write_json
 from fedkd._utils.format_version import VERSION_KEY, refuse_newer
+from fedkd._utils.model_records import read_record
 from fedkd._utils.permissions import (
     IGNORE_FILE,
     is_private_dir,
@@ -180,9 +181,7 @@ def read_manifest(folder: Path) -> set[Path] | None:
 
 def check_weights(folder: Path) -> None:
     """Raise :class:`ModelError` if any weights differ from those that the last save wrote."""
-    hashes = read_json_or_none(folder / HASHES_FILE)
-    if not isinstance(hashes, dict):
-        return
+    hashes = read_record(folder / HASHES_FILE, dict) or {}
     for name in sorted(model_files(folder.resolve())):
         saved = hashes.get(name.as_posix())
         if saved and (folder / name).is_file() and hash_file(folder / name) != saved:

@@ -209,6 +209,12 @@ def test_under_dp_test_texts_with_a_near_copy_in_training_are_not_scored():
     assert note.details["count"] == 600 - len(splits["train"]) - len(splits["test"])
 
 
+def test_under_dp_scores_that_omit_most_test_texts_get_a_warning():
+    texts = [f"{text} {suffix}" for text in made_up(100, 6) for suffix in ("a", "b", "c")]
+    (notice,) = hold_out(labeled([*texts, *made_up(20, 9)]), uses_dp=True).notices
+    assert notice.code == "duplicate_samples" and "They rest on the other" in notice
+
+
 def test_duplicates_are_a_warning_only_where_they_weaken_a_guarantee():
     samples = Samples.of(made_up(20, 6) * 3, np.arange(60) % 2)
     assert not find_duplicates(samples)

@@ -103,6 +103,9 @@ class TestWithEachRelease:
         file.write_bytes(content)
         with raises(ModelError, code="weights_changed", mentions="model.safetensors"):
             fedkd.load_student(tmp_path / "saved")
+        (tmp_path / "saved" / HASHES_FILE).write_text("{")
+        with raises(ModelError, mentions=HASHES_FILE):
+            fedkd.load_student(tmp_path / "saved")
         (tmp_path / "saved" / HASHES_FILE).unlink()
         assert fedkd.load_student(tmp_path / "saved").classes_.size
 

@@ -55,6 +55,7 @@ SEEDED_NOISE_KEY = "seeded_noise"  # Likewise: whether seeded noise has voided t
 DISCLOSED_KEY = "disclosed_samples"  # Likewise: the number of training samples treated as public.
 PRIVATE_VALUES_KEY = "private_values"  # Likewise: the kinds of them in the student's other files.
 _MAX_NAMED_CLIENTS = 30
+_SCORE_CODES = ("duplicate_samples", "ordered_samples")  # warnings that the scores mislead
 _SIMULATION_CAVEAT = (
     "ε does not cover a simulation's class names, or its test metrics and sample counts on this "
     "card."
@@ -109,6 +110,9 @@ def write_model_cards(results: Sequence[SeedResult], summary: Summary) -> None:
                     "lead": lead,
                     "folds": list(describe_folds([result])) if result.num_folds else [],
                     "metrics": metrics,
+                    "caveats": [
+                        text for text, code in result.warning_codes.items() if code in _SCORE_CODES
+                    ],
                 },
                 "Privacy": {
                     "totals": totals,

@@ -184,7 +184,7 @@ def describe_inferred_types(schema: DataSchema, tables: Sequence[TableRows]) -> 
         if column.kind == "date":
             reading = "dates" if column.format == "default" else f"dates like {column.format}"
         elif column.delimiter:
-            reading = f"sets of items between {column.delimiter!r}"
+            reading = f"sets of items between {column.delimiter[0]!r}"
         elif column.kind == "text":
             reading = "free text"
         elif column.group_char:

@@ -116,14 +116,14 @@ def strip_limit(text: str) -> str:
     return match[1] or match[2] if match else text
 
 
-def split_items(text: str, delimiter: str) -> list[str]:
-    """Return the lowercase items of a set.
+def split_items(text: str, delimiters: str) -> list[str]:
+    """Return the lowercase items of a set, between any of the characters ``delimiters``.
 
     Example:
-        >>> split_items("I10; E11.9;", ";")
+        >>> split_items("I10; E11.9;", ";|")
         ['i10', 'e11.9']
     """
-    return list(filter(None, map(str.strip, text.lower().split(delimiter))))
+    return list(filter(None, map(str.strip, re.split(f"[{delimiters}]", text.lower()))))
 
 
 def has_accounting_sign(cell: object) -> bool:

@@ -21,6 +21,7 @@ MIN_UNREADABLE = 3  # Fewer cells are mistakes, even in a batch that has no othe
 MAX_AMBIGUOUS_FRACTION = 0.05  # So few may be typing errors.
 _NUM_PROBES = 1000  # rows
 _POINT_BEFORE_THOUSANDS = re.compile(r"-?[1-9]\d{0,2}\.\d{1,3}")  # A float drops final zeros.
+_ANY_DELIMITER = re.compile(r"""[][(){}'";,|/+\n]""")
 _Problem = tuple[str, str]  # the cause and the remedy
 
 
@@ -49,6 +50,7 @@ def refuse_misread_columns(
     for column in schema.fields:
         cells, values, finding = raw[column.name], parsed[column.name], unread.get(column.name)
         problems = _check_numbers if column.is_numeric else _check_categories
+        problems = _check_sets if column.delimiter else problems
         for cause, remedy in problems(column, cells, values, finding):
             errors.append(
                 UnreadableColumnError(
@@ -77,16 +79,35 @@ def _check_categories(
         )
 
 
+def _check_sets(
+    column: Column, cells: Any, values: Cells, finding: InvalidCells | None
+) -> Iterator[_Problem]:
+    """Find cells that consist of known items, but which the column's delimiters do not split."""
+    known = set(column.vocabulary or ())
+    texts = list(map(str, _select(values, np.arange(min(len(values), _NUM_PROBES)))))
+    misread = []
+    for text in texts:
+        parts = set(filter(None, map(str.strip, _ANY_DELIMITER.split(text.lower()))))
+        if known.isdisjoint(column.split(text)) and any(
+            items and items <= known for items in (parts, set(" ".join(parts).split()))
+        ):
+            misread.append(text)
+    if len(misread) > max(MAX_AMBIGUOUS_FRACTION * len(texts), MIN_UNREADABLE - 1):
+        yield (
+            f"its items are written like {_quote(misread)}",
+            f"Write only {column.delimiter[0]!r} between them, without brackets or quotes.",
+        )
+
+
 def _check_numbers(
     column: Column, cells: Any, values: Float64Array, finding: InvalidCells | None
 ) -> Iterator[_Problem]:
     if column.is_whole and column.kind == "number" and not column.group_char:
         yield from _check_integers(column, cells, values)
-    if isinstance(cells, np.ndarray) or not (cells := to_cells(cells)).may_have_strings:
-        return
-    if finding:
-        yield from _check_unreadable(column, cells, values)
-    if column.kind == "number":
+    has_strings = not isinstance(cells, np.ndarray) and (cells := to_cells(cells)).may_have_strings
+    if finding and (has_strings or column.kind == "date"):
+        yield from _check_unreadable(column, to_cells(cells), values)
+    if has_strings and column.kind == "number":
         yield from _check_decimal_mark(column, cells)
 
 

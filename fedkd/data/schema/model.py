@@ -135,7 +135,7 @@ class Column(_Descriptor):
         special_values: Cells among numbers or dates that are no measurement, such as "99999" or
             "Refused". They count as missing, but each has an indicator of its own.
         free_text: Whether the cells are sentences rather than categories.
-        delimiter: What separates the items, if each cell is a set such as "I10;E11.9".
+        delimiter: The characters that separate items, if each cell is a set such as "I10;E11.9".
         vocabulary: The lowercase words or items that models look for in free text or sets.
         relative_to: A nearly equal column. Models then read the difference instead of the value.
     """
@@ -162,7 +162,7 @@ class Column(_Descriptor):
     frequent_values: tuple[Value, ...] | None = None
     special_values: Spellings = ()
     free_text: bool = False
-    delimiter: Literal["", ";", ",", "|"] = ""
+    delimiter: str = Field("", pattern=r"^[;,|]{0,3}$")
     vocabulary: tuple[str, ...] | None = None
     relative_to: RelativeTo | None = None
 

@@ -17,6 +17,7 @@ from fedkd.data.schema.cells import (
 from fedkd.data.schema.model import MAX_INTEGER_CODES
 from fedkd.text import MISSING_SPELLINGS
 
+DELIMITERS = ";|,"
 _NUM_PROBES = 2000  # rows
 _MIN_REPEATS = 3  # distinct cells that have an item
 _MAX_ITEM_WORDS = 4  # on average. Longer items are the clauses of a text.
@@ -26,15 +27,18 @@ _MIN_UNSORTED_PAIRS = 30  # Among so many measurements, some would be like "3,3"
 def find_delimiter(cells: Cells) -> str:
     """Return what splits the cells into a small, repeating vocabulary, or "" if nothing does.
 
+    The usual delimiter comes first. Another site or a later file may use another, so those follow,
+    unless they are part of an item such as "diabetes, type 2".
+
     Example:
         >>> from itertools import combinations
         >>> from fedkd.columns.cells import to_cells
         >>> find_delimiter(to_cells([*"abcde", *map(";".join, combinations("abcde", 2))]))
-        ';'
+        ';|,'
     """
     if len(cells) > _NUM_PROBES:
         cells = cells.select(np.linspace(0, len(cells) - 1, _NUM_PROBES).astype(np.int64))
-    delimiters = list(filter(cells.has_substring, ";|,"))
+    delimiters = list(filter(cells.has_substring, DELIMITERS))
     if not delimiters:
         return ""
     texts = {str(cell).strip() for cell in cells.coded.values}.difference(MISSING_SPELLINGS)
@@ -47,8 +51,16 @@ def find_delimiter(cells: Cells) -> str:
     for delimiter in delimiters:
         sets = [split_items(text, delimiter) for text in texts]
         if _are_sets(sets) and not (delimiter == "," and _are_numbers(texts)):
-            return delimiter
+            items = {item for cell in sets for item in cell}
+            others = DELIMITERS.replace(delimiter, "")
+            return delimiter + "".join(other for other in others if _separates(other, items))
     return ""
+
+
+def _separates(delimiter: str, items: set[str]) -> bool:
+    """Return whether most of what ``delimiter`` would cut out of the items is an item too."""
+    parts = [part for item in items if delimiter in item for part in split_items(item, delimiter)]
+    return 3 * sum(part in items for part in parts) >= 2 * len(parts)
 
 
 def _are_sets(cells: Sequence[list[str]]) -> bool:

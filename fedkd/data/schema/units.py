@@ -12,7 +12,7 @@ import numpy as np
 from fedkd.columns.cells import Cells, to_cells
 from fedkd.columns.names import matches
 from fedkd.columns.people import MIN_COUNT
-from fedkd.data.schema.cells import is_missing_word, strip_limit, unit_key
+from fedkd.data.schema.cells import is_missing_word, parse_number, strip_limit, unit_key
 from fedkd.data.schema.draft import infer_type
 from fedkd.data.schema.model import MAX_INTEGER_CODES
 from fedkd.errors import DataError
@@ -53,7 +53,7 @@ def refuse_mixed_units(tables: Sequence[Mapping[str, Any]], inputs: Collection[s
         if not (named or any(map(_may_have_strings, parts))):
             continue
         counts = _count_texts(parts, with_numbers=bool(named))
-        if name in inputs and len(units := _units_in_cells(counts)) > 1:
+        if name in inputs and len(units := _units_of(name, parts, counts)) > 1:
             column = f"df[{name!r}]"
             numbers = f"{column}.str.extract(r'([\\d.]+)')[0].astype(float)"
             conversion = (
@@ -95,6 +95,17 @@ def _measured_column(
         stem is not None and are_units and max(map(len, keys)) > 1
     )
     return names[index - 1] if index and is_clear else None
+
+
+def _units_of(name: str, parts: Sequence[Any], counts: Counter[str]) -> list[str]:
+    """Return a column's units. Bare numbers count as one, unless they are read with the others'."""
+    units = _units_in_cells(counts)
+    if len(units) != 1:
+        return units
+    texts = _count_texts(parts)
+    has_bare = sum(parse_number(text) is not None for text in texts) > MAX_INTEGER_CODES
+    is_unread = has_bare and infer_type(name, list(texts.elements())).kind != "number"
+    return ["no unit", *units] if is_unread else units
 
 
 def _units_in_cells(counts: Counter[str]) -> list[str]:

@@ -67,10 +67,18 @@ def add_test_splits(
     tests = drop_leaked([splits["train"] for splits in divided], [splits["test"] for splits in own])
     for splits, test in zip(own, tests, strict=True):
         splits["test"] = test
-    count = int(sum(mask.sum() for mask in masks)) - sum(map(len, tests))
-    text = f"The scores omit {count:,} test samples whose copy or near copy is trained on."
-    notes = [Notice(text, code="unscored_copies", shareable=True, count=count)] if count else []
+    num_scored = sum(map(len, tests))
+    notes = _describe_unscored(int(sum(mask.sum() for mask in masks)) - num_scored, num_scored)
     return Holdout(divided, [*notes, *find_time_order(whole)])
+
+
+def _describe_unscored(count: int, num_scored: int) -> list[Notice]:
+    text = f"The scores omit {count:,} test samples whose copy or near copy is trained on."
+    if count > num_scored:
+        text += f" They rest on the other {num_scored:,}. Name each text's origin in "
+        text += "`data.group_column`, so that all are scored."
+        return [Notice(text, code="duplicate_samples", shareable=True, count=count)]
+    return [Notice(text, code="unscored_copies", shareable=True, count=count)] if count else []
 
 
 def _split_by_keys(sources: Sequence[Splits], test_size: float, seed: int) -> Holdout:

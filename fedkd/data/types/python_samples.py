@@ -15,7 +15,13 @@ from typing import Any
 import numpy as np
 
 from fedkd.columns.cells import to_cells
-from fedkd.columns.dataframes import from_records, is_records, to_pandas, with_index_columns
+from fedkd.columns.dataframes import (
+    from_indexed_columns,
+    from_records,
+    is_records,
+    to_pandas,
+    with_index_columns,
+)
 from fedkd.columns.names import column_key, column_name, name_columns
 from fedkd.data.types.base import Inputs
 from fedkd.data.types.dataset_items import Items, from_tensor, is_dataset, is_tensor, read_dataset
@@ -51,6 +57,7 @@ def read_samples(
         hint = "Pass one of them."
         raise ArgumentError("$key has the splits $value.", key=key, value=list(data), hint=hint)
     data = to_pandas(read_dataset(data, key, allow_random=allow_random))
+    data = from_indexed_columns(data)
     if isinstance(data, Items | Inputs) or column_names(data) is not None:
         return data
     if hasattr(data, "toarray"):
@@ -116,7 +123,11 @@ def select_samples(data: Any, columns: Sequence[str], key: str, *, columnar: boo
     if not all(isinstance(c, Iterable) and not isinstance(c, str) for c in selected.values()):
         message = "$key must have a list of cells for each column."
         raise ArgumentTypeError(message, key=key, hint="For one sample, pass a list of one.")
-    return {name: _to_numpy(cells) for name, cells in selected.items()}
+    lists = {name: _to_numpy(cells) for name, cells in selected.items()}
+    if len(set(map(len, lists.values()))) > 1:
+        lengths = {name: len(cells) for name, cells in lists.items()}
+        raise ArgumentError("The columns of $key differ in length: $value.", key=key, value=lengths)
+    return lists
 
 
 def _is_one_column(name: str, counts: Counter[str], present: Mapping[str, Any]) -> bool:
@@ -127,7 +138,7 @@ def _to_numpy(samples: Any) -> Any:
     """Return an array if the samples have one with several axes, and otherwise a list."""
     if getattr(samples, "ndim", 1) > 1:
         return from_tensor(samples)
-    samples = list(from_tensor(samples))
+    samples = list(from_tensor(to_pandas(samples)))
     return list(map(from_tensor, samples)) if samples and is_tensor(samples[0]) else samples
 
 

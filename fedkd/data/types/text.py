@@ -73,11 +73,11 @@ class Texts(_TextInputs):
         """Wrap strings, or raise ``TypeError`` for any other sample."""
         for index, text in enumerate(data):
             if not isinstance(text, str):
-                message = "$key must be a string, got $value."
+                message = "$key must be a string, not $value."
                 raise ArgumentTypeError(
                     message,
                     key=f"{origin}[{index}]",
-                    value=text,
+                    value=type(text).__name__,
                     hint="Convert it with `str`, and replace a missing text with an empty one.",
                 )
         return cls(map(str, data))
@@ -121,8 +121,10 @@ class TextPairs(_TextInputs):
         """Wrap pairs of strings, or raise ``TypeError`` for any other sample."""
         for index, pair in enumerate(data):
             if not is_pair(pair):
-                message = "$key must be a pair of strings, got $value."
-                raise ArgumentTypeError(message, key=f"{origin}[{index}]", value=pair)
+                message = "$key must be a pair of strings, not $value."
+                is_row = isinstance(pair, tuple | list)
+                kinds = [type(cell).__name__ for cell in pair] if is_row else type(pair).__name__
+                raise ArgumentTypeError(message, key=f"{origin}[{index}]", value=kinds)
         return cls((str(first), str(second)) for first, second in data)
 
     def as_text(self) -> Sequence[str]:

@@ -273,7 +273,7 @@ class TableEncoder(BaseModel, frozen=True):
         for name, known in self.categories.items():
             texts = [f"See {word}, x{word}." for word in self.words.get(name, ())]
             if delimiter := delimiters.get(name):
-                texts = [f"x{item}{delimiter} {item}" for item in self.words[name]]
+                texts = [f"x{item}{delimiter[-1]} {item}" for item in self.words[name]]
             respelled = [f"0{value}" if value.isdecimal() else f" {value} " for value in known]
             respelled += [value.upper() for value in known if value.isascii()]
             cells.append(rng.choice([*known, *respelled, *texts, "", "NA", "unseen"], count))

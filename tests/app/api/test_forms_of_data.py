@@ -4,6 +4,7 @@ from pathlib import Path
 
 import numpy as np
 import pandas as pd
+import pyarrow as pa
 import pytest
 import torch
 from scipy.sparse import csr_matrix
@@ -11,7 +12,9 @@ from scipy.sparse import csr_matrix
 import fedkd
 from fedkd.app.prepare.classifier_data import build_federation
 from fedkd.data.readers import files
+from fedkd.data.types.python_samples import select_samples
 from fedkd.data.types.spec import InputSpec
+from fedkd.data.types.text import TextPairs, Texts
 from fedkd.errors import StructuredError
 from tests.errors import raises
 
@@ -164,3 +167,21 @@ def test_fit_writes_each_site_once_with_only_its_used_columns_and_reads_it_once(
     read_by(fedkd.fit, [rows[:80], rows[80:]])
     assert written == [0, 0]
     assert len(read) == len(set(read)) == 2
+
+
+@pytest.mark.parametrize("column", [pa.array, lambda texts: dict(zip((7, 3), texts, strict=True))])
+def test_column_may_be_an_arrow_array_or_have_an_index(column):
+    texts = ["late goal", "new loan"]
+    assert select_samples({"text": column(texts)}, ["text"], "inputs") == {"text": texts}
+
+
+def test_columns_of_different_lengths_are_refused():
+    with raises(ValueError, mentions="differ in length"):
+        select_samples({"age": [1, 2], "sex": [0]}, ["age", "sex"], "inputs")
+
+
+@pytest.mark.parametrize("kind", [Texts, TextPairs])
+def test_error_for_another_type_shows_no_private_text(kind):
+    with pytest.raises(TypeError) as caught:
+        kind.from_python([[b"Ann is ill"]], "inputs")
+    assert "inputs[0]" in str(caught.value) and "Ann" not in str(caught.value)

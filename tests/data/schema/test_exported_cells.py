@@ -1,6 +1,6 @@
 """Cells as laboratories, registries and surveys export them."""
 
-from itertools import combinations
+from itertools import combinations, permutations
 
 import numpy as np
 import pandas as pd
@@ -113,6 +113,47 @@ def test_list_of_diagnoses_is_a_set(delimiter):
     cells = [delimiter.join(RNG.choice(codes, RNG.integers(1, 5), False)) for _ in range(99)]
     found = active(draft_schema([{"x": cells}]), [f"i10{delimiter}Z99{delimiter}E11.9"])
     assert found == [{"x contains e11.9", "x contains i10"}]
+
+
+def diagnoses(delimiter, codes=("E11.9", "I10", "I50.1", "J44.1", "N10", "N18.3")):
+    return [delimiter.join(items) for size in (1, 2, 3) for items in permutations(codes, size)]
+
+
+@pytest.mark.parametrize("delimiters", [";", ";,", "|;"])
+def test_each_site_and_later_file_may_have_its_own_delimiter(delimiters):
+    schema = draft_schema([{"x": diagnoses(delimiter)} for delimiter in delimiters])
+    assert len(schema.fields[0].vocabulary) == 6
+    found = active(schema, ["I10;N10", "I10, N10", "I10|N10"])
+    assert found == [{"x contains i10", "x contains n10"}] * 3
+
+
+def test_comma_in_an_item_is_no_delimiter():
+    cells = diagnoses(";", ["diabetes, type 1", "diabetes, type 2", "asthma", "gout", "copd"])
+    found = active(draft_schema([{"x": cells}]), ["diabetes, type 2|gout"])
+    assert found == [{"x contains diabetes, type 2", "x contains gout"}]
+
+
+@pytest.mark.parametrize("cell", ["I10 N10", "['I10', 'N10']", "I10/N10"])
+def test_known_items_in_another_notation_are_refused(cell):
+    table = {"x": diagnoses(";")}
+    schema = TableRows.from_columns(table, "a", None).apply(draft_schema([table]))[0].schema
+    assert len(TableRows.from_columns({"x": ["Z99 Z98"] * 5}, "b", None).conform(schema, "b")) == 5
+    with raises(DataError, code="unreadable_column", value="x", mentions=["';' between"]):
+        TableRows.from_columns({"x": [cell] * 5}, "b", None).conform(schema, "b")
+
+
+def test_integers_in_a_column_of_dates_are_refused():
+    table = {"x": [f"2021-03-{day:02}" for day in range(1, 29)]}
+    schema = TableRows.from_columns(table, "a", None).apply(draft_schema([table]))[0].schema
+    for cells in (np.arange(44280, 44290), list(range(44280, 44290))):
+        with raises(DataError, code="unreadable_column", mentions=["are not dates"]):
+            TableRows.from_columns({"x": cells}, "b", None).conform(schema, "b")
+
+
+def test_unit_at_only_one_site_is_refused():
+    tables = [{"x": NUMBERS * 3}, {"x": [f"{number}0 lb" for number in NUMBERS] * 3}]
+    with raises(DataError, code="mixed_units", mentions=["'no unit' and 'lb'"]):
+        refuse_mixed_units(tables, ["x"])
 
 
 def test_two_ticked_boxes_are_no_decimal_number():

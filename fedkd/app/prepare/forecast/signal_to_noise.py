@@ -102,7 +102,8 @@ def forecast_utility(
     remedies = list(_remedies(plan, len(sizes)))
     for number, (settings, effect) in enumerate(remedies, 1):
         lines = ", ".join(f"`{key} = {json.dumps(value)}`" for key, value in settings.items())
-        sentences.append(f"({number}) Set {lines}. {effect}")
+        marker = f"({number}) " if len(remedies) > 1 else ""
+        sentences.append(f"{marker}Set {lines}. {effect}")
     more = "clients" if privacy.protected_unit == "client" else units
     merge = ", merge classes" if num_classes > 2 else ""
     sentences += [f"It always helps to raise `privacy.epsilon`{merge} or add {more}.", reason]
