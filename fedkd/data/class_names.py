@@ -70,7 +70,7 @@ def merge_class_names(sources: Sequence[Source]) -> tuple[tuple[str, ...], bool]
 def resolve_rename(sources: Sequence[Source], rename: Mapping[str, str]) -> dict[str, str]:
     """Match the keys of ``labels.rename`` to class names, or raise :class:`DataError`.
 
-    A class that sources spell in different letter cases gets the name that the first one gives it.
+    A class that sources spell in different letter cases gets the name that most of them give it.
     """
     by_source = list(map(get_class_names, sources))
     names = sorted(set[str]().union(*by_source))

@@ -89,3 +89,11 @@ def test_id_that_repeats_for_only_some_people_is_the_group():
     columns = {name: to_cells(cells) for name, cells in stays.items()}
     roles, _, _ = choose_roles({"stays.csv": columns}, ColumnRoles("", "label", None))
     assert roles.group == "uniquepid"
+
+
+def test_headings_and_classes_are_spelled_as_most_sites_do(fit):
+    first = patients(0, 60).rename(columns={"age": "Age"})
+    first["label"] = first.label.str.title()
+    student = fit([first, patients(1, 60), patients(2, 60)]).student
+    assert list(student.classes_) == ["ill", "well"]
+    assert student.feature_names_in_[0] == "age"

@@ -15,7 +15,7 @@ from typing import Any
 import numpy as np
 
 from fedkd.columns.cells import Cells, to_cells
-from fedkd.columns.names import IDENTIFIER, matches
+from fedkd.columns.names import IDENTIFIER, matches, name_columns
 from fedkd.data.bins import Bins
 from fedkd.data.readers.cleaning import all_numeric, to_class_name, to_target
 from fedkd.data.readers.sources import ResolvedSource, read_source
@@ -141,7 +141,7 @@ def read_columns(
 def read_tables(
     sources: Sequence[ResolvedSource], given: ColumnRoles
 ) -> dict[str, dict[str, Sequence[Any]]]:
-    """Return each source's columns by its name in errors, spelled as the user or the first does."""
+    """Return each source's columns by its name in errors, spelled as the user or most sites do."""
     named = (
         given.label,
         given.domain,
@@ -149,12 +149,13 @@ def read_tables(
         *(given.text or "").split(","),
         *given.features,
     )
-    known = dict.fromkeys(filter(None, named))
-    tables = {}
-    for source in sources:
-        columns = read_columns(source, label=given.label, known=list(known))
-        tables[source.title] = columns
-        known |= dict.fromkeys(columns)
+    own = list(filter(None, named))
+    tables = {s.title: read_columns(s, label=given.label, known=own) for s in sources}
+    usual = merge_letter_cases(tables.values())
+    known = dict.fromkeys([*own, *usual.values()])
+    for title, table in tables.items():
+        tables[title] = dict(zip(name_columns(table, known), table.values(), strict=True))
+        known |= dict.fromkeys(tables[title])
     return tables
 
 

@@ -35,13 +35,15 @@ def plain_spelling(text: str) -> str:
 
 
 def merge_letter_cases(sites: Iterable[Iterable[str]]) -> dict[str, str]:
-    """Return the first site's spelling for each name that a later one has in another letter case.
+    """Return the spelling of most sites for each name that others have in another letter case.
 
-    A site that has two such names tells them apart, so those stay as they are.
+    The first site breaks a tie. A site that has two such names tells them apart, so those stay.
 
     Example:
         >>> merge_letter_cases([["ill", "AA", "aa"], ["ILL", "Aa"]])
         {'ILL': 'ill'}
+        >>> merge_letter_cases([["Ill"], ["ill"], ["ill"]])
+        {'Ill': 'ill'}
     """
     spellings = defaultdict(list)
     distinct: set[str] = set()
@@ -50,8 +52,8 @@ def merge_letter_cases(sites: Iterable[Iterable[str]]) -> dict[str, str]:
         distinct.update(key for key, count in counts.items() if count > 1)
         for name in names:
             spellings[name.lower()].append(name)
-    merged = (own for key, own in spellings.items() if key not in distinct)
-    return {name: first for first, *others in merged for name in others if name != first}
+    merged = (Counter(own).most_common() for key, own in spellings.items() if key not in distinct)
+    return {name: usual for (usual, _), *others in merged for name, _ in others}
 
 
 class CategoryMatcher:
