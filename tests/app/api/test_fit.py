@@ -228,6 +228,13 @@ def test_continuous_label_keeps_other_measurements_and_needs_public_bins_under_d
     assert inferred(sites, "age", bins=[0, 50, 100], **private).labels.values == (25, 75)
 
 
+def test_repeated_headings_are_numbered_as_in_a_file():
+    sites = [
+        rows.set_axis(rows.columns.str.replace("bp", "age"), axis=1) for rows in (NORTH, SOUTH)
+    ]
+    assert inferred(sites).data.input_columns == ("age", "age.1", "sex")
+
+
 def test_run_takes_a_schema_as_an_object():
     schema = draft_schema([NORTH, SOUTH])
     for given in (schema, schema.to_dict()):
@@ -248,7 +255,6 @@ def test_run_takes_a_schema_as_an_object():
         ([NORTH, SOUTH.assign(ill=np.nan)], "sites[1]", "ill"),
         ([NORTH, SOUTH.assign(ill=SOUTH.ill > 0)], "sites[1]", "ill"),
         ([NORTH, SOUTH[["age", "ill"]]], "sites[1]", ["bp", "sex"]),
-        ([NORTH, SOUTH[["age", "age", "ill"]]], "sites[1]", "age"),
         ([(NORTH, NORTH.ill), (SOUTH, SOUTH.ill)], "sites[0]", "ill"),
         ([(X, NORTH.ill), (X, NORTH.ill[1:])], "sites[1]", (99,)),
         ([(X, NORTH.ill), (X[:, :1], NORTH.ill)], "sites[1]", None),

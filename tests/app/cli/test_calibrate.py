@@ -148,9 +148,9 @@ def test_calibration_reports_dropped_classes_and_refuses_a_single_class(student,
     file = write_rows(tmp_path / "rows.csv", 200)
     assert "strange" in calibrate(student, file, tmp_path / "copy")
     for name in LABELS[1:]:
-        file.write_text(file.read_text().replace(f",{name}", f",{name.title()}"))
+        file.write_text(file.read_text().replace(f",{name}", f",very {name}"))
     remaining = list(sentences(200, seed=1)[1]).count(0)
-    with raises(DataError, key="DATA", value=remaining, mentions=LABELS[1].title()):
+    with raises(DataError, key="DATA", value=remaining, mentions=f"very {LABELS[1]}"):
         calibrate(student, file, tmp_path / "copy")
 
 
