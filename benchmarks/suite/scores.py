@@ -19,11 +19,11 @@ from sklearn.pipeline import make_pipeline
 from sklearn.preprocessing import OneHotEncoder, StandardScaler
 
 from benchmarks.evidence import Record
+from fedkd import load_student
 from fedkd._utils.arrays import FloatArray, Int64Array
 from fedkd._utils.compute_settings import use_runtime
 from fedkd.app.prepare.classifier_data import split_data
 from fedkd.app.run.runner import open_engine, run_seed
-from fedkd.app.run.saved_students import find_student_dir
 from fedkd.app.run.task_type import get_task
 from fedkd.app.scenario.config import Scenario
 from fedkd.cache.stages import shared_cache_dir
@@ -149,7 +149,7 @@ def score_fedkd(scenario: Scenario) -> Record:
     test = PooledData.of(scenario).test
     with use_runtime(scenario.run), open_engine(scenario) as grid_for:
         result = read_result(run_seed(scenario, scenario.seeds[0], grid_for))
-    student = task.load_student(find_student_dir(result.folder.root, None))
+    student = load_student(result.folder.root)
     statistics = result.baselines.get(GENERATOR_BASELINE, {})  # Public samples need no generator.
     key, metrics = next(iter(result.methods.items()))
     ece = {"ece": round(metrics["ece"], 4)}
