@@ -93,5 +93,5 @@ def test_student_of_0_7_0_loads_but_its_scenario_key_is_refused(tmp_path):
     assert "eval_batch_tokens" not in values  # or clients would refuse its architecture
     write_json(tmp_path / "fedkd.json", values | {"eval_batch_size": 2})
     assert max(batch_sizes(load_classifier(tmp_path))) == 16
-    with raises(ScenarioError, key="student.eval_batch_size", mentions="eval_batch_tokens = "):
+    with raises(ScenarioError, key="student.eval_batch_size", mentions="Unknown key"):
         check_model_specs(TeacherSpec(), ModelSpec(model="transformer", eval_batch_size=2))
