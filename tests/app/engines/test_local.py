@@ -204,10 +204,11 @@ def test_results_do_not_depend_on_the_number_of_jobs(options, tmp_path, monkeypa
 
 
 SCRIPT = """
-import pathlib, time
+import pathlib, signal, time
 from fedkd.app.engines.local import open_local
 from fedkd.federation.tasks import Task, run_tasks
 
+signal.signal(signal.SIGINT, signal.default_int_handler)  # A shell's background jobs ignore it.
 print("started", flush=True)  # A worker must not repeat this, although there is no guard.
 
 def work():
