@@ -14,7 +14,7 @@ from torch import nn
 
 import fedkd
 from fedkd._utils.files import read_json
-from fedkd.errors import DeployError, QuorumError
+from fedkd.errors import DeployError, FedkdWarning, QuorumError
 from fedkd.federation.protocol.messages import ROUND, description_content
 from tests.algorithms.anchored.skewed_federation import held_out_losses
 from tests.callbacks import History
@@ -65,7 +65,8 @@ def test_rounds_without_public_data_and_their_reuse(tmp_path):
     assert result.report.is_file()
     assert accuracy(fedkd.load_student(result.folder)) == accuracy(result.student)
 
-    assert app.connect().run().reused_seeds == (0,)
+    with pytest.warns(FedkdWarning, match="Reused"):
+        assert app.connect().run().reused_seeds == (0,)
     assert not app.requests
 
 
@@ -125,9 +126,8 @@ def test_new_code_version_trains_the_nodes_modules_again(tmp_path):
         app = App(tmp_path, UNWEIGHTED | changes, SITES[::2])
         scores.append(accuracy(app.run().student))
     assert scores[0] > 0.8 and scores[1] < 0.2
-    reused = app.connect().run()
-    assert reused.reused_seeds == (0,)
-    assert any("'-1'" in note for note in reused.notes)
+    with pytest.warns(FedkdWarning, match="'-1'"):
+        assert app.connect().run().reused_seeds == (0,)
 
 
 @pytest.mark.slow

@@ -141,6 +141,9 @@ class LocalEngine(TurnTakingEngine):
                     yield self._finish(started.popleft())
             while started:
                 yield self._finish(started.popleft())
+        except (KeyboardInterrupt, SystemExit):
+            self.stopped.set()
+            raise
         finally:
             # A task that has begun must end before its caller repeats it, or deletes its files.
             futures = [c.future for c in started if isinstance(c, _Sent) and not c.future.cancel()]

@@ -232,7 +232,7 @@ def test_repeated_headings_are_numbered_as_in_a_file():
     sites = [
         rows.set_axis(rows.columns.str.replace("bp", "age"), axis=1) for rows in (NORTH, SOUTH)
     ]
-    assert inferred(sites).data.input_columns == ("age", "age.1", "sex")
+    assert DataSchema.read(inferred(sites).data.schema_).names[:2] == ("age", "age.1")
 
 
 def test_run_takes_a_schema_as_an_object():
