@@ -57,7 +57,7 @@ class Pools:
     Attributes:
         num_lanes: The number of cores to use.
         lanes: The lane of each client.
-        pending: The number of unfinished tasks of each lane.
+        pending: The tasks of each lane that were unfinished when it got its last one.
     """
 
     num_lanes: int
@@ -240,8 +240,16 @@ def open_local(
     outer = ENGINE.get()
     functions = RunFunctions(registered_functions() if has_own_code else {})
     if isinstance(outer, LocalEngine):
-        inner = replace(outer, plugins=plugins, functions=functions, sources=[], ahead={})
-        with use_engine(replace(inner, uses_workers=num_lanes > 1, overlaps=overlaps)):
+        inner = replace(
+            outer,
+            plugins=plugins,
+            functions=functions,
+            uses_workers=num_lanes > 1,
+            overlaps=overlaps,
+            sources=[],
+            ahead={},
+        )
+        with use_engine(inner):
             yield
         return
     if outer is not None or num_lanes == 1:

@@ -17,7 +17,7 @@ from fedkd.data.schema.cells import (
 from fedkd.data.schema.model import MAX_INTEGER_CODES
 from fedkd.text import MISSING_SPELLINGS
 
-DELIMITERS = ";|,"
+_DELIMITERS = ";|,"
 _NUM_PROBES = 2000  # rows
 _MIN_REPEATS = 3  # distinct cells that have an item
 _MAX_ITEM_WORDS = 4  # on average. Longer items are the clauses of a text.
@@ -38,7 +38,7 @@ def find_delimiter(cells: Cells) -> str:
     """
     if len(cells) > _NUM_PROBES:
         cells = cells.select(np.linspace(0, len(cells) - 1, _NUM_PROBES).astype(np.int64))
-    delimiters = list(filter(cells.has_substring, DELIMITERS))
+    delimiters = list(filter(cells.has_substring, _DELIMITERS))
     if not delimiters:
         return ""
     texts = {str(cell).strip() for cell in cells.coded.values}.difference(MISSING_SPELLINGS)
@@ -52,7 +52,7 @@ def find_delimiter(cells: Cells) -> str:
         sets = [split_items(text, delimiter) for text in texts]
         if _are_sets(sets) and not (delimiter == "," and _are_numbers(texts)):
             items = {item for cell in sets for item in cell}
-            others = DELIMITERS.replace(delimiter, "")
+            others = _DELIMITERS.replace(delimiter, "")
             return delimiter + "".join(other for other in others if _separates(other, items))
     return ""
 
