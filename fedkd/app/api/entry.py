@@ -31,12 +31,14 @@ def fit(
     sites: Iterable[Any] | Mapping[Any, Any] | str | Path,
     label: str | None = None,
     *,
+    public: Any = None,
+    share: Literal["probabilities", "embeddings"] | None = None,
     topics: int | None = None,
     student: Any = None,
     teachers: Any = None,
     training_step: Callable[..., Any] | None = None,
     algorithm: str | Algorithm | Mapping[str, Any] | Sequence[Any] | None = None,
-    method: str | Mapping[str, Any] | None = None,
+    method: str | Mapping[str, Any] | Sequence[Any] | None = None,
     epsilon: float | None = None,
     schema: DataSchema | Mapping[str, Any] | str | Path | None = None,
     text: str | Sequence[str] | Literal[False] | None = None,
@@ -60,6 +62,11 @@ def fit(
             and ``y`` has shape (num_samples,). ``(X, y, groups)`` adds each sample's person or
             recording, with the shape of ``y``. A directory of files or a ``groupby`` works too.
         label: Name of the label column. By default, it is inferred if that is unambiguous.
+        public: Unlabeled samples that all parties may see, for the teachers to predict. They can
+            have any form that a site's inputs have. By default, the queries are synthetic.
+        share: The most that may leave a site, as a shorthand for ``privacy.allow``.
+            "probabilities" are the teachers' output distributions, and "embeddings" adds what LELP
+            needs. Neither allows statistics, word counts or validation, which the default does.
         topics: The number of topics to find in the sites' texts, instead of classifying them. A
             site can then be a plain list of texts. Any labels only score the topics, and come from
             ``label`` or a column of that name. ``student`` names a sentence encoder, without which
@@ -72,9 +79,9 @@ def fit(
         algorithm: An algorithm's name such as "fedmd", an instance of your own ``Algorithm``, its
             ``[[algorithm]]`` table such as ``{"rounds": 3}``, or a list of these to compare. By
             default, fedkd chooses anchored rounds, or private votes with ``epsilon``.
-        method: The distillation method's name, or its ``[[method]]`` table, such as
-            ``{"name": "knot", "objective": "barycenter"}``. The default is KNOT, to which an
-            ordered categorical or a binned label gives an ordinal ground cost.
+        method: The distillation method's name, its ``[[method]]`` table such as
+            ``{"name": "knot", "weights": "bias"}``, or a list of these to compare. The default is
+            KNOT, to which an ordered categorical or a binned label gives an ordinal ground cost.
         epsilon: Each site's differential privacy budget for this call, or None for no guarantee.
             The noise is secret, so only the same run directory gives the same student again.
         schema: A table's input columns with their public ranges or categories, as a Table Schema

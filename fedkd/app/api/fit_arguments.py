@@ -12,7 +12,7 @@ from typing import Any
 import numpy as np
 
 from fedkd._utils.registry import parse_config
-from fedkd.app.binding.python_data import subtable
+from fedkd.app.binding.python_data import TRANSFER_KEY, subtable
 from fedkd.app.binding.python_models import with_models
 from fedkd.app.infer.fit_scenario import (
     InferredScenario,
@@ -30,6 +30,7 @@ from fedkd.errors import (
     StructuredError,
     use_arguments,
 )
+from fedkd.federation.privacy.allow_list import shared_entries
 from fedkd.federation.privacy.config import BasePolicy
 
 _ARGUMENTS = {
@@ -181,6 +182,12 @@ def _schema_required(draft: DataSchema) -> ArgumentError:
         hint="This draft does come from your data. Replace its values with public knowledge, "
         f"delete its 'origin', and pass `schema=schema`.\n\n{code}",
     )
+
+
+def with_sharing(overrides: Any, public: Any, share: Any) -> Any:
+    """Add the keys that ``public`` and ``share`` stand for to the ``overrides`` of ``fit``."""
+    allow = None if share is None else list(shared_entries(share, "share"))
+    return with_models(overrides, **{TRANSFER_KEY: public, "privacy.allow": allow})
 
 
 def with_encoder(overrides: Any, student: Any, **arguments: object) -> Any:

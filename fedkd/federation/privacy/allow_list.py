@@ -49,6 +49,24 @@ SHARED_ENTRIES = (
     PRETRAINED_EMBEDDINGS,
     SHARED_NOISE,
 )
+_PROBABILITIES = ("predictions", UNVALIDATED_ROUNDS, "codistillation", "bias", "topic_summary")
+# The lists that `fit(share=...)` and `init --share` stand for.
+SHARE_LEVELS = {
+    "probabilities": _PROBABILITIES,
+    "embeddings": (*_PROBABILITIES, "embeddings", PRETRAINED_EMBEDDINGS),
+}
+
+
+def shared_entries(level: object, key: str) -> AllowList:
+    """Return the list that a level of sharing stands for. ``key`` is its argument or option."""
+    if not (isinstance(level, str) and level in SHARE_LEVELS):
+        raise ScenarioError(
+            f"$key must be {' or '.join(map(repr, SHARE_LEVELS))}, not $value.",
+            key=key,
+            value=level,
+            suggestion=closest(str(level), SHARE_LEVELS),
+        )
+    return SHARE_LEVELS[level]
 
 
 def is_allowed(entries: Collection[str], name: str, *, deployed: bool) -> bool:
