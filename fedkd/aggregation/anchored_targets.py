@@ -27,10 +27,12 @@ MAX_RATIO_PER_SHARE = 5.0
 MAX_NORM_PER_SHARE = 0.5
 # Clipping, which applies by default.
 MIN_CLIENTS_TO_CLIP = 3  # Of two clients that disagree, either could be the dishonest one.
-CLIP_FACTOR = 1.5  # times the median norm; see benchmarks/reports/clipping.md
+# Times the median norm. At 2, one liar among five clients cost a table a sixth of its accuracy. The
+# price: honest clients who hold most of a rare class are clipped too, which lowers its AUROC.
+CLIP_FACTOR = 1.5
 MIN_CLIP_NORM = 0.05  # If most clients have nothing left to teach, the others must not be silenced.
 # The least allowance of `GainLimit`. 2 lets more of a backdoor through, and less slows sharp rules
-# down; see benchmarks/reports/adversaries.md.
+# down. Few sites have a rare class, so it needs a larger allowance, which a backdoor gets too.
 MIN_GAIN_PER_SHARE = 1.5
 _MAX_NAMES = 3
 _TINY = 1e-300

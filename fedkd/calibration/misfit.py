@@ -19,7 +19,8 @@ from fedkd.calibration.validation import MAX_LOSS, SCALES, UNIT_SCALE, Validatio
 from fedkd.errors import Notice
 
 # A client is named if its loss exceeds the expected one by MIN_EXCESS + CHANCE_EXCESS / √count.
-# benchmarks/reports/adversaries.md has the margins of honest and of broken clients.
+# Two swapped labels exceed that narrowly, and random ones twofold. Honest sites stayed below 0.7 of
+# it, except one with barely MIN_SAMPLES.
 MIN_EXCESS = 0.35  # in nats per sample. Honest sites differ, however many samples they have.
 CHANCE_EXCESS = 2.5  # standard errors, since a sample's log loss varies by about one nat
 MIN_SAMPLES = 10  # held out. With fewer, a single sample at MAX_LOSS could name a client.

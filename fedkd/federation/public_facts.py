@@ -34,7 +34,8 @@ from fedkd.generators.tables.kind import MAX_CENTER_NOISE, TableKind
 from fedkd.models.spec import ModelSpec
 
 # Even without DP noise, a long run overfits a few hundred samples. So the signal-to-noise ratio is
-# at most the number of samples divided by this. See benchmarks/reports/private_tables.md.
+# at most the number of samples divided by this. On the Heart data at ε = 8, ten rounds gave a
+# lower AUROC than five.
 SAMPLING_NOISE = 10.0
 
 

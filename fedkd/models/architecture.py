@@ -45,8 +45,7 @@ def round_model(teacher: TeacherT, student: TrainableModel) -> TeacherT | Traina
 
     A correction starts from nothing in each round. That is cheap for a head on frozen features. For
     a fine-tuned network, it took several times as long as training a smaller student, and was no
-    more accurate (see ``benchmarks/reports/fine_tuning.md``). Such a teacher only predicts once.
-    A CNN's correction was less accurate too (``benchmarks/reports/rounds.md``).
+    more accurate. A CNN's correction was less accurate. Such teachers only predict once.
 
     Args:
         teacher: The client's settings.

@@ -1,7 +1,7 @@
 """A fine-tuned sentence encoder, and its conversion to an ordinary Transformers classifier.
 
-The heads of Transformers read the first token, which most sentence encoders were not tuned for
-(see ``benchmarks/reports/fine_tuning.md``). fedkd therefore trains them with their own pooling,
+The heads of Transformers read the first token, which most sentence encoders were not tuned for,
+and which gave MiniLM a higher log loss. fedkd therefore trains them with their own pooling,
 followed by a layer normalization and a linear layer. A BERT or RoBERTa is *saved* as a stock
 ``...ForSequenceClassification`` that computes the same function with one more layer:
 

@@ -36,8 +36,9 @@ from fedkd.models.tabular.preprocessing import TableEncoder
 MAX_HIDDEN_SCALE = 0.3  # of several layers, whose steps multiply. A single one has 1.
 MIN_HIDDEN_SCALE = 3e-5  # At 0, the embeddings would hold nothing but the linear path.
 # The scale grows from its minimum to its maximum in these ranges of rows per feature. The first
-# features need enough rows to show an interaction, or a small cohort's network fits their noise
-# (benchmarks/reports/cohorts.md). The further ones also make a space that no queries cover.
+# features need enough rows to show an interaction, or a small cohort's network fits their noise:
+# a linear model mostly won below 12 rows per feature, and tied up to 27. The further ones also make
+# a space that no queries cover.
 NUM_FIRST_FEATURES = 32
 ROWS_PER_FIRST_FEATURE = (12, 24)
 ROWS_PER_FURTHER_FEATURE = (2, 16)

@@ -42,8 +42,9 @@ from fedkd.models.training.minibatches import MinibatchLoop, train_without_noise
 from fedkd.models.training.trainer import LossFunction, predict_logits
 
 PRIVATE_WEIGHT = 3.0
-MIN_ANCHOR_BITS = 120  # See `label_weight`, and benchmarks/reports/cohorts.md for the trade-off.
-MAX_OWN_ANCHOR_WEIGHT = 0.15  # Twice as much slows the rounds; see benchmarks/reports/splitting.md
+# See `label_weight`. It lowers the log loss of small cohorts. Three times as much costs accuracy.
+MIN_ANCHOR_BITS = 120
+MAX_OWN_ANCHOR_WEIGHT = 0.15  # Twice as much slows the rounds, and at 0 many sites overshoot.
 PRIVATE_BATCH_FRACTION = 0.25
 REFINING_PRIVATE_FRACTION = 0.5  # Smaller steps need fewer queries to hold the teacher in place.
 MIN_STEPS = 120

@@ -32,7 +32,8 @@ DEFAULT_STEP_CONFIG = StepConfig()
 MIN_IMPROVEMENT = 0.002
 # Fine-tuning wins a near tie with its linear probe. On SST-5, a student's probe fitted the soft
 # labels slightly better and the true labels worse, probably because it has the same features as its
-# teachers' probes and copies their noise. See "Noisy labels" in benchmarks/reports/fine_tuning.md.
+# teachers' probes and copies their noise. Epochs that lost by 0.017 were better than their probe,
+# and one that lost by 0.055 was worse.
 PROBE_MARGIN = 0.03  # of the probe's gain, since a loss such as KNOT's has a large constant part
 
 

@@ -69,7 +69,7 @@ def forecast_utility(
         total / num_classes / kind.min_class_size(PublicFacts(num_classes, total, noise, schema))
     )
     # A table's statistics divide each row's sensitivity among the columns, but its votes do not.
-    # They can thus learn where the statistics are at chance (benchmarks/reports/noisy_votes.md).
+    # They can thus learn where the statistics are at chance.
     best_ratio = ratio
     if statistics_share < 1:
         best_ratio = max(ratio, total / num_classes / (kind.samples_per_noise * noise))
