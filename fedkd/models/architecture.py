@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
-from typing import TypeVar
+from collections.abc import Callable, Sequence
+from typing import Any, TypeVar
 
-from fedkd.models.base import ModelConfig, StepConfig, TrainableModel
+from fedkd.config import changed_settings
+from fedkd.errors import abridge
+from fedkd.models.base import EstimatorModel, ModelConfig, StepConfig, TrainableModel
 
 TeacherT = TypeVar("TeacherT", bound=ModelConfig)
 
@@ -16,6 +19,8 @@ _TRAINING_KEYS = {
 } - {"model"}
 # These decide how much time and memory a round takes, so they are the client's to choose.
 _BUDGET_KEYS = ("batch_size", "max_steps", "num_microbatches")
+_CODE_KEYS = ("estimator", "factory", "function")  # "module:function@tag", or a class's name
+_MAX_VALUE_LENGTH = 60
 
 
 def has_same_architecture(teacher: ModelConfig, student: ModelConfig) -> bool:
@@ -77,19 +82,70 @@ def are_deep_from_scratch(*models: ModelConfig) -> bool:
     return all(isinstance(m, TrainableModel) and m.is_deep and not m.is_fine_tuned for m in models)
 
 
+def is_replaced_in_rounds(teacher: ModelConfig, student: TrainableModel) -> bool:
+    """Return whether anchored rounds train the student, although the teacher is another model."""
+    trained = round_model(teacher, student)
+    return has_same_architecture(trained, student) and not has_same_architecture(teacher, student)
+
+
 def describe_round_model(teacher: ModelConfig, student: TrainableModel) -> str:
     """Say what a client trains in anchored rounds, for ``check`` and the review of a job."""
+    own, shared = name_models([teacher, student])
     if has_same_architecture(teacher, student):
-        return f"the rounds continue training the student, {_name(student)}"
-    if has_same_architecture(round_model(teacher, student), student):
+        return f"the rounds continue training the student, {shared}"
+    if is_replaced_in_rounds(teacher, student):
         return (
-            f"the teacher, {_name(teacher)}, predicts once. The rounds then continue training the "
-            f"student, {_name(student)}, in its place"
+            f"the teacher, {own}, predicts only in round 1. Later rounds train the student, "
+            f"{shared}, in its place"
         )
-    return f"each round trains a new {_name(teacher)} as a correction to the student"
+    return f"each round trains a new {own} as a correction to the student, {shared}"
 
 
-def _name(model: ModelConfig) -> str:
-    settings = dict(model)
-    name = f"{model.model!r} ({settings['name']})" if settings.get("name") else repr(model.model)
-    return f"{name} with LoRA of rank {rank}" if (rank := settings.get("lora_rank")) else name
+def name_models(
+    models: Sequence[ModelConfig], mask: Callable[[dict[str, Any]], dict[str, Any]] = dict
+) -> list[str]:
+    """Name each model by its type, and by the settings in which the models of that type differ.
+
+    If they do not differ, the name has the settings that are not defaults. Hyperparameters of
+    training are left out.
+
+    Args:
+        models: The models that are shown together.
+        mask: Removes from a model's settings what must not be shown, such as local paths.
+
+    Example:
+        >>> from fedkd.models.tabular.mlp import MLP
+        >>> name_models([MLP(hidden_sizes=(8, 8)), MLP(hidden_sizes=(), epochs=5)])
+        ['mlp (hidden_sizes=[8, 8])', 'mlp (hidden_sizes=[])']
+        >>> name_models([MLP(), MLP(epochs=5)])
+        ['mlp', 'mlp']
+    """
+    tables = [mask(_architecture(model)) for model in models]
+    first: dict[str, dict[str, Any]] = {}
+    differing: dict[str, set[str]] = {}
+    for model, table in zip(models, tables, strict=True):
+        other = first.setdefault(model.model, table)
+        differing.setdefault(model.model, set()).update(k for k in table if table[k] != other[k])
+    names = []
+    for model, table in zip(models, tables, strict=True):
+        shown = differing[model.model] or changed_settings(dict(model), type(model)).keys()
+        parts = [
+            _format_setting(key, value)
+            for key, value in table.items()
+            if value not in (None, {}) and (key in shown or key in ("name", *_CODE_KEYS))
+        ]
+        names.append(f"{model.model} ({', '.join(parts)})" if parts else model.model)
+    return names
+
+
+def _architecture(model: ModelConfig) -> dict[str, Any]:
+    """Return the settings that say which model it is, rather than how it is trained or queried."""
+    if isinstance(model, TrainableModel | EstimatorModel):
+        return model.model_dump(mode="json", exclude={"model", *_TRAINING_KEYS})
+    return model.model_dump(mode="json", include={"name", *_CODE_KEYS})
+
+
+def _format_setting(key: str, value: object) -> str:
+    if key in _CODE_KEYS:
+        return str(value).partition("@")[0].rpartition(":")[2]
+    return str(value) if key == "name" else f"{key}={abridge(str(value), _MAX_VALUE_LENGTH)}"

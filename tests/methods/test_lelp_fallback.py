@@ -3,15 +3,18 @@
 from __future__ import annotations
 
 import numpy as np
+import pandas as pd
 import pytest
 from torch import nn
 
 import fedkd
-from fedkd._utils.files import read_arrays
+from fedkd._utils.files import read_arrays, read_json
 from fedkd.app.prepare.classifier_data import build_federation
 from fedkd.app.report.algorithm_table import build_table
 from fedkd.app.report.model_cards import write_model_cards
+from fedkd.app.report.page import write_report
 from fedkd.app.report.summary import summarize
+from fedkd.app.run.run_result import RunResults
 from fedkd.pipeline import student as student_module
 from fedkd.results.seed_result import read_result
 from tests.end_to_end.small import run, small
@@ -79,6 +82,16 @@ def test_row_and_model_card_say_which_student_the_rounds_deliver(winner, tmp_pat
     assert (table["lelp"].cells()[0] != "lelp") == fell_back
     assert ("fell_back" in result.warning_codes.values()) == fell_back
     assert ("did not help" in (folder.student("lelp") / "README.md").read_text()) == fell_back
+    results = RunResults(folder.root.parent, (folder,), write_report(folder.root.parent))
+    stored = read_json(results.folder / "summary.json")["methods"]["lelp"]
+    assert stored.get("fell_back_to_kd") == ([True] if fell_back else None)
+    saved = pd.read_csv(results.folder / "metrics.csv", index_col="model")
+    assert saved.note.notna()[["lelp", "kd"]].tolist() == [fell_back, False]
+    assert saved.accuracy.to_dict() == pytest.approx(results.metrics.accuracy.to_dict())
+    for frame in (results.metrics, results.seed_metrics.groupby("model").mean()):
+        assert ("fell_back_to_kd" in frame) == fell_back
+        if fell_back:
+            assert frame.fell_back_to_kd[["lelp", "kd"]].tolist() == [1, 0]
     lelp, kd = (
         read_arrays(result.experiment(key).folder.student(key) / "predictions.npz")["test"]
         for key in ("lelp", "kd")

@@ -56,7 +56,8 @@ from fedkd.federation.teacher_steps import PREDICT
 from fedkd.federation.trust import ships_with_fedkd
 from fedkd.methods import Method, parse_methods
 from fedkd.methods.knot import KNOT
-from fedkd.models import parse_teachers
+from fedkd.models import parse_model, parse_teachers
+from fedkd.models.architecture import name_models
 from fedkd.results.formatting import format_bytes
 
 SMALL_CLIENT_SIZE = 100  # a smaller client may get no training samples with another seed
@@ -349,11 +350,12 @@ def _plan_clients(
     scenario: Scenario, federation: FederatedData, uploads: Sequence[Counter[str]]
 ) -> Iterator[PlannedClient]:
     teachers = parse_teachers(scenario.plan.teacher, [client.name for client in federation.clients])
-    for client, teacher, sizes in zip(federation.clients, teachers, uploads, strict=True):
+    *names, _ = name_models([*teachers, parse_model(scenario.student, "student")])
+    for client, teacher, sizes in zip(federation.clients, names, uploads, strict=True):
         yield PlannedClient.of(
             client,
             len(federation.class_names),
-            teacher=teacher.model,
+            teacher=teacher,
             sent_bytes=sizes.total(),
         )
 

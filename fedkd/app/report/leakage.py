@@ -20,6 +20,7 @@ from fedkd.federation.privacy.ledger import LEDGER_FILE
 from fedkd.federation.run_lookup import has_seeded_noise, seed_guarantee
 from fedkd.results.formatting import format_bytes, join_words
 from fedkd.results.seed_result import SeedResult, mean_bytes_sent
+from fedkd.results.stored_settings import read_scenario_values
 
 NOISY_VOTES = Notice(
     "The rounds released clipped, noisy gradients, not teachers’ probabilities. All "
@@ -70,11 +71,18 @@ def describe_leakage(results: Sequence[SeedResult]) -> tuple[str, ...]:
     return (
         f"{subject} sent {total}, with {describe_guarantee(results)}.",
         *(f"What left the clients: {text}." for text in describe_sent(results)),
+        *(f"Allowed releases: {text}." for text in filter(None, [describe_allowed(first)])),
         *([PROBABILITIES_LEAK] if has_exact_probabilities else []),
         *describe_caveats(results),
         *(f"Chosen: {text}." for text in first.choices if text.startswith(_SHOWN_CHOICES)),
         *_describe_split(results),
     )
+
+
+def describe_allowed(result: SeedResult) -> str:
+    """List the entries of the run's ``privacy.allow``, or return "" if it is unset."""
+    privacy = read_scenario_values(result.folder.scenario).get("privacy", {})
+    return ", ".join(privacy.get("allow", ()))
 
 
 def describe_guarantee(results: Sequence[SeedResult]) -> str:

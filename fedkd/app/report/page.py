@@ -222,7 +222,7 @@ def _client_rows(results: Sequence[SeedResult]) -> list[tuple[str, ...]]:
     return [
         (
             name,
-            str(client.get("teacher", "–"))
+            str(client.get("model") or client.get("teacher", "–"))
             if results[0].has_teachers and not results[0].has_private_rounds
             else "none",
             train_size(client),

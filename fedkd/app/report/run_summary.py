@@ -8,11 +8,17 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterator, Sequence
+from pathlib import Path
 
 from fedkd.app.report.algorithm_table import build_table, format_comparison
 from fedkd.app.report.federated_scores import federated_headline
-from fedkd.app.report.leakage import describe_caveats, describe_guarantee, describe_sent
-from fedkd.app.report.sections.teachers import describe_rows
+from fedkd.app.report.leakage import (
+    describe_allowed,
+    describe_caveats,
+    describe_guarantee,
+    describe_sent,
+)
+from fedkd.app.report.sections.teachers import describe_rows, describe_teacher_models
 from fedkd.app.report.sites_text import (
     describe_folds,
     describe_miscalibration,
@@ -21,7 +27,9 @@ from fedkd.app.report.sites_text import (
 )
 from fedkd.app.report.summary import (
     AGREEMENT_CAVEAT,
+    MAX_TEACHERS,
     MEAN_BASELINE,
+    METRICS_FILE,
     OWN_ACCURACY,
     SHARED_BASELINES,
     Summary,
@@ -83,9 +91,11 @@ def format_summary(
         ("Verdict", verdict),
         ("Scores", " ".join(_describe_scores(results, summary))),
         ("Rounds", " or ".join(dict.fromkeys(_describe_rounds(results)))),
+        *(("Teachers", text) for text in describe_teacher_models(results[0])[:MAX_TEACHERS]),
         *_describe_students(results, summary),
         ("Ray", _describe_placement(results)),
         *(("Sent", text) for text in describe_sent(results)),
+        ("Allowed", describe_allowed(results[0])),
         ("Privacy", " ".join(_describe_privacy(results, summary))),
         *(("Warning", text) for text in one_per_code(others)),
     ]
@@ -95,8 +105,10 @@ def format_summary(
         *_tables(results, summary),
         "\n".join(format_field(title, text) for title, text in fields if text),
     ]
-    # The path is never wrapped, so that it can be copied.
-    return "\n\n".join(filter(None, blocks)) + f"\nReport   {report}"
+    # The paths are never wrapped, so that they can be copied.
+    is_comparison = len(results[0].row_names) > 1
+    table = f"\nTable    {Path(report).with_name(METRICS_FILE)}" if is_comparison else ""
+    return "\n\n".join(filter(None, blocks)) + f"{table}\nReport   {report}"
 
 
 def _tables(results: Sequence[SeedResult], summary: Summary) -> Iterator[str]:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import csv
+import io
 import json
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
@@ -23,9 +25,12 @@ from fedkd.metrics.sharpness import CONTROL_PREFIX
 from fedkd.metrics.site_scores import STUDENT
 from fedkd.results.formatting import ONLY_STUDENT, format_model
 from fedkd.results.seed_result import CLIENTS_PREFIX, SeedResult, describe_fallback
+from fedkd.text import guard_formula
 
 TEACHER_PREFIX = "teacher/"
 MAX_TEACHERS = 8
+METRICS_FILE = "metrics.csv"
+FELL_BACK = "fell_back_to_kd"
 METRIC_SPECS = {
     "accuracy": Metric("Accuracy", True, "acc", "accuracy"),
     "macro_f1": Metric("Macro-F1", True, "F1", "macro-F1"),
@@ -88,6 +93,7 @@ class SummaryRow:
         epsilon: The privacy cost for the clients: infinite without DP, and NaN if it is unknown.
         note: What a reader must know about the model behind the name, if anything.
         is_only_student: Whether this is the student of a run that compares no methods.
+        fell_back: For each seed, whether this LELP row has the student of ``kd``.
     """
 
     name: str
@@ -98,11 +104,17 @@ class SummaryRow:
     epsilon: float
     note: str = ""
     is_only_student: bool = False
+    fell_back: tuple[bool, ...] = ()
 
     @property
     def display_name(self) -> str:
         """What the terminal and the report call this row."""
         return ONLY_STUDENT if self.is_only_student else format_model(self.name)
+
+    @property
+    def frame_name(self) -> str:
+        """What ``RunResults.metrics`` and its CSV file call this row."""
+        return CLIENTS_PREFIX + self.name if self.name == LOCAL_BASELINE else self.name
 
     @property
     def label(self) -> str:
@@ -267,6 +279,7 @@ def summarize_metrics(
             epsilon=costs.epsilon(name),
             note=describe_model(results, name),
             is_only_student=has_one_student and name in methods,
+            fell_back=tuple(name in result.experiment(name).fallbacks for result in results),
         )
 
     return Summary(
@@ -336,10 +349,25 @@ def align_teachers(results: Sequence[SeedResult]) -> list[Mapping[str, Mapping[s
 
 
 def write_summary(config_folder: Path, summary: Summary, **sections: object) -> None:
-    """Write ``summary.json`` to the run directory, with any further top-level ``sections``."""
+    """Write ``summary.json``, with any further top-level ``sections``, and ``metrics.csv``."""
     content = summary_to_dict(summary) | sections
     text = json.dumps(content, indent=2, ensure_ascii=False, allow_nan=False)
     write_text(config_folder / "summary.json", f"{text}\n")
+    write_text(config_folder / METRICS_FILE, summary_to_csv(summary))
+
+
+def summary_to_csv(summary: Summary) -> str:
+    """Tabulate every model's note, its means and, with several seeds, their standard deviations."""
+    names = [n for n in summary.titles if any(row.metrics[n].interval for row in summary.models)]
+    suffixes = {"mean": "", "std": "_std"} if len(summary.seeds) > 1 else {"mean": ""}
+    columns = [(name, statistic) for name in names for statistic in suffixes]
+    text = io.StringIO()
+    writer = csv.writer(text, lineterminator="\n")
+    writer.writerow(["model", "note", *(name + suffixes[s] for name, s in columns), "epsilon"])
+    for row in summary.models:
+        values = (getattr(row.metrics[name].interval, s, None) for name, s in columns)
+        writer.writerow([guard_formula(row.frame_name), row.note, *values, row.epsilon])
+    return text.getvalue()
 
 
 def summary_to_dict(summary: Summary) -> dict[str, Any]:
@@ -348,7 +376,7 @@ def summary_to_dict(summary: Summary) -> dict[str, Any]:
     ``methods`` and ``baselines`` map each model to {metric: {mean, std, interval, values}}, with
     the same per client under ``clients``. ``paired`` has the differences from the baseline method
     as {mean, std, interval, seeds, lower, higher}. Missing metrics and single-seed intervals are
-    None.
+    None. A LELP row that fell back has a ``note``, and ``fell_back_to_kd`` for each seed.
     With a natural partition, ``sites`` has each site's scores and gains by model and metric.
     """
     stats: dict[str, Any] = {}
@@ -359,6 +387,8 @@ def summary_to_dict(summary: Summary) -> dict[str, Any]:
         for row in rows:
             clients = {client: metrics_to_dict(m) for client, m in row.clients.items()}
             stats[group][row.name] = metrics_to_dict(row.metrics) | {"clients": clients}
+            if any(row.fell_back):
+                stats[group][row.name] |= {"note": row.note, FELL_BACK: list(row.fell_back)}
             if row.name != summary.baseline:
                 paired[group][row.name] = {m: _difference_to_dict(d) for m, d in row.paired.items()}
     return {

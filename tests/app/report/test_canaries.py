@@ -43,6 +43,7 @@ CANARY = "quill"
 SHAREABLE = [
     "report.html",
     "summary.json",
+    "metrics.csv",
     "result.json",
     "sweep.json",
     "privacy-utility.*",

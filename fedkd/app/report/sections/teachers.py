@@ -6,8 +6,10 @@ from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from statistics import fmean
 
+from fedkd.algorithms.anchored import TEACHING
 from fedkd.app.report.parts import render_template
 from fedkd.app.report.summary import Summary
+from fedkd.data.samples import format_truncated
 from fedkd.results.formatting import DASH, format_number
 from fedkd.results.round_teachers import describe_targets
 from fedkd.results.seed_result import SeedResult
@@ -40,6 +42,7 @@ def teachers_section(results: Sequence[SeedResult], summary: Summary) -> str:
             (summary.display_name(name), targets, solver or DASH)
             for name, (targets, solver) in descriptions.items()
         ],
+        models=describe_teacher_models(results[0]),
         header=["Teacher", *header],
         weights=[(t, *(weights.get(t, DASH) for weights in columns.values())) for t in teachers],
         is_masked=any("secure sum" in targets for targets, _ in descriptions.values()),
@@ -56,6 +59,27 @@ def describe_rows(results: Sequence[SeedResult]) -> dict[str, tuple[str, str]]:
         if targets := _alternatives(describe_targets(result, name) for result in results):
             rows[name] = targets, solver
     return rows
+
+
+def describe_teacher_models(result: SeedResult) -> list[str]:
+    """Name the clients' models and the rounds that use each, unless all rounds train one model."""
+    ledger = result.folder.records("ledger")
+    taught = {e["client"] for e in ledger if e.get("request", "").startswith(f"{TEACHING}/")}
+    groups = defaultdict(list)
+    for name, client in result.clients.items():
+        if "model" not in client or not result.has_teachers or result.has_private_rounds:
+            return []
+        text = client["model"]
+        if taught and name not in taught:
+            text += ", in round 1 at most"
+        elif taught and client["round_model"] != client["model"]:
+            text += f", in round 1 only; later rounds train the student, {client['round_model']}"
+        elif taught:
+            text += ", in every round"
+        groups[text].append(name)
+    if len(groups) == 1 and all(c["model"] == c["round_model"] for c in result.clients.values()):
+        return []
+    return [f"{format_truncated(names)}: {text}" for text, names in groups.items()]
 
 
 def _alternatives(texts: Iterable[str]) -> str:

@@ -15,6 +15,7 @@ from fedkd.data.split.federated_data import ClientDataset
 from fedkd.federation.algorithm import Algorithm
 from fedkd.federation.multi_round import count_sampled
 from fedkd.federation.plan import Choice
+from fedkd.federation.privacy.allow_list import DEFAULTS
 from fedkd.federation.privacy.description import describe_disclosure
 from fedkd.results.formatting import format_bytes, shorten
 from fedkd.results.seed_warnings import one_per_code
@@ -128,7 +129,9 @@ def format_plan(plan: DryRun, width: int | None = None) -> str:
         *plan.data,
     ]
     disclosed = [("disclosed", describe_disclosure(plan.num_disclosed))]
+    allow = scenario.plan.privacy.allow
     after = [
+        *([("allowed", ", ".join(allow) or "nothing")] if allow != (DEFAULTS,) else ()),
         *plan.releases,
         *(disclosed if plan.num_disclosed else ()),
         *(("student", f"{name}: {source}") for name, source in plan.students),
@@ -164,7 +167,7 @@ def _client_tables(plan: DryRun) -> Iterator[str]:
         return
     columns = [
         ["client", *(shorten(sanitize(client.name), MAX_NAME_LENGTH) for client in plan.clients)],
-        ["teacher", *(client.teacher for client in plan.clients)],
+        ["teacher", *(sanitize(client.teacher) for client in plan.clients)],
     ]
     # The data of pretrained teachers and of deployed clients is unknown, not empty.
     if any(client.num_samples or client.num_test for client in plan.clients):
