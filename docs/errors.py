@@ -167,7 +167,7 @@ EXAMPLES = (
         ),
         "The scenario requests something that a client's `policy.toml` does not allow.",
         "Change the scenario, or ask the client's operator to change the "
-        "[privacy policy](privacy.md#client-policy).",
+        "[privacy policy](site.md#client-policy).",
     ),
     ErrorExample(
         errors.BudgetError,

@@ -1,12 +1,10 @@
 """Record the output that docs/heart-disease.md quotes, by running the page's own commands.
 
-Run ``python -m benchmarks.quality.heart_tutorial``. The deployment is left out, because its noise
-is secret and differs between jobs.
+Run ``python -m benchmarks.quality.heart_tutorial``.
 """
 
 from __future__ import annotations
 
-import re
 import shutil
 from contextlib import chdir
 from pathlib import Path
@@ -28,9 +26,8 @@ def _for_recording(arguments: list[str]) -> list[str]:
 
 def main() -> None:
     """Store each run and sweep with its output, and the sweep's plot."""
-    simulation, _ = re.split(r"^## .*Deploy.*", PAGE.read_text("utf-8"), flags=re.MULTILINE)
     with TemporaryDirectory() as folder, chdir(folder):
-        outputs = run_script(shell_script(simulation), _for_recording)
+        outputs = run_script(shell_script(PAGE.read_text("utf-8")), _for_recording)
         shutil.copy(Path("runs/heart-disease/sweep", PLOT.name), PLOT)
     runs = [command for command in outputs if command.startswith(RECORDED_COMMANDS)]
     transcript = "\n".join(f"$ fedkd {command}\n{outputs[command]}" for command in runs)

@@ -63,7 +63,7 @@ class RoundUpdate:
         clients: The clients that took this step.
         server_share: The share of the server's own anchored teacher, or 0 without one.
         clips: Whether changes with too large a norm were clipped.
-        min_gain_share: The least share in the gain limit, or 0 if that limit did not apply.
+        min_gain_share: The least share in the increase limit, or 0 if that limit did not apply.
         shares: The share of each change, by ``Change.client``.
         weights: The weight of each change's step, shape (num_queries, len(shares)). If all queries
             have the same weights, there is only one row.

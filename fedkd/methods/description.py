@@ -69,20 +69,20 @@ def describe_anchored(
         is_masked: Whether the server receives only a secure sum.
         is_bounded: Whether each update is bounded in proportion to its client's share.
         clips: Whether updates with too large a norm are clipped.
-        limits_gains: Whether the gain limit applies.
+        limits_gains: Whether the increase limit applies.
         has_pulls: Whether some clients count through their independent teachers.
         has_server_teacher: Whether the server trains an anchored teacher too.
 
     Example:
         >>> describe_anchored("size", "none", clips=True, limits_gains=True)
-        'anchored updates with size weighting, clipping, gain limit'
+        'anchored updates with size weighting, clipping, increase limit'
     """
     return _join(
         f"anchored updates with {weights} weighting",
         "pulls toward independent teachers" if has_pulls else "",
         "bounded influence" if is_bounded else "",
         "clipping" if clips else "",
-        "gain limit" if limits_gains else "",
+        "increase limit" if limits_gains else "",
         _ROBUST_RULES[robust],
         "the server’s teacher added" if has_server_teacher else "",
         "secure sum" if is_masked else "",

@@ -6,6 +6,7 @@ A soak test in ``test_wheel.py`` also runs it from the wheel, with a network nam
 from __future__ import annotations
 
 import os
+import re
 import sys
 from pathlib import Path
 
@@ -33,14 +34,22 @@ def shrink(arguments: list[str]) -> list[str]:
     return [*arguments, *(f"--set={change}" for change in changes)]
 
 
+def without_dp(page: str) -> str:
+    """Make the changes that the page's section "Without DP" describes."""
+    page = re.sub(r'^```toml title="Append.*?^```', "", page, flags=re.S | re.M)
+    return page.replace("--epsilon 3", "--without-dp").replace("job --job", "job --job --bounded")
+
+
 @pytest.mark.slow
 @pytest.mark.usefixtures("blank_charts")
-def test_tutorial_completes_its_job_and_predicts_at_a_site(tmp_path, monkeypatch):
+@pytest.mark.parametrize("has_dp", [True, False], ids=["dp", "without-dp"])
+def test_tutorial_completes_its_job_and_predicts_at_a_site(tmp_path, monkeypatch, has_dp):
     monkeypatch.setenv("PATH", str(Path(sys.executable).parent), prepend=os.pathsep)
     monkeypatch.setenv(SEED_VARIABLE, "0")
     monkeypatch.chdir(tmp_path)
+    script = shell_script(PAGE if has_dp else without_dp(PAGE))
     try:
-        outputs = run_script(shell_script(PAGE).replace("18443", str(*free_ports(1))), shrink)
+        outputs = run_script(script.replace("18443", str(*free_ports(1))), shrink)
     finally:
         for name in (*SITES, "server"):
             daemon.down(tmp_path / name)
@@ -50,9 +59,10 @@ def test_tutorial_completes_its_job_and_predicts_at_a_site(tmp_path, monkeypatch
     label, probability, *_ = outputs["predict north 72 140"].splitlines()[-1].split()
     assert label == "ill"
     assert float(probability) > 0.8
+    spent = pytest.approx(1, abs=0.01) if has_dp else None
     assert [(s.client, s.epsilon) for s in read_spending(tmp_path / "server")] == [
-        (site, None) for site in sorted(SITES)
+        (site, spent) for site in sorted(SITES)
     ]
-    for site in SITES:  # They have joined the private job of the last step.
-        (spending,) = read_spending(tmp_path / "private" / site)
-        assert (spending.epsilon, spending.remaining) == (0, 3)
+    for site in SITES if has_dp else ():
+        (spending,) = read_spending(tmp_path / site)
+        assert (spending.epsilon, spending.remaining) == (spent, pytest.approx(2, abs=0.01))

@@ -24,6 +24,7 @@ from tests.subprocess_site.seeded_secrets import SEED_VARIABLE
 
 ROOT = Path(__file__).parents[2]
 PAGE = (ROOT / "docs/heart-disease.md").read_text(encoding="utf-8")
+DEPLOYMENT = (ROOT / "examples/deploy_heart_disease.sh").read_text(encoding="utf-8")
 SIMULATION = re.compile(r"^fedkd ((?:run|sweep) .*)", re.M)
 SCHEMA = read_json(bundled_schema("heart_disease"))
 # The number of patients and the disease rate of each real file.
@@ -95,8 +96,9 @@ def test_tutorial_deploys_a_private_job_and_no_patient_reaches_the_server(tmp_pa
     monkeypatch.setenv("FEDKD_DATA", str(dataset.parent))
     monkeypatch.setenv(SEED_VARIABLE, "0")
     monkeypatch.chdir(tmp_path)
+    script = shell_script(PAGE) + DEPLOYMENT
     try:
-        run_script(shell_script(PAGE).replace("18443", str(*free_ports(1))), shrink)
+        run_script(script.replace("18443", str(*free_ports(1))), shrink)
     finally:
         for name in (*HOSPITALS, "server"):
             daemon.down(tmp_path / name)

@@ -151,10 +151,8 @@ def test_demo_writes_a_report(installed, tmp_path):
     assert list(tmp_path.glob("demo/server/work/runs/*/*/report.html"))
 
 
-def run_guide(name, installed, tmp_path):
-    """Run every command in a page, in network namespaces if they are available."""
-    page = (ROOT / "docs" / name).read_text(encoding="utf-8")
-    script = shell_script(page)
+def run_rehearsal(script, installed, tmp_path):
+    """Run a deployment's shell script, in network namespaces if they are available."""
     shell = ["bash", "-euxc"]
     isolated = ["unshare", "--map-root-user", "--net", "--mount", *shell]
     if shutil.which("unshare") and subprocess.call([*isolated, NAMESPACES]) == 0:
@@ -166,15 +164,15 @@ def run_guide(name, installed, tmp_path):
 @pytest.mark.slow
 @pytest.mark.soak
 def test_deployment_tutorial_completes_its_job_as_planned(installed, tmp_path):
-    run_guide("deploy.md", installed, tmp_path)
+    run_rehearsal(shell_script((ROOT / "docs/deploy.md").read_text("utf-8")), installed, tmp_path)
     (job,) = read_status(tmp_path / "server").jobs
     assert (job.state, len(job.participants), job.shortfall) == ("completed", 3, [])
 
 
 @pytest.mark.slow
 @pytest.mark.soak
-def test_deployment_guide_redoes_only_what_changed(installed, tmp_path):
-    run_guide("deploy-by-hand.md", installed, tmp_path)
+def test_changing_members_redoes_only_what_changed(installed, tmp_path):
+    run_rehearsal((ROOT / "examples/changing_members.sh").read_text("utf-8"), installed, tmp_path)
     root = tmp_path / "rehearsal"
     jobs = read_status(root / "server").jobs
     assert [len(job.clients) for job in jobs] == [3, 3, 4, 3]

@@ -1,4 +1,4 @@
-"""The gain limit and the bound each resist the backdoor of one client in ten."""
+"""The increase limit and the bound each resist the backdoor of one client in ten."""
 
 from __future__ import annotations
 
@@ -20,13 +20,13 @@ TRIGGER = "zebra"
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("defense", "declines"),
-    [("none", False), ("gain limit", False), ("bound", False), ("bound", True)],
+    [("none", False), ("increase limit", False), ("bound", False), ("bound", True)],
 )
 def test_backdoor_succeeds_only_without_a_defense(tmp_path, monkeypatch, defense, declines):
     """The attacker's texts get the trigger into the queries. It may force an independent round."""
     # Clipping weakens a trigger that is as frequent as this one, and could hide a broken bound.
     monkeypatch.setattr("fedkd.aggregation.anchored_targets.CLIP_FACTOR", np.inf)
-    if defense != "gain limit":
+    if defense != "increase limit":
         monkeypatch.setattr(GainLimit, "apply", lambda _, combined: combined)
     table = generate_moods(ColumnNames("text", "label", None))[0]["train"]
     rows = [

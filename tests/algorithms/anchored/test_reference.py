@@ -22,7 +22,7 @@ NUM_QUERIES = 40
 def test_rounds_equal_the_reference(seed, tmp_path):
     rng = np.random.default_rng(seed)
     is_masked = seed % 6 == 0
-    num_classes = rng.choice([3, 6])  # on both sides of the gain limit's least allowance
+    num_classes = rng.choice([3, 6])  # on both sides of the increase limit's least allowance
     truth = rng.normal(size=(NUM_QUERIES, num_classes))
     first = log_softmax(truth + rng.choice([0.2, 1]) * rng.normal(size=truth.shape), axis=1)
     sizes = rng.choice([20, 100, 600]) * rng.integers(1, 5, rng.integers(2, 6))

@@ -26,7 +26,7 @@ from fedkd.pipeline import student
 from tests.algorithms.copies import PUBLIC, settings, write_copy
 
 DOCS = Path(__file__).parents[3] / "docs"
-GUIDE = (DOCS / "reference/rounds.md").read_text("utf-8").split("## Inspecting")[1]
+GUIDE = (DOCS / "methods/anchored.md").read_text("utf-8").split("## Inspecting")[1]
 WEIGHTED_MEAN, ANCHORED_TARGETS = re.findall(r"^```py\n(.*?)^```", GUIDE, re.S | re.M)[:2]
 ONE_SHOT = {"algorithm.name": "one-shot"}
 MASKED = {"privacy.secure_aggregation": True}
@@ -54,7 +54,7 @@ def configure(folder: Path, changes: dict) -> dict:
 
 
 def documented_targets(teachers: fedkd.RoundTeachers) -> np.ndarray:
-    """Run the reference page's recipe for this kind of round."""
+    """Run the method page's recipe for this kind of round."""
     code = ANCHORED_TARGETS if teachers.anchored else WEIGHTED_MEAN
     names = {"np": np, "scipy": scipy, "teachers": teachers}
     exec(code.split("\n", 1)[1], names)
