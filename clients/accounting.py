@@ -32,10 +32,8 @@ from fedkd.federation.privacy.accountant import (
 )
 from fedkd.federation.privacy.budget import (
     Budget,
-    check_coordinator_epsilon,
     check_protected,
     check_unit,
-    check_unmasked_epsilon,
 )
 from fedkd.federation.privacy.config import PrivacyPolicy, get_mechanism
 from fedkd.federation.privacy.guarantee import weakest_unit
@@ -46,6 +44,11 @@ from fedkd.federation.privacy.ledger import (
 from fedkd.federation.privacy.mechanisms import Mechanism
 from fedkd.federation.privacy.policy import (
     read_client_policy,
+)
+from fedkd.federation.privacy.remaining import (
+    check_coordinator_epsilon,
+    check_unmasked_epsilon,
+    describe_remaining,
 )
 from fedkd.federation.privacy.secure_aggregation.terms import plan_tolerance
 from fedkd.federation.protocol.job import JOB_FILE
@@ -104,7 +107,7 @@ class ClientAccountant:
         try:
             self.check_budget(event)
         except BudgetError as error:
-            error.hint = f"The operator of {client.config.name} must approve this job again."
+            error.add_hint(f"The operator of {client.config.name} must approve this job again.")
             raise
 
     def _has_started(self, run_dir: Path) -> bool:
@@ -246,13 +249,13 @@ class ClientAccountant:
         check_unit(self.budget.ledger, policy.protected_unit)
         if policy.epsilon is not None:
             self._check_epsilon(event, policy.epsilon, policy.delta)
-        events = (*self.budget.ledger.events, event)
-        check_unmasked_epsilon(events, policy)
+        spent = self.budget.ledger.events
+        check_unmasked_epsilon(spent, [event], policy)
         # Without a budget of its own, a client caps the epsilon that jobs can choose. Check that
         # cap here too, because jobs that were approved together may exceed it only in total.
         if self.client.config.deployed:
             own = read_client_policy(self.client.root.parent)
-            check_coordinator_epsilon(own, compute_epsilon(events, policy.delta))
+            check_coordinator_epsilon(spent, [event], own, policy.delta)
 
     def _check_epsilon(self, event: PrivacyEvent, epsilon: float, delta: float) -> None:
         ledger = self.budget.ledger
@@ -265,6 +268,7 @@ class ClientAccountant:
                 f"client's privacy budget of {epsilon:g}.",
                 key="epsilon",
                 value=round(after, 4),
+                hint=describe_remaining(ledger.events, [event], self.policy),
             )
 
 

@@ -22,10 +22,10 @@ from fedkd.data.readers.sources import read_table
 from fedkd.data.readers.tables import ColumnNames
 from fedkd.federation.deployment_settings import read_client_settings
 from fedkd.federation.privacy.accountant import PrivacyEvent
-from fedkd.federation.privacy.budget import check_unmasked_epsilon
 from fedkd.federation.privacy.config import PrivacyPolicy
 from fedkd.federation.privacy.ledger import read_ledger
 from fedkd.federation.privacy.policy import merge_policies
+from fedkd.federation.privacy.remaining import check_unmasked_epsilon
 from fedkd.federation.protocol.release import Release
 from fedkd.federation.releases.predictions import Probabilities
 from fedkd.federation.run_directory import lock_run_directory
@@ -123,7 +123,7 @@ def _lock_twice() -> None:
 
 def _exceed_budget() -> None:
     event = PrivacyEvent("gaussian", 1.39, num_honest=4)
-    check_unmasked_epsilon([event], PrivacyPolicy(max_unmasked_epsilon=3.0))
+    check_unmasked_epsilon((), [event], PrivacyPolicy(max_unmasked_epsilon=3.0))
 
 
 def _release_unnormalized_probs() -> None:

@@ -16,8 +16,8 @@ from fedkd._utils.file_access import is_foreign, suggest_path
 from fedkd._utils.files import display_path, read_json_or_none, write_json, write_text
 from fedkd._utils.locks import file_lock
 from fedkd.errors import DataError
-from fedkd.federation.ancestors import inherited_guarantees
-from fedkd.federation.privacy.guarantee import Guarantee, guarantees_by_client, weakest_guarantee
+from fedkd.federation.ancestors import lineage_guarantee, read_ancestors, read_lineage
+from fedkd.federation.privacy.guarantee import Guarantee, weakest_guarantee
 from fedkd.federation.run_directory import RunDirectory, lock_file
 
 LAST_RUN_FILE = "last-run.json"
@@ -175,14 +175,14 @@ def _choice_error(folder: Path, problem: str) -> DataError:
 
 
 def seed_guarantee(folder: RunDirectory) -> Guarantee:
-    """Return the weakest DP guarantee of any client in a seed's ledger, or in its ancestors."""
-    own = guarantees_by_client(folder.records("ledger"))
-    clients = [*own.items(), *inherited_guarantees(folder)]
-    return weakest_guarantee(guarantee for _, guarantee in clients)
+    """Return the DP guarantee that holds for every client of a seed, with that of its ancestors."""
+    return lineage_guarantee(read_lineage(folder))
 
 
 def has_seeded_noise(folder: RunDirectory) -> bool:
-    """Return whether a seed's ledger states an ε for noise that follows from the seed."""
+    """Return whether a seed or an ancestor states an ε for noise that follows from a seed."""
+    if any(ancestor.has_seeded_noise for ancestor in read_ancestors(folder)):
+        return True
     return not folder.has_secret_noise and any(
         entry.get("epsilon_spent") for entry in folder.records("ledger")
     )

@@ -8,11 +8,8 @@ from functools import cache
 
 import numpy as np
 
-from fedkd._utils.json_lines import read_jsonl
 from fedkd.data.server_config import GENERATOR_BASELINE, SERVER_LABELS_BASELINE, SERVER_MODEL
-from fedkd.federation.ancestors import inherited_guarantees
-from fedkd.federation.privacy.guarantee import Guarantee, guarantees_by_client, weakest_guarantee
-from fedkd.federation.privacy.ledger import LEDGER_FILE
+from fedkd.federation.ancestors import RunPrivacy, lineage_guarantee, read_lineage
 from fedkd.results.seed_result import SeedResult
 
 _FROM_RELEASES = (GENERATOR_BASELINE, "majority-class", "ensemble")
@@ -22,30 +19,31 @@ _FROM_SERVER_DATA = (SERVER_MODEL, SERVER_LABELS_BASELINE)
 class PrivacyCosts:
     """Looks up the ε with which a model protects the clients' data.
 
-    What the server computes from releases has the ε of the least protected client in the ledger.
-    Any other baseline reads private data directly, so it has no guarantee unless it records one.
+    What the server computes from releases has the ε of the least protected client in the ledger,
+    with that of any ancestors. Any other baseline reads private data directly, so it has no
+    guarantee unless it records one.
     """
 
     def __init__(self, results: Sequence[SeedResult]) -> None:
         self._results = results
-        self._guarantees = cache(lambda root: guarantees_by_client(read_jsonl(root / LEDGER_FILE)))
+        self._lineage = cache(read_lineage)
 
     def epsilon(self, name: str) -> float:
         """Return a model's largest ε in any seed: infinite without DP, or NaN without a ledger."""
         runs = [result.experiment(name) for result in self._results]
-        return float(np.max([_epsilon(name, r, self._guarantees(r.folder.root)) for r in runs]))
+        return float(np.max([_epsilon(name, r, self._lineage(r.folder)) for r in runs]))
 
 
-def _epsilon(name: str, result: SeedResult, clients: dict[str, Guarantee]) -> float:
+def _epsilon(name: str, result: SeedResult, lineage: Sequence[RunPrivacy]) -> float:
     if name in _FROM_SERVER_DATA:
         return 0.0
     is_teacher = name.startswith(("teacher/", "teachers-"))
     if not (is_teacher or name in result.methods or name in _FROM_RELEASES):
         return float(result.baselines.get(name, {}).get("epsilon", math.inf))
+    clients = lineage[0].guarantees
     if not clients:
         return math.nan
-    inherited = (guarantee for _, guarantee in inherited_guarantees(result.folder))
-    guarantee = weakest_guarantee([*clients.values(), *inherited])
-    if is_teacher:
+    guarantee = lineage_guarantee(lineage)
+    if is_teacher and len(lineage) == 1:  # Otherwise it may have started from the parent.
         guarantee = clients.get(name.removeprefix("teacher/"), guarantee)
     return math.inf if guarantee.epsilon is None else guarantee.epsilon

@@ -5,9 +5,13 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from statistics import fmean
 
-from fedkd._utils.json_lines import read_jsonl
 from fedkd.errors import Notice
-from fedkd.federation.ancestors import read_ancestors
+from fedkd.federation.ancestors import (
+    epsilon_under_collusion,
+    read_ancestors,
+    read_lineage,
+    unprotected_clients,
+)
 from fedkd.federation.privacy.budget_split import BudgetSplit
 from fedkd.federation.privacy.description import (
     SEEDED_NOISE,
@@ -15,7 +19,7 @@ from fedkd.federation.privacy.description import (
     describe_collusion,
     describe_disclosure,
 )
-from fedkd.federation.privacy.guarantee import max_unmasked_epsilon, weakest_guarantee
+from fedkd.federation.privacy.guarantee import weakest_guarantee
 from fedkd.federation.privacy.ledger import LEDGER_FILE
 from fedkd.federation.run_lookup import has_seeded_noise, seed_guarantee
 from fedkd.results.formatting import format_bytes, join_words
@@ -105,16 +109,14 @@ def describe_guarantee(results: Sequence[SeedResult]) -> str:
 def describe_limits(results: Sequence[SeedResult]) -> tuple[str, ...]:
     """Say what the guarantee assumes or leaves out."""
     first = results[0]
-    worst = max_unmasked_epsilon(
-        entry for result in results for entry in read_jsonl(result.folder.root / LEDGER_FILE)
-    )
+    worst = max(epsilon_under_collusion(read_lineage(result.folder)) or 0 for result in results)
     is_server_exposed = first.folder.server.is_dir() and seed_guarantee(first.folder).unit
     return (
         *([SEEDED_NOISE] if has_seeded_noise(first.folder) else []),
         *([DRAFTED_SCHEMA] if first.has_drafted_schema else []),
         *([UNPROTECTED_SERVER_DATA] if is_server_exposed else []),
         *_describe_ancestors(first),
-        *([describe_collusion(worst)] if worst and seed_guarantee(first.folder).unit else []),
+        *([describe_collusion(worst)] if worst else []),
     )
 
 
@@ -156,6 +158,9 @@ def _describe_ancestors(result: SeedResult) -> list[str]:
         return []
     jobs = ", ".join(ancestor.job for ancestor in ancestors)
     text = f"That privacy statement includes the releases of the student's ancestors: {jobs}."
+    own, *earlier = read_lineage(result.folder)
+    if own.weakest().unit and unprotected_clients(earlier):
+        text += " Some of them had no DP, which voids this run's guarantee for the student."
     caveats = dict.fromkeys(caveat for ancestor in ancestors for caveat in ancestor.caveats)
     return [Notice(text, code="ancestors"), *caveats, result.comparison]
 

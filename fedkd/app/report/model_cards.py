@@ -7,9 +7,10 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import asdict
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Annotated, Any
 
 import tomli_w
+from pydantic import BaseModel, Field
 
 from fedkd._utils.files import read_json_or_none
 from fedkd.app.report.federated_scores import federated_headline
@@ -20,21 +21,23 @@ from fedkd.app.report.summary import Summary
 from fedkd.app.scenario.sharing import PathMask
 from fedkd.data.types.spec import SPEC_FILE, InputSpec
 from fedkd.errors import LedgerError, ReleaseError
-from fedkd.federation.ancestors import Ancestor, inherited_guarantees, read_ancestors
+from fedkd.federation.ancestors import (
+    Ancestor,
+    RunPrivacy,
+    epsilon_under_collusion,
+    lineage_guarantee,
+    read_ancestors,
+    unprotected_clients,
+)
 from fedkd.federation.privacy.description import (
     DRAFTED_SCHEMA,
     SEEDED_NOISE,
     describe_collusion,
     describe_disclosure,
 )
-from fedkd.federation.privacy.guarantee import (
-    UNPROTECTED,
-    Guarantee,
-    max_unmasked_epsilon,
-    weakest_guarantee,
-)
+from fedkd.federation.privacy.guarantee import PRIVACY_UNITS, UNPROTECTED, Guarantee
 from fedkd.federation.privacy.ledger import LedgerEntry, release_identity
-from fedkd.federation.privacy.ledger_comparison import ClientTotals, compare_ledgers
+from fedkd.federation.privacy.ledger_comparison import LedgerComparison, compare_ledgers
 from fedkd.federation.releases.statistic import STATISTIC_ROWS
 from fedkd.generators import load_generator
 from fedkd.models.serialization import METADATA_FILE, README_FILE, checkpoint_dir, update_readme
@@ -52,6 +55,7 @@ HUB_PREFIX = "hub:"
 HUB_METRIC_TYPES = {"Accuracy": "accuracy", "Macro-F1": "f1"}  # Hugging Face Hub metric IDs.
 PRIVACY_KEY = "differential_privacy"  # In the card's front matter.
 SEEDED_NOISE_KEY = "seeded_noise"  # Likewise: whether seeded noise has voided the guarantee.
+GAUSSIAN_KEY = "gaussian_noise"  # Likewise: whether all noise behind the guarantee is Gaussian.
 DISCLOSED_KEY = "disclosed_samples"  # Likewise: the number of training samples treated as public.
 PRIVATE_VALUES_KEY = "private_values"  # Likewise: the kinds of them in the student's other files.
 _MAX_NAMED_CLIENTS = 30
@@ -60,6 +64,15 @@ _SIMULATION_CAVEAT = (
     "ε does not cover a simulation's class names, or its test metrics and sample counts on this "
     "card."
 )
+_SAVED_CLIENTS = "all clients"
+
+
+class _StatedGuarantee(BaseModel):
+    """A guarantee in the front matter of a card, which anyone may have edited."""
+
+    unit: Annotated[str, Field(pattern=f"^({'|'.join(PRIVACY_UNITS[:-1])})$")]
+    delta: Annotated[float, Field(ge=0, lt=1)]
+    epsilon: Annotated[float, Field(ge=0)]
 
 
 def write_model_cards(results: Sequence[SeedResult], summary: Summary) -> None:
@@ -74,15 +87,16 @@ def write_model_cards(results: Sequence[SeedResult], summary: Summary) -> None:
         students = dict(_students(result, scenario))
         if not students:
             continue
+        ancestors = read_ancestors(result.folder)
         try:
             ledgers = compare_ledgers(result.folder.root)
             totals = ledgers.totals
-            worst_epsilon = max_unmasked_epsilon(ledgers.entries)
+            lineage = [_run_privacy(result, ledgers), *ancestors]
             released = describe_released(ledgers.entries)
         except LedgerError:
             released = {}
             totals = None
-            worst_epsilon = None
+            lineage = []
         local = mask.placeholders.values()
         sources = [name for name in source_names(scenario) if name not in local]
         known = result.train_sizes
@@ -95,8 +109,10 @@ def write_model_cards(results: Sequence[SeedResult], summary: Summary) -> None:
             lead = federated_headline([result]) if is_evaluated_by_clients else ()
             is_private = any(total.guarantee.unit for total in totals or ())
             student = result.folder.student(key)
+            worst_epsilon = epsilon_under_collusion(lineage)
             caveats = _caveats(result, student, worst_epsilon, is_private=is_private)
             has_seeded_noise = is_private and not result.folder.has_secret_noise
+            has_seeded_noise |= is_private and any(run.has_seeded_noise for run in ancestors)
             if has_seeded_noise:
                 caveats = [SEEDED_NOISE, *caveats]
             elif is_private and not result.folder.deployment.is_file():
@@ -120,17 +136,18 @@ def write_model_cards(results: Sequence[SeedResult], summary: Summary) -> None:
                     "unprotected": UNPROTECTED,
                     "caveats": caveats,
                     "is_nominal": has_seeded_noise,
-                    "ancestors": read_ancestors(result.folder),
+                    "ancestors": ancestors,
+                    "combined": lineage_guarantee(lineage),
                 },
                 "Private values": {"found": private_values.values()},
             }
             sections = {name: render(section=name, **values[name]).strip() for name in values}
             metadata = card_metadata(results[index], sources, metrics, index)
-            inherited = inherited_guarantees(result.folder)
             # None removes a guarantee that the ledger no longer supports.
-            metadata[PRIVACY_KEY] = None
-            if totals and not has_seeded_noise:
-                metadata[PRIVACY_KEY] = privacy_metadata(totals, inherited)
+            stated = privacy_metadata(lineage) if totals and not has_seeded_noise else {}
+            metadata[PRIVACY_KEY] = stated or None
+            is_gaussian = "epsilon" in stated and all(run.is_gaussian for run in lineage)
+            metadata[GAUSSIAN_KEY] = is_gaussian or None
             metadata[SEEDED_NOISE_KEY] = has_seeded_noise or None
             metadata[DISCLOSED_KEY] = result.num_disclosed or None
             metadata[PRIVATE_VALUES_KEY] = list(private_values) or None
@@ -164,20 +181,53 @@ def describe_ancestor(job: str, result: SeedResult) -> Ancestor:
         LedgerError: If the job's ledger is missing or unreadable.
     """
     ledgers = compare_ledgers(result.folder.root)
-    guarantees = {total.client: total.guarantee for total in ledgers.totals}
+    privacy = _run_privacy(result, ledgers)
     released = describe_released(ledgers.entries)
-    is_private = any(guarantee.unit for guarantee in guarantees.values())
-    worst_epsilon = max_unmasked_epsilon(ledgers.entries)
-    caveats = _caveats(result, result.folder.main_student, worst_epsilon, is_private=is_private)
+    is_private = any(guarantee.unit for guarantee in privacy.guarantees.values())
+    # A descendant states the worst case of all its runs together.
+    caveats = _caveats(result, result.folder.main_student, None, is_private=is_private)
     if result.folder.server.is_dir():
         caveats.append("No guarantee covers the server's labeled samples in an earlier job.")
     return Ancestor(
+        **dict(privacy),
         job=job,
         num_samples=result.num_private,
-        released={client: released[client] for client in guarantees},
-        guarantees=guarantees,
+        released={client: released[client] for client in privacy.guarantees},
         caveats=tuple(caveats),
     )
+
+
+def describe_saved_ancestor(name: str, student: Path, num_samples: int) -> Ancestor:
+    """Return the provenance of a student without its run, as far as its model card states it.
+
+    That guarantee includes the student's own ancestors. A card that states none voids the guarantee
+    of every descendant.
+    """
+    from huggingface_hub import ModelCard  # noqa: PLC0415  # slow to import
+
+    try:
+        text = (student / README_FILE).read_text(encoding="utf-8")
+        card = ModelCard(text, ignore_metadata_errors=True).data
+        guarantee = Guarantee(**dict(_StatedGuarantee.model_validate(card.get(PRIVACY_KEY))))
+    except Exception:  # The card may be missing or edited, down to its encoding and its YAML.
+        guarantee = Guarantee()
+    caveat = f"The model card of {name} says what its ε assumes and leaves out."
+    return Ancestor(
+        guarantees={_SAVED_CLIENTS: guarantee},
+        has_running_totals=False,
+        is_gaussian=bool(guarantee.unit) and card.get(GAUSSIAN_KEY) is True,
+        job=name,
+        num_samples=num_samples,
+        released={_SAVED_CLIENTS: "see its model card"},
+        caveats=(caveat,) if guarantee.unit else (),
+    )
+
+
+def _run_privacy(result: SeedResult, ledgers: LedgerComparison) -> RunPrivacy:
+    """Summarize a run by its verified ledgers, including any clients' own."""
+    guarantees = {total.client: total.guarantee for total in ledgers.totals}
+    privacy = RunPrivacy.of(result.folder, ledgers.entries)
+    return privacy.model_copy(update={"guarantees": guarantees})
 
 
 def describe_released(entries: Sequence[LedgerEntry]) -> Mapping[str, str]:
@@ -197,24 +247,21 @@ def describe_released(entries: Sequence[LedgerEntry]) -> Mapping[str, str]:
     return texts
 
 
-def privacy_metadata(
-    totals: Sequence[ClientTotals], inherited: Sequence[tuple[str, Guarantee]] = ()
-) -> dict[str, Any]:
+def privacy_metadata(lineage: Sequence[RunPrivacy]) -> dict[str, Any]:
     """Return the privacy guarantee of a student, as model card metadata.
 
     Args:
-        totals: Ledger summary of each client.
-        inherited: The names and guarantees of the clients in the student's ancestors.
+        lineage: The student's run, and then its ancestors.
 
     Returns:
         The ``unit``, ``epsilon`` and ``delta`` that hold for every client. If there is no such
         guarantee, ``unprotected_clients`` instead, which names up to 30 clients that have none.
     """
-    clients = [*((total.client, total.guarantee) for total in totals), *inherited]
-    unprotected = list(dict.fromkeys(name for name, guarantee in clients if guarantee.unit is None))
-    if unprotected:
-        return {"unprotected_clients": unprotected[:_MAX_NAMED_CLIENTS]}
-    return asdict(weakest_guarantee(guarantee for _, guarantee in clients))
+    guarantee = lineage_guarantee(lineage)
+    if guarantee.unit is None:  # If no client lacks one, their units do not compose.
+        names = unprotected_clients(lineage) or list(lineage[0].guarantees)
+        return {"unprotected_clients": names[:_MAX_NAMED_CLIENTS]}
+    return asdict(guarantee)
 
 
 def source_names(scenario: Mapping[str, Any]) -> tuple[str, ...]:

@@ -150,6 +150,13 @@ def calibrate_noise(
     return high
 
 
+def gaussian_event(epsilon: float, delta: float) -> PrivacyEvent:
+    """Return the Gaussian mechanism that spends exactly ``epsilon`` at ``delta``."""
+    import dp_accounting as dp  # noqa: PLC0415  # slow import
+
+    return PrivacyEvent("gaussian", float(dp.get_sigma_gaussian(epsilon, delta)))
+
+
 def as_gaussian(event: PrivacyEvent) -> PrivacyEvent:
     """Bound an event of a removed ε-DP mechanism by a Gaussian one, so that it still counts.
 

@@ -9,7 +9,6 @@ A budget covers one cohort of people; see :mod:`.cohorts`. The ledger records wh
 
 from __future__ import annotations
 
-import math
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -42,7 +41,7 @@ from fedkd.federation.privacy.cohorts import (
     hash_samples,
     other_group_columns,
 )
-from fedkd.federation.privacy.config import MAX_COORDINATOR_EPSILON, PrivacyPolicy, get_mechanism
+from fedkd.federation.privacy.config import PrivacyPolicy
 from fedkd.federation.privacy.guarantee import (
     UNPROTECTED,
     get_privacy_unit,
@@ -65,7 +64,6 @@ from fedkd.federation.protocol.receipts import EntrySigner
 SPENT_FILE = "spent.json"
 SEEN_FILE = "seen.json"
 LOCK_FILE = "budget.lock"
-_RELATIVE_TOLERANCE = 1e-9
 _WITH_PEOPLE = "+people"  # Hash files without this suffix are older, and only cover samples.
 _MAX_ENTRIES = 2**40  # Stops a malicious server from exhausting the entry numbers.
 _NEW_BUDGET_COMMAND = "`fedkd deploy refresh DIR --new-budget`"
@@ -227,52 +225,6 @@ def check_unit(ledger: Ledger, unit: str | None) -> None:
             key="unit",
             value=unit,
             hint=f"Keep the earlier unit, or switch to new data and run {_NEW_BUDGET_COMMAND}.",
-        )
-
-
-def check_unmasked_epsilon(events: Sequence[PrivacyEvent], policy: PrivacyPolicy) -> None:
-    """Raise :class:`BudgetError` if collusion could raise epsilon above the policy's limit.
-
-    Args:
-        events: Everything that the client has spent and is about to spend.
-        policy: Its policy, with ``max_unmasked_epsilon``.
-    """
-    limit = policy.max_unmasked_epsilon
-    if limit is None:
-        return
-    worst = compute_unmasked_epsilon(events, policy.delta)
-    if worst > limit * (1 + _RELATIVE_TOLERANCE):
-        sufficient = math.ceil(10 * worst) / 10 if math.isfinite(worst) else worst
-        raise BudgetError(
-            f"If the other clients collude with the server, the total epsilon would be "
-            f"{worst:.4g}, but $key is $value.",
-            key="max_unmasked_epsilon",
-            value=limit,
-            hint=f"To trust them with their share of the noise, set it to {sufficient:g} or more. "
-            "Otherwise the job needs a smaller epsilon, or no secure aggregation.",
-        )
-
-
-def check_coordinator_epsilon(own: PrivacyPolicy, epsilon: float) -> None:
-    """Raise :class:`BudgetError` if the coordinator alone has chosen too large an epsilon.
-
-    DP replaces the safeguards of exact releases: the consent to statistics, the hiding of rare
-    values, and equal survivors in all secure sums. Negligible noise must not switch them off.
-
-    Args:
-        own: The policy of a deployed client's operator. Its budget or noise level takes precedence.
-        epsilon: The total of everything that the client has spent and is about to spend.
-    """
-    mechanism = get_mechanism(own)
-    has_own_noise = mechanism.unit is not None and mechanism.is_calibrated
-    if own.epsilon is None and not has_own_noise and epsilon > MAX_COORDINATOR_EPSILON:
-        raise BudgetError(
-            f"The job would raise $key to $value, but a client without a budget of its own accepts "
-            f"at most {MAX_COORDINATOR_EPSILON:g}.",
-            key="epsilon",
-            value=round(epsilon, 4),
-            code="weak_dp",
-            hint="Ask for a job with more noise or without DP, or set `epsilon` in policy.toml.",
         )
 
 

@@ -16,15 +16,19 @@ from fedkd.federation.privacy.accountant import (
     compute_epsilon,
     compute_unmasked_epsilon,
 )
-from fedkd.federation.privacy.budget import check_protected, check_unit, check_unmasked_epsilon
+from fedkd.federation.privacy.budget import check_protected, check_unit
 from fedkd.federation.privacy.config import PrivacyPolicy, get_mechanism
 from fedkd.federation.privacy.guarantee import UNPROTECTED
 from fedkd.federation.privacy.keystream import NoiseKey
 from fedkd.federation.privacy.ledger import Ledger
 from fedkd.federation.privacy.mechanisms.base import Mechanism, require_epsilon
 from fedkd.federation.privacy.mechanisms.dp_sgd import DPSGD
+from fedkd.federation.privacy.remaining import (
+    EXHAUSTED_FRACTION,
+    check_unmasked_epsilon,
+    describe_remaining,
+)
 
-EXHAUSTED_FRACTION = 0.95  # The rest of a budget would only buy a teacher that is all noise.
 DEFAULT_JOB_FRACTION = 0.5  # of epsilon, which leaves room for about two more such jobs
 _MAX_DRAWS = 2_000_000
 
@@ -62,12 +66,14 @@ class Spending:
         total_epsilon: The client's epsilon after the job. It is less than the sum over its jobs.
         unmasked_epsilon: The same if all other clients collude with the server. None unless this
             job or an earlier one relies on their noise.
+        events: What the job's new work spends.
     """
 
     mechanism: Mechanism
     job_epsilon: float | None = None
     total_epsilon: float | None = None
     unmasked_epsilon: float | None = None
+    events: Sequence[PrivacyEvent] = ()
 
 
 def plan_spending(
@@ -140,12 +146,17 @@ def plan_spending(
                 calibrate_noise(job_event, min(share, budget), policy.delta),
             )
     total = compute_epsilon([*ledger.events, event(noise)], policy.delta)
+    new = split_event(policy, replace(event(noise), num_honest=num_honest), num_trainings)
     if exhausted or total > (policy.epsilon or total):
+        remaining = describe_remaining(ledger.events, new, policy)
+        if not exhausted:
+            remaining += " Leave the noise level unset, so that it is calibrated."
         raise BudgetError(
             f"$key is $value and {spent:.4g} is spent, which leaves too little for this job.",
             key="epsilon",
             value=policy.epsilon,
-            hint="Raise it, or run `fedkd deploy refresh DIR --new-budget` for other people.",
+            hint=f"{remaining} For more, raise the budget, or run `fedkd deploy refresh DIR "
+            "--new-budget` for other people.",
         )
     cost = compute_epsilon([job_event(noise)], policy.delta)
     if job_epsilon is not None and cost > job_epsilon:
@@ -155,14 +166,9 @@ def plan_spending(
             value=job_epsilon,
             hint="Leave the noise level unset, so that it is calibrated.",
         )
-    events = (
-        *ledger.events,
-        *split_event(policy, replace(event(noise), num_honest=num_honest), num_trainings),
-    )
-    check_unmasked_epsilon(events, policy)
-    if is_void:
-        return Spending(mechanism.with_noise(noise), cost)
-    return _with_totals(Spending(mechanism.with_noise(noise), cost), (*events, *pending), policy)
+    check_unmasked_epsilon(ledger.events, new, policy)
+    job = Spending(mechanism.with_noise(noise), cost, events=new)
+    return job if is_void else _with_totals(job, (*ledger.events, *new, *pending), policy)
 
 
 def split_event(

@@ -16,15 +16,16 @@ True
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from fedkd.federation.privacy.accountant import LAPLACE_THRESHOLD
+from fedkd.federation.privacy.accountant import LAPLACE_THRESHOLD, compute_epsilon, gaussian_event
 from fedkd.federation.releases.replies import CodistillationMetrics, TrainingMetrics
 
 UNPROTECTED = "unprotected"
 PRIVACY_UNITS = ("client", "person", "record", "document", UNPROTECTED)  # strongest first
+_GAUSSIAN_MECHANISMS = ("gaussian", "dp-sgd", "pate")
 _TRAINING_KINDS = (TrainingMetrics.kind, CodistillationMetrics.kind)  # whatever their step's name
 
 
@@ -79,6 +80,45 @@ def weakest_guarantee(guarantees: Iterable[Guarantee]) -> Guarantee:
     if unit is None:
         return Guarantee()
     return Guarantee(unit, _largest(values, "delta"), _largest(values, "epsilon"))
+
+
+def compose_runs(guarantees: Sequence[Guarantee], *, is_gaussian: bool) -> Guarantee:
+    """Return the guarantee of several runs together, which may have used the same people.
+
+    Args:
+        guarantees: That of each run alone.
+        is_gaussian: Whether all their noise is Gaussian. They then compose exactly, as in one
+            ledger. Otherwise their ε and δ add up.
+
+    Example:
+        >>> runs = [Guarantee("record", 1e-5, 3.0), Guarantee("record", 1e-5, 1.0)]
+        >>> compose_runs(runs, is_gaussian=False)
+        Guarantee(unit='record', delta=2e-05, epsilon=4.0)
+        >>> round(compose_runs(runs, is_gaussian=True).epsilon, 1)
+        3.2
+    """
+    weakest = weakest_guarantee(guarantees)
+    spending = [run for run in guarantees if run.epsilon]
+    if len(spending) < 2 or weakest.unit is None or weakest.epsilon == math.inf:
+        return weakest
+    if mixes_client_level(run.unit for run in spending):
+        return Guarantee()
+    costs = [(run.epsilon or 0.0, run.delta or 0.0) for run in spending]
+    epsilons, deltas = zip(*costs, strict=True)
+    if not (is_gaussian and all(deltas)):
+        return Guarantee(weakest.unit, math.fsum(deltas), math.fsum(epsilons))
+    events = [gaussian_event(epsilon, delta) for epsilon, delta in costs]
+    return Guarantee(weakest.unit, max(deltas), compute_epsilon(events, max(deltas)))
+
+
+def has_gaussian_noise(entries: Iterable[Mapping[str, Any]]) -> bool:
+    """Return whether all releases in a ledger have Gaussian noise, without subsampling."""
+    releases = (entry for entry in entries if entry["row_range"] is not None or entry.get("event"))
+    return all(
+        entry["mechanism"] in _GAUSSIAN_MECHANISMS
+        and (not entry.get("event") or entry["event"]["name"] == "gaussian")
+        for entry in releases
+    )
 
 
 def max_unmasked_epsilon(entries: Iterable[Mapping[str, Any]]) -> float | None:

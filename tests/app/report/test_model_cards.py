@@ -9,9 +9,9 @@ from huggingface_hub import ModelCard
 from fedkd.app.report.model_cards import privacy_metadata, write_model_cards
 from fedkd.app.run.saved_students import find_student_dir
 from fedkd.app.run.task_type import task_from_results
+from fedkd.federation.ancestors import RunPrivacy
 from fedkd.federation.privacy.guarantee import Guarantee
 from fedkd.federation.privacy.ledger import LEDGER_FILE
-from fedkd.federation.privacy.ledger_comparison import ClientTotals
 from fedkd.federation.run_directory import RunDirectory
 from fedkd.models.serialization import update_readme
 from fedkd.results.seed_result import SeedResult, load_results
@@ -52,11 +52,10 @@ def test_client_contributes_neither_by_evaluating_nor_by_a_discarded_upload(tmp_
 
 
 def test_privacy_metadata_covers_all_clients_of_a_large_federation() -> None:
-    def totals(client: str, guarantee: Guarantee) -> ClientTotals:
-        return ClientTotals(client, 1, 1, 10, 100, "", (), guarantee, guarantee, "")
+    def metadata(last: Guarantee):
+        clients = {f"client-{i}": Guarantee("client", 1e-5, 1.0) for i in range(40)}
+        return privacy_metadata([RunPrivacy(guarantees=clients | {"last": last})])
 
-    clients = [totals(f"client-{i}", Guarantee("client", 1e-5, 1.0)) for i in range(40)]
-    weaker = totals("last", Guarantee("record", 1e-6, 3.0))
-    assert privacy_metadata([*clients, weaker]) == {"unit": "record", "epsilon": 3, "delta": 1e-5}
-    unprotected = totals("last", Guarantee())
-    assert privacy_metadata([*clients, unprotected]) == {"unprotected_clients": ["last"]}
+    weaker = Guarantee("record", 1e-6, 3.0)
+    assert metadata(weaker) == {"unit": "record", "epsilon": 3, "delta": 1e-5}
+    assert metadata(Guarantee()) == {"unprotected_clients": ["last"]}

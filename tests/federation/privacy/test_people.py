@@ -21,12 +21,12 @@ from fedkd.app.report.model_cards import privacy_metadata
 from fedkd.app.run.task_type import make_plan
 from fedkd.data.types import to_inputs
 from fedkd.errors import PolicyError
+from fedkd.federation.ancestors import read_lineage
 from fedkd.federation.client_config import ClientConfig
 from fedkd.federation.privacy import dp_sgd_training
 from fedkd.federation.privacy.config import PrivacyPolicy
 from fedkd.federation.privacy.keystream import NoiseKey
 from fedkd.federation.privacy.ledger import read_ledger
-from fedkd.federation.privacy.ledger_comparison import compare_ledgers
 from fedkd.federation.privacy.mechanisms.base import TeacherSetup
 from fedkd.federation.privacy.mechanisms.dp_sgd import DPSGD
 from fedkd.federation.privacy.people import sum_over_people
@@ -223,7 +223,7 @@ def test_run_with_groups_protects_people_at_the_epsilon_of_dp_accounting(
     run = complete(planned)
     guarantee = seed_guarantee(run)
     assert guarantee.unit == "person"
-    assert privacy_metadata(compare_ledgers(run.root).totals)["unit"] == "person"
+    assert privacy_metadata(read_lineage(run))["unit"] == "person"
     assert "person-level" in describe_leakage(load_results(run.root))[0]
     accountant = dp_accounting.pld.PLDAccountant(value_discretization_interval=1e-3)
     for entry in read_ledger(run.client(0) / "ledger.jsonl"):

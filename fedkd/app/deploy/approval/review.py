@@ -31,8 +31,8 @@ from fedkd.federation.privacy.description import (
     describe_shared_noise,
     describe_trust,
 )
-from fedkd.federation.privacy.forecast import EXHAUSTED_FRACTION
 from fedkd.federation.privacy.mechanisms.dp_sgd import DPSGD
+from fedkd.federation.privacy.remaining import EXHAUSTED_FRACTION
 from fedkd.federation.protocol.job import Job
 from fedkd.federation.releases.drawn_queries import Template
 from fedkd.federation.releases.replies import Description

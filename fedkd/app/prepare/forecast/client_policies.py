@@ -27,7 +27,6 @@ from fedkd.federation.privacy.accountant import (
     compute_epsilon,
     compute_unmasked_epsilon,
 )
-from fedkd.federation.privacy.budget import check_unmasked_epsilon
 from fedkd.federation.privacy.config import (
     PrivacyPolicy,
     get_mechanism,
@@ -46,6 +45,7 @@ from fedkd.federation.privacy.policy import (
     check_teacher,
     scenario_error_paths,
 )
+from fedkd.federation.privacy.remaining import check_unmasked_epsilon
 from fedkd.federation.privacy.secure_aggregation.terms import max_noise_shares
 from fedkd.federation.releases import EVALUATION
 from fedkd.federation.releases.drawn_queries import Template, no_statistics_error
@@ -133,7 +133,8 @@ def build_policies(scenario: Scenario, federation: FederatedData) -> ClientPolic
                     usage.limits(index).check(policy, seeds)
                 first = event and event_for_first_rounds(event, 1, num_rounds)
                 _check_budget(policy, first, queries // num_rounds, seeds)
-                check_unmasked_epsilon(split_event(policy, first) * seeds if first else [], policy)
+                new = split_event(policy, first) * seeds if first else []
+                check_unmasked_epsilon((), new, policy)
         except PolicyError as error:
             resolved.refusals[client.name] = error
         resolved.policies[client.name] = calibrated

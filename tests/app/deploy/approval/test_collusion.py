@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import re
+
 import pytest
 from dp_accounting import get_epsilon_gaussian, get_sigma_gaussian
 
@@ -51,6 +53,16 @@ def test_review_shows_the_epsilon_under_collusion(one_of_ten, max_dropout, num_h
     policy = "epsilon = 3\nmax_unmasked_epsilon = 10"
     lines = review(one_of_ten, policy, f"privacy.max_dropout={max_dropout}")
     assert [*details(lines, "unmasked_epsilon", "epsilon")] == [worst_case(3, num_honest)]
+
+
+def test_refusal_names_the_largest_epsilon_that_fits(one_of_ten):
+    with raises(BudgetError, key="max_unmasked_epsilon") as caught:
+        review(one_of_ten, "epsilon = 3")
+    largest = float(re.search(r"privacy.epsilon = ([\d.]+)", caught.value.hint)[1])
+    lines = review(one_of_ten, "epsilon = 3", f"privacy.epsilon={largest}")
+    assert [*details(lines, "unmasked_epsilon", "epsilon")] == [pytest.approx(3, rel=0.01)]
+    with raises(BudgetError, key="max_unmasked_epsilon"):
+        review(one_of_ten, "epsilon = 3", f"privacy.epsilon={largest + 0.01}")
 
 
 def test_review_shows_the_smallest_sum(one_of_ten):
