@@ -73,7 +73,7 @@ def main(arguments: list[str]) -> int:
     extras = "[test]" if task == "test" else ""
     is_installed = install_unpinned(is_lowest) if unpinned else ensure_environment(extras)
     if not is_installed:
-        print("The installation failed. See pip's message above and docs/installation.md.")
+        print("The installation failed. See pip's message above and docs/index.md.")
         return 1
     return run_steps(steps(task, options))
 

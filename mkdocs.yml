@@ -20,65 +20,43 @@ theme:
       primary: teal
       toggle: { icon: material/weather-sunny, name: Light }
 nav:
-  - Overview: index.md
-  - Installation: installation.md
+  - Start:
+      - Overview and installation: index.md
+      - How it works: concepts.md
+      - FAQ: faq.md
   - Tutorials:
       - Measure what privacy costs: heart-disease.md
-      - Compare algorithms: comparing.md
+      - Compare algorithms and settings: comparing.md
       - Deploy across machines: deploy.md
   - Guides:
-      - Python and notebooks: python.md
-      - Differential privacy: privacy.md
-      - Data and models:
-          - Your own data: own-data.md
-          - Tables and schemas: tables.md
-          - Texts and images: text.md
-          - Signals and time series: signals.md
-          - Your own models: own-models.md
-          - Pretrained teachers: teachers.md
-      - Experiments and results:
-          - Sweeps: sweep.md
-          - Per-site results and calibration: sites.md
-          - Serving and sharing: serving.md
-          - Cores, Ray, GPUs and memory: cluster.md
-      - Your own code:
-          - Your own loop or Flower app: own-code.md
-          - Your own algorithm: algorithms.md
-          - Extending fedkd: extending.md
-      - Deployment:
-          - Jobs and members: deploy-by-hand.md
-          - Approval and audit: approval.md
-          - Students and retraining: retraining.md
-          - Operations: operations.md
-  - Concepts:
-      - How a run works: rounds.md
+      - Training on your data: train.md
+      - Tables: tables.md
+      - Texts and images: text.md
+      - Your own models: models.md
+      - Reading the results: results.md
+      - Serving and sharing: serving.md
+      - Privacy: privacy.md
+      - Running simulations: running.md
+      - fedkd in your own code: own-code.md
+      - Extending fedkd: extending.md
+  - Deployment:
+      - Running a site: site.md
+      - Operations: operations.md
+      - Threat model: threat-model.md
+  - Methods and evidence:
       - Anchored rounds: methods/anchored.md
-      - The transfer set: transfer-set.md
-      - The three papers: papers.md
       - KNOT: methods/knot.md
       - LELP: methods/lelp.md
       - Topic models: methods/topics.md
-      - Threat model: threat-model.md
+      - Benchmark: benchmark.md
       - Architecture: architecture.md
   - Reference:
-      - Benchmark: benchmark.md
       - Configuration: scenario.md
       - Compatibility: compatibility.md
-      - CLI: commands.md
+      - Commands: commands.md
       - Python API: api.md
       - Errors: errors.md
       - Changelog and upgrading: changelog.md
-      - Details and edge cases:
-          - Data formats: reference/data.md
-          - Model requirements: reference/models.md
-          - Running simulations: reference/running.md
-          - Rounds: reference/rounds.md
-          - Results and evaluation: reference/evaluation.md
-          - Comparisons: reference/comparisons.md
-          - Privacy mechanisms and releases: reference/privacy-settings.md
-          - Plugins and library: reference/plugins.md
-          - Options for joining: reference/joining.md
-          - Deployment: reference/deployment.md
 extra_css: [assets/site.css]
 extra:
   polyfills: [assets/iframe-worker.js] # offline search

@@ -1,4 +1,4 @@
-"""Generate the table of default routes in ``rounds.md`` from the plans of example scenarios."""
+"""Generate the table of default routes in ``concepts.md`` from the plans of example scenarios."""
 
 from __future__ import annotations
 
@@ -13,9 +13,9 @@ from fedkd.app.scenario.compatibility import check_conflicts
 from fedkd.app.scenario.load import parse_scenario
 from fedkd.errors import ScenarioError
 
-PAGE = Path(__file__).with_name("rounds.md")
+PAGE = Path(__file__).with_name("concepts.md")
 MARKER = "<!-- `python -m docs` generates this table. -->\n\n"
-HEADER = ("Input", "Public data", "Server data", "DP", "Algorithm", "Mechanism", "Leaves a client")
+HEADER = ("Input", "Public data", "Server data", "DP", "Algorithm", "Mechanism", "Leaves a site")
 RELEASES = {  # by their entries in `privacy.allow`
     "exact_statistics": "statistics",
     "noisy_statistics": "noisy statistics",

@@ -129,7 +129,7 @@ def render() -> str:
         *_table_sections(),
         "## Algorithms",
         "Keys of `[[algorithm]]`. A table without a `name` takes those of the scenario's "
-        "[default algorithm](rounds.md#the-default-route). The two topic algorithms only take a "
+        "[default algorithm](concepts.md#the-default-route). The two topic algorithms only take a "
         "`name` here. They get their other settings from `[topics]` and `[[method]]`.",
         *_variant_sections(ALGORITHMS.built_in(), "name"),
         "## Methods",

@@ -1,8 +1,9 @@
-"""MkDocs hook that makes links to functions work in the built site.
+"""MkDocs hook that makes links to source files and functions work in the built site.
 
 A page links to a function by its file, as in [`Gate.authorize`](../clients/gate.py). That works in
 an editor and on GitHub, but the site has no source files. This hook adds a highlighted copy of each
 linked file, and points the link at the definition's line. The build fails if the name is gone.
+A link with any other text leads to the top of its file.
 """
 
 from __future__ import annotations
@@ -19,6 +20,7 @@ from pygments.lexers import PythonLexer
 
 ROOT = Path(__file__).resolve().parents[1]
 LINK = re.compile(r"\[`(?P<name>[\w.]+)`\]\((?P<up>(?:\.\./)*)\.\./(?P<file>[\w/]+\.py)\)")
+FILE_LINK = re.compile(r"\]\((?P<up>(?:\.\./)*)\.\./(?P<file>[\w/]+\.py)\)")
 
 
 def definition_line(file: str, name: str) -> int:
@@ -35,7 +37,7 @@ def definition_line(file: str, name: str) -> int:
 def on_files(files: Files, config: MkDocsConfig) -> Files:
     """Add a page for each source file that the documentation links to."""
     text = "\n".join(page.content_string for page in files.documentation_pages())
-    for file in sorted({link["file"] for link in LINK.finditer(text)}):
+    for file in sorted({link["file"] for link in FILE_LINK.finditer(text)}):
         formatter = HtmlFormatter(full=True, title=file, lineanchors="line", encoding="utf-8")
         html = highlight((ROOT / file).read_text("utf-8"), PythonLexer(), formatter)
         files.append(File.generated(config, f"source/{file}.html", content=html))
@@ -43,8 +45,8 @@ def on_files(files: Files, config: MkDocsConfig) -> Files:
 
 
 def on_page_markdown(markdown: str, **_: object) -> str:
-    """Point each link to a function at its line in those pages."""
-    return LINK.sub(_site_link, markdown)
+    """Point each link at those pages, and a link to a function at its line."""
+    return FILE_LINK.sub(r"](\g<up>source/\g<file>.html)", LINK.sub(_site_link, markdown))
 
 
 def _site_link(link: re.Match[str]) -> str:

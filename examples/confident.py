@@ -1,4 +1,4 @@
-"""An algorithm on the runtime's teachers, which works with any method. See docs/algorithms.md."""
+"""An algorithm on the runtime's teachers, which works with any method. See docs/extending.md."""
 
 from pydantic import Field
 

@@ -1,4 +1,4 @@
-"""FedTGP (Zhang et al., 2024, Algorithm 1), with its own training loop. See docs/algorithms.md.
+"""FedTGP (Zhang et al., 2024, Algorithm 1), with its own training loop. See docs/extending.md.
 
 Clients share their mean embedding of each class, as in FedProto. Instead of averaging these, the
 server trains global prototypes that keep a margin from the other classes, here in full batches.

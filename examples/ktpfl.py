@@ -1,4 +1,4 @@
-"""KT-pFL (Zhang et al., 2021, Algorithm 1), with clients of equal weight. See docs/algorithms.md.
+"""KT-pFL (Zhang et al., 2021, Algorithm 1), with clients of equal weight. See docs/extending.md.
 
 Each client learns from its own mixture of all clients' predictions, and the server learns the
 coefficients. Unlike in the paper, each client's coefficients are normalized to sum to 1.

@@ -2,7 +2,7 @@
 
 Each site is a DataFrame with its inputs, which may be texts, and one column of 0 and 1 per label.
 Run this file to compare both reductions on made-up data. Nothing is downloaded. Their limits are in
-docs/python.md, under "Multi-label data".
+docs/train.md, under "Multi-label data".
 """
 
 import pandas as pd

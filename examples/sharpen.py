@@ -1,4 +1,4 @@
-"""Train the global student on the clients' sharpened mean prediction. See docs/algorithms.md."""
+"""Train the global student on the clients' sharpened mean prediction. See docs/extending.md."""
 
 from typing import Literal
 

@@ -1,4 +1,4 @@
-"""Anchored rounds without validation, clipping or fallbacks. See docs/algorithms.md."""
+"""Anchored rounds without validation, clipping or fallbacks. See docs/extending.md."""
 
 import numpy as np
 from pydantic import Field

@@ -1,7 +1,7 @@
 """From recordings to a student: windows, people as groups, and features that fit nothing.
 
 Run this file to train on made-up sensors, first on fixed features and then with a 1-D CNN. Nothing
-is downloaded. docs/signals.md explains each step.
+is downloaded. docs/tables.md explains each step.
 """
 
 import numpy as np

@@ -25,8 +25,10 @@ from docs.__main__ import GENERATORS
 from fedkd._utils.files import read_json
 from fedkd.app.cli.app import app
 from fedkd.app.scenario.load import parse_scenario
+from tests.manual import page_text, python_blocks
 
 ROOT = Path(__file__).resolve().parents[1]
+EXAMPLES = ROOT / "examples"
 PAGES = [ROOT / "README.md", ROOT / "CONTRIBUTING.md", *sorted((ROOT / "docs").rglob("*.md"))]
 DOCTEST_MODULES = [
     file.relative_to(ROOT).with_suffix("").as_posix().replace("/", ".")
@@ -47,10 +49,6 @@ def code_blocks(language: str) -> list[str]:
     fence = re.compile(r"^```(\w*)[^\n]*\n(.*?)^```", re.DOTALL | re.MULTILINE)
     matches = (match for page in PAGES for match in fence.findall(page.read_text("utf-8")))
     return [block for tag, block in matches if tag == language]
-
-
-def page_text(name: str) -> str:
-    return (ROOT / "docs" / f"{name}.md").read_text(encoding="utf-8")
 
 
 def commands() -> list[str]:
@@ -127,7 +125,7 @@ def run_python(snippet: str, capsys: pytest.CaptureFixture[str]) -> None:
 def test_standalone_api_examples_print_documented_output(
     name: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    snippets = re.findall(r"^```python\n(.*?)^```", page_text(name), re.S | re.M)
+    snippets = python_blocks(page_text(name))
     assert snippets
     run_python("\n".join(snippets), capsys)
 
@@ -140,8 +138,8 @@ def test_tutorials_run_and_reach_documented_accuracy(
     """The privacy tutorial reuses the first tutorial's run, so both share one directory."""
     monkeypatch.chdir(tmp_path)
     fence = re.compile(r'^```(\w*)(?: title="([^"]+)")?\n(.*?)^```', re.S | re.M)
-    for page in ("own-data", "privacy"):
-        for language, title, text in fence.findall(page_text(page)):
+    for page in (page_text("train", "From the command line"), page_text("privacy")):
+        for language, title, text in fence.findall(page):
             if title:
                 with Path(title.removeprefix("Append to ")).open("a", encoding="utf-8") as file:
                     file.write(f"\n{text}")
@@ -176,7 +174,7 @@ def test_quickstart_beats_the_clients_and_nears_pooled_training(
     table = (ROOT / "benchmarks/results/quickstart.txt").read_text("utf-8")
     recorded = sorted(map(float, re.findall(r"^.*? (0\.\d{3})", table, re.M)))
     assert sorted(result.metrics.accuracy[list(rows)]) == pytest.approx(recorded, abs=0.02)
-    (snippet,) = re.findall(r"^```python\n(.*?)^```", page_text("index"), re.S | re.M)
+    (snippet,) = python_blocks(page_text("index"))
     run_python(snippet, capsys)
 
 
@@ -237,14 +235,14 @@ def test_default_run_calls_the_functions_of_its_tour(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("blank_charts")
-def test_python_and_sites_guides_print_documented_output(
+def test_training_and_results_guides_print_documented_output(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """The second guide continues the first. Blocks tagged ``py`` are fragments, and do not run."""
+    """The second guide continues the first."""
     monkeypatch.chdir(tmp_path)
-    text = page_text("python") + page_text("sites")
+    text = page_text("train", "In Python") + page_text("results")
     names: dict = {}
-    for snippet in re.findall(r"^```python\n(.*?)^```", text, re.S | re.M):
+    for snippet in python_blocks(text):
         exec(snippet, names)
         printed = capsys.readouterr().out.splitlines()
         if expected := re.findall(r"^print\(.*\)  # (.*)$", snippet, re.M):
@@ -259,9 +257,25 @@ def test_page_references_are_links() -> None:
 
 
 def test_links_outside_the_site_lead_to_files() -> None:
-    for page in (*ROOT.glob("*.md"), *ROOT.glob("benchmarks/**/*.md")):
+    for page in (*ROOT.glob("*.md"), *ROOT.glob("benchmarks/**/*.md"), *EXAMPLES.rglob("*.md")):
         links = re.findall(r"\]\(([^)#:]+)[)#]", page.read_text("utf-8"))
         assert not [link for link in links if not (page.parent / link).exists()], page
+
+
+def test_index_of_examples_lists_every_example() -> None:
+    index = (EXAMPLES / "README.md").read_text("utf-8")
+    files = (*EXAMPLES.glob("*.*"), *EXAMPLES.glob("plugins/*.py"))
+    names = {file.relative_to(EXAMPLES).as_posix() for file in files} - {"README.md"}
+    assert not [name for name in names if f"]({name})" not in index]
+
+
+def test_manual_is_cited_only_by_pages_that_exist() -> None:
+    folders = ("fedkd", "clients", "server", "scenarios", "examples")
+    files = [ROOT / "dev.py", *(file for name in folders for file in (ROOT / name).rglob("*"))]
+    suffixes = {".ipynb", ".jinja", ".py", ".toml"}
+    text = "\n".join(file.read_text("utf-8") for file in files if file.suffix in suffixes)
+    cited = set(re.findall(r"\bdocs/[\w/-]+\.md", text))
+    assert cited and not [name for name in cited if not (ROOT / name).exists()]
 
 
 def test_documented_example_scenarios_exist() -> None:
@@ -279,6 +293,6 @@ def test_doctests_pass(module: str) -> None:
 
 
 def test_documented_source_paths_exist() -> None:
-    path_pattern = r"`((?:fedkd|clients|server|tests|docs|benchmarks)/[\w./]+\.\w+)`"
+    path_pattern = r"`((?:fedkd|clients|server|tests|docs|benchmarks|examples)/[\w./]+\.\w+)`"
     text = "\n".join(page.read_text(encoding="utf-8") for page in PAGES)
     assert not [name for name in re.findall(path_pattern, text) if not (ROOT / name).exists()]

@@ -1,4 +1,4 @@
-"""Run the README's examples, and the one-file algorithm to which it links."""
+"""Run the README's examples, and the guides' fine-tuning example and one-file algorithm."""
 
 from __future__ import annotations
 
@@ -20,12 +20,14 @@ from fedkd.results.round_teachers import read_teachers
 from fedkd.results.seed_result import read_result
 from tests.end_to_end.small import COMMAND
 from tests.hub import DISTILBERT, MINILM
+from tests.manual import page_text, python_blocks
 from tests.shell import assert_ends_with_table
 from tests.tiny_bert import write_tiny_bert
 
 ROOT = Path(__file__).parents[1]
 README = (ROOT / "README.md").read_text("utf-8")
-TABLE_EXAMPLE, TRANSFORMER_EXAMPLE = re.findall(r"^```python\n(.*?)^```", README, re.S | re.M)
+(TABLE_EXAMPLE,) = python_blocks(README)
+(TRANSFORMER_EXAMPLE,) = python_blocks(page_text("text"))
 CHEAP = {"data.transfer.max_samples": 500, "run.baselines": False}
 
 pytestmark = pytest.mark.slow
@@ -48,7 +50,7 @@ def tables_of(summary: str) -> str:
 
 def test_example_runs_as_pasted_and_prints_its_output(tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
-    output = re.search(r"^```text\n(.*?)^```", README, re.S | re.M)[1]
+    output = re.search(r"^```text\n(.*?)^```", page_text("results"), re.S | re.M)[1]
     names = {}
     exec(TABLE_EXAMPLE, names)
     printed = tables_of(capsys.readouterr().out)
@@ -111,7 +113,7 @@ def test_knot_command_runs_the_setting_of_its_paper(tmp_path):
 
 def test_one_file_algorithm_trains_a_student(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    guide = (ROOT / "docs/algorithms.md").read_text("utf-8")
+    guide = page_text("extending")
     name, code = re.search(r'^```python title="(.+?)"\n(.*?)^```', guide, re.S | re.M).groups()
     Path(name).write_text(code, "utf-8")
     (overrides,) = re.findall(r"`overrides=(.+?)`", guide)

@@ -9,7 +9,7 @@ import os
 import sys
 
 DEFAULTS = {
-    # No library reports home because of fedkd. docs/installation.md lists what connections remain.
+    # No library reports home because of fedkd. docs/running.md lists what connections remain.
     "FLWR_TELEMETRY_ENABLED": "0",
     "FLWR_DISABLE_UPDATE_CHECK": "1",
     "HF_HUB_DISABLE_TELEMETRY": "1",

@@ -1,7 +1,7 @@
 """Federated distillation (FD; Jeong et al., 2018, Algorithm 1), without its data augmentation.
 
 Each client keeps its own model, and shares only its mean prediction for each class. The mean of the
-other clients' predictions is its teacher in the next round. See docs/algorithms.md.
+other clients' predictions is its teacher in the next round. See docs/extending.md.
 """
 
 from collections.abc import Iterator, Mapping

@@ -18,6 +18,7 @@ from fedkd.federation.releases import STATISTICS
 from fedkd.federation.schedule import _RUNTIME_NAMES
 from tests.errors import codes, events, raises, run_cli
 from tests.federation.toy import EXAMPLES, ONE, Add, gaussian_epsilon, toy, write_my_fd
+from tests.manual import page_text
 
 pytestmark = pytest.mark.usefixtures("small_clusters")
 
@@ -240,17 +241,19 @@ def test_commands_that_need_a_student_are_refused(fd_run, line):
 @pytest.mark.full_clusters
 def test_tutorial_runs_and_shows_the_shipped_examples(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    page = (EXAMPLES.parent / "docs/algorithms.md").read_text(encoding="utf-8")
+    write_my_fd(tmp_path)
+    page = page_text("extending")
     fence = re.compile(r'^```(\w*)(?: title="([^"]+)")?\n(.*?)^```', re.S | re.M)
     for language, title, text in fence.findall(page):
         if title:
             Path(title).write_text(text, encoding="utf-8")
-            shipped = write_my_fd(tmp_path / "copy") if title == "my_fd.py" else EXAMPLES / title
-            assert language == "toml" or shipped.read_text("utf-8").endswith(text)
+            assert language == "toml" or (EXAMPLES / title).read_text("utf-8").endswith(text)
         elif language == "python":
             exec(text, {})
         for line in () if language else text.splitlines():
             run_cli(*line.split()[1:])
+    for name in ("confident", "short_anchored", "class_shares"):
+        run_cli("run", EXAMPLES / f"{name}.toml")
     (arrays,) = Path("runs").glob("*shares/*/0/arrays.npz")
     assert np.load(arrays)["shares"].sum() == pytest.approx(1)
 
@@ -292,7 +295,7 @@ def test_class_attribute_that_would_be_ignored_is_refused(attribute, value):
 
 
 def test_reference_lists_the_reserved_names():
-    page = (EXAMPLES.parent / "docs/reference/plugins.md").read_text(encoding="utf-8")
+    page = page_text("extending")
     table = page.partition("| For | Reserved names |")[2].partition("\n\n")[0]
     reserved = {*_RUNTIME_NAMES, *RESERVED_NAMES, *STATISTICS.built_in()}
     assert set(re.findall("`(.*?)`", table)) == reserved

@@ -26,7 +26,7 @@ from tests import private_command
 
 ROOT = Path(__file__).resolve().parents[2]
 HEAD, WORKER, RUN, SUBMIT = re.findall(
-    r"```sh\n(?!ssh)(.*)\n", (ROOT / "docs/cluster.md").read_text()
+    r"```sh\n(?!ssh)(.*)\n", (ROOT / "docs/running.md").read_text()
 )
 PRIVATE = (sys.executable, "-P", private_command.__file__)
 SHARED_MACHINE = (

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from pathlib import Path
 
 import numpy as np
@@ -20,8 +19,9 @@ from tests.app.prepare.scenarios import hospitals
 from tests.end_to_end.small import run, small, write_scenario
 from tests.errors import raises
 
-GUIDE = Path(__file__).resolve().parents[2] / "docs" / "extending.md"
-EXAMPLES = re.findall(r"^```python\n(.*?)^```", GUIDE.read_text("utf-8"), re.DOTALL | re.MULTILINE)
+PLUGINS = Path(__file__).resolve().parents[2] / "examples" / "plugins"
+EXAMPLES = [file.read_text("utf-8") for file in sorted(PLUGINS.glob("*.py"))]
+VOTE = (PLUGINS / "vote_method.py").read_text("utf-8")
 
 
 @pytest.fixture(autouse=True)
@@ -50,7 +50,7 @@ def test_documented_plugins_run_alongside_builtin_methods(tmp_path: Path) -> Non
 
 
 def with_generator(folder: Path, old: str = "", new: str = "", **changes):
-    """Return a scenario with the guide's generator, in whose code ``old`` is replaced."""
+    """Return a scenario with the example generator, in whose code ``old`` is replaced."""
     (code,) = (example for example in EXAMPLES if "GeneratorKind" in example)
     assert old in code
     (folder / "plugin.py").write_text(code.replace(old, new), encoding="utf-8")
@@ -116,7 +116,7 @@ def test_broken_plugin_is_reported_and_leaves_the_registry_usable(
 def test_entry_points_are_loaded_and_broken_ones_are_reported(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    (tmp_path / "shared_methods.py").write_text(EXAMPLES[0])
+    (tmp_path / "shared_methods.py").write_text(VOTE)
     points = "[fedkd.methods]\nvote = shared_methods:Vote\nlost = shared_methods:Lost\n"
     package = tmp_path / "shared-1.0.dist-info"
     package.mkdir()
@@ -155,7 +155,7 @@ def check(folder: Path, code: str, *overrides: str) -> None:
 )
 def test_class_that_shares_a_name_is_refused(tmp_path: Path, code: str, name: str) -> None:
     with raises(ScenarioError, key="plugins", value=name):
-        check(tmp_path, f"{EXAMPLES[0]}\n{code}")
+        check(tmp_path, f"{VOTE}\n{code}")
 
 
 def test_base_classes_need_no_name_and_a_default_declares_one(tmp_path: Path) -> None:
@@ -165,7 +165,7 @@ def test_base_classes_need_no_name_and_a_default_declares_one(tmp_path: Path) ->
 
 def test_plugin_that_was_listed_last_defines_a_name(tmp_path: Path) -> None:
     for version in (1, 2):
-        (tmp_path / f"v{version}.py").write_text(f"{EXAMPLES[0]}\n    version: int = {version}")
+        (tmp_path / f"v{version}.py").write_text(f"{VOTE}\n    version: int = {version}")
     for version in (1, 2, 1):
         plugins.load_plugins([tmp_path / f"v{version}.py"])
         assert dict(METHODS.parse({"name": "vote"}, "method"))["version"] == version
@@ -185,9 +185,9 @@ SETTINGS = {
 @pytest.mark.parametrize("code", SETTINGS)
 def test_setting_that_would_silently_alter_a_method_is_refused(tmp_path: Path, code: str) -> None:
     overrides = ("method=[{name='mine'}]", SETTINGS[code])
-    check(tmp_path, EXAMPLES[0] + SUBCLASS, *overrides)
+    check(tmp_path, VOTE + SUBCLASS, *overrides)
     plugins._plugins.clear()
-    voting = f"{EXAMPLES[0]}{SUBCLASS}    build_targets = Vote.build_targets"
+    voting = f"{VOTE}{SUBCLASS}    build_targets = Vote.build_targets"
     with raises(ScenarioError, key="method.0.name", code=code):
         check(tmp_path, voting, *overrides)
 
@@ -225,7 +225,7 @@ SEEN = []
 
 def test_loss_that_is_not_a_scalar_names_the_method(tmp_path: Path) -> None:
     loss = "    def loss(self, logits, targets, indices): return logits.sum(1)"
-    (tmp_path / "plugin.py").write_text(f"{EXAMPLES[0]}\n{loss}")
+    (tmp_path / "plugin.py").write_text(f"{VOTE}\n{loss}")
     probs = np.random.default_rng(0).dirichlet(np.ones(2), (40, 2))
     texts = [f"word{index % 5} text" for index in range(40)]
     with raises(ValueError, key="method", value="vote"):

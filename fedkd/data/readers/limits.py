@@ -1,4 +1,4 @@
-"""Limits on what a data file may hold. ``docs/reference/data.md`` lists them."""
+"""Limits on what a data file may hold, beyond which fedkd refuses it."""
 
 from __future__ import annotations
 

@@ -348,7 +348,7 @@ def profile_sources(
         message = f"Cannot tell which columns of {origin} to use: {', '.join(columns)}."
         hint = f"Pass `{' COLUMN '.join(flags)} COLUMN`."
         hint += f" {JOIN_TEXTS}" if roles.text is None else ""
-        hint += " To distill a pretrained model on unlabeled texts, see docs/teachers.md."
+        hint += " To distill a pretrained model on unlabeled texts, see docs/models.md."
         raise DataError(message, key=flags[0], code="undetected_column", hint=hint)
     names = ColumnNames(roles.text, roles.label, roles.domain, on_bad_rows="drop")
     names = replace(names, group=roles.group, bins=bins.edges if bins else None)

@@ -2,7 +2,7 @@
 
 A subclass declares the shapes and sensitivity of its arrays and computes them. Validation, DP
 noise, secure aggregation, ledger entries and approval texts need no further code.
-``docs/extending.md`` has an example.
+``examples/plugins/count_statistic.py`` is an example.
 """
 
 from __future__ import annotations

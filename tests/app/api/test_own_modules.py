@@ -393,7 +393,7 @@ def test_dp_sgd_says_which_weights_stay_frozen():
 
 @pytest.mark.slow
 def test_guide_runs():
-    page = (ROOT / "docs" / "own-models.md").read_text(encoding="utf-8")
+    page = (ROOT / "docs" / "models.md").read_text(encoding="utf-8")
     names = {"__name__": "__main__"}
     exec("".join(re.findall(r"```python\n(.*?)```", page, re.DOTALL)), names)
     assert names["student"].score(names["X"][3::4], names["y"][3::4]) > 0.9

@@ -253,7 +253,7 @@ def test_guide_prints_documented_output(monkeypatch, capsys):
 
     monkeypatch.setattr(fedkd, "fit", quick_fit)
     monkeypatch.setitem(sys.modules, "signals", example)
-    page = (ROOT / "docs/signals.md").read_text("utf-8")
+    page = (ROOT / "docs/tables.md").read_text("utf-8")
     code = "\n".join(re.findall(r"^```python\n(.*?)^```", page, re.S | re.M))
     exec(code, names := {})
     assert capsys.readouterr().out.splitlines() == re.findall(r"^print\(.*\)  # (.*)$", code, re.M)

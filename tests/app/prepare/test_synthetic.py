@@ -131,7 +131,7 @@ def test_check_forecasts_the_download_of_the_generator(tmp_path):
 
 @pytest.mark.slow
 def test_another_student_learns_from_the_finished_one_on_the_stored_queries(finished):
-    """This is the route of docs/sweep.md."""
+    """This is the route of "Distilling a run again" in docs/own-code.md."""
     _, result = finished
     student = fedkd.load_student(result.folder.root)
     queries = result.folder.public_inputs("transfer")

@@ -223,7 +223,9 @@ def test_bundled_sweep_gives_one_table_and_one_plot(tmp_path, capsys):
 
 
 @pytest.mark.slow
-def test_tutorial_prints_its_output_and_shows_the_shipped_callback(tmp_path, monkeypatch, capsys):
+def test_tutorial_prints_its_output_and_the_shipped_callback_logs_rounds(
+    tmp_path, monkeypatch, capsys
+):
     monkeypatch.chdir(tmp_path)
     tensorboard = Mock()
     monkeypatch.setitem(sys.modules, "torch.utils.tensorboard", tensorboard)
@@ -237,8 +239,8 @@ def test_tutorial_prints_its_output_and_shows_the_shipped_callback(tmp_path, mon
         elif language == "text":
             assert_ends_with_table(capsys.readouterr().out, text, tolerance=0.05)
         else:
-            assert not title or (ROOT / "examples" / title).read_text("utf-8").endswith(text)
             exec(text, names)
+    exec((ROOT / "examples/tensorboard_callback.py").read_text("utf-8"), {})
     writer = tensorboard.SummaryWriter.return_value
     assert writer.add_scalar.call_count == 2 * 3 * 2  # algorithms, rounds and client columns
     assert writer.close.call_count == 2

@@ -15,7 +15,7 @@ from fedkd.errors import ScenarioError
 from fedkd.methods import LOSSES_OF_ALGORITHMS
 from tests.errors import raises
 
-PAGE = Path(__file__).parents[3] / "docs" / "reference" / "comparisons.md"
+PAGE = Path(__file__).parents[3] / "docs" / "comparing.md"
 # For each row, the origin of the transfer set and the [privacy] table.
 SETTINGS = {
     "No public data": ("synthetic", {}),

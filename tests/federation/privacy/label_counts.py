@@ -1,4 +1,4 @@
-"""A plugin that adds a statistic. ``docs/extending.md`` shows a shorter version."""
+"""A plugin that adds a statistic. ``examples/plugins/count_statistic.py`` is a shorter version."""
 
 from typing import Literal
 

@@ -263,7 +263,7 @@ def _try_plugin(plan: Plan, data: FederatedData, facts: PublicFacts) -> Generato
             key="data.transfer.generator",
             value=plan.generator.name,
             code="invalid_generator",
-            hint="Compare it with the example in docs/extending.md.",
+            hint="Compare it with examples/plugins/means_generator.py.",
         ) from error
     return kind
 
