@@ -5,19 +5,34 @@ from __future__ import annotations
 import argparse
 import json
 import os
+import platform
+import re
 import traceback
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import ExitStack
+from functools import cache
 from itertools import product
 from pathlib import Path
 from statistics import fmean
 from typing import Any
 
+from fedkd import __version__
 from fedkd._utils.files import slugify, write_text
 from fedkd._utils.locks import file_lock
+from fedkd.cache.keys import code_hash
 
 Record = dict[str, Any]
 REPORTS = Path(__file__).with_name("reports")
+
+
+@cache
+def provenance() -> Record:
+    """Return what a record says of its origin: fedkd's release and source, and the machine."""
+    cpu_info = Path("/proc/cpuinfo")
+    text = cpu_info.read_text("utf-8") if cpu_info.exists() else ""
+    model = re.search(r"^model name\s*: (.+)", text, re.MULTILINE)
+    machine = f"{model[1] if model else platform.machine()}, {os.cpu_count()} cores"
+    return {"release": __version__, "code": code_hash()[:12], "machine": machine}
 
 
 def command_line(description: str, output: str) -> argparse.ArgumentParser:
