@@ -1,75 +1,97 @@
-"""Compare the CPU time and peak memory of a default ``fedkd.fit`` with another checkout.
+"""Time a default ``fedkd.fit`` on six real jobs, with and without workers.
 
-Run ``python -m benchmarks.speed.fit OTHER_CHECKOUT`` on an idle machine. Each call has a new
-process and an empty cache. It is timed with and without the imports that precede it.
+Run ``python -m benchmarks.speed.fit [OTHER_CHECKOUT]`` on an idle machine. Each call has a new
+process and an empty cache, and is timed with its imports. Ratios to the other checkout are printed.
 """
 
 from __future__ import annotations
 
 import argparse
-import os
-import subprocess
-import sys
 from pathlib import Path
-from statistics import median
+from statistics import geometric_mean
 from tempfile import TemporaryDirectory
 
+from benchmarks.evidence import Record
+from benchmarks.speed import report
+from benchmarks.speed.processes import ROOT, compile_sources, measure_process, python
+from benchmarks.speed.records import save_records
 from benchmarks.suite.cases import data_dir
-from fedkd._utils.files import write_json
 
-ROOT = Path(__file__).parents[2]
-RESULTS = ROOT / "benchmarks" / "results" / "fit.json"
-ARGUMENTS = {
-    "heart": "list(map(pd.read_csv, sorted(data.glob('heart_disease/*.csv')))), 'disease'",
-    "hpc_jobs": "pd.read_csv(data / 'sites/hpc_jobs/train.csv').groupby('site'), 'label'",
-    "hpc_jobs without baselines": "pd.read_csv(data / 'sites/hpc_jobs/train.csv').groupby('site'), "
-    "'label', overrides={'run.baselines': False}",
-    "amazon": "pd.read_csv(data / 'amazon_domains/train.csv').groupby('domain'), 'label'",
+JOBS = {
+    "README": """
+from sklearn.datasets import load_digits
+from sklearn.ensemble import RandomForestClassifier
+from sklearn.linear_model import LogisticRegression
+sites, label = deal(load_digits(as_frame=True).frame, 6), "target"
+options = {"teachers": [RandomForestClassifier(), LogisticRegression(), "mlp"] * 2}""",
+    "GUSTO": """
+sites, label = list(map(pd.read_csv, sorted(data.glob("gusto/region*.csv")))), "day30"
+""",
+    "Amazon": "sites = read('amazon_domains').groupby('domain')",
+    "hpc_jobs": "sites = read('sites/hpc_jobs').groupby('site')",
+    "vehicle": "sites = deal(read('tables/vehicle'), 4)",
+    "SNIPS": "sites = deal(read('snips')[['text', 'label']].sample(3000, random_state=0), 4)",
 }
 PROGRAM = """
-import os, resource, sys
+import sys
 from pathlib import Path
 import pandas as pd
 import fedkd
 
-checkout, data = map(Path, sys.argv[1:])
-assert Path(fedkd.__file__).parents[1] == checkout, fedkd.__file__
-fit = fedkd.fit
-start = sum(os.times()[:4])
-fit({arguments}).student
-usages = map(resource.getrusage, (resource.RUSAGE_SELF, resource.RUSAGE_CHILDREN))
-peak = max(usage.ru_maxrss for usage in usages) * (1 if sys.platform == "darwin" else 1024)
-print(start, sum(os.times()[:4]), peak)
+data, label, options = Path(sys.argv[1]), "label", {{}}
+read = lambda name: pd.read_csv(data / name / "train.csv")
+deal = lambda rows, count: [rows[start::count] for start in range(count)]
+{job}
+fedkd.fit(sites, label, overrides={{"seeds": [{seed}]}}, progress=False, **options).student
 """
 
 
-def measure(checkout: Path, dataset: str) -> dict[str, float]:
-    """Return the CPU seconds, with any child processes, and the largest process's memory."""
-    program = PROGRAM.format(arguments=ARGUMENTS[dataset])
-    command = [sys.executable, "-c", program, str(checkout), str(data_dir().resolve())]
-    env = os.environ | {"PYTHONPATH": str(checkout), "OMP_NUM_THREADS": "1", "FEDKD_CACHE": ""}
-    with TemporaryDirectory() as folder:
-        output = subprocess.check_output(command, cwd=folder, env=env)
-    start, end, peak_bytes = map(float, output.split()[-3:])
-    return {"CPU s": end, "CPU s without imports": end - start, "peak GB": peak_bytes / 1e9}
+def measure(checkout: Path, job: str, seed: int, **variables: str) -> Record:
+    """Return the cost of one call in a checkout."""
+    command = python(PROGRAM.format(job=JOBS[job], seed=seed), data_dir().resolve())
+    with TemporaryDirectory(dir=ROOT / "runs") as folder:
+        return measure_process(command, Path(folder), checkout, **variables)[0]
+
+
+def compare(now: Record, before: Record) -> dict[str, float]:
+    """Divide this checkout's costs by those of another one."""
+    return {
+        "wall": now["wall_seconds"] / before["wall_seconds"],
+        "cpu_with_one_job": now["one_job_cpu_seconds"] / before["cpu_seconds"],
+        "memory": now["peak_gb"] / before["peak_gb"],
+    }
 
 
 def main() -> None:
-    """Measure both checkouts in turn, and save the medians and their ratio."""
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("other", type=Path, help="the checkout to compare with")
-    parser.add_argument("--repeats", type=int, default=1)
-    args = parser.parse_args()
-    checkouts = (ROOT.resolve(), args.other.resolve())
-    results = {}
-    for dataset in ARGUMENTS:
-        pairs = [[measure(path, dataset) for path in checkouts] for _ in range(args.repeats)]
-        for part in pairs[0][0]:
-            own, other = (median(run[part] for run in runs) for runs in zip(*pairs, strict=True))
-            name = f"{dataset}, {part}"
-            results[name] = {"value": own, "other_value": other, "ratio": own / other}
-            print(f"{name}: {own:.3g} / {other:.3g} = {own / other:.2f}", flush=True)
-    write_json(RESULTS, results)
+    parser.add_argument("other", nargs="?", type=Path, help="a checkout to compare with")
+    parser.add_argument("--jobs", nargs="+", default=JOBS, choices=JOBS)
+    parser.add_argument("--seeds", nargs="+", type=int, default=(0, 1, 2))
+    parser.add_argument("--save", action="store_true", help="store the results in the report")
+    options = parser.parse_args()
+    (ROOT / "runs").mkdir(exist_ok=True)
+    for checkout in filter(None, (ROOT, options.other)):
+        compile_sources(checkout)
+    ratios = []
+    for seed in options.seeds:
+        for job in options.jobs:
+            record = {"job": job, "seed": seed} | measure(ROOT, job, seed)
+            alone = measure(ROOT, job, seed, FEDKD_N_JOBS="1")
+            record["one_job_cpu_seconds"] = alone["cpu_seconds"]
+            print(record, flush=True)
+            if options.save:
+                save_records("fit", [record], "job", "seed")
+                report.update()
+            if options.other:
+                ratios.append(compare(record, measure(options.other.resolve(), job, seed)))
+                print(_format_means(ratios[-1:]), flush=True)
+    if ratios:
+        print(f"Geometric means: {_format_means(ratios)}")
+
+
+def _format_means(ratios: list[dict[str, float]]) -> str:
+    means = {name: geometric_mean(ratio[name] for ratio in ratios) for name in ratios[0]}
+    return ", ".join(f"{name} {mean:.2f}" for name, mean in means.items())
 
 
 if __name__ == "__main__":

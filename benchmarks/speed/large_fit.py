@@ -1,18 +1,16 @@
 """Measure ``fedkd.fit`` on many rows, columns and classes, with ten sites and no baselines.
 
-    python -m benchmarks.speed.large_fit CASE [--name NAME]
+    python -m benchmarks.speed.large_fit CASE [--save]
 
 ``start`` stops when the first client is given work. The other cases run to the end. ``banking77``
-needs that folder under ``FEDKD_DATA``, and the tables are generated. Each call replaces one entry
-of ``benchmarks/results/large_fit.json``. To measure another version, run this file as a script,
-with that checkout as ``PYTHONPATH``. Times are CPU seconds from the call, on one thread.
+needs that folder under ``FEDKD_DATA``, and the tables are generated. Times are CPU seconds from the
+call, on one thread and without workers.
 """
 
 from __future__ import annotations
 
 import argparse
 import hashlib
-import json
 import os
 import resource
 import sys
@@ -29,10 +27,11 @@ import pandas as pd
 from flwr.app import Message
 from threadpoolctl import threadpool_limits
 
+from benchmarks.speed import report
+from benchmarks.speed.records import save_records
 from fedkd import fit
 from fedkd.app.engines.inline import handle_message
 
-RESULTS = Path(__file__).resolve().parents[1] / "results" / "large_fit.json"
 SHAPES = {  # rows, columns and classes
     "start": (100_000, 50, 2),
     "rows": (500_000, 50, 2),
@@ -41,7 +40,7 @@ SHAPES = {  # rows, columns and classes
 }
 NUM_SITES = 10
 NUM_INFORMATIVE = 20
-OVERRIDES = {"run.baselines": False, "run.threads": 1}
+OVERRIDES = {"run.baselines": False, "run.threads": 1, "run.n_jobs": 1}
 
 
 class _Started(BaseException):
@@ -99,11 +98,10 @@ def _split(frame: pd.DataFrame) -> list[pd.DataFrame]:
 
 
 def main() -> None:
-    """Measure one case in an empty directory, and save the result."""
+    """Measure one case in an empty directory."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("case", choices=[*SHAPES, "banking77"])
-    parser.add_argument("--name", help="the entry to replace (default: the case)")
-    parser.add_argument("--json", type=Path, default=RESULTS, help="results file to update")
+    parser.add_argument("--save", action="store_true", help="store the result in the report")
     args = parser.parse_args()
     if args.case in SHAPES:
         frame = make_table(*SHAPES[args.case])
@@ -115,9 +113,9 @@ def main() -> None:
         metrics = measure_start(frame) if args.case == "start" else measure_run(frame)
     shape = {"rows": len(frame), "columns": frame.shape[1] - 1, "classes": frame["label"].nunique()}
     print(metrics)
-    results = json.loads(args.json.read_text(encoding="utf-8")) if args.json.is_file() else {}
-    results[args.name or args.case] = shape | metrics
-    args.json.write_text(json.dumps(results, indent=1) + "\n", encoding="utf-8")
+    if args.save:
+        save_records("large_fit", [{"case": args.case} | shape | metrics], "case")
+        report.update()
 
 
 if __name__ == "__main__":

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import argparse
 import json
-import os
 import platform
 import time
 from collections.abc import Callable, Mapping, Sequence
@@ -16,6 +15,8 @@ from typing import Any
 import numpy as np
 import torch
 from torch import Tensor
+
+from benchmarks.evidence import provenance
 
 EMBEDDING = 64
 SPREAD, NOISE, PEAK = 0.7, 1.5, 4.0
@@ -161,8 +162,7 @@ def machine(extra_packages: Sequence[str] = ()) -> dict[str, Any]:
         except metadata.PackageNotFoundError:
             versions[name] = None
     return {
-        "processor": _processor(),
-        "cores": os.cpu_count(),
+        **provenance(),
         "threads": torch.get_num_threads(),
         "python": platform.python_version(),
         "versions": versions,
@@ -175,13 +175,6 @@ def gemm_gflops(size: int = 2048, repeats: int = 7) -> float:
     """Measure PyTorch's float32 matrix multiplication throughput in GFLOP/s."""
     left, right = torch.rand(size, size), torch.rand(size, size)
     return 2 * size**3 / 1e6 / min(timed(lambda: left @ right) for _ in range(repeats))
-
-
-def _processor() -> str:
-    info = Path("/proc/cpuinfo")
-    lines = info.read_text().splitlines() if info.is_file() else []
-    names = [line.partition(":")[2].strip() for line in lines if line.startswith("model name")]
-    return names[0] if names else platform.machine()
 
 
 def arguments(description: str | None) -> argparse.ArgumentParser:

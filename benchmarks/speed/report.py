@@ -7,201 +7,203 @@ from __future__ import annotations
 
 import json
 import re
-import textwrap
+from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from pathlib import Path
-from typing import Any
+from statistics import geometric_mean
 
-from benchmarks.evidence import REPORTS
+from benchmarks.evidence import REPORTS, Record
+from benchmarks.speed.features.catalog import FEATURES, FLOOR
+from benchmarks.speed.records import RESULTS, read_records
 
 PAGE = REPORTS / "performance.md"
-RESULTS = Path(__file__).resolve().parents[1] / "results"
+INTERFACE_TITLES = {"python": "Python", "cli": "CLI"}
+SOLVERS = (
+    "POT batch, envelope gradient",
+    "ott-jax kernel, 100 steps",
+    "naive PyTorch",
+    "loop of exact LPs",
+    "geomloss, converged",
+)
 _MARKER = re.compile(r"(<!-- results:(\S+) -->\n).*?(<!-- end -->)", re.DOTALL)
-Row = Mapping[str, Any]
 
 
 def render() -> str:
     """Return the page text with all generated sections updated."""
-
-    def fill(place: re.Match[str]) -> str:
-        return f"{place[1]}{PARTS[place[2]]()}\n{place[3]}"
-
-    return _MARKER.sub(fill, PAGE.read_text(encoding="utf-8"))
+    text = PAGE.read_text("utf-8")
+    return _MARKER.sub(lambda place: f"{place[1]}\n{section(place[2])}\n\n{place[3]}", text)
 
 
-def table(rows: Iterable[Row], columns: Sequence[str]) -> str:
-    """Format the selected columns as a Markdown table."""
-    lines = [
-        [column.replace("_", " ") for column in columns],
-        ["---"] * len(columns),
-        *([_cell(row.get(column)) for column in columns] for row in rows),
-    ]
+def update() -> None:
+    """Rewrite the page's tables."""
+    PAGE.write_text(render(), encoding="utf-8")
+
+
+def section(name: str) -> str:
+    """Return the table of one benchmark's stored results, with their origin."""
+    records = _read_transport() if name == "transport" else read_records(name)
+    if not records:
+        return "No results are stored."
+    return f"{FORMATS[name](records)}\n\n{_origin(records)}"
+
+
+def table(rows: Sequence[Mapping[str, object]]) -> str:
+    """Format rows as a Markdown table, without the columns that are empty in all of them."""
+    titles = dict.fromkeys(title for row in rows for title in row)
+    columns = [title for title in titles if any(row.get(title, "") != "" for row in rows)]
+    cells = ([str(row.get(title, "")) for title in columns] for row in rows)
+    lines = [columns, ["---"] * len(columns), *cells]
     return "\n".join(f"| {' | '.join(line)} |" for line in lines)
 
 
-def _cell(value: object) -> str:
-    if value is None:
-        return ""
-    if not isinstance(value, float):
-        return str(value)
-    return f"{value:,.0f}" if value >= 1000 else f"{value:.3g}"
+def format_features(records: Sequence[Record], other: Sequence[Record] = ()) -> str:
+    """Tabulate the features' times, and their ratios to the floors and to another checkout."""
+    others = _group(other, "feature", "size", "interface")
+    groups = _group((r for r in records if r["feature"] in FEATURES), "feature", "size")
+    rows = []
+    for key in sorted(groups, key=lambda key: (list(FEATURES).index(key[0]), key[1] == "large")):
+        own = {record["interface"]: record for record in groups[key]}
+        floor = own.get(FLOOR)
+        row = {"Feature": f"`{key[0]}`", "Input": groups[key][0]["input"], "Floor": _times(floor)}
+        for interface, title in INTERFACE_TITLES.items():
+            record = own.get(interface)
+            (before,) = others.get((*key, interface), [None])
+            row[title] = _times(record)
+            row[f"{title} ÷ floor"] = _ratios(record, floor, ".1f")
+            row[f"{title} ÷ other"] = _ratios(record, before, ".2f")
+        rows.append(row)
+    return table(rows)
 
 
-def _read(name: str) -> Any:
-    return json.loads((RESULTS / f"{name}.json").read_text(encoding="utf-8"))
-
-
-def _rows(name: str) -> list[Row]:
-    rows: list[Row] = _read(name)["rows"]
-    return rows
-
-
-def _machine() -> str:
-    """Describe the hardware and package versions used for the transport benchmark."""
-    machine = _read("transport")["machine"]
-    versions = (f"{name} {version}" for name, version in machine["versions"].items() if version)
-    speed = f"{machine['gemm_gflops_float32']:.0f} GFLOP/s"
-    text = (
-        f"The transport benchmark ran on one thread of a shared {machine['cores']}-core "
-        f"{machine['processor']} machine (float32 matrix multiplication: {speed}) with "
-        f"Python {machine['python']}, {', '.join(versions)}."
-    )
-    return textwrap.fill(text, 100)
-
-
-def _peers() -> str:
+def format_peers(records: Sequence[Record]) -> str:
     """Tabulate what each framework needs for the same score."""
-    rows = [
-        {
+    rows = []
+    for run in records:
+        row = {
             "Job": run["job"],
             "Tool": run["tool"],
-            "AUROC": f"{run['auroc']:.3f}",
+            "AUROC": _cell(run, "auroc", ".3f"),
+            "Wall s": _cell(run, "wall_seconds", ".1f"),
+            "Wall ÷ Flower": _cell(run, "ratio", ".2f") if "wall_seconds" in run else "",
+            "CPU s": _cell(run, "cpu_seconds", ".1f"),
+            "Workers × threads": f"{run['workers']} × {run['threads']}" if "workers" in run else "",
             "Rounds": run["rounds"],
-            "CPU s": f"{run['cpu_seconds']:.0f}",
-            "÷ Flower": f"{run['ratio']:.2f}",
-            "Peak GB": f"{run['peak_gb']:.1f}",
+            "Peak GB": _cell(run, "peak_gb", ".1f"),
             "MB up / down": f"{run['up'] / 1e6:.1f} / {run['down'] / 1e6:.1f}",
         }
-        for run in _read("peers")
-    ]
-    return table(rows, tuple(rows[0]))
+        rows.append(row)
+    return table(rows)
 
 
-def _fit() -> str:
-    """Tabulate the time and memory of ``fit`` beside those of the other checkout."""
+def _format_fit(records: Sequence[Record]) -> str:
+    columns = {
+        "Wall s": "wall_seconds",
+        "CPU s": "cpu_seconds",
+        "CPU s with `n_jobs=1`": "one_job_cpu_seconds",
+        "Peak GB": "peak_gb",
+    }
+    rows = []
+    for (job,), runs in _group(records, "job").items():
+        means = {title: geometric_mean(run[key] for run in runs) for title, key in columns.items()}
+        cells = {title: f"{mean:.1f}" for title, mean in means.items()}
+        rows.append({"Job": job, "Seeds": len(runs)} | cells)
+    return table(rows)
+
+
+def _format_large(records: Sequence[Record]) -> str:
+    sizes = ("rows", "columns", "classes", "clients")
     rows = [
-        {
-            "Run": name,
-            "Now": run["value"],
-            "Before": run["other_value"],
-            "Ratio": f"{run['ratio']:.2f}",
+        {"Case": f"`{run['case']}`"}
+        | {size.capitalize(): _cell(run, size, ",") for size in sizes}
+        | {
+            "CPU s": _cell(run, "cpu_seconds", ".3g"),
+            "`read_csv` s": _cell(run, "pandas_cpu_seconds", ".2g"),
+            "Peak GB": _cell(run, "peak_gb", ".1f"),
+            "Disk MB": _cell(run, "disk_mb", ",.0f"),
+            "Accuracy": _cell(run, "accuracy", ".3f"),
         }
-        for name, run in _read("fit").items()
+        for run in records
     ]
-    return table(rows, tuple(rows[0]))
+    return table(rows)
 
 
-def _large_fit() -> str:
-    """Compare the time until a large ``fit`` starts, and tabulate the whole runs."""
-    runs = _read("large_fit")
-    now = runs.pop("start")
-    before = runs.pop("start in 0.8.0")
-    seconds = now["cpu_seconds"]
-    start = (
-        f"With {now['rows']:,} rows of {now['columns']} columns, the first client gets its work "
-        f"after {seconds:.1f} s. That is {seconds / before['cpu_seconds']:.2f} of the "
-        f"{before['cpu_seconds']:.0f} s of 0.8.0 (target: 0.2), and "
-        f"{seconds / now['pandas_cpu_seconds']:.0f} times as long as `pandas.read_csv` (aim: 15)."
-    )
-    rows = [
-        {
-            "Case": name,
-            **{size.capitalize(): f"{run[size]:,}" for size in ("rows", "columns", "classes")},
-            "CPU s": f"{run['cpu_seconds']:,.0f}",
-            "Peak GB": f"{run['peak_gb']:.1f}",
-            "Disk MB": f"{run['disk_mb']:,.0f}",
-            "Accuracy": f"{run['accuracy']:.3f}",
-        }
-        for name, run in sorted(runs.items())
-    ]
-    return f"{textwrap.fill(start, 100)}\n\n{table(rows, tuple(rows[0]))}"
+def _format_steps(records: Sequence[Record]) -> str:
+    cases = {
+        "fedproto": ("A round of FedProto, against HtFLlib", "cpu_seconds", "htfllib_cpu_seconds"),
+        "empty_step": (
+            "An empty step with 2,000 rounds scheduled, against 10",
+            "cpu_seconds_2000_rounds",
+            "cpu_seconds_10_rounds",
+        ),
+    }
+    rows = []
+    for run in records:
+        title, own, other = cases[run["case"]]
+        times = {"CPU s": _cell(run, own, ".3g"), "Other": _cell(run, other, ".3g")}
+        rows.append({"Run": title} | times | {"Median ratio": _cell(run, "ratio", ".2f")})
+    return table(rows)
 
 
-def _steps() -> str:
-    """Tabulate FedProto beside HtFLlib, and a long schedule beside a short one."""
-    proto = _read("steps")["fedproto"]
-    empty = _read("steps")["empty_step"]
-    rows = [
-        {
-            "Run": "A round of FedProto, against HtFLlib",
-            "CPU s": proto["cpu_seconds"],
-            "Other": proto["htfllib_cpu_seconds"],
-            "Median ratio": f"{proto['ratio']:.2f}",
-        },
-        {
-            "Run": "An empty step with 2,000 rounds scheduled, against 10",
-            "CPU s": empty["cpu_seconds_2000_rounds"],
-            "Other": empty["cpu_seconds_10_rounds"],
-            "Median ratio": f"{empty['ratio']:.2f}",
-        },
-    ]
-    return (
-        f"{table(rows, tuple(rows[0]))}\n\nThe accuracy by the nearest prototype is "
-        f"{proto['accuracy']:.4f} in fedkd and {proto['htfllib_accuracy']:.4f} in HtFLlib."
-    )
+def _format_transport(records: Sequence[Record]) -> str:
+    rows = []
+    for (case,), runs in _group(records, "case").items():
+        solvers = {run["solver"]: run for run in runs}
+        row = {"Case": case, "fedkd ms": _cell(solvers["fedkd"], "milliseconds", ".3g")}
+        row["Gradient error"] = _cell(solvers["fedkd"], "gradient_error_p99", ".0e")
+        for name in SOLVERS:
+            run = solvers.get(name, {})
+            row[name] = "NaN" if "NaN" in run.get("note", "") else _cell(run, "ratio", ",.1f")
+        rows.append(row)
+    return table(rows)
 
 
-def _backends() -> str:
-    """Tabulate Ray's times against the inline backend's."""
-    results = _read("backends")
-    rows = [
-        {
-            "Job": f"{job}, {clock} time",
-            "Inline s": times["inline"][key],
-            "Ray s": times["ray"][key],
-            "Ratio": f"{times['ray'][key] / times['inline'][key]:.2f}",
-        }
-        for job, times in results["jobs"].items()
-        for clock, key in (("CPU", "cpu_seconds"), ("wall", "wall_seconds"))
-    ]
-    machine = (
-        f"The machine has {results['cores']} cores. Other programs used "
-        f"{results['busy_percent']:.0f}% of them at the start."
-    )
-    return f"{table(rows, tuple(rows[0]))}\n\n{machine}"
+def _read_transport() -> list[Record]:
+    results = json.loads((RESULTS / "transport.json").read_text("utf-8"))
+    return [row | results["machine"] for row in results["rows"]]
 
 
-def _scaling() -> str:
-    """Tabulate the large runs."""
-    runs = _read("scale")
-    reading = runs.pop("reading")
-    rows = [
-        {
-            "Run": f"{run['rows']:,} rows" if "rows" in run else f"{run['clients']} text clients",
-            "CPU s": f"{run['cpu_seconds']:.0f}",
-            "Peak GB": f"{run['peak_gb']:.2f}",
-        }
-        for run in runs.values()
-    ]
-    return (
-        f"{table(rows, tuple(rows[0]))}\n\nReading and validating {reading['rows']:,} rows takes "
-        f"{reading['ratio']:.1f} times as long as `pandas.read_csv`."
-    )
+def _origin(records: Sequence[Record]) -> str:
+    """Name the releases and machines of a table, and say how busy those were."""
+    origins = "; ".join(f"{a} on {b}" for a, b in _group(records, "release", "machine"))
+    timed = [run for run in records if "other_load" in run]
+    if not timed:
+        return f"Measured with {origins}."
+    seconds = sum(run["wall_seconds"] for run in timed)
+    load = sum(run["other_load"] * run["wall_seconds"] for run in timed) / seconds
+    return f"Measured with {origins}. Other programs used {load:.0%} of the cores."
 
 
-_TIMES = ("case", "solver", "milliseconds", "ratio")
-_ERRORS = ("gradient_error", "gradient_error_p99", "value_error")
-PARTS: dict[str, Callable[[], str]] = {
-    "machine": _machine,
-    "transport": lambda: table(_rows("transport"), (*_TIMES, *_ERRORS, "target", "note")),
-    "peers": _peers,
-    "fit": _fit,
-    "large_fit": _large_fit,
-    "steps": _steps,
-    "backends": _backends,
-    "scale": _scaling,
+def _group(records: Iterable[Record], *fields: str) -> dict[tuple[str, ...], list[Record]]:
+    groups = defaultdict(list)
+    for record in records:
+        groups[tuple(record[field] for field in fields)].append(record)
+    return groups
+
+
+def _cell(record: Record, field: str, style: str) -> str:
+    return format(record[field], style) if field in record else ""
+
+
+def _times(record: Record | None) -> str:
+    return f"{record['wall_seconds']:.2f} / {record['cpu_seconds']:.2f}" if record else ""
+
+
+def _ratios(record: Record | None, divisor: Record | None, style: str) -> str:
+    if not (record and divisor):
+        return ""
+    clocks = ("wall_seconds", "cpu_seconds")
+    return " / ".join(format(record[clock] / divisor[clock], style) for clock in clocks)
+
+
+FORMATS: dict[str, Callable[[Sequence[Record]], str]] = {
+    "peers": format_peers,
+    "fit": _format_fit,
+    "features": format_features,
+    "large_fit": _format_large,
+    "scale": _format_large,
+    "steps": _format_steps,
+    "transport": _format_transport,
 }
 
 
 if __name__ == "__main__":
-    PAGE.write_text(render(), encoding="utf-8")
+    update()

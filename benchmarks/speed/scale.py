@@ -1,21 +1,19 @@
 """Measure CPU time and peak memory with millions of rows and hundreds of clients.
 
-    python -m benchmarks.speed.scale [reading] [million] [five-million] [text-clients]
+    python -m benchmarks.speed.scale [reading] [million] [five-million] [text-clients] [--save]
 
-Each case runs in its own single-threaded process, without the cache, and replaces its entry in
-``benchmarks/results/scale.json``. The tables are generated: four sites with one CSV file each, 15
+Each case runs in its own single-threaded process, without workers or the cache.
+The tables are generated: four sites with one CSV file each, 15
 numeric and 5 categorical columns, and two classes. Whole runs use the default settings, and their
 times include imports. ``text-clients`` needs ``amazon_domains/`` under ``FEDKD_DATA``.
 """
 
-# ruff: noqa: PLC0415  # Only the measured processes import fedkd.
+# ruff: noqa: PLC0415  # Only the measured processes import the simulator.
 from __future__ import annotations
 
 import argparse
-import json
 import multiprocessing
 import os
-import platform
 import resource
 import sys
 import tempfile
@@ -31,7 +29,9 @@ import pandas as pd
 import pyarrow as pa
 import pyarrow.csv
 
-RESULTS = Path(__file__).resolve().parents[1] / "results" / "scale.json"
+from benchmarks.speed import report
+from benchmarks.speed.records import save_records
+
 NUM_ROWS = {"reading": 10**6, "million": 10**6, "five-million": 5 * 10**6}
 CASES = (*NUM_ROWS, "text-clients")
 NUM_SITES = 4
@@ -167,19 +167,17 @@ def _peak_gb() -> float:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("cases", nargs="*", help=f"any of {', '.join(CASES)} (default: all)")
-    parser.add_argument("--json", type=Path, default=RESULTS, help="results file to update")
+    parser.add_argument("--save", action="store_true", help="store the results in the report")
     arguments = parser.parse_args()
     if unknown := set(arguments.cases) - set(CASES):
         parser.error(f"unknown cases: {', '.join(sorted(unknown))}")
-    os.environ.update(OMP_NUM_THREADS="1", FEDKD_CACHE="off")
-    machine = f"{platform.system()} {platform.machine()}, Python {platform.python_version()}"
+    os.environ.update(OMP_NUM_THREADS="1", FEDKD_CACHE="off", FEDKD_N_JOBS="1")
     for case in arguments.cases or CASES:
         metrics = {key: round(value, 3) for key, value in measure(case).items()}
         print(case, metrics, flush=True)
-        results = json.loads(arguments.json.read_text()) if arguments.json.is_file() else {}
-        results[case] = metrics | {"machine": machine}
-        results = {name: results[name] for name in CASES if name in results}
-        arguments.json.write_text(json.dumps(results, indent=1) + "\n", encoding="utf-8")
+        if arguments.save:
+            save_records("scale", [{"case": case} | metrics], "case")
+            report.update()
 
 
 if __name__ == "__main__":

@@ -1,86 +1,59 @@
 """Measure what stock Flower and pfl-research need to reach the test AUROC of fedkd's defaults.
 
 Each job is a new process without cached results. The peers get the learning rate and the number of
-rounds that reach the target soonest. That choice sees the test set and is not timed, which favors
-them. pfl pins an old dp-accounting, so run ``pip install --no-deps pfl prv-accountant``.
+rounds that reach the target soonest, and their fastest number of workers. Those choices see the
+test set and are not timed, which favors them.
+
+pfl pins an old dp-accounting, so run ``pip install --no-deps pfl prv-accountant``.
 """
 
 from __future__ import annotations
 
 import argparse
-import os
-import subprocess
-import sys
-import time
-from collections.abc import Iterator
-from contextlib import suppress
+import shlex
+from collections import defaultdict
+from collections.abc import Iterator, Sequence
 from copy import deepcopy
 from importlib.util import find_spec
 from itertools import islice
+from operator import itemgetter
 from pathlib import Path
 from statistics import median
-from tempfile import TemporaryDirectory, TemporaryFile
+from tempfile import TemporaryDirectory
 
 import pandas as pd
-import psutil
 import tomli_w
 
-from benchmarks.evidence import Record, write_results
+from benchmarks.evidence import Record
+from benchmarks.speed import report
 from benchmarks.speed.peers.task import LABEL, Model, write_split
+from benchmarks.speed.processes import COSTS, ROOT, compile_sources, measure_process, python, shell
+from benchmarks.speed.records import save_records
 from benchmarks.suite.cases import CASES, data_dir
 from benchmarks.suite.scores import PooledData, owners
+from fedkd._utils.resource_limits import granted_cores
 from fedkd.app.scenario.load import load_scenario
 from fedkd.data.samples import Samples
 from fedkd.data.types.table import TableRows
 from fedkd.federation.run_directory import RunDirectory
 from fedkd.results.seed_result import read_result
 
-ROOT = Path(__file__).parents[3]
-RESULTS = ROOT / "benchmarks" / "results" / "peers.json"
 JOBS = {"GUSTO": "gusto", "Amazon": "amazon/bow"}
-PEERS = {"Flower": "in_flower", "pfl-research": "in_pfl"}
+PEERS = {"Flower": "in_flower", "pfl-research": "pfl_workers"}
 LEARNING_RATES = (0.3, 1.0, 0.1, 3.0, 0.03)
 MAX_ROUNDS = 50
 NUM_REPEATS = 3
-POLL_SECONDS = 0.2
-
-
-def measure_process(*arguments: object) -> tuple[Record, str]:
-    """Run Python, and return the cost of all its processes and its output.
-
-    Nobody waits for Ray's workers, so they are polled. Shared memory is counted once.
-    """
-    seconds = {}
-    peak = 0
-    env = os.environ | {"OMP_NUM_THREADS": "1", "FLWR_TELEMETRY_ENABLED": "0", "FEDKD_CACHE": ""}
-    command = [sys.executable, *map(str, arguments)]
-    with TemporaryFile("w+") as output:
-        root = psutil.Popen(command, cwd=ROOT, env=env, stdout=output)
-        while root.poll() is None:
-            memory = 0
-            for process in (root, *root.children(recursive=True)):
-                with suppress(psutil.Error):
-                    times = process.cpu_times()
-                    seconds[process.pid] = times.user + times.system
-                    memory += process.memory_full_info().pss
-            peak = max(peak, memory)
-            time.sleep(POLL_SECONDS)
-        if root.returncode:
-            raise subprocess.CalledProcessError(root.returncode, command)
-        output.seek(0)
-        cost = {"cpu_seconds": round(sum(seconds.values()), 1), "peak_gb": round(peak / 1e9, 2)}
-        return cost, output.read()
 
 
 def measure_fedkd(case: str, folder: Path, *, baselines: bool) -> Record:
     """Time ``fedkd run`` on a case of the suite, including its report."""
     tables = CASES[case].tables(0, folder)
-    tables["run"] = {"output_dir": str(folder / f"runs-{baselines}")}
+    tables["run"] = {"output_dir": str(folder / "runs")}
     if not baselines:
         tables["run"]["baselines"] = False
     file = folder / "scenario.toml"
     file.write_text(tomli_w.dumps(tables), encoding="utf-8")
-    cost, _ = measure_process("-m", "fedkd", "run", file, "--quiet")
+    cost, _ = measure_process(shell(f"fedkd run {shlex.quote(str(file))} --quiet"), folder)
     result = read_result(RunDirectory(load_scenario(file).folder(0)))
     (scores,) = result.methods.values()
     up, down = result.training_bytes
@@ -129,62 +102,86 @@ def tune(split: str, target: float) -> tuple[float, int]:
     return min(shortfalls, key=lambda trial: (shortfalls[trial], trial[1]))
 
 
-def measure_peer(module: str, split: str, rate: float, num_rounds: int) -> Record:
-    """Time a peer. Its bytes are the weights alone."""
-    code = f"from {__package__}.{module} import run; print(run({split!r}, {rate}, {num_rounds}))"
-    cost, output = measure_process("-c", code)
+def layouts(tool: str, cores: int) -> list[tuple[int, int]]:
+    """Return the numbers of workers, and of threads in each, that a peer is tried with.
+
+    Example:
+        >>> layouts("Flower", 6), layouts("pfl-research", 2)
+        ([(1, 1), (2, 1), (4, 1), (6, 1)], [(1, 1), (1, 2), (2, 1)])
+    """
+    found = {(min(2**power, cores), 1) for power in range(cores.bit_length() + 1)}
+    if tool != "Flower":  # Ray sets its workers' threads.
+        found.add((1, cores))
+    return sorted(found)
+
+
+def measure_peer(
+    tool: str, split: str, rate: float, num_rounds: int, workers: int, threads: int
+) -> Record:
+    """Time one run of a peer. Its bytes are the weights alone."""
+    call = f"run({split!r}, {rate}, {num_rounds}, {workers})"
+    command = python(f"from {__package__}.{PEERS[tool]} import run; print({call})")
+    cost, output = measure_process(command, Path(split), OMP_NUM_THREADS=str(threads))
     model = Model(split)
     size = num_rounds * model.num_clients * sum(weight.nbytes for weight in model.parameters())
     outcome = {"auroc": float(output.split()[-1]), "rounds": num_rounds, "up": size, "down": size}
-    return outcome | cost | {"learning_rate": rate}
+    return outcome | cost | {"learning_rate": rate, "workers": workers, "threads": threads}
 
 
-def measure_job(case: str, folder: Path, num_repeats: int) -> dict[str, Record]:
-    """Return each tool's median cost, with its CPU time as a ratio to Flower's.
-
-    The tools take turns, so that a cold start or a busy moment does not count against one of them.
-    """
+def measure_job(case: str, folder: Path, num_repeats: int) -> Iterator[Record]:
+    """Yield each run of each tool. They take turns, so that a busy moment counts against all."""
     split = export_split(case, folder)
     schedule = None
-    repeats = []
     for repeat in range(num_repeats):
-        (own := folder / str(repeat)).mkdir()
-        rows = {
-            "fedkd, no baselines": measure_fedkd(case, own, baselines=False),
-            "fedkd": measure_fedkd(case, own, baselines=True),
-        }
-        schedule = schedule or tune(split, rows["fedkd"]["auroc"])
-        rows |= {tool: measure_peer(module, split, *schedule) for tool, module in PEERS.items()}
-        repeats.append(rows)
-    return summarize(repeats)
+        for tool, baselines in (("fedkd, no baselines", False), ("fedkd", True)):
+            own = folder / f"{repeat}-{baselines}"
+            own.mkdir()
+            run = measure_fedkd(case, own, baselines=baselines)
+            yield {"tool": tool} | run
+        schedule = schedule or tune(split, run["auroc"])
+        for tool in PEERS:
+            for layout in layouts(tool, granted_cores()):
+                yield {"tool": tool} | measure_peer(tool, split, *schedule, *layout)
 
 
-def summarize(repeats: list[dict[str, Record]]) -> dict[str, Record]:
-    """Combine the repeats of one job, which only differ in their time and memory."""
-    rows = {tool: row | {"repeats": len(repeats)} for tool, row in repeats[0].items()}
-    for tool, row in rows.items():
-        for cost in ("cpu_seconds", "peak_gb"):
-            row[cost] = round(median(run[tool][cost] for run in repeats), 2)
-    flower = rows["Flower"]["cpu_seconds"]
-    return {tool: row | {"ratio": row["cpu_seconds"] / flower} for tool, row in rows.items()}
+def summarize(runs: Sequence[Record]) -> list[Record]:
+    """Return the medians of each tool's fastest layout, with its wall time divided by Flower's."""
+    repeats = defaultdict(list)
+    for run in runs:
+        repeats[run["tool"], run.get("workers"), run.get("threads")].append(run)
+    by_tool = defaultdict(list)
+    for (tool, *_), own in repeats.items():
+        costs = {name: round(median(run[name] for run in own), 3) for name in COSTS}
+        by_tool[tool].append(own[0] | costs | {"repeats": len(own)})
+    wall = itemgetter("wall_seconds")
+    fastest = {tool: min(rows, key=wall) for tool, rows in by_tool.items()}
+    return [row | {"ratio": wall(row) / wall(fastest["Flower"])} for row in fastest.values()]
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(prog=f"python -m {__package__}", description=__doc__)
-    parser.add_argument("--save", action="store_true", help=f"replace {RESULTS.name}")
+    parser.add_argument("--jobs", nargs="+", default=JOBS, choices=JOBS)
     parser.add_argument("--repeats", type=int, default=NUM_REPEATS, help="runs of each tool")
+    parser.add_argument("--save", action="store_true", help="store the results and update pages")
     options = parser.parse_args()
+    if options.repeats < 1:
+        parser.error("--repeats must be at least 1.")
     if find_spec("pfl") is None:
         parser.error("pfl-research is missing. Run `pip install --no-deps pfl prv-accountant`.")
     data_dir()
-    records = []
-    for job, case in JOBS.items():
-        with TemporaryDirectory() as folder:
-            rows = measure_job(case, Path(folder), options.repeats)
-        print(job, pd.DataFrame(rows).T.round(3).to_string(), sep="\n", flush=True)
-        records += [{"job": job, "tool": tool} | row for tool, row in rows.items()]
-    if options.save:
-        write_results(RESULTS, records)
+    compile_sources(ROOT)
+    (ROOT / "runs").mkdir(exist_ok=True)
+    for job in options.jobs:
+        runs = []
+        with TemporaryDirectory(dir=ROOT / "runs") as folder:
+            for run in measure_job(JOBS[job], Path(folder), options.repeats):
+                print(run, flush=True)
+                runs.append({"job": job} | run)
+        records = summarize(runs)
+        print(report.format_peers(records), flush=True)
+        if options.save:
+            save_records("peers", records, "job", "tool")
+            report.update()
 
 
 if __name__ == "__main__":

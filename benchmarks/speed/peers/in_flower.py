@@ -1,4 +1,4 @@
-"""Flower's stock FedAvg simulation, on one Ray worker."""
+"""Flower's stock FedAvg simulation, on Ray."""
 
 from __future__ import annotations
 
@@ -11,11 +11,6 @@ from flwr.simulation import run_simulation
 from benchmarks.speed.peers.task import Model
 from fedkd.app.engines.private_ray import private_ray
 
-BACKEND = {
-    "init_args": {"num_cpus": 1, "include_dashboard": False},
-    "client_resources": {"num_cpus": 1, "num_gpus": 0},
-}
-
 
 def train(message: Message, context: Context) -> Message:
     config = message.content["config"]
@@ -27,7 +22,7 @@ def train(message: Message, context: Context) -> Message:
     return Message(content, reply_to=message)
 
 
-def run(folder: str, learning_rate: float, num_rounds: int) -> float:
+def run(folder: str, learning_rate: float, num_rounds: int, num_workers: int) -> float:
     """Train on the split in ``folder``, and return the test AUROC."""
     model = Model(folder)
     client = ClientApp()
@@ -43,6 +38,10 @@ def run(folder: str, learning_rate: float, num_rounds: int) -> float:
         result = strategy.start(grid, initial, num_rounds, train_config=config)
         model.load_state_dict(result.arrays.to_torch_state_dict())
 
+    backend = {
+        "init_args": {"num_cpus": num_workers, "include_dashboard": False},
+        "client_resources": {"num_cpus": 1, "num_gpus": 0},
+    }
     with private_ray():
-        run_simulation(server, client, model.num_clients, backend_config=BACKEND)
+        run_simulation(server, client, model.num_clients, backend_config=backend)
     return model.test_auroc()

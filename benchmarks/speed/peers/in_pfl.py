@@ -1,4 +1,4 @@
-"""FedAvg in pfl-research, in one process."""
+"""FedAvg in pfl-research, as one worker. :mod:`.pfl_workers` starts them."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from pfl.model.pytorch import PyTorchModel
 from benchmarks.speed.peers.task import Model, read_part
 
 
-def run(folder: str, learning_rate: float, num_rounds: int) -> float:
+def train(folder: str, learning_rate: float, num_rounds: int) -> float:
     """Train on the split in ``folder``, and return the test AUROC."""
     model = Model(folder)
     data = {client: list(read_part(folder, client)) for client in range(model.num_clients)}

@@ -27,14 +27,14 @@ from sklearn.datasets import load_digits
 from torch import nn
 
 import fedkd
+from benchmarks.speed import report
+from benchmarks.speed.records import save_records
 from benchmarks.speed.steps import algorithms
 from benchmarks.speed.steps.algorithms import BATCH_SIZE, DIM, LEARNING_RATE, NUM_CLASSES
-from fedkd._utils.files import write_json
 from fedkd._utils.plugins import load_plugins
 from fedkd.algorithms import ALGORITHMS
 from fedkd.models.determinism import fork_rng
 
-RESULTS = Path(__file__).parents[2] / "results" / "steps.json"
 NUM_CLIENTS = 10
 NUM_IMAGES = 2400
 MIN_IMAGES = 20  # per client
@@ -173,11 +173,13 @@ def main() -> None:
     parser.add_argument("checkout", type=Path, help="a checkout of HtFLlib")
     checkout = parser.parse_args().checkout.resolve()
     torch.set_num_threads(1)
+    os.environ["FEDKD_N_JOBS"] = "1"  # Only this process is timed.
     os.environ["TORCH_FORCE_NO_WEIGHTS_ONLY_LOAD"] = "1"  # HtFLlib pickles its modules.
     with TemporaryDirectory() as root, TemporaryDirectory(dir=root) as folder, chdir(folder):
         results = {"fedproto": compare_fedproto(checkout), "empty_step": compare_schedules()}
-    write_json(RESULTS, results)
-    print(RESULTS.read_text("utf-8"))
+    print(results)
+    save_records("steps", [{"case": case} | values for case, values in results.items()], "case")
+    report.update()
 
 
 if __name__ == "__main__":

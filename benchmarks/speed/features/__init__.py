@@ -1,0 +1,1 @@
+"""What ``python -m benchmarks.speed`` times. Start at ``features.toml``."""
