@@ -69,7 +69,7 @@ class RoundMetrics:
         if self.val_loss is None and known:
             return f"round {position}  accuracy: {', '.join(known)}  {self.note}".rstrip()
         if self.val_loss is None:
-            return f"round {position}  no validation loss ({self.note or 'clients send none'})"
+            return f"round {position}  {self.note}".rstrip()
         return f"round {position}  blend loss {self.val_loss:.4f}  {self.note}".rstrip()
 
 

@@ -64,7 +64,7 @@ def test_report_and_load_student_import_only_what_they_use(tmp_path, monkeypatch
     overrides = {"data.transfer.max_samples": 200, "run.baselines": False, "algorithm.rounds": 1}
     result = fedkd.fit([rows[:300], rows[300:]], "label", overrides=overrides, progress=False)
     folder = str(result.report.parent)
-    assert LARGE & modules_loaded(tmp_path, COMMAND, "report", folder) <= {"matplotlib"}
+    assert not LARGE & modules_loaded(tmp_path, COMMAND, "report", folder)
     loaded = modules_loaded(tmp_path, "import fedkd; fedkd.load_student(sys.argv[1])", folder)
     assert LARGE & loaded == {"torch"}
     assert not loaded & {"clients", "server", "fedkd.algorithms", "fedkd.app.engines"}

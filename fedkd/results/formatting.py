@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping, Sequence
 
 from rich import filesize
 from rich.cells import cell_len
@@ -16,6 +16,7 @@ DASH = "\N{EN DASH}"
 ELLIPSIS = "\N{HORIZONTAL ELLIPSIS}"
 NOT_ESTIMABLE = "not estimable"
 ONLY_STUDENT = "federated student"  # in place of the method's name, if a run compares no methods
+_NO_VALUE = ("", DASH, "?", "∞")  # not measured, unknown, or the ε of a model without DP
 _MODEL_NAMES = {
     "centralized": "pooled data",
     "centralized+site": "pooled data + site",
@@ -84,6 +85,35 @@ def format_model(name: str, note: str = "") -> str:
     """
     title = _MODEL_NAMES.get(name, name)
     return f"{title} ({note})" if note else title
+
+
+def drop_empty_columns(
+    header: Sequence[str], rows: Sequence[Sequence[str]]
+) -> tuple[list[str], list[list[str]]]:
+    """Remove the columns in which no row has a value. Every displayed table passes through this.
+
+    The first column names the rows, and stays. So does the whole header of a table without rows.
+
+    Example:
+        >>> drop_empty_columns(["", "accuracy", "ε"], [["student", "0.9", "∞"]])
+        (['', 'accuracy'], [['student', '0.9']])
+    """
+    kept = [
+        index
+        for index in range(len(header))
+        if index == 0 or not rows or any(row[index] not in _NO_VALUE for row in rows)
+    ]
+    return [header[index] for index in kept], [[row[index] for index in kept] for row in rows]
+
+
+def select_notes(notes: Mapping[str, str], shown: Iterable[str]) -> str:
+    """Join the notes on those of a table's columns or rows that are ``shown``, each note once.
+
+    Example:
+        >>> select_notes({"upload": "It is in bytes.", "ε": "It is the privacy cost."}, ["upload"])
+        'It is in bytes.'
+    """
+    return " ".join(dict.fromkeys(notes[name] for name in shown if name in notes))
 
 
 def join_words(items: Iterable[object]) -> str:

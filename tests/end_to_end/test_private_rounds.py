@@ -9,7 +9,7 @@ import pytest
 import fedkd
 from fedkd._utils.files import write_json
 from fedkd.algorithms.votes import VOTES
-from fedkd.app.report.leakage import describe_leakage
+from fedkd.app.report.leakage import describe_choices
 from fedkd.app.report.page import render_report
 from fedkd.app.report.summary import summarize
 from fedkd.app.run.run_files import prepare_run
@@ -151,7 +151,7 @@ def test_run_can_be_reported(forced):
     _, folder = forced
     result = read_result(folder)
     assert result.contents == ["statistics", "gradients"]
-    assert {"noisy_votes", "dp_rounds"} <= set(codes(describe_leakage([result])))
+    assert {"noisy_votes", "dp_rounds"} <= set(codes(describe_choices([result])))
     assert render_report([result], summarize([result]))
 
 

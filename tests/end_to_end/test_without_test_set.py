@@ -39,7 +39,7 @@ def scenario(out: Path, **tables: Any):
 
 def assert_report_has_each_rounds_agreement(folder: RunDirectory) -> None:
     page = write_report(folder.root.parent).read_text()
-    table = page.partition("privacy cost per round")[2].partition("</table>")[0]
+    table = page.partition("<h3>Each round")[2].partition("</table>")[0]
     for record in read_result(folder).rounds:
         assert f"{next(iter(record['students'].values()))['agreement']:.3f}" in table
 

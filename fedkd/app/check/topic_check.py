@@ -71,7 +71,7 @@ def _describe(
         warnings = federation.warnings
         limits = client_limits(scenario, federation)
         for index, client in enumerate(federation.clients):
-            teacher = "none"
+            teacher = ""
             if topic_algorithm(scenario).trains_networks:
                 model = topics.teacher.for_client(index, client.name)
                 teacher = teacher_settings(topics, model).description

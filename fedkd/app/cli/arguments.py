@@ -46,7 +46,7 @@ StudentPath = Annotated[
     ),
 ]
 MethodName = Annotated[str | None, typer.Option(help="Distillation method. Defaults to the first.")]
-Quiet = Annotated[bool, typer.Option(help="Hide progress and print only the results.")]
+Quiet = Annotated[bool, typer.Option("--quiet", help="Hide progress and print only the results.")]
 
 
 def ask(question: str) -> str:

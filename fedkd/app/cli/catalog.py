@@ -36,7 +36,8 @@ def scenarios() -> None:
     folder = None
     width = max(map(len, example_scenarios()))
     indent = " " * (width + 12)
-    for file in sorted(example_scenarios().values()):
+    files = example_scenarios().values()
+    for file in sorted(files, key=lambda file: (file.parent, file.stem != "quickstart", file)):
         if folder != file.parent:
             folder = file.parent
             typer.secho(f"{folder.name.upper():<{width}}  DOWNLOAD", bold=True, nl=False)

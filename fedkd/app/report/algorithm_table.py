@@ -23,19 +23,15 @@ from fedkd.app.report.summary import (
 from fedkd.app.report.terminal.table import format_field, format_table
 from fedkd.results.formatting import (
     DASH,
+    drop_empty_columns,
     format_bytes,
     format_epsilon,
     format_interval,
     format_model,
+    select_notes,
 )
 from fedkd.results.seed_result import CLIENTS_PREFIX, SeedResult
 
-LEGEND = (
-    "Test accuracy of the shared model (student), and mean accuracy of the clients’ models on "
-    "their own and on all test data. “Pooled” weights the clients by their own test samples. A "
-    "dash means that there is no such model, and ± is the standard deviation over seeds. Gradient "
-    "steps and bytes are summed over the clients, and “?” is unknown. Bytes leave out evaluation."
-)
 _COSTS = ("rounds", "client_steps", "server_steps", "upload", "download")
 _COST_TITLES = [name.replace("_", " ") for name in _COSTS]
 HEADER = (
@@ -44,6 +40,28 @@ HEADER = (
     *map(str.capitalize, _COST_TITLES),
     "ε",
 )
+_SCORE_NOTES = {
+    "student_accuracy": "the shared model’s test accuracy",
+    "client_own_accuracy": "the mean accuracy of the clients’ models on their own test data",
+    "client_pooled_accuracy": "their accuracy with all those samples pooled",
+    "client_all_accuracy": "their mean accuracy on all test data",
+}
+_STEPS_NOTE = "Steps are gradient steps, and those of the clients are summed."
+_BYTES_NOTE = (
+    "Bytes are summed over the clients, and leave out evaluation. Downloads include any transfer "
+    "set or its generator."
+)
+# The explanation of each column, by its title in the report and in the terminal.
+COLUMN_NOTES = {
+    **{
+        title: f"“{title}” is {note}."
+        for name, note in _SCORE_NOTES.items()
+        for title in (SCORES[name].title, SCORES[name].short_name)
+    },
+    **dict.fromkeys(("client steps", "server steps", "Client steps", "Server steps"), _STEPS_NOTE),
+    **dict.fromkeys(("upload", "download", "Upload", "Download"), _BYTES_NOTE),
+    "ε": "ε covers what the clients sent, and not the models that they keep. ∞ is without DP.",
+}
 _NO_COMMUNICATION = (math.nan,) * 3
 
 
@@ -147,14 +165,14 @@ def format_comparison(groups: Mapping[str, Sequence[TableRow]]) -> str:
     """Format the scores and then the costs, in 80 columns, with any title above each group."""
     cells = [row.cells() for rows in groups.values() for row in rows]
     first_cost = 1 + len(SCORES)
-    score_titles = (metric.short_name for metric in SCORES.values())
-    scores = format_table(["", *score_titles], [line[:first_cost] for line in cells])
+    header = ["", *(metric.short_name for metric in SCORES.values()), *_COST_TITLES, "ε"]
+    scores = format_table(header[:first_cost], [line[:first_cost] for line in cells])
     costs = format_table(
-        ["", *_COST_TITLES, "ε"], [[line[0], *line[first_cost:]] for line in cells]
+        ["", *header[first_cost:]], [[line[0], *line[first_cost:]] for line in cells]
     )
     output = []
     # With long names, the last columns of either table continue in another block.
-    for block in f"{scores}\n\n{costs}".split("\n\n"):
+    for block in filter(None, f"{scores}\n\n{costs}".split("\n\n")):
         lines = iter(block.splitlines())
         output.append(next(lines))
         for title, rows in groups.items():
@@ -162,4 +180,5 @@ def format_comparison(groups: Mapping[str, Sequence[TableRow]]) -> str:
                 output += ["", format_field("", title)]
             output += islice(lines, len(rows))
         output.append("")
-    return "\n".join([*output, format_field("", LEGEND)])
+    shown, _ = drop_empty_columns(header, cells)
+    return "\n".join([*output, format_field("", select_notes(COLUMN_NOTES, shown))])

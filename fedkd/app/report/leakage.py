@@ -27,8 +27,7 @@ from fedkd.results.seed_result import SeedResult, mean_bytes_sent
 from fedkd.results.stored_settings import read_scenario_values
 
 NOISY_VOTES = Notice(
-    "The rounds released clipped, noisy gradients, not teachers’ probabilities. All "
-    "methods learn from the same soft labels, so this run is no comparison of teachers.",
+    "All methods learn from the same noisy gradients, so this run is no comparison of teachers.",
     code="noisy_votes",
 )
 DRAFTED_SCHEMA = Notice(
@@ -39,11 +38,6 @@ PROBABILITIES_LEAK = Notice(
     "Probabilities are no privacy guarantee. They can reveal a client’s classes and, in rounds, as "
     "much as a model update.",
     code="probabilities_leak",
-)
-NO_TEACHERS = Notice(
-    "No teacher was trained. The only student learned from the clients’ statistics, so this run "
-    "does not compare distillation methods.",
-    code="no_teachers",
 )
 
 # The mechanism, and any protocol that another setting has selected in place of the default.
@@ -57,30 +51,28 @@ _SHOWN_CHOICES = (
 
 
 def describe_leakage(results: Sequence[SeedResult]) -> tuple[str, ...]:
-    """Summarize the bytes sent by clients, the weakest DP guarantee, its gaps and the audit."""
-    sent = mean_bytes_sent(results)
-    if not sent:
+    """State the weakest DP guarantee, what the clients sent, the gaps and the audit."""
+    if not mean_bytes_sent(results):
         return (*describe_disclosed(results), *describe_audit(results))
     first = results[0]
-    subject = f"For {first.row_names[0]}, clients" if first.is_one_of_several else "Clients"
-    total = f"{format_bytes(sent)} in total"
-    # A classifier's tables of costs show only this part. Topic models have no such table.
-    upload = sent if first.vocab_size else fmean(result.training_bytes[0] for result in results)
-    if 0 < upload < sent:
-        total += f" ({format_bytes(upload)} for training, and the rest for evaluation)"
+    sent = list(describe_sent(results)) or [format_bytes(mean_bytes_sent(results))]
     has_exact_probabilities = any(
         list(run.contents) == ["probabilities"] and seed_guarantee(run.folder).unit is None
         for run in map(first.experiment, first.row_names)
     )
     return (
-        f"{subject} sent {total}, with {describe_guarantee(results)}.",
-        *(f"What left the clients: {text}." for text in describe_sent(results)),
+        describe_privacy(results),
+        *(f"What left the clients: {text}." for text in sent),
         *(f"Allowed releases: {text}." for text in filter(None, [describe_allowed(first)])),
         *([PROBABILITIES_LEAK] if has_exact_probabilities else []),
         *describe_caveats(results),
-        *(f"Chosen: {text}." for text in first.choices if text.startswith(_SHOWN_CHOICES)),
-        *_describe_split(results),
     )
+
+
+def describe_privacy(results: Sequence[SeedResult]) -> str:
+    """State the guarantee of the first row's releases in a sentence."""
+    row = f" of {results[0].row_names[0]}" if results[0].is_one_of_several else ""
+    return f"The releases{row} have {describe_guarantee(results)}."
 
 
 def describe_allowed(result: SeedResult) -> str:
@@ -121,18 +113,18 @@ def describe_limits(results: Sequence[SeedResult]) -> tuple[str, ...]:
 
 
 def describe_caveats(results: Sequence[SeedResult]) -> tuple[str, ...]:
-    """Give the limits of the guarantee, and say what took the place of any teachers."""
-    first = results[0]
-    has_custom_labels = first.trains_in_steps and "student" in first.hashes
-    students = f"The student {first.row_names[0]}" if first.is_one_of_several else "The students"
-    return (
-        *describe_limits(results),
-        *([] if first.has_teachers else [NO_TEACHERS]),
-        *([NOISY_VOTES] if first.has_private_rounds else []),
-        *([f"{students} learned from {first.stand_in}."] if has_custom_labels else []),
-        *describe_disclosed(results),
-        *describe_audit(results),
-    )
+    """Give the limits of the guarantee, any samples that became public, and any audit's result."""
+    return (*describe_limits(results), *describe_disclosed(results), *describe_audit(results))
+
+
+def describe_source(result: SeedResult) -> Iterator[str]:
+    """Say what the students learned from, if it was not the clients' teachers."""
+    if result.stand_in and "student" in result.hashes:
+        name = f" {result.row_names[0]}" if result.is_one_of_several else ""
+        students = "students" if len(result.methods) > 1 and not name else "student"
+        yield f"The {students}{name} learned from {result.stand_in}."
+    if result.has_private_rounds and len(result.methods) > 1:
+        yield NOISY_VOTES
 
 
 def describe_sent(results: Sequence[SeedResult]) -> Iterator[str]:
@@ -165,11 +157,15 @@ def _describe_ancestors(result: SeedResult) -> list[str]:
     return [Notice(text, code="ancestors"), *caveats, result.comparison]
 
 
-def _describe_split(results: Sequence[SeedResult]) -> list[Notice]:
-    """Say whether votes shared the budget, and why. Seeds may differ in that."""
+def describe_choices(results: Sequence[SeedResult]) -> Iterator[str]:
+    """Say which mechanism and rounds fedkd chose, and why. Seeds may differ in their votes."""
+    for first in results[:1]:
+        yield from describe_source(first)
+        yield from (f"Chosen: {c}." for c in first.choices if c.startswith(_SHOWN_CHOICES))
     splits = (BudgetSplit.read(result.folder.budget_split) for result in results)
     notes = {split.num_rounds: split.describe() for split in splits if split.reason}
-    return [Notice(f"Chosen: {note}.", code=note.code, **note.details) for note in notes.values()]
+    for note in notes.values():
+        yield Notice(f"Chosen: {note}.", code=note.code, **note.details)
 
 
 def describe_scope(results: Sequence[SeedResult]) -> Notice | None:
@@ -181,8 +177,7 @@ def describe_scope(results: Sequence[SeedResult]) -> Notice | None:
         text = f"This report describes a simulation. {sources}"
         return Notice(text, code="simulation_without_dp")
     if any(has_seeded_noise(result.folder) for result in results):
-        text = f"This report describes a simulation. {sources} {SEEDED_NOISE}"
-        return Notice(text, code=SEEDED_NOISE.code)
+        return Notice(f"This report describes a simulation. {sources}", code=SEEDED_NOISE.code)
     text = (
         f"ε does not cover this report of a simulation. {sources} ε covers only what the clients "
         "sent, and not the names of classes, columns and clients, a drafted schema, settings "

@@ -31,7 +31,7 @@ MAX_ROUND_LABELS = 7
 
 @dataclass(frozen=True)
 class Estimate:
-    """A row of a forest plot. ``text`` is its value or says why it has none."""
+    """A row of a forest plot. ``text`` is its value, says why it has none, or is empty."""
 
     name: str
     interval: Interval | None
@@ -200,7 +200,8 @@ def _model_scores(
             if has_dp and math.isinf(model.epsilon):
                 name += ", no DP"
             score = replace(score, half_width=score.std if has_seeds else score.bootstrap_error)
-            text = format_interval(score, summary.titles[metric].decimals)
+            # For one student, the headline and the first table already have these figures.
+            text = format_interval(score, summary.titles[metric].decimals) if is_comparison else ""
             rows.append(Estimate(name, score, text, "federated main" if is_student else ""))
     if len(rows) < 2:
         return None

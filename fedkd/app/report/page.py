@@ -3,27 +3,28 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from statistics import fmean
 from typing import Any
 
-from fedkd.app.report.algorithm_table import build_table, table_to_dict
+from fedkd.app.report.algorithm_table import COLUMN_NOTES, build_table, table_to_dict
 from fedkd.app.report.charts.clients import (
     MAX_CLIENTS,
     draw_labels,
     draw_partition,
     draw_stage_times,
+    has_equal_costs,
 )
-from fedkd.app.report.charts.methods import MAX_PANELS, predictions_to_plot
 from fedkd.app.report.federated_scores import client_evaluation_section
 from fedkd.app.report.layout import describe_seeds, render_page, write_page
-from fedkd.app.report.leakage import describe_leakage
 from fedkd.app.report.metrics import MetricStats, ScoreGroup, ScoreRow, compare_rows, score_cell
-from fedkd.app.report.model_cards import write_model_cards
+from fedkd.app.report.model_cards import source_names, write_model_cards
 from fedkd.app.report.opening import opening_html
 from fedkd.app.report.sections.algorithms import algorithms_section
 from fedkd.app.report.sections.audit import audit_section
+from fedkd.app.report.sections.calibration import calibration_section, predictions_to_plot
 from fedkd.app.report.sections.communication import draw_communication
 from fedkd.app.report.sections.confusions import MAX_METHODS, confusion_section
 from fedkd.app.report.sections.risk import risk_section
@@ -45,15 +46,23 @@ from fedkd.app.report.summary_text import (
     describe_outliers,
     overview_table,
 )
-from fedkd.calibration.scaling import Calibration
+from fedkd.app.scenario.sharing import PathMask
+from fedkd.data.samples import format_truncated
 from fedkd.data.server_config import SERVER_MODEL
-from fedkd.metrics.calibration import calibration_curve
 from fedkd.metrics.scores import GAP_METRICS, METRIC_NAMES
 from fedkd.metrics.sharpness import CONTROL_PREFIX
-from fedkd.results.formatting import format_bytes, format_epsilon, format_number
-from fedkd.results.seed_result import SeedResult, load_labels, load_results, mean_bytes_sent
+from fedkd.results.formatting import (
+    DASH,
+    format_bytes,
+    format_epsilon,
+    format_model,
+    format_number,
+    shorten,
+)
+from fedkd.results.seed_result import SeedResult, load_labels, load_results
 
 _SPECS = REGRESSION_SPECS | METRIC_SPECS
+_MAX_SETTINGS_WIDTH = 48
 _CONTROL_METRICS = ("semantic_distance", "w1", "accuracy", "nll")
 
 
@@ -73,67 +82,57 @@ def write_report(config_folder: Path) -> Path:
 def render_report(results: Sequence[SeedResult], summary: Summary) -> str:
     """Render the HTML report for the given seeds."""
     labels = load_labels(results)
+    has_costs = labels is not None and not has_equal_costs(labels)
+    if not has_costs and "w1" not in summary.table_metrics:  # It is then a mere error rate.
+        summary = replace(summary, titles={n: m for n, m in summary.titles.items() if n != "w1"})
     render = partial(
         render_page,
         title=summary.scenario,
         client_evaluation=client_evaluation_section(results),
         opening=opening_html(results, summary),
-        sites=sites_section(summary.sites),
-        outliers=describe_outliers(results),
-        leakage=describe_leakage(results),
-        calibration=_describe_calibration(results),
+        findings=describe_outliers(results),
         facts=_facts(results),
         summary=summary,
-        scores=scores_section(summary),
-        geometry=draw_labels(labels),
+        geometry=draw_labels(labels) if labels and has_costs else None,
+        client_rows=_client_rows(results),
         seconds=draw_stage_times(results),
-        teachers=teachers_section(results, summary),
+        teachers=teachers_section(results, summary, has_costs=has_costs),
+        scores=scores_section(summary),
     )
     if results[0].num_held_out:
-        rows = [(name, kind, size, sent) for name, kind, size, _, sent, *_ in _client_rows(results)]
-        classes = results[0].class_names
-        rounds = rounds_section(results, "agreement")
         return render(
-            "pages/agreement.html", results, classes=classes, client_rows=rows, rounds=rounds
+            "pages/agreement.html",
+            results,
+            classes=results[0].class_names,
+            calibration=calibration_section(results, {}),
+            rounds=rounds_section(results, "agreement"),
         )
-    predictions = predictions_to_plot(results, summary, labels)
+    predictions = predictions_to_plot(results, summary)
     per_class = _per_class_tables(results, summary)
-    label_header, label_scores = _per_class_f1(per_class)
+    risk = risk_section(results, summary)
     return render(
         "pages/classification.html",
         results,
         algorithms=algorithms_section(results) if compares_algorithms(results) else "",
+        overview=overview_table(results, summary),
+        overview_notes=COLUMN_NOTES,
+        sites=sites_section(summary.sites),
+        risk=risk,
+        audit=audit_section(results),
+        communication=draw_communication(results, summary),
         gaps=[METRIC_SPECS[name] for name in GAP_METRICS],
         students=_distillation_gaps(summary),
         metrics=[_SPECS[name] for name in _client_metrics(summary)],
         clients=client_tables(summary),
         controlled=[METRIC_SPECS[name] for name in measured_metrics(summary, _CONTROL_METRICS)],
-        controls=compare_with_controls(summary),
-        reliability={name: calibration_curve(p.probs, p.y_true) for name, p in predictions.items()},
-        risk=risk_section(results, summary),
-        max_panels=MAX_PANELS,
-        confusions=confusion_section(predictions, labels),
-        label_header=label_header,
-        label_scores=label_scores,
+        controls=compare_with_controls(summary) if has_costs else [],
+        calibration=calibration_section(results, {} if risk else predictions),
+        confusions=confusion_section(predictions, labels) if labels else "",
+        f1_table=_per_class_f1(per_class),
         per_class=per_class,
-        partition=draw_partition(results[0], labels),
-        client_rows=_client_rows(results),
-        communication=draw_communication(results, summary),
-        overview=overview_table(results, summary),
+        partition=draw_partition(results[0], labels) if labels else None,
         rounds=rounds_section(results),
-        audit=audit_section(results),
     )
-
-
-def _describe_calibration(results: Sequence[SeedResult]) -> dict[str, list[str]]:
-    """Group the students by the sentences on how they were calibrated."""
-    students: dict[str, list[str]] = {}
-    for result in results:
-        for key, record in result.calibration.items():
-            group = students.setdefault(Calibration(**record).describe(), [])
-            if key not in group:
-                group.append(key)
-    return students
 
 
 def _facts(results: Sequence[SeedResult]) -> list[tuple[str, str]]:
@@ -145,14 +144,25 @@ def _facts(results: Sequence[SeedResult]) -> list[tuple[str, str]]:
     if first.num_held_out:
         sizes |= {"Transfer samples": first.num_transfer or 0, "Held out": first.num_held_out}
     scope = f" for {first.row_names[0]}" if first.is_one_of_several else ""
-    return [
+    mask = PathMask()
+    scenario = mask.read(first.folder.scenario)
+    sources = source_names(scenario) if "data" in scenario else ()
+    facts = [
+        ("Data", format_truncated([s for s in sources if s not in mask.placeholders.values()])),
+        ("Student", _describe_model(scenario.get("student", {}))),
         describe_seeds(results),
         ("Clients", str(len(first.clients))),
         *((name, f"{size:,}") for name, size in sizes.items() if size),
         ("Classes", str(len(first.class_names))),
-        (f"Sent by clients{scope}", format_bytes(mean_bytes_sent(results))),
-        (f"Training time per seed{scope}", time),
+        (f"Training time{' per seed' * (len(results) > 1)}{scope}", time),
     ]
+    return [(name, value) for name, value in facts if value]
+
+
+def _describe_model(table: Mapping[str, Any]) -> str:
+    """Name a model by its type and the settings that the scenario gives it."""
+    settings = ", ".join(f"{key} = {value}" for key, value in table.items() if key != "model")
+    return format_model(table.get("model", ""), shorten(settings, _MAX_SETTINGS_WIDTH))
 
 
 def _score_row(
@@ -177,8 +187,7 @@ def _distillation_gaps(summary: Summary) -> ScoreGroup | None:
 
 
 def _client_metrics(summary: Summary) -> list[str]:
-    regression = [name for name in REGRESSION_SPECS if name in summary.titles]
-    return measured_metrics(summary, (*regression, *METRIC_NAMES))
+    return measured_metrics(summary, (*REGRESSION_SPECS, *METRIC_NAMES))
 
 
 def client_tables(summary: Summary) -> list[ScoreGroup]:
@@ -211,24 +220,23 @@ def compare_with_controls(summary: Summary) -> list[ScoreGroup]:
 
 
 def _client_rows(results: Sequence[SeedResult]) -> list[tuple[str, ...]]:
-    def traffic(client: str, direction: str) -> str:
-        counts = [r.bytes[client].get(direction, 0) for r in results if client in r.bytes]
-        return format_bytes(fmean(counts)) if counts else "–"
+    def upload(client: str) -> str:
+        counts = [r.traffic[client][0] for r in results if client in r.bytes]
+        return format_bytes(fmean(counts)) if counts else DASH
 
     def train_size(client: Mapping[str, Any]) -> str:
         is_known = "num_samples" in client and not client.get("pretrained")
-        return f"{client['num_samples']:,}" if is_known else "unknown"
+        return f"{client['num_samples']:,}" if is_known else "?"
 
     return [
         (
             name,
-            str(client.get("model") or client.get("teacher", "–"))
+            str(client.get("model") or client.get("teacher", DASH))
             if results[0].has_teachers and not results[0].has_private_rounds
-            else "none",
+            else DASH,
             train_size(client),
-            f"{client.get('num_test', 0):,}",
-            traffic(name, "up"),
-            traffic(name, "down"),
+            f"{client['num_test']:,}" if client.get("num_test") else DASH,
+            upload(name),
             *(_client_mean(results, name, key) for key in ("agreement", "distance", "influence")),
         )
         for name, client in results[0].clients.items()
@@ -238,15 +246,15 @@ def _client_rows(results: Sequence[SeedResult]) -> list[tuple[str, ...]]:
 def _per_class_f1(
     tables: Mapping[str, Sequence[tuple[str, ...]]],
 ) -> tuple[list[str], list[tuple[str, ...]]]:
-    """Return the header and rows of the per-class F1 table, with one column per student."""
+    """Return the header and rows of the per-class F1 table, if there are several students."""
     names = [name for name in tables if not name.startswith(CONTROL_PREFIX)][:MAX_METHODS]
-    if not names:
+    if len(names) < 2:
         return [], []
     rows = [
         (entries[0][0], entries[0][-1], *(f1 for *_, f1, _ in entries))
         for entries in zip(*(tables[name] for name in names), strict=True)
     ]
-    return ["Class", "Support", *names], rows
+    return ["F1 by class", "Support", *names], rows
 
 
 def _per_class_tables(
@@ -273,4 +281,4 @@ def _per_class_tables(
 
 def _client_mean(results: Sequence[SeedResult], client: str, key: str) -> str:
     values = [r.clients[client][key] for r in results if key in r.clients.get(client, {})]
-    return format_number(fmean(values)) if values else "–"
+    return format_number(fmean(values)) if values else DASH

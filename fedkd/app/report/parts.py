@@ -19,7 +19,14 @@ from jinja2 import Environment, PackageLoader, StrictUndefined, select_autoescap
 from markupsafe import Markup
 
 from fedkd.app.report.metrics import Metric, ScoreGroup
-from fedkd.results.formatting import MINUS, format_interval, format_number, shorten
+from fedkd.results.formatting import (
+    MINUS,
+    drop_empty_columns,
+    format_interval,
+    format_number,
+    select_notes,
+    shorten,
+)
 from fedkd.text import guard_formula, sanitize
 
 _MAX_WORD_LENGTH = 24
@@ -47,7 +54,8 @@ def _environment() -> Environment:
     environment.filters.update(breakable=add_word_breaks, number=format_number, shorten=shorten)
     environment.filters.update(interval=format_interval, sanitize=sanitize, code=mark_code)
     environment.globals.update(csv_data_uri=csv_data_uri, score_rows=score_rows)
-    environment.globals.update(any_epsilon=any_epsilon)
+    environment.globals.update(any_epsilon=any_epsilon, drop_empty_columns=drop_empty_columns)
+    environment.globals.update(select_notes=select_notes)
     return environment
 
 
@@ -74,8 +82,9 @@ def csv_data_uri(rows: Iterable[Sequence[object]]) -> str:
 
 
 def any_epsilon(groups: Sequence[ScoreGroup]) -> bool:
-    """Return whether the rows of a metrics table are models, which have a privacy cost."""
-    return any(row.epsilon for group in groups for row in group.rows)
+    """Return whether any row of a metrics table is a model with a privacy guarantee."""
+    header, _ = drop_empty_columns(["", "ε"], [["", row.epsilon] for g in groups for row in g.rows])
+    return "ε" in header
 
 
 def score_rows(metrics: Sequence[Metric], groups: Sequence[ScoreGroup]) -> Iterator[list[object]]:

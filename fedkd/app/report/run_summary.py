@@ -1,22 +1,23 @@
 """The summary of a run that the terminal, ``print(result)`` and notebooks all show.
 
-It answers three questions: did joining help, what did the clients reveal, and did anything go
-wrong? Every other score and explanation belongs in the HTML report.
+It answers four questions: did joining help, what did the clients reveal, did anything go wrong,
+and where is the student? Every other score and explanation belongs in the HTML report.
 """
 
 from __future__ import annotations
 
 import math
 from collections.abc import Iterator, Sequence
-from pathlib import Path
 
 from fedkd.app.report.algorithm_table import build_table, format_comparison
+from fedkd.app.report.charts.clients import has_equal_costs
 from fedkd.app.report.federated_scores import federated_headline
 from fedkd.app.report.leakage import (
     describe_allowed,
     describe_caveats,
-    describe_guarantee,
+    describe_privacy,
     describe_sent,
+    describe_source,
 )
 from fedkd.app.report.sections.teachers import describe_rows, describe_teacher_models
 from fedkd.app.report.sites_text import (
@@ -29,7 +30,6 @@ from fedkd.app.report.summary import (
     AGREEMENT_CAVEAT,
     MAX_TEACHERS,
     MEAN_BASELINE,
-    METRICS_FILE,
     OWN_ACCURACY,
     SHARED_BASELINES,
     Summary,
@@ -57,6 +57,7 @@ from fedkd.results.seed_result import (
     SeedResult,
     client_places,
     kept_round,
+    load_labels,
 )
 from fedkd.results.seed_warnings import describe_shortfall, one_per_code, warning_code
 
@@ -65,9 +66,7 @@ MAX_PLACES = 4  # pairs of a host and a device
 _ACCURACY_COLUMNS = {"accuracy": "all test data", OWN_ACCURACY: "a client’s own"}
 
 
-def format_summary(
-    results: Sequence[SeedResult], summary: Summary, warnings: Sequence[str], report: str
-) -> str:
+def format_summary(results: Sequence[SeedResult], summary: Summary, warnings: Sequence[str]) -> str:
     """Summarize a run of classifiers or topic models in 80 columns.
 
     Args:
@@ -75,7 +74,6 @@ def format_summary(
         summary: Their metrics, aggregated over the seeds.
         warnings: The run's warnings. Those about missing clients or rounds open the summary,
             because they qualify every score.
-        report: The path of the HTML report, which ends the summary.
     """
     shortfall = describe_shortfall({"": warnings})
     others = [text for text in warnings if text not in shortfall]
@@ -85,30 +83,29 @@ def format_summary(
     if not {"sites_need_personalization", "site_calibration"} & set(map(warning_code, others)):
         others += _describe_calibration(summary, results[0])
     losses = describe_loss_to_alone(summary, others, is_masked=results[0].is_masked)
-    if losses:  # The result replaces its forecast.
+    if summary.sites or local_baseline(summary):  # The result replaces its forecast.
         others = [text for text in others if warning_code(text) != "low_signal"]
+    guarantee, *caveats = _describe_privacy(results, summary)
     fields = [
         ("Verdict", verdict),
         ("Scores", " ".join(_describe_scores(results, summary))),
         ("Rounds", " or ".join(dict.fromkeys(_describe_rounds(results)))),
         *(("Teachers", text) for text in describe_teacher_models(results[0])[:MAX_TEACHERS]),
         *_describe_students(results, summary),
+        ("Targets", " ".join(describe_source(results[0]))),
         ("Ray", _describe_placement(results)),
         *(("Sent", text) for text in describe_sent(results)),
         ("Allowed", describe_allowed(results[0])),
-        ("Privacy", " ".join(_describe_privacy(results, summary))),
-        *(("Warning", text) for text in one_per_code(others)),
+        ("Privacy", guarantee),
+        *((" ", text) for text in caveats),
+        *(("Warning", text) for text in (*losses, *one_per_code(others))),
     ]
     blocks = [
         "\n".join(format_field("Warning", f"Less than planned: {text}") for text in shortfall),
-        *(format_field("Warning", text) for text in losses),
         *_tables(results, summary),
         "\n".join(format_field(title, text) for title, text in fields if text),
     ]
-    # The paths are never wrapped, so that they can be copied.
-    is_comparison = len(results[0].row_names) > 1
-    table = f"\nTable    {Path(report).with_name(METRICS_FILE)}" if is_comparison else ""
-    return "\n\n".join(filter(None, blocks)) + f"{table}\nReport   {report}"
+    return "\n\n".join(filter(None, blocks))
 
 
 def _tables(results: Sequence[SeedResult], summary: Summary) -> Iterator[str]:
@@ -127,23 +124,20 @@ def _tables(results: Sequence[SeedResult], summary: Summary) -> Iterator[str]:
 def _format_scores(summary: Summary) -> str:
     """Tabulate the main metrics without empty rows or columns. Return "" if nothing was scored."""
     title, columns = _columns(summary)
-    rows = {
-        label: row
+    rows = [
+        [
+            label,
+            *(
+                format_interval(row.metrics[n].interval, summary.titles[n].decimals)
+                for n in columns
+            ),
+            format_epsilon(row.epsilon),
+        ]
         for label, row in _rows(summary).items()
         if any(row.metrics[name].interval for name in columns)
-    }
-    table = {
-        heading: [
-            format_interval(row.metrics[name].interval, summary.titles[name].decimals)
-            for row in rows.values()
-        ]
-        for name, heading in with_directions(summary, columns).items()
-        if any(row.metrics[name].interval for row in rows.values())
-    }
-    if any(0 < row.epsilon < math.inf for row in rows.values()):
-        table["ε"] = [format_epsilon(row.epsilon) for row in rows.values()]
-    lines = list(zip(rows, *table.values(), strict=True))
-    return format_table([title, *table], lines) if lines else ""
+    ]
+    header = [title, *with_directions(summary, columns).values(), "ε"]
+    return format_table(header, rows) if rows else ""
 
 
 def _columns(summary: Summary) -> tuple[str, dict[str, str]]:
@@ -211,7 +205,9 @@ def _describe_students(
     """Say what has shaped the students that are shown by name, since a name tells only a part."""
     named = {row.name for row in summary.students if not row.is_only_student}
     rows = {name: texts for name, texts in describe_rows(results).items() if name in named}
-    for column, title in enumerate(("Targets", "Solver")):
+    labels = load_labels(results) if rows else None
+    titles = ("Targets", "Solver") if labels and not has_equal_costs(labels) else ("Targets",)
+    for column, title in enumerate(titles):
         names_by_text: dict[str, list[str]] = {}
         for name, texts in rows.items():
             names_by_text.setdefault(texts[column], []).append(name)
@@ -236,8 +232,7 @@ def _describe_privacy(results: Sequence[SeedResult], summary: Summary) -> Iterat
     if math.isinf(student.epsilon):
         yield "No guarantee: what was sent can reveal as much as a model update."
     else:
-        row = f" of {student.name}" if results[0].is_one_of_several else ""
-        yield f"The releases{row} have {describe_guarantee(results)}."
+        yield describe_privacy(results)
     has_guarantee = math.isfinite(student.epsilon) and not summary.seeded_noise
     if has_guarantee and not results[0].folder.deployment.is_file():
         yield "ε does not cover these scores and warnings, which have no noise."

@@ -99,7 +99,7 @@ class ClassificationTask:
 
     def write_report(self, folder: Path) -> Path:
         """Write ``summary.json`` and ``report.html``."""
-        from fedkd.app.report.page import write_report  # noqa: PLC0415  # imports matplotlib
+        from fedkd.app.report.page import write_report  # noqa: PLC0415  # `check` needs none
 
         return write_report(folder)
 

@@ -12,8 +12,8 @@ from fedkd.app.baselines.local_only import score_local_models, train_local_model
 from fedkd.app.report.algorithm_table import build_table, table_to_dict
 from fedkd.app.report.epsilon import PrivacyCosts
 from fedkd.app.report.layout import describe_seeds, render_page, write_page
-from fedkd.app.report.leakage import describe_leakage
 from fedkd.app.report.metrics import Metric, aggregate_seeds
+from fedkd.app.report.sections.algorithms import algorithms_section
 from fedkd.app.report.summary import (
     LOCAL_BASELINE,
     METRIC_SPECS,
@@ -64,8 +64,6 @@ class TaskWithoutStudent(ClassificationTask):
 
     def write_report(self, folder: Path) -> Path:
         """Write ``summary.json`` and ``report.html``."""
-        from fedkd.app.report.sections import algorithms  # noqa: PLC0415  # imports matplotlib
-
         results = load_results(folder)
         summary = self.summarize(results)
         write_summary(folder, summary, table=table_to_dict(build_table(results)))
@@ -74,9 +72,8 @@ class TaskWithoutStudent(ClassificationTask):
             results,
             title=summary.scenario,
             lead=(HEADLINE,),
-            leakage=describe_leakage(results),
             facts=[describe_seeds(results)],
-            algorithms=algorithms.algorithms_section(results),
+            algorithms=algorithms_section(results),
             clients=_client_table(results),
             arrays=[(name, a.shape) for name, a in read_arrays(results[0].folder.arrays).items()],
         )

@@ -10,7 +10,7 @@ from typing import NamedTuple
 from markupsafe import Markup
 
 from fedkd._utils.files import display_path, write_text
-from fedkd.app.report.algorithm_table import HEADER, LEGEND, format_comparison
+from fedkd.app.report.algorithm_table import COLUMN_NOTES, HEADER, format_comparison
 from fedkd.app.report.charts.svg import draw_svg
 from fedkd.app.report.layout import SvgFigure, render_page, write_page
 from fedkd.app.report.parts import render_template
@@ -169,7 +169,7 @@ def _algorithms_section(results: SweepResults) -> str:
         header=["Trial", *short_keys(results.keys).values(), *HEADER],
         rows=rows,
         text_columns=2 + len(results.keys),
-        legend=LEGEND,
+        notes=COLUMN_NOTES,
         curves=curves_svg(results.titled_comparisons()),
     )
 

@@ -229,17 +229,17 @@ def disclaimers(
         lines.append("Without a privacy guarantee, any release can allow membership inference.")
     elif None in units:
         lines.append(
-            "Without a privacy guarantee, a teacher's predictions can reveal its class "
-            "distribution and, if it overfits, allow membership inference. Any metrics on local "
-            "test sets have no DP either."
+            "Without DP, a teacher's predictions can reveal as much as gradients: its class "
+            "distribution and, if it overfits, who was in its data. Any metrics on local test "
+            "sets have no DP either."
         )
     if None in units and privacy is not None and privacy.statistics:
         lines.append("Statistics over a few samples can reveal those samples.")
     if units == {None}:
         return tuple(lines)
     lines += [
-        "Simulations derive the noise from the seed for reproducibility, so the guarantee applies "
-        "to the method but not to the files of a simulated run.",
+        "A simulation's directory has the clients' data and the secrets of their noise, so the "
+        "guarantee does not cover those files.",
         "Noise is sampled in floating point, whereas the proofs assume real numbers.",
         "Simulations account for each seed and configuration separately. A deployed client "
         "accumulates the privacy cost of all its runs.",

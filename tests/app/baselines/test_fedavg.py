@@ -125,7 +125,9 @@ def test_run_reports_fedavg_accuracy_and_bytes(tmp_path: Path) -> None:
     assert local < fedavg["accuracy"] == pytest.approx(fedavg["rounds"][-1]["accuracy"])
     assert 0 < result.training_bytes[0] < sum(up for up, _ in result.traffic.values())
     opening = opening_html([result], summarize([result]))
-    assert f"{fedavg['accuracy']:.3f}" in opening.split("fedavg")[1].split("</div>")[0]
+    assert 'class="point"' in opening.split("fedavg")[1].split("</div>")[0]
+    rows = {name: cells for name, *cells in overview_table([result], summarize([result]))[1]}
+    assert rows["fedavg"][0] == f"{fedavg['accuracy']:.3f}"
 
     (student,) = result.methods.values()
     size = fedavg["rounds"][0]["up"]

@@ -67,8 +67,8 @@ def test_student_of_a_csv_run_predicts_booleans_and_has_coefficients(run):
 def test_report_fits_a_binary_table(run):
     page = run.report.read_text(encoding="utf-8")
     assert 'download="thresholds.csv"' in page
-    assert page.count('id="risk-false-positive-rate-figure_1"') == 1
-    assert 'class="absent"' not in page and 'data-column="Semantic distance' not in page
+    assert page.count('class="curve risk"') == 3
+    assert 'data-column="Semantic distance' not in page
 
 
 @pytest.mark.parametrize("suffix", ["csv", "parquet"])

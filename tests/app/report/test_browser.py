@@ -123,6 +123,8 @@ def test_html_report_layout_checker_detects_injected_defects(browser) -> None:
 def test_report_supports_filtering_sorting_and_tooltips(browser, tmp_path: Path) -> None:
     page = open_page(browser, 1400)
     page.goto(classification_page(tmp_path / "scenario" / "0123456789ab").as_uri())
+    for title in ("All models and metrics", "Scores by class", "Clients"):
+        page.get_by_role("heading", name=title, exact=True).click()
     row = page.locator('.table tr[data-row="knot/sum/size"]').first
     page.locator(".choose summary").click()
     page.locator('.choose input[value="knot/sum/size"]').uncheck()
@@ -133,6 +135,6 @@ def test_report_supports_filtering_sorting_and_tooltips(browser, tmp_path: Path)
     table.locator("th").nth(2).click()
     scores = [float(text) for text in table.locator("td:nth-child(3)").all_inner_texts()]
     assert scores == sorted(scores, reverse=True)
-    page.locator(".dot").first.hover()
-    assert "cross-entropy: 0." in page.locator("#tip").inner_text()
+    page.locator(".bar i").first.hover()
+    assert "samples of one star" in page.locator("#tip").inner_text()
     page.close()

@@ -9,20 +9,32 @@ from pathlib import Path
 import matplotlib as mpl
 import numpy as np
 import pytest
+from sklearn.calibration import calibration_curve
+from sklearn.metrics import precision_recall_curve, roc_curve
 
+from fedkd._utils.files import read_json, write_json
 from fedkd.app.report.charts.clients import draw_partition, project_labels
+from fedkd.app.report.charts.html import Scale
 from fedkd.app.report.charts.svg import draw_svg
 from fedkd.app.report.layout import write_page
 from fedkd.app.report.page import write_report
 from fedkd.app.report.parts import mark_code
+from fedkd.app.report.sections.risk import ranking_curves, risk_groups
 from fedkd.app.report.summary_text import describe_outliers
 from fedkd.results.formatting import format_model
 from fedkd.results.seed_result import load_labels, load_predictions, load_results
 from fedkd.transport.ground_cost import LabelSpace
-from tests.app.report.fake_run import CONTROL, METHODS, write_fake_run
+from tests.app.report.fake_audit import write_fake_audit
+from tests.app.report.fake_run import CLIENTS, CONTROL, METHODS, write_fake_run
 from tests.app.report.html_page import HOSTILE, Page
 
-PLACEHOLDER = '<p class="absent">'
+
+def headings(html: str) -> list[str]:
+    return re.findall(r"<h2>(.*?)</h2>", html)
+
+
+def columns(html: str) -> set[str]:
+    return {title.split("\xa0")[0] for title in re.findall(r"<th[^>]*>([^<]+)</th>", html)}
 
 
 @pytest.fixture(scope="module")
@@ -57,7 +69,6 @@ def test_report_includes_models_metrics_warnings_and_environment(
         *result["class_names"],
     ):
         assert name in text
-    assert PLACEHOLDER not in html
     common, seed_specific = json.loads((five_seeds / "1" / "result.json").read_text())["warnings"]
     assert text.count(common) == 1
     assert re.search(rf"{re.escape(seed_specific)}[^<]*\b1\b", html)
@@ -127,7 +138,7 @@ def test_report_escapes_untrusted_names(tmp_path: Path) -> None:
     assert "喜び" in page.text
 
 
-def test_report_shows_placeholders_for_missing_data(tmp_path: Path) -> None:
+def test_report_leaves_out_the_sections_whose_data_is_missing(tmp_path: Path, html: str) -> None:
     folder = write_fake_run(tmp_path / "config", seeds=(4,))
     for name in ("predictions.npz", "labels.json", "environment.json", "scenario.toml"):
         (folder / "4" / name).unlink()
@@ -136,10 +147,68 @@ def test_report_shows_placeholders_for_missing_data(tmp_path: Path) -> None:
     for key in ("bytes", "seconds", "clients", "hashes", "baselines", "warnings"):
         del values[key]
     file.write_text(json.dumps(values))
-    html = write_report(folder).read_text(encoding="utf-8")
-    assert Page(html).tags.count("svg") == 0
-    # Confusions, geometry, reliability, partition, runtime, scenario and environment.
-    assert html.count(PLACEHOLDER) == 7
+    reduced = write_report(folder).read_text(encoding="utf-8")
+    assert Page(reduced).tags.count("svg") == 0
+    lost = {
+        "Confusions",
+        "Ground cost",
+        "Entropy-matched control",
+        "Calibration",
+        "Clients",
+        "Runtime",
+    }
+    assert set(headings(html)) - set(headings(reduced)) == lost
+
+
+def test_everything_below_the_first_table_is_folded(html: str) -> None:
+    shown, *folded = html.split('<details class="section">')
+    assert shown.count("<table") == len(headings(shown)) == 1
+    assert [len(headings(section)) for section in folded] == [1] * (len(headings(html)) - 1)
+    (outliers,) = re.findall(r"<li>The predictions of dvd.*?</li>", html)
+    assert outliers in shown
+
+
+def test_privacy_violation_is_never_folded(tmp_path: Path) -> None:
+    folder = write_fake_run(tmp_path / "config", seeds=(0,), rows=60)
+    write_fake_audit(folder / "0", CLIENTS, 0.78)
+    file = folder / "0" / "audit.json"
+    write_json(file, read_json(file) | {"violations": ["dvd exceeds its ε"]})
+    assert "dvd exceeds its ε" in write_report(folder).read_text("utf-8").partition("<details")[0]
+
+
+def test_plain_run_shows_no_costs_epsilon_or_notes_on_other_rows(tmp_path: Path, html: str) -> None:
+    folder = write_fake_run(tmp_path / "config", seeds=(0,), methods=METHODS[:1], rows=60)
+    file = folder / "0" / "labels.json"
+    write_json(file, read_json(file) | {"cost": (1 - np.eye(5)).tolist(), "coordinates": None})
+    plain = write_report(folder).read_text(encoding="utf-8")
+    assert "W1 to truth" in columns(html)
+    assert not columns(plain) & {"W1 to truth", "ε", "Cost", "Transport solver"}
+    text = Page(plain).text.lower()
+    assert "“student-transfer-labels” is" in text
+    assert not [word for word in ("client-models", "clients/", "ground cost", "∞") if word in text]
+
+
+def test_risk_curves_match_scikit_learn() -> None:
+    rng = np.random.default_rng(0)
+    risk = rng.uniform(0.03, 0.6, 300).round(2)  # with ties
+    is_event = rng.random(300) < risk
+    roc, (recall, precision) = ranking_curves(is_event, risk)
+    np.testing.assert_allclose(roc, roc_curve(is_event, risk, drop_intermediate=False)[:2])
+    expected = precision_recall_curve(is_event, risk)[:2]
+    np.testing.assert_allclose((precision[::-1], recall[::-1]), expected)
+    expected = calibration_curve(is_event, risk, n_bins=7, strategy="quantile")
+    np.testing.assert_allclose(risk_groups(is_event, risk, 7)[::-1], expected)
+
+
+@pytest.mark.parametrize("values", [[0.93, 0.933], [-0.02, 0.07], [0], [11, 1900], [1e-5, 3e-5]])
+@pytest.mark.parametrize("max_ticks", [3, 5, 6])
+def test_axis_has_a_few_distinct_ticks_where_their_values_are(values, max_ticks) -> None:
+    scale = Scale.covering(values, max_ticks)
+    assert 2 <= len({text for _, text in scale.ticks}) == len(scale.ticks) <= 2 * max_ticks
+    for position, text in scale.ticks:
+        fraction = scale.fraction(float(text.replace("−", "-").replace(",", "")))
+        assert 0.029 <= fraction <= 0.971
+        assert float(position[:-1]) == pytest.approx(100 * fraction, abs=0.02)
 
 
 def test_report_skips_corrupt_predictions(tmp_path: Path) -> None:
@@ -155,7 +224,7 @@ def test_report_skips_corrupt_predictions(tmp_path: Path) -> None:
     )
     assert load_predictions(load_results(folder), "cross-entropy") is None
     html = write_report(folder).read_text(encoding="utf-8")
-    assert html.count(PLACEHOLDER) == 2  # Confusions and reliability.
+    assert "Confusions" not in headings(html)
     assert 'class="curve"' not in html
 
 

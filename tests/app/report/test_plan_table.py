@@ -58,3 +58,11 @@ def test_clients_without_known_data_have_no_count_columns(tmp_path: Path, labels
     clients = (PlannedClient("north", "frozen", 0, 0, (0,) * labels, 12_345),)
     lines = format_plan(replace(plan_with(tmp_path, labels), clients=clients)).splitlines()
     assert ["client", "teacher", "sends"] in [line.split() for line in lines]
+
+
+def test_plan_groups_its_headings_and_omits_limits_that_nobody_sets(tmp_path):
+    releases = (("sends", "a"), ("", "b"), ("limits", "c"), ("step", "d"), ("sends", "e"))
+    plan = DryRun(small(tmp_path), (), 0, 0, (), (), releases, (), ())
+    assert format_plan(plan).split()[-7:] == ["sends", "a", "b", "sends", "e", "step", "d"]
+    limited = replace(plan, scenario=small(tmp_path, privacy={"max_queries": 9999}))
+    assert format_plan(limited).split()[-4:] == ["limits", "c", "step", "d"]

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 import re
+import shlex
 import sys
 from io import StringIO
 from pathlib import Path
@@ -13,13 +14,14 @@ from rich.cells import cell_len
 
 from fedkd._utils.files import read_json, write_json
 from fedkd._utils.json_lines import append_jsonl
+from fedkd.app.report.layout import write_page
 from fedkd.app.report.sections.scores import scores_section
 from fedkd.app.report.summary import summarize
 from fedkd.app.report.summary_text import local_baseline
 from fedkd.app.report.terminal.table import format_field, print_table
 from fedkd.app.run.run_result import MAX_WARNINGS, RunResults
 from fedkd.errors import Notice
-from fedkd.federation.run_lookup import completed_seeds
+from fedkd.federation.run_lookup import completed_seeds, record_last_run
 from fedkd.results.seed_result import load_results
 from tests.app.report.fake_run import METHODS, write_fake_run
 
@@ -173,6 +175,39 @@ def test_ordinary_summary_is_short_and_compares_three_models_on_two_test_sets(tm
     table = scores_section(summarize(load_results(tmp_path)))
     printed = {line.split("  ")[0] for line in lines[1:4]}
     assert printed <= set(re.findall(r'<tr class="\w*" data-row="(.*?)"', table))
+
+
+def test_summary_ends_with_a_path_that_stands_for_this_runs_student(stored_run, monkeypatch):
+    monkeypatch.chdir(stored_run.parent.parent)
+    name = stored_run.parent.name
+    seeds = completed_seeds(stored_run)
+
+    def ending():
+        page = write_page(stored_run, '<p class="kicker">fedkd report')
+        lines = repr(RunResults(stored_run, seeds, page)).splitlines()[-4:]
+        student, command, _, report = (shlex.split(line[9:]) for line in lines)
+        assert Path(student[0]).resolve() == seeds[0].main_student.resolve()
+        return command[2], report[0]
+
+    record_last_run(stored_run, [0])
+    assert ending() == (name, f"{name}/report.html")
+    record_last_run(stored_run.with_name("later"), [0])
+    assert ending() == (f"{name}/run/0/student", f"{name}/run/report.html")
+
+
+def test_loss_to_training_alone_follows_the_scores(tmp_path, capsys):
+    file = write_fake_run(tmp_path, seeds=[0], rows=90) / "0/result.json"
+    result = read_json(file)
+    result["methods"][METHODS[0]] |= {"accuracy": 0.01, "bootstrap_error": {"accuracy": 0.01}}
+    write_json(file, result)
+    print_results(tmp_path)
+    table, fields = capsys.readouterr().out.split("\n\n")
+    assert "0.010" in table and "Warning  The student is clearly worse" in fields
+
+
+def test_columns_without_a_value_are_left_out(capsys):
+    print_table(["", "steps", "accuracy", "ε"], [["a", "?", "0.5", "∞"], ["b", "–", "–", "∞"]])
+    assert capsys.readouterr().out.split() == ["accuracy", "a", "0.5", "b", "–"]
 
 
 def test_shortfall_of_one_seed_comes_first_and_once_among_many_warnings(tmp_path, capsys):

@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from fedkd.app.report.charts import clients, methods
+from fedkd.app.report.charts import clients
 from fedkd.app.report.sections import audit
 from fedkd.federation.run_directory import RunDirectory
 from tests.app.cli.commands import SCENARIO, CliResult, fedkd
@@ -83,7 +83,7 @@ def run_on_corrupted_copies(
 @pytest.fixture(autouse=True)
 def _skip_plots(monkeypatch: pytest.MonkeyPatch) -> None:
     """Skip plotting, which dominates the run time."""
-    for module in (audit, methods, clients):
+    for module in (audit, clients):
         monkeypatch.setattr(module, "draw_svg", lambda *_, **__: "", raising=False)
 
 

@@ -5,7 +5,7 @@ import tomllib
 import numpy as np
 import pytest
 
-from fedkd.app.report.leakage import describe_leakage
+from fedkd.app.report.leakage import describe_choices
 from fedkd.app.run.task_type import make_plan
 from fedkd.app.scenario.load import dump_scenario, parse_scenario
 from fedkd.errors import ModelError, PolicyError
@@ -84,7 +84,7 @@ def test_check_and_run_explain_the_selection_and_warn_of_noise(tmp_path):
     scenario = tiny(tmp_path, BUDGET, {"privacy.epsilon": 0.1, "run.baselines": False}, public=True)
     (result,) = load_results(complete(scenario).root)
     (choice,) = (c for c in scenario.plan.choices if c.key == "privacy.mechanism")
-    assert any(choice.reason in sentence for sentence in describe_leakage([result]))
+    assert any(choice.reason in sentence for sentence in describe_choices([result]))
     warnings = make_plan(scenario).warnings
     assert warnings[codes(warnings).index("low_signal")] in result.warnings
 

@@ -4,11 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from statistics import fmean
+from typing import TYPE_CHECKING
 
-import matplotlib as mpl
 import numpy as np
-from matplotlib.colors import to_hex
-from matplotlib.figure import Figure
 
 from fedkd._utils.arrays import Float64Array
 from fedkd.app.report.charts.html import BarChart, LegendEntry, Segment
@@ -24,9 +22,26 @@ from fedkd.results.formatting import shorten
 from fedkd.results.seed_result import SeedResult
 from fedkd.transport.ground_cost import LabelSpace
 
+if TYPE_CHECKING:
+    from matplotlib.figure import Figure
+
 MAX_CLIENTS = 40
 _MAX_IN_LEGEND = 30
 _MAX_IN_PANEL = 12
+# Matplotlib's "tab10", and even steps through its "viridis" as RGB. Importing it would be slow.
+_QUALITATIVE = (
+    *("#1f77b4", "#ff7f0e", "#2ca02c", "#d62728", "#9467bd"),
+    *("#8c564b", "#e377c2", "#7f7f7f", "#bcbd22", "#17becf"),
+)
+_SEQUENTIAL = np.array(
+    [(72, 23, 105), (56, 88, 140), (33, 145, 140), (84, 197, 104), (216, 226, 25)]
+)
+
+
+def has_equal_costs(labels: LabelSpace) -> bool:
+    """Return whether all errors cost the same, so that the ground cost says nothing."""
+    costs = labels.cost[~np.eye(len(labels.names), dtype=bool)]
+    return costs.size == 0 or bool(np.ptp(costs) <= 1e-9 * max(1.0, float(costs.max())))
 
 
 def project_labels(labels: LabelSpace) -> tuple[Float64Array, str] | None:
@@ -38,8 +53,7 @@ def project_labels(labels: LabelSpace) -> tuple[Float64Array, str] | None:
     """
     if labels.coordinates is not None and labels.coordinates.shape[1] <= 2:
         return labels.coordinates, "the class coordinates"
-    off_diagonal = labels.cost[~np.eye(len(labels.names), dtype=bool)]
-    if off_diagonal.size == 0 or np.ptp(off_diagonal) <= 1e-9 * max(1.0, float(off_diagonal.max())):
+    if has_equal_costs(labels):
         return None
     squared = ((labels.cost + labels.cost.T) / 2) ** 2
     centered = squared - squared.mean(axis=0) - squared.mean(axis=1)[:, None] + squared.mean()
@@ -51,10 +65,8 @@ def project_labels(labels: LabelSpace) -> tuple[Float64Array, str] | None:
     return vectors[:, top] * np.sqrt(variances), origin
 
 
-def draw_labels(labels: LabelSpace | None) -> SvgFigure | None:
+def draw_labels(labels: LabelSpace) -> SvgFigure | None:
     """Plot the classes in the partition chart's colors, or return None if they are equidistant."""
-    if labels is None:
-        return SvgFigure("The label geometry is not shown because labels.json is missing.")
     projection = project_labels(labels)
     if projection is None:
         return None
@@ -93,16 +105,15 @@ def draw_labels(labels: LabelSpace | None) -> SvgFigure | None:
     )
 
 
-def draw_partition(result: SeedResult, labels: LabelSpace | None) -> BarChart:
-    """Chart each client's class distribution and the size of the transfer set."""
+def draw_partition(result: SeedResult, labels: LabelSpace) -> BarChart | None:
+    """Chart each client's class distribution and the size of the transfer set, if known."""
     counts = {
         name: client["label_counts"]
         for name, client in result.clients.items()
         if client.get("label_counts")
     }
-    if labels is None or not counts or {len(c) for c in counts.values()} != {len(labels.names)}:
-        missing = "labels.json" if labels is None else "per-client class counts"
-        return BarChart((), f"The partition is not shown because the run has no {missing}.")
+    if {len(c) for c in counts.values()} != {len(labels.names)}:
+        return None
     caption = f"Private training samples per client and class (seed {result.seed})."
     if len(counts) > MAX_CLIENTS:
         caption += f" Showing the {MAX_CLIENTS} largest of {len(counts)} clients."
@@ -117,11 +128,9 @@ def draw_partition(result: SeedResult, labels: LabelSpace | None) -> BarChart:
 
     rows = [(name, segments(c), f"{sum(c):,}") for name, c in counts.items() if name in largest]
     transfer = result.num_transfer
-    if transfer is None:
-        caption += " The size of the transfer set was not recorded."
-    elif result.is_synthetic:
+    if transfer and result.is_synthetic:
         caption += f" The transfer set has {transfer:,} synthetic samples."
-    else:
+    elif transfer:
         transfer -= result.num_augmented
         if result.num_augmented:
             caption += f" Augmentation adds {result.num_augmented:,} transfer samples."
@@ -133,14 +142,12 @@ def draw_partition(result: SeedResult, labels: LabelSpace | None) -> BarChart:
 def draw_stage_times(results: Sequence[SeedResult]) -> BarChart:
     """Chart the mean duration of each stage, with the range over seeds as a tooltip."""
     stages = dict.fromkeys(stage for result in results for stage in result.seconds)
-    if not stages:
-        return BarChart((), "No timings were recorded.")
     rows = []
     for stage in stages:
         seconds = [result.seconds[stage] for result in results if stage in result.seconds]
         span = f"{min(seconds):.1f} to {max(seconds):.1f} s" if len(seconds) > 1 else ""
         rows.append((stage, (Segment(fmean(seconds), tooltip=span),), f"{fmean(seconds):.1f} s"))
-    return BarChart(tuple(rows), "Duration of each stage, averaged over seeds.")
+    return BarChart(tuple(rows), "Means over the seeds." if len(results) > 1 else "")
 
 
 def class_colors(labels: LabelSpace) -> list[str]:
@@ -150,6 +157,8 @@ def class_colors(labels: LabelSpace) -> list[str]:
     order = np.arange(count)
     if points is not None and points.shape[1] == 1:
         order = np.argsort(np.argsort(points[:, 0]))
-    elif count <= 10:
-        return list(map(to_hex, mpl.colormaps["tab10"](order)))
-    return list(map(to_hex, mpl.colormaps["viridis"](0.06 + 0.88 * order / max(1, count - 1))))
+    elif count <= len(_QUALITATIVE):
+        return list(_QUALITATIVE[:count])
+    stops = np.linspace(0, max(1, count - 1), len(_SEQUENTIAL))
+    channels = [np.interp(order, stops, channel).round().astype(int) for channel in _SEQUENTIAL.T]
+    return [f"#{r:02x}{g:02x}{b:02x}" for r, g, b in zip(*channels, strict=True)]

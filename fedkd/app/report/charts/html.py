@@ -1,7 +1,4 @@
-"""Data for the responsive HTML charts that ``templates/macros.html`` renders.
-
-A chart without rows shows only its caption, which should then explain why it is empty.
-"""
+"""Data for the responsive HTML charts that ``templates/macros.html`` renders."""
 
 from __future__ import annotations
 
@@ -9,10 +6,10 @@ import math
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 
-from fedkd.app.report.metrics import MetricStats
-from fedkd.results.formatting import format_interval, format_number
+from fedkd.results.formatting import format_number
 
 _MIN_SPAN = 0.05  # of the largest value, so that a negligible difference does not fill an axis
+_TICK_SPAN = 0.94  # of an axis, so that no label is cut off at its ends
 _MARGIN = 0.05  # Padding at each end of an axis, as a fraction of the data range.
 
 
@@ -81,13 +78,17 @@ class Scale:
     @property
     def ticks(self) -> list[tuple[str, str]]:
         """The CSS position and the label of each tick."""
-        from matplotlib.ticker import MaxNLocator  # noqa: PLC0415  # too slow for `fedkd check`
-
-        edge = 0.03 * (self.high - self.low)  # The locator fits at least two ticks into its range.
-        locator = MaxNLocator(self.max_ticks, steps=[1, 2, 5, 10])
-        values = locator.tick_values(self.low + edge, self.high - edge)
-        decimals = max(0, -math.floor(math.log10(values[1] - values[0]) + 1e-9))
-        inside = [float(value) for value in values if 0.03 <= self.fraction(value) <= 0.97]
+        span = _TICK_SPAN * (self.high - self.low)
+        unit = 10.0 ** math.floor(math.log10(span / self.max_ticks))
+        steps = [unit * factor for factor in (10, 5, 2, 1, 0.5)]
+        margin = (self.high - self.low - span) / 2
+        for step in steps:  # Take the widest step that gives enough ticks to read the scale.
+            first = math.ceil((self.low + margin) / step)
+            last = math.floor((self.high - margin) / step)
+            if last - first + 1 >= max(2, self.max_ticks - 2):
+                break
+        decimals = max(0, -math.floor(math.log10(step) + 1e-9))
+        inside = [step * index for index in range(first, last + 1)]
         return [(self.position(value), format_number(value, decimals)) for value in inside]
 
 
@@ -141,15 +142,3 @@ class BarChart:
         """The size of the longest bar."""
         sizes = (sum(segment.size for segment in segments) for _, segments, _ in self.rows)
         return max(sizes, default=0.0) or 1.0
-
-
-def interval_marks(stats: MetricStats, css_class: str) -> tuple[Mark, ...]:
-    """Return a chart point with a metric's mean, error bar and per-seed values, if it has data."""
-    interval = stats.interval
-    if interval is None:
-        return ()
-    seeds = tuple(value for value in stats.values if value is not None)
-    text = format_interval(interval, with_bootstrap=True)
-    error = interval.error_bar
-    bar = None if error is None else (interval.mean - error, interval.mean + error)
-    return (Mark(interval.mean, css_class, text, bar, seeds if len(seeds) > 1 else ()),)

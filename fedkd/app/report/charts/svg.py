@@ -1,5 +1,7 @@
 """Render matplotlib figures as inline SVG that inherits the page's fonts and colors.
 
+Matplotlib is imported on first use, since that takes longer than writing most reports.
+
 Figures are never scaled, so that text stays legible. A width of ``PANEL_SIZE`` fits a phone screen.
 """
 
@@ -10,15 +12,15 @@ import warnings
 from collections.abc import Callable, Sequence
 from io import StringIO
 from itertools import product
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
-import matplotlib as mpl
 import numpy as np
-from matplotlib.axes import Axes
-from matplotlib.figure import Figure
-from matplotlib.transforms import Bbox
 
 from fedkd._utils.arrays import Float64Array
+
+if TYPE_CHECKING:
+    from matplotlib.axes import Axes
+    from matplotlib.figure import Figure
 
 _FONT_SIZE = 8.25  # In points; equals 11 pixels.
 # Candidate label positions: offset in points, horizontal alignment, vertical alignment.
@@ -97,7 +99,10 @@ def draw_svg(
         size: Width and height in inches.
         draw: Callback that draws on the empty figure.
     """
-    style = mpl.rc_context(_STYLE)  # type: ignore[arg-type]  # the stubs want literal keys
+    from matplotlib import rc_context  # noqa: PLC0415
+    from matplotlib.figure import Figure  # noqa: PLC0415
+
+    style = rc_context(_STYLE)  # type: ignore[arg-type]  # the stubs want literal keys
     with style, warnings.catch_warnings():
         # The browser renders the text, so glyphs missing from matplotlib's fonts do not matter.
         warnings.filterwarnings("ignore", message="Glyph .* missing")
@@ -136,6 +141,9 @@ def annotate_points(ax: Axes, positions: Float64Array, names: Sequence[str]) -> 
 
     Labels never overlap points or other labels, and overlap lines only as a last resort.
     """
+    from matplotlib.figure import Figure  # noqa: PLC0415
+    from matplotlib.transforms import Bbox  # noqa: PLC0415
+
     figure = ax.get_figure()
     assert isinstance(figure, Figure)
     figure.draw_without_rendering()  # Pixel positions are only valid after layout.

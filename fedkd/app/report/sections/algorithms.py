@@ -7,13 +7,9 @@ from dataclasses import dataclass
 from functools import partial
 from itertools import cycle
 from statistics import fmean
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
-from matplotlib.axes import Axes
-from matplotlib.figure import Figure
-from matplotlib.ticker import MaxNLocator
-
-from fedkd.app.report.algorithm_table import HEADER, LEGEND, TableRow, build_table
+from fedkd.app.report.algorithm_table import COLUMN_NOTES, HEADER, TableRow, build_table
 from fedkd.app.report.charts.svg import BLUE, GREY, ORANGE, draw_svg
 from fedkd.app.report.history import SCORES, load_history
 from fedkd.app.report.layout import SvgFigure
@@ -22,6 +18,10 @@ from fedkd.app.report.summary import LOCAL_BASELINE
 from fedkd.callbacks import RoundMetrics
 from fedkd.results.formatting import format_model
 from fedkd.results.seed_result import SeedResult
+
+if TYPE_CHECKING:
+    from matplotlib.axes import Axes
+    from matplotlib.figure import Figure
 
 _COLORS = (BLUE, ORANGE, "#2a9d6f", "#cc5599", "#8a6fd1", "#3fb0cf", "#a0793d", "#d04040")
 _MARKERS = "os^Dv"  # Their number is coprime to that of the colors, which gives 40 styles.
@@ -63,15 +63,15 @@ def algorithms_section(results: Sequence[SeedResult]) -> str:
         header=list(HEADER),
         rows=[row.cells() for row in comparison.rows],
         text_columns=1,
-        legend=LEGEND,
+        notes=COLUMN_NOTES,
         curves=curves_svg({"": comparison}),
     )
 
 
-def curves_svg(comparisons: Mapping[str, Comparison]) -> SvgFigure:
-    """Render :func:`draw_curves` for a report."""
+def curves_svg(comparisons: Mapping[str, Comparison]) -> SvgFigure | None:
+    """Render :func:`draw_curves` for a report, or return None if no round has test scores."""
     if not _plotted_scores(comparisons):
-        return SvgFigure("There are no curves, because no round has test scores.")
+        return None
     draw = partial(draw_curves, comparisons)
     title = "Test accuracy after each round"
     return SvgFigure(_CAPTION, draw_svg("history", title, figure_size(comparisons), draw))
@@ -113,7 +113,7 @@ def _draw_panel(
         elif final and row.name == LOCAL_BASELINE:
             panel.axhline(final.mean, color=GREY, linestyle="--", label=label)
     panel.set(title=SCORES[score].title, xlabel="round")
-    panel.xaxis.set_major_locator(MaxNLocator(5, integer=True, min_n_ticks=1))
+    panel.locator_params(axis="x", nbins=5, integer=True, min_n_ticks=1)
     panel.grid(axis="y")
 
 

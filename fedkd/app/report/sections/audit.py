@@ -4,9 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
 from statistics import fmean
-from typing import Any
-
-from matplotlib.figure import Figure
+from typing import TYPE_CHECKING, Any
 
 from fedkd.app.report.charts.html import LegendEntry, Mark, StripChart, StripRow
 from fedkd.app.report.charts.svg import PANEL_SIZE, TEXT_COLOR, draw_svg
@@ -16,6 +14,9 @@ from fedkd.app.report.terminal.table import print_notes, print_table
 from fedkd.metrics.intervals import confidence_interval
 from fedkd.results.formatting import DASH, format_number
 from fedkd.results.seed_result import SeedResult
+
+if TYPE_CHECKING:
+    from matplotlib.figure import Figure
 
 Audit = Mapping[str, Any]
 """The contents of one seed's ``audit.json``."""
@@ -78,7 +79,6 @@ def audit_section(results: Sequence[SeedResult]) -> str:
         "sections/audit.html",
         seeds=f"{len(audits)} of {len(results)} seeds" if many else first,
         notes=list(dict.fromkeys(note for audit in audits for note in audit["notes"])),
-        violations=[line for audit in audits for line in audit["violations"]],
         labels=_draw_label_inference(audits),
         members=_draw_membership(audits),
         roc=_draw_roc(audits[0]),

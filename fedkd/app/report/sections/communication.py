@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from typing import TYPE_CHECKING
 
 import numpy as np
-from matplotlib.figure import Figure
 
 from fedkd.app.report.charts.svg import BLUE, GREY, ORANGE, PANEL_SIZE, TEXT_COLOR, draw_svg
 from fedkd.app.report.layout import SvgFigure
@@ -13,6 +13,9 @@ from fedkd.app.report.summary import CENTRALIZED_BASELINE, Summary
 from fedkd.app.report.summary_text import local_baseline, rounds_to_match
 from fedkd.results.formatting import format_bytes
 from fedkd.results.seed_result import SeedResult
+
+if TYPE_CHECKING:
+    from matplotlib.figure import Figure
 
 MIN_ACCURACY_SPAN = 0.05
 

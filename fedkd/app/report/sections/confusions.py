@@ -1,4 +1,4 @@
-"""Report section with cost-weighted confusion matrices, or the costliest class pairs."""
+"""Report section with confusion matrices, or the most often confused pairs of many classes."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ from functools import partial
 import numpy as np
 
 from fedkd._utils.arrays import Int64Array
+from fedkd.app.report.charts.clients import has_equal_costs
 from fedkd.app.report.parts import render_template
 from fedkd.metrics.sharpness import CONTROL_PREFIX
 from fedkd.results.formatting import format_number
@@ -19,18 +20,19 @@ MAX_PAIRS = 20
 MAX_METHODS = 6
 
 
-def confusion_section(
-    predictions: Mapping[str, PooledPredictions], labels: LabelSpace | None
-) -> str:
-    """Render the report's confusion matrices, skipping temperature-scaled copies of a baseline."""
-    render = partial(render_template, "sections/confusions.html", labels=labels)
+def confusion_section(predictions: Mapping[str, PooledPredictions], labels: LabelSpace) -> str:
+    """Render the confusions of each model but the controls, weighted by any ground cost."""
+    has_costs = not has_equal_costs(labels)
+    render = partial(
+        render_template, "sections/confusions.html", labels=labels, has_costs=has_costs
+    )
     counts = {
         name: _count_pairs(p)
         for name, p in predictions.items()
-        if not name.startswith(CONTROL_PREFIX)
+        if not name.startswith(CONTROL_PREFIX) and p.probs.shape[1] == len(labels.names)
     }
-    if not counts or labels is None:
-        return render(missing="labels.json" if counts else "predictions.npz")
+    if not counts:
+        return ""
     rates = {
         name: count / count.sum(axis=1, keepdims=True).clip(min=1) for name, count in counts.items()
     }
@@ -44,7 +46,7 @@ def confusion_section(
         (
             labels.names[true],
             labels.names[predicted],
-            format_number(labels.cost[true, predicted], 2),
+            format_number(labels.cost[true, predicted], 2) if has_costs else "",
             *(f"{100 * rates[name][true, predicted]:.0f} %" for name in models),
         )
         for true, predicted in zip(*np.unravel_index(worst, total.shape), strict=True)

@@ -2,29 +2,51 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
-from functools import partial
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
 
 import numpy as np
-from matplotlib.figure import Figure
 
 from fedkd._utils.arrays import AnyArray, BoolArray, Float64Array
-from fedkd.app.report.charts.svg import BLUE, GREY, ORANGE, TEXT_COLOR, draw_svg
-from fedkd.app.report.layout import SvgFigure
+from fedkd.app.report.charts.html import Scale
 from fedkd.app.report.parts import render_template
 from fedkd.app.report.summary import CENTRALIZED_BASELINE, Summary
-from fedkd.results.formatting import format_model, format_number, shorten
-from fedkd.results.seed_result import PooledPredictions, SeedResult, load_predictions
+from fedkd.results.formatting import format_model, format_number
+from fedkd.results.seed_result import SeedResult, load_predictions
 
 THRESHOLDS = (0.01, 0.02, 0.05, 0.1, 0.2, 0.3, 0.5, 0.7, 0.9)
 MAX_STUDENTS = 2
 MAX_CURVE_POINTS = 200
 MAX_RISK_GROUPS = 10
 MIN_GROUP_SIZE = 25
-_PANEL_SIZE = (3.15, 3.3)  # inches; three fit side by side
 _REFERENCE = format_model(CENTRALIZED_BASELINE)
 
 Curve = tuple[AnyArray, AnyArray]
+
+
+@dataclass(frozen=True)
+class Panel:
+    """A square plot of each model's curve, with a dotted line at ``chance`` or on the diagonal."""
+
+    title: str
+    x_title: str
+    y_title: str
+    curves: Mapping[str, Curve]
+    chance: float | None = None
+    has_markers: bool = False
+
+    @property
+    def scale(self) -> Scale:
+        """Both axes. Rare events have small risks, which must not be squeezed into a corner."""
+        limit = min(1.0, 1.1 * max(float(np.max(curve)) for curve in self.curves.values()))
+        return Scale(-0.04 * limit, 1.04 * limit, max_ticks=5)
+
+    def points(self, name: str) -> list[tuple[float, float]]:
+        """Return at most ``MAX_CURVE_POINTS`` of a curve, as fractions of the axes."""
+        x, y = self.curves[name]
+        scale = self.scale
+        shown = np.linspace(0, len(x) - 1, min(len(x), MAX_CURVE_POINTS)).round().astype(int)
+        return [(scale.fraction(float(x[i])), scale.fraction(float(y[i]))) for i in shown]
 
 
 def risk_section(results: Sequence[SeedResult], summary: Summary) -> str:
@@ -48,20 +70,17 @@ def risk_section(results: Sequence[SeedResult], summary: Summary) -> str:
     rate = float(is_event.mean())
     # Seeds may share test samples, so only one seed's size says how many groups are supported.
     num_groups = int(np.clip(len(is_event) // len(results) // MIN_GROUP_SIZE, 2, MAX_RISK_GROUPS))
-    draw = partial(_draw_curves, models, positive)
+    roc, precision_recall, groups = {}, {}, {}
+    for name, model in models.items():
+        outcomes = model.y_true == positive
+        roc[name], precision_recall[name] = ranking_curves(outcomes, model.probs[:, positive])
+        groups[name] = risk_groups(outcomes, model.probs[:, positive], num_groups)
     panels = (
-        draw(("ROC curve", "false positive rate", "sensitivity"), _roc),
-        draw(("Precision and recall", "recall", "precision"), _precision_recall, chance=rate),
-        draw(
-            ("Observed against predicted risk", "predicted risk", "observed rate"),
-            partial(_risk_groups, num_groups=num_groups),
-        ),
+        Panel("ROC curve", "false positive rate", "sensitivity", roc),
+        Panel("Precision and recall", "recall", "precision", precision_recall, chance=rate),
+        Panel("Calibration", "predicted risk", "observed rate", groups, has_markers=True),
     )
-    caption = (
-        "Dotted lines mark chance or, in the last panel, perfect calibration. Each point "
-        f"there is one of {num_groups} groups of equal size. Below the diagonal, the model "
-        "overestimates the risk."
-    )
+    styles = dict(zip(names, ("blue", "orange"), strict=False)) | {_REFERENCE: "grey"}
     return render_template(
         "sections/risk.html",
         event=class_names[positive],
@@ -69,7 +88,9 @@ def risk_section(results: Sequence[SeedResult], summary: Summary) -> str:
         predicted=float(main.probs[:, positive].mean()),
         student=names[0],
         num_seeds=len(results),
-        figure=SvgFigure(caption, "".join(panels)),
+        panels=panels,
+        styles={name: styles[name] for name in models},
+        num_groups=num_groups,
         thresholds=threshold_rows(main.probs[:, positive], is_event),
     )
 
@@ -92,59 +113,29 @@ def threshold_rows(risk: Float64Array, is_event: BoolArray) -> list[tuple[str, .
     return rows
 
 
-def _roc(is_event: BoolArray, risk: Float64Array) -> Curve:
-    from sklearn.metrics import roc_curve  # noqa: PLC0415
+def ranking_curves(is_event: BoolArray, risk: Float64Array) -> tuple[Curve, Curve]:
+    """Return the ROC curve and the precision-recall curve, from the highest threshold down.
 
-    false_positive_rate, sensitivity, _ = roc_curve(is_event, risk)
-    return false_positive_rate, sensitivity
-
-
-def _precision_recall(is_event: BoolArray, risk: Float64Array) -> Curve:
-    from sklearn.metrics import precision_recall_curve  # noqa: PLC0415
-
-    precision, recall, _ = precision_recall_curve(is_event, risk, drop_intermediate=True)
-    return recall, precision
-
-
-def _risk_groups(is_event: BoolArray, risk: Float64Array, num_groups: int) -> Curve:
-    from sklearn.calibration import calibration_curve  # noqa: PLC0415
-
-    observed, predicted = calibration_curve(is_event, risk, n_bins=num_groups, strategy="quantile")
-    return predicted, observed
+    Args:
+        is_event: Whether the event occurred, shape (num_samples,). Both values must be present.
+        risk: Its predicted probability, shape (num_samples,).
+    """
+    _, rank = np.unique(-risk, return_inverse=True)
+    flagged = np.bincount(rank).cumsum()
+    hits = np.bincount(rank, is_event).cumsum()
+    recall = np.r_[0, hits / hits[-1]]
+    false_positive_rate = np.r_[0, (flagged - hits) / (flagged[-1] - hits[-1])]
+    return (false_positive_rate, recall), (recall, np.r_[1, hits / flagged])
 
 
-def _draw_curves(
-    models: Mapping[str, PooledPredictions],
-    positive: int,
-    titles: tuple[str, str, str],
-    compute: Callable[[BoolArray, Float64Array], Curve],
-    *,
-    chance: float | None = None,
-) -> str:
-    """Draw one curve per model, with a dotted line at ``chance`` or else on the diagonal."""
-    title, x_title, y_title = titles
-    curves = {n: compute(p.y_true == positive, p.probs[:, positive]) for n, p in models.items()}
-    is_grouped = compute not in (_roc, _precision_recall)
-    # Rare events have small risks, which would otherwise be squeezed into a corner.
-    limit = min(1.0, 1.1 * max(np.max(curve) for curve in curves.values()))
+def risk_groups(is_event: BoolArray, risk: Float64Array, num_groups: int) -> Curve:
+    """Return the mean predicted risk and the observed rate between quantiles of the risk.
 
-    def draw(figure: Figure) -> None:
-        ax = figure.subplots()
-        limits = (-0.02 * limit, 1.02 * limit)
-        ax.set(title=title, xlabel=x_title, ylabel=y_title, xlim=limits, ylim=limits)
-        ax.grid()
-        ax.plot((0, 1), (0, 1) if chance is None else (chance, chance), ":", color=GREY, lw=1)
-        for (name, (x, y)), color in zip(curves.items(), (BLUE, ORANGE, BLUE), strict=False):
-            shown = np.linspace(0, len(x) - 1, min(len(x), MAX_CURVE_POINTS)).round().astype(int)
-            is_reference = name == _REFERENCE
-            ax.plot(
-                x[shown],
-                y[shown],
-                ("." if is_grouped else "") + ("--" if is_reference else "-"),
-                color=TEXT_COLOR if is_reference else color,
-                lw=1 if is_reference else 1.5,
-                label=shorten(name, 22),
-            )
-        figure.legend(loc="outside lower center", ncols=2, columnspacing=1, handlelength=1.6)
-
-    return draw_svg(f"risk-{x_title.replace(' ', '-')}", title, _PANEL_SIZE, draw)
+    Args:
+        is_event: Whether the event occurred, shape (num_samples,).
+        risk: Its predicted probability, shape (num_samples,).
+        num_groups: The number of groups. Tied risks share a group, so there can be fewer.
+    """
+    edges = np.quantile(risk, np.linspace(0, 1, num_groups + 1)[1:-1])
+    _, group, sizes = np.unique(edges.searchsorted(risk), return_inverse=True, return_counts=True)
+    return np.bincount(group, risk) / sizes, np.bincount(group, is_event) / sizes

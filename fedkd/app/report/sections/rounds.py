@@ -102,8 +102,8 @@ def _anchored_section(results: Sequence[SeedResult], metric: str) -> str:
         columns = {**columns, f"test {metric}": lambda r: _student_score(r, metric)}
     rows = [
         (
-            str(run.seed),
             str(run.first_round + record["round"]),
+            str(run.seed) if len(results) > 1 else "",
             _source(record, run),
             _verdict(record, run.rounds),
             *(_format_score(value(record)) for value in columns.values()),
@@ -113,7 +113,7 @@ def _anchored_section(results: Sequence[SeedResult], metric: str) -> str:
         for run in runs
         for record in run.rounds
     ]
-    header = ["Seed", "Round", "Learned from", "Student", *map(str.capitalize, columns)]
+    header = ["Round", "Seed", "Learned from", "Student", *map(str.capitalize, columns)]
     return render_template(
         "sections/anchored_rounds.html",
         is_validated=is_validated,

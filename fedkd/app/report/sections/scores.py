@@ -2,31 +2,59 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 
-from fedkd.app.report.charts.methods import compare_methods
 from fedkd.app.report.metrics import Metric, ScoreGroup, ScoreRow, bootstrap_error_cell, score_cell
 from fedkd.app.report.parts import render_template
 from fedkd.app.report.summary import MAX_TEACHERS, Summary, SummaryRow
 from fedkd.metrics.scores import GAP_METRICS
-from fedkd.results.formatting import format_epsilon
+from fedkd.results.formatting import format_epsilon, format_model, select_notes
+
+_MEANINGS = {  # of rows, by their name up to any slash
+    "teacher": "one client’s teacher",
+    "teachers-mean": "the mean of the teachers’ probabilities",
+    "teachers-geometric-mean": "the geometric mean of the teachers’ probabilities",
+    "student-transfer-labels": "the student’s model, trained on the transfer set’s true labels",
+    "student-server-labels": "the student’s model, trained on the server’s labeled samples",
+    "generator-classifier": "a classifier fitted to the clients’ statistics",
+    "server-model": "the model that the server trained on its own samples",
+    "local-only": "the mean score of the models that the clients train without the others",
+    "client-models": "the mean score of the clients’ personalized models",
+    "clients": "the mean score of the models that an algorithm left at the clients",
+    "centralized+site": "the model of the pooled data, with an intercept for each site",
+    "majority-class": "a constant prediction of the predicted classes’ frequencies",
+    "predict-mean": "a constant prediction of the mean",
+}
 
 
-def scores_section(summary: Summary) -> str:
-    """Render the comparison chart and the table of all metrics."""
+def scores_section(summary: Summary, notes: Mapping[str, str] | None = None) -> str:
+    """Render the table of all metrics, with any ``notes`` on its metrics and rows, by name."""
+    names = [*_columns(summary), *(row.name for row in summary.models)]
     return render_template(
         "sections/scores.html",
         summary=summary,
-        comparison=compare_methods(summary),
         metrics=list(_columns(summary).values()),
         groups=_groups(summary),
         teachers=_teachers(summary),
+        notes=[select_notes(notes or {}, names), *_explain_rows(summary)],
     )
+
+
+def _explain_rows(summary: Summary) -> list[str]:
+    """Say what each kind of baseline in the table is."""
+    sentences = {}
+    for row in summary.baselines:
+        kind, slash, _ = row.name.partition("/")
+        if kind in _MEANINGS:
+            name = f"{kind}/…" if slash else format_model(kind)
+            sentences[kind] = f"“{name}” is {_MEANINGS[kind]}."
+    return list(sentences.values())
 
 
 def measured_metrics(summary: Summary, names: Iterable[str]) -> list[str]:
     """Return the metrics for which some model has a value, so that no column is empty."""
-    return [name for name in names if any(row.metrics[name].interval for row in summary.models)]
+    shown = (name for name in names if name in summary.titles)
+    return [name for name in shown if any(row.metrics[name].interval for row in summary.models)]
 
 
 def _columns(summary: Summary) -> dict[str, Metric]:
@@ -55,9 +83,9 @@ def _groups(summary: Summary) -> list[ScoreGroup]:
     )
     if any(cell.value for cell in errors):
         samples = "held-out" if "agreement" in summary.titles else "test-set"
-        shown.append(
-            ScoreGroup(f"Widest {samples} confidence interval", (ScoreRow("95 %", errors, "note"),))
-        )
+        name = "of a score" + (", of a difference" if any(c.difference for c in errors) else "")
+        title = f"Largest {samples} margin of error (95%)"
+        shown.append(ScoreGroup(title, (ScoreRow(name, errors, "note"),)))
     return shown
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from itertools import groupby
 from statistics import fmean
 
 from fedkd.algorithms.anchored import TEACHING
@@ -17,20 +18,20 @@ from fedkd.results.seed_result import SeedResult
 MAX_ROUNDS = 8  # of one row in the table of weights. Of more, it shows the first and the last.
 
 
-def teachers_section(results: Sequence[SeedResult], summary: Summary) -> str:
-    """Render the section, or "" if no row has a student."""
+def teachers_section(results: Sequence[SeedResult], summary: Summary, *, has_costs: bool) -> str:
+    """Render the section, or "" if no row has a student. Only unequal costs need a solver."""
     descriptions = describe_rows(results)
     if not descriptions:
         return ""
     columns = {
-        (name, number): weights
+        (name, rounds): weights
         for name in descriptions
-        for number, weights in _mean_weights(results, name).items()
+        for rounds, weights in _merge_rounds(_mean_weights(results, name)).items()
     }
-    has_rounds = any(number > 1 for _, number in columns)
+    has_rounds = any(rounds != "round 1" for _, rounds in columns)
     header = [
-        ", ".join([name] * (len(descriptions) > 1) + [f"round {number}"] * has_rounds) or "Weight"
-        for name, number in columns
+        ", ".join([name] * (len(descriptions) > 1) + [rounds] * has_rounds) or "Weight"
+        for name, rounds in columns
     ]
     weighted = dict.fromkeys(teacher for weights in columns.values() for teacher in weights)
     teachers = dict.fromkeys(
@@ -39,12 +40,14 @@ def teachers_section(results: Sequence[SeedResult], summary: Summary) -> str:
     return render_template(
         "sections/teachers.html",
         rows=[
-            (summary.display_name(name), targets, solver or DASH)
+            (summary.display_name(name), targets, solver if has_costs and solver else DASH)
             for name, (targets, solver) in descriptions.items()
         ],
         models=describe_teacher_models(results[0]),
         header=["Teacher", *header],
         weights=[(t, *(weights.get(t, DASH) for weights in columns.values())) for t in teachers],
+        has_seeds=len(results) > 1,
+        is_clipped=any("×" in cell for weights in columns.values() for cell in weights.values()),
         is_masked=any("secure sum" in targets for targets, _ in descriptions.values()),
         is_anchored=any(r.experiment(n).has_anchored_rounds for r in results for n in descriptions),
     )
@@ -94,9 +97,19 @@ def _mean_weights(results: Sequence[SeedResult], name: str) -> dict[int, dict[st
         for number, teacher, weight, factor in _weights(result.experiment(name), name):
             values[number][teacher].append((weight, factor))
     numbers = sorted(values)
-    if len(numbers) > MAX_ROUNDS:
-        numbers = numbers[: MAX_ROUNDS - 1] + numbers[-1:]
     return {n: {t: _format_weight(seeds) for t, seeds in values[n].items()} for n in numbers}
+
+
+def _merge_rounds(rounds: Mapping[int, dict[str, str]]) -> dict[str, dict[str, str]]:
+    """Give consecutive rounds with the same weights one column, by its title."""
+    columns = {}
+    for weights, group in groupby(rounds, rounds.__getitem__):
+        first, *others = group
+        columns[f"rounds {first}–{others[-1]}" if others else f"round {first}"] = weights
+    if len(columns) > MAX_ROUNDS:
+        titles = list(columns)
+        return {title: columns[title] for title in (*titles[: MAX_ROUNDS - 1], titles[-1])}
+    return columns
 
 
 def _weights(run: SeedResult, name: str) -> Iterator[tuple[int, str, float, float]]:

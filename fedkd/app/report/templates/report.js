@@ -1,4 +1,4 @@
-// Adds tooltips, row and column filters, sorting and navigation highlighting.
+// Adds tooltips, row and column filters and sorting.
 // Reports remain readable without JavaScript.
 (() => {
   const all = (selector, within = document) => [...within.querySelectorAll(selector)];
@@ -56,14 +56,4 @@
       }
     });
   }
-
-  // Highlight the current section in the table of contents.
-  const links = new Map(all("nav a").map(link => [link.hash.slice(1), link]));
-  const mark = () => {
-    const passed = all("h2[id]").filter(title => title.getBoundingClientRect().top < 120);
-    for (const link of links.values()) link.classList.remove("here");
-    if (passed.length) links.get(passed.at(-1).id)?.classList.add("here");
-  };
-  addEventListener("scroll", mark, { passive: true });
-  mark();
 })();

@@ -123,7 +123,7 @@ def format_plan(plan: DryRun, width: int | None = None) -> str:
     scenario = plan.scenario
     seeds = ", ".join(str(seed) for seed in scenario.seeds)
     before = [
-        ("scenario", f"{scenario.name}, seeds {seeds}, configuration {scenario.config_hash}"),
+        ("scenario", f"{scenario.name}, {'seeds' if len(scenario.seeds) > 1 else 'seed'} {seeds}"),
         ("results", str(scenario.folder())),
         *(("" if index else "chosen", str(choice)) for index, choice in enumerate(plan.choices)),
         *plan.data,
@@ -132,7 +132,7 @@ def format_plan(plan: DryRun, width: int | None = None) -> str:
     allow = scenario.plan.privacy.allow
     after = [
         *([("allowed", ", ".join(allow) or "nothing")] if allow != (DEFAULTS,) else ()),
-        *plan.releases,
+        *_shown_releases(plan),
         *(disclosed if plan.num_disclosed else ()),
         *(("student", f"{name}: {source}") for name, source in plan.students),
         *(item for other in plan.others for item in _describe_experiment(other, plan)),
@@ -140,6 +140,19 @@ def format_plan(plan: DryRun, width: int | None = None) -> str:
         *(("warning", text) for text in one_per_code(plan.warnings)),
     ]
     return "\n".join([*_lines(before, width), *_client_tables(plan), *_lines(after, width)])
+
+
+def _shown_releases(plan: DryRun) -> list[PlanItem]:
+    """Bring the items with the same heading together. Limits only matter if clients can set any."""
+    privacy = plan.scenario.plan.privacy
+    has_limits = plan.scenario.plan.is_job or privacy.max_queries or privacy.max_bytes
+    groups: dict[str, list[PlanItem]] = {}
+    heading = ""
+    for title, text in plan.releases:
+        heading = title or heading  # An item without a title continues the one before it.
+        if heading != "limits" or has_limits:
+            groups.setdefault(heading, []).append((title, text))
+    return [item for group in groups.values() for item in group]
 
 
 def _describe_experiment(plan: DryRun, first: DryRun) -> Iterator[PlanItem]:
@@ -150,7 +163,7 @@ def _describe_experiment(plan: DryRun, first: DryRun) -> Iterator[PlanItem]:
     cost = "its own releases and privacy cost"
     yield "experiment", f"{names}: a separate {kind} of the algorithm {algorithm!r}, with {cost}"
     yield from (("chosen", str(choice)) for choice in plan.choices if choice not in first.choices)
-    yield from (item for item in plan.releases if item not in first.releases)
+    yield from (item for item in _shown_releases(plan) if item not in first.releases)
     yield from (("student", f"{name}: {source}") for name, source in plan.students)
 
 

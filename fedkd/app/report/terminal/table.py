@@ -11,7 +11,7 @@ from textwrap import fill
 from rich.cells import cell_len
 from rich.console import Console
 
-from fedkd.results.formatting import MINUS, pad, shorten
+from fedkd.results.formatting import MINUS, drop_empty_columns, pad, shorten
 from fedkd.text import sanitize
 
 WIDTH = 80
@@ -62,12 +62,17 @@ def format_table(
 ) -> str:
     """Format a table. As in pandas, columns that do not fit continue in a block below.
 
+    Columns without any value are left out, and a table without any is "".
+
     Args:
         header: Column titles.
         rows: Cells of each row, starting with its name, which may be truncated.
         width: Maximum line width in terminal columns.
         left: Number of left-aligned columns. The remaining columns are right-aligned.
     """
+    header, rows = drop_empty_columns(header, rows)
+    if len(header) == 1:
+        return ""
     names, *values = (list(map(sanitize, cells)) for cells in zip(header, *rows, strict=True))
     columns = [_align(cells, right=index >= left) for index, cells in enumerate(values, 1)]
     limit = max(width // 3, width - 2 - max(cell_len(cells[0]) for cells in columns))

@@ -7,13 +7,20 @@ from pathlib import Path
 from typing import Any
 
 from fedkd.app.report.layout import describe_seeds, render_page, write_page
-from fedkd.app.report.leakage import describe_leakage
 from fedkd.app.report.model_cards import write_model_cards
 from fedkd.app.report.sections.scores import scores_section
 from fedkd.app.report.summary import write_summary
 from fedkd.app.report.topics.topic_summary import summarize_topics
-from fedkd.results.formatting import format_bytes, join_words
-from fedkd.results.seed_result import load_results, mean_bytes_sent
+from fedkd.results.formatting import join_words
+from fedkd.results.seed_result import load_results
+
+_NOTES = {
+    "diversity": "Diversity is the share of distinct words among all top words.",
+    "accuracy": "Accuracy is that of a linear classifier on the test documents’ topic proportions.",
+    "nmi": "NMI compares the test documents’ largest topics with their classes.",
+    "c_v": "C_V is a second measure of coherence.",
+    "best site alone": "The best site alone is chosen for each metric.",
+}
 
 
 def write_topic_report(config_folder: Path) -> Path:
@@ -24,23 +31,21 @@ def write_topic_report(config_folder: Path) -> Path:
     write_model_cards(results, summary)
     first = results[0]
     students = {name: _list_topics(scores) for name, scores in first.methods.items()}
+    has_scores = first.methods[summary.baseline]["npmi"] is not None
+    sizes = {"Public documents": first.num_transfer, "Vocabulary size": first.vocab_size}
     page = render_page(
         "pages/topics.html",
         results,
         title=summary.scenario,
         lead=(_headline(students[summary.baseline]),),
-        leakage=describe_leakage(results),
         facts=[
             describe_seeds(results),
             ("Clients", str(len(first.clients))),
-            ("Public documents", f"{first.num_transfer:,}"),
-            ("Vocabulary size", f"{first.vocab_size:,}"),
-            ("Sent by clients", format_bytes(mean_bytes_sent(results))),
+            *((name, f"{size:,}") for name, size in sizes.items() if size),
         ],
         seed=first.seed,
         students=students,
-        scores=scores_section(summary),
-        has_scores=first.methods[summary.baseline]["npmi"] is not None,
+        scores=scores_section(summary, _NOTES) if has_scores else "",
     )
     return write_page(config_folder, page)
 

@@ -8,7 +8,7 @@ from fedkd._utils.files import read_arrays
 from fedkd.algorithms.votes import STATISTICS_SHARE
 from fedkd.app.deploy.approval.consent import find_consent, record_consent
 from fedkd.app.deploy.approval.job_plan import JobPlan
-from fedkd.app.report.leakage import describe_leakage
+from fedkd.app.report.leakage import describe_choices
 from fedkd.data.types.storage import fingerprint
 from fedkd.errors import PolicyError, ReleaseError
 from fedkd.federation.privacy.accountant import compute_epsilon
@@ -67,7 +67,7 @@ def large(tmp_path_factory):
 def test_job_with_votes_costs_what_the_client_forecast(finished):
     root, _, run, forecast = finished
     assert read_result(run).num_rounds == 2
-    assert details(describe_leakage([read_result(run)]), "dp_rounds", "num_rounds") == {2}
+    assert details(describe_choices([read_result(run)]), "dp_rounds", "num_rounds") == {2}
     assert spent(root / "clients/a") == pytest.approx(forecast)
     assert forecast == pytest.approx(4, rel=1e-3)
 
