@@ -94,7 +94,7 @@ class TopicDistillation(TopicAlgorithm):
         """List the words, count the documents per cluster, train a teacher and query it."""
         yield from self.vocabulary_steps(facts)
         inputs = {"vocabulary": self.vocabulary_input()}
-        if facts.num_clients > 1:
+        if facts.num_clients > 1 and not facts.skips_cluster_sums:
             count = _num_clusters(facts)
             yield Step(
                 "cluster_counts",
@@ -215,6 +215,8 @@ class TopicDistillation(TopicAlgorithm):
         members = federation.members
         if federation.facts.num_clients == 1:
             return dict.fromkeys(members, np.ones(len(public)))
+        if federation.facts.skips_cluster_sums:
+            return {name: np.full(len(public), float(m.num_samples)) for name, m in members.items()}
         vectors = unit(vectorize(public, vocabulary, self.topics.encoder, federation.cache_dir))
         centers = unit(merge_clusters(vectors, _num_clusters(federation.facts), federation.seed))
         self.send_centers(federation, 0, centers)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from dataclasses import KW_ONLY, dataclass
 
 from fedkd.errors import PolicyError
@@ -41,11 +42,20 @@ class Admission:
 
     def check(self, step: Step) -> None:
         """Raise ``PolicyError``, with the responsible key, if the client declines a step."""
+        if error := self.refusal(step):
+            raise error
+
+    def refusal(self, step: Step) -> PolicyError | None:
+        """Return the error of :meth:`check`, if any."""
+        return next(self.refusals(step), None)
+
+    def refusals(self, step: Step) -> Iterator[PolicyError]:
+        """Yield every reason for which the client declines a step."""
         subject = f"the step {step.name!r}"
         is_statistic = isinstance(step.release, StatisticSums)
         mechanism = get_mechanism(self.policy.for_statistics() if is_statistic else self.policy)
         if mechanism.protection not in step.protections:
-            raise PolicyError(
+            yield PolicyError(
                 f"$key is $value, which does not protect {subject}.",
                 key="privacy.mechanism",
                 value=mechanism.name,
@@ -53,30 +63,33 @@ class Admission:
                 hint="Choose another mechanism or method. A step that reads private samples needs "
                 "'gaussian' and `ClippedSums`.",
             )
-        check_accepts(self.policy, *step.consent, deployed=self.deployed)
-        if is_statistic:
-            check_statistics(self.policy, deployed=self.deployed)
-        self.check_inputs(step)
+        try:
+            check_accepts(self.policy, *step.consent, deployed=self.deployed)
+            if is_statistic:
+                check_statistics(self.policy, deployed=self.deployed)
+            self.check_inputs(step)
+        except PolicyError as error:
+            yield error
         if step.individual and self.secure:
             message = f"$key hides each client's own reply, which {subject} needs."
             hint = "Turn it off, or use an algorithm that only needs sums."
-            raise PolicyError(message, key="privacy.secure_aggregation", value=True, hint=hint)
+            yield PolicyError(message, key="privacy.secure_aggregation", value=True, hint=hint)
         if step.weighted and self.secure and not step.release:
             # Clients verify the total size as part of a secure sum, and this step has none. With a
             # false total, the server could single out the largest client through the state that the
             # step leaves, and so in a later sum.
             message = f"$key cannot verify the total size for {subject}, which has no release."
             hint = "Read `site.share` in the step that releases the weighted values."
-            raise PolicyError(message, key="privacy.secure_aggregation", value=True, hint=hint)
+            yield PolicyError(message, key="privacy.secure_aggregation", value=True, hint=hint)
         is_ensemble = mechanism.trains_teacher and mechanism.spends_per_release
         if step.keeps_state and is_ensemble:
             message = f"$key is $value, whose ensemble of teachers cannot take {subject}."
-            raise PolicyError(message, key="privacy.mechanism", value=mechanism.name)
+            yield PolicyError(message, key="privacy.mechanism", value=mechanism.name)
         is_protected = mechanism.unit is None or mechanism.protection == "dp-training"
         if step.on_teacher and step.has_own_entry and not is_protected:
             # PATE protects only the teachers' votes, by adding noise to them. The teachers
             # themselves are not private, so a plugin's function on them would have no guarantee.
-            raise PolicyError(
+            yield PolicyError(
                 f"$key is $value, whose teacher is not private, so {subject} may not read it.",
                 key="privacy.mechanism",
                 value=mechanism.name,
@@ -92,7 +105,7 @@ class Admission:
         if not is_supported:
             message = f"$key is $value, which cannot take {subject}."
             hint = "Use a teacher that fedkd trains, with a hidden layer if it shares embeddings."
-            raise PolicyError(message, key="teacher.model", value=self.teacher.model, hint=hint)
+            yield PolicyError(message, key="teacher.model", value=self.teacher.model, hint=hint)
 
     def check_inputs(self, step: Step) -> None:
         """Raise ``PolicyError`` for per-client inputs in a job with secure aggregation.
@@ -105,11 +118,3 @@ class Admission:
             message = f"$key cannot hide a client that gets its own inputs, as in {step.name!r}."
             hint = "Turn it off, or use an algorithm that sends all clients the same inputs."
             raise PolicyError(message, key="privacy.secure_aggregation", value=True, hint=hint)
-
-    def refusal(self, step: Step) -> PolicyError | None:
-        """Return the error of :meth:`check`, if any."""
-        try:
-            self.check(step)
-        except PolicyError as error:
-            return error
-        return None

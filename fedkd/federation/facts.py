@@ -86,6 +86,7 @@ class Facts:
         queries_are_words: Whether records vote on the words of a vocabulary, and not on queries.
         secure_aggregation: Whether releases are masked, so that the server only sees their sum.
         skips_validation: Whether the job allows rounds, but not the release of held-out losses.
+        skips_cluster_sums: Whether a job with topic models lets no client release those.
         has_linear_votes: Whether private votes are cast on a frozen text encoder's embeddings.
         signal_to_noise: The mean class size, divided by the DP noise in one sum over all clients
             with the whole budget, but at most a tenth of all samples. It follows from their
@@ -105,6 +106,7 @@ class Facts:
     queries_are_words: bool = False
     secure_aggregation: bool = False
     skips_validation: bool = False
+    skips_cluster_sums: bool = False
     has_linear_votes: bool = False
     signal_to_noise: float | None = 0.0
 

@@ -25,9 +25,10 @@ from functools import cached_property
 from itertools import chain, islice
 from typing import Self
 
-from fedkd.errors import Notice, ReleaseError, ScenarioError
+from fedkd.errors import Notice, PolicyError, Refusals, ReleaseError, ScenarioError
 from fedkd.federation.admission import Admission
 from fedkd.federation.facts import Facts
+from fedkd.federation.privacy.allow_list import NOT_ALLOWED, not_allowed_error
 from fedkd.federation.privacy.config import (
     RESERVED_NAMES,
     PrivacyPolicy,
@@ -220,19 +221,29 @@ class Schedule:
         return {step.name: step for step in self if step.has_per_client_inputs}
 
     def check_required(self, admission: Admission) -> None:
-        """Raise ``PolicyError`` if a client declines a required step, or every step."""
-        # Under secure aggregation, every client would decline a step with per-client inputs, so
-        # refuse the job even if that step is optional.
-        for step in self._with_per_client_inputs.values():
-            admission.check_inputs(step)
+        """Raise one ``PolicyError`` for all required steps that a client declines.
+
+        If no step is required, the client must take one. It is then told about the first.
+        """
+        # Under secure aggregation, no client may decline to update its teacher. Its predictions
+        # would cancel in the difference of two rounds' sums, which then hides fewer clients.
+        steps = list(self.kinds.values())
+        needed = [s for s in steps if s.required or (s.changes_teacher and admission.secure)]
         # A client may decline every step if the steps share the statistics' budget. It then still
         # contributes its statistics, which get the whole budget.
-        takes_none = not self.admitted(admission) and self.statistics_share == 1
-        for step in self.kinds.values():
-            # Under secure aggregation, no client may decline to update its teacher. Its predictions
-            # would cancel in the difference of two rounds' sums, which then hides fewer clients.
-            if step.required or takes_none or (step.changes_teacher and admission.secure):
-                admission.check(step)
+        if not (needed or self.admitted(admission)) and self.statistics_share == 1:
+            needed = steps[:1]
+        errors = [error for step in needed for error in admission.refusals(step)]
+        missing = [name for e in errors if e.code == NOT_ALLOWED for name in e.value]
+        errors = [error for error in errors if error.code != NOT_ALLOWED]
+        if missing:
+            errors.insert(0, not_allowed_error(list(dict.fromkeys(missing))))
+        with Refusals(PolicyError) as refusals:
+            refusals.errors += errors
+            # Under secure aggregation, every client would decline a step with per-client inputs, so
+            # refuse the job even if that step is optional.
+            for step in self._with_per_client_inputs.values():
+                admission.check_inputs(step)
 
     def named(self, names: Collection[str]) -> Schedule:
         """Return the steps that have one of these names."""

@@ -32,7 +32,9 @@ class ModelSpec(BaseModelSpec):
     """The type and hyperparameters of a teacher or student model."""
 
     model: str = automatic(
-        TEXT_MODEL, "Model type. If unset, it follows `data.input_type`, such as 'bow' for texts."
+        TEXT_MODEL,
+        "Model type. If unset, it follows `data.input_type`, such as 'bow' for texts. It "
+        "then has a hidden layer if a method reads embeddings.",
     )
 
     @property
@@ -51,6 +53,7 @@ class TeacherSpec(BaseModelSpec):
     model: str | None = Field(
         None,
         description="Model type. If unset, it follows `data.input_type`, such as 'bow' for texts. "
+        "It then has a hidden layer if a method reads embeddings. "
         "Noisy sums on public texts use a student's frozen encoder instead.",
     )
     override: tuple[TeacherOverride, ...] = ()

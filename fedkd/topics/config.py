@@ -97,10 +97,11 @@ class PreprocessingConfig(BaseConfig):
 class VocabularyConfig(BaseConfig):
     """Construction of the vocabulary shared by the clients and the server."""
 
-    strategy: Literal["threshold", "public"] = Field(
-        "threshold",
+    strategy: Literal["threshold", "public"] | None = Field(
+        None,
         description="Build the shared vocabulary from the clients' common words and any public "
-        "documents (threshold), or from public documents only (public).",
+        "documents (threshold), or from public documents only (public). The default is "
+        "'threshold', unless there are public documents and `privacy.allow` lacks 'word_counts'.",
     )
     min_df: PositiveInt = Field(
         5, description="Minimum number of documents that contain a word, in all those sources."

@@ -59,7 +59,7 @@ def test_routing_gives_a_document_to_the_teacher_that_knows_its_theme(tmp_path):
 def test_sites_without_consent_to_counts_are_weighted_by_size(tmp_path):
     ice, sun, warnings = mass_on_ice(tmp_path, {"privacy.allow": DECLINE})
     np.testing.assert_allclose([*ice, *sun], 90 / 120, atol=2e-3)
-    assert "step_declined" in warnings
+    assert "step_declined" not in warnings  # The scenario itself has ruled the step out.
 
 
 @pytest.mark.slow

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import os
 import re
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from contextlib import contextmanager
 from itertools import pairwise
+from numbers import Number
 from pathlib import Path
 from typing import Any
 
@@ -13,11 +15,13 @@ import numpy as np
 
 from fedkd._utils.registry import parse_config
 from fedkd.app.binding.python_data import TRANSFER_KEY, subtable
+from fedkd.app.binding.python_inputs import copy_settings, merge_settings
 from fedkd.app.binding.python_models import with_models
 from fedkd.app.infer.fit_scenario import (
     InferredScenario,
 )
 from fedkd.app.infer.site_roles import PASS_GROUPS
+from fedkd.app.scenario.sections import as_table_list
 from fedkd.columns.names import column_name
 from fedkd.data.bins import Bins
 from fedkd.data.roles.data_profile import ColumnRoles
@@ -26,11 +30,12 @@ from fedkd.errors import (
     JOIN_TEXTS,
     SEE_MULTI_LABEL,
     ArgumentError,
+    ArgumentTypeError,
     DataError,
     StructuredError,
     use_arguments,
 )
-from fedkd.federation.privacy.allow_list import shared_entries
+from fedkd.federation.privacy.allow_list import DEFAULTS, shared_entries
 from fedkd.federation.privacy.config import BasePolicy
 
 _ARGUMENTS = {
@@ -38,7 +43,9 @@ _ARGUMENTS = {
     "--text": "text",
     "--group": "group",
     "--bins": "bins",
+    "--share": "share",
     "data.source": "sites",
+    TRANSFER_KEY: "public",
     "data.label_column": "label",
     "data.text_column": "text",
     "data.group_column": "group",
@@ -49,21 +56,26 @@ _ARGUMENTS = {
     "privacy.epsilon": "epsilon",
 }
 _SCENARIO_KEY = re.compile(r"`(data|labels|clients|privacy|teacher|student|rounds|run)\.\w")
+_ALLOW_KEY = "privacy.allow"
 _MAX_SHOWN_FIELDS = 50
 
 
 @contextmanager
-def naming_arguments() -> Iterator[None]:
+def naming_arguments(*, has_public: bool, has_share: bool) -> Iterator[None]:
     """Let messages name the arguments in place of settings. Invalid data raise ``ValueError``."""
+    names = _ARGUMENTS | ({_ALLOW_KEY: "share"} if has_share else {})
+    names |= {"data.transfer": "public"} if has_public else {}
     try:
-        with use_arguments(_ARGUMENTS):
+        with use_arguments(names):
             yield
     except StructuredError as error:
         for leaf in error.flatten():
             site = leaf.file.strip("`") if str(leaf.file).startswith("`") and leaf.file else None
-            leaf.key = _ARGUMENTS.get(str(leaf.key), leaf.key) or site
+            is_entry = has_share and str(leaf.key).startswith(f"{_ALLOW_KEY}.")
+            leaf.key = "share" if is_entry else names.get(str(leaf.key), leaf.key) or site
             if leaf.file == "scenario":  # There is no such file.
                 leaf.file = None
+        error.key = error.key and error.flatten()[0].key
         if _SCENARIO_KEY.search(str(error)):
             error.add_hint("`fit` takes dotted keys in `overrides`.")
         if isinstance(error, DataError):
@@ -185,9 +197,45 @@ def _schema_required(draft: DataSchema) -> ArgumentError:
 
 
 def with_sharing(overrides: Any, public: Any, share: Any) -> Any:
-    """Add the keys that ``public`` and ``share`` stand for to the ``overrides`` of ``fit``."""
-    allow = None if share is None else list(shared_entries(share, "share"))
-    return with_models(overrides, **{TRANSFER_KEY: public, "privacy.allow": allow})
+    """Add the keys that ``public`` and ``share`` stand for to the ``overrides`` of ``fit``.
+
+    Raises:
+        ValueError: If the overrides set those keys too, or let a client send more than ``share``.
+    """
+    if (public is None and share is None) or not isinstance(overrides, Mapping | None):
+        return overrides
+    overrides = copy_settings(overrides or {})
+    changes = merge_settings({}, overrides)
+    if public is not None:
+        if "source" in subtable(subtable(changes, "data"), "transfer"):
+            message = "$key is given, but `overrides` has public samples too."
+            raise ArgumentError(message, key="public", code="conflict", hint="Keep one of them.")
+        if isinstance(public, Number | np.bool_):
+            message = "$key must be a file or unlabeled samples, but it is $value."
+            hint = "Pass them in the form of a site's inputs, such as a DataFrame or texts."
+            raise ArgumentTypeError(message, key="public", value=public, hint=hint)
+        is_path = isinstance(public, os.PathLike)
+        overrides[TRANSFER_KEY] = os.fspath(public) if is_path else public
+    if share is not None:
+        entries = shared_entries(share, "share")
+        _check_allow_lists(subtable(changes, "privacy"), entries)
+        overrides[_ALLOW_KEY] = list(entries)  # last, so that no override removes it
+    return overrides
+
+
+def _check_allow_lists(privacy: Mapping[str, Any], entries: Collection[str]) -> None:
+    """Refuse a second shared list, and a client's own list that goes beyond ``entries``."""
+    tables = [table for table in as_table_list(privacy.get("override")) if isinstance(table, dict)]
+    own = (str(name) for table in tables for name in as_table_list(table.get("allow")))
+    beyond = [name for name in own if name not in (*entries, DEFAULTS) and name[:1] != "-"]
+    if "allow" in privacy or beyond:
+        raise ArgumentError(
+            f"$key stands for `privacy.allow = {list(entries)}`, but `overrides` allows $value.",
+            key="share",
+            value=privacy.get("allow", beyond),
+            code="conflict",
+            hint="Omit `share` to list the entries yourself.",
+        )
 
 
 def with_encoder(overrides: Any, student: Any, **arguments: object) -> Any:

@@ -136,6 +136,6 @@ def _score_control(
     documents = Documents.concat(parts)
     vocabulary = Vocabulary(saved.vocabulary, saved.idf)
     if site is None:  # The student's vocabulary would hide what withholding rare words costs.
-        vocabulary = pooled_vocabulary(documents, scenario.topics.vocabulary, vocabulary)
+        vocabulary = pooled_vocabulary(documents, scenario.plan.topics.vocabulary, vocabulary)
     model = algorithm.fit_alone(documents, vocabulary, teacher, seed, folder.cache.root)
     return TopicScorer(folder, scenario.topics.preprocessing).score(model) if model else {}

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from fedkd.app.scenario.paths import relative_path, resolve_paths
-from fedkd.errors import DataError, ScenarioError, is_note, rescope_error_key
+from fedkd.errors import DataError, ScenarioError, is_note, rescope_error_key, use_arguments
 
 if TYPE_CHECKING:
     from fedkd.app.report.terminal.dry_run import DryRun
@@ -23,6 +23,7 @@ if TYPE_CHECKING:
     from fedkd.data.roles.data_profile import Columns, DataProfile
 
 _MAX_COLUMNS_LENGTH = 480
+_SHARE_OPTIONS = {"privacy.allow": "--share", "data.transfer.source": "--public"}
 
 
 def init(
@@ -59,6 +60,10 @@ def init(
     public: Annotated[
         str | None, typer.Option(help="Unlabeled public data to use instead of synthetic samples.")
     ] = None,
+    share: Annotated[
+        str | None,
+        typer.Option(help="The most that may leave a client: 'probabilities' or 'embeddings'."),
+    ] = None,
     public_samples: Annotated[
         int | None, typer.Option(min=1, help="Number of your own samples to treat as public.")
     ] = None,
@@ -83,8 +88,10 @@ def init(
     from fedkd.data.roles.data_profile import ColumnRoles, read_tables
     from fedkd.data.roles.features import profile_tables
     from fedkd.data.roles.options import NO_COLUMN
+    from fedkd.federation.privacy.allow_list import shared_entries
     from fedkd.topics.data.documents import is_octis
 
+    limit = {} if share is None else {"privacy": {"allow": list(shared_entries(share, "--share"))}}
     can_ask = sys.stdin.isatty() and sys.stdout.isatty()
     prompts = TerminalPrompts() if can_ask else None
     interactive = can_ask and text is None and label is None
@@ -105,13 +112,11 @@ def init(
     transfer = TransferChoice(public, public_samples, backbone)
     if topics:
         if any((order, bins, given.domain, public_samples, backbone)):
-            message = (
-                "$key only takes the options --text, --label, --group, --clients and --public."
-            )
+            message = "$key only takes --text, --label, --group, --clients, --public and --share."
             raise ScenarioError(message, key="--topics")
         text = None if has_octis else choose_text(tables, given, prompts)
         settings = _with_sources(topic_settings(replace(given, text=text), topics), name, sources)
-        _init_topics(settings, clients, transfer.relative_to(target.parent).source, target)
+        _init_topics(settings | limit, clients, transfer.relative_to(target.parent).source, target)
         return
     roles, left_out, role_guesses = choose_roles(tables, given, prompts, confirm=interactive)
     binning, bin_guesses = choose_bins(tables, roles, 0 if order and not bins else bins, prompts)
@@ -129,7 +134,10 @@ def init(
         clients = default_num_clients(profile, transfer)
         if interactive:
             clients = int(typer.prompt("Number of clients", default=clients, type=int))
-    settings = classifier_settings(profile, positions, len(sources), clients, transfer)
+    settings = classifier_settings(
+        profile, positions, len(sources), clients, transfer, needs_network=share == "embeddings"
+    )
+    settings |= limit
     with _drafted_schema(profile, parts, target, settings) as schema_file:
         draft = render_scenario(_with_sources(settings, name, sources), profile)
         plan = _plan_draft(draft, target)
@@ -177,7 +185,12 @@ def _init_topics(
     default = len(source) if isinstance(source, list) else DEFAULT_NUM_CLIENTS
     if public:
         settings["data"]["transfer"] = {"source": public}
-    draft = render_scenario(settings | {"clients": {"count": num_clients or default}}, None)
+    count = num_clients or default
+    allow = settings.get("privacy", {}).get("allow")
+    if count == 1 and allow and "embeddings" not in allow:
+        # A single teacher would also send its latent vectors.
+        settings["method"] = [{"name": "topics", "latent_weight": 0.0}]
+    draft = render_scenario(settings | {"clients": {"count": count}}, None)
     with rescope_error_key("data.text_column", "--text"):
         plan = _plan_draft(draft, target)
     print_text(f"documents {dict(plan.data)['documents']}")
@@ -196,7 +209,7 @@ def _drafted_schema(
     from fedkd.app.infer.settings import draft_data_schema, violates_schema
 
     data = settings["data"]
-    has_backbone = settings["student"]["model"] == "backbone"
+    has_backbone = settings["student"].get("model") == "backbone"
     schema = draft_data_schema(profile, tables, has_backbone=has_backbone)
     if schema is None:
         yield None
@@ -254,7 +267,8 @@ def _plan_draft(draft: str, target: Path) -> DryRun:
     target.parent.mkdir(parents=True, exist_ok=True)  # or paths such as ../data.csv do not open
     try:
         values = resolve_paths(tomllib.loads(draft), target.parent)
-        return make_plan(parse_scenario(values, str(target), draft))
+        with use_arguments(_SHARE_OPTIONS if "privacy" in values else {}):
+            return make_plan(parse_scenario(values, str(target), draft))
     except DataError as error:
         if (error.key or "").startswith("clients"):
             error.add_hint("To use fewer clients, pass `--clients N`.")
@@ -326,6 +340,7 @@ def _describe_transfer(plan: DryRun) -> str:
     if source:
         return f"{plan.num_transfer:,} public samples from {Path(source).name}"
     is_skipped = any(getattr(text, "code", "") == "statistics_skipped" for _, text in plan.releases)
+    is_skipped |= plan.scenario.plan.data.transfer.from_ == "schema"
     origin = "the schema" if is_skipped else "the clients' summed statistics"
     return (
         f"{plan.num_transfer:,} synthetic samples from {origin}. None of "
@@ -343,6 +358,8 @@ def _write_scenario(
 
     write_text(target, draft)
     write_text(target.with_name(SCHEMA_FILE), BUNDLED_SCHEMA.read_text(encoding="utf-8"))
+    if privacy := plan.scenario.privacy:
+        print_text(f"allowed   {', '.join(privacy.allow)}")
     for note in plan.notes:
         print_text(f"note      {note}")
     for warning in plan.warnings:

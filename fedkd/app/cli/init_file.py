@@ -12,6 +12,7 @@ import tomli_w
 from fedkd.data.bins import bin_names
 from fedkd.data.readers.cleaning import sort_class_names
 from fedkd.data.roles.data_profile import DataProfile
+from fedkd.models.spec import TEXT_MODEL
 from fedkd.results.formatting import shorten
 from fedkd.text import sanitize
 
@@ -36,8 +37,8 @@ _BESIDE = {  # The comment beside a key, or beside one of its values
     'name = "knot"': "optimal transport loss, whose costs [labels] sets",
 }
 _MODEL_NOTES = {
-    "bow": '"bow" (bag of words) trains in seconds; student.encoder makes it more accurate on '
-    "short texts (see docs/text.md).",
+    "bow": 'The default for both, "bow" (bag of words), trains in seconds. It gets a hidden layer '
+    "if a method needs one. student.encoder makes it more accurate on short texts.",
     "sklearn": "These clients are too small to learn the bins with a network. For DP-SGD or "
     'several rounds, replace both teacher keys with model = "mlp".',
     "mlp": 'For gradient boosting, set the teacher\'s model to "sklearn".',
@@ -96,7 +97,8 @@ def _classifier_notes(settings: Mapping[str, Any], profile: DataProfile) -> dict
         unused = ", ".join(profile.unused)
         note = f'domain_column = "…" assigns samples to clients; unused columns: {unused}'
         data.append(shorten(note, _LINE_WIDTH - 2))
-    models = _MODEL_NOTES.get(settings["teacher"]["model"], "docs/scenario.md lists other models.")
+    model = settings["teacher"].get("model", TEXT_MODEL)
+    models = _MODEL_NOTES.get(model, "docs/scenario.md lists other models.")
     teachers = (
         "Each client trains a teacher on its data, and the server distills them into a student."
     )
@@ -105,7 +107,7 @@ def _classifier_notes(settings: Mapping[str, Any], profile: DataProfile) -> dict
         "data": data,
         "labels": _label_notes(settings["labels"], profile),
         "teacher": textwrap.wrap(f"{teachers} {models}", _LINE_WIDTH - 2),
-        "method": ['To compare with another method, such as "cross-entropy", add a table for it.'],
+        "method": ['To compare with another method, such as "kd" or "lelp", add a table for it.'],
     }
 
 

@@ -66,6 +66,7 @@ def infer_scenario(
     keeps_constants: bool,
     min_document_frequency: int = 1,
     has_backbone: bool = False,
+    needs_network: bool = False,
 ) -> InferredScenario:
     """Infer the columns' roles, the classes and the schema, without asking questions.
 
@@ -79,6 +80,7 @@ def infer_scenario(
         keeps_constants: Whether constant columns stay inputs, since a user's model may need them.
         min_document_frequency: The privacy setting, which a drafted schema obeys.
         has_backbone: Whether the user's models are backbones, which decide the size of images.
+        needs_network: Whether the teachers must be networks, as for embeddings or DP-SGD.
 
     Raises:
         DataError: If a role is ambiguous or a file is invalid.
@@ -120,7 +122,8 @@ def infer_scenario(
     positions, conflicts = declared_order([] if bins else dtypes, class_names)
     notices += conflicts
     order = None if bins else positions or infer_label_order(label, class_names)
-    settings = {"name": "fit", **classifier_settings(profile, order or {}, len(clients))}
+    inferred = classifier_settings(profile, order or {}, len(clients), needs_network=needs_network)
+    settings = {"name": "fit", **inferred}
     draft = None
     if not schema:
         parts = list(tables.values())

@@ -13,6 +13,7 @@ from fedkd.data.config import DEFAULT_NUM_SAMPLED
 from fedkd.data.roles.data_profile import ColumnRoles, Columns, DataProfile
 from fedkd.data.schema import DataSchema, ImageSchema, apply_schema, draft_schema
 from fedkd.data.types.image import Images
+from fedkd.models.spec import TEXT_MODEL
 
 DEFAULT_NUM_CLIENTS = 4
 MAX_QUERY_CELLS = 16_000_000  # in a table's synthetic queries, which then take about 1 GB
@@ -92,6 +93,8 @@ def classifier_settings(
     num_sources: int,
     num_clients: int | None = None,
     transfer: TransferChoice = TransferChoice(),
+    *,
+    needs_network: bool = False,
 ) -> dict[str, Any]:
     """Return the tables of a scenario, without its name, ``data.source`` and ``data.schema``.
 
@@ -101,6 +104,7 @@ def classifier_settings(
         num_sources: Number of datasets. Several are one per client, unless a domain says otherwise.
         num_clients: Number of clients, or None to derive it from the data.
         transfer: Where the transfer set comes from.
+        needs_network: Whether the teachers must be networks, as for embeddings or DP-SGD.
     """
     data = column_settings(profile, profile.inputs.name, lists_inputs=bool(profile.unused))
     if transfer.source:
@@ -114,12 +118,14 @@ def classifier_settings(
         partition = "source"
         num_clients = num_sources
     num_clients = num_clients or default_num_clients(profile, transfer)
-    student = {"model": profile.inputs.default_model}
+    # The default for texts stays open, since it depends on the methods and the privacy settings.
+    model = profile.inputs.default_model
+    student = {} if model == TEXT_MODEL else {"model": model}
     if transfer.backbone:
         student = {"model": "backbone", "name": transfer.backbone}
     teacher = dict(student)
     is_small = _num_private(profile, transfer) / num_clients < _MIN_SIZE_FOR_BINNED_MLP
-    if profile.bins and profile.inputs.name == "table" and is_small:
+    if profile.bins and profile.inputs.name == "table" and is_small and not needs_network:
         teacher = {"model": "sklearn", "estimator": "LogisticRegression"}
     return {
         "seeds": [0],

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, TypeGuard
@@ -51,9 +52,9 @@ from fedkd.data.split.federated_data import FederatedData, split_federation
 from fedkd.data.types import concat_inputs
 from fedkd.data.types.base import Inputs
 from fedkd.data.types.spec import InputSpec
-from fedkd.errors import ModelError, Notice, ScenarioError, rescope_error_key
+from fedkd.errors import ModelError, Notice, Refusals, ScenarioError, rescope_error_key
 from fedkd.federation.client_config import LABELED_FILE
-from fedkd.federation.privacy.allow_list import PRETRAINED_EMBEDDINGS
+from fedkd.federation.privacy.allow_list import PRETRAINED_EMBEDDINGS, how_to_allow
 from fedkd.federation.privacy.config import PrivacyConfig, get_mechanism
 from fedkd.federation.privacy.policy import write_policy
 from fedkd.federation.public_facts import signal_to_noise
@@ -117,7 +118,13 @@ def prepare(
         seed: Seed of the run.
         split: The datasets of a cross-validation fold, to use instead of the seed's own.
     """
-    federation = build_federation(scenario, seed, split)
+    with Refusals() as refusals:
+        try:
+            federation = build_federation(scenario, seed, split)
+        except ModelError as error:  # Another model is no remedy if the policy refuses the run too.
+            refusals.errors.append(error)
+            with refusals.collect(first=True), suppress(ModelError):
+                build_policies(scenario, _load_federation(scenario, seed, split))
     methods = parse_methods(scenario.method)
     are_chosen = not has_default_method(scenario.method)
     cache = _existing_cache(scenario)
@@ -361,8 +368,8 @@ def check_synthetic_texts(scenario: Scenario, inputs: Inputs) -> Iterator[Notice
         if "subclasses" in method.requirements.releases:
             text = (
                 f"{method.key}: the transfer set is synthetic, but LELP finds its subclasses in "
-                "real texts, so expect no gain over `kd`. Give it public texts in `data.transfer`, "
-                "or use `kd`, for which clients release less."
+                "real texts, so expect no gain over `kd`. Give it public texts in "
+                "`data.transfer.source`, or use `kd`, for which clients release less."
             )
             yield Notice(text, code="synthetic_texts", shareable=True, method=method.key)
 
@@ -389,7 +396,7 @@ def _check_last_layers(
                 is_allowed = policy.allows(PRETRAINED_EMBEDDINGS, deployed=False)
                 if isinstance(teacher, PretrainedTeacher) and not (error or is_allowed):
                     message = f"$key is pretrained, so {method.key!r} needs a further consent."
-                    hint = f"Allow {PRETRAINED_EMBEDDINGS!r} in `privacy.allow`, or use `kd`."
+                    hint = f"Use `kd`, or {how_to_allow([PRETRAINED_EMBEDDINGS])}."
                     error = ModelError(message, key="model", value=teacher.model, hint=hint)
                 if error:
                     errors[index] = error

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
+from functools import partial
 from typing import Any, cast
 
 import numpy as np
@@ -23,7 +24,7 @@ from fedkd.data.split.federated_data import ClientDataset, FederatedData, source
 from fedkd.data.split.partition import partition
 from fedkd.data.types import concat_inputs
 from fedkd.data.types.text import Texts
-from fedkd.errors import DataError, Notice, ScenarioError, rescope_error_key
+from fedkd.errors import DataError, Notice, PolicyError, Refusals, ScenarioError, rescope_error_key
 from fedkd.federation.admission import Admission
 from fedkd.federation.privacy.config import PrivacyPolicy
 from fedkd.federation.privacy.policy import check_policy, scenario_error_paths, write_policy
@@ -225,7 +226,7 @@ def check_documents(
     Raises:
         FedkdError: If there are too few words or documents for the topics.
     """
-    topics = scenario.topics
+    topics = scenario.plan.topics
     algorithm = topic_algorithm(scenario)
     check_summable(None if algorithm.trains_networks else topics.encoder)
     counts: Counter[str] = Counter()
@@ -333,12 +334,16 @@ def build_policies(scenario: TopicScenario, federation: FederatedData) -> list[P
     """Resolve each client's privacy policy and check that it permits the run."""
     plan = scenario.plan
     policies = []
-    for index, client in enumerate(federation.clients):
-        policies.append(plan.privacy.for_client(index, client.name))
-        with scenario_error_paths(plan.privacy, index, client.name):
-            check_policy(policies[-1], len(client.train))
-            steps = client_steps(scenario, federation, index)
-            Limits.of(steps, plan, lambda step: step_bytes(scenario, step)).check(policies[-1])
+    with Refusals(PolicyError) as refusals:
+        for index, client in enumerate(federation.clients):
+            policy = plan.privacy.for_client(index, client.name)
+            policies.append(policy)
+            error_scope = partial(scenario_error_paths, plan.privacy, index, client.name)
+            with refusals.collect(), error_scope():
+                steps = client_steps(scenario, federation, index)
+                Limits.of(steps, plan, partial(step_bytes, scenario)).check(policy)
+            with refusals.collect(), error_scope():
+                check_policy(policy, len(client.train))
     if plan.privacy.secure_aggregation:
         schedule = plan.schedule(federation.class_names, federation.transfer)
         check_masked_sums(schedule, sum(len(client.train) for client in federation.clients))

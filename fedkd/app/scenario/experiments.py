@@ -22,7 +22,7 @@ from fedkd.app.scenario.algorithm import own_methods, parse_algorithm, takes_met
 from fedkd.app.scenario.resolve_plan import resolve_plan
 from fedkd.app.scenario.sections import BaseScenario, ClassificationTables
 from fedkd.config import ExtensibleConfig
-from fedkd.errors import FedkdError, ScenarioError
+from fedkd.errors import FedkdError, Refusals, ScenarioError
 from fedkd.federation.algorithm import AlgorithmSpec
 from fedkd.federation.plan import Plan
 from fedkd.methods import parse_methods
@@ -146,10 +146,13 @@ def _split_methods(scenario: TablesT) -> tuple[TablesT, ...]:
         return (scenario,)
     parse_methods(scenario.method)  # Names must be unique across the experiments.
     groups: list[tuple[object, list[MethodSpec]]] = []
-    for method in scenario.method:
-        alone = with_methods(scenario, [method])
-        with renumber_tables(scenario, alone):
-            releases = _releases(resolve_plan(alone))
+    plans = []
+    with Refusals() as refusals:
+        for method in scenario.method:
+            alone = with_methods(scenario, [method])
+            with refusals.collect(), renumber_tables(scenario, alone):
+                plans.append(resolve_plan(alone))
+    for method, releases in zip(scenario.method, map(_releases, plans), strict=True):
         peers = next((group for other, group in groups if other == releases), None)
         if peers is None:
             groups.append((releases, [method]))

@@ -23,7 +23,11 @@ def upgrade_settings(values: dict[str, Any]) -> None:
     if "topics" in values:
         values.pop("aggregation", None)  # The weight cap was its only key.
     methods = values.get("method")
-    for parent in (values, *(methods if isinstance(methods, list) else [methods])):
+    methods = methods if isinstance(methods, list) else [methods]
+    if any(isinstance(table, dict) and table.get("name") == "lelp" for table in methods):
+        # Before 0.13.0, LELP's default student was linear. Later runs store the one that they had.
+        values.setdefault("student", {}).setdefault("model", "bow")
+    for parent in (values, *methods):
         for name, key in _REMOVED_SETTINGS:
             if isinstance(parent, dict) and isinstance(parent.get(name), dict):
                 parent[name].pop(key, None)

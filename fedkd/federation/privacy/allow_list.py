@@ -9,11 +9,13 @@ from __future__ import annotations
 import re
 from collections.abc import Collection, Sequence
 
-from fedkd.errors import PolicyError, ScenarioError, closest
+from fedkd.data.roles.options import option
+from fedkd.errors import PolicyError, ScenarioError, StructuredError, argument_name, closest
 
 AllowList = tuple[str, ...]
 
 DEFAULTS = "defaults"
+NOT_ALLOWED = "not_allowed"  # the code of a refusal for missing entries
 NOISY_STATISTICS = "noisy_statistics"
 VALIDATED_ROUNDS = ("anchored_rounds", "validation")
 # Rounds without validation have their own entry. A list with only "anchored_rounds" consents to
@@ -133,13 +135,53 @@ def check_syntax(entries: AllowList) -> AllowList:
 
 def not_allowed_error(names: Sequence[str]) -> PolicyError:
     """Build the refusal for missing entries. Its key has the first, since no value is ever sent."""
-    listed = " and ".join(map(repr, names))
+    listed = _list_entries(names)
+    hint = (
+        f"To consent, add {listed} to the entries of `allow`. Only if it is unset, write "
+        f"`allow = {[DEFAULTS, *names]}`."
+    )
     return PolicyError(
         f"This client's policy does not allow {listed}.",
         key=f"allow.{names[0]}",
-        hint=f"To consent, add {listed} to the entries of `allow`. Only if it is unset, write "
-        f"`allow = {[DEFAULTS, *names]}`.",
+        value=list(names),
+        code=NOT_ALLOWED,
+        hint=_with_alternatives(hint, names),
     )
+
+
+def blame_setting(error: StructuredError, key: str) -> None:
+    """Make the result of :func:`not_allowed_error` name the list in a scenario, at ``key``."""
+    error.message = f"The run needs {_list_entries(error.value)}, which `{key}` does not allow."
+    remedy = how_to_allow(error.value, key)
+    error.hint = _with_alternatives(f"To consent, {remedy}.", error.value)
+
+
+def how_to_allow(names: Sequence[str], key: str = "privacy.allow") -> str:
+    """Say how a simulation's caller allows entries: in the list at ``key``, or with ``share``.
+
+    Example:
+        >>> how_to_allow(["bias"])
+        "add 'bias' to `privacy.allow`"
+    """
+    if argument_name(key) == key:
+        return f"add {_list_entries(names)} to `{key}`"
+    levels = [level for level, entries in SHARE_LEVELS.items() if set(names) <= set(entries)]
+    return f"pass {option('--share', levels[0])}" if levels else f"omit `{argument_name(key)}`"
+
+
+def _with_alternatives(hint: str, names: Collection[str]) -> str:
+    """Add the ways to do without a release, so that nobody consents to more than they must."""
+    ways = {
+        "embeddings": "Methods such as 'kd' and 'knot' need no embeddings.",
+        "bias": "Only `weights = 'bias'` needs 'bias'.",
+        "word_counts": "With public documents and `topics.vocabulary.strategy = 'public'`, no "
+        "words are counted.",
+    }
+    return " ".join([hint, *(text for name, text in ways.items() if name in names)])
+
+
+def _list_entries(names: Sequence[str]) -> str:
+    return " and ".join(map(repr, names))
 
 
 def _included(entries: AllowList) -> list[str]:

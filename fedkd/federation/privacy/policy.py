@@ -20,7 +20,13 @@ from fedkd._utils.toml_files import validate_file
 from fedkd.config import client_key_path
 from fedkd.errors import PolicyError
 from fedkd.federation.privacy.accountant import calibrate_noise
-from fedkd.federation.privacy.allow_list import NOISY_STATISTICS, intersect, not_allowed_error
+from fedkd.federation.privacy.allow_list import (
+    NOISY_STATISTICS,
+    NOT_ALLOWED,
+    blame_setting,
+    intersect,
+    not_allowed_error,
+)
 from fedkd.federation.privacy.config import (
     NO_MECHANISM,
     ClientPolicy,
@@ -84,13 +90,16 @@ def scenario_error_paths(privacy: PrivacyConfig, index: int, name: str) -> Itera
     try:
         yield
     except PolicyError as error:
-        key, dot, entry = (error.key or "").removeprefix("privacy.").partition(".")
-        is_setting = key in PrivacyPolicy.model_fields and (key == "allow" or not entry)
-        if error.file is None and is_setting:
-            keys = (key, "mechanism")
-            client = (index, name)
-            error.key = client_key_path("privacy", privacy, privacy.override, keys, client)
-            error.key += dot + entry
+        for leaf in error.flatten():
+            key, dot, entry = (leaf.key or "").removeprefix("privacy.").partition(".")
+            is_setting = key in PrivacyPolicy.model_fields and (key == "allow" or not entry)
+            if leaf.file is None and is_setting:
+                keys = (key, "mechanism")
+                path = client_key_path("privacy", privacy, privacy.override, keys, (index, name))
+                leaf.key = path + dot + entry
+                if leaf.code == NOT_ALLOWED:
+                    blame_setting(leaf, path)
+        error.key = error.flatten()[0].key
         raise
 
 

@@ -21,7 +21,8 @@ from fedkd.app.prepare.forecast.synthetic_queries import forecast_split
 from fedkd.app.scenario.config import Scenario
 from fedkd.app.scenario.consent import check_scenario_entries
 from fedkd.data.split.federated_data import FederatedData
-from fedkd.errors import Notice, PolicyError
+from fedkd.errors import Notice, PolicyError, Refusals
+from fedkd.federation.admission import Admission
 from fedkd.federation.privacy.accountant import (
     PrivacyEvent,
     compute_epsilon,
@@ -122,15 +123,14 @@ def build_policies(scenario: Scenario, federation: FederatedData) -> ClientPolic
             event = replace(event, num_honest=max_noise_shares(policy, len(federation.clients)))
         size = sizes[index] or setup.model.settings.get("num_train_samples")
         try:
-            with error_scope():
-                schedule.check_required(simulated_admission(scenario, index, client.name))
-                check_policy(policy, size)
-                check_teacher(policy, setup.model)
+            with error_scope(), Refusals(PolicyError) as refusals:
+                _check_client(schedule, simulated_admission(scenario, index, client.name), size)
                 calibrated = accept_policy(
                     policy, calibrated, scenario.plan.privacy, deployed=False
                 )
                 if policy.max_queries or policy.max_bytes:
-                    usage.limits(index).check(policy, seeds)
+                    with refusals.collect():
+                        usage.limits(index).check(policy, seeds)
                 first = event and event_for_first_rounds(event, 1, num_rounds)
                 _check_budget(policy, first, queries // num_rounds, seeds)
                 new = split_event(policy, first) * seeds if first else []
@@ -146,6 +146,16 @@ def build_policies(scenario: Scenario, federation: FederatedData) -> ClientPolic
     ):
         raise no_statistics_error(list(resolved.policies))
     return resolved
+
+
+def _check_client(schedule: Schedule, admission: Admission, size: int | None) -> None:
+    """Raise one ``PolicyError`` for a client's declined steps, its size and its teacher."""
+    with Refusals(PolicyError) as refusals:
+        with refusals.collect():
+            schedule.check_required(admission)
+        with refusals.collect():
+            check_policy(admission.policy, size)
+        check_teacher(admission.policy, admission.teacher)
 
 
 def _has_required_own_step(schedule: Schedule) -> bool:
