@@ -20,7 +20,7 @@ EMBEDDINGS = [*PROBABILITIES, "embeddings", "pretrained_embeddings"]
 SITES = ["north.csv", "south.csv", "west.csv"]
 # Every client names itself, its size, its type of model and its steps, and acknowledges inputs.
 HANDSHAKE = {"client", "num_samples", "teacher", "student_architecture", "label_id", "steps"}
-HANDSHAKE |= {"bytes"}
+HANDSHAKE |= {"bytes", "round"}
 RANGE = {"minimum": -4, "maximum": 4}
 BRIEF = {"run.baselines": False, "algorithm.rounds": 2, "data.transfer.num_augmented": 0}
 
