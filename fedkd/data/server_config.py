@@ -30,7 +30,10 @@ class ServerConfig(BaseConfig):
         None, description="Maximum number of labeled samples on the server. Unlimited by default."
     )
     model_path: str | None = Field(
-        None, description="Directory of a saved student to use as the server's pretrained model."
+        None,
+        description="Directory of a saved student to use as the server's pretrained model. Unless "
+        "another key selects samples to validate on, the server has none, and the model counts as "
+        "a teacher of the clients' mean size.",
     )
     use_as_teacher: bool = Field(True, description="Add the server-trained model as a teacher.")
     warm_start: bool | None = Field(
@@ -50,6 +53,12 @@ class ServerConfig(BaseConfig):
     )
 
     @property
+    def has_samples(self) -> bool:
+        """Whether the server has labeled samples. A saved model needs none, so it takes none."""
+        selects_samples = self.source or self.domain or self.max_samples or self.from_ != "train"
+        return bool(self.model_path is None or selects_samples)
+
+    @property
     def starts_students(self) -> bool:
         """Whether the server's model, in a run that has one, initializes the students."""
         return self.warm_start is not False
@@ -57,4 +66,4 @@ class ServerConfig(BaseConfig):
     @property
     def calibrates_students(self) -> bool:
         """Whether the server's validation set, in a run that has one, calibrates the students."""
-        return self.calibrate is not False
+        return self.has_samples and self.calibrate is not False

@@ -59,17 +59,22 @@ class ServerTeacher:
     @property
     def baselines(self) -> dict[str, Float64Array]:
         """Test probabilities of the models trained on the server's data, by baseline name."""
-        return {
-            SERVER_MODEL: self.probs["test_probs"],
-            SERVER_LABELS_BASELINE: self.probs["server_only_probs"],
-        }
+        keys = {SERVER_MODEL: "test_probs", SERVER_LABELS_BASELINE: "server_only_probs"}
+        return {name: self.probs[key] for name, key in keys.items() if key in self.probs}
 
-    def predict(self, name: Literal["transfer", "test"], *, with_bias: bool) -> AddedTeacher | None:
-        """Return the predictions of the model trained on server data, if ``use_as_teacher``."""
+    def predict(
+        self, name: Literal["transfer", "test"], *, with_bias: bool, mean_size: float
+    ) -> AddedTeacher | None:
+        """Return the predictions of the server's model, if ``use_as_teacher``.
+
+        Without samples, it counts as a client of the ``mean_size``.
+        """
         if not self.settings.use_as_teacher:
             return None
         bias = self.bias() if with_bias else None
-        return AddedTeacher(SERVER, self.probs[f"{name}_probs"], len(self.dataset), bias)
+        return AddedTeacher(
+            SERVER, self.probs[f"{name}_probs"], len(self.dataset) or mean_size, bias
+        )
 
     def score_student(self, student: Path) -> float:
         """Return a saved student's mean log-likelihood on the server's validation set."""
@@ -98,13 +103,15 @@ class ServerTeacher:
         if self.settings.model_path is None:
             self._train(data.train, SERVER_MODEL).save(self.model_dir, trainer.class_names)
         model = saved_classifier.load_classifier(self.model_dir, trainer.folder.cache.root)
-        with use_counter(StepCounter()):  # The server's model does not depend on this baseline.
-            baseline = self._train(data.samples, SERVER_LABELS_BASELINE)
-        return {
+        probs = {
             "transfer_probs": predict_proba(model, trainer.transfer),
             "test_probs": predict_proba(model, trainer.test),
-            "server_only_probs": predict_proba(baseline, trainer.test),
         }
+        if self.settings.has_samples:
+            with use_counter(StepCounter()):  # The server's model does not depend on this baseline.
+                baseline = self._train(data.samples, SERVER_LABELS_BASELINE)
+            probs["server_only_probs"] = predict_proba(baseline, trainer.test)
+        return probs
 
     def _train(self, dataset: Samples, name: str) -> Classifier:
         trainer = self.trainer

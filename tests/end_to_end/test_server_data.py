@@ -17,6 +17,7 @@ from fedkd.calibration.scaling import Calibration
 from fedkd.data.split.server_data import ServerDataset
 from fedkd.errors import DataError, ModelError, ScenarioError
 from fedkd.federation.run_directory import RunDirectory
+from fedkd.results.seed_result import read_result
 from tests.end_to_end.small import Recorder, run, same_result, small, write_server_csv
 from tests.errors import events, raises
 
@@ -148,6 +149,19 @@ def test_student_is_warm_started_from_saved_model_trained_on_server_data(tmp_pat
     with np.load(folder.predictions_file) as arrays:
         assert np.array_equal(arrays["probs/server-model"], arrays["probs/knot"])
     assert read_json(folder.result)["baselines"]["server-model"]["accuracy"] > 0.4
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("secure", [False, True])
+def test_saved_model_alone_takes_no_samples_from_the_clients(public_run, tmp_path, secure):
+    server = {"model_path": str(public_run.student("cross-entropy"))}
+    tables = {"method": [{"name": "cross-entropy"}], "privacy": {"secure_aggregation": secure}}
+    folder = run(small(tmp_path, public=True, server=server, **tables))
+    result, without_server = (read_result(each) for each in (folder, public_run))
+    assert result.train_sizes == without_server.train_sizes
+    assert not ServerDataset.read(folder.server).samples
+    assert "server-model" in result.baselines and "student-server-labels" not in result.baselines
+    assert result.methods["cross-entropy"]["accuracy"] > 0.4
 
 
 def test_best_validation_loss_is_at_most_initial_loss(pretrained):

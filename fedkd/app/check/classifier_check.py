@@ -246,7 +246,8 @@ def _describe_server(
     role = " and ".join(name for name, enabled in roles.items() if enabled) or "a baseline"
     yield (
         "server",
-        f"{num_train + num_val} labeled samples; the server model is {origin} and used as {role}"
+        f"{num_train + num_val or 'no'} labeled samples; "
+        f"the server model is {origin} and used as {role}"
         + (f"; {num_val} are used for calibration" if server.calibrates_students else ""),
     )
     if server.pretrain_teachers:

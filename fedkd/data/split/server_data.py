@@ -82,6 +82,9 @@ def split_server_data(
         DataError: If the split or domain does not exist, or has fewer samples than classes.
     """
     train = corpus.splits["train"]
+    if not server.has_samples:
+        empty = train.select([])
+        return ServerSplit(ServerDataset(empty, empty), transfer_split.private, ())
     if server.source is not None:
         spec = InputSpec.of(train.inputs)
         candidates, load_warnings = load_labeled(
@@ -127,6 +130,11 @@ def split_server_data(
         warnings.append(
             Notice(message, code="server_missing_classes", shareable=True, classes=missing)
         )
+    return ServerSplit(_hold_out(samples, server), private, tuple(warnings))
+
+
+def _hold_out(samples: Samples, server: ServerConfig) -> ServerDataset:
+    """Divide the server's samples into a training and a validation set, between two groups."""
     fraction = VALIDATION_FRACTION if server.model_path is None else 1
     num_val = max(1, round(fraction * len(samples)))
     while 0 < num_val < len(samples.group) and samples.group[num_val - 1] == samples.group[num_val]:
@@ -136,10 +144,9 @@ def split_server_data(
         raise DataError(
             message, key="server.max_samples", value=server.max_samples, hint="Increase it."
         )
-    split = ServerDataset(
+    return ServerDataset(
         samples.select(range(num_val, len(samples))), samples.select(range(num_val))
     )
-    return ServerSplit(split, private, tuple(warnings))
 
 
 def find_server_only_classes(

@@ -9,6 +9,7 @@ from fedkd.aggregation.weights import CONSTANT_SCHEMES
 from fedkd.app.scenario.compatibility.base import Finder, Settings, Use
 from fedkd.app.scenario.generators import input_type
 from fedkd.app.scenario.sections import ClassificationTables
+from fedkd.data.server_config import ServerConfig
 from fedkd.federation.privacy.config import (
     NO_MECHANISM,
     PrivacyPolicy,
@@ -235,9 +236,15 @@ def warm_start(settings: Settings) -> Iterator[Use]:
         yield Use("server.warm_start", True)
 
 
+def has_server_samples(settings: Settings) -> bool:
+    """Return whether a ``[server]`` table gives the server labeled samples."""
+    table = settings.get("server")
+    return bool(table) and ServerConfig.model_validate(table).has_samples
+
+
 def missing_server_source(settings: Settings) -> Iterator[Use]:
     """Find a ``[server]`` table that takes its labeled data from ``data.source``."""
-    if settings.get("server") and not settings.get("server.source"):
+    if has_server_samples(settings) and not settings.get("server.source"):
         yield Use("server.source", None)
 
 

@@ -88,6 +88,12 @@ _TRAINING = (
         "Set `server.use_as_teacher = false`.",
     ),
     Rule(f.EARLY_STOPPING, f.NO_SERVER_DATA, "the metric needs a [server] table"),
+    Rule(
+        f.SERVER_CALIBRATION,
+        f.NO_SERVER_DATA,
+        "a saved model alone brings no samples",
+        "Remove it, or set `server.source` or `server.max_samples`.",
+    ),
     Rule(f.WARM_START, f.EXTRA_OUTPUTS, "the server model has another output layer"),
     Rule(f.PRETRAINING, f.SAVED_SERVER_MODEL, "the server's data is then only for validation"),
     Rule(
