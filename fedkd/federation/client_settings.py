@@ -34,8 +34,8 @@ class ClientDataConfig(ReaderConfig):
     )
     class_names: tuple[LabelName, ...] | None = Field(
         None,
-        description="All of the federation's classes, in index order, even those that this client "
-        "has no sample of. Jobs with other classes are refused. Required with DP.",
+        description="The classes that this client's labels may have, in index order. A job must "
+        "have them all, and the operator approves any others once. Required with DP.",
     )
     bins: BinEdges | None = Field(
         None, description="The job's `labels.bins`, if the label column is a continuous target."

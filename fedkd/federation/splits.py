@@ -7,8 +7,9 @@ however the file has grown or been reordered since. Only keyed hashes are kept, 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
+from functools import cache, partial
 from pathlib import Path
 
 import numpy as np
@@ -21,6 +22,7 @@ from fedkd.cache.memory import SizedCache
 from fedkd.data.samples import Samples
 from fedkd.data.split.keys import MAX_CACHED_KEYS, split_keys
 from fedkd.data.types.storage import load_dataset, read_keys
+from fedkd.federation.client_config import CLIENT_CONFIG_FILE
 from fedkd.federation.privacy.cohorts import keyed_hashes
 from fedkd.federation.privacy.keystream import load_noise_secret
 
@@ -54,8 +56,10 @@ class Splits:
     state: Path
 
     def record_samples(self, job: str, dataset: Path) -> None:
-        """Remember a job's people, or else its samples, from the file of its training set."""
-        rows, people = self._identify(dataset)
+        """Remember a job's people, or else its samples, from one of its runs' training sets."""
+        classes = _read_classes(dataset.parent)
+        rows, people = self._identify(dataset, classes)
+        write_json(self._file(job, "classes"), classes)
         write_json(self._file(job, "samples"), people or rows)
 
     def record_held_out(self, job: str, indices: Int64Array) -> None:
@@ -70,32 +74,43 @@ class Splits:
             Two masks of shape (num_samples,): "used" for training or validation, and "trained" on.
             If samples belong to people, one match marks all of that person's samples.
         """
-        used: set[str] = set()
-        trained: set[str] = set()
+        identify = cache(partial(self._identify, dataset))
+        own_classes = _read_classes(dataset.parent)
+        rows, people = identify(own_classes)
+        people = people or rows
+        found: dict[str, set[str]] = {"used": set(), "trained": set()}
         for job in jobs:
             samples = read_json_or_none(self._file(job, "samples")) or ()
             held_out = set(read_json_or_none(self._file(job, "held-out")) or ())
-            used.update(samples)
-            trained.update(name for index, name in enumerate(samples) if index not in held_out)
-        rows, people = self._identify(dataset)
-        people = people or rows
+            trained = {name for index, name in enumerate(samples) if index not in held_out}
+            rows, _ = identify(self._classes(job) or own_classes)
+            for kind, names in (("used", set(samples)), ("trained", trained)):
+                pairs = zip(rows, people, strict=True)
+                found[kind].update(p for row, p in pairs if row in names or p in names)
+        return {kind: np.array([p in seen for p in people], bool) for kind, seen in found.items()}
 
-        def find(names: set[str]) -> BoolArray:
-            found = {p for row, p in zip(rows, people, strict=True) if row in names or p in names}
-            return np.array([person in found for person in people], bool)
+    def _classes(self, job: str) -> tuple[str, ...]:
+        """Return an earlier job's classes. fedkd 0.12 stored them only in the job's runs."""
+        runs = (file.parent for file in (self.state / job).glob(f"*/{CLIENT_CONFIG_FILE}"))
+        stored = read_json_or_none(self._file(job, "classes"))
+        return tuple(stored or next(map(_read_classes, runs), ()))
 
-        return {"used": find(used), "trained": find(trained)}
-
-    def _identify(self, dataset: Path) -> tuple[list[str], list[str]]:
+    def _identify(self, dataset: Path, classes: Sequence[str]) -> tuple[list[str], list[str]]:
         """Return keyed hashes of the samples, and of their people if the data names any.
 
-        Identical samples are numbered, so that each copy has its own hash.
+        A hash covers the sample's label as a position in ``classes``, which a later job may have
+        added to. Identical samples are numbered, so that each copy has its own hash.
         """
         columns = read_rows(dataset)
         keys = read_keys(dataset)
+        positions = {name: index for index, name in enumerate(classes)}
+        labels = {
+            i: positions.get(name, -1) for i, name in enumerate(_read_classes(dataset.parent))
+        }
         copies: Counter[tuple[str, int]] = Counter()
         names = []
-        for sample in zip(keys, columns.get("label", [0] * len(keys)), strict=True):
+        for key, label in zip(keys, columns.get("label", [0] * len(keys)), strict=True):
+            sample = key, labels.get(label, label)
             copies[sample] += 1
             names.append(repr((*sample, copies[sample])))
         secret = load_noise_secret(self.state, _KEY_FILE)
@@ -104,3 +119,8 @@ class Splits:
 
     def _file(self, job: str, kind: str) -> Path:
         return self.state / "splits" / f"{job}.{kind}.json"
+
+
+def _read_classes(run: Path) -> tuple[str, ...]:
+    """Return the classes of a client's run, which a topic model does not have."""
+    return tuple((read_json_or_none(run / CLIENT_CONFIG_FILE) or {}).get("class_names", ()))

@@ -259,7 +259,7 @@ class NodeDirectory:
         try:
             current_version(self.root, load_settings(self.root))
         except DataError as error:
-            if error.code != "inputs_changed":
+            if error.code not in ("inputs_changed", "moved_classes"):
                 raise
             if job.id in approved_jobs(self.root):
                 message = "The node's data has changed since it joined this run."

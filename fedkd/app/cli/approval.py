@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import shlex
+import sys
 import textwrap
 from collections.abc import Iterable
 from pathlib import Path
@@ -11,7 +12,8 @@ from typing import Annotated
 
 import typer
 
-from fedkd.errors import Notice
+from fedkd.app.cli.arguments import ask
+from fedkd.errors import DataError, Notice
 
 app = typer.Typer()
 Folder = Annotated[Path, typer.Argument(metavar="DIR", help="Client directory.")]
@@ -37,7 +39,7 @@ def review(
         print_review(lines)
         arguments = shlex.join([str(folder), job_id])
         if isinstance(lines[-1], Notice) and lines[-1].code == "refused":
-            typer.echo(f"Next: resolve this, or run `fedkd deploy reject {arguments}`.\n")
+            typer.echo(f"Next: resolve the above, or run `fedkd deploy reject {arguments}`.\n")
         else:
             typer.echo(f"Next: `fedkd deploy approve {arguments}`, or `reject`.\n")
 
@@ -67,12 +69,14 @@ def refresh(
     new_budget: Annotated[
         bool, typer.Option("--new-budget", help="Declare a new cohort, or replace a lost ledger.")
     ] = False,
-    yes: Annotated[bool, typer.Option("--yes", help="Confirm that without a prompt.")] = False,
+    yes: Annotated[
+        bool, typer.Option("--yes", help="Confirm that, or a new declared size, without a prompt.")
+    ] = False,
     by: By = "",
     reason: Reason = "",
 ) -> None:
-    """Switch to the current private data, deleting old teachers. Spent budget still counts."""
-    from fedkd.app.deploy.approval.data_version import refresh_data
+    """Switch to the current private data and size, deleting old teachers. Spent budget counts."""
+    from fedkd.app.deploy.approval.data_version import count_relabeled, refresh_data
     from fedkd.app.deploy.approval.new_budget import start_new_budget
 
     def confirm(lines: Iterable[str]) -> None:
@@ -80,15 +84,45 @@ def refresh(
         if not yes:
             typer.confirm("Record this in the ledger?", abort=True)
 
+    if (by or reason) and not new_budget:
+        raise typer.BadParameter("--by and --reason need --new-budget.")
+    if count := count_relabeled(folder):
+        text = (
+            f"The order of `data.class_names` has changed, so the labels of {count:,} rows now "
+            "stand for other classes. That is only right if you have renumbered them."
+        )
+        print_review([text])
+        if not (yes or _agrees("Have you?")):
+            message = "Nothing was changed, since $value rows would get another class."
+            hint = "Restore the order and append any new classes, or confirm it with --yes."
+            raise DataError(message, value=count, code="moved_classes", hint=hint)
     if new_budget:
         typer.echo(start_new_budget(folder, reason, confirm, by))
         _update_application(folder)
         return
-    if yes or by or reason:
-        raise typer.BadParameter("--yes, --by and --reason need --new-budget.")
+    _update_sizes(folder, yes=yes)
     typer.echo(f"Started data version {refresh_data(folder)}. The next job trains a new teacher.")
     typer.echo("Without DP, it could reveal the changed records together with an earlier job.")
     _update_application(folder)
+
+
+def _agrees(question: str) -> bool:
+    return sys.stdin.isatty() and ask(f"{question} (yes or no)") in ("y", "yes")
+
+
+def _update_sizes(folder: Path, *, yes: bool) -> None:
+    from fedkd.app.deploy.approval.declared_size import declare_sizes, outdated_sizes
+
+    for key, (declared, size) in outdated_sizes(folder).items():
+        typer.echo(f"client.toml declares `{key} = {declared}`, but there are now about {size:,}.")
+        if yes or _agrees("The coordinator sees it, and epsilon does not cover it. Update it?"):
+            declare_sizes(folder, {key: size})
+        else:
+            text = (
+                "It stays, since the coordinator would see the change, which epsilon does not "
+                "cover. To update it, refresh again with --yes."
+            )
+            print_review([text])
 
 
 def _update_application(folder: Path) -> None:

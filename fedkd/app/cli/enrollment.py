@@ -91,6 +91,9 @@ def join(
         typer.Option("--set", metavar="KEY=VALUE", help="Set a key of client.toml."),
     ] = None,
     yes: Annotated[bool, typer.Option("--yes", help="Consent without being asked.")] = False,
+    full: Annotated[
+        bool, typer.Option("--full", help="List all of the job's settings and columns.")
+    ] = False,
     by: By = "",
     topics: Annotated[
         bool, typer.Option("--topics", help="Without a job, write settings for a topic model.")
@@ -99,7 +102,7 @@ def join(
     """Create a client, check its data against the invitation's job and ask for consent."""
     os.environ.setdefault("HF_HUB_OFFLINE", "1")  # A job must not trigger downloads.
     from fedkd._utils.file_access import check_writable
-    from fedkd.app.deploy.joining import ClientChoices, set_up_client
+    from fedkd.app.deploy.joining import CONSENT_TEXT_FILE, ClientChoices, set_up_client
 
     check_writable(folder, is_dir=True)
     choices = ClientChoices(
@@ -116,7 +119,9 @@ def join(
     if job:
         if epsilon is None and not (without_dp or policy or yes or folder.exists()):
             choices = _ask_for_budget(choices, job)
-        set_up = partial(set_up_client, choices=choices, confirm=partial(_confirm, yes=yes))
+        set_up = partial(
+            set_up_client, choices=choices, confirm=partial(_confirm, yes=yes), full=full
+        )
         topics = "topics" in job.get("scenario", {})
     elif choices != ClientChoices(data=data):
         hint = "Pass only --data and edit the new files, or ask for an invitation with --job."
@@ -124,6 +129,8 @@ def join(
     file = deploy.enrollment.join(
         folder, invitation, fingerprint, data, topics=topics, set_up=set_up
     )
+    if job:
+        typer.echo(f"The whole text of your consent is in {folder / CONSENT_TEXT_FILE}.")
     typer.echo(f"Send {file} to the coordinator, who returns the roster.")
     edit = "" if job else "edit client.toml and policy.toml, and "
     typer.echo(f"Then {edit}run `fedkd deploy trust {folder} roster.json`.")

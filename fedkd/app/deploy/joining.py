@@ -21,17 +21,19 @@ import tomli_w
 from fedkd._utils.files import read_text_or_none, write_text
 from fedkd._utils.toml_files import validate_file
 from fedkd.app.deploy.approval.client_check import check_setup, public_size
+from fedkd.app.deploy.approval.combination import describe_combinations
 from fedkd.app.deploy.approval.consent import record_consent
 from fedkd.app.deploy.approval.data_version import load_settings
-from fedkd.app.deploy.approval.decisions import review_plan
 from fedkd.app.deploy.approval.job_checks import (
     check_student_loads,
     parse_job,
     relative_checkpoints,
 )
 from fedkd.app.deploy.approval.job_plan import JobPlan
-from fedkd.app.deploy.approval.review import describe_changes, describe_student_coverage
+from fedkd.app.deploy.approval.obstacles import Obstacles
+from fedkd.app.deploy.approval.review import describe_cost, describe_plan, describe_student_coverage
 from fedkd.app.deploy.approval.schema import check_categories, job_schema
+from fedkd.app.deploy.approval.terms import describe_changes, summarize_terms
 from fedkd.app.deploy.enrollment import Invitation
 from fedkd.app.prepare.deployed.classifier_setup import read_labeled_file
 from fedkd.app.scenario.config import AnyScenario, Scenario
@@ -41,7 +43,7 @@ from fedkd.data.readers.conforming import check_shared_columns
 from fedkd.data.readers.tables import respell_columns
 from fedkd.data.schema import DataSchema
 from fedkd.data.types.table import TableRows
-from fedkd.errors import BudgetError, DeployError, Notice, PolicyError
+from fedkd.errors import BudgetError, DeployError, FedkdError, Notice, PolicyError
 from fedkd.federation.client_settings import ClientSettings, PrivateFile
 from fedkd.federation.deployment_settings import CLIENT_FILE
 from fedkd.federation.privacy.allow_list import SHARED_NOISE
@@ -49,6 +51,7 @@ from fedkd.federation.privacy.policy import POLICY_FILE, read_client_policy
 from fedkd.federation.privacy.secure_aggregation.shared_noise import planned_sharing
 from fedkd.federation.protocol.job import Job
 from fedkd.models import filter_settings
+from fedkd.text import sanitize
 
 Table = dict[str, Any]
 # Other teachers name code to import, files or a URL, which only the operator may choose.
@@ -65,6 +68,7 @@ _PROPOSABLE_TEACHERS = (
 # The service runs in the client's directory, so `join` makes these paths in client.toml absolute.
 _MODEL_PATHS = (("teacher", "name"), ("teacher", "function"), ("topics", "encoder"))
 _SCHEMA_FILE = "schema.json"
+CONSENT_TEXT_FILE = "consent.txt"
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -114,6 +118,7 @@ def set_up_client(
     *,
     choices: ClientChoices,
     confirm: Callable[[list[str]], bool],
+    full: bool = False,
 ) -> int | None:
     """Write a new client's settings and policy, check them against the job, and ask for consent.
 
@@ -122,6 +127,8 @@ def set_up_client(
         invitation: An invitation with a job.
         choices: The operator's decisions.
         confirm: Shows the review of the job, and returns whether the operator consents.
+        full: Whether that review lists all of the job's settings, instead of a summary. The
+            client's directory gets the full one in any case.
 
     Returns:
         The size to tell the coordinator, or None if the client has no training data.
@@ -155,22 +162,40 @@ def set_up_client(
             (folder / path).parent.mkdir(parents=True, exist_ok=True)
             (folder / path).symlink_to(path.absolute())
     check_setup(folder, load_settings(folder), read_client_policy(folder))
-    try:
-        plan = JobPlan(folder, job, peers=job.clients)
-    except BudgetError as error:
-        if error.key in ("epsilon", "max_unmasked_epsilon") and not choices.policy:
-            error.key = f"--{error.key.replace('_', '-')}"
-        raise
+    plan = _plan_job(folder, job, choices)
     with chdir(folder):
         plan.notes += plan.seeds[0].setup.check_teacher()
-    review = list(review_plan(plan, describe_changes(job, None)))
-    review += [line for line in describe_student_coverage(plan) if line not in review]
+    settings = list(describe_changes(job, None))
+    releases = [*describe_plan(plan), *describe_combinations(plan)]
+    releases += [line for line in describe_student_coverage(plan) if line not in releases]
     size = plan.seeds[0].config.declared_samples or len(plan.private)
-    if not confirm([*review, *_describe_client(plan, values, size)]):
+    cost = list(describe_cost(plan))
+    rest = [*releases, *_describe_client(plan, values, size)]
+    if not confirm([*cost, *(settings if full else summarize_terms(job)), *rest]):
         message = "You did not consent, so nothing was created."
         raise DeployError(message, code="no_consent", hint="In a script, consent with --yes.")
     record_consent(folder, job, choices.by)
+    lines = map(sanitize, (*cost, *settings, *rest))  # The coordinator chose some of this text.
+    write_text(folder / CONSENT_TEXT_FILE, "".join(f"{line}\n" for line in lines))
     return size or None
+
+
+def _plan_job(folder: Path, job: Job, choices: ClientChoices) -> JobPlan:
+    """Plan the job, or raise all its obstacles at once, named as the command's options."""
+    obstacles = Obstacles()
+    with obstacles.check():
+        plan = JobPlan(folder, job, peers=job.clients, obstacles=obstacles)
+    errors = [error for error in obstacles.errors if isinstance(error, FedkdError)]
+    for error in errors:
+        is_option = error.key in ("epsilon", "max_unmasked_epsilon") and not choices.policy
+        if isinstance(error, BudgetError) and is_option:
+            error.key = f"--{str(error.key).replace('_', '-')}"
+    if errors[1:]:
+        kind = type(errors[0])
+        raise (kind if all(isinstance(e, kind) for e in errors) else FedkdError).from_errors(errors)
+    if errors:
+        raise errors[0]
+    return plan
 
 
 def _check_job_has_dp(scenario: AnyScenario, name: str, epsilon: float) -> None:
@@ -363,8 +388,12 @@ def _describe_client(plan: JobPlan, values: Table, size: int) -> Iterator[str]:
     policy = plan.own_policy
     yield f"Your {CLIENT_FILE}:"
     data = dict(values["data"])
-    if plan.schema and data.get("input_columns") == list(plan.schema.names):
-        data["input_columns"] = "those of the schema above"  # Thousands would bury the releases.
+    for key, names in (
+        ("input_columns", plan.schema.names if plan.schema else None),
+        ("class_names", plan.seeds[0].config.class_names),
+    ):
+        if names and data.get(key) == list(names):
+            data[key] = "those of the job"  # Thousands would bury the releases.
     for key, value in (values | {"data": data}).items():
         yield f"  {key}: {json.dumps(value, ensure_ascii=False)}"
     yield f"Your {POLICY_FILE}:"

@@ -195,10 +195,15 @@ class Images(Inputs):
         parts = [blocks, *(np.abs(np.diff(blocks, axis=axis)) for axis in (2, 4))]
         return np.hstack([part.mean(axis=(2, 4)).reshape(len(self), -1) for part in parts])
 
+    @property
+    def paths(self) -> list[str | None]:
+        """The file of each image, or None if it is in memory."""
+        return [entry.source if isinstance(entry.source, str) else None for entry in self._entries]
+
     def display_names(self) -> Sequence[str]:
         """Name image files by their paths."""
-        pairs = zip(self._entries, super().display_names(), strict=True)
-        return [entry.source if isinstance(entry.source, str) else name for entry, name in pairs]
+        pairs = zip(self.paths, super().display_names(), strict=True)
+        return [path or name for path, name in pairs]
 
     def content_keys(self) -> list[str]:
         """Hash the stored bytes, since JPEG decoders differ between machines."""

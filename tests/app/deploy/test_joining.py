@@ -24,7 +24,7 @@ from fedkd.app.deploy.approval.job_plan import JobPlan
 from fedkd.app.deploy.job_creation import create_job
 from fedkd.app.run.job_export import export_job
 from fedkd.app.scenario.load import read_scenario
-from fedkd.errors import DeployError, ModelError
+from fedkd.errors import DeployError, ModelError, PolicyError
 from fedkd.federation.privacy.policy import read_client_policy
 from fedkd.federation.protocol.roster import read_roster
 from fedkd.models.hf import hub
@@ -33,7 +33,7 @@ from fedkd.models.serialization import read_weights, write_weights
 from tests.app.deploy.fetching import download
 from tests.app.deploy.jobs import details, run_job
 from tests.app.deploy.reviews import configure, reviews, write_csv
-from tests.errors import codes, raises
+from tests.errors import assert_error, codes, raises
 from tests.fake_hub import serve_hub
 from tests.tiny_bert import write_tiny_bert
 
@@ -69,13 +69,14 @@ def cache(tmp_path, monkeypatch):
     hub.download_model.cache_clear()
 
 
-def cli(command: str) -> None:
+def cli(command: str) -> str:
     umask = os.umask(0o022)
     try:
         result = CliRunner().invoke(app, command, catch_exceptions=False)
     finally:
         os.umask(umask)
     assert result.exit_code == 0, result.output
+    return result.output
 
 
 def invite(**tables) -> None:
@@ -84,10 +85,10 @@ def invite(**tables) -> None:
     cli("deploy invite server north --server localhost --job job.toml")
 
 
-def join(options: str = "", privacy: str = "--without-dp") -> None:
+def join(options: str = "", privacy: str = "--without-dp") -> str:
     file = Path("server/invitations/north.json").absolute()
     options += f" --fingerprint {enrollment.Invitation.read(file).fingerprint} {privacy} --yes"
-    cli(f"deploy join {NORTH} {file} --data north.csv --set min_reply_seconds=0 {options}")
+    return cli(f"deploy join {NORTH} {file} --data north.csv --set min_reply_seconds=0 {options}")
 
 
 def submit(*overrides: str):
@@ -351,6 +352,24 @@ def test_policy_allows_all_that_the_job_uses_and_nothing_else(tables, expected):
     wide = ["defaults", "anchored_rounds", "validation", "student_evaluation"]
     (NORTH / "policy.toml").write_text(f"allow_without_dp = true\nallow = {wide}")
     assert JobPlan(NORTH, job).schedule.positions == narrow.schedule.positions
+
+
+@pytest.mark.parametrize("option", ["", "--full"])
+def test_join_summarizes_a_large_job_and_keeps_the_whole_text(option):
+    invite(labels={"keep": ["bad", "good", *(f"class-{n}" for n in range(500))]})
+    output = join(option)
+    assert "predict_transfer" in output and ("class-499" in output) == bool(option)
+    assert option or len(output.splitlines()) < 80
+    assert "class-499" in (NORTH / "consent.txt").read_text()
+
+
+def test_join_reports_all_obstacles_at_once():
+    policy = "allow_without_dp = true\nmin_clients = 3\nmax_queries = 1"
+    Path("own.toml").write_text(policy)
+    invite()
+    with raises(PolicyError, key="privacy.secure_aggregation") as caught:
+        join(privacy="--policy own.toml")
+    assert_error(caught.value, key="max_queries")
 
 
 def test_service_files_keep_the_directory_literal():

@@ -22,7 +22,8 @@ from fedkd.app.deploy.approval.decisions import (
     review_job,
 )
 from fedkd.app.deploy.approval.job_checks import parse_job
-from fedkd.app.deploy.approval.new_budget import read_samples, start_new_budget
+from fedkd.app.deploy.approval.new_budget import start_new_budget
+from fedkd.app.deploy.approval.sample_keys import read_samples
 from fedkd.app.deploy.demo import imitate_client
 from fedkd.app.deploy.students.download_checks import ApprovedJob, check_student
 from fedkd.app.deploy.students.personalize import save_client_model

@@ -36,7 +36,7 @@ def job_scope(plan: JobPlan, *, automatic: bool) -> JobScope:
         has_dp=has_dp,
         secure=plan.seeds[0].config.secure_aggregation,
         clients=sorted(plan.job.clients),
-        data_version=plan.version[0],
+        data_version=plan.version.number,
         combined_with=[] if automatic else _combinable_jobs(plan),
     )
     if plan.shares_noise:
@@ -90,7 +90,7 @@ def _combinable_jobs(plan: JobPlan) -> list[str]:
 
 
 def _describe_own_risk(plan: JobPlan, other: JobRecord) -> Notice:
-    is_same_version = other.scope is not None and other.scope["data_version"] == plan.version[0]
+    is_same_version = other.scope is not None and other.scope["data_version"] == plan.version.number
     text = (
         "  Averaging them weakens the noise that hides small counts. If their schemas, classes or "
         "queries differ, subtracting them can reveal single records, such as one person's label."

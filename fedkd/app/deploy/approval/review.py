@@ -1,8 +1,7 @@
-"""Describe what a job asks of a client, and what changed since the client's last approval."""
+"""Describe what a job asks of a client, and what that costs."""
 
 from __future__ import annotations
 
-import json
 import math
 from collections.abc import Iterable, Iterator
 from contextlib import chdir
@@ -11,11 +10,9 @@ from fedkd.algorithms import client_admission, client_schedule, full_job_schedul
 from fedkd.app.deploy.approval.cost import SERVICE_MEMORY_GB
 from fedkd.app.deploy.approval.job_plan import JobPlan
 from fedkd.app.deploy.approval.privacy_unit import describe_unit
-from fedkd.app.deploy.approval.schema import job_schema, schema_terms
 from fedkd.app.prepare.forecast.noisy_rounds import describe_num_rounds
 from fedkd.app.prepare.forecast.signal_to_noise import forecast_utility
 from fedkd.app.scenario.config import Scenario, TopicScenario
-from fedkd.cache.keys import digest
 from fedkd.data.checks.label_checks import check_labels
 from fedkd.data.samples import format_truncated
 from fedkd.errors import FedkdError, Notice
@@ -33,7 +30,6 @@ from fedkd.federation.privacy.description import (
 )
 from fedkd.federation.privacy.mechanisms.dp_sgd import DPSGD
 from fedkd.federation.privacy.remaining import EXHAUSTED_FRACTION
-from fedkd.federation.protocol.job import Job
 from fedkd.federation.releases.drawn_queries import Template
 from fedkd.federation.releases.replies import Description
 from fedkd.federation.run_directory import MODEL_DIR
@@ -41,11 +37,8 @@ from fedkd.models import parse_model, parse_teacher
 from fedkd.models.architecture import describe_round_model
 from fedkd.models.coverage import TextUse, check_coverage, check_texts
 from fedkd.results.formatting import format_epsilon
-from fedkd.results.stored_settings import flatten_keys
 
 _CALIBRATION_TOLERANCE = 0.99  # Calibrated noise spends slightly less than its target.
-# Each client takes its teacher from client.toml, so listing the job's would mislead.
-_UNUSED_KEYS = ("teacher.", "topics.teacher.")
 
 
 def describe_cost(plan: JobPlan) -> Iterator[str]:
@@ -94,14 +87,14 @@ def describe_plan(plan: JobPlan) -> Iterator[str]:
     is_custom = any(step.trains and step.has_own_entry for step in plan.schedule)
     if (models := plan.round_models) and (plan.replacements or not is_custom):
         yield Notice(f"On this client, {describe_round_model(*models)}.", code="round_model")
-    yield from _describe_new_classes(plan)
+    yield from describe_new_classes(plan)
     yield from _describe_secure_aggregation(plan)
     title = "Privacy limit for all jobs together" if plan.mechanism.unit else "Privacy"
     yield f"{title}: {describe_guarantee(policy)}"
     yield f"  {describe_budget(plan.state, policy)}"
     yield from _forecast_utility(plan)
     sizes = f"{len(plan.private)} training and {len(plan.test)} test samples"
-    yield f"Data version {plan.version[0]}: {sizes}"
+    yield f"Data version {plan.version.number}: {sizes}"
     if config.declared_samples and not plan.mechanism.unit:
         text = "  Without DP, the releases can reveal the exact size, despite `data.num_samples`."
         yield Notice(text, code="exact_size")
@@ -173,18 +166,20 @@ def _describe_steps(plan: JobPlan) -> Iterator[str]:
     admission = client_admission(config, plan.policy)
     for name, step in full_job_schedule(config, plan.policy).kinds.items():
         if error := admission.refusal(step):
-            text = f"  {name}: declined. {error}"
+            text = f"  {name}: optional, and declined. The job can run without it. {error}"
             yield Notice(text, code="step_declined", kind=name, key=error.key)
 
 
-def _describe_new_classes(plan: JobPlan) -> Iterator[str]:
+def describe_new_classes(plan: JobPlan) -> Iterator[str]:
     """Name the classes that are new to the client."""
     if unknown := plan.unknown_classes:
         text = (
             f"{len(unknown):,} of the job's classes are new to this client: "
             f"{format_truncated(unknown)}. Check that the federation agreed on them, since each "
-            "class lets a forged generator aim at another record."
+            "class lets a forged generator aim at another record. Approving the job accepts them."
         )
+        if plan.settings.data.class_names:
+            text += " Only if you have samples of them, append them to `data.class_names`."
         yield Notice(text, code="new_classes", count=len(unknown))
 
 
@@ -414,40 +409,3 @@ def _describe_sampling(plan: JobPlan) -> Iterator[str]:
         origin = "one generator that the server sends later, so you cannot review them now"
     text = f"This client draws the {sampling.num_samples} transfer samples from {origin}."
     yield Notice(text, code="sampled_queries", count=sampling.num_samples)
-
-
-def describe_changes(job: Job, previous: Job | None) -> Iterator[str]:
-    """List the settings and public datasets that differ from ``previous``, or all of them."""
-    new = _terms(job)
-    old = _terms(previous) if previous else {}
-    keys = [key for key in new | old if new.get(key) != old.get(key)]
-    since = f"Changes since approved job {previous.id}" if previous else "Settings"
-    yield f"{since}:{'' if keys else ' none'}"
-    for key in keys:
-        before = f"{old.get(key, 'not set')} -> " if previous else ""
-        yield Notice(f"  {key}: {before}{new.get(key, 'not set')}", code="change", key=key)
-
-
-def _terms(job: Job) -> dict[str, str]:
-    terms = {
-        key: json.dumps(value, ensure_ascii=False)
-        for key, value in flatten_keys(job.scenario)
-        if not key.startswith(_UNUSED_KEYS)
-    }
-    terms["participants"] = ", ".join(job.clients)
-    if table := job_schema(job):
-        terms.update(schema_terms(table))
-        if terms.get("data.input_columns") == json.dumps(table.names, ensure_ascii=False):
-            del terms["data.input_columns"]  # The schema's terms name them all.
-    for seed, public in job.public.items():
-        schema = public.transfer.schema
-        if schema and not table:
-            terms["input schema"] = json.dumps(schema, ensure_ascii=False)
-        for name, value in public.model_dump(exclude_defaults=True).items():
-            is_long = isinstance(value, tuple | str) and name != "class_names"
-            terms[f"seed {seed} {name}"] = (
-                f"{len(getattr(public, name))} rows, hash {digest(value)[:16]}"
-                if is_long
-                else json.dumps(value, ensure_ascii=False)
-            )
-    return terms

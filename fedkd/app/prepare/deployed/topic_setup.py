@@ -49,15 +49,23 @@ def read_documents(
     Raises:
         DataError: If the file is unreadable.
     """
+    return read_numbered_documents(file, data, words_column)[:2]
+
+
+def read_numbered_documents(
+    file: PrivateFile, data: ClientDataConfig, words_column: str | None = None
+) -> tuple[Samples, list[str], Sequence[int]]:
+    """Like :func:`read_documents`, but also return each document's row in the file, from 1."""
     if is_octis(file.path):
         corpus = read_octis(file.path, file.raw_path)
-        inputs = corpus.samples.inputs[np.flatnonzero(corpus.is_test == (file.key == "data.test"))]
-        return Samples.of(inputs, np.zeros(len(inputs), np.int64)), list(corpus.warnings)
+        rows = np.flatnonzero(corpus.is_test == (file.key == "data.test"))
+        samples = Samples.of(corpus.samples.inputs[rows], np.zeros(len(rows), np.int64))
+        return samples, list(corpus.warnings), (rows + 1).tolist()
     file.check_suffix(SUFFIXES)
     with blame_columns(words_column):
         table, warnings = read_table(file.path, file.raw_path, document_columns(data, words_column))
     labels = np.zeros(len(table.inputs), np.int64)
-    return Samples.of(table.inputs, labels, table.group), list(warnings)
+    return Samples.of(table.inputs, labels, table.group), list(warnings), table.row_numbers
 
 
 class TopicClientSetup(ClientSetup[TopicScenario]):

@@ -36,13 +36,12 @@ def test_check_refuses_what_approval_would(tmp_path, policy, data, kind, fields)
             step(client)
 
 
-def test_undeclared_class_is_found_in_the_data_by_check_and_in_the_job_by_approval(tmp_path):
+def test_undeclared_class_in_the_data_is_found_by_check_and_by_approval(tmp_path):
     client = deploy_reviews(tmp_path / "d")
     configure(client, data=DATA | {"class_names": ["bad"]})
-    with raises(DataError, code="bad_rows"):
-        check_client(client)
-    with raises(PolicyError, key="data.class_names", code="undeclared_classes"):
-        approve(client)
+    for step in (check_client, approve):
+        with raises(DataError, code="bad_rows"):
+            step(client)
 
 
 def test_check_counts_samples_and_states_a_budget_without_a_mechanism(tmp_path):

@@ -15,7 +15,7 @@ from fedkd.federation.agreement import write_agreement
 from fedkd.federation.protocol.messages import read_refusal
 from tests.app.deploy.coordinator import ask
 from tests.app.deploy.federation import set_policy
-from tests.app.deploy.jobs import approve, submit
+from tests.app.deploy.jobs import approve, details, submit
 from tests.app.deploy.reviews import configure, deploy_reviews, reviews, write_csv
 from tests.end_to_end.small import small, write_scenario
 from tests.errors import assert_refused, codes, raises
@@ -40,7 +40,7 @@ def test_job_without_dp_is_refused_before_any_data_is_read(tmp_path, policy, ove
     (client / "private.csv").write_text("not a table")
     job = submit(root, *overrides)
     assert not receive_job(client, job.to_bytes())
-    assert review_job(client, job.id)[-1].details["key"] == "allow_without_dp"
+    assert "allow_without_dp" in details(review_job(client, job.id), "refused", "key")
     with raises(PolicyError, key="allow_without_dp"):
         approve(client, job)
     write_csv(client / "private.csv", reviews(40, "a"))

@@ -61,9 +61,12 @@ def assert_refused_for(client, job: Job, **fields) -> None:
     assert not (client / "state" / job.id / "0").exists()
 
 
-def test_job_cannot_add_classes_to_the_pinned_ones(client):
+def test_standing_policy_cannot_add_classes_to_the_declared_ones(client):
     job = submit(client.parents[1], "labels.keep=['bad', 'good', 'decoy']")
-    assert_refused_for(client, job, key="data.class_names", code="undeclared_classes")
+    assert not receive_job(client, job.to_bytes())
+    with raises(PolicyError, key="data.class_names", code="new_classes"):
+        approve_job(client, job.id, automatic=True)
+    assert not (client / "state" / job.id / "0").exists()
     configure(client, data=DATA | {"class_names": [*WORDS, "decoy"]})  # It has no such sample.
     assert receive_job(client, job.to_bytes())
 

@@ -90,3 +90,16 @@ def test_review_names_a_teacher_that_cannot_read_the_inputs(tmp_path):
     client = hospitals.deploy(tmp_path) / "clients/a"
     configure(client, teacher={"model": "bow"})
     assert details(review(client), "unusable_teacher", "key") == {"teacher.model"}
+
+
+def test_review_lists_all_obstacles_at_once_with_the_new_classes(tmp_path):
+    policy = "allow = ['test_metrics']\nmin_train_samples = 99\nmax_queries = 1\n"
+    client = deploy_reviews(tmp_path / "d", f"{policy}approval.require_secure_aggregation = true")
+    lines = review(client, "labels.keep=['bad', 'fair', 'good']")
+    assert details(lines, "refused", "key") >= {
+        "privacy.secure_aggregation",
+        "min_train_samples",
+        "allow.predictions",
+    }
+    assert details(lines, "new_classes", "count") == {1}
+    assert not list(client.glob("state/*/0"))

@@ -211,7 +211,8 @@ def test_only_a_few_equal_rows_pass_for_other_people(root, num_old, num_new, is_
     patients(50, 40).to_csv(client / "test.csv", index=False)
     code, shown = new_cohort(client, pd.concat([patients(200, 0)[:num_old], patients(num_new, 30)]))
     assert code == ("budget_started" if is_new else "budget_carried_over")
-    assert shown[0].details["places"][:num_old] == [f"train.csv #{n + 1}" for n in range(num_old)]
+    places = [f"train.csv row {n + 1}" for n in range(num_old)]
+    assert shown[0].details["places"][:num_old] == places
     budget = open_budget(client / "state", "")
     assert bool(budget.ledger.samples_released) != is_new
     approve(client, job := submit(root, *PLAIN))
