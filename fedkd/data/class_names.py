@@ -90,17 +90,20 @@ def filter_class_names(names: tuple[str, ...], keep: tuple[str, ...] | None) -> 
 
 
 def drop_unknown_outcomes(
-    names: tuple[str, ...], sources: Sequence[Source], labels: LabelsConfig
+    names: tuple[str, ...],
+    sources: Sequence[Source],
+    labels: LabelsConfig,
+    inherited: Collection[str] = (),
 ) -> tuple[str, ...]:
     """Remove a table's classes such as "Unknown" if two others remain, as beside "Yes" and "No".
 
     Among more classes or for texts, they may be a category like "other". Classes that the settings
-    or a source list are kept too.
+    or a source list are kept too, and so are the ``inherited`` ones of a parent.
     """
     is_listed = labels.keep or labels.values or labels.coordinates
     if is_listed or any(source.class_names is not None for source in sources):
         return names
-    known = tuple(name for name in names if not is_unknown_outcome(name))
+    known = tuple(name for name in names if name in inherited or not is_unknown_outcome(name))
     is_table = sources[0].tables["train"].inputs.name == "table"
     return known if is_table and len(known) == 2 else names
 

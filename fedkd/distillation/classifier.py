@@ -51,6 +51,7 @@ from fedkd.models.personalization.classifier import (
 )
 from fedkd.models.saved_classifier import find_tokenizer, load_class_names, load_classifier
 from fedkd.models.serialization import (
+    EXPERIENCE_FILE,
     README_FILE,
     save_calibration,
 )
@@ -59,7 +60,7 @@ from fedkd.models.subclass_head import class_module
 from fedkd.models.training.trainer import predict_proba
 
 _INSPECTION_MODULES = ("sklearn.inspection.", "shap.")
-_RECORD_FILES = (README_FILE, CALIBRATION_FILE, RULE_FILE)
+_RECORD_FILES = (README_FILE, CALIBRATION_FILE, RULE_FILE, EXPERIENCE_FILE)
 
 
 @dataclass(frozen=True, eq=False)

@@ -3,17 +3,24 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from typing import Any
 
 import numpy as np
 import scipy
 
-from fedkd._utils.arrays import Float64Array, Int64Array
+from fedkd._utils.arrays import AnyArray, Float64Array, Int64Array
 from fedkd.errors import Notice
 from fedkd.metrics.additive import MAX_NLL
 
 
 def compare_models(
-    before: Float64Array, after: Float64Array, y_true: Int64Array, groups: Sequence[str] = ()
+    before: Float64Array,
+    after: Float64Array,
+    y_true: Int64Array,
+    groups: Sequence[str] = (),
+    old_classes: Int64Array | None = None,
+    *,
+    is_unseen: bool = True,
 ) -> Notice:
     """Describe the change in accuracy and NLL, with a verdict from a paired t-test of the NLL.
 
@@ -22,6 +29,9 @@ def compare_models(
         after: The new model's, of the same shape.
         y_true: Class indices, shape (num_samples,).
         groups: The ID of each sample's person, whose samples are not independent.
+        old_classes: The indices of the earlier model's classes, if it lacks any. Its probabilities
+            of the others are 0, so only their accuracy is stated.
+        is_unseen: Whether it is known that the earlier model has not trained on the samples.
 
     Example:
         >>> before = np.full((3, 2), 0.5)
@@ -29,10 +39,32 @@ def compare_models(
         >>> compare_models(before, after, np.array([0, 1, 1])).details["verdict"]
         'better'
     """
-    probs = np.stack([before, after])
+    is_old = np.isin(y_true, np.arange(after.shape[1]) if old_classes is None else old_classes)
+    subject = "that neither student trained on" if is_unseen else "that the new student never saw"
+    sentences = []
+    details: dict[str, Any] = {"verdict": "no clear difference", "nll": [], "num_samples": 0}
+    if is_old.any():
+        probs = np.stack([before[is_old], after[is_old]])
+        people = np.asarray(groups)[is_old] if len(groups) else np.arange(is_old.sum())
+        change, details = _compare(probs, y_true[is_old], people)
+        classes = "" if is_old.all() else " of the old classes"
+        sentences.append(f"On {is_old.sum():,} samples{classes} {subject}, {change}.")
+    if not is_old.all():
+        accuracy = float(np.mean(after[~is_old].argmax(axis=1) == y_true[~is_old]))
+        details["new_accuracy"] = accuracy
+        sentences.append(f"On {(~is_old).sum():,} of the new classes, accuracy is {accuracy:.3f}.")
+    if not is_unseen:
+        sentences.append("Whether the earlier student trained on them cannot be known.")
+    return Notice(" ".join(sentences), code="comparison", **details)
+
+
+def _compare(
+    probs: Float64Array, y_true: Int64Array, groups: AnyArray
+) -> tuple[str, dict[str, Any]]:
+    """Compare two models' ``probs``, shape (2, num_samples, num_classes), in words and values."""
     rows = np.arange(len(y_true))
     losses = -np.log(probs[:, rows, y_true].clip(np.exp(-MAX_NLL)))
-    people = np.unique(groups, return_inverse=True)[1] if len(groups) else rows
+    people = np.unique(groups, return_inverse=True)[1]
     changes = np.bincount(people, losses[1] - losses[0])
     verdict = "no clear difference"
     if np.ptp(changes) and scipy.stats.ttest_1samp(changes, 0).pvalue < 0.05:
@@ -41,8 +73,7 @@ def compare_models(
     accuracy = (probs.argmax(axis=2) == y_true).mean(axis=1).tolist()
     nll = losses.mean(axis=1).tolist()
     text = (
-        f"On {len(rows):,} samples that neither student trained on, accuracy went from "
-        f"{accuracy[0]:.3f} to {accuracy[1]:.3f} and NLL from {nll[0]:.3f} to {nll[1]:.3f}: "
-        f"{verdict}."
+        f"accuracy went from {accuracy[0]:.3f} to {accuracy[1]:.3f} and NLL from {nll[0]:.3f} to "
+        f"{nll[1]:.3f}: {verdict}"
     )
-    return Notice(text, code="comparison", verdict=verdict, nll=nll, num_samples=len(rows))
+    return text, {"verdict": verdict, "nll": nll, "num_samples": len(rows)}

@@ -35,6 +35,7 @@ COPY_DIR = "pretrained_copy"  # for a frozen backbone or topic encoder from a lo
 ESTIMATOR_FILE = "estimator.skops"
 HISTORY_FILE = "history.json"  # summarized in the model card, and not needed for inference
 README_FILE = "README.md"
+EXPERIENCE_FILE = "experience.json"  # of a student with a parent: the samples behind each class
 BATCH_SIZE_KEY = "max_batch_size"  # in the metadata of a user's module
 CARD = tomllib.loads(Path(__file__).with_name("model_card.toml").read_text("utf-8"))
 ONNX_USAGE: str = CARD["onnx_usage"]

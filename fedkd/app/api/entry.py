@@ -24,6 +24,7 @@ if TYPE_CHECKING:
     from fedkd.app.sweep.results import SweepResults
     from fedkd.callbacks import Callback
     from fedkd.data.schema import DataSchema
+    from fedkd.distillation.classifier import TrainedClassifier
 
 
 @rare_collections()
@@ -33,6 +34,7 @@ def fit(
     *,
     public: Any = None,
     share: Literal["probabilities", "embeddings"] | None = None,
+    parent: RunResults | TrainedClassifier | str | Path | None = None,
     topics: int | None = None,
     student: Any = None,
     teachers: Any = None,
@@ -67,6 +69,9 @@ def fit(
         share: The most that may leave a site, as a shorthand for ``privacy.allow``.
             "probabilities" are the teachers' output distributions, and "embeddings" adds what LELP
             needs. Neither allows statistics, word counts or validation, which the default does.
+        parent: An earlier result, student, or directory of either, to update instead of training
+            afresh. The sites may add classes, columns and categories, and may lack old classes.
+            The result's ``comparison`` scores both students.
         topics: The number of topics to find in the sites' texts, instead of classifying them. A
             site can then be a plain list of texts. Any labels only score the topics, and come from
             ``label`` or a column of that name. ``student`` names a sentence encoder, without which

@@ -53,6 +53,7 @@ _ARGUMENTS = {
     "data.cv": "cv",
     "labels.bins": "bins",
     "run.n_jobs": "n_jobs",
+    "run.parent": "parent",
     "privacy.epsilon": "epsilon",
 }
 _SCENARIO_KEY = re.compile(r"`(data|labels|clients|privacy|teacher|student|rounds|run)\.\w")

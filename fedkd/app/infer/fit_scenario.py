@@ -7,6 +7,7 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
+from fedkd.app.infer.inheritance import Inheritance
 from fedkd.app.infer.settings import classifier_settings, draft_data_schema, topic_settings
 from fedkd.app.infer.site_roles import (
     PASS_GROUPS,
@@ -36,6 +37,7 @@ from fedkd.data.roles.features import IS_CONSTANT, profile_tables
 from fedkd.data.roles.value_counts import count_values
 from fedkd.data.samples import format_truncated
 from fedkd.data.schema import DataSchema
+from fedkd.data.schema.extension import extend_draft
 from fedkd.data.schema.readings import describe_readings
 from fedkd.data.types.array import Arrays
 from fedkd.errors import ArgumentError, Notice, closest
@@ -67,6 +69,7 @@ def infer_scenario(
     min_document_frequency: int = 1,
     has_backbone: bool = False,
     needs_network: bool = False,
+    parent: Inheritance,
 ) -> InferredScenario:
     """Infer the columns' roles, the classes and the schema, without asking questions.
 
@@ -81,6 +84,7 @@ def infer_scenario(
         min_document_frequency: The privacy setting, which a drafted schema obeys.
         has_backbone: Whether the user's models are backbones, which decide the size of images.
         needs_network: Whether the teachers must be networks, as for embeddings or DP-SGD.
+        parent: The columns and classes of any earlier student, which the new one keeps.
 
     Raises:
         DataError: If a role is ambiguous or a file is invalid.
@@ -91,9 +95,12 @@ def infer_scenario(
     clients = [site for site in sites if site.key != SERVER_KEY]
     client_tables = dict(list(tables.items())[: len(clients)])
     columns = list(merge_columns(list(client_tables.values())))
-    roles, left_out, notices = choose_site_roles(clients, client_tables, given)
-    if keeps_constants and roles.features and not roles.text:
-        kept = {*roles.features, *(name for name in left_out if left_out[name] == IS_CONSTANT)}
+    roles, left_out, notices = choose_site_roles(
+        clients, client_tables, parent.with_input_type(given, columns)
+    )
+    if (keeps_constants or parent.schema.fields) and roles.features and not roles.text:
+        constants = (name for name in left_out if keeps_constants and left_out[name] == IS_CONSTANT)
+        kept = {*roles.features, *constants, *(name for name in parent.columns if name in left_out)}
         roles = replace(roles, features=tuple(name for name in columns if name in kept))
         left_out = {name: reason for name, reason in left_out.items() if name not in kept}
     label = str(roles.label)
@@ -113,10 +120,12 @@ def infer_scenario(
         left_out = {name: "not declared as an input" for name in columns if name not in declared}
     _check_features(sites, tables, roles.features)
     profile, left_out = profile_tables(
-        sources[: len(clients)], client_tables, roles, bins, left_out
+        sources[: len(clients)], client_tables, roles, bins, left_out, known_classes=parent.labels
     )
     if len(clients) < len(sites) and not bins:
-        pooled = profile_sources(sources, columns, replace(roles, group=None))
+        pooled = profile_sources(
+            sources, columns, replace(roles, group=None), known_classes=parent.labels
+        )
         profile = replace(profile, class_counts=pooled.class_counts)
     class_names = sort_class_names(profile.class_counts)
     positions, conflicts = declared_order([] if bins else dtypes, class_names)
@@ -128,10 +137,13 @@ def infer_scenario(
     if not schema:
         parts = list(tables.values())
         draft = draft_data_schema(profile, parts, min_document_frequency, has_backbone=has_backbone)
+        draft = draft and extend_draft(draft, parent.schema)
     if schema or draft:
         settings["data"]["schema"] = schema or draft
     if not bins:
-        settings["labels"]["original"] = _original_labels(sites, cells, label, class_names)
+        settings["labels"]["original"] = _original_labels(
+            sites, cells, label, class_names, parent.labels
+        )
     notices += describe_choices(given, roles, left_out, bins, client_tables)
     if draft:
         notices += describe_readings(draft, list(tables.values()))
@@ -147,6 +159,8 @@ def tensor_scenario(
     given: ColumnRoles,
     input_type: str,
     unused: Mapping[str, Any],
+    *,
+    parent: Inheritance,
 ) -> InferredScenario:
     """Return the scenario for arrays or images, which have no columns to infer anything from.
 
@@ -156,6 +170,7 @@ def tensor_scenario(
         given: The names of their label column and any group column.
         input_type: "array" or "image".
         unused: The arguments of ``fit`` that must not be set, by name.
+        parent: The classes of any earlier student, which the new one keeps.
     """
     for key, value in unused.items():
         if value is not None and value is not False:
@@ -170,12 +185,13 @@ def tensor_scenario(
     if server and server.tensor_type:
         sites = [*sites, server]
     cells = {site.key: site.frames["train"][label].tolist() for site in sites}
-    class_names = sort_class_names({to_label(cell) for part in cells.values() for cell in part})
+    present = {to_label(cell) for part in cells.values() for cell in part}
+    class_names = sort_class_names({*present, *parent.labels})
     group = {"group_column": given.group} if given.group else {}
     settings = {
         "name": "fit",
         "data": {"input_type": input_type, "label_column": label, **group},
-        "labels": {"original": _original_labels(sites, cells, label, class_names)},
+        "labels": {"original": _original_labels(sites, cells, label, class_names, parent.labels)},
     }
     return InferredScenario(settings, None, [])
 
@@ -240,9 +256,10 @@ def _original_labels(
     cells: Mapping[str, Sequence[Any]],
     label: str,
     class_names: Sequence[str],
+    inherited: Mapping[str, Any],
 ) -> dict[str, Any]:
     """Return the user's label for each class name, or nothing if the names imply the labels."""
-    original: dict[str, Any] = {}
+    original = dict(inherited)
     for site in sites:
         if site.files:
             if site.files.files["train"][0].suffix.lower() in (".csv", ".tsv"):

@@ -28,6 +28,7 @@ from fedkd.app.prepare.forecast.synthetic_queries import (
     build_empty_federation,
     forecast_generator,
 )
+from fedkd.app.prepare.parent import SavedParent
 from fedkd.app.prepare.pretrained_checks import (
     check_class_order,
     check_pretrained_clients,
@@ -88,6 +89,7 @@ class ClassificationData:
         spaces: The ground costs, by the name of their geometry.
         policies: The clients' privacy policies.
         signal: How far the releases are expected to stand out from any noise.
+        parent: The earlier student that the run updates, if any.
     """
 
     scenario: Scenario
@@ -95,9 +97,15 @@ class ClassificationData:
     spaces: Mapping[str, LabelSpace]
     policies: ClientPolicies
     signal: Sequence[Notice]
+    parent: SavedParent | None = None
 
     def write_task_files(self, folder: RunDirectory) -> None:
-        """Write the policies and any server data."""
+        """Write the policies, and any parent and server data."""
+        if self.parent is not None:
+            from fedkd.app.prepare.parent_overlap import record_overlap  # noqa: PLC0415  # slow
+
+            self.parent.copy_to(folder)
+            record_overlap(self.parent, [client.test for client in self.federation.clients], folder)
         for index, client in enumerate(self.federation.clients):
             if client.name in self.policies.policies:
                 write_policy(folder.client(index), self.policies.policies[client.name])
@@ -139,14 +147,20 @@ def prepare(
     signal = forecast_signal(scenario, federation, resolved)
     notes = [note for note in signal if note.code == "low_signal"]
     federation = replace(federation, warnings=(*federation.warnings, *notes))
-    return ClassificationData(scenario, federation, spaces, resolved, signal)
+    return ClassificationData(
+        scenario, federation, spaces, resolved, signal, SavedParent.of(scenario, seed)
+    )
 
 
 def split_data(scenario: Scenario, seed: int) -> FederatedData:
     """Divide a scenario's labeled data as its run with ``seed`` does, without checking models."""
     plan = scenario.plan
     tables = plan.data, scenario.labels, scenario.clients
-    return split_federation(*tables, seed, scenario.server, uses_dp=plan.privacy.uses_dp)
+    parent = SavedParent.of(scenario, seed)
+    known = parent.class_names if parent else ()
+    return split_federation(
+        *tables, seed, scenario.server, uses_dp=plan.privacy.uses_dp, known_classes=known
+    )
 
 
 def _existing_cache(scenario: Scenario) -> Path | None:
@@ -273,8 +287,11 @@ def _load_federation(
         federation = build_unlabeled_federation(scenario, seed)
     if scenario.data.cv:  # Refuse impossible folds before any work.
         assign_client_folds(federation, scenario.data.cv, seed)
+    parent = SavedParent.of(scenario, seed)
+    if parent is not None:
+        parent.check(scenario, federation.class_names, federation.transfer.inputs)
     if scenario.plan.sampling:
-        federation = draft_missing_domains(federation, scenario)
+        federation = draft_missing_domains(federation, scenario, parent.schema if parent else None)
     check_table_size(scenario, federation)
     notes = (*schema_warnings(scenario), *check_columns(federation, scenario))
     federation = replace(federation, warnings=(*federation.warnings, *notes))

@@ -13,6 +13,7 @@ from fedkd.data.samples import Samples, format_truncated
 from fedkd.data.schema import DataSchema, report_findings
 from fedkd.data.schema.differences import find_nearly_equal
 from fedkd.data.schema.draft import are_codes, complete_schema, has_domain, integer_codes
+from fedkd.data.schema.extension import extend_draft
 from fedkd.data.schema.model import MAX_CATEGORIES
 from fedkd.data.schema.validation import parse_columns
 from fedkd.data.split.federated_data import FederatedData
@@ -42,10 +43,13 @@ def schema_warnings(scenario: Scenario) -> list[Notice]:
     return notes
 
 
-def draft_missing_domains(federation: FederatedData, scenario: Scenario) -> FederatedData:
+def draft_missing_domains(
+    federation: FederatedData, scenario: Scenario, earlier: DataSchema | None = None
+) -> FederatedData:
     """Draft what a generator needs and a table's schema lacks, as ``fedkd init`` would.
 
     Only a simulation without DP may take that from the private data. Other runs are unchanged.
+    The draft also covers the ``earlier`` schema of a parent.
     """
     rows = _training_rows(federation)
     if rows is None or scenario.plan.privacy.uses_dp or not scenario.plan.has_client_data:
@@ -61,6 +65,8 @@ def draft_missing_domains(federation: FederatedData, scenario: Scenario) -> Fede
             groups += samples.group or [f"server row {row}" for row in range(len(samples))]
     minimum = scenario.plan.privacy.min_document_frequency
     schema = complete_schema(given, rows.arrays(), groups, minimum)
+    if earlier is not None:
+        schema = extend_draft(schema, earlier, undeclared)
     if not all(map(has_domain, schema.model_columns)):
         raise DataError(
             f"The table has fewer than {MIN_COUNT} people, whose values drafted ranges would show.",

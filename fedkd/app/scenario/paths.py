@@ -21,7 +21,7 @@ PathKind = Literal["file", "dataset", "schema", "model"]  # all but files can be
 SNAPSHOT_DIR = re.compile(r"^(.*/)?\.data/(?=[0-9a-f]{16}/)")
 _MODELS = ("student", "teacher", "teacher.override.*")
 _PATH_KEYS: dict[PathKind, list[str]] = {
-    "file": ["plugins.*", "labels.matrix", "server.model_path"],
+    "file": ["plugins.*", "labels.matrix", "server.model_path", "run.parent"],
     "dataset": [
         "data.source",
         "data.source.*",
@@ -64,11 +64,14 @@ def resolve_paths(
     if given and is_override(["run", "input_dir"]):
         folder = cwd
     base = (folder / Path(given).expanduser()).resolve()
+    run = dict(run)
+    if run:
+        values["run"] = run
     for kind, location, parent, key in _find_paths(values):
         path = parent[key]
         root = cwd if is_override(location) else base
         if path.startswith(f"{base}/./"):  # resolved before
-            values["run"] = run | {"input_dir": str(base)}
+            run["input_dir"] = str(base)
         if not path.strip() or path.startswith(("/", "~")) or is_dataset_name(kind, path):
             continue
         if not os.path.lexists(root / path):
@@ -85,7 +88,9 @@ def resolve_paths(
             if root == cwd or not is_path:
                 continue  # a Hub ID, or a mistake that its loader reports
         parent[key] = f"{base}/./{path if root == base else relative_path(path, base)}"
-        values["run"] = run | {"input_dir": str(base)}
+        run["input_dir"] = str(base)
+    if run:
+        values["run"] = run
     return values
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 import tomllib
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from decimal import Decimal
 from itertools import chain, filterfalse, permutations
@@ -328,6 +328,8 @@ def profile_sources(
     roles: ColumnRoles,
     bins: Bins | None = None,
     label_schema: DataSchema | None = None,
+    *,
+    known_classes: Iterable[str] = (),
 ) -> DataProfile:
     """Read the training splits as a run would, and summarize them.
 
@@ -337,6 +339,7 @@ def profile_sources(
         roles: The columns to read.
         bins: The bins of the label, if it is continuous.
         label_schema: The notation and missing-value codes of a continuous label.
+        known_classes: Classes that count even without samples.
 
     Raises:
         DataError: If a column is missing or undetected, or there are too few or too many classes.
@@ -364,6 +367,7 @@ def profile_sources(
     tables = [read_source(source, names, ("train",)).tables["train"] for source in sources]
     merged = merge_letter_cases(table.label or () for table in tables)
     labels = Counter(merged.get(label, label) for table in tables for label in table.label or ())
+    labels.update(dict.fromkeys(known_classes, 0))
     check_num_classes(
         roles.label, labels, [n for n in columns if n not in (roles.text, roles.label)]
     )

@@ -127,6 +127,8 @@ def profile_tables(
     roles: ColumnRoles,
     bins: Bins | None,
     left_out: Mapping[str, str],
+    *,
+    known_classes: Iterable[str] = (),
 ) -> tuple[DataProfile, dict[str, str]]:
     """Summarize the data in its chosen roles, and say why each unused column is left out.
 
@@ -136,10 +138,13 @@ def profile_tables(
         roles: The columns to read.
         bins: The bins of the label, if it is continuous.
         left_out: The reasons that are already known, by column.
+        known_classes: Classes that count even without samples.
     """
     columns = merge_columns(list(tables.values()))
     label_schema = questions.target_schema(tables.values(), roles) if bins else None
-    profile = profile_sources(sources, list(columns), roles, bins, label_schema)
+    profile = profile_sources(
+        sources, list(columns), roles, bins, label_schema, known_classes=known_classes
+    )
     names = [name for name in profile.unused if name not in left_out]
     return profile, {**left_out, **_explain_unused(names, columns, profile)}
 

@@ -83,6 +83,7 @@ def load_corpus(
     server: ServerConfig | None = None,
     *,
     uses_dp: bool = False,
+    known_classes: Sequence[str] = (),
 ) -> Corpus:
     """Read the data sources of a scenario and merge them.
 
@@ -97,6 +98,7 @@ def load_corpus(
         server: The settings of any labeled data on the server. Its split is read too, and its own
             source can add classes.
         uses_dp: Whether any client has DP, under which no sample may affect another's split.
+        known_classes: The classes of a parent, which remain even if no source has them.
 
     Raises:
         DataError: If a source, column or class does not match the configuration.
@@ -118,9 +120,9 @@ def load_corpus(
     own = rename_classes(own, rename) if own else None
     warnings = [text for source in sources for text in source.warnings]
     warnings += _check_server_classes(renamed, own, data, labels_config)
-    all_names, is_alphabetical = _all_classes(renamed, own, labels_config)
+    all_names, is_alphabetical = _all_classes(renamed, own, labels_config, known_classes)
     names = filter_class_names(all_names, labels_config.keep)
-    names = drop_unknown_outcomes(names, sources, labels_config)
+    names = drop_unknown_outcomes(names, sources, labels_config, known_classes)
     if labels_config.keep is None and is_alphabetical:
         _reject_position_lists(labels_config, names)
     warnings += quality_checks.find_missing_value_markers(sources, data.label_column, names)
@@ -142,7 +144,7 @@ def load_corpus(
     parts = holdout.sources
     warnings += holdout.notices
     if labels_config.keep is None:
-        _check_test_labels(renamed)
+        _check_test_labels(renamed, known_classes)
     splits = {
         split: concat_datasets(datasets.pop(split) for datasets in parts if split in datasets)
         for split in dict.fromkeys(split for datasets in parts for split in datasets)
@@ -281,16 +283,25 @@ def _check_server_coding(
 
 
 def _all_classes(
-    sources: Sequence[Source], own: Source | None, labels_config: LabelsConfig
+    sources: Sequence[Source],
+    own: Source | None,
+    labels_config: LabelsConfig,
+    inherited: Sequence[str],
 ) -> tuple[tuple[str, ...], bool]:
-    """Merge the classes of the clients' renamed sources, and any that only the server's has."""
+    """Merge the classes of the clients' renamed sources, the server's and a parent's."""
     known = {name for source in sources for name in source.classes}
     if own is not None:
         labels = set(_training_classes(own))
         # Several classes that are all new are probably misspelled, which `load_labeled` refuses.
         if labels - known and (labels & known or len(labels) == 1 or labels_config.keep):
             sources = [*sources, own]
-    return merge_class_names(sources)
+    names, is_alphabetical = merge_class_names(sources)
+    if labels_config.bins or set(inherited) <= set(names):
+        return names, is_alphabetical
+    is_subset = set(names) <= set(inherited)
+    return tuple(inherited) if is_subset else sort_class_names(
+        {*names, *inherited}
+    ), is_alphabetical
 
 
 def _read_labeled(
@@ -380,9 +391,9 @@ def _to_datasets(
     return splits, [Notice(message, code="excluded_classes", count=count)]
 
 
-def _check_test_labels(sources: Sequence[Source]) -> None:
+def _check_test_labels(sources: Sequence[Source], known: Sequence[str]) -> None:
     """Reject undeclared test labels that never occur in training, which are probably typos."""
-    train_classes = set[str]().union(*(source.tables["train"].label or () for source in sources))
+    train_classes = set(known).union(*(source.tables["train"].label or () for source in sources))
     for table in (s.tables["test"] for s in sources if "test" in s.tables and not s.class_names):
         label = table.label or ()
         if unseen := [row for row, name in enumerate(label) if name not in train_classes]:

@@ -148,6 +148,7 @@ def split_federation(
     server: ServerConfig | None = None,
     *,
     uses_dp: bool = False,
+    known_classes: tuple[str, ...] = (),
 ) -> FederatedData:
     """Load a scenario's data, select the transfer set and partition the rest across clients.
 
@@ -160,6 +161,7 @@ def split_federation(
         seed: Seed for all splits and the partition.
         server: The settings of the server's labeled data, if it has any.
         uses_dp: Whether any client has DP, under which no sample may affect another's split.
+        known_classes: The classes of a parent, which remain even if no source has them.
 
     Raises:
         DataError: If a source, column, class or client does not match the configuration.
@@ -177,7 +179,7 @@ def split_federation(
     environment = (str(Path.cwd()), files, schema, current_session().partition)
     tables = (data, labels_config, clients, server)
     texts = tuple(None if t is None else t.model_dump_json(by_alias=True) for t in tables)
-    return _split(texts, seed, environment, uses_dp=uses_dp)
+    return _split(texts, seed, environment, uses_dp=uses_dp, known_classes=known_classes)
 
 
 def forget_large_splits(federation: FederatedData) -> None:
@@ -193,14 +195,19 @@ def forget_splits() -> None:
 
 @lru_cache(maxsize=4)
 def _split(
-    tables: tuple[str | None, ...], seed: int, environment: object, *, uses_dp: bool
+    tables: tuple[str | None, ...],
+    seed: int,
+    environment: object,
+    *,
+    uses_dp: bool,
+    known_classes: tuple[str, ...],
 ) -> FederatedData:
     """Build a federation from JSON-encoded configs. ``environment`` is only a cache key."""
     data = DataConfig.model_validate_json(str(tables[0]))
     labels = LabelsConfig.model_validate_json(str(tables[1]))
     clients = ClientsConfig.model_validate_json(str(tables[2]))
     server = None if tables[3] is None else ServerConfig.model_validate_json(tables[3])
-    corpus = load_corpus(data, labels, seed, server, uses_dp=uses_dp)
+    corpus = load_corpus(data, labels, seed, server, uses_dp=uses_dp, known_classes=known_classes)
     transfer_split = split_transfer_set(corpus, data, seed)
     server_data = None
     private = transfer_split.private

@@ -16,6 +16,7 @@ from fedkd.federation.deployment_settings import STATE_DIR, STUDENTS_DIR
 from fedkd.federation.splits import Splits
 from fedkd.metrics.comparison import compare_models
 from fedkd.models.training.trainer import predict_proba
+from fedkd.students.parent.columns import conform
 
 
 def fetch_parent(folder: Path, student: Path) -> Notice | None:
@@ -63,8 +64,10 @@ def _no_comparison(error: FedkdError) -> Notice:
 
 
 def _compare(models: list[TrainedClassifier], run: Path, jobs: list[str]) -> Notice:
-    if models[0].class_names != models[1].class_names:
-        raise DataError("The students do not have the same classes.")
+    parent, child = models
+    if not set(parent.class_names) <= set(child.class_names):
+        raise DataError("The new student lacks classes of the earlier one.")
+    old_classes = np.array([child.class_names.index(name) for name in parent.class_names])
     if not (run / "private.jsonl").is_file():
         raise DataError("The job's data has been refreshed since.")
     probs = []
@@ -75,11 +78,14 @@ def _compare(models: list[TrainedClassifier], run: Path, jobs: list[str]) -> Not
         if len(unseen):
             data = load_dataset(file)
             inputs = data["inputs"][unseen]
-            probs.append([predict_proba(m.model, m.spec.conform(inputs, "data")) for m in models])
+            after = predict_proba(child.model, child.spec.conform(inputs, "data"))
+            before = np.zeros_like(after)
+            before[:, old_classes] = predict_proba(parent.model, conform(inputs, parent.spec))
+            probs.append([before, after])
             labels += [data["label"][row] for row in unseen]
             groups += [data["group"][row] for row in unseen] if data.get("group") else []
     if not labels:
         hint = "Set `data.test` in client.toml before you approve the next job."
         raise DataError("The jobs have trained on all of this client's samples.", hint=hint)
     before, after = np.concatenate(probs, axis=1)
-    return compare_models(before, after, np.array(labels), groups)
+    return compare_models(before, after, np.array(labels), groups, old_classes)

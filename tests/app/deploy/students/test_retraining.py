@@ -21,7 +21,7 @@ from fedkd.app.deploy.students.parent_comparison import compare_with_parent, fet
 from fedkd.app.report.model_cards import write_model_cards
 from fedkd.app.report.summary import summarize
 from fedkd.app.scenario.load import read_scenario
-from fedkd.errors import BudgetError, DeployError
+from fedkd.errors import BudgetError, ScenarioError
 from fedkd.federation.ancestors import read_ancestors
 from fedkd.federation.deployment_settings import read_client_settings
 from fedkd.federation.privacy.accountant import compute_epsilon
@@ -148,9 +148,9 @@ def test_card_without_dp_or_a_test_set_claims_no_budget_and_no_score(month_two, 
     assert first.id in card and word not in card.lower()
 
 
-@pytest.mark.parametrize("setting", ["seeds=[1]", "labels.keep=['well', 'ill']"])
+@pytest.mark.parametrize("setting", ["seeds=[1]", "labels.keep=['well', 'worse']"])
 def test_job_that_does_not_fit_its_parent_is_refused(root, first, setting):
-    with raises(DeployError, code="parent_mismatch", key=setting.partition("=")[0]):
+    with raises(ScenarioError, code="parent_mismatch", key=setting.partition("=")[0]):
         retrain(root, server_run(root, first), *PLAIN, setting)
 
 

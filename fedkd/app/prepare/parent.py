@@ -1,0 +1,282 @@
+"""Find and check the earlier student that a run updates, and give the run its own copy.
+
+``fedkd.fit``, ``fedkd run --from`` and ``fedkd deploy submit --from`` all go through
+:class:`SavedParent`. The server then only reads the new run's directory.
+"""
+
+from __future__ import annotations
+
+import re
+import shutil
+from collections.abc import Sequence
+from dataclasses import dataclass
+from functools import cached_property
+from pathlib import Path
+from typing import Any, Self
+
+import numpy as np
+
+from fedkd._utils.files import read_text_or_none
+from fedkd.app.infer.inheritance import Inheritance
+from fedkd.app.report.model_cards import PRIVACY_KEY, SEEDED_NOISE_KEY, describe_ancestor
+from fedkd.app.scenario.config import AnyScenario, Scenario
+from fedkd.app.scenario.parent import KEY, parent_error, parent_students, pin_parent
+from fedkd.data.bins import Bins
+from fedkd.data.labels import LabelSpec
+from fedkd.data.schema import DataSchema, ImageSchema
+from fedkd.data.schema.extension import can_follow, cell_type
+from fedkd.data.types.base import Inputs
+from fedkd.data.types.spec import InputSpec
+from fedkd.data.types.storage import load_dataset, write_dataset
+from fedkd.data.types.table import to_data_schema
+from fedkd.federation.ancestors import Ancestor, read_ancestors, write_ancestors
+from fedkd.federation.privacy.guarantee import Guarantee
+from fedkd.federation.run_directory import RunDirectory
+from fedkd.generators.hashed_texts import HashedTextKind
+from fedkd.models.serialization import README_FILE, read_metadata
+from fedkd.results.seed_result import read_result
+from fedkd.students.parent.experience import Experience, noise_of, run_noise
+
+_CARD_SIZES = re.compile(r"^- (\d+) clients? with ([\d,]+) private samples", re.MULTILINE)
+_EARLIER_CLIENTS = "its clients"
+_OMIT = "or train afresh without a parent."
+
+
+@dataclass(frozen=True)
+class SavedParent:
+    """An earlier student on disk, which is only ever read.
+
+    Attributes:
+        student: Its directory.
+    """
+
+    student: Path
+
+    @classmethod
+    def at(cls, path: str, seed: int = -1) -> Self:
+        """Return a saved student, or that of a run's same seed, or else of its first."""
+        students = parent_students(path)
+        return cls(students.get(seed) or next(iter(students.values())))
+
+    @classmethod
+    def of(cls, scenario: AnyScenario, seed: int) -> Self | None:
+        """Return the parent of a simulation's seed, if it has one."""
+        return None if scenario.run.parent is None else cls.at(scenario.run.parent, seed)
+
+    @cached_property
+    def run(self) -> RunDirectory | None:
+        """The finished run that has trained the student, unless it was saved elsewhere."""
+        runs = (RunDirectory(folder) for folder in self.student.resolve().parents[1:4:2])
+        return next((run for run in runs if run.done and run.manifest.is_file()), None)
+
+    @property
+    def name(self) -> str:
+        """The ID of its job or run, or else the name of its directory."""
+        return self.run.root.parent.name if self.run else self.student.name
+
+    @cached_property
+    def class_names(self) -> tuple[str, ...]:
+        """Its classes, in the order of its outputs."""
+        from fedkd.models.saved_classifier import load_class_names  # noqa: PLC0415  # PyTorch
+
+        return load_class_names(self.student)
+
+    @cached_property
+    def spec(self) -> InputSpec:
+        """The inputs that it reads."""
+        return InputSpec.load(self.student)
+
+    @property
+    def schema(self) -> DataSchema:
+        """The columns of its table or the format of its images, and otherwise an empty schema."""
+        if self.spec.input_type == "table":
+            return to_data_schema(self.spec.schema)
+        is_image = self.spec.input_type == "image" and self.spec.schema
+        return DataSchema(image=ImageSchema(**self.spec.schema) if is_image else None)
+
+    @property
+    def inheritance(self) -> Inheritance:
+        """What ``fedkd.fit`` need not infer again."""
+        bins = Bins.load(self.student)
+        labels = LabelSpec.load(self.student).decode(self.class_names).tolist()
+        by_name = {} if bins else dict(zip(self.class_names, labels, strict=True))
+        return Inheritance(by_name, self.spec, self.schema, bins or 0)
+
+    @cached_property
+    def ancestors(self) -> list[Ancestor]:
+        """The releases behind it: those of its own job, and then those of its ancestors."""
+        if self.run is not None:
+            return [describe_ancestor(self.name, read_result(self.run)), *read_ancestors(self.run)]
+        stated = {} if self._card.get(SEEDED_NOISE_KEY) else self._card.get(PRIVACY_KEY, {})
+        guarantee = Guarantee(*map(stated.get, ("unit", "delta", "epsilon")))
+        ancestor = Ancestor(
+            job=self.name,
+            num_samples=self._stated_sizes[1],
+            released={_EARLIER_CLIENTS: "what its model card lists"},
+            guarantees={_EARLIER_CLIENTS: guarantee},
+            caveats=(),
+        )
+        return [ancestor]
+
+    def check(self, scenario: AnyScenario, class_names: Sequence[str], inputs: Inputs) -> None:
+        """Raise :class:`ScenarioError` unless a run can update this student.
+
+        Args:
+            scenario: The new run's settings.
+            class_names: Its classes.
+            inputs: Samples of its type and schema.
+        """
+        from fedkd.distillation.classifier import TrainedClassifier  # noqa: PLC0415  # PyTorch
+
+        scenario = _require_student(scenario, self.name)
+        self._check_inputs(InputSpec.of(inputs))
+        bins = Bins.load(self.student)
+        edges = list(bins.edges) if bins else []
+        if edges != list(scenario.labels.bins or ()):
+            message = f"$key is $value, but the parent has {edges or 'classes, and no bins'}."
+            hint = f"Use the same, {_OMIT}"
+            raise parent_error(message, "labels.bins", list(scenario.labels.bins or ()), hint)
+        if lost := [name for name in self.class_names if name not in class_names]:
+            message = "$key lacks the parent's classes $value."
+            hint = f"List them too, even if no site has samples of them, {_OMIT}"
+            raise parent_error(message, "labels.keep", lost, hint)
+        self._check_queries(scenario)
+        TrainedClassifier.load(self.student)  # Fail before any client has spent its budget.
+
+    def _check_inputs(self, new: InputSpec) -> None:
+        """Raise :class:`ScenarioError` for another input type, or a column that it cannot read."""
+        old = self.spec
+        if new.input_type != old.input_type:
+            message = f"The data has $value inputs, but the parent reads {old.input_type!r} ones."
+            hint = f"Pass a parent for the same inputs, correct `data.input_type`, {_OMIT}"
+            raise parent_error(message, "data.input_type", new.input_type, hint)
+        if old.input_type == "array" and old.schema != new.schema:
+            message = f"The arrays are $value, but the parent reads {dict(old.schema)}."
+            hint = f"Use the same shape, {_OMIT}"
+            raise parent_error(message, "data.source", dict(new.schema), hint)
+        if old.input_type != "table":
+            return
+        schema = to_data_schema(new.schema)
+        if gone := [name for name in self.schema.names if name not in schema.names]:
+            message = "The parent reads the columns $value, which the new inputs lack."
+            hint = f"Restore them under these names, empty if they are no longer recorded, {_OMIT}"
+            raise parent_error(message, "data.input_columns", gone, hint)
+        for column in self.schema.fields:
+            if not can_follow(schema[column.name], column):
+                message = (
+                    f"The column $value has {cell_type(schema[column.name])}, but the parent read "
+                    f"{cell_type(column)} in it."
+                )
+                hint = (
+                    "Convert it back, and give any new form of it another name, which makes it a "
+                    f"new column, {_OMIT}"
+                )
+                raise parent_error(message, "data.schema", column.name, hint)
+
+    def _check_queries(self, scenario: Scenario) -> None:
+        """Refuse synthetic queries that only another model than the parent's can read."""
+        kind = scenario.plan.generator if scenario.plan.sampling else None
+        metadata = read_metadata(self.student)
+        if kind is HashedTextKind:
+            can_read = not kind.check_student({"model": metadata.kind, **metadata.values})
+        elif kind is not None and kind.reads_features:
+            can_read = self._has_frozen_model(scenario)
+        else:
+            return
+        if not can_read:
+            message = (
+                f"The synthetic queries only suit the model $value, but the parent is another "
+                f"{metadata.kind!r} model."
+            )
+            hint = f"Give the student the parent's model, add public samples, {_OMIT}"
+            raise parent_error(message, "student.model", scenario.student.model, hint)
+
+    def _has_frozen_model(self, scenario: Scenario) -> bool:
+        """Return whether the parent is a head on the frozen model of the scenario's student."""
+        from fedkd.students.parent.start import shares_frozen_model  # noqa: PLC0415  # PyTorch
+
+        return shares_frozen_model(self.student, scenario.student)
+
+    def copy_to(self, run: RunDirectory) -> None:
+        """Give a run its own copy of all that it needs, so that the parent's run can be deleted."""
+        shutil.rmtree(run.parent_student, ignore_errors=True)  # An interrupted copy is incomplete.
+        shutil.copytree(self.student, run.parent_student, copy_function=shutil.copyfile)
+        write_ancestors(run, self.ancestors)
+        samples = self._samples()
+        if samples is not None:
+            write_dataset(run.parent_samples, samples, compact=True)
+        experience = Experience.load(self.student) or self._first_experience(samples)
+        if experience is not None:
+            experience.save(run.parent_student)
+
+    def _samples(self) -> Inputs | None:
+        """Return the synthetic or public samples that it was distilled on, if its run has them."""
+        if self.run is None:
+            return None
+        files = self.run.memory, self.run.public / "transfer.jsonl"
+        return next((load_dataset(file)["inputs"] for file in files if file.is_file()), None)
+
+    def _first_experience(self, samples: Inputs | None) -> Experience | None:
+        """Estimate the samples and noise behind a student that had no parent itself."""
+        from fedkd.calibration.decisions import DecisionRule  # noqa: PLC0415  # slow import
+
+        clients: dict[str, int] = {}
+        if self.run is not None and samples is not None:
+            result = read_result(self.run)
+            clients = {name: int(c.get("num_samples", 0)) for name, c in result.clients.items()}
+            size = result.num_private
+            noise = run_noise(self.run)
+            frequencies = _mean_prediction(self.student, samples)
+        else:
+            num_clients, size = self._stated_sizes
+            stated = self._card.get(PRIVACY_KEY, {})
+            noise = noise_of(Guarantee(*map(stated.get, ("unit", "delta", "epsilon"))), num_clients)
+            # The weights of the balanced rule are the only trace of the class frequencies.
+            weights = DecisionRule.load(self.student).class_weights or [1.0] * len(self.class_names)
+            frequencies = 1 / np.clip(weights, 1e-6, None)
+        counts = (size * frequencies / frequencies.sum()).tolist()
+        by_name = dict(zip(self.class_names, counts, strict=True))
+        return Experience.of(by_name, noise, clients) if size else None
+
+    @cached_property
+    def _card(self) -> dict[str, Any]:
+        """The front matter of its model card."""
+        from huggingface_hub import ModelCard  # noqa: PLC0415  # slow to import
+
+        text = read_text_or_none(self.student / README_FILE)
+        return dict(ModelCard(text, ignore_metadata_errors=True).data.to_dict()) if text else {}
+
+    @property
+    def _stated_sizes(self) -> tuple[int, int]:
+        """The number of clients and of samples on its model card, which alone has them, or 0."""
+        found = _CARD_SIZES.search(read_text_or_none(self.student / README_FILE) or "")
+        return (int(found[1]), int(found[2].replace(",", ""))) if found else (0, 0)
+
+
+def with_pinned_parent(scenario: AnyScenario) -> AnyScenario:
+    """Return a scenario whose ``run.parent`` still means the same once this run has started.
+
+    Raises:
+        FedkdError: If it names no classifier, or the run trains none.
+    """
+    if scenario.run.parent is None:
+        return scenario
+    _require_student(scenario, scenario.run.parent)
+    run = scenario.run.model_copy(update={"parent": pin_parent(scenario.run.parent)})
+    return scenario.model_copy(update={"run": run})
+
+
+def _require_student(scenario: AnyScenario, name: str) -> Scenario:
+    if not (isinstance(scenario, Scenario) and scenario.plan.has_student):
+        message = "$key is $value, but only a run with a global classifier can update a student."
+        raise parent_error(message, KEY, name, "Omit it.")
+    return scenario
+
+
+def _mean_prediction(student: Path, samples: Inputs) -> Any:
+    from fedkd.models.determinism import single_thread  # noqa: PLC0415  # PyTorch
+    from fedkd.models.saved_classifier import load_classifier  # noqa: PLC0415
+    from fedkd.models.training.trainer import predict_proba  # noqa: PLC0415
+
+    with single_thread():
+        return predict_proba(load_classifier(student), samples).mean(axis=0)

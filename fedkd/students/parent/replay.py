@@ -1,0 +1,64 @@
+"""Samples that stand in for the parent's data, and how they join a student's training set.
+
+The queries resemble only the new data. A student that learned on them alone would forget whatever
+those lack, such as a class or a site. So it also rehearses samples like the parent's, as in
+generative replay (Shin et al., 2017). They stay on the server.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, fields, replace
+
+import numpy as np
+
+from fedkd._utils.arrays import Float64Array, GenericArray, Int64Array
+from fedkd.data.types import to_inputs
+from fedkd.data.types.base import Inputs
+from fedkd.federation.protocol.prediction_reader import TeacherPredictions
+from fedkd.students.student_trainer import StudentTrainer
+
+
+@dataclass(frozen=True)
+class _PaddedPredictions(TeacherPredictions):
+    """Soft labels that end with replayed samples, which no client's teacher has seen."""
+
+    def follow_up(self, teacher_index: int, name: str) -> GenericArray:
+        """Return a teacher's response, with NaN for the replayed samples."""
+        response = super().follow_up(teacher_index, name)
+        widths = [(0, self.num_samples - len(response))] + [(0, 0)] * (response.ndim - 1)
+        return np.pad(response, widths, constant_values=np.nan)
+
+
+@dataclass(frozen=True)
+class Replay:
+    """Samples with the child's inputs, which follow the queries in its training set."""
+
+    samples: Inputs
+
+    def extend_trainer(self, trainer: StudentTrainer) -> StudentTrainer:
+        """Return a trainer whose transfer set ends with these samples."""
+        if not len(self.samples):
+            return trainer
+        queries = to_inputs(trainer.transfer)
+        fit_inputs = to_inputs(queries if trainer.fit_inputs is None else trainer.fit_inputs)
+        if not queries.schema:  # Clients rebuild any other preprocessing from the queries alone.
+            fit_inputs = fit_inputs.concat([self.samples])
+        transfer = queries.concat([self.samples])
+        return replace(
+            trainer, transfer=transfer, fit_inputs=fit_inputs, num_replayed=len(self.samples)
+        )
+
+    def extend_targets(self, view: TeacherPredictions, probs: Float64Array) -> TeacherPredictions:
+        """Give a view the soft labels of the queries and then these samples, (count, classes)."""
+        if len(self.samples):
+            view = _PaddedPredictions(**{f.name: getattr(view, f.name) for f in fields(view)})
+            view = replace(
+                view, num_samples=len(probs), num_augmented=0, odds=None, class_scales=None
+            )
+        return view.with_soft_labels(probs.astype(np.float32))
+
+    def extend_rows(self, rows: Int64Array | None, num_queries: int) -> Int64Array | None:
+        """Add these samples to a round's ``rows`` of the queries, shape (count,)."""
+        if rows is None:
+            return None
+        return np.concatenate([rows, num_queries + np.arange(len(self.samples))])

@@ -1,0 +1,91 @@
+"""Start a new student from its parent's weights, with further outputs for any new classes."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import replace
+from pathlib import Path
+
+import torch
+from torch import Tensor
+
+from fedkd._utils.arrays import Int64Array
+from fedkd.models import Classifier, parse_model
+from fedkd.models.bow.classifier import BowClassifier, BowNetwork
+from fedkd.models.combined import CombinedClassifier
+from fedkd.models.hardware import unwrap
+from fedkd.models.hf.checkpoint import checkpoint_fingerprint
+from fedkd.models.hf.encoder import EncoderClassifier, EncoderModel
+from fedkd.models.hf.hub import locate
+from fedkd.models.saved_classifier import load_classifier
+from fedkd.models.serialization import read_metadata
+from fedkd.models.spec import ModelSpec
+from fedkd.models.tabular.mlp_classifier import MLPClassifier
+from fedkd.models.tabular.network import TableNetwork
+from fedkd.models.vision.backbone import BackboneModel, is_backbone
+from fedkd.pipeline.fitting import StudentSetup
+
+
+def inherit_weights(
+    parent: Classifier, setup: StudentSetup, classes: Int64Array
+) -> Classifier | None:
+    """Return a new student with a parent's weights, or None if the architectures differ.
+
+    Args:
+        parent: The earlier student.
+        setup: The new student's model and data.
+        classes: The new index of each of the parent's classes, shape (num_old_classes,).
+    """
+    student = setup.build()
+    parent = parent.words if isinstance(parent, CombinedClassifier) else parent
+    size = setup.num_classes
+    try:
+        if isinstance(student, BowClassifier) and isinstance(parent, BowClassifier):
+            if student.features.num_features != parent.features.num_features:
+                return None
+            module = BowNetwork(len(parent.features.buckets), student.module.hidden_size, size)
+            like = module.state_dict()
+            module.load_state_dict(_widen(parent.module.state_dict(), like, classes, size))
+            texts = setup.transfer if setup.fit_inputs is None else setup.fit_inputs
+            return replace(student, features=parent.features, module=module).extend_vocab(texts)
+        if isinstance(student, MLPClassifier) and isinstance(parent.module, TableNetwork):
+            # The parent keeps its own numeric embeddings, which were sized for other rows.
+            like = student.module.saved_weights()
+            weights = _widen(parent.module.saved_weights(), like, classes, size)
+            sizes = student.encoder, student.module.hidden_sizes, size
+            return replace(student, module=parent.module.restore(*sizes, weights))
+        like = student.module.state_dict()
+        student.module.load_state_dict(_widen(parent.module.state_dict(), like, classes, size))
+    except (RuntimeError, ValueError):
+        return None
+    return student
+
+
+def shares_frozen_model(parent: Path, student: ModelSpec) -> bool:
+    """Return whether a saved classifier is a head on the frozen model of a new ``student``."""
+    model = parse_model(student, "student")
+    metadata = read_metadata(parent)
+    if metadata.kind != model.model:
+        return False
+    if isinstance(model, BackboneModel):
+        is_frozen = not metadata.values["settings"].get("fine_tune")
+        return is_frozen and is_backbone(metadata.values["fingerprint"], locate(model.name))
+    if not isinstance(model, EncoderModel):
+        return True  # A plugin's model is known only by its type.
+    head = unwrap(model.adopt(load_classifier(parent)))
+    own = checkpoint_fingerprint(model.name)
+    return isinstance(head, EncoderClassifier) and head.encoder.info.fingerprint == own
+
+
+def _widen(
+    weights: Mapping[str, Tensor], like: Mapping[str, Tensor], classes: Int64Array, size: int
+) -> dict[str, Tensor]:
+    """Give new classes zero weights, in each tensor that has grown by as many in ``like``."""
+    widened = dict(weights)
+    for name, tensor in weights.items():
+        shapes = zip(tensor.shape, like.get(name, tensor).shape, strict=False)
+        for axis, (old, new) in enumerate(shapes):
+            if old == len(classes) and new == size > old:
+                zeros = tensor.new_zeros((*tensor.shape[:axis], size, *tensor.shape[axis + 1 :]))
+                widened[name] = zeros.index_copy(axis, torch.from_numpy(classes), tensor)
+    return widened
