@@ -11,7 +11,7 @@ from fedkd._utils.file_hashes import hash_files
 from fedkd._utils.files import list_files
 from fedkd._utils.permissions import make_private_store
 from fedkd.app.binding.python_data import snapshot_dir, subtable
-from fedkd.app.infer.inheritance import Inheritance
+from fedkd.app.infer.inheritance import NO_PARENT, Inheritance
 from fedkd.app.prepare.parent import SavedParent
 from fedkd.app.run.run_result import RunResults
 from fedkd.app.scenario.parent import pin_parent
@@ -32,7 +32,7 @@ def read_parent(parent: Any, changes: dict[str, Any]) -> tuple[str | None, Inher
     """
     parent = subtable(changes, "run").get("parent", parent)
     if parent is None:
-        return None, Inheritance()
+        return None, NO_PARENT
     path = _locate(parent, snapshot_dir(changes))
     return path, SavedParent.at(path).inheritance
 

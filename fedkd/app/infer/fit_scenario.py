@@ -7,7 +7,7 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
-from fedkd.app.infer.inheritance import Inheritance
+from fedkd.app.infer.inheritance import NO_PARENT, Inheritance
 from fedkd.app.infer.settings import classifier_settings, draft_data_schema, topic_settings
 from fedkd.app.infer.site_roles import (
     PASS_GROUPS,
@@ -69,7 +69,7 @@ def infer_scenario(
     min_document_frequency: int = 1,
     has_backbone: bool = False,
     needs_network: bool = False,
-    parent: Inheritance,
+    parent: Inheritance = NO_PARENT,
 ) -> InferredScenario:
     """Infer the columns' roles, the classes and the schema, without asking questions.
 
@@ -160,7 +160,7 @@ def tensor_scenario(
     input_type: str,
     unused: Mapping[str, Any],
     *,
-    parent: Inheritance,
+    parent: Inheritance = NO_PARENT,
 ) -> InferredScenario:
     """Return the scenario for arrays or images, which have no columns to infer anything from.
 

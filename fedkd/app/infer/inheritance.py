@@ -14,7 +14,7 @@ from fedkd.data.types.spec import InputSpec
 
 @dataclass(frozen=True)
 class Inheritance:
-    """The inputs and classes of an earlier student. The default is for a run without one.
+    """The inputs and classes of an earlier student.
 
     Attributes:
         labels: The label that it predicts for each class name.
@@ -42,3 +42,6 @@ class Inheritance:
     def columns(self) -> Sequence[str]:
         """The columns that it reads."""
         return self.spec.columns if self.spec else ()
+
+
+NO_PARENT = Inheritance()

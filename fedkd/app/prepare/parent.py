@@ -18,7 +18,7 @@ import numpy as np
 
 from fedkd._utils.files import read_text_or_none
 from fedkd.app.infer.inheritance import Inheritance
-from fedkd.app.report.model_cards import PRIVACY_KEY, SEEDED_NOISE_KEY, describe_ancestor
+from fedkd.app.report.model_cards import describe_ancestor, describe_saved_ancestor
 from fedkd.app.scenario.config import AnyScenario, Scenario
 from fedkd.app.scenario.parent import KEY, parent_error, parent_students, pin_parent
 from fedkd.data.bins import Bins
@@ -30,7 +30,7 @@ from fedkd.data.types.spec import InputSpec
 from fedkd.data.types.storage import load_dataset, write_dataset
 from fedkd.data.types.table import to_data_schema
 from fedkd.federation.ancestors import Ancestor, read_ancestors, write_ancestors
-from fedkd.federation.privacy.guarantee import Guarantee
+from fedkd.federation.privacy.guarantee import weakest_guarantee
 from fedkd.federation.run_directory import RunDirectory
 from fedkd.generators.hashed_texts import HashedTextKind
 from fedkd.models.serialization import README_FILE, read_metadata
@@ -38,7 +38,6 @@ from fedkd.results.seed_result import read_result
 from fedkd.students.parent.experience import Experience, noise_of, run_noise
 
 _CARD_SIZES = re.compile(r"^- (\d+) clients? with ([\d,]+) private samples", re.MULTILINE)
-_EARLIER_CLIENTS = "its clients"
 _OMIT = "or train afresh without a parent."
 
 
@@ -107,16 +106,7 @@ class SavedParent:
         """The releases behind it: those of its own job, and then those of its ancestors."""
         if self.run is not None:
             return [describe_ancestor(self.name, read_result(self.run)), *read_ancestors(self.run)]
-        stated = {} if self._card.get(SEEDED_NOISE_KEY) else self._card.get(PRIVACY_KEY, {})
-        guarantee = Guarantee(*map(stated.get, ("unit", "delta", "epsilon")))
-        ancestor = Ancestor(
-            job=self.name,
-            num_samples=self._stated_sizes[1],
-            released={_EARLIER_CLIENTS: "what its model card lists"},
-            guarantees={_EARLIER_CLIENTS: guarantee},
-            caveats=(),
-        )
-        return [ancestor]
+        return [describe_saved_ancestor(self.name, self.student, self._stated_sizes[1])]
 
     def check(self, scenario: AnyScenario, class_names: Sequence[str], inputs: Inputs) -> None:
         """Raise :class:`ScenarioError` unless a run can update this student.
@@ -229,22 +219,13 @@ class SavedParent:
             frequencies = _mean_prediction(self.student, samples)
         else:
             num_clients, size = self._stated_sizes
-            stated = self._card.get(PRIVACY_KEY, {})
-            noise = noise_of(Guarantee(*map(stated.get, ("unit", "delta", "epsilon"))), num_clients)
+            noise = noise_of(weakest_guarantee(self.ancestors[0].guarantees.values()), num_clients)
             # The weights of the balanced rule are the only trace of the class frequencies.
             weights = DecisionRule.load(self.student).class_weights or [1.0] * len(self.class_names)
             frequencies = 1 / np.clip(weights, 1e-6, None)
         counts = (size * frequencies / frequencies.sum()).tolist()
         by_name = dict(zip(self.class_names, counts, strict=True))
         return Experience.of(by_name, noise, clients) if size else None
-
-    @cached_property
-    def _card(self) -> dict[str, Any]:
-        """The front matter of its model card."""
-        from huggingface_hub import ModelCard  # noqa: PLC0415  # slow to import
-
-        text = read_text_or_none(self.student / README_FILE)
-        return dict(ModelCard(text, ignore_metadata_errors=True).data.to_dict()) if text else {}
 
     @property
     def _stated_sizes(self) -> tuple[int, int]:
