@@ -99,8 +99,10 @@ def infer_scenario(
         clients, client_tables, parent.with_input_type(given, columns)
     )
     if (keeps_constants or parent.schema.fields) and roles.features and not roles.text:
-        constants = (name for name in left_out if keeps_constants and left_out[name] == IS_CONSTANT)
-        kept = {*roles.features, *constants, *(name for name in parent.columns if name in left_out)}
+        kept = {
+            *roles.features,
+            *_needed_columns(left_out, parent, keeps_constants=keeps_constants),
+        }
         roles = replace(roles, features=tuple(name for name in columns if name in kept))
         left_out = {name: reason for name, reason in left_out.items() if name not in kept}
     label = str(roles.label)
@@ -151,6 +153,17 @@ def infer_scenario(
             _describe_strings(name, codes[name]) for name in roles.features if name in codes
         ]
     return InferredScenario(settings, draft, notices)
+
+
+def _needed_columns(
+    left_out: Mapping[str, str], parent: Inheritance, *, keeps_constants: bool
+) -> list[str]:
+    """Return the columns that were left out, but that a parent or a user's model reads."""
+    return [
+        name
+        for name, reason in left_out.items()
+        if name in parent.columns or (keeps_constants and reason == IS_CONSTANT)
+    ]
 
 
 def tensor_scenario(
