@@ -1,8 +1,7 @@
-"""Store the results of the quality benchmarks, and resume interrupted measurements."""
+"""Store each result with its release and machine, and resume interrupted measurements."""
 
 from __future__ import annotations
 
-import argparse
 import json
 import os
 import platform
@@ -13,7 +12,6 @@ from contextlib import ExitStack
 from functools import cache
 from itertools import product
 from pathlib import Path
-from statistics import fmean
 from typing import Any
 
 from fedkd import __version__
@@ -23,6 +21,7 @@ from fedkd.cache.keys import code_hash
 
 Record = dict[str, Any]
 REPORTS = Path(__file__).with_name("reports")
+RESULTS = Path(__file__).with_name("results")
 
 
 @cache
@@ -33,15 +32,6 @@ def provenance() -> Record:
     model = re.search(r"^model name\s*: (.+)", text, re.MULTILINE)
     machine = f"{model[1] if model else platform.machine()}, {os.cpu_count()} cores"
     return {"release": __version__, "code": code_hash()[:12], "machine": machine}
-
-
-def command_line(description: str, output: str) -> argparse.ArgumentParser:
-    """Build a parser with a ``measure`` command and a reporting command named ``output``."""
-    parser = argparse.ArgumentParser(description=description.splitlines()[0])
-    parser.add_argument("command", choices=("measure", output))
-    parser.add_argument("file", type=Path)
-    parser.add_argument("--seeds", type=int, default=5)
-    return parser
 
 
 def read_results(file: Path) -> list[Record]:
@@ -56,14 +46,9 @@ def write_results(file: Path, results: Sequence[Record]) -> None:
 
 
 def find_result(file: Path, key: Mapping[str, Any]) -> Record | None:
-    """Return the stored record that has all the fields of ``key``, if there is one."""
-    return next((record for record in read_results(file) if key.items() <= record.items()), None)
-
-
-def format_accuracy_and_loss(scores: Sequence[Record], separator: str = " / ") -> str:
-    """Format the mean ``accuracy`` and the mean ``log_loss`` of some records."""
-    means = (fmean(score[metric] for score in scores) for metric in ("accuracy", "log_loss"))
-    return separator.join(f"{mean:.3f}" for mean in means)
+    """Return the record of this release that has all the fields of ``key``, if there is one."""
+    fields = {**key, "release": provenance()["release"]}
+    return next((record for record in read_results(file) if fields.items() <= record.items()), None)
 
 
 def grid(**fields: Iterable[Any]) -> list[Record]:
@@ -81,14 +66,15 @@ def measure_missing(
 ) -> list[Record]:
     """Measure the records that ``file`` lacks, in order, and store each one at once.
 
-    Several processes may work on one file: each skips what another is measuring. A failure is
-    printed and stores nothing, so that the next call tries again.
+    A record of another release counts as missing, and is replaced. Several processes may work on
+    one file: each skips what another is measuring. A failure is printed and stores nothing, so that
+    the next call tries again.
 
     Args:
         file: The stored results.
         keys: The fields that identify each record, such as ``{"case": "adult", "seed": 0}``.
         measure: Takes those fields as keyword arguments, and returns the record's other fields.
-            The time that it takes is stored as ``cpu_seconds``.
+            The time that it takes is stored as ``cpu_seconds``, beside its :func:`provenance`.
 
     Returns:
         The keys whose measurement failed.
@@ -110,9 +96,10 @@ def measure_missing(
                 print(f"FAILED: {title}\n{traceback.format_exc()}", flush=True)
                 failed.append(key)
                 continue
-            record["cpu_seconds"] = round(_cpu_seconds() - start, 1)
+            record |= {"cpu_seconds": round(_cpu_seconds() - start, 1), **provenance()}
             with file_lock(_lock_file(file, "write")):
-                results = [*read_results(file), record]
+                others = (r for r in read_results(file) if not key.items() <= r.items())
+                results = [*others, record]
                 write_results(file, sorted(results, key=lambda r: [r[name] for name in key]))
             print(f"{title}: {record['cpu_seconds']} CPU seconds", flush=True)
     return failed

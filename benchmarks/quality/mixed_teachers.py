@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import tomllib
-from collections.abc import Sequence
 from pathlib import Path
-from statistics import fmean
+from tempfile import TemporaryDirectory
 from typing import Any
 
 import fedkd
-from benchmarks.evidence import Record, command_line, grid, measure_or_exit, read_results
+from benchmarks.evidence import Record, grid
+from benchmarks.experiment import Experiment, Results, format_table
 from benchmarks.quality.settings import BOW, MINILM
 
 SCENARIO = Path(__file__).parents[2] / "scenarios" / "examples" / "strong-teachers.toml"
@@ -22,14 +22,18 @@ TEACHERS: dict[str, dict[str, Any]] = {
     "MiniLM": {"teacher": MINILM},
 }
 NO_PUBLIC_DATA = {"data": {"source": "banking77", "max_samples": 1500}}
-COLUMNS = ("Alone", "Student", "Client models", "Pooled")
+PUBLIC_TEXTS = {"public": "2,500", "synthetic": "none"}
+COLUMNS = ("Teacher", "Student", "Personalized", "Pooled")
 
 
-def measure(teachers: str, public: bool, seed: int) -> Record:
+def measure(case: str, run: str, seed: int) -> Record:
     """Return each column's mean accuracy on a client's own test data, and on all test data."""
     tables = tomllib.loads(SCENARIO.read_text("utf-8")) | {"seeds": [seed]}
-    tables |= TEACHERS[teachers] | ({} if public else NO_PUBLIC_DATA)
-    metrics = fedkd.run(tables).metrics[["own_accuracy", "accuracy"]]
+    tables |= TEACHERS[case] | ({} if run == "public" else NO_PUBLIC_DATA)
+    with TemporaryDirectory() as folder:
+        metrics = fedkd.run(tables, {"run.output_dir": folder}).metrics[
+            ["own_accuracy", "accuracy"]
+        ]
     # Without public texts, teachers that copy the student are never trained alone.
     pattern = "local-only" if "clients/local-only" in metrics.index else "teacher/"
     alone = metrics.filter(like=pattern, axis="index").mean()
@@ -37,27 +41,15 @@ def measure(teachers: str, public: bool, seed: int) -> Record:
     return {name: row.round(4).tolist() for name, row in zip(COLUMNS, rows, strict=True)}
 
 
-def format_table(records: Sequence[Record]) -> str:
-    """Return a Markdown table of the means over seeds."""
-    lines = [["Teachers", "Public texts", *COLUMNS], ["---"] * (2 + len(COLUMNS))]
-    for key in grid(public=[True, False], teachers=TEACHERS):
-        seeds = [record for record in records if key.items() <= record.items()]
-        cells = [key["teachers"], "2,500" if key["public"] else "none"]
-        for name in COLUMNS:
-            metrics = zip(*(record[name] for record in seeds), strict=True)
-            cells.append(" / ".join(f"{fmean(values):.3f}" for values in metrics))
-        lines.append(cells)
-    return "\n".join(f"| {' | '.join(cells)} |" for cells in lines)
+def _table(results: Results) -> str:
+    rows = []
+    for key in grid(run=PUBLIC_TEXTS, case=TEACHERS):
+        (record,) = results.of(**key)
+        cells = (" / ".join(f"{value:.3f}" for value in record[name]) for name in COLUMNS)
+        rows.append([key["case"], PUBLIC_TEXTS[key["run"]], *cells])
+    return format_table(["Teachers", "Public texts", *COLUMNS], rows)
 
 
-def main() -> None:
-    """Measure the missing records, or print the table."""
-    options = command_line(__doc__, "table").parse_args()
-    if options.command == "measure":
-        keys = grid(seed=range(options.seeds), public=[True, False], teachers=TEACHERS)
-        measure_or_exit(options.file, keys, measure)
-    print(format_table(read_results(options.file)))
-
-
-if __name__ == "__main__":
-    main()
+EXPERIMENT = Experiment(
+    "teachers", grid(case=TEACHERS, run=PUBLIC_TEXTS, seed=[0]), measure, {"teachers": _table}
+)

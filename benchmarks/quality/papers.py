@@ -1,36 +1,25 @@
-"""Run the command for each of the three papers, and update their page's tables and topics.
+"""Each of the three papers' methods, in the bundled scenario that shows it with its baselines.
 
-Run ``python -m benchmarks.quality.papers``. The bundled scenarios run unchanged, so the page
-shows what a reader's own command prints. Controls that do better with another length of training
-run a second time. Delete ``results/papers.json`` to measure them again.
+The scenarios run unchanged, so a page shows what a reader's own command prints. Baselines that do
+better with another length of training run a second time.
 """
 
 from __future__ import annotations
 
-import hashlib
-import re
 from dataclasses import dataclass, field
-from pathlib import Path
-from statistics import fmean
+from functools import partial
+from tempfile import TemporaryDirectory
 from typing import Any
 
-import matplotlib as mpl
 import pandas as pd
-from matplotlib.axes import Axes
-from matplotlib.figure import Figure
 
 import fedkd
-from benchmarks.evidence import Record, grid, measure_or_exit, read_results
-from benchmarks.quality.full.plots import GRAY, STYLE, TEAL, widen_x_axis
+from benchmarks.evidence import Record, grid
+from benchmarks.experiment import Experiment, Results, format_table
 from benchmarks.quality.settings import method
-from fedkd._utils.files import write_text
 from fedkd.metrics.intervals import confidence_interval
 from fedkd.results.formatting import format_interval
 
-ROOT = Path(__file__).parents[2]
-RESULTS = ROOT / "benchmarks" / "results" / "papers.json"
-PAGE = ROOT / "docs" / "papers.md"
-PLOT = ROOT / "docs" / "assets" / "papers.svg"
 NUM_TOPICS_SHOWN = 5
 NUM_WORDS_SHOWN = 7
 
@@ -40,14 +29,12 @@ class Paper:
     """What the page shows of one scenario.
 
     Attributes:
-        title: The heading of its panel in the plot.
-        metrics: The heading of each metric's column. The first metric is plotted.
+        metrics: The heading of each metric's column.
         rows: A description of each row of the results. The first is the paper's method.
         retrained: The overrides of a second run, which adds rows. All students of one run share
-            their schedule, and the one that suits the method need not suit its controls.
+            their schedule, and the one that suits the method need not suit its baselines.
     """
 
-    title: str
     metrics: dict[str, str]
     rows: dict[str, str]
     retrained: dict[str, Any] = field(default_factory=dict)
@@ -55,7 +42,6 @@ class Paper:
 
 PAPERS = {
     "knot-biased-rater": Paper(
-        "KNOT, on SST-5",
         {"min_cost": "Cost (lower is better)", "accuracy": "Accuracy"},
         {
             "knot/sum": "KNOT with the paper's objective",
@@ -65,7 +51,6 @@ PAPERS = {
         },
     ),
     "lelp-clinc150": Paper(
-        "LELP, on CLINC150",
         {"accuracy": "Accuracy", "nll": "Log loss"},
         {
             "lelp": "LELP",
@@ -83,7 +68,6 @@ PAPERS = {
         },
     ),
     "topics-federated-m10": Paper(
-        "Topics, on M10",
         {"accuracy": "Accuracy", "npmi": "Coherence (NPMI)"},
         {
             "topic-distillation": "Distillation with fedkd's loss",
@@ -102,76 +86,43 @@ PAPERS = {
 }
 
 
-def measure(scenario: str) -> Record:
+def measure(case: str, run: str) -> Record:
     """Return each row's scores in every seed, and a topic model's words in the first seed."""
-    paper = PAPERS[scenario]
-    result = fedkd.run(scenario)
+    paper = PAPERS[case]
     record: Record = {}
-    if "npmi" in paper.metrics:
-        topics = result.experiment(next(iter(paper.rows))).student.top_words(NUM_WORDS_SHOWN)
-        record["topics"] = [" ".join(word for word, _ in topic) for topic in topics]
-    tables = [result.seed_metrics]
-    if paper.retrained:
-        tables.append(fedkd.run(scenario, paper.retrained | {"run.baselines": False}).seed_metrics)
+    with TemporaryDirectory() as folder:
+        output = {"run.output_dir": folder}
+        result = fedkd.run(case, output)
+        if "npmi" in paper.metrics:
+            topics = result.experiment(next(iter(paper.rows))).student.top_words(NUM_WORDS_SHOWN)
+            record["topics"] = [" ".join(word for word, _ in topic) for topic in topics]
+        tables = [result.seed_metrics]
+        if paper.retrained:
+            overrides = paper.retrained | output | {"run.baselines": False}
+            tables.append(fedkd.run(case, overrides).seed_metrics)
     scores = pd.concat(tables)[list(paper.metrics)].round(6)
     return {"scores": {row: scores.loc[row].to_dict("list") for row in paper.rows}} | record
 
 
-def format_table(record: Record) -> str:
-    """Return a Markdown table of each row's mean and standard deviation over the seeds."""
-    paper = PAPERS[record["scenario"]]
-    header = ["Row", "What it is", *paper.metrics.values()]
-    lines = [header, ["---"] * len(header)]
+def _table(scenario: str, results: Results) -> str:
+    """Tabulate each row's mean and standard deviation over the seeds."""
+    paper = PAPERS[scenario]
+    (record,) = results.of(scenario, "fedkd")
+    rows = []
     for row, description in paper.rows.items():
         intervals = (confidence_interval(record["scores"][row][name]) for name in paper.metrics)
-        lines.append([f"`{row}`", description, *map(format_interval, intervals)])
-    return "\n".join(f"| {' | '.join(cells)} |" for cells in lines)
+        rows.append([f"`{row}`", description, *map(format_interval, intervals)])
+    return format_table(["Row", "What it is", *paper.metrics.values()], rows)
 
 
-def render() -> str:
-    """Return the page with the stored results after each ``<!-- paper:NAME -->``."""
-    blocks = {}
-    for record in read_results(RESULTS):
-        blocks[record["scenario"]] = format_table(record)
-        if "topics" in record:
-            blocks["topics"] = "\n".join(["```text", *record["topics"][:NUM_TOPICS_SHOWN], "```"])
-    marker = re.compile(r"(<!-- paper:(\S+) -->\n).*?(?=<!-- end -->)", re.DOTALL)
-    return marker.sub(lambda match: f"{match[1]}\n{blocks[match[2]]}\n\n", PAGE.read_text("utf-8"))
+def _topics(results: Results) -> str:
+    (record,) = results.of("topics-federated-m10", "fedkd")
+    return "\n".join(["```text", *record["topics"][:NUM_TOPICS_SHOWN], "```"])
 
 
-def plotted_hash() -> str:
-    """Hash the plotted results. The plot stores it, so that a test can detect a stale one."""
-    scores = [record["scores"] for record in read_results(RESULTS)]
-    return hashlib.sha256(repr(scores).encode()).hexdigest()
-
-
-def _draw(ax: Axes, record: Record) -> None:
-    """Draw each seed's score as a dot, and the mean as a line."""
-    paper = PAPERS[record["scenario"]]
-    metric, label = next(iter(paper.metrics.items()))
-    for position, row in enumerate(paper.rows):
-        values = record["scores"][row][metric]
-        color = TEAL if position == 0 else GRAY
-        ax.scatter(values, [position] * len(values), color=color, alpha=0.6, s=18, linewidths=0)
-        ax.vlines(fmean(values), position - 0.25, position + 0.25, color=color, linewidth=2)
-    ax.set(title=paper.title, xlabel=label, ylim=(len(paper.rows) - 0.5, -0.5))
-    ax.set_yticks(range(len(paper.rows)), list(paper.rows))
-    ax.grid(axis="y", color="#eeeeee")
-    ax.set_axisbelow(True)
-    ax.locator_params(axis="x", nbins=4)
-    widen_x_axis(ax)
-
-
-def main() -> None:
-    """Measure what is missing, and update the page and the plot, which the README shows too."""
-    measure_or_exit(RESULTS, grid(scenario=PAPERS), measure)
-    write_text(PAGE, render())
-    with mpl.rc_context(STYLE):
-        figure = Figure(figsize=(9.5, 2.5), layout="constrained")
-        for ax, record in zip(figure.subplots(1, len(PAPERS)), read_results(RESULTS), strict=True):
-            _draw(ax, record)
-        figure.savefig(PLOT, metadata={"Date": None, "Identifier": plotted_hash()})
-
-
-if __name__ == "__main__":
-    main()
+EXPERIMENT = Experiment(
+    "papers",
+    grid(case=PAPERS, run=["fedkd"]),
+    measure,
+    {"topics": _topics, **{scenario: partial(_table, scenario) for scenario in PAPERS}},
+)

@@ -12,7 +12,6 @@ from fedkd._utils.files import write_json
 MINILM = {"model": "encoder", "name": "sentence-transformers/all-MiniLM-L6-v2"}
 PARTITIONS = {"non-iid": {"by": "dirichlet", "alpha": 0.1}, "iid": {"by": "iid"}}
 MLP = {"model": "mlp"}
-BOOSTING = {"model": "sklearn"}
 BOW = {"model": "bow"}
 
 

@@ -1,51 +1,51 @@
-"""Deal the same rows to more and more sites, for the benchmark page's figure of what that costs.
-
-Run ``python -m benchmarks.quality.site_counts [--cases PATTERN ...] [--runs NAME ...]``, and then
-``python -m benchmarks.quality.full --render``. It resumes after an interruption.
-"""
+"""What it costs to deal the same rows to many sites instead of three."""
 
 from __future__ import annotations
 
-import argparse
-from fnmatch import fnmatch
-from functools import cache
+from functools import cache, partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
 import pandas as pd
 
-from benchmarks.evidence import Record, find_result, grid, measure_or_exit
-from benchmarks.quality.full import supervised
+from benchmarks.baselines import supervised
+from benchmarks.baselines.alone import score_baselines
+from benchmarks.evidence import Record, grid
+from benchmarks.experiment import ALONE, FEDAVG, FEDKD, POOLED_ALONE, Experiment, Row, scores_table
 from benchmarks.quality.settings import BOW, MLP
-from benchmarks.suite import shapes, splitting, texts
-from benchmarks.suite.__main__ import SEEDS, STORED
-from benchmarks.suite.cases import Case, Tables
+from benchmarks.suite.cases import SEEDS, Case, Tables
+from benchmarks.suite.federations import (
+    Corpus,
+    Federation,
+    Shape,
+    fit_and_score,
+    split_corpus,
+    split_table,
+)
 from benchmarks.suite.scores import PooledData
 from fedkd.app.baselines.fedavg import tune_learning_rate
 
-RESULTS = STORED.parent / "site_counts.json"
-TITLES = {"fielding": "A table of 1,200 rows", "marathi_news": "3,225 Marathi headlines"}
-NUM_SITES = (3, 8, 20, 50)
-CASES = [f"{dataset}/{num_sites}" for dataset in TITLES for num_sites in NUM_SITES]
-RUNS = ("rounds", "sites", "pooled", "fedavg")
+TITLES = {"fielding": "1,200 rows", "marathi_news": "3,225 Marathi headlines"}
+ROWS = [
+    Row(f"{title} at {num_sites} sites", (f"{dataset}/{num_sites}",))
+    for dataset, title in TITLES.items()
+    for num_sites in (3, 50)
+]
 # One epoch is a single step at a small site, so FedAvg would be undertrained without a choice.
 LOCAL_EPOCHS = (1, 4, 16)
 FIRST_EPOCHS = 4
 FIRST_RATES = (1.0, 3.0)  # The search widens this range while its edge is the best.
 
 
-def split(case: str, seed: int) -> shapes.Federation:
+def split(case: str, seed: int) -> Federation:
     """Deal the rows out evenly. Only the dataset and the seed decide which rows they are."""
     dataset, count = case.split("/")
-    if dataset in texts.CASES:
-        data = texts.split(dataset, seed)
-    else:
-        data = splitting.split(f"{dataset}/equal/few", seed)
-    rows = pd.concat(data.sites)
-    return data._replace(sites=[rows[site :: int(count)] for site in range(int(count))])
+    if dataset == "fielding":
+        return split_table(Shape(dataset, 1200, num_sites=int(count), max_test_rows=5000), seed)
+    return split_corpus(dataset, Corpus(num_sites=int(count)), seed)
 
 
-def pool(data: shapes.Federation, seed: int, folder: Path) -> PooledData:
+def pool(data: Federation, seed: int, folder: Path) -> PooledData:
     """Read the sites' rows as a scenario does, for training the student's model on them."""
     source = folder / "data"
     source.mkdir()
@@ -81,31 +81,25 @@ def score_fedavg(data: PooledData, hyperparameters: Record) -> Record:
 
 
 def measure(case: str, run: str, seed: int) -> Record:
-    """Score one of ``RUNS``. Later seeds of FedAvg reuse the hyperparameters of the first."""
+    """Score one run. Later seeds of FedAvg reuse the hyperparameters of the first."""
     data = split(case, seed)
-    if run == "rounds":
-        texts.warm_up()
-        return shapes.fit_and_score(data, seed)
-    if run == "sites":
-        return texts.score_controls(data) if data.texts else shapes.score_controls(data)
+    if run == "fedkd":
+        return fit_and_score(data, seed)
+    if run == "baselines":
+        return score_baselines(data)
     with TemporaryDirectory() as folder:
         pooled = pool(data, seed, Path(folder))
-        if run == "pooled":
-            return supervised.train_pooled(pooled)
-        first = find_result(RESULTS, {"case": case, "run": run, "seed": SEEDS[0]})
+        first = EXPERIMENT.find(case=case, run=run, seed=SEEDS[0])
         return score_fedavg(pooled, first["hyperparameters"]) if first else tune_fedavg(pooled)
 
 
-def main() -> None:
-    """Measure the missing records."""
-    parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
-    parser.add_argument("--cases", nargs="+", default=CASES, help="patterns such as 'fielding/*'")
-    parser.add_argument("--runs", nargs="+", default=RUNS, choices=RUNS)
-    parser.add_argument("--seeds", nargs="+", type=int, default=SEEDS)
-    options = parser.parse_args()
-    cases = [name for name in CASES if any(fnmatch(name, pattern) for pattern in options.cases)]
-    measure_or_exit(RESULTS, grid(seed=options.seeds, case=cases, run=options.runs), measure)
-
-
-if __name__ == "__main__":
-    main()
+EXPERIMENT = Experiment(
+    "splitting",
+    grid(seed=SEEDS, case=[row.cases[0] for row in ROWS], run=("fedkd", "baselines", "fedavg")),
+    measure,
+    {
+        "splitting": partial(
+            scores_table, ROWS, (ALONE, FEDKD, FEDAVG, POOLED_ALONE), with_loss=True
+        )
+    },
+)

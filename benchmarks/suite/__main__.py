@@ -1,72 +1,52 @@
-"""Run fedkd's defaults on tables, clinical sites and texts, and compare with stored runs.
+"""Run fedkd's defaults, and compare each case with its best accepted scores.
 
 It resumes after an interruption, and several processes can share the work. The exit code is 1 if a
-case regresses. ``benchmarks/README.md`` describes the datasets and the table.
+case regresses. ``benchmarks/README.md`` lists the datasets.
 """
 
 from __future__ import annotations
 
 import argparse
 import os
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from fnmatch import fnmatch
 from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from benchmarks.evidence import Record, grid, measure_or_exit, read_results, write_results
-from benchmarks.suite.cases import CASES, DEFAULT_CASES, OWN_MODEL_CASES, data_dir
-from benchmarks.suite.report import Scores, by_case, format_report, regressions
-from benchmarks.suite.scores import score_alone, score_fedkd, score_pooled
-from fedkd.app.scenario.config import Scenario
-from fedkd.cache.keys import code_hash
+from benchmarks import evidence
+from benchmarks.evidence import Record, grid, measure_or_exit, provenance, read_results
+from benchmarks.suite.best import Scores, accept, by_case, read_best, regressions
+from benchmarks.suite.cases import CASES, DEFAULT_CASES, SEEDS, data_dir
+from benchmarks.suite.federations import FEDERATIONS, fit_and_score
+from benchmarks.suite.report import format_report
+from benchmarks.suite.scores import score_fedkd
 
-STORED = Path(__file__).parents[1] / "results" / "suite"
 OUTPUT = Path("runs/suite")
-SEEDS = (0, 1, 2)
-# Small losses against each previous run could add up, so a release is a fixed second reference.
-EARLIER_RUNS = ("previous", "0.4.0")
 
 
-def measure(
-    scorer: Callable[[Scenario], Record], epsilon: float | None, *, case: str, seed: int
-) -> Record:
-    """Apply ``scorer`` to the scenario of one case and seed, in a temporary directory."""
+def measure(epsilon: float | None, *, case: str, seed: int) -> Record:
+    """Score the default student of one case and seed."""
+    if case in FEDERATIONS:
+        return fit_and_score(FEDERATIONS[case](seed), seed)
     with TemporaryDirectory() as folder:
-        return scorer(CASES[case].scenario(seed, Path(folder), epsilon))
-
-
-def measure_this_version(
-    part: str, keys: Sequence[Record], scorer: Callable[..., Record]
-) -> list[Record]:
-    """Measure the ``keys`` that one part of the suite lacks for this version of the code.
-
-    Returns:
-        All of that part's records, including those of earlier calls with other keys.
-    """
-    file = OUTPUT / f"{code_hash()[:12]}-{part}.json"
-    measure_or_exit(file, keys, scorer)
-    return read_results(file)
-
-
-def select(records: Sequence[Record], keys: Sequence[Record]) -> list[Record]:
-    """Return the records whose ``seed`` and ``case`` are among ``keys``."""
-    return [r for r in records if {"seed": r["seed"], "case": r["case"]} in keys]
+        return score_fedkd(CASES[case].scenario(seed, Path(folder), epsilon))
 
 
 def parse_arguments(arguments: Sequence[str] | None) -> argparse.Namespace:
     """Read the command line, and replace the patterns of cases by their names."""
-    stored = sorted({file.stem for file in STORED.glob("*.json")} - {"pooled", "alone"})
     parser = argparse.ArgumentParser(prog="python -m benchmarks.suite", description=__doc__)
     parser.add_argument("--cases", nargs="+", default=DEFAULT_CASES, help="such as 'gusto*'")
     parser.add_argument("--seeds", nargs="+", type=int, default=SEEDS)
     parser.add_argument("--epsilon", type=float, help="add DP and secure aggregation")
-    parser.add_argument("--against", nargs="+", default=EARLIER_RUNS, choices=stored)
-    parser.add_argument("--save", metavar="NAME", help="store this run, usually as 'previous'")
+    parser.add_argument("--accept", action="store_true", help="store the gains and regressions")
     options = parser.parse_args(arguments)
-    options.cases = [c for c in CASES if any(fnmatch(c, pattern) for pattern in options.cases)]
+    names = [*CASES, *FEDERATIONS] if options.epsilon is None else CASES  # DP needs a schema.
+    options.cases = [c for c in names if any(fnmatch(c, pattern) for pattern in options.cases)]
     if not options.cases:
-        parser.error(f"No case matches --cases. The cases are: {', '.join(CASES)}")
+        parser.error(f"No case matches --cases. The cases are: {', '.join(names)}")
+    if options.accept and not set(SEEDS) <= set(options.seeds):
+        parser.error("--accept needs all three seeds. Leave out --seeds.")
     return options
 
 
@@ -74,44 +54,37 @@ def main(arguments: Sequence[str] | None = None) -> int:
     """Measure what is missing for this version of the code, print it and return the exit code."""
     options = parse_arguments(arguments)
     data_dir()
+    file = OUTPUT / f"{provenance()['code']}-epsilon-{options.epsilon}.json"
     keys = grid(seed=options.seeds, case=options.cases)
-    scorer = partial(measure, score_fedkd, options.epsilon)
-    records = select(measure_this_version(f"epsilon-{options.epsilon}", keys, scorer), keys)
-    measure_or_exit(STORED / "pooled.json", keys, partial(measure, score_pooled, None))
-    own_keys = [key for key in keys if key["case"] in OWN_MODEL_CASES]
-    measure_or_exit(STORED / "alone.json", own_keys, partial(measure, score_alone, None))
-    worse = compare(by_case(records, "student"), options.against)
-    print(f"\nCases that regress (!): {len(worse)}. Results: {OUTPUT}")
-    if options.save:
-        store(records, STORED / f"{options.save}.json")
+    measure_or_exit(file, keys, partial(measure, options.epsilon))
+    records = [r for r in read_results(file) if {"seed": r["seed"], "case": r["case"]} in keys]
+    worse = compare(by_case(records), options.epsilon)
+    print(f"\nCases that regress (!): {len(worse)}. Results: {file}")
+    if options.accept:
+        accept(by_case(records), options.epsilon)
+        return 0
     return int(bool(worse))
 
 
-def compare(current: Scores, against: Sequence[str]) -> set[str]:
-    """Print a run beside the first of some stored runs, and return what regresses against any."""
-    earlier = {name: _read(name, "student") for name in against}
+def compare(current: Scores, epsilon: float | None) -> set[str]:
+    """Print a run beside the published and the best scores, and return the cases that regress."""
+    best = read_best(epsilon)
     findings = [
-        (case, f"{metric} is {loss:.3f} worse than in {name}")
+        (case, f"{metric} is {loss:.3f} worse than its best")
         for case in sorted(current)
-        for name, run in earlier.items()
-        for metric, loss in regressions(current[case], run.get(case, {})).items()
+        for metric, loss in regressions(current[case], best.get(case, {})).items()
     ]
     worse = {case for case, _ in findings}
-    pooled = _read("pooled", "logistic", "boosting")
-    print(format_report(current, earlier[against[0]], pooled, _read("alone", "student"), worse))
+    print(format_report(current, _published(epsilon), best, worse))
     for case, finding in findings:
         print(f"! {case}: {finding}")
     return worse
 
 
-def _read(name: str, *models: str) -> Scores:
-    return by_case(read_results(STORED / f"{name}.json"), *models)
-
-
-def store(records: Sequence[Record], file: Path) -> None:
-    """Replace the stored records of the same cases and seeds, and keep the others."""
-    merged = {(r["seed"], r["case"]): r for r in (*read_results(file), *records)}
-    write_results(file, [merged[key] for key in sorted(merged)])
+def _published(epsilon: float | None) -> Scores:
+    run = "fedkd" if epsilon is None else f"fedkd/{epsilon:g}"
+    files = (evidence.RESULTS / name for name in ("comparison.json", "shapes.json"))
+    return by_case([r for file in files for r in read_results(file) if r["run"] == run])
 
 
 if __name__ == "__main__":

@@ -60,6 +60,7 @@ ADDED_DATA: dict[str, Tables] = {
     },
     "added/server": {"server": {"max_samples": 200}},
 }
+SEEDS = (0, 1, 2)
 NUM_CLIENTS = 10
 NUM_SMALL_FEDERATION_CLIENTS = 3
 SMALL_SITE_SIZE = 200
@@ -206,5 +207,3 @@ CASES = {
 }
 # The IID tables say little that the skewed ones do not, so they only run on request.
 DEFAULT_CASES = tuple(name for name in CASES if not name.endswith("/iid"))
-# These are also compared with each site's own model.
-OWN_MODEL_CASES = (*NATURAL_FEDERATIONS, *SMALL_FEDERATIONS)

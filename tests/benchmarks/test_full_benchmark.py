@@ -1,72 +1,33 @@
-"""The quality benchmark resumes, shares work, and compares all models on the same data."""
+"""The benchmark compares all models fairly, and on the same data."""
 
 from __future__ import annotations
 
-from collections import Counter
 from functools import partial
-from importlib import import_module
-from itertools import islice
 
 import numpy as np
 import pandas as pd
 import pytest
 
-from benchmarks.evidence import grid, measure_missing, measure_or_exit, read_results
-from benchmarks.quality.full import __main__ as command
-from benchmarks.quality.full import flamby, runs, supervised
-from benchmarks.quality.full.records import Results
-from benchmarks.quality.full.tables import site_gains
-from benchmarks.suite.cases import Case
+from benchmarks import evidence
+from benchmarks.baselines import alone, supervised
+from benchmarks.evidence import grid, measure_or_exit, read_results
+from benchmarks.experiment import Results
+from benchmarks.quality import comparison, flamby, site_counts
+from benchmarks.suite.cases import CASES, Case
+from benchmarks.suite.federations import deal
 from benchmarks.suite.scores import PooledData
 from fedkd.app.run.task_type import get_task
 
 
-def test_only_missing_and_failed_records_are_measured_again(tmp_path):
-    file = tmp_path / "results.json"
-    calls = []
-
-    def measure(seed):
-        calls.append(seed)
-        if calls == [0, 1]:
-            raise RuntimeError
-        return {"square": seed**2}
-
-    with pytest.raises(SystemExit):
-        measure_or_exit(file, grid(seed=range(3)), measure)
-    measure_or_exit(file, grid(seed=range(3)), measure)
-    assert calls == [0, 1, 2, 1]
-    assert [record["square"] for record in read_results(file)] == [0, 1, 4]
-    assert all(record["cpu_seconds"] >= 0 for record in read_results(file))
-    assert list(tmp_path.iterdir()) == [file]
-
-
-def test_no_two_experiments_share_a_case_and_run():
-    keys = Counter((record["case"], record["run"], record["seed"]) for record in Results().records)
-    assert not [key for key, count in keys.items() if count > 1]
-
-
-def test_site_gains_are_paired_by_site_and_seed(tmp_path):
-    results = Results(tmp_path / "none.json")
+def test_site_gains_are_paired_by_site_and_seed():
     losses = {
+        ("alone", 1): {"0": 0.7, "1": 0.2},
         ("alone", 0): {"0": 0.5, "1": 0.2},
-        ("alone", 1): {"0": 9.0, "1": 9.0},  # This seed has no client models to compare with.
-        ("client-models", 0): {"1": 0.3, "0": 0.1},
+        ("personalized", 0): {"1": 0.3, "0": 0.1},
+        ("personalized", 1): {"1": 0.3, "0": 0.1},
     }
-    for (run, seed), sites in losses.items():
-        results.records.append({"case": "a", "run": run, "seed": seed, "sites": sites})
-    assert site_gains(results, "a") == pytest.approx([0.4, -0.1])
-
-
-def test_concurrent_runners_measure_each_record_once(tmp_path):
-    file = tmp_path / "results.json"
-    keys = grid(seed=range(3))
-
-    def first_runner(seed):
-        assert not measure_missing(file, keys, lambda seed: {"runner": 2})
-        return {"runner": 1}
-
-    assert not measure_missing(file, keys, first_runner)
-    assert [record["runner"] for record in read_results(file)] == [1, 2, 2]
+    records = [{"case": "a", "run": r, "seed": s, "sites": own} for (r, s), own in losses.items()]
+    assert comparison.site_gains(Results(records), "a") == pytest.approx([0.5, -0.1])
 
 
 @pytest.fixture
@@ -75,14 +36,14 @@ def tiny_case(monkeypatch):
         return {"data": {"source": "generated:moods", "max_samples": 200}, "clients": {"count": 4}}
 
     model = {"model": "bow", "epochs": 1, "num_features": 256, "hidden_size": 8}
-    monkeypatch.setitem(runs.CASES, "gusto", Case("Tiny", model, tables))
+    monkeypatch.setitem(comparison.CASES, "gusto", Case("Tiny", model, tables))
     return "gusto"
 
 
 def test_all_runs_are_valid_and_have_the_same_samples(tmp_path, tiny_case):
     splits = set()
-    for run in runs.RUNS:
-        scenario = runs.scenario_of(tiny_case, run, 0, tmp_path)
+    for epsilon in (None, *comparison.EPSILONS.values()):
+        scenario = comparison.CASES[tiny_case].scenario(0, tmp_path, epsilon)
         get_task(scenario).check(scenario)
         data = PooledData.of(scenario)
         splits.add((data.train.text, data.train.domain, data.test.text))
@@ -98,25 +59,62 @@ def test_flamby_split_keeps_patients_who_only_lack_dropped_columns(num_healthy):
     assert list(train.columns) == ["age", "disease"]
 
 
-def test_bagging_with_one_client_is_ordinary_boosting():
-    xgboost = pytest.importorskip("xgboost")
-    boosting = import_module("benchmarks.quality.full.boosting")
-    features = np.random.default_rng(0).normal(size=(200, 3))
-    labels = (features[:, 0] * features[:, 1] > 0.3).astype(np.int64)
-    rounds = boosting.bagging_rounds(features, labels, np.zeros(200, int), 3, 0.3)
-    *_, (model, _, _) = islice(rounds, 4)
-    data = xgboost.DMatrix(features, labels, nthread=1)
-    parameters = {"objective": "binary:logistic", "max_depth": 3, "eta": 0.3, "nthread": 1}
-    expected = xgboost.train(parameters | {"base_score": labels.mean()}, data, num_boost_round=4)
-    np.testing.assert_allclose(model.predict(data), expected.predict(data), atol=1e-5)
+def test_every_site_count_and_its_baselines_get_the_same_rows(tmp_path, monkeypatch):
+    (tmp_path / "marathi_news").mkdir()
+    rows = pd.DataFrame({"text": [f"text {n}" for n in range(60)], "label": [0, 1, 2] * 20})
+    rows[:48].to_csv(tmp_path / "marathi_news" / "train.csv")
+    rows[48:].to_csv(tmp_path / "marathi_news" / "test.csv")
+    monkeypatch.setenv("FEDKD_DATA", str(tmp_path))
+    for count in (3, 8):
+        data = site_counts.split(f"marathi_news/{count}", seed=1)
+        assert list(map(len, data.sites)) == [48 // count] * count
+        (folder := tmp_path / str(count)).mkdir()
+        pooled = site_counts.pool(data, 1, folder)
+        by_site = pd.Series(pooled.train.text).groupby(list(pooled.train.domain))
+        assert {frozenset(own) for _, own in by_site} == {frozenset(s.text) for s in data.sites}
+        assert set(pooled.train.text) == set(rows.text[:48])
+        assert set(pooled.test.text) == set(data.test.text) == set(rows.text[48:])
+
+
+def test_site_alone_gives_an_unseen_class_its_add_one_rate(tmp_path, monkeypatch):
+    folder = tmp_path / "sites" / "hpc_jobs"
+    folder.mkdir(parents=True)
+    rows = pd.DataFrame({"x": np.arange(36) / 7, "site": ["a", "b"] * 18, "label": [0, 1] * 18})
+    rows.to_csv(folder / "train.csv", index=False)
+    rows.assign(label=1 - rows["label"]).to_csv(folder / "test.csv", index=False)
+    monkeypatch.setenv("FEDKD_DATA", str(tmp_path))
+    scores = alone.score_own_rows(PooledData.of(CASES["hpc_jobs"].scenario(0, tmp_path)))["student"]
+    assert scores["nll"] == pytest.approx(np.log(18 + 2 + 1), abs=1e-4)
+
+
+def test_each_baseline_is_the_variant_with_the_lower_log_loss(monkeypatch):
+    rows = pd.DataFrame({"x": range(4), "label": [0, 0, 1, 1]})
+    confidences = iter([(0.9, 0.6), (0.2, 0.6), (0.8, 0.7)])  # of two sites, then of all rows
+
+    def predict(train, test, *_):
+        is_true = np.eye(2, dtype=bool)[test["label"]]
+        return np.array([np.where(is_true, p, 1 - p) for p in next(confidences)])
+
+    monkeypatch.setattr(alone, "predict_table", predict)
+    scores = alone.score_baselines(deal(rows, rows, num_sites=2))
+    losses = [scores[name]["nll"] for name in ("alone", "mean", "pooled")]
+    assert losses == pytest.approx(-np.log([0.6, 0.6, 0.8]), abs=1e-4)
+
+
+@pytest.mark.parametrize(("accuracy", "num_rounds"), [(0.4, 1), (0.7, 2), (0.99, 3)])
+def test_fedavg_is_charged_only_for_the_rounds_that_it_needs(accuracy, num_rounds):
+    fedavg = {"accuracy_by_round": [0.5, 0.7, 0.9, 0.9], "num_rounds": 4, "up": 40, "down": 80}
+    expected = {"num_rounds": num_rounds, "up": 10 * num_rounds, "down": 20 * num_rounds}
+    assert comparison.fedavg_cost(fedavg, accuracy) == expected
 
 
 @pytest.mark.slow
 def test_later_seeds_reuse_an_expensive_search(tmp_path, monkeypatch, tiny_case):
     one_round = partial(supervised.BaselineConfig, num_rounds=1)
     monkeypatch.setattr(supervised, "BaselineConfig", one_round)
-    file = tmp_path / "results.json"
-    command.main(["--results", str(file), "--cases", tiny_case, "--runs", "fedavg", "pooled"])
-    first, second, _ = Results(file).of(tiny_case, "fedavg").values()
+    monkeypatch.setattr(evidence, "RESULTS", tmp_path)
+    file = comparison.EXPERIMENT.file
+    measure_or_exit(file, grid(case=[tiny_case], run=["fedavg"], seed=[0, 1]), comparison.measure)
+    first, second = read_results(file)
     assert len(first["trials"]) > len(second["trials"]) == 1
     assert first["hyperparameters"] == second["hyperparameters"]

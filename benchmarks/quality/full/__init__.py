@@ -1,1 +1,0 @@
-"""The benchmark behind ``docs/benchmark.md``: ``python -m benchmarks.quality.full``."""

@@ -1,1 +1,0 @@
-"""Membership inference on runs with one, three and five rounds."""
