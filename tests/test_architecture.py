@@ -125,8 +125,8 @@ def imported_test_modules(source: str) -> set[str]:
 
 def test_only_the_tests_of_benchmarks_import_them():
     pattern = re.compile(r"^\s*(from|import) benchmarks\b", re.MULTILINE)
-    names = {file.stem for file in source_files("tests") if pattern.search(file.read_text("utf-8"))}
-    assert {name for name in names if "benchmark" not in name} == {"test_quality_suite"}
+    files = [file for file in source_files("tests") if pattern.search(file.read_text("utf-8"))]
+    assert {file.parent for file in files} == {ROOT / "tests" / "benchmarks"}
 
 
 def test_test_modules_are_never_imported():
