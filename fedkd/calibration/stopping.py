@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 PATIENCE = 2  # rounds in a row without a gain
-MOMENTUM = 0.5
+MOMENTUM = 0.5  # It lowered the log loss at many small sites, and 0.8 did not.
 # With so many held-out samples, the rounds must prove themselves; see `benefit_of_doubt`.
 DECISIVE_SAMPLES = 50
 
