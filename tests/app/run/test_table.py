@@ -238,7 +238,7 @@ def test_tutorial_prints_its_output_and_the_shipped_callback_logs_rounds(
             Path(title).write_text(text, "utf-8")
         elif language == "text":
             assert_ends_with_table(capsys.readouterr().out, text, tolerance=0.05)
-        else:
+        elif language == "python":
             exec(text, names)
     exec((ROOT / "examples/tensorboard_callback.py").read_text("utf-8"), {})
     writer = tensorboard.SummaryWriter.return_value
