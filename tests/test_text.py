@@ -17,7 +17,7 @@ from fedkd.errors import DataError, ModelError
 from fedkd.generators.column_partitions import word_presence
 from fedkd.models.bow.model import BagOfWords
 from fedkd.models.tabular.preprocessing import TableEncoder
-from fedkd.text import TOKEN, UNSPACED_RUN, find_words, normalize, normalize_text, tokenize
+from fedkd.text import TOKEN, UNSPACED_RUN, WORD, find_words, normalize, normalize_text, tokenize
 from fedkd.topics.config import PreprocessingConfig
 from fedkd.topics.data.words import Documents, check_stop_words
 from tests.errors import raises
@@ -199,3 +199,11 @@ def test_list_that_lets_english_stop_words_through_warns():
     assert (notice.code, notice.details["sources"]) == ("english_stop_words", ["english"])
     advised = PreprocessingConfig(stop_words=["coach", *ENGLISH_STOP_WORDS])
     assert not list(check_stop_words(advised, sources))
+
+
+def test_ascii_shortcuts_agree_with_the_patterns_for_all_scripts():
+    rng = np.random.default_rng(0)
+    for codes in rng.integers(128, size=(300, 40)):
+        text = "".join(map(chr, codes))
+        assert tokenize(text) == TOKEN.findall(text.lower())
+        assert find_words(text) == WORD.findall(text.lower())

@@ -5,20 +5,21 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Sequence
 from dataclasses import dataclass
-from functools import cached_property
+from functools import cached_property, lru_cache
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 import numpy as np
 import scipy
 
-from fedkd._utils.arrays import AnyArray, Float32Array, Float64Array, Int32Array, Int64Array
+from fedkd._utils.arrays import Float32Array, Int32Array, Int64Array
 from fedkd._utils.model_records import corrupt_model_error
 from fedkd.cache.memory import SizedCache
 from fedkd.models.bow.ngrams import (
     MAX_CACHED_NGRAMS,
     NUM_RANGES,
     as_documents,
+    count_blocks,
     count_ngrams,
     word_buckets,
 )
@@ -26,7 +27,7 @@ from fedkd.models.bow.ngrams import (
 if TYPE_CHECKING:
     from torch import Tensor
 
-MAX_FEATURES = 2**26  # Selecting columns allocates eight bytes per feature, used or not.
+MAX_FEATURES = 2**26  # The table of columns has eight bytes per feature, used or not.
 IDF_POWER = 1.5
 NGRAM_WEIGHT = 0.5  # of bigrams and character trigrams
 
@@ -144,24 +145,35 @@ class TfIdf:
 
 
 def _transform(tfidf: TfIdf, documents: Sequence[str]) -> SparseInputs:
-    matrix = count_ngrams(documents, tfidf.num_features)[:, tfidf.buckets]
-    idf = tfidf.idf[matrix.indices].astype(np.float64)
-    rows = np.arange(len(documents)).repeat(np.diff(matrix.indptr))
-    matrix.data = normalized_tfidf(matrix.data, idf, rows).astype(np.float32)
-    return SparseInputs(matrix)
+    blocks = [_weigh(tfidf, counts) for counts in count_blocks(documents, tfidf.num_features)]
+    return SparseInputs(scipy.sparse.vstack(blocks, format="csr") if blocks[1:] else blocks[0])
+
+
+def _weigh(tfidf: TfIdf, counts: scipy.sparse.csr_matrix) -> scipy.sparse.csr_matrix:
+    """Compute (1 + ln tf) · idf for the n-grams that have a column, and L2-normalize each row."""
+    columns = _column_numbers(tfidf).take(counts.indices)
+    known = np.flatnonzero(columns > 0)
+    columns = columns.take(known) - 1
+    offsets = np.searchsorted(known, counts.indptr)
+    sizes = np.diff(offsets)
+    values = np.log(counts.data.take(known))
+    values += 1
+    values *= tfidf.idf.take(columns)
+    norms = np.sqrt(np.add.reduceat(values * values, offsets[:-1][sizes > 0]))
+    values /= norms.repeat(sizes[sizes > 0])
+    shape = len(sizes), len(tfidf.buckets)
+    return scipy.sparse.csr_matrix((values.astype(np.float32), columns, offsets), shape=shape)
+
+
+@lru_cache(maxsize=2)
+def _column_numbers(tfidf: TfIdf) -> Int32Array:
+    """Return each bucket's column, counted from 1, or 0 if it has none."""
+    numbers = np.zeros(NUM_RANGES * tfidf.num_features, np.int32)
+    numbers[tfidf.buckets] = np.arange(1, len(tfidf.buckets) + 1)
+    return numbers
 
 
 # The students of all rounds have the same features. An entry also keeps its featurizer in memory.
 _cached_transform = SizedCache(
     _transform, lambda inputs: inputs.matrix.nnz + sum(inputs.matrix.shape), MAX_CACHED_NGRAMS
 )
-
-
-def normalized_tfidf(counts: AnyArray, idf: Float64Array, row: AnyArray) -> Float64Array:
-    """Compute (1 + ln tf) · idf for the entries of a sparse matrix and L2-normalize each row.
-
-    The term counts, IDF weights, row indices and result all have shape (num_nonzeros,).
-    """
-    values = (1 + np.log(counts)) * idf
-    weights: Float64Array = values / np.sqrt(np.bincount(row, values * values))[row]
-    return weights
