@@ -22,7 +22,6 @@ from pathlib import Path
 import numpy as np
 import torch
 from torch import Tensor
-from torch.nn import functional
 
 from fedkd._utils.arrays import Float64Array, Int64Array, softmax
 from fedkd._utils.progress import track
@@ -50,7 +49,6 @@ REFINING_PRIVATE_FRACTION = 0.5  # Smaller steps need fewer queries to hold the 
 MIN_STEPS = 120
 FULL_STEPS_SHARE = 0.1  # A smaller client takes fewer of them, down to half.
 WARMUP_STEPS = 5  # The first steps of Adam move every weight, and the server sums all such errors.
-NO_LABEL = -100  # of a query. PyTorch's cross-entropy ignores it.
 DAMPING = 1e-3  # added to the curvature of a Newton step, which vanishes for a confident student
 
 
@@ -263,18 +261,22 @@ class AnchoredTask:
         """
         counts = len(self.queries), len(self.labels)
         weights = np.repeat([(1 - own) / (1 - private_fraction), own / private_fraction], counts)
-        targets = self.temperature**2 * weights[:, None] * softmax(anchor, self.temperature)
-        soft_labels = torch.from_numpy(targets).float()
-        labels = torch.from_numpy(np.pad(self.labels, (counts[0], 0), constant_values=NO_LABEL))
+        # Both cross-entropies are one sum, over the log-probabilities at T and at 1.
+        targets = np.zeros((len(anchor), 2, anchor.shape[1]), np.float32)
+        targets[:, 0] = self.temperature**2 * weights[:, None] * softmax(anchor, self.temperature)
+        targets[counts[0] + np.arange(counts[1]), 1, self.labels] = weight / private_fraction
+        coefficients = torch.from_numpy(-targets)
+        scales = torch.tensor([1 / self.temperature, 1])[:, None, None]
         base = None if offsets is None else torch.from_numpy(offsets).float()
 
         def loss(logits: Tensor, indices: Tensor) -> Tensor:
+            device = logits.device
             if base is not None:
-                logits = logits + take_rows(base, indices, logits.device)
-            soft, hard = (take_rows(all_, indices, logits.device) for all_ in (soft_labels, labels))
-            on_labels = functional.cross_entropy(logits, hard, reduction="sum") / len(logits)
-            on_anchors = functional.cross_entropy(logits / self.temperature, soft)
-            return on_anchors + weight / private_fraction * on_labels
+                logits = logits + take_rows(base, indices, device)
+            # With the samples last, the CPU's softmax is vectorized however few classes there are.
+            scaled = logits.T.contiguous() * scales.to(device, non_blocking=logits.is_cuda)
+            own = take_rows(coefficients, indices, device).permute(1, 2, 0)
+            return (scaled.log_softmax(dim=1) * own).sum() / len(logits)
 
         return loss
 

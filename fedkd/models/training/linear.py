@@ -211,8 +211,13 @@ class _Solver:
         sums = [torch.as_tensor(matrix.sum(0)) for matrix in matrices]
         self._mean = torch.stack(sums).sum(dim=0) / len(indices)
         self._penalty = l2_strength / layer.out_features / len(indices)
+        # Under a softmax, two classes have opposite gradients, so one column can stand for both.
+        self._signs = None
+        if layer.out_features == 2 and self._has_opposite_errors():
+            self._signs = self._mean.new_tensor([[1, -1]]) / math.sqrt(2)
+        num_columns = layer.out_features if self._signs is None else 1
         # The change of the weights on standardized features. The last row is that of the bias.
-        self._update = self._mean.new_zeros(len(self._mean) + 1, layer.out_features)
+        self._update = self._mean.new_zeros(len(self._mean) + 1, num_columns)
         self._optimizer = _LBFGS(
             [self._update],
             history_size=HISTORY_SIZE,
@@ -234,8 +239,29 @@ class _Solver:
         change = self._update[:-1]
         if self._basis is not None:
             change = _multiply(self._basis, change)
+        change = self._expand(change)
         self._weight.copy_(torch.add(self._initial_weight, change, alpha=1 / self._scale))
-        self._bias.copy_(self._initial_bias + self._bias_change(self._update))
+        self._bias.copy_(
+            self._initial_bias + self._expand(self._bias_change(self._update)[None])[0]
+        )
+
+    def _expand(self, columns: Tensor) -> Tensor:
+        """Map shape (num_rows, num_columns) to one column per output."""
+        return columns if self._signs is None else columns * self._signs
+
+    def _has_opposite_errors(self) -> bool:
+        """Whether each sample's gradients for two outputs cancel at the initial weights."""
+        for rows, initial in zip(self._rows, self._initial_logits, strict=True):
+            _, errors = self._errors(initial.expand(len(rows), 2).clone(), rows)
+            if not errors.sum(dim=1).abs().max() <= ROUNDING_ERROR * errors.abs().max():
+                return False
+        return True
+
+    def _errors(self, logits: Tensor, rows: Tensor) -> tuple[float, Tensor]:
+        """Return some samples' part of the mean loss, and its gradient in their ``logits``."""
+        with torch.enable_grad():
+            loss = self._loss(logits.requires_grad_(), rows) * (len(rows) / self._num_samples)
+        return float(loss.detach()), torch.autograd.grad(loss, logits)[0]
 
     def _iterate(self, num_iterations: int, learning_rate: float) -> None:
         max_eval = num_iterations + MAX_LINE_SEARCH_EVALUATIONS
@@ -255,7 +281,8 @@ class _Solver:
         gradient = self._last[2]
         shift = self._bias_change(gradient)
         changes = (_multiply(matrix, gradient[:-1]) for matrix, _ in self._matrices)
-        largest = max(float((change / self._scale + shift).abs().max()) for change in changes)
+        logits = (self._expand(change / self._scale + shift) for change in changes)
+        largest = max(float(change.abs().max()) for change in logits)
         norm = float(gradient.abs().sum())
         return FIRST_LOGIT_CHANGE * max(1.0, norm) / largest if largest else 1.0
 
@@ -279,12 +306,11 @@ class _Solver:
         bias_gradient = torch.zeros_like(shift)
         chunks = zip(self._rows, self._matrices, self._initial_logits, strict=True)
         for rows, (matrix, transposed), initial in chunks:
-            change = _multiply(matrix, update[:-1])
-            logits = torch.add(initial + shift, change, alpha=1 / self._scale).requires_grad_()
-            with torch.enable_grad():
-                loss = self._loss(logits, rows) * (len(rows) / self._num_samples)
-            (errors,) = torch.autograd.grad(loss, logits)
-            objective += float(loss.detach())
+            change = torch.add(shift, _multiply(matrix, update[:-1]), alpha=1 / self._scale)
+            loss, errors = self._errors(initial + self._expand(change), rows)
+            if self._signs is not None:
+                errors = errors @ self._signs.T
+            objective += loss
             weight_gradient.add_(_multiply(transposed, errors), alpha=1 / self._scale)
             bias_gradient += errors.sum(dim=0)
         weight_gradient.addmm_(self._mean[:, None], bias_gradient[None], alpha=-1 / self._scale)
@@ -344,10 +370,7 @@ def _transpose(matrix: Any, num_outputs: int) -> Any:
 def _multiply(matrix: Any, other: Tensor) -> Tensor:
     if isinstance(matrix, Tensor):
         return matrix @ other
-    if _has_opposite_columns(other):
-        column = torch.from_numpy(matrix @ other[:, 0].numpy())
-        return torch.stack([column, -column], dim=1)
-    if matrix.format == "csc":
+    if matrix.format == "csc" or other.shape[1] == 1:
         return torch.from_numpy(matrix @ other.numpy())
     # This kernel is two to ten times as fast as SciPy's product.
     return functional.embedding_bag(
@@ -358,14 +381,6 @@ def _multiply(matrix: Any, other: Tensor) -> Tensor:
         per_sample_weights=torch.from_numpy(matrix.data),
         include_last_offset=True,
     )
-
-
-def _has_opposite_columns(values: Tensor) -> bool:
-    """Whether there are two columns that cancel, as two classes' gradients do under a softmax."""
-    if values.shape[1] != 2:
-        return False
-    first, second = values.numpy().T
-    return bool(np.abs(first + second).max() <= ROUNDING_ERROR * np.abs(first).max())
 
 
 def _root_mean_square_norm(matrices: list[Any]) -> float:

@@ -82,7 +82,7 @@ def test_two_classes_share_a_product_only_if_their_gradients_are_opposite(pull, 
         return trainer.predict_logits(built, TEXTS)
 
     shared = logits()
-    monkeypatch.setattr(linear, "_has_opposite_columns", lambda _: False)
+    monkeypatch.setattr(linear._Solver, "_has_opposite_errors", lambda _: False)
     np.testing.assert_allclose(shared, logits(), atol=1e-2)
 
 
