@@ -77,3 +77,11 @@ def test_only_the_plan_without_noise_is_released_exactly(case):
     for name in others.keys() & set(statistic.parameter_names):
         with raises(PolicyError, key=name, code="unplanned_query"):
             statistic.check_exact(declare(case.kind, **{name: others[name]})[1])
+
+
+def test_unmasked_lists_are_decoded_one_by_one_in_tables_for_one_client():
+    shared = WordSketch.plan(num_samples=10_000, num_clients=50)
+    own = shared.for_one_client()
+    assert own.max_words == shared.max_words and 40 * own.shape[0] < shared.shape[0]
+    lists = [["both", *(f"{side}{index}" for index in range(600))] for side in "ab"]
+    assert own.decode_all(map(own.encode, lists)) == shared.decode(sum(map(shared.encode, lists)))

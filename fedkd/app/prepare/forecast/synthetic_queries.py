@@ -5,7 +5,7 @@ from __future__ import annotations
 import traceback
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import replace
-from itertools import pairwise
+from itertools import islice, pairwise
 from typing import Any
 
 import numpy as np
@@ -200,7 +200,7 @@ def forecast_generator(
 
     is_built_in = plan.generator.name in GENERATORS.builtin_paths
     base = _plain_query(plan, data)
-    queries, vocabulary = _word_query(plan.generator, base, sizes)
+    queries, vocabulary = _word_query(plan, base, sizes)
     if queries and plan.data.has_source:
         complete = exact_size or not is_built_in
         vocabulary = _forecast_vocabulary(scenario, data, queries[WORDS], complete=complete)
@@ -229,13 +229,15 @@ def _check_assumed_input_type(kind: type[GeneratorKind], data: FederatedData) ->
 
 
 def _word_query(
-    generator: type[GeneratorKind], base: Query, sizes: Sequence[int]
+    plan: Plan, base: Query, sizes: Sequence[int]
 ) -> tuple[dict[str, Query], list[str]]:
     """Return the query for any vocabulary by name, and as many made-up words as it can collect."""
-    if not generator.needs_vocabulary:
+    if not (plan.generator and plan.generator.needs_vocabulary):
         return {}, []
     sketch = WordSketch.plan(sum(sizes), len(sizes))
     words = [f"word{index}" for index in range(sketch.capacity)]
+    if not plan.privacy.secure_aggregation:
+        sketch = sketch.for_one_client()
     return {WORDS: replace(base, parameters=Words().parameters(sketch))}, words
 
 
@@ -301,7 +303,7 @@ def job_statistic_bytes(
         return _query_bytes(plan, {}, base)
     sizes = [max(1, total_samples // plan.clients.count)] * plan.clients.count
     census = take_census(plan.privacy, sizes, _forecast_noise(scenario, len(transfer), num_classes))
-    queries, words = _word_query(plan.generator, base, sizes)
+    queries, words = _word_query(plan, base, sizes)
     features = np.ones((1, feature_dim), np.float32) if plan.generator.reads_features else None
     noise = census.noise_multiplier
     facts = PublicFacts(num_classes, total_samples, noise, template.schema, words, features)
@@ -329,13 +331,10 @@ def _forecast_vocabulary(
     scenario: Scenario, data: FederatedData, query: Query, *, complete: bool
 ) -> list[str]:
     sketch = Words().sketch(query)
-    total = np.zeros(sketch.shape, np.int64)
     minimum = scenario.plan.privacy.min_document_frequency
-    for client in data.clients:
-        total += sketch.encode(list_terms(client.train.inputs, client.train.group, minimum))
-        if not complete and total.any():
-            break
-    return list(sketch.decode(total)[0])
+    lists = (list_terms(c.train.inputs, c.train.group, minimum) for c in data.clients)
+    tables = map(sketch.encode, islice(filter(None, lists), None if complete else 1))
+    return list(sketch.decode_all(tables)[0])
 
 
 def describe_samples(scenario: Scenario, data: FederatedData) -> str:
