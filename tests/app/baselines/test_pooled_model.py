@@ -110,7 +110,7 @@ def test_candidate_is_dropped_only_if_it_cannot_catch_up(
     scores = {"teacher’s model": [0.5] * 5, "logistic regression": regression, TREES: trees}
     fitted = []
 
-    def fit(recipe, _):
+    def fit(recipe, _, keys):
         fitted.append(recipe)
         return scores[recipe.name][fitted.count(recipe) - 1]
 
@@ -126,13 +126,21 @@ def test_candidate_is_dropped_only_if_it_cannot_catch_up(
     assert selected.name == winner and np.isfinite(out_of_fold).all()
 
 
-def test_large_table_keeps_the_trees_despite_a_class_with_one_row(monkeypatch):
-    monkeypatch.setitem(own_model.STOCK_TREES, "max_iter", 1)
+def test_large_table_keeps_the_trees_despite_a_class_with_one_row():
     label = np.r_[2, np.arange(10_000) % 2]
     data = Samples.of(TableRows.from_python(label[:, None] + 0.5, "X"), label)
     stock = OwnModel(WEAK, 4).families(data)[-1][-1]
     assert stock.name == TREES
+    stock.config.params["max_iter"] = 1
     assert predict_proba(stock.fit(data), data.inputs[1:3]).shape == (2, 4)
+
+
+@pytest.mark.parametrize(("has_groups", "stops"), [(False, True), (True, False)])
+def test_trees_of_a_large_table_stop_early_unless_that_would_divide_a_person(has_groups, stops):
+    label = np.arange(10_001) % 2
+    groups = [str(row // 2) for row in range(len(label))] if has_groups else ()
+    data = Samples.of(TableRows.from_python(label[:, None] + 0.5, "X"), label, groups)
+    assert OwnModel(WEAK, 2).families(data)[-1][-1].config.params["early_stopping"] is stops
 
 
 def test_very_wide_table_is_not_given_to_trees(monkeypatch):
