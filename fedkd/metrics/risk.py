@@ -20,6 +20,8 @@ RARE_CLASS_SHARE = 0.3
 MAX_LOGIT = 14.0  # keeps a risk of exactly 0 or 1 finite
 _BLOCK_SIZE = 2048  # samples whose weights in all resamples are processed together
 _MIN_LOGIT_RANGE = 1e-6
+_MAX_NEWTON_STEPS = 100
+_MIN_DECREMENT = 1e-13  # twice the loss that a further Newton step would remove
 
 
 @dataclass(frozen=True)
@@ -126,6 +128,11 @@ def binary_scores(
     }
 
 
+def compute_auroc(risk: Float64Array, is_event: BoolArray) -> float:
+    """Return the area under the ROC curve, given arrays of shape (num_samples,)."""
+    return min(float(_replicate_ranking(risk, is_event, np.ones((len(risk), 1)))["auroc"][0]), 1.0)
+
+
 def calibration_line(
     risk: Float64Array, is_event: BoolArray, sample_weight: Float64Array
 ) -> tuple[float, float] | None:
@@ -149,16 +156,32 @@ def calibration_line(
     scale = np.sqrt(weights @ np.square(logits - center))
     design = np.column_stack([np.ones(len(risk)), (logits - center) / scale])
 
-    def loss(coef: Float64Array) -> tuple[float, Float64Array]:
-        linear = design @ coef
-        value = weights @ (np.logaddexp(0, linear) - is_event * linear)
-        return value, (weights * (scipy.special.expit(linear) - is_event)) @ design
-
-    # A report fits hundreds of these. An estimator would spend most of its time on validation.
-    intercept, slope = scipy.optimize.minimize(
-        loss, np.zeros(2), jac=True, method="L-BFGS-B", options={"gtol": 1e-9, "ftol": 1e-14}
-    ).x
+    # A report fits hundreds of these. A general solver would spend most of its time on validation.
+    intercept, slope = _fit_logistic(design, is_event, weights)
     return float(intercept - slope * center / scale), float(slope / scale)
+
+
+def _fit_logistic(design: Float64Array, is_event: BoolArray, weights: Float64Array) -> Float64Array:
+    """Maximize a logistic likelihood by Newton's method, halving any step that would lower it."""
+
+    def loss(coef: Float64Array) -> float:
+        linear = design @ coef
+        return float(weights @ (np.logaddexp(0, linear) - is_event * linear))
+
+    coef = np.zeros(design.shape[1])
+    value = loss(coef)
+    for _ in range(_MAX_NEWTON_STEPS):
+        fitted = scipy.special.expit(design @ coef)
+        gradient = (weights * (fitted - is_event)) @ design
+        hessian = (design.T * (weights * fitted * (1 - fitted))) @ design
+        step = np.linalg.lstsq(hessian, gradient, rcond=None)[0]
+        if gradient @ step < _MIN_DECREMENT:
+            return np.asarray(coef - step)
+        while (lower := loss(coef - step)) > value:
+            step /= 2
+        coef = coef - step
+        value = lower
+    return coef
 
 
 def replicate_risk_scores(

@@ -26,6 +26,7 @@ if TYPE_CHECKING:
     from torch import Tensor
 
 METADATA_FILE = "fedkd.json"
+_FRONT_MATTER = re.compile(r"\s*---\n(.*?)\n---[ \t]*(?:\n|$)", re.DOTALL)
 WEIGHTS_FILE = "model.safetensors"
 CONFIG_FILE = "config.json"
 CHECKPOINT_DIR = "backbone"  # for a Transformers checkpoint that is not the whole classifier
@@ -192,20 +193,23 @@ def update_readme(
 
     ``sections`` maps titles to text. Existing sections are replaced; new ones precede the license.
     """
-    from huggingface_hub import ModelCard  # noqa: PLC0415  # slow to import
+    import yaml  # noqa: PLC0415  # The Hub's `ModelCard` would take 0.3 s to import.
 
     file = folder / README_FILE
-    card = ModelCard(file.read_text(encoding="utf-8"), ignore_metadata_errors=True)
-    for key, value in front_matter.items():
-        card.data[key] = value
+    body = file.read_text(encoding="utf-8")
+    data: dict[str, Any] = {}
+    if header := _FRONT_MATTER.match(body):
+        data = yaml.safe_load(header[1]) or {}
+        body = body[header.end() :]
+    data = {key: value for key, value in {**data, **front_matter}.items() if value is not None}
     for entry in front_matter.get("model-index", ()):
-        entry["results"][0]["task"] = {"type": card.data["pipeline_tag"]}
-    intro, *parts = card.text.split("\n## ")
+        entry["results"][0]["task"] = {"type": data.get("pipeline_tag")}
+    intro, *parts = body.split("\n## ")
     present = {title: text for title, _, text in (part.partition("\n") for part in parts)}
     license = {title: present.pop(title) for title in ("License",) if title in present}
     merged = present | {title: f"\n{text.strip()}\n" for title, text in sections.items()} | license
-    card.text = intro + "".join(f"\n## {title}\n{text}" for title, text in merged.items())
-    write_text(file, str(card))
+    body = intro + "".join(f"\n## {title}\n{text}" for title, text in merged.items())
+    write_text(file, f"---\n{yaml.dump(data, sort_keys=False, allow_unicode=True)}---\n{body}")
 
 
 def save_calibration(

@@ -38,6 +38,7 @@ from fedkd.metrics.bootstrap import (
     make_bootstrap,
 )
 from fedkd.metrics.chance import check_against_constant
+from fedkd.metrics.risk import compute_auroc
 from fedkd.metrics.scores import (
     compute_scores,
     decision_scores,
@@ -291,9 +292,7 @@ def describe_rounds(
         if target is not None and space.coordinates is not None:
             metrics |= regression_scores(probs, target, space.coordinates[:, 0])
         elif probs.shape[1] == 2 and np.ptp(y_true):
-            from sklearn.metrics import roc_auc_score  # noqa: PLC0415 (slow import)
-
-            metrics["auroc"] = float(roc_auc_score(y_true, probs[:, 1]))
+            metrics["auroc"] = compute_auroc(probs[:, 1], y_true == 1)
         return metrics
 
     if len(history) == 1:

@@ -72,3 +72,12 @@ def test_all_clients_share_the_positive_class() -> None:
     scores = score_by_client(PROBS, Y, owner, ["a", "b"], cost=1 - np.eye(2), coordinates=None)
     expected = RISK[owner == 0].sum() / Y.sum()
     assert scores["clients"]["a"]["predicted_observed"] == pytest.approx(expected)
+
+
+def test_calibration_slope_of_nearly_separated_outcomes_matches_scikit_learn() -> None:
+    logits = np.linspace(-5, 5, 200)
+    outcomes = (logits > 0).astype(np.int64)
+    outcomes[[99, 100]] = 1, 0
+    line = logistic_regression(C=1e12, tol=1e-12).fit(logits[:, None], outcomes)
+    scores = compute_risk_scores(expit(np.outer(logits, [-1, 1])), outcomes)
+    assert scores.calibration_slope == pytest.approx(line.coef_.item(), rel=1e-3)

@@ -14,7 +14,6 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from sklearn.base import clone
 from torch import nn
 
 from fedkd._utils.random_state import own_random_state
@@ -37,8 +36,6 @@ from fedkd.models import MODELS
 from fedkd.models.determinism import fork_rng
 from fedkd.models.modules.copying import copy_module
 from fedkd.models.modules.model import FACTORY_ARGUMENTS, call_factory
-from fedkd.models.tabular.estimator import ESTIMATORS, describe_estimator
-from fedkd.models.tabular.own_estimator import FactoryWithLayout
 from fedkd.models.teachers.text_classifier import is_text_adapter
 
 Table = dict[str, Any]
@@ -140,12 +137,27 @@ def _is_estimator(value: object) -> bool:
     return hasattr(value, "get_params")
 
 
+def _is_clone(function: object) -> bool:
+    """Return whether this is scikit-learn's ``clone``, without importing that package."""
+    return "sklearn.base" in sys.modules and function is sys.modules["sklearn.base"].clone
+
+
+def _is_stock_name(name: str) -> bool:
+    from fedkd.models.tabular.estimator import ESTIMATORS  # noqa: PLC0415  # slow to import
+
+    return name in ESTIMATORS
+
+
 def _is_fitted(estimator: object) -> bool:
     classes = getattr(estimator, "classes_", None)  # CatBoost has an empty one before fitting.
     return classes is not None and len(classes) > 0
 
 
 def _estimator_table(estimator: Any, table: Table, key: str) -> Table:
+    from sklearn.base import clone  # noqa: PLC0415  # slow to import
+
+    from fedkd.models.tabular.estimator import describe_estimator  # noqa: PLC0415
+
     try:
         settings = describe_estimator(estimator, key)
     except ArgumentError:
@@ -219,7 +231,7 @@ class _StockPickler(pickle.Pickler):
 
 def stock_tag(function: Function) -> str | None:
     """Identify an estimator object by its arguments, or return None if it has any other code."""
-    if not (isinstance(function, partial) and function.func is clone):
+    if not (isinstance(function, partial) and _is_clone(function.func)):
         return None
     pickler = _StockPickler(buffer := io.BytesIO(), protocol=4)
     pickler.fast = True  # Otherwise, the bytes depend on which equal strings are one object.
@@ -262,7 +274,7 @@ def bind_modules(
     slots = [(path, key, t[key]) for path, t in tables.items() for key in _CODE_KEYS if key in t]
     for path, key, given in slots:
         function = given
-        if isinstance(given, str) and given not in ESTIMATORS:
+        if isinstance(given, str) and not _is_stock_name(given):
             with suppress(ScenarioError):  # It is reported only if the model is needed.
                 function = find_function(given, key)
         if not callable(function):
@@ -291,6 +303,8 @@ def bind_layouts(values: Table, scenario: AnyScenario, session: Session) -> bool
     tables = [t for _, t in model_tables(values) if str(t.get("estimator")) in session.modules]
     if not (tables and isinstance(scenario, Scenario)):
         return False
+    from fedkd.models.tabular.own_estimator import FactoryWithLayout  # noqa: PLC0415
+
     layouts = read_layouts(scenario)
     if not layouts:
         return False
@@ -323,7 +337,7 @@ def _name(function: Any) -> str:
     if isinstance(function, str):
         return short_name(function)
     named = function.func if isinstance(function, partial) else function
-    if named is clone:
+    if _is_clone(named):
         (named,) = function.args
     name = str(getattr(named, "__name__", type(named).__name__))
     if name != "<lambda>":

@@ -11,6 +11,7 @@ from fedkd._utils.garbage_collection import ALLOCATIONS_PER_SCAN
 signal.signal(signal.SIGINT, signal.SIG_IGN)  # On Ctrl-C, the driver ends its workers.
 gc.disable()
 for _name in (
+    "torch",  # first, since its import inspects every module that is already loaded
     "fedkd.app.engines.local_worker",
     "fedkd.app.engines.inline",
     "fedkd.algorithms.anchored",
@@ -25,6 +26,7 @@ for _name in (
 ):
     import_module(_name)
 import_module("fedkd.app.engines.apps").simulated_client_app()
+import_module("fedkd.cache.keys").code_hash()  # Each worker would read all source files again.
 gc.freeze()  # A worker that scanned these objects would copy the pages that it shares.
 gc.set_threshold(ALLOCATIONS_PER_SCAN)
 gc.enable()
