@@ -15,6 +15,7 @@ import pytest
 
 import fedkd
 from fedkd._utils.garbage_collection import ALLOCATIONS_PER_SCAN, rare_collections
+from tests.topics.fake_topic_run import write_topic_run
 
 LARGE = {"torch", "flwr", "transformers", "sklearn", "matplotlib", "numba", "ot", "dp_accounting"}
 COMMAND = "from fedkd.app.cli.app import main; main()"
@@ -68,6 +69,15 @@ def test_report_and_load_student_import_only_what_they_use(tmp_path, monkeypatch
     loaded = modules_loaded(tmp_path, "import fedkd; fedkd.load_student(sys.argv[1])", folder)
     assert LARGE & loaded == {"torch"}
     assert not loaded & {"clients", "server", "fedkd.algorithms", "fedkd.app.engines"}
+
+
+def test_report_of_any_task_imports_no_large_library(tmp_path):
+    folder = write_topic_run(tmp_path / "topics" / "run", seeds=1)
+    code = (
+        "from fedkd.app.run import topic_task, without_student\n"
+        "topic_task.TopicTask().write_report(pathlib.Path(sys.argv[1]))"
+    )
+    assert not LARGE & modules_loaded(tmp_path, code, str(folder))
 
 
 @pytest.mark.parametrize(("own", "inside"), [(700, ALLOCATIONS_PER_SCAN), (0, 0), (10**6, 10**6)])

@@ -70,8 +70,10 @@ def describe_leakage(results: Sequence[SeedResult]) -> tuple[str, ...]:
 
 
 def describe_privacy(results: Sequence[SeedResult]) -> str:
-    """State the guarantee of the first row's releases in a sentence."""
-    row = f" of {results[0].row_names[0]}" if results[0].is_one_of_several else ""
+    """State the first row's guarantee, and name that row if the others' may differ."""
+    first = results[0]
+    has_dp = any(seed_guarantee(first.experiment(name).folder).unit for name in first.row_names)
+    row = f" of {first.row_names[0]}" if first.is_one_of_several and has_dp else ""
     return f"The releases{row} have {describe_guarantee(results)}."
 
 

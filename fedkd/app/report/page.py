@@ -47,7 +47,6 @@ from fedkd.app.report.summary_text import (
     overview_table,
 )
 from fedkd.app.scenario.sharing import PathMask
-from fedkd.data.samples import format_truncated
 from fedkd.data.server_config import SERVER_MODEL
 from fedkd.metrics.scores import GAP_METRICS, METRIC_NAMES
 from fedkd.metrics.sharpness import CONTROL_PREFIX
@@ -62,7 +61,7 @@ from fedkd.results.formatting import (
 from fedkd.results.seed_result import SeedResult, load_labels, load_results
 
 _SPECS = REGRESSION_SPECS | METRIC_SPECS
-_MAX_SETTINGS_WIDTH = 48
+_MAX_FACT_WIDTH = 48
 _CONTROL_METRICS = ("semantic_distance", "w1", "accuracy", "nll")
 
 
@@ -109,6 +108,7 @@ def render_report(results: Sequence[SeedResult], summary: Summary) -> str:
         )
     predictions = predictions_to_plot(results, summary)
     per_class = _per_class_tables(results, summary)
+    has_ensemble = not (results[0].stand_in or results[0].has_private_rounds)
     risk = risk_section(results, summary)
     return render(
         "pages/classification.html",
@@ -116,12 +116,12 @@ def render_report(results: Sequence[SeedResult], summary: Summary) -> str:
         algorithms=algorithms_section(results) if compares_algorithms(results) else "",
         overview=overview_table(results, summary),
         overview_notes=COLUMN_NOTES,
-        sites=sites_section(summary.sites),
+        sites=sites_section(summary.sites, has_left_models=bool(results[0].client_scores["final"])),
         risk=risk,
         audit=audit_section(results),
         communication=draw_communication(results, summary),
         gaps=[METRIC_SPECS[name] for name in GAP_METRICS],
-        students=_distillation_gaps(summary),
+        students=_distillation_gaps(summary) if has_ensemble else None,
         metrics=[_SPECS[name] for name in _client_metrics(summary)],
         clients=client_tables(summary),
         controlled=[METRIC_SPECS[name] for name in measured_metrics(summary, _CONTROL_METRICS)],
@@ -147,8 +147,11 @@ def _facts(results: Sequence[SeedResult]) -> list[tuple[str, str]]:
     mask = PathMask()
     scenario = mask.read(first.folder.scenario)
     sources = source_names(scenario) if "data" in scenario else ()
+    named = [name for name in sources if name not in mask.placeholders.values()]
+    if len(named) > 1:  # The parts of one dataset, such as its sites, share its name.
+        named = list(dict.fromkeys(name.partition(":")[0] for name in named))
     facts = [
-        ("Data", format_truncated([s for s in sources if s not in mask.placeholders.values()])),
+        ("Data", shorten(", ".join(named), _MAX_FACT_WIDTH)),
         ("Student", _describe_model(scenario.get("student", {}))),
         describe_seeds(results),
         ("Clients", str(len(first.clients))),
@@ -162,7 +165,7 @@ def _facts(results: Sequence[SeedResult]) -> list[tuple[str, str]]:
 def _describe_model(table: Mapping[str, Any]) -> str:
     """Name a model by its type and the settings that the scenario gives it."""
     settings = ", ".join(f"{key} = {value}" for key, value in table.items() if key != "model")
-    return format_model(table.get("model", ""), shorten(settings, _MAX_SETTINGS_WIDTH))
+    return format_model(table.get("model", ""), shorten(settings, _MAX_FACT_WIDTH))
 
 
 def _score_row(

@@ -281,6 +281,8 @@ def overview_table(
     costs = {row.name: row.cells() for row in build_table(results)}
     lines = []
     for row in filter(None, map(summary.row, costs)):
+        if not (row.is_method or any(row.metrics[name].interval for name in metrics)):
+            continue
         *_, rounds, _client_steps, _server_steps, upload, download, epsilon = costs[row.name]
         if row.is_method and results[0].is_one_of_several:
             rounds = f"{results[0].experiment(row.name).algorithm} {rounds}"

@@ -1,16 +1,18 @@
-"""The topic modeling task: train one topic model from the clients' documents."""
+"""The topic modeling task: train one topic model from the clients' documents.
+
+Its methods import what trains or predicts, so that ``fedkd report`` starts without PyTorch.
+"""
+# ruff: noqa: PLC0415
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from fedkd._utils.arrays import AnyArray
-from fedkd.app.baselines import topic_baselines
-from fedkd.app.check.topic_check import dry_run, preflight
-from fedkd.app.prepare.deployed import topic_setup
-from fedkd.app.prepare.topic_data import prepare, topic_algorithm
 from fedkd.app.report.metrics import Metric
+from fedkd.app.report.topics.topic_page import write_topic_report
 from fedkd.app.report.topics.topic_summary import (
     TOPIC_METRIC_SPECS,
     summarize_topics,
@@ -23,7 +25,13 @@ from fedkd.federation.client_config import MIN_TRANSFER_SAMPLES
 from fedkd.federation.run_directory import RunDirectory
 from fedkd.federation.tasks import TaskSource
 from fedkd.topics.model.settings import student_settings
-from fedkd.topics.topic_model import check_new_texts, format_predictions, load_topic_model
+
+if TYPE_CHECKING:
+    from fedkd.app.prepare.deployed.topic_setup import TopicClientSetup, TopicServerSetup
+    from fedkd.app.prepare.topic_data import TopicData
+    from fedkd.app.report.terminal.dry_run import DryRun
+    from fedkd.federation.client_settings import ClientSettings
+    from fedkd.federation.protocol.job import PublicData
 
 
 class TopicTask:
@@ -32,14 +40,54 @@ class TopicTask:
     name = "topics"
     client_config_key = "topics"
 
-    dry_run = staticmethod(dry_run)
-    preflight = staticmethod(preflight)
-    prepare = staticmethod(prepare)
-    has_baselines = staticmethod(topic_baselines.has_baselines)
-    add_baselines = staticmethod(topic_baselines.add_baselines)
     summarize = staticmethod(summarize_topics)
-    server_setup = staticmethod(topic_setup.server_setup)
-    client_setup = staticmethod(topic_setup.TopicClientSetup)
+    write_report = staticmethod(write_topic_report)
+
+    def dry_run(self, scenario: TopicScenario) -> DryRun:
+        """Load the first seed's documents and describe the run."""
+        from fedkd.app.check.topic_check import dry_run
+
+        return dry_run(scenario)
+
+    def preflight(
+        self, scenario: TopicScenario, seeds: Sequence[int]
+    ) -> tuple[TopicData, Sequence[str]]:
+        """Prepare the first of ``seeds``, and return the data with all warnings."""
+        from fedkd.app.check.topic_check import preflight
+
+        return preflight(scenario, seeds)
+
+    def prepare(self, scenario: TopicScenario, seed: int) -> TopicData:
+        """Partition the documents across simulated clients."""
+        from fedkd.app.prepare.topic_data import prepare
+
+        return prepare(scenario, seed)
+
+    def server_setup(self, scenario: TopicScenario, seed: int) -> TopicServerSetup:
+        """Load a seed's public documents on a deployed server."""
+        from fedkd.app.prepare.deployed.topic_setup import server_setup
+
+        return server_setup(scenario, seed)
+
+    def client_setup(
+        self, scenario: TopicScenario, settings: ClientSettings, public: PublicData
+    ) -> TopicClientSetup:
+        """Combine a job with a deployed client's own settings."""
+        from fedkd.app.prepare.deployed.topic_setup import TopicClientSetup
+
+        return TopicClientSetup(scenario, settings, public)
+
+    def has_baselines(self, scenario: TopicScenario, folder: RunDirectory) -> bool:
+        """Return whether a seed's result already contains all baselines."""
+        from fedkd.app.baselines.topic_baselines import has_baselines
+
+        return has_baselines(scenario, folder)
+
+    def add_baselines(self, scenario: TopicScenario, seed: int, folder: RunDirectory) -> None:
+        """Train the baselines, and add them to the result."""
+        from fedkd.app.baselines.topic_baselines import add_baselines
+
+        add_baselines(scenario, seed, folder)
 
     def early_baselines(
         self, scenario: TopicScenario, seed: int, folder: RunDirectory
@@ -49,6 +97,8 @@ class TopicTask:
 
     def check(self, scenario: TopicScenario, *, deployed: bool = False) -> None:
         """Reject invalid algorithms and methods, and conflicting settings."""
+        from fedkd.app.prepare.topic_data import topic_algorithm
+
         scenario.check_metrics(TOPIC_METRIC_SPECS)
         privacy = scenario.plan.privacy
         for experiment in scenario.experiments:
@@ -68,14 +118,6 @@ class TopicTask:
                     hint="Turn it off, or set `algorithm.name = 'topic-clusters'`.",
                 )
 
-    def write_report(self, folder: Path) -> Path:
-        """Write ``summary.json`` and ``report.html``."""
-        from fedkd.app.report.topics.topic_page import (  # noqa: PLC0415  # matplotlib
-            write_topic_report,
-        )
-
-        return write_topic_report(folder)
-
     def sweep_metrics(self, scenario: TopicScenario) -> dict[str, Metric]:
         """Return the metrics that a sweep can plot."""
         return TOPIC_METRIC_SPECS
@@ -84,6 +126,8 @@ class TopicTask:
         self, student: Path, texts: Sequence[str], _: object, **_options: object
     ) -> list[str]:
         """Format the largest topics of each text for the terminal, followed by any warning."""
+        from fedkd.topics.topic_model import check_new_texts, format_predictions, load_topic_model
+
         lines = format_predictions(load_topic_model(student), texts)
         return [*lines, *check_new_texts("the input", texts)]
 
@@ -91,6 +135,8 @@ class TopicTask:
         self, student: Path, texts: Sequence[str], _: object
     ) -> tuple[dict[str, AnyArray], Sequence[str]]:
         """Return the largest topic's words and each topic's proportion, numbered from 1."""
+        from fedkd.topics.topic_model import check_new_texts, load_topic_model
+
         model = load_topic_model(student)
         proportions = model.text_proportions(texts)
         columns = {f"topic_{number}": column for number, column in enumerate(proportions.T, 1)}

@@ -8,7 +8,6 @@ from pathlib import Path
 from statistics import fmean
 
 from fedkd._utils.files import read_arrays
-from fedkd.app.baselines.local_only import score_local_models, train_local_models
 from fedkd.app.report.algorithm_table import build_table, table_to_dict
 from fedkd.app.report.epsilon import PrivacyCosts
 from fedkd.app.report.layout import describe_seeds, render_page, write_page
@@ -48,9 +47,11 @@ class TaskWithoutStudent(ClassificationTask):
     @staticmethod
     def add_baselines(scenario: Scenario, seed: int, folder: RunDirectory) -> None:
         """Train and score ``local-only``, if the scenario lists it."""
-        files = train_local_models(scenario, seed, folder)
+        from fedkd.app.baselines import local_only  # noqa: PLC0415  # imports PyTorch
+
+        files = local_only.train_local_models(scenario, seed, folder)
         if files:
-            row = client_models_row(score_local_models(folder, files))
+            row = client_models_row(local_only.score_local_models(folder, files))
             replace(read_result(folder), baselines={LOCAL_BASELINE: row}).write()
 
     @staticmethod

@@ -113,7 +113,7 @@ def test_published_algorithm_names_its_deviations(tmp_path, algorithm, changes, 
 @pytest.mark.parametrize(("changes", "is_named"), [(ROUNDS, True), ({"public": True}, False)])
 def test_total_upload_names_its_row_unless_all_rows_share_the_run(tmp_path, changes, is_named):
     result = read_result(run(tiny(tmp_path, [KNOT, PLAIN], **changes)))
-    assert ("knot" in describe_leakage([result])[0]) == is_named
+    assert ("knot" in describe_leakage([result])[1]) == is_named
 
 
 @pytest.mark.slow

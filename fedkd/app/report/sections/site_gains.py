@@ -30,8 +30,11 @@ class Cell:
     span: int = 1
 
 
-def sites_section(sites: SiteSummary | None) -> str:
-    """Render the per-site tables, or "" if the run has no natural partition."""
+def sites_section(sites: SiteSummary | None, *, has_left_models: bool) -> str:
+    """Render the per-site tables, or "" if the run has no natural partition.
+
+    With ``has_left_models``, the algorithm's models at the sites replace the personalized students.
+    """
     if sites is None:
         return ""
     groups = {name: tuple(MODELS) for name in sites.columns}
@@ -47,6 +50,7 @@ def sites_section(sites: SiteSummary | None) -> str:
     return render_template(
         "sections/sites.html",
         sites=sites,
+        has_left_models=has_left_models,
         findings=site_findings(sites),
         groups=[(SITE_SPECS[name], models) for name, models in groups.items()],
         metric=SITE_SPECS[sites.metric],
