@@ -127,6 +127,8 @@ def dry_run(scenario: Scenario) -> DryRun:
     clients = tuple(_plan_clients(scenario, federation, uploads))
     byte_counts = max(uploads, key=Counter.total)
     space = prepared.spaces[scenario.labels.resolved_geometry]
+    has_knot = any(isinstance(method, KNOT) for method in methods)
+    has_costs = has_knot or (bool(methods) and space.geometry != "onehot")
     stand_in = "the generator's classifier" if federation.is_sampled else "class prototypes"
     if scenario.plan.trains_in_steps:
         stand_in = f"the soft labels of {scenario.plan.algorithm.name!r}"
@@ -146,7 +148,7 @@ def dry_run(scenario: Scenario) -> DryRun:
         clients=clients,
         data=(
             ("engine", f"{run.backend}: {plan_placement(scenario)}"),
-            ("classes", describe_labels(space, with_cost=bool(methods))),
+            ("classes", describe_labels(space, with_cost=has_costs)),
             ("transfer", f"{num_original} {describe_samples(scenario, federation)}; {evaluation}"),
             *(
                 _describe_queries(federation, byte_counts[PREDICT] + byte_counts[TEACHING])
@@ -157,11 +159,7 @@ def dry_run(scenario: Scenario) -> DryRun:
             *_describe_server(scenario.server, federation.server, is_site=has_server_site),
         ),
         releases=(
-            *(
-                [("weights", _describe_instance_weights(len(weighted), len(clients)))]
-                if not scenario.plan.trains_in_steps
-                else ()
-            ),
+            *_describe_instance_weights(len(weighted), len(clients)),
             *describe_sampling(
                 scenario,
                 federation,
@@ -315,14 +313,13 @@ def _label_skew_advice(
         )
 
 
-def _describe_instance_weights(count: int, num_clients: int) -> Notice:
-    text = (
-        f"{count} of {num_clients} clients use open-set instance weights, which reveal their class "
-        "distribution and which transfer samples resemble their data"
-        if count
-        else "no instance weights; they are off, or need independent teachers and no mechanism"
-    )
-    return Notice(text, code="instance_weights", count=count)
+def _describe_instance_weights(count: int, num_clients: int) -> Iterator[PlanItem]:
+    if count:
+        text = (
+            f"{count} of {num_clients} clients use open-set instance weights, which reveal their "
+            "class distribution and which transfer samples resemble their data"
+        )
+        yield "weights", Notice(text, code="instance_weights", count=count)
 
 
 def _describe_privacy(
@@ -375,7 +372,10 @@ def _describe_uploads(
     )
     encoding = str(scenario.release.encoding) if predicts else "int64"
     encoding = "masked, 4 bytes per value" if masked else f"{encoding}, before compression"
-    parts = ", ".join(f"{format_bytes(count)} for {name}" for name, count in byte_counts.items())
+    titles = {PREDICT: "the teacher's predictions"}  # Every other step has a line of its own.
+    parts = ", ".join(
+        f"{format_bytes(count)} for {titles.get(name, name)}" for name, count in byte_counts.items()
+    )
     total = format_bytes(sum(byte_counts.values()))
     is_private = all(policy.protected_unit for policy in policies)
     extra = "metadata" if scenario.plan.trains_in_steps or is_private else "metrics"
@@ -405,8 +405,7 @@ def _describe_uploads(
             "",
             "Clients send nothing else: no records or model weights. Votes are noisy gradients."
             if schedule.statistics_share < 1
-            else "Clients send nothing else: no records, model weights or gradients. Without DP, "
-            "predictions can reveal as much as gradients.",
+            else "Clients send nothing else: no records, model weights or gradients.",
         )
     averaging = [b.name for b in scenario.baseline if b.name in ("fedavg", "fedprox")]
     if averaging:
